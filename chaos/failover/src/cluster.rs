@@ -69,7 +69,7 @@ pub(crate) struct Member {
     /// `nN`, unless it has got the name of a removed member.
     pub(crate) name: String,
     is_witness: bool,
-    joins: bool,
+    pub(crate) joins: bool,
     /// The library that changes the speed of its clock.
     clock: Option<PathBuf>,
     /// Whether the scenario expects it to be a copy.

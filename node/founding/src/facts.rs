@@ -22,6 +22,8 @@ pub enum Stage<'a> {
     Node {
         /// The length of `initial_cluster`; 0 if `initial_cluster_state` is `existing`.
         first_members: usize,
+        /// Whether it runs under `pgraft run`.
+        has_failover: bool,
     },
     /// Its node has created a log, which has no entry yet.
     Electing,
@@ -107,6 +109,12 @@ impl Origin {
         if self == Origin::Operator { Past::Released } else { files.into() }
     }
 
+    /// Whether the server with this name and id opens the first database. Settings that join a
+    /// cluster have no `first_members`, so the list of a restored snapshot decides then.
+    pub fn is_founder(self, first_members: &[String], name: &str, id: u64) -> bool {
+        first_members.first().map_or(self == Origin::Operator && id == 1, |first| first == name)
+    }
+
     /// The value of [`Files::was_alone`] in a cluster that has had so many members. Before an
     /// operator's command, there can have been others.
     pub fn is_alone(self, members: usize) -> bool {
@@ -151,7 +159,7 @@ impl Caller {
     }
 }
 
-/// A place in the WAL. A later timeline has all commits that an earlier one has acknowledged.
+/// A place in the WAL. In a cluster, a later timeline has all acknowledged commits of earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub struct Position {
     /// The timeline.
@@ -177,6 +185,8 @@ pub enum Database {
         end: Position,
         /// Whether it comes from a cluster of `pgraft run`, and has not been released.
         is_managed: bool,
+        /// If it is not managed: where its earlier timelines end.
+        forks: Vec<Position>,
     },
 }
 
@@ -186,13 +196,36 @@ impl Database {
         if let Database::Present { end, .. } = self { Some(*end) } else { None }
     }
 
+    /// For a server without a cluster, which cannot ask the others how far they are.
+    pub fn advice_to_abandon(&self) -> String {
+        let own = self.end().map(|Position { timeline, lsn }| {
+            format!(
+                "; this one is on timeline {timeline}, at {:X}/{:X}",
+                lsn >> 32,
+                lsn & 0xffff_ffff
+            )
+        });
+        format!(
+            "compare this message on all servers, and see `pgraft failover abandon` on the one \
+             with the highest timeline and then position{}",
+            own.unwrap_or_default()
+        )
+    }
+
     /// Whether it may have commits of the same history that the founder lacks. A major upgrade
     /// changes the system identifier, but a database that a package has created does not count.
     pub(crate) fn exceeds(&self, founder: &Database) -> bool {
-        let Database::Present { system, is_managed, .. } = *self else {
+        let Database::Present { system, is_managed, end, .. } = *self else {
             return *self != Database::Empty;
         };
         let is_related = match *founder {
+            // A recovery by hand begins a later timeline, whatever it has left out.
+            Database::Present { system: own, is_managed: false, end: last, ref forks }
+                if is_managed && system == own =>
+            {
+                let mut ends = forks.iter().chain([&last]);
+                return !ends.any(|it| it.timeline == end.timeline && it.lsn >= end.lsn);
+            }
             Database::Present { system: own, is_managed: is_own_managed, .. } => {
                 system == own || (is_managed && is_own_managed)
             }

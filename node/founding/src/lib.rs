@@ -58,18 +58,23 @@ pub fn decide<'a>(facts: &Facts<'a>) -> Decision<'a> {
     let Facts { stage, past, call, has_listened } = *facts;
     let is_claimed = call >= Some(Call::OtherCluster);
     match stage {
-        Stage::Node { first_members: 0 } | Stage::Database { is_founder: false, .. } => Join,
+        Stage::Node { first_members: 0, .. } => Join,
+        Stage::Database { .. } if is_claimed && past != Past::Released => Refuse(Refusal::Called),
+        Stage::Database { is_founder: false, .. } => Join,
         Stage::Database { own, others, .. } if past == Past::Released => compare(own, others),
         _ if past == Past::Released => Found,
 
         // Nobody else can invite the only first member, so each call is that of another cluster.
-        Stage::Node { first_members: 1 } if call > Some(Call::Unformed) => Refuse(Refusal::Called),
+        Stage::Node { first_members: 1, .. } if call > Some(Call::Unformed) => {
+            Refuse(Refusal::Called)
+        }
+        Stage::Node { has_failover: true, .. } if is_claimed => Refuse(Refusal::Called),
         Stage::Node { .. } if call == Some(Call::FormerCluster) => Refuse(Refusal::Called),
-        // Nothing is founded without the other first members, so it can listen meanwhile.
-        Stage::Node { first_members: 2.. } if past == Past::Unknown => Found,
-        Stage::Node { first_members: 2.. } if call.is_some() && !is_claimed => Found,
-        Stage::Database { .. } if is_claimed => Refuse(Refusal::Called),
+        // It listens while it waits for the other first members.
+        Stage::Node { first_members: 2.., has_failover: false } if past == Past::Unknown => Found,
         Stage::Node { .. } | Stage::Database { .. } if !has_listened => Wait(Awaited::Calls),
+        // Another first member has decided to found. Only the founder's database counts.
+        Stage::Node { first_members: 2.., .. } if call.is_some() && !is_claimed => Found,
         Stage::Node { .. } | Stage::Database { .. } if past == Past::Member => {
             Refuse(Refusal::NoConsent)
         }

@@ -148,7 +148,6 @@ impl Driver {
             gate,
             name,
             failover_after_ms: server.failover_after_ms,
-            is_founder: id == FOUNDER,
             has_copy_command: server.has_archive,
             first_run,
             place,

@@ -115,7 +115,7 @@ pub(super) fn founded_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
     lose_all_nodes(cluster)?;
     // This server knows nothing, and invites the others.
     lose(cluster, 3, "pgdata")?;
-    stays_closed(cluster, "its database has been in a cluster with other members")?;
+    stays_closed(cluster, "`pgraft failover abandon` on n2")?;
 
     lose_all_nodes(cluster)?;
     for node in 1..=3 {
@@ -125,7 +125,10 @@ pub(super) fn founded_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let flags = format!("--data-dir {folder} --name {name} --initial-cluster {members}");
         cluster.pgraft(node, &format!("snapshot restore {snapshot} {flags}"))?;
     }
+    // With `existing` in the settings, the list of the restore names the founder.
+    cluster.member(1).joins = true;
     stays_closed(cluster, "n2 has more WAL")?;
+    cluster.member(1).joins = false;
     (1..=3).try_for_each(|node| cluster.stop(node))?;
     cluster.founder = 2;
     cluster.recover()?;
@@ -134,7 +137,7 @@ pub(super) fn founded_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // The restore has counted once. The other servers keep their databases after `abandon`.
     cluster.lead(2)?;
     lose_all_nodes(cluster)?;
-    stays_closed(cluster, "pgraft failover abandon")?;
+    stays_closed(cluster, "this one is on timeline")?;
     cluster.pgraft(2, "failover abandon")?;
     cluster.stop(2)?;
     lose(cluster, 2, "node")?;

@@ -38,7 +38,10 @@ pub(crate) async fn create_or_join(
     let members = settings.members().map_err(|error| error.to_string())?;
     let id = settings.own_member().expect("validate() found it").id;
     let genesis = Genesis::new(&settings.initial_cluster_token, &members, modules.names(), None);
-    let stage = Stage::Node { first_members: settings.first_members().len() };
+    let stage = Stage::Node {
+        first_members: settings.first_members().len(),
+        has_failover: settings.database.is_some(),
+    };
     let facts = Facts { stage, past: past::of_server(settings)?, call: None, has_listened: false };
     let welcome = match decide(&facts) {
         Decision::Found => None,

@@ -53,8 +53,8 @@ impl Founding {
         let origin = past::origin(dir, &genesis, identity.incarnation);
         let report = watch::Sender::new(Report {
             origin,
-            // The only first member has listened before it created its files.
-            has_listened: genesis.members.len() == 1,
+            // Under `pgraft run`, a node has listened before it created its files.
+            has_listened: opened.hard_state.term.0 == 0,
             database: settings.database.clone().unwrap_or_default(),
             ..Report::default()
         });
@@ -133,7 +133,9 @@ impl Founding {
     /// has one. Before that, the gates do not know each other.
     async fn survey(&self, gateway: &Gateway) {
         let first = self.settings.first_members();
-        if self.settings.database.is_none() || first.first() != Some(&self.settings.name) {
+        if self.settings.database.is_none()
+            || !self.origin.is_founder(&first, &self.settings.name, self.identity.node.get())
+        {
             return;
         }
         while !matches!(gateway.failover_cluster(Instant::now() + ANSWER_LIMIT).await, Ok(Some(_)))

@@ -67,7 +67,7 @@ pub(super) fn finding(settings: &Settings, dir: &Path) -> Finding {
              start again",
             server.join(MEMBER).display()
         ),
-        None => "see `pgraft failover abandon`".to_owned(),
+        None => settings.database.clone().unwrap_or_default().advice_to_abandon(),
     };
     Finding::without_consent(dir, &remedy)
 }

@@ -101,15 +101,19 @@ pub(crate) async fn database(programs: &Programs, options: &Options, notes: Note
         if notes.condition == Condition::Ruined || major_of(pgdata)?.is_none() {
             return Result::Ok(Database::Empty);
         }
-        let (system, Position { timeline, lsn }) = if notes.quorum > 0 {
+        let (system, end) = if notes.quorum > 0 {
             (notes.system, notes.reached)
         } else {
             let control = programs.control_data(pgdata).await?;
             (control.system(), end_of_wal(pgdata, &control)?)
         };
         let has = |name| files::exists(&pgdata.join(name));
-        let end = pgraft_founding::Position { timeline, lsn };
-        Ok(Database::Present { system, end, is_managed: has(MARKER)? || has(ABANDONED)? })
+        let is_managed = has(MARKER)? || has(ABANDONED)?;
+        let forks =
+            if is_managed { Vec::new() } else { Timelines::of(pgdata).history(end.timeline)? };
+        let convert = |Position { timeline, lsn }| pgraft_founding::Position { timeline, lsn };
+        let forks = forks.into_iter().map(convert).collect();
+        Ok(Database::Present { system, end: convert(end), is_managed, forks })
     };
     read.await.unwrap_or_else(|why| Database::Unreadable(why.to_string()))
 }

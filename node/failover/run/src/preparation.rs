@@ -123,7 +123,6 @@ fn setup(options: &Options) -> Setup {
         gate: options.advertised_gate_address.clone(),
         pgdata: options.pgdata.display().to_string(),
         failover_after_ms: options.failover_after_ms,
-        is_founder: options.is_founder(),
         joins_as_copy: options.joins_as_copy,
         joins_as_voter: options.joins_as_voter,
         place: options.place.clone(),

@@ -208,6 +208,13 @@ pub enum Reaction {
     Join,
 }
 
+/// Whether these take-overs have happened in an earlier cluster of the same database. A cluster that
+/// is founded anew forgets them, but begins above their timelines.
+pub fn predates(heard: &Generation, cluster: &Cluster) -> bool {
+    let founded_on = u64::from(cluster.timeline).saturating_sub(cluster.epoch);
+    heard.take_overs.first().is_some_and(|it| u64::from(it.timeline) <= founded_on)
+}
+
 /// `is_closed` says that the server has heard of `own` before, and waits to be admitted.
 pub fn react(
     id: ServerId,

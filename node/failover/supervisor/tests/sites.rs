@@ -9,7 +9,7 @@ use pgraft_failover::{
 };
 use pgraft_supervisor::losses;
 use pgraft_supervisor::take_over::{
-    Estate, LeftOut, Objection, Reaction, needs_copy, plan, preparation, react,
+    Estate, LeftOut, Objection, Reaction, needs_copy, plan, predates, preparation, react,
 };
 use pgraft_supervisor::votes::{self, Change, Node};
 
@@ -179,6 +179,12 @@ fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
     later.admitted.insert(1);
     assert_eq!(react(1, &later, true, &later), Some(Reaction::Join));
     assert_eq!(react(1, &later, false, &later), None);
+
+    // Only a cluster that was founded after a take-over ignores it, however old another one is.
+    let timeline = later.take_overs[0].timeline + 11;
+    assert!(predates(&later, &Cluster { timeline, epoch: 1, ..Cluster::default() }));
+    let epoch = u64::from(timeline) - 1;
+    assert!(!predates(&later, &Cluster { timeline, epoch, ..Cluster::default() }));
     let timeline = 2 + TAKE_OVER_GAP;
     assert!(!needs_copy(first, timeline - 1, &later) && needs_copy(first, timeline, &later));
     assert!(needs_copy(&earlier, timeline + 2, &later) && !needs_copy(&later, timeline, &later));

@@ -27,8 +27,11 @@ impl State<'_> {
         }
         let Some(own) = &server.pgdata else { return };
         let Some(all) = own.cluster.and_then(|it| self.clusters[it].acknowledged) else { return };
-        let has_all = |id: &usize| self.servers[*id].pgdata.iter().any(|it| it.data.contains(all));
-        if !has_all(&id) && first.iter().any(has_all) {
+        // Of two recoveries by hand, the operator chooses one.
+        let has_all = |id: &usize| {
+            self.servers[*id].pgdata.iter().any(|it| it.files.is_marked && it.data.contains(all))
+        };
+        if !own.data.contains(all) && first.iter().any(has_all) {
             let how = format!("server {id} founds without {:?}, which a member has", all.end);
             self.world.violate(Property::NoLoss, &how);
         }

@@ -80,10 +80,7 @@ impl State<'_> {
                     ..it
                 });
             }
-            Action::RestoreBackup => {
-                self.lose_both(id);
-                self.replace_pgdata(id, self.backup.clone());
-            }
+            Action::RestoreBackup => self.restore_backup(id),
             Action::Add => self.add(id),
             Action::Rejoin => (0..SERVERS).for_each(|it| self.rejoin(it)),
             Action::Abandon => self.abandon(id, &list),
@@ -104,6 +101,18 @@ impl State<'_> {
         self.lose_data_dir(id);
         self.replace_pgdata(id, None);
         self.servers[id].is_announced = false;
+    }
+
+    /// A recovery by hand begins a timeline above all that the archive has.
+    fn restore_backup(&mut self, id: usize) {
+        let mut backup = self.backup.clone();
+        if let Some(it) = backup.as_mut().filter(|_| self.world.one_in(2)) {
+            let timelines = self.clusters.iter().map(|it| it.timeline);
+            it.data.append(timelines.fold(it.data.end().timeline, u32::max) + 1, self.random());
+            it.files = Files::default();
+        }
+        self.lose_both(id);
+        self.replace_pgdata(id, backup);
     }
 
     /// Adds a server that no cluster has.

@@ -103,7 +103,8 @@ impl State<'_> {
 
     fn start_node(&mut self, id: usize, call: Option<Call>) {
         let (genesis, past) = (self.genesis(id), self.files(id).into());
-        match self.decide(id, Stage::Node { first_members: genesis.members.len() }, past, call) {
+        let stage = Stage::Node { first_members: genesis.members.len(), has_failover: true };
+        match self.decide(id, stage, past, call) {
             Decision::Found => self.create_node(id, genesis, Origin::of(past)),
             Decision::Join => {
                 let expects = |it: &usize| self.clusters[*it].members.get(&id) == Some(&0);
@@ -148,12 +149,12 @@ impl State<'_> {
         else {
             return Database::Empty;
         };
-        let end = Position { timeline: data.end().timeline, lsn: data.end().lsn };
-        Database::Present {
-            system: data.system,
-            end,
-            is_managed: files.is_marked || files.is_released,
-        }
+        let ends =
+            data.wal().0.into_iter().map(|it| Position { timeline: it.timeline, lsn: it.lsn });
+        let mut forks = Vec::from_iter(ends);
+        let (end, is_managed) =
+            (forks.pop().unwrap_or_default(), files.is_marked || files.is_released);
+        Database::Present { system: data.system, end, is_managed, forks }
     }
 
     fn found_database(&mut self, id: usize, cluster: usize, origin: Origin, call: Option<Call>) {

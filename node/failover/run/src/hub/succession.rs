@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Generation, Member, ServerId};
 use pgraft_supervisor::keeper::News;
-use pgraft_supervisor::take_over::{Reaction, react};
+use pgraft_supervisor::take_over::{Reaction, predates, react};
 
 use super::Hub;
 use crate::generation::{Record, Stage};
@@ -47,6 +47,9 @@ impl Hub {
 
     /// A member has told of this generation. If it is news, gate and fence close in this call.
     pub(crate) fn hear(&self, heard: &Generation) {
+        if self.last_cluster().is_some_and(|it| predates(heard, &it)) {
+            return;
+        }
         let is_closed = self.record.borrow().as_ref().is_some_and(|it| it.stage == Stage::Closed);
         let id = self.keeper().id().filter(|_| self.keeper().fate().is_none());
         let stage = match id.and_then(|id| react(id, &self.generation(), is_closed, heard)) {

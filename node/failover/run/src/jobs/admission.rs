@@ -112,7 +112,8 @@ async fn prepare_founding(server: &Jobs) -> Result<Report> {
     let is_first = |it: &&Member| it.role == "voter" || options.first_members.contains(&it.name);
     let others = leader.current_members().filter(is_first).filter(|it| it.id != node.node_id);
     let others = Vec::from_iter(others.map(first_member));
-    let is_founder = options.is_founder();
+    let is_founder = known.origin.is_founder(&options.first_members, &options.name, node.node_id)
+        && !options.joins_as_copy;
     let facts = Facts {
         stage: Stage::Database { is_founder, own: &known.database, others: &others },
         past: known
@@ -121,14 +122,14 @@ async fn prepare_founding(server: &Jobs) -> Result<Report> {
         call: known.call,
         has_listened: known.has_listened,
     };
-    obstacle(decide(&facts), &known.callers).map_or(Ok(()), passing)?;
+    obstacle(decide(&facts), &known).map_or(Ok(()), passing)?;
     let installed = server.node.install(&options.installation).await;
     installed.or_else(|why| passing(format!("the installation of the machine: {why}")))?;
     Ok(node)
 }
 
 /// Completes "waiting for".
-fn obstacle(decision: Decision<'_>, callers: &[String]) -> Option<String> {
+fn obstacle(decision: Decision<'_>, known: &pgraft_founding::Report) -> Option<String> {
     Some(match decision {
         Decision::Found => return None,
         Decision::Join => "the first server of initial_cluster to found the cluster".to_owned(),
@@ -141,6 +142,10 @@ fn obstacle(decision: Decision<'_>, callers: &[String]) -> Option<String> {
                 "{name}, which may have more commits, but {why}; repair its pgdata or move it \
                  away, and restart {name}"
             ),
+            Some(theirs) if theirs.end() < known.database.end() => format!(
+                "an operator: {name} has WAL that the recovery of this server has left out; move \
+                 the pgdata of one of the two away, and restart that server"
+            ),
             _ => format!(
                 "an operator: {name} has more WAL than this server; put {name} first in \
                  initial_cluster on all servers, without initial_cluster_state, and restart them. \
@@ -151,11 +156,20 @@ fn obstacle(decision: Decision<'_>, callers: &[String]) -> Option<String> {
             "an operator: another cluster{} calls this server as its member. To join it, name one \
              of its members in initial_cluster, create the empty file rejoin in data_dir, and \
              restart. To found a new cluster, stop the other one, and restart",
-            callers.first().map(|it| format!(" at {it}")).unwrap_or_default()
+            known.callers.first().map(|it| format!(" at {it}")).unwrap_or_default()
         ),
-        Decision::Refuse(Refusal::NoConsent) => "an operator: its database has been in a cluster \
-            with other members; only if that cluster is lost, see `pgraft failover abandon`"
-            .to_owned(),
+        Decision::Refuse(Refusal::NoConsent) => {
+            let ends = known
+                .others
+                .iter()
+                .map(|it| (it.database.as_ref().and_then(Database::end), &*it.name));
+            let furthest = ends.max().filter(|(end, _)| *end > known.database.end());
+            format!(
+                "an operator: its database has been in a cluster with other members; only if that \
+                 cluster is lost, see `pgraft failover abandon` on {}",
+                furthest.map_or("this server", |(_, name)| name)
+            )
+        }
     })
 }
 

@@ -23,8 +23,6 @@ pub struct Setup {
     pub pgdata: String,
     /// How long a standby waits for a silent primary.
     pub failover_after_ms: u32,
-    /// Whether this is the first server of a new cluster.
-    pub is_founder: bool,
     /// Whether it becomes a copy if it has no role yet.
     pub joins_as_copy: bool,
     /// Whether it becomes a voter even at another site than the primary.

@@ -60,7 +60,8 @@ pub(super) struct Run {
 impl Keeper {
     pub(super) fn begin_run(&mut self) {
         let id = self.id.expect("only a member is admitted");
-        let founder = if self.setup.is_founder { id } else { ServerId::MAX };
+        // Without a cluster, only the founder is admitted.
+        let founder = if self.cluster.is_none() { id } else { ServerId::MAX };
         let (voters, failover_after_ms) = ([id].into(), self.setup.failover_after_ms);
         let runs = self.agenda.postgres.is_some();
         let start = Start {
