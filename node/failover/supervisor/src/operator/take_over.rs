@@ -177,7 +177,8 @@ fn use_archive(facts: &Facts, best: &Status, plan: &mut Plan) -> Planned<u64> {
     // Nothing tells a failover behind the failed link from somebody's test of a backup.
     let text = |it| {
         format!(
-            "not replayed     timeline {it} in the archive; only a restore by hand gets its commits"
+            "not replayed     timeline {it} in the archive; only a restore by hand with \
+             recovery_target_timeline = {it} gets its commits"
         )
     };
     plan.lose(Loss::SavableCommits, found.later_timeline.map(text));
