@@ -68,7 +68,9 @@ fn with_servers(archive: &Path, test: Test) {
     let home = &installation.new_folder();
     println!("{} in {}", archive.display(), home.display());
     unpack(installation, archive, home);
-    // The addresses are part of the stored data.
+    // The addresses are part of the stored data, and the slow tests can run in another process.
+    let turn = fs::File::open(archive.ancestors().nth(2).unwrap()).unwrap();
+    turn.lock().unwrap();
     for port in (27121..=27123).chain(27131..=27133) {
         until(&format!("port {port} is free"), || TcpListener::bind(("127.0.0.1", port)).ok());
     }
