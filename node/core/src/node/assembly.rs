@@ -160,7 +160,7 @@ async fn open_and_run(
     let renaming = settings.etcd.is_some().then(|| tokio::spawn(take_name()));
     let founding = node.founding.run(Arc::clone(env), node.gateway.clone(), node.events.clone());
     let (env, settings, events) = (Arc::clone(env), settings.clone(), node.events.clone());
-    let refresh = refresh_members(env, settings, node.me, events, node.requests_seen);
+    let refresh = refresh_members(env, settings, node.me, events, node.requests);
     let announce = announce(node.gateway.clone(), node.events, node.me);
     let catch_up = node.gateway.clone().catch_up();
     let tasks = [
@@ -342,7 +342,7 @@ struct RunningNode {
     measurements: Measurements,
     events: mpsc::UnboundedSender<DriverEvent>,
     /// The driver's requests for the member list.
-    requests_seen: watch::Receiver<Vec<String>>,
+    requests: watch::Receiver<Vec<String>>,
     me: ThisNode,
     founding: Founding,
 }
@@ -395,7 +395,7 @@ fn assemble(
     let seen = (applied_seen.clone(), applier.committed.clone());
     let readers = Readers::new(env, loader.machines(), disk, generation, &events, seen);
 
-    let (member_list_requests, requests_seen) = watch::channel(Vec::new());
+    let (member_list_requests, requests) = watch::channel(Vec::new());
     let stored = replica.view();
     // Begin with the stored term, because clients of etcd stop using a node that reports a lower
     // term than before.
@@ -440,16 +440,8 @@ fn assemble(
         heartbeat_ticks: ticks(settings.heartbeat_interval_ms),
     });
     let identity = etcd::Identity { cluster: opened.identity.cluster, node: me.id };
-    let node = RunningNode {
-        driver,
-        gateway,
-        identity,
-        measurements,
-        events,
-        requests_seen,
-        me,
-        founding,
-    };
+    let node =
+        RunningNode { driver, gateway, identity, measurements, events, requests, me, founding };
     Ok((node, workers))
 }
 

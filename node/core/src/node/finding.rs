@@ -65,7 +65,8 @@ impl Finding {
             if others.is_empty() { String::new() } else { format!(" at {}", others.join(", ")) };
         let text = format!(
             "the cluster{at} calls this server as its member, so it must not run a second cluster. \
-             To return to that cluster, run `pgraft member rejoin`. To open this server by itself, \
+             To return to that cluster, run `pgraft member rejoin`; if it has no majority, stop \
+             this server, and see the status there. To open this server by itself, \
              stop that cluster or remove the server from it, delete the file {}, and start again",
             dir.join(FILE).display()
         );

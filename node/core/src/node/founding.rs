@@ -83,7 +83,9 @@ impl Founding {
                     Some(finding) => Some(DriverEvent::Excluded(finding)),
                     None => self.ask_for_members(&*env, &heard).await.map(DriverEvent::Welcomed),
                 };
-                let _ended = event.map(|it| events.send(it));
+                if let Some(event) = event {
+                    let _ended = events.send(event);
+                }
             }
         };
         let listening = async {

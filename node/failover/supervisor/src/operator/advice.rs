@@ -114,7 +114,9 @@ fn without_majority(facts: &Facts) -> Advice {
     let answering = voting.clone().filter(|it| it.role != Role::Unknown && !it.replaced).count();
     let rescue = |cause: &str| remedy(facts, remedies::without_majority).after(cause);
     let why = match facts.servers.iter().find(|it| it.listens) {
-        _ if let Some(sign) = sign_of_life(facts) => sign,
+        _ if let Some(sign) = sign_of_life(facts) => {
+            format!("{sign}. If it has lost its files, stop it, and look here again")
+        }
         Some(Status { name, note, .. }) => {
             format!("{name} runs, but {note}; repair it, or stop it")
         }
