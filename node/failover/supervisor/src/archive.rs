@@ -6,14 +6,17 @@
 //!
 //! * [`Backlog`]: the files that a primary has inherited, and must still archive
 //! * [`Search`]: the timelines that other servers have begun in the archive
+//! * [`EndSearch`]: the last of its history files or segments
 
 mod backlog;
+mod end;
 mod search;
 
 use pgraft_failover::{Cluster, Position};
 use serde::{Deserialize, Serialize};
 
 pub use self::backlog::{Archiver, Backlog, Doubt, Loss};
+pub use self::end::EndSearch;
 pub use self::search::{Foreign, Search};
 use crate::wal::Wal;
 

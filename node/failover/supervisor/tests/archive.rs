@@ -5,7 +5,9 @@ use std::convert::Infallible;
 
 use pgraft_failover::Position;
 use pgraft_supervisor::Wal;
-use pgraft_supervisor::archive::{Archiver, Backlog, Foreign, Loss, Mark, Name, PgWal, Search};
+use pgraft_supervisor::archive::{
+    Archiver, Backlog, EndSearch, Foreign, Loss, Mark, Name, PgWal, Search,
+};
 
 /// Each file has the size 1, and each history file is a placeholder.
 struct Folder {
@@ -230,5 +232,17 @@ fn the_next_primary_passes_all_timelines_but_those_of_a_take_over() {
             }
             assert_eq!((search.taken(), search.foreign()), (taken, foreign), "{real:?}");
         }
+    }
+}
+
+#[test]
+fn the_end_of_two_gaps_is_found_with_few_lookups() {
+    for end in 5..250 {
+        let (mut search, mut lookups) = (EndSearch::new(5), 0);
+        while let Some(number) = search.wanted() {
+            search.note(number < end);
+            lookups += 1;
+        }
+        assert!(search.end() == end && lookups <= 15, "{search:?} after {lookups} for {end}");
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use pgraft_failover::Position;
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
+use pgraft_supervisor::archive::EndSearch;
 use pgraft_supervisor::operator::Findings;
 
 use super::{Workshop, sources};
@@ -65,21 +66,18 @@ pub(super) async fn survey(server: &Workshop, found: &mut Findings) -> Result<()
     }
     let sequel = Sequel::of(server).await?;
     let bytes = sequel.marks.segment_bytes;
-    let (mut next, mut step, mut grows) = (sequel.own.lsn / bytes, 1, true);
+    let mut search = EndSearch::new(sequel.own.lsn / bytes);
     found.end = Some(0);
-    while step > 0 {
-        if in_time(ANSWER_LIMIT, sequel.fetch(next + step - 1)).await?.is_some() {
-            next += step;
-            found.end = Some(next * bytes);
-        } else {
-            grows = false;
+    while let Some(number) = search.wanted() {
+        let is_found = in_time(ANSWER_LIMIT, sequel.fetch(number)).await?.is_some();
+        search.note(is_found);
+        if is_found {
+            found.end = Some(search.end() * bytes);
         }
-        step = if grows { step * 2 } else { step / 2 };
     }
     let known =
         server.last_cluster().map_or(0, |it| it.discards.taken.max(sequel.path.end().timeline));
-    let last =
-        in_time(ANSWER_LIMIT, lookup::last_timeline(server, &server.options.pgdata, known)).await?;
+    let last = lookup::last_timeline(server, known, ANSWER_LIMIT).await?;
     found.later_timeline = (last > known).then_some(last);
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use pgraft_failover::Position;
-use pgraft_supervisor::archive::Search;
+use pgraft_supervisor::archive::{EndSearch, Search};
 use tokio::process::Command;
 
 use crate::duties::Duties;
@@ -21,6 +21,8 @@ use crate::trouble::{Result, passing};
 /// The name that PostgreSQL gives `restore_command`. A primary does not use it.
 pub(crate) const INCOMING: &str = "pg_wal/RECOVERYXLOG";
 const TIMELINES_MAX: u32 = 400;
+const ENDLESS: &str =
+    "restore_command delivers files that cannot exist; let it fail for a missing file";
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// `restore_command` or `archive_command` for one file, as PostgreSQL would run it in `pgdata`.
@@ -92,13 +94,21 @@ pub(super) async fn search(server: &Duties, pgdata: &Path, search: &mut Search) 
             None => return Ok(()),
         }
     }
-    passing("restore_command delivers files that cannot exist; let it fail for a missing file")
+    passing(ENDLESS)
 }
 
 /// The last of the timelines after `known` whose history files the archive has, or else `known`.
-pub(crate) async fn last_timeline(server: &Duties, pgdata: &Path, known: u32) -> Result<u32> {
-    let mut found = Search::new(known, known);
-    search(server, pgdata, &mut found).await.map(|()| found.last())
+/// `limit` is the time for each file.
+pub(crate) async fn last_timeline(server: &Duties, known: u32, limit: Duration) -> Result<u32> {
+    let (pgdata, mut last) = (&server.options.pgdata, known);
+    let mut search = EndSearch::new(u64::from(known) + 1);
+    while let Some(wanted) = search.wanted() {
+        let timeline = u32::try_from(wanted).or(passing(ENDLESS))?;
+        let is_found = in_time(limit, history(server, pgdata, timeline)).await?.is_some();
+        search.note(is_found);
+        last = if is_found { timeline } else { last };
+    }
+    Ok(last)
 }
 
 /// A segment must be equal to ours up to the position `end`, unless we lack it. Any history file

@@ -53,11 +53,11 @@ pub(crate) async fn after_gap(server: &Duties) -> Result<u32> {
     let pgdata = &server.surroundings().options.pgdata;
     let known = server.last_cluster().as_ref().map_or(0, last_known_timeline);
     let known = aside(|| Timelines::of(pgdata).newest()).await?.max(known);
-    let mut search = Search::new(known, known);
-    if let Err(why) = in_time(inherit::BRIEF, lookup::search(server, pgdata, &mut search)).await {
+    let last = lookup::last_timeline(server, known, inherit::BRIEF).await.unwrap_or_else(|why| {
         tracing::warn!("the archive has not said which timelines it has: {why}");
-    }
-    Ok(search.last() + TAKE_OVER_GAP)
+        known
+    });
+    Ok(last + TAKE_OVER_GAP)
 }
 
 /// Whether the archive has another history file for the own timeline.
