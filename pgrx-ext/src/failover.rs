@@ -5,6 +5,7 @@
 //! * `fresh`, `messages` and `port` keep old data from the clients of a standby.
 //! * `reporter` tells `pgraft run` the positions in the WAL.
 //! * `marker` refuses to start a data directory of a failover cluster without `pgraft run`.
+//! * `barman` keeps a server that Barman has restored out of the archive.
 //! * `limits` gives a backup of such a directory the limits that its recovery needs.
 
 use std::io;
@@ -20,6 +21,7 @@ use pgraft_run_types::fence::{Fence, Inherited, VARIABLE, VERSION};
 pub(crate) use self::postmaster::has_postmaster;
 use crate::sql_error::SqlError;
 
+mod barman;
 pub(crate) mod closed;
 pub(crate) mod fresh;
 mod limits;

@@ -90,7 +90,18 @@ fn a_backup_starts_as_an_ordinary_server(installation: &Installation, server: &S
     let status = command.arg(server.socket_folder()).arg("--pgdata").arg(backup.data()).status();
     assert!(status.unwrap().success() && backup.data().join(MARKER).exists());
     backup.configure(&[("unix_socket_directories", backup.socket_folder().to_str().unwrap())]);
+    // Barman leaves the first file, and does not change the second.
+    fs::write(backup.data().join(".barman-recover.info"), "").unwrap();
+    let shared = backup.data().join("pgraft.cluster.conf");
+    fs::write(&shared, "archive_command = 'true'\narchive_mode = 'on'\n").unwrap();
+    backup.configure(&[("include", "pgraft.cluster.conf")]);
     backup.start(installation);
+    let command = backup.connect().one::<String>("SELECT current_setting('archive_command')");
+    assert_eq!(command.unwrap(), "false");
+    assert_eq!(
+        fs::read_to_string(shared).unwrap(),
+        "archive_command = 'false'\narchive_mode = 'on'\n"
+    );
     assert!(!backup.connect().one::<bool>("SELECT pg_is_in_recovery()").unwrap());
     assert!(!backup.data().join(MARKER).exists());
 }

@@ -68,6 +68,11 @@ fn is_started_by_run() -> bool {
 }
 
 fn clean_backup(server: &Path, sign: &str) {
+    if let Err(why) = super::barman::stop_archiving(server) {
+        let message =
+            format!("pgraft: could not change archive_command in pgraft.cluster.conf: {why}");
+        SqlError::new(WRONG_STATE, message).log(PgLogLevel::FATAL);
+    }
     let names = Vec::from_iter(STATE_FILES.into_iter().filter(|it| server.join(it).exists()));
     for file in names.iter().map(|name| server.join(name)) {
         // Synchronized, because the sign disappears during recovery.
