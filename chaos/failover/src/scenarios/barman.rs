@@ -83,5 +83,14 @@ pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let restored = ordinary::start(cluster, &pgdata, &[&fetch])?;
     let (expected, found) =
         (cluster.sql(primary, DIGEST)?, restored.try_connect("postgres")?.ask(DIGEST)?);
-    require(found == expected, &format!("the restore has {found} instead of {expected}"))
+    require(found == expected, &format!("the restore has {found} instead of {expected}"))?;
+
+    // These servers have no `restore_command`, which a take-over must not pass over in silence.
+    let [_, lost, survivor] = super::roles(cluster, primary);
+    cluster.kill(&[primary, lost]);
+    cluster.until("the plan says that it cannot read the archive", |it| {
+        it.pgraft(survivor, "failover take-over")
+            .is_err_and(|it| it.contains("restore_command is not set"))
+    })?;
+    cluster.recover().map(drop)
 }

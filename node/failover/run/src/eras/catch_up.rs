@@ -62,7 +62,11 @@ impl Sequel<'_> {
 /// Finds the end of the archive with few requests, and changes nothing.
 pub(super) async fn survey(server: &Workshop, found: &mut Findings) -> Result<()> {
     if server.setting("restore_command").await?.is_empty() {
-        return Ok(());
+        let archives =
+            server.last_instance().is_some_and(|it| it.configured.get("archive_mode") != "off");
+        let why = "restore_command is not set; to get its commits, set it in postgresql.conf, \
+                   and repeat the command";
+        return if archives { passing(why) } else { Ok(()) };
     }
     let sequel = Sequel::of(server).await?;
     let bytes = sequel.marks.segment_bytes;
