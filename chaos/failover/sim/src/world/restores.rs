@@ -177,7 +177,7 @@ impl World {
 
     /// What `pgraft failover restore --to` recovers.
     pub(crate) fn recover(&self, cluster: &Cluster, target: Target) -> Option<Recovered> {
-        let (appointments, sources) = (self.restores.appointments.clone(), self.sources());
+        let (appointments, mut sources) = (self.restores.appointments.clone(), self.sources());
         let restore = Restore { target, appointments, timeline: cluster.timeline };
         let first = find_path(&restore, Branch::Discarded, &sources)?;
         for backup in restore.backups(&first, &self.restores.backups) {
@@ -186,7 +186,10 @@ impl World {
                 let content = &self.restores.contents[&backup.name];
                 let records = content.records[..place(backup.start.lsn)].to_vec();
                 let mut data = Data { system: cluster.system, records };
+                // A finished backup has the WAL that makes it consistent.
+                sources.push(Source { data: content, wal: content.wal() });
                 let is_at_target = self.replay(&mut data, &path, target, &sources);
+                sources.pop();
                 let (end_lsn, is_consistent) = (data.end().lsn, data.contains(content.all()));
                 let wal = Shortfall { end_lsn, cut_lsn: end_lsn, is_consistent };
                 match (!is_at_target).then(|| restore.fallback(branch, &path, backup, wal)) {
