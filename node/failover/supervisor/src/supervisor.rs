@@ -351,7 +351,7 @@ impl Supervisor {
         let Some(pulse) = &self.pulse else { return };
         let (shared, end) = (wal.shared_with(&pulse.wal), pulse.wal.end());
         let needed = Some(self.consistent_at).filter(|needed| needed.lsn > wal.end().lsn);
-        let first_timeline = (u64::from(cluster.timeline) + 1).saturating_sub(cluster.epoch);
+        let first_timeline = crate::take_over::first_timeline(cluster).unwrap_or(0);
         let is_other_timeline = wal.end().timeline != end.timeline;
         let is_from_outside = wal.is_from_outside(&pulse.wal, first_timeline);
         if self.damage.is_some() && (is_other_timeline || is_from_outside) {

@@ -208,11 +208,22 @@ pub enum Reaction {
     Join,
 }
 
-/// Whether these take-overs have happened in an earlier cluster of the same database. A cluster that
-/// is founded anew forgets them, but begins above their timelines.
+/// The timeline of the founder. No take-over changes it, and a cluster that is founded from this
+/// one's data has a later one.
+pub fn first_timeline(cluster: &Cluster) -> Option<u64> {
+    u64::from(cluster.timeline).checked_sub(cluster.epoch.checked_sub(1)?)
+}
+
+/// Whether a server with this [`first_timeline`] comes from another founding of the same database.
+/// The take-overs of one cluster do not concern the other.
+pub fn is_founded_apart(theirs: Option<u64>, cluster: &Cluster) -> bool {
+    theirs.zip(first_timeline(cluster)).is_some_and(|(theirs, own)| theirs != own)
+}
+
+/// Whether these take-overs have happened before the founding. This tells an earlier cluster of
+/// release 1.2.0, which does not name its first timeline.
 pub fn predates(heard: &Generation, cluster: &Cluster) -> bool {
-    let founded_on = u64::from(cluster.timeline).saturating_sub(cluster.epoch);
-    heard.take_overs.first().is_some_and(|it| u64::from(it.timeline) <= founded_on)
+    heard.take_overs.first().is_some_and(|it| Some(it.timeline.into()) < first_timeline(cluster))
 }
 
 /// `is_closed` says that the server has heard of `own` before, and waits to be admitted.

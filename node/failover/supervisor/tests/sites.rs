@@ -9,7 +9,8 @@ use pgraft_failover::{
 };
 use pgraft_supervisor::losses;
 use pgraft_supervisor::take_over::{
-    Estate, LeftOut, Objection, Reaction, needs_copy, plan, predates, preparation, react,
+    Estate, LeftOut, Objection, Reaction, first_timeline, is_founded_apart, needs_copy, plan,
+    predates, preparation, react,
 };
 use pgraft_supervisor::votes::{self, Change, Node};
 
@@ -202,6 +203,16 @@ fn a_wait_for_all_ends_when_each_server_has_its_role() {
     let founded = Cluster { rule: Rule::majority([0].into()), ..cluster("v v w") };
     assert_eq!(awaited(&founded, 7, &[0, 1]), [1]);
     assert_eq!(awaited(&cluster("v w w"), 7, &[0]), [1, 2]);
+}
+
+#[test]
+fn a_cluster_from_an_older_backup_is_told_from_the_one_that_has_taken_over() {
+    let at = |timeline, epoch| Cluster { timeline, epoch, ..Cluster::default() };
+    let taken_over = first_timeline(&at(104, 103));
+    assert!(is_founded_apart(taken_over, &at(12, 1)));
+    assert!(!is_founded_apart(taken_over, &at(12, 11)));
+    // In doubt a server closes, so that there are never two writers.
+    assert!(!is_founded_apart(None, &at(12, 1)) && !is_founded_apart(taken_over, &at(0, 0)));
 }
 
 #[test]

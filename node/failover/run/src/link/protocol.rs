@@ -11,7 +11,7 @@ use pgraft_client::rpc::Op;
 use pgraft_failover::{Generation, Member, Position, ServerId, SiteChange};
 use pgraft_run_types::control;
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
-use pgraft_supervisor::take_over::{Callee, LeftOut};
+use pgraft_supervisor::take_over::{Callee, LeftOut, first_timeline, is_founded_apart};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
@@ -54,6 +54,9 @@ struct Hello {
     /// Releases up to 1.2.0 do not send it.
     #[serde(default)]
     left_out: LeftOut,
+    /// That of the sender's cluster. Those releases do not send it either.
+    #[serde(default)]
+    first_timeline: Option<u64>,
 }
 
 impl Hello {
@@ -63,7 +66,24 @@ impl Hello {
         };
         let (major, generation, left_out) =
             (server.programs.major(), server.generation(), server.left_out());
-        Ok(Hello { version: VERSION, system, major, from, to, purpose, generation, left_out })
+        let first_timeline = server.last_cluster().as_ref().and_then(first_timeline);
+        Ok(Hello {
+            version: VERSION,
+            system,
+            major,
+            from,
+            to,
+            purpose,
+            generation,
+            left_out,
+            first_timeline,
+        })
+    }
+
+    /// Whether the generations differ only because the two servers are in different clusters.
+    fn is_foreign(&self, server: &Links) -> bool {
+        self.generation != server.generation()
+            && server.last_cluster().is_some_and(|it| is_founded_apart(self.first_timeline, &it))
     }
 }
 
@@ -386,7 +406,7 @@ async fn is_successor(server: &Links, hello: &Hello, peer: &Peer) -> bool {
         && hello.version == VERSION
         && Some(hello.to) == server.keeper().id()
         && (system == hello.system || new.take_overs.iter().any(|it| it.system == system));
-    if !is_news || !peer.is_server(server.tls().as_ref()) {
+    if !is_news || hello.is_foreign(server) || !peer.is_server(server.tls().as_ref()) {
         return false;
     }
     let report = in_time(REGISTRATION_LIMIT, server.node.report(Op::Status)).await;
@@ -413,6 +433,11 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
     match members.get(&hello.from).filter(|_| is_related) {
         _ if hello.version != VERSION => {
             return refused(format!("{own} has version {VERSION} of the gate"));
+        }
+        _ if hello.is_foreign(server) => {
+            return refused(format!(
+                "{own} belongs to another cluster of this database; stop the older one's servers"
+            ));
         }
         // The sender can have been removed, and this server can have the address of another one.
         member if is_outdated && (peer.is_server(tls) || peer.refusal(member, tls).is_none()) => {
