@@ -76,6 +76,8 @@ pub(super) fn from_a_backup(cluster: &mut Cluster<'_>) -> Result<(), String> {
     refuse(cluster, 1, &["recovery.signal"], |_| ())?;
     ordinary::start(cluster, &pgdata, &["recovery_target_action=promote"])?.stop();
     let primary = cluster.found()?;
+    // Each backup would inherit the target.
+    cluster.shell(primary, "! grep ^recovery_target postgresql.auto.conf")?;
     cluster.wait_for_sql(primary, "SELECT count(*) FROM orders", "100")
 }
 

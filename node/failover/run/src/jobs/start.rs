@@ -154,6 +154,10 @@ pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
     let mut launch = server.launch.take().expect("`Configure` comes first");
     let (around, pgdata) = (server.surroundings(), &server.surroundings().options.pgdata);
     let owes_wal = launch.configured.archives() && server.keeper().notes().archived.is_some();
+    if matches!(launch.purpose, Purpose::Standby { .. }) {
+        let result = aside(|| recovery::forget_targets(pgdata)).await;
+        server.tried("the removal of an old recovery target", result);
+    }
     let launch = aside(move || {
         match launch.purpose {
             Purpose::Standby { restores } => become_standby(

@@ -21,6 +21,30 @@ pub(crate) fn clean_backup(folder: &Path) -> Result<()> {
     names.try_for_each(|name| files::remove(&folder.join(name)))
 }
 
+/// Makes comments of the targets that a backup tool has left. The cluster overrules them, but each
+/// backup would inherit them, and its recovery would stop early.
+pub(crate) fn forget_targets(pgdata: &Path) -> Result<()> {
+    let file = pgdata.join("postgresql.auto.conf");
+    let old = files::read(&file)?.unwrap_or_default();
+    let new = without_targets(&old);
+    if new != old {
+        files::write(&file, new)?;
+        tracing::info!("the recovery target in {} is now a comment", file.display());
+    }
+    Ok(())
+}
+
+fn without_targets(text: &[u8]) -> Vec<u8> {
+    let lines = text.split_inclusive(|it| *it == b'\n').flat_map(|line| {
+        let name = line.trim_ascii_start().split(|it| b" \t='".contains(it)).next();
+        let name = name.unwrap_or_default().to_ascii_lowercase();
+        let is_target =
+            name.starts_with(b"recovery_target") && FIXED.iter().any(|it| it.0.as_bytes() == name);
+        [if is_target { b"# ".as_slice() } else { &[] }, line]
+    });
+    lines.flatten().copied().collect()
+}
+
 /// Refuses a recovery that the operator has not finished. `pgraft run` replays all WAL in `pg_wal`
 /// and no other, so it would pass a target, or stop before the end of the archive.
 pub(crate) async fn check_finished(programs: &Programs, options: &Options) -> Result<()> {
@@ -50,4 +74,17 @@ async fn unfinished(programs: &Programs, options: &Options) -> Result<Option<Str
         }
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_targets_become_comments() {
+        let rest: &[u8] = b"fsync = on\nrecovery_target_action = promote\n# recovery_target \xff\n";
+        let old = [rest, b"recovery_target_time = 'now'\r\n Recovery_Target=immediate"].concat();
+        let new = [rest, b"# recovery_target_time = 'now'\r\n#  Recovery_Target=immediate"];
+        assert_eq!(without_targets(&old), new.concat());
+    }
 }
