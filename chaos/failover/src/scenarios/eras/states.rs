@@ -26,7 +26,7 @@ pub(crate) fn backups(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let line = format!("pg_basebackup -h {} -U postgres -Nc fast -D {folder}", host(node));
         cluster.shell(node, &line)?;
         // The label has whole seconds, so a target in that second could precede the backup.
-        on_primary(cluster, "SELECT pg_sleep_until(date_trunc('second', now()) + '1s')")?;
+        cluster.sql(1, "SELECT pg_sleep_until(date_trunc('second', now()) + '1s')")?;
         shows(cluster, &format!("now --on n1 --from {folder}"), "a")?;
         let copy = format!("cp -a {folder} $PGDATA; cd $PGDATA; mv standby.signal recovery.signal");
         starts_alone(cluster, &tool, state, &copy, "a")?;
