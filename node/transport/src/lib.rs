@@ -20,6 +20,7 @@
 //! Not here: the check whether a message is valid in the current state (`pgraft-replica`).
 #![warn(missing_docs)]
 
+pub mod attempts;
 mod connection;
 mod connection_error;
 mod directory;
@@ -44,6 +45,7 @@ pub use event::{NetworkEvent, SnapshotPart};
 pub use join::{JoinError, join};
 pub use limits::Timing;
 pub use net::any_net::{AnyListener, AnyNet, Stream};
+pub use net::race::Reached;
 pub use net::{Net, Tcp};
 pub use rpc::RpcError;
 pub use snapshot::{ChunkSource, SnapshotError};

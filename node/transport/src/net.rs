@@ -4,6 +4,7 @@
 //! see `encryption`.
 
 pub(crate) mod any_net;
+pub(crate) mod race;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -15,7 +16,9 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::race::Reached;
 
 /// A network. All futures run on the tokio runtime that started the transport.
 pub trait Net: Clone + Send + Sync + 'static {
@@ -59,12 +62,12 @@ pub trait Net: Clone + Send + Sync + 'static {
 #[derive(Clone, Debug)]
 pub struct Tcp {
     /// Timeout for resolving a host name. After it, the last known addresses are used. Also the
-    /// timeout for one address, after which the next one is tried.
+    /// time that [`Net::connect`] has for each address of the name.
     pub address_timeout: Duration,
     /// `TCP_USER_TIMEOUT`: the operating system resets the connection if sent data is not
     /// acknowledged for this long. The election timeout is a good value.
     pub user_timeout: Duration,
-    /// The host names that were resolved.
+    /// The hosts that were resolved or dialled.
     known: Arc<Mutex<BTreeMap<String, HostName>>>,
 }
 
@@ -72,6 +75,8 @@ pub struct Tcp {
 struct HostName {
     addresses: Vec<SocketAddr>,
     is_being_resolved: bool,
+    /// The first attempt to connect after the last successful one.
+    unanswered_since: Option<Instant>,
 }
 
 impl Default for Tcp {
@@ -96,6 +101,23 @@ impl Tcp {
         #[cfg(any(target_os = "linux", target_os = "android"))]
         socket.set_tcp_user_timeout(Some(self.user_timeout))?;
         Ok(())
+    }
+
+    /// Connects to one of the `addresses` of `name`, with [overlapping attempts](crate::attempts).
+    /// The caller must set a timeout.
+    ///
+    /// # Errors
+    /// When each address has refused the connection, or cannot be reached.
+    pub async fn reach(
+        &self,
+        name: &str,
+        addresses: &[SocketAddr],
+    ) -> io::Result<Reached<TcpStream>> {
+        let since =
+            self.with_name(name, |it| *it.unanswered_since.get_or_insert_with(Instant::now));
+        let reached = race::first(addresses, since, TcpStream::connect).await?;
+        self.with_name(name, |it| it.unanswered_since = None);
+        Ok(reached)
     }
 
     /// Returns the addresses of `host:port`. While DNS fails or is slow, they are the last known.
@@ -167,18 +189,16 @@ impl Net for Tcp {
     type Listener = TcpListener;
 
     async fn connect(&self, address: &str) -> io::Result<TcpStream> {
-        let mut last = io::Error::from(io::ErrorKind::NotFound);
-        for candidate in self.resolve(address).await? {
-            match timeout(self.address_timeout, TcpStream::connect(candidate)).await {
-                Ok(Ok(stream)) => {
-                    self.tune(&stream)?;
-                    return Ok(stream);
-                }
-                Ok(Err(error)) => last = error,
-                Err(_) => last = io::ErrorKind::TimedOut.into(),
+        let addresses = self.resolve(address).await?;
+        let Reached { stream, .. } = tokio::select! {
+            biased;
+            () = sleep(addresses.iter().map(|_| self.address_timeout).sum()) => {
+                return Err(io::ErrorKind::TimedOut.into());
             }
-        }
-        Err(last)
+            reached = self.reach(address, &addresses) => reached?,
+        };
+        self.tune(&stream)?;
+        Ok(stream)
     }
 
     async fn bind(&self, address: &str) -> io::Result<TcpListener> {
@@ -207,7 +227,7 @@ mod tests {
     async fn known_addresses_are_used_while_dns_does_not_answer() {
         let (tcp, address) = (Tcp::default(), SocketAddr::from(([127, 0, 0, 1], 7001)));
         let late = async move {
-            tokio::time::sleep(Duration::from_secs(5)).await;
+            sleep(Duration::from_secs(5)).await;
             Ok(vec![address])
         };
         let error = tcp.resolve_by("node1:7001", late).await.unwrap_err();
@@ -215,7 +235,7 @@ mod tests {
         let second = async { unreachable!("one lookup per name is enough") };
         assert!(tcp.resolve_by("node1:7001", second).await.is_err());
         // The answer came too late for its caller, but not for the next one.
-        tokio::time::sleep(Duration::from_secs(5)).await;
+        sleep(Duration::from_secs(5)).await;
         let failed = ready(Err(io::ErrorKind::NotFound.into()));
         assert_eq!(tcp.resolve_by("node1:7001", failed).await.unwrap(), [address]);
         assert_eq!(tcp.resolve_by("node1:7001", pending()).await.unwrap(), [address]);

@@ -129,7 +129,7 @@ pub(crate) async fn run<N: Net>(shared: &Shared<N>, link: &PeerLink) {
         on_connection_ended(shared, link, &error);
         tokio::select! {
             biased;
-            () = sleep(pauses.next()) => {}
+            () = sleep(pauses.after(&error)) => {}
             // Connect at once if the members changed, because the address or incarnation may be
             // new.
             changed = changes.changed() => if changed.is_err() { return },

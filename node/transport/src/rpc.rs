@@ -149,7 +149,7 @@ pub(crate) async fn run<N: Net>(shared: &Shared<N>, calls: &Calls) {
             }
             Err(error) => {
                 calls.clear();
-                refuse_for(calls, pauses.next()).await;
+                refuse_for(calls, pauses.after(&error)).await;
                 error
             }
         };

@@ -62,6 +62,7 @@ mod phase;
 pub mod pool;
 mod primary;
 pub mod reads;
+pub mod redial;
 pub mod release;
 pub mod restart;
 pub mod restore;

@@ -1,9 +1,12 @@
 //! Delays between connection attempts: exponential backoff with jitter from a seed.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use pgraft_random::Rng;
 use pgraft_replica::NodeId;
+
+use crate::connection_error::ConnectionError;
 
 /// The backoff state of one peer.
 #[derive(Debug)]
@@ -19,10 +22,21 @@ impl Backoff {
         Backoff { min, max, attempt: 0, rng: Rng::new(seed ^ peer.get().rotate_left(32)) }
     }
 
+    /// Returns the delay after this error. Unanswered [attempts](crate::attempts) have had their
+    /// pauses already.
+    pub(crate) fn after(&mut self, error: &ConnectionError) -> Duration {
+        match error {
+            ConnectionError::Connect { source, .. } if source.kind() == ErrorKind::TimedOut => {
+                self.min
+            }
+            _ => self.next(),
+        }
+    }
+
     /// Returns the next delay: between 50 and 100 % of `min · 2^attempt`, at most `max`. Because of
     /// this jitter, nodes that lost their connections at the same moment do not all reconnect at
     /// once.
-    pub(crate) fn next(&mut self) -> Duration {
+    fn next(&mut self) -> Duration {
         let full = self.min.saturating_mul(1 << self.attempt.min(16)).min(self.max);
         self.attempt = self.attempt.saturating_add(1);
         let half = full / 2;

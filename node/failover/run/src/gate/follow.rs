@@ -8,6 +8,7 @@ use std::time::Duration;
 use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::{DriftNews, Fact, Keeper, News, Served};
+use pgraft_supervisor::redial::Redial;
 use pgraft_supervisor::{Answer, Gate, Input, Phase, Pulse, Wal};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -62,15 +63,39 @@ pub(super) async fn hear_pulses(server: &'static Gateway) {
     }
 }
 
+/// Returns the next message of the primary. Replaces the connection if a new one is quicker.
+async fn next_message(
+    link: &mut Link,
+    redial: Redial,
+    connect: impl AsyncFn() -> Result<Link>,
+) -> Result<FromPrimary> {
+    loop {
+        let replacement = async {
+            sleep(redial.after).await;
+            loop {
+                match connect().await {
+                    Err(Trouble::Passing(_)) => sleep(RETRY).await,
+                    ended => return ended,
+                }
+            }
+        };
+        *link = tokio::select! {
+            biased;
+            message = link.receive() => return message,
+            new = in_time(redial.after + redial.limit, replacement) => new?,
+        };
+    }
+}
+
 async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repeated) -> Result<()> {
-    // After a loss of packets, a new connection works sooner than the old one.
     let is_copy = |it: &Keeper| it.cluster().zip(it.id()).is_some_and(|(it, id)| it.is_copy(id));
-    // No failover waits for a copy, whose pulses can queue up behind the WAL on a slow line.
-    let limit = server.failover_after() * if is_copy(&server.keeper()) { 4 } else { 1 } / 2;
-    let (mut link, _) = in_time(limit, dial(server, from, Purpose::Pulses { epoch })).await?;
+    let redial = || Redial::new(server.failover_after(), is_copy(&server.keeper()));
+    let connect = async || Ok(dial(server, from, Purpose::Pulses { epoch }).await?.0);
+    let mut link = in_time(redial().limit, connect()).await?;
     let mut history = Vec::new();
     loop {
-        match in_time(limit, link.receive()).await? {
+        let limit = redial().after;
+        match next_message(&mut link, redial(), &connect).await? {
             FromPrimary::History(ends) => history = ends,
             FromPrimary::Pulse {
                 sent_ns,
@@ -359,5 +384,35 @@ async fn lead_tool(server: &Gateway, mut tool: UnixStream, parameters: Parameter
     tokio::select! {
         () = server.when(|keeper| keeper.epoch() != epoch) => passing("another one is appointed"),
         _logged_by_the_tool = carry(tool, link, async |_| Passage::Pass, count) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_connection_is_kept_until_a_new_one_is_accepted() {
+        let redial = Redial { after: Duration::from_millis(1), limit: Duration::from_secs(60) };
+        let pair = || <[_; 2]>::from(tokio::io::duplex(64)).map(Link::over);
+        let [mut link, primary] = pair();
+        let primary = Mutex::new(primary);
+        let overtaken = async || {
+            primary.lock().await.send(&FromPrimary::Promoting).await?;
+            pending().await
+        };
+        let message = next_message(&mut link, redial, overtaken).await;
+        assert!(matches!(message, Ok(FromPrimary::Promoting)), "{message:?}");
+
+        let refuses = Cell::new(true);
+        let accepted_later = async || {
+            let [new, mut primary] = pair();
+            primary.send(&FromPrimary::Resigned).await?;
+            if refuses.take() { passing("refused") } else { Ok(new) }
+        };
+        let message = next_message(&mut link, redial, accepted_later).await;
+        assert!(matches!(message, Ok(FromPrimary::Resigned)), "{message:?}");
     }
 }

@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::time::Instant;
 
 use super::peers::Peer;
 use crate::link::Links;
@@ -286,7 +286,29 @@ fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
     socket.set_tcp_user_timeout(Some(LOST_AFTER))?;
     let every = LOST_AFTER / 6;
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(every).with_interval(every))?;
+    limit_backoff(stream);
     Ok(stream.set_nodelay(true)?)
+}
+
+/// TCP doubles its pause after each lost packet, so a connection can stay silent after a gap for as
+/// long as the gap has lasted. To replace a stream of WAL could take even longer: PostgreSQL opens
+/// a new one only at the end of its replay, and from the start of a segment.
+#[expect(unsafe_code, reason = "socket2 lacks this option")]
+fn limit_backoff(stream: &TcpStream) {
+    const TCP_RTO_MAX_MS: libc::c_int = 44;
+    // With few packets on their way, the first six pauses do not grow.
+    let _unknown_in_sandboxes = SockRef::from(stream).set_tcp_thin_linear_timeouts(true);
+    let (socket, lowest_ms) = (stream.as_raw_fd(), 1_000_i32);
+    // SAFETY: the pointer is to a local variable of four bytes, which the call only reads.
+    let _unknown_before_linux_6_15 = unsafe {
+        libc::setsockopt(
+            socket,
+            libc::IPPROTO_TCP,
+            TCP_RTO_MAX_MS,
+            (&raw const lowest_ms).cast(),
+            4,
+        )
+    };
 }
 
 /// Connects to the gate of a registered server. The caller must set a time limit.
@@ -348,11 +370,13 @@ async fn connect(
     round_trip: &Cell<Option<Duration>>,
 ) -> Result<(Link, Peer)> {
     let tls = server.tls();
-    let stream = async {
-        let (addresses, began) = (server.resolver.resolve(&member.gate).await?, Instant::now());
-        TcpStream::connect(&*addresses).await.inspect(|_| round_trip.set(Some(began.elapsed())))
+    let reached = async {
+        let addresses = server.resolver.resolve(&member.gate).await?;
+        server.resolver.reach(&member.gate, &addresses).await
     };
-    let stream = stream.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
+    let reached = reached.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
+    round_trip.set(Some(reached.round_trip));
+    let stream = reached.stream;
     tune(&stream, tls.is_some())?;
     let socket = SockRef::from(&stream).try_clone()?.into();
     let (link, certificate) = match &tls {
