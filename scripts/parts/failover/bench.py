@@ -1,12 +1,13 @@
 """Reads the flags of scripts/bench-failover, installs the programs, runs the parts, and prints the table."""
 
 import argparse
+import functools
 import os
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
-from failover import command, cost, fresh, measure
+from failover import command, cost, fresh, measure, twin
 from failover.client import Failure
 from failover.command import existing, positive, run, some_of
 from failover.measure import Cells
@@ -14,7 +15,7 @@ from failover.products import ROOT, Patroni, Pgraft, Plain, Product, Programs
 from failover.rounds import print_head, print_row, progress
 
 PRODUCTS = ["pgraft", "pgraft-1s", "patroni", "patroni-fastest"]
-PARTS = [*measure.FAULTS, "pgbench", "bulk", "idle", "dirty", "fresh", "load", "memory"]
+PARTS = [*measure.FAULTS, "pgbench", "bulk", "idle", "dirty", "fresh", "load", "memory", "twin"]
 # Patroni raises lower values to these.
 FASTEST = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}
 
@@ -27,7 +28,7 @@ def parse_flags() -> argparse.Namespace:
         parser.add_argument(name, type=kind, default=default, metavar=value, help=text)
 
     flag("--products", some_of(PRODUCTS), ",".join(PRODUCTS), "LIST", "the columns")
-    flag("--parts", some_of(PARTS), ",".join(PARTS), "LIST", "the rows")
+    flag("--parts", some_of(PARTS), ",".join(it for it in PARTS if it != "twin" or os.getuid() == 0), "LIST", "the rows; twin needs root")
     flag("--runs", positive, 100, "N", "how often pgraft gets each fault")
     flag("--patroni-runs", positive, 10, "N", "how often Patroni gets each fault")
     flag("--scale", positive, 16, "N", "the scale of pgbench")
@@ -36,6 +37,9 @@ def parse_flags() -> argparse.Namespace:
     flag("--bulk-mb", positive, 400, "N", "the size of the table in the part bulk")
     flag("--load-seconds", positive, 1200, "N", "the length of the part load")
     flag("--copy-mb", positive, 5000, "N", "the size of the database in the part memory")
+    flag("--disturbances", positive, 200, "N", "the number of disturbances in the part twin")
+    flag("--seed", positive, 1, "N", "chooses these disturbances")
+    parser.add_argument("--only", type=positive, nargs="+", metavar="N", help="repeat only the disturbances with these numbers")
     flag("--bindir", existing, os.environ.get("PGRAFT_BINDIR") or None, "DIR", "use this PostgreSQL, in which pgraft is installed, and do not build it")
     flag("--pgraft", existing, None, "FILE", "use this program pgraft; pgraft-compile must be in its folder")
     flag("--patroni", existing, None, "DIR", "use the Patroni of this virtual environment, and install none")
@@ -59,6 +63,8 @@ def install(flags: argparse.Namespace, home: Path) -> Programs:
     if flags.pgraft:  # The user of the servers may be unable to read the checkout.
         run("cp", flags.pgraft, home / "pgraft")
         run("cp", flags.pgraft.with_name("pgraft-compile"), home)
+    if "twin" in flags.parts and os.getuid() == 0:
+        run("scripts/parts/setup-packages", "ip=iproute2", "nft=nftables", "mkfs.ext4=e2fsprogs")
     if has_patroni:
         # Not the installed etcd: when a frozen leader of Debian 12's version continues, it ends the new primary's lease.
         programs.patroni, programs.etcd = flags.patroni or tool("patroni"), flags.etcd or tool("etcd") / "etcd"
@@ -67,16 +73,20 @@ def install(flags: argparse.Namespace, home: Path) -> Programs:
     return programs
 
 
+def pgraft_of(name: str, flags: argparse.Namespace, programs: Programs) -> Pgraft:
+    variables = {"PGRAFT_FAILOVER_AFTER": "1s"} if name == "pgraft-1s" else {}
+    if flags.unencrypted:
+        variables["PGRAFT_BENCH_UNENCRYPTED"] = "yes"
+    if flags.pgraft:
+        variables["PGRAFT_PROGRAM"] = str(programs.home / "pgraft")
+    return Pgraft(programs, variables)
+
+
 def measure_column(name: str, flags: argparse.Namespace, programs: Programs, delays: list[int], cells: Cells) -> None:
     """Prints the comparisons of one product with plain replication, and adds its other results to `cells`."""
 
     def pgraft() -> Pgraft:
-        variables = {"PGRAFT_FAILOVER_AFTER": "1s"} if name == "pgraft-1s" else {}
-        if flags.unencrypted:
-            variables["PGRAFT_BENCH_UNENCRYPTED"] = "yes"
-        if flags.pgraft:
-            variables["PGRAFT_PROGRAM"] = str(programs.home / "pgraft")
-        return Pgraft(programs, variables)
+        return pgraft_of(name, flags, programs)
 
     def product() -> Product:
         return pgraft() if is_pgraft else Patroni(programs, FASTEST if name == "patroni-fastest" else {})
@@ -120,6 +130,10 @@ def main() -> None:
             for name in flags.products:
                 progress(name)
                 measure_column(name, flags, programs, delays, columns.setdefault(name, {}))
+            # It comes last, because it changes the network. Its goal is for the default of failover_after.
+            if "twin" in flags.parts and "pgraft" in flags.products:
+                numbers = flags.only or range(1, flags.disturbances + 1)
+                twin.measure(functools.partial(pgraft_of, "pgraft", flags), programs, flags.seed, numbers)
         finally:
             print_table(columns)
 

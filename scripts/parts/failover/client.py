@@ -82,15 +82,17 @@ class Commit(NamedTuple):
 
 
 class Writer:
-    """Inserts a row into the new table `numbers` every 10 ms, as long as its `with` lasts.
+    """Inserts a row into the new table `numbers` at an interval, as long as its `with` lasts.
 
     Each connection string gets a thread, which connects only while no other one commits. With a string for each
     server, a frozen server blocks only its thread, and its late answer is still checked.
     """
 
-    def __init__(self, libpq: Libpq, primary: str, connections: list[str]) -> None:
+    def __init__(self, libpq: Libpq, primary: str, connections: list[str], every_s: float = 0.01) -> None:
         libpq.query(primary, "DROP TABLE IF EXISTS numbers; CREATE TABLE numbers (number bigint PRIMARY KEY)")
         self.libpq, self.numbers, self.stopped = libpq, itertools.count(1), threading.Event()
+        self.every_s = every_s
+        self.ended = 0  # sessions
         self.commits: list[Commit] = []
         self.threads = [threading.Thread(target=self.write, args=[one], daemon=True) for one in connections]
 
@@ -106,14 +108,18 @@ class Writer:
     def write(self, connection: str) -> None:
         while not self.stopped.is_set():
             before = len(self.commits)
-            if self.stopped.wait(0.05) or len(self.commits) != before:
+            if self.stopped.wait(5 * self.every_s) or len(self.commits) != before:
                 continue
             with contextlib.suppress(SqlError), self.libpq.connect(connection) as run:
                 while not self.stopped.is_set():
                     number, sent = next(self.numbers), time.monotonic()
-                    run(f"INSERT INTO numbers VALUES ({number})")
+                    try:
+                        run(f"INSERT INTO numbers VALUES ({number})")
+                    except SqlError:
+                        self.ended += 1
+                        break
                     self.commits.append(Commit(time.monotonic(), sent, number))
-                    time.sleep(0.01)
+                    time.sleep(self.every_s)
 
     def next_commit(self) -> float:
         """Waits for the first acknowledgement of a statement that is sent from now on, and returns its time."""

@@ -55,6 +55,10 @@ def freeze(roots: Iterable[int]) -> list[int]:
     return frozen
 
 
+def is_frozen(pid: int) -> bool:
+    return "State:\tT" in Path(f"/proc/{pid}/status").read_text()
+
+
 def kill(roots: Iterable[int]) -> None:
     """Like a power failure: all are suspended first, so that none notices the end of another one."""
     send(freeze(roots), signal.SIGKILL)

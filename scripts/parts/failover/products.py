@@ -5,6 +5,7 @@ import json
 import os
 import pwd
 import random
+import re
 import secrets
 import shutil
 import signal
@@ -34,6 +35,7 @@ class Programs:
     patroni: Path = Path()
     etcd: Path = Path()
     encrypts: bool = True  # the connections between the servers
+    disks: Path | None = None  # Has a folder for each server, with whose group the server runs.
 
 
 class Product(ABC):
@@ -67,6 +69,10 @@ class Product(ABC):
     @abstractmethod
     def client_packets(self) -> list[str]:
         """Conditions of iptables for the packets from and to its clients."""
+
+    @abstractmethod
+    def packets_to(self, server: int) -> str:
+        """The condition of nft for the packets to the ports on which it listens for other servers."""
 
     def switch(self) -> None:
         raise Failure("this cluster has no switchover")
@@ -134,8 +140,8 @@ class Product(ABC):
         self.wait_for_end(server)
 
     @contextlib.contextmanager
-    def frozen(self, server: int) -> Iterator[None]:
-        pids = processes.freeze(self.roots(server))
+    def frozen(self, *servers: int) -> Iterator[None]:
+        pids = processes.freeze(pid for server in servers for pid in self.roots(server))
         try:
             yield
         finally:
@@ -148,6 +154,8 @@ class Pgraft(Product):
     def __init__(self, programs: Programs, variables: dict[str, str]) -> None:
         super().__init__(programs)
         self.environment |= {"PGRAFT_CLUSTER_HOME": str(self.home), "PGRAFT_BINDIR": str(programs.bindir), **variables}
+        if programs.disks:
+            self.environment["PGRAFT_BENCH_DISKS"] = str(programs.disks)
 
     def cluster(self, *words: object) -> str:
         return self.run(ROOT / "scripts/cluster", *words)
@@ -166,6 +174,10 @@ class Pgraft(Product):
 
     def client_packets(self) -> list[str]:
         return [f"--{end} {port}" for port in (self.home / "ports").read_text().split() for end in ("sport", "dport")]
+
+    def packets_to(self, server: int) -> str:
+        ports = re.findall(r'_address = ".*:(\d+)"', (self.folder(server) / "pgraft.toml").read_text())
+        return f"tcp dport {{ {', '.join(ports)} }}"
 
     def status(self) -> Any:
         return json.loads(self.cluster("--pgraft", 1, "failover", "status", "--json"))
@@ -196,9 +208,14 @@ class Other(Product):
         if user.pw_uid == 0:  # PostgreSQL refuses to run as root.
             user = pwd.getpwnam("postgres" if self.attempt("id", "postgres")[0] else "nobody")
             self.as_user = ["setpriv", f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups", "--"]
+        self.home.mkdir(mode=0o700)
+        if programs.disks:
+            for server in SERVERS:
+                self.folder(server).symlink_to(programs.disks / str(server))
         for folder in (self.home, *map(self.folder, SERVERS)):
-            folder.mkdir(mode=0o700)
-            os.chown(folder, user.pw_uid, user.pw_gid)
+            folder.mkdir(exist_ok=True)
+            folder.chmod(0o700)
+            os.chown(folder, user.pw_uid, -1 if programs.disks else user.pw_gid)
         (self.home / "password").touch(mode=0o600)
         (self.home / "password").write_text(f"*:*:*:demo:{self.password}\n")
         self.sslmode = "require" if programs.encrypts else "disable"
@@ -217,6 +234,9 @@ class Other(Product):
     def client_packets(self) -> list[str]:
         return [f"--{end} {self.client_host(server)}" for server in SERVERS for end in ("source", "destination")]
 
+    def packets_to(self, server: int) -> str:
+        return f"ip daddr {self.host(server)}"
+
     def settings(self) -> dict[str, str]:
         """Those of PostgreSQL that both peers share."""
         options = self.environment.get("PGRAFT_POSTGRES_OPTIONS", "").split()
@@ -225,7 +245,8 @@ class Other(Product):
 
     def launch(self, server: int, program: Path, *words: Any) -> None:
         files = self.home / f"node{server}-{program.name}"
-        self.run(ROOT / "scripts/parts/failover/launch", files, self.pgdata(server), *self.as_user, program, *words)
+        as_user = (re.sub("(?<=--regid=).*", str(self.folder(server).stat().st_gid), it) for it in self.as_user)
+        self.run(ROOT / "scripts/parts/failover/launch", files, self.pgdata(server), *as_user, program, *words)
 
 
 class Plain(Other):
