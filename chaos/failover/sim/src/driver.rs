@@ -5,12 +5,15 @@ mod archive;
 mod damage;
 mod duties;
 mod eras;
+mod follow;
 mod gate;
 mod jobs;
+mod lead;
 mod pool;
 mod reads;
 mod refill;
 mod settings;
+mod timed;
 
 use std::collections::BTreeMap;
 
@@ -30,6 +33,7 @@ use crate::network::{LOG, Message};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 use crate::sites;
+use crate::world::connections::Purpose;
 use crate::world::{Transition, World};
 
 const FOUNDER: ServerId = 0;
@@ -70,6 +74,9 @@ pub(crate) struct Driver {
     /// The part in a take-over with which this process has started.
     transition: Option<(Generation, Transition)>,
     is_readable: bool,
+    /// These two matter only on a busy day.
+    pulses: follow::Dial,
+    timed: timed::Timed,
 }
 
 impl Process for Driver {
@@ -99,15 +106,23 @@ impl Process for Driver {
         }
         self.advance_storing(world);
         self.advance_work(world);
-        self.commit(world);
+        if world.is_busy {
+            self.pass_time(world);
+        } else {
+            self.commit(world);
+        }
         self.borrow(world);
         self.tend_pool(world);
         let is_due = self.next_pulse_ms <= self.now_ms;
         self.send_sign(world, is_due);
         if is_due {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
-            self.probe(world);
-            self.watch_replay(world);
+            let defects = world.server(self.id).defect.into_iter().collect();
+            self.compare(world, DriftNews::Own(defects, true));
+            if !world.is_busy {
+                self.probe(world);
+                self.watch_replay(world);
+            }
             self.report_forks(world);
             self.work_beside(world);
             self.send_pulses(world);
@@ -191,10 +206,6 @@ impl Driver {
     }
 
     fn probe(&mut self, world: &mut World) {
-        self.compare(
-            world,
-            DriftNews::Own(world.server(self.id).defect.into_iter().collect(), true),
-        );
         let probes = if world.server(self.id).postgres_hangs {
             &[Probe::Disk, Probe::Tables][..]
         } else {
@@ -266,7 +277,8 @@ impl Driver {
         cancel.into_iter().for_each(|id| self.cancel_work(world, id));
         if let Some(notes) = store {
             let is_early = world.bug == Some(PlantedBug::JobBeforeNotes);
-            let longest_ms = if is_early || world.one_in(40) { 1_000 } else { 0 };
+            let longest_ms =
+                if is_early || (world.one_in(40) && !world.is_busy) { 1_000 } else { 0 };
             self.storing = Some((notes, self.now_ms + world.draw(0..=longest_ms)));
             if is_early {
                 self.tell(world, Event::Stored(Ok(())));
@@ -277,7 +289,8 @@ impl Driver {
 
     /// A write that fails may have reached the disk.
     fn advance_storing(&mut self, world: &mut World) {
-        let Some((mut notes, _)) = self.storing.take_if(|(_, due_ms)| *due_ms <= self.now_ms)
+        let Some((mut notes, _)) =
+            self.storing.take_if(|(_, due_ms)| world.has_synced(self.id, *due_ms))
         else {
             return;
         };
@@ -305,6 +318,7 @@ impl Driver {
         let (id, had_lease, bug) = (self.id, world.has_lease(self.id), world.bug);
         if world.server(id).gate != gate {
             world.note(format_args!("the gate of server {id} is {gate:?}"));
+            world.hang_up(id, Purpose::Wal);
         }
         let server = world.server_mut(id);
         let open_until_ms = self.now_ms + u64::from(lease_ms);

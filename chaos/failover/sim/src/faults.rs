@@ -261,7 +261,7 @@ fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
     }
 }
 
-fn crash(sim: &mut Sim<'_>, world: &mut World, id: ServerId) {
+pub(crate) fn crash(sim: &mut Sim<'_>, world: &mut World, id: ServerId) {
     sim.crash(address(id));
     world.server_mut(id).is_down = true;
     world.stop_postgres(id);

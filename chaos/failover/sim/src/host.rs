@@ -43,7 +43,10 @@ pub(crate) async fn serve(
             inbox.extend(world.mail.receive(id, usize::from_le_bytes(number)));
         }
         process.tick(world, inbox);
-        for (to, number) in world.mail.outbox.drain(..) {
+        for (to, number) in std::mem::take(&mut world.mail.outbox) {
+            if world.loses_packets(id, to) {
+                continue;
+            }
             socket.try_send_to(&number.to_le_bytes(), (address(to), PORT))?;
         }
     }

@@ -10,6 +10,9 @@
 //! good. Unlike the models `failover-*`, the simulation has real durations, clocks that run at
 //! different speeds, and the whole life of each server.
 //!
+//! On a *busy day*, replay, disks and links take time, and pulses and WAL use connections. One
+//! [`Disturbance`] after another hits a healthy cluster, and `promise` checks what each one costs.
+//!
 //! These hosts have only one Raft log. So each run with an operator is followed by one of
 //! `founding`, in which several clusters can begin.
 //!
@@ -18,16 +21,19 @@
 //! - The jobs and the gate are models. Only the tests on real servers run the shipped ones.
 //! - One host stands for the Raft log of all nodes, including the witness of two servers. It can
 //!   be unavailable, late or cut off from a server at any time.
-//! - Messages are datagrams, which can overtake each other. Like data on a connection, they reach
-//!   only the process that ran when they were sent.
+//! - Most messages are datagrams, which can overtake each other. Like data on a connection, they
+//!   reach only the process that ran when they were sent.
 //! - Every record is flushed, and a restored server always notices that it is blank.
 //! - After a take-over, the replaced site has no log, although its primary can go on.
 //! - Only the runs with an operator have an archive. No rewind waits for it, and the work of an
 //!   abandoned server is left out.
+//! - On a busy day, clocks are exact, servers are near, and the log needs no time for an election.
+//!   Pulses do not queue up behind WAL. A position counts records, so no limit in bytes is reached.
 //! - A delayed standby never replays, and the target of a restore is always a position.
 
 #![warn(missing_docs)]
 
+mod disturbance;
 mod driver;
 mod faults;
 mod founding;
@@ -39,14 +45,16 @@ mod network;
 mod operator;
 mod outcome;
 mod planted_bug;
+mod promise;
 mod restart;
 mod simulation;
 mod sites;
 mod world;
 
+pub use disturbance::Disturbance;
 pub use founding::run_founding;
 pub use injection::{Injection, Request};
 pub use outcome::{Event, Outcome, Property};
 pub use planted_bug::PlantedBug;
-pub use simulation::{run, run_aimed};
-pub use world::FIRST_SEED_WITH_SITES;
+pub use simulation::{run, run_aimed, run_disturbed};
+pub use world::{FIRST_BUSY_SEED, FIRST_SEED_WITH_SITES};

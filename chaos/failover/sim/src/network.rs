@@ -23,6 +23,14 @@ pub(crate) struct State {
     pub(crate) plan: Plan,
 }
 
+/// The report of a WAL receiver.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Progress {
+    pub(crate) written: u64,
+    pub(crate) flushed: Position,
+    pub(crate) applied: u64,
+}
+
 #[derive(Debug)]
 pub(crate) enum Message {
     Command(Command),
@@ -60,6 +68,8 @@ pub(crate) enum Message {
         epoch: u64,
         position: Position,
     },
+    /// Replaces `Flushed` on a busy day.
+    Progress(Progress),
     /// `loan` stands for the connection.
     Ask {
         epoch: u64,

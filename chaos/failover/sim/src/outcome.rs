@@ -54,6 +54,18 @@ pub enum Property {
     GoalHolds,
     /// Whoever follows the status gets a primary, with all commits that could be saved.
     AdviceWorks,
+    /// A disturbance of three quarters of `failover_after` causes no failover, restart or copy.
+    ShortIsHarmless,
+    /// A working primary is given up only for a server that can do better, and commits continue
+    /// within two seconds after a disturbance.
+    PrimaryKept,
+    /// A planned change waits for the standbys while the primary still serves, or is refused.
+    ChecksFirst,
+    /// No server is stopped or copied while it progresses or waits for its disk, unless it is a
+    /// primary that working servers can replace.
+    SlowIsNotStuck,
+    /// A primary that is dead or hangs is replaced within a second after its time is over.
+    FastFailover,
     /// No code panics.
     NoPanic,
 }
@@ -83,6 +95,11 @@ impl fmt::Display for Property {
             Property::RestoreComplete => "a restore finds each commit that exists",
             Property::GoalHolds => "after a success, the goal holds",
             Property::AdviceWorks => "the advice of the status leads to a primary",
+            Property::ShortIsHarmless => "a short disturbance ends no session",
+            Property::PrimaryKept => "a working primary is given up only for a better one",
+            Property::ChecksFirst => "a planned change checks first",
+            Property::SlowIsNotStuck => "slow is not stuck",
+            Property::FastFailover => "a dead or hung primary is replaced in time",
             Property::NoPanic => "no code panics",
         })
     }
@@ -135,6 +152,8 @@ pub enum Event {
     LastingFault,
     /// A cluster with two sites has survived a cut, and has moved there and back.
     Drill,
+    /// Something has disturbed a busy day.
+    Disturbance,
     /// The simulated operator has sent a command.
     Command,
     /// So many disks were lost that the cluster rightly waits for an operator.
@@ -143,7 +162,7 @@ pub enum Event {
 
 impl Event {
     /// Each event, and its name in the plural.
-    pub const ALL: [(Event, &'static str); 24] = [
+    pub const ALL: [(Event, &'static str); 25] = [
         (Event::Acknowledgement, "acknowledgements"),
         (Event::Takeover, "takeovers"),
         (Event::Switchover, "switchovers"),
@@ -166,6 +185,7 @@ impl Event {
         (Event::Undo, "returns to a former database"),
         (Event::LastingFault, "lasting faults"),
         (Event::Drill, "drills with two sites"),
+        (Event::Disturbance, "disturbances of a busy day"),
         (Event::Command, "commands of the operator"),
         (Event::OperatorNeeded, "runs that lost too many disks to recover"),
     ];

@@ -1,5 +1,6 @@
 //! One run: first the faults, then the recovery.
 
+mod busy;
 mod damage;
 mod drill;
 mod operated;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use pgraft_failover::{Cluster, Command, Era, Kind, Loss, Step, Target};
 use turmoil::Sim;
 
+use crate::disturbance::Disturbance;
 use crate::driver::Driver;
 use crate::faults::{Faults, LATENCY_MAX};
 use crate::host::{TICK_MS, address, serve};
@@ -48,6 +50,14 @@ pub fn run_aimed(
     run_in(world, seed)
 }
 
+/// Like [`run`] with the seed of a busy day, but with only the hardest case of one kind.
+pub fn run_disturbed(seed: u64, bug: Option<PlantedBug>, kind: Disturbance) -> Outcome {
+    let mut world = World::new(seed, bug);
+    assert!(world.is_busy, "{seed} is not the seed of a busy day");
+    world.day.only = Some(kind);
+    run_in(world, seed)
+}
+
 fn run_in(world: World, seed: u64) -> Outcome {
     let shared = Rc::new(RefCell::new(world));
     let result = catch_unwind(AssertUnwindSafe(|| simulate(seed, &shared)));
@@ -62,7 +72,9 @@ fn run_in(world: World, seed: u64) -> Outcome {
 
 fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
     let (mut sim, mut faults) = (hosts(seed, shared), Faults::default());
-    if shared.borrow().has_operator {
+    if shared.borrow().is_busy {
+        return busy::run(&mut sim, shared);
+    } else if shared.borrow().has_operator {
         operated::run(&mut sim, shared)?;
         crate::founding::simulate(&mut shared.borrow_mut());
         return Ok(());

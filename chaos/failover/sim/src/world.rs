@@ -2,10 +2,12 @@
 
 pub(crate) mod archive;
 mod checker;
+pub(crate) mod connections;
 mod discards;
 mod files;
 mod followers;
 mod nodes;
+pub(crate) mod pace;
 mod restores;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +27,7 @@ use self::checker::Checker;
 pub(crate) use self::files::{Files, Stage};
 pub(crate) use self::followers::{Change, last, subscription};
 pub(crate) use self::nodes::{Transition, WITNESS};
+use crate::disturbance::FAILOVER_AFTER_MS;
 use crate::injection::{Injection, Lasting, Request};
 use crate::limits::Limits;
 use crate::network::{Mail, State};
@@ -34,6 +37,8 @@ use crate::planted_bug::PlantedBug;
 /// From this seed on, each fourth run has two sites. The next has damaged files, and the third
 /// has an operator.
 pub const FIRST_SEED_WITH_SITES: u64 = 1_000;
+/// From this seed on, each eighth run is a busy day.
+pub const FIRST_BUSY_SEED: u64 = 1_007;
 /// The number of servers at each site.
 pub(crate) const SITE_SERVERS: u64 = 3;
 
@@ -99,6 +104,7 @@ pub(crate) struct Server {
     pub(crate) needs: Limits,
     pub(crate) failover_after_ms: u32,
     clock_speed: u64,
+    pub(crate) pace: pace::Pace,
     // The others matter only in runs with an operator.
     pub(crate) site: &'static str,
     /// Whether it has crashed, and whether it is not added yet or gone for good.
@@ -126,6 +132,8 @@ pub(crate) struct World {
     pub(crate) has_sites: bool,
     pub(crate) has_moves: bool,
     pub(crate) has_damage: bool,
+    pub(crate) is_busy: bool,
+    pub(crate) day: pace::Day,
     /// Whether jobs and writes fail at random.
     pub(crate) has_faults: bool,
     /// What happens to the job with this place in [`Outcome::jobs`].
@@ -167,13 +175,16 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64, bug: Option<PlantedBug>) -> World {
         let has_sites = seed >= FIRST_SEED_WITH_SITES && seed.is_multiple_of(4);
+        let is_busy = seed >= FIRST_BUSY_SEED && seed % 8 == FIRST_BUSY_SEED % 8;
         let mut world = World {
             now_ms: 0,
             bug,
             has_sites,
             has_moves: has_sites && !seed.is_multiple_of(3),
             has_damage: seed >= FIRST_SEED_WITH_SITES && seed % 4 == 1,
-            has_faults: true,
+            is_busy,
+            day: pace::Day::default(),
+            has_faults: !is_busy,
             aim: None,
             servers: Vec::new(),
             frozen: BTreeSet::new(),
@@ -198,16 +209,17 @@ impl World {
             outcome: Outcome::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
         };
-        world.ticks_per_commit = world.pick(&[5, 10, 50]);
+        world.ticks_per_commit = world.pick(&[5, 10, if is_busy { 20 } else { 50 }]);
         let count = if world.has_sites { 2 * SITE_SERVERS } else { world.pick(&[2, 3, 3, 5]) };
         let layout = if world.has_operator { world.pick(&LAYOUTS) } else { "" };
         let count = if world.has_operator { layout.len() as u64 } else { count };
         for id in 0..if world.has_damage { 3 } else { count } {
-            let clock_speed = world.pick(&CLOCK_SPEEDS);
-            let failover_after_ms = world.pick(&[1_000, 1_000, 2_000]);
+            let clock_speed = if is_busy { 1_000 } else { world.pick(&CLOCK_SPEEDS) };
+            let failover_after_ms =
+                if is_busy { FAILOVER_AFTER_MS } else { world.pick(&[1_000, 1_000, 2_000]) };
             let replayed = world.one_in(4).then_some(0);
             let has_archive = world.one_in(3);
-            let defect = (seed % 4 == 3 && world.one_in(2)).then_some(1);
+            let defect = (seed % 4 == 3 && !is_busy && world.one_in(2)).then_some(1);
             world.servers.push(Server {
                 has_archive,
                 defect,
@@ -283,7 +295,9 @@ impl World {
     }
 
     pub(crate) fn stop_postgres(&mut self, id: ServerId) {
+        self.close_connections(id);
         let server = self.server_mut(id);
+        server.pace.has_frozen_receiver = false;
         (server.gate, server.open_until_ms, server.fresh_until_ms) = (Gate::Closed, 0, 0);
         server.replayed = server.replayed.map(|_| 0);
         server.status = pgraft_run_types::control::Server::default();

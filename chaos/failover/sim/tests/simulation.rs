@@ -27,7 +27,7 @@ fn the_protocol_is_safe_and_recovers() {
     // Each change of the keeper moves the rare events to other seeds.
     for (event, name) in Event::ALL {
         while !happened.contains(&event)
-            && ![Event::OperatorNeeded, Event::Command].contains(&event)
+            && ![Event::OperatorNeeded, Event::Command, Event::Disturbance].contains(&event)
         {
             happened.extend(checked(further.next().unwrap_or_else(|| panic!("no {name}"))));
         }

@@ -9,10 +9,11 @@ use super::{Driver, NS_PER_MS};
 use crate::injection::Lasting;
 use crate::network::{LOG, Message, State};
 use crate::planted_bug::PlantedBug;
+use crate::world::connections::Purpose;
 use crate::world::{Change, World};
 
 /// The most records in one message, so that catching up takes time.
-const RECORDS_MAX: usize = 8;
+pub(super) const RECORDS_MAX: usize = 8;
 
 impl Driver {
     pub(super) fn on_message(&mut self, world: &mut World, from: ServerId, message: Message) {
@@ -68,6 +69,7 @@ impl Driver {
                 self.step(world, Input::Flushed(from, position));
                 self.feed_others(world, epoch, from);
             }
+            Message::Progress(progress) => self.on_progress(world, from, progress),
             Message::Ask { epoch, loan, ask } if gate == (Gate::Lead { epoch }) => {
                 self.on_ask(world, from, loan, ask);
             }
@@ -135,14 +137,16 @@ impl Driver {
             let is_intact =
                 self.keeper.is_intact() == Some(true) && world.bug != Some(PlantedBug::NeverIntact);
             let is_blank = self.keeper.is_blank();
-            world.mail.send(
-                self.id,
-                from,
-                Message::Answer { answer, is_intact, is_blank, sent_ms },
-            );
+            let answer = Message::Answer { answer, is_intact, is_blank, sent_ms };
+            match world.connection(self.id, Purpose::Pulses) {
+                Some(connection) => connection.to_primary.push(answer),
+                None => world.mail.send(self.id, from, answer),
+            }
         }
         // The WAL receiver has its own connection, and asks for WAL without an answer, too.
-        if let Gate::Follow { primary, epoch } = world.server(self.id).gate {
+        if let Gate::Follow { primary, epoch } = world.server(self.id).gate
+            && !world.is_busy
+        {
             let position = world.data(self.id).end();
             world.mail.send(self.id, primary, Message::Flushed { epoch, position });
         }
@@ -169,11 +173,20 @@ impl Driver {
         }
     }
 
-    fn send_wal(&self, world: &mut World, epoch: u64, to: ServerId, after: Position) {
+    pub(super) fn sendable(
+        &self,
+        world: &World,
+        to: ServerId,
+        after: Position,
+        count_max: usize,
+    ) -> Vec<Record> {
         let may_send = |lsn: &u64| self.keeper.supervisor().iter().all(|it| it.may_send(to, *lsn));
-        let allowed = (after.lsn + 1..).take(RECORDS_MAX).take_while(may_send).count();
-        let records = world.data(self.id).after(after).iter().take(allowed);
-        let records: Vec<Record> = records.copied().collect();
+        let allowed = (after.lsn + 1..).take(count_max).take_while(may_send).count();
+        world.data(self.id).after(after).iter().take(allowed).copied().collect()
+    }
+
+    fn send_wal(&self, world: &mut World, epoch: u64, to: ServerId, after: Position) {
+        let records = self.sendable(world, to, after, RECORDS_MAX);
         let is_barren = world.server(self.id).lasting == Some(Lasting::Barren);
         if !records.is_empty() && self.postgres.is_some() && !is_barren {
             world.mail.send(self.id, to, Message::Wal { epoch, after, records });
@@ -181,7 +194,12 @@ impl Driver {
     }
 
     /// Returns whether the WAL has grown.
-    fn receive_wal(&self, world: &mut World, mut after: Position, records: &[Record]) -> bool {
+    pub(super) fn receive_wal(
+        &self,
+        world: &mut World,
+        mut after: Position,
+        records: &[Record],
+    ) -> bool {
         let before = world.data(self.id).end();
         for record in records {
             if world.data(self.id).end() == after {
@@ -203,7 +221,15 @@ impl Driver {
                 serves,
                 limits,
             };
-            world.mail.send(self.id, to, pulse);
+            self.send_as_pulse(world, to, pulse);
+        }
+    }
+
+    fn send_as_pulse(&self, world: &mut World, to: ServerId, message: Message) {
+        if !world.is_busy {
+            world.mail.send(self.id, to, message);
+        } else if let Some(connection) = world.served(self.id, to, Purpose::Pulses) {
+            connection.to_standby.push(message);
         }
     }
 
@@ -221,7 +247,7 @@ impl Driver {
             sign.filter(|it| is_new || (is_due && matches!(it, Input::Promoting(_))))
         {
             for to in world.ids().filter(|to| *to != self.id) {
-                world.mail.send(self.id, to, Message::Sign(sign.clone()));
+                self.send_as_pulse(world, to, Message::Sign(sign.clone()));
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::world::{Change, Files, Version, World};
 /// A job fails if the primary does not answer in this time.
 const FETCH_MS: u64 = 1_500;
 /// The driver reports a step that hangs after this time.
-const STUCK_MS: u64 = 10_000;
+pub(super) const STUCK_MS: u64 = 10_000;
 
 /// The first replay of a new database can be long.
 const SLOW_START_MS: u64 = 80_000;
@@ -40,12 +40,13 @@ pub(super) struct Work {
 impl Driver {
     pub(super) fn begin_work(&mut self, world: &mut World, id: JobId, job: Job) {
         world.note(format_args!("server {} begins {job:?}", self.id));
+        world.check_remedy(self.id, job, self.timed.promoted_in);
         let slow_one_in = match job {
             Job::Stop(_) if self.keeper.leads() => 2,
             Job::Promote(_) | Job::Checkpoint | Job::Prepare | Job::Drain | Job::Rewind(_) => 8,
             _ => 30,
         };
-        let longest_ms = if world.one_in(slow_one_in) { 1_500 } else { 15 };
+        let longest_ms = if world.one_in(slow_one_in) && !world.is_busy { 1_500 } else { 15 };
         let (since_ms, mut due_ms) = (self.now_ms, self.now_ms + world.draw(0..=longest_ms));
         let founds = self
             .keeper
@@ -114,6 +115,10 @@ impl Driver {
 
     pub(super) fn advance_work(&mut self, world: &mut World) {
         let Some(place) = self.work.iter().position(|it| it.due_ms <= self.now_ms) else { return };
+        if world.is_busy && self.is_held_up(world, self.work[place].job, self.work[place].since_ms)
+        {
+            return;
+        }
         let (work, server) = (&mut self.work[place], world.server(self.id));
         let age_ms = self.now_ms - work.since_ms;
         let hangs =
@@ -156,6 +161,9 @@ impl Driver {
 
     fn perform(&mut self, world: &mut World, id: JobId, job: Job, source: Option<Data>) -> Outcome {
         let is_rare = world.has_faults && world.one_in(20);
+        if world.is_busy {
+            self.perform_in_time(world, job);
+        }
         if let Job::Configure(Mode::Standby | Mode::Archive) | Job::Promote(_) | Job::Abandon = job
         {
             self.stop_followers(world);
@@ -271,6 +279,7 @@ impl Driver {
     pub(super) fn end_postgres(&mut self, world: &mut World) {
         (self.postgres, self.is_checkpointed, self.standbys, self.borrowing) = Default::default();
         let server = world.server_mut(self.id);
+        (self.timed, server.pace.has_frozen_receiver) = Default::default();
         (server.replayed, server.open_until_ms) = (server.replayed.and(Some(0)), 0);
     }
 

@@ -29,7 +29,7 @@ impl Driver {
         else {
             return;
         };
-        if !server.postgres_hangs && !world.one_in(3) {
+        if !world.is_busy && !server.postgres_hangs && !world.one_in(3) {
             lsn = world.data(self.id).end().lsn;
             world.server_mut(self.id).replayed = Some(lsn);
         }

@@ -58,7 +58,8 @@ impl Driver {
     }
 
     pub(super) fn rewind(&self, world: &mut World, source: Option<(Data, bool)>) -> Outcome {
-        let (loses_wal, is_broken, bug) = (world.one_in(8), world.one_in(2), world.bug);
+        let (loses_wal, is_broken, bug) =
+            (world.one_in(8) && !world.is_busy, world.one_in(2), world.bug);
         let server = world.server_mut(self.id);
         let (files, failure) =
             (&mut server.files, |it| Outcome::NotRewound(it, "error".to_owned()));

@@ -118,6 +118,9 @@ impl World {
     }
 
     pub(crate) fn has_log(&self, id: ServerId) -> bool {
+        if self.is_busy {
+            return self.has_working_nodes(id);
+        }
         let voting = self.nodes_of(id).filter(|it| it.votes);
         let has_majority =
             || 2 * voting.clone().filter(|it| it.is_reached).count() > voting.count();

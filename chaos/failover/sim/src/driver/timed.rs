@@ -1,0 +1,160 @@
+//! On a busy day: a PostgreSQL whose replay and disk take time, and what the duties see of it.
+
+use pgraft_supervisor::keeper::{Event, Fact, Job, News, Stop};
+use pgraft_supervisor::{Gate, PROBE_MS, Probe};
+
+use super::Driver;
+use super::follow::Receiver;
+use super::jobs::STUCK_MS;
+use crate::injection::Request;
+use crate::world::World;
+use crate::world::pace::STALLED;
+
+/// The records that an undisturbed replay applies in one tick.
+const REPLAY_RECORDS: u64 = 8;
+/// How often `ReadWal` looks at the replay.
+const REPLAY_POLL_MS: u64 = 200;
+const SECOND_MS: u64 = 1_000;
+/// A fast shutdown becomes an immediate one after this time, and that sends SIGKILL after the next.
+const FAST_STOP_MS: u64 = 60_000;
+const SIGKILL_MS: u64 = 5_000;
+
+/// What ends with the process of PostgreSQL.
+#[derive(Default)]
+pub(super) struct Timed {
+    pub(super) receiver: Receiver,
+    /// The epoch in which it was promoted.
+    pub(super) promoted_in: Option<u64>,
+    /// Since when a commit and the probe wait for the disk, and the replay works on its record.
+    pub(super) commit_ms: Option<u64>,
+    probe_ms: Option<u64>,
+    record_ms: u64,
+    /// Where the duty and `ReadWal` have last seen the replay.
+    watched: u64,
+    polled: u64,
+    /// Whether WAL has arrived on a lasting stream, or a connection has failed, since that look.
+    pub(super) is_excused: bool,
+}
+
+impl Driver {
+    pub(super) fn pass_time(&mut self, world: &mut World) {
+        self.hear_pulses(world);
+        if self.postgres.is_some() && !world.server(self.id).postgres_hangs {
+            if self.timed.promoted_in.is_some() {
+                self.serve_clients(world);
+                world.server_mut(self.id).pace.replayed = world.data(self.id).end().lsn;
+            } else {
+                self.run_receiver(world);
+                self.replay(world);
+                let server = world.server_mut(self.id);
+                server.replayed = server.replayed.and(Some(server.pace.replayed));
+            }
+        }
+        self.serve_standbys(world);
+        if self.postgres.is_some() {
+            self.probe_disk(world);
+            if !world.server(self.id).postgres_hangs {
+                self.probe_postgres(world);
+                self.look_at_replay(world);
+            }
+        }
+        let mut writes = self.timed.probe_ms.iter().chain(self.storing.iter().map(|it| &it.1));
+        if self.is_every(SECOND_MS) && writes.any(|since_ms| since_ms + STUCK_MS < self.now_ms) {
+            self.tell(world, Event::Learned(News::Stuck("a write hangs".to_owned())));
+        }
+    }
+
+    /// Each server has its own rhythm.
+    fn is_every(&self, ms: u64) -> bool {
+        (self.now_ms + self.id * 370).is_multiple_of(ms)
+    }
+
+    fn replay(&mut self, world: &mut World) {
+        let (pace, end) = (world.pace(self.id), world.data(self.id).end().lsn);
+        if pace.replayed == end || pace.sync_ms == STALLED || self.keeper.is_stopping() {
+            self.timed.record_ms = self.now_ms;
+        } else if self.timed.record_ms + pace.replay_ms <= self.now_ms {
+            let next = end.min(pace.replayed + if pace.replay_ms > 0 { 1 } else { REPLAY_RECORDS });
+            if pace.lacks_folder_at.is_some_and(|lsn| lsn <= next) {
+                if self.keeper.has_failed_to_start() {
+                    self.see(world, Fact::ReplayFailed);
+                }
+                return self.on_request(world, Request::CrashOfPostgres);
+            }
+            (world.server_mut(self.id).pace.replayed, self.timed.record_ms) = (next, self.now_ms);
+        }
+    }
+
+    fn probe_disk(&mut self, world: &mut World) {
+        if self.is_every(SECOND_MS) && self.keeper.leads() {
+            self.timed.probe_ms.get_or_insert(self.now_ms);
+            // The tables have no disk of their own.
+            self.see(world, Fact::Answered(Probe::Tables));
+        }
+        if self.timed.probe_ms.take_if(|it| world.has_synced(self.id, *it)).is_some() {
+            self.see(world, Fact::Answered(Probe::Disk));
+        }
+    }
+
+    fn probe_postgres(&mut self, world: &mut World) {
+        if self.is_every(PROBE_MS.into()) && self.keeper.gate() != Gate::Closed {
+            self.see(world, Fact::Answered(Probe::Postmaster));
+            self.see(world, Fact::Answered(Probe::Fork));
+        }
+        if self.is_every(SECOND_MS / 10) && self.keeper.leads() {
+            self.see(world, Fact::Answered(Probe::Counter));
+        }
+    }
+
+    /// The model of `duties/replay.rs`, and of the wait in `read_wal`.
+    fn look_at_replay(&mut self, world: &mut World) {
+        let (lsn, data) = (world.pace(self.id).replayed, world.data(self.id));
+        let Some(replayed) = data.prefix(lsn).filter(|_| self.timed.promoted_in.is_none()) else {
+            return;
+        };
+        let (has_record, mut is_unexcused) = (lsn < data.end().lsn, false);
+        if self.is_every(SECOND_MS) {
+            self.see(world, Fact::Reached(replayed.end));
+            let end = self.keeper.primary_end().unwrap_or_default();
+            let awaits = std::mem::take(&mut self.timed.is_excused) || self.keeper.flushed() >= end;
+            let stands = std::mem::replace(&mut self.timed.watched, lsn) == lsn;
+            is_unexcused = stands && lsn < end.lsn && self.keeper.followed().is_some() && !awaits;
+        }
+        if self.is_every(REPLAY_POLL_MS) && self.keeper.job() == Some(Job::ReadWal) {
+            let stands = std::mem::replace(&mut self.timed.polled, lsn) == lsn;
+            is_unexcused = stands && !matches!(self.timed.receiver, Receiver::Waiting(_));
+        }
+        if is_unexcused && !has_record {
+            self.see(world, Fact::Starved(lsn));
+        }
+    }
+
+    /// Whether a job still waits for PostgreSQL or for the disk.
+    pub(super) fn is_held_up(&self, world: &mut World, job: Job, since_ms: u64) -> bool {
+        let is_frozen = world.pace(self.id).has_frozen_receiver;
+        match job {
+            Job::Admit | Job::Consult | Job::Drain | Job::FindArchive => false,
+            Job::ReadWal | Job::Stop(_) if self.keeper.job().is_none() => false,
+            Job::ReadWal => !matches!(self.timed.receiver, Receiver::Waiting(_)),
+            _ if !world.has_synced(self.id, since_ms) => true,
+            Job::Stop(Stop::Immediate) => is_frozen && self.now_ms < since_ms + SIGKILL_MS,
+            Job::Stop(_) if is_frozen => self.now_ms < since_ms + FAST_STOP_MS + SIGKILL_MS,
+            Job::Stop(_) => !self.has_sent_all(world),
+            _ => false,
+        }
+    }
+
+    /// What a job does besides its effects in all runs.
+    pub(super) fn perform_in_time(&mut self, world: &mut World, job: Job) {
+        match job {
+            Job::Start(_) => {
+                let restartpoint = world.pace(self.id).replayed.min(world.data(self.id).end().lsn);
+                world.server_mut(self.id).pace.replayed = world.segment_start(restartpoint.max(1));
+            }
+            Job::Promote(_) => self.timed.promoted_in = Some(self.keeper.epoch()),
+            Job::Prepare => self.switch_wal(world),
+            Job::Measure(_) => world.server_mut(self.id).pace.lacks_folder_at = None,
+            _ => {}
+        }
+    }
+}

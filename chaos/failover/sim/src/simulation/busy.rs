@@ -1,0 +1,185 @@
+//! A busy day: one disturbance after another hits a healthy cluster, and at last several at once.
+
+use std::cell::RefCell;
+
+use pgraft_failover::Command;
+use turmoil::Sim;
+
+use super::{RECOVERY_MS_MAX, step};
+use crate::disturbance::{Disturbance, Episode};
+use crate::host::{TICK_MS, address};
+use crate::injection::Request;
+use crate::log;
+use crate::outcome::{Event, Property};
+use crate::world::World;
+use crate::world::connections::{Purpose, Stage};
+use crate::world::pace::STALLED;
+
+const EPISODES: u32 = 3;
+const OVERLAPPING: u32 = 5;
+/// A late reaction within this time still belongs to its disturbance.
+const CALM_MS: u64 = 2_500;
+
+struct Run<'a, 'b> {
+    sim: &'a mut Sim<'b>,
+    shared: &'a RefCell<World>,
+}
+
+pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
+    let mut run = Run { sim, shared };
+    run.recover()?;
+    let only = shared.borrow().day.only;
+    if let Some(kind) = only {
+        let episode = Episode::hardest(&mut shared.borrow_mut(), kind);
+        return run.disturb(episode);
+    }
+    for _ in 0..EPISODES {
+        let episode = Episode::draw(&mut shared.borrow_mut());
+        run.disturb(episode)?;
+        if !shared.borrow().outcome.violations.is_empty() {
+            return Ok(());
+        }
+    }
+    run.overlap()
+}
+
+impl Run<'_, '_> {
+    fn pass(&mut self, ms: u64) -> turmoil::Result {
+        for _ in 0..ms / TICK_MS {
+            step(self.sim, self.shared)?;
+            self.shared.borrow_mut().check_service();
+        }
+        Ok(())
+    }
+
+    fn pass_up_to(&mut self, ms: u64) -> turmoil::Result {
+        let ms = self.shared.borrow_mut().draw(0..=ms);
+        self.pass(ms)
+    }
+
+    fn recover(&mut self) -> turmoil::Result {
+        for _ in 0..RECOVERY_MS_MAX / TICK_MS {
+            self.pass(TICK_MS)?;
+            if self.shared.borrow().is_healthy() {
+                return self.pass(CALM_MS);
+            }
+        }
+        let how = format!("the machine has {:?}", self.shared.borrow().cluster());
+        self.shared.borrow_mut().violate(Property::Progress, &how);
+        Ok(())
+    }
+
+    fn disturb(&mut self, episode: Episode) -> turmoil::Result {
+        self.hold_replay(&episode, true);
+        self.pass_up_to(if episode.backlog.is_some() { 4_000 } else { 1_000 })?;
+        self.shared.borrow_mut().promise(Some(episode.clone()));
+        self.set(&episode, true);
+        let backlog_ms = episode.backlog.as_ref().map_or(0, |it| it.lasts_ms);
+        let first_ms = backlog_ms.min(episode.lasts_ms);
+        self.pass(first_ms)?;
+        self.hold_replay(&episode, first_ms < backlog_ms);
+        self.pass(episode.lasts_ms - first_ms)?;
+        if self.shared.borrow().servers.iter().any(|it| it.pace.has_frozen_receiver) {
+            self.shared.borrow_mut().break_promise(Property::Progress, "the receiver stays frozen");
+        }
+        self.set(&episode, false);
+        self.pass(backlog_ms - first_ms)?;
+        self.hold_replay(&episode, false);
+        self.pass(CALM_MS)?;
+        self.recover()?;
+        let world = &mut *self.shared.borrow_mut();
+        let is_done = |it: &pgraft_failover::Cluster| it.epoch > episode.epoch;
+        if episode.is_planned()
+            && episode.backlog.is_none()
+            && !world.cluster().is_some_and(is_done)
+        {
+            world.break_promise(Property::ChecksFirst, "it is refused without a reason");
+        }
+        world.promise(None);
+        Ok(())
+    }
+
+    /// Only safety and the recovery are promised.
+    fn overlap(&mut self) -> turmoil::Result {
+        let mut active = Vec::new();
+        for turn in 0.. {
+            if turn < OVERLAPPING {
+                let episode = Episode::draw(&mut self.shared.borrow_mut());
+                self.hold_replay(&episode, true);
+                self.set(&episode, true);
+                active.push(episode);
+            } else if active.is_empty() {
+                break;
+            }
+            self.pass_up_to(5_000)?;
+            for episode in active.extract_if(.., |_| self.shared.borrow_mut().one_in(2)) {
+                self.set(&episode, false);
+                self.hold_replay(&episode, false);
+            }
+        }
+        self.recover()
+    }
+
+    fn hold_replay(&self, episode: &Episode, is_on: bool) {
+        let (Some(backlog), world) = (&episode.backlog, &mut *self.shared.borrow_mut()) else {
+            return;
+        };
+        let replay_ms = if is_on { backlog.replay_ms } else { 0 };
+        for &id in &backlog.standbys {
+            if std::mem::replace(&mut world.server_mut(id).pace.replay_ms, replay_ms) != replay_ms {
+                world.note(format_args!("server {id} replays a record in {replay_ms} ms"));
+            }
+        }
+    }
+
+    /// Begins or ends a disturbance.
+    fn set(&mut self, episode: &Episode, is_on: bool) {
+        let mut world = self.shared.borrow_mut();
+        let &Episode { kind, primary, epoch, .. } = episode;
+        if is_on {
+            world.note(format_args!("fault: {episode:?}"));
+            world.count(Event::Disturbance);
+        } else {
+            world.note(format_args!("repaired: {kind:?} of {:?}", episode.hit));
+        }
+        if episode.is_idle {
+            world.rest_ms = if is_on { u64::MAX } else { world.now_ms + 1_000 };
+        }
+        let ends = world.servers.iter().filter_map(|it| Some(it.data.as_ref()?.end().lsn));
+        let (next_lsn, slow_ms) = (ends.max().unwrap_or(0) + 1, world.pick(&[100, 400, 800]));
+        let while_on = |ms| if is_on { ms } else { 0 };
+        for &id in &episode.hit {
+            let streams = world.served(primary, id, Purpose::Wal).is_some();
+            let server = world.server_mut(id);
+            match kind {
+                Disturbance::Gap | Disturbance::Death => server.pace.is_cut = is_on,
+                Disturbance::Pause if is_on => world.frozen.extend([id]),
+                Disturbance::Pause => world.frozen.retain(|it| *it != id),
+                Disturbance::Stall => server.pace.sync_ms = while_on(STALLED),
+                Disturbance::SlowDisk => server.pace.sync_ms = while_on(5 * slow_ms),
+                Disturbance::SlowLink => {
+                    server.pace.link_ms = while_on(slow_ms);
+                    let stream = world.connection(id, Purpose::Wal).filter(|_| is_on);
+                    stream.into_iter().for_each(|it| it.stage = Stage::Closed);
+                }
+                Disturbance::FrozenReceiver => server.pace.has_frozen_receiver = is_on && streams,
+                Disturbance::MissingFolder => {
+                    server.pace.lacks_folder_at = is_on.then_some(next_lsn)
+                }
+                Disturbance::Hang => server.postgres_hangs = is_on,
+                Disturbance::Switchover | Disturbance::Restart if !is_on => {}
+                Disturbance::Restart => server.request = Some(Request::Restart),
+                Disturbance::Switchover => {
+                    log::apply(&mut world, Command::Switch { epoch, to: Some(id) });
+                }
+            }
+        }
+        if kind == Disturbance::Death && is_on {
+            crate::faults::crash(self.sim, &mut world, primary);
+        } else if kind == Disturbance::Death {
+            // The new process borrows it.
+            drop(world);
+            self.sim.bounce(address(primary));
+        }
+    }
+}

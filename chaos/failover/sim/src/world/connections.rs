@@ -1,0 +1,156 @@
+//! On a busy day, pulses and WAL use TCP: in order, and with growing pauses after a lost packet.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use pgraft_failover::{Position, ServerId};
+
+use super::World;
+use crate::network::Message;
+
+/// Linux repeats a lost packet after this time, and a lost SYN after the second.
+const RETRANSMISSION_MS: u64 = 200;
+const SYN_MS: u64 = 1_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Purpose {
+    Pulses,
+    Wal,
+}
+
+/// By the standby that has opened it.
+pub(crate) type Connections = BTreeMap<(ServerId, Purpose), Connection>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Asked,
+    Accepted,
+    /// By the primary. The standby still gets what is on its way.
+    Closed,
+}
+
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) primary: ServerId,
+    pub(crate) epoch: u64,
+    pub(crate) since_ms: u64,
+    pub(crate) stage: Stage,
+    pub(crate) to_standby: Queue,
+    pub(crate) to_primary: Queue,
+    /// For WAL: the last record that was sent, and when the link is free again.
+    pub(crate) sent: Position,
+    pub(crate) free_ms: u64,
+}
+
+/// One direction of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct Queue {
+    messages: VecDeque<Message>,
+    lost_since_ms: Option<u64>,
+    retry_ms: u64,
+}
+
+impl Queue {
+    pub(crate) fn push(&mut self, message: Message) {
+        self.messages.push_back(message);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.messages.len()
+    }
+
+    pub(crate) fn awaits_retransmission(&self, now_ms: u64) -> bool {
+        now_ms < self.retry_ms
+    }
+
+    fn pop(&mut self, now_ms: u64, is_lost: bool) -> Option<Message> {
+        if self.messages.is_empty() || self.awaits_retransmission(now_ms) {
+            return None;
+        } else if is_lost {
+            let age_ms = now_ms - *self.lost_since_ms.get_or_insert(now_ms);
+            self.retry_ms = now_ms + age_ms.max(RETRANSMISSION_MS);
+            return None;
+        }
+        self.lost_since_ms = None;
+        self.messages.pop_front()
+    }
+}
+
+/// One call of `connect`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attempt {
+    since_ms: u64,
+    syn_ms: u64,
+}
+
+impl Attempt {
+    pub(crate) fn new(now_ms: u64) -> Attempt {
+        Attempt { since_ms: now_ms, syn_ms: now_ms }
+    }
+
+    pub(crate) fn sends_syn(&mut self, now_ms: u64) -> bool {
+        let is_due = self.syn_ms <= now_ms;
+        if is_due {
+            self.syn_ms = now_ms + (now_ms - self.since_ms) + SYN_MS;
+        }
+        is_due
+    }
+}
+
+impl World {
+    pub(crate) fn connection(&mut self, of: ServerId, purpose: Purpose) -> Option<&mut Connection> {
+        self.day.connections.get_mut(&(of, purpose))
+    }
+
+    /// The same, if this primary serves it.
+    pub(crate) fn served(
+        &mut self,
+        primary: ServerId,
+        of: ServerId,
+        purpose: Purpose,
+    ) -> Option<&mut Connection> {
+        self.connection(of, purpose)
+            .filter(|it| (it.primary, it.stage) == (primary, Stage::Accepted))
+    }
+
+    pub(crate) fn connect(
+        &mut self,
+        of: ServerId,
+        purpose: Purpose,
+        primary: ServerId,
+        epoch: u64,
+    ) {
+        let (since_ms, stage) = (self.now_ms, Stage::Asked);
+        let (to_standby, to_primary, sent, free_ms) = Default::default();
+        let new =
+            Connection { primary, epoch, since_ms, stage, to_standby, to_primary, sent, free_ms };
+        self.day.connections.insert((of, purpose), new);
+    }
+
+    pub(crate) fn hang_up(&mut self, of: ServerId, purpose: Purpose) {
+        self.day.connections.remove(&(of, purpose));
+    }
+
+    /// The next message for `id`, which is at one end of a connection.
+    pub(crate) fn read(&mut self, id: ServerId, of: ServerId, purpose: Purpose) -> Option<Message> {
+        let primary = self.connection(of, purpose)?.primary;
+        let (now_ms, is_lost) = (self.now_ms, self.loses_packets(of, primary));
+        let Connection { to_standby, to_primary, .. } = self.connection(of, purpose)?;
+        if id == of { to_standby } else { to_primary }.pop(now_ms, is_lost)
+    }
+
+    /// Whether the standby has read to the end of its connection.
+    pub(crate) fn has_ended(&self, of: ServerId, purpose: Purpose) -> bool {
+        self.day.connections.get(&(of, purpose)).is_some_and(|it| {
+            it.stage == Stage::Closed
+                && it.to_standby.len() == 0
+                && !self.loses_packets(of, it.primary)
+        })
+    }
+
+    /// A process has ended.
+    pub(super) fn close_connections(&mut self, id: ServerId) {
+        self.day.connections.retain(|(of, _), _| *of != id);
+        let served = self.day.connections.values_mut().filter(|it| it.primary == id);
+        served.for_each(|it| it.stage = Stage::Closed);
+    }
+}

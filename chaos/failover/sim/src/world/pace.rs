@@ -1,0 +1,73 @@
+//! On a busy day: how fast the parts of each server work.
+
+use std::collections::BTreeSet;
+
+use pgraft_failover::ServerId;
+
+use super::World;
+use super::connections::Connections;
+use crate::disturbance::Disturbance;
+use crate::network::LOG;
+use crate::promise::Promise;
+
+/// The number of records in a segment, for the start of a stream.
+pub(crate) const SEGMENT_RECORDS: u64 = 64;
+/// The duration of work that gets no further.
+pub(crate) const STALLED: u64 = u64::MAX / 2;
+
+/// The default is a server for which nothing waits.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Pace {
+    /// The time that one record needs in the replay, and on the link to this server.
+    pub(crate) replay_ms: u64,
+    pub(crate) link_ms: u64,
+    /// The time for one write to its disk.
+    pub(crate) sync_ms: u64,
+    /// Whether its network loses all packets.
+    pub(crate) is_cut: bool,
+    /// Whether its WAL receiver does nothing, and ignores all signals but SIGKILL.
+    pub(crate) has_frozen_receiver: bool,
+    /// The record that creates a tablespace whose folder it lacks.
+    pub(crate) lacks_folder_at: Option<u64>,
+    /// How far the replay has come.
+    pub(crate) replayed: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Day {
+    /// The only disturbance in this run.
+    pub(crate) only: Option<Disturbance>,
+    pub(crate) connections: Connections,
+    /// The positions at which a switch of the WAL has begun a segment.
+    pub(crate) switches: BTreeSet<u64>,
+    pub(crate) promise: Promise,
+}
+
+impl World {
+    pub(crate) fn pace(&self, id: ServerId) -> Pace {
+        self.server(id).pace
+    }
+
+    /// Whether a write that began at this time has ended.
+    pub(crate) fn has_synced(&self, id: ServerId, since_ms: u64) -> bool {
+        since_ms + self.pace(id).sync_ms <= self.clock_ms(id)
+    }
+
+    pub(crate) fn loses_packets(&self, a: ServerId, b: ServerId) -> bool {
+        [a, b].into_iter().any(|id| id != LOG && self.pace(id).is_cut)
+    }
+
+    /// The position before the segment that gets the record after `lsn`.
+    pub(crate) fn segment_start(&self, lsn: u64) -> u64 {
+        let switch = self.day.switches.range(..=lsn).next_back().unwrap_or(&1);
+        lsn - (lsn - switch) % SEGMENT_RECORDS
+    }
+
+    /// A node shares the computer, the network and the disk of its server. Two have a witness.
+    pub(super) fn has_working_nodes(&self, id: ServerId) -> bool {
+        let works = |id: &ServerId| {
+            self.runs(*id) && !self.pace(*id).is_cut && self.pace(*id).sync_ms != STALLED
+        };
+        works(&id) && 2 * self.ids().filter(works).count() >= self.servers.len()
+    }
+}
