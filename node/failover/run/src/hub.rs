@@ -86,7 +86,7 @@ pub(crate) struct Hub {
     durable: watch::Sender<u64>,
     delay: Cell<Delay>,
     record: RefCell<Option<Record>>,
-    reach: RefCell<Result<notes::ReachFile>>,
+    reach: RefCell<notes::ReachFile>,
     must_restart: Cell<bool>,
     instance: watch::Receiver<Option<Rc<Instance>>>,
     fresh_reads: watch::Receiver<Option<bool>>,
@@ -99,7 +99,7 @@ impl Hub {
         surroundings: Surroundings,
         keeper: Keeper,
         record: Option<Record>,
-        reach: Result<notes::ReachFile>,
+        reach: notes::ReachFile,
     ) -> (Hub, Inputs, Errands) {
         let (instance, fresh_reads) = (watch::Sender::default(), watch::Sender::default());
         let (errands, receiver) = unbounded_channel();
@@ -147,16 +147,9 @@ impl Hub {
         self.instance().map_or_else(|| passing("PostgreSQL does not run"), Ok)
     }
 
-    /// Fails if only the notes have the position of the WAL.
+    /// Repairs the file in memory. Fails if only the notes have the position of the WAL.
     pub(crate) fn check_reach(&self) -> Result<()> {
-        self.reach.borrow().as_ref().map(drop).map_err(Clone::clone)
-    }
-
-    fn write_reach(&self, write: impl FnOnce(&mut notes::ReachFile) -> Result<()>) {
-        let file = &mut *self.reach.borrow_mut();
-        if let Ok(Err(why)) = file.as_mut().map(write) {
-            *file = Err(why);
-        }
+        self.reach.borrow_mut().renew()
     }
 
     pub(crate) fn ordered_job(&self) -> Option<(JobId, Job, bool)> {
@@ -255,7 +248,7 @@ impl Hub {
         let Orders { reach, effects, store, cancel, begin, commands, log, refusal, row: _ } =
             self.keeper.borrow_mut().step(self.time_ms.get(), event);
         if let Some(reach) = reach {
-            self.write_reach(|file| file.set(reach));
+            self.reach.borrow_mut().set(reach);
         }
         self.set_fence(&effects);
         self.release(effects.confirmed.unwrap_or_default().lsn);
@@ -294,7 +287,7 @@ impl Hub {
         let write = scope::aside(move || notes::write_for(&folder, notes, is_delayed));
         let result = scope::named(Notes::DESCRIPTION, write).await;
         if result.is_ok() {
-            self.write_reach(|file| file.note_stored(notes));
+            self.reach.borrow_mut().note_stored(notes);
         }
         self.notify(Event::Stored(result.map_err(|trouble| trouble.to_string())));
     }

@@ -150,7 +150,7 @@ pub(crate) fn write_for(folder: &Path, notes: Notes, is_delayed: bool) -> Result
 
 /// The place of the last [`Reach`].
 pub(crate) struct ReachFile {
-    file: InMemory,
+    file: InMemory<8>,
     /// The [`progress`] of the notes on the disk.
     stored: [u64; 3],
 }
@@ -160,32 +160,38 @@ fn progress(notes: Notes) -> [u64; 3] {
 }
 
 impl ReachFile {
-    pub(crate) fn open(options: &Options, notes: Notes) -> Result<ReachFile> {
+    pub(crate) fn open(options: &Options, notes: Notes) -> ReachFile {
         let Options { name, data_dir, gate_address, .. } = options;
         let server = crc32c::crc32c(format!("{gate_address} {}", data_dir.display()).as_bytes());
-        let file = InMemory::open(&format!("pgraft.{name}.{server:08x}"))?;
+        let mut file = InMemory::<8>::open(&format!("pgraft.{name}.{server:08x}"));
         // Older notes come from a backup of the whole server, which never had the later WAL.
-        if file.get::<8>().is_some_and(|it| it[5..] > progress(notes)[..]) {
-            file.set([0; 8])?;
+        if file.get().is_some_and(|it| it[5..] > progress(notes)[..]) {
+            file.set([0; 8]);
         }
-        Ok(ReachFile { file, stored: progress(notes) })
+        ReachFile { file, stored: progress(notes) }
+    }
+
+    pub(crate) fn renew(&mut self) -> Result<()> {
+        self.file.renew()
     }
 
     pub(crate) fn get(&self) -> Option<Reach> {
-        let [identity, starts, timeline, lsn, quorum, ..] = self.file.get::<8>()?;
+        let [identity, starts, timeline, lsn, quorum, ..] = self.file.get()?;
         let reached = Position { timeline: timeline.try_into().ok()?, lsn };
         Some(Reach { marker: Marker { identity, starts }, reached, quorum })
     }
 
-    pub(crate) fn set(&self, Reach { marker, reached, quorum }: Reach) -> Result<()> {
+    pub(crate) fn set(&mut self, Reach { marker, reached, quorum }: Reach) {
         let (Marker { identity, starts }, [a, b, c]) = (marker, self.stored);
-        self.file.set([identity, starts, reached.timeline.into(), reached.lsn, quorum, a, b, c])
+        self.file.set([identity, starts, reached.timeline.into(), reached.lsn, quorum, a, b, c]);
     }
 
     /// These notes are on the disk now.
-    pub(crate) fn note_stored(&mut self, notes: Notes) -> Result<()> {
+    pub(crate) fn note_stored(&mut self, notes: Notes) {
         self.stored = progress(notes);
-        self.get().map_or(Ok(()), |reach| self.set(reach))
+        if let Some(reach) = self.get() {
+            self.set(reach);
+        }
     }
 }
 

@@ -106,7 +106,7 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, List
     let (fence, memory) = (Fence::map(memory.as_fd())?, memory.into());
     let mut keeper = Keeper::new(setup(&options), notes, stored, now_ns() / NS_PER_MS);
     let reach = notes::ReachFile::open(&options, notes);
-    reach.iter().filter_map(|it| it.get()).for_each(|it| keeper.recall(it));
+    reach.get().into_iter().for_each(|it| keeper.recall(it));
     let (hub, inputs, errands) =
         Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper, record, reach);
     let configuration = Configuration::new(Links::new(hub, tls), kept, inputs.fresh_reads);
