@@ -53,6 +53,20 @@ const NEUTRAL: [(&str, &str, u32); 13] = [
     ("event_triggers", "off", 17),
 ];
 
+/// These keep the repeated checks, which only read, out of the log. Errors and logins are still
+/// logged. PostgreSQL accepts a name with a dot also without its library.
+pub(crate) const UNLOGGED: [(&str, &str); 9] = [
+    ("log_replication_commands", "off"),
+    ("log_statement", "none"),
+    ("log_duration", "off"),
+    ("log_min_duration_statement", "-1"),
+    ("log_min_duration_sample", "-1"),
+    ("log_transaction_sample_rate", "0"),
+    ("auto_explain.log_min_duration", "-1"),
+    ("pgaudit.log", "none"),
+    ("pgaudit.role", ""),
+];
+
 /// The slot that the primary keeps for a server.
 pub(crate) fn slot(id: ServerId) -> String {
     format!("{SLOT_PREFIX}{id}")
@@ -134,7 +148,20 @@ pub(crate) async fn run_as(
     replication: &str,
     statements: &str,
 ) -> Result<Vec<String>> {
-    let pairs = [("replication", replication), ("application_name", "pgraft")];
+    run_with(server, &[("replication", replication)], statements).await
+}
+
+/// Like [`run_as`], for statements that change nothing. They are neither logged nor audited.
+pub(crate) async fn read_as(
+    server: &Hub,
+    replication: &str,
+    statements: &str,
+) -> Result<Vec<String>> {
+    run_with(server, &[&UNLOGGED[..], &[("replication", replication)]].concat(), statements).await
+}
+
+async fn run_with(server: &Hub, pairs: &[(&str, &str)], statements: &str) -> Result<Vec<String>> {
+    let pairs = [pairs, &[("application_name", "pgraft")]].concat();
     let mut stream = log_in(server, wire::parameters(&pairs)).await?.stream;
     let row = wire::query(&mut stream, statements).await?;
     wire::close(stream).await;
@@ -144,6 +171,8 @@ pub(crate) async fn run_as(
 /// Runs a query that returns JSON, in this database or in the usual one. The session is too short
 /// to make `DROP DATABASE` fail. The login has no time limit: a process that waits there for a lock
 /// does not notice that its client has left, so repeated attempts would use up the WAL senders.
+///
+/// The query must change nothing, because it is neither logged nor audited.
 pub(crate) async fn glance<T: DeserializeOwned>(
     server: &Hub,
     database: Option<&str>,
@@ -168,6 +197,7 @@ pub(crate) async fn glance<T: DeserializeOwned>(
         ("lock_timeout", "100ms"),
         ("jit", "off"),
     ]));
+    parameters.extend(wire::parameters(&UNLOGGED));
     let mut session = match shared.as_mut().and_then(|it| it.take()) {
         Some(session) => session,
         None => {

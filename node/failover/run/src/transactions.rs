@@ -25,6 +25,7 @@ pub(crate) async fn await_between(server: &Hub, from: Duration, to: Duration) ->
         to.as_secs_f64()
     );
     let pairs = [("replication", "database"), ("application_name", "pgraft")];
+    let pairs = [&pairs[..], &sql::UNLOGGED].concat();
     let mut stream = sql::log_in(server, wire::parameters(&pairs)).await?.stream;
     while !wire::query(&mut stream, &query).await?.is_empty() {
         sleep((now().saturating_sub(to) / 10).max(POLL)).await;

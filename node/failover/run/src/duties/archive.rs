@@ -137,7 +137,7 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
 }
 
 async fn review(server: &Duties, is_alone: bool) -> Result<()> {
-    let row = in_time(LIMIT, sql::row(server, ARCHIVER)).await?;
+    let row = in_time(LIMIT, sql::read_as(server, "database", ARCHIVER)).await?;
     let members = server.keeper().cluster().filter(|_| !is_alone).map(|it| it.members.clone());
     let mut others = BTreeSet::from_iter(members.unwrap_or_default().into_keys());
     others.retain(|id| Some(*id) != server.keeper().id());
