@@ -27,6 +27,7 @@ pub(crate) mod confirmed;
 mod counter;
 pub(crate) mod decoding;
 mod feedback;
+mod shutdown;
 
 use std::ffi::{CStr, c_void};
 use std::sync::Once;
@@ -159,6 +160,10 @@ fn is_worker() -> bool {
     unsafe { pg_sys::MyBackendType == BackendType::B_BG_WORKER && pg_sys::ParallelWorkerNumber < 0 }
 }
 
+fn is_committing() -> bool {
+    HOLDS_CANCEL.load(Ordering::Relaxed)
+}
+
 /// Whether the configuration switches the setting on.
 pub(crate) fn is_on() -> bool {
     GUARD_COMMITS.get()
@@ -284,7 +289,7 @@ pub(crate) fn end_two_phase() {
 /// to cancel that arrived during the commit then cancels the remaining work. Otherwise the request
 /// is dropped: it could only turn the success of the commit into an error.
 fn end_commit(statement_ends: bool) {
-    if !HOLDS_CANCEL.load(Ordering::Relaxed) {
+    if !is_committing() {
         return;
     }
     HOLDS_CANCEL.store(false, Ordering::Relaxed);

@@ -2,6 +2,7 @@
 //! the server and passes on two file descriptors (`pgraft_run_types::fence`).
 //!
 //! * `closed` has the checks with which the hooks in `crate::fence` keep clients away.
+//! * `idle` ends the sessions that send no statement, and so reach none of these checks.
 //! * `fresh`, `messages` and `port` keep old data from the clients of a standby.
 //! * `reporter` tells `pgraft run` the positions in the WAL.
 //! * `marker` refuses to start a data directory of a failover cluster without `pgraft run`.
@@ -14,6 +15,7 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use pgrx::bgworkers::BackgroundWorkerBuilder;
 use pgrx::prelude::*;
 
 use pgraft_run_types::fence::{Fence, Inherited, VARIABLE, VERSION};
@@ -24,6 +26,7 @@ use crate::sql_error::SqlError;
 mod barman;
 pub(crate) mod closed;
 pub(crate) mod fresh;
+pub(crate) mod idle;
 mod limits;
 mod marker;
 pub(crate) mod messages;
@@ -54,6 +57,11 @@ pub(crate) fn is_active() -> bool {
 /// Whether `pgraft run` forbids this server to serve clients now.
 pub(crate) fn is_closed() -> bool {
     INHERITANCE.get().is_some_and(|inheritance| !inheritance.fence.is_open())
+}
+
+/// Whether `pgraft run` stops this server, and releases no more commits.
+pub(crate) fn is_stopping() -> bool {
+    shared().is_some_and(|fence| fence.is_stopping.load(Ordering::Acquire))
 }
 
 /// Whether commits on this primary wait for the replay of standbys.
@@ -97,8 +105,19 @@ pub(crate) fn flushed_here() -> u64 {
     }
 }
 
-/// Called by the postmaster, before other workers are registered: `max_worker_processes` may not be
-/// enough for all.
+/// The background worker that `pgraft run` needs.
+pub(crate) fn reporter() -> Option<BackgroundWorkerBuilder> {
+    is_active().then(reporter::description)
+}
+
+/// Tells `pgraft run` how many workers were registered up to ours.
+pub(crate) fn note_workers(count: usize) {
+    if let Some(fence) = shared() {
+        fence.workers_needed.store(count as u64, Ordering::Relaxed);
+    }
+}
+
+/// Called by the postmaster.
 pub(crate) fn install() {
     let Some(value) = std::env::var_os(VARIABLE) else {
         limits::raise_for_recovery();
@@ -112,7 +131,6 @@ pub(crate) fn install() {
             inheritance.fence.knows_read_index.store(true, Ordering::Release);
             INHERITANCE.get_or_init(|| inheritance);
             postmaster::hold_mutex();
-            reporter::register();
         }
         Err(error) => error.log(PgLogLevel::FATAL),
     }

@@ -19,7 +19,7 @@ use pgrx::prelude::*;
 use crate::commit_guard::{answer, confirmed, decoding};
 use crate::failover::closed::{check, end, must_wait, wait_or_end};
 use crate::failover::port::Port;
-use crate::failover::{IS_FENCED, fresh};
+use crate::failover::{IS_FENCED, fresh, idle};
 use crate::foreign_table::running::{standard_ExecutorRun, standard_ExecutorStart};
 use crate::sql_error::SqlError;
 
@@ -86,6 +86,7 @@ unsafe extern "C-unwind" fn admit(port: *const Port) {
     IS_FENCED.store(!is_exempt, Ordering::Relaxed);
     if !is_exempt {
         fresh::settings::fence_workers();
+        idle::install();
     }
     if must_wait() {
         end(SqlError::new(

@@ -42,6 +42,7 @@ mod locks;
 mod monitoring;
 mod notifier;
 mod pages;
+mod registration;
 mod replication_warning;
 mod role;
 mod settings;
@@ -97,7 +98,9 @@ pub extern "C-unwind" fn _PG_init() {
         if failover::is_active() {
             fence::install();
         }
-        worker::register();
+        let workers = failover::reporter().into_iter().chain([worker::description()]);
+        registration::register(workers.collect(), failover::is_active() || worker::is_needed());
+        failover::note_workers(registration::count());
         commit_guard::install();
         utility_hook::install();
         replication_warning::install();

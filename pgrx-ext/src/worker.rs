@@ -44,9 +44,9 @@ static NODE: Mutex<Option<Node>> = Mutex::new(None);
 /// The state of the worker that is shown after the process has ended.
 static LAST_PHASE: Mutex<Phase> = Mutex::new(Phase::Stopped);
 
-/// Registers the worker to start together with the postmaster. A node must also vote while its
+/// The worker starts together with the postmaster. A node must also vote while its
 /// server is in recovery, for example as a standby.
-pub(crate) fn register() {
+pub(crate) fn description() -> BackgroundWorkerBuilder {
     BackgroundWorkerBuilder::new("pgraft worker")
         .set_type("pgraft worker")
         .set_library("pgraft")
@@ -54,7 +54,15 @@ pub(crate) fn register() {
         .enable_shmem_access(None)
         .set_start_time(BgWorkerStartTime::PostmasterStart)
         .set_restart_time(Some(RESTART_PAUSE))
-        .load();
+}
+
+/// Whether this server has a node, or is attached to one.
+pub(crate) fn is_needed() -> bool {
+    settings::is_attached() || has_node(&settings::for_node())
+}
+
+fn has_node(settings: &Settings) -> bool {
+    !settings.name.is_empty() || !settings.initial_cluster.is_empty()
 }
 
 /// Entry point of the worker process.
@@ -114,7 +122,7 @@ fn own_node() -> Option<Settings> {
     }
     let mut settings = settings::for_node();
     socket_place::path().clone_into(&mut settings.socket);
-    let has_node = !settings.name.is_empty() || !settings.initial_cluster.is_empty();
+    let has_node = has_node(&settings);
     if !has_node && commit_guard::is_on() {
         let text = "pgraft: no node is configured; only pgraft.guard_commits is used";
         SqlError::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, text).log(PgLogLevel::LOG);

@@ -8,12 +8,14 @@
 #[macro_use]
 mod majors;
 
+use std::process::Command;
+use std::sync::atomic::Ordering;
 use std::thread::scope;
 
 use pgraft_cluster_tests::{Fenced, Installation, Psql, Server, Sql, SqlFailure};
 use pgraft_cluster_tests::{free_ports, until};
 use pgraft_run_types::fence::now_ns;
-use pgraft_servers::Process;
+use pgraft_servers::{Process, run};
 use postgres::{Client, NoTls};
 
 test_each_major!(check);
@@ -26,6 +28,7 @@ fn check(major: u32) {
     let installation = Installation::of(major);
     for is_fenced in [true, false] {
         println!("with the fence: {is_fenced}");
+        too_few_workers(&installation, is_fenced);
         let mut primary = Primary::start(&installation, is_fenced);
         primary.connections();
         primary.reads();
@@ -33,11 +36,33 @@ fn check(major: u32) {
         if is_fenced {
             primary.a_statement_waits_until_the_server_opens();
             primary.autovacuum_goes_on();
+            primary.idle_sessions();
         }
         primary.commits();
         primary.subscriptions();
         primary.a_session_with_a_temporary_table_ends();
         primary.server.assert_never_crashed();
+    }
+}
+
+/// PostgreSQL's launcher of subscriptions takes one worker, and the fence needs another one.
+fn too_few_workers(installation: &Installation, is_fenced: bool) {
+    let needed = 2 + usize::from(is_fenced);
+    let server = Server::create(installation, "small", &[("shared_preload_libraries", "pgraft")]);
+    for (limit, node) in [(needed - 1, ""), (needed - 1, "absent.sock"), (needed, "absent.sock")] {
+        let socket = server.socket_folder().join(node).display().to_string();
+        server.configure(&[
+            ("max_worker_processes", &limit.to_string()),
+            ("pgraft.node_socket", if node.is_empty() { "" } else { &socket }),
+        ]);
+        let mut fenced = Fenced::start(installation, &server, is_fenced);
+        if limit < needed && (is_fenced || !node.is_empty()) {
+            assert!(!until("the start fails", || fenced.process.status()).success());
+            server.wait_logged(&format!("raise it to at least {needed}"));
+        } else {
+            drop(server.connect());
+            fenced.stop();
+        }
     }
 }
 
@@ -239,6 +264,35 @@ impl Primary<'_> {
         // The end of the session reports its statistics.
         drop(sql);
         self.wait_until("SELECT true FROM pg_stats WHERE tablename = 'analyzed'");
+    }
+
+    /// The server has no standby. Exempt sessions and waiting commits are spared.
+    fn idle_sessions(&mut self) {
+        self.fenced.open();
+        let connect = || Sql::connect_to(&self.local("user=application")).unwrap();
+        let [mut idle, mut in_transaction, mut waiter, mut writer] = [(); 4].map(|()| connect());
+        idle.run("LISTEN jobs; SELECT pg_advisory_lock(1)").unwrap();
+        in_transaction.run("BEGIN; SELECT pg_advisory_xact_lock(2)").unwrap();
+        let pid: i32 = writer.one("SELECT pg_backend_pid()").unwrap();
+        let commit = std::thread::spawn(move || writer.run("INSERT INTO written VALUES ('waits')"));
+        let locks = "SELECT pg_advisory_xact_lock(1), pg_advisory_xact_lock(2)";
+        let statement = std::thread::spawn(move || waiter.run(locks));
+        self.wait_for_event("SyncRep", 1);
+        self.wait_for_event("advisory", 1);
+        self.fenced.close();
+        // The reporter looks at the sessions between two questions.
+        (0..2).for_each(|_| _ = self.fenced.ask(false));
+        idle.run("").expect("a closed server keeps its sessions at first");
+        self.fenced.fence.ends_idle_sessions.store(true, Ordering::Release);
+        // As if the reporter had seen this session just before its commit.
+        run(Command::new("kill").args(["-WINCH", &pid.to_string()])).unwrap();
+        until("the locks are free", || statement.is_finished().then_some(()));
+        assert!(idle.run("").is_err() && in_transaction.run("").is_err());
+        self.wait_for_event("SyncRep", 1);
+        assert!(!commit.is_finished() && self.written().is_empty());
+        self.fenced.fence.ends_idle_sessions.store(false, Ordering::Release);
+        self.admin.run(&format!("SELECT pg_terminate_backend({pid}); TRUNCATE written")).unwrap();
+        commit.join().unwrap().unwrap_err();
     }
 
     fn start_receiver(&mut self) {

@@ -11,6 +11,7 @@ mod majors;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::atomic::Ordering;
 
 use pgraft_cluster_tests::{Fenced, Installation, Server, Sql, until};
 use pgraft_servers::{Process, run};
@@ -34,6 +35,7 @@ fn check(major: u32) {
         let mut primary = Primary::start(&installation, is_guarded);
         primary.sequences();
         primary.threads();
+        primary.workers();
         primary.decoding();
         primary.subscription();
         primary.impostor();
@@ -97,6 +99,8 @@ impl Primary<'_> {
             "CREATE ROLE app LOGIN REPLICATION; CREATE TABLE written (n int);
             GRANT ALL ON written TO app; CREATE SEQUENCE numbers;
             CREATE FUNCTION start_thread(boolean) RETURNS void LANGUAGE c AS '{library}';
+            CREATE FUNCTION start_worker(library text = '{library}', is_late boolean = false)
+                RETURNS boolean LANGUAGE c AS '{library}';
             CREATE FUNCTION fetched() RETURNS bigint LANGUAGE plpgsql
                 AS $$ BEGIN RETURN nextval('numbers'); END $$"
         );
@@ -182,6 +186,30 @@ impl Primary<'_> {
             self.assert_held([("thread", client)]);
         }
         self.server.wait_logged("the library reports");
+    }
+
+    /// One worker gets SIGTERM during its commit, and one before. Only a stop ends them.
+    fn workers(&mut self) {
+        let workers = "pg_stat_activity WHERE backend_type = 'scheduler'";
+        for is_stopping in [false, true] {
+            self.gate.suspend();
+            let (logged, ends) = (self.server.log().len(), is_stopping && self.is_guarded);
+            self.admin.run("SELECT start_worker(), start_worker(is_late => true)").unwrap();
+            wait_until(&mut self.admin, &format!("{workers} HAVING count(*) = 2"));
+            wait_until(&mut self.admin, &waiting("scheduler"));
+            self.fenced.fence.is_stopping.store(is_stopping, Ordering::Release);
+            self.admin.run(&format!("SELECT pg_terminate_backend(pid) FROM {workers}")).unwrap();
+            if !ends {
+                wait_until(&mut self.admin, &(waiting("scheduler") + " HAVING count(*) = 2"));
+                self.gate.resume();
+            }
+            wait_until(&mut self.admin, &format!("{workers} HAVING count(*) = 0"));
+            let log = &self.server.log()[logged..];
+            assert_eq!(log.matches("the worker relies").count(), if ends { 0 } else { 2 }, "{log}");
+            assert!(!holds(&mut self.admin, "pg_locks WHERE locktype = 'advisory'"));
+        }
+        self.fenced.fence.is_stopping.store(false, Ordering::Release);
+        self.gate.resume();
     }
 
     fn decoding(&mut self) {

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use pgrx::pg_sys::XactEvent;
 use pgrx::prelude::*;
 
-use super::confirmed;
+use super::{confirmed, shutdown};
 use crate::failover;
 
 /// The two functions `pg_logical_emit_message`, whose names in `pg_sys` depend on the version.
@@ -50,7 +50,10 @@ pub(super) fn prepare(is_two_phase: bool) {
         NEEDED.store(OWN_RECORD, Ordering::Relaxed);
     } else if RELIES_ON_WAL.load(Ordering::Relaxed) && confirmed::is_needed() {
         NEEDED.store(confirmed::flush_all(), Ordering::Relaxed);
+    } else {
+        return;
     }
+    shutdown::before_commit();
 }
 
 /// Called after a commit whose record ends at this position or earlier. Must not fail.
@@ -71,6 +74,7 @@ extern "C-unwind" fn wait_or_end(lsn: u64) {
         if !confirmed::wait(lsn, || (&raw const pg_sys::ProcDiePending).read_volatile() != 0) {
             pg_sys::whereToSendOutput = pg_sys::CommandDest::DestNone;
             (pg_sys::ProcDiePending, pg_sys::InterruptPending) = (1, 1);
+            shutdown::after_unconfirmed_commit();
         }
     }
 }

@@ -18,16 +18,27 @@ pub(super) fn unblock() {
 /// A mask applies to one thread, and a library in the session can start others. From now on, they
 /// pass the signal on to this one.
 pub(super) fn keep_in_this_thread() {
+    // SAFETY: takes no arguments.
+    let thread = unsafe { libc::pthread_self() };
+    wrap(libc::SIGINT, on_signal, |handler| _ = MAIN.set((thread, handler)));
+}
+
+/// Gives the present handler of a signal to `keep`, and then replaces it.
+pub(super) fn wrap(
+    signal: c_int,
+    wrapper: extern "C" fn(c_int),
+    keep: impl FnOnce(extern "C" fn(c_int)),
+) {
     // SAFETY: the action is on this stack. Without SA_SIGINFO, a handler has one argument.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
-        libc::sigaction(libc::SIGINT, std::ptr::null(), &raw mut action);
+        libc::sigaction(signal, std::ptr::null(), &raw mut action);
         let has_handler = ![libc::SIG_DFL, libc::SIG_IGN].contains(&action.sa_sigaction);
         if has_handler && action.sa_flags & libc::SA_SIGINFO == 0 {
             let handler = std::mem::transmute::<usize, extern "C" fn(c_int)>(action.sa_sigaction);
-            MAIN.get_or_init(|| (libc::pthread_self(), handler));
-            action.sa_sigaction = on_signal as *const () as usize;
-            libc::sigaction(libc::SIGINT, &raw const action, std::ptr::null_mut());
+            keep(handler);
+            action.sa_sigaction = wrapper as *const () as usize;
+            libc::sigaction(signal, &raw const action, std::ptr::null_mut());
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The background worker that tells `pgraft run` the positions in the WAL. It uses no database, so
-//! it also answers before recovery is consistent. It passes `pgraft.read_lease` on, too.
+//! it also answers before recovery is consistent. It also passes `pgraft.read_lease` on, and
+//! wakes the `idle` sessions that must end.
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixDatagram;
@@ -13,7 +14,7 @@ use pgrx::prelude::*;
 
 use pgraft_run_types::fence::{DATAGRAM_BYTES_MAX, Question, Report};
 
-pub(super) fn register() {
+pub(super) fn description() -> BackgroundWorkerBuilder {
     BackgroundWorkerBuilder::new("pgraft reporter")
         .set_type("pgraft reporter")
         .set_library("pgraft")
@@ -21,7 +22,6 @@ pub(super) fn register() {
         .enable_shmem_access(None)
         .set_start_time(BgWorkerStartTime::PostmasterStart)
         .set_restart_time(Some(Duration::from_secs(1)))
-        .load();
 }
 
 /// Entry point of the process.
@@ -32,17 +32,19 @@ pub extern "C-unwind" fn pgraft_reporter_main(_argument: pg_sys::Datum) {
     let super::Inheritance { fence, socket } =
         super::INHERITANCE.get().expect("set before the worker is registered");
     let events = pg_sys::WL_LATCH_SET | pg_sys::WL_SOCKET_READABLE | pg_sys::WL_EXIT_ON_PM_DEATH;
-    let events = i32::try_from(events).expect("a few low bits");
+    let events = i32::try_from(events | pg_sys::WL_TIMEOUT).expect("a few low bits");
+    let mut watch = super::idle::Watch::default();
     while !BackgroundWorker::sigterm_received() {
         if BackgroundWorker::sighup_received() {
             // SAFETY: called on the only thread, outside of a transaction.
             unsafe { pg_sys::ProcessConfigFile(pg_sys::GucContext::PGC_SIGHUP) };
         }
         fence.declines_lease.store(super::fresh::settings::declines_lease(), Ordering::Relaxed);
+        let wait_ms = watch.look(fence);
         // SAFETY: called on the only thread. The socket lives as long as the process.
         unsafe {
             let (latch, why) = (pg_sys::MyLatch, pg_sys::PG_WAIT_EXTENSION);
-            pg_sys::WaitLatchOrSocket(latch, events, socket.as_raw_fd(), -1, why);
+            pg_sys::WaitLatchOrSocket(latch, events, socket.as_raw_fd(), wait_ms.into(), why);
             pg_sys::ResetLatch(latch);
         }
         pgrx::check_for_interrupts!();

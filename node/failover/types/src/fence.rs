@@ -70,6 +70,15 @@ pub struct Fence {
     // Release 1.1.0 ends here.
     /// Whether the server is a delayed standby, whose roles and privileges are old.
     pub is_delayed: AtomicBool,
+    // Release 1.2.0 ends here.
+    /// Set before PostgreSQL is told to stop. No commit is released afterwards.
+    pub is_stopping: AtomicBool,
+    /// Whether this primary may have been replaced, so that its idle sessions must end.
+    pub ends_idle_sessions: AtomicBool,
+    /// When `pgraft run` has last decided that.
+    pub decided_at_ns: AtomicU64,
+    /// Set by the extension: the lowest `max_worker_processes` with which it gets its workers.
+    pub workers_needed: AtomicU64,
 }
 
 /// A value of [`now_ns`] for which other processes can wait.

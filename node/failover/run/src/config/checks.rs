@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
 use pgraft_run_types::config::{Changes, Settings};
 use pgraft_run_types::control::FOLDER;
@@ -29,6 +30,7 @@ const VIEWS: [(&str, &str, &str, u32); 2] = [
 ];
 /// PostgreSQL refuses a data directory with one of these permissions.
 const FORBIDDEN_MODES: u32 = 0o027;
+const WORKERS: &str = "max_worker_processes";
 const NO_RULES: &str = "SELECT 'pg_hba has no rules' FROM pg_hba_file_rules HAVING count(*) = 0";
 const OLD_LOG: &str = "SELECT format('PostgreSQL cannot write its log into %s', folder)
       FROM current_setting('log_directory') folder
@@ -90,6 +92,10 @@ pub(super) async fn after_reload(
             sql::try_login_with(server, name, list).await?;
         }
     }
+    if changed.contains_key(WORKERS) {
+        lack_of_workers(server, &Configured::read(programs, options).await?)
+            .map_or(Ok(()), passing)?;
+    }
     let with_tls = changed.keys().any(|name| name.starts_with("ssl"));
     rehearsal::objection(programs, options, with_tls).await?.map_or(Ok(()), passing)
 }
@@ -109,7 +115,9 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
     {
         return Some(format!("{path} cannot be read: {why}; repair the file or its permissions"));
     }
-    if let Some(why) = unusable_folder(server, &next).await {
+    if let Some(why) =
+        unusable_folder(server, &next).await.or_else(|| lack_of_workers(server, &next))
+    {
         return Some(why);
     }
     let control = or_report(server, programs.control_data(&options.pgdata).await)?;
@@ -139,6 +147,16 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
         Some(why) => Some(why),
         None => or_report(server, rehearsal::objection(programs, options, true).await)?,
     }
+}
+
+/// The start of a standby does not show this, because it keeps the higher limit of the primary.
+fn lack_of_workers(server: &Configuration, next: &Configured) -> Option<String> {
+    let (_, limit) = next.limits(None).into_iter().find(|(name, _)| *name == WORKERS)?;
+    let needed = server.fence.workers_needed.load(Ordering::Relaxed);
+    let has_same_libraries = server.instance()?.configured.get(PRELOAD) == next.get(PRELOAD);
+    (has_same_libraries && limit < needed).then(|| {
+        format!("{WORKERS} = {limit} leaves no room for pgraft; raise it to at least {needed}")
+    })
 }
 
 /// The rehearsal uses none of the server's folders.

@@ -57,6 +57,7 @@ impl Hub {
             true => u64::MAX,
             false => after(effects.lease_ms),
         });
+        self.fence.is_stopping.store(self.keeper().is_stopping(), Ordering::Release);
         if !self.keeper().is_draining() {
             self.fence.hold_since(0);
         }
