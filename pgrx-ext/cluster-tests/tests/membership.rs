@@ -108,6 +108,9 @@ fn a_server_that_has_lost_its_files_says_so_and_joins_anew() {
     cluster.servers[2].wait_logged("announced");
     cluster.connect(0).put("a", "1").unwrap();
     cluster.connect(1).get("a").unwrap();
+    // With this file, the server only listens. So the others connect first.
+    let record = cluster.servers[2].data().join("pgraft.member");
+    until("the server knows that it is a member", || record.exists().then_some(()));
     cluster.servers[2].stop();
     for file in std::fs::read_dir(cluster.servers[2].data().join("pgraft")).unwrap() {
         let path = file.unwrap().path();

@@ -11,12 +11,14 @@ use tokio::sync::mpsc;
 use crate::environment::Environment;
 use crate::node::address::Address;
 use crate::node::data_dir;
+use crate::node::finding::Finding;
 use crate::node::joining::local;
 use crate::node::settings::Settings;
 
 /// A call for this node.
 pub(super) struct Heard {
     pub(super) call: Call,
+    caller: NodeId,
     /// The addresses of the other members of the caller's cluster.
     pub(super) others: Vec<String>,
 }
@@ -35,7 +37,16 @@ impl Heard {
         let address = settings.own_member().map(|it| it.address.to_string());
         let mut others = called.addresses;
         others.retain(|it| Some(it) != address.as_ref() && Address::parse(it).is_ok());
-        Some(Heard { call, others })
+        Some(Heard { call, caller: stranger.hello.from, others })
+    }
+
+    /// The finding of a node that this call closes. One of several first members also calls the
+    /// others, and is refused. The finding must not depend on which side connects first.
+    pub(super) fn finding(&self, settings: &Settings, dir: &Path) -> Finding {
+        if self.call == Call::FormerCluster && settings.first_members().len() > 1 {
+            return Finding::refused_by(self.caller);
+        }
+        Finding::called(dir, &self.others)
     }
 
     /// Stores the addresses for `pgraft member rejoin`. The settings may name no other node.

@@ -11,9 +11,8 @@ use tokio::time::timeout;
 use crate::clients::Service;
 use crate::consensus::driver::status::StatusSink;
 use crate::machines::BuiltInModules;
-use crate::node::calls::Listener;
+use crate::node::calls::{Heard, Listener};
 use crate::node::exclusion::stay_out;
-use crate::node::finding::Finding;
 use crate::node::genesis::Genesis;
 use crate::node::join_protocol::Welcome;
 use crate::node::joining::ask_to_join;
@@ -75,24 +74,24 @@ async fn listen(
     mut facts: Facts<'static>,
     status_sink: &dyn StatusSink,
 ) -> Result<Option<Welcome>, String> {
-    let (dir, mut others) = (rejoin.dir.path(), Vec::new());
+    let (dir, mut last) = (rejoin.dir.path(), None::<Heard>);
     loop {
         match decide(&facts) {
             Decision::Found | Decision::Join => return Ok(None),
             Decision::Wait(_) => {
                 tracing::info!("listening for an earlier cluster of this node");
-                let call = decisive_call(calls, &mut facts, &mut others);
+                let call = decisive_call(calls, &mut facts, &mut last);
                 facts.has_listened = timeout(Duration::from_millis(LISTEN_MS), call).await.is_err();
             }
             Decision::Refuse(Refusal::NoConsent) => {
                 let finding = past::finding(rejoin.settings, dir);
-                let call = decisive_call(calls, &mut facts, &mut others);
+                let call = decisive_call(calls, &mut facts, &mut last);
                 if let Some(welcome) = stay_out(rejoin, &finding, status_sink, call).await? {
                     return Ok(Some(welcome));
                 }
             }
             Decision::Refuse(Refusal::Called) => {
-                let finding = Finding::called(dir, &others);
+                let finding = last.expect("there was a call").finding(rejoin.settings, dir);
                 finding.store(dir).map_err(|error| format!("write {}: {error}", dir.display()))?;
                 return stay_out(rejoin, &finding, status_sink, calls.run()).await;
             }
@@ -101,11 +100,11 @@ async fn listen(
 }
 
 /// Waits for a call that changes the decision.
-async fn decisive_call(calls: &mut Listener<'_>, facts: &mut Facts<'_>, others: &mut Vec<String>) {
+async fn decisive_call(calls: &mut Listener<'_>, facts: &mut Facts<'_>, last: &mut Option<Heard>) {
     let before = decide(facts);
     while decide(facts) == before {
         let heard = calls.next().await;
-        (facts.call, *others) = (Some(heard.call), heard.others);
+        (facts.call, *last) = (Some(heard.call), Some(heard));
     }
 }
 

@@ -116,7 +116,7 @@ impl Founding {
         }
         closes(stage).then(|| {
             heard.store(&self.dir);
-            Finding::called(&self.dir, &heard.others)
+            heard.finding(&self.settings, &self.dir)
         })
     }
 
