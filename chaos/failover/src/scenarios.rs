@@ -45,6 +45,7 @@ mod second_cluster;
 mod settings;
 mod sites;
 mod slots;
+mod slow;
 mod soak;
 mod steps;
 mod survivors;
@@ -145,6 +146,10 @@ static ALL: &[Scenario] = &[
     scenario(27, "prepared", THREE, prepared::early_files),
     scenario(28, "doors", THREE, doors::certificates),
     scenario(28, "expiry", THREE, expiry::certificates),
+    scenario(29, "replay-backlog", THREE, slow::replay_backlog),
+    scenario(29, "stalled-disks", harsh(THREE), slow::stalled_disks),
+    scenario(29, "stalled-of-two", harsh(TWO), slow::stalled_disks),
+    scenario(29, "slow-stream", THREE, slow::slow_stream),
     scenario(29, "stuck-standby", TWO, health::stuck_standby),
     scenario(29, "stuck-primary", THREE, health::stuck_primary),
     scenario(29, "unfit-standby", THREE, health::unfit_standby),

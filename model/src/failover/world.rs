@@ -247,6 +247,7 @@ impl World {
             let ill = Ailments { hangs: leads, stores_nothing: !leads, ..well };
             add(scope.is_walk, 1, Action::Ail(id, ill));
             add(scope.is_walk, 1, Action::Ail(id, Ailments { cannot_lead: true, ..well }));
+            add(scope.is_walk, 1, Action::Ail(id, Ailments { cannot_leave: true, ..well }));
             add(scope.is_walk, 6, Action::Ail(id, well));
             add(restarts > 0, 2, Action::Restart(id));
             add(restarts > 0 && self.can_break(scope, id), 40, Action::Break(id));

@@ -50,6 +50,11 @@ impl Cluster<'_> {
         self.power.is_real
     }
 
+    /// The loop devices of all members.
+    pub(crate) fn real_disks(&self) -> impl Iterator<Item = &Disk> {
+        self.power.disks.values().flatten()
+    }
+
     /// Returns the folder in which a member keeps `name`. Each has its own disk, because a sync
     /// of one file also stores the names of all others on its disk.
     pub(super) fn create_disk(&mut self, node: u64, home: &Path, name: &str) -> PathBuf {

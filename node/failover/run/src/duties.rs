@@ -5,6 +5,7 @@
 //! * `defects`: what it lacks to serve all databases
 //! * `retention`: how much its slots keep
 //! * `replay`: how far it has come
+//! * `silence`: whether it could replace a silent primary
 //! * `history`: the history files of its timelines
 //! * `slots`: the replication slots of the operator's programs
 //! * `archive`, `segments`: keep the WAL archive complete across failovers
@@ -20,6 +21,7 @@ mod probes;
 pub(crate) mod replay;
 mod retention;
 pub(crate) mod segments;
+mod silence;
 pub(crate) mod slots;
 pub(crate) mod succession;
 pub(crate) mod votes;
@@ -80,8 +82,7 @@ pub(crate) struct Duties {
     /// The last whole history from the machine, and the last forks that it has got from here.
     forks: RefCell<history::History>,
     claimed: RefCell<Option<Forks>>,
-    /// Since the last look at the replay: whether WAL has arrived on a lasting connection, or the
-    /// primary has refused a connection.
+    /// Since the last look at the replay: whether the primary has refused a connection.
     is_excused: Cell<bool>,
     /// When the node last reached a leader.
     led_at: Cell<Option<Instant>>,
@@ -249,6 +250,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     all.beside(SECOND, "the note of the position", async move |it| {
         replay::watch(it, &mut replayed).await
     });
+    all.beside(TICK, "the wait for a silent primary", silence::watch);
     let mut timeline = 0;
     all.beside(TICK, "the check of the history file", async move |it| {
         history::keep(it, &mut timeline).await

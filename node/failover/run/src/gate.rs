@@ -13,6 +13,7 @@
 //! * `delay`: stores the WAL of a delayed standby, and releases it later
 //! * `fork`: gets a standby from a record that was cut off to the next timeline
 //! * `inflow`: keeps the primary's damaged WAL away from a standby
+//! * `traffic`: whether WAL arrives, and whether the receiver works
 //! * `socket`: the connections to PostgreSQL, with few wake-ups
 
 mod counter;
@@ -23,6 +24,7 @@ mod inflow;
 pub(crate) mod lead;
 mod reads;
 mod socket;
+mod traffic;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;

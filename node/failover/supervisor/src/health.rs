@@ -43,6 +43,8 @@ pub struct Ailments {
     pub hangs: bool,
     /// The primary answers, but cannot release commits.
     pub cannot_count: bool,
+    /// A standby could not state its position yet: it has WAL to replay, or reaches no majority.
+    pub cannot_leave: bool,
 }
 
 /// What a server is expected to do at the moment.
@@ -123,6 +125,7 @@ impl Health {
             stores_nothing: self.behind_ms > STORING_MS.max(failover_after_ms),
             hangs: failure.is_some_and(|it| it != Probe::Counter),
             cannot_count: failure == Some(Probe::Counter),
+            cannot_leave: false,
         }
     }
 }

@@ -103,7 +103,7 @@ pub enum Input {
     Promoted(Wal),
     /// [`Task::Checkpoint`] is done.
     Checkpointed,
-    /// [`Task::Prepare`] is done, or has failed.
+    /// [`Task::Prepare`] is done or has failed, and the successor has nearly replayed its WAL.
     Prepared,
     /// [`Task::Drain`] is done, or its time is over.
     Drained,

@@ -18,11 +18,13 @@
 //! | `notes` | what is stored outside of the data directory |
 //! | `table`, `refill` | the job that follows each outcome |
 //! | `reach` | how far the WAL must reach |
+//! | `progress` | whether a server is slow or stuck |
 //! | `ladder` | the remedies for a standby that gets no further |
 //! | `way_back` | the return of the old files after a copy has failed |
 //! | `goals` | the commands of the operator, and the end of the program |
 //! | `run`, `news` | the inputs of the supervisor, and its tasks |
 //! | `turn` | when a primary steps back, and what its standbys are told |
+//! | `successor` | how long a primary serves before a switchover |
 //! | `drift` | how a server with a defect gives way to an intact one |
 //! | `eras` | how a server changes its database in a restore or a major upgrade |
 //! | `discards` | how logical replication is stopped after a loss of commits |
@@ -41,10 +43,12 @@ mod job;
 mod ladder;
 mod news;
 mod notes;
+mod progress;
 mod reach;
 mod refill;
 mod run;
 mod status;
+mod successor;
 mod table;
 mod turn;
 mod view;
@@ -63,6 +67,7 @@ use self::goals::Ending;
 pub use self::job::{Clearing, Directory, Folders, Job, JobId, Mode, Outcome, Replay, Stop};
 use self::notes::Ledger;
 pub use self::notes::{Condition, Notes, OldFiles, Wish};
+pub use self::progress::Progress;
 pub use self::reach::Reach;
 use self::refill::Refill;
 use self::run::Run;
@@ -128,6 +133,7 @@ pub struct Keeper {
     lent_until_ms: u64,
 
     health: Health,
+    seen: progress::Observations,
     /// Why this server could not work as the primary, and when that was last seen.
     obstacle: Option<(String, u64)>,
     failures: Failures,
@@ -174,6 +180,7 @@ impl Keeper {
             self.give_up_reinit_if_appointed();
             self.note_choice();
             self.judge_health();
+            self.await_successor();
             self.stop_if_due();
             self.pursue_delay();
             self.pursue_discard();

@@ -154,7 +154,7 @@ impl Primary {
         cluster.rule.standbys > 0 && cluster.rule.voters.contains(&id) && self.is_near(cluster, id)
     }
 
-    pub(crate) fn has(&self, id: ServerId, end: Position) -> bool {
+    fn has(&self, id: ServerId, end: Position) -> bool {
         self.standbys.get(&id).is_some_and(|standby| standby.flushed >= end)
     }
 

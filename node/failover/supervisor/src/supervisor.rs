@@ -226,6 +226,21 @@ impl Supervisor {
         matches!(self.switchover, Switchover::Draining | Switchover::Stopping)
     }
 
+    /// On the primary: whether a standby answers, and stores WAL.
+    pub(crate) fn answers(&self, id: ServerId) -> bool {
+        let Role::Primary(primary) = &self.role else { return false };
+        self.cluster.as_ref().is_some_and(|cluster| primary.answers(cluster, id))
+    }
+
+    pub(crate) fn waits_to_leave(&self) -> bool {
+        matches!(self.role, Role::Following(_)) && self.cluster.iter().any(|it| self.is_silent(it))
+    }
+
+    fn is_silent(&self, cluster: &Cluster) -> bool {
+        let may_leave = !cluster.paused || cluster.successor.is_some();
+        self.silence_ms == cluster.failover_after_ms && may_leave
+    }
+
     pub(crate) fn is_damaged(&self) -> bool {
         self.damage.is_some()
     }
@@ -272,16 +287,17 @@ impl Supervisor {
             return effects;
         };
         self.take_turn(&cluster);
-        let Ailments { cannot_lead, cannot_count, hangs, .. } = self.ailments;
+        let Ailments { cannot_lead, cannot_count, hangs, cannot_leave, .. } = self.ailments;
         let is_foreign = self.system.is_some_and(|system| system != cluster.system);
-        let may_leave = !cluster.paused || cluster.successor.is_some();
-        let is_silent = self.silence_ms == cluster.failover_after_ms && may_leave;
         // A primary that has left has no lease.
-        let must_leave = is_silent || cluster.left(cluster.primary).is_some();
+        let has_left = cluster.left(cluster.primary).is_some();
+        let must_leave = self.is_silent(&cluster) || has_left;
         match &mut self.role {
             Role::Ending => {}
             _ if is_foreign => self.end(Task::Refuse, &mut effects),
             Role::Reading | Role::Promoting => {}
+            // The primary may return. To open a closed gate needs the whole replay and a majority.
+            Role::Following(_) if cannot_leave && !has_left => {}
             Role::Following(_) if must_leave => self.close(&mut effects),
             Role::Following(_) => {}
             Role::Closed(wal) => {
@@ -301,7 +317,7 @@ impl Supervisor {
                 effects.task = self.switchover.advance(primary, &cluster).or(effects.task);
                 if let Some(rule) = rule {
                     self.state(&cluster, Statement::Quorum(rule), &mut effects);
-                } else if self.switchover.has_failed(primary, &cluster) {
+                } else if self.switchover.has_failed(&cluster) {
                     self.send(Command::Switch { epoch: cluster.epoch, to: None }, &mut effects);
                 }
             }

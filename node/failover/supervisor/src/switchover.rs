@@ -8,12 +8,6 @@ use crate::primary::Primary;
 
 /// How long the primary goes on working while all standbys fetch the WAL of its checkpoint.
 const LAST_WAL_MS: u32 = 300;
-/// How long the successor may need for it. A segment can have a gigabyte.
-const SUCCESSOR_MS: u32 = 30_000;
-/// The same in a planned move, in which several servers share a line.
-const FAR_SUCCESSOR_MS: u32 = 300_000;
-/// A far successor has caught up if it has needed less time for the last piece of WAL.
-const FAR_LAG_MS: u32 = 500;
 /// How long the old primary lets the others elect, before it starts again and takes part.
 const ELECTION_MS: u32 = 200;
 
@@ -50,14 +44,6 @@ impl Switchover {
             (Asked(_) | Sending(..), None, _) => (Unasked, None),
             (Unasked | Asked(_), _, Some(_)) => (Preparing, Some(Task::Prepare)),
             (Unasked, Some(_), None) => (Asked(0), None),
-            // Writers would otherwise wait while up to 64 MB cross the line.
-            (Sending(end, ms), _, Some(to)) if cluster.sites.moving.is_some() => {
-                match (primary.has(to, end), ms <= FAR_LAG_MS) {
-                    (false, _) => (*self, None),
-                    (true, false) => (Sending(primary.pulse.wal.end(), 0), None),
-                    (true, true) => (Draining, Some(Task::Drain)),
-                }
-            }
             (Sending(end, ms), _, Some(_))
                 if ms >= LAST_WAL_MS || primary.all_have(cluster, end) =>
             {
@@ -72,12 +58,8 @@ impl Switchover {
     }
 
     /// Whether the request must be withdrawn, because the successor is not ready.
-    pub(crate) fn has_failed(self, primary: &Primary, cluster: &Cluster) -> bool {
-        let voter = cluster.successor.filter(|id| cluster.rule.voters.contains(id));
-        let answers = || voter.is_some_and(|id| primary.answers(cluster, id));
-        let limit_ms = if cluster.sites.moving.is_some() { FAR_SUCCESSOR_MS } else { SUCCESSOR_MS };
+    pub(crate) fn has_failed(self, cluster: &Cluster) -> bool {
         match self {
-            Switchover::Sending(_, ms) if answers() => ms > limit_ms,
             Switchover::Asked(ms) | Switchover::Sending(_, ms) => ms > cluster.failover_after_ms,
             _ => false,
         }
@@ -104,33 +86,5 @@ impl HandedOver {
         self.left_ms = self.left_ms.or(cluster.left(self.to).map(|_| age_ms));
         let limit_ms = self.left_ms.unwrap_or(cluster.failover_after_ms) + ELECTION_MS;
         cluster.epoch != self.epoch || age_ms >= limit_ms
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use pgraft_failover::{Command, Rule, decide};
-
-    use super::*;
-    use crate::Wal;
-
-    #[test]
-    fn a_successor_that_is_no_voter_any_more_is_not_awaited() {
-        let found = Command::Found {
-            founder: 0,
-            run: 1,
-            system: 1,
-            timeline: 1,
-            wanted_voters: [0].into(),
-            failover_after_ms: 1_000,
-        };
-        let mut cluster = Cluster { successor: Some(1), ..decide(None, found).unwrap() };
-        let end = Position { timeline: cluster.timeline, lsn: 1 };
-        let mut primary = Primary::new(&cluster, Wal(vec![end]));
-        primary.on_answer(&cluster, 1, 0, true);
-        let waiting = Switchover::Sending(end, 1_001);
-        assert!(waiting.has_failed(&primary, &cluster));
-        cluster.rule = Rule::majority([0, 1].into());
-        assert!(!waiting.has_failed(&primary, &cluster));
     }
 }

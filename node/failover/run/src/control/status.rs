@@ -14,6 +14,7 @@ use pgraft_supervisor::{Contents, Phase, losses};
 use crate::duties::replay::serves_alone;
 use crate::duties::votes::reaches_leader;
 use crate::duties::{archive, segments};
+use crate::files::megabytes;
 use crate::generation::Stage;
 use crate::hooks::pool;
 use crate::jobs::Jobs;
@@ -109,6 +110,13 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
         _ if let Some(why) = keeper.damage() => why,
         _ if !server.progress().is_empty() => "",
+        _ if keeper.waits_to_leave() && keeper.has_backlog() => {
+            let rest = megabytes(keeper.flushed().lsn.saturating_sub(keeper.replayed()));
+            return format!(
+                "PostgreSQL replays its WAL, with up to {rest} to go; if a query holds it up, \
+                 cancel that query"
+            );
+        }
         _ if keeper.changes_database() => "it changes its database",
         _ if notes.wish == Some(Wish::Reinit) => "it is to be replaced by a copy (reinit)",
         _ if keeper.passes_on() => "it has a defect, and is about to hand over to an intact server",

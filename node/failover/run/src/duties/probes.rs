@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use pgraft_supervisor::keeper::{Fact, JobId, Keeper, News};
-use pgraft_supervisor::{Gate, Probe};
+use pgraft_supervisor::{Gate, PROBE_MS, Probe};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Duties, SECOND, TICK};
+use crate::instance::Instance;
 use crate::layout::Layout;
 use crate::postgres::needs::SIGNS;
 use crate::postgres::{family, wire};
@@ -126,25 +128,46 @@ pub(super) async fn programs(server: &Duties) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn disk(server: &Duties) -> Result<()> {
-    if let Some(instance) = server.instance().filter(|_| server.keeper().leads()) {
-        let path = server.options.pgdata.join("pg_wal/pgraft.probe");
-        aside(move || files::overwrite(&path, b"probe\n")).await?;
-        server.see(&instance, Fact::Answered(Probe::Disk));
+/// Runs the write of a probe, and reports while it waits. Only the primary reports an error: a
+/// standby is judged by the WAL that it stores.
+async fn write(
+    server: &Duties,
+    instance: &Instance,
+    probe: Probe,
+    work: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let mut work = pin!(work);
+    loop {
+        match timeout(Duration::from_millis(PROBE_MS.into()), &mut work).await {
+            Err(_) => server.see(instance, Fact::AwaitsDisk(probe)),
+            Ok(Err(why)) if server.keeper().leads() => return Err(why),
+            Ok(_) => break,
+        }
     }
+    server.see(instance, Fact::Answered(probe));
     Ok(())
 }
 
-/// On the primary: writes to each other disk, once a second. Its files close when the role ends.
+pub(super) async fn disk(server: &Duties) -> Result<()> {
+    let Some(instance) = server.instance().filter(|_| server.keeper().fate().is_none()) else {
+        return Ok(());
+    };
+    let path = server.options.pgdata.join("pg_wal/pgraft.probe");
+    write(server, &instance, Probe::Disk, aside(move || files::overwrite(&path, b"probe\n"))).await
+}
+
+/// Writes to each other disk, once a second. Its files close with the gate.
 pub(super) async fn tables(server: &Duties) -> Result<()> {
     let (pgdata, mut open) = (&server.surroundings().options.pgdata, BTreeMap::new());
-    while let Some(instance) = server.instance().filter(|_| server.keeper().leads()) {
-        let result;
-        (result, open) = aside(move || (write_to_disks(pgdata, &mut open), open)).await;
-        if result.is_ok() {
-            server.see(&instance, Fact::Answered(Probe::Tables));
-        }
-        server.tried(TABLES, result);
+    let gate = Some(server.keeper().gate()).filter(|it| *it != Gate::Closed);
+    while let Some(instance) = server.instance().filter(|_| gate == Some(server.keeper().gate())) {
+        let work = async {
+            let mut taken = std::mem::take(&mut open);
+            let result;
+            (result, open) = aside(move || (write_to_disks(pgdata, &mut taken), taken)).await;
+            result
+        };
+        server.tried(TABLES, write(server, &instance, Probe::Tables, work).await);
         sleep_until(rhythm::next(SECOND)).await;
     }
     Ok(())

@@ -98,17 +98,17 @@ pub(crate) async fn report_if_starved(
     let look = move || {
         let timelines = Timelines::of(pgdata);
         let needs_more = flushed.lsn <= end.lsn || timelines.is_cut(end, flushed, sizes)?;
-        let is_excused = (needs_more && awaits_primary)
-            || (follows && files::is_full(&pgdata.join(WAL), 2 * sizes.0)?)
-            || (timelines.has_record_after(end, sizes)? && !timelines.continues_at(end, sizes)?);
+        let is_held_up = (follows && files::is_full(&pgdata.join(WAL), 2 * sizes.0)?)
+            || timelines.can_replay_after(end, sizes)?;
         // The library for the stream of a later minor release may not load into this process.
-        Result::Ok((!is_excused).then(|| !needs_more || (!follows && is_replaced(pid))))
+        let has_cause = !needs_more || (!follows && is_replaced(pid));
+        Result::Ok(match (is_held_up, needs_more && awaits_primary, has_cause) {
+            (true, ..) => vec![Fact::HeldUp],
+            (_, true, _) => Vec::new(),
+            (.., true) => vec![Fact::Starved(end.lsn), Fact::StreamFailed],
+            (.., false) => vec![Fact::Starved(end.lsn)],
+        })
     };
-    if let Some(has_cause) = aside(look).await? {
-        server.see(instance, Fact::Starved(end.lsn));
-        if has_cause {
-            server.see(instance, Fact::StreamFailed);
-        }
-    }
+    aside(look).await?.into_iter().for_each(|fact| server.see(instance, fact));
     Ok(())
 }

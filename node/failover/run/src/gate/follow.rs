@@ -15,9 +15,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::inflow::Inflow;
+use super::traffic::Traffic;
 use super::{Passage, RETRY, carry, delay, fork};
 use crate::gate::Gateway;
 use crate::instance::Instance;
@@ -30,11 +31,8 @@ use crate::scope::in_time;
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
 const WORK: &str = "the stream of WAL from the primary";
-/// A receiver that fails fetches the same WAL again and again, on shorter connections.
-const LASTING: Duration = Duration::from_secs(2);
 /// The SQLSTATE of an error that a copy would get, too.
 const SLOT_IN_USE: &str = "55006";
-const KEEPALIVE_BYTES: usize = 23;
 const TOOL_WAITS: Duration = Duration::from_secs(30);
 const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
 
@@ -109,6 +107,7 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 serves_at,
                 defects,
                 confirmed,
+                progress,
             } => {
                 if let Some(defects) = defects {
                     server.learn(News::Drift(DriftNews::Primary(defects)));
@@ -124,13 +123,16 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 let wal = Wal(history.iter().copied().chain([end]).collect());
                 server.learn(News::Archived(archived));
                 server.learn(News::Confirmed(confirmed));
+                server.learn(News::Progress(from, progress));
                 server.on_pulse(epoch, lacks_wal, archives, slots);
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
                 if let Some(Answer { caught_up, .. }) = server.answer(Input::Pulse(pulse)).answer {
                     let has_pool = server.options.switchover_command.is_some();
                     let is_intact = server.keeper().is_intact();
                     let is_blank = server.keeper().is_blank();
-                    let answered = Answered { sent_ns, caught_up, has_pool, is_intact, is_blank };
+                    let progress = server.keeper().progress();
+                    let answered =
+                        Answered { sent_ns, caught_up, has_pool, is_intact, is_blank, progress };
                     // A primary that has closed the connection may have resigned before.
                     let _next_receive_fails = in_time(limit, link.send(&answered)).await;
                 }
@@ -239,7 +241,7 @@ async fn receive_wal(
     let (instance, mut is_new) = (server.running()?, true);
     local.write_all(LOGGED_IN).await?;
     let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
-    let (inflow, lasting_at) = (Cell::new(None), Instant::now() + LASTING);
+    let (inflow, traffic) = (Cell::new(None), Traffic::default());
     let if_open = |passage| if server.keeper().gate() == gate { passage } else { Passage::End };
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
@@ -250,6 +252,7 @@ async fn receive_wal(
             };
             return if_open(checked.unwrap_or_else(failed));
         };
+        traffic.on_report();
         // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
         let is_early =
             !note_progress(server, &instance, progress) && progress.has_more && progress.is_alone;
@@ -270,12 +273,13 @@ async fn receive_wal(
                 server.tried(WORK, passing(wire::field(body, b'M')));
             }
             // At the end of a timeline, the receiver stays and waits for the replay.
-            b'c' | b'W' => note_receiver(server, kind == b'W'),
+            b'c' | b'W' => {
+                traffic.set_streaming(kind == b'W');
+                note_receiver(server, kind == b'W');
+            }
             _ => {}
         });
-        if piece.len() > 2 * KEEPALIVE_BYTES && Instant::now() > lasting_at {
-            server.excuse_replay();
-        }
+        traffic.on_arrival(piece);
         let Some(mut own) = inflow.take() else { return if_open(Passage::Pass) };
         let kept = own.keep(piece).await;
         if let Some(lsn) = own.damaged {
@@ -289,7 +293,11 @@ async fn receive_wal(
         inflow.set(Some(own));
         if_open(kept.map_or(Passage::Pass, Passage::Replace))
     };
-    carry(local, link, outward, inward).await
+    tokio::select! {
+        biased;
+        ended = carry(local, link, outward, inward) => ended,
+        never = traffic.watch(|fact| server.see(&instance, fact)) => never,
+    }
 }
 
 async fn check_request(

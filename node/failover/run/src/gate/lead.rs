@@ -150,6 +150,9 @@ fn note_progress(server: &Gateway, from: ServerId, progress: Progress) {
     if server.keeper().lent_ms() > 0 {
         server.step(Input::Replayed(from, applied));
     }
+    if server.keeper().cluster().is_some_and(|it| it.successor.is_some()) {
+        server.learn(News::Applied(from, applied));
+    }
     counter::note_applied(server);
 }
 
@@ -214,11 +217,13 @@ fn pulse(server: &Gateway, to: ServerId) -> Option<FromPrimary> {
         serves_at: keeper.serves_at(),
         defects: keeper.served_defects(),
         confirmed: keeper.durable(),
+        progress: keeper.progress(),
     })
 }
 
 fn note_answer(server: &Gateway, from: ServerId, epoch: u64, answered: &Answered) {
-    let Answered { sent_ns, caught_up, has_pool, is_intact, is_blank } = *answered;
+    let Answered { sent_ns, caught_up, has_pool, is_intact, is_blank, progress } = *answered;
+    server.learn(News::Progress(from, progress));
     server.learn(News::Blank(from, is_blank));
     if let Some(is_intact) = is_intact {
         server.learn(News::Drift(DriftNews::Standby(from, is_intact)));

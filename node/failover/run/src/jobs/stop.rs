@@ -1,4 +1,4 @@
-//! Prepares a planned stop of the primary, and stops PostgreSQL. Each wait has a limit.
+//! Prepares a planned stop of the primary, and stops PostgreSQL.
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ pub(super) async fn stop(server: &Jobs, how: Stop) {
     let Some(instance) = server.last_instance() else { return };
     let limit = if how == Stop::Last { LAST_READERS_LIMIT } else { READERS_LIMIT };
     tokio::select! {
-        () = instance.stop(how) => {}
+        () = instance.stop(how, || server.see(&instance, Fact::Advancing)) => {}
         () = report_last_wal(server, &instance) => {}
         () = relieve_archiver(server, &instance) => {}
         () = end_readers(server, instance.pid, limit) => {}

@@ -11,6 +11,7 @@ use std::time::Duration;
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Generation, Member, Position, ServerId, SiteChange};
 use pgraft_run_types::control;
+use pgraft_supervisor::keeper::Progress;
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
 use pgraft_supervisor::take_over::{Callee, LeftOut, first_timeline, is_founded_apart};
 use serde::de::DeserializeOwned;
@@ -209,6 +210,9 @@ pub(crate) enum FromPrimary {
         /// How far a quorum has its WAL.
         #[serde(default)]
         confirmed: u64,
+        /// Releases up to 1.2.0 do not send it.
+        #[serde(default)]
+        progress: Progress,
     },
     /// The last message: the fence is closed, and stays so in this epoch.
     Resigned,
@@ -243,6 +247,9 @@ pub(crate) struct Answered {
     /// Releases up to 1.1.0 do not send it.
     #[serde(default)]
     pub(crate) is_blank: bool,
+    /// Releases up to 1.2.0 do not send it.
+    #[serde(default)]
+    pub(crate) progress: Progress,
 }
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}

@@ -12,6 +12,7 @@ use crate::trouble::{Result, refuse};
 
 /// How long the server of a killed `pgraft run` may take to end.
 const END_OF_EARLIER: Duration = Duration::from_secs(3);
+const PAGE_BYTES: u64 = 8 << 10;
 
 /// A line of `postmaster.pid`, counted from 0.
 fn pid_file_line(pgdata: &Path, line: usize) -> Option<String> {
@@ -84,6 +85,21 @@ pub(crate) fn children(postmaster: u32, kind: &str) -> Vec<i32> {
     let is_kind = |text: &str| text.split([' ', '\0']).next() == Some(kind);
     let found = titled().filter(|(_, title)| title.split(": ").any(is_kind));
     found.map(|(pid, _)| pid).filter(|pid| parent_of(*pid) == Some(postmaster)).collect()
+}
+
+/// Whether the checkpointer or the replay waits for a disk, or has written since the last call.
+/// `written` keeps their count of bytes.
+pub(crate) fn is_writing(postmaster: u32, written: &mut Option<u64>) -> bool {
+    let pids = ["checkpointer", "startup"].map(|kind| children(postmaster, kind)).concat();
+    let read = |pid, file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    let bytes = |pid: &i32| -> Option<u64> {
+        read(*pid, "io").lines().find_map(|it| it.strip_prefix("wchar: "))?.parse().ok()
+    };
+    let waits =
+        |pid: &i32| read(*pid, "stat").rsplit_once(") ").is_some_and(|it| it.1.starts_with('D'));
+    let now = pids.iter().filter_map(bytes).sum();
+    // A line in the log is no progress.
+    written.replace(now).is_some_and(|before| now >= before + PAGE_BYTES) || pids.iter().any(waits)
 }
 
 /// Whether the process that replays the WAL has a child.

@@ -18,6 +18,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::children::{pid_of, spawn};
 use super::complaint::{self, TAIL_BYTES};
+use super::family;
 use crate::rhythm;
 use crate::scope::aside;
 use crate::steps::Step;
@@ -114,21 +115,29 @@ impl Process {
         format!("{} (PostgreSQL has ended, {end})", why.as_deref().unwrap_or("see the log"))
     }
 
-    /// Stops the server. A way that takes too long is followed by a harder one.
-    pub(crate) async fn stop(&self, how: Stop) {
+    /// Stops the server. A way that makes no progress for too long is followed by a harder one.
+    pub(crate) async fn stop(&self, how: Stop, on_progress: impl Fn()) {
         let first = if how == Stop::Patient { 3_600 } else { 60 };
-        let ways = [(Signal::INT, first), (Signal::QUIT, 10), (Signal::KILL, u64::from(u32::MAX))];
-        for (signal, seconds) in ways.into_iter().skip(usize::from(how == Stop::Immediate)) {
-            self.signal(signal);
-            let ended = async {
-                while self.end().is_none() {
-                    sleep(END_POLL).await;
-                }
-            };
-            if timeout(Duration::from_secs(seconds), ended).await.is_ok() {
-                return;
+        let ways = [(Signal::INT, first), (Signal::QUIT, 10), (Signal::KILL, u32::MAX)];
+        let ended = async || {
+            while self.end().is_none() {
+                sleep(END_POLL).await;
             }
-            tracing::warn!("PostgreSQL has not stopped within {seconds} s; using a harder signal");
+        };
+        for (signal, limit) in ways.into_iter().skip(usize::from(how == Stop::Immediate)) {
+            self.signal(signal);
+            let (mut seconds, mut written) = (0, None);
+            while seconds < limit {
+                if timeout(Duration::from_secs(1), ended()).await.is_ok() {
+                    return;
+                }
+                seconds += 1;
+                if signal == Signal::INT && family::is_writing(self.pid, &mut written) {
+                    seconds = 0;
+                    on_progress();
+                }
+            }
+            tracing::warn!("PostgreSQL has not stopped within {limit} s; using a harder signal");
         }
     }
 

@@ -87,6 +87,11 @@ impl Timelines {
             || self.has_record_at(self.newest()?, end.lsn, sizes)?)
     }
 
+    /// Whether a replay that stands at `end` is only busy, or waits for a query.
+    pub(crate) fn can_replay_after(&self, end: Position, sizes: (u64, u64)) -> Result<bool> {
+        Ok(self.has_record_after(end, sizes)? && !self.continues_at(end, sizes)?)
+    }
+
     /// Whether the WAL between the `end` of a replay and `flushed` is only a part of one record.
     pub(crate) fn is_cut(
         &self,

@@ -6,6 +6,7 @@ use pgraft_failover::{Cluster, Command, Place, Plan, Position, ServerId, Verdict
 
 use super::job::{Job, JobId, Outcome};
 use super::notes::Notes;
+use super::progress::Progress;
 use super::reach::Reach;
 use crate::health::Probe;
 use crate::interface::{Effects, Input};
@@ -61,7 +62,7 @@ impl Event {
         matches!(
             self,
             Event::Protocol(_)
-                | Event::Learned(News::Blank(..))
+                | Event::Learned(News::Blank(..) | News::Progress(..))
                 | Event::Seen(_, Answered(_) | Flushed(_) | Replayed(_))
         )
     }
@@ -72,6 +73,15 @@ impl Event {
 pub enum Fact {
     /// A probe has succeeded.
     Answered(Probe),
+    /// The write of this probe has not returned. This and the next three facts are repeated at
+    /// least each second while they hold.
+    AwaitsDisk(Probe),
+    /// A working receiver gets WAL on a lasting stream, or a shutdown writes.
+    Advancing,
+    /// Its replay stands before a valid record, its disk is full, or its receiver is frozen.
+    HeldUp,
+    /// Whether it has stored a whole record that it has not replayed.
+    Backlog(bool),
     /// It has flushed its WAL up to here.
     Flushed(Position),
     /// It has replayed its WAL up to here.
@@ -146,6 +156,12 @@ pub enum News {
     Drift(DriftNews),
     /// On the primary: whether a standby says that it [is blank](super::Keeper::is_blank).
     Blank(ServerId, bool),
+    /// From a pulse or an answer of this server.
+    Progress(ServerId, Progress),
+    /// On a primary that is asked to hand over: how far a standby has replayed.
+    Applied(ServerId, u64),
+    /// The node reaches neither a leader nor a majority. It is repeated.
+    CutOff,
     /// The last result of the named work, which is no job.
     Tried(&'static str, Result<(), String>),
     /// A write or a program that should be quick has not ended for a long time. It is repeated.

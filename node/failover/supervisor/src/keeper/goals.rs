@@ -15,7 +15,7 @@ const REQUEST_MS: u64 = 4_000;
 /// How long a primary that has handed over may take to start again and to state its position. If a
 /// standby is down, the appointment needs that position.
 const ELECTION_MS: u64 = 10_000;
-/// How long the end waits for a stop, and for work that hangs.
+/// How long the end waits for a stop without progress, and for work that hangs.
 const END_MS: u64 = 80_000;
 const NOTES: &str = Notes::DESCRIPTION;
 const SEE_STATUS: &str = "see `pgraft failover status`";
@@ -202,6 +202,13 @@ impl Keeper {
             self.halt(Stop::Fast);
             (self.refill.kind, self.turn.returns) = (None, false);
             self.ending = Some(Ending::Now { result, until_ms: self.now_ms + END_MS });
+        }
+    }
+
+    /// The end of the program would kill a shutdown that still writes.
+    pub(super) fn prolong_end(&mut self) {
+        if let Some(Ending::Now { until_ms, .. }) = &mut self.ending {
+            *until_ms = self.now_ms + END_MS;
         }
     }
 

@@ -8,9 +8,8 @@ use pgraft_failover::ServerId;
 
 use super::Keeper;
 use super::job::{Job, Mode, Stop};
+use super::progress::{SEEN_MS, STUCK_MS};
 
-/// The time for each remedy. A primary that serves no standby at all steps back sooner.
-const RUNG_MS: u32 = 12_000;
 /// How long a replay that has used up its WAL may take to say so, and the same with the archive.
 const END_OF_REPLAY_MS: u32 = 3_000;
 const ARCHIVE_MS: u32 = 60_000;
@@ -18,8 +17,6 @@ const ARCHIVE_MS: u32 = 60_000;
 const ERROR_FACTOR: u32 = 3;
 /// With the pauses between them, so many starts take about as long as one remedy.
 const FAILED_REPLAYS_MAX: u32 = 6;
-/// How long an observation is valid.
-const SEEN_MS: u64 = 1_500;
 /// Each limit doubles when its remedy has not helped, up to this number of times.
 const DOUBLINGS_MAX: u32 = 4;
 /// How long a voter keeps its turn to copy after it has asked for it.
@@ -34,12 +31,14 @@ pub(super) struct Ladder {
     stalled_ms: u32,
     starved_until_ms: u64,
     failing_until_ms: u64,
-    has_restarted: bool,
+    pub(super) has_restarted: bool,
     /// The copies since the standby last got on, and the starts since a replay last ended.
     copies: u32,
     starts: u32,
     /// How often in a row PostgreSQL has ended in its replay.
     failed_replays: u32,
+    /// Whether a start has followed the preparation of the copy, which creates missing folders.
+    has_had_last_start: bool,
     /// On the primary: the voter that copies it, and the end of that turn.
     copier: Option<(ServerId, u64)>,
 }
@@ -54,12 +53,18 @@ impl Ladder {
     }
 
     pub(super) fn on_failed_replay(&mut self) {
+        self.has_had_last_start &= self.failed_replays > 0;
         self.failed_replays += 1;
     }
 
     /// The archive would have the same record, so a replay that fails needs the last remedy.
     pub(super) fn is_copy_due(&self) -> bool {
         self.failed_replays >= FAILED_REPLAYS_MAX << (self.copies / 2).min(DOUBLINGS_MAX)
+    }
+
+    /// Called when a copy is prepared. Returns whether PostgreSQL first starts once more.
+    pub(super) fn take_last_start(&mut self) -> bool {
+        self.is_copy_due() && !std::mem::replace(&mut self.has_had_last_start, true)
     }
 
     /// Begins to count anew, for the same remedy.
@@ -87,12 +92,14 @@ impl Keeper {
         if lsn > self.ladder.replayed && self.followed().is_some() {
             self.ladder = Ladder { replayed: lsn, seen: lsn, ..Ladder::default() };
             self.attempts.after_progress();
+            self.on_advance();
         }
     }
 
     /// `is_withheld` says that the primary keeps its last WAL from this server.
     pub(super) fn judge_progress(&mut self, ms: u32, is_withheld: bool) {
-        if self.ladder.starved_until_ms <= self.now_ms || self.is_ending() || self.is_leaving() {
+        let is_stuck = self.now_ms < self.ladder.starved_until_ms && !self.is_only_slow();
+        if !is_stuck || self.is_ending() || self.is_leaving() {
             return;
         }
         // If the fault is the primary's, it must get the time to step back before any copy begins.
@@ -125,7 +132,7 @@ impl Keeper {
 
     fn climb(&mut self, ms: u32) {
         self.ladder.stalled_ms += ms;
-        if self.ladder.stalled_ms <= RUNG_MS << (self.ladder.copies / 2).min(DOUBLINGS_MAX) {
+        if self.ladder.stalled_ms <= STUCK_MS << (self.ladder.copies / 2).min(DOUBLINGS_MAX) {
             return;
         }
         self.ladder.wait_again();
@@ -155,7 +162,10 @@ impl Keeper {
             && self.delay_ms().is_none()
             && !(self.is_leaving() || self.is_outdated());
         if let Some(primary) = primary.filter(|_| is_due) {
-            self.warn("the replay of this standby fails again and again, so it needs a copy");
+            self.warn(match self.ladder.has_had_last_start {
+                true => "the replay of this standby fails again and again, so it needs a copy",
+                false => "the replay fails; creating any folder that a tablespace lacks",
+            });
             self.agenda.next = Some(self.begin_copy(primary, false));
         }
     }

@@ -5,6 +5,7 @@ use pgraft_failover::{Cluster, Command, Member, Order, Place, Plan, SiteChange, 
 use super::Keeper;
 use super::events::{News, Served, SettingsNews};
 use super::job::Stop;
+use super::progress::SEEN_MS;
 use crate::interface::Input;
 use crate::phase::Phase;
 use crate::rollout::Rollout;
@@ -56,6 +57,12 @@ impl Keeper {
             News::Settings(news) => self.on_settings(news),
             News::Drift(news) => self.on_drift(news),
             News::Blank(from, is_blank) => self.turn.on_blank(from, is_blank),
+            News::Progress(from, progress) => {
+                self.seen.others.insert(from, (progress, self.now_ms + SEEN_MS));
+            }
+            News::Applied(from, lsn) => drop(self.run.successor.applied.insert(from, lsn)),
+            // After a gap in the whole network, the pulses get this time to arrive first.
+            News::CutOff => self.seen.cut_off = self.now_ms + SEEN_MS,
             News::Tried(work, result) => self.on_tried(work, result),
             News::FounderAnswers => self.gap.silent_ms = 0,
             News::Stuck(what) => self.on_stuck(what),

@@ -130,6 +130,11 @@ impl Keeper {
     pub(super) fn after_refilling(&mut self, job: Job, outcome: Outcome) -> Option<Job> {
         let (source, rewinds) = (self.refill.source, self.refill.kind == Some(Phase::Rewinding));
         Some(match (job, outcome) {
+            (Job::Measure(_), Outcome::Done)
+                if !self.awaits_reinit() && self.ladder.take_last_start() =>
+            {
+                self.start_again(Stop::Fast)
+            }
             (Job::Measure(_), Outcome::Done) => Job::Offer(source),
             (Job::Offer(_), Outcome::Done) => {
                 self.halt(if rewinds { Stop::Patient } else { Stop::Fast });

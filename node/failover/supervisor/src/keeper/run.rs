@@ -6,6 +6,8 @@ use super::events::Fact;
 use super::failures::START;
 use super::job::{Job, Stop};
 use super::notes::{Condition, OldFiles};
+use super::progress::SEEN_MS;
+use super::successor::Successor;
 use super::{Keeper, short};
 use crate::directory::Worth;
 use crate::health::{Ailments, Duty, Probe, STEP_MS_MAX};
@@ -55,6 +57,7 @@ pub(super) struct Run {
     pub(super) damage: Option<String>,
     /// How long the replay has stood at the end of its WAL without saying so.
     pub(super) unended_ms: u32,
+    pub(super) successor: Successor,
 }
 
 impl Keeper {
@@ -134,16 +137,17 @@ impl Keeper {
             Gate::Closed if self.is_awaited() && self.fate.is_none() => Duty::Promote,
             Gate::Closed => Duty::Wait,
         };
-        self.health.pass(ms, duty);
+        self.health.pass(if self.shares_stall() { 0 } else { ms }, duty);
         if self.pass_gap(ms) {
             self.pool.prolong();
         }
         self.pool.pass(ms);
         // A primary without a quorum keeps its last WAL from the copies.
         let is_copy = self.cluster.as_ref().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
-        let is_withheld =
-            is_copy && self.served.is_none_or(|(_, at_ms)| at_ms + 1_000 < self.now_ms);
-        if is_withheld || self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end) {
+        let is_withheld = self.primary_awaits_disk()
+            || (is_copy && self.served.is_none_or(|(_, at_ms)| at_ms + 1_000 < self.now_ms));
+        let has_all = self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end);
+        if is_withheld || has_all || self.doubts_primary() {
             self.health.stored();
         }
         if let Some(end) = if self.leads() { Some(self.run.flushed) } else { self.last_pulse() } {
@@ -159,6 +163,8 @@ impl Keeper {
     pub(super) fn judge_health(&mut self) {
         let mut ailments = self.ailments();
         ailments.cannot_lead |= self.yields();
+        ailments.cannot_lead &= !(self.leads() && self.are_standbys_slow());
+        ailments.cannot_leave = self.cannot_leave();
         if self.run.supervisor.is_some() && self.run.ailments != ailments {
             self.run.ailments = ailments;
             self.feed(Input::Ailing(ailments));
@@ -181,8 +187,14 @@ impl Keeper {
     }
 
     pub(super) fn on_fact(&mut self, fact: Fact) {
+        let until_ms = self.now_ms + SEEN_MS;
         match fact {
+            Fact::AwaitsDisk(probe) => self.seen.awaits_disk[probe as usize] = until_ms,
+            Fact::Advancing => self.on_advance(),
+            Fact::HeldUp => self.seen.held_up = until_ms,
+            Fact::Backlog(exists) => self.seen.backlog = if exists { until_ms } else { 0 },
             Fact::Answered(probe) => {
+                self.seen.awaits_disk[probe as usize] = 0;
                 self.health.answered(probe);
                 self.run.is_counting |= probe == Probe::Counter && self.leads();
             }
@@ -201,6 +213,10 @@ impl Keeper {
             Fact::Reached(position) if self.run.is_delayed => self.run.flushed = position,
             Fact::Reached(position) if self.run.supervisor.is_some() => {
                 self.notes.wanted.reach(position, &self.source.1);
+                // A standby without a stream has no receiver that would report it.
+                if self.waits_to_leave() {
+                    self.run.replayed = position.lsn;
+                }
                 self.note_replay(position.lsn);
             }
             Fact::LacksSlots => self.on_lack_of_slots(),
@@ -209,7 +225,10 @@ impl Keeper {
                 self.ladder.on_starved(self.now_ms);
             }
             Fact::ReplayFailed => self.ladder.on_failed_replay(),
-            Fact::StreamFailed => self.ladder.on_error(self.now_ms),
+            Fact::StreamFailed => {
+                self.seen.advancing = 0;
+                self.ladder.on_error(self.now_ms);
+            }
             Fact::Obstacle(why) => {
                 if let (None, Some(why)) = (self.obstacle(), &why) {
                     self.warn(format!("this server is not fit to be the primary: {why}"));

@@ -85,7 +85,7 @@ impl Keeper {
                 return Some(self.fail(job.description(), &why));
             }
             (Job::Checkpoint, Done) => self.feed(Input::Checkpointed),
-            (Job::Prepare, Done) => self.feed(Input::Prepared),
+            (Job::Prepare, Done) => self.on_prepared(),
             (Job::Drain, Done) => self.feed(Input::Drained),
 
             (Job::Create, Done) => {

@@ -1,8 +1,8 @@
 //! A server's time as the primary. These rules look only at results, so they hold for any cause:
 //!
-//! - A primary that gets no commit acknowledged steps back, if the others can appoint one of them.
+//! - A primary that gets no commit acknowledged steps back, if another server can do better.
 //! - A server whose last appointment has led to no commits lets the others try first.
-//! - A slow stop is cut short while no server takes commits.
+//! - A stop without progress is cut short while no server takes commits, or if it is a remedy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,24 +10,22 @@ use pgraft_failover::{Position, ServerId};
 
 use super::Keeper;
 use super::job::{Job, Stop};
+use super::progress::STUCK_MS;
 use crate::health::Probe;
 use crate::interface::Input;
 use crate::phase::Phase;
 
-/// How long commits may wait while no voter stores more WAL, unless `failover_after` is longer.
-/// It doubles each time that stepping back has not helped, because that also interrupts the
-/// remedies of the standbys.
-const STALL_MS: u32 = 10_000;
+/// How long commits may wait for stuck standbys, unless `failover_after` is longer. The fault may
+/// be the primary's, so it acts before they do. The time doubles when stepping back has not helped,
+/// because that also interrupts their remedies.
+const STALL_MS: u32 = STUCK_MS - 2_000;
 /// An appointment has succeeded when the primary has taken commits for this time.
 const PROOF_MS: u32 = 2_000;
 /// How long the others get for their appointment. It doubles with each failed turn, four times.
 const YIELD_MS: u32 = 3_000;
-/// How long a stop may take while no server takes commits. The standbys have then had the time to
-/// take over. It doubles each time, because a rewind needs one clean shutdown.
-const STOP_MS: u64 = 13_000;
 const DOUBLINGS_MAX: u32 = 8;
 /// How long a report of a stuck step is valid, and how long it is ignored after an appointment.
-const STUCK_MS: u64 = 3_000;
+const STEP_REPORT_MS: u64 = 3_000;
 const STEP: &str = "the work as the primary";
 
 #[derive(Debug, Default)]
@@ -49,6 +47,8 @@ pub(super) struct Turn {
     /// An epoch, and how long this server has let the others try in it.
     yielded: (u64, u32),
     pub(super) hurried_stops: u32,
+    /// When a stop was last seen to be only slow.
+    slow_stop_ms: u64,
 }
 
 impl Turn {
@@ -89,7 +89,9 @@ impl Keeper {
 
     fn stuck(&self) -> Option<&str> {
         let (what, at_ms) = self.turn.stuck.as_ref()?;
-        (self.turn.since_ms + STUCK_MS..at_ms + STUCK_MS).contains(&self.now_ms).then_some(what)
+        (self.turn.since_ms + STEP_REPORT_MS..at_ms + STEP_REPORT_MS)
+            .contains(&self.now_ms)
+            .then_some(what)
     }
 
     pub(super) fn on_stuck(&mut self, what: String) {
@@ -105,7 +107,7 @@ impl Keeper {
     pub(super) fn begin_turn(&mut self) {
         let stalls = self.turn.stalls;
         self.turn = Turn { epoch: self.epoch(), since_ms: self.now_ms, stalls, ..Turn::default() };
-        self.run.is_appointed = true;
+        (self.run.is_appointed, self.ladder.has_restarted) = (true, false);
         self.failures.forget_other_work();
         // It is counted in advance, because the turn can end with a crash.
         self.notes.wanted.failed_turns = self.notes.wanted.failed_turns.saturating_add(1);
@@ -165,7 +167,7 @@ impl Keeper {
         }
         if self.phase() != Phase::Primary || self.durable() >= self.run.flushed.lsn {
             self.turn.stalled_ms = 0;
-        } else if self.can_be_replaced(cluster.failover_after_ms) {
+        } else if self.can_be_replaced(cluster.failover_after_ms) && !self.are_standbys_slow() {
             self.turn.stalled_ms += ms;
         }
         // The primary of two voters must first get the time to continue alone.
@@ -209,17 +211,24 @@ impl Keeper {
         }
     }
 
+    /// The limit doubles each time, because a rewind needs one clean shutdown.
     fn hurry_stop(&mut self) {
         let Some((Job::Stop(Stop::Fast | Stop::Patient), since_ms)) = self.agenda.running() else {
             return;
         };
-        let served_ms = self.served.map_or(0, |(_, at_ms)| at_ms);
-        let is_needed = self.id.is_some_and(|id| self.is_voter(id))
+        if self.is_only_slow() {
+            self.turn.slow_stop_ms = self.now_ms;
+        }
+        // The process that has held up a standby also holds up its shutdown.
+        let is_remedy = self.ladder.has_restarted && self.agenda.next == Some(Job::Examine);
+        let served_ms = self.served.filter(|_| !is_remedy).map_or(0, |(_, at_ms)| at_ms);
+        let is_needed = (is_remedy || self.id.is_some_and(|id| self.is_voter(id)))
             && self.agenda.next.is_some_and(|it| !matches!(it, Job::Release(_)))
             && self.fate.is_none();
-        let limit_ms = STOP_MS << self.turn.hurried_stops.min(DOUBLINGS_MAX);
-        if is_needed && self.now_ms > since_ms.max(served_ms) + limit_ms {
-            self.warn("PostgreSQL is slow to stop, and no server takes commits; ending it at once");
+        let limit_ms = u64::from(STUCK_MS) << self.turn.hurried_stops.min(DOUBLINGS_MAX);
+        if is_needed && self.now_ms > since_ms.max(served_ms).max(self.turn.slow_stop_ms) + limit_ms
+        {
+            self.warn("PostgreSQL is slow to stop, and makes no progress; ending it at once");
             self.turn.hurried_stops += 1;
             self.refill.was_hurried = self.turn.hurried_stops <= DOUBLINGS_MAX;
             self.agenda.stop(Stop::Immediate);

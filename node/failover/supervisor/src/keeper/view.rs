@@ -78,6 +78,7 @@ impl Keeper {
             (Some(Phase::Released), ..) if self.agenda.current().is_some() => Phase::Stopping,
             (Some(fate), ..) => fate,
             (.., Gate::Lead { .. }) => Phase::Primary,
+            (.., Gate::Follow { .. }) if self.waits_to_leave() => Phase::Waiting,
             (.., Gate::Follow { .. }) => Phase::Standby,
             (_, Some(kind), _) if self.run.supervisor.is_none() => kind,
             _ if self.replays_late() => Phase::Standby,
@@ -252,7 +253,7 @@ impl Keeper {
 
     /// Whether this standby has told the primary that it has caught up.
     pub fn has_caught_up(&self) -> bool {
-        self.run.caught_up && self.notes.has_stored_contents()
+        self.run.caught_up && !self.waits_to_leave() && self.notes.has_stored_contents()
     }
 
     /// The end of the primary's WAL in its last pulse.

@@ -1,0 +1,123 @@
+//! Tells a slow server from a stuck one. Each remedy that ends PostgreSQL, copies a server or gives
+//! up the primary counts only the time in which this module finds no reason to wait.
+//!
+//! The driver repeats an observation while it holds. So a check that hangs postpones no remedy.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::ServerId;
+use serde::{Deserialize, Serialize};
+
+use super::Keeper;
+use crate::health::Probe;
+use crate::supervisor::Supervisor;
+
+/// How long a standby or a shutdown may be stuck before the next remedy.
+pub(super) const STUCK_MS: u32 = 12_000;
+/// How long an observation is valid.
+pub(super) const SEEN_MS: u64 = 1_500;
+
+/// What a server says about itself in each pulse or answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Progress {
+    /// It receives or replays WAL, or its shutdown writes.
+    Advancing,
+    /// A write to one of its disks has not returned.
+    AwaitsDisk,
+    /// It could use no more WAL, whichever primary sent it.
+    HeldUp,
+    /// None of these. It is stuck if it has work to do.
+    #[default]
+    #[serde(other)]
+    Idle,
+}
+
+/// The times until which the observations are valid.
+#[derive(Debug, Default)]
+pub(super) struct Observations {
+    pub(super) advancing: u64,
+    pub(super) held_up: u64,
+    pub(super) awaits_disk: [u64; Probe::ALL.len()],
+    pub(super) backlog: u64,
+    pub(super) cut_off: u64,
+    pub(super) others: BTreeMap<ServerId, (Progress, u64)>,
+}
+
+impl Keeper {
+    /// What this server tells the others.
+    pub fn progress(&self) -> Progress {
+        let holds = |until_ms: u64| self.now_ms < until_ms;
+        if self.seen.awaits_disk.into_iter().any(holds) {
+            Progress::AwaitsDisk
+        } else if holds(self.seen.advancing) {
+            Progress::Advancing
+        } else if holds(self.seen.held_up) {
+            Progress::HeldUp
+        } else {
+            Progress::Idle
+        }
+    }
+
+    pub(super) fn on_advance(&mut self) {
+        self.seen.advancing = self.now_ms + SEEN_MS;
+        self.prolong_end();
+    }
+
+    /// Whether a restart of this server would only repeat work, or wait for the same disk.
+    pub(super) fn is_only_slow(&self) -> bool {
+        matches!(self.progress(), Progress::Advancing | Progress::AwaitsDisk)
+    }
+
+    fn progress_of(&self, id: ServerId) -> Progress {
+        let said = self.seen.others.get(&id).filter(|(_, until_ms)| self.now_ms < *until_ms);
+        said.map(|(progress, _)| *progress).unwrap_or_default()
+    }
+
+    /// How many of the other voters say this.
+    fn voters_with(&self, progress: Progress) -> usize {
+        let voters = self.cluster.iter().flat_map(|it| &it.rule.voters);
+        voters.filter(|id| Some(**id) != self.id && self.progress_of(**id) == progress).count()
+    }
+
+    /// On a standby: whether the primary may be unable to read its WAL for the moment.
+    pub(super) fn primary_awaits_disk(&self) -> bool {
+        self.followed().is_some_and(|id| self.progress_of(id) == Progress::AwaitsDisk)
+    }
+
+    /// On the primary: whether it waits for its disk, and no server could replace it because the
+    /// standbys wait for theirs, or because the failover is paused.
+    pub(super) fn shares_stall(&self) -> bool {
+        let waiting = self.voters_with(Progress::AwaitsDisk);
+        self.leads()
+            && self.progress() == Progress::AwaitsDisk
+            && self.cluster.iter().any(|it| it.paused || waiting >= it.rule.standbys)
+    }
+
+    /// On the primary: whether commits would wait for the standbys under any other primary, too.
+    pub(super) fn are_standbys_slow(&self) -> bool {
+        let needed = self.cluster.as_ref().map_or(0, |it| it.rule.standbys);
+        self.voters_with(Progress::Advancing) > 0 || self.voters_with(Progress::Idle) < needed
+    }
+
+    /// Whether the driver must look for a [backlog](super::Fact::Backlog), and whether its node is
+    /// [cut off](super::News::CutOff).
+    pub fn doubts_primary(&self) -> bool {
+        let limit_ms = self.failover_after_ms() / 2;
+        self.followed().is_some() && self.silence_ms().is_none_or(|ms| ms > limit_ms.into())
+    }
+
+    /// Whether this standby has given up the primary, but cannot state its position yet.
+    pub fn waits_to_leave(&self) -> bool {
+        self.supervisor().is_some_and(Supervisor::waits_to_leave)
+    }
+
+    /// Whether it has been seen to have WAL to replay, since it doubts its primary.
+    pub fn has_backlog(&self) -> bool {
+        self.now_ms < self.seen.backlog
+    }
+
+    pub(super) fn cannot_leave(&self) -> bool {
+        self.has_backlog() || self.now_ms < self.seen.cut_off
+    }
+}

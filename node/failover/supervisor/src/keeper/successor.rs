@@ -1,0 +1,112 @@
+//! Before a switchover, the primary serves until the standbys have nearly replayed its WAL. A
+//! server states its position only at the end of its replay, and the writers would wait for that.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Cluster, Command, ServerId};
+
+use super::Keeper;
+use super::job::Job;
+use crate::interface::Input;
+use crate::supervisor::RESEND_MS;
+
+/// How far the replay may be behind at first. Under a steady load, it may never come so near. So
+/// this grows by a quarter of the wait, up to `failover_after_ms`.
+const LAG_MS: u64 = 500;
+/// The request is withdrawn when the replay has come no closer for this time. The flushed WAL of an
+/// idle primary can end inside a record for 15 seconds.
+const NO_CLOSER_MS: u64 = 30_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Successor {
+    /// How far each standby has replayed.
+    pub(super) applied: BTreeMap<ServerId, u64>,
+    wait: Option<Wait>,
+    has_prepared_twice: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Wait {
+    /// The end of the WAL after the checkpoint, and the time.
+    checkpoint: u64,
+    since_ms: u64,
+    /// The least WAL that was left to replay, and when.
+    least_bytes: u64,
+    closer_ms: u64,
+    /// When the successor last answered.
+    answered_ms: u64,
+    withdrawn_ms: Option<u64>,
+}
+
+impl Keeper {
+    /// [`Job::Prepare`] is done.
+    pub(super) fn on_prepared(&mut self) {
+        self.run.successor.wait = Some(Wait {
+            checkpoint: self.run.flushed.lsn,
+            since_ms: self.now_ms,
+            least_bytes: u64::MAX,
+            closer_ms: self.now_ms,
+            answered_ms: self.now_ms,
+            withdrawn_ms: None,
+        });
+    }
+
+    /// How far the successor has replayed, and the voters that its appointment and its first commit
+    /// need. This server is one of them after its restart. Nobody waits for a silent one.
+    fn replayed_for(&self, cluster: &Cluster, to: ServerId) -> u64 {
+        let applied = |id| self.run.successor.applied.get(&id).copied().unwrap_or(0);
+        let others = cluster.rule.voters.iter().filter(|id| **id != to && self.is_near(**id));
+        let mut others = Vec::from_iter(others.map(|id| applied(*id)));
+        others.sort_unstable();
+        let needed = cluster.rule.standbys.saturating_sub(self.ending.is_none().into());
+        others.into_iter().rev().take(needed).fold(applied(to), u64::min)
+    }
+
+    pub(super) fn await_successor(&mut self) {
+        let (Some(mut wait), Some(cluster)) = (self.run.successor.wait.take(), &self.cluster)
+        else {
+            return;
+        };
+        let Some(to) = cluster.successor.filter(|_| !self.is_stopping()) else {
+            return self.end_wait();
+        };
+        let (now_ms, failover_ms) = (self.now_ms, u64::from(cluster.failover_after_ms));
+        let (lsn, waited_ms) = (self.replayed_for(cluster, to), now_ms - wait.since_ms);
+        let bytes = self.run.flushed.lsn.saturating_sub(lsn);
+        if bytes < wait.least_bytes {
+            (wait.least_bytes, wait.closer_ms) = (bytes, now_ms);
+        }
+        if self.is_voter(to) && self.supervisor().is_some_and(|it| it.answers(to)) {
+            wait.answered_ms = now_ms;
+        }
+        let is_silent = now_ms > wait.answered_ms + failover_ms;
+        let is_near = lsn >= wait.checkpoint
+            && self.is_near(to)
+            && self.lag_ms(lsn) <= (LAG_MS + waited_ms / 4).min(failover_ms.max(LAG_MS));
+        if is_silent || now_ms > wait.closer_ms + NO_CLOSER_MS {
+            self.withdraw(&mut wait, if is_silent { "is silent" } else { "does not catch up" });
+        } else if is_near && waited_ms > failover_ms && !self.run.successor.has_prepared_twice {
+            // The shutdown would have to write all that has changed during the wait.
+            self.run.successor.has_prepared_twice = true;
+            return self.agenda.replace(Some(Job::Prepare));
+        } else if is_near {
+            return self.end_wait();
+        }
+        self.run.successor.wait = Some(wait);
+    }
+
+    fn withdraw(&mut self, wait: &mut Wait, why: &str) {
+        if wait.withdrawn_ms.is_none() {
+            self.warn(format!("no switchover, because the successor {why}"));
+        }
+        if wait.withdrawn_ms.is_none_or(|at_ms| at_ms + u64::from(RESEND_MS) <= self.now_ms) {
+            wait.withdrawn_ms = Some(self.now_ms);
+            self.orders.commands.push(Command::Switch { epoch: self.epoch(), to: None });
+        }
+    }
+
+    fn end_wait(&mut self) {
+        self.run.successor = Successor::default();
+        self.feed(Input::Prepared);
+    }
+}
