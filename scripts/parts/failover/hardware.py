@@ -48,6 +48,7 @@ class Hardware:
     def __init__(self, home: Path, number: int) -> None:
         self.disks, self.table = home / f"disks{number}", f"ip twin{number}"
         self.groups = {server: FIRST_GROUP + 10 * number + server for server in SERVERS}
+        self.bits = {server: 1 << (len(SERVERS) * number + server) for server in SERVERS}
 
     @contextlib.contextmanager
     def created(self) -> Iterator[None]:
@@ -63,7 +64,7 @@ class Hardware:
     def connect(self, product: Product) -> None:
         """Marks each connection with a bit for the server that has opened it, and one for the server that listens."""
         marks = "".join(
-            f"{condition} ct mark set ct mark or {1 << server};"
+            f"{condition} ct mark set ct mark or {self.bits[server]};"
             for server, group in self.groups.items()
             for condition in (f"meta skgid {group}", product.packets_to(server))
         )
@@ -77,7 +78,7 @@ class Hardware:
     @contextlib.contextmanager
     def rule(self, chain: str, servers: list[int], action: str) -> Iterator[None]:
         """Applies to the connections between these servers and any other one."""
-        links = {str(1 << one | 1 << other) for one, other in itertools.product(servers, SERVERS) if one != other}
+        links = {str(self.bits[one] | self.bits[other]) for one, other in itertools.product(servers, SERVERS) if one != other}
         run("nft", f"add rule {self.table} {chain} ct mark {{ {', '.join(links)} }} {action}")
         try:
             yield
@@ -89,8 +90,9 @@ class Hardware:
         run("nft", f"add counter {self.table} lost")
         with self.rule("incoming", servers, "counter name lost drop"):
             yield
-        if not re.search(rb"packets [1-9]", subprocess.check_output(["nft", f"reset counter {self.table} lost"])):
+        if not re.search(rb"packets [1-9]", subprocess.check_output(["nft", f"list counter {self.table} lost"])):
             raise Failure("the gap has lost no packet")
+        run("nft", f"delete counter {self.table} lost")
 
     @contextlib.contextmanager
     def slowed(self, sender: int, receivers: list[int], bytes_per_s: int) -> Iterator[None]:
