@@ -10,6 +10,7 @@
 //! * `slots`: the replication slots of the operator's programs
 //! * `archive`, `segments`: keep the WAL archive complete across failovers
 //! * `discards`: the subscriptions after a loss of commits
+//! * `sessions`: whether a closed primary can have been replaced
 //! * `votes`: which nodes vote
 //! * `succession`: take-overs
 
@@ -21,6 +22,7 @@ mod probes;
 pub(crate) mod replay;
 mod retention;
 pub(crate) mod segments;
+mod sessions;
 mod silence;
 pub(crate) mod slots;
 pub(crate) mod succession;
@@ -226,6 +228,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
         steps::stuck().into_iter().for_each(|it| server.learn(News::Stuck(it)))
     });
     all.always(SECOND, async move || server.check_peers());
+    all.always(SECOND, async move || sessions::ask_voters(server));
     all.always(SECOND * 3, async move || server.look_up_gates().await);
     all.always(SECOND * 5, async move || {
         server.tried("the reload of the certificates", server.reload_certificates().await);

@@ -25,6 +25,7 @@
 //! | `run`, `news` | the inputs of the supervisor, and its tasks |
 //! | `turn` | when a primary steps back, and what its standbys are told |
 //! | `successor` | how long a primary serves before a switchover |
+//! | `sessions` | when a closed primary ends its idle sessions |
 //! | `drift` | how a server with a defect gives way to an intact one |
 //! | `eras` | how a server changes its database in a restore or a major upgrade |
 //! | `discards` | how logical replication is stopped after a loss of commits |
@@ -47,6 +48,7 @@ mod progress;
 mod reach;
 mod refill;
 mod run;
+mod sessions;
 mod status;
 mod successor;
 mod table;
@@ -118,6 +120,7 @@ pub struct Keeper {
     run: Run,
     refill: Refill,
     turn: Turn,
+    sessions: sessions::Sessions,
     drift: Drift,
     delay: delay::Delay,
     gap: eras::Gap,
@@ -163,7 +166,10 @@ impl Keeper {
         let is_frequent = event.is_frequent();
         self.pass_time(now_ms);
         match event {
-            Event::Tick => self.on_tick(),
+            Event::Tick => {
+                self.judge_sessions();
+                self.on_tick();
+            }
             Event::Protocol(input) => self.on_protocol(input),
             Event::Seen(start, fact) if self.agenda.postgres == Some(start) => self.on_fact(fact),
             Event::Seen(..) => {}

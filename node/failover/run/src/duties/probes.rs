@@ -70,7 +70,7 @@ pub(super) async fn prove_readiness(server: &Duties, proven: &mut Option<Proof>)
             }
         }
         if signs.is_none() || last.is_none_or(|it| it.signs != signs) {
-            sql::run_as(server, "true", "IDENTIFY_SYSTEM").await?;
+            sql::read_as(server, "true", "IDENTIFY_SYSTEM").await?;
         }
         if is_new || signs.is_none() { sql::row(server, OVERRULED).await } else { Ok(Vec::new()) }
     };

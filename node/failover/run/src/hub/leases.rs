@@ -58,6 +58,8 @@ impl Hub {
             false => after(effects.lease_ms),
         });
         self.fence.is_stopping.store(self.keeper().is_stopping(), Ordering::Release);
+        self.fence.ends_idle_sessions.store(self.keeper().ends_idle_sessions(), Ordering::Release);
+        self.fence.decided_at_ns.store(time_ns, Ordering::Release);
         if !self.keeper().is_draining() {
             self.fence.hold_since(0);
         }

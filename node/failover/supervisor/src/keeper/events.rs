@@ -168,6 +168,13 @@ pub enum News {
     Stuck(String),
     /// The server that starts a new database says that its PostgreSQL runs.
     FounderAnswers,
+    /// One of [`Keeper::voters_to_ask`](super::Keeper::voters_to_ask) has answered.
+    OnTimeline {
+        /// The voter.
+        server: ServerId,
+        /// The timeline of its flushed WAL.
+        timeline: u32,
+    },
     /// A take-over has replaced the cluster that this process knows. Nothing is started any more.
     Replaced,
     /// Only an operator can help, so `pgraft run` ends.

@@ -65,6 +65,7 @@ impl Keeper {
             News::CutOff => self.seen.cut_off = self.now_ms + SEEN_MS,
             News::Tried(work, result) => self.on_tried(work, result),
             News::FounderAnswers => self.gap.silent_ms = 0,
+            News::OnTimeline { server, timeline } => self.on_timeline(server, timeline),
             News::Stuck(what) => self.on_stuck(what),
             News::Replaced => {
                 // A primary must not acknowledge the commits of a clean shutdown.

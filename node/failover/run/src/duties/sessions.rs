@@ -1,0 +1,19 @@
+//! Lets a closed primary find out whether it can have been replaced.
+
+use pgraft_supervisor::keeper::News;
+use tokio::task::spawn_local;
+
+use super::Duties;
+use crate::link::status;
+
+/// Does not wait for the answers, so that a silent voter delays no question to another one.
+pub(super) fn ask_voters(duties: &'static Duties) {
+    for server in duties.keeper().voters_to_ask() {
+        spawn_local(async move {
+            let status = status::ask(duties, server, status::COMMAND_LIMIT).await;
+            if let Some(timeline) = status.timeline {
+                duties.learn(News::OnTimeline { server, timeline });
+            }
+        });
+    }
+}
