@@ -2,9 +2,11 @@
 //!
 //! * `protocol`: their messages, and how one begins
 //! * `peers`: who may have one
+//! * `backoff`: the pauses of TCP after lost packets
 //! * `status`: asks the other servers what they do
 //! * `local`: where PostgreSQL's programs on this server reach the primary
 
+mod backoff;
 pub(crate) mod local;
 mod peers;
 pub(crate) mod protocol;

@@ -1,4 +1,4 @@
-//! Decides when a standby replaces its connection for pulses.
+//! Decides when a standby replaces its connection for pulses, and its stream of WAL.
 //!
 //! After a loss of packets, a new connection works sooner than the old one, whose repetitions TCP
 //! has slowed down. On a slow or long line, the old one is quicker. So the standby listens on the
@@ -24,4 +24,11 @@ impl Redial {
             false => Redial { after: failover_after / 2, limit: failover_after },
         }
     }
+}
+
+/// Whether a standby ends its stream of WAL when the pulses return. `pause` is the longest that TCP
+/// has made on the stream meanwhile; from Linux 6.15 on, that is at most a second. PostgreSQL opens
+/// a new stream only at the end of its replay, and from the start of a segment.
+pub fn replaces_stream(pause: Duration, has_backlog: bool, is_copy: bool) -> bool {
+    pause > Duration::from_millis(1_500) && !has_backlog && !is_copy
 }

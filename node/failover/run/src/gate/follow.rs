@@ -8,7 +8,7 @@ use std::time::Duration;
 use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::{DriftNews, Fact, Keeper, News, Served};
-use pgraft_supervisor::redial::Redial;
+use pgraft_supervisor::redial::{Redial, replaces_stream};
 use pgraft_supervisor::{Answer, Gate, Input, Phase, Pulse, Wal};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -41,6 +41,10 @@ fn other_primary(keeper: &Keeper) -> Option<(ServerId, u64)> {
     let (cluster, id) = (keeper.cluster()?, keeper.id()?);
     let are_registered = [id, cluster.primary].iter().all(|it| cluster.members.contains_key(it));
     (cluster.primary != id && are_registered).then_some((cluster.primary, cluster.epoch))
+}
+
+fn is_copy(keeper: &Keeper) -> bool {
+    keeper.cluster().zip(keeper.id()).is_some_and(|(it, id)| it.is_copy(id))
 }
 
 pub(super) async fn hear_pulses(server: &'static Gateway) {
@@ -86,7 +90,6 @@ async fn next_message(
 }
 
 async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repeated) -> Result<()> {
-    let is_copy = |it: &Keeper| it.cluster().zip(it.id()).is_some_and(|(it, id)| it.is_copy(id));
     let redial = || Redial::new(server.failover_after(), is_copy(&server.keeper()));
     let connect = async || Ok(dial(server, from, Purpose::Pulses { epoch }).await?.0);
     let mut link = in_time(redial().limit, connect()).await?;
@@ -187,10 +190,27 @@ async fn lead_receiver(server: &Gateway, mut receiver: UnixStream, parent: Optio
         tokio::select! {
             biased;
             () = server.when(|keeper| keeper.gate() != gate) => {}
+            () = until_backed_off(server, link.backoff()) => {
+                tracing::info!("replacing {WORK}, which has lost packets for a long time");
+            }
             _logged_by_the_receiver = receive_wal(server, receiver, link, gate) => {}
         }
     }
     note_receiver(server, false);
+}
+
+/// Returns when the primary is back after a gap, and a new stream would work sooner than this one.
+async fn until_backed_off(server: &Gateway, backoff: impl Fn() -> Duration) {
+    loop {
+        server.when(Keeper::doubts_primary).await;
+        let mut longest = Duration::ZERO;
+        while !server.within(RETRY, |it| !it.doubts_primary()).await {
+            longest = longest.max(backoff());
+        }
+        if replaces_stream(longest, server.keeper().has_backlog(), is_copy(&server.keeper())) {
+            return;
+        }
+    }
 }
 
 /// A promotion waits for this worker, so it must not wait for a primary that is gone. It logs a

@@ -3,7 +3,6 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
+use super::backoff;
 use super::peers::Peer;
 use crate::link::Links;
 use crate::postgres::marks::Name;
@@ -263,6 +263,12 @@ impl Link {
         Link(BufReader::new(Box::new(stream)), None)
     }
 
+    /// Returns a function that reads the pause of TCP between repetitions of a lost packet.
+    pub(crate) fn backoff(&self) -> impl Fn() -> Duration + use<> {
+        let peer = self.1.clone();
+        move || peer.as_ref().and_then(|it| backoff::pause(&it.socket)).unwrap_or_default()
+    }
+
     pub(crate) async fn send(&mut self, message: &impl Serialize) -> Result<()> {
         let mut line = serde_json::to_vec(message).expect("JSON has all its types");
         line.push(b'\n');
@@ -293,29 +299,8 @@ fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
     socket.set_tcp_user_timeout(Some(LOST_AFTER))?;
     let every = LOST_AFTER / 6;
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(every).with_interval(every))?;
-    limit_backoff(stream);
+    backoff::limit(&socket);
     Ok(stream.set_nodelay(true)?)
-}
-
-/// TCP doubles its pause after each lost packet, so a connection can stay silent after a gap for as
-/// long as the gap has lasted. To replace a stream of WAL could take even longer: PostgreSQL opens
-/// a new one only at the end of its replay, and from the start of a segment.
-#[expect(unsafe_code, reason = "socket2 lacks this option")]
-fn limit_backoff(stream: &TcpStream) {
-    const TCP_RTO_MAX_MS: libc::c_int = 44;
-    // With few packets on their way, the first six pauses do not grow.
-    let _unknown_in_sandboxes = SockRef::from(stream).set_tcp_thin_linear_timeouts(true);
-    let (socket, lowest_ms) = (stream.as_raw_fd(), 1_000_i32);
-    // SAFETY: the pointer is to a local variable of four bytes, which the call only reads.
-    let _unknown_before_linux_6_15 = unsafe {
-        libc::setsockopt(
-            socket,
-            libc::IPPROTO_TCP,
-            TCP_RTO_MAX_MS,
-            (&raw const lowest_ms).cast(),
-            4,
-        )
-    };
 }
 
 /// Connects to the gate of a registered server. The caller must set a time limit.
