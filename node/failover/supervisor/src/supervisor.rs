@@ -232,6 +232,17 @@ impl Supervisor {
         self.cluster.as_ref().is_some_and(|cluster| primary.answers(cluster, id))
     }
 
+    /// Whether this primary has got [`Input::Renew`].
+    pub(crate) fn renews(&self) -> bool {
+        matches!(&self.role, Role::Primary(primary) if primary.renews)
+    }
+
+    pub(crate) fn give_up_renewal(&mut self) {
+        if let Role::Primary(primary) = &mut self.role {
+            primary.renews = false;
+        }
+    }
+
     pub(crate) fn waits_to_leave(&self) -> bool {
         matches!(self.role, Role::Following(_)) && self.cluster.iter().any(|it| self.is_silent(it))
     }

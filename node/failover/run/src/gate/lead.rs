@@ -150,7 +150,7 @@ fn note_progress(server: &Gateway, from: ServerId, progress: Progress) {
     if server.keeper().lent_ms() > 0 {
         server.step(Input::Replayed(from, applied));
     }
-    if server.keeper().cluster().is_some_and(|it| it.successor.is_some()) {
+    if server.keeper().plans_hand_over() {
         server.learn(News::Applied(from, applied));
     }
     counter::note_applied(server);

@@ -1,5 +1,6 @@
 //! Before a switchover, the primary serves until the standbys have nearly replayed its WAL. A
 //! server states its position only at the end of its replay, and the writers would wait for that.
+//! A primary that restarts in its role is its own successor.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use pgraft_failover::{Cluster, Command, ServerId};
 use super::Keeper;
 use super::job::Job;
 use crate::interface::Input;
-use crate::supervisor::RESEND_MS;
+use crate::supervisor::{RESEND_MS, Supervisor};
 
 /// How far the replay may be behind at first. Under a steady load, it may never come so near. So
 /// this grows by a quarter of the wait, up to `failover_after_ms`.
@@ -39,6 +40,18 @@ struct Wait {
 }
 
 impl Keeper {
+    /// Whether the driver must report how far the standbys have [replayed](super::News::Applied).
+    pub fn plans_hand_over(&self) -> bool {
+        self.planned_successor().is_some()
+    }
+
+    /// After a restore or an upgrade, the standbys get another database, so nobody waits for them.
+    fn planned_successor(&self) -> Option<ServerId> {
+        let restarts =
+            self.supervisor().is_some_and(Supervisor::renews) && self.due_operation().is_none();
+        self.cluster.as_ref()?.successor.or(self.id.filter(|_| restarts))
+    }
+
     /// [`Job::Prepare`] is done.
     pub(super) fn on_prepared(&mut self) {
         self.run.successor.wait = Some(Wait {
@@ -58,8 +71,13 @@ impl Keeper {
         let others = cluster.rule.voters.iter().filter(|id| **id != to && self.is_near(**id));
         let mut others = Vec::from_iter(others.map(|id| applied(*id)));
         others.sort_unstable();
-        let needed = cluster.rule.standbys.saturating_sub(self.ending.is_none().into());
-        others.into_iter().rev().take(needed).fold(applied(to), u64::min)
+        let (needed, own) = match to == cluster.primary {
+            true => (cluster.rule.standbys, self.run.flushed.lsn),
+            false => {
+                (cluster.rule.standbys.saturating_sub(self.ending.is_none().into()), applied(to))
+            }
+        };
+        others.into_iter().rev().take(needed).fold(own, u64::min)
     }
 
     pub(super) fn await_successor(&mut self) {
@@ -67,7 +85,7 @@ impl Keeper {
         else {
             return;
         };
-        let Some(to) = cluster.successor.filter(|_| !self.is_stopping()) else {
+        let Some(to) = self.planned_successor().filter(|_| !self.is_stopping()) else {
             return self.end_wait();
         };
         let (now_ms, failover_ms) = (self.now_ms, u64::from(cluster.failover_after_ms));
@@ -76,14 +94,18 @@ impl Keeper {
         if bytes < wait.least_bytes {
             (wait.least_bytes, wait.closer_ms) = (bytes, now_ms);
         }
-        if self.is_voter(to) && self.supervisor().is_some_and(|it| it.answers(to)) {
+        let stays = cluster.successor.is_none();
+        if stays || (self.is_voter(to) && self.supervisor().is_some_and(|it| it.answers(to))) {
             wait.answered_ms = now_ms;
         }
         let is_silent = now_ms > wait.answered_ms + failover_ms;
         let is_near = lsn >= wait.checkpoint
-            && self.is_near(to)
+            && (stays || self.is_near(to))
             && self.lag_ms(lsn) <= (LAG_MS + waited_ms / 4).min(failover_ms.max(LAG_MS));
-        if is_silent || now_ms > wait.closer_ms + NO_CLOSER_MS {
+        let is_in_vain = now_ms > wait.closer_ms + NO_CLOSER_MS;
+        if stays && is_in_vain {
+            return self.refuse_restart();
+        } else if is_silent || is_in_vain {
             self.withdraw(&mut wait, if is_silent { "is silent" } else { "does not catch up" });
         } else if is_near && waited_ms > failover_ms && !self.run.successor.has_prepared_twice {
             // The shutdown would have to write all that has changed during the wait.
@@ -103,6 +125,15 @@ impl Keeper {
             wait.withdrawn_ms = Some(self.now_ms);
             self.orders.commands.push(Command::Switch { epoch: self.epoch(), to: None });
         }
+    }
+
+    fn refuse_restart(&mut self) {
+        let why = "its restart would stop the commits, because the replay of the standbys does not \
+                   catch up; cancel any query that holds it up, and try again";
+        self.warn(format!("PostgreSQL keeps running: {why}"));
+        self.rollout.on_obstacle(&self.plan, why);
+        self.run.supervisor.iter_mut().for_each(Supervisor::give_up_renewal);
+        self.end_wait();
     }
 
     fn end_wait(&mut self) {
