@@ -9,6 +9,8 @@ use crate::world::pace::STALLED;
 pub(crate) const FAILOVER_AFTER_MS: u32 = 2_000;
 /// The longest disturbance that must end no session.
 const SHORT_MS: u64 = FAILOVER_AFTER_MS as u64 / 4 * 3;
+/// A frozen receiver must be replaced within this time.
+const FROZEN_MS: u64 = 35_000;
 
 /// A kind of disturbance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +101,7 @@ impl Episode {
             Stall => world.pick(&[100..=5_000, 9_000..=14_000, 14_000..=30_000]),
             SlowDisk | SlowLink => 12_000..=30_000,
             Death => 4_000..=10_000,
-            FrozenReceiver => 30_000..=30_000,
+            FrozenReceiver => FROZEN_MS..=FROZEN_MS,
             MissingFolder => 5_000..=45_000,
             Switchover | Restart => 0..=0,
         };
@@ -126,10 +128,11 @@ impl Episode {
             Death | Hang => (vec![primary], 8_000),
             Stall | SlowDisk => (world.ids().collect(), 20_000),
             SlowLink => (standbys.clone(), 20_000),
-            FrozenReceiver | MissingFolder => (vec![world.pick(&standbys)], 30_000),
+            FrozenReceiver | MissingFolder => (vec![world.pick(&standbys)], FROZEN_MS),
             Switchover | Restart => (vec![if kind == Restart { primary } else { standbys[0] }], 0),
         };
-        let backlog = Backlog { standbys, replay_ms: STALLED, lasts_ms: 10_000 };
+        let backlog =
+            Backlog { standbys, replay_ms: STALLED, lasts_ms: world.pick(&[10_000, 35_000]) };
         let backlog = matches!(kind, Pause | Switchover | Restart).then_some(backlog);
         Episode { kind, primary, epoch, hit, lasts_ms, backlog, is_idle: kind == Gap }
     }

@@ -239,7 +239,8 @@ impl Driver {
     }
 
     fn see(&mut self, world: &mut World, fact: Fact) {
-        if let Some(start) = self.postgres {
+        if let Some(start) = self.postgres.filter(|_| !world.bug.is_some_and(|it| it.hides(&fact)))
+        {
             self.tell(world, Event::Seen(start, fact));
         }
     }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
 use pgraft_model_postgres::{Data, Record};
-use pgraft_supervisor::keeper::JobId;
+use pgraft_supervisor::keeper::{JobId, Progress};
 use pgraft_supervisor::pool::Moment;
 use pgraft_supervisor::reads::{Ask, Offer};
 use pgraft_supervisor::{Answer, Input, Pulse};
@@ -25,7 +25,7 @@ pub(crate) struct State {
 
 /// The report of a WAL receiver.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct Report {
     pub(crate) written: u64,
     pub(crate) flushed: Position,
     pub(crate) applied: u64,
@@ -48,6 +48,7 @@ pub(crate) enum Message {
         sent_ms: u64,
         serves: bool,
         limits: Limits,
+        progress: Progress,
     },
     /// What a primary says instead of pulses.
     Sign(Input),
@@ -57,6 +58,7 @@ pub(crate) enum Message {
         answer: Answer,
         is_intact: bool,
         is_blank: bool,
+        progress: Progress,
         sent_ms: u64,
     },
     Wal {
@@ -69,7 +71,7 @@ pub(crate) enum Message {
         position: Position,
     },
     /// Replaces `Flushed` on a busy day.
-    Progress(Progress),
+    Report(Report),
     /// `loan` stands for the connection.
     Ask {
         epoch: u64,

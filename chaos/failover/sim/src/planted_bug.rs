@@ -1,6 +1,8 @@
 //! Planted bugs in what surrounds the keeper and the machine, which are always the shipped
 //! ones.
 
+use pgraft_supervisor::keeper::Fact;
+
 /// A bug that the simulation must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlantedBug {
@@ -56,6 +58,22 @@ pub enum PlantedBug {
     ReturnedLeaseKept,
     /// A read index counts for the reads that began after its question.
     IndexTimedAtAnswer,
+    /// A standby drops a silent connection, and then makes one attempt to connect at a time.
+    OneAttempt,
+    /// A standby closes its gate although it still has WAL to replay.
+    BacklogUnseen,
+    /// It seems to have such WAL for ever.
+    EndlessBacklog,
+    /// Before a planned change, WAL that a standby has flushed counts as replayed.
+    FlushedIsApplied,
+    /// A server that waits for its disk counts as stuck.
+    DiskWaitUnseen,
+    /// So does one that fetches the start of its segment again.
+    ArrivalUnseen,
+    /// No start lies between the creation of a missing folder and the copy.
+    FolderOnlyByCopy,
+    /// A shutdown that waits for a frozen process counts as slow.
+    ShutdownAlwaysWrites,
     /// A rewind that fails without a change is repeated for ever.
     EndlessRewinds,
     /// A canceled job is reported as done while its thread still runs.
@@ -108,4 +126,16 @@ pub enum PlantedBug {
     UndoUnchecked,
     /// Nobody asks whether the server with a restored database is alive.
     FounderNotAsked,
+}
+
+impl PlantedBug {
+    /// Whether the driver fails to report this.
+    pub(crate) fn hides(self, fact: &Fact) -> bool {
+        matches!(
+            (self, fact),
+            (PlantedBug::BacklogUnseen, Fact::Backlog(_))
+                | (PlantedBug::DiskWaitUnseen, Fact::AwaitsDisk(_) | Fact::HeldUp)
+                | (PlantedBug::ArrivalUnseen, Fact::Advancing)
+        )
+    }
 }

@@ -1,25 +1,57 @@
 //! On a busy day, the cluster is no worse than plain replication.
 
-use pgraft_failover_sim::{Disturbance, FIRST_BUSY_SEED, Property, run_disturbed};
+use pgraft_failover_sim::{
+    Disturbance, Event, FIRST_BUSY_SEED, PlantedBug, Property, run, run_disturbed,
+};
 
 fn seeds() -> impl Iterator<Item = u64> {
     (FIRST_BUSY_SEED..).step_by(8)
 }
 
+fn assert_passes(seed: u64) {
+    let (outcome, repeat) = (run(seed, None), format!("pgraft-chaos failover-sim --seed {seed}"));
+    assert!(outcome.violations.is_empty(), "{}{repeat}", outcome.trace);
+    assert!(outcome.events.contains_key(&Event::Disturbance), "{repeat}");
+}
+
 #[test]
-fn the_known_faults_are_found() {
-    for (kind, property) in [
-        (Disturbance::Gap, Property::ShortIsHarmless),
-        (Disturbance::Pause, Property::PrimaryKept),
-        (Disturbance::Switchover, Property::ChecksFirst),
-        (Disturbance::Stall, Property::SlowIsNotStuck),
-        (Disturbance::SlowLink, Property::SlowIsNotStuck),
-        (Disturbance::MissingFolder, Property::SlowIsNotStuck),
-        (Disturbance::FrozenReceiver, Property::Progress),
+fn drawn_disturbances_do_no_harm() {
+    seeds().take(20).for_each(assert_passes);
+}
+
+#[test]
+#[ignore = "it needs hundreds of runs; scripts/test --all runs it"]
+fn rare_disturbances_do_no_harm() {
+    seeds().skip(20).take(300).for_each(assert_passes);
+}
+
+#[test]
+fn the_hardest_case_of_each_kind_does_no_harm() {
+    for kind in Disturbance::ALL {
+        // They have three, five and two servers.
+        for seed in [1_007, 1_015, 1_143] {
+            let outcome = run_disturbed(seed, None, kind);
+            assert!(outcome.violations.is_empty(), "{}seed {seed}, {kind:?}", outcome.trace);
+        }
+    }
+}
+
+#[test]
+fn canary_a_needless_outage_is_found() {
+    for (bug, kind, property) in [
+        (PlantedBug::OneAttempt, Disturbance::Gap, Property::ShortIsHarmless),
+        (PlantedBug::BacklogUnseen, Disturbance::Pause, Property::PrimaryKept),
+        (PlantedBug::FlushedIsApplied, Disturbance::Switchover, Property::ChecksFirst),
+        (PlantedBug::FlushedIsApplied, Disturbance::Restart, Property::ChecksFirst),
+        (PlantedBug::DiskWaitUnseen, Disturbance::Stall, Property::SlowIsNotStuck),
+        (PlantedBug::ArrivalUnseen, Disturbance::SlowLink, Property::SlowIsNotStuck),
+        (PlantedBug::FolderOnlyByCopy, Disturbance::MissingFolder, Property::SlowIsNotStuck),
+        (PlantedBug::ShutdownAlwaysWrites, Disturbance::FrozenReceiver, Property::Progress),
+        (PlantedBug::EndlessBacklog, Disturbance::Death, Property::FastFailover),
     ] {
         let found =
-            |seed| Some((seed, run_disturbed(seed, None, kind).violations.remove(&property)?));
-        let (seed, how) = seeds().take(100).find_map(found).unwrap_or_else(|| panic!("{kind:?}"));
-        println!("the seed {seed} violates {property:?} {how}");
+            |seed| Some((seed, run_disturbed(seed, Some(bug), kind).violations.remove(&property)?));
+        let (seed, how) = seeds().take(30).find_map(found).unwrap_or_else(|| panic!("{bug:?}"));
+        println!("with the seed {seed}, {bug:?} violates {property:?} {how}");
     }
 }

@@ -1,42 +1,65 @@
-//! On a busy day: the connections of a standby, and its WAL receiver. The model of `gate/follow.rs`.
+//! On a busy day: the connections and the WAL receiver of a standby. The model of `gate/follow.rs`.
+
+use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::Gate;
 use pgraft_supervisor::keeper::Fact;
+use pgraft_supervisor::redial::Redial;
+use pgraft_transport::attempts::{OPEN_MAX, pause};
 
 use super::Driver;
-use crate::network::{Message, Progress};
+use crate::network::{Message, Report};
+use crate::planted_bug::PlantedBug;
 use crate::world::World;
 use crate::world::connections::{Attempt, Purpose, Stage};
 
 /// The pause after a connection has failed.
 const RETRY_MS: u64 = 50;
+/// As in `gate/traffic.rs`.
 const LASTING_MS: u64 = 2_000;
+const SILENT_MS_MAX: u64 = 3_000;
 /// `wal_receiver_status_interval`
 const STATUS_MS: u64 = 1_000;
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis().try_into().expect("a run is short")
+}
 
 /// The wish for a connection to a primary.
 #[derive(Default)]
 pub(super) struct Dial {
     epoch: u64,
-    /// The start of the present wait.
+    /// When the first dial and the present one begin, and the next attempt.
+    first_ms: u64,
     since_ms: u64,
+    next_ms: u64,
     attempts: Vec<Attempt>,
 }
 
 impl Dial {
     fn at(since_ms: u64, epoch: u64) -> Dial {
-        Dial { epoch, since_ms, ..Dial::default() }
+        Dial { epoch, first_ms: since_ms, since_ms, next_ms: since_ms, attempts: Vec::new() }
+    }
+
+    fn restart(&mut self, at_ms: u64) {
+        *self = Dial { first_ms: self.first_ms.min(at_ms), ..Dial::at(at_ms, self.epoch) };
     }
 
     /// Returns whether a SYN has arrived.
     fn advance(&mut self, world: &World, from: ServerId, to: ServerId) -> bool {
         let now_ms = world.now_ms;
-        if self.attempts.is_empty() && self.since_ms <= now_ms {
+        let may_overlap = world.bug != Some(PlantedBug::OneAttempt);
+        if self.next_ms <= now_ms && (may_overlap || self.attempts.is_empty()) {
+            self.next_ms = now_ms + millis(pause(Duration::from_millis(now_ms - self.first_ms)));
+            if self.attempts.len() == OPEN_MAX {
+                self.attempts.remove(1);
+            }
             self.attempts.push(Attempt::new(now_ms));
         }
-        self.attempts.iter_mut().any(|it| it.sends_syn(now_ms)) && !world.loses_packets(from, to)
+        let syns = self.attempts.iter_mut().map(|it| it.sends_syn(now_ms)).filter(|it| *it);
+        syns.count() > 0 && !world.loses_packets(from, to)
     }
 }
 
@@ -58,7 +81,9 @@ pub(super) struct Stream {
     /// The records after that, and since when they wait for the disk.
     unflushed: Vec<Record>,
     syncs_since_ms: u64,
-    reported: Progress,
+    /// Whether WAL has arrived since the last look.
+    has_wal: bool,
+    reported: Report,
     reported_ms: u64,
 }
 
@@ -66,22 +91,26 @@ impl Driver {
     pub(super) fn hear_pulses(&mut self, world: &mut World) {
         let Some(cluster) = self.keeper.cluster() else { return };
         let (id, primary, epoch) = (self.id, cluster.primary, cluster.epoch);
+        let failover_after = Duration::from_millis(cluster.failover_after_ms.into());
+        let Redial { after, limit } = Redial::new(failover_after, cluster.is_copy(id));
         if self.pulses.epoch != epoch || primary == id {
             self.pulses = Dial::at(self.now_ms, epoch);
             return world.hang_up(id, Purpose::Pulses);
         }
         while let Some(message) = world.read(id, id, Purpose::Pulses) {
-            self.pulses.since_ms = self.now_ms;
+            self.pulses = Dial::at(self.now_ms + millis(after), epoch);
             self.on_message(world, primary, message);
         }
-        let limit_ms = u64::from(self.keeper.failover_after_ms() / 2);
-        if world.has_ended(id, Purpose::Pulses) || self.pulses.since_ms + limit_ms <= self.now_ms {
+        let dial_ms = self.pulses.since_ms;
+        if world.has_ended(id, Purpose::Pulses) || dial_ms + millis(limit) <= self.now_ms {
             world.hang_up(id, Purpose::Pulses);
-            self.pulses = Dial::at(self.now_ms + RETRY_MS, epoch);
-        } else if world.connection(id, Purpose::Pulses).is_none()
-            && self.pulses.advance(world, id, primary)
-        {
+            self.pulses.restart(self.now_ms + RETRY_MS);
+        } else if world.bug == Some(PlantedBug::OneAttempt) && dial_ms == self.now_ms {
+            world.hang_up(id, Purpose::Pulses);
+        } else if self.pulses.advance(world, id, primary) && world.runs(primary) {
+            // It has listened on the old connection until now.
             world.connect(id, Purpose::Pulses, primary, epoch);
+            self.pulses = Dial::at(self.now_ms + millis(after), epoch);
         }
     }
 
@@ -103,6 +132,20 @@ impl Driver {
         };
     }
 
+    /// Called each second.
+    pub(super) fn look_at_traffic(&mut self, world: &mut World) {
+        let is_connected = world.connection(self.id, Purpose::Wal).is_some();
+        let (Receiver::Streaming(stream), true) = (&mut self.timed.receiver, is_connected) else {
+            return;
+        };
+        let has_wal = std::mem::take(&mut stream.has_wal);
+        if stream.reported_ms.max(stream.since_ms) + SILENT_MS_MAX < self.now_ms {
+            self.see(world, Fact::HeldUp);
+        } else if has_wal && stream.since_ms + LASTING_MS < self.now_ms {
+            self.see(world, Fact::Advancing);
+        }
+    }
+
     fn open(&mut self, world: &mut World, mut dial: Dial) -> Receiver {
         let Gate::Follow { primary, epoch } = self.keeper.gate() else {
             return Receiver::Waiting(Dial::default());
@@ -121,7 +164,8 @@ impl Driver {
             }
             _ if has_failed => {
                 world.hang_up(id, Purpose::Wal);
-                (dial, self.timed.is_excused) = (Dial::at(self.now_ms + RETRY_MS, epoch), true);
+                dial.restart(self.now_ms + RETRY_MS);
+                self.timed.is_excused = true;
             }
             Some(_) => {}
             None => {
@@ -140,7 +184,7 @@ impl Driver {
             stream.syncs_since_ms = self.now_ms;
             while let Some(Message::Wal { records, .. }) = world.read(id, id, Purpose::Wal) {
                 stream.unflushed.extend(records);
-                self.timed.is_excused |= stream.since_ms + LASTING_MS < self.now_ms;
+                stream.has_wal = true;
             }
         }
         if let Some(&Record { timeline, .. }) = stream.unflushed.last() {
@@ -152,15 +196,15 @@ impl Driver {
             stream.written = Position { timeline, lsn: stream.written.lsn + records.len() as u64 };
         }
         let (flushed, applied) = (world.data(id).end(), world.pace(id).replayed);
-        let progress = Progress { written: stream.written.lsn, flushed, applied };
+        let report = Report { written: stream.written.lsn, flushed, applied };
         let Some(connection) = world.connection(id, Purpose::Wal) else { return Receiver::Absent };
         // The replay asks for a report when it has used up its WAL.
-        if progress.written != stream.reported.written
+        if report.written != stream.reported.written
             || (applied != stream.reported.applied && applied == flushed.lsn)
             || stream.reported_ms + STATUS_MS <= self.now_ms
         {
-            (stream.reported, stream.reported_ms) = (progress, self.now_ms);
-            connection.to_primary.push(Message::Progress(progress));
+            (stream.reported, stream.reported_ms) = (report, self.now_ms);
+            connection.to_primary.push(Message::Report(report));
             if applied > self.keeper.replayed() {
                 self.see(world, Fact::Replayed(applied));
             }

@@ -31,7 +31,8 @@ impl Driver {
                 job.into_iter().for_each(|job| self.on_answer(job, None));
             }
             Message::Pause(at) => self.tell(world, Event::Learned(News::PauseAsked(at))),
-            Message::Pulse { pulse, defects, sent_ms, serves, limits } => {
+            Message::Pulse { pulse, defects, sent_ms, serves, limits, progress } => {
+                self.tell(world, Event::Learned(News::Progress(from, progress)));
                 defects.into_iter().for_each(|it| self.compare(world, DriftNews::Primary(it)));
                 if serves {
                     let served =
@@ -43,7 +44,8 @@ impl Driver {
                 }
                 self.on_pulse(world, from, pulse, sent_ms);
             }
-            Message::Answer { answer, is_intact, is_blank, sent_ms } => {
+            Message::Answer { answer, is_intact, is_blank, progress, sent_ms } => {
+                self.tell(world, Event::Learned(News::Progress(from, progress)));
                 self.tell(world, Event::Learned(News::Blank(from, is_blank)));
                 self.compare(world, DriftNews::Standby(from, is_intact));
                 let age_ms = self.age_ms(world, sent_ms);
@@ -67,9 +69,10 @@ impl Driver {
                 self.standbys.insert(from, position);
                 self.send_wal(world, epoch, from, position);
                 self.step(world, Input::Flushed(from, position));
+                self.note_applied(world, from, position.lsn);
                 self.feed_others(world, epoch, from);
             }
-            Message::Progress(progress) => self.on_progress(world, from, progress),
+            Message::Report(report) => self.on_report(world, from, report),
             Message::Ask { epoch, loan, ask } if gate == (Gate::Lead { epoch }) => {
                 self.on_ask(world, from, loan, ask);
             }
@@ -87,6 +90,12 @@ impl Driver {
             }
             // The gate refuses it, or it is for an earlier run.
             _ => {}
+        }
+    }
+
+    pub(super) fn note_applied(&mut self, world: &mut World, from: ServerId, lsn: u64) {
+        if self.keeper.plans_hand_over() {
+            self.tell(world, Event::Learned(News::Applied(from, lsn)));
         }
     }
 
@@ -136,8 +145,8 @@ impl Driver {
         if let Some(answer) = self.answer(world, Event::Protocol(Input::Pulse(pulse))).answer {
             let is_intact =
                 self.keeper.is_intact() == Some(true) && world.bug != Some(PlantedBug::NeverIntact);
-            let is_blank = self.keeper.is_blank();
-            let answer = Message::Answer { answer, is_intact, is_blank, sent_ms };
+            let (is_blank, progress) = (self.keeper.is_blank(), self.keeper.progress());
+            let answer = Message::Answer { answer, is_intact, is_blank, progress, sent_ms };
             match world.connection(self.id, Purpose::Pulses) {
                 Some(connection) => connection.to_primary.push(answer),
                 None => world.mail.send(self.id, from, answer),
@@ -220,6 +229,7 @@ impl Driver {
                 sent_ms: self.now_ms,
                 serves,
                 limits,
+                progress: self.keeper.progress(),
             };
             self.send_as_pulse(world, to, pulse);
         }

@@ -6,7 +6,9 @@ use pgraft_supervisor::{Gate, Input};
 
 use super::Driver;
 use super::gate::RECORDS_MAX;
-use crate::network::{Message, Progress};
+use crate::host::TICK_MS;
+use crate::network::{Message, Report};
+use crate::planted_bug::PlantedBug;
 use crate::world::connections::{Purpose, Stage};
 use crate::world::{Change, World};
 
@@ -73,8 +75,8 @@ impl Driver {
         }
     }
 
-    pub(super) fn on_progress(&mut self, world: &mut World, from: ServerId, progress: Progress) {
-        let Progress { flushed, applied, .. } = progress;
+    pub(super) fn on_report(&mut self, world: &mut World, from: ServerId, report: Report) {
+        let Report { flushed, applied, .. } = report;
         if flushed.timeline != self.keeper.flushed().timeline {
             return self.step(world, Input::Flushed(from, flushed));
         }
@@ -84,6 +86,8 @@ impl Driver {
         if self.keeper.lent_ms() > 0 {
             self.step(world, Input::Replayed(from, applied));
         }
+        let is_confused = world.bug == Some(PlantedBug::FlushedIsApplied);
+        self.note_applied(world, from, if is_confused { flushed.lsn } else { applied });
     }
 
     /// A shutdown waits until each standby that is connected has all WAL.
@@ -98,7 +102,7 @@ impl Driver {
         if self.keeper.serves_at().is_some()
             && self.keeper.flushed().lsn < self.keeper.durable() + CLIENTS
             && world.rest_ms <= world.now_ms
-            && world.now_ms.is_multiple_of(world.ticks_per_commit * crate::host::TICK_MS)
+            && world.now_ms.is_multiple_of(world.ticks_per_commit * TICK_MS)
         {
             self.timed.commit_ms.get_or_insert(self.now_ms);
         }

@@ -7,6 +7,7 @@ use super::Driver;
 use super::follow::Receiver;
 use super::jobs::STUCK_MS;
 use crate::injection::Request;
+use crate::planted_bug::PlantedBug;
 use crate::world::World;
 use crate::world::pace::STALLED;
 
@@ -14,6 +15,7 @@ use crate::world::pace::STALLED;
 const REPLAY_RECORDS: u64 = 8;
 /// How often `ReadWal` looks at the replay.
 const REPLAY_POLL_MS: u64 = 200;
+const BACKLOG_POLL_MS: u64 = 20;
 const SECOND_MS: u64 = 1_000;
 /// A fast shutdown becomes an immediate one after this time, and that sends SIGKILL after the next.
 const FAST_STOP_MS: u64 = 60_000;
@@ -32,7 +34,7 @@ pub(super) struct Timed {
     /// Where the duty and `ReadWal` have last seen the replay.
     watched: u64,
     polled: u64,
-    /// Whether WAL has arrived on a lasting stream, or a connection has failed, since that look.
+    /// Whether a connection has failed since that look.
     pub(super) is_excused: bool,
 }
 
@@ -53,9 +55,14 @@ impl Driver {
         self.serve_standbys(world);
         if self.postgres.is_some() {
             self.probe_disk(world);
+            if self.is_every(SECOND_MS) {
+                self.look_at_traffic(world);
+                self.look_at_shutdown(world);
+            }
             if !world.server(self.id).postgres_hangs {
                 self.probe_postgres(world);
                 self.look_at_replay(world);
+                self.watch_silence(world);
             }
         }
         let mut writes = self.timed.probe_ms.iter().chain(self.storing.iter().map(|it| &it.1));
@@ -86,13 +93,37 @@ impl Driver {
     }
 
     fn probe_disk(&mut self, world: &mut World) {
-        if self.is_every(SECOND_MS) && self.keeper.leads() {
+        if self.is_every(SECOND_MS) {
             self.timed.probe_ms.get_or_insert(self.now_ms);
             // The tables have no disk of their own.
             self.see(world, Fact::Answered(Probe::Tables));
         }
         if self.timed.probe_ms.take_if(|it| world.has_synced(self.id, *it)).is_some() {
             self.see(world, Fact::Answered(Probe::Disk));
+        } else if self.is_every(PROBE_MS.into())
+            && self.timed.probe_ms.is_some_and(|it| it < self.now_ms)
+        {
+            self.see(world, Fact::AwaitsDisk(Probe::Disk));
+        }
+    }
+
+    fn look_at_shutdown(&mut self, world: &mut World) {
+        let writes =
+            world.pace(self.id).sync_ms > 0 || world.bug == Some(PlantedBug::ShutdownAlwaysWrites);
+        if writes && matches!(self.keeper.job(), Some(Job::Stop(how)) if how != Stop::Immediate) {
+            self.see(world, Fact::Advancing);
+        }
+    }
+
+    /// The model of `duties/silence.rs`.
+    fn watch_silence(&mut self, world: &mut World) {
+        if self.is_every(BACKLOG_POLL_MS) && self.keeper.doubts_primary() {
+            let is_behind = world.pace(self.id).replayed < self.keeper.flushed().lsn
+                || world.bug == Some(PlantedBug::EndlessBacklog);
+            if !is_behind && world.is_cut_off(self.id) {
+                self.tell(world, Event::Learned(News::CutOff));
+            }
+            self.see(world, Fact::Backlog(is_behind));
         }
     }
 
@@ -118,14 +149,17 @@ impl Driver {
             let end = self.keeper.primary_end().unwrap_or_default();
             let awaits = std::mem::take(&mut self.timed.is_excused) || self.keeper.flushed() >= end;
             let stands = std::mem::replace(&mut self.timed.watched, lsn) == lsn;
-            is_unexcused = stands && lsn < end.lsn && self.keeper.followed().is_some() && !awaits;
+            is_unexcused = stands
+                && lsn < end.lsn
+                && self.keeper.followed().is_some()
+                && (has_record || !awaits);
         }
         if self.is_every(REPLAY_POLL_MS) && self.keeper.job() == Some(Job::ReadWal) {
             let stands = std::mem::replace(&mut self.timed.polled, lsn) == lsn;
             is_unexcused = stands && !matches!(self.timed.receiver, Receiver::Waiting(_));
         }
-        if is_unexcused && !has_record {
-            self.see(world, Fact::Starved(lsn));
+        if is_unexcused {
+            self.see(world, if has_record { Fact::HeldUp } else { Fact::Starved(lsn) });
         }
     }
 
@@ -153,7 +187,10 @@ impl Driver {
             }
             Job::Promote(_) => self.timed.promoted_in = Some(self.keeper.epoch()),
             Job::Prepare => self.switch_wal(world),
-            Job::Measure(_) => world.server_mut(self.id).pace.lacks_folder_at = None,
+            Job::Measure(_) if world.bug == Some(PlantedBug::FolderOnlyByCopy) => {}
+            Job::Measure(_) | Job::Clear(_) => {
+                world.server_mut(self.id).pace.lacks_folder_at = None
+            }
             _ => {}
         }
     }

@@ -72,6 +72,12 @@ impl Run<'_, '_> {
     fn disturb(&mut self, episode: Episode) -> turmoil::Result {
         self.hold_replay(&episode, true);
         self.pass_up_to(if episode.backlog.is_some() { 4_000 } else { 1_000 })?;
+        if episode.kind == Disturbance::Stall && !episode.is_short() {
+            // Shared storage does not stop at one moment, so WAL still reaches the receivers.
+            let hit = episode.hit.iter().copied().filter(|id| *id != episode.primary).collect();
+            self.set(&Episode { hit, ..episode.clone() }, true);
+            self.pass_up_to(300)?;
+        }
         self.shared.borrow_mut().promise(Some(episode.clone()));
         self.set(&episode, true);
         let backlog_ms = episode.backlog.as_ref().map_or(0, |it| it.lasts_ms);

@@ -65,9 +65,15 @@ impl World {
 
     /// A node shares the computer, the network and the disk of its server. Two have a witness.
     pub(super) fn has_working_nodes(&self, id: ServerId) -> bool {
-        let works = |id: &ServerId| {
-            self.runs(*id) && !self.pace(*id).is_cut && self.pace(*id).sync_ms != STALLED
-        };
+        self.is_in_majority(id, |pace| !pace.is_cut && pace.sync_ms != STALLED)
+    }
+
+    pub(crate) fn is_cut_off(&self, id: ServerId) -> bool {
+        !self.is_in_majority(id, |pace| !pace.is_cut)
+    }
+
+    fn is_in_majority(&self, id: ServerId, counts: impl Fn(Pace) -> bool) -> bool {
+        let works = |id: &ServerId| self.runs(*id) && counts(self.pace(*id));
         works(&id) && 2 * self.ids().filter(works).count() >= self.servers.len()
     }
 }
