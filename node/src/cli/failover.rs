@@ -9,6 +9,7 @@ mod removal;
 mod restart;
 mod status;
 mod steps;
+mod switchover;
 mod take_over;
 
 use std::io::ErrorKind;
@@ -215,7 +216,13 @@ pub(super) const OLDER_RUN: &str =
 /// A refusal is an error.
 fn send(connection: &Connection, request: &Request, time: Duration) -> Result<Response, Error> {
     let time = time.max(Duration::from_millis(connection.timeout.into()));
-    match ask(&connection.socket, request, time) {
+    let answer = match request {
+        Request::Switch { .. } | Request::Move(_) | Request::Remove(_) => {
+            switchover::attend(connection, request, time)
+        }
+        _ => ask(&connection.socket, request, time),
+    };
+    match answer {
         Ok(Response::Refused(why)) if why.starts_with("unknown message") => {
             Err(Error::Other(OLDER_RUN.to_owned()))
         }

@@ -139,7 +139,7 @@ fn each_command_sends_its_request_and_prints_the_answer() {
         ("force b --lose-commits", Request::Force { name: name(), lose_commits: true }),
     ] {
         assert_eq!(output(node, &format!("failover {line}")).trim_end(), "done");
-        assert_eq!(requests.recv().unwrap(), request);
+        assert_eq!(requests.iter().find(|it| *it != Request::Servers), Some(request));
     }
     assert_eq!(as_json(node, "failover switch"), json!({ "message": "done", "name": "b" }));
     assert_eq!(as_json(node, "failover status"), json!(overview()));

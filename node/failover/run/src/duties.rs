@@ -7,7 +7,7 @@
 //! * `replay`: how far it has come
 //! * `silence`: whether it could replace a silent primary
 //! * `history`: the history files of its timelines
-//! * `slots`: the replication slots of the operator's programs
+//! * `slots`: the replication slots that follow the primary
 //! * `archive`, `segments`: keep the WAL archive complete across failovers
 //! * `discards`: the subscriptions after a loss of commits
 //! * `sessions`: whether a closed primary can have been replaced
@@ -38,6 +38,7 @@ use pgraft_run_types::control::Defect;
 use pgraft_supervisor::keeper::{DriftNews, Event, News};
 use pgraft_supervisor::leadership::Claim;
 use pgraft_supervisor::rollout::Patience;
+use pgraft_supervisor::slots::Listing;
 use pgraft_supervisor::{PROBE_MS, Phase};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -45,7 +46,6 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::config::{Configuration, inspection, rollout};
 use crate::hub::builds_on;
-use crate::link::protocol::Slots;
 use crate::link::status;
 use crate::postgres::spare_files::{self, Copied};
 use crate::scope::aside;
@@ -68,10 +68,10 @@ pub(crate) struct Duties {
     owes_wal: Cell<Option<bool>>,
     /// The epoch of the last pulse if its archiver works, and whether it lacked such files.
     heir: Cell<Option<(u64, bool)>>,
-    /// An epoch, and the physical slots that its primary has for the operator's programs.
-    slots: RefCell<(u64, Option<Slots>)>,
-    /// A process of PostgreSQL, and the names of such slots on its disk.
-    own_slots: RefCell<(u32, Vec<String>)>,
+    /// An epoch, and the physical slots of its primary.
+    slots: RefCell<(u64, Option<Listing>)>,
+    /// A process of PostgreSQL, and the names of the operator's slots on its disk.
+    own_slots: RefCell<(u32, slots::Names)>,
     /// For the status: what this server lacks, and the slots that keep much.
     defects: RefCell<Vec<Defect>>,
     holders: RefCell<Vec<String>>,
@@ -160,14 +160,20 @@ impl Duties {
         self.archive.backlog.borrow().lacking(id).next().is_some()
     }
 
-    pub(crate) fn primary_slots(&self) -> Option<Slots> {
+    pub(crate) fn primary_slots(&self) -> Option<Listing> {
         let (epoch, slots) = &*self.slots.borrow();
         slots.clone().filter(|_| *epoch == self.keeper().epoch())
     }
 
-    pub(crate) fn own_slots(&self) -> Vec<String> {
+    /// `None` until they have been read during this run of PostgreSQL.
+    pub(crate) fn slot_names(&self) -> Option<slots::Names> {
         let (pid, names) = self.own_slots.borrow().clone();
-        if self.instance().is_some_and(|it| it.pid == pid) { names } else { Vec::new() }
+        self.instance().is_some_and(|it| it.pid == pid).then_some(names)
+    }
+
+    /// The physical ones.
+    pub(crate) fn own_slots(&self) -> Vec<String> {
+        self.slot_names().unwrap_or_default().physical
     }
 
     /// On the primary: whether a former primary may leave its waiting files to this one.
@@ -180,7 +186,7 @@ impl Duties {
         epoch: u64,
         lacks_wal: bool,
         archives: bool,
-        slots: Option<Slots>,
+        slots: Option<Listing>,
     ) {
         let goes_on = lacks_wal && self.slots.borrow().0 == epoch;
         let since = self.asked_for_wal.get().filter(|_| goes_on);
@@ -273,7 +279,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
         retention::limit(it, &mut asked).await
     });
 
-    let (mut followed, mut epoch) = (None, 0);
+    let (mut followed, mut epoch) = (slots::Followed::default(), 0);
     all.beside(SECOND, "the copying of physical slots", async move |it| {
         slots::follow(it, &mut followed).await
     });

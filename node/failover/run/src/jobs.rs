@@ -3,6 +3,7 @@
 //! * `admission`: examines the data directory, and asks the cluster
 //! * `start`, `launch`: prepare the files and the command line, and start PostgreSQL
 //! * `promotion`: reads the WAL to its end, and promotes
+//! * `slots`: waits until a successor has the replication slots
 //! * `stop`: prepares a shutdown, and stops PostgreSQL
 //! * `refill`, `rewind`: create, copy and rewind the data directory
 //! * `exchange`: replaces it by the database of another era
@@ -15,6 +16,7 @@ mod leaving;
 mod promotion;
 mod refill;
 mod rewind;
+mod slots;
 mod start;
 mod stop;
 
@@ -23,6 +25,7 @@ use std::process::Stdio;
 use std::rc::Rc;
 
 use pgraft_supervisor::keeper::{Event, Job, JobId, Outcome};
+use pgraft_supervisor::slots::PATIENCE_MS;
 use tokio::process::Command;
 use tokio::sync::watch;
 
@@ -44,14 +47,16 @@ pub(crate) struct Jobs {
     /// What `Configure` leaves for `Start`, and `Survey` for the jobs of a copy.
     launch: Cell<Option<launch::Launch>>,
     plan: RefCell<refill::Plan>,
+    /// What `Prepare` leaves for `Drain`.
+    cleared: Cell<Option<slots::Cleared>>,
 }
 
 builds_on!(Jobs, workshop: Workshop);
 
 impl Jobs {
     pub(crate) fn new(workshop: Workshop, instance: watch::Sender<Option<Rc<Instance>>>) -> Jobs {
-        let (progress, launch, plan) = Default::default();
-        Jobs { workshop, instance, progress, launch, plan }
+        let (progress, launch, plan, cleared) = Default::default();
+        Jobs { workshop, instance, progress, launch, plan, cleared }
     }
 
     pub(crate) fn progress(&self) -> String {
@@ -106,6 +111,24 @@ pub(crate) async fn serve(server: &'static Jobs) {
     }
 }
 
+async fn prepare(server: &Jobs) -> Result<()> {
+    server.cleared.set(server.cleared.take().filter(slots::Cleared::is_final));
+    match slots::await_successor(server, PATIENCE_MS).await {
+        Ok(false) => Ok(()),
+        checked => checked.and(stop::prepare(server).await),
+    }
+}
+
+/// There can be a new slot, or another successor, since the preparation.
+async fn drain(server: &Jobs) -> Result<()> {
+    match slots::await_successor(server, 0).await {
+        Ok(false) => Ok(()),
+        checked => {
+            checked.and(stop::drain(server).await).and(exchange::await_subscribers(server).await)
+        }
+    }
+}
+
 async fn perform(server: &Jobs, id: JobId, job: Job) -> Result<Outcome> {
     let done = |()| Outcome::Done;
     match job {
@@ -119,10 +142,8 @@ async fn perform(server: &Jobs, id: JobId, job: Job) -> Result<Outcome> {
         Job::ReadWal => promotion::read_wal(server).await,
         Job::Promote(timeline) => promotion::promote(server, timeline).await,
         Job::Checkpoint => promotion::checkpoint(server).await.map(done),
-        Job::Prepare => stop::prepare(server).await.map(done),
-        Job::Drain => {
-            stop::drain(server).await.and(exchange::await_subscribers(server).await).map(done)
-        }
+        Job::Prepare => prepare(server).await.map(done),
+        Job::Drain => drain(server).await.map(done),
         Job::Stop(how) => {
             stop::stop(server, how).await;
             Ok(Outcome::Done)

@@ -8,6 +8,8 @@ use std::time::Duration;
 use pgraft_failover::ServerId;
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::Fact;
+use pgraft_supervisor::slots;
+pub(crate) use pgraft_supervisor::slots::{ARCHIVE as ARCHIVE_SLOT, name_for as slot};
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -15,16 +17,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::files;
 use crate::hub::Hub;
 use crate::instance::{Instance, Lingering};
-use crate::postgres::logical::CONFIRMED_SLOT;
+use crate::postgres::logical;
 use crate::postgres::settings::Configured;
 use crate::postgres::wire::{self, Parameters, Said, Session};
 use crate::scope::{self, in_time};
 use crate::trouble::{Result, Trouble, passing};
 
-pub(crate) const SLOT_PREFIX: &str = "pgraft_";
 const SLOTS_WORK: &str = "the creation of the standbys' slots";
-/// The slot that keeps the WAL which the archive may lack.
-pub(crate) const ARCHIVE_SLOT: &str = "pgraft_archive";
 /// A commit that changes nothing, and does not wait for the standby that asks for it.
 pub(crate) const FLUSH: &str = "\
     SET pgraft.async_commits = allow; SET synchronous_commit = local; \
@@ -66,11 +65,6 @@ pub(crate) const UNLOGGED: [(&str, &str); 9] = [
     ("pgaudit.log", "none"),
     ("pgaudit.role", ""),
 ];
-
-/// The slot that the primary keeps for a server.
-pub(crate) fn slot(id: ServerId) -> String {
-    format!("{SLOT_PREFIX}{id}")
-}
 
 /// The roles that are tried, unless `PGUSER` names one.
 fn usual_users() -> Vec<String> {
@@ -292,40 +286,24 @@ pub(crate) fn reserved_slots(server: &Hub, configured: &Configured) -> usize {
 /// Every start has at least this number of slots. A primary without enough could send no WAL, and
 /// no other server may have all commits.
 pub(crate) fn least_slots(server: &Hub, configured: &Configured) -> Result<u64> {
-    Ok((other_slots(&server.options.pgdata)?.len() + reserved_slots(server, configured)) as u64)
+    let pgdata = &server.options.pgdata;
+    let needed = other_slots(pgdata)?.len() + reserved_slots(server, configured);
+    Ok(needed.max(logical::folders(pgdata)?.len()) as u64)
 }
 
 /// The names of all other slots in this server.
 pub(crate) fn other_slots(pgdata: &Path) -> Result<Vec<String>> {
-    let (mut names, ours) = (files::names(&pgdata.join("pg_replslot"))?, slots(pgdata)?);
-    names.retain(|it| !ours.contains(it) && it != CONFIRMED_SLOT && !it.ends_with(".tmp"));
-    Ok(names)
-}
-
-/// The names of our slots in this server.
-fn slots(pgdata: &Path) -> Result<Vec<String>> {
-    let mut names = files::names(&pgdata.join("pg_replslot"))?;
-    let is_id = |text: &str| text.parse::<u64>().is_ok();
-    names.retain(|it| it == ARCHIVE_SLOT || it.strip_prefix(SLOT_PREFIX).is_some_and(is_id));
-    Ok(names)
-}
-
-/// The slots of a former primary would hold its WAL for ever. PostgreSQL must not run.
-pub(crate) fn remove_slots(pgdata: &Path, keeps_archive: bool) -> Result<()> {
-    let mut names = slots(pgdata)?.into_iter().filter(|it| !(keeps_archive && it == ARCHIVE_SLOT));
-    names.try_for_each(|name| files::remove(&pgdata.join("pg_replslot").join(name)))
+    Ok(logical::folders(pgdata)?.into_iter().filter(|it| !slots::is_ours(it)).collect())
 }
 
 /// Makes sure that exactly the other registered servers have slots. A failure is only reported,
 /// so it stops no standby that has its slot. This needs no database, and waits for no lock.
 pub(crate) async fn keep_slots(server: &Hub) {
-    let cluster = server.keeper().cluster().cloned();
-    let mut ids = Vec::from_iter(cluster.into_iter().flat_map(|it| it.members.into_keys()));
-    ids.retain(|id| Some(*id) != server.keeper().id());
-    ids.sort_by_key(|id| !server.keeper().is_voter(*id));
-    let wanted = Vec::from_iter(ids.into_iter().map(slot));
-    let mut unwanted = slots(&server.options.pgdata).unwrap_or_default();
-    unwanted.retain(|name| name != ARCHIVE_SLOT && !wanted.contains(name));
+    let own = server.keeper().id().unwrap_or_default();
+    let wanted = server.keeper().cluster().map(|it| slots::for_standbys(it, own));
+    let Some(wanted) = wanted else { return };
+    let existing = logical::folders(&server.options.pgdata).unwrap_or_default();
+    let unwanted = slots::obsolete(&existing, &wanted);
     let (drops, creations) =
         (unwanted.iter().map(|it| (it, false)), wanted.iter().map(|it| (it, true)));
     let mut result = Ok(());
@@ -339,7 +317,7 @@ pub(crate) async fn keep_slots(server: &Hub) {
 async fn set_slot(server: &Hub, name: &String, is_wanted: bool) -> Result<()> {
     let Some(instance) = server.instance() else { return Ok(()) };
     let _turn = instance.slots.lock().await;
-    let command = match (slots(&server.options.pgdata)?.contains(name), is_wanted) {
+    let command = match (logical::folders(&server.options.pgdata)?.contains(name), is_wanted) {
         (false, true) => format!("CREATE_REPLICATION_SLOT {name} PHYSICAL RESERVE_WAL"),
         (true, false) => format!("DROP_REPLICATION_SLOT {name}"),
         _ => return Ok(()),

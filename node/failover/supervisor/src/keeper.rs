@@ -44,6 +44,7 @@ mod job;
 mod ladder;
 mod news;
 mod notes;
+mod planned;
 mod progress;
 mod reach;
 mod refill;

@@ -68,6 +68,7 @@ pub mod restart;
 pub mod restore;
 pub mod retention;
 pub mod rollout;
+pub mod slots;
 mod supervisor;
 mod switchover;
 pub mod take_over;

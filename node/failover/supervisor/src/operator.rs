@@ -12,6 +12,7 @@
 //! | `rescue` | `force` and `abandon` |
 //! | `take_over` | `take-over` |
 //! | `sites` | `switch --site` and `rejoin` |
+//! | `successors` | who takes over in a planned change, and what it waits for |
 //! | `servers` | `remove`, `reinit`, `replay` and delays |
 //! | `advice`, `remedies` | why no server takes commits, and the remedy |
 
@@ -31,6 +32,7 @@ mod rescue;
 mod restore;
 mod servers;
 mod sites;
+mod successors;
 mod take_over;
 mod upgrade;
 mod watch;
@@ -46,7 +48,9 @@ pub use self::plans::{Consent, Halt, Loss, Plan, Refusal, Step};
 use self::plans::{Planned, refuse};
 pub use self::progress::operation;
 pub use self::remedies::Advice;
-pub use self::servers::{check_delay, successor};
+pub use self::servers::check_delay;
+pub(crate) use self::successors::BACKLOG_BYTES;
+pub use self::successors::{hindrance, successor, switchover};
 pub use self::watch::Watch;
 
 /// Whether the facts for a request must come from a linearizable read.

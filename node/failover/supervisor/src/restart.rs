@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Cluster, ServerId};
 
 /// What a server reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +41,25 @@ pub fn can_spare(servers: &[Seen], id: ServerId, standbys_needed: usize) -> bool
     let working = voters.clone().filter(|it| it.works && it.id != id).count();
     servers.iter().any(|it| it.is_primary && it.works)
         && (working > standbys_needed || voters.count() == 2)
+}
+
+/// The same for a copy, which can also be the remedy for a cluster without commits. Returns the
+/// reason and the remedy if commits go on with this standby, but would stop without it.
+pub fn why_needed(
+    cluster: &Cluster,
+    id: ServerId,
+    confirms: impl Fn(ServerId) -> bool,
+) -> Option<String> {
+    let standbys = cluster.rule.voters.iter().copied().filter(|it| *it != cluster.primary);
+    let (working, absent): (Vec<_>, Vec<_>) = standbys.partition(|it| confirms(*it));
+    let name = |id| cluster.members.get(id).map(|it| &it.name);
+    let (own, other) = (name(&id)?, name(absent.first()?)?);
+    (working.contains(&id) && working.len() == cluster.rule.standbys).then(|| {
+        format!(
+            "commits need {own} until {other} has caught up; if {other} will not return soon, run \
+             `pgraft failover role {other} copy`"
+        )
+    })
 }
 
 /// Whether there is a primary, and every server but the copies works.

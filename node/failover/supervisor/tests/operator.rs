@@ -8,7 +8,8 @@ use pgraft_failover::{
 };
 use pgraft_run_types::control::{Request, Role, Server as Status};
 use pgraft_supervisor::operator::{
-    Facts, Findings, Goal, Halt, Inquiry, Watch, advice, advice_for_nodes, plan,
+    Facts, Findings, Goal, Halt, Inquiry, Watch, advice, advice_for_nodes, plan, successor,
+    switchover,
 };
 use pgraft_supervisor::votes::Node;
 
@@ -368,4 +369,48 @@ fn abandon_does_no_more_than_its_check_has_shown() {
     facts.servers[2].position = Some(END.lsn + 8);
     assert!(matches!(plan(&Request::Abandon, Some(&consent), &facts), Err(Halt::Refused(_))));
     says(facts, r#""check_abandon""#, nothing, &["n1 will leave", "n2 has more WAL"]);
+}
+
+#[test]
+fn a_switchover_prefers_the_standby_for_which_it_waits_least() {
+    let chosen = |megabytes: [Option<u64>; 2], preferred, with_slot: &[u64]| {
+        let mut facts = facts();
+        facts.cluster.preferred = preferred;
+        for it in &mut facts.servers {
+            it.failover_slots =
+                Some(Vec::from_iter(with_slot.contains(&it.id).then(|| "feed".into())));
+        }
+        [facts.servers[1].lag_bytes, facts.servers[2].lag_bytes] =
+            megabytes.map(|it| Some(it? << 20));
+        successor(&facts, None).unwrap().id
+    };
+    assert_eq!(chosen([Some(9), Some(1)], None, &[]), 2);
+    assert_eq!(chosen([None, Some(1)], None, &[]), 2);
+    assert_eq!(chosen([Some(9), Some(1)], Some(1), &[]), 1);
+    assert_eq!(chosen([Some(99), Some(1)], Some(1), &[]), 2);
+    assert_eq!(chosen([Some(0), Some(99)], Some(1), &[0, 2]), 2);
+}
+
+#[test]
+fn a_command_waits_while_its_request_stands_and_names_the_backlog() {
+    let (mut facts, mut watch) = (facts(), Watch::new(Goal::Serves(1)));
+    (facts.servers[1].lag_bytes, facts.servers[2].lag_bytes) = (Some(100 << 20), Some(7 << 20));
+    let why = "n1 has 100 MB of WAL to replay, and the voter n2 has 7 MB of WAL to replay";
+    facts.cluster.successor = Some(1);
+    assert_eq!(switchover(&facts), Some(format!("n0 serves on until n1 can take over: {why}")));
+    assert!(watch.look(&facts, 9_000_000).is_running);
+    facts.cluster.successor = None;
+    assert!(watch.look(&facts, 9_000_001).failure.unwrap().ends_with(why));
+}
+
+#[test]
+fn the_reinit_of_the_last_working_standby_says_what_it_waits_for() {
+    let waits = |facts| {
+        let message = plan(&Request::Reinit("n1".into()), None, &facts).unwrap().message();
+        message.contains("commits need n1 until n2") && message.contains("role n2 copy")
+    };
+    let mut two = without(facts(), &[2]);
+    two.cluster.rule = Rule::majority([0, 1].into());
+    let all = [without(facts(), &[2]), facts(), without(facts(), &[1, 2]), two];
+    assert_eq!(all.map(waits), [true, false, false, false]);
 }

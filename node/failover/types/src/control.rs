@@ -177,6 +177,8 @@ pub struct Overview {
     pub problem: Option<String>,
     /// The state of a restore or a major upgrade. Only `Servers` reports it.
     pub operation: Option<String>,
+    /// What a requested switchover waits for, while the primary serves. Only `Servers` reports it.
+    pub switchover: Option<String>,
     /// The servers by their version of pgraft, if those that answer differ. Only `Servers` reports
     /// it.
     pub mixed_versions: Option<String>,
@@ -315,6 +317,11 @@ pub struct Server {
     pub cannot_delete: bool,
     /// The operator's physical slots that are on its disk.
     pub slots: Vec<String>,
+    /// Its permanent and valid logical slots with the option `failover`. `None` right after a
+    /// start, and up to release 1.2.0.
+    pub failover_slots: Option<Vec<String>>,
+    /// Its other logical slots, which no standby gets.
+    pub local_slots: Vec<String>,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
 }

@@ -48,6 +48,7 @@ pub(super) fn text(overview: &Overview) -> String {
     list("without a site", &overview.unplaced);
     lines.extend(versions(overview).map(|text| format!("versions         {text}")));
     lines.extend(overview.operation.iter().map(|text| format!("operation        {text}")));
+    lines.extend(overview.switchover.iter().map(|text| format!("switchover       {text}")));
     lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
     lines.push(String::new());
     let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];

@@ -70,7 +70,7 @@ pub(super) async fn pursue(
 }
 
 /// `before` is the status of the server before it was chosen.
-async fn until_it_serves(server: &Jobs, before: &Status) -> Result<()> {
+async fn until_it_serves(server: &'static Jobs, before: &Status) -> Result<()> {
     let (Status { id, name, failures, .. }, began) = (before, Instant::now());
     loop {
         let now = status::of(server, *id).await;
@@ -83,6 +83,8 @@ async fn until_it_serves(server: &Jobs, before: &Status) -> Result<()> {
         let why = reason(&now, *failures);
         if primary != *id {
             let primary = server.keeper().name_of(primary);
+            let facts = status::facts(server, status::COMMAND_LIMIT).await;
+            let why = operator::hindrance(&facts, *id).unwrap_or(why);
             return passing(format!("{name} has not taken over; {primary} is the primary; {why}"));
         } else if has_failed || began.elapsed() > RESULT_LIMIT {
             return passing(format!("{name} is chosen, but takes no commits yet; {why}"));
@@ -110,7 +112,14 @@ pub(super) async fn switch(
     }
     send(server, &Command::Switch { epoch, to: Some(*id) }).await?;
     let is_decided = |keeper: &Keeper| keeper.cluster().is_some_and(|it| it.successor != Some(*id));
-    server.within(HAND_OVER_MAX, is_decided).await;
+    // A primary that serves on withdraws the request itself, if the successor comes no closer.
+    while !server.within(HAND_OVER_MAX, is_decided).await {
+        let facts = status::facts(server, status::COMMAND_LIMIT).await;
+        if !facts.has_leader || operator::switchover(&facts).is_none() {
+            server.within(HAND_OVER_MAX, is_decided).await;
+            break;
+        }
+    }
     until_it_serves(server, chosen).await?;
     done(
         format!(

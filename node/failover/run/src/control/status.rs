@@ -8,6 +8,7 @@ use pgraft_run_types::control::{Lag, Overview, Postgres, Role, Server as Status}
 use pgraft_run_types::versions;
 use pgraft_supervisor::keeper::{Condition, Keeper, Wish};
 use pgraft_supervisor::operator::{self, Facts};
+use pgraft_supervisor::slots::Lack;
 use pgraft_supervisor::votes::Node;
 use pgraft_supervisor::{Contents, Phase, losses};
 
@@ -80,6 +81,8 @@ fn as_ordinary(server: &Jobs) -> Status {
         kept: server.usable_shelves(),
         cannot_delete: server.cannot_delete(),
         slots: server.own_slots(),
+        failover_slots: server.slot_names().map(|it| it.failover),
+        local_slots: server.slot_names().unwrap_or_default().local,
         consistent: open,
         founds: server.record().is_some_and(|it| matches!(it.stage, Stage::Founding { .. })),
         archive_delay_seconds: server.archive_delay().as_secs(),
@@ -272,9 +275,11 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
     let mut overview = Overview {
         problem,
         operation: operator::operation(&facts),
+        switchover: operator::switchover(&facts),
         mixed_versions: versions::mixed(&facts.servers),
         ..overview(server, facts.servers.clone())
     };
+    overview.servers.iter_mut().for_each(|it| note_lacking_slots(it, &facts.servers));
     let own = overview.servers.iter_mut().find(|it| it.id == facts.own);
     if let Some((own, advice)) = own.zip(operator::advice_for_nodes(&facts)) {
         let separator = if own.note.is_empty() { "" } else { "; " };
@@ -299,6 +304,14 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
         overview.unplaced = unplaced.map(|it| facts.node_names[&it.id].clone()).collect();
     }
     overview
+}
+
+fn note_lacking_slots(it: &mut Status, servers: &[Status]) {
+    let could_lead = it.role == Role::Standby && it.delay.is_none();
+    if let Some(lack) = Lack::of(it, servers).filter(|lack| could_lead && lack.needs_reader()) {
+        let separator = if it.note.is_empty() { "" } else { "; " };
+        it.note = format!("it lacks {lack}{separator}{}", it.note);
+    }
 }
 
 /// Why the others do not find this server, if it has another address than they know.

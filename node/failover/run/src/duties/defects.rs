@@ -242,7 +242,7 @@ async fn find_shortages(server: &Duties, shared: &Shared, defects: &mut Defects)
     if server.keeper().leads() || server.keeper().fate().is_some() {
         return Ok(());
     }
-    slots.extend(server.primary_slots().unwrap_or_default().into_keys());
+    slots.extend(server.primary_slots().unwrap_or_default().users.into_keys());
     let needed = slots.len() + sql::reserved_slots(server, &instance.configured);
     if needed > shared.slots {
         let text = format!(

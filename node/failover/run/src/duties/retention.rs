@@ -34,7 +34,7 @@ struct Slot {
 
 impl Slot {
     fn standby(&self) -> Option<ServerId> {
-        self.name.strip_prefix(sql::SLOT_PREFIX)?.parse().ok()
+        pgraft_supervisor::slots::server_of(&self.name)
     }
 
     fn describe(&self, server: &Duties, held: Held, room: Room) -> String {
@@ -77,7 +77,7 @@ pub(super) async fn limit(server: &Duties, asked: &mut Instant) -> Result<()> {
     let room = Room { free_bytes, kept_bytes: kept_bytes + 2 * instance.segment_bytes, freeze_age };
     let (mut holders, mut has_emptied) = (Vec::new(), false);
     for slot in all.iter().take_while(|_| server.keeper().phase() == phase) {
-        let is_copy = copies.lines().any(|it| it == slot.name) && !slot.active;
+        let is_copy = (copies.contains(&slot.name) || slot.standby().is_some()) && !slot.active;
         // A primary keeps the WAL for its archiver with or without the slot.
         let (end, is_ours) = match server.keeper() {
             keeper if keeper.leads() => (keeper.durable(), slot.standby().is_some()),

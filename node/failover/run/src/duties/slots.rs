@@ -1,7 +1,5 @@
-//! Lets the replication slots of the operator's programs survive a change of the primary.
-//!
-//! The pulses list the physical slots, and each standby keeps copies of them. PostgreSQL copies
-//! logical slots itself (`postgres/logical.rs`).
+//! Lists the replication slots, and keeps the duplicates of a standby.
+//! [`pgraft_supervisor::slots`] decides.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -9,19 +7,16 @@ use std::time::Duration;
 
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::Phase;
+use pgraft_supervisor::slots::{self, Change, Duplicates, Files, Kind, Positions, View};
+use rustix::process::Signal;
 
 use crate::duties::Duties;
 use crate::link::local;
-use crate::link::protocol::Slots;
 use crate::postgres::{family, logical, wire};
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
 use crate::{files, sql};
 
-/// In the file `state` of a slot, in PostgreSQL 14 to 18: the place of database and persistency,
-/// which are zero for a permanent physical slot, and that of `restart_lsn`.
-const KIND: usize = 80;
-const RESTART: usize = 96;
 const LIMIT: Duration = Duration::from_secs(60);
 /// For statements that hold up a promotion, or the news about other slots.
 const SHORT_LIMIT: Duration = Duration::from_secs(3);
@@ -31,69 +26,68 @@ const IN_MEMORY: &str = "
     SELECT coalesce(json_object_agg(slot_name, coalesce(restart_lsn - '0/0', 0)), '{}')
       FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary";
 
-/// PostgreSQL saves the positions at each checkpoint, before it removes WAL.
-fn physical(pgdata: &Path) -> Result<Slots> {
-    let mut all = Slots::new();
-    for name in sql::other_slots(pgdata)?.into_iter().filter(|it| is_users(it)) {
-        let Some(state) = logical::intact_state(pgdata, &name)? else { continue };
-        let number = |at: usize| Some(u64::from_ne_bytes(*state.get(at..)?.first_chunk()?));
-        if let (Some(0), Some(lsn)) = (number(KIND), number(RESTART)) {
-            all.insert(name, lsn);
+/// The operator's slots on this server, by their [`Kind`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Names {
+    pub(crate) physical: Vec<String>,
+    pub(crate) failover: Vec<String>,
+    pub(crate) local: Vec<String>,
+}
+
+impl Names {
+    pub(crate) fn of(files: &Files) -> Names {
+        let [physical, failover, local] =
+            [Kind::Physical, Kind::Failover, Kind::Local].map(|it| files.names(it));
+        Names { physical, failover, local }
+    }
+}
+
+/// Also returns the error of the first damaged file.
+pub(crate) fn read(pgdata: &Path) -> Result<(Files, Result<()>)> {
+    let (mut all, mut damage) = (Files::default(), Ok(()));
+    for name in logical::folders(pgdata)? {
+        match logical::stored(pgdata, &name) {
+            Ok(None) => {}
+            Ok(stored) => _ = all.0.insert(name, stored),
+            Err(why) => {
+                if slots::is_users(&name) {
+                    let text = format!("{why}; {REMEDY}, or PostgreSQL cannot start again");
+                    damage = damage.and(passing(text));
+                } else if slots::server_of(&name).is_some() {
+                    damage = damage.and(passing(format!("{why}; the next start replaces it")));
+                }
+                all.0.insert(name, None);
+            }
         }
     }
-    Ok(all)
+    Ok((all, damage))
 }
 
-async fn physical_in_memory(server: &Duties) -> Result<Slots> {
-    let all: Slots = sql::glance(server, None, IN_MEMORY).await?.or_else(|it| passing(it.text))?;
-    Ok(all.into_iter().filter(|(name, _)| is_users(name)).collect())
-}
-
-/// A slot can get its first position from its reader, and its file has none until the next
-/// checkpoint. The copies must keep WAL before then, and so must this server after a crash.
-async fn add_first_positions(server: &Duties, slots: &mut Slots) {
-    if slots.values().all(|lsn| *lsn > 0) {
-        return;
-    }
-    let (before, mut is_new) = (server.primary_slots().unwrap_or_default(), false);
-    let asked = in_time(SHORT_LIMIT, physical_in_memory(server)).await;
-    for (name, lsn) in slots.iter_mut().filter(|(_, lsn)| **lsn == 0) {
-        *lsn = asked.as_ref().unwrap_or(&before).get(name).copied().unwrap_or(0);
-        is_new |= *lsn > 0 && before.get(name).is_none_or(|it| *it == 0);
-    }
-    // Only once, because each request occupies a connection until its checkpoint ends.
-    if is_new {
-        let _goes_on = in_time(SHORT_LIMIT, sql::run(server, "CHECKPOINT")).await;
-    }
-}
-
-fn is_users(name: &str) -> bool {
-    !name.starts_with("pgraft_") && name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
+async fn in_memory(server: &Duties) -> Result<Positions> {
+    sql::glance(server, None, IN_MEMORY).await?.or_else(|it| passing(it.text))
 }
 
 fn takes_sql(server: &Duties) -> bool {
     server.keeper().has_caught_up() && family::is_ready(&server.options.pgdata)
 }
 
-/// The text of [`list_of_copies`]. A damaged list names no slot, so none is dropped because of it.
-pub(super) fn copies_in(path: &Path) -> Result<String> {
+/// The names in [`list_of_copies`]. A damaged list names no slot, so none is dropped because of it.
+pub(super) fn copies_in(path: &Path) -> Result<BTreeSet<String>> {
     let bytes = files::read(path)?.unwrap_or_default();
-    Ok(String::from_utf8_lossy(files::unseal(&bytes).unwrap_or_default()).into_owned())
+    let text = String::from_utf8_lossy(files::unseal(&bytes).unwrap_or_default());
+    Ok(text.lines().map(str::to_owned).collect())
 }
 
-/// The file that lists the slots which follow the primary. Others were created on this standby, and
-/// are left alone.
+/// The file with the last [`Change::Note`].
 pub(super) fn list_of_copies(server: &Duties) -> PathBuf {
     server.options.data_dir.join(FOLDER).join("slots")
 }
 
-/// On a promoted server, before its first pulse: creates the listed slots that it lacks, as after
-/// a rewind or a copy. Otherwise the standbys would drop their copies, too.
+/// On a promoted server, before its first pulse.
 pub(crate) async fn create_missing(server: &Duties) -> Result<()> {
     let (pgdata, path) = (server.options.pgdata.clone(), list_of_copies(server));
-    let (listed, own) = aside(move || (copies_in(&path), sql::other_slots(&pgdata))).await;
-    let (listed, own) = (listed?, BTreeSet::from_iter(own?));
-    let missing = Vec::from_iter(listed.lines().filter(|it| is_users(it) && !own.contains(*it)));
+    let (noted, own) = aside(move || (copies_in(&path), logical::folders(&pgdata))).await;
+    let missing = slots::missing(&noted?, &own?);
     if !missing.is_empty() {
         let statements = Vec::from_iter(missing.iter().map(|name| sql::moving_slot(name, 1)));
         in_time(SHORT_LIMIT, sql::run(server, &statements.join(";"))).await?;
@@ -102,74 +96,96 @@ pub(crate) async fn create_missing(server: &Duties) -> Result<()> {
     Ok(())
 }
 
-/// Keeps at most `room` copies, and prefers those that exist.
-fn limit_copies(wanted: &mut Slots, existing: &BTreeSet<&str>, room: usize) {
-    let mut all = Vec::from_iter(std::mem::take(wanted));
-    all.sort_by_key(|(name, _)| !existing.contains(&**name));
-    wanted.extend(all.into_iter().take(room));
+/// What [`follow`] remembers about one process of PostgreSQL.
+#[derive(Default)]
+pub(crate) struct Followed {
+    pid: u32,
+    duplicates: Duplicates,
 }
 
-/// The process, the number of slots in use or reserved, and the primary's slots of the last time.
-type Done = Option<(u32, usize, Slots)>;
-
-/// A damaged file is reported, because it would prevent the next start. But the slots must
-/// still follow the primary, so PostgreSQL is asked for them.
-pub(crate) async fn follow(server: &Duties, done: &mut Done) -> Result<()> {
-    let (pgdata, leads) =
-        (server.options.pgdata.clone(), server.keeper().phase() == Phase::Primary);
+/// A damaged file is reported, but the slots still follow the primary.
+pub(crate) async fn follow(server: &Duties, followed: &mut Followed) -> Result<()> {
     let Some(process) = server.instance() else { return Ok(()) };
-    let epoch = server.keeper().epoch();
-    let (saved, all) = aside(move || (physical(&pgdata), sql::other_slots(&pgdata))).await;
-    let taken = all?.len() + sql::reserved_slots(server, &process.configured);
-    let mut own = match &saved {
-        Ok(own) => own.clone(),
-        Err(why) => in_time(LIMIT, physical_in_memory(server)).await.map_err(|_| why.clone())?,
-    };
-    server.own_slots.replace((process.pid, own.keys().cloned().collect()));
-    if leads {
-        add_first_positions(server, &mut own).await;
-        server.slots.replace((epoch, Some(own.clone())));
+    if followed.pid != process.pid {
+        *followed = Followed { pid: process.pid, ..Followed::default() };
     }
-    let updated = update_copies(server, &own, leads, (process.pid, taken), done).await;
-    saved.or_else(|why| passing(format!("{why}; {REMEDY}, or PostgreSQL cannot start again")))?;
-    updated
+    let turn = || (server.keeper().epoch(), server.keeper().phase());
+    let (pgdata, (epoch, phase)) = (&server.surroundings().options.pgdata, turn());
+    let (leads, id) = (phase == Phase::Primary, server.keeper().id().unwrap_or_default());
+    let (files, damage) = aside(|| read(pgdata)).await?;
+    let limit = if files.is_damaged() { LIMIT } else { SHORT_LIMIT };
+    let memory = match files.needs_memory(leads) {
+        true => in_time(limit, in_memory(server)).await.ok(),
+        false => None,
+    };
+    let before = server.primary_slots().filter(|_| leads).unwrap_or_default();
+    let Some(own) = files.listing(memory.as_ref(), &before) else { return damage };
+    let names = Names { physical: own.users.keys().cloned().collect(), ..Names::of(&files) };
+    server.own_slots.replace((process.pid, names));
+    if leads {
+        if files.needs_checkpoint(&own, &before) {
+            let _goes_on = in_time(SHORT_LIMIT, sql::run(server, "CHECKPOINT")).await;
+        }
+        server.slots.replace((epoch, Some(own.clone())));
+    } else if process.configured.moves_slots()
+        && server.keeper().cluster().is_some_and(|it| it.successor == Some(id))
+    {
+        // The primary can wait for this worker, which sleeps for up to 30 seconds.
+        for pid in family::children(process.pid, "slotsync") {
+            family::signal(pid, Signal::USR1);
+        }
+    }
+    let Some(primary) = server.primary_slots() else { return damage };
+    let others = files.0.keys().filter(|it| !slots::is_ours(it)).count();
+    let view = View {
+        id,
+        leads,
+        has_caught_up: server.keeper().has_caught_up(),
+        is_delayed: server.keeper().delay_ms().is_some(),
+        replayed: server.keeper().replayed(),
+        own,
+        primary,
+        used: files.0.len(),
+        needed: others + sql::reserved_slots(server, &process.configured),
+    };
+    let is_able = || leads || (phase == Phase::Standby && family::is_ready(pgdata));
+    if !followed.duplicates.are_due(&view) || !is_able() {
+        return damage;
+    }
+    tokio::select! {
+        biased;
+        () = server.when(|_| turn() != (epoch, phase)) => damage,
+        updated = update(server, &view, &mut followed.duplicates) => damage.and(updated),
+    }
 }
 
-async fn update_copies(
-    server: &Duties,
-    own: &Slots,
-    leads: bool,
-    (pid, taken): (u32, usize),
-    done: &mut Done,
-) -> Result<()> {
-    let Some(mut wanted) = server.primary_slots() else { return Ok(()) };
-    // The slot of a standby cannot pass its replay.
-    wanted.values_mut().for_each(|lsn| *lsn = server.keeper().replayed().min(*lsn));
-    let now = Some((pid, taken, wanted.clone()));
-    if *done == now || !(leads || takes_sql(server)) {
-        return Ok(());
+async fn update(server: &Duties, view: &View, duplicates: &mut Duplicates) -> Result<()> {
+    let mut limit = usize::MAX;
+    if view.needs_limit() {
+        let text = sql::row(server, "SHOW max_replication_slots").await?.concat();
+        limit = text.parse().unwrap_or(limit);
     }
+    let for_servers = apply(server, duplicates.for_servers(view, limit)).await;
     let path = list_of_copies(server);
-    let text = copies_in(&path)?;
-    let known: BTreeSet<&str> = text.lines().filter(|name| own.contains_key(*name)).collect();
-    wanted
-        .retain(|it, _| is_users(it) && (leads || known.contains(&**it) || !own.contains_key(it)));
-    if !leads && !wanted.is_empty() {
-        let limit = sql::row(server, "SHOW max_replication_slots").await?.concat();
-        let limit = limit.parse().unwrap_or(usize::MAX);
-        limit_copies(&mut wanted, &known, limit.saturating_sub(taken.saturating_sub(known.len())));
+    let noted = aside(move || copies_in(&path)).await?;
+    apply(server, view.for_users(&noted, limit)).await.and(for_servers)?;
+    duplicates.on_done(view);
+    Ok(())
+}
+
+async fn apply(server: &Duties, changes: Vec<Change>) -> Result<()> {
+    for change in changes {
+        match change {
+            Change::Drop(name) => {
+                sql::run(server, &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
+            }
+            Change::Note(names) => {
+                let (path, list) = (list_of_copies(server), Vec::from_iter(names).join("\n"));
+                aside(move || files::write(&path, files::seal(list.as_bytes()))).await?;
+            }
+            Change::Move { name, lsn } => sql::run(server, &sql::moving_slot(&name, lsn)).await?,
+        }
     }
-    for name in known.iter().filter(|name| !wanted.contains_key(**name)) {
-        sql::run(server, &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
-    }
-    let list = Vec::from_iter(wanted.keys().cloned()).join("\n");
-    if list != text {
-        aside(move || files::write(&path, files::seal(list.as_bytes()))).await?;
-    }
-    for (name, lsn) in wanted.iter().filter(|_| !leads) {
-        sql::run(server, &sql::moving_slot(name, *lsn)).await?;
-    }
-    *done = now;
     Ok(())
 }
 

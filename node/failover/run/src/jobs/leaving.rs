@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::directory::ABANDONED;
 use crate::duties::archive::numbers;
 use crate::duties::{Duties, discards};
+use crate::files;
 use crate::hub::Hub;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
@@ -23,7 +24,6 @@ use crate::options::Options;
 use crate::postgres::logical;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
-use crate::{files, sql};
 
 /// How long the stopped primary waits for a majority of the nodes.
 const MAJORITY_LIMIT: Duration = Duration::from_secs(10);
@@ -73,7 +73,7 @@ pub(super) async fn unmark(server: &Hub) -> Result<()> {
     // Without the marker, the data directory is no longer ours.
     if files::exists(&pgdata.join(MARKER))? {
         aside(|| {
-            sql::remove_slots(pgdata, false)?;
+            logical::prune(pgdata, pgraft_supervisor::slots::Launch::default())?;
             files::remove(&pgdata.join("pg_wal/pgraft.probe"))?;
             crate::founding::record_release(pgdata)?;
             files::remove(&pgdata.join(MARKER))

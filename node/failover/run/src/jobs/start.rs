@@ -9,6 +9,7 @@ use std::time::Duration;
 use pgraft_failover::Position;
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
+use pgraft_supervisor::slots;
 
 use super::launch::{Launch, Purpose};
 use super::{Jobs, leaving};
@@ -25,7 +26,7 @@ use crate::postgres::timelines::Timelines;
 use crate::postgres::{logical, own_files, preload, recovery, two_phase};
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
-use crate::{config, files, notes, sql};
+use crate::{config, files, notes};
 
 /// No server takes commits while the limits are lowered.
 const SINGLE_LIMIT: Duration = Duration::from_secs(15);
@@ -158,14 +159,24 @@ pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
         let result = aside(|| recovery::forget_targets(pgdata)).await;
         server.tried("the removal of an old recovery target", result);
     }
+    let for_slots = match launch.purpose {
+        Purpose::Standby { restores } => slots::Launch {
+            archives: launch.configured.archives(),
+            follows: !restores
+                && server.keeper().delay_ms().is_none()
+                && launch.configured.get("hot_standby") == "on",
+        },
+        _ => slots::Launch { archives: owes_wal, follows: false },
+    };
     let launch = aside(move || {
+        logical::prune(pgdata, for_slots)?;
         match launch.purpose {
             Purpose::Standby { restores } => become_standby(
                 pgdata,
                 &launch,
                 restores && around.programs.major() >= two_phase::FIRST_FAULTY_MAJOR,
             )?,
-            _ => launch.purpose = become_ordinary(pgdata, &launch.control, owes_wal)?,
+            _ => launch.purpose = become_ordinary(pgdata, &launch.control)?,
         }
         remove_locks(pgdata, &around.sockets, &launch.configured).map(|()| launch)
     })
@@ -197,17 +208,15 @@ fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> 
              directory will be copied from the primary",
         );
     }
-    sql::remove_slots(pgdata, launch.configured.archives())?;
     files::update(&pgdata.join("standby.signal"), b"")?;
     files::remove(&pgdata.join("recovery.signal"))
 }
 
-fn become_ordinary(pgdata: &Path, control: &ControlData, owes_wal: bool) -> Result<Purpose> {
+fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<Purpose> {
     let (standby, recovery) = (pgdata.join("standby.signal"), pgdata.join("recovery.signal"));
     if files::exists(&standby)? {
         files::rename(&standby, &recovery)?;
     }
-    sql::remove_slots(pgdata, owes_wal)?;
     files::remove(&pgdata.join(MARKER))?;
     if !files::exists(&recovery)? {
         return Ok(Purpose::Alone);

@@ -12,6 +12,7 @@ use pgraft_failover::{Generation, Member, Position, ServerId, SiteChange};
 use pgraft_run_types::control;
 use pgraft_supervisor::keeper::Progress;
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
+use pgraft_supervisor::slots::Listing;
 use pgraft_supervisor::take_over::{Callee, LeftOut, first_timeline, is_founded_apart};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -26,9 +27,6 @@ use crate::postgres::marks::Name;
 use crate::postgres::wire::Parameters;
 use crate::scope::in_time;
 use crate::trouble::{Result, passing, refuse};
-
-/// The name of each slot, and the position from which it keeps the WAL, or 0.
-pub(crate) type Slots = BTreeMap<String, u64>;
 
 /// How much of a stream is read at once.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
@@ -199,8 +197,8 @@ pub(crate) enum FromPrimary {
         /// Whether its archiver works, as far as it knows.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         archives: bool,
-        #[serde(default)]
-        slots: Option<Slots>,
+        #[serde(flatten)]
+        slots: Option<Listing>,
         /// The port of PostgreSQL, while it takes new transactions.
         #[serde(default)]
         serves_at: Option<u16>,

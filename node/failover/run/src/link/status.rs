@@ -6,6 +6,7 @@ use std::time::Duration;
 use pgraft_failover::{Cluster, ServerId};
 use pgraft_run_types::control::{Overview, Role, Server as Status};
 use pgraft_supervisor::restart::Seen;
+use pgraft_supervisor::slots::Lack;
 use pgraft_supervisor::take_over::has_rejoined;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -135,7 +136,8 @@ pub(crate) fn seen(overview: &Overview) -> Vec<Seen> {
         is_voter: it.voter,
         is_copy: it.copy,
         is_far: it.far,
-        has_drifted: it.drifted,
+        has_drifted: it.drifted
+            || Lack::of(it, &overview.servers).is_some_and(|it| it.needs_reader()),
         works: it.works()
             && matches!(it.role, Role::Primary | Role::Standby)
             && !it.is_behind(&overview.servers),

@@ -4,13 +4,15 @@
 
 use std::path::Path;
 
+use pgraft_supervisor::slots::{self, Kind, Launch, Stored};
+
 use crate::files;
 use crate::trouble::{Result, passing};
 
 /// The first version that copies slots to standbys.
 pub(crate) const FIRST_MAJOR: u32 = 17;
 /// The temporary slot of the counting connection.
-pub(crate) const CONFIRMED_SLOT: &str = "pgraft_confirmed";
+pub(crate) const CONFIRMED_SLOT: &str = slots::CONFIRMED;
 
 pub(crate) const SETTINGS: [(&str, &str); 3] = [
     ("sync_replication_slots", "on"),
@@ -19,43 +21,93 @@ pub(crate) const SETTINGS: [(&str, &str); 3] = [
 ];
 
 /// The file `state` of a slot in PostgreSQL 17 and 18: its length, its version, and the places of
-/// checksum, version and the flags `synced` and `failover`.
+/// checksum, version, the cause of an invalidation, and the flags `synced` and `failover`.
 const STATE_BYTES: usize = 200;
 const STATE_VERSION: u32 = 5;
 const CHECKSUM: usize = 4;
 const VERSION: usize = 8;
+const INVALIDATED: usize = 104;
 const SYNCED: usize = 193;
 const FAILOVER: usize = 194;
 /// The place of the database, in PostgreSQL 14 to 18. It is 0 in a physical slot.
 const DATABASE: usize = 80;
-/// The place of `restart_lsn`, in the same versions.
+/// In the same versions: the places of the persistency, which is 0 in a permanent slot, of `xmin`
+/// with `catalog_xmin`, and of `restart_lsn`.
+const PERSISTENCY: usize = 84;
+const XMINS: usize = 88;
 const RESTART: usize = 96;
 /// The first bytes in the same versions, which also have the same checksum.
 const MAGIC: u32 = 0x0105_1CA1;
 
-/// The name and the file `state` of each slot. Like PostgreSQL, this ignores plain files and the
-/// remains of dropped slots.
-pub(crate) fn states(pgdata: &Path) -> Result<Vec<(String, Vec<u8>)>> {
-    let (folder, mut all) = (pgdata.join("pg_replslot"), Vec::new());
-    for name in files::names(&folder)? {
-        let slot = folder.join(&name);
-        if !slot.is_file() && slot.extension().is_none_or(|it| it != "tmp") {
-            all.extend(files::read(&slot.join("state"))?.map(|state| (name, state)));
-        }
+/// The names of all slots. Like PostgreSQL, this ignores plain files and the remains of dropped
+/// slots.
+pub(crate) fn folders(pgdata: &Path) -> Result<Vec<String>> {
+    let folder = pgdata.join("pg_replslot");
+    let mut names = files::names(&folder)?;
+    names.retain(|it| !it.ends_with(".tmp") && !folder.join(it).is_file());
+    Ok(names)
+}
+
+/// The name and the file `state` of each slot that can be a logical one.
+fn states(pgdata: &Path) -> Result<Vec<(String, Vec<u8>)>> {
+    let mut all = Vec::new();
+    for name in folders(pgdata)?.into_iter().filter(|it| slots::server_of(it).is_none()) {
+        let path = pgdata.join("pg_replslot").join(&name).join("state");
+        all.extend(files::read(&path)?.map(|state| (name, state)));
     }
     Ok(all)
 }
 
 /// The file `state` of a slot, or `None` if there is no such slot. PostgreSQL creates and drops a
 /// slot by renaming its folder, so a folder without an intact file is damaged.
-pub(crate) fn intact_state(pgdata: &Path, slot: &str) -> Result<Option<Vec<u8>>> {
+pub(crate) fn stored(pgdata: &Path, slot: &str) -> Result<Option<Stored>> {
     let folder = pgdata.join("pg_replslot").join(slot);
     let path = folder.join("state");
     match files::read(&path) {
-        Ok(Some(state)) if is_intact(&state) => Ok(Some(state)),
+        Ok(Some(state)) if is_intact(&state) => Ok(parse(&state)),
         _ if !folder.is_dir() => Ok(None),
         read => read.and_then(|_| passing(format!("{} is missing or damaged", path.display()))),
     }
+}
+
+fn parse(state: &[u8]) -> Option<Stored> {
+    let start = u64::from_ne_bytes(*state.get(RESTART..)?.first_chunk()?);
+    let is_zero = |at: usize| state[at..].starts_with(&[0; 4]);
+    let kind = match (is_zero(PERSISTENCY), is_zero(DATABASE)) {
+        (true, true) => Kind::Physical,
+        (false, _) => Kind::Useless,
+        _ if start == 0 || !is_zero(INVALIDATED) => Kind::Useless,
+        _ if state.len() == STATE_BYTES && state[FAILOVER] == 1 => Kind::Failover,
+        _ => Kind::Local,
+    };
+    is_intact(state).then_some(Stored { kind, start })
+}
+
+/// Removes those of our slots that would hold WAL for ever. The servers' slots that stay let go of
+/// their old rows, which SQL could do only by giving up their WAL. PostgreSQL must not run.
+pub(crate) fn prune(pgdata: &Path, launch: Launch) -> Result<()> {
+    for name in folders(pgdata)? {
+        let folder = pgdata.join("pg_replslot").join(&name);
+        let mut state = Vec::new();
+        if launch.follows && slots::server_of(&name).is_some() {
+            // An unreadable file fails only one start.
+            let read = files::read(&folder.join("state"));
+            state = read.or_else(|why| files::remove(&folder).and(Err(why)))?.unwrap_or_default();
+        }
+        if !launch.keeps(&name, parse(&state)) {
+            files::remove(&folder)?;
+        } else if state.get(XMINS..RESTART).is_some_and(|it| it != [0; 8]) {
+            state[XMINS..RESTART].fill(0);
+            files::write(&folder.join("state"), sealed(state))?;
+        }
+    }
+    Ok(())
+}
+
+fn sealed(mut state: Vec<u8>) -> Vec<u8> {
+    let checksum = checksum(&state);
+    state[CHECKSUM..VERSION].copy_from_slice(&checksum);
+    state
 }
 
 fn is_intact(state: &[u8]) -> bool {
@@ -129,9 +181,7 @@ fn as_copy(mut state: Vec<u8>) -> Option<Vec<u8>> {
         && (state[SYNCED], state[FAILOVER]) == (0, 1);
     is_original.then(|| {
         state[SYNCED] = 1;
-        let checksum = checksum(&state);
-        state[CHECKSUM..VERSION].copy_from_slice(&checksum);
-        state
+        sealed(state)
     })
 }
 

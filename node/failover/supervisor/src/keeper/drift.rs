@@ -159,7 +159,7 @@ impl Keeper {
         let ready = cluster.rule.voters.iter().copied().filter(|id| {
             Some(*id) != self.id && self.says_intact(*id) == Some(true) && self.is_near(*id)
         });
-        ready.min_by_key(|id| Some(*id) != cluster.preferred)
+        ready.min_by_key(|id| (Some(*id) != self.preferred(), self.backlog_of(*id)))
     }
 
     fn hand_over_for_rules(&mut self) {

@@ -55,7 +55,7 @@ impl Keeper {
     pub(super) fn on_goal(&mut self, goal: Goal) -> Result<(), String> {
         let name = self.setup.name.clone();
         match goal {
-            Goal::CopyTurn(to) => self.grant_copy(to)?,
+            Goal::CopyTurn(to) => self.spare(to).and_then(|()| self.grant_copy(to))?,
             Goal::End(_) if self.ending.is_some() => {}
             Goal::End(standbys) => self.hand_over_and_end(&standbys),
             _ if self.ending.is_some() => return Err(format!("{name} is ending; start it again")),
@@ -183,7 +183,7 @@ impl Keeper {
     }
 
     fn hand_over_and_end(&mut self, standbys: &[ServerId]) {
-        let wishes = self.cluster.iter().flat_map(|it| [it.successor, it.preferred]).flatten();
+        let wishes = self.cluster.iter().filter_map(|it| it.successor).chain(self.preferred());
         let is_able = |id: &ServerId| self.run.supervisor.iter().any(|it| it.can_succeed(*id));
         let able = wishes.chain(standbys.iter().copied()).filter(is_able);
         let to = able.min_by_key(|id| self.says_intact(*id) == Some(false));

@@ -146,7 +146,8 @@ impl Findings {
         };
     }
 
-    pub(super) fn slots(&self, are_logical: bool) -> impl Iterator<Item = &String> {
+    /// The names of the logical slots, or of the physical ones.
+    pub fn slots(&self, are_logical: bool) -> impl Iterator<Item = &String> {
         self.slots.iter().filter(move |it| it.1 == are_logical).map(|it| &it.0)
     }
 }

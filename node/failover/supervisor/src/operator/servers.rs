@@ -4,39 +4,11 @@ use pgraft_failover::{Command, ServerId};
 use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_run_types::delay::{Order, text};
 
-use super::advice::advice;
-use super::facts::{Facts, reason};
+use super::facts::Facts;
 use super::goal::{Goal, RESULT_MS};
 use super::plans::{Loss, Plan, Planned, Step, refuse, refuse_after};
-
-/// The standby for a switchover within the site.
-///
-/// # Errors
-/// Why there is none.
-pub fn successor(facts: &Facts, wished: Option<ServerId>) -> Result<&Status, String> {
-    let cluster = &facts.cluster;
-    if let Some(advice) = advice(facts) {
-        return Err(format!("a switchover needs a primary, but {}", advice.text));
-    } else if let Some(id) = wished.filter(|id| cluster.is_far(*id)) {
-        let (name, site) = (facts.name(id), cluster.site_of(id));
-        return Err(format!(
-            "{name} is at another site; run `pgraft failover switch --site {site}`"
-        ));
-    }
-    let mut asked = facts.servers.iter().filter(|it| wished.is_none_or(|id| id == it.id));
-    let is_able =
-        |it: &&Status| cluster.rule.voters.contains(&it.id) && it.fit && it.role == Role::Standby;
-    let rank = |it: &&Status| {
-        (cluster.preferred != Some(it.id), cluster.is_elsewhere(it.id), it.lag_bytes)
-    };
-    asked.clone().filter(is_able).min_by_key(rank).ok_or_else(|| {
-        let who =
-            wished.map_or("no server can".to_owned(), |id| format!("{} cannot", facts.name(id)));
-        let why = asked.find(|it| it.drifted).map(|it| reason(it, it.failures));
-        let why = why.unwrap_or_else(|| "see `pgraft failover status`".to_owned());
-        format!("{who} take over now: this needs a standby that is a voter and fit; {why}")
-    })
-}
+use super::successors::successor;
+use crate::restart::why_needed;
 
 /// A switchover, a change of the role and the removal of the node, as far as each is needed. The
 /// node itself refuses to remove a voter, so old facts do no harm.
@@ -85,6 +57,13 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
     let mut plan = Plan::about(name, vec![Step::Reinit(id)], Goal::Steps);
     plan.report
         .push(format!("{name} gets a new copy; `pgraft failover status` shows the progress"));
+    let confirms = |other| {
+        let it = facts.status(other);
+        it.role == Role::Standby && it.open && it.complete && (other == id || !it.catches_up)
+    };
+    if let Some(why) = why_needed(&facts.cluster, id, confirms) {
+        plan.report.push(format!("the copy waits, because {why}"));
+    }
     plan.lose(
         Loss::Delay,
         facts

@@ -9,6 +9,7 @@ use super::advice::advice;
 use super::facts::Facts;
 use super::goal::{Goal, SITE_MS};
 use super::plans::{Plan, Planned, Step, refuse, refuse_after};
+use super::successors;
 
 /// A move begins when its successor lacks less WAL. The primary then waits for the rest.
 const LAG_BYTES_MAX: u64 = 32 << 20;
@@ -71,7 +72,7 @@ fn choose(facts: &Facts, site: &str, voters: &BTreeSet<ServerId>) -> Planned<Ser
     let there = facts.servers.iter().filter(|it| voters.contains(&it.id));
     let (able, other): (Vec<&Status>, _) =
         there.partition(|it| it.fit && it.role == Role::Standby && it.lag_bytes.is_some());
-    let best = able.iter().min_by_key(|it| (facts.cluster.preferred != Some(it.id), it.lag_bytes));
+    let best = successors::best(facts, &able);
     let Some(Status { id, name, lag_bytes, .. }) = best.filter(|_| able.len() >= needed) else {
         // After the return of the line, the standbys need a moment to follow again.
         let are_alive = voters.iter().filter(|id| facts.answers(**id)).count() >= needed;

@@ -11,6 +11,7 @@ use super::advice::advice;
 use super::arrival;
 use super::facts::{Facts, reason};
 use super::goal::{Goal, RESULT_MS, SITE_MS};
+use super::successors::{hindrance, successor};
 use crate::votes;
 
 enum State {
@@ -64,7 +65,9 @@ impl Watch {
             Goal::Rest => return arrival::of(facts, cluster.eras.current.number),
             Goal::Serves(id) => chosen(facts, id),
             Goal::Replaced(id) if id == cluster.primary => {
-                State::Pending(format!("{} has not handed over; try again", facts.name(id)))
+                let why = successor(facts, None).ok().and_then(|it| hindrance(facts, it.id));
+                let why = why.unwrap_or_else(|| "try again".to_owned());
+                State::Pending(format!("{} has not handed over; {why}", facts.name(id)))
             }
             Goal::Replaced(_) => serves(facts),
             Goal::Site(ref site) => at_site(facts, site),
@@ -130,7 +133,8 @@ fn serves(facts: &Facts) -> State {
 
 fn chosen(facts: &Facts, id: ServerId) -> State {
     let (cluster, it) = (&facts.cluster, facts.status(id));
-    let (name, primary, why) = (&it.name, facts.name(cluster.primary), reason(&it, it.failures));
+    let (name, primary) = (&it.name, facts.name(cluster.primary));
+    let why = hindrance(facts, id).unwrap_or_else(|| reason(&it, it.failures));
     match cluster.successor {
         _ if cluster.primary == id => serves(facts),
         Some(successor) if successor == id => {

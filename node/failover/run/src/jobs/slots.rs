@@ -1,0 +1,139 @@
+//! Holds a switchover back until the successor has the operator's slots. [`HandOver`] decides.
+
+use std::time::Duration;
+
+use pgraft_failover::{Command, ServerId};
+use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_supervisor::operator::Inquiry;
+use pgraft_supervisor::slots::{HandOver, Lack, Motive, Sight, Verdict};
+use tokio::time::Instant;
+
+use super::Jobs;
+use crate::duties::slots::{self, Names};
+use crate::link::protocol::{Purpose, Reply, dial};
+use crate::link::status::{self, COMMAND_LIMIT};
+use crate::scope::{aside, in_time};
+use crate::sql;
+use crate::trouble::Result;
+
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// A switchover that may go on.
+#[derive(PartialEq, Eq)]
+pub(super) struct Cleared {
+    successor: ServerId,
+    motive: Motive,
+    slots: Names,
+}
+
+impl Cleared {
+    /// A stop waits only once, also if it is prepared twice.
+    pub(super) fn is_final(&self) -> bool {
+        self.motive == Motive::Stop
+    }
+}
+
+fn successor(server: &Jobs) -> Option<ServerId> {
+    server.keeper().cluster()?.successor
+}
+
+/// Returns `false` if the request for the switchover has been withdrawn.
+pub(super) async fn await_successor(server: &Jobs, patience_ms: u64) -> Result<bool> {
+    let was_asked = successor(server).is_some();
+    while let Some(id) = successor(server) {
+        tokio::select! {
+            biased;
+            () = server.when(|_| successor(server) != Some(id)) => {}
+            result = clear(server, id, HandOver::new(patience_ms)) => {
+                server.progress.take();
+                return result.map(|()| true);
+            }
+        }
+    }
+    Ok(!was_asked)
+}
+
+/// Returns only if this successor may take over.
+async fn clear(server: &Jobs, id: ServerId, mut wait: HandOver) -> Result<()> {
+    let (pgdata, name) = (&server.surroundings().options.pgdata, server.keeper().name_of(id));
+    let (epoch, began, mut read) = (server.keeper().epoch(), Instant::now(), 0);
+    let cleared = loop {
+        let Some(motive) = server.keeper().motive() else { return Ok(()) };
+        // A switchover is a remedy for damaged files.
+        let (files, _damage) = aside(|| slots::read(pgdata)).await?;
+        let now = Cleared { successor: id, motive, slots: Names::of(&files) };
+        let Names { physical, failover, .. } = now.slots.clone();
+        if server.cleared.take().as_ref() == Some(&now) {
+            server.cleared.set(Some(now));
+            return Ok(());
+        } else if physical.is_empty() && failover.is_empty() {
+            break now;
+        }
+        let (position, failover_slots) = (Some(server.keeper().flushed().lsn), Some(failover));
+        let own = &Status { slots: physical, failover_slots, position, ..Status::default() };
+        let (successor, mut others) = (&ask(server, id).await, Vec::new());
+        if motive != Motive::Command && Lack::between(own, successor).is_some() {
+            let able = server.keeper().able_successors();
+            for other in able.into_iter().filter(|it| *it != id) {
+                others.push(ask(server, other).await);
+            }
+        }
+        let age_ms = began.elapsed().as_millis().try_into().unwrap_or(u64::MAX);
+        let request = async |to| {
+            let _is_repeated = server.node.command(&Command::Switch { epoch, to }).await;
+        };
+        match wait.judge(Sight { motive, own, successor, others: &others, read }, age_ms) {
+            Verdict::Go => break now,
+            Verdict::Lose(lack) => {
+                tracing::warn!("this stop loses slots, because {name} still lacks {lack}");
+                break now;
+            }
+            Verdict::Wait(lack) => {
+                server.tell(format!("the switchover waits, because {name} lacks {lack}"));
+                read = in_time(COMMAND_LIMIT, hasten(server, &lack)).await.unwrap_or(read);
+            }
+            Verdict::Choose(other) => request(Some(other)).await,
+            Verdict::Withdraw(lack) => {
+                tracing::warn!("no switchover, because {name} lacks {lack}");
+                request(None).await;
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    };
+    if !cleared.slots.local.is_empty() {
+        let names = cleared.slots.local.join(", ");
+        tracing::warn!("these logical slots stay here, and {name} will not have them: {names}");
+    }
+    server.cleared.set(Some(cleared));
+    Ok(())
+}
+
+/// A silent server has no slots. Up to release 1.2.0, the status does not list the logical ones,
+/// and a server without shelves is too old for any question about them.
+async fn ask(server: &Jobs, id: ServerId) -> Status {
+    let mut it = status::ask(server, id, COMMAND_LIMIT).await;
+    if it.failover_slots.is_none() && (it.shelves.is_some() || it.role == Role::Unknown) {
+        let question = dial(server, id, Purpose::Era(Inquiry::Slots));
+        if let Ok((_, Reply::Findings(found))) = in_time(COMMAND_LIMIT, question).await {
+            it.slots = found.slots(false).cloned().collect();
+            it.failover_slots = Some(found.slots(true).cloned().collect());
+        }
+        it.failover_slots.get_or_insert_default();
+    }
+    it
+}
+
+/// A copy becomes permanent when the reader has passed a later list of the running transactions,
+/// which PostgreSQL writes rarely. Returns the position of the slowest reader.
+async fn hasten(server: &Jobs, lack: &Lack) -> Result<u64> {
+    if !lack.needs_reader() {
+        return Ok(0);
+    }
+    let statements = format!(
+        "SELECT pg_log_standby_snapshot();
+         SELECT min(confirmed_flush_lsn - '0/0') FROM pg_replication_slots
+          WHERE slot_name IN ('{}')",
+        lack.logical.join("', '")
+    );
+    Ok(sql::row(server, &statements).await?.concat().parse().unwrap_or(0))
+}

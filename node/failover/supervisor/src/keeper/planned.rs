@@ -1,0 +1,45 @@
+//! What the primary knows about its standbys before a planned change.
+
+use pgraft_failover::ServerId;
+
+use super::Keeper;
+use crate::operator::BACKLOG_BYTES;
+use crate::restart::why_needed;
+use crate::slots::Motive;
+
+impl Keeper {
+    /// Why this primary would hand over now. `None` if it stays closed for that, so that no
+    /// successor can be awaited.
+    pub fn motive(&self) -> Option<Motive> {
+        match self.ending {
+            _ if self.passes_on() => None,
+            Some(_) => Some(Motive::Stop),
+            None if self.rollout.lacks_rules() => Some(Motive::Rules),
+            None => Some(Motive::Command),
+        }
+    }
+
+    /// The voters to which it could hand over.
+    pub fn able_successors(&self) -> Vec<ServerId> {
+        let voters = self.cluster.iter().flat_map(|it| &it.rule.voters).copied();
+        voters.filter(|id| self.supervisor().is_some_and(|it| it.can_succeed(*id))).collect()
+    }
+
+    /// The WAL that a standby has yet to replay.
+    pub(super) fn backlog_of(&self, id: ServerId) -> u64 {
+        let applied = self.run.successor.applied.get(&id).copied().unwrap_or(0);
+        self.run.flushed.lsn.saturating_sub(applied)
+    }
+
+    /// The preferred server, unless another one could take over much sooner.
+    pub(super) fn preferred(&self) -> Option<ServerId> {
+        let least = self.able_successors().into_iter().map(|id| self.backlog_of(id)).min()?;
+        self.cluster.as_ref()?.preferred.filter(|id| self.backlog_of(*id) < least + BACKLOG_BYTES)
+    }
+
+    /// Fails if a copy of this standby would stop the commits.
+    pub(super) fn spare(&self, id: ServerId) -> Result<(), String> {
+        let confirms = |id| self.supervisor().is_some_and(|it| it.answers(id));
+        self.cluster.as_ref().and_then(|it| why_needed(it, id, confirms)).map_or(Ok(()), Err)
+    }
+}

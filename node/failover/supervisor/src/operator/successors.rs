@@ -1,0 +1,71 @@
+//! Which standby a planned change makes the primary, and what that change waits for.
+
+use pgraft_failover::ServerId;
+use pgraft_run_types::control::{Role, Server as Status};
+
+use super::advice::advice;
+use super::facts::{Facts, reason};
+use crate::slots::Lack;
+
+/// A standby loses its preference if it has this much more WAL to replay than another one.
+pub(crate) const BACKLOG_BYTES: u64 = 64 << 20;
+
+/// The standby for a switchover within the site.
+///
+/// # Errors
+/// Why there is none.
+pub fn successor(facts: &Facts, wished: Option<ServerId>) -> Result<&Status, String> {
+    let cluster = &facts.cluster;
+    if let Some(advice) = advice(facts) {
+        return Err(format!("a switchover needs a primary, but {}", advice.text));
+    } else if let Some(id) = wished.filter(|id| cluster.is_far(*id)) {
+        let (name, site) = (facts.name(id), cluster.site_of(id));
+        return Err(format!(
+            "{name} is at another site; run `pgraft failover switch --site {site}`"
+        ));
+    }
+    let mut asked = facts.servers.iter().filter(|it| wished.is_none_or(|id| id == it.id));
+    let is_able =
+        |it: &&Status| cluster.rule.voters.contains(&it.id) && it.fit && it.role == Role::Standby;
+    best(facts, &Vec::from_iter(asked.clone().filter(is_able))).ok_or_else(|| {
+        let who =
+            wished.map_or("no server can".to_owned(), |id| format!("{} cannot", facts.name(id)));
+        let why = asked.find(|it| it.drifted).map(|it| reason(it, it.failures));
+        let why = why.unwrap_or_else(|| "see `pgraft failover status`".to_owned());
+        format!("{who} take over now: this needs a standby that is a voter and fit; {why}")
+    })
+}
+
+/// The standby for which the primary must wait least.
+pub(super) fn best<'a>(facts: &Facts, able: &[&'a Status]) -> Option<&'a Status> {
+    let lag = |it: &Status| it.lag_bytes.unwrap_or(u64::MAX);
+    let (cluster, least) = (&facts.cluster, able.iter().map(|it| lag(it)).min()?);
+    able.iter().copied().min_by_key(|it| {
+        let lacks_slots = Lack::of(it, &facts.servers).is_some_and(|it| it.needs_reader());
+        let is_preferred = cluster.preferred == Some(it.id) && lag(it) - least < BACKLOG_BYTES;
+        (lacks_slots, !is_preferred, cluster.is_elsewhere(it.id), lag(it))
+    })
+}
+
+/// Why the primary does not hand over to this server, as far as the status shows it.
+pub fn hindrance(facts: &Facts, id: ServerId) -> Option<String> {
+    let (cluster, successor) = (&facts.cluster, facts.status(id));
+    facts.serving().filter(|it| it.id != id && successor.role == Role::Standby)?;
+    let backlog = |it: &Status| {
+        let megabytes = it.lag_bytes.map(|bytes| bytes >> 20).filter(|it| *it > 0)?;
+        Some(format!("{} has {megabytes} MB of WAL to replay", it.name))
+    };
+    let mut parts = Vec::from_iter(backlog(&successor));
+    let voters = facts.answering().filter(|it| it.id != id && cluster.rule.voters.contains(&it.id));
+    parts.extend(voters.filter_map(backlog).map(|text| format!("the voter {text}")));
+    let lack = Lack::of(&successor, &facts.servers);
+    parts.extend(lack.map(|it| format!("{} lacks {it}", successor.name)));
+    (!parts.is_empty()).then(|| parts.join(", and "))
+}
+
+/// The state of a requested switchover, while the primary still serves.
+pub fn switchover(facts: &Facts) -> Option<String> {
+    let (id, primary) = (facts.cluster.successor?, &facts.serving()?.name);
+    let text = format!("{primary} serves on until {} can take over", facts.name(id));
+    Some(hindrance(facts, id).map_or(text.clone(), |why| format!("{text}: {why}")))
+}

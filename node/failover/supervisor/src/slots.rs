@@ -1,0 +1,174 @@
+//! Lets replication slots survive a change of the primary.
+//!
+//! The pulses have a [`Listing`] of the primary's physical slots: those of the operator's programs,
+//! and those that keep WAL for the other servers. Each standby keeps duplicates of both kinds.
+//! PostgreSQL copies logical slots with the option `failover` itself, but only while they are read.
+//!
+//! | module | decides |
+//! |---|---|
+//! | this one | what the primary lists, and which slots a start and a promotion keep or create |
+//! | `duplicates` | how a standby follows the listing |
+//! | `hand_over` | whether a switchover may go on |
+
+mod duplicates;
+mod hand_over;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pgraft_failover::{Cluster, ServerId};
+use serde::{Deserialize, Serialize};
+
+pub use self::duplicates::{Change, Duplicates, View};
+pub use self::hand_over::{HandOver, Lack, Motive, PATIENCE_MS, Sight, Verdict};
+
+const PREFIX: &str = "pgraft_";
+/// The slot that keeps the WAL which the archive may lack.
+pub const ARCHIVE: &str = "pgraft_archive";
+/// The temporary slot of the counting connection.
+pub const CONFIRMED: &str = "pgraft_confirmed";
+
+/// The name of each slot, and the position from which it keeps the WAL, or 0.
+pub type Positions = BTreeMap<String, u64>;
+
+/// The slot that keeps the WAL for a server.
+pub fn name_for(id: ServerId) -> String {
+    format!("{PREFIX}{id}")
+}
+
+/// The reverse of [`name_for`].
+pub fn server_of(name: &str) -> Option<ServerId> {
+    name.strip_prefix(PREFIX)?.parse().ok()
+}
+
+/// Whether pgraft needs a slot with this name for itself.
+pub fn is_ours(name: &str) -> bool {
+    [ARCHIVE, CONFIRMED].contains(&name) || server_of(name).is_some()
+}
+
+/// Whether a slot with this name belongs to a program of the operator.
+pub fn is_users(name: &str) -> bool {
+    !name.starts_with(PREFIX) && name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
+}
+
+/// How a slot reaches the next primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A standby keeps a duplicate.
+    Physical,
+    /// PostgreSQL copies this logical slot.
+    Failover,
+    /// This logical slot stays on its server.
+    Local,
+    /// It is temporary, or a logical slot that has been invalidated.
+    Useless,
+}
+
+/// What the file of a slot says. PostgreSQL writes it at each checkpoint, before it removes WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stored {
+    /// Its kind.
+    pub kind: Kind,
+    /// `restart_lsn`, or 0.
+    pub start: u64,
+}
+
+/// The slots of a server. `None` stands for a damaged file.
+#[derive(Clone, Debug, Default)]
+pub struct Files(pub BTreeMap<String, Option<Stored>>);
+
+/// The physical slots of a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Listing {
+    /// Those of the operator's programs.
+    #[serde(rename = "slots")]
+    pub users: Positions,
+    /// Those for the other servers. Releases up to 1.2.0 neither send nor read them.
+    #[serde(rename = "server_slots", default)]
+    pub servers: Positions,
+}
+
+impl Files {
+    /// The names of the operator's slots of one kind.
+    pub fn names(&self, kind: Kind) -> Vec<String> {
+        self.positions(kind).into_keys().collect()
+    }
+
+    fn positions(&self, kind: Kind) -> Positions {
+        let intact = self.0.iter().filter_map(|(name, it)| Some((name, (*it)?)));
+        let wanted = intact.filter(|(name, it)| is_users(name) && it.kind == kind);
+        wanted.map(|(name, it)| (name.clone(), it.start)).collect()
+    }
+
+    /// Whether a slot of the operator has a damaged file.
+    pub fn is_damaged(&self) -> bool {
+        self.0.iter().any(|(name, it)| is_users(name) && it.is_none())
+    }
+
+    /// Whether PostgreSQL must be asked for the listing. A slot can get its first position from its
+    /// reader, and its file has none until the next checkpoint.
+    pub fn needs_memory(&self, leads: bool) -> bool {
+        self.is_damaged() || (leads && self.positions(Kind::Physical).values().any(|it| *it == 0))
+    }
+
+    /// `memory` is PostgreSQL's answer, and `before` the last result. There is no listing if it
+    /// could lack a slot, because the standbys would drop their duplicates.
+    pub fn listing(&self, memory: Option<&Positions>, before: &Listing) -> Option<Listing> {
+        let mut users =
+            if self.is_damaged() { memory?.clone() } else { self.positions(Kind::Physical) };
+        users.retain(|name, _| is_users(name));
+        for (name, lsn) in users.iter_mut().filter(|(_, lsn)| **lsn == 0) {
+            *lsn = memory.unwrap_or(&before.users).get(name).copied().unwrap_or(0);
+        }
+        let servers = self.0.iter().filter(|(name, _)| server_of(name).is_some());
+        let servers = servers.map(|(name, stored)| {
+            let last = before.servers.get(name).copied().unwrap_or(1);
+            (name.clone(), stored.map_or(last, |it| it.start))
+        });
+        Some(Listing { users, servers: servers.collect() })
+    }
+
+    /// Whether the primary lists a first position that a crash would lose. This is true only once,
+    /// because each request occupies a connection until its checkpoint ends.
+    pub fn needs_checkpoint(&self, now: &Listing, before: &Listing) -> bool {
+        let keeps = |all: &Listing, name| all.users.get(name).is_some_and(|it| *it > 0);
+        let stored = self.positions(Kind::Physical);
+        stored.iter().any(|(name, lsn)| *lsn == 0 && keeps(now, name) && !keeps(before, name))
+    }
+}
+
+/// What PostgreSQL is started for.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Launch {
+    /// Whether it keeps WAL for the cluster's archive.
+    pub archives: bool,
+    /// Whether it will hear pulses and take statements, without which no duplicate advances.
+    pub follows: bool,
+}
+
+impl Launch {
+    /// Whether a slot stays. A new slot could not keep the older WAL that an absent server needs.
+    pub fn keeps(self, name: &str, stored: Option<Stored>) -> bool {
+        match server_of(name) {
+            Some(_) => self.follows && stored.is_some_and(|it| it.start > 0),
+            None => name != ARCHIVE || self.archives,
+        }
+    }
+}
+
+/// The slots that a primary needs for the other servers. Those of the voters come first.
+pub fn for_standbys(cluster: &Cluster, own: ServerId) -> Vec<String> {
+    let mut ids = Vec::from_iter(cluster.members.keys().copied().filter(|id| *id != own));
+    ids.sort_by_key(|id| !cluster.rule.voters.contains(id));
+    ids.into_iter().map(name_for).collect()
+}
+
+/// The slots for servers that are not `wanted`. They would keep WAL for ever.
+pub fn obsolete(existing: &[String], wanted: &[String]) -> Vec<String> {
+    existing.iter().filter(|it| server_of(it).is_some() && !wanted.contains(it)).cloned().collect()
+}
+
+/// The duplicates that a promoted server has noted but lacks, as after a rewind or a copy. It
+/// creates them before its first pulse. Otherwise the standbys would drop theirs, too.
+pub fn missing(noted: &BTreeSet<String>, existing: &[String]) -> Vec<String> {
+    noted.iter().filter(|it| is_users(it) && !existing.contains(it)).cloned().collect()
+}
