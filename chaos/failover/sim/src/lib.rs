@@ -14,7 +14,7 @@
 //! [`Disturbance`] after another hits a healthy cluster, and `promise` checks what each one costs.
 //!
 //! These hosts have only one Raft log. So each run with an operator is followed by one of
-//! `founding`, in which several clusters can begin.
+//! `founding`, in which several clusters can begin, and by one of `slots`.
 //!
 //! Simplifications, and the errors that they can hide:
 //!
@@ -49,6 +49,7 @@ mod promise;
 mod restart;
 mod simulation;
 mod sites;
+mod slots;
 mod world;
 
 pub use disturbance::Disturbance;
@@ -57,4 +58,5 @@ pub use injection::{Injection, Request};
 pub use outcome::{Event, Outcome, Property};
 pub use planted_bug::PlantedBug;
 pub use simulation::{run, run_aimed, run_disturbed};
+pub use slots::run_slots;
 pub use world::{FIRST_BUSY_SEED, FIRST_SEED_WITH_SITES};

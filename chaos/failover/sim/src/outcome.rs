@@ -39,6 +39,13 @@ pub enum Property {
     RollingRestart,
     /// A subscriber, and a subscription of the cluster, skip nothing.
     SubscriberRight,
+    /// The primary has each slot of the operator, with its WAL. Only a failure, or a stop that has
+    /// warned, loses a logical one.
+    SlotsFollow,
+    /// Within the limits for slots, a change of the primary costs an absent standby no copy.
+    AbsentCatchesUp,
+    /// No server keeps WAL that all servers and readers have, not even with an earlier release.
+    WalReleased,
     /// A recovery to `latest` reaches the primary's timeline, unless the status says why not. It
     /// never follows a replaced site.
     ArchiveLeads,
@@ -88,6 +95,9 @@ impl fmt::Display for Property {
             Property::Progress => "the cluster recovers when the faults end",
             Property::RollingRestart => "a rolling restart changes the limits in the right order",
             Property::SubscriberRight => "a subscriber is right or stopped",
+            Property::SlotsFollow => "the slots follow the primary",
+            Property::AbsentCatchesUp => "an absent standby needs no copy",
+            Property::WalReleased => "no slot keeps WAL for ever",
             Property::ArchiveLeads => "the archive leads to the primary",
             Property::InheritedWalFits => "inherited WAL fills no disk",
             Property::Consent => "a command does what was shown",

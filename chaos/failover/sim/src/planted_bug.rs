@@ -104,6 +104,24 @@ pub enum PlantedBug {
     FetchesAll,
     /// The logical slots survive a loss of commits.
     SlotsSurvive,
+    /// A switchover does not ask whether the successor has the logical slots.
+    LogicalSlotsIgnored,
+    /// It asks, but does not wait for them.
+    SlotsNotAwaited,
+    /// Only the primary has slots for the other servers.
+    OnlyPrimaryKeepsWal,
+    /// Each start removes these slots.
+    StartDropsSlots,
+    /// An earlier release, which does not advance them, does not remove them either.
+    OldReleaseKeepsSlots,
+    /// The primary does not list a slot whose file is damaged.
+    DamagedSlotUnlisted,
+    /// A server that is promoted right after a rewind does not create its slots again.
+    NotedSlotsForgotten,
+    /// The standbys hear of a slot's first position only at the next checkpoint.
+    FirstPositionUntold,
+    /// They hear of it at once, but a crash of the primary loses it.
+    FirstPositionUnstored,
     /// After such a loss, the subscriptions run until they are disabled.
     SubscriptionsRun,
     /// The answer to a question counts for any plan.

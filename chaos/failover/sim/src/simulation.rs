@@ -77,6 +77,7 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
     } else if shared.borrow().has_operator {
         operated::run(&mut sim, shared)?;
         crate::founding::simulate(&mut shared.borrow_mut());
+        crate::slots::simulate(&mut shared.borrow_mut());
         return Ok(());
     }
     for _ in 0..FAULTS_MS / TICK_MS {

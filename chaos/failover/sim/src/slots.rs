@@ -1,0 +1,145 @@
+//! Replication slots through crashes, rewinds, switchovers and changes of the release. The shipped
+//! `pgraft_supervisor::slots` makes each decision about them.
+//!
+//! Slots have a position in memory and one in their file, and checkpoints remove all WAL that no
+//! slot keeps. In exchange, a failover and a copy each take one step, and no keeper runs.
+
+mod actions;
+mod driver;
+mod postgres;
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Cluster, Member, ServerId};
+
+use self::driver::Server;
+use crate::outcome::{Outcome, Property};
+use crate::planted_bug::PlantedBug;
+use crate::world::World;
+
+const ACTIONS: u32 = 60;
+const STEP_MS: u64 = 1_000;
+/// A standby follows a change of the primary's slots within this number of steps.
+const NEWS_STEPS: u32 = 2;
+/// The logical slot.
+const FEED: &str = "feed";
+
+struct State<'a> {
+    world: &'a mut World,
+    cluster: Cluster,
+    servers: BTreeMap<ServerId, Server>,
+    /// The end of the primary's WAL.
+    end: u64,
+    /// The operator's slots, each with the position that its reader needs next.
+    readers: BTreeMap<&'static str, Option<u64>>,
+    /// No older WAL is promised, because a primary has had no chance to keep it.
+    promised_from: u64,
+}
+
+/// Simulates only the slots, which takes far less time than [`run`](crate::run).
+pub fn run_slots(seed: u64, bug: Option<PlantedBug>) -> Outcome {
+    let mut world = World::new(seed, bug);
+    simulate(&mut world);
+    world.outcome
+}
+
+pub(crate) fn simulate(world: &mut World) {
+    let ids = 0..world.draw(3..=5);
+    let member = Member { name: String::new(), gate: String::new(), failover_after_ms: 0 };
+    let members = ids.clone().map(|id| (id, member.clone())).collect();
+    let (cluster, readers) = (Cluster { members, ..Cluster::default() }, BTreeMap::new());
+    let servers = ids.map(|id| (id, Server::new())).collect();
+    let mut state = State { world, cluster, servers, end: 1, readers, promised_from: 0 };
+    state.promote(0);
+    state.pass(NEWS_STEPS);
+    for _ in 0..ACTIONS {
+        if !state.world.outcome.violations.is_empty() {
+            return;
+        }
+        state.act();
+        state.pass(NEWS_STEPS);
+        state.check_readers();
+    }
+    state.check_release_of_wal();
+}
+
+impl State<'_> {
+    fn server(&mut self, id: ServerId) -> &mut Server {
+        self.servers.get_mut(&id).expect("it is a member")
+    }
+
+    fn primary(&mut self) -> &mut Server {
+        self.server(self.cluster.primary)
+    }
+
+    fn standbys(&self, that_run: bool) -> Vec<ServerId> {
+        let all = self.servers.iter().filter(|(_, it)| it.runs == that_run);
+        all.map(|(id, _)| *id).filter(|id| *id != self.cluster.primary).collect()
+    }
+
+    fn has(&self, bug: PlantedBug) -> bool {
+        self.world.bug == Some(bug)
+    }
+
+    fn reach(&mut self, decision: &str) {
+        self.world.outcome.plans.insert(format!("Slots {decision}"));
+    }
+
+    fn pass(&mut self, steps: u32) {
+        for _ in 0..steps {
+            self.world.now_ms += STEP_MS;
+            self.end += 1;
+            self.primary().postgres.end = self.end;
+            self.follow(self.cluster.primary);
+            for id in self.standbys(true) {
+                self.stream(id);
+                self.follow(id);
+            }
+            for it in self.servers.values_mut().filter(|it| it.is_old || it.is_tight) {
+                it.answers_from = self.end + 1;
+            }
+            self.promised_from = self.promised_from.max(self.primary().answers_from);
+        }
+    }
+
+    fn stream(&mut self, id: ServerId) {
+        let (needed, end) = (self.server(id).postgres.end, self.end);
+        if needed < self.primary().postgres.oldest {
+            if needed >= self.promised_from {
+                let how = format!("server {id} needs the WAL from {needed} on");
+                self.world.violate(Property::AbsentCatchesUp, &how);
+            }
+            self.reach("Copy");
+            self.refill(id);
+        }
+        self.server(id).postgres.end = end;
+        self.primary().postgres.read(&pgraft_supervisor::slots::name_for(id));
+        let original = self.primary().postgres.slots.get(FEED).map(|it| it.start);
+        self.server(id).postgres.synchronize(FEED, original);
+    }
+
+    fn check_readers(&mut self) {
+        let primary = &self.servers[&self.cluster.primary].postgres;
+        for (name, needed) in &self.readers {
+            if !primary.slots.contains_key(*name) {
+                self.world.violate(Property::SlotsFollow, &format!("the slot {name} is lost"));
+            } else if needed.is_some_and(|it| (self.promised_from..primary.oldest).contains(&it)) {
+                self.world.violate(Property::SlotsFollow, &format!("the slot {name} has a gap"));
+            }
+        }
+    }
+
+    fn check_release_of_wal(&mut self) {
+        let end = self.end;
+        self.standbys(false).into_iter().for_each(|id| self.start(id));
+        for _ in 0..3 {
+            self.pass(NEWS_STEPS);
+            self.readers.clone().into_keys().for_each(|name| self.read(name));
+            self.checkpoint();
+        }
+        if let Some((id, it)) = self.servers.iter().find(|(_, it)| it.postgres.oldest < end) {
+            let how = format!("server {id} has {:?}", it.postgres.slots);
+            self.world.violate(Property::WalReleased, &how);
+        }
+    }
+}

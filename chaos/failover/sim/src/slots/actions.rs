@@ -1,0 +1,153 @@
+//! What the operator, the readers and the faults do.
+
+use pgraft_failover::ServerId;
+use pgraft_supervisor::slots::{HandOver, Kind, Motive, PATIENCE_MS, Sight, Verdict, name_for};
+
+use super::{FEED, NEWS_STEPS, STEP_MS, State};
+use crate::outcome::Property;
+use crate::planted_bug::PlantedBug;
+
+const NAMES: [&str; 3] = ["backup", "stream", FEED];
+
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Create,
+    Read,
+    Drop,
+    Damage,
+    Checkpoint,
+    Stop,
+    Start,
+    Rewind,
+    ChangeRelease,
+    PassLimit,
+    Failover,
+    CrashAndReturn,
+    Switch,
+}
+
+impl State<'_> {
+    pub(super) fn act(&mut self) {
+        use Action::*;
+        let choices: &[Action] = match self.world.one_in(4) {
+            true => &[Drop, Damage, Rewind, ChangeRelease, PassLimit, CrashAndReturn],
+            false => &[Create, Read, Checkpoint, Stop, Start, Failover, Switch],
+        };
+        let (action, name) = (self.world.pick(choices), self.world.pick(&NAMES));
+        let (running, absent) = (self.standbys(true), self.standbys(false));
+        let id = self.world.pick(&running);
+        self.world.note(format_args!("at {}: {action:?} (server {id}, {name})", self.end));
+        match action {
+            Create => self.create(name),
+            Read => {
+                self.read(name);
+                if self.world.one_in(3) {
+                    self.pass(NEWS_STEPS);
+                    self.fail_over(self.cluster.primary);
+                }
+            }
+            Drop => {
+                self.readers.remove(name);
+                self.primary().postgres.slots.remove(name);
+            }
+            Damage if name != FEED => self.primary().postgres.damage(name),
+            Checkpoint => self.checkpoint(),
+            Stop if running.len() > 1 => self.server(id).stop(),
+            Start if !absent.is_empty() => {
+                let id = self.world.pick(&absent);
+                self.start(id);
+            }
+            Rewind => {
+                self.refill(id);
+                if self.world.one_in(3) {
+                    self.fail_over(id);
+                }
+            }
+            ChangeRelease => {
+                self.server(id).stop();
+                self.server(id).is_old = self.world.one_in(3);
+                self.start(id);
+            }
+            PassLimit if !absent.is_empty() && !self.server(id).is_old => {
+                self.server(id).postgres.move_slot(&name_for(absent[0]), 0);
+                self.server(id).is_tight = true;
+            }
+            Failover => self.fail_over(id),
+            CrashAndReturn => self.fail_over(self.cluster.primary),
+            Switch => {
+                if self.world.one_in(4) {
+                    self.create(name);
+                }
+                self.switch(id);
+            }
+            Damage | Stop | Start | PassLimit => {}
+        }
+    }
+
+    fn create(&mut self, name: &'static str) {
+        let kind = if name == FEED { Kind::Failover } else { Kind::Physical };
+        let keeps_wal = self.world.one_in(3);
+        self.primary().postgres.create(name, kind, keeps_wal);
+        self.readers.entry(name).or_default();
+    }
+
+    pub(super) fn read(&mut self, name: &'static str) {
+        self.primary().postgres.read(name);
+        self.readers.entry(name).and_modify(|it| *it = Some(self.end));
+    }
+
+    pub(super) fn checkpoint(&mut self) {
+        let all_run = self.standbys(false).is_empty();
+        for server in self.servers.values_mut().filter(|it| it.runs) {
+            server.postgres.checkpoint();
+            server.is_tight &= !all_run;
+        }
+    }
+
+    /// The former primary can stay away, if another standby runs.
+    fn replace_primary(&mut self, by: ServerId) {
+        let old = self.cluster.primary;
+        self.primary().stop();
+        if by == old || self.standbys(true).len() < 2 || self.world.one_in(2) {
+            self.start(old);
+        }
+        self.promote(by);
+    }
+
+    /// A failure may lose the logical slot.
+    fn fail_over(&mut self, to: ServerId) {
+        self.replace_primary(to);
+        if !self.primary().postgres.slots.contains_key(FEED) {
+            self.readers.remove(FEED);
+        }
+    }
+
+    fn switch(&mut self, mut to: ServerId) {
+        let motive = self.world.pick(&[Motive::Command, Motive::Rules, Motive::Stop]);
+        let reads_at_ms = self.world.pick(&[Some(STEP_MS), Some(PATIENCE_MS / 2), None]);
+        let patience_ms = if self.has(PlantedBug::SlotsNotAwaited) { 0 } else { PATIENCE_MS };
+        let mut wait = HandOver::new(patience_ms);
+        for age_ms in (0..=2 * PATIENCE_MS / STEP_MS).map(|it| it * STEP_MS) {
+            if reads_at_ms == Some(age_ms) {
+                self.read(FEED);
+            }
+            let (own, successor) = (&self.status(self.cluster.primary), &self.status(to));
+            let others = &Vec::from_iter(self.standbys(true).into_iter().map(|id| self.status(id)));
+            let read = self.primary().postgres.slots.get(FEED).map_or(0, |it| it.start);
+            let verdict = wait.judge(Sight { motive, own, successor, others, read }, age_ms);
+            self.reach(format!("{verdict:?}").split('(').next().unwrap_or_default());
+            let has_other = others.iter().any(|it| it.failover_slots == own.failover_slots);
+            match verdict {
+                Verdict::Wait(_) => self.pass(1),
+                Verdict::Choose(other) => to = other,
+                Verdict::Go => return self.replace_primary(to),
+                _ if reads_at_ms.is_some() || (has_other && motive != Motive::Command) => break,
+                Verdict::Withdraw(_) => return,
+                Verdict::Lose(_) if motive == Motive::Stop => return self.fail_over(to),
+                Verdict::Lose(_) => break,
+            }
+        }
+        let how = "a switchover has not ended, or has given up without need";
+        self.world.violate(Property::Progress, how);
+    }
+}

@@ -1,0 +1,99 @@
+//! What PostgreSQL does with slots and old WAL.
+
+use std::collections::BTreeMap;
+
+use pgraft_supervisor::slots::{Files, Kind, Positions, Stored};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Slot {
+    kind: Kind,
+    /// The position in memory, and that in the file.
+    pub(super) start: u64,
+    stored: u64,
+    is_damaged: bool,
+}
+
+pub(super) struct Postgres {
+    pub(super) slots: BTreeMap<String, Slot>,
+    /// Its WAL lies between these positions.
+    pub(super) oldest: u64,
+    pub(super) end: u64,
+    /// The last checkpoint. A new slot keeps no older WAL.
+    redo: u64,
+}
+
+impl Postgres {
+    /// A new, rewound or copied server.
+    pub(super) fn at(end: u64) -> Postgres {
+        Postgres { slots: BTreeMap::new(), oldest: end, end, redo: end }
+    }
+
+    pub(super) fn files(&self) -> Files {
+        let file =
+            |it: &Slot| (!it.is_damaged).then_some(Stored { kind: it.kind, start: it.stored });
+        Files(self.slots.iter().map(|(name, it)| (name.clone(), file(it))).collect())
+    }
+
+    pub(super) fn memory(&self) -> Positions {
+        let physical = self.slots.iter().filter(|(_, it)| it.kind == Kind::Physical);
+        physical.map(|(name, it)| (name.clone(), it.start)).collect()
+    }
+
+    /// Does nothing if the slot exists.
+    pub(super) fn create(&mut self, name: &str, kind: Kind, keeps_wal: bool) -> &mut Slot {
+        let start = match kind {
+            Kind::Physical if keeps_wal => self.redo,
+            Kind::Physical => 0,
+            _ => self.end,
+        };
+        let new = Slot { kind, start, stored: start, is_damaged: false };
+        self.slots.entry(name.to_owned()).or_insert(new)
+    }
+
+    pub(super) fn move_slot(&mut self, name: &str, lsn: u64) {
+        self.slots.retain(|other, it| other != name || (it.start > 0) == (lsn > 0));
+        let slot = self.create(name, Kind::Physical, lsn > 0);
+        slot.start = slot.start.max(lsn);
+    }
+
+    pub(super) fn read(&mut self, name: &str) {
+        if let Some(slot) = self.slots.get_mut(name) {
+            slot.start = self.end;
+        }
+    }
+
+    pub(super) fn damage(&mut self, name: &str) {
+        if let Some(slot) = self.slots.get_mut(name) {
+            slot.is_damaged = slot.stored > 0;
+        }
+    }
+
+    /// The copy of a logical slot is temporary until the original has reached its position.
+    pub(super) fn synchronize(&mut self, name: &str, original: Option<u64>) {
+        let Some(lsn) = original else {
+            self.slots.remove(name);
+            return;
+        };
+        let copy = self.create(name, Kind::Useless, true);
+        if copy.start <= lsn {
+            (copy.kind, copy.start, copy.stored) = (Kind::Failover, lsn, lsn);
+        }
+    }
+
+    pub(super) fn drop_temporary(&mut self) {
+        self.slots.retain(|_, it| it.kind != Kind::Useless);
+    }
+
+    pub(super) fn checkpoint(&mut self) {
+        self.redo = self.end;
+        self.slots.values_mut().for_each(|it| (it.stored, it.is_damaged) = (it.start, false));
+        let kept = self.slots.values().map(|it| it.start).filter(|it| *it > 0);
+        self.oldest = self.oldest.max(kept.fold(self.redo, u64::min));
+    }
+
+    /// The operator repairs damaged files before the next start.
+    pub(super) fn crash(&mut self) {
+        self.drop_temporary();
+        self.slots.values_mut().for_each(|it| (it.start, it.is_damaged) = (it.stored, false));
+    }
+}
