@@ -229,6 +229,7 @@ fn note_answer(server: &Gateway, from: ServerId, epoch: u64, answered: &Answered
         server.learn(News::Drift(DriftNews::Standby(from, is_intact)));
     }
     server.follower(from, |it| it.has_pool = has_pool);
+    server.learn(News::Applied(from, server.follower(from, |it| it.applied)));
     let answer = Answer { epoch, caught_up };
     server.step_aged(sent_ns, |age_ms| Input::Answered { from, age_ms, answer });
 }

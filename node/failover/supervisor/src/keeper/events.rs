@@ -158,7 +158,7 @@ pub enum News {
     Blank(ServerId, bool),
     /// From a pulse or an answer of this server.
     Progress(ServerId, Progress),
-    /// On a primary that is asked to hand over: how far a standby has replayed.
+    /// On the primary: how far a standby has replayed.
     Applied(ServerId, u64),
     /// The node reaches neither a leader nor a majority. It is repeated.
     CutOff,
