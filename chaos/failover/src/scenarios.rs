@@ -14,6 +14,7 @@ mod drift;
 mod effects;
 mod eras;
 mod expiry;
+mod extensions;
 mod founding;
 mod fresh;
 mod fresh_day;
@@ -42,6 +43,7 @@ mod restarts;
 mod restore;
 mod rewind;
 mod second_cluster;
+mod sessions;
 mod settings;
 mod sites;
 mod slots;
@@ -90,6 +92,7 @@ static ALL: &[Scenario] = &[
     scenario(1, "found-restored", THREE, founding::from_a_backup),
     scenario(2, "kills", harsh(THREE), takeover::kills),
     scenario(3, "cut-off", harsh(THREE), takeover::cut_off),
+    scenario(3, "idle-sessions", THREE, sessions::idle),
     scenario(4, "freezes", harsh(THREE), takeover::freezes),
     scenario(4, "blocked-disk", THREE, takeover::blocked_disk),
     scenario(5, "bad-links", THREE, takeover::bad_links),
@@ -186,6 +189,10 @@ static ALL: &[Scenario] = &[
     scenario(34, "restarts-of-two", TWO, restarts::alone),
     scenario(34, "restarts-of-one", ONE, restarts::alone),
     scenario(34, "restarts-killed", harsh(THREE), restarts::killed),
+    scenario(34, "extensions", THREE, extensions::scheduler),
+    scenario(34, "audit", THREE, extensions::audit),
+    scenario(34, "workers", THREE, extensions::workers),
+    scenario(34, "autovacuum", THREE, extensions::autovacuum),
     scenario(35, "pgbouncer", THREE, pools::unnoticed),
     scenario(35, "pool-failures", THREE, pools::failures),
     scenario(35, "pool-clients", THREE, pools::clients),

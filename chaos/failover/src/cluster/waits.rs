@@ -54,7 +54,7 @@ impl Cluster<'_> {
     pub(crate) fn until(
         &mut self,
         what: &str,
-        holds: impl Fn(&Self) -> bool,
+        mut holds: impl FnMut(&Self) -> bool,
     ) -> Result<(), String> {
         self.wait(what, |cluster| holds(cluster).then_some(()))
     }

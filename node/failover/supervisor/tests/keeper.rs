@@ -216,3 +216,24 @@ fn the_primary_believes_no_position_that_it_has_not_sent() {
         assert_eq!(keeper.durable(), durable);
     }
 }
+
+#[test]
+fn idle_sessions_end_only_on_a_primary_that_may_have_been_replaced() {
+    let own = first().timeline;
+    // The pause of the process, the voter's timeline in the first 3 s, and the end of the sessions.
+    let cases =
+        [(0, None, 5_200), (0, Some(own + 1), 5_200), (0, Some(own), 8_200), (10_000, None, 5_100)];
+    for (pause_ms, timeline, expected_ms) in cases {
+        let keeper = &mut start(Notes::default(), true);
+        assert_eq!(keeper.voters_to_ask(), [0]);
+        let end_ms = (100..9_000).step_by(100).find(|ms| {
+            _ = keeper.step(pause_ms + ms, Event::Tick);
+            if let Some(timeline) = timeline.filter(|_| *ms <= 3_000) {
+                let answer = News::OnTimeline { server: 0, timeline };
+                _ = keeper.step(pause_ms + ms, Event::Learned(answer));
+            }
+            keeper.ends_idle_sessions()
+        });
+        assert_eq!(end_ms, Some(expected_ms), "{pause_ms} {timeline:?}");
+    }
+}

@@ -1,0 +1,240 @@
+//! Life with other extensions, and with autovacuum.
+
+use std::process::Command;
+
+use pgraft_servers::{page, run};
+
+use super::{begin_three, config, refusal, require, require_words, tools};
+use crate::cluster::{CALM_FAILOVER_AFTER, Cluster};
+
+/// The version for which scripts/setup-tools has pg_cron and pgaudit.
+const MAJOR: u32 = 17;
+const INSTALL: &str = r#"
+    at() { "$PG_CONFIG" "--$1"; }
+    build() {
+        library=$(at pkglibdir)/$1.so && shift
+        [ -e "$library" ] || cc -shared -fPIC -w -D_GNU_SOURCE -o "$library" \
+            -I"$(at includedir-server)" -I"$(at includedir)" "$@"
+    }
+    build pgaudit pgaudit/pgaudit.c
+    build pg_cron -Ipg_cron/include pg_cron/src/*.c -L"$(at libdir)" -Wl,-rpath,"$(at libdir)" -lpq
+    [ -e "$(at sharedir)/extension/pg_cron.control" ] || cp scripts/* "$(at sharedir)/extension"
+"#;
+const HAS_SLOT: &str = "SELECT count(*) FROM pg_replication_slots \
+    WHERE slot_name = 'feed' AND NOT temporary AND invalidation_reason IS NULL";
+
+/// Adds the files of pg_cron and pgaudit that PostgreSQL lacks. Otherwise the scenario is skipped.
+fn install(cluster: &mut Cluster<'_>) -> Result<bool, String> {
+    let files = pgraft_servers::tools().join("extensions");
+    if cluster.site.installation.major != MAJOR || !files.exists() {
+        cluster.is_skipped = true;
+        cluster.note(format!("this needs PostgreSQL {MAJOR}, and scripts/setup-tools extensions"));
+        return Ok(false);
+    }
+    // Two scenarios can do this at once.
+    let mut shell = Command::new("flock");
+    shell.args([".", "sh", "-ec", INSTALL]).current_dir(files);
+    run(shell.env("PG_CONFIG", cluster.site.installation.programs().join("pg_config")))
+        .map(|_| true)
+}
+
+/// pg_cron, pg_stat_statements and the reader of a failover slot go through each kind of change.
+pub(super) fn scheduler(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if !install(cluster)? {
+        return Ok(());
+    }
+    let settings = ["shared_preload_libraries=pg_cron,pg_stat_statements", "wal_level=logical"];
+    cluster.members.values_mut().for_each(|it| it.settings.extend(settings));
+    let [a, ..] = config::begin(cluster)?;
+    let objects = "CREATE EXTENSION pg_cron; CREATE EXTENSION pg_stat_statements;
+        CREATE TABLE jobs (id uuid DEFAULT gen_random_uuid())";
+    cluster.sql(a, objects)?;
+    let slot = "pg_create_logical_replication_slot('feed', 'test_decoding', failover => true)";
+    cluster.sql(a, &format!("SELECT {slot}"))?;
+    cluster
+        .sql(a, "SELECT cron.schedule('job', '1 seconds', 'INSERT INTO jobs DEFAULT VALUES')")?;
+    let mut reader = Reader::default();
+    reader.read_until_copied(cluster)?;
+
+    works(cluster)?;
+    let since_us = cluster.kill(&[a]);
+    cluster.takeover(since_us, a)?;
+    // Like a rewind, which depends on the moment of the kill.
+    cluster.shell(a, "rm -r pg_replslot/feed")?;
+    works(cluster)?;
+    // The reader is behind, so the slot cannot be copied yet. A refusal is right, but no loss.
+    let early = cluster.pgraft(a, &format!("failover switch n{a}"));
+    early.map(drop).or_else(|why| require_words(&why, &["feed"]))?;
+    reader.read_until_copied(cluster)?;
+    let logged = cluster.servers().into_iter().map(|node| (node, cluster.log_bytes(node)));
+    let logged = Vec::from_iter(logged);
+    cluster.lead(a)?;
+    works(cluster)?;
+    reader.read_until_copied(cluster)?;
+    cluster.pgraft(a, "failover restart")?;
+    let primary = works(cluster)?;
+    let has_crashed =
+        |(node, at): &(u64, usize)| cluster.log(*node, *at).contains("immediate shut");
+    require(!logged.iter().any(has_crashed), "a planned change has stopped a server at once")?;
+
+    reader.read_until_copied(cluster)?;
+    stop_all(cluster, primary)?;
+    let primary = works(cluster)?;
+    cluster.sql(primary, "SELECT cron.unschedule('job')")?;
+    let jobs = cluster.sql(primary, "SELECT string_agg(id::text, ' ') FROM jobs")?;
+    reader.read(cluster, primary)?;
+    cluster.note(format!("{} jobs have run", jobs.split(' ').count()));
+    require(jobs.split(' ').all(|id| reader.changes.contains(id)), "the reader has missed a job")?;
+    // A job can still run.
+    cluster.sql(primary, "DROP TABLE jobs").map(drop)
+}
+
+/// Waits until a new job has run, and pg_stat_statements has counted it. Returns the primary.
+fn works(cluster: &mut Cluster<'_>) -> Result<u64, String> {
+    let primary = cluster.recover()?;
+    let calls = "coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query ^@ 'INSERT INTO jobs'";
+    for count in [calls, "count(*) FROM jobs"] {
+        let before = cluster.sql(primary, &format!("SELECT {count}"))?;
+        cluster.wait_for_sql(primary, &format!("SELECT {before} < {count}"), "t")?;
+    }
+    Ok(primary)
+}
+
+/// Stops the cluster as the manual says, while a commit of the scheduler waits for the standbys.
+fn stop_all(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
+    let mut admin =
+        cluster.login.connect(&format!("host={}", cluster.members[&primary].home.display()))?;
+    let mut launcher_waits = |event: &str, statement: &str, cluster: &mut Cluster<'_>| {
+        admin.ask(statement)?;
+        let query = format!(
+            "SELECT count(*) FROM pg_stat_activity
+              WHERE backend_type = 'pg_cron launcher' AND wait_event = '{event}'"
+        );
+        cluster.until(&format!("pg_cron waits for {event}"), |_| {
+            admin.ask("SELECT pg_stat_clear_snapshot()").is_ok()
+                && admin.ask(&query).is_ok_and(|it| it == "1")
+        })
+    };
+    launcher_waits("relation", "BEGIN; LOCK cron.job_run_details IN SHARE MODE", cluster)?;
+    cluster.others(primary).into_iter().try_for_each(|node| cluster.stop(node))?;
+    launcher_waits("SyncRep", "ROLLBACK", cluster)?;
+    cluster.stop(primary)?;
+    require_words(&cluster.shell(primary, "pg_controldata | grep 'cluster state'")?, &["shut down"])
+}
+
+#[derive(Default)]
+struct Reader {
+    changes: String,
+}
+
+impl Reader {
+    fn read(&mut self, cluster: &Cluster<'_>, primary: u64) -> Result<(), String> {
+        let changes = "SELECT string_agg(data, ' ') \
+            FROM pg_logical_slot_get_changes('feed', NULL, NULL) WHERE data ^@ 'table public.jobs'";
+        cluster.sql(primary, "SELECT pg_log_standby_snapshot()")?;
+        self.changes += &cluster.sql(primary, changes)?;
+        Ok(())
+    }
+
+    fn read_until_copied(&mut self, cluster: &mut Cluster<'_>) -> Result<(), String> {
+        let primary = cluster.recover()?;
+        require(cluster.sql(primary, HAS_SLOT)? == "1", "the slot is lost")?;
+        cluster.until("the standbys have the slot", |it| {
+            std::thread::sleep(std::time::Duration::from_millis(300));
+            let has_slot = |node| it.sql(node, HAS_SLOT).is_ok_and(|count| count == "1");
+            self.read(it, primary).is_ok() && it.others(primary).into_iter().all(has_slot)
+        })
+    }
+}
+
+/// The checks stay out of the log, but what pgraft changes is audited.
+pub(super) fn audit(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if !install(cluster)? {
+        return Ok(());
+    }
+    cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    let settings = [
+        "shared_preload_libraries=pgaudit,auto_explain",
+        "pgaudit.log=all",
+        "auto_explain.log_min_duration=0",
+        "log_statement=all",
+        "log_duration=on",
+        "log_min_duration_statement=0",
+        "log_transaction_sample_rate=1",
+        "log_replication_commands=on",
+        "log_connections=on",
+        "log_line_prefix=<%a> ",
+    ];
+    cluster.members.values_mut().for_each(|it| it.settings.extend(settings));
+    let [a, b, _] = begin_three(cluster)?;
+    cluster.slow_clients_down();
+    for node in [a, b] {
+        cluster.until("eight checks in a row log only their logins", |it| {
+            std::thread::sleep(std::time::Duration::from_millis(500));
+            let log = it.log(node, 0);
+            let since_last = log.rsplit("<pgraft> ").next().unwrap_or_default();
+            since_last.matches("application_name=pgraft\n").count() >= 8
+        })?;
+    }
+    let before = cluster.log_bytes(a);
+    cluster.lead(b)?;
+    let is_audited = |it: &str| it.starts_with("<pgraft> LOG:  AUDIT") && it.contains("CHECKPOINT");
+    require(cluster.log(a, before).lines().any(is_audited), "the checkpoint is not audited")
+}
+
+/// No change of the settings leaves pgraft without its workers.
+pub(super) fn workers(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if !install(cluster)? {
+        return Ok(());
+    }
+    let [a, ..] = config::begin(cluster)?;
+    let with =
+        |limit| format!("shared_preload_libraries=pg_cron,pg_prewarm|max_worker_processes={limit}");
+    require_words(&refusal(config::set(cluster, a, &with(4)))?, &["raise it to at least 5"])?;
+    cluster.recover()?;
+    config::set(cluster, a, &with(5))?;
+    cluster.pgraft(a, "failover restart")?;
+    let a = cluster.recover()?;
+    cluster.sql(a, "CREATE EXTENSION pgraft")?;
+    cluster.lead(cluster.others(a)[0])?;
+    for node in cluster.servers() {
+        cluster.wait_for_sql(node, &format!("SELECT count(*) FROM pgraft_lock('{node}')"), "1")?;
+    }
+    config::all_show(cluster, "max_worker_processes", "5")
+}
+
+/// After the manual's script, autovacuum sees the rows that were deleted on the former primary.
+pub(super) fn autovacuum(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let script = page::example(&tools::document("docs/CLUSTER.md")?, "last_autoanalyze")?;
+    cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    cluster
+        .members
+        .values_mut()
+        .for_each(|it| it.settings.extend(["autovacuum", "autovacuum_naptime=1"]));
+    let all @ [a, b, _] = begin_three(cluster)?;
+    cluster.slow_clients_down();
+    let everywhere = |cluster: &mut Cluster<'_>, statement: &str| {
+        all.iter().try_for_each(|node| cluster.sql(*node, statement).map(drop))
+    };
+    let set = |cluster: &mut Cluster<'_>, value: &str| {
+        everywhere(cluster, &format!("ALTER SYSTEM SET autovacuum = {value}"))?;
+        everywhere(cluster, "SELECT pg_reload_conf()")?;
+        config::all_show(cluster, "autovacuum", value)
+    };
+    set(cluster, "off")?;
+    cluster.sql(a, "CREATE TABLE orders AS SELECT generate_series(1, 10000) id; ANALYZE orders")?;
+    cluster.sql(a, "DELETE FROM orders WHERE id <= 3000")?;
+    cluster.lead(b)?;
+    let of_orders = |it| format!("SELECT {it} FROM pg_stat_user_tables WHERE relname = 'orders'");
+    require(cluster.sql(b, &of_orders("n_dead_tup"))? == "0", "the counters have followed")?;
+    for node in [all, all].concat() {
+        let (home, user) = (cluster.members[&node].home.display(), &cluster.login.user);
+        cluster.shell(node, &format!("export PGHOST={home} PGUSER={user}\n{script}"))?;
+    }
+    cluster.wait_for_sql(b, &of_orders("n_dead_tup, analyze_count"), "3000|1")?;
+    set(cluster, "on")?;
+    cluster.wait_for_sql(b, &of_orders("autovacuum_count > 0"), "t")?;
+    set(cluster, "off")?;
+    let workers = "SELECT count(*) FROM pg_stat_activity WHERE backend_type ^@ 'autovacuum'";
+    cluster.wait_for_sql(b, workers, "0")
+}
