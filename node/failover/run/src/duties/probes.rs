@@ -128,8 +128,7 @@ pub(super) async fn programs(server: &Duties) -> Result<()> {
     Ok(())
 }
 
-/// Runs the write of a probe, and reports while it waits. Only the primary reports an error: a
-/// standby is judged by the WAL that it stores.
+/// Runs the write of a probe, and reports while it waits.
 async fn write(
     server: &Duties,
     instance: &Instance,
@@ -140,12 +139,9 @@ async fn write(
     loop {
         match timeout(Duration::from_millis(PROBE_MS.into()), &mut work).await {
             Err(_) => server.see(instance, Fact::AwaitsDisk(probe)),
-            Ok(Err(why)) if server.keeper().leads() => return Err(why),
-            Ok(_) => break,
+            Ok(result) => return result.map(|()| server.see(instance, Fact::Answered(probe))),
         }
     }
-    server.see(instance, Fact::Answered(probe));
-    Ok(())
 }
 
 pub(super) async fn disk(server: &Duties) -> Result<()> {

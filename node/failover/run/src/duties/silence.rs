@@ -29,7 +29,7 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
     let instance = server.running()?;
     server.when(Keeper::doubts_primary).await;
     while server.keeper().doubts_primary() {
-        let replay = in_time(SECOND, examine(server, &instance)).await.unwrap_or(Replay::Stuck);
+        let replay = examine(server, &instance).await?;
         if replay == Replay::AtEnd && is_cut_off(server).await {
             server.learn(News::CutOff);
         }
