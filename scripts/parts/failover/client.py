@@ -92,6 +92,7 @@ class Writer:
         libpq.query(primary, "DROP TABLE IF EXISTS numbers; CREATE TABLE numbers (number bigint PRIMARY KEY)")
         self.libpq, self.numbers, self.stopped = libpq, itertools.count(1), threading.Event()
         self.every_s = every_s
+        self.rests_until = 0.0
         self.ended = 0  # sessions
         self.commits: list[Commit] = []
         self.threads = [threading.Thread(target=self.write, args=[one], daemon=True) for one in connections]
@@ -119,7 +120,7 @@ class Writer:
                         self.ended += 1
                         break
                     self.commits.append(Commit(time.monotonic(), sent, number))
-                    time.sleep(self.every_s)
+                    time.sleep(max(self.every_s, self.rests_until - time.monotonic()))
 
     def next_commit(self) -> float:
         """Waits for the first acknowledgement of a statement that is sent from now on, and returns its time."""

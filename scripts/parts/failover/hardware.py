@@ -48,6 +48,7 @@ class Hardware:
     def __init__(self, home: Path, number: int) -> None:
         self.disks, self.table = home / f"disks{number}", f"ip twin{number}"
         self.groups = {server: FIRST_GROUP + 10 * number + server for server in SERVERS}
+        self.losses = 0
         self.bits = {server: 1 << (len(SERVERS) * number + server) for server in SERVERS}
 
     @contextlib.contextmanager
@@ -70,6 +71,7 @@ class Hardware:
         )
         # TCP would notice a packet that is dropped on its way out.
         run("nft", f"""table {self.table} {{
+            counter lost {{ }}
             chain marks {{ type filter hook output priority 0; {marks} }}
             chain outgoing {{ type filter hook output priority 1; }}
             chain incoming {{ type filter hook input priority 0; }}
@@ -87,12 +89,14 @@ class Hardware:
 
     @contextlib.contextmanager
     def cut(self, servers: list[int]) -> Iterator[None]:
-        run("nft", f"add counter {self.table} lost")
         with self.rule("incoming", servers, "counter name lost drop"):
             yield
-        if not re.search(rb"packets [1-9]", subprocess.check_output(["nft", f"list counter {self.table} lost"])):
-            raise Failure("the gap has lost no packet")
-        run("nft", f"delete counter {self.table} lost")
+
+    def take_losses(self) -> int:
+        """The number of packets that were lost since the last call."""
+        printed = subprocess.check_output(["nft", f"list counter {self.table} lost"], text=True)
+        before, self.losses = self.losses, int(re.findall(r"packets (\d+)", printed)[0])
+        return self.losses - before
 
     @contextlib.contextmanager
     def slowed(self, sender: int, receivers: list[int], bytes_per_s: int) -> Iterator[None]:

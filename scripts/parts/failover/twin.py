@@ -19,6 +19,7 @@ from failover.disturbances import (
     SHORT_S,
     TABLES,
     TARGETS,
+    WATCH_S,
     Disturbance,
     Scene,
     draw,
@@ -29,7 +30,6 @@ from failover.rounds import print_head, print_row, progress
 
 WRITE_EVERY_S, READ_EVERY_S = 0.04, 0.2
 OUTAGE_S_MIN = 0.25  # A shorter time between two commits does not count.
-WATCH_S = 2.3  # A failover would have begun by then.
 EXTRA_S_MAX = 2
 SESSIONS, STATEMENTS, RESTARTS, COPIES, FAILOVERS = "ended sessions", "failed queries", "restarts", "copies", "failovers"
 EVENTS = [SESSIONS, STATEMENTS, RESTARTS, COPIES, FAILOVERS]
@@ -103,15 +103,13 @@ class Twin:
         self.reported: Counter[str] = Counter()
         self.reported_commits = 1
 
-    def disturb(self, disturbance: Disturbance) -> float:
-        """Returns how long it has really lasted."""
+    def disturb(self, disturbance: Disturbance) -> Scene:
         servers = [(self.primary - 1 + it) % len(SERVERS) + 1 for it in TARGETS[disturbance.target]]
-        scene, began = Scene(self.product, self.hardware, self.primary, servers, disturbance.seconds), time.monotonic()
+        scene, began = Scene(self.product, self.hardware, self.writer, self.primary, servers, disturbance.seconds), time.monotonic()
         KINDS[disturbance.kind].apply(scene)
-        lasted_s = time.monotonic() - began
         self.events[STATEMENTS] += scene.failed_statements
-        time.sleep(max(0, WATCH_S - lasted_s))
-        return lasted_s
+        time.sleep(max(0, began + WATCH_S - time.monotonic()))
+        return scene
 
     def settle(self) -> None:
         """Waits until all servers have a new commit, and all sessions work."""
@@ -125,7 +123,7 @@ class Twin:
         for session in self.sessions:
             session.check()
 
-    def outcome(self) -> Outcome:
+    def outcome(self, rested_s: float = 0) -> Outcome:
         """All that has happened since the last call, so that a late effect counts, too."""
         logs = b"".join(it.read_bytes() for it in self.product.home.glob("node*.log"))
         for name, pattern in LOGGED.items():
@@ -135,7 +133,7 @@ class Twin:
         times = sorted(it.answered for it in self.writer.commits[self.reported_commits - 1 :])
         self.reported_commits += len(times) - 1
         pauses = (later - earlier for earlier, later in itertools.pairwise(times))
-        return Outcome(sum(it for it in pauses if it >= OUTAGE_S_MIN), events)
+        return Outcome(max(0, sum(it for it in pauses if it >= OUTAGE_S_MIN) - rested_s), events)
 
     def check_counts(self) -> None:
         """Plants a fault that the counts must show: the primary fails, and loses its data."""
@@ -171,13 +169,11 @@ def running(create: Callable[[Programs], Product], programs: Programs, number: i
 def compare(both: list[Twin], number: int, disturbance: Disturbance) -> Result:
     began, blocks = time.strftime("%T"), KINDS[disturbance.kind].blocks
     with ThreadPoolExecutor() as threads:
-        lasted_s, _ = threads.map(lambda it: it.disturb(disturbance), both)
+        scene, _ = threads.map(lambda it: it.disturb(disturbance), both)
         list(threads.map(Twin.settle, both))
-    ours, theirs = (it.outcome() for it in both)
-    # A busy computer can lengthen a disturbance.
-    seconds = lasted_s if blocks else disturbance.seconds
-    result = Result(disturbance.kind, seconds <= SHORT_S, ours, theirs)
-    title = f"{number} at {began}: {disturbance.kind}, {disturbance.target}, {seconds:.2f} s"
+    ours, theirs = (it.outcome(scene.rested_s) for it in both)
+    result = Result(disturbance.kind, scene.seconds <= SHORT_S, ours, theirs)
+    title = f"{number} at {began}: {disturbance.kind}, {disturbance.target}, {scene.seconds:.2f} s"
     progress(f"  {title} | pgraft: {ours} | ANY 1: {theirs}" + " | MISSED" * result.misses_goal())
     if blocks and disturbance.target != "standby" and theirs.waited_s < disturbance.seconds / 2:
         raise Failure(f"disturbance {number} has not stopped the commits of plain replication")
