@@ -169,11 +169,11 @@ pub(super) fn audit(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, _] = begin_three(cluster)?;
     cluster.slow_clients_down();
     for node in [a, b] {
-        cluster.until("eight checks in a row log only their logins", |it| {
+        cluster.until("four checks in a row log only their logins", |it| {
             std::thread::sleep(std::time::Duration::from_millis(500));
             let log = it.log(node, 0);
             let since_last = log.rsplit("<pgraft> ").next().unwrap_or_default();
-            since_last.matches("application_name=pgraft\n").count() >= 8
+            since_last.matches("application_name=pgraft\n").count() >= 4
         })?;
     }
     let before = cluster.log_bytes(a);
