@@ -64,7 +64,9 @@ class Hardware:
 
     def connect(self, product: Product) -> None:
         """Marks each connection with a bit for the server that has opened it, and one for the server that listens."""
-        marks = "".join(
+        # Another server can have used the same ports for a lost attempt, whose mark is still there.
+        marks = f"tcp flags & (syn | ack) == syn ct mark set ct mark and {0xFFFFFFFF - sum(self.bits.values())};"
+        marks += "".join(
             f"{condition} ct mark set ct mark or {self.bits[server]};"
             for server, group in self.groups.items()
             for condition in (f"meta skgid {group}", product.packets_to(server))
