@@ -20,7 +20,8 @@ use crate::{files, sql};
 const LIMIT: Duration = Duration::from_secs(60);
 /// For statements that hold up a promotion, or the news about other slots.
 const SHORT_LIMIT: Duration = Duration::from_secs(3);
-const REMEDY: &str = "repair the file or drop the slot on this server";
+const REMEDY: &str =
+    "repair the file or drop the slot on this server, or PostgreSQL cannot start again";
 /// The permanent physical slots, as the running server knows them.
 const IN_MEMORY: &str = "
     SELECT coalesce(json_object_agg(slot_name, coalesce(restart_lsn - '0/0', 0)), '{}')
@@ -42,20 +43,23 @@ impl Names {
     }
 }
 
-/// Also returns the error of the first damaged file.
+/// Also returns the error of the first damaged file. Our other slots are only counted.
 pub(crate) fn read(pgdata: &Path) -> Result<(Files, Result<()>)> {
     let (mut all, mut damage) = (Files::default(), Ok(()));
     for name in logical::folders(pgdata)? {
+        let remedy = match slots::server_of(&name) {
+            Some(_) => "the next start replaces it",
+            None if slots::is_users(&name) => REMEDY,
+            None => {
+                all.0.insert(name, None);
+                continue;
+            }
+        };
         match logical::stored(pgdata, &name) {
             Ok(None) => {}
             Ok(stored) => _ = all.0.insert(name, stored),
             Err(why) => {
-                if slots::is_users(&name) {
-                    let text = format!("{why}; {REMEDY}, or PostgreSQL cannot start again");
-                    damage = damage.and(passing(text));
-                } else if slots::server_of(&name).is_some() {
-                    damage = damage.and(passing(format!("{why}; the next start replaces it")));
-                }
+                damage = damage.and(passing(format!("{why}; {remedy}")));
                 all.0.insert(name, None);
             }
         }

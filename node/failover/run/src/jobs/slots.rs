@@ -57,17 +57,17 @@ pub(super) async fn await_successor(server: &Jobs, patience_ms: u64) -> Result<b
 async fn clear(server: &Jobs, id: ServerId, mut wait: HandOver) -> Result<()> {
     let (pgdata, name) = (&server.surroundings().options.pgdata, server.keeper().name_of(id));
     let (epoch, began, mut read) = (server.keeper().epoch(), Instant::now(), 0);
-    let cleared = loop {
+    let (cleared, damage) = loop {
         let Some(motive) = server.keeper().motive() else { return Ok(()) };
-        // A switchover is a remedy for damaged files.
-        let (files, _damage) = aside(|| slots::read(pgdata)).await?;
+        // A switchover is a remedy for damaged files, so they are only reported.
+        let (files, damage) = aside(|| slots::read(pgdata)).await?;
         let now = Cleared { successor: id, motive, slots: Names::of(&files) };
         let Names { physical, failover, .. } = now.slots.clone();
         if server.cleared.take().as_ref() == Some(&now) {
             server.cleared.set(Some(now));
-            return Ok(());
+            return damage;
         } else if physical.is_empty() && failover.is_empty() {
-            break now;
+            break (now, damage);
         }
         let (position, failover_slots) = (Some(server.keeper().flushed().lsn), Some(failover));
         let own = &Status { slots: physical, failover_slots, position, ..Status::default() };
@@ -83,10 +83,10 @@ async fn clear(server: &Jobs, id: ServerId, mut wait: HandOver) -> Result<()> {
             let _is_repeated = server.node.command(&Command::Switch { epoch, to }).await;
         };
         match wait.judge(Sight { motive, own, successor, others: &others, read }, age_ms) {
-            Verdict::Go => break now,
+            Verdict::Go => break (now, damage),
             Verdict::Lose(lack) => {
                 tracing::warn!("this stop loses slots, because {name} still lacks {lack}");
-                break now;
+                break (now, damage);
             }
             Verdict::Wait(lack) => {
                 server.tell(format!("the switchover waits, because {name} lacks {lack}"));
@@ -105,7 +105,7 @@ async fn clear(server: &Jobs, id: ServerId, mut wait: HandOver) -> Result<()> {
         tracing::warn!("these logical slots stay here, and {name} will not have them: {names}");
     }
     server.cleared.set(Some(cleared));
-    Ok(())
+    damage
 }
 
 /// A silent server has no slots. Up to release 1.2.0, the status does not list the logical ones,

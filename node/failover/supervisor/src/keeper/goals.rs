@@ -55,7 +55,7 @@ impl Keeper {
     pub(super) fn on_goal(&mut self, goal: Goal) -> Result<(), String> {
         let name = self.setup.name.clone();
         match goal {
-            Goal::CopyTurn(to) => self.spare(to).and_then(|()| self.grant_copy(to))?,
+            Goal::CopyTurn(to) => self.grant_copy(to)?,
             Goal::End(_) if self.ending.is_some() => {}
             Goal::End(standbys) => self.hand_over_and_end(&standbys),
             _ if self.ending.is_some() => return Err(format!("{name} is ending; start it again")),

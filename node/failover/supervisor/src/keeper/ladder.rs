@@ -175,6 +175,7 @@ impl Keeper {
         match self.ladder.copier.filter(|(id, until_ms)| *id != to && self.now_ms < *until_ms) {
             _ if !self.is_voter(to) => {}
             Some((other, _)) => return Err(format!("{} is copied first", self.name_of(other))),
+            None if let Some(why) = self.why_needed(to) => return Err(why),
             None => self.ladder.copier = Some((to, self.now_ms + COPY_TURN_MS)),
         }
         Ok(())

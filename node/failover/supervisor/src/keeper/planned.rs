@@ -37,9 +37,9 @@ impl Keeper {
         self.cluster.as_ref()?.preferred.filter(|id| self.backlog_of(*id) < least + BACKLOG_BYTES)
     }
 
-    /// Fails if a copy of this standby would stop the commits.
-    pub(super) fn spare(&self, id: ServerId) -> Result<(), String> {
+    /// Why a copy of this standby would stop the commits.
+    pub(super) fn why_needed(&self, id: ServerId) -> Option<String> {
         let confirms = |id| self.supervisor().is_some_and(|it| it.answers(id));
-        self.cluster.as_ref().and_then(|it| why_needed(it, id, confirms)).map_or(Ok(()), Err)
+        why_needed(self.cluster.as_ref()?, id, confirms)
     }
 }

@@ -49,8 +49,8 @@ pub(super) fn best<'a>(facts: &Facts, able: &[&'a Status]) -> Option<&'a Status>
 
 /// Why the primary does not hand over to this server, as far as the status shows it.
 pub fn hindrance(facts: &Facts, id: ServerId) -> Option<String> {
-    let (cluster, successor) = (&facts.cluster, facts.status(id));
-    facts.serving().filter(|it| it.id != id && successor.role == Role::Standby)?;
+    let (cluster, mut successor) = (&facts.cluster, facts.status(id));
+    let primary = facts.serving().filter(|it| it.id != id && successor.role == Role::Standby)?;
     let backlog = |it: &Status| {
         let megabytes = it.lag_bytes.map(|bytes| bytes >> 20).filter(|it| *it > 0)?;
         Some(format!("{} has {megabytes} MB of WAL to replay", it.name))
@@ -58,8 +58,11 @@ pub fn hindrance(facts: &Facts, id: ServerId) -> Option<String> {
     let mut parts = Vec::from_iter(backlog(&successor));
     let voters = facts.answering().filter(|it| it.id != id && cluster.rule.voters.contains(&it.id));
     parts.extend(voters.filter_map(backlog).map(|text| format!("the voter {text}")));
-    let lack = Lack::of(&successor, &facts.servers);
-    parts.extend(lack.map(|it| format!("{} lacks {it}", successor.name)));
+    // Release 1.2.0 does not list its logical slots. Only the primary asks for them.
+    let verb = if successor.failover_slots.is_some() { "lacks" } else { "may lack" };
+    successor.failover_slots.get_or_insert_default();
+    let lack = Lack::between(primary, &successor);
+    parts.extend(lack.map(|it| format!("{} {verb} {it}", successor.name)));
     (!parts.is_empty()).then(|| parts.join(", and "))
 }
 

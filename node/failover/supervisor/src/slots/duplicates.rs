@@ -86,8 +86,7 @@ impl View {
     /// Whether the changes depend on `max_replication_slots`.
     pub fn needs_limit(&self) -> bool {
         let Cause { users, servers, .. } = self.cause();
-        let creates = servers.keys().any(|it| !self.own.servers.contains_key(it));
-        !self.leads && (creates || users.is_some_and(|it| !it.is_empty()))
+        !self.leads && (!servers.is_empty() || users.is_some_and(|it| !it.is_empty()))
     }
 
     /// The changes of the operator's slots. `noted` is the last [`Change::Note`]. They leave room
@@ -132,15 +131,12 @@ impl Duplicates {
         let listed = |name: &String| view.primary.servers.get(name).copied();
         self.given_up.retain(|name, lsn| listed(name) == Some(*lsn));
         self.given_up.extend(emptied.iter().filter_map(|it| Some((it.clone(), listed(it)?))));
-        wanted.retain(|name, _| !self.given_up.contains_key(name));
+        // A new primary without room restarts with more slots, but only if no standby has one.
+        wanted.retain(|name, _| !self.given_up.contains_key(name) && view.needed <= limit);
         let unwanted = view.own.servers.keys().filter(|it| !wanted.contains_key(*it));
         let mut changes = Vec::from_iter(unwanted.cloned().map(Change::Drop));
-        let room = limit.saturating_sub(view.used.saturating_sub(changes.len()));
-        let (mut old, new): (Vec<_>, Vec<_>) =
-            wanted.into_iter().partition(|(name, _)| view.own.servers.contains_key(name));
-        old.retain(|(name, lsn)| view.own.servers[name] < *lsn);
-        let moved = old.into_iter().chain(new.into_iter().take(room));
-        changes.extend(moved.map(|(name, lsn)| Change::Move { name, lsn }));
+        wanted.retain(|name, lsn| view.own.servers.get(name).is_none_or(|own| *own < *lsn));
+        changes.extend(wanted.into_iter().map(|(name, lsn)| Change::Move { name, lsn }));
         changes
     }
 }
