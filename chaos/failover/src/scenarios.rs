@@ -180,6 +180,8 @@ static ALL: &[Scenario] = &[
     scenario(31, "settings", THREE, settings::hostile),
     scenario(32, "physical-slots", THREE, slots::physical),
     scenario(32, "logical-slots", THREE, slots::logical_ahead),
+    scenario(32, "idle-reader", THREE, slots::idle_reader),
+    scenario(32, "long-absence", THREE, slots::long_absence),
     scenario(32, "used-up-slots", THREE, reserves::slots),
     scenario(33, "shared-settings", THREE, config::shared),
     scenario(33, "bad-values", THREE, config::bad_values),

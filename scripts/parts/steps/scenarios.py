@@ -52,7 +52,7 @@ def once(step: str, about: str, words: str, major: str = "$major", more: str = "
 
 
 def again(major: int, words: str, promised: list[str]) -> Step:
-    names = [name for name in select(words) if name != "logical-slots" or major >= 17]
+    names = [name for name in select(words) if name not in ("logical-slots", "idle-reader") or major >= 17]
     entries = [entry(f"failover-{major}/{name}", name, Level.PROMISES if name in promised else Level.ALL, str(major))
                for name in names]
     return Step(f"scenarios with PostgreSQL {major}", entries, is_for_release=True)

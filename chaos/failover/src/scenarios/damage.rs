@@ -158,6 +158,18 @@ pub(super) fn ladder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(c, "SELECT count(*) FROM t", "1")
 }
 
+/// Cuts `c` off, and lets `b` begin a copy after further commits. It must first stop confirming.
+fn copy_last_standby(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
+    cluster.cut(pairs(&[a], &[c]), GATE)?;
+    cluster.commit(5)?;
+    let mut session = cluster.login.server(a)?;
+    let stall = cluster.stall(&[a], b, 1_000_000)?;
+    session.send(&wal_record(2 << 20));
+    cluster.pgraft(b, &format!("failover reinit n{b}"))?;
+    cluster.wait_for_role(b, Role::Copying)?;
+    cluster.heal(stall)
+}
+
 pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     for name in ["pgdata", "wal"] {
         super::disks::mount(cluster, &cluster.members[&2].home.join(name))?;
@@ -168,9 +180,7 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(b).flags.push("--copy-command=touch $PGDATA/half; sleep 200".to_owned());
     cluster.recover()?;
     // Only the primary and the server that is copied have the last commits.
-    cluster.cut(pairs(&[a], &[c]), GATE)?;
-    cluster.commit(5)?;
-    cluster.pgraft(b, &format!("failover reinit n{b}"))?;
+    copy_last_standby(cluster, [a, b, c])?;
     let half = cluster.members[&b].pgdata.join("half");
     cluster.until("the command writes", |_| half.exists())?;
     // A part of the old files comes late, as its disk could.
@@ -249,9 +259,7 @@ pub(super) fn older_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(b).flags.push(command.to_owned());
     cluster.recover()?;
     // Only the primary and the old files have the last commits.
-    cluster.cut(pairs(&[a], &[c]), GATE)?;
-    cluster.commit(5)?;
-    cluster.pgraft(b, &format!("failover reinit n{b}"))?;
+    copy_last_standby(cluster, [a, b, c])?;
     let begun = cluster.members[&b].pgdata.with_file_name("begun");
     cluster.until("the command runs", |_| begun.exists())?;
     let since_us = cluster.kill(&[a]);

@@ -9,7 +9,7 @@ use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, GATE, REWIND, pairs};
 use crate::journal::Kind;
 
 const FIRST_MAJOR: u32 = 17;
-/// The query of the manual: whether a standby could continue the subscription.
+/// Whether a standby could continue the subscription.
 const IS_READY: &str = "SELECT count(*) FROM pg_replication_slots \
     WHERE synced AND NOT temporary AND invalidation_reason IS NULL";
 /// A row of the table `unconfirmed` is written while the primary reaches no standby.

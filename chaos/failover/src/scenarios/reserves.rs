@@ -34,10 +34,14 @@ pub(super) fn slots(cluster: &mut Cluster<'_>) -> Result<(), String> {
     expect(cluster, 2, &["senders"], false)?;
     cluster.sql(2, &format!("SELECT pg_terminate_backend(pid) {senders}"))?;
 
-    cluster.sql(2, &create(20))?;
+    // Each standby has a slot for the other one, until it lacks room for those of a primary.
+    cluster.wait_for_sql(2, COUNT, "1")?;
+    cluster.sql(2, &create(19))?;
+    cluster.wait_for_sql(2, COUNT, "19")?;
+    cluster.sql(2, "SELECT pg_create_physical_replication_slot('s20')")?;
     expect(cluster, 2, &["slots"], false)?;
     cluster.sql(1, &create(22))?;
-    cluster.wait_for_sql(3, COUNT, "18")?;
+    cluster.wait_for_sql(3, COUNT, "19")?;
     expect(cluster, 3, &["slots"], false)?;
     require_words(&refusal(cluster.pgraft(1, "failover switch"))?, &["max_replication_slots"])?;
 
@@ -91,6 +95,8 @@ pub(super) fn disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(begin_small(cluster, &[])?[0] == 1, "the founder is not the primary")?;
     let (epoch, slot) = (cluster.view(1).epoch, format!("pgraft_{} of n3", cluster.own(3).id));
     cluster.kill(&[3]);
+    until_emptied(cluster, 1, 2, &slot)?;
+    cluster.wait_for_sql(2, COUNT, "0")?;
     until_emptied(cluster, 1, 1, &slot)?;
     cluster.sql(1, "SELECT pg_create_physical_replication_slot('forgotten', true)")?;
     until_emptied(cluster, 1, 2, "forgotten")?;
