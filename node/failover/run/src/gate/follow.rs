@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::control::lsn_text;
-use pgraft_supervisor::keeper::{DriftNews, Fact, Keeper, News, Served};
+use pgraft_supervisor::keeper::{self, DriftNews, Fact, Keeper, News, Served};
 use pgraft_supervisor::redial::{Redial, replaces_stream};
 use pgraft_supervisor::{Answer, Gate, Input, Phase, Pulse, Wal};
 use rustix::process::Signal;
@@ -207,7 +207,11 @@ async fn until_backed_off(server: &Gateway, backoff: impl Fn() -> Duration) {
         while !server.within(RETRY, |it| !it.doubts_primary()).await {
             longest = longest.max(backoff());
         }
-        if replaces_stream(longest, server.keeper().has_backlog(), is_copy(&server.keeper())) {
+        let is_due = |it: &Keeper| replaces_stream(longest, it.has_backlog(), is_copy(it));
+        // A backlog can end before the pause does. The primary would then take itself for stuck.
+        let has_run_dry = |it: &Keeper| is_due(it) && it.progress() == keeper::Progress::Idle;
+        let is_due_now = is_due(&server.keeper());
+        if is_due_now || server.within(longest, has_run_dry).await {
             return;
         }
     }
