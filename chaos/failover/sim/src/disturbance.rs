@@ -117,15 +117,15 @@ impl Episode {
         Episode { kind, primary, epoch, hit, lasts_ms, backlog, is_idle }
     }
 
-    /// The case of this kind in which a failover manager most easily does harm.
+    /// A case of this kind in which a failover manager most easily does harm.
     pub(crate) fn hardest(world: &mut World, kind: Disturbance) -> Episode {
         use Disturbance::*;
         let (primary, epoch) = world.cluster().map_or((0, 0), |it| (it.primary, it.epoch));
         let standbys = Vec::from_iter(world.ids().filter(|id| *id != primary));
         let (hit, lasts_ms) = match kind {
-            Gap => (vec![primary], SHORT_MS),
+            Gap => (vec![primary], world.pick(&[SHORT_MS, SHORT_MS, 10_000])),
             Pause => (vec![primary], 3_000),
-            Death | Hang => (vec![primary], 8_000),
+            Death | Hang => (vec![primary], 12_000),
             Stall | SlowDisk => (world.ids().collect(), 20_000),
             SlowLink => (standbys.clone(), 20_000),
             FrozenReceiver | MissingFolder => (vec![world.pick(&standbys)], FROZEN_MS),
@@ -133,7 +133,9 @@ impl Episode {
         };
         let backlog =
             Backlog { standbys, replay_ms: STALLED, lasts_ms: world.pick(&[10_000, 35_000]) };
-        let backlog = matches!(kind, Pause | Switchover | Restart).then_some(backlog);
+        let has_backlog =
+            matches!(kind, Pause | Switchover | Restart) || (kind == Hang && world.one_in(2));
+        let backlog = has_backlog.then_some(backlog);
         Episode { kind, primary, epoch, hit, lasts_ms, backlog, is_idle: kind == Gap }
     }
 

@@ -73,6 +73,8 @@ pub enum Property {
     SlowIsNotStuck,
     /// A primary that is dead or hangs is replaced within a second after its time is over.
     FastFailover,
+    /// A replaced primary ends its idle sessions, and one that reaches its quorum does not.
+    SessionsEnd,
     /// No code panics.
     NoPanic,
 }
@@ -110,6 +112,7 @@ impl fmt::Display for Property {
             Property::ChecksFirst => "a planned change checks first",
             Property::SlowIsNotStuck => "slow is not stuck",
             Property::FastFailover => "a dead or hung primary is replaced in time",
+            Property::SessionsEnd => "idle sessions end with their primary",
             Property::NoPanic => "no code panics",
         })
     }

@@ -74,6 +74,10 @@ pub enum PlantedBug {
     FolderOnlyByCopy,
     /// A shutdown that waits for a frozen process counts as slow.
     ShutdownAlwaysWrites,
+    /// A closed primary does not ask the voters for their timelines.
+    VotersNotAsked,
+    /// It takes a silent voter to be on its own.
+    SilenceIsAnswer,
     /// A rewind that fails without a change is repeated for ever.
     EndlessRewinds,
     /// A canceled job is reported as done while its thread still runs.

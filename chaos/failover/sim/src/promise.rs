@@ -56,6 +56,20 @@ impl World {
         }
     }
 
+    /// A primary ends its idle sessions.
+    pub(crate) fn check_end_of_sessions(&mut self, id: ServerId) {
+        let Some(episode) = &self.day.promise.episode else { return };
+        let hides_quorum = match episode.kind {
+            Disturbance::Gap => episode.hit.contains(&id) || !episode.spares_a_quorum(self),
+            Disturbance::Pause => !episode.hit.contains(&id) && !episode.spares_a_quorum(self),
+            _ => false,
+        };
+        let is_replaced = self.cluster().is_some_and(|it| it.primary != id);
+        if episode.is_short() || !(hides_quorum || is_replaced) {
+            self.break_promise(Property::SessionsEnd, &format!("server {id} ends them early"));
+        }
+    }
+
     /// Called in each tick.
     pub(crate) fn check_service(&mut self) {
         let (count, is_open) = (self.acknowledgements(), self.ids().any(|id| self.has_lease(id)));
@@ -92,9 +106,13 @@ impl World {
     fn limit_after(&self, episode: &Episode) -> Option<(Property, u64)> {
         // Plain replication waits for these two, too.
         let mut streams = self.day.connections.iter().filter(|((_, it), _)| *it == Purpose::Wal);
-        let awaits_tcp = streams.any(|(_, it)| {
-            [&it.to_standby, &it.to_primary].iter().any(|it| it.awaits_retransmission(self.now_ms))
-        });
+        let keeps_streams = self.day.has_old_kernel && episode.backlog.is_some();
+        let awaits_tcp = keeps_streams
+            && streams.any(|(_, it)| {
+                [&it.to_standby, &it.to_primary]
+                    .iter()
+                    .any(|it| it.awaits_retransmission(self.now_ms))
+            });
         let ends_streams = matches!(episode.kind, Disturbance::SlowLink | Disturbance::Death);
         let property =
             if episode.is_planned() { Property::ChecksFirst } else { Property::PrimaryKept };

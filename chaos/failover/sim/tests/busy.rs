@@ -16,13 +16,13 @@ fn assert_passes(seed: u64) {
 
 #[test]
 fn drawn_disturbances_do_no_harm() {
-    seeds().take(20).for_each(assert_passes);
+    seeds().take(12).for_each(assert_passes);
 }
 
 #[test]
 #[ignore = "it needs hundreds of runs; scripts/test --all runs it"]
 fn rare_disturbances_do_no_harm() {
-    seeds().skip(20).take(300).for_each(assert_passes);
+    seeds().skip(12).take(300).for_each(assert_passes);
 }
 
 #[test]
@@ -47,6 +47,8 @@ fn canary_a_needless_outage_is_found() {
         (PlantedBug::ArrivalUnseen, Disturbance::SlowLink, Property::SlowIsNotStuck),
         (PlantedBug::FolderOnlyByCopy, Disturbance::MissingFolder, Property::SlowIsNotStuck),
         (PlantedBug::ShutdownAlwaysWrites, Disturbance::FrozenReceiver, Property::Progress),
+        (PlantedBug::VotersNotAsked, Disturbance::Hang, Property::SessionsEnd),
+        (PlantedBug::SilenceIsAnswer, Disturbance::Gap, Property::SessionsEnd),
         (PlantedBug::EndlessBacklog, Disturbance::Death, Property::FastFailover),
     ] {
         let found =

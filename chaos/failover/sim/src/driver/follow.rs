@@ -5,11 +5,12 @@ use std::time::Duration;
 use pgraft_failover::{Position, ServerId};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::Gate;
-use pgraft_supervisor::keeper::Fact;
-use pgraft_supervisor::redial::Redial;
+use pgraft_supervisor::keeper::{Fact, Progress};
+use pgraft_supervisor::redial::{Redial, replaces_stream};
 use pgraft_transport::attempts::{OPEN_MAX, pause};
 
 use super::Driver;
+use crate::host::TICK_MS;
 use crate::network::{Message, Report};
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
@@ -83,6 +84,9 @@ pub(super) struct Stream {
     syncs_since_ms: u64,
     /// Whether WAL has arrived since the last look.
     has_wal: bool,
+    /// The longest pause of TCP while the primary was silent, and the end of that silence.
+    backoff_ms: u64,
+    doubted_ms: u64,
     reported: Report,
     reported_ms: u64,
 }
@@ -121,6 +125,7 @@ impl Driver {
         {
             world.hang_up(id, Purpose::Wal);
         }
+        self.watch_backoff(world);
         if pace.has_frozen_receiver || self.keeper.is_stopping() {
             return;
         }
@@ -130,6 +135,30 @@ impl Driver {
             Receiver::Waiting(dial) => self.open(world, dial),
             Receiver::Streaming(stream) => self.receive(world, stream),
         };
+    }
+
+    /// The model of `until_backed_off`.
+    fn watch_backoff(&mut self, world: &mut World) {
+        let (Receiver::Streaming(stream), Some(connection)) =
+            (&mut self.timed.receiver, world.connection(self.id, Purpose::Wal))
+        else {
+            return;
+        };
+        let (keeper, age_ms) = (&self.keeper, self.now_ms - stream.doubted_ms);
+        if keeper.doubts_primary() {
+            stream.backoff_ms = stream.backoff_ms.max(connection.to_primary.pause_ms);
+            stream.doubted_ms = self.now_ms;
+        } else if age_ms > stream.backoff_ms {
+            stream.backoff_ms = 0;
+        } else if replaces_stream(
+            Duration::from_millis(stream.backoff_ms),
+            keeper.has_backlog(),
+            false,
+        ) && (age_ms <= TICK_MS || keeper.progress() == Progress::Idle)
+        {
+            world.note(format_args!("server {} replaces its stream", self.id));
+            world.hang_up(self.id, Purpose::Wal);
+        }
     }
 
     /// Called each second.

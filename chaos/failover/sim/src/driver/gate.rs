@@ -2,7 +2,7 @@
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_model_postgres::Record;
-use pgraft_supervisor::keeper::{DriftNews, Event, Fact, News, Served};
+use pgraft_supervisor::keeper::{DriftNews, Event, Fact, JobId, News, Served};
 use pgraft_supervisor::{Gate, Input, Phase, Pulse, Supervisor};
 
 use super::{Driver, NS_PER_MS};
@@ -78,18 +78,21 @@ impl Driver {
             }
             Message::Offer { loan, offer } => self.on_offer(world, loan, offer),
             Message::Sign(sign) => self.step(world, sign),
-            Message::Fetch(job)
-                if self.keeper.phase() == Phase::Primary
-                    && world.server(from).notes.era == self.keeper.notes().era =>
-            {
-                let data = world.data(self.id).clone();
-                world.mail.send(self.id, from, Message::Fetched(job, data, self.is_checkpointed));
-            }
+            Message::Fetch(job) => self.on_fetch(world, from, job),
             Message::Fetched(job, data, is_checkpointed) => {
                 self.on_answer(job, Some((data, is_checkpointed)))
             }
             // The gate refuses it, or it is for an earlier run.
             _ => {}
+        }
+    }
+
+    fn on_fetch(&self, world: &mut World, from: ServerId, job: JobId) {
+        if self.keeper.phase() == Phase::Primary
+            && world.server(from).notes.era == self.keeper.notes().era
+        {
+            let data = world.data(self.id).clone();
+            world.mail.send(self.id, from, Message::Fetched(job, data, self.is_checkpointed));
         }
     }
 

@@ -1,13 +1,15 @@
 //! On a busy day: the connections of the primary, and its clients. The model of `gate/lead.rs`.
 
 use pgraft_failover::{Position, ServerId};
-use pgraft_supervisor::keeper::Fact;
+use pgraft_supervisor::keeper::{Event, Fact, News};
 use pgraft_supervisor::{Gate, Input};
 
 use super::Driver;
 use super::gate::RECORDS_MAX;
+use super::timed::SECOND_MS;
 use crate::host::TICK_MS;
 use crate::network::{Message, Report};
+use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 use crate::world::connections::{Purpose, Stage};
 use crate::world::{Change, World};
@@ -16,6 +18,8 @@ use crate::world::{Change, World};
 const CLIENTS: u64 = 4;
 /// The number of messages that fill the buffers of a connection.
 const WINDOW: usize = 16;
+/// How long idle sessions may outlast the opening of the next primary.
+const OVERLAP_MS_MAX: u64 = 6_000;
 
 impl Driver {
     pub(super) fn serve_standbys(&mut self, world: &mut World) {
@@ -108,6 +112,34 @@ impl Driver {
         }
         if self.timed.commit_ms.take_if(|it| world.has_synced(self.id, *it)).is_some() {
             self.flush(world, Change::Commit);
+        }
+    }
+
+    /// A closed primary asks the voters for their timelines.
+    pub(super) fn watch_sessions(&mut self, world: &mut World) {
+        let asks = self.is_every(SECOND_MS) && world.bug != Some(PlantedBug::VotersNotAsked);
+        for server in if asks { self.keeper.voters_to_ask() } else { Vec::new() } {
+            let answers = world.runs(server) && !world.loses_packets(self.id, server);
+            let source = if world.bug == Some(PlantedBug::SilenceIsAnswer) {
+                Some(self.id)
+            } else {
+                answers.then_some(server)
+            };
+            if let Some(data) = source.and_then(|id| world.server(id).data.as_ref()) {
+                let timeline = data.end().timeline;
+                self.tell(world, Event::Learned(News::OnTimeline { server, timeline }));
+            }
+        }
+        if self.keeper.ends_idle_sessions() {
+            world.check_end_of_sessions(self.id);
+        } else if self.keeper.leads()
+            && !self.keeper.is_stopping()
+            && world.ids().any(|id| id != self.id && world.has_lease(id))
+        {
+            self.timed.overlap_ms += TICK_MS;
+            if self.timed.overlap_ms > OVERLAP_MS_MAX {
+                world.violate(Property::SessionsEnd, &format!("server {} keeps them", self.id));
+            }
         }
     }
 

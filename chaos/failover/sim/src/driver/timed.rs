@@ -16,7 +16,7 @@ const REPLAY_RECORDS: u64 = 8;
 /// How often `ReadWal` looks at the replay.
 const REPLAY_POLL_MS: u64 = 200;
 const BACKLOG_POLL_MS: u64 = 20;
-const SECOND_MS: u64 = 1_000;
+pub(super) const SECOND_MS: u64 = 1_000;
 /// A fast shutdown becomes an immediate one after this time, and that sends SIGKILL after the next.
 const FAST_STOP_MS: u64 = 60_000;
 const SIGKILL_MS: u64 = 5_000;
@@ -31,6 +31,8 @@ pub(super) struct Timed {
     pub(super) commit_ms: Option<u64>,
     probe_ms: Option<u64>,
     record_ms: u64,
+    /// How long this primary has kept its idle sessions while another one was open.
+    pub(super) overlap_ms: u64,
     /// Where the duty and `ReadWal` have last seen the replay.
     watched: u64,
     polled: u64,
@@ -53,6 +55,7 @@ impl Driver {
             }
         }
         self.serve_standbys(world);
+        self.watch_sessions(world);
         if self.postgres.is_some() {
             self.probe_disk(world);
             if self.is_every(SECOND_MS) {
@@ -72,7 +75,7 @@ impl Driver {
     }
 
     /// Each server has its own rhythm.
-    fn is_every(&self, ms: u64) -> bool {
+    pub(super) fn is_every(&self, ms: u64) -> bool {
         (self.now_ms + self.id * 370).is_multiple_of(ms)
     }
 

@@ -26,6 +26,8 @@ struct Run<'a, 'b> {
 }
 
 pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
+    let has_old_kernel = shared.borrow_mut().one_in(2);
+    shared.borrow_mut().day.has_old_kernel = has_old_kernel;
     let mut run = Run { sim, shared };
     run.recover()?;
     let only = shared.borrow().day.only;

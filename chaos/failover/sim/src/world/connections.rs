@@ -10,6 +10,8 @@ use crate::network::Message;
 /// Linux repeats a lost packet after this time, and a lost SYN after the second.
 const RETRANSMISSION_MS: u64 = 200;
 const SYN_MS: u64 = 1_000;
+/// The longest pause from Linux 6.15 on.
+const PAUSE_MS_MAX: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
@@ -47,6 +49,8 @@ pub(crate) struct Queue {
     messages: VecDeque<Message>,
     lost_since_ms: Option<u64>,
     retry_ms: u64,
+    /// The length of the pause that ends then.
+    pub(crate) pause_ms: u64,
 }
 
 impl Queue {
@@ -62,15 +66,16 @@ impl Queue {
         now_ms < self.retry_ms
     }
 
-    fn pop(&mut self, now_ms: u64, is_lost: bool) -> Option<Message> {
+    fn pop(&mut self, now_ms: u64, is_lost: bool, pause_ms_max: u64) -> Option<Message> {
         if self.messages.is_empty() || self.awaits_retransmission(now_ms) {
             return None;
         } else if is_lost {
             let age_ms = now_ms - *self.lost_since_ms.get_or_insert(now_ms);
-            self.retry_ms = now_ms + age_ms.max(RETRANSMISSION_MS);
+            self.pause_ms = age_ms.clamp(RETRANSMISSION_MS, pause_ms_max);
+            self.retry_ms = now_ms + self.pause_ms;
             return None;
         }
-        self.lost_since_ms = None;
+        (self.lost_since_ms, self.pause_ms) = (None, 0);
         self.messages.pop_front()
     }
 }
@@ -134,8 +139,9 @@ impl World {
     pub(crate) fn read(&mut self, id: ServerId, of: ServerId, purpose: Purpose) -> Option<Message> {
         let primary = self.connection(of, purpose)?.primary;
         let (now_ms, is_lost) = (self.now_ms, self.loses_packets(of, primary));
+        let pause_ms_max = if self.day.has_old_kernel { u64::MAX } else { PAUSE_MS_MAX };
         let Connection { to_standby, to_primary, .. } = self.connection(of, purpose)?;
-        if id == of { to_standby } else { to_primary }.pop(now_ms, is_lost)
+        if id == of { to_standby } else { to_primary }.pop(now_ms, is_lost, pause_ms_max)
     }
 
     /// Whether the standby has read to the end of its connection.

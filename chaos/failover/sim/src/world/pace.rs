@@ -37,6 +37,8 @@ pub(crate) struct Pace {
 pub(crate) struct Day {
     /// The only disturbance in this run.
     pub(crate) only: Option<Disturbance>,
+    /// Whether the pauses of TCP grow without a limit.
+    pub(crate) has_old_kernel: bool,
     pub(crate) connections: Connections,
     /// The positions at which a switch of the WAL has begun a segment.
     pub(crate) switches: BTreeSet<u64>,
