@@ -33,7 +33,6 @@
 
 #![warn(missing_docs)]
 
-mod disturbance;
 mod driver;
 mod faults;
 mod founding;
@@ -45,18 +44,17 @@ mod network;
 mod operator;
 mod outcome;
 mod planted_bug;
-mod promise;
 mod restart;
 mod simulation;
 mod sites;
 mod slots;
 mod world;
 
-pub use disturbance::Disturbance;
 pub use founding::run_founding;
 pub use injection::{Injection, Request};
 pub use outcome::{Event, Outcome, Property};
 pub use planted_bug::PlantedBug;
 pub use simulation::{run, run_aimed, run_disturbed};
 pub use slots::run_slots;
+pub use world::disturbance::Disturbance;
 pub use world::{FIRST_BUSY_SEED, FIRST_SEED_WITH_SITES};

@@ -13,7 +13,6 @@ use std::time::Duration;
 use pgraft_failover::{Cluster, Command, Era, Kind, Loss, Step, Target};
 use turmoil::Sim;
 
-use crate::disturbance::Disturbance;
 use crate::driver::Driver;
 use crate::faults::{Faults, LATENCY_MAX};
 use crate::host::{TICK_MS, address, serve};
@@ -24,6 +23,7 @@ use crate::outcome::{Event, Outcome, Property};
 use crate::planted_bug::PlantedBug;
 use crate::restart::{Restart, seen};
 use crate::world::World;
+use crate::world::disturbance::Disturbance;
 
 const FAULTS_MS: u64 = 40_000;
 const RECOVERY_MS_MAX: u64 = 60_000;

@@ -3,11 +3,14 @@
 pub(crate) mod archive;
 mod checker;
 pub(crate) mod connections;
+mod day;
 mod discards;
+pub(crate) mod disturbance;
 mod files;
 mod followers;
 mod nodes;
 pub(crate) mod pace;
+mod promise;
 mod restores;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,10 +27,10 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::checker::Checker;
+use self::disturbance::FAILOVER_AFTER_MS;
 pub(crate) use self::files::{Files, Stage};
 pub(crate) use self::followers::{Change, last, subscription};
 pub(crate) use self::nodes::{Transition, WITNESS};
-use crate::disturbance::FAILOVER_AFTER_MS;
 use crate::injection::{Injection, Lasting, Request};
 use crate::limits::Limits;
 use crate::network::{Mail, State};
@@ -133,7 +136,7 @@ pub(crate) struct World {
     pub(crate) has_moves: bool,
     pub(crate) has_damage: bool,
     pub(crate) is_busy: bool,
-    pub(crate) day: pace::Day,
+    pub(crate) day: day::Day,
     /// Whether jobs and writes fail at random.
     pub(crate) has_faults: bool,
     /// What happens to the job with this place in [`Outcome::jobs`].
@@ -183,7 +186,7 @@ impl World {
             has_moves: has_sites && !seed.is_multiple_of(3),
             has_damage: seed >= FIRST_SEED_WITH_SITES && seed % 4 == 1,
             is_busy,
-            day: pace::Day::default(),
+            day: day::Day::default(),
             has_faults: !is_busy,
             aim: None,
             servers: Vec::new(),

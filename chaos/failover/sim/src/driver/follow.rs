@@ -1,4 +1,4 @@
-//! On a busy day: the connections and the WAL receiver of a standby. The model of `gate/follow.rs`.
+//! On a busy day: the connections and the WAL receiver of a standby. The model of `gate::follow`.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::world::connections::{Attempt, Purpose, Stage};
 
 /// The pause after a connection has failed.
 const RETRY_MS: u64 = 50;
-/// As in `gate/traffic.rs`.
+/// As in `gate::traffic`.
 const LASTING_MS: u64 = 2_000;
 const SILENT_MS_MAX: u64 = 3_000;
 /// `wal_receiver_status_interval`

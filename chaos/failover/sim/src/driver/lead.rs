@@ -1,4 +1,4 @@
-//! On a busy day: the connections of the primary, and its clients. The model of `gate/lead.rs`.
+//! On a busy day: the connections of the primary, and its clients. The model of `gate::lead`.
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_supervisor::keeper::{Event, Fact, News};

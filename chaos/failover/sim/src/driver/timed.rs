@@ -118,7 +118,7 @@ impl Driver {
         }
     }
 
-    /// The model of `duties/silence.rs`.
+    /// The model of `duties::silence`.
     fn watch_silence(&mut self, world: &mut World) {
         if self.is_every(BACKLOG_POLL_MS) && self.keeper.doubts_primary() {
             let is_behind = world.pace(self.id).replayed < self.keeper.flushed().lsn
@@ -140,7 +140,7 @@ impl Driver {
         }
     }
 
-    /// The model of `duties/replay.rs`, and of the wait in `read_wal`.
+    /// The model of `duties::replay`, and of the wait in `read_wal`.
     fn look_at_replay(&mut self, world: &mut World) {
         let (lsn, data) = (world.pace(self.id).replayed, world.data(self.id));
         let Some(replayed) = data.prefix(lsn).filter(|_| self.timed.promoted_in.is_none()) else {

@@ -6,13 +6,13 @@ use pgraft_failover::Command;
 use turmoil::Sim;
 
 use super::{RECOVERY_MS_MAX, step};
-use crate::disturbance::{Disturbance, Episode};
 use crate::host::{TICK_MS, address};
 use crate::injection::Request;
 use crate::log;
 use crate::outcome::{Event, Property};
 use crate::world::World;
 use crate::world::connections::{Purpose, Stage};
+use crate::world::disturbance::{Disturbance, Episode};
 use crate::world::pace::STALLED;
 
 const EPISODES: u32 = 3;
@@ -49,7 +49,7 @@ impl Run<'_, '_> {
     fn pass(&mut self, ms: u64) -> turmoil::Result {
         for _ in 0..ms / TICK_MS {
             step(self.sim, self.shared)?;
-            self.shared.borrow_mut().check_service();
+            self.shared.borrow_mut().check_service(TICK_MS);
         }
         Ok(())
     }

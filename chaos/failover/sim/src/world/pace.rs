@@ -1,14 +1,9 @@
 //! On a busy day: how fast the parts of each server work.
 
-use std::collections::BTreeSet;
-
 use pgraft_failover::ServerId;
 
 use super::World;
-use super::connections::Connections;
-use crate::disturbance::Disturbance;
 use crate::network::LOG;
-use crate::promise::Promise;
 
 /// The number of records in a segment, for the start of a stream.
 pub(crate) const SEGMENT_RECORDS: u64 = 64;
@@ -31,18 +26,6 @@ pub(crate) struct Pace {
     pub(crate) lacks_folder_at: Option<u64>,
     /// How far the replay has come.
     pub(crate) replayed: u64,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct Day {
-    /// The only disturbance in this run.
-    pub(crate) only: Option<Disturbance>,
-    /// Whether the pauses of TCP grow without a limit.
-    pub(crate) has_old_kernel: bool,
-    pub(crate) connections: Connections,
-    /// The positions at which a switch of the WAL has begun a segment.
-    pub(crate) switches: BTreeSet<u64>,
-    pub(crate) promise: Promise,
 }
 
 impl World {

@@ -3,11 +3,10 @@
 use pgraft_failover::ServerId;
 use pgraft_supervisor::keeper::{Job, Stop};
 
-use crate::disturbance::{Disturbance, Episode, FAILOVER_AFTER_MS};
-use crate::host::TICK_MS;
+use super::World;
+use super::connections::Purpose;
+use super::disturbance::{Disturbance, Episode, FAILOVER_AFTER_MS};
 use crate::outcome::Property;
-use crate::world::World;
-use crate::world::connections::Purpose;
 
 /// How long commits may wait after a disturbance, and during a planned change.
 const WAIT_MS_MAX: u64 = 2_000;
@@ -71,7 +70,7 @@ impl World {
     }
 
     /// Called in each tick.
-    pub(crate) fn check_service(&mut self) {
+    pub(crate) fn check_service(&mut self, tick_ms: u64) {
         let (count, is_open) = (self.acknowledgements(), self.ids().any(|id| self.has_lease(id)));
         let Promise { episode: Some(episode), end_ms, .. } = &self.day.promise else { return };
         let is_replaced = self.cluster().is_some_and(|it| it.epoch != episode.epoch);
@@ -83,10 +82,10 @@ impl World {
         let limit = if is_over { self.limit_after(episode) } else { self.limit_during(episode) };
         let promise = &mut self.day.promise;
         let has_committed = std::mem::replace(&mut promise.acknowledgements, count) != count;
-        let has_just_ended = is_over && self.now_ms < promise.end_ms + TICK_MS;
+        let has_just_ended = is_over && self.now_ms < promise.end_ms + tick_ms;
         match limit.filter(|_| !(has_just_ended || (has_committed && is_open))) {
             None => promise.waited_ms = 0,
-            Some((_, limit_ms)) if promise.waited_ms < limit_ms => promise.waited_ms += TICK_MS,
+            Some((_, limit_ms)) if promise.waited_ms < limit_ms => promise.waited_ms += tick_ms,
             Some((property, ms)) => self.break_promise(property, &format!("no commit for {ms} ms")),
         }
     }

@@ -2,8 +2,8 @@
 
 use pgraft_failover::ServerId;
 
-use crate::world::World;
-use crate::world::pace::STALLED;
+use super::World;
+use super::pace::STALLED;
 
 /// The default, which all servers have on a busy day.
 pub(crate) const FAILOVER_AFTER_MS: u32 = 2_000;
