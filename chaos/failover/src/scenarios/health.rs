@@ -40,6 +40,16 @@ pub(super) fn stuck_primary(cluster: &mut Cluster<'_>) -> Result<(), String> {
     signal_all(cluster, libc::SIGCONT);
     next?;
 
+    let a = cluster.recover()?;
+    let mut writer = cluster.login.server(a)?;
+    let write = "PERFORM pg_logical_emit_message(true, '', repeat('x', 20000)), pg_sleep(0.1)";
+    writer.send(&format!("DO $$BEGIN LOOP {write}; END LOOP; END$$"));
+    let since_us = cluster.event("freeze the postmaster, while a statement writes WAL");
+    cluster.process(a).signal_titled(POSTMASTER, libc::SIGSTOP);
+    let next = cluster.takeover(since_us, a);
+    cluster.process(a).signal_titled(POSTMASTER, libc::SIGCONT);
+    next?;
+
     for command in ["kill -KILL $(head -1 postmaster.pid)", "pg_ctl -W -m smart stop"] {
         let a = cluster.recover()?;
         let (mut busy, epoch) = (cluster.login.server(a)?, cluster.view(a).epoch);

@@ -188,10 +188,11 @@ impl Supervisor {
         self.reader.as_ref().map(Reader::ask).unwrap_or_default()
     }
 
-    /// On the primary: whether a standby may get the WAL up to this position now.
+    /// On the primary: whether a standby may get the WAL up to this position now. One that hangs
+    /// sends none, because WAL is a sign of life, and a running statement can go on writing it.
     pub fn may_send(&self, to: ServerId, lsn: u64) -> bool {
         let Role::Primary(primary) = &self.role else { return false };
-        self.cluster.as_ref().is_some_and(|cluster| primary.may_send(cluster, to, lsn))
+        !self.ailments.hangs && self.cluster.iter().any(|it| primary.may_send(it, to, lsn))
     }
 
     /// On the primary: how far enough voters have flushed its WAL.
