@@ -150,6 +150,7 @@ static ALL: &[Scenario] = &[
     scenario(28, "doors", THREE, doors::certificates),
     scenario(28, "expiry", THREE, expiry::certificates),
     scenario(29, "replay-backlog", THREE, slow::replay_backlog),
+    scenario(29, "slow-bystander", THREE, slow::slow_bystander),
     scenario(29, "stalled-disks", harsh(THREE), slow::stalled_disks),
     scenario(29, "stalled-of-two", harsh(TWO), slow::stalled_disks),
     scenario(29, "slow-stream", THREE, slow::slow_stream),

@@ -50,9 +50,9 @@ impl Cluster<'_> {
         self.power.is_real
     }
 
-    /// The loop devices of all members.
-    pub(crate) fn real_disks(&self) -> impl Iterator<Item = &Disk> {
-        self.power.disks.values().flatten()
+    /// The loop devices of a member.
+    pub(crate) fn real_disks(&self, node: u64) -> impl Iterator<Item = &Disk> {
+        self.power.disks.get(&node).into_iter().flatten()
     }
 
     /// Returns the folder in which a member keeps `name`. Each has its own disk, because a sync

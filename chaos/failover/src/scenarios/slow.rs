@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use pgraft_run_types::control::Role;
 use pgraft_servers::disks::Blockage;
 
-use super::{begin_three, refusal, require, wal_record};
+use super::{begin_three, refusal, require, require_words, wal_record};
 use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, POSTGRES, REWIND};
 
 /// Longer than the time after which a stuck primary or standby gets its first remedy.
@@ -62,6 +62,24 @@ pub(super) fn replay_backlog(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(cluster.takeover(since_us, a)? == b, "the switchover has not waited")
 }
 
+/// The primary is stopped. Its successor is ready, but the other standby does not replay.
+pub(super) fn slow_bystander(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    let [a, b, c] = begin_three(cluster)?;
+    cluster.slow_clients_down();
+    cluster.pgraft(a, &format!("failover prefer n{b}"))?;
+    cluster.sql(c, "SELECT pg_wal_replay_pause()")?;
+    cluster.stop(a)?;
+    require(!cluster.log(a, 0).contains("does not catch up"), "the replay has stayed paused")?;
+    require(cluster.recover()? == b, "the successor is not the primary")?;
+
+    cluster.pgraft(b, &format!("failover prefer n{a}"))?;
+    signal(cluster, &[c], "startup", libc::SIGSTOP)?;
+    cluster.stop(b)?;
+    signal(cluster, &[c], "startup", libc::SIGCONT)?;
+    require_words(&cluster.log(b, 0), &[&format!("handing over to n{a}")])
+}
+
 pub(super) fn stalled_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     if !cluster.require_real_power() {
         return Ok(());
@@ -69,12 +87,18 @@ pub(super) fn stalled_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     let a = cluster.begin()?;
     let reader = RefCell::new(cluster.login.server(a)?);
-    is_harmless(cluster, |cluster| {
-        cluster.event("all disks stall");
-        let _stalls = Result::<Vec<_>, _>::from_iter(cluster.real_disks().map(Blockage::begin))?;
-        cluster
-            .during(PATIENCE_SECONDS, "reads work", |_| reader.borrow_mut().ask("SELECT 1").is_ok())
-    })
+    let stall = |cluster: &mut Cluster<'_>, nodes: &[u64]| {
+        cluster.event(&format!("the disks of {nodes:?} stall"));
+        let disks = nodes.iter().flat_map(|node| cluster.real_disks(*node));
+        let _stalls = Result::<Vec<_>, _>::from_iter(disks.map(Blockage::begin))?;
+        let reads = |_: &Cluster<'_>| reader.borrow_mut().ask("SELECT 1").is_ok();
+        cluster.during(PATIENCE_SECONDS, "reads work", reads)
+    };
+    is_harmless(cluster, |cluster| stall(cluster, &[1, 2, 3]))?;
+    // Of three servers, a failover needs both standbys.
+    let [_, c] = cluster.others(a)[..] else { return Ok(()) };
+    cluster.kill(&[c]);
+    is_harmless(cluster, |cluster| stall(cluster, &[a]))
 }
 
 pub(super) fn slow_stream(cluster: &mut Cluster<'_>) -> Result<(), String> {

@@ -16,6 +16,8 @@ pub struct Held {
     pub is_active: bool,
     /// Whether pgraft has created it.
     pub is_ours: bool,
+    /// A standby's duplicate never has a reader, and is up to a checkpoint behind its original.
+    pub is_duplicate: bool,
 }
 
 /// What a server can afford.
@@ -47,7 +49,8 @@ impl Room {
         // A standby that only restarts is not far behind.
         let is_absent = !slot.is_active && (bytes > 0 || slot.bytes.is_none());
         let is_old = slot.age > self.freeze_age / 2;
-        let is_notable = bytes > NOTABLE_BYTES || slot.age > self.freeze_age / 200;
+        let is_notable =
+            (bytes > NOTABLE_BYTES && !slot.is_duplicate) || slot.age > self.freeze_age / 200;
         if slot.is_ours && (bytes > self.free_bytes || (is_absent && is_old)) {
             Verdict::Empty
         } else if bytes > self.free_bytes / 2 || is_old || (is_notable && !slot.is_active) {
@@ -76,6 +79,15 @@ mod tests {
         assert_eq!(ROOM.judge(Held { is_ours: false, age: 9_999, ..ours(999) }), Report);
         let full = Room { free_bytes: 0, ..ROOM };
         assert_eq!([10, 11].map(|it| full.judge(ours(it))), [Keep, Empty]);
+    }
+
+    #[test]
+    fn a_duplicate_is_named_only_if_the_disk_is_tight() {
+        let judge = |free_bytes, is_duplicate| {
+            Room { free_bytes, ..ROOM }.judge(Held { is_duplicate, ..ours(2 << 30) })
+        };
+        assert_eq!([false, true].map(|it| judge(9 << 30, it)), [Report, Keep]);
+        assert_eq!(judge(3 << 30, true), Report);
     }
 
     #[test]

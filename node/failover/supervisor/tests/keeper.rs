@@ -1,15 +1,22 @@
 //! What the simulation leaves out: `force`, a slow first check for defects, and old backups.
 
+use std::cell::Cell;
+
 use pgraft_failover::{Cluster, Command, Member, Position, Rule, Statement, decide};
 use pgraft_run_types::control::Server;
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{
-    Clearing, Directory, DriftNews, Event, Folders, Goal, Job, JobId, Keeper, News, Notes, Outcome,
-    Replay, Setup,
+    Clearing, Directory, DriftNews, Event, Fact, Folders, Goal, Job, JobId, Keeper, News, Notes,
+    Outcome, Progress, Replay, Setup,
 };
-use pgraft_supervisor::{Contents, Input, Pulse, Wal};
+use pgraft_supervisor::{Contents, Input, Probe, Pulse, Wal};
 
 const START: Position = Position { timeline: 1, lsn: 5 };
+
+thread_local! {
+    /// The job that has last started PostgreSQL in this test.
+    static STARTED: Cell<JobId> = Cell::default();
+}
 
 /// Lets each job succeed at once, until the keeper waits or wants to empty the folders.
 fn tell(keeper: &mut Keeper, event: Event) -> Option<Clearing> {
@@ -35,7 +42,10 @@ fn begin(keeper: &mut Keeper, event: Event, is_last: fn(Job) -> bool) -> Option<
                 Outcome::Examined(Directory::Found(Found { marker, ..Found::default() }, START))
             }
             Job::Configure(_) | Job::Return => Outcome::Marked(0),
-            Job::Start(_) => Outcome::Started(0),
+            Job::Start(_) => {
+                STARTED.set(id);
+                Outcome::Started(0)
+            }
             Job::ReadWal => {
                 Outcome::Replayed(Replay { wal: Wal(vec![START]), ..Replay::default() })
             }
@@ -235,5 +245,30 @@ fn idle_sessions_end_only_on_a_primary_that_may_have_been_replaced() {
             keeper.ends_idle_sessions()
         });
         assert_eq!(end_ms, Some(expected_ms), "{pause_ms} {timeline:?}");
+    }
+}
+
+#[test]
+fn a_stalled_primary_falls_silent_only_for_a_standby_that_can_write() {
+    use Progress::{AwaitsDisk, Idle};
+    // What the standby says during most of the time, and once in six seconds.
+    let cases = [
+        (None, false),
+        (Some([AwaitsDisk, AwaitsDisk]), false),
+        (Some([AwaitsDisk, Idle]), true),
+        (Some([Idle, Idle]), true),
+    ];
+    for (says, falls_silent) in cases {
+        let keeper = &mut start(Notes::default(), true);
+        for ms in (100..17_000).step_by(100) {
+            _ = keeper.step(ms, Event::Seen(STARTED.get(), Fact::AwaitsDisk(Probe::Disk)));
+            if let Some(progress) = says.map(|it| it[usize::from(ms % 6_000 == 0)]) {
+                _ = keeper.step(ms, Event::Learned(News::Progress(0, progress)));
+            }
+            _ = keeper.step(ms, Event::Tick);
+        }
+        let supervisor = keeper.supervisor().expect("it keeps running");
+        assert_eq!(supervisor.pulse().is_none(), falls_silent, "{says:?}");
+        assert_eq!(supervisor.may_send(0, START.lsn), !falls_silent, "{says:?}");
     }
 }

@@ -60,6 +60,9 @@ pub(super) async fn watch(server: &Duties, before: &mut u64) -> Result<()> {
         && needs_higher_settings(server, &instance).await?
     {
         server.see(&instance, Fact::NeedsStart("the primary has a higher setting"));
+    } else if report.paused && server.keeper().must_resume_replay() {
+        tracing::warn!("resuming the paused replay, because the primary is about to change");
+        instance.report(true).await?;
     }
     server.check_reach()
 }

@@ -87,7 +87,8 @@ pub(super) async fn limit(server: &Duties, asked: &mut Instant) -> Result<()> {
             keeper => (keeper.replayed(), is_copy),
         };
         let bytes = slot.start.map(|start| end.saturating_sub(start));
-        let held = Held { bytes, age: slot.age, is_active: slot.active, is_ours };
+        let is_duplicate = is_copy && !server.keeper().leads();
+        let held = Held { bytes, age: slot.age, is_active: slot.active, is_ours, is_duplicate };
         match room.judge(held) {
             Verdict::Keep => {}
             Verdict::Report => holders.push(slot.describe(server, held, room)),

@@ -1,5 +1,6 @@
 //! Lets a closed primary find out whether it can have been replaced.
 
+use pgraft_run_types::control::Role;
 use pgraft_supervisor::keeper::News;
 use tokio::task::spawn_local;
 
@@ -11,7 +12,8 @@ pub(super) fn ask_voters(duties: &'static Duties) {
     for server in duties.keeper().voters_to_ask() {
         spawn_local(async move {
             let status = status::ask(duties, server, status::COMMAND_LIMIT).await;
-            if let Some(timeline) = status.timeline {
+            if status.role != Role::Unknown {
+                let timeline = status.timeline.unwrap_or(0);
                 duties.learn(News::OnTimeline { server, timeline });
             }
         });

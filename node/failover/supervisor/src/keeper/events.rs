@@ -172,7 +172,7 @@ pub enum News {
     OnTimeline {
         /// The voter.
         server: ServerId,
-        /// The timeline of its flushed WAL.
+        /// The timeline of its flushed WAL, or 0 if it has none.
         timeline: u32,
     },
     /// A take-over has replaced the cluster that this process knows. Nothing is started any more.

@@ -57,9 +57,7 @@ impl Keeper {
             News::Settings(news) => self.on_settings(news),
             News::Drift(news) => self.on_drift(news),
             News::Blank(from, is_blank) => self.turn.on_blank(from, is_blank),
-            News::Progress(from, progress) => {
-                self.seen.others.insert(from, (progress, self.now_ms + SEEN_MS));
-            }
+            News::Progress(from, progress) => self.on_progress_of(from, progress),
             News::Applied(from, lsn) => drop(self.run.successor.applied.insert(from, lsn)),
             // After a gap in the whole network, the pulses get this time to arrive first.
             News::CutOff => self.seen.cut_off = self.now_ms + SEEN_MS,

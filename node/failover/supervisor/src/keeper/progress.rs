@@ -3,7 +3,7 @@
 //!
 //! The driver repeats an observation while it holds. So a check that hangs postpones no remedy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::ServerId;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,11 @@ pub(super) struct Observations {
     pub(super) awaits_disk: [u64; Probe::ALL.len()],
     pub(super) backlog: u64,
     pub(super) cut_off: u64,
-    pub(super) others: BTreeMap<ServerId, (Progress, u64)>,
+    others: BTreeMap<ServerId, (Progress, u64)>,
+    /// The standbys whose wait for their disk has ended during the present stall of this primary.
+    recovered: BTreeSet<ServerId>,
+    /// The voters that have answered a question. One that is being rewound answers no pulse.
+    pub(super) running: BTreeMap<ServerId, u64>,
 }
 
 impl Keeper {
@@ -69,6 +73,15 @@ impl Keeper {
         matches!(self.progress(), Progress::Advancing | Progress::AwaitsDisk)
     }
 
+    pub(super) fn on_progress_of(&mut self, id: ServerId, progress: Progress) {
+        if !self.is_stalled() {
+            self.seen.recovered.clear();
+        } else if self.progress_of(id) == Progress::AwaitsDisk && progress != Progress::AwaitsDisk {
+            self.seen.recovered.insert(id);
+        }
+        self.seen.others.insert(id, (progress, self.now_ms + SEEN_MS));
+    }
+
     fn progress_of(&self, id: ServerId) -> Progress {
         let said = self.seen.others.get(&id).filter(|(_, until_ms)| self.now_ms < *until_ms);
         said.map(|(progress, _)| *progress).unwrap_or_default()
@@ -85,13 +98,24 @@ impl Keeper {
         self.followed().is_some_and(|id| self.progress_of(id) == Progress::AwaitsDisk)
     }
 
-    /// On the primary: whether it waits for its disk, and no server could replace it because the
-    /// standbys wait for theirs, or because the failover is paused.
-    pub(super) fn shares_stall(&self) -> bool {
-        let waiting = self.voters_with(Progress::AwaitsDisk);
-        self.leads()
-            && self.progress() == Progress::AwaitsDisk
-            && self.cluster.iter().any(|it| it.paused || waiting >= it.rule.standbys)
+    pub(super) fn is_stalled(&self) -> bool {
+        self.leads() && self.progress() == Progress::AwaitsDisk
+    }
+
+    /// Whether this primary waits for its disk, and no server could replace it: too many standbys
+    /// are down or wait for their own disks, or the failover is paused.
+    pub(super) fn must_sit_out_stall(&self) -> bool {
+        let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_stalled()) else {
+            return false;
+        };
+        let is_able = |id: &&ServerId| match self.seen.others.get(id) {
+            Some((said, until_ms)) if self.now_ms < *until_ms => {
+                *said != Progress::AwaitsDisk || self.seen.recovered.contains(id)
+            }
+            _ => self.seen.running.get(id) > Some(&self.now_ms) || cluster.left(**id).is_some(),
+        };
+        let (voters, needed) = (&cluster.rule.voters, cluster.rule.standbys);
+        cluster.paused || voters.iter().filter(is_able).count() + needed < voters.len()
     }
 
     /// On the primary: whether commits would wait for the standbys under any other primary, too.

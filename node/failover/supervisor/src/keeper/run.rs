@@ -137,7 +137,7 @@ impl Keeper {
             Gate::Closed if self.is_awaited() && self.fate.is_none() => Duty::Promote,
             Gate::Closed => Duty::Wait,
         };
-        self.health.pass(if self.shares_stall() { 0 } else { ms }, duty);
+        self.health.pass(if self.must_sit_out_stall() { 0 } else { ms }, duty);
         if self.pass_gap(ms) {
             self.pool.prolong();
         }

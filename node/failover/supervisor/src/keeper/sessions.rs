@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::ServerId;
 
+use super::progress::SEEN_MS;
 use super::{Keeper, short};
 use crate::health::STEP_MS_MAX;
 use crate::phase::Phase;
@@ -31,9 +32,10 @@ impl Keeper {
         self.sessions.must_end && self.lacks_lease()
     }
 
-    /// The servers that the driver asks for their timelines, once a second.
+    /// The servers that the driver asks for their timelines, once a second. A primary that waits
+    /// for its disk learns from the answers whether enough voters run for a failover.
     pub fn voters_to_ask(&self) -> Vec<ServerId> {
-        let cluster = self.cluster.iter().filter(|_| self.lacks_lease());
+        let cluster = self.cluster.iter().filter(|_| self.lacks_lease() || self.is_stalled());
         let voters = cluster.flat_map(|it| &it.rule.voters).copied();
         voters.filter(|id| Some(*id) != self.id).collect()
     }
@@ -43,6 +45,7 @@ impl Keeper {
     }
 
     pub(super) fn on_timeline(&mut self, server: ServerId, timeline: u32) {
+        self.seen.running.insert(server, self.now_ms + SEEN_MS);
         if self.cluster.as_ref().is_some_and(|it| it.timeline == timeline) {
             self.sessions.seen_ms.insert(server, self.sessions.closed_ms);
         }

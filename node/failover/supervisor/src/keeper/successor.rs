@@ -45,6 +45,15 @@ impl Keeper {
         self.planned_successor().is_some()
     }
 
+    /// Whether this standby must end a pause of its replay, because the primary waits for that
+    /// replay. The change of the primary would end the pause anyway.
+    pub fn must_resume_replay(&self) -> bool {
+        let is_voter = self.id.is_some_and(|id| self.is_voter(id));
+        let Some(primary) = self.followed().filter(|_| is_voter) else { return false };
+        self.cluster.iter().any(|it| it.successor.is_some())
+            || (self.plan.job.iter().any(|job| job.server == primary) && !self.plan.is_trying())
+    }
+
     /// After a restore or an upgrade, the standbys get another database, so nobody waits for them.
     fn planned_successor(&self) -> Option<ServerId> {
         let restarts =
@@ -105,8 +114,16 @@ impl Keeper {
         let is_in_vain = now_ms > wait.closer_ms + NO_CLOSER_MS;
         if stays && is_in_vain {
             return self.refuse_restart();
+        } else if is_in_vain && !is_silent && self.ending.is_some() {
+            // A stop cannot be refused, and a failover could choose a server without the slots.
+            self.warn("handing over although the replay of the standbys does not catch up");
+            return self.end_wait();
         } else if is_silent || is_in_vain {
-            self.withdraw(&mut wait, if is_silent { "is silent" } else { "does not catch up" });
+            let why = match is_silent {
+                true => "the successor is silent",
+                false => "the replay of the standbys does not catch up",
+            };
+            self.withdraw(&mut wait, why);
         } else if is_near && waited_ms > failover_ms && !self.run.successor.has_prepared_twice {
             // The shutdown would have to write all that has changed during the wait.
             self.run.successor.has_prepared_twice = true;
@@ -119,7 +136,7 @@ impl Keeper {
 
     fn withdraw(&mut self, wait: &mut Wait, why: &str) {
         if wait.withdrawn_ms.is_none() {
-            self.warn(format!("no switchover, because the successor {why}"));
+            self.warn(format!("no switchover, because {why}"));
         }
         if wait.withdrawn_ms.is_none_or(|at_ms| at_ms + u64::from(RESEND_MS) <= self.now_ms) {
             wait.withdrawn_ms = Some(self.now_ms);
