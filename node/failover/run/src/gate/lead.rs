@@ -178,7 +178,8 @@ async fn send_pulses(server: &Gateway, mut link: Link, to: ServerId, epoch: u64)
     // The WAL that was read before the promotion ends where the new timeline begins.
     let history = server.keeper().wal().0.clone();
     link.send(&FromPrimary::History(history)).await?;
-    let (began, mut due, mut served_at) = (Instant::now(), Instant::now(), None);
+    let (mut due, mut served_at) = (Instant::now(), None);
+    let mut urgent_until = Some(due + PULSE_EVERY * 5);
     loop {
         tokio::select! {
             biased;
@@ -187,6 +188,7 @@ async fn send_pulses(server: &Gateway, mut link: Link, to: ServerId, epoch: u64)
             }
             () = link.readable() => {
                 note_answer(server, to, epoch, &link.receive().await?);
+                urgent_until = None;
                 continue;
             }
             () = server.when(|keeper| keeper.serves_at() != served_at) => {}
@@ -194,7 +196,7 @@ async fn send_pulses(server: &Gateway, mut link: Link, to: ServerId, epoch: u64)
         }
         served_at = server.keeper().serves_at();
         // The writers wait for the first answer, which the standby gives only when it follows.
-        let is_urgent = served_at.is_none() && began.elapsed() < PULSE_EVERY * 5;
+        let is_urgent = served_at.is_none() && Some(Instant::now()) < urgent_until;
         due = rhythm::next(if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY });
         if let Some(pulse) = pulse(server, to) {
             link.send(&pulse).await?;

@@ -55,7 +55,9 @@ impl Peer {
 #[derive(Default)]
 pub(crate) struct Peers {
     open: RefCell<Vec<Weak<Peer>>>,
-    /// The members at the last check, unless a peer or a certificate is newer.
+    /// Those that no check has seen yet.
+    new: RefCell<Vec<Weak<Peer>>>,
+    /// The members at the last check, unless a certificate is newer.
     checked: RefCell<Option<BTreeMap<ServerId, Member>>>,
 }
 
@@ -63,8 +65,7 @@ impl Peers {
     /// The peer is checked until the result is dropped.
     pub(super) fn add(&self, peer: Peer) -> Rc<Peer> {
         let peer = Rc::new(peer);
-        self.open.borrow_mut().push(Rc::downgrade(&peer));
-        self.doubt();
+        self.new.borrow_mut().push(Rc::downgrade(&peer));
         peer
     }
 
@@ -76,15 +77,18 @@ impl Peers {
     /// Ends the connections that would be refused now.
     pub(crate) fn check(&self, members: &BTreeMap<ServerId, Member>, tls: Option<&Tls>) {
         // The verification of the signatures would be a tenth of the work of an idle gate.
-        if self.checked.replace(Some(members.clone())).as_ref() == Some(members) {
-            return;
+        let (mut open, mut due) = (self.open.borrow_mut(), self.new.take());
+        if self.checked.replace(Some(members.clone())).as_ref() != Some(members) {
+            due.append(&mut open);
         }
-        self.open.borrow_mut().retain(|peer| {
+        due.retain(|peer| {
             let Some(peer) = peer.upgrade() else { return false };
             let Some(why) = peer.refusal(members.get(&peer.id), tls) else { return true };
             tracing::info!("ending a connection of the gate: {why}");
             let _ended_already = peer.socket.shutdown(Shutdown::Both);
             false
         });
+        open.retain(|peer| peer.strong_count() > 0);
+        open.append(&mut due);
     }
 }

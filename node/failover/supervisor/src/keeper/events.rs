@@ -62,7 +62,7 @@ impl Event {
         matches!(
             self,
             Event::Protocol(_)
-                | Event::Learned(News::Blank(..) | News::Progress(..))
+                | Event::Learned(News::Blank(..) | News::Progress(..) | News::Applied(..))
                 | Event::Seen(_, Answered(_) | Flushed(_) | Replayed(_))
         )
     }

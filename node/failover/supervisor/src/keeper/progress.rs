@@ -82,15 +82,23 @@ impl Keeper {
         self.seen.others.insert(id, (progress, self.now_ms + SEEN_MS));
     }
 
-    fn progress_of(&self, id: ServerId) -> Progress {
+    /// What a server has said in a recent pulse or answer.
+    pub(super) fn said_by(&self, id: ServerId) -> Option<Progress> {
         let said = self.seen.others.get(&id).filter(|(_, until_ms)| self.now_ms < *until_ms);
-        said.map(|(progress, _)| *progress).unwrap_or_default()
+        said.map(|(progress, _)| *progress)
     }
 
-    /// How many of the other voters say this.
+    fn progress_of(&self, id: ServerId) -> Progress {
+        self.said_by(id).unwrap_or_default()
+    }
+
+    pub(super) fn other_voters(&self) -> impl Iterator<Item = ServerId> {
+        let voters = self.cluster.iter().flat_map(|it| &it.rule.voters).copied();
+        voters.filter(|id| Some(*id) != self.id)
+    }
+
     fn voters_with(&self, progress: Progress) -> usize {
-        let voters = self.cluster.iter().flat_map(|it| &it.rule.voters);
-        voters.filter(|id| Some(**id) != self.id && self.progress_of(**id) == progress).count()
+        self.other_voters().filter(|id| self.progress_of(*id) == progress).count()
     }
 
     /// On a standby: whether the primary may be unable to read its WAL for the moment.
@@ -108,14 +116,12 @@ impl Keeper {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_stalled()) else {
             return false;
         };
-        let is_able = |id: &&ServerId| match self.seen.others.get(id) {
-            Some((said, until_ms)) if self.now_ms < *until_ms => {
-                *said != Progress::AwaitsDisk || self.seen.recovered.contains(id)
-            }
-            _ => self.seen.running.get(id) > Some(&self.now_ms) || cluster.left(**id).is_some(),
+        let is_able = |id: &ServerId| match self.said_by(*id) {
+            Some(said) => said != Progress::AwaitsDisk || self.seen.recovered.contains(id),
+            None => self.seen.running.get(id) > Some(&self.now_ms) || cluster.left(*id).is_some(),
         };
-        let (voters, needed) = (&cluster.rule.voters, cluster.rule.standbys);
-        cluster.paused || voters.iter().filter(is_able).count() + needed < voters.len()
+        let able = self.other_voters().filter(is_able).count();
+        cluster.paused || able + cluster.rule.standbys < cluster.rule.voters.len()
     }
 
     /// On the primary: whether commits would wait for the standbys under any other primary, too.

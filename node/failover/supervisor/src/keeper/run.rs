@@ -177,7 +177,10 @@ impl Keeper {
                 self.last_pulse = Some((pulse.wal.end(), self.now_ms));
                 self.source = (pulse.epoch, pulse.wal.clone());
             }
-            Input::Answered { from, .. } => self.turn.on_answer(*from, self.now_ms),
+            Input::Answered { from, .. } => {
+                self.turn.on_answer(*from, self.now_ms);
+                self.on_follower(*from);
+            }
             Input::Flushed(from, position) if self.is_voter(*from) => {
                 self.turn.on_flushed(*from, *position);
             }

@@ -35,9 +35,8 @@ impl Keeper {
     /// The servers that the driver asks for their timelines, once a second. A primary that waits
     /// for its disk learns from the answers whether enough voters run for a failover.
     pub fn voters_to_ask(&self) -> Vec<ServerId> {
-        let cluster = self.cluster.iter().filter(|_| self.lacks_lease() || self.is_stalled());
-        let voters = cluster.flat_map(|it| &it.rule.voters).copied();
-        voters.filter(|id| Some(*id) != self.id).collect()
+        let asks = self.lacks_lease() || self.is_stalled();
+        self.other_voters().filter(|id| asks && self.said_by(*id).is_none()).collect()
     }
 
     fn lacks_lease(&self) -> bool {
@@ -51,6 +50,11 @@ impl Keeper {
         }
     }
 
+    /// A standby that answers a pulse follows this primary, so it need not be asked.
+    pub(super) fn on_follower(&mut self, server: ServerId) {
+        self.sessions.seen_ms.insert(server, self.sessions.closed_ms);
+    }
+
     /// Called before each tick.
     pub(super) fn judge_sessions(&mut self) {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.lacks_lease()) else {
@@ -62,8 +66,7 @@ impl Keeper {
         let limit_ms = DOUBT_MS + u64::from(cluster.failover_after_ms / 5);
         let Sessions { closed_ms, seen_ms, .. } = &self.sessions;
         let is_recent = |id: &ServerId| seen_ms.get(id).unwrap_or(&0) + limit_ms > *closed_ms;
-        let must_end =
-            self.voters_to_ask().into_iter().filter(is_recent).count() < cluster.rule.standbys;
+        let must_end = self.other_voters().filter(is_recent).count() < cluster.rule.standbys;
         if !std::mem::replace(&mut self.sessions.must_end, must_end) && must_end {
             self.warn("idle sessions end, because this primary may have been replaced");
         }
