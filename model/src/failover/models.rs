@@ -145,7 +145,7 @@ fn of_eras() -> Vec<ListedModel> {
         "upgrade-walks", "a major upgrade with all faults but lost disks; also progress",
             Bounds::walks(3, 200, 8_000, 1), upgrade_walks, [NewEra, Undone];
         "upgrade-two", "the same with two voters",
-            Bounds::walks(2, 200, 8_000, 1), upgrade_walks, [NewEra, Undone];
+            Bounds::walks(2, 200, 8_000, 2), upgrade_walks, [NewEra, Undone];
         "set-back", "a commit, a silence, and a restore of the cluster",
             Bounds::to_depth(3, 8), set_back, [];
         "set-back-walks", "a restore and its undoing, with many faults; also progress",
@@ -174,7 +174,7 @@ fn of_sites() -> Vec<ListedModel> {
         "far-walks", "two far copies, and all faults but lost disks; also a lasting cut",
             walks(5, 1_000), far_walks, [Takeover];
         "move", "planned moves between two sites with these faults; also a lasting cut",
-            Bounds::walks(6, 300, 2_000, 13), moving_calmly, [MovedBack, Stranded];
+            Bounds::walks(6, 300, 2_000, 3), moving_calmly, [MovedBack, Stranded];
         "move-faults", "the same with more faults",
             walks(6, 1_500), moving, [];
         "move-two", "the same with two servers at each site",
