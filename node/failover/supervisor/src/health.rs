@@ -95,6 +95,12 @@ impl Health {
         self.behind_ms = 0;
     }
 
+    /// Whether the postmaster is silent, but the commits of existing sessions are still released.
+    pub(crate) fn lacks_only_postmaster(&self) -> bool {
+        let [_, postmaster, counter, ..] = self.silent_ms;
+        postmaster > PART_MS / 4 && counter < PROBE_MS
+    }
+
     /// The part that has failed.
     pub fn failure(&self, failover_after_ms: u32) -> Option<Probe> {
         let [disk, postmaster, counter, tables, fork] = self.silent_ms;

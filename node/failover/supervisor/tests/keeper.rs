@@ -250,25 +250,46 @@ fn idle_sessions_end_only_on_a_primary_that_may_have_been_replaced() {
 
 #[test]
 fn a_stalled_primary_falls_silent_only_for_a_standby_that_can_write() {
-    use Progress::{AwaitsDisk, Idle};
-    // What the standby says during most of the time, and once in six seconds.
+    let (disk, postmaster) = (Fact::AwaitsDisk(Probe::Disk), Fact::Answered(Probe::Counter));
+    // What the primary sees, and the time between two writes of the standby, if that runs.
     let cases = [
-        (None, false),
-        (Some([AwaitsDisk, AwaitsDisk]), false),
-        (Some([AwaitsDisk, Idle]), true),
-        (Some([Idle, Idle]), true),
+        (&disk, None, false),
+        (&disk, Some(99_000), false),
+        (&disk, Some(9_000), false),
+        (&disk, Some(6_000), true),
+        (&disk, Some(100), true),
+        (&postmaster, None, false),
+        (&postmaster, Some(100), true),
     ];
-    for (says, falls_silent) in cases {
+    for case @ (fact, write_ms, falls_silent) in cases {
         let keeper = &mut start(Notes::default(), true);
         for ms in (100..17_000).step_by(100) {
-            _ = keeper.step(ms, Event::Seen(STARTED.get(), Fact::AwaitsDisk(Probe::Disk)));
-            if let Some(progress) = says.map(|it| it[usize::from(ms % 6_000 == 0)]) {
+            _ = keeper.step(ms, Event::Seen(STARTED.get(), fact.clone()));
+            if let Some(every) = write_ms {
+                let progress = if ms % every == 0 { Progress::Idle } else { Progress::AwaitsDisk };
                 _ = keeper.step(ms, Event::Learned(News::Progress(0, progress)));
             }
             _ = keeper.step(ms, Event::Tick);
         }
         let supervisor = keeper.supervisor().expect("it keeps running");
-        assert_eq!(supervisor.pulse().is_none(), falls_silent, "{says:?}");
-        assert_eq!(supervisor.may_send(0, START.lsn), !falls_silent, "{says:?}");
+        assert_eq!(supervisor.pulse().is_none(), falls_silent, "{case:?}");
+        assert_eq!(supervisor.may_send(0, START.lsn), !falls_silent, "{case:?}");
+        assert!(keeper.sickness().is_some() && !keeper.status(Server::default()).fit, "{case:?}");
+    }
+}
+
+#[test]
+fn a_standby_with_two_slow_disks_shows_each_finished_write() {
+    let keeper = &mut start(Notes::default(), false);
+    for (ms, fact, expected) in [
+        (0, Fact::AwaitsDisk(Probe::Tables), Progress::AwaitsDisk),
+        (100, Fact::Answered(Probe::Disk), Progress::AwaitsDisk),
+        (200, Fact::AwaitsDisk(Probe::Disk), Progress::AwaitsDisk),
+        (300, Fact::Answered(Probe::Disk), Progress::Advancing),
+        (500, Fact::AwaitsDisk(Probe::Tables), Progress::Advancing),
+        (1_000, Fact::AwaitsDisk(Probe::Tables), Progress::AwaitsDisk),
+    ] {
+        _ = keeper.step(ms, Event::Seen(STARTED.get(), fact));
+        assert_eq!(keeper.progress(), expected, "at {ms}");
     }
 }

@@ -9,7 +9,7 @@ use pgraft_failover::ServerId;
 use serde::{Deserialize, Serialize};
 
 use super::Keeper;
-use crate::health::Probe;
+use crate::health::{Duty, PROBE_MS, Probe};
 use crate::supervisor::Supervisor;
 
 /// How long a standby or a shutdown may be stuck before the next remedy.
@@ -21,7 +21,7 @@ pub(super) const SEEN_MS: u64 = 1_500;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Progress {
-    /// It receives or replays WAL, or its shutdown writes.
+    /// It receives or replays WAL, has finished a slow write, or its shutdown writes.
     Advancing,
     /// A write to one of its disks has not returned.
     AwaitsDisk,
@@ -39,11 +39,14 @@ pub(super) struct Observations {
     pub(super) advancing: u64,
     pub(super) held_up: u64,
     pub(super) awaits_disk: [u64; Probe::ALL.len()],
+    has_written: u64,
     pub(super) backlog: u64,
     pub(super) cut_off: u64,
     others: BTreeMap<ServerId, (Progress, u64)>,
     /// The standbys whose wait for their disk has ended during the present stall of this primary.
     recovered: BTreeSet<ServerId>,
+    /// How long that stall has lasted.
+    stalled_ms: u32,
     /// The voters that have answered a question. One that is being rewound answers no pulse.
     pub(super) running: BTreeMap<ServerId, u64>,
 }
@@ -52,7 +55,9 @@ impl Keeper {
     /// What this server tells the others.
     pub fn progress(&self) -> Progress {
         let holds = |until_ms: u64| self.now_ms < until_ms;
-        if self.seen.awaits_disk.into_iter().any(holds) {
+        if holds(self.seen.has_written) {
+            Progress::Advancing
+        } else if self.seen.awaits_disk.into_iter().any(holds) {
             Progress::AwaitsDisk
         } else if holds(self.seen.advancing) {
             Progress::Advancing
@@ -60,6 +65,14 @@ impl Keeper {
             Progress::HeldUp
         } else {
             Progress::Idle
+        }
+    }
+
+    /// With two slow disks, a standby always waits for one. Some answers must show that it gets on.
+    pub(super) fn on_probe_done(&mut self, probe: Probe) {
+        let has_waited = std::mem::take(&mut self.seen.awaits_disk[probe as usize]) > self.now_ms;
+        if has_waited && !self.leads() {
+            self.seen.has_written = self.now_ms + u64::from(PROBE_MS);
         }
     }
 
@@ -106,22 +119,38 @@ impl Keeper {
         self.followed().is_some_and(|id| self.progress_of(id) == Progress::AwaitsDisk)
     }
 
+    /// Whether this primary waits for its disk or its postmaster. Its sessions can still work.
     pub(super) fn is_stalled(&self) -> bool {
-        self.leads() && self.progress() == Progress::AwaitsDisk
+        self.leads()
+            && (self.progress() == Progress::AwaitsDisk || self.health.lacks_only_postmaster())
     }
 
-    /// Whether this primary waits for its disk, and no server could replace it: too many standbys
-    /// are down or wait for their own disks, or the failover is paused.
-    pub(super) fn must_sit_out_stall(&self) -> bool {
-        let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_stalled()) else {
-            return false;
-        };
+    /// Whether an operator should hear of that stall.
+    pub(super) fn has_stalled_for_long(&self) -> bool {
+        self.seen.stalled_ms > STUCK_MS
+    }
+
+    /// The time of a stall counts only while other servers could replace the primary. Standbys with
+    /// slow disks can, but the primary gives up only at a moment at which they do not wait.
+    pub(super) fn pass_health(&mut self, ms: u32, duty: Duty) {
+        let (mut later, is_stalled) = (self.health.clone(), self.is_stalled());
+        later.pass(ms, duty);
+        let gives_up = later.failure(self.failover_after_ms()).is_some();
+        if !is_stalled || self.has_replacement(|id| !gives_up && self.seen.recovered.contains(id)) {
+            self.health = later;
+        }
+        self.seen.stalled_ms = if is_stalled { self.seen.stalled_ms.saturating_add(ms) } else { 0 };
+    }
+
+    /// Whether enough voters for a failover run, and do not wait for their disks unless they may.
+    fn has_replacement(&self, may_wait: impl Fn(&ServerId) -> bool) -> bool {
+        let Some(cluster) = self.cluster.as_ref().filter(|it| !it.paused) else { return false };
         let is_able = |id: &ServerId| match self.said_by(*id) {
-            Some(said) => said != Progress::AwaitsDisk || self.seen.recovered.contains(id),
+            Some(said) => said != Progress::AwaitsDisk || may_wait(id),
             None => self.seen.running.get(id) > Some(&self.now_ms) || cluster.left(*id).is_some(),
         };
         let able = self.other_voters().filter(is_able).count();
-        cluster.paused || able + cluster.rule.standbys < cluster.rule.voters.len()
+        able + cluster.rule.standbys >= cluster.rule.voters.len()
     }
 
     /// On the primary: whether commits would wait for the standbys under any other primary, too.

@@ -137,7 +137,7 @@ impl Keeper {
             Gate::Closed if self.is_awaited() && self.fate.is_none() => Duty::Promote,
             Gate::Closed => Duty::Wait,
         };
-        self.health.pass(if self.must_sit_out_stall() { 0 } else { ms }, duty);
+        self.pass_health(ms, duty);
         if self.pass_gap(ms) {
             self.pool.prolong();
         }
@@ -197,7 +197,7 @@ impl Keeper {
             Fact::HeldUp => self.seen.held_up = until_ms,
             Fact::Backlog(exists) => self.seen.backlog = if exists { until_ms } else { 0 },
             Fact::Answered(probe) => {
-                self.seen.awaits_disk[probe as usize] = 0;
+                self.on_probe_done(probe);
                 self.health.answered(probe);
                 self.run.is_counting |= probe == Probe::Counter && self.leads();
             }

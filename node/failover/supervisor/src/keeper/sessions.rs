@@ -32,8 +32,8 @@ impl Keeper {
         self.sessions.must_end && self.lacks_lease()
     }
 
-    /// The servers that the driver asks for their timelines, once a second. A primary that waits
-    /// for its disk learns from the answers whether enough voters run for a failover.
+    /// The servers that the driver asks for their timelines, once a second. A stalled primary
+    /// learns from the answers whether enough voters run for a failover.
     pub fn voters_to_ask(&self) -> Vec<ServerId> {
         let asks = self.lacks_lease() || self.is_stalled();
         self.other_voters().filter(|id| asks && self.said_by(*id).is_none()).collect()

@@ -75,7 +75,7 @@ impl Keeper {
             blank: self.is_blank(),
             catches_up: self.awaits_reinit()
                 || (role == Role::Standby && self.delay_ms().is_none() && self.lacks_wal()),
-            fit: is_able && !self.has_drifted(),
+            fit: is_able && !self.has_drifted() && !self.has_stalled_for_long(),
             drifted: is_able && self.has_drifted(),
             complete,
             consistent: seen.running

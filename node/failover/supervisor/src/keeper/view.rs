@@ -287,13 +287,15 @@ impl Keeper {
 
     /// The part of this server that does not answer.
     pub fn sickness(&self) -> Option<&'static str> {
-        self.health.failure(self.failover_after_ms()).map(|probe| match probe {
+        let failed = self.health.failure(self.failover_after_ms()).map(|probe| match probe {
             Probe::Disk => "the disk of the WAL does not answer",
             Probe::Tables => "a disk of the tables takes no writes",
             Probe::Fork => "PostgreSQL cannot start a process",
             Probe::Postmaster => "PostgreSQL does not answer",
             Probe::Counter => "the WAL sender that releases the commits does not answer",
-        })
+        });
+        let stall = "its disk or its postmaster does not answer, and no server can replace it";
+        failed.or(self.has_stalled_for_long().then_some(stall))
     }
 
     /// The failures that are not overcome, each with its step and its message.
