@@ -339,6 +339,7 @@ mod tests {
             "found-restored",
             "kills",
             "cut-off",
+            "idle-sessions",
             "abandon",
             "canary",
         ];
