@@ -13,14 +13,19 @@ use pgrx::prelude::*;
 use crate::failover;
 use crate::sql_error::SqlError;
 
-const ENDING: &str = "terminating background worker because pgraft stops this server";
-
 /// The worker's own handler for SIGTERM.
 static HANDLER: OnceLock<extern "C" fn(c_int)> = OnceLock::new();
 
 unsafe extern "C" {
     // Declared again, because the function in `pg_sys` cannot run in a signal handler.
     fn die(signal: c_int);
+}
+
+fn ending() -> SqlError {
+    SqlError::new(
+        PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN,
+        "terminating background worker because pgraft stops this server",
+    )
 }
 
 /// The workers of a subscription end like sessions, and `feedback` keeps them silent.
@@ -37,9 +42,7 @@ pub(super) fn before_commit() {
     // In this order, because the signal can arrive between the two.
     wrap_handler();
     if failover::is_stopping() {
-        SqlError::new(PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN, ENDING)
-            .detail("Its transaction is rolled back.")
-            .log(PgLogLevel::FATAL);
+        ending().detail("Its transaction is rolled back.").log(PgLogLevel::FATAL);
     }
 }
 
@@ -81,9 +84,7 @@ pub(super) fn after_unconfirmed_commit() {
 /// begins with the portals, and a second exit from there goes on with the next step of the first.
 #[pg_guard]
 unsafe extern "C-unwind" fn end_worker(_argument: *mut c_void) {
-    SqlError::new(PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN, ENDING)
-        .detail("Its last commit is not confirmed, and can be lost.")
-        .log(PgLogLevel::LOG);
+    ending().detail("Its last commit is not confirmed, and can be lost.").log(PgLogLevel::LOG);
     // SAFETY: the transaction holds nothing any more, so only the session's locks are left.
     unsafe {
         for method in [pg_sys::DEFAULT_LOCKMETHOD, pg_sys::USER_LOCKMETHOD] {
