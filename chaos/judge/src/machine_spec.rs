@@ -186,8 +186,8 @@ impl Specification for MachineSpec {
 
     fn agrees(&self, call: &MachineRequest, expected: &Reply, observed: &Reply) -> bool {
         match &self.view {
-            Some(view) => view(call, expected) == view(call, observed),
-            None => expected == observed,
+            Some(view) => call.agrees(&view(call, expected), &view(call, observed)),
+            None => call.agrees(expected, observed),
         }
     }
 }

@@ -66,6 +66,8 @@ pub(crate) enum DriverRequest {
     Propose { command: Bytes, reply: oneshot::Sender<Result<(Index, Outcome), Refusal>> },
     /// Get the index that must be applied before a linearizable read.
     ReadIndex { reply: oneshot::Sender<Result<Index, Refusal>> },
+    /// Get the time that this node would give to a new entry, in Unix milliseconds.
+    LogTime { reply: oneshot::Sender<u64> },
     /// Transfer leadership; `None` lets the replica select the next leader.
     Transfer { to: Option<NodeId>, reply: oneshot::Sender<Result<(), Refusal>> },
     /// Send this node's state to a member that has lost its own.

@@ -163,6 +163,10 @@ impl Querier {
     /// Asks a machine whether it would accept a command, before the command enters the log. `Ok` is
     /// no guarantee: the state can change before the command is applied.
     ///
+    /// The machine gets the time of the last entry. If it refuses, and `now_ms` is given, it is
+    /// asked again with that time, on the same snapshot. So a replay of the log can confirm each
+    /// refusal, although the log does not contain `now_ms`.
+    ///
     /// # Errors
     /// Same as [`Querier::query`].
     pub fn check(
@@ -170,14 +174,28 @@ impl Querier {
         machine: &str,
         principal: &str,
         payload: &[u8],
+        now_ms: Option<u64>,
     ) -> Result<QueryResult, Fault> {
-        let caller = Caller { principal, session: 0, seq: 0 };
-        self.ask(machine, |module, call, context, kept| {
-            *kept = None;
-            let command = GuestCommand { caller, payload };
-            let (call, returned) = guest::check(module, call, QUERY_FUEL, context, command);
-            (call, returned.map(|accepted| verdict::outcome(accepted.map(|()| Vec::new()))))
-        })
+        let kept_open = std::mem::replace(&mut self.keeps_open, true);
+        let mut check_at = |time_ms: u64| {
+            self.ask(machine, |module, call, context, kept| {
+                *kept = None;
+                let context = Context { time_ms: time_ms.max(context.time_ms), ..context };
+                let caller = Caller { principal, session: 0, seq: 0 };
+                let command = GuestCommand { caller, payload };
+                let (call, returned) = guest::check(module, call, QUERY_FUEL, context, command);
+                (call, returned.map(|accepted| verdict::outcome(accepted.map(|()| Vec::new()))))
+            })
+        };
+        let answer = check_at(0)?;
+        let is_refused =
+            answer.outcome.as_ref().is_err_and(|why| crate::is_caused_by_module(why.code));
+        let answer = now_ms.filter(|_| is_refused).map_or(Ok(answer), check_at)?;
+        self.keeps_open = kept_open;
+        if !kept_open {
+            self.close_snapshot()?;
+        }
+        Ok(answer)
     }
 
     /// Runs a command like a query, without the log. This is for commands that change nothing.

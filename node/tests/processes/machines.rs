@@ -167,26 +167,58 @@ fn an_unusable_module_is_refused_with_a_reason_and_the_cluster_continues() {
     cluster.nodes[1].put("kv", "goes on").unwrap();
 }
 
-#[test]
-fn a_command_is_not_refused_because_its_node_is_behind() {
-    // A machine whose function `check` refuses the command `?k` until `+k` was applied.
-    let body = "(call $put (i32.add (local.get $in) (i32.const 1)) (i32.const 1)
-        (local.get $in) (i32.const 1))";
+/// A machine whose function `check` refuses a command if `condition` is true.
+fn with_check(body: &str, condition: &str) -> Vec<u8> {
     let text = Parts { body, ..Parts::default() }.text();
-    let accepts = "(param i64 i64 i64 i64 i32 i32 i64 i64 i32 i32) (result i32) (call $fine))";
-    let refuses = "(param i64 i64 i64 i64 i32 i32 i64 i64 i32 i32) (result i32)
-        (call $get (i32.add (local.get 8) (i32.const 1)) (i32.const 1) (i32.const 512))
-        (if (i32.and (i32.eq (i32.load8_u (local.get 8)) (i32.const 0x3f))
-            (i32.eqz (i32.load8_u (i32.const 512))))
-          (then
+    let head = "(param i64 i64 i64 i64 i32 i32 i64 i64 i32 i32) (result i32)";
+    let accepts = format!("{head} (call $fine))");
+    let refuses = format!(
+        "{head} {condition}
+        (if (then
             (i32.store8 (i32.const 1088) (i32.const 1))
             (i32.store (i32.const 1092) (i32.const 100))
             (i32.store (i32.const 1096) (i32.const 1024))
             (i32.store (i32.const 1100) (i32.const 7))
             (return (i32.const 1088))))
-        (call $fine))";
-    assert_eq!(text.matches(accepts).count(), 1);
-    let component = component(&text.replace(accepts, refuses), Interface::default());
+        (call $fine))"
+    );
+    assert_eq!(text.matches(&accepts).count(), 1);
+    component(&text.replace(&accepts, &refuses), Interface::default())
+}
+
+#[test]
+fn a_command_is_not_refused_because_the_last_entry_is_old() {
+    // The command is the time before which it is refused.
+    let component = with_check("", "(i64.lt_u (local.get 2) (i64.load (local.get 8)))");
+    let cluster = Cluster::start(3);
+    install(&cluster.nodes[cluster.leader()].socket(), "mine", &component, false).unwrap();
+    let now_ms = || std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    for node in &cluster.nodes {
+        let mut client = Client::connect(&node.socket(), REQUEST_TIMEOUT).unwrap();
+        let mut not_before = |time_ms: u64| {
+            let (machine, payload) = ("mine".to_owned(), time_ms.to_le_bytes().to_vec());
+            match client.ask(Op::Command { machine, payload }).unwrap() {
+                Answer::Outcome { index, outcome } => (index, outcome.is_ok()),
+                other => panic!("{other:?}"),
+            }
+        };
+        let soon_ms = now_ms() + 300;
+        wait_until("the command is accepted", || not_before(soon_ms).1);
+        let flood: Vec<(u64, bool)> = (0..100).map(|_| not_before(u64::MAX)).collect();
+        assert!(flood.iter().all(|&(index, accepted)| !accepted && index < flood[0].0 + 20));
+    }
+}
+
+#[test]
+fn a_command_is_not_refused_because_its_node_is_behind() {
+    // The command `?k` is refused until `+k` was applied.
+    let body = "(call $put (i32.add (local.get $in) (i32.const 1)) (i32.const 1)
+        (local.get $in) (i32.const 1))";
+    let is_missing = "
+        (call $get (i32.add (local.get 8) (i32.const 1)) (i32.const 1) (i32.const 512))
+        (i32.and (i32.eq (i32.load8_u (local.get 8)) (i32.const 0x3f))
+            (i32.eqz (i32.load8_u (i32.const 512))))";
+    let component = with_check(body, is_missing);
 
     let cluster = Cluster::start(3);
     let leader = cluster.leader();

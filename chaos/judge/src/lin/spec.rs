@@ -65,6 +65,18 @@ pub struct MachineRequest {
     pub at: Option<Stamp>,
 }
 
+impl MachineRequest {
+    /// Whether the client can have received `observed`, if a replay gives `expected`. A node
+    /// repeats a refused `check` at its current time, which the history lacks. So the reasons of
+    /// the two refusals can differ.
+    pub fn agrees(&self, expected: &Reply, observed: &Reply) -> bool {
+        match (self.purpose, expected, observed) {
+            (Purpose::Check, Reply::Rejected { .. }, Reply::Rejected { .. }) => true,
+            _ => expected == observed,
+        }
+    }
+}
+
 /// The kind of a request to a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Purpose {

@@ -53,7 +53,7 @@ impl Specification for Stateless<'_> {
     }
 
     fn agrees(&self, call: &MachineRequest, _: &Reply, observed: &Reply) -> bool {
-        self.0.answer(call).is_none_or(|answer| answer == *observed)
+        self.0.answer(call).is_none_or(|answer| call.agrees(&answer, observed))
     }
 }
 

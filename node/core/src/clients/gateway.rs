@@ -6,6 +6,7 @@
 //! `requests.rs` receives the requests, `members.rs` changes the members, `changes.rs` changes the
 //! machines, and `quota.rs` refuses writes when the data are too large.
 
+mod admission;
 pub(crate) mod changes;
 mod listings;
 mod log_report;

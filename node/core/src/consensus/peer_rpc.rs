@@ -28,6 +28,8 @@ pub enum PeerRequest {
     KnowsVersion2,
     /// Like `ReadIndex`, and confirms that the sender is in this term. An older node refuses it.
     ReadIndexIn(Term),
+    /// Get the time that a new log entry would have. An older node refuses the request.
+    LogTime,
 }
 
 /// The answer to a [`PeerRequest`].
@@ -52,6 +54,8 @@ pub enum PeerReply {
     Status(String),
     /// The URL for clients of etcd; empty if the node does not serve them.
     ClientUrl(String),
+    /// The time that a new log entry would have, in Unix milliseconds.
+    LogTime(u64),
 }
 
 impl PeerRequest {
@@ -80,6 +84,7 @@ impl PeerRequest {
                 out.u8(8);
                 out.u64(term.0);
             }
+            PeerRequest::LogTime => out.u8(9),
         }
         out.into_body().into()
     }
@@ -102,6 +107,7 @@ impl PeerRequest {
             6 => PeerRequest::ClientUrl,
             7 => PeerRequest::KnowsVersion2,
             8 => PeerRequest::ReadIndexIn(Term(body.u64()?)),
+            9 => PeerRequest::LogTime,
             _ => return Err(FrameError::Malformed("unknown request of a node")),
         };
         body.end()?;
@@ -177,6 +183,10 @@ impl PeerReply {
                 out.u8(9);
                 out.bytes(url.as_bytes());
             }
+            PeerReply::LogTime(time_ms) => {
+                out.u8(10);
+                out.u64(*time_ms);
+            }
         }
         out.into_body().into()
     }
@@ -201,6 +211,7 @@ impl PeerReply {
             7 => PeerReply::Unrunnable(body.string()?),
             8 => PeerReply::Status(body.string()?),
             9 => PeerReply::ClientUrl(body.string()?),
+            10 => PeerReply::LogTime(body.u64()?),
             _ => return Err(FrameError::Malformed("unknown answer of a node")),
         };
         body.end()?;
@@ -224,6 +235,7 @@ mod tests {
             PeerRequest::Status,
             PeerRequest::ClientUrl,
             PeerRequest::KnowsVersion2,
+            PeerRequest::LogTime,
         ];
         for request in requests {
             assert_eq!(PeerRequest::decode(&request.encode()).unwrap(), request);
@@ -240,6 +252,7 @@ mod tests {
             PeerReply::Unrunnable("not WASM".to_owned()),
             PeerReply::Status("{}".to_owned()),
             PeerReply::ClientUrl("http://a:1".to_owned()),
+            PeerReply::LogTime(5),
         ];
         for reply in replies {
             assert_eq!(PeerReply::decode(&reply.encode()).unwrap(), reply);

@@ -271,8 +271,9 @@ impl Readers {
         machine: String,
         principal: String,
         payload: Bytes,
+        now_ms: Option<u64>,
     ) -> Result<QueryResult, Failure> {
-        self.ask(move |querier| querier.check(&machine, &principal, &payload)).await
+        self.ask(move |querier| querier.check(&machine, &principal, &payload, now_ms)).await
     }
 
     /// Lists all machines.

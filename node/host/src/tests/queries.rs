@@ -97,8 +97,8 @@ fn a_check_looks_at_a_command_without_applying_it() {
     let node = Node::new(&modules());
     let mut querier = node.querier();
     let revoke = pgraft_kv::Command::Compact { revision: 1 }.encode();
-    assert_eq!(querier.check("kv", "", &revoke).unwrap().outcome, Ok(Vec::new()));
-    let rejected = querier.check("kv", "", b"\xff").unwrap().outcome.unwrap_err();
+    assert_eq!(querier.check("kv", "", &revoke, None).unwrap().outcome, Ok(Vec::new()));
+    let rejected = querier.check("kv", "", b"\xff", Some(1)).unwrap().outcome.unwrap_err();
     assert!(rejected.code >= 100, "{rejected:?}");
 }
 

@@ -79,7 +79,7 @@ impl Backend for Module {
     }
 
     fn check(&mut self, payload: &[u8]) -> Result<()> {
-        to_sdk_outcome(self.node.querier().check(self.name, "test", payload).unwrap().outcome)
+        to_sdk_outcome(self.node.querier().check(self.name, "test", payload, None).unwrap().outcome)
             .map(|_| ())
     }
 

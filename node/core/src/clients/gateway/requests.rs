@@ -201,41 +201,6 @@ impl Gateway {
         Ok(Answer::Outcome { index: answer.index.0, outcome: answer.outcome })
     }
 
-    /// Calls the machine's `check` function before a command is written to the log. Returns the
-    /// rejection, if there is one. Built-in machines are not checked: they reject the same commands
-    /// when they apply them, and the check would slow down every write.
-    async fn checked(
-        &self,
-        machine: &str,
-        principal: &str,
-        payload: &Bytes,
-        deadline: Instant,
-    ) -> Result<Option<Answer>, Failure> {
-        if pgraft_host::is_built_in(machine) || machine == FAILOVER {
-            return Ok(None);
-        }
-        let check = || {
-            let (machine, principal) = (machine.to_owned(), principal.to_owned());
-            self.readers.check(machine, principal, payload.clone())
-        };
-        // If the host has not run the check, as during a migration, the command is still written to
-        // the log, and the result of applying it is final.
-        let is_refused = |answer: &pgraft_host::QueryResult| {
-            answer
-                .outcome
-                .as_ref()
-                .is_err_and(|rejection| pgraft_host::is_caused_by_module(rejection.code))
-        };
-        if !is_refused(&check().await?) {
-            return Ok(None);
-        }
-        // This node may not have applied all entries yet. Its data, or the module, may be old.
-        self.wait_until_readable(deadline).await?;
-        let answer = check().await?;
-        let is_final = is_refused(&answer);
-        Ok(is_final.then_some(Answer::Outcome { index: answer.index.0, outcome: answer.outcome }))
-    }
-
     /// Opens a snapshot of this node's state. Unless `stale` is set, it contains every write that
     /// was acknowledged before this call.
     pub(crate) async fn snapshot(&self, stale: bool, deadline_ms: u32) -> Result<Chunks, Failure> {
@@ -336,6 +301,7 @@ impl Gateway {
             }
             Ok(PeerRequest::Prepare(sha256)) => self.serve_prepare(&sha256).await,
             Ok(PeerRequest::KnowsVersion2) => PeerReply::Done,
+            Ok(PeerRequest::LogTime) => PeerReply::LogTime(self.own_log_time().await?),
             Ok(PeerRequest::Status) => PeerReply::Status(
                 self.ask(|reply| DriverRequest::Status { reply }).await?.to_json(),
             ),

@@ -110,6 +110,9 @@ impl Driver {
                 let ticket = self.wait(Waiter::Read(reply));
                 self.reads.push(ticket);
             }
+            DriverRequest::LogTime { reply } => {
+                let _gone = reply.send(self.log_now_ms());
+            }
             DriverRequest::Transfer { to, reply } => self.transfer(to, reply),
             DriverRequest::State { to, reply } => {
                 let _gone = reply.send(self.send_state_to(to));
