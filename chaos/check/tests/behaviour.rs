@@ -87,8 +87,14 @@ fn javascript_suite(module: &Candidate) {
     for number in large.iter().chain(&["1e-999", "1234567890123456.78"]) {
         assert_outcome(apply(module, format!("[{number}]")).1, "!would round");
     }
-    let checked = function.check(&state, &ENTRY, Request::new(b"{\"check\":false}"));
-    assert_outcome(checked.unwrap(), "!the result of check");
+    let check = |command: &str| function.check(&state, &ENTRY, Request::new(command.as_bytes()));
+    for returned in [r#"{"put":1}"#, "[0]", r#""next""#, r#"{"error":"a"}"#, r#"{"result":"0"}"#] {
+        assert_outcome(check(returned).unwrap(), "");
+    }
+    for result in ["false", r#""too many""#, r#"{"error":"too many"}"#] {
+        let command = serde_json::json!({ "result": result }).to_string();
+        assert_outcome(check(&command).unwrap(), "!the result of check");
+    }
     let steps = [0, 1, 2, 3, 4, 5].map(|step| function.migrate(&state, &ENTRY, 0, step).unwrap());
     let (more, done) = (Some(Progress::More), Some(Progress::Done));
     assert_eq!(steps.map(|it| it.progress.ok()), [more, done, done, None, None, None]);

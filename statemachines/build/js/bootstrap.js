@@ -62,12 +62,22 @@ function key(name, payload) {
   }
 }
 
+/**
+ * The result of `check` is not used, so it can be the validated command. But a result that its
+ * author may have meant as a refusal must not accept the command.
+ * @param {any} result @param {Data} payload
+ */
+function looksLikeRefusal(result, payload) {
+  if (typeof result === "string") return !JSON.stringify(parse(payload)).includes(JSON.stringify(result));
+  return result === false || Boolean(result?.error && !JSON.stringify(parse(payload)).includes('"error":'));
+}
+
 /** @type {Record<string, (...given: any[]) => unknown>} */
 const functions = {
   init: (ctx, config) => machine.init && call("init", [ctx, config === "" ? undefined : parse(config)]),
   check(ctx, from, payload) {
     const result = machine.check && call("check", [ctx, from, parse(payload)]);
-    if ((result ?? true) !== true) refuse("the result of check", "nothing (call reject to refuse)", result);
+    if (looksLikeRefusal(result, payload)) refuse("the result of check", "nothing (call reject to refuse)", result);
   },
   apply: (ctx, from, payload) => reply("apply", ctx, from, parse(payload)),
   query: (ctx, request) => reply("query", ctx, parse(request)),

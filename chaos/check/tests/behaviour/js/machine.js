@@ -20,7 +20,7 @@ export function apply(_ctx, _from, command) {
 
 export const query = (_ctx, what) => (what === "cases" ? cases.map(([result]) => result) : [...storage.scan()].length);
 
-export const check = (_ctx, _from, command) => command.check;
+export const check = (_ctx, _from, command) => (command.result ? JSON.parse(command.result) : command);
 
 export const effectDone = () => emit("random", Math.random());
 
