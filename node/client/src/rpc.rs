@@ -21,7 +21,7 @@ pub use crate::fields::{FRAME_BYTES_MAX, FrameError, Reader, Writer};
 use crate::report::{Rejoined, Report};
 
 /// Version of the protocol. A node that does not know [`Op::Hello`] has version 1.
-pub const VERSION: u32 = 5;
+pub const VERSION: u32 = 6;
 
 /// A request of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -188,6 +188,14 @@ pub enum Op {
         /// The first key of each range, and the first key after it; empty if there is none.
         ranges: Vec<[Vec<u8>; 2]>,
     },
+    /// Use one snapshot with all connections that have sent this id. The reply is a flag: whether
+    /// one of them has opened it. A node that is starting answers this, too.
+    ShareSnapshot {
+        /// A random number.
+        id: u64,
+        /// The snapshot lasts as long as this connection, even if nobody reads it.
+        keep: bool,
+    },
 }
 
 /// The number of the keys of [`Op::WaitForKeys`] whose change ends the wait.
@@ -232,6 +240,7 @@ impl Op {
             Op::WaitForKeys { .. } => 3,
             Op::FollowChange { .. } | Op::Rows { .. } => 4,
             Op::Tables { .. } | Op::Scan { .. } | Op::LeaseQuery { .. } => 5,
+            Op::ShareSnapshot { .. } => 6,
         }
     }
 
@@ -255,6 +264,7 @@ impl Op {
             | Op::Rows { .. }
             | Op::Tables { .. }
             | Op::Scan { .. }
+            | Op::ShareSnapshot { .. }
             | Op::WaitForKeys { .. } => false,
         }
     }

@@ -34,7 +34,7 @@ use gateway::Gateway;
 use long_answers::{follow_change, send_chunks};
 use main_server::{Claim, MainServer};
 use rpc::{Answer, FRAME_BYTES_MAX, Failure, FailureKind, Op, Request, Response};
-use table_reads::TableReads;
+use table_reads::{SharedSnapshots, TableReads};
 
 /// Space for the fields around a reply, command or event, in bytes.
 const ENVELOPE_BYTES: usize = 1 << 10;
@@ -131,6 +131,7 @@ pub(crate) struct Rules {
     /// Snapshots that are being sent at the same time.
     snapshots: Semaphore,
     listings: Arc<Semaphore>,
+    shared_snapshots: SharedSnapshots,
     main_server: MainServer,
 }
 
@@ -142,6 +143,7 @@ impl Rules {
             request_bytes: Semaphore::new(REQUEST_BYTES_MAX),
             snapshots: Semaphore::new(1),
             listings: Arc::new(Semaphore::new(LISTINGS_MAX)),
+            shared_snapshots: SharedSnapshots::default(),
             main_server: MainServer::new(settings.is_embedded),
         }
     }
@@ -226,6 +228,9 @@ async fn respond(
     let (id, service) = (request.id, service.borrow().clone());
     let saving = (&rules.snapshots, "another snapshot is being saved");
     let mut answer = match (service, &request.op) {
+        (_, &Op::ShareSnapshot { id, keep }) => {
+            connection.tables.share(&rules.shared_snapshots, id, keep)
+        }
         (Service::Running(gateway), &Op::Snapshot { stale }) => {
             let open = gateway.snapshot(stale, request.deadline_ms);
             send_chunks(async { open.await.map_err(Answer::Failed) }, saving, id, stream).await?

@@ -78,6 +78,7 @@ impl Request {
             18 => Op::Tables { machine: body.string()?, stale: body.u8()? != 0 },
             19 => Op::Scan { machine: body.string()?, ranges: read_ranges(&mut body)? },
             20 => Op::LeaseQuery { machine: body.string()?, payload: body.bytes()?.to_vec() },
+            21 => Op::ShareSnapshot { id: body.u64()?, keep: body.u8()? != 0 },
             _ => return Err(FrameError::Malformed("unknown operation")),
         };
         body.end()?;
@@ -110,6 +111,11 @@ fn write_op(out: &mut Writer, op: &Op) {
         Op::Rows { machine, table } => write_rows(out, machine, table.as_deref()),
         Op::Tables { machine, stale } => write_flagged(out, 18, machine.as_bytes(), &[stale]),
         Op::Scan { machine, ranges } => write_scan(out, machine, ranges),
+        Op::ShareSnapshot { id, keep } => {
+            out.u8(21);
+            out.u64(*id);
+            out.u8(u8::from(*keep));
+        }
         Op::Machines { stale } => {
             out.u8(5);
             out.u8(u8::from(*stale));
@@ -316,6 +322,7 @@ mod tests {
             Op::Tables { machine: "stock".to_owned(), stale: true },
             Op::Scan { machine: "stock".to_owned(), ranges: vec![[vec![1], vec![]]] },
             Op::LeaseQuery { machine: "kv".to_owned(), payload: vec![1] },
+            Op::ShareSnapshot { id: 9, keep: true },
         ];
         ops.into_iter()
             .map(|op| Request { id: 7, deadline_ms: 5000, principal: "alice".to_owned(), op })

@@ -1,12 +1,14 @@
 //! Answers [`Op::Tables`] and [`Op::Scan`] from the snapshot of a connection.
 //!
-//! A thread holds the snapshot. It ends with the connection, or when it gets no request for
-//! [`CHUNK_TIMEOUT`]. A connection never gets a second snapshot, so its reads always agree.
+//! A thread holds the snapshot. It ends with the last connection that shares it, or when it gets no
+//! request for [`CHUNK_TIMEOUT`] and no connection keeps it. A connection never gets a second
+//! snapshot, so its reads always agree.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use pgraft_host::{Fault, LoadedModules, Outcome, TableSnapshot, check_listed};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::chain;
@@ -19,12 +21,41 @@ type Read = Box<dyn FnOnce(&TableSnapshot, &LoadedModules) -> Result<Outcome, Fa
 type Jobs = mpsc::Sender<(Read, oneshot::Sender<Result<Outcome, Fault>>)>;
 
 #[derive(Default)]
-pub(super) struct TableReads(Option<Jobs>);
+struct Snapshot {
+    /// Set by the first read.
+    jobs: OnceCell<Jobs>,
+    /// Each connection that keeps the snapshot has a clone.
+    keepers: Arc<()>,
+}
+
+/// The snapshots of [`Op::ShareSnapshot`], by their ids.
+#[derive(Default)]
+pub(super) struct SharedSnapshots(Mutex<BTreeMap<u64, Weak<Snapshot>>>);
+
+#[derive(Default)]
+pub(super) struct TableReads {
+    snapshot: Arc<Snapshot>,
+    _keeper: Option<Arc<()>>,
+}
 
 impl TableReads {
+    /// Answers [`Op::ShareSnapshot`].
+    pub(super) fn share(&mut self, all: &SharedSnapshots, id: u64, keep: bool) -> Answer {
+        if self.snapshot.jobs.initialized() {
+            let failure = Failure::new(FailureKind::BadRequest, "this connection has a snapshot");
+            return Answer::Failed(failure.hint("Share the snapshot before the first read."));
+        }
+        let mut all = all.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, it| it.strong_count() > 0);
+        let snapshot = all.get(&id).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(id, Arc::downgrade(&snapshot));
+        *self = TableReads { _keeper: keep.then(|| Arc::clone(&snapshot.keepers)), snapshot };
+        Answer::Outcome { index: 0, outcome: Ok(vec![self.snapshot.jobs.initialized().into()]) }
+    }
+
     /// The snapshot takes one of the `turns`.
     pub(super) async fn answer(
-        &mut self,
+        &self,
         gateway: &Gateway,
         turns: &Arc<Semaphore>,
         request: Request,
@@ -53,10 +84,9 @@ impl TableReads {
             }
             _ => unreachable!("clients.rs passes only these"),
         };
-        let jobs = match &self.0 {
-            Some(jobs) => jobs,
-            None => self.0.insert(open(gateway, turns, deadline).await?),
-        };
+        let Snapshot { jobs, keepers } = &*self.snapshot;
+        let first = || open(gateway, turns, Arc::downgrade(keepers), deadline);
+        let jobs = jobs.get_or_try_init(first).await?;
         let (reply, outcome) = oneshot::channel();
         // If the thread has ended, this drops `reply`.
         _ = jobs.send((read, reply)).await;
@@ -72,6 +102,7 @@ impl TableReads {
 async fn open(
     gateway: &Gateway,
     turns: &Arc<Semaphore>,
+    keepers: Weak<()>,
     deadline: Instant,
 ) -> Result<Jobs, Failure> {
     let turn = timeout_at(deadline, Arc::clone(turns).acquire_owned()).await.map_err(|_| {
@@ -81,11 +112,46 @@ async fn open(
     gateway.wait_until_readable(deadline).await?;
     let (jobs, mut inbox): (Jobs, _) = mpsc::channel(1);
     let serve = async move |snapshot, modules: Arc<LoadedModules>| {
-        while let Ok(Some((read, reply))) = timeout(CHUNK_TIMEOUT, inbox.recv()).await {
+        while let Some((read, reply)) = next_job(&mut inbox, &keepers).await {
             let _gone = reply.send(read(&snapshot, &modules));
         }
         drop(turn);
     };
     gateway.readers().with_table_snapshot(serve).await?;
     Ok(jobs)
+}
+
+/// `None` if the snapshot ends.
+async fn next_job<T>(inbox: &mut mpsc::Receiver<T>, keepers: &Weak<()>) -> Option<T> {
+    loop {
+        match timeout(CHUNK_TIMEOUT, inbox.recv()).await {
+            Err(_) if keepers.strong_count() > 1 => {}
+            job => return job.ok()?,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unread_snapshot_lasts_while_a_connection_keeps_it() {
+        let all = SharedSnapshots::default();
+        let [mut reader, mut keeper, mut other]: [TableReads; 3] = Default::default();
+        let is_open = |flag| Answer::Outcome { index: 0, outcome: Ok(vec![flag]) };
+        assert_eq!(reader.share(&all, 1, false), is_open(0));
+        let (jobs, mut inbox) = mpsc::channel(1);
+        assert!(reader.snapshot.jobs.set(jobs).is_ok());
+        assert_eq!(keeper.share(&all, 1, true), is_open(1));
+        assert_eq!(other.share(&all, 2, true), is_open(0));
+        assert!(matches!(reader.share(&all, 2, false), Answer::Failed(_)));
+
+        let keepers = Arc::downgrade(&reader.snapshot.keepers);
+        assert!(timeout(CHUNK_TIMEOUT * 100, next_job(&mut inbox, &keepers)).await.is_err());
+        drop(keeper);
+        assert!(timeout(CHUNK_TIMEOUT * 2, next_job(&mut inbox, &keepers)).await.is_ok());
+        drop(reader);
+        assert_eq!(other.share(&all, 1, false), is_open(0));
+    }
 }

@@ -131,6 +131,7 @@ impl Gateway {
             | Op::Rows { .. }
             | Op::Tables { .. }
             | Op::Scan { .. }
+            | Op::ShareSnapshot { .. }
             | Op::Hello { .. } => {
                 unreachable!("clients.rs answers these")
             }
