@@ -1,7 +1,5 @@
 //! The service `Cluster`: the members of the pgraft cluster.
 
-use std::time::Duration;
-
 use pgraft_membership::{Command, Member as PgraftMember, NAME_BYTES_MAX, Query, Reply, Role};
 use tonic::{Code, Request, Response, Status};
 
@@ -19,8 +17,6 @@ use crate::status::failed;
 /// Name of the state machine with the list of members.
 const MEMBERSHIP: &str = "membership";
 const INVALID_URLS: &str = "etcdserver: given member URLs are invalid";
-/// Pause between two checks whether a promotion has ended.
-const PROMOTION_PAUSE: Duration = Duration::from_millis(20);
 
 #[tonic::async_trait]
 impl Cluster for Api {
@@ -50,8 +46,11 @@ impl Cluster for Api {
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         let user = self.allow(&request, &Access::Root).await?;
-        self.change(&user, &Command::Remove { id: request.get_ref().id }).await?;
-        let members = self.members(false).await?;
+        let id = request.get_ref().id;
+        // A node that has removed itself cannot read the list any more.
+        let mut members = self.members(false).await?;
+        self.change(&user, &Command::Remove { id }).await?;
+        members.retain(|member| member.id != id);
         answer(MemberRemoveResponse { header: self.header(0), members })
     }
 
@@ -86,15 +85,6 @@ impl Cluster for Api {
         let user = self.allow(&request, &Access::Root).await?;
         let id = request.get_ref().id;
         self.change(&user, &Command::Promote { id }).await?;
-        // The leader gives the change up if the member has not caught up.
-        loop {
-            let members = self.node.members(false).await.map_err(failed)?;
-            match members.iter().find(|(it, _)| it.id == id).map(|(it, _)| it.role) {
-                Some(Role::Promoting) => tokio::time::sleep(PROMOTION_PAUSE).await,
-                Some(Role::Voter) => break,
-                _ => return Err(not_in_sync()),
-            }
-        }
         let members = self.members(false).await?;
         answer(MemberPromoteResponse { header: self.header(0), members })
     }
@@ -123,7 +113,7 @@ impl Api {
         let present = members.into_iter().filter(|(it, _)| it.role < Role::Leaving);
         let described = |(member, urls): (PgraftMember, Option<String>)| {
             // As in etcd, a member that has never started has no name.
-            let has_started = member.incarnation != 0 || urls.is_some();
+            let has_started = member.is_announced() || urls.is_some();
             let waits = learners.as_ref().is_none_or(|all| all.iter().any(|it| it.id == member.id));
             Member {
                 id: member.id,

@@ -35,7 +35,7 @@ pub(super) enum Command {
         /// Address at which its peers connect to it from now on, host:port.
         address: String,
     },
-    /// Remove a member permanently. Its id is never used again.
+    /// Remove a member permanently. When this has succeeded, its server can be stopped.
     Remove {
         /// Id of the member.
         id: u64,

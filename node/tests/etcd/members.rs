@@ -43,6 +43,23 @@ fn members_are_listed_added_and_removed() {
 }
 
 #[test]
+fn a_member_answers_its_own_removal_when_it_has_lost_its_vote() {
+    let service = Service::start();
+    let leader = service.cluster.leader();
+    let at = (leader + 1) % 3;
+    run(async {
+        let mut cluster = ClusterClient::new(service.channel(at).await);
+        let removed = cluster.member_remove(MemberRemoveRequest { id: at as u64 + 1 }).await;
+        assert_eq!(removed.unwrap().into_inner().members.len(), 2);
+    });
+    let status = crate::cluster::status;
+    let reports = [leader, (leader + 2) % 3].map(|it| {
+        status(&service.cluster.nodes[it].socket(), crate::cluster::WAIT_TIMEOUT).unwrap()
+    });
+    assert!(reports.iter().any(|it| it["voters"] == 2), "{reports:?}");
+}
+
+#[test]
 fn a_member_moves_to_another_address() {
     let mut service = Service::start();
     let leader = service.cluster.leader();

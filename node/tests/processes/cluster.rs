@@ -212,7 +212,7 @@ impl Node {
     /// Sends a command to the membership machine.
     pub(crate) fn change(&self, change: &pgraft_membership::Command) -> Result<(), String> {
         let op = Op::Command { machine: "membership".to_owned(), payload: change.encode() };
-        match ask(&self.socket(), op) {
+        match ask(&self.socket(), op, WAIT_TIMEOUT) {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(message)) => Err(message),
             Err(failure) => Err(failure.to_string()),
@@ -238,24 +238,25 @@ pub(crate) fn status(socket: &Path, wait: Duration) -> Option<Value> {
 /// Writes a key through a node's socket.
 pub(crate) fn put(socket: &Path, key: &str, value: &str) -> Result<(), Failure> {
     let payload = Change::Put(Put::new(key, value)).encode();
-    let outcome = ask(socket, Op::Command { machine: "kv".to_owned(), payload })?;
+    let outcome = ask(socket, Op::Command { machine: "kv".to_owned(), payload }, DEADLINE)?;
     outcome.map(|_| ()).map_err(|why| panic!("put {key} was rejected: {why}"))
 }
 
 fn get(socket: &Path, key: &str, stale: bool) -> Result<Option<String>, Failure> {
     let payload = Query::Range(RangeRequest::key(key)).encode();
-    let reply = ask(socket, Op::Query { machine: "kv".to_owned(), payload, stale })?.unwrap();
+    let reply =
+        ask(socket, Op::Query { machine: "kv".to_owned(), payload, stale }, DEADLINE)?.unwrap();
     let Reply::Range(range) = Reply::decode(&reply).unwrap() else { panic!("not a range") };
     Ok(range.kvs.first().map(|kv| String::from_utf8(kv.value.clone()).unwrap()))
 }
 
 /// Sends a request. The inner error is a rejection by the machine. A broken connection is a failure
 /// of the kind `Unknown`.
-fn ask(socket: &Path, op: Op) -> Result<Result<Vec<u8>, String>, Failure> {
+fn ask(socket: &Path, op: Op, wait: Duration) -> Result<Result<Vec<u8>, String>, Failure> {
     let unknown = |error: pgraft_node::client::ClientError| {
         Failure::new(pgraft_node::rpc::FailureKind::Unknown, error.to_string())
     };
-    let mut client = Client::connect(socket, DEADLINE).map_err(unknown)?;
+    let mut client = Client::connect(socket, wait).map_err(unknown)?;
     match client.ask(op).map_err(unknown)? {
         Answer::Outcome { outcome, .. } => Ok(outcome.map_err(|rejection| rejection.message)),
         Answer::Failed(failure) => Err(failure),

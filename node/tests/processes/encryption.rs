@@ -353,7 +353,7 @@ fn a_member_is_replaced_only_at_the_request_of_a_node_with_its_name() {
     let mut cluster = encrypted(3);
     wait_connected(&cluster, true);
     cluster.nodes[2].kill();
-    let ask_as = |name: &str| {
+    let ask = |name: &str, claimed: &str, at: &str| {
         let file = |name: String| folder(&cluster).join(name);
         let tls = Tls::load(Files {
             etcd_rules: None,
@@ -363,7 +363,7 @@ fn a_member_is_replaced_only_at_the_request_of_a_node_with_its_name() {
             client_cert_auth: true,
         });
         let mut request = pgraft_node::rpc::Writer::body();
-        for field in [&b"pgraft"[..], cluster.nodes[2].address.as_bytes(), &[7; 16], b"node3"] {
+        for field in [&b"pgraft"[..], at.as_bytes(), &[7; 16], claimed.as_bytes()] {
             request.bytes(field);
         }
         let (net, encryption) = (Tcp::new(WAIT_TIMEOUT), Encryption::Required(tls.unwrap()));
@@ -372,6 +372,19 @@ fn a_member_is_replaced_only_at_the_request_of_a_node_with_its_name() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.unwrap().block_on(join).map_err(|error| error.to_string())
     };
+    // An address is not enough, even if its member has never run.
+    let vacant = format!("127.0.0.1:{}", crate::cluster::free_ports(1)[0]);
+    let add =
+        pgraft_membership::Command::Add { id: 9, name: "node9".into(), address: vacant.clone() };
+    wait_until("it is added", || {
+        cluster.nodes[0].change(&add).is_ok() || cluster.nodes[0].role_of(9).is_some()
+    });
+    for address in [&cluster.nodes[2].address, &vacant] {
+        wait_until("it is refused", || {
+            ask("node4", "node4", address).unwrap_err().contains("not node4")
+        });
+    }
+    let ask_as = |name: &str| ask(name, "node3", &cluster.nodes[2].address);
     let refused = ask_as("node4").unwrap_err();
     assert!(refused.contains("does not contain its name node3"), "{refused}");
     assert_eq!(cluster.nodes[0].role_of(3).as_deref(), Some("voter"));

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use pgraft_membership::Command;
 
-use crate::cluster::{Cluster, free_ports, wait_until};
+use crate::cluster::{Cluster, Node, free_ports, wait_until};
 
 /// More entries and bytes than the log keeps, so that a new node needs a snapshot.
 const WRITES: usize = 6500;
@@ -16,7 +16,7 @@ const VALUE_BYTES: usize = 4096;
 fn a_newcomer_catches_up_by_snapshot_and_the_leader_can_leave() {
     let mut cluster = Cluster::start(3);
     std::thread::scope(|scope| {
-        let sockets: Vec<_> = cluster.nodes.iter().map(crate::cluster::Node::socket).collect();
+        let sockets: Vec<_> = cluster.nodes.iter().map(Node::socket).collect();
         for socket in sockets.into_iter().take(1) {
             scope.spawn(move || {
                 let mut client =
@@ -72,7 +72,7 @@ fn a_newcomer_catches_up_by_snapshot_and_the_leader_can_leave() {
 
     let again = Command::Add { id, name: "again".to_owned(), address: "127.0.0.1:9".to_owned() };
     let refused = cluster.nodes[asked].change(&again).unwrap_err();
-    assert!(refused.contains(&id.to_string()), "an id is never used twice: {refused}");
+    assert!(refused.contains(&id.to_string()), "the id of a voter never returns: {refused}");
 }
 
 #[test]
@@ -85,6 +85,108 @@ fn changes_that_are_sent_one_after_the_other_wait_for_each_other() {
         cluster.nodes[id as usize % 3].change(&add).unwrap();
         cluster.nodes[id as usize % 2].change(&Command::Remove { id }).unwrap();
     }
+}
+
+#[test]
+fn the_last_member_serves_although_both_die_when_the_removal_of_the_leader_returns() {
+    for asked in 0..2 {
+        let mut cluster = Cluster::start(2);
+        cluster.hand_over_to(1);
+        cluster.nodes[asked].change(&Command::Remove { id: 2 }).unwrap();
+        cluster.nodes.iter_mut().for_each(Node::kill);
+        cluster.boot(0);
+        wait_until("it takes writes", || cluster.nodes[0].put("a", "1").is_ok());
+    }
+}
+
+/// Waits until `node` is the voter with this id, under its own name.
+fn wait_until_it_votes(node: &Node, id: u64) {
+    wait_until("it votes under its name", || {
+        let status = node.status().unwrap_or_default();
+        let mut members = status["members"].as_array().into_iter().flatten();
+        status["node_id"] == id
+            && members.any(|it| it["id"] == id && it["role"] == "voter" && it["name"] == *node.name)
+    });
+}
+
+#[test]
+fn a_member_that_was_added_under_another_name_replaces_its_disk_and_returns_after_a_removal() {
+    let mut cluster = Cluster::start(2);
+    let at = cluster.start_joining_node();
+    let (address, dir) = (cluster.nodes[at].address.clone(), cluster.nodes[at].dir.clone());
+    cluster.members += &format!(",node3={address}");
+    let add = |id| Command::Add { id, name: format!("node{id}"), address: address.clone() };
+    let rejoin = |cluster: &mut Cluster, id| {
+        cluster.nodes[at].kill();
+        std::fs::write(dir.join("rejoin"), "").unwrap();
+        cluster.boot_existing(at);
+        wait_until_it_votes(&cluster.nodes[at], id);
+    };
+    cluster.nodes[0].change(&add(7)).unwrap();
+    wait_until_it_votes(&cluster.nodes[at], 7);
+    rejoin(&mut cluster, 8);
+    cluster.nodes[0].change(&Command::Remove { id: 8 }).unwrap();
+    cluster.nodes[0].change(&add(9)).unwrap();
+    rejoin(&mut cluster, 9);
+}
+
+#[test]
+fn an_unused_id_returns_but_not_with_a_directory_of_its_earlier_addition() {
+    let mut cluster = Cluster::start(2);
+    let at = cluster.start_joining_node();
+    cluster.nodes[at].kill();
+    let address = cluster.nodes[at].address.clone();
+    let all = format!("{},node3={address}", cluster.members);
+    let add = Command::Add { id: 3, name: "node3".to_owned(), address };
+    cluster.nodes[0].change(&add).unwrap();
+    wait_until("it is a learner", || cluster.nodes[0].role_of(3).as_deref() == Some("learner"));
+
+    // Without a leader, the node gets its id, but cannot announce its directory.
+    cluster.nodes[1].kill();
+    wait_until("nobody leads", || cluster.nodes[0].status().is_some_and(|it| it["leader_id"] == 0));
+    let founders = std::mem::replace(&mut cluster.members, all.clone());
+    cluster.boot_existing(at);
+    wait_until("it has its id", || cluster.nodes[at].status().is_some_and(|it| it["node_id"] == 3));
+    cluster.nodes[at].kill();
+    cluster.members = founders;
+    cluster.boot(1);
+    cluster.leader();
+    cluster.nodes[0].change(&Command::Remove { id: 3 }).unwrap();
+    let all_see = |cluster: &Cluster, role| {
+        let sees = |node: &Node| node.role_of(3).as_deref() == Some(role);
+        wait_until("both know the role", || cluster.nodes[..2].iter().all(sees));
+    };
+    all_see(&cluster, "gone");
+    cluster.nodes[0].change(&add).unwrap();
+    all_see(&cluster, "learner");
+
+    cluster.members = all;
+    cluster.boot_existing(at);
+    cluster.nodes[at].wait_for_end();
+    assert!(cluster.nodes[at].log().contains("is excluded from now on"));
+    std::fs::remove_dir_all(&cluster.nodes[at].dir).unwrap();
+    cluster.boot_existing(at);
+    wait_until_it_votes(&cluster.nodes[at], 3);
+    cluster.nodes[0].change(&Command::Remove { id: 3 }).unwrap();
+    assert_eq!(cluster.nodes[at].wait_for_end(), Some(3));
+    assert!(cluster.nodes[0].change(&add).unwrap_err().contains("was used before"));
+}
+
+#[test]
+fn a_member_that_knows_only_the_removal_of_an_id_follows_the_leader_with_that_id() {
+    let mut cluster = Cluster::start(3);
+    let add = |address: &str| Command::Add { id: 4, name: "node4".into(), address: address.into() };
+    cluster.hand_over_to(0);
+    cluster.nodes[0].change(&add(&format!("127.0.0.1:{}", free_ports(1)[0]))).unwrap();
+    cluster.nodes[2].change(&Command::Remove { id: 4 }).unwrap();
+    assert!(cluster.nodes[2].stop());
+    let at = cluster.start_joining_node();
+    cluster.nodes[0].change(&add(&cluster.nodes[at].address)).unwrap();
+    wait_until_it_votes(&cluster.nodes[at], 4);
+    cluster.hand_over_to(at);
+    cluster.boot(2);
+    wait_until("it has caught up", || cluster.nodes[2].role_of(4).as_deref() == Some("voter"));
+    wait_until("the newcomer still serves", || cluster.nodes[at].put("a", "1").is_ok());
 }
 
 /// If the member were removed, the cluster would have no majority any more, and nobody could undo

@@ -151,7 +151,9 @@ async fn admit<N: Net>(
     let version = match check_hello(&shared.local, membership, &hello) {
         Ok(version) => version,
         Err(why) => {
-            if why == ConnectionRefusal::UnknownNode {
+            let may_be_newer = crate::reused_id::is_marked(hello.incarnation)
+                && matches!(why, ConnectionRefusal::Removed | ConnectionRefusal::Incarnation);
+            if why == ConnectionRefusal::UnknownNode || may_be_newer {
                 // The event may be dropped if the queue is full, because the node will connect
                 // again.
                 let _full = shared.inbox.small().try_send(NetworkEvent::UnknownNode(hello.from));

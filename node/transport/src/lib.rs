@@ -32,6 +32,7 @@ mod join;
 pub mod limits;
 mod net;
 mod peer;
+pub mod reused_id;
 mod rpc;
 mod shared;
 mod snapshot;

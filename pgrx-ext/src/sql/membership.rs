@@ -14,7 +14,7 @@ use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 
 /// Adds a node as a learner. It becomes a voter automatically once it has caught up. Start the new
-/// node with `pgraft.initial_cluster_state = 'existing'`.
+/// node with `pgraft.initial_cluster_state = 'existing'`. The member then takes that node's name.
 ///
 /// Returns true when the new member list is durable on a majority of the nodes.
 #[pg_extern(volatile, parallel_unsafe)]
@@ -39,9 +39,9 @@ fn pgraft_add_named_node(
     named.unwrap_or_else(|error| error.raise())
 }
 
-/// Permanently removes a node; its id cannot be used again. A leader transfers leadership first.
+/// Permanently removes a node. A leader transfers leadership first.
 ///
-/// Returns true when the new member list is durable on a majority of the nodes.
+/// Returns true when the other nodes no longer need it, so that its server can be stopped.
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_remove_node(node_id: Option<i32>) -> bool {
     remove(node_id).unwrap_or_else(|error| error.raise())
@@ -126,7 +126,7 @@ fn refused(rejection: &Rejection) -> SqlError {
         // `id_of` has checked the range, so the id must have been used before.
         error
             .with_code(PgSqlErrorCode::ERRCODE_DUPLICATE_OBJECT)
-            .hint("Ids are never reused. Choose an id that no node has ever had.")
+            .hint("Choose a new id. Only that of a removed node that has never run can return.")
     } else if is(Refused::DuplicateName(String::new(), 0))
         || is(Refused::DuplicateAddress(String::new(), 0))
     {

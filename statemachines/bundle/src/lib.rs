@@ -33,7 +33,7 @@ pub fn modules() -> &'static [Module] {
     static MODULES: LazyLock<[Module; 2]> = LazyLock::new(|| {
         [
             Module::new("kv", include_bytes!("../../released/kv-1.2.0.wasm")),
-            Module::new("membership", include_bytes!("../../released/membership-1.2.0.wasm")),
+            Module::new("membership", include_bytes!("../../released/membership-1.3.0.wasm")),
         ]
     });
     &*MODULES
@@ -42,12 +42,13 @@ pub fn modules() -> &'static [Module] {
 /// Returns the modules with which earlier releases have created their clusters, oldest first. Such
 /// a cluster keeps its modules until they are upgraded.
 pub fn earlier() -> &'static [Module] {
-    static EARLIER: LazyLock<[Module; 4]> = LazyLock::new(|| {
+    static EARLIER: LazyLock<[Module; 5]> = LazyLock::new(|| {
         [
             Module::new("kv", include_bytes!("../../released/kv-1.0.0.wasm")),
             Module::new("kv", include_bytes!("../../released/kv-1.1.0.wasm")),
             Module::new("membership", include_bytes!("../../released/membership-1.0.0.wasm")),
             Module::new("membership", include_bytes!("../../released/membership-1.1.0.wasm")),
+            Module::new("membership", include_bytes!("../../released/membership-1.2.0.wasm")),
         ]
     });
     &*EARLIER

@@ -1,6 +1,6 @@
 //! The member list and the rules for changing it. Nothing here accesses the storage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::rejection::Rejection;
 use crate::{Command, ConfRequest, ConfRequestKind, Genesis, Member, Reply, Role};
@@ -21,6 +21,8 @@ pub struct List {
     /// Greater than every id that was ever used.
     pub(crate) next_id: u64,
     pub(crate) change: Option<Change>,
+    /// The added members that were never announced, promoted or demoted. Their ids may return.
+    pub(crate) unused: BTreeSet<u64>,
 }
 
 /// The current change of the Raft configuration. There is at most one, so that the result never
@@ -157,7 +159,10 @@ impl List {
 
     fn free_id(&self, requested_id: u64) -> Result<u64, Rejection> {
         let id = if requested_id == 0 { self.next_id } else { requested_id };
-        if id > ID_MAX || self.members.contains_key(&id) {
+        // After a rollback, an earlier module announces members without updating `unused`.
+        let may_return =
+            |it: &Member| it.role == Role::Gone && !it.is_announced() && self.unused.contains(&id);
+        if id > ID_MAX || !self.members.get(&id).is_none_or(may_return) {
             return Err(Rejection::Id(id));
         }
         Ok(id)
@@ -198,7 +203,8 @@ impl List {
         self.check_name_and_address(name, address)?;
         self.check_no_change_in_progress()?;
         let (name, address) = (name.to_owned(), address.to_owned());
-        let member = Member { id, name, address, role: Role::Joining, incarnation: 0 };
+        let incarnation = if self.members.contains_key(&id) { Member::NO_DIRECTORY } else { 0 };
+        let member = Member { id, name, address, role: Role::Joining, incarnation };
         let request = Some((conf_request(ConfRequestKind::AddLearner, id), Role::Joining));
         Ok(Decision { reply: Reply::Added { id }, member: Some(member), request })
     }
@@ -246,7 +252,9 @@ impl List {
             _ if announced == 0 => {
                 return Err(Rejection::IncarnationMismatch { id, known, announced });
             }
-            0 => Some(Member { incarnation: announced, ..self.member(id)?.clone() }),
+            0 | Member::NO_DIRECTORY => {
+                Some(Member { incarnation: announced, ..self.member(id)?.clone() })
+            }
             known if known == announced => None,
             _ => return Err(Rejection::IncarnationMismatch { id, known, announced }),
         };

@@ -2,7 +2,8 @@
 //! result.
 //!
 //! Rows: `n` contains the next free id, `c` the current change, and `m` followed by an id (big
-//! endian) a member. `l` followed by an id is empty: only a client may promote this member.
+//! endian) a member. `l` followed by an id is empty: only a client may promote this member. `u`
+//! followed by an id is empty, too: this id may return after its removal.
 
 use pgraft_sdk::codec::{CodecError, Reader, Writer};
 use pgraft_sdk::{
@@ -18,13 +19,14 @@ const NEXT_ID: &[u8] = b"n";
 const CHANGE: &[u8] = b"c";
 const MEMBERS: &[u8] = b"m";
 const LEARNERS: &[u8] = b"l";
+const UNUSED: &[u8] = b"u";
 
 /// The membership state machine.
 pub struct Membership;
 
 impl Machine for Membership {
     const NAME: &'static str = "membership";
-    const VERSION: &'static str = "1.2.0";
+    const VERSION: &'static str = "1.3.0";
     const SCHEMA: u32 = 1;
 
     fn init(_ctx: &Context, config: &[u8]) -> Result<()> {
@@ -48,9 +50,7 @@ impl Machine for Membership {
         let mut list = load();
         let Decision { reply, member, request } = list.decide(&command)?;
         if let Some(member) = member {
-            if let Command::AddLearner { .. } | Command::Demote { .. } = command {
-                storage::put(&learner_row(member.id), &[]);
-            }
+            write_marks(&command, member.id);
             if let Some((request, from)) = request {
                 let effect = effects::request(CONF_CHANGE, &request.encode());
                 write_change(&mut list, Some(Change { effect, id: member.id, from }));
@@ -99,6 +99,24 @@ fn learner_row(id: u64) -> Vec<u8> {
     [LEARNERS, &id.to_be_bytes()].concat()
 }
 
+/// Updates the empty rows of the member that `command` changes.
+fn write_marks(command: &Command, id: u64) {
+    let unused = [UNUSED, &id.to_be_bytes()].concat();
+    match command {
+        Command::Add { .. } | Command::AddLearner { .. } => {
+            storage::put(&unused, &[]);
+            storage::delete(&learner_row(id));
+        }
+        Command::Announce { .. } | Command::Promote { .. } | Command::Demote { .. } => {
+            storage::delete(&unused);
+        }
+        Command::Remove { .. } | Command::Update { .. } | Command::Rename { .. } => {}
+    }
+    if let Command::AddLearner { .. } | Command::Demote { .. } = command {
+        storage::put(&learner_row(id), &[]);
+    }
+}
+
 fn load() -> List {
     let next_id = storage::get(NEXT_ID).map_or(1, |row| {
         u64::from_le_bytes(row[..].try_into().expect("only this machine writes its rows"))
@@ -109,6 +127,10 @@ fn load() -> List {
     for (_, row) in scan(MEMBERS, &prefix_end(MEMBERS)) {
         let member = Member::decode(&row).expect("only this machine writes its rows");
         list.members.insert(member.id, member);
+    }
+    for (key, _) in scan(UNUSED, &prefix_end(UNUSED)) {
+        let id = key[UNUSED.len()..].try_into().expect("only this machine writes its rows");
+        list.unused.insert(u64::from_be_bytes(id));
     }
     list
 }

@@ -3,7 +3,7 @@
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Id of the member. Never 0, and never reused.
+    /// Id of the member. Never 0. It returns only if its member never voted and was never announced.
     pub id: u64,
     /// Name chosen by the administrator. Unique among the members that are not removed.
     pub name: String,
@@ -11,8 +11,19 @@ pub struct Member {
     pub address: String,
     /// Current role.
     pub role: Role,
-    /// Id of the member's data directory; 0 if it is not known yet.
+    /// Id of the member's data directory; 0 or [`Member::NO_DIRECTORY`] if it is not known yet.
     pub incarnation: u128,
+}
+
+impl Member {
+    /// The incarnation of a member with a reused id, until it is announced. Unlike 0, it matches no
+    /// data directory, so all nodes refuse one from the earlier addition.
+    pub const NO_DIRECTORY: u128 = u128::MAX;
+
+    /// Whether the member's data directory is known.
+    pub const fn is_announced(&self) -> bool {
+        !matches!(self.incarnation, 0 | Member::NO_DIRECTORY)
+    }
 }
 
 /// Role of a member.
@@ -29,7 +40,7 @@ pub enum Role {
     Voter,
     /// Being removed from the Raft configuration.
     Leaving,
-    /// Removed permanently. The row is kept so that the id is never reused.
+    /// Removed permanently. The row is kept so that its node stays refused.
     Gone,
 }
 

@@ -71,9 +71,7 @@ impl Rejection {
             Rejection::Malformed(error) => error.to_string(),
             Rejection::Genesis(why) => format!("first members: {why}"),
             Rejection::UnknownMember(id) => format!("there is no member {id}"),
-            Rejection::MemberGone(id) => {
-                format!("member {id} is gone, and its id is not used again")
-            }
+            Rejection::MemberGone(id) => format!("member {id} is gone"),
             Rejection::Id(id) => format!("id {id} is 0, too large, or was used before"),
             Rejection::MalformedName(name) => format!(
                 "name \"{name}\" is not 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"

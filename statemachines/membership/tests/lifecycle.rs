@@ -88,6 +88,7 @@ fn step(host: &mut Host<Membership>, rng: &mut Rng) {
 
 #[test]
 fn random_commands_keep_the_member_list_valid() {
+    let mut returned = 0;
     for seed in 1..=20 {
         println!("seed {seed}");
         let mut rng = Rng::new(seed);
@@ -95,20 +96,29 @@ fn random_commands_keep_the_member_list_valid() {
         host.init(&genesis(3).encode()).expect("the first members are sound");
         let mut before = members(&mut host);
         let mut gone_at_the_end = 0;
+        let mut used = std::collections::BTreeSet::new();
         for _ in 0..300 {
+            let has_run = |it: &&Member| it.is_announced() || it.role == Role::Voter;
+            used.extend(before.iter().filter(has_run).map(|it| it.id));
             step(&mut host, &mut rng);
             let after = members(&mut host);
             assert!(after.iter().any(|member| member.role == Role::Voter), "no voter left");
             for old in &before {
                 let new = after.iter().find(|member| member.id == old.id).expect("rows stay");
+                if (old.role, new.role) == (Role::Gone, Role::Joining) && !used.contains(&old.id) {
+                    assert_eq!(new.incarnation, Member::NO_DIRECTORY);
+                    returned += 1;
+                    continue;
+                }
                 let moved = old.role != new.role;
                 assert!(!moved || old.role.may_become().contains(&new.role), "{old:?} {new:?}");
                 assert_eq!((&old.name, &old.address), (&new.name, &new.address), "id re-used");
-                assert!(old.incarnation == 0 || old.incarnation == new.incarnation);
+                assert!(!old.is_announced() || old.incarnation == new.incarnation);
             }
             gone_at_the_end = after.iter().filter(|m| m.role == Role::Gone).count();
             before = after;
         }
         assert!(gone_at_the_end > 0, "the life was too quiet to prove anything");
     }
+    assert!(returned > 0, "no id has returned");
 }

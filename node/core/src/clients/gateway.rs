@@ -126,6 +126,10 @@ struct Shared {
     client_address: String,
     /// The URLs that `pgraft etcd` has in its place.
     client_urls: String,
+    /// The setting `initial_cluster_token`.
+    token: String,
+    /// Each change of the members holds this for reading, so that a removed node still answers.
+    answering: Arc<tokio::sync::RwLock<()>>,
     session: Session,
     opening: tokio::sync::Mutex<()>,
     in_flight: AtomicUsize,
@@ -165,6 +169,8 @@ impl Gateway {
             default_deadline: Duration::from_millis(settings.request_timeout_ms),
             client_address: settings.client_address_for_others(),
             client_urls: settings.etcd.iter().map(|etcd| &*etcd.client_urls).collect(),
+            token: settings.initial_cluster_token.clone(),
+            answering: Arc::default(),
             session: Session::default(),
             opening: tokio::sync::Mutex::new(()),
             in_flight: AtomicUsize::new(0),

@@ -12,7 +12,7 @@ use pgraft_host::Applier;
 use pgraft_monitor::Measurements;
 use pgraft_replica::{Index, NodeId};
 use pgraft_store::Disk;
-use pgraft_transport::{AnyListener, Net, Transport};
+use pgraft_transport::{AnyListener, Net, Transport, reused_id};
 use pgraft_watch as watch;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -150,14 +150,15 @@ async fn open_and_run(
     let checked = check.continue_in_background(&node.events);
     let etcd = etcd::start(env, settings, node.identity, node.gateway.clone(), node.measurements)?;
     service.send_replace(Service::Running(node.gateway.clone()));
-    let events = node.events.clone();
+    let (events, mut asked) = (node.events.clone(), stopping.clone());
     let stop = async move {
-        let _stopped_or_gone = stopping.wait_for(|stop| *stop).await;
+        let _stopped_or_gone = asked.wait_for(|stop| *stop).await;
         let _ended = events.send(DriverEvent::Stop);
     };
     let compact = auto_compaction::run(node.gateway.clone(), settings.retention.subscribe());
     let take_name = || node.gateway.clone().take_name(node.me.id.get(), settings.name.clone());
-    let renaming = settings.etcd.is_some().then(|| tokio::spawn(take_name()));
+    let renaming =
+        (settings.etcd.is_some() || node.me.was_added).then(|| tokio::spawn(take_name()));
     let founding = node.founding.run(Arc::clone(env), node.gateway.clone(), node.events.clone());
     let (env, settings, events) = (Arc::clone(env), settings.clone(), node.events.clone());
     let refresh = refresh_members(env, settings, node.me, events, node.requests);
@@ -176,6 +177,9 @@ async fn open_and_run(
     let end = node.driver.run().await;
     // Open client connections continue, and get this reason as the answer to their requests.
     service.send_replace(Service::Ended(reason_for_clients(&end)));
+    if end == End::Excluded(Finding::removed()) {
+        leave(&node.gateway, dir, &mut stopping).await;
+    }
     drop(etcd);
     tasks.iter().chain(&renaming).for_each(JoinHandle::abort);
     clients.abort();
@@ -187,6 +191,16 @@ async fn open_and_run(
         dir.closed();
     }
     Ok(end)
+}
+
+/// Delays the end of a removed node, if one of its own clients has asked for the removal.
+async fn leave(gateway: &Gateway, dir: &DataDir, stopping: &mut watch::Receiver<bool>) {
+    exclusion::remember(&Finding::removed(), dir.path(), stopping).await;
+    tokio::select! {
+        biased;
+        () = gateway.own_removal_answered() => {}
+        _ = stopping.wait_for(|stop| *stop) => {}
+    }
 }
 
 /// Takes all steps of the start until the files are open, unless the node ends before.
@@ -213,10 +227,13 @@ async fn open(
     };
     drop(rejoin);
     let listener = if let Some(open) = port { open } else { listen(&**env, settings).await?.0 };
-    let finding = match Files::open(env, settings, disk, &modules, joined.or(rejoined)).await {
-        Ok(files) => return Ok(ControlFlow::Continue((files, listener))),
-        Err(Unusable::StateLost(why)) => {
-            tracing::error!(why, "state.db is damaged or incomplete; fetching it from a peer");
+    let opened = Files::open(env, settings, disk, &modules, joined.or(rejoined)).await;
+    let finding = match opened.map(unless_too_old) {
+        Ok(Some(files)) => return Ok(ControlFlow::Continue((files, listener))),
+        lack @ (Ok(None) | Err(Unusable::StateLost(_))) => {
+            if let Err(Unusable::StateLost(why)) = lack {
+                tracing::error!(why, "state.db is damaged or incomplete; fetching it from a peer");
+            }
             let is_member = tokio::select! {
                 biased;
                 fetched = fetch_state(env, settings, disk, listener) => fetched?,
@@ -232,6 +249,14 @@ async fn open(
         Err(Unusable::Other(why)) => return Err(why),
     };
     Ok(ControlFlow::Break(End::Excluded(finding)))
+}
+
+/// A node with a reused id begins with the state of a peer. From an older state, it would replay
+/// the removal of the earlier member, and end.
+fn unless_too_old(files: Files) -> Option<Files> {
+    let me = ThisNode::of(&files);
+    (!reused_id::is_marked(me.incarnation) || (me.announced && !me.applied_nothing))
+        .then_some(files)
 }
 
 fn reason_for_clients(end: &End) -> String {
@@ -308,6 +333,9 @@ async fn refresh_members(
         at_once = false;
         let known = requests.borrow_and_update().clone();
         match ask_to_join(&*env, &settings, &known, me.incarnation).await {
+            Ok(welcome) if reused_id::is_marked(me.incarnation) && welcome.is_removal_of(me.id) => {
+                let _ended = events.send(DriverEvent::Excluded(Finding::removed()));
+            }
             Ok(welcome) => {
                 let _ended = events.send(DriverEvent::Welcomed(welcome.members()));
             }
@@ -330,6 +358,8 @@ async fn files_with_state(
     data_dir::clear_state_damaged(&disk.dir).map_err(|error| error.to_string())?;
     let opened = Files::open(env, settings, disk, modules, None).await;
     let files = opened.map_err(|unusable| unusable.to_string())?;
+    let files =
+        unless_too_old(files).ok_or("the fetched state is too old; start the node again")?;
     let listener = env.peers().bind(listen).await;
     Ok((files, listener.map_err(|error| format!("listen at {listen}: {error}"))?))
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use pgraft_founding::{Decision, Facts, LISTEN_MS, Origin, Refusal, Stage, decide};
+use pgraft_membership::Member;
 use pgraft_store::LogStore;
 use pgraft_transport::AnyListener;
 use tokio::time::timeout;
@@ -116,6 +117,10 @@ async fn join(rejoin: &mut Rejoin<'_>) -> Result<Welcome, String> {
             biased;
             welcome = ask_to_join(env, settings, &[], 0) => {
                 let welcome = welcome?;
+                // With a reused id, the directory must be announced before it can connect.
+                if welcome.incarnation() == Some(Member::NO_DIRECTORY) {
+                    return rejoin.until_accepted().await;
+                }
                 let genesis = Genesis::decode(&welcome.genesis).map_err(|error| error.to_string())?;
                 create(rejoin.disk, &genesis, welcome.id, new_incarnation(|| env.random())?)?;
                 return Ok(welcome);

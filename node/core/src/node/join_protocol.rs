@@ -18,7 +18,8 @@ use crate::rpc::{FrameError, Reader, Writer};
 pub(crate) struct JoinRequest {
     /// The setting `initial_cluster_token`.
     pub(crate) token: String,
-    /// The node's own address in `initial_cluster`. The member list is searched for it.
+    /// The node's own address in `initial_cluster`. The member list is searched for it. Empty if
+    /// the node only asks whether its removal is complete.
     pub(crate) address: String,
     /// Random number that identifies the node's data directory; 0 if raft.db does not exist yet.
     pub(crate) incarnation: u128,
@@ -93,6 +94,16 @@ impl Welcome {
         }
         body.end()?;
         Ok(Welcome { genesis, id, peers })
+    }
+
+    /// The incarnation of the joining node in the member list; `None` if the node was removed.
+    pub(crate) fn incarnation(&self) -> Option<u128> {
+        self.peers.iter().find(|(id, ..)| *id == self.id).map(|(.., incarnation)| *incarnation)
+    }
+
+    /// Whether the node with this id, which has asked, was removed.
+    pub(crate) fn is_removal_of(&self, id: NodeId) -> bool {
+        self.id == id.get() && self.incarnation().is_none()
     }
 
     /// Converts the peers to the first member list of the joining node.

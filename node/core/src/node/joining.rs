@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pgraft_membership::{Member, Role};
 use pgraft_store::Identity;
 use pgraft_transport::{AnyNet, EncryptionSetting, Local, Timing};
 use tokio::task::JoinSet;
@@ -134,6 +135,36 @@ async fn ask(
         }
         tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
     }
+}
+
+/// Asks the other `members` until one says that the removal of `own` is complete. `None` if there
+/// are none. A node of release 1.2.0 says so as soon as it has applied the removal.
+pub(crate) async fn ask_until_removed(
+    env: &dyn Environment,
+    token: &str,
+    own: &Member,
+    members: &[Member],
+) -> Option<()> {
+    let (Member { id, incarnation, .. }, token) = (own.clone(), token.to_owned());
+    let request = JoinRequest { token, address: String::new(), incarnation, replaces: None };
+    let mut asking = JoinSet::new();
+    for other in members.iter().filter(|it| it.id != id && it.role != Role::Gone) {
+        let (net, encryption) = (env.peers(), env.encryption().get());
+        let (address, request) = (other.address.clone(), request.clone());
+        asking.spawn(async move {
+            let wait = Timing::default().join;
+            loop {
+                let (token, body) = (request.token.clone().into(), request.encode());
+                let asked = pgraft_transport::join(&net, &address, token, body, wait, &encryption);
+                let welcome = asked.await.ok().and_then(|it| Welcome::decode(&it).ok());
+                if welcome.is_some_and(|it| it.members().iter().all(|member| member.id != id)) {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+            }
+        });
+    }
+    asking.join_next().await?.ok()
 }
 
 /// This node's identity, as the transport needs it for handshakes.

@@ -73,7 +73,9 @@ impl<'a> Rejoin<'a> {
 
     /// Joins anew, however long that takes.
     pub(super) async fn until_accepted(&mut self) -> Result<Welcome, String> {
-        tracing::info!("the file {REQUEST_FILE} exists, so this node joins as a new member");
+        if self.is_requested_by_file() {
+            tracing::info!("the file {REQUEST_FILE} exists, so this node joins as a new member");
+        }
         let (take_over, incarnation) = requested_take_over(self.dir.path()).unzip();
         self.incarnation = incarnation.or(self.incarnation);
         let welcome = self.ask(&Refusals::of_all_but(take_over)).await?;
@@ -125,9 +127,10 @@ impl<'a> Rejoin<'a> {
         let path = self.dir.path();
         let failed = |error: io::Error| format!("replace the files in {}: {error}", path.display());
         let genesis = Genesis::decode(&welcome.genesis).map_err(|error| error.to_string())?;
+        let incarnation = welcome.incarnation().ok_or("the cluster has not listed this node")?;
         let old_files = set_aside(path).map_err(failed)?;
         self.env.databases_were_moved();
-        create(self.disk, &genesis, welcome.id, self.incarnation.expect("the cluster was asked"))?;
+        create(self.disk, &genesis, welcome.id, incarnation)?;
         self.dir.make_home().map_err(|error| error.to_string())?;
         Finding::forget(path)
             .and_then(|()| data_dir::remove(path, REQUEST_FILE))

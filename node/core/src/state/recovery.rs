@@ -12,7 +12,7 @@ use std::time::Duration;
 use pgraft_replica::{Fetch, HardState, Message, NodeId, Persist, SnapshotMeta};
 use pgraft_store::{Disk, LogStore, Opened};
 use pgraft_transport::{
-    AnyListener, AnyNet, ConnectionRefusal, NetworkEvent, SnapshotPart, Transport,
+    AnyListener, AnyNet, ConnectionRefusal, NetworkEvent, SnapshotPart, Transport, reused_id,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -65,7 +65,10 @@ pub(crate) async fn fetch_state(
                 Err(why) => tracing::warn!(%peer, why, "state could not be fetched"),
             }
         }
-        if fetching.is_removed() {
+        // A peer that is behind also refuses a member with a reused id.
+        let is_certain = !reused_id::is_marked(opened.identity.incarnation)
+            || welcome.is_removal_of(opened.identity.node);
+        if fetching.is_removed(is_certain) {
             return Ok(false);
         }
         tokio::time::sleep(PEER_TIMEOUT / 10).await;
@@ -118,9 +121,10 @@ impl Fetching {
     }
 
     /// Whether a member has answered that this node was removed from the cluster or replaced.
-    fn is_removed(&mut self) -> bool {
+    fn is_removed(&mut self, is_certain: bool) -> bool {
         while let Ok(event) = self.inbox.try_recv() {
             if let NetworkEvent::RefusedBy { peer, why } = event
+                && is_certain
                 && matches!(why, ConnectionRefusal::Removed | ConnectionRefusal::Incarnation)
             {
                 tracing::error!(%peer, "a member says that this node was removed or replaced");

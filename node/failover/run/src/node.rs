@@ -157,7 +157,7 @@ impl Node {
         }
     }
 
-    /// Begins the removal of a node, when no other change of the members runs.
+    /// Removes a node from Raft's configuration.
     pub(crate) async fn remove(&self, id: u64, limit: Duration) -> Result<()> {
         let payload = pgraft_membership::Command::Remove { id }.encode();
         let op = Op::Command { machine: MEMBERSHIP.to_owned(), payload };

@@ -64,7 +64,7 @@ pub enum ConnectionRefusal {
     /// The dialler uses the id of a member, but has another data directory.
     #[error("the cluster knows this node id with another data directory")]
     Incarnation,
-    /// The dialler was removed from the cluster. Node ids are never reused.
+    /// The dialler was removed from the cluster.
     #[error("the connecting node was removed from the cluster")]
     Removed,
     /// There is no common protocol version.

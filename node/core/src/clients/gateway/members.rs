@@ -1,6 +1,10 @@
 //! Changes of the members. The membership machine makes one change at a time and rejects a second
-//! one, so a request waits here until the previous change is complete.
+//! one, so a request waits here until the previous change is complete. `completion.rs` waits for
+//! its own result.
 
+mod completion;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,6 +12,8 @@ use pgraft_failover::Cluster;
 use pgraft_host::{HostCode, Outcome};
 use pgraft_membership::{Command, Member, Query, Rejection, Reply, Role};
 use pgraft_replica::{Index, NodeId};
+use pgraft_tls::Certificate;
+use pgraft_transport::reused_id;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Gateway, RETRY_MS, in_time, stopping};
@@ -27,6 +33,7 @@ const REPLACE_TIME: Duration = Duration::from_secs(60);
 
 impl Gateway {
     /// Sends a client's command to the membership machine, when no other change is in progress.
+    /// A removal, promotion or demotion returns when it is complete.
     pub(super) async fn change_members(
         &self,
         principal: &str,
@@ -34,9 +41,13 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<(Index, Outcome), Failure> {
         let until = deadline - ANSWER_TIME;
-        loop {
+        let command = Command::decode(&payload);
+        let answering = Arc::clone(&self.shared.answering).read_owned().await;
+        let (own, _) =
+            self.ask(|reply| DriverRequest::Voters { reply }).await.ok_or_else(stopping)?;
+        let (members, accepted) = loop {
             let members = self.members_after_change(until, deadline).await?;
-            match Command::decode(&payload) {
+            match command {
                 Ok(Command::Remove { id }) => {
                     let is_it = |one: &&Member| one.id == id && one.role != Role::Gone;
                     if let Some(member) = members.iter().find(is_it)
@@ -52,14 +63,28 @@ impl Gateway {
             }
             match self.command(MEMBERSHIP, principal, payload.clone(), deadline).await? {
                 (_, Err(rejection)) if rejection.code == BUSY && Instant::now() < until => {}
-                answer => return Ok(answer),
+                rejected @ (_, Err(_)) => return Ok(rejected),
+                accepted => break (members, accepted),
             }
+        };
+        match (command, members.iter().find(|it| it.id == own.get())) {
+            (Ok(Command::Remove { id }), Some(own)) if id == own.id => {
+                self.await_own_removal(own, &members, answering, deadline).await?;
+            }
+            (Ok(Command::Remove { id }), _) => self.await_role(id, Role::Gone, deadline).await?,
+            (Ok(Command::Promote { id }), _) => self.await_role(id, Role::Voter, deadline).await?,
+            (Ok(Command::Demote { id }), _) => self.await_role(id, Role::Learner, deadline).await?,
+            _ => {}
         }
+        Ok(accepted)
     }
 
     /// Replaces the member `name` by a new one with the same name and address, whose data directory
     /// has this incarnation. Returns its id and all members. Several nodes may do this at the same
     /// time.
+    ///
+    /// A member that was added and has never run needs no replacement. As at a first start, the
+    /// node at its address becomes this member, if the `certificate` allows it that name.
     ///
     /// # Errors
     /// A message for the node that wants to join anew.
@@ -68,31 +93,43 @@ impl Gateway {
         name: &str,
         address: &str,
         incarnation: u128,
+        certificate: Option<&Certificate>,
     ) -> Result<(u64, Vec<Member>), String> {
         let (begin_by, deadline) =
             (Instant::now() + REPLACE_BEGIN_TIME, Instant::now() + REPLACE_TIME);
+        let is_done =
+            |one: &Member| [incarnation, reused_id::mark(incarnation)].contains(&one.incarnation);
+        let is_vacant = |one: &Member| one.role == Role::Learner && !one.is_announced();
+        let may_take = |one: &&Member| {
+            one.address == address
+                && (is_vacant(one) || is_done(one))
+                && certificate.is_none_or(|it| it.is_of_member(&one.name, address))
+        };
         let named = |members: &[Member]| {
-            members.iter().find(|one| one.role != Role::Gone && one.name == name).cloned()
+            let present = || members.iter().filter(|one| one.role != Role::Gone);
+            present().find(|one| one.name == name).or_else(|| present().find(may_take)).cloned()
         };
         let members = self.members_after_change(begin_by, begin_by).await;
         let members = members.map_err(|failure| failure.message)?;
         // A node cannot add itself, so that a removed member stays removed.
-        let old = named(&members).ok_or_else(|| {
-            format!("{name} is not a member; run `pgraft member add {name} {address}` on a member")
-        })?;
+        let old = named(&members).ok_or_else(|| not_a_member(name, address, &members))?;
         if old.address != address {
             return Err(format!("member {name} has the address {}, not {address}", old.address));
         }
-        if old.incarnation == incarnation {
+        if is_done(&old) {
             return Ok((old.id, members));
         }
         self.check_replacement(&old).await?;
         while Instant::now() < deadline {
             if let Ok(members) = self.members_after_change(deadline, deadline).await {
                 let command = match named(&members) {
-                    Some(new) if new.incarnation == incarnation => return Ok((new.id, members)),
-                    Some(Member { id, incarnation: 0, role: Role::Learner, .. }) => {
-                        Command::Announce { id, incarnation }
+                    Some(new) if is_done(&new) => return Ok((new.id, members)),
+                    Some(new) if is_vacant(&new) => {
+                        let incarnation = match new.incarnation {
+                            Member::NO_DIRECTORY => reused_id::mark(incarnation),
+                            _ => incarnation,
+                        };
+                        Command::Announce { id: new.id, incarnation }
                     }
                     Some(Member { id, .. }) if id == old.id => {
                         self.check_replacement(&old).await?;
@@ -156,6 +193,16 @@ impl Gateway {
         until: Instant,
         deadline: Instant,
     ) -> Result<Vec<Member>, Failure> {
+        self.members_when(|members| !members.iter().any(is_changing), until, deadline).await
+    }
+
+    /// The current member list, as soon as `holds` is true for it, or at the time `until`.
+    async fn members_when(
+        &self,
+        holds: impl Fn(&[Member]) -> bool,
+        until: Instant,
+        deadline: Instant,
+    ) -> Result<Vec<Member>, Failure> {
         self.wait_until_readable(deadline).await?;
         loop {
             let query = Query::Members.encode();
@@ -166,9 +213,7 @@ impl Gateway {
             // then explains this.
             let members =
                 if let Some(Reply::Members(members)) = reply { members } else { Vec::new() };
-            let is_changing =
-                |one: &Member| matches!(one.role, Role::Joining | Role::Promoting | Role::Leaving);
-            if !members.iter().any(is_changing) {
+            if holds(&members) {
                 return Ok(members);
             }
             match timeout_at(until, self.readers.wait_until_applied(answer.index.next())).await {
@@ -229,5 +274,21 @@ impl Gateway {
         );
         Err(Failure::new(FailureKind::BadRequest, message)
             .hint("Start the others, or remove them first."))
+    }
+}
+
+fn is_changing(member: &Member) -> bool {
+    matches!(member.role, Role::Joining | Role::Promoting | Role::Leaving)
+}
+
+/// Tells a node that wants to join anew how it can become a member.
+fn not_a_member(name: &str, address: &str, members: &[Member]) -> String {
+    let add = format!("`pgraft member add {name} {address}` on a member");
+    match members.iter().find(|one| one.role != Role::Gone && one.address == address) {
+        Some(Member { id, name: other, .. }) => format!(
+            "the member at {address} is named {other}, not {name}; to replace it, run `pgraft \
+             member remove {id}` and {add}"
+        ),
+        None => format!("{name} is not a member; run {add}"),
     }
 }

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use pgraft_membership::{Member, Query, Role as MemberRole};
 use pgraft_replica::{Index, Input, NodeId};
 use pgraft_tls::Certificate;
-use pgraft_transport::ConnectionRefusal;
+use pgraft_transport::{ConnectionRefusal, Timing, reused_id};
 use tokio::sync::oneshot;
-use tokio::time::Duration;
+use tokio::time::{Duration, Instant};
 
 use super::Driver;
 use crate::consensus::DriverEvent;
@@ -35,6 +35,9 @@ impl Driver {
         let answer = match JoinRequest::decode(request) {
             Err(error) => Err(error.to_string()),
             Ok(request) => match request.replaces.clone() {
+                None if request.address.is_empty() && self.knows(&request) => {
+                    return self.confirm_removal(reply);
+                }
                 None => self.admit(&request),
                 // Otherwise any node could remove any member that is down.
                 Some(name)
@@ -43,18 +46,18 @@ impl Driver {
                     Err(format!("the certificate of the node does not contain its name {name}"))
                 }
                 // The transport of `pgraft etcd` has not checked it.
-                Some(_)
-                    if !Genesis::decode(&self.parts.genesis)
-                        .is_ok_and(|it| it.token == request.token) =>
-                {
+                Some(_) if !self.has_token(&request.token) => {
                     Err("initial_cluster_token is not that of the cluster".to_owned())
                 }
                 Some(name) => {
                     let (gateway, genesis) =
                         (self.parts.gateway.clone(), self.parts.genesis.clone());
+                    let certificate = certificate.cloned();
                     tokio::spawn(async move {
                         let JoinRequest { address, incarnation, .. } = request;
-                        let replaced = gateway.replace_member(&name, &address, incarnation).await;
+                        let replaced = gateway
+                            .replace_member(&name, &address, incarnation, certificate.as_ref())
+                            .await;
                         let welcome = replaced.map(|(id, all)| Welcome::new(&genesis, id, &all));
                         let _gone = reply.send(welcome.map(|welcome| welcome.encode()));
                     });
@@ -65,6 +68,27 @@ impl Driver {
         let _gone = reply.send(answer);
     }
 
+    fn has_token(&self, token: &str) -> bool {
+        Genesis::decode(&self.parts.genesis).is_ok_and(|it| it.token == token)
+    }
+
+    /// Whether the request is from a node of this cluster. `pgraft etcd` may lack the token.
+    fn knows(&self, request: &JoinRequest) -> bool {
+        let is_it = |it: &Member| it.is_announced() && it.incarnation == request.incarnation;
+        self.parts.members.iter().any(is_it) || self.has_token(&request.token)
+    }
+
+    /// Sends the remaining members to a node whose client waits for the removal of that node.
+    fn confirm_removal(&self, reply: oneshot::Sender<Result<Bytes, String>>) {
+        let (gateway, deadline) =
+            (self.parts.gateway.clone(), Instant::now() + Timing::default().join);
+        tokio::spawn(async move {
+            let members = gateway.members_after_removal(deadline).await;
+            let welcome = members.map(|all| Welcome::new(&Bytes::new(), 0, &all).encode());
+            let _gone = reply.send(welcome.ok_or_else(|| "the removal is not complete".to_owned()));
+        });
+    }
+
     fn admit(&self, request: &JoinRequest) -> Result<Bytes, String> {
         let members = &self.parts.members;
         let welcome = |id| Welcome::new(&self.parts.genesis, id, members).encode();
@@ -72,7 +96,7 @@ impl Driver {
         // addresses, and they refuse its connections with the reason that it was removed.
         let removed = members.iter().find(|member| {
             member.role == MemberRole::Gone
-                && member.incarnation != 0
+                && member.is_announced()
                 && member.incarnation == request.incarnation
         });
         if let Some(member) = removed {
@@ -80,8 +104,7 @@ impl Driver {
         }
         // `pgraft etcd` needs no flag with its address when it starts again.
         let present = || members.iter().filter(|member| member.role != MemberRole::Gone);
-        let known =
-            present().find(|it| it.incarnation == request.incarnation && it.incarnation != 0);
+        let known = present().find(|it| it.incarnation == request.incarnation && it.is_announced());
         let known = known.or_else(|| present().find(|member| member.address == request.address));
         let Some(member) = known else {
             return Err(format!(
@@ -89,6 +112,10 @@ impl Driver {
                 request.address
             ));
         };
+        // Only a node without files gets a reused id.
+        if member.incarnation == Member::NO_DIRECTORY && request.incarnation == 0 {
+            return Ok(welcome(member.id));
+        }
         // A voter that has lost its disk is refused, because it could vote twice in one term.
         let new = matches!(member.role, MemberRole::Joining | MemberRole::Learner);
         let same = member.incarnation == request.incarnation && request.incarnation != 0;
@@ -140,10 +167,19 @@ impl Driver {
     pub(super) fn update_peers(&mut self) {
         let me = self.parts.replica.view().id;
         let mut members = self.parts.members.clone();
-        // Node ids are never reused. A reported member that is missing in this node's member list
-        // was therefore added by an entry that this node has not applied yet.
-        let newer = |one: &&Member| !self.parts.members.iter().any(|known| known.id == one.id);
-        members.extend(self.reported_members.iter().filter(newer).cloned());
+        // A reported member that is missing in this node's member list, or that has taken an unused
+        // id, was added by an entry that this node has not applied yet.
+        for reported in &self.reported_members {
+            match members.iter_mut().find(|known| known.id == reported.id) {
+                None => members.push(reported.clone()),
+                Some(known)
+                    if !known.is_announced() && reused_id::is_marked(reported.incarnation) =>
+                {
+                    known.clone_from(reported);
+                }
+                Some(_) => {}
+            }
+        }
         let (peers, removed) = address_book(&members, me);
         let addresses = peers.values().map(|peer| peer.address.clone()).collect();
         self.parts.log.submit(LogJob::StoreMembers(addresses));
@@ -162,6 +198,10 @@ impl Driver {
 
     pub(super) fn on_refused_by(&mut self, peer: NodeId, why: &ConnectionRefusal) {
         match why {
+            // The peer may mean the earlier member with this id.
+            ConnectionRefusal::Removed if reused_id::is_marked(self.parts.incarnation) => {
+                self.request_member_list();
+            }
             // An empty directory begins with the id that the member had when the cluster was
             // founded. The member may have joined anew since.
             ConnectionRefusal::Removed if self.has_just_founded() => {
