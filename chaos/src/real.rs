@@ -119,6 +119,9 @@ pub fn check_faults(scenario: &Scenario) -> Result<(), String> {
         Some(kind) => {
             Err(format!("the fault {kind} is only simulated; use `pgraft-chaos run {name}`"))
         }
+        None if scenario.clients.turnover => {
+            Err(format!("changes of members are only simulated; use `pgraft-chaos run {name}`"))
+        }
         None => Ok(()),
     }
 }

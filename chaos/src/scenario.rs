@@ -72,6 +72,9 @@ pub struct Clients {
     /// Whether one more client upgrades machines of its own, and makes an operator's slips.
     #[serde(default)]
     pub slips: bool,
+    /// Whether an administrator draws changes of the members. Only in the simulation.
+    #[serde(default)]
+    pub turnover: bool,
 }
 
 /// Settings of the nodes.
@@ -337,7 +340,7 @@ macro_rules! files {
 }
 
 /// The names and texts of the built-in files.
-const FILES: [(&str, &str); 47] = files![
+const FILES: [(&str, &str); 48] = files![
     "quiet",
     "register-hot-key",
     "crowd",
@@ -366,6 +369,7 @@ const FILES: [(&str, &str); 47] = files![
     "accidents",
     "wipe-and-rejoin",
     "membership",
+    "turnover",
     "live-upgrade",
     "hostile-modules",
     "snapshots",

@@ -33,6 +33,7 @@ mod net;
 mod points;
 mod process;
 mod raft_checker;
+mod turnover;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -64,6 +65,7 @@ use crate::seed::Seed;
 use crate::workload::{Mixed, Workload};
 use cluster::{Cluster, SharedSetup};
 use nemesis::Nemesis;
+use turnover::Turnover;
 
 /// Simulated time of one step of the simulator.
 const TICK: Duration = Duration::from_millis(2);
@@ -202,6 +204,7 @@ struct Simulation {
     cluster: Cluster,
     nemesis: Nemesis,
     changes: [Rc<Changes>; 2],
+    turnover: Rc<Turnover>,
     shared: Rc<Shared>,
     journal: Journal,
 }
@@ -265,8 +268,8 @@ impl Simulation {
         let admins = changes.each_ref().map(admin);
         let settle = Duration::from_millis(Budget::of(scenario).settle_ms);
         let nemesis = Nemesis::new(input.plan, changes.clone(), load.disk_ms_max, settle);
-        let journal = journal.clone();
-        let mut simulation = Simulation { cluster, nemesis, changes, shared, journal };
+        let (journal, turnover) = (journal.clone(), Rc::default());
+        let mut simulation = Simulation { cluster, nemesis, changes, turnover, shared, journal };
         simulation.start_clients(input, admins);
         simulation
     }
@@ -289,12 +292,16 @@ impl Simulation {
         let hostile = call_hostile_modules(Rc::clone(&self.shared), hostile);
         let slips = || make_slips(Rc::clone(&self.shared), input.seed.stream("slips"));
         let slips = input.scenario.clients.slips.then(slips);
+        let turnover = input.scenario.clients.turnover.then(|| {
+            Rc::clone(&self.turnover).run(Rc::clone(&self.shared), input.seed.stream("turnover"))
+        });
         self.cluster.sim.client("clients", async move {
             if let Some(shared) = impersonator {
                 tokio::task::spawn_local(foreign_node::impersonate_node(shared));
             }
             tokio::task::spawn_local(hostile);
             slips.map(tokio::task::spawn_local);
+            turnover.map(tokio::task::spawn_local);
             for admin in admins {
                 tokio::task::spawn_local(admin.run());
             }
@@ -349,6 +356,7 @@ impl Simulation {
 
     fn step(&mut self) -> Result<(), String> {
         self.cluster.update_nodes();
+        self.turnover.act(&mut self.cluster);
         self.nemesis.replace_nodes(&mut self.cluster);
         self.cluster.sim.step().map_err(|error| format!("the simulator failed: {error}"))?;
         self.journal.advance(self.cluster.now());
@@ -379,7 +387,7 @@ impl Simulation {
 
     /// Whether the administrators have no changes left to make.
     fn are_idle(&self) -> bool {
-        self.changes.iter().all(|changes| changes.is_idle())
+        self.changes.iter().all(|changes| changes.is_idle()) && !self.turnover.is_busy()
     }
 
     /// Whether all nodes of the cluster are running and have applied all committed entries.
@@ -415,6 +423,7 @@ impl Simulation {
             }
         }
         says.extend(self.changes.iter().flat_map(|changes| changes.unfinished()));
+        says.extend(self.turnover.is_busy().then(|| "a change of the members waits".to_owned()));
         says.extend(self.shared.roster.not_served_yet().into_iter().map(|(place, writes)| {
             let what = if writes { "write" } else { "linearizable read" };
             format!("n{place} has completed no {what}")

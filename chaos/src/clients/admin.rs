@@ -264,7 +264,7 @@ impl Admin {
 }
 
 /// The member list according to a node. It may be outdated.
-async fn members(roster: &Roster, node: u64) -> Option<Vec<Member>> {
+pub(crate) async fn members(roster: &Roster, node: u64) -> Option<Vec<Member>> {
     let (machine, payload) = (MACHINE.to_owned(), Query::Members.encode());
     let answer = send_request(roster, node, Op::Query { machine, payload, stale: false }).await?;
     let Answer::Outcome { outcome: Ok(reply), .. } = answer else { return None };

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 /// Every mark with its meaning, sorted by name.
-pub const MARKS: [(&str, &str); 72] = [
+pub const MARKS: [(&str, &str); 74] = [
     ("accident_happened", "an accident replaced the disk of a node"),
     ("bit_flipped", "a bit of a stored file flipped"),
     ("clock_jumped", "the wall clock of a running node jumped"),
@@ -26,6 +26,7 @@ pub const MARKS: [(&str, &str); 72] = [
     ("frames_delayed", "frames took longer"),
     ("frames_spoilt", "frames were lost, repeated, reordered or damaged"),
     ("hostile_module_called", "a hostile module ran its command, with the expected outcome"),
+    ("id_reused", "a node became a voter with the id of a removed member that had never run"),
     ("joint_crashed_through", "a node died while the configuration was joint"),
     ("joint_entered", "the configuration became joint"),
     ("leader_changed_during_upgrade", "a leader was elected while a machine was being upgraded"),
@@ -63,6 +64,7 @@ pub const MARKS: [(&str, &str); 72] = [
     ("old_disk_returned", "a node came back with an older copy of its disk"),
     ("other_build_started", "a node came back with a build that carries another module"),
     ("other_history_noticed", "a node stopped because the leader had other committed entries"),
+    ("own_removal_answered", "a node told its client that its own removal was complete"),
     ("power_lost", "a machine lost power"),
     ("read_index_overtaken", "an entry was applied while an older read index was on its way"),
     ("read_lease_held", "a leader could answer reads without asking a majority"),
