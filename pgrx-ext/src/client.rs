@@ -9,14 +9,14 @@
 //! came, its outcome is unknown, and the error says so, also if the statement was canceled.
 
 use std::cell::RefCell;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write as _};
 use std::mem::ManuallyDrop;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use pgrx::prelude::*;
 
-use pgraft_client::rpc::{Answer, FailureKind, Op, VERSION};
+use pgraft_client::rpc::{Answer, FailureKind, Op, Request, VERSION};
 use pgraft_client::status::State;
 
 use crate::settings;
@@ -124,6 +124,13 @@ pub(crate) fn call_node_as(op: Op, timeout: Duration, how: Waiting) -> Result<An
     }
 }
 
+/// Sends a small request on a new connection, and does not wait for the answer.
+pub(crate) fn tell_node(op: Op) -> Option<UnixStream> {
+    let mut stream = open_stream().ok()?;
+    let request = Request { id: 1, deadline_ms: 0, principal: String::new(), op };
+    stream.write_all(&request.encode()).ok().map(|()| stream)
+}
+
 /// A connection of its own, for requests that share a snapshot.
 pub(crate) struct Session(Connection);
 
@@ -219,21 +226,28 @@ fn put_back(connection: Connection) {
     CACHED.with_borrow_mut(|cached| *cached = Some(ManuallyDrop::new(connection)));
 }
 
+fn open_stream() -> io::Result<UnixStream> {
+    let path = crate::socket_place::path();
+    if !settings::is_attached() {
+        return socket::connect(path);
+    }
+    let stream = pgraft_client::socket::connect(path, CONNECT_TIMEOUT)?;
+    stream.set_nonblocking(true).map(|()| stream)
+}
+
 fn connect(timeout: Duration, how: Waiting) -> Result<Connection, SqlError> {
     // A delay begins with a restart, so no session has an earlier connection.
     crate::failover::check_rights_are_current()?;
     let open = |stream| Connection { waits: None, stream };
     let path = crate::socket_place::path();
     if !settings::is_attached() {
-        return socket::connect(path).map(open).map_err(|e| unreachable_worker(&e));
+        return open_stream().map(open).map_err(|e| unreachable_worker(&e));
     }
     // Without the worker, nobody would renew the leases of locks.
     if shared_status()?.starts() == 0 {
         return Err(unreachable_worker(&ErrorKind::NotFound.into()));
     }
-    let stream = pgraft_client::socket::connect(path, CONNECT_TIMEOUT)
-        .and_then(|stream| stream.set_nonblocking(true).map(|()| stream));
-    let mut connection = stream.map(open).map_err(|e| unreachable_node(path, &e))?;
+    let mut connection = open_stream().map(open).map_err(|e| unreachable_node(path, &e))?;
     // Each session has its own pgraft.read_consistency, which the node's setting must not replace.
     let hello = Op::Hello { version: VERSION, own_consistency: true };
     let mut hello = Exchange::new(hello, timeout, how);

@@ -16,6 +16,7 @@ mod comparison;
 mod conditions;
 mod machine;
 mod modify;
+pub(crate) mod parallel;
 mod plan;
 mod rows;
 pub(crate) mod running;

@@ -11,7 +11,7 @@ use pgraft_kv::{
 };
 
 use crate::client::{call_node, lease_reads};
-use crate::settings;
+use crate::settings::{self, ReadConsistency};
 use crate::sql_error::SqlError;
 
 /// Name of the machine.
@@ -52,7 +52,7 @@ pub(crate) fn deleted(delete: &Command) -> Result<i64, SqlError> {
 /// # Errors
 /// As for [`range_at`].
 pub(crate) fn range(request: RangeRequest) -> Result<RangeReply, SqlError> {
-    Ok(range_in(ask_for_session(&Query::Range(request), settings::reads_stale())?)?.1)
+    Ok(range_in(ask_with(&Query::Range(request), settings::read_consistency())?)?.1)
 }
 
 /// Reads a range that fits into one reply. Also returns the index at which it was read.
@@ -111,12 +111,12 @@ pub(crate) fn ask(query: &Query, stale: bool) -> Result<Outcome, SqlError> {
     outcome(call_node(Op::Query { machine: MACHINE.to_owned(), payload: query.encode(), stale })?)
 }
 
-/// Like [`ask`], but uses the leader's lease if the session has chosen that.
+/// Like [`ask`], but can also use the leader's lease.
 ///
 /// # Errors
 /// If there is no reply.
-pub(crate) fn ask_for_session(query: &Query, stale: bool) -> Result<Outcome, SqlError> {
-    outcome(lease_reads::query(MACHINE, query.encode(), stale)?)
+pub(crate) fn ask_with(query: &Query, consistency: ReadConsistency) -> Result<Outcome, SqlError> {
+    outcome(lease_reads::query(MACHINE, query.encode(), consistency)?)
 }
 
 fn outcome(answer: Answer) -> Result<Outcome, SqlError> {

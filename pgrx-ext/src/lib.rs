@@ -50,6 +50,7 @@ mod shared_status;
 mod socket_place;
 mod sql;
 mod sql_error;
+mod user_code;
 mod utility_hook;
 mod watches;
 mod worker;
@@ -83,6 +84,7 @@ pub extern "C-unwind" fn _PG_init() {
     // First, because `settings::define` reserves the prefix of the settings.
     commit_guard::define();
     failover::fresh::settings::define();
+    foreign_table::parallel::define();
     settings::define();
     socket_place::path();
     shared_status::request();

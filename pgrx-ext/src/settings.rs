@@ -31,13 +31,17 @@ const QUOTA_BYTES_MAX: f64 = 1e15;
 const REQUEST_TIMEOUT_MS_MAX: i32 = 3_600_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PostgresGucEnum)]
-enum ReadConsistency {
+pub(crate) enum ReadConsistency {
     #[name = c"linearizable"]
     Linearizable,
     #[name = c"stale"]
     Stale,
     #[name = c"lease"]
     Lease,
+}
+
+impl ReadConsistency {
+    pub(crate) const ALL: [Self; 3] = [Self::Linearizable, Self::Stale, Self::Lease];
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PostgresGucEnum)]
@@ -266,9 +270,10 @@ pub(crate) fn reads_stale() -> bool {
     READ_CONSISTENCY.get() == ReadConsistency::Stale
 }
 
-/// Whether the reads of this session may rely on the leader's lease.
-pub(crate) fn reads_under_lease() -> bool {
-    READ_CONSISTENCY.get() == ReadConsistency::Lease
+/// The consistency of a read that begins now. It must keep this value: a function can change the
+/// setting while the read goes on.
+pub(crate) fn read_consistency() -> ReadConsistency {
+    READ_CONSISTENCY.get()
 }
 
 /// The log level as text.

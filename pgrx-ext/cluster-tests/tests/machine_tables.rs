@@ -1,7 +1,9 @@
 //! Tests the tables of state machines as foreign tables.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
-use pgraft_cluster_tests::{Cluster, Installation, Psql, Sql, bytea};
+use std::time::Duration;
+
+use pgraft_cluster_tests::{Cluster, Installation, Psql, Sql, bytea, until};
 use pgraft_hostile::{Interface, Parts};
 
 const TABLES: &str = r#"{"tables": [
@@ -85,7 +87,9 @@ fn tables(major: u32) {
     no_row_hides_the_others(&cluster, sql);
     a_statement_has_one_snapshot(sql);
     programs_read_as_from_a_local_table(sql);
+    parallel_workers_read_as_their_leader(sql);
     statistics_prevent_a_quadratic_join(sql);
+    errors_of_the_application_arrive_whole(sql);
     privileges_and_mistakes(sql);
 
     sql.run("CREATE DATABASE restored").unwrap();
@@ -199,10 +203,71 @@ fn programs_read_as_from_a_local_table(sql: &mut Sql) {
             PERFORM FROM watched WHERE n > unchanged(); END $$",
     )
     .unwrap();
-    let parallel = "ALTER FUNCTION loop_stable PARALLEL SAFE; SELECT set_config(name, 'on', true)
-        FROM pg_settings WHERE name ~ 'force_parallel|debug_parallel'; SELECT loop_stable()";
-    refused(sql, parallel, "25000", "a parallel worker");
-    sql.run("DROP VIEW seen").unwrap();
+}
+
+const PARALLEL: &str = "SET parallel_setup_cost = 0; SET parallel_tuple_cost = 0; SET jit = off;
+    SELECT set_config('test.leader', pg_backend_pid()::text, false)";
+
+/// Waits until the workers of earlier queries have made room.
+fn await_workers(sql: &mut Sql) {
+    let query = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'parallel worker'";
+    until("the workers have ended", || (sql.one::<i64>(query).unwrap() == 0).then_some(()));
+}
+
+fn parallel_workers_read_as_their_leader(sql: &mut Sql) {
+    sql.run(&format!("{PARALLEL}; SET parallel_leader_participation = off")).unwrap();
+    for (query, expected) in [
+        ("SELECT in_leader(), (TABLE in_workers)", "(1,4)"),
+        ("SELECT (TABLE in_workers), (TABLE in_workers), in_leader()", "(4,4,1)"),
+        ("SELECT nested(), nested(), in_leader()", "(4,4,1)"),
+    ] {
+        await_workers(sql);
+        is(sql, query, expected);
+    }
+    sql.run(
+        "BEGIN; DECLARE c CURSOR FOR SELECT nested() FROM generate_series(1, 2);
+        FETCH c; FETCH c; COMMIT",
+    )
+    .unwrap();
+    refused(sql, "SET pgraft.read_point = 2", "55P02", "cannot be set");
+    sql.run("RESET ALL; DROP VIEW seen").unwrap();
+}
+
+fn errors_of_the_application_arrive_whole(sql: &mut Sql) {
+    for query in [
+        "SELECT FROM counter WHERE n = (SELECT refuse())",
+        "SELECT FROM pgraft.kv WHERE key = (SELECT refuse()::text)",
+        "SELECT FROM wide WHERE key = (SELECT refuse())",
+        "SELECT FROM wide WHERE key = (SELECT version FROM pgraft.kv WHERE key = refuse()::text)",
+        "UPDATE pgraft.kv SET value = refuse()",
+        // The planner calls the function for its estimates.
+        "EXPLAIN SELECT FROM parts WHERE key_2 = refuse()",
+        "EXPLAIN SELECT FROM counter JOIN pgraft.kv ON key = n::text WHERE version = refuse()",
+    ] {
+        let error = sql.one::<String>(&format!("SELECT error_of('{query}')")).unwrap();
+        assert_eq!(error, "PT401 no d h t c {refuse,error_of}", "{query}");
+        refused(sql, query, "PT401", "no");
+    }
+    sql.run(PARALLEL).unwrap();
+    for _ in 0..5 {
+        await_workers(sql);
+        refused(sql, "SELECT FROM spread WHERE refuse_in_worker(n) = 0", "PT401", "no");
+    }
+    sql.run("RESET ALL").unwrap();
+}
+
+#[test]
+#[ignore = "takes more than a minute; scripts/test --all runs it"]
+fn a_running_statement_keeps_its_snapshot_but_a_forgotten_cursor_does_not() {
+    let cluster = Cluster::start(1);
+    let (mut sql, mut idle) = (cluster.connect(0), cluster.connect(0));
+    sql.run(&format!("SELECT pgraft_machine_install('m', {}); {IMPORT}", module(TABLES))).unwrap();
+    sql.run(concat!(include_str!("machine_tables.sql"), include_str!("statements.sql"))).unwrap();
+    idle.run("BEGIN; DECLARE c CURSOR FOR SELECT sql_stable() FROM spread; FETCH c").unwrap();
+    let slow = "INSERT INTO sink
+        SELECT sql_stable() + advance() + length(pg_sleep(70)::text) + sql_stable()";
+    sql.ask_within(slow, Duration::from_secs(300)).unwrap();
+    refused(&mut idle, "FETCH c", "57014", "a minute");
 }
 
 fn statistics_prevent_a_quadratic_join(sql: &mut Sql) {

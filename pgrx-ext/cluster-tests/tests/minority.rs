@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use pgraft_cluster_tests::{Cluster, poll, until};
+use pgraft_cluster_tests::{Cluster, Sql, poll, until};
 
 /// The default election timeout is 1 s. A leader notices within one timeout that it has lost the
 /// majority, and the status in shared memory also expires within one.
@@ -18,6 +18,13 @@ fn a_minority_neither_leads_nor_writes_nor_reads_except_stale_on_request() {
     let mut sql = cluster.connect(alone);
     sql.run("SET pgraft.request_timeout = '2s'").unwrap();
     sql.put("a", "old").unwrap();
+    sql.run(
+        "CREATE FUNCTION stale(query text, OUT it text) STABLE SET pgraft.read_consistency = stale
+            LANGUAGE plpgsql AS 'BEGIN EXECUTE query INTO it; END';
+        CREATE FUNCTION usual() RETURNS text STABLE LANGUAGE sql AS 'SELECT value FROM pgraft.kv';
+        CREATE ROLE app",
+    )
+    .unwrap();
     for other in others {
         cluster.servers[other].suspend();
     }
@@ -33,6 +40,7 @@ fn a_minority_neither_leads_nor_writes_nor_reads_except_stale_on_request() {
     assert!(!failure.hint.is_empty(), "{failure}");
     let failure = sql.refused("SELECT pgraft_kv_get('a')");
     assert_eq!(failure.code, "57P03", "{failure}");
+    each_read_has_its_own_consistency(&mut sql);
     sql.run("SET pgraft.read_consistency = 'stale'").unwrap();
     assert_eq!(sql.get("a").unwrap().as_deref(), Some("old"), "stale reads need no majority");
     assert_eq!(sql.rows("SELECT * FROM pgraft_get_nodes()").unwrap().len(), 3);
@@ -50,6 +58,17 @@ fn a_minority_neither_leads_nor_writes_nor_reads_except_stale_on_request() {
         assert_eq!(cluster.connect(position).get("a").unwrap().as_deref(), Some("new"));
     }
     cluster.assert_never_crashed();
+}
+
+fn each_read_has_its_own_consistency(sql: &mut Sql) {
+    let stale = "stale('SELECT value FROM pgraft.kv')";
+    let unused = format!("SELECT coalesce({stale}, (SELECT value FROM pgraft.kv))");
+    assert_eq!(sql.one::<String>(&unused).unwrap(), "old");
+    assert_eq!(sql.refused(&format!("SELECT {stale}, usual()")).code, "57P03");
+    // Stale grants would deny the read.
+    let cursor = "SET ROLE app; DECLARE c CURSOR FOR TABLE pgraft.kv;
+        SET pgraft.read_consistency = stale; FETCH c";
+    assert_eq!(sql.refused(cursor).code, "57P03");
 }
 
 #[test]

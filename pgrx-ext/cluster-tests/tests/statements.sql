@@ -2,15 +2,15 @@
 -- It does so in the middle of statements, and each read must find the same number in all three places.
 
 CREATE EXTENSION dblink;
-SELECT dblink_connect(format('host=%s port=%s user=postgres dbname=postgres',
-    current_setting('unix_socket_directories'), current_setting('port')));
 CREATE TABLE counter AS SELECT 0 AS n;
 CREATE TABLE sink (n int);
 CREATE TABLE watched (n int);
 SELECT pgraft_kv_put('n', '0'), put('\x01' || int8send(2000), '\x00');
 
 CREATE FUNCTION advance() RETURNS int LANGUAGE sql AS $$
-    SELECT n FROM dblink($q$
+    SELECT dblink_connect('other', format('host=%s port=%s user=postgres dbname=postgres',
+        current_setting('unix_socket_directories'), current_setting('port'))) WHERE dblink_get_connections() IS NULL;
+    SELECT n FROM dblink('other', $q$
         WITH new AS (UPDATE counter SET n = (n + 1) % 100 RETURNING n)
         SELECT n FROM new, pgraft_kv_put('n', n::text), put('\x01' || int8send(2000), set_byte('\x00', 0, n))
     $q$) AS it (n int)
@@ -69,3 +69,38 @@ CREATE FUNCTION drawn_program() RETURNS text LANGUAGE sql AS $$
     ]), '#', 'sql_stable() + advance() + ' || string_agg(pick('{sql,twice,loop,catch}') || pick('{_stable(),_volatile()}'), ' + '))
     FROM generate_series(1, 3)
 $$;
+
+-- Reads, raises the number, and returns the id of its process.
+CREATE FUNCTION step(n int) RETURNS int STABLE PARALLEL SAFE LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM ok FROM seen;
+    PERFORM advance();
+    RETURN pg_backend_pid();
+END $$;
+CREATE FUNCTION in_leader() RETURNS int STABLE PARALLEL RESTRICTED LANGUAGE sql AS 'TABLE seen';
+CREATE TABLE spread WITH (parallel_workers = 2, fillfactor = 10) AS SELECT n, repeat('x', 1000) FROM generate_series(1, 4) n;
+CREATE VIEW in_workers AS SELECT count(*) FROM spread WHERE step(n) <> current_setting('test.leader')::int;
+CREATE FUNCTION nested() RETURNS bigint STABLE LANGUAGE plpgsql AS 'BEGIN RETURN (TABLE in_workers); END';
+
+CREATE FUNCTION refuse(n int = 0) RETURNS int STABLE PARALLEL SAFE LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE 'no' USING ERRCODE = 'PT401', DETAIL = 'd', HINT = 'h', TABLE = 't', CONSTRAINT = 'c';
+END $$;
+CREATE FUNCTION error_of(query text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    d text; h text; t text; c text; context text;
+BEGIN
+    EXECUTE query;
+    RETURN 'none';
+EXCEPTION WHEN OTHERS THEN
+    GET STACKED DIAGNOSTICS d = PG_EXCEPTION_DETAIL, h = PG_EXCEPTION_HINT, t = TABLE_NAME, c = CONSTRAINT_NAME, context = PG_EXCEPTION_CONTEXT;
+    RETURN concat_ws(' ', SQLSTATE, SQLERRM, d, h, t, c, ARRAY(SELECT (regexp_matches(context, 'function (\w+)', 'g'))[1]));
+END $$;
+-- The leader asks the node again and again, until the error of a worker arrives.
+CREATE FUNCTION refuse_in_worker(n int) RETURNS int PARALLEL SAFE LANGUAGE plpgsql AS $$
+BEGIN
+    WHILE pg_backend_pid() = current_setting('test.leader')::int LOOP
+        n := pgraft_kv_revision();
+    END LOOP;
+    RETURN refuse();
+END $$;

@@ -72,6 +72,43 @@ fn a_cursor_keeps_its_revision_or_fails() {
 }
 
 #[test]
+fn a_statement_goes_on_after_a_compaction_if_its_reads_agree_with_one_revision() {
+    let cluster = Cluster::start(1);
+    let mut sql = cluster.connect(0);
+    sql.run(
+        "CREATE FUNCTION read(pattern text) RETURNS text STABLE LANGUAGE sql AS $$
+            SELECT coalesce(string_agg(value, ''), '-') FROM pgraft.kv
+            WHERE key = pattern OR key ^@ substring(pattern FROM '(.*)%') $$;
+        CREATE FUNCTION change(keys text) RETURNS text LANGUAGE sql AS $$
+            SELECT CASE WHEN key ^@ '-' THEN pgraft_kv_delete(ltrim(key, '-'))::text
+                ELSE pgraft_kv_put(key, '2')::text END FROM string_to_table(keys, ' ') key;
+            SELECT left(pgraft_kv_compact()::text, 0) $$",
+    )
+    .unwrap();
+    for (before, changed, after, expected) in [
+        ("a", "z", "a b c b%", Ok("111-1")),
+        // The statement stays at its revision.
+        ("a", "a", "a b", Ok("111")),
+        ("c", "c", "c b", Ok("--1")),
+        // It moves to the current one.
+        ("a", "b c", "b c a", Ok("1221")),
+        ("a%", "-b", "b", Ok("1-")),
+        // Neither fits.
+        ("a", "a b", "b", Err("40001")),
+        ("a", "a -b", "b", Err("40001")),
+        ("a%", "-a b", "b", Err("40001")),
+        ("c%", "cc bb", "b%", Err("40001")),
+    ] {
+        sql.run("DELETE FROM pgraft.kv; INSERT INTO pgraft.kv VALUES ('a', '1'), ('b', '1')")
+            .unwrap();
+        let after = after.replace(' ', "') || read('");
+        let query = format!("SELECT read('{before}') || change('{changed}') || read('{after}')");
+        let found = sql.one::<String>(&query);
+        assert_eq!(found.as_deref().map_err(|it| &*it.code), expected, "{query}");
+    }
+}
+
+#[test]
 fn a_statement_reads_only_the_keys_that_its_conditions_allow() {
     let cluster = Cluster::start(1);
     let mut sql = cluster.connect(0);

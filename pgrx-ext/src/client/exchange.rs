@@ -208,7 +208,7 @@ impl Wait {
         let waits = connection.waits.get_or_insert_with(|| WaitSet::new(&connection.stream));
         waits.wait(readiness, left, event);
         if !self.is_in_doubt() {
-            pgrx::check_for_interrupts!();
+            crate::user_code::check_for_interrupts();
             return Ok(());
         }
         // PostgreSQL's own error for a cancellation would not say that the outcome is unknown. The
@@ -217,7 +217,7 @@ impl Wait {
         // raises an error, PostgreSQL sets the counter to 0.
         let is_canceled = unsafe {
             pg_sys::QueryCancelHoldoffCount += 1;
-            pgrx::check_for_interrupts!();
+            crate::user_code::check_for_interrupts();
             pg_sys::QueryCancelHoldoffCount -= 1;
             (&raw const pg_sys::QueryCancelPending).read_volatile() != 0
         };

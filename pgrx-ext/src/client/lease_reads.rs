@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use pgraft_client::rpc::{Answer, Op};
 
 use super::call_node;
-use crate::settings;
+use crate::settings::ReadConsistency;
 use crate::shared_status::shared_status;
 use crate::sql_error::SqlError;
 
@@ -33,13 +33,18 @@ thread_local! {
     static ANSWERS: RefCell<Answers> = RefCell::default();
 }
 
-/// Runs a query, under the lease if the session has chosen that. The caller checks the privileges.
+/// Runs a query. The caller checks the privileges.
 ///
 /// # Errors
 /// As for [`call_node`].
-pub(crate) fn query(machine: &str, payload: Vec<u8>, stale: bool) -> Result<Answer, SqlError> {
+pub(crate) fn query(
+    machine: &str,
+    payload: Vec<u8>,
+    consistency: ReadConsistency,
+) -> Result<Answer, SqlError> {
     let machine = machine.to_owned();
-    if stale || !settings::reads_under_lease() {
+    if consistency != ReadConsistency::Lease {
+        let stale = consistency == ReadConsistency::Stale;
         return call_node(Op::Query { machine, payload, stale });
     }
     let (version, query) = (shared_status()?.data_version(), (machine, payload));

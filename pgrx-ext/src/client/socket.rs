@@ -63,7 +63,7 @@ pub(crate) fn pause(time: Duration, event: u32) {
         pg_sys::WaitLatch(pg_sys::MyLatch, events, millis, event);
         pg_sys::ResetLatch(pg_sys::MyLatch);
     }
-    pgrx::check_for_interrupts!();
+    crate::user_code::check_for_interrupts();
 }
 
 /// A wait event set for a connection: latch, end of the postmaster, and socket.

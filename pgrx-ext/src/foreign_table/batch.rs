@@ -15,7 +15,7 @@ use pgraft_kv::{
 };
 
 use crate::kv_client::{equal, run};
-use crate::pages::View;
+use crate::pages::ReadPoint;
 use crate::settings;
 use crate::sql_error::SqlError;
 
@@ -62,7 +62,7 @@ struct Write<'a> {
 type Plan<'a> = (Vec<bool>, BTreeMap<&'a [u8], Write<'a>>);
 
 pub(super) struct Batch {
-    view: Rc<View>,
+    point: Rc<ReadPoint>,
     /// Whether a row whose key exists is skipped. Otherwise it is an error.
     skips_existing: bool,
     changes: Vec<Change>,
@@ -73,9 +73,9 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn new(view: Rc<View>, skips_existing: bool) -> Batch {
+    pub(super) fn new(point: Rc<ReadPoint>, skips_existing: bool) -> Batch {
         let (changes, size, own_revisions, rows_written) = Default::default();
-        Batch { view, skips_existing, changes, size, own_revisions, rows_written }
+        Batch { point, skips_existing, changes, size, own_revisions, rows_written }
     }
 
     /// Adds a change. If it does not fit, writes the earlier ones first and returns their rows.
@@ -121,7 +121,7 @@ impl Batch {
             let TxnReply { revision, succeeded, responses } = send(&writes)?;
             if succeeded {
                 // The scans of the statement must not see its changes.
-                self.view.begin_at(revision - 1);
+                self.point.begin_at(revision - 1);
                 self.own_revisions.insert(revision);
                 self.rows_written += made.iter().filter(|is_made| **is_made).count();
                 let row = |change: &Change| match &change.new {
@@ -135,7 +135,7 @@ impl Batch {
                 let Reply::Range(read) = read else { return Err(SqlError::protocol("no key")) };
                 stored.insert(key, read.kvs.first().map_or(0, |pair| pair.mod_revision));
             }
-            pgrx::check_for_interrupts!();
+            crate::user_code::check_for_interrupts();
         }
     }
 

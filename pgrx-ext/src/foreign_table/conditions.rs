@@ -12,6 +12,7 @@ use super::KEY;
 use super::comparison::{self, Kind};
 use crate::pages::with_prefix;
 use crate::sql::types::Text;
+use crate::user_code;
 
 /// Estimated number of all keys. PostgreSQL has no statistics.
 pub(super) const ALL_KEYS: f64 = 10_000.0;
@@ -243,7 +244,7 @@ impl Condition {
                     parts.iter_mut().for_each(|part| part.prepare(node));
                 }
                 Condition::Compare { value, prepared, .. } => {
-                    *prepared = pg_sys::ExecInitExpr(value.cast(), node);
+                    *prepared = user_code::ExecInitExpr(value.cast(), node);
                 }
             }
         }
@@ -271,17 +272,12 @@ impl Condition {
                     union(parts.iter().flat_map(|part| part.spans(key, context)))
                 }
                 Condition::Compare { kind, is_any, prepared, value } => {
-                    let mut is_null = false;
-                    let evaluate = (*prepared).evalfunc.expect("a prepared expression");
-                    let datum = pg_sys::ffi::pg_guard_ffi_boundary(|| {
-                        evaluate(prepared, context, &raw mut is_null)
-                    });
-                    // No key fulfils a comparison with NULL.
                     let type_id = pg_sys::getBaseType(pg_sys::exprType(value));
-                    let (type_id, values) = match (is_null, is_any) {
-                        (true, _) => return Vec::new(),
-                        (_, true) => elements(datum),
-                        (_, false) => (type_id, vec![datum]),
+                    let (type_id, values) = match user_code::evaluate(prepared, context) {
+                        // No key fulfils a comparison with NULL.
+                        None => return Vec::new(),
+                        Some(array) if is_any => elements(array),
+                        Some(datum) => (type_id, vec![datum]),
                     };
                     let span = |datum| match key.other_than_text() {
                         Some(part) => comparison::span(kind, part, datum, type_id),

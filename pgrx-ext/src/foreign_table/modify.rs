@@ -84,11 +84,11 @@ unsafe fn start(state: *mut ModifyTableState, result: *mut ResultRelInfo) -> *mu
         let skips_existing = plan.as_ref().is_some_and(|plan| plan.onConflictAction == nothing);
         let statement = Statement::of(executor);
         // Each changed row is checked, and a large change may take longer than history is kept.
-        statement.view.shows.set(Shows::FirstOrNewer);
+        statement.views.iter().for_each(|it| it.shows.set(Shows::FirstOrNewer));
         let (parent, name) = ((*executor).es_query_cxt, c"pgraft row".as_ptr());
         let modify = Modify {
             mode: Mode::Single,
-            batch: Batch::new(Rc::clone(&statement.view), skips_existing),
+            batch: Batch::new(Rc::clone(&statement.point), skips_existing),
             changes: Changes::new(statement),
             old: None,
             assigned: IN_ORDER,

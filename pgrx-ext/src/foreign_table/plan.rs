@@ -13,6 +13,7 @@ use super::VALUE;
 use super::conditions::{ALL_KEYS, Condition, Key};
 use crate::sql::access::{Access, Privilege};
 use crate::sql_error::SqlError;
+use crate::user_code;
 
 /// Estimated cost of a request to the node, and of each key, in PostgreSQL's units. A join looks up
 /// its keys one by one if the other table has fewer than about 5000 rows.
@@ -58,7 +59,7 @@ pub(super) unsafe fn clauses(
     unsafe {
         let parameters = outer
             .as_mut()
-            .and_then(|it| pg_sys::get_baserel_parampathinfo(root, table, it).as_ref());
+            .and_then(|it| user_code::get_baserel_parampathinfo(root, table, it).as_ref());
         let joins = parameters.map_or(ptr::null_mut(), |it| it.ppi_clauses);
         pg_sys::extract_actual_clauses(
             pg_sys::list_concat_copy((*table).baserestrictinfo, joins),
@@ -151,7 +152,8 @@ pub(super) unsafe fn add_path(
 ) {
     // SAFETY: null pointers stand for empty lists and for the default target list.
     unsafe {
-        if let Some(parameters) = pg_sys::get_baserel_parampathinfo(root, table, outer).as_mut() {
+        if let Some(parameters) = user_code::get_baserel_parampathinfo(root, table, outer).as_mut()
+        {
             parameters.ppi_rows = rows;
         }
         let path = pg_sys::create_foreignscan_path(

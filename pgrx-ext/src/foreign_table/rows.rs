@@ -12,7 +12,7 @@ use pgraft_kv::{KeyValue, Put};
 use super::batch::{Change, changed};
 use super::statement::Statement;
 use super::{CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION, column};
-use crate::pages::Pages;
+use crate::pages::{Pages, View};
 use crate::sql::access::{Access, Privilege};
 use crate::sql::kv::{check_key, check_value};
 use crate::sql::types::Text;
@@ -98,12 +98,13 @@ impl Row<'_> {
 /// Makes the changes of one statement, and checks them.
 pub(super) struct Changes {
     statement: Rc<Statement>,
+    view: Rc<View>,
     access: Access,
 }
 
 impl Changes {
     pub(super) fn new(statement: Rc<Statement>) -> Changes {
-        Changes { statement, access: Access::new(Privilege::Write) }
+        Changes { view: statement.view(), statement, access: Access::new(Privilege::Write) }
     }
 
     /// The change from the row that was read to the new one. The columns that the new row lacks
@@ -164,7 +165,7 @@ impl Changes {
 
     /// Reads a value that is no text.
     fn bytes_of(&self, old: &KeyValue) -> Result<Vec<u8>, SqlError> {
-        let view = Rc::clone(&self.statement.view);
+        let view = Rc::clone(&self.view);
         let found = Pages::new(view, vec![Span::key(&old.key)], false).all()?.pop();
         found.map(|pair| pair.value).ok_or_else(|| changed(&old.key))
     }

@@ -110,10 +110,15 @@ unsafe extern "C-unwind" fn on_run(
         (enter(query), NEXT.get().and_then(|it| it.0).unwrap_or(standard_ExecutorRun));
     // SAFETY: the arguments are passed on unchanged.
     unsafe {
+        let level =
+            (*(*query).plannedstmt).parallelModeNeeded.then(|| statement::begin_parallel(query));
         #[cfg(not(feature = "pg18"))]
         next(query, direction, count, once);
         #[cfg(feature = "pg18")]
         next(query, direction, count);
+        if let Some(level) = level {
+            statement::end_parallel(query, level);
+        }
     }
     leave(depth);
 }

@@ -13,7 +13,7 @@ use super::conditions::{Condition, Key};
 use super::statement::Statement;
 use super::{check_columns, clear, store};
 use crate::encoding;
-use crate::pages::{Pages, with_prefix};
+use crate::pages::{Pages, View, with_prefix};
 use crate::sql::access::{Access, Privilege};
 use crate::sql_error::SqlError;
 
@@ -22,6 +22,7 @@ const NO_CONDITION: &str = "No condition limits the keys. Use key = 'a', key ^@ 
 
 struct Scan {
     statement: Rc<Statement>,
+    view: Rc<View>,
     access: Access,
     key: Key,
     /// `None` if the scan reads all keys.
@@ -51,8 +52,10 @@ pub(super) unsafe extern "C-unwind" fn begin(node: *mut pg_sys::ForeignScanState
         {
             condition.prepare(&raw mut (*node).ss.ps);
         }
+        let statement = Statement::of(executor);
         let scan = Scan {
-            statement: Statement::of(executor),
+            view: statement.view(),
+            statement,
             access: Access::new(Privilege::Read),
             key,
             condition,
@@ -147,7 +150,7 @@ impl Scan {
                     None => error.detail(NO_CONDITION),
                     Some(_) => error,
                 })?;
-                let view = Rc::clone(&self.statement.view);
+                let view = Rc::clone(&self.view);
                 self.pages.insert(Pages::new(view, spans, !self.with_value))
             }
         };

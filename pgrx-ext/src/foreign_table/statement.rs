@@ -10,12 +10,14 @@ use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
 use super::machine::snapshot::Snapshot;
-
-use crate::pages::{Shows, View};
-use crate::sql_error::SqlError;
+use super::parallel;
+use crate::pages::{ReadPoint, Shows, View};
+use crate::settings::{self, ReadConsistency};
 
 pub(super) struct Statement {
-    pub(super) view: Rc<View>,
+    pub(super) point: Rc<ReadPoint>,
+    /// One for each [`ReadConsistency`].
+    pub(super) views: [Rc<View>; 3],
     pub(super) machines: Snapshot,
     /// The keys that it has read and that no text stands for. The `ctid` of such a row contains the
     /// position in this list, so that UPDATE and DELETE find the key.
@@ -70,6 +72,15 @@ pub(super) fn release_snapshots(all: bool) {
     if PINNED.with_borrow(|it| !it.is_empty()) {
         release(all);
     }
+    if all {
+        // These are cursors now, which their client can forget.
+        OWNED.with_borrow(|all| all.iter().for_each(|it| it.1.machines.stop_keeping()));
+    }
+}
+
+/// Whether the query that starts now is a part of another statement.
+pub(super) fn is_nested() -> bool {
+    STACK.with_borrow(|stack| stack.len() > 1)
 }
 
 #[pg_guard]
@@ -85,6 +96,25 @@ extern "C-unwind" fn release(all: bool) {
                 false => PINNED.with_borrow_mut(|kept| kept.push(it)),
             }
         }
+    }
+}
+
+/// Before a query runs that can start workers. Returns the argument for [`end_parallel`].
+#[pg_guard]
+pub(super) unsafe extern "C-unwind" fn begin_parallel(query: *mut pg_sys::QueryDesc) -> i32 {
+    // SAFETY: the query has started.
+    let statement = unsafe { Statement::of((*query).estate) };
+    // A worker that opens the snapshot can end before the next process reads it.
+    statement.machines.keep();
+    parallel::pass_to_workers(&statement.point)
+}
+
+#[pg_guard]
+pub(super) unsafe extern "C-unwind" fn end_parallel(query: *mut pg_sys::QueryDesc, level: i32) {
+    // SAFETY: the query has not ended yet.
+    unsafe {
+        pg_sys::AtEOXact_GUC(true, level);
+        Statement::of((*query).estate).machines.take_from_workers();
     }
 }
 
@@ -104,14 +134,6 @@ impl Statement {
     pub(super) unsafe fn of(executor: *mut pg_sys::EState) -> Rc<Statement> {
         // SAFETY: a running executor has its snapshot and its memory.
         unsafe {
-            if pg_sys::ParallelWorkerNumber >= 0 {
-                SqlError::new(
-                    PgSqlErrorCode::ERRCODE_INVALID_TRANSACTION_STATE,
-                    "a parallel worker cannot share the snapshot of pgraft's tables",
-                )
-                .hint("Declare the function that reads the table as PARALLEL RESTRICTED.")
-                .raise();
-            }
             let snapshot = (*executor).es_snapshot;
             let executors = [running_with(snapshot), vec![executor]].concat();
             let owned = |it: &*mut pg_sys::EState| OWNED.with_borrow(|all| find(all, *it));
@@ -121,7 +143,9 @@ impl Statement {
                 .or_else(|| PINNED.with_borrow(|all| find(all, snapshot)));
             let statement = known.unwrap_or_else(|| {
                 release_snapshots(false);
-                let it = Statement::new();
+                let outermost = STACK.with_borrow(|all| Some(all.first()?.0.as_ref()?.snapshot));
+                let shared = (outermost == Some(snapshot)).then(parallel::point_of_leader);
+                let it = Statement::at(shared.flatten().unwrap_or_default());
                 let pinned =
                     pg_sys::RegisterSnapshotOnOwner(snapshot, pg_sys::TopTransactionResourceOwner);
                 PINNED.with_borrow_mut(|all| {
@@ -137,9 +161,16 @@ impl Statement {
         }
     }
 
-    pub(super) fn new() -> Rc<Statement> {
-        let (machines, other_keys) = Default::default();
-        Rc::new(Statement { view: View::of_session(Shows::First), machines, other_keys })
+    pub(super) fn at(point: ReadPoint) -> Rc<Statement> {
+        let point = Rc::new(point);
+        let views = ReadConsistency::ALL.map(|it| View::at(Rc::clone(&point), Shows::First, it));
+        let machines = Snapshot::at(Rc::clone(&point));
+        Rc::new(Statement { point, views, machines, other_keys: RefCell::default() })
+    }
+
+    /// The view for a scan that starts now.
+    pub(super) fn view(&self) -> Rc<View> {
+        Rc::clone(&self.views[settings::read_consistency() as usize])
     }
 
     /// Remembers a key, and returns the `ctid` for its row.

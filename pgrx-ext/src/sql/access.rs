@@ -18,6 +18,7 @@ use pgraft_kv::{Command, DeleteRange, KEY_BYTES_MAX, Put};
 
 use crate::kv_client;
 use crate::pages::{Pages, Shows, View, with_prefix};
+use crate::settings::{self, ReadConsistency};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 use crate::{monitoring, role};
@@ -67,6 +68,8 @@ impl Grant {
 /// once, so a statement with many keys keeps one of these.
 pub(crate) struct Access {
     privilege: Privilege,
+    /// For reading the grants.
+    consistency: ReadConsistency,
     /// Set from the beginning if the role needs no grant.
     allowed: OnceCell<Vec<Span>>,
     /// Whether the grants were read, and the role has one with any privilege.
@@ -79,7 +82,12 @@ impl Access {
             || role::is_member(WRITER)
             || (privilege == Privilege::Read && role::is_member(READER));
         let allowed = if all { OnceCell::from(vec![Span::prefix(b"")]) } else { OnceCell::new() };
-        Access { privilege, allowed, has_grant: Cell::new(false) }
+        // A revoked grant must not allow writes, even if `pgraft.read_consistency` is `stale`.
+        let consistency = match privilege {
+            Privilege::Read => settings::read_consistency(),
+            Privilege::Write => ReadConsistency::Linearizable,
+        };
+        Access { privilege, consistency, allowed, has_grant: Cell::new(false) }
     }
 
     /// Whether the role may use all keys without a grant.
@@ -91,11 +99,7 @@ impl Access {
         if let Some(allowed) = self.allowed.get() {
             return Ok(allowed);
         }
-        // A revoked grant must not allow writes, even if `pgraft.read_consistency` is `stale`.
-        let grants = match self.privilege {
-            Privilege::Read => grants_in(View::of_session(Shows::FirstOrNewer))?,
-            Privilege::Write => grants(false)?,
-        };
+        let grants = grants_in(View::at(Rc::default(), Shows::FirstOrNewer, self.consistency))?;
         let own =
             grants.iter().filter(|grant| grant.is_own()).inspect(|_| self.has_grant.set(true));
         let own = own.filter(|grant| grant.privilege >= self.privilege);

@@ -100,7 +100,7 @@ fn run_query(machine: &str, payload: Vec<u8>) -> Result<(u64, Vec<u8>), SqlError
     if machine == pgraft_host::system::FAILOVER && !pgraft_core::failover::is_public(&payload) {
         crate::sql::config::require_superuser();
     }
-    let answer = crate::client::lease_reads::query(machine, payload, settings::reads_stale())?;
+    let answer = crate::client::lease_reads::query(machine, payload, settings::read_consistency())?;
     outcome(answer, |rejection| SqlError::machine_rejection(machine, rejection))
 }
 
@@ -132,7 +132,7 @@ fn events(machine: &str, since: i64, max: i32) -> Result<Vec<EventRow>, SqlError
                 (number(event.number), number(event.index), event.topic, event.payload)
             }),
         );
-        pgrx::check_for_interrupts!();
+        crate::user_code::check_for_interrupts();
     }
     Ok(rows)
 }

@@ -119,7 +119,7 @@ pub(crate) fn history(
     let HistoryReply { revision: newest, events, next_revision: mut next } =
         page(&prefix, since, stale)?;
     let later = std::iter::from_fn(move || {
-        pgrx::check_for_interrupts!();
+        crate::user_code::check_for_interrupts();
         let reply = (next <= newest).then(|| page(&prefix, next, stale))?;
         let reply = reply.unwrap_or_else(|error| error.raise());
         next = reply.next_revision;

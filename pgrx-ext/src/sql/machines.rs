@@ -337,7 +337,7 @@ fn stage(machine: &str, module: Module<'_>) -> Result<(), SqlError> {
                 error
             });
         }
-        pgrx::check_for_interrupts!();
+        crate::user_code::check_for_interrupts();
     }
     Ok(())
 }

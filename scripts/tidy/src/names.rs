@@ -10,7 +10,7 @@ struct AllowedPaths {
     allowed: &'static [&'static str],
 }
 
-const ALLOWED: [AllowedPaths; 16] = [
+const ALLOWED: [AllowedPaths; 20] = [
     AllowedPaths { name: "raft::", allowed: &["node/replica/src/raft_adapter"] },
     AllowedPaths { name: "eraftpb", allowed: &["node/replica/src/raft_adapter"] },
     AllowedPaths { name: "rusqlite::", allowed: &["node/store/"] },
@@ -56,6 +56,17 @@ const ALLOWED: [AllowedPaths; 16] = [
         ],
     },
     AllowedPaths { name: "pg_sys::", allowed: &["pgrx-ext/src/"] },
+    // These would lose the SQLSTATE of an application; see pgrx-ext/src/user_code.rs.
+    AllowedPaths { name: "pg_sys::ExecInitExpr", allowed: &["pgrx-ext/src/user_code.rs"] },
+    AllowedPaths { name: "pg_sys::planner(", allowed: &["pgrx-ext/src/user_code.rs"] },
+    AllowedPaths {
+        name: "pg_sys::get_baserel_parampathinfo",
+        allowed: &["pgrx-ext/src/user_code.rs"],
+    },
+    AllowedPaths {
+        name: "pg_sys::clauselist_selectivity",
+        allowed: &["pgrx-ext/src/user_code.rs"],
+    },
     AllowedPaths { name: "pgrx::", allowed: &["pgrx-ext/"] },
     AllowedPaths { name: "turmoil::", allowed: &["chaos/"] },
     AllowedPaths { name: "stateright::", allowed: &["model/"] },

@@ -97,7 +97,7 @@ fn take_conflict() -> bool {
 
 /// In a statement or a login, where an interrupt may raise an error.
 pub(super) fn as_usual() -> Result<(), Refusal> {
-    pgrx::check_for_interrupts!();
+    crate::user_code::check_for_interrupts();
     // SAFETY: in a transaction, it only reads changes of the catalog.
     unsafe { pg_sys::ProcessCatchupInterrupt() };
     Ok(())

@@ -147,7 +147,7 @@ unsafe extern "C-unwind" fn plan_again(
         let temporary = pg_sys::AllocSetContextCreateInternal(parent, name, 0, 8 << 10, 8 << 20);
         pg_sys::CurrentMemoryContext = temporary;
         let query = pg_sys::copyObjectImpl(query.cast()).cast();
-        let plan = pg_sys::planner(query, old.sourceText, options, parameters);
+        let plan = crate::user_code::planner(query, old.sourceText, options, parameters);
         pg_sys::CurrentMemoryContext = pg_sys::GetMemoryChunkContext(old.plannedstmt.cast());
         let plan = pg_sys::copyObjectImpl(plan.cast()).cast();
         pg_sys::CurrentMemoryContext = parent;

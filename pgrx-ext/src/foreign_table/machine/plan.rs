@@ -10,6 +10,7 @@ use super::{keys, snapshot};
 use crate::foreign_table::conditions::{ALL_KEYS, Key};
 use crate::foreign_table::plan::{add_path, clauses, is_locked, outers, used_columns};
 use crate::sql_error::SqlError;
+use crate::user_code;
 
 /// Estimated cost of a request and of a row. A join looks up its rows one by one if it needs less
 /// than about a quarter of them.
@@ -70,7 +71,7 @@ unsafe fn estimate(
         if (*table).pages == 0 {
             return (rows, is_whole);
         }
-        let share = pg_sys::clauselist_selectivity(
+        let share = user_code::clauselist_selectivity(
             root,
             clauses,
             id,

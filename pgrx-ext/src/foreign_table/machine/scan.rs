@@ -17,7 +17,8 @@ use super::{cells, keys};
 use crate::encoding;
 use crate::foreign_table::clear;
 use crate::foreign_table::conditions::{Condition, Key};
-use crate::foreign_table::statement::Statement;
+use crate::foreign_table::statement::{Statement, is_nested};
+use crate::pages::ReadPoint;
 use crate::sql_error::SqlError;
 
 struct Scan {
@@ -119,8 +120,8 @@ unsafe extern "C-unwind" fn sample(
     // without conditions needs no context.
     unsafe {
         let declared = Declared::of((*table).rd_id, pg_sys::InvalidOid);
-        let mut scan =
-            Scan::new(Statement::new(), &declared, |_| true).unwrap_or_else(|it| it.raise());
+        let mut scan = Scan::new(Statement::at(ReadPoint::default()), &declared, |_| true)
+            .unwrap_or_else(|it| it.raise());
         let (mut kept, mut count, random) = (Vec::new(), 0, RandomState::new());
         while let Some(row) = scan.next(std::ptr::null_mut()).unwrap_or_else(|it| it.raise()) {
             count += 1;
@@ -152,6 +153,10 @@ impl Scan {
             let role = private[0].cast_unsigned().into();
             let declared = Declared::of((*(*node).ss.ss_currentRelation).rd_id, role);
             let statement = Statement::of((*node).ss.ps.state);
+            if is_nested() {
+                // The statement can work for long before it calls the next function.
+                statement.machines.keep();
+            }
             let mut scan = Scan::new(statement, &declared, |it| private[1..].contains(&it.into()))?;
             let keys = declared.keys(&scan.table.columns(), plan.scan.scanrelid);
             scan.conditions = keys::conditions(&keys, plan.scan.plan.qual);

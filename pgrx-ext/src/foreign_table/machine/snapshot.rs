@@ -2,13 +2,18 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::os::unix::net::UnixStream;
+use std::rc::Rc;
+
+use pgrx::prelude::*;
 
 use pgraft_client::pages::Span;
-use pgraft_client::rpc::Op;
+use pgraft_client::rpc::{Answer, Op};
 use pgraft_host::limits::Limits;
 use pgraft_host::{Column, Layout};
 
-use crate::client::{Session, call_node, outcome};
+use crate::client::{Session, call_node, outcome, tell_node};
+use crate::pages::ReadPoint;
 use crate::sql_error::SqlError;
 
 /// Ranges in one request.
@@ -17,15 +22,60 @@ const RANGES_MAX: usize = 256;
 /// The key and the value of a row.
 pub(super) type Row = (Vec<u8>, Vec<u8>);
 
-/// The state of all machines at the time of its first request.
+/// The state of all machines at the time of the first request with its [`ReadPoint`].
 #[derive(Default)]
 pub(crate) struct Snapshot {
+    point: Rc<ReadPoint>,
     /// Missing after a failed request, whose answer could still arrive.
     session: Cell<Option<Session>>,
-    is_open: Cell<bool>,
+    keeper: Cell<Option<UnixStream>>,
 }
 
 impl Snapshot {
+    pub(crate) fn at(point: Rc<ReadPoint>) -> Snapshot {
+        Snapshot { point, session: Cell::new(None), keeper: Cell::new(None) }
+    }
+
+    /// Lets the snapshot last although nobody reads it. This does not open it, wait or fail.
+    pub(crate) fn keep(&self) {
+        let new = || tell_node(Op::ShareSnapshot { id: self.point.snapshot_id(), keep: true });
+        self.keeper.set(self.keeper.take().or_else(new));
+    }
+
+    pub(crate) fn stop_keeping(&self) {
+        self.keeper.set(None);
+    }
+
+    /// Joins a snapshot that only parallel workers have read, because a cursor can need it again.
+    pub(crate) fn take_from_workers(&self) {
+        if self.point.is_snapshot_open() {
+            self.session.set(self.take_session().ok());
+        }
+    }
+
+    fn take_session(&self) -> Result<Session, SqlError> {
+        if let Some(session) = self.session.take() {
+            return Ok(session);
+        }
+        let (was_open, mut session) = (self.point.is_snapshot_open(), Session::open()?);
+        let op = Op::ShareSnapshot { id: self.point.snapshot_id(), keep: false };
+        let is_open = match session.call(op) {
+            // SAFETY: a plain variable of PostgreSQL. An older node can serve the leader alone.
+            Err(why) if why.is_unsupported() && unsafe { pg_sys::ParallelWorkerNumber } < 0 => {
+                false
+            }
+            answer => outcome(answer?, SqlError::rejection)?.1 == [1],
+        };
+        if was_open && !is_open {
+            return Err(SqlError::new(
+                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+                "the snapshot of the machines has ended with a connection to the node",
+            )
+            .hint("Run the statement again."));
+        }
+        Ok(session)
+    }
+
     pub(super) fn layout(&self, machine: &str) -> Result<Layout, SqlError> {
         let op = Op::Tables { machine: machine.to_owned(), stale: false };
         Ok(description(&self.ask(machine, op)?)?.1)
@@ -54,14 +104,12 @@ impl Snapshot {
     }
 
     fn ask(&self, machine: &str, op: Op) -> Result<Vec<u8>, SqlError> {
-        let mut session = match self.session.take() {
-            Some(session) => session,
-            None if !self.is_open.get() => Session::open()?,
-            None => return Err(SqlError::protocol("an earlier read of this statement has failed")),
-        };
+        let mut session = self.take_session()?;
         let answer = session.call(op)?;
         self.session.set(Some(session));
-        self.is_open.set(true);
+        if matches!(answer, Answer::Outcome { .. }) {
+            self.point.note_snapshot_is_open();
+        }
         Ok(outcome(answer, |why| SqlError::machine_rejection(machine, why))?.1)
     }
 }
