@@ -10,6 +10,7 @@ pub mod recordings;
 mod sql;
 #[cfg(test)]
 mod tests;
+mod timers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use pgraft_host::MACHINES;
 use pgraft_judge::checkers::linearizability::MachineEntry;
 use pgraft_judge::history::{Committed, EventKind, History, HistoryEvent};
+use pgraft_judge::inputs::START_MS;
 use pgraft_judge::judge::{Judgement, Options, judge};
 use pgraft_judge::lin::{Budget, Certificate, Outcome};
 use pgraft_judge::machine_spec::{
@@ -32,6 +34,7 @@ pub use claims::{INVARIANT, KEYS};
 use etcd::changes::Changes;
 use etcd::{indexes, locks, watches};
 pub use faults::FAULTS;
+pub use timers::TIMER;
 
 /// Name of the checker that replays the committed log.
 const REPLAYED: &str = "replayed log";
@@ -67,6 +70,13 @@ pub fn judge_history(
     };
     let history = placed.as_ref().unwrap_or(history);
     let mut options = options(history, scenario, &origins, log)?;
+    let own = origins.iter().find(|it| !modules::is_built_in(it.module.name()));
+    if let (Some(own), Some(log)) = (own, options.replayed.clone()) {
+        let (module, evidence) = (own.module.clone().with_id(own.number), modules.evidence.clone());
+        let timer =
+            move |history: &PreparedHistory<'_>| timers::check(history, &log, &module, &evidence);
+        options.extra_checkers.push((TIMER.to_owned(), Box::new(timer)));
+    }
     if let Some(changes) = changes {
         options.is_from_node = etcd::is_from_node;
         let watches = move |history: &PreparedHistory<'_>| watches::check(history.events, &changes);
@@ -147,7 +157,7 @@ fn options(
     if let Some(log) = &log {
         options.extra_checkers.extend(claims::checkers(origins, log, history));
     }
-    options.specifications = specifications(origins, log.as_ref())?;
+    options.specifications = specifications(origins, genesis_ms(history), log.as_ref())?;
     options.replayed = log;
     Ok(options)
 }
@@ -171,7 +181,7 @@ fn replay<'a>(
     committed: impl Iterator<Item = &'a Committed> + Clone,
     modules: &Modules,
 ) -> Result<ReplayedLog, Difference> {
-    let mut log = ReplayedLog::new(origins, 0)?;
+    let mut log = ReplayedLog::new(origins, genesis_ms(history))?;
     if committed.clone().any(changes_machines) {
         log = log.with_library(modules.library().map_err(Difference::Engine)?);
     }
@@ -186,6 +196,15 @@ fn replay<'a>(
     Ok(log)
 }
 
+/// The time before the first entry. A log begins with a leader's empty entry, which keeps it.
+fn genesis_ms(history: &History) -> u64 {
+    let first = history.events.iter().find_map(|event| match &event.kind {
+        EventKind::Committed(it) => Some(if it.body.is_empty() { it.time_ms } else { 0 }),
+        _ => None,
+    });
+    first.unwrap_or(START_MS)
+}
+
 /// Whether an entry may install, upgrade or remove a state machine.
 fn changes_machines(entry: &Committed) -> bool {
     entry.body.windows(MACHINES.len()).any(|bytes| bytes == MACHINES.as_bytes())
@@ -194,6 +213,7 @@ fn changes_machines(entry: &Committed) -> bool {
 /// The specification of each state machine.
 fn specifications(
     origins: &[Origin],
+    genesis_ms: u64,
     log: Option<&Arc<ReplayedLog>>,
 ) -> Result<BTreeMap<String, Box<dyn MachineChecker>>, String> {
     let mut checkers: BTreeMap<String, Box<dyn MachineChecker>> = BTreeMap::new();
@@ -208,8 +228,9 @@ fn specifications(
             continue;
         }
         let module = module.clone().with_id(*number);
-        let initial =
-            module.initial(config, 0).map_err(|fault| format!("{name} cannot be made: {fault}"))?;
+        let initial = module
+            .initial(config, genesis_ms)
+            .map_err(|fault| format!("{name} cannot be made: {fault}"))?;
         let keyed = module.manifest().keyed;
         let exact = MachineSpec::new(module, initial);
         let checker: Box<dyn MachineChecker> = match name.as_str() {

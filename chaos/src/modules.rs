@@ -8,10 +8,14 @@ use pgraft_core::BuiltInModules as NodeModules;
 pub use pgraft_host::is_built_in;
 use pgraft_host::{Code, Fault, LoadedModules, Place, Sha256Bytes, Specification, hex};
 use pgraft_hostile::Hostile;
+use pgraft_judge::evidence::Evidence;
 use pgraft_judge::history::{Genesis, Run};
+use pgraft_judge::inputs::START_MS;
 use pgraft_judge::machine_spec::Origin;
 use pgraft_test_modules::Ledger;
 use sha2::{Digest, Sha256};
+
+use crate::workload::Custom;
 
 /// The built-in state machine that clients use and that upgrades change.
 pub const KV: &str = "kv";
@@ -35,6 +39,8 @@ pub struct Modules {
     embedded: Arc<NodeModules>,
     /// The modules in `embedded` and those that a run can install. Loaded at the first use.
     library: Arc<OnceLock<Arc<LoadedModules>>>,
+    /// What has run of the state machine that is not built in.
+    pub(crate) evidence: Evidence,
 }
 
 impl Modules {
@@ -52,7 +58,11 @@ impl Modules {
 
     fn of(code: &[Code<'_>]) -> Result<Modules, Fault> {
         let embedded = NodeModules::new(Place::Simulation, code)?;
-        Ok(Modules { embedded: Arc::new(embedded), library: Arc::default() })
+        Ok(Modules {
+            embedded: Arc::new(embedded),
+            library: Arc::default(),
+            evidence: Evidence::default(),
+        })
     }
 
     /// The built-in modules, and the state machine `name` from a file. The file contains a
@@ -93,11 +103,12 @@ impl Modules {
         Modules::of(&code).map_err(|why| why.to_string())
     }
 
-    /// Sets the configuration of the state machine that is not built in.
-    pub(crate) fn configured(self, config: &str) -> Modules {
+    /// Sets the configuration and the time for `init` of the state machine that is not built in.
+    pub(crate) fn configured(self, templates: &Custom) -> Modules {
         let mut embedded = self.embedded.fork();
-        embedded.config = config.into();
-        Modules { embedded: Arc::new(embedded), ..self }
+        embedded.config = templates.config.clone().into();
+        embedded.time_ms = START_MS;
+        Modules { embedded: Arc::new(embedded), evidence: templates.evidence.clone(), ..self }
     }
 
     /// The modules in the form that nodes use.

@@ -36,7 +36,6 @@ pub struct Suite {
     modules: Modules,
     /// A state machine that is not built in, and its workload.
     custom_machine: Option<CustomMachine>,
-    templates: Option<Custom>,
     /// The command line options that select this state machine.
     pub machine_options: String,
     /// Commit of the source tree.
@@ -108,7 +107,6 @@ impl Suite {
         Suite {
             modules,
             custom_machine: None,
-            templates: None,
             machine_options: String::new(),
             commit: origin::commit(),
         }
@@ -139,25 +137,19 @@ impl Suite {
     /// A suite whose clients send only the operations of the templates. `modules` must contain the
     /// state machine that the templates name.
     pub fn of(modules: Modules, templates: Custom) -> Suite {
-        let (modules, kept) = (modules.configured(&templates.config), Some(templates.clone()));
+        let modules = modules.configured(&templates);
         let custom_machine = CustomMachine {
             modules: Arc::clone(modules.embedded()),
             workload: Box::new(move || Box::new(templates.clone())),
         };
         let machine_options = String::new();
         let commit = origin::commit();
-        Suite {
-            modules,
-            custom_machine: Some(custom_machine),
-            templates: kept,
-            machine_options,
-            commit,
-        }
+        Suite { modules, custom_machine: Some(custom_machine), machine_options, commit }
     }
 
-    /// Prints the templates of which no run has accepted a request.
+    /// Prints what of the user's state machine never ran.
     pub fn print_gaps(&self) {
-        self.templates.as_ref().and_then(Custom::never_accepted).inspect(|it| println!("{it}"));
+        self.modules.evidence.gaps().iter().for_each(|it| println!("{it}"));
     }
 
     /// The command that repeats a run of a scenario.

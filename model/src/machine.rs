@@ -4,7 +4,7 @@
 //! [`Specification`](pgraft_host::Specification), which runs the module as a pure function, and the
 //! number of commands that each client has completed. Every action adds one entry to the log: a
 //! client's next command, the next commands of two clients together, a repetition of a client's
-//! last command, or the wake-up that the machine requested.
+//! last command, the wake-up that the machine requested, or a pause until its timer is due.
 //!
 //! After each transition, four real hosts on SQLite apply the whole log that led to the state
 //! ([`hosts`]):
@@ -44,12 +44,11 @@ mod tests;
 
 pub use hosts::PlantedBug;
 pub use module::Module;
-pub use orders::{ACCEPTED, AGREE, Action, BATCHES, INVARIANT, Orders, State};
+pub use orders::{ACCEPTED, AGREE, Action, BATCHES, INVARIANT, Orders, RESTS, State};
 pub use subject::{Invariant, StateCheck, Subject};
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use crate::bounds::Bounds;
 use crate::report::{Expected, Report};
@@ -63,16 +62,12 @@ pub fn check(name: &str, subject: Subject, bounds: &Bounds) -> Report {
 
 /// Like [`check`]. Also names what the run has left out.
 pub fn check_commands(name: &str, subject: Subject, bounds: &Bounds) -> (Report, Vec<String>) {
-    let (commands, orders) = (subject.clients.concat(), Orders::new(subject));
-    let (accepted, has_sent) = (Arc::clone(&orders.accepted), Arc::clone(&orders.has_sent));
+    let (evidence, orders) = (subject.evidence.clone(), Orders::new(subject));
+    let left_out = Arc::clone(&orders.left_out);
     let report = search::run(name, orders, bounds);
-    let all = commands.iter().zip(accepted.iter().flatten());
-    let refused = all.filter(|it| !it.1.load(Ordering::Relaxed));
-    let texts = refused.map(|it| String::from_utf8_lossy(it.0).replace(char::is_control, "?"));
-    let mut gaps = Vec::from_iter(texts.map(|it| format!("never accepted: {it}")));
-    if has_sent.load(Ordering::Relaxed) {
-        gaps.push("not checked: the outcomes of the effects that the machine sends".to_owned());
-    }
+    let mut gaps = evidence.gaps();
+    let left_out = left_out.lock().expect("no holder of the lock panics");
+    gaps.extend(left_out.iter().map(|it| format!("not checked: {it}")));
     (report, gaps)
 }
 

@@ -17,13 +17,14 @@ use pgraft_chaos::seed::Seed;
 use self::faults::{Clusters, SCENARIOS};
 use self::shortest::Reducer;
 use crate::candidate::Candidate;
+use crate::generator::Rounds;
 use crate::operations::Operations;
 use crate::project::Project;
 use crate::test::upgrade;
 use crate::verdicts::VerdictPrinter;
 use crate::{facts, outcomes};
 
-/// Number of entries that the old module writes before the upgrade, and the new one after it.
+/// Number of entries in the first log of the upgrade test.
 const UPGRADE_ENTRIES: u64 = 300;
 
 /// Arguments of `check`.
@@ -63,6 +64,18 @@ pub struct Arguments {
     pub out: Option<PathBuf>,
 }
 
+impl Arguments {
+    fn time(&self) -> Duration {
+        Duration::from_secs(self.seconds.unwrap_or(60))
+    }
+
+    /// The random logs of a part. Only `--seconds` makes their number depend on the computer.
+    fn rounds(&self, per_seed: u64) -> Rounds {
+        let time = self.seconds.map_or(Duration::MAX, |_| self.time() / 4);
+        Rounds { least: 6, most: self.seeds.saturating_mul(per_seed), time }
+    }
+}
+
 /// Checks a module, up to the first part that fails. Returns whether everything passed.
 ///
 /// # Errors
@@ -92,19 +105,18 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         printer.add(facts::check(&candidate)).map_err(output_error)?;
     }
     if let Some(from) = &arguments.from {
-        let repeat = format!("{reproduce} --from {} --only facts --seed {seed}", from.display());
+        let (file, seeds) = (from.display(), arguments.seeds);
+        let repeat =
+            format!("{reproduce} --from {file} --only facts --seed {seed} --seeds {seeds}");
         let old = Candidate::read(from, operations.machine())?;
-        let part = upgrade::check(&old, &candidate, &operations, seed, UPGRADE_ENTRIES, &repeat)?;
+        let (modules, rounds) = ([&old, &candidate], arguments.rounds(10));
+        let part = upgrade::check(modules, &operations, seed, rounds, UPGRADE_ENTRIES, &repeat)?;
         printer.add(part).map_err(output_error)?;
     }
     let subject =
         Subject { candidate: &candidate, operations: &operations, seed, reproduce: &reproduce };
     subject.search(arguments, &parts, &folder, &mut printer)?;
-    operations
-        .templates
-        .never_accepted()
-        .filter(|_| !printer.has_failed())
-        .inspect(|it| printer.remark(it));
+    printer.remark_gaps(&operations.templates.evidence.gaps());
     if !candidate.has_invariant {
         let says = facts::invariant(&candidate);
         printer
@@ -142,12 +154,12 @@ impl Subject<'_> {
         let Subject { candidate, operations, seed, reproduce } = *self;
         let Arguments { seeds, shrink, seconds, .. } = *arguments;
         let output_error = |why: std::io::Error| format!("standard output: {why}");
-        let (watch, time) = (Stopwatch::start(), Duration::from_secs(seconds.unwrap_or(60)));
+        let (watch, time) = (Stopwatch::start(), arguments.time());
         let reducer = Reducer::new(&candidate.function, operations, seed, shrink > 0);
         let reducer = reducer.map_err(|why| why.to_string())?;
-        if parts.sequences && candidate.has_invariant && !printer.has_failed() {
-            let repeat = format!("{reproduce} --only {} --seed {seed}", sequences::NAME);
-            let part = sequences::check(&reducer, operations, seed, repeat);
+        if parts.sequences && !printer.has_failed() {
+            let repeat = format!("{reproduce} --only {}", sequences::NAME);
+            let part = sequences::check(&reducer, operations, seed, arguments.rounds(25), &repeat);
             printer.add(part.map_err(|why| why.to_string())?).map_err(output_error)?;
         }
         if parts.orders && !printer.has_failed() {

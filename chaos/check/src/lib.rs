@@ -18,6 +18,7 @@
 //!            └── outcomes          the machine's replies
 //! ```
 //!
+//! [`generator`] draws every random log, and [`run`] applies and judges its entries.
 //! [`verdicts`] prints the verdict of each part and the overall verdict.
 #![warn(missing_docs)]
 
@@ -25,9 +26,12 @@ pub mod candidate;
 pub mod check;
 pub mod dev;
 pub mod facts;
+pub mod generator;
 pub mod new_project;
 pub mod operations;
 pub mod outcomes;
 pub mod project;
+pub mod run;
+mod story;
 pub mod test;
 pub mod verdicts;

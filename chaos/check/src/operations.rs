@@ -4,8 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use pgraft_chaos::seed::Seed;
-use pgraft_chaos::workload::{Custom, Operation, Workload};
+use pgraft_chaos::workload::Custom;
+use pgraft_chaos::workload::custom::Drawn;
 use pgraft_judge::history::Call;
+
+use crate::generator::CLIENTS;
 
 /// Name of the file in a project.
 pub const FILE: &str = "operations.toml";
@@ -71,15 +74,8 @@ impl Operations {
         self.templates.machine()
     }
 
-    /// Draws `count` commands or queries. The same `seed` and `purpose` give the same operations.
-    pub fn draw(&self, seed: Seed, purpose: &str, count: usize) -> Vec<Operation> {
-        let (mut templates, mut rng) = (self.templates.clone(), seed.stream(purpose));
-        let drawn = (0..count).filter_map(|number| templates.next(number as u64 % 4, &mut rng));
-        drawn.collect()
-    }
-
     /// Draws `count` commands. Returns fewer only if the templates rarely or never give a command.
-    pub fn commands(&self, seed: Seed, purpose: &str, count: usize) -> Vec<Operation> {
+    pub fn commands(&self, seed: Seed, purpose: &str, count: usize) -> Vec<Drawn> {
         let (mut templates, mut rng) = (self.templates.clone(), seed.stream(purpose));
         templates.keeps_placeholders = true;
         let mut commands = Vec::new();
@@ -88,8 +84,8 @@ impl Operations {
             if commands.len() == count {
                 break;
             }
-            let drawn = templates.next(number % 4, &mut rng);
-            commands.extend(drawn.filter(|operation| operation.call == Call::Command));
+            let drawn = templates.draw(number % CLIENTS as u64, &mut rng);
+            commands.extend(drawn.filter(|it| it.operation.call == Call::Command));
         }
         commands
     }
@@ -135,7 +131,7 @@ mod tests {
         let built = folder.path().join("target/machine/a.wasm");
         assert_eq!(Operations::of(&built, None).unwrap().path, found.path);
         let commands = found.commands(Seed::new(1), "test", 5);
-        assert!(commands.len() == 5 && commands.iter().all(|one| one.payload == b"a"));
+        assert!(commands.len() == 5 && commands.iter().all(|one| one.written == b"a"));
     }
 
     #[test]

@@ -6,15 +6,22 @@ use std::collections::BTreeMap;
 use pgraft_host::is_caused_by_module;
 use pgraft_judge::Rank;
 use pgraft_judge::history::{Call, EventKind, History, Reply};
+use pgraft_judge::machine_spec::reply;
 use pgraft_sdk::typed::MALFORMED;
 
 use crate::facts::grouped;
+use crate::run::{Entry, EntryKind};
 use crate::verdicts::Part;
 
 /// Name of this part in the output.
 pub const NAME: &str = "outcomes";
 /// Why a part is not decided.
 pub(crate) const NONE_ACCEPTED: &str = "the machine accepted no command; correct operations.toml";
+
+/// Whether a rejection with this code means that the module has failed.
+pub(crate) fn is_failure(code: u32) -> bool {
+    code < MALFORMED && is_caused_by_module(code)
+}
 
 /// The replies counted so far.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +48,22 @@ impl Outcomes {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Counts the replies of an entry.
+    pub fn add_entry(&mut self, entry: &Entry) {
+        for (sent, outcome) in entry.replies() {
+            self.note(sent.operation.call, &sent.operation.says, &reply(outcome));
+        }
+        let says = match entry.kind {
+            EntryKind::Commands(_) => return,
+            EntryKind::Wake => "a wake-up",
+            EntryKind::EffectDone(_) => "the outcome of a sent command",
+        };
+        // No client sees the failure of these calls, so it is counted here.
+        for failed in entry.outcomes.iter().filter(|outcome| outcome.is_err()) {
+            self.note(Call::Command, says, &reply(failed));
         }
     }
 
@@ -72,8 +95,7 @@ impl Outcomes {
             format!("refused {count} times ({code}): {message}; for example {says}")
         };
         let detail: Vec<String> = self.refused.iter().map(line).collect();
-        let bad =
-            self.refused.iter().find(|(code, _)| **code < MALFORMED && is_caused_by_module(**code));
+        let bad = self.refused.iter().find(|(code, _)| is_failure(**code));
         if let Some((code, (count, message, example))) = bad {
             let says = format!(
                 "the module failed in {count} calls: {message} (code {code}); for example {example}"

@@ -4,15 +4,16 @@
 
 mod answers;
 pub mod hosts;
-mod invariant;
 pub mod log;
 pub mod native;
+mod properties;
 mod tables;
 pub mod upgrade;
 
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use pgraft_chaos::seed::Seed;
 use pgraft_judge::Rank;
@@ -22,6 +23,7 @@ use self::log::Log;
 use self::native::Program;
 use crate::candidate::Candidate;
 use crate::facts;
+use crate::generator::Rounds;
 use crate::operations::Operations;
 use crate::project::Project;
 use crate::verdicts::VerdictPrinter;
@@ -94,12 +96,12 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         printer.add(part).map_err(output_error)?;
     }
     printer.add(log.outcomes()).map_err(output_error)?;
-    operations.templates.never_accepted().inspect(|it| printer.remark(it));
-    if candidate.has_invariant {
-        printer
-            .add(invariant::check(&candidate, &operations, &log, seed)?)
-            .map_err(output_error)?;
+    for part in
+        properties::check(&candidate, &operations, &log, seed).map_err(|why| why.to_string())?
+    {
+        printer.add(part).map_err(output_error)?;
     }
+    printer.remark_gaps(&operations.templates.evidence.gaps());
     match tables::check(&candidate, &log) {
         Some(part) => printer.add(part).map_err(output_error)?,
         None => printer.print_line(tables::SKIPPED).map_err(output_error)?,
@@ -120,7 +122,8 @@ fn finish(
     let upgraded = arguments.from.clone().or_else(older).map(|from| {
         let old = Candidate::read(&from, operations.machine())?;
         let repeat = format!("{repeat} --from {}", from.display());
-        upgrade::check(&old, candidate, operations, seed, arguments.entries, &repeat)
+        let rounds = Rounds { least: 6, most: 6, time: Duration::ZERO };
+        upgrade::check([&old, candidate], operations, seed, rounds, arguments.entries, &repeat)
     });
     let skipped = |why: &str| format!("upgrade            skipped: {why}");
     let printed = match upgraded.transpose()? {

@@ -20,13 +20,15 @@ pub struct Part {
     pub repeat: Option<String>,
     /// File name of the part's own page, which is in the folder of the report.
     pub page: Option<String>,
+    /// What never ran in this part, for the last line.
+    pub gaps: Vec<String>,
 }
 
 impl Part {
     /// A part without details.
     pub fn new(name: &str, rank: Rank, says: impl Into<String>) -> Part {
         let (name, says) = (name.to_owned(), says.into());
-        Part { name, rank, says, detail: Vec::new(), repeat: None, page: None }
+        Part { name, rank, says, detail: Vec::new(), repeat: None, page: None, gaps: Vec::new() }
     }
 
     /// A part that passed.
@@ -71,6 +73,13 @@ impl<'a> VerdictPrinter<'a> {
             Some(self.remark.take().map_or(text.into(), |it| format!("{it}, and {text}")));
     }
 
+    /// Remarks what never ran, unless a failure has ended the runs early.
+    pub fn remark_gaps(&mut self, gaps: &[String]) {
+        if !self.has_failed() {
+            gaps.iter().for_each(|it| self.remark(it));
+        }
+    }
+
     /// Prints and stores the verdict of a part.
     ///
     /// # Errors
@@ -85,6 +94,7 @@ impl<'a> VerdictPrinter<'a> {
             writeln!(self.out, "    again: {repeat}")?;
         }
         self.out.flush()?;
+        self.remark_gaps(&part.gaps);
         self.parts.push(part);
         Ok(())
     }

@@ -57,7 +57,8 @@ fn hosts_agree_about_a_log_with_traps_and_rejections() {
 fn canary_a_changed_outcome_event_or_row_is_noticed_in_every_way() {
     let (_folder, candidate, right) = generated();
     let mut outcome = right.clone();
-    *outcome.entries[30].outcomes.last_mut().unwrap() = Ok(b"else".to_vec());
+    *outcome.entries[30..].iter_mut().find_map(|it| it.outcomes.last_mut()).unwrap() =
+        Ok(b"else".to_vec());
     let mut events = right.clone();
     let published = events.entries.iter_mut().rev().find(|entry| !entry.events.is_empty());
     published.unwrap().events.pop();
@@ -89,7 +90,10 @@ fn canary_a_native_program_with_another_answer_is_noticed() {
     let mut places = Vec::new();
     for entry in &log.entries {
         places.push(answers.len());
-        answers.push(native::expected(&entry.outcomes, &entry.events, &entry.state).to_string());
+        if !entry.outcomes.is_empty() {
+            answers
+                .push(native::expected(&entry.outcomes, &entry.events, &entry.state).to_string());
+        }
         for (_, answer) in &entry.answers {
             let outcomes = std::slice::from_ref(answer);
             answers.push(native::expected(outcomes, &[], &entry.state).to_string());
@@ -98,13 +102,14 @@ fn canary_a_native_program_with_another_answer_is_noticed() {
     let part =
         native::check(&mut fake_program(&folder, &answers), &candidate, &log, "again").unwrap();
     assert_eq!(part.rank, Rank::Pass, "{part:?}");
-    let at = places[40];
+    let last = log.entries.iter().rposition(|it| it.outcomes.iter().any(Result::is_ok)).unwrap();
+    let (at, named) = (places[last], format!("entry {} (", log.entries[last].turn.index));
     for field in ["\"ok\":\"", "\"rows\":\"", "\"wake_at_ms\":"] {
         let mut wrong = answers.clone();
         wrong[at] = wrong[at].replacen(field, &format!("{field}1"), 1);
         let mut program = fake_program(&folder, &wrong);
         let part = native::check(&mut program, &candidate, &log, "again").unwrap();
-        assert!(part.rank == Rank::Fail && part.says.starts_with("entry 41 ("), "{part:?}");
+        assert!(part.rank == Rank::Fail && part.says.starts_with(&named), "{part:?}");
     }
     let ended = native::check(&mut fake_program(&folder, &[]), &candidate, &log, "again");
     assert!(ended.is_err(), "an empty line is no answer");

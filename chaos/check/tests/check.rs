@@ -226,7 +226,8 @@ fn canary_a_missing_invariant_is_reported() {
     let kv = pgraft_test_modules::test_module("kv-next");
     fs::write(fixture.path("kv.wasm"), kv.component).unwrap();
     let text = printed(&fixture.check_file("kv.wasm", &["--only", "facts", "--only", "orders"]));
-    assert!(text.contains("\nPASSED, but no invariant is defined\n"), "{text}");
+    assert!(text.contains("\nPASSED, but the machine never accepted operation 1 ("), "{text}");
+    assert!(text.contains(", and no invariant is defined\n"), "{text}");
     assert!(!text.contains("the invariant held"), "{text}");
 }
 

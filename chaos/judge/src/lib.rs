@@ -14,11 +14,15 @@
 //! committed log, and looks up each call in it. Each module in [`checkers`] checks one property.
 //! [`mod@judge`] runs the checkers and collects their [`verdict`]s.
 //!
+//! All tools that test a user's machine share [`inputs`], [`replies`] and [`evidence`].
+//!
 //! Clusters and faults are in the crate `pgraft-chaos`.
 #![warn(missing_docs)]
 
 pub mod checkers;
+pub mod evidence;
 pub mod history;
+pub mod inputs;
 pub mod judge;
 pub mod lin;
 pub mod machine_spec;

@@ -34,7 +34,7 @@ pub type View = Arc<dyn Fn(&MachineRequest, &Reply) -> Reply + Send + Sync>;
 /// The specification of one machine.
 ///
 /// A call is run with the index, time and random seed of its log entry ([`Stamp`]). A call without
-/// a `Stamp` is run at index 0 and time 0. Therefore a history without a log can only be checked if
+/// a `Stamp` is run at index 0 and a fixed time. So a history without a log can only be checked if
 /// the calls do not depend on index or time: a put of `kv` does not, leases do.
 #[derive(Clone)]
 pub struct MachineSpec {
@@ -234,7 +234,7 @@ fn entry_context(at: Option<Stamp>) -> EntryContext {
         index: 0,
         term: 0,
         position: 0,
-        time_ms: 0,
+        time_ms: crate::inputs::START_MS,
         entropy: 0,
         caller: (0, 0),
     });

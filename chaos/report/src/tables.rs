@@ -157,6 +157,9 @@ pub(crate) fn violations(events: &RunEvents) -> String {
 pub(crate) fn offending(events: &RunEvents, focus: &Focus) -> String {
     let found = events.operations.iter().filter(|one| focus.offending.contains(&one.invoke.op));
     let rows: Vec<String> = found.map(offender).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
     let heads =
         ["operation", "client", "node", "call", "asked", "answer", "index", "asked at", "took"];
     section("offending", "Operations that prove it", &table(&heads, &rows), rows.len())

@@ -131,7 +131,12 @@ impl Cluster {
     ) -> Cluster {
         let links = Arc::new(Links::new(setup.seed, journal.clone()));
         let machines = setup.modules.names().map(|(name, _)| name.to_owned()).collect();
-        let checker = RaftChecker::new(journal.clone(), machines, links.points.clone());
+        let checker = RaftChecker::new(
+            journal.clone(),
+            machines,
+            links.points.clone(),
+            setup.modules.time_ms,
+        );
         if setup.has_lease_reads() {
             checker.check_leases();
         }

@@ -8,14 +8,12 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use pgraft_core::Ended;
+use pgraft_judge::inputs::START_MS;
 use pgraft_sim_disk::{Image, SimDisk};
 use pgraft_watch as watch;
 
 use crate::plan::Point;
 use crate::seed::{Rng, Seed};
-
-/// Unix time at the start of every simulation, in milliseconds.
-const EPOCH_MS: u64 = 1_800_000_000_000;
 
 /// A node that has run for this time with correct clocks knows its leader.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
@@ -400,7 +398,7 @@ impl Process {
     /// Unix time according to its own clock, in milliseconds.
     pub(super) fn wall_ms(&self, now: Duration) -> u64 {
         let inner = self.inner();
-        let ms = EPOCH_MS + inner.clock.read_ns(now) / 1_000_000;
+        let ms = START_MS + inner.clock.read_ns(now) / 1_000_000;
         ms.saturating_add_signed(inner.clock.wall_offset_ms)
     }
 

@@ -89,8 +89,14 @@ pub(super) struct NodeObserver {
 
 impl RaftChecker {
     /// Creates the checker. It writes its findings to `journal`.
-    pub(super) fn new(journal: Journal, machines: Vec<String>, points: Points) -> Arc<RaftChecker> {
-        Arc::new(RaftChecker { inner: Mutex::new(Inner::default()), journal, machines, points })
+    pub(super) fn new(
+        journal: Journal,
+        machines: Vec<String>,
+        points: Points,
+        genesis_ms: u64,
+    ) -> Arc<RaftChecker> {
+        let inner = Mutex::new(Inner { time_ms: genesis_ms, ..Inner::default() });
+        Arc::new(RaftChecker { inner, journal, machines, points })
     }
 
     pub(super) fn observer(
@@ -541,7 +547,7 @@ mod tests {
     fn canary_unbounded_wal_growth_is_noticed() {
         let is_violation = |name: &str, bytes: usize| {
             let journal = Journal::of_test();
-            let checker = RaftChecker::new(journal.clone(), Vec::new(), Points::default());
+            let checker = RaftChecker::new(journal.clone(), Vec::new(), Points::default(), 0);
             let observer = checker.observer(&Arc::new(Process::new(1, Seed::new(1))), None);
             observer.judge_files(&[("/n1/raft.db".to_owned(), 1), (name.to_owned(), bytes)]);
             journal.is_violated()

@@ -25,10 +25,8 @@
 mod template;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 
+use pgraft_judge::evidence::Evidence;
 use pgraft_judge::history::{Call, Reply};
 use pgraft_judge::replies;
 use serde::Deserialize;
@@ -51,10 +49,36 @@ pub struct Custom {
     operations: Vec<Prepared>,
     weights: Vec<u64>,
     count: u64,
-    /// The template of each request that has no reply yet.
-    pending: BTreeMap<(bool, Vec<u8>), usize>,
+    /// The template of the last request of each client.
+    pending: BTreeMap<u64, usize>,
     /// Whether `{reply}` stays in the requests, for a caller that fills it in.
     pub keeps_placeholders: bool,
+    emphasis: Emphasis,
+    /// What has run. Its kinds of requests are the templates.
+    pub evidence: Evidence,
+}
+
+/// Makes some of the possible requests more likely.
+#[derive(Clone, Debug, Default)]
+struct Emphasis {
+    /// A factor for the weight of each template.
+    factors: Vec<u64>,
+    /// `draw` gives only this many of the lowest numbers, so that requests meet at few keys.
+    keys: Option<u64>,
+    prefers_ends: bool,
+}
+
+/// An operation, and how it was made.
+#[derive(Clone, Debug)]
+pub struct Drawn {
+    /// The operation.
+    pub operation: Operation,
+    /// The position of its template, from 0.
+    pub template: usize,
+    /// The request before `{reply}` was filled in.
+    pub written: Vec<u8>,
+    /// The reply that filled it in.
+    pub reply: Option<Vec<u8>>,
 }
 
 #[derive(Clone, Debug)]
@@ -68,8 +92,6 @@ struct Prepared {
     /// A request of this template, and the last replies that can fill it in.
     example: Vec<u8>,
     replies: Vec<Vec<u8>>,
-    /// All clones of the workload share it.
-    was_accepted: Arc<AtomicBool>,
 }
 
 /// An error in a template file.
@@ -144,6 +166,8 @@ impl Custom {
         Ok(Custom {
             machine: file.machine,
             config,
+            evidence: expected(&operations, &weights),
+            emphasis: Emphasis::default(),
             operations,
             weights,
             count: 0,
@@ -152,47 +176,46 @@ impl Custom {
         })
     }
 
-    /// The templates without those whose `changed_in` is a version for which `applies` is true.
-    /// `None` if none is left.
-    pub fn unchanged(&self, applies: impl Fn(&str) -> bool) -> Option<Custom> {
-        let mut rest = self.clone();
-        for (operation, weight) in self.operations.iter().zip(&mut rest.weights) {
-            *weight *= u64::from(!operation.changed_in.as_deref().is_some_and(&applies));
-        }
-        rest.weights.iter().any(|weight| *weight > 0).then_some(rest)
+    /// The same templates, for runs that must not count as evidence for these.
+    #[must_use]
+    pub fn with_own_evidence(&self) -> Custom {
+        Custom { evidence: expected(&self.operations, &self.weights), ..self.clone() }
     }
 
-    /// Counts a reply, and keeps it for the templates that can use it.
-    pub fn on_reply(&mut self, operation: &Operation, reply: &Reply) {
-        let place =
-            self.pending.remove(&(operation.call == Call::Command, operation.payload.clone()));
-        let Reply::Accepted(bytes) = reply else { return };
-        place.inspect(|it| self.operations[*it].was_accepted.store(true, Relaxed));
+    /// The `changed_in` of each template.
+    pub fn changed_in(&self) -> impl Iterator<Item = Option<&str>> {
+        self.operations.iter().map(|it| it.changed_in.as_deref())
+    }
+
+    /// Draws which requests are more likely from now on. An even mixture rarely empties a queue,
+    /// or takes one key to its limit.
+    pub fn vary(&mut self, rng: &mut Rng) {
+        let choices: &[u64] = if rng.permille(300) { &[1] } else { &[1, 4, 16] };
+        let factors = self.weights.iter().map(|_| *rng.pick(choices)).collect();
+        let keys = *rng.pick(&[None, None, Some(1), Some(2)]);
+        self.emphasis = Emphasis { factors, keys, prefers_ends: rng.permille(300) };
+    }
+
+    /// Keeps the reply to an accepted request for the templates that can use it.
+    pub fn keep_reply(&mut self, bytes: &[u8]) {
         for it in &mut self.operations {
             if replies::is_needed(&it.example) && replies::fill(&it.example, bytes).is_some() {
-                it.replies.insert(0, bytes.clone());
+                it.replies.insert(0, bytes.to_vec());
                 it.replies.truncate(REPLIES_MAX);
             }
         }
-    }
-
-    /// Names the templates of which no run has accepted a request, if it has accepted others.
-    pub fn never_accepted(&self) -> Option<String> {
-        let used = (1..).zip(&self.operations).filter(|(number, _)| self.weights[number - 1] > 0);
-        let (some, none): (Vec<_>, Vec<_>) =
-            used.partition(|(_, it)| it.was_accepted.load(Relaxed));
-        let names = Vec::from_iter(
-            none.iter()
-                .map(|(number, it)| format!("operation {number} ({:.80})", shown(&it.example))),
-        );
-        (!some.is_empty() && !none.is_empty())
-            .then(|| format!("the machine never accepted {}", names.join(", ")))
     }
 
     /// Name of the state machine.
     pub fn machine(&self) -> &str {
         &self.machine
     }
+}
+
+fn expected(operations: &[Prepared], weights: &[u64]) -> Evidence {
+    Evidence::new(operations.iter().zip(weights).zip(1..).map(|((it, weight), number)| {
+        (*weight > 0).then(|| format!("operation {number} ({:.80})", shown(&it.example)))
+    }))
 }
 
 fn prepare(raw: RawOperation) -> Result<Prepared, String> {
@@ -208,39 +231,47 @@ fn prepare(raw: RawOperation) -> Result<Prepared, String> {
     let (key, says) = (key.map(template).transpose()?, says.map(template).transpose()?);
     let example =
         payload.bytes(&mut Numbers::new(0, 1, &mut Seed::new(0).stream("example"), &draw));
-    let (replies, was_accepted) = Default::default();
-    Ok(Prepared { changed_in, example, replies, was_accepted, call, payload, key, says, draw })
+    Ok(Prepared { changed_in, example, replies: Vec::new(), call, payload, key, says, draw })
 }
 
-impl Workload for Custom {
-    fn next(&mut self, client: u64, rng: &mut Rng) -> Option<Operation> {
+impl Custom {
+    /// Draws an operation. `None` if every template waits for a reply.
+    pub fn draw(&mut self, client: u64, rng: &mut Rng) -> Option<Drawn> {
         self.count += 1;
         let waits = |it: &Prepared| {
             it.replies.is_empty() && replies::is_needed(&it.example) && !self.keeps_placeholders
         };
-        let weights = Vec::from_iter(
+        let mut weights = Vec::from_iter(
             self.operations
                 .iter()
                 .zip(&self.weights)
                 .map(|(it, weight)| weight * u64::from(!waits(it))),
         );
+        weights.iter_mut().zip(&self.emphasis.factors).for_each(|(it, factor)| *it *= factor);
         let place = weights.iter().any(|it| *it > 0).then(|| rng.weighted(&weights))?;
         let prepared @ Prepared { replies, .. } = &self.operations[place];
         let reply =
             (!replies.is_empty()).then(|| &replies[rng.below(replies.len() as u64) as usize]);
         let fill = |text: Vec<u8>| reply.and_then(|it| replies::fill(&text, it)).unwrap_or(text);
         let filled = |text: String| String::from_utf8_lossy(&fill(text.into())).into_owned();
-        let mut numbers = Numbers::new(client, self.count, rng, &prepared.draw);
-        let payload = fill(prepared.payload.bytes(&mut numbers));
+        let mut ranges = prepared.draw.clone();
+        if let Some(keys) = self.emphasis.keys {
+            ranges
+                .values_mut()
+                .for_each(|it| it.high = it.high.min(it.low.saturating_add(keys - 1)));
+        }
+        let mut numbers = Numbers::new(client, self.count, rng, &ranges);
+        numbers.prefers_ends = self.emphasis.prefers_ends;
+        let written = prepared.payload.bytes(&mut numbers);
+        let payload = fill(written.clone());
         let key = prepared.key.as_ref().map(|key| filled(key.text(&mut numbers)));
-        self.pending.insert((prepared.call == Call::Command, payload.clone()), place);
         let says = match (&prepared.says, prepared.call) {
             (Some(says), _) => filled(says.text(&mut numbers)),
             (None, Call::Command) => format!("command {}", shown(&payload)),
             (None, Call::Query) => format!("query {}", shown(&payload)),
             (None, Call::StaleQuery) => format!("stale query {}", shown(&payload)),
         };
-        Some(Operation {
+        let operation = Operation {
             workload: Name::Custom,
             machine: self.machine.clone(),
             call: prepared.call,
@@ -248,12 +279,24 @@ impl Workload for Custom {
             key,
             says,
             facts: Vec::new(),
-        })
+        };
+        Some(Drawn { operation, template: place, written, reply: reply.cloned() })
+    }
+}
+
+impl Workload for Custom {
+    fn next(&mut self, client: u64, rng: &mut Rng) -> Option<Operation> {
+        let Drawn { operation, template, .. } = self.draw(client, rng)?;
+        self.pending.insert(client, template);
+        Some(operation)
     }
 
-    fn on_end(&mut self, _client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
-        if let End::Ok { reply, .. } = end {
-            self.on_reply(operation, reply);
+    fn on_end(&mut self, client: u64, _op: u64, _operation: &Operation, end: &End) -> Observation {
+        if let (Some(template), End::Ok { reply, .. }) = (self.pending.remove(&client), end) {
+            self.evidence.note_answer(template, matches!(reply, Reply::Accepted(_)));
+            if let Reply::Accepted(bytes) = reply {
+                self.keep_reply(bytes);
+            }
         }
         let says = match end {
             End::Ok { reply: Reply::Accepted(bytes), .. } => shown(bytes),

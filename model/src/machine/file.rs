@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use crate::machine::module::Module;
-use crate::machine::subject::{Invariant, Subject};
+use crate::machine::subject::{Invariant, Subject, WAKES};
 
 /// Command-line options that describe a machine.
 ///
@@ -35,6 +35,9 @@ pub struct MachineFile {
     /// Maximum number of repeated commands in one log.
     #[arg(long, default_value_t = 1)]
     pub repeats: u8,
+    /// Maximum number of wake-ups in one log.
+    #[arg(long, default_value_t = WAKES)]
+    pub wakes: u8,
     /// Checks the module without real hosts, which is much faster.
     #[arg(long)]
     pub no_hosts: bool,
@@ -95,6 +98,7 @@ impl MachineFile {
                 Invariant::Query { query: bytes(query)?, expected }
             }
         };
+        let subject = Subject { wakes: self.wakes, ..subject };
         let subject = subject.with_invariant(invariant).repeating(self.repeats);
         Ok(if self.no_hosts { subject.without_hosts() } else { subject })
     }

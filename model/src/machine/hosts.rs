@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pgraft_engine::{Options, engine_with};
-use pgraft_host::{Applied, Applier, Bootstrap, Command, Fault, LoadedModules, Outcome, Place};
+use pgraft_host::{
+    Applied, Applier, Bootstrap, Command, EntryContext, Fault, LoadedModules, Outcome, Place,
+};
+use pgraft_judge::inputs::{self, Caller, START_MS};
 use pgraft_replica::body::Body;
 use pgraft_replica::{Committed, ConfState, Entry, EntryKind, Index, NodeId, Term};
 use pgraft_sim_disk::{Image, SimDisk};
@@ -40,16 +43,30 @@ pub enum PlantedBug {
 /// One log entry, with the results that the module computed as a pure function.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpectedEntry {
-    /// Time of the entry in Unix milliseconds.
-    pub time_ms: u64,
-    /// Random seed of the entry.
-    pub entropy: u64,
+    /// Index, term, time and random seed of the entry.
+    pub context: EntryContext,
     /// Commands of the entry.
     pub commands: Vec<Command>,
     /// Result of each command.
     pub outcomes: Vec<Outcome>,
     /// Published events: topic and payload.
     pub events: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl ExpectedEntry {
+    /// An entry that opens a session for each client.
+    pub fn opening(context: EntryContext, clients: usize) -> ExpectedEntry {
+        let id = |client| Ok(inputs::session(context.index, client).to_le_bytes().to_vec());
+        let (commands, outcomes) = (vec![Command::OpenSession; clients], (0..clients).map(id));
+        ExpectedEntry { context, commands, outcomes: outcomes.collect(), events: Vec::new() }
+    }
+}
+
+/// A client's command as the log contains it.
+pub fn logged(machine: &str, caller: &Caller, payload: &[u8]) -> Command {
+    let Caller { principal, session, seq } = caller.clone();
+    let (machine, payload) = (machine.to_owned(), payload.to_vec().into());
+    Command::Machine { machine, principal, session, seq, acked_below: seq, payload }
 }
 
 /// The final state of a host.
@@ -129,7 +146,7 @@ impl Hosts {
         let bootstrap = Bootstrap {
             conf: ConfState { voters: [voter].into(), ..ConfState::default() },
             machines: vec![(module.name.clone(), module.sha256, config.to_vec())],
-            time_ms: 0,
+            time_ms: START_MS,
         };
         let number = match &module.name[..] {
             "membership" => 1,
@@ -162,7 +179,7 @@ impl Hosts {
         rows: u128,
         bug: PlantedBug,
     ) -> Result<usize, String> {
-        let entries: Vec<Committed> = log.iter().zip(1..).map(committed).collect();
+        let entries: Vec<Committed> = log.iter().map(committed).collect();
         let first = self.first(log, &entries, rows)?;
         let mut again = 0;
         for way in ApplyMode::ALL {
@@ -182,7 +199,7 @@ impl Hosts {
         log: &[ExpectedEntry],
         rows: u128,
     ) -> Result<usize, String> {
-        let entries: Vec<Committed> = log.iter().zip(1..).map(committed).collect();
+        let entries: Vec<Committed> = log.iter().map(committed).collect();
         let first = self.first(log, &entries, rows)?;
         self.compare_way(&first, way, (log, &entries), rows, PlantedBug::None)
     }
@@ -233,11 +250,12 @@ impl Hosts {
 
     fn at_once(&self, log: &[ExpectedEntry], bug: PlantedBug) -> Result<End, String> {
         let own_ms = u64::from(bug == PlantedBug::OwnClock);
-        let with_own_time = |(expected, index): (&ExpectedEntry, u64)| {
-            let time_ms = expected.time_ms + own_ms;
-            committed((&ExpectedEntry { time_ms, ..expected.clone() }, index))
+        let with_own_time = |expected: &ExpectedEntry| {
+            let mut own = expected.clone();
+            own.context.time_ms += own_ms;
+            committed(&own)
         };
-        let entries: Vec<Committed> = log.iter().zip(1..).map(with_own_time).collect();
+        let entries: Vec<Committed> = log.iter().map(with_own_time).collect();
         let sim = self.disk(1);
         let mut applier = self.open(&sim, 1)?;
         let applied = apply(&mut applier, &entries).map_err(text)?;
@@ -350,11 +368,11 @@ fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-fn committed((expected, index): (&ExpectedEntry, u64)) -> Committed {
-    let ExpectedEntry { time_ms, entropy, commands, .. } = expected;
-    let commands: Vec<Bytes> = commands.iter().map(Command::encode).collect();
-    let data = Body { time_ms: *time_ms, entropy: *entropy, commands }.encode();
-    let entry = Entry { index: Index(index), term: Term(1), kind: EntryKind::Normal, data };
+fn committed(expected: &ExpectedEntry) -> Committed {
+    let EntryContext { index, term, time_ms, entropy } = expected.context;
+    let commands: Vec<Bytes> = expected.commands.iter().map(Command::encode).collect();
+    let data = Body { time_ms, entropy, commands }.encode();
+    let entry = Entry { index, term: Term(term), kind: EntryKind::Normal, data };
     Committed { entry, conf_change: None, tickets: Vec::new() }
 }
 

@@ -1,18 +1,19 @@
 //! The model of a machine: every order of log entries that the clients' commands can produce.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
-use pgraft_host::limits::SESSION_IDLE_MS_MAX;
 use pgraft_host::{Command, EntryContext, Fault, Outcome, Transition};
+use pgraft_judge::evidence::{NEVER_RESTS, never_rests};
+use pgraft_judge::inputs::{self, Admission, Caller, Inputs, START_MS, View};
 use pgraft_judge::replies;
 use pgraft_replica::Index;
 use stateright::{Model, Property};
 
-use crate::machine::hosts::{ExpectedEntry, PlantedBug};
-use crate::machine::subject::{Subject, request};
+use crate::machine::hosts::{ExpectedEntry, PlantedBug, logged};
+use crate::machine::subject::Subject;
 
 /// The property that the hosts return the same results as the module.
 pub const AGREE: &str = "hosts say what the module says";
@@ -20,6 +21,8 @@ pub const AGREE: &str = "hosts say what the module says";
 pub const INVARIANT: &str = "the invariant holds";
 /// The property that a batch has the same effect as its commands one after another.
 pub const BATCHES: &str = "a batch is as its commands one after another";
+/// The property that no wake-up repeats without end.
+pub const RESTS: &str = "the timer comes to rest";
 /// The property that the machine sometimes accepts a command.
 pub const ACCEPTED: &str = "a command is accepted";
 
@@ -37,6 +40,8 @@ pub enum Action {
     Again(usize),
     /// The wake-up that the machine requested.
     Wake,
+    /// Time passes, so that the next command arrives when the timer is due, before the wake-up.
+    Pause,
 }
 
 /// A violated property.
@@ -45,6 +50,7 @@ enum Violation {
     Hosts(String),
     Invariant(String),
     Batch(String),
+    Timer(&'static str),
 }
 
 /// The state of the machine after a log.
@@ -55,17 +61,19 @@ pub struct State {
     done: Vec<usize>,
     /// Result of the last command of each client.
     last: Vec<Option<Outcome>>,
-    context: EntryContext,
-    /// The entry that has opened the sessions.
-    opened: EntryContext,
+    inputs: Inputs,
     /// The replies with their clients, if a command needs one.
     replies: Vec<(usize, Vec<u8>)>,
     repeats: u8,
-    woken: bool,
+    wakes: u8,
+    /// The entry that ended the pause. A log has at most one.
+    paused: Option<Index>,
     violation: Option<Violation>,
-    /// The first log that led to this state. This field and the next are not part of the state's
-    /// identity.
+    /// The first log that led to this state. This field and the following ones are not part of the
+    /// state's identity.
     log: Vec<Arc<ExpectedEntry>>,
+    /// The machine after the earlier entries of that log.
+    earlier: Vec<View>,
     /// Number of entries that the crashed host had to apply again.
     again: usize,
 }
@@ -73,10 +81,8 @@ pub struct State {
 /// The model of one machine with its clients.
 pub struct Orders {
     subject: Subject,
-    /// For each command of each client: whether any order has accepted it.
-    pub(super) accepted: Arc<Vec<Vec<AtomicBool>>>,
-    /// Whether the machine has sent a command, whose outcome this model never delivers.
-    pub(super) has_sent: Arc<AtomicBool>,
+    /// What the machine can do, but this model has not tried.
+    pub(super) left_out: Arc<Mutex<BTreeSet<&'static str>>>,
 }
 
 /// The effect of an entry on the machine, computed by the function.
@@ -90,12 +96,26 @@ struct Step {
 impl Orders {
     /// The model of all orders of the subject's commands.
     pub fn new(subject: Subject) -> Orders {
-        let flags = |all: &Vec<Vec<u8>>| all.iter().map(|_| AtomicBool::new(false)).collect();
-        Orders {
-            has_sent: Arc::default(),
-            accepted: Arc::new(subject.clients.iter().map(flags).collect()),
-            subject,
-        }
+        Orders { subject, left_out: Arc::default() }
+    }
+
+    fn leave_out(&self, what: &'static str) {
+        self.left_out.lock().expect("no holder of the lock panics").insert(what);
+    }
+
+    /// Notes the answer to a client's next command.
+    fn note_answer(&self, state: &State, client: usize, is_accepted: bool) {
+        let Subject { clients, evidence, kinds, .. } = &self.subject;
+        let place = clients[..client].iter().flatten().count() + state.done[client];
+        evidence.note_answer(kinds[place], is_accepted);
+    }
+
+    /// Calls the machine's `check` for a client's next command.
+    fn admit(&self, state: &State, client: usize) -> Result<Admission, Fault> {
+        let (mut current, caller) = (state.view(), state.next_caller(client));
+        current.entry.time_ms += STEP_MS;
+        let payload = self.payload(state, client, state.done[client] + 1);
+        inputs::admit(&self.subject.function, &current, &state.earlier, caller.request(&payload))
     }
 
     /// A command can use a reply: the last fitting one of its own client, or else of any client.
@@ -108,14 +128,7 @@ impl Orders {
 
     fn command(&self, state: &State, client: usize, seq: usize) -> Command {
         let payload = self.payload(state, client, seq);
-        Command::Machine {
-            machine: self.subject.function.name().to_owned(),
-            principal: "model".to_owned(),
-            session: state.session(client),
-            seq: seq as u64,
-            acked_below: seq as u64,
-            payload: payload.into(),
-        }
+        logged(self.subject.function.name(), &state.inputs.caller(client, seq as u64), &payload)
     }
 
     /// The next command of each of `clients`, in one entry.
@@ -128,19 +141,10 @@ impl Orders {
         let function = &self.subject.function;
         let payloads =
             Vec::from_iter(clients.iter().map(|it| self.payload(state, *it, state.done[*it] + 1)));
-        let requests = Vec::from_iter(clients.iter().zip(&payloads).map(|(client, payload)| {
-            request(payload, state.session(*client), state.done[*client] as u64 + 1)
-        }));
+        let callers = Vec::from_iter(clients.iter().map(|it| state.next_caller(*it)));
+        let requests =
+            Vec::from_iter(callers.iter().zip(&payloads).map(|(it, payload)| it.request(payload)));
         let mut after = function.apply_all(&state.machine, context, &requests)?;
-        for ((client, one), outcome) in clients.iter().zip(&requests).zip(&after.outcomes) {
-            let accepted = &self.accepted[*client][state.done[*client]];
-            if outcome.is_ok()
-                && !accepted.load(Ordering::Relaxed)
-                && function.check(&state.machine, context, *one)?.is_ok()
-            {
-                accepted.store(true, Ordering::Relaxed);
-            }
-        }
         let mut alone = (state.machine.clone(), Vec::new());
         for one in requests.iter().filter(|_| requests.len() > 1) {
             let result = function.apply(&alone.0, context, *one)?;
@@ -179,21 +183,55 @@ impl Orders {
                 let machine = function.name().to_owned();
                 Ok(Step { after, commands: vec![Command::Wake { machine }], batch: None })
             }
+            Action::Pause => unreachable!("a pause does not call the machine"),
         }
     }
 
-    fn after(&self, last: &State, action: &Action) -> Result<State, Fault> {
-        let index = last.context.index.next();
-        let wake_ms = last.machine.wake_ms().filter(|_| *action == Action::Wake);
-        let time_ms = wake_ms.unwrap_or(0).max(last.context.time_ms + STEP_MS);
-        let entropy = index.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let context = EntryContext { index, time_ms, entropy, ..last.context };
+    /// `None` if the action is impossible, because `check` keeps a command out of a shared entry.
+    fn after(&self, last: &State, action: &Action) -> Result<Option<State>, Fault> {
+        let clients = match *action {
+            Action::Next(client) => vec![client],
+            Action::Both(one, other) => vec![one, other],
+            Action::Again(_) | Action::Wake => Vec::new(),
+            Action::Pause => return Ok(last.after_pause()),
+        };
+        let mut admissions = Vec::new();
+        for &client in &clients {
+            let admission = self.admit(last, client)?;
+            if !admission.is_logged {
+                self.note_answer(last, client, false);
+                let mut state = last.clone();
+                (state.done[client], state.last[client]) = (last.done[client] + 1, None);
+                return Ok((clients.len() == 1).then_some(state));
+            }
+            admissions.push(admission);
+        }
+        let mut state = self.append(last, action)?;
+        for (client, admission) in clients.into_iter().zip(admissions) {
+            let is_applied = matches!(state.last[client], Some(Ok(_)));
+            self.note_answer(last, client, is_applied && admission.refusal.is_none());
+        }
+        // The jump to a timer can outlast the sessions.
+        let time_ms = state.inputs.last().time_ms;
+        if state.violation.is_none() && state.inputs.needs_sessions(time_ms) {
+            state.open_sessions(time_ms);
+        }
+        Ok(Some(state))
+    }
+
+    fn append(&self, last: &State, action: &Action) -> Result<State, Fault> {
+        let (function, is_wake) = (&self.subject.function, *action == Action::Wake);
+        let wake_ms = last.machine.wake_ms().filter(|_| is_wake);
+        let mut inputs = last.inputs;
+        let context = inputs.append(wake_ms.unwrap_or(0).max(inputs.last().time_ms + STEP_MS));
         let Step { after, commands, batch } = self.step(last, &context, action)?;
         let Transition { state: machine, outcomes, events } = after;
-        if !self.subject.function.effects(&machine).is_empty() {
-            self.has_sent.store(true, Ordering::Relaxed);
+        if !function.effects(&machine).is_empty() {
+            self.leave_out("the outcomes of the effects that the machine sends");
         }
-        let mut state = State { machine, context, ..last.clone() };
+        let mut state = State { machine, inputs, ..last.clone() };
+        state.earlier.push(state.view());
+        self.subject.evidence.note_timer(&state.view(), is_wake);
         match *action {
             Action::Next(client) => state.answered(client, &outcomes[0]),
             Action::Both(one, other) => {
@@ -201,24 +239,26 @@ impl Orders {
                 state.answered(other, &outcomes[1]);
             }
             Action::Again(_) => state.repeats += 1,
-            Action::Wake => state.woken = true,
+            Action::Wake => state.wakes += 1,
+            Action::Pause => {}
         }
         if !self.subject.clients.iter().flatten().any(|it| replies::is_needed(it)) {
             state.replies.clear();
         }
         // Neither the clients nor the new state show that a wake-up failed, so it is reported here.
-        let failed = outcomes.first().filter(|_| *action == Action::Wake);
+        let failed = outcomes.first().filter(|_| is_wake);
         let failed = failed
             .and_then(|outcome| outcome.as_ref().err())
             .map(|why| Violation::Invariant(format!("the wake-up failed: {}", why.message)));
         let events = events.into_iter().map(|event| (event.topic, event.payload)).collect();
-        state.log.push(Arc::new(ExpectedEntry { time_ms, entropy, commands, outcomes, events }));
+        state.log.push(Arc::new(ExpectedEntry { context, commands, outcomes, events }));
         state.violation = failed.or_else(|| batch.map(Violation::Batch));
         self.check_state(&mut state);
-        // The jump to a timer can outlast the sessions.
-        if state.violation.is_none() && time_ms - state.opened.time_ms > SESSION_IDLE_MS_MAX / 2 {
-            state.context.index = index.next();
-            state.open_sessions();
+        if state.violation.is_none()
+            && is_wake
+            && never_rests(function, &last.machine, &state.view())?
+        {
+            state.violation = Some(Violation::Timer(NEVER_RESTS));
         }
         Ok(state)
     }
@@ -237,23 +277,37 @@ impl Orders {
         state.again = compared.as_ref().copied().unwrap_or_default();
         if let Err(difference) = compared {
             state.violation = Some(Violation::Hosts(difference));
-        } else if let Some(message) = self.subject.find_violation(&state.machine, &state.context) {
+        } else if let Some(message) =
+            self.subject.find_violation(&state.machine, &state.inputs.last())
+        {
             state.violation = Some(Violation::Invariant(message));
         }
     }
 }
 
 impl State {
-    fn session(&self, client: usize) -> u64 {
-        self.opened.index.0 << 16 | client as u64
+    fn view(&self) -> View {
+        View { state: self.machine.clone(), entry: self.inputs.last() }
     }
 
-    fn open_sessions(&mut self) {
-        let (EntryContext { time_ms, entropy, .. }, clients) = (self.context, self.done.len());
-        (self.opened, self.last) = (self.context, vec![None; clients]);
-        let outcomes = (0..clients).map(|it| Ok(self.session(it).to_le_bytes().to_vec())).collect();
-        let (commands, events) = (vec![Command::OpenSession; clients], Vec::new());
-        self.log.push(Arc::new(ExpectedEntry { time_ms, entropy, commands, outcomes, events }));
+    fn next_caller(&self, client: usize) -> Caller {
+        self.inputs.caller(client, self.done[client] as u64 + 1)
+    }
+
+    fn open_sessions(&mut self, time_ms: u64) {
+        self.inputs.open_sessions(time_ms);
+        self.last.fill(None);
+        self.log.push(Arc::new(ExpectedEntry::opening(self.inputs.last(), self.done.len())));
+    }
+
+    /// `None` if there is no timer to wait for.
+    fn after_pause(&self) -> Option<State> {
+        let time_ms = inputs::timer_ms(&self.machine)?.saturating_sub(STEP_MS);
+        (time_ms > self.inputs.last().time_ms).then(|| {
+            let mut state = self.clone();
+            state.open_sessions(time_ms);
+            State { paused: Some(state.inputs.last().index), ..state }
+        })
     }
 
     fn answered(&mut self, client: usize, outcome: &Outcome) {
@@ -270,22 +324,22 @@ impl Model for Orders {
     /// The initial state, after an entry that opened all sessions.
     fn init_states(&self) -> Vec<State> {
         let clients = self.subject.clients.len();
-        let (index, time_ms) = (Index(1), STEP_MS);
-        let context = EntryContext { index, term: 1, time_ms, entropy: 1 };
+        let inputs = Inputs::new(0);
         let mut state = State {
             machine: self.subject.initial.clone(),
             done: vec![0; clients],
             last: vec![None; clients],
-            context,
+            inputs,
             repeats: 0,
-            woken: false,
+            wakes: 0,
+            paused: None,
             violation: None,
-            opened: context,
             replies: Vec::new(),
-            log: Vec::new(),
+            log: vec![Arc::new(ExpectedEntry::opening(inputs.last(), clients))],
+            earlier: Vec::new(),
             again: 0,
         };
-        state.open_sessions();
+        state.earlier.push(state.view());
         self.check_state(&mut state);
         vec![state]
     }
@@ -301,11 +355,17 @@ impl Model for Orders {
             let others = clients.clone().filter(|other| *other != one && ready(other));
             actions.extend(others.map(|other| Action::Both(one, other)));
         }
+        let has_timer = inputs::timer_ms(&state.machine).is_some();
+        if has_timer && state.paused.is_none() && clients.clone().any(|it| ready(&it)) {
+            actions.push(Action::Pause);
+        }
         if state.repeats < self.subject.repeats {
             let again = clients.filter(|client| state.last[*client].is_some());
             actions.extend(again.map(Action::Again));
         }
-        if state.machine.wake_ms().is_some() {
+        if has_timer && state.wakes == self.subject.wakes {
+            self.leave_out("orders with more wake-ups than --wakes allows");
+        } else if has_timer && state.paused != Some(state.inputs.last().index) {
             actions.push(Action::Wake);
         }
     }
@@ -318,13 +378,14 @@ impl Model for Orders {
             }
             Action::Again(client) => format!("the last command of client {client} once more"),
             Action::Wake => "the wake-up".to_owned(),
+            Action::Pause => "a pause until the timer is due".to_owned(),
         }
     }
 
     /// # Panics
     /// If the engine fails because no memory or no instance is left.
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
-        Some(self.after(last, &action).expect("the engine runs on this machine"))
+        self.after(last, &action).expect("the engine runs on this machine")
     }
 
     fn properties(&self) -> Vec<Property<Orders>> {
@@ -337,6 +398,9 @@ impl Model for Orders {
             }),
             Property::always(BATCHES, |_, state: &State| {
                 !matches!(state.violation, Some(Violation::Batch(_)))
+            }),
+            Property::always(RESTS, |_, state: &State| {
+                !matches!(state.violation, Some(Violation::Timer(_)))
             }),
             Property::sometimes(ACCEPTED, |_, state: &State| {
                 state.last.iter().flatten().any(Result::is_ok)
@@ -361,9 +425,9 @@ impl Model for Orders {
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let State {
-            machine, done, last, context, repeats, woken, violation, opened, replies, ..
+            machine, done, last, inputs, repeats, wakes, paused, violation, replies, ..
         } = self;
-        (machine, done, context, repeats, woken, violation, opened, replies).hash(hasher);
+        (machine, done, inputs, repeats, wakes, paused, violation, replies).hash(hasher);
         for outcome in last.iter().flatten() {
             match outcome {
                 Ok(reply) => (0, reply).hash(hasher),
@@ -376,22 +440,24 @@ impl Hash for State {
 impl PartialEq for State {
     fn eq(&self, other: &State) -> bool {
         let other_fields =
-            |state: &State| (state.context, state.repeats, state.woken, state.violation.clone());
+            |state: &State| (state.inputs, state.repeats, state.wakes, state.violation.clone());
         self.machine == other.machine
             && self.done == other.done
             && self.last == other.last
-            && (self.opened, &self.replies) == (other.opened, &other.replies)
+            && (self.paused, &self.replies) == (other.paused, &other.replies)
             && other_fields(self) == other_fields(other)
     }
 }
 
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let State { machine, done, context, violation, log, .. } = self;
+        let State { machine, done, inputs, violation, log, .. } = self;
+        let context = inputs.last();
         writeln!(
             f,
-            "entry {} at {} ms: {machine:?}, done {done:?}",
-            context.index, context.time_ms
+            "entry {} at +{} ms: {machine:?}, done {done:?}",
+            context.index,
+            context.time_ms - START_MS
         )?;
         let text = |bytes: &[u8]| match str::from_utf8(bytes) {
             Ok(text) if !text.contains(char::is_control) => text.to_owned(),

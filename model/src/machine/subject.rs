@@ -4,10 +4,15 @@
 use std::fmt;
 use std::sync::Arc;
 
-use pgraft_host::{EntryContext, Fault, LoadedModules, Place, Request, Specification, State};
+use pgraft_host::{EntryContext, Fault, LoadedModules, Place, Specification, State};
+use pgraft_judge::evidence::Evidence;
+use pgraft_judge::inputs::START_MS;
 
 use crate::machine::hosts::{Hosts, PlantedBug};
 use crate::machine::module::Module;
+
+/// The default for the maximum number of wake-ups in one log.
+pub(crate) const WAKES: u8 = 3;
 
 /// Checks a state of a machine and describes the error, if any.
 pub type StateCheck = fn(&Specification, &State, &EntryContext) -> Result<(), String>;
@@ -38,6 +43,11 @@ pub struct Subject {
     pub(crate) invariant: Invariant,
     /// Maximum number of repeated commands in one log.
     pub(crate) repeats: u8,
+    /// Maximum number of wake-ups in one log.
+    pub(crate) wakes: u8,
+    pub(crate) evidence: Evidence,
+    /// The kind in `evidence` of each command, client after client.
+    pub(crate) kinds: Vec<usize>,
     pub(crate) bug: PlantedBug,
     /// If `None`, only the function is checked.
     pub(crate) hosts: Option<Arc<Hosts>>,
@@ -55,10 +65,30 @@ impl Subject {
     ) -> Result<Subject, Fault> {
         let machines = Arc::new(LoadedModules::new(Place::Simulation, &[module.code()])?);
         let function = Specification::new(&machines, &module.name, &module.sha256)?;
-        let initial = function.initial(config, 0)?;
+        let initial = function.initial(config, START_MS)?;
         let hosts = Some(Arc::new(Hosts::new(machines, module, config)?));
         let (invariant, bug) = (Invariant::None, PlantedBug::None);
-        Ok(Subject { function, initial, clients, invariant, repeats: 1, bug, hosts })
+        let name = |it: &Vec<u8>| Some(String::from_utf8_lossy(it).replace(char::is_control, "?"));
+        let evidence = Evidence::new(clients.iter().flatten().map(name));
+        let kinds = (0..clients.iter().flatten().count()).collect();
+        Ok(Subject {
+            function,
+            initial,
+            clients,
+            invariant,
+            repeats: 1,
+            wakes: WAKES,
+            evidence,
+            kinds,
+            bug,
+            hosts,
+        })
+    }
+
+    /// Notes what runs in `evidence`. `kinds` has the kind of each command, client after client.
+    #[must_use]
+    pub fn with_evidence(self, evidence: Evidence, kinds: Vec<usize>) -> Subject {
+        Subject { evidence, kinds, ..self }
     }
 
     /// Sets the invariant.
@@ -117,9 +147,4 @@ impl fmt::Debug for Subject {
         let commands: Vec<usize> = self.clients.iter().map(Vec::len).collect();
         write!(f, "{:?}, commands {commands:?}, {:?}", self.function, self.bug)
     }
-}
-
-/// A client's command in the form that the function needs.
-pub(crate) fn request(payload: &[u8], session: u64, seq: u64) -> Request<'_> {
-    Request { principal: "model", session, seq, payload }
 }

@@ -25,13 +25,16 @@ fn counter(clients: &[&str], query: &str) -> Report {
         invariant_query: Some(query.to_owned()),
         expect: Some("0x0000000000000000".to_owned()),
         repeats: 1,
+        wakes: 3,
         no_hosts: false,
     };
     let subject =
         file.subject_from(&Module::new("counter", component.to_vec(), compiled.to_vec())).unwrap();
     let (report, refused) = check_commands("counter", subject, &Bounds::everything(0));
     let failing = clients.iter().flat_map(|it| it.split(',')).filter(|it| it.starts_with('!'));
-    assert_eq!(refused, Vec::from_iter(failing.map(|it| format!("never accepted: {it}"))));
+    let failing = Vec::from_iter(failing).join(", ");
+    let expected = (!failing.is_empty()).then(|| format!("the machine never accepted {failing}"));
+    assert_eq!(refused, Vec::from_iter(expected));
     print!("{report}");
     report
 }
@@ -67,6 +70,7 @@ fn a_file_that_is_no_module_is_refused() {
         invariant_query: None,
         expect: None,
         repeats: 0,
+        wakes: 3,
         no_hosts: true,
     };
     assert!(file.subject().unwrap_err().contains("exist.wasm"));

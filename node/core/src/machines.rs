@@ -26,6 +26,8 @@ pub struct BuiltInModules {
     names: Vec<(String, [u8; 32])>,
     /// The configuration of a user's machine among them, in a simulation.
     pub config: Vec<u8>,
+    /// The time that its `init` sees, as if it were installed. 0 outside of such a simulation.
+    pub time_ms: u64,
 }
 
 impl BuiltInModules {
@@ -41,6 +43,7 @@ impl BuiltInModules {
             machines: Arc::new(LoadedModules::new(place, code)?),
             names,
             config: Vec::new(),
+            time_ms: 0,
         })
     }
 
@@ -52,6 +55,7 @@ impl BuiltInModules {
             machines: Arc::new(self.machines.fork()),
             names: self.names.clone(),
             config: self.config.clone(),
+            time_ms: self.time_ms,
         }
     }
 

@@ -7,23 +7,27 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_chaos::judging::{INVARIANT, KEYS};
+use pgraft_chaos::judging::{INVARIANT, KEYS, TIMER};
 use pgraft_chaos::modules::Modules;
 use pgraft_chaos::progress::{Stopwatch, Ticker};
 use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::suite::failure_folder;
 use pgraft_chaos::suite::{Smallest, Suite, Trial};
+use pgraft_chaos::workload::{Name, Operation};
 use pgraft_host::{Command, EntryContext};
 use pgraft_judge::Rank;
+use pgraft_judge::history::Call;
+use pgraft_judge::inputs::Caller;
 use pgraft_judge::prepared::log::{Log, LogCommand};
 use pgraft_replica::Index;
 
-use super::shortest::{Reducer, Step, Violation};
+use super::shortest::{Reducer, Violation};
 use crate::candidate::Candidate;
 use crate::facts::grouped;
 use crate::operations::Operations;
 use crate::outcomes::Outcomes;
+use crate::run::{EntryKind, Property, Sent, Step};
 use crate::verdicts::{Part, VerdictPrinter};
 
 /// The scenarios that run by default, in this order. Each uses three or five nodes.
@@ -197,30 +201,42 @@ impl<'a> Clusters<'a> {
         Ok(Part { page, ..Part::pass(&scenario.name, says) })
     }
 
-    /// If a run has violated the invariant, repeats its commands on the module alone and reduces
-    /// them. Returns `None` if the violation needs more than these commands.
+    /// If a run has violated a property of the machine, repeats its log on the module alone and
+    /// reduces it. Returns `None` if the violation needs more than its commands and wake-ups.
     fn without_cluster(
         &self,
         trial: &Trial,
         ticker: &mut Ticker,
     ) -> Result<Option<Violation>, String> {
-        if trial.judgement.verdict(INVARIANT).is_none_or(|verdict| verdict.rank != Rank::Fail) {
+        let fails = |name| trial.judgement.verdict(name).is_some_and(|it| it.rank == Rank::Fail);
+        let properties = [(INVARIANT, Property::Invariant), (TIMER, Property::Rests)];
+        let Some((_, property)) = properties.into_iter().find(|it| fails(it.0)) else {
             return Ok(None);
-        }
+        };
         let log = Log::of(&trial.history).map_err(|why| why.to_string())?;
         // A client may send a command again, but the cluster applies it only once.
         let mut applied = BTreeSet::new();
-        let steps = log.commands.into_iter().filter_map(|logged| {
+        let steps = log.commands.into_iter().zip(0..).filter_map(|(logged, id)| {
             let LogCommand { index, term, time_ms, entropy, command, .. } = logged;
-            let Command::Machine { machine, principal, session, seq, payload, .. } = command else {
-                return None;
+            let kind = match command {
+                Command::Wake { machine } if machine == self.machine => EntryKind::Wake,
+                Command::Machine { machine, principal, session, seq, payload, .. }
+                    if machine == self.machine
+                        && (session == 0 || applied.insert((session, seq))) =>
+                {
+                    let (workload, call, payload) = (Name::Custom, Call::Command, payload.to_vec());
+                    let (key, says, facts, template, source) = Default::default();
+                    let operation =
+                        Operation { workload, machine, call, payload, key, says, facts };
+                    let caller = Caller { principal, session, seq };
+                    EntryKind::Commands(vec![Sent { id, template, operation, caller, source }])
+                }
+                _ => return None,
             };
-            let is_new = session == 0 || applied.insert((session, seq));
-            let entry = EntryContext { index: Index(index), term, time_ms, entropy };
-            let step = Step { entry, principal, caller: (session, seq), payload: payload.to_vec() };
-            (machine == self.machine && is_new).then_some(step)
+            let turn = EntryContext { index: Index(index), term, time_ms, entropy };
+            Some(Step { turn, kind, queries: Vec::new() })
         });
-        self.reducer.reduce(&steps.collect::<Vec<Step>>(), ticker).map_err(|why| why.to_string())
+        self.reducer.reduce(&Vec::from_iter(steps), property, ticker).map_err(|why| why.to_string())
     }
 
     /// Counts the replies of a run, and stores the verdicts on the invariant and on `keyed`.

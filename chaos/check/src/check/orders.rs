@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pgraft_chaos::progress::{Stopwatch, Ticker};
 use pgraft_chaos::seed::Seed;
+use pgraft_chaos::workload::custom::Drawn;
 use pgraft_judge::Rank;
 use pgraft_model::bounds::Bounds;
 use pgraft_model::machine::{self, ACCEPTED, INVARIANT, Subject};
@@ -16,6 +17,7 @@ use crate::candidate::Candidate;
 use crate::facts::grouped;
 use crate::operations::Operations;
 use crate::outcomes::NONE_ACCEPTED;
+use crate::run::Property;
 use crate::verdicts::Part;
 
 /// Name of this part in the output and for `--only`.
@@ -69,17 +71,19 @@ pub fn check(
         let shape = &SHAPES[round as usize % SHAPES.len()];
         let drawn = draw(reducer, operations, seed, round, shape);
         let clients: Vec<Vec<Vec<u8>>> =
-            drawn.iter().map(|own| own.iter().map(|one| one.0.clone()).collect()).collect();
+            drawn.iter().map(|own| own.iter().map(|one| one.written.clone()).collect()).collect();
         let subject = Subject::new(&candidate.module, operations.config(), clients);
         let subject = subject.map_err(|why| why.to_string())?;
+        let kinds = drawn.iter().flatten().map(|one| one.template).collect();
+        let subject = subject.with_evidence(operations.templates.evidence.clone(), kinds);
         let subject = if shape.hosts { subject } else { subject.without_hosts() };
         let seconds = left.as_secs().max(1);
         let bounds = Bounds { seconds, ..Bounds::everything(shape.clients) };
         let report = machine::check(NAME, subject, &bounds);
         if let Some(example) = report.refuted.first() {
-            let commands: Vec<Vec<u8>> = drawn.iter().flatten().map(|one| one.0.clone()).collect();
+            let commands = Vec::from_iter(drawn.iter().flatten().map(|one| one.operation.clone()));
             let length_max = if example.property == INVARIANT { commands.len() } else { 0 };
-            let shortest = reducer.search(commands, length_max, Stopwatch::start(), &mut ticker);
+            let shortest = reducer.search(commands, length_max, Property::Invariant, &mut ticker);
             ticker.end();
             return Ok(match shortest.map_err(|why| why.to_string())? {
                 Some(violation) => Part { repeat: Some(repeat), ..violation.part(NAME) },
@@ -114,27 +118,27 @@ fn is_complete(report: &Report) -> bool {
     report.end == End::Complete
 }
 
-/// Draws the commands of each client, with their text for people.
+/// Draws the commands of each client.
 fn draw(
     reducer: &Reducer<'_>,
     operations: &Operations,
     seed: Seed,
     round: u64,
     shape: &Shape,
-) -> Vec<Vec<(Vec<u8>, String)>> {
+) -> Vec<Vec<Drawn>> {
     let purpose = format!("orders {round}");
     let count = shape.clients * shape.commands;
     let all = operations.commands(seed, &purpose, DRAWS_MAX * count);
-    let first = all.iter().position(|one| reducer.accepts(&one.payload)).unwrap_or(0);
+    let first = all.iter().position(|one| reducer.accepts(&one.operation)).unwrap_or(0);
     let drawn = all.into_iter().skip(first / count * count).take(count);
-    let drawn: Vec<(Vec<u8>, String)> = drawn.map(|one| (one.payload, one.says)).collect();
+    let drawn: Vec<Drawn> = drawn.collect();
     drawn.chunks(shape.commands).map(<[_]>::to_vec).collect()
 }
 
-fn refuted(example: &Example, clients: &[Vec<(Vec<u8>, String)>], repeat: String) -> Part {
+fn refuted(example: &Example, clients: &[Vec<Drawn>], repeat: String) -> Part {
     let mut detail = Vec::new();
     for (number, commands) in clients.iter().enumerate() {
-        let texts: Vec<&str> = commands.iter().map(|(_, says)| says.as_str()).collect();
+        let texts: Vec<&str> = commands.iter().map(|it| it.operation.says.as_str()).collect();
         detail.push(format!("client {number}: {}", texts.join(", then ")));
     }
     for (place, action) in example.actions.iter().enumerate() {

@@ -1,30 +1,27 @@
-//! Sends sequences of random commands to the module alone, without a cluster, and checks its
-//! invariant after each command. This finds simple mistakes much faster than the other parts.
+//! Runs many short random logs on the module alone, without a cluster, and judges each entry. This
+//! finds mistakes of the machine much faster than the other parts.
 
 use pgraft_chaos::progress::Ticker;
 use pgraft_chaos::seed::Seed;
-use pgraft_chaos::workload::Workload as _;
-use pgraft_host::{EntryContext, Fault};
+use pgraft_host::Fault;
 use pgraft_judge::Rank;
-use pgraft_judge::history::Call;
-use pgraft_judge::machine_spec::reply;
-use pgraft_replica::Index;
 
-use super::shortest::{Reducer, Step};
+use super::shortest::Reducer;
 use crate::facts::grouped;
-use crate::operations::{DRAWS_MAX, Operations};
+use crate::generator::{BATCH_MAX, Generator, Rounds};
+use crate::operations::Operations;
 use crate::outcomes::NONE_ACCEPTED;
-use crate::test::log::next_entry;
+use crate::run::EntryKind;
 use crate::verdicts::Part;
 
 /// Name of this part in the output and for `--only`.
 pub const NAME: &str = "sequences";
 
-const SEQUENCES: usize = 10;
-/// Number of commands in one sequence.
-const COMMANDS: usize = 100;
+/// The numbers of entries that a sequence can have.
+const LENGTHS: [usize; 6] = [50, 50, 50, 100, 100, 300];
 
-/// Runs the sequences. A failure shows the shortest sequence that was found.
+/// Runs the sequences. A failure shows the shortest sequence that was found. `repeat` lacks the
+/// seed.
 ///
 /// # Errors
 /// When the engine fails.
@@ -32,45 +29,37 @@ pub fn check(
     reducer: &Reducer<'_>,
     operations: &Operations,
     seed: Seed,
-    repeat: String,
+    rounds: Rounds,
+    repeat: &str,
 ) -> Result<Part, Fault> {
-    let (mut rng, mut ticker, mut sent) = (seed.stream(NAME), Ticker::new(), 0);
-    for number in 1..=SEQUENCES {
-        ticker.show(&format!("{NAME}: {number} of {SEQUENCES}"));
-        let (mut time_ms, mut run) = (0, reducer.start.clone());
-        let (mut templates, mut draws) =
-            (operations.templates.clone(), seed.stream(&format!("{NAME} {number}")));
-        for client in (0..DRAWS_MAX).map(|it| it % 4) {
-            let Some(it) =
-                templates.next(client, &mut draws).filter(|_| run.steps.len() < COMMANDS)
-            else {
-                break;
-            };
-            let index = run.steps.len() as u64 + 1;
-            if it.call != Call::Command {
-                let last = EntryContext { index: Index(index - 1), term: 1, time_ms, entropy: 0 };
-                templates.on_reply(
-                    &it,
-                    &reply(&reducer.function.query(&run.state, &last, &it.payload)?),
-                );
-                continue;
-            }
-            let entry = next_entry(&mut rng, index, &mut time_ms, &run.state);
-            let (principal, payload) = (format!("client{}", index % 2), it.payload.clone());
-            let step = Step { entry, principal, caller: (1 + index % 2, index), payload };
-            sent += 1;
-            if let Some(found) = reducer.apply(&mut run, step)? {
-                let violation = reducer.reduce(&found.steps, &mut ticker)?.unwrap_or(found);
+    let (mut ticker, mut commands, mut wakes, mut accepted) = (Ticker::new(), 0, 0_u64, false);
+    for seed in rounds.seeds(seed) {
+        ticker.show(&format!("{NAME}: {} commands", grouped(commands)));
+        let mut generator = Generator::new(&operations.templates, seed, BATCH_MAX);
+        generator.vary();
+        let (mut run, mut steps) = (reducer.start.clone(), Vec::new());
+        for _ in 0..*seed.stream(NAME).pick(&LENGTHS) {
+            let (step, entry) = generator.advance(&mut run)?;
+            commands += step.kind.commands().len();
+            wakes += u64::from(matches!(step.kind, EntryKind::Wake));
+            accepted |= entry.kind.commands().iter().zip(&entry.outcomes).any(|it| it.1.is_ok());
+            steps.push(step);
+            if let Some(finding) = entry.findings.first() {
+                let reduced = reducer.reduce(&steps, finding.property, &mut ticker)?;
                 ticker.end();
-                return Ok(Part { repeat: Some(repeat), ..violation.part(NAME) });
+                let part = reduced.map_or(Part::fail(NAME, &finding.says), |it| it.part(NAME));
+                return Ok(Part { repeat: Some(format!("{repeat} --seed {seed}")), ..part });
             }
-            templates.on_reply(&it, &reply(&run.outcomes[0]));
         }
     }
     ticker.end();
-    if reducer.accepted.get() == 0 {
+    if !accepted {
         return Ok(Part::new(NAME, Rank::Unknown, NONE_ACCEPTED));
     }
-    let says = format!("the invariant held after each of {} random commands", grouped(sent));
-    Ok(Part::pass(NAME, says))
+    let held = match reducer.start.function.has_invariant()? {
+        true => "the invariant held",
+        false => "no call failed",
+    };
+    let (commands, wakes) = (grouped(commands), grouped(wakes));
+    Ok(Part::pass(NAME, format!("{held} during {commands} random commands and {wakes} wake-ups")))
 }

@@ -8,13 +8,15 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use pgraft_host::{EntryContext, HostCode, Outcome, Rejection, Specification, State, hex};
 use pgraft_judge::Rank;
+use pgraft_judge::inputs::{Caller, GENESIS};
 use pgraft_sdk::native::serve::rows_digest;
 use serde_json::{Value, json};
 
 use crate::candidate::Candidate;
 use crate::facts::grouped;
 use crate::project::NATIVE_EXAMPLE;
-use crate::test::log::{Entry, EntryKind, Log, PRINCIPAL, not_delivered};
+use crate::run::{Entry, EntryKind, not_delivered};
+use crate::test::log::Log;
 use crate::verdicts::Part;
 
 /// Name of this part in the output.
@@ -92,9 +94,8 @@ pub fn check(
         repeat: Some(repeat.to_owned()),
         ..Part::new(NAME, Rank::Fail, says)
     };
-    let begin = EntryContext { index: pgraft_replica::Index(0), term: 0, time_ms: 0, entropy: 0 };
     let config = hex(&log.config);
-    let ask = json!({ "call": "init", "turn": turn(function, &begin), "config": config });
+    let ask = json!({ "call": "init", "turn": turn(function, &GENESIS), "config": config });
     let received = program.ask(&ask)?;
     let accepted: Vec<Outcome> = vec![Ok(Vec::new())];
     if let Some(other) = differs(&received, &accepted, &[], &log.initial) {
@@ -109,20 +110,26 @@ pub fn check(
                 json!({ "call": "effect-done", "turn": turn, "id": id, "outcome": outcome })
             }
             EntryKind::Commands(commands) => {
-                let sent = super::log::requests(commands, &entry.turn).into_iter().map(|it| {
-                    let payload = hex(it.payload);
-                    json!({ "principal": PRINCIPAL, "seq": it.seq, "payload": payload })
+                let sent = commands.iter().map(|it| {
+                    let Caller { principal, session, seq } = &it.caller;
+                    json!({ "principal": principal, "session": session, "seq": seq,
+                            "payload": hex(&it.operation.payload) })
                 });
                 let sent: Vec<Value> = sent.collect();
                 json!({ "call": "apply", "turn": turn(function, &entry.turn), "commands": sent })
             }
         };
-        let received = program.ask(&ask)?;
+        // A node does not call the machine for an entry without commands.
+        let received = match entry.outcomes.is_empty() {
+            true => expected(&[], &[], &entry.state),
+            false => program.ask(&ask)?,
+        };
         traps += entry.outcomes.iter().filter(|outcome| is_trap(outcome)).count();
         if let Some(other) = differs(&received, &entry.outcomes, &entry.events, &entry.state) {
             return Ok(failed(format!("{}: {other}", shown(entry))));
         }
         for (query, answer) in &entry.answers {
+            let query = &query.operation;
             let turn = json!({ "seed": 0, "index": entry.turn.index.0, "term": entry.turn.term,
                                "time_ms": entry.turn.time_ms });
             let ask = json!({ "call": "query", "turn": turn, "request": hex(&query.payload) });
@@ -194,7 +201,7 @@ fn shown(entry: &Entry) -> String {
         EntryKind::Wake => format!("entry {index} (wake-up)"),
         EntryKind::EffectDone(_) => format!("entry {index} (outcome of a sent command)"),
         EntryKind::Commands(commands) => {
-            let says: Vec<&str> = commands.iter().map(|command| command.says.as_str()).collect();
+            let says: Vec<&str> = commands.iter().map(|it| it.operation.says.as_str()).collect();
             format!("entry {index} ({})", says.join("; "))
         }
     }

@@ -240,7 +240,9 @@ fn request_of_call(history: &PreparedHistory<'_>, operation: &Operation<'_>) -> 
         history.log_command(operation).map(stamp)
     } else {
         operation.done().and_then(|done| {
-            let (time_ms, term) = (history.log.time_ms(done.index)?, history.log.term(done.index)?);
+            // The first entry is empty, so it has the time of the genesis.
+            let time_ms = history.log.time_ms(done.index.max(1))?;
+            let term = if done.index == 0 { 0 } else { history.log.term(done.index)? };
             let position = Place::AFTER;
             Some(Stamp { index: done.index, term, position, time_ms, entropy: 0, caller: (0, 0) })
         })

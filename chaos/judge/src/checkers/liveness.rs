@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use crate::history::{Call, EventKind, HistoryEvent};
+use crate::inputs::START_MS;
 use crate::prepared::{CallResult, Operation, PreparedHistory};
 use crate::verdict::Verdict;
 
@@ -147,7 +148,7 @@ pub fn check_log_time(history: &PreparedHistory<'_>) -> Option<Verdict> {
         match &event.kind {
             EventKind::Phase(phase) => healed |= phase.name == "liveness",
             // The empty entry with which a leader begins its term has no time.
-            EventKind::Committed(entry) if healed && entry.time_ms > 0 => {
+            EventKind::Committed(entry) if healed && ![0, START_MS].contains(&entry.time_ms) => {
                 entries.push((event.at_us / 1000, entry.time_ms));
             }
             _ => {}

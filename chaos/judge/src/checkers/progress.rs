@@ -44,7 +44,7 @@ impl Counts {
 
 /// The kind of a call: the machine, and the first word of the call's text.
 fn kind(invoke: &Invoke) -> (String, String) {
-    let word = invoke.says.split_whitespace().next().unwrap_or("?");
+    let word = invoke.says.split_whitespace().find(|it| *it != "stale").unwrap_or("?");
     let stale = if invoke.call == Call::StaleQuery { "stale " } else { "" };
     (invoke.machine.clone(), format!("{stale}{word}"))
 }

@@ -40,6 +40,8 @@ pub(super) struct Numbers<'a> {
     count: u64,
     drawn: BTreeMap<&'a str, u64>,
     rng: &'a mut Rng,
+    /// Whether `{random}` often gives an end of its range.
+    pub(super) prefers_ends: bool,
 }
 
 impl<'a> Numbers<'a> {
@@ -53,13 +55,16 @@ impl<'a> Numbers<'a> {
         for (name, range) in draw {
             drawn.insert(name.as_str(), rng.between(range.low, range.high));
         }
-        Numbers { client, count, drawn, rng }
+        Numbers { client, count, drawn, rng, prefers_ends: false }
     }
 
     fn number_from(&mut self, source: &Source) -> u64 {
         match source {
             Source::Client => self.client,
             Source::Count => self.count,
+            Source::Random(range) if self.prefers_ends && self.rng.coin() => {
+                *self.rng.pick(&[range.low, range.high])
+            }
             Source::Random(range) => self.rng.between(range.low, range.high),
             Source::Drawn(name) => self.drawn[name.as_str()],
         }

@@ -34,7 +34,7 @@ pub(crate) async fn load_built_in(
     }
     let names = pgraft_bundle::modules().iter();
     let names = names.map(|module| (module.name.to_owned(), module.sha256)).collect();
-    Ok(BuiltInModules { machines: Arc::new(machines), names, config: Vec::new() })
+    Ok(BuiltInModules { machines: Arc::new(machines), names, config: Vec::new(), time_ms: 0 })
 }
 
 async fn load_bundled(

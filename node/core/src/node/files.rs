@@ -72,7 +72,7 @@ impl Files {
             other => Unusable::Other(chain(&other)),
         })?;
         let genesis = checked_genesis(settings, &opened)?;
-        let applier = open_state(disk, &loader, &opened, &genesis, &modules.config).await?;
+        let applier = open_state(disk, &loader, &opened, &genesis, modules).await?;
         let meta = applier.meta().clone();
         let tail = log.tail(meta.applied, CACHE_BYTES_MAX).map_err(|fault| match fault {
             pgraft_store::Fault::Damaged { .. } => {
@@ -150,7 +150,7 @@ async fn open_state(
     loader: &ModuleLoader,
     opened: &Opened,
     genesis: &Genesis,
-    config: &[u8],
+    modules: &BuiltInModules,
 ) -> Result<Applier, Unusable> {
     let generation = opened.generation;
     let state = match whole_state(disk, generation) {
@@ -185,7 +185,8 @@ async fn open_state(
         for (_, sha256) in &genesis.modules {
             loader.load_earlier(sha256).await?;
         }
-        applier.bootstrap(&genesis.bootstrap(config)).map_err(|fault| match fault {
+        let bootstrap = genesis.bootstrap(&modules.config, modules.time_ms);
+        applier.bootstrap(&bootstrap).map_err(|fault| match fault {
             // The cluster was created by another version of this program, so this program does not
             // contain the module. The other members have its bytes.
             Fault::MissingModule { .. } => Unusable::StateLost(chain(&fault)),

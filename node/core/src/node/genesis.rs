@@ -146,7 +146,7 @@ impl Genesis {
     }
 
     /// The initial state of the machines. It is the same on every node.
-    pub(crate) fn bootstrap(&self, config_of_others: &[u8]) -> Bootstrap {
+    pub(crate) fn bootstrap(&self, config_of_others: &[u8], time_ms: u64) -> Bootstrap {
         let members = self.members.iter().map(|member| Member {
             id: member.id.get(),
             name: member.name.clone(),
@@ -168,7 +168,7 @@ impl Genesis {
                 ..ConfState::default()
             },
             machines: machines.map(|(name, sha)| (name.clone(), *sha, config(name))).collect(),
-            time_ms: 0,
+            time_ms,
         }
     }
 }
