@@ -3,7 +3,7 @@
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Id of the member. Never 0. It returns only if its member never voted and was never announced.
+    /// Id of the member. Never 0. It returns only if its member never voted or was announced.
     pub id: u64,
     /// Name chosen by the administrator. Unique among the members that are not removed.
     pub name: String,
