@@ -1,6 +1,6 @@
 //! What a statement has read. With this, it can go on after a compaction has deleted its revision.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use pgraft_kv::{KeyValue, Query, Reply};
@@ -21,7 +21,7 @@ struct Read {
 #[derive(Default)]
 pub(super) struct ReadSet {
     /// By the encoded query, without a revision.
-    reads: HashMap<Vec<u8>, Read>,
+    reads: BTreeMap<Vec<u8>, Read>,
     bytes: usize,
 }
 
