@@ -68,6 +68,18 @@ fn the_data_directories_of_each_release_open() {
         cluster.nodes.iter().for_each(|node| assert_answers(node, &expected));
         cluster.nodes[0].put("later", "yes").unwrap();
         assert_eq!(cluster.nodes[2].get("later").unwrap().as_deref(), Some("yes"));
+
+        // The program does not contain the modules of the first release.
+        if archive.ends_with("92ad055/nodes.tar.xz") {
+            continue;
+        }
+        // Its settings now give another genesis, with which two such nodes could found a cluster.
+        cluster.nodes[2].kill();
+        fs::remove_dir_all(&cluster.nodes[2].dir).unwrap();
+        cluster.boot(2);
+        wait_until("a founder without files is excluded", || {
+            cluster.nodes[2].dir.join("excluded").exists()
+        });
     }
 }
 

@@ -9,9 +9,11 @@ use pgraft_transport::{AnyNet, Net, Stranger, Transport};
 use tokio::sync::mpsc;
 
 use crate::environment::Environment;
+use crate::machines::{KV, MEMBERSHIP};
 use crate::node::address::Address;
 use crate::node::data_dir;
 use crate::node::finding::Finding;
+use crate::node::genesis::Genesis;
 use crate::node::joining::local;
 use crate::node::settings::Settings;
 
@@ -33,7 +35,12 @@ impl Heard {
             has_same_genesis: stranger.hello.genesis_hash == own.genesis_hash,
             knows_other_files: ![0, own.incarnation].contains(&called.incarnation),
         };
-        let call = caller.call().filter(|_| ["", &*settings.name].contains(&&*called.name))?;
+        let call = match caller.call().filter(|_| ["", &*settings.name].contains(&&*called.name))? {
+            Call::OtherCluster if any_release_founds(settings, &stranger.hello.genesis_hash) => {
+                Call::FormerCluster
+            }
+            call => call,
+        };
         let address = settings.own_member().map(|it| it.address.to_string());
         let mut others = called.addresses;
         others.retain(|it| Some(it) != address.as_ref() && Address::parse(it).is_ok());
@@ -57,6 +64,18 @@ impl Heard {
             tracing::warn!(%error, "the addresses of the members could not be stored");
         }
     }
+}
+
+/// Whether these settings give this genesis with the built-in modules of any release.
+fn any_release_founds(settings: &Settings, genesis_hash: &[u8; 32]) -> bool {
+    let Ok(members) = settings.members() else { return false };
+    let released = |name: &'static str| {
+        let all = pgraft_bundle::modules().iter().chain(pgraft_bundle::earlier());
+        all.filter(move |it| it.name == name).map(|it| (it.name, &it.sha256))
+    };
+    let mut pairs = released(KV).flat_map(|kv| released(MEMBERSHIP).map(move |it| [kv, it]));
+    let token = &settings.initial_cluster_token;
+    pairs.any(|it| Genesis::new(token, &members, it.into_iter(), None).hash() == *genesis_hash)
 }
 
 /// The port of a node that takes no part in a cluster. It refuses all connections.
