@@ -355,17 +355,23 @@ impl Model for Orders {
             let others = clients.clone().filter(|other| *other != one && ready(other));
             actions.extend(others.map(|other| Action::Both(one, other)));
         }
+        // A repetition does not reach the machine. So it is combined with no pause and at most one
+        // wake-up, which leaves a fraction of the states.
+        let may_repeat = state.paused.is_none() && state.wakes <= 1;
+        let may_pause = state.paused.is_none() && state.repeats == 0;
         let has_timer = inputs::timer_ms(&state.machine).is_some();
-        if has_timer && state.paused.is_none() && clients.clone().any(|it| ready(&it)) {
+        if has_timer && may_pause && clients.clone().any(|it| ready(&it)) {
             actions.push(Action::Pause);
         }
-        if state.repeats < self.subject.repeats {
+        if may_repeat && state.repeats < self.subject.repeats {
             let again = clients.filter(|client| state.last[*client].is_some());
             actions.extend(again.map(Action::Again));
         }
+        let may_wake = (state.repeats == 0 || state.wakes == 0)
+            && state.paused != Some(state.inputs.last().index);
         if has_timer && state.wakes == self.subject.wakes {
             self.leave_out("orders with more wake-ups than --wakes allows");
-        } else if has_timer && state.paused != Some(state.inputs.last().index) {
+        } else if has_timer && may_wake {
             actions.push(Action::Wake);
         }
     }
