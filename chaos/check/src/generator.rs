@@ -15,11 +15,9 @@ use pgraft_judge::history::Call;
 use pgraft_judge::inputs::{Inputs, is_due};
 
 use self::clock::Clock;
-use crate::operations::DRAWS_MAX;
+use crate::operations::{CLIENTS, DRAWS_MAX};
 use crate::run::{Entry, EntryKind, Run, Sent, Source, Step};
 
-/// Maximum number of clients.
-pub(crate) const CLIENTS: usize = 4;
 /// Maximum number of commands in one entry.
 pub(crate) const BATCH_MAX: u64 = 8;
 /// Maximum number of queries after one entry.

@@ -8,8 +8,8 @@ use pgraft_chaos::workload::Custom;
 use pgraft_chaos::workload::custom::Drawn;
 use pgraft_judge::history::Call;
 
-use crate::generator::CLIENTS;
-
+/// Maximum number of clients.
+pub(crate) const CLIENTS: usize = 4;
 /// Name of the file in a project.
 pub const FILE: &str = "operations.toml";
 /// Maximum number of additional draws while looking for commands. If all of them give queries, the

@@ -3,25 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_host::is_caused_by_module;
 use pgraft_judge::Rank;
 use pgraft_judge::history::{Call, EventKind, History, Reply};
 use pgraft_judge::machine_spec::reply;
-use pgraft_sdk::typed::MALFORMED;
 
 use crate::facts::grouped;
-use crate::run::{Entry, EntryKind};
+use crate::run::{Entry, EntryKind, is_failure};
 use crate::verdicts::Part;
 
 /// Name of this part in the output.
 pub const NAME: &str = "outcomes";
 /// Why a part is not decided.
 pub(crate) const NONE_ACCEPTED: &str = "the machine accepted no command; correct operations.toml";
-
-/// Whether a rejection with this code means that the module has failed.
-pub(crate) fn is_failure(code: u32) -> bool {
-    code < MALFORMED && is_caused_by_module(code)
-}
 
 /// The replies counted so far.
 #[derive(Clone, Debug, Default)]

@@ -6,8 +6,7 @@ use pgraft_host::{
 };
 use pgraft_judge::evidence::{NEVER_RESTS, never_rests};
 use pgraft_judge::inputs::{self, Caller, GENESIS, START_MS, View};
-
-use crate::outcomes::is_failure;
+use pgraft_sdk::typed::MALFORMED;
 
 /// A client's command or query.
 #[derive(Clone, Debug)]
@@ -214,4 +213,9 @@ impl<'a> Run<'a> {
 /// The outcome of a command that the machine sent to another one.
 pub fn not_delivered() -> Outcome {
     Err(Rejection::host(HostCode::UnknownMachine))
+}
+
+/// Whether a rejection with this code means that the module has failed.
+pub(crate) fn is_failure(code: u32) -> bool {
+    code < MALFORMED && pgraft_host::is_caused_by_module(code)
 }

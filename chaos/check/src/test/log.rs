@@ -7,8 +7,8 @@ use pgraft_model::machine::hosts::{ExpectedEntry, logged};
 use pgraft_replica::Index;
 
 use crate::candidate::Candidate;
-use crate::generator::{BATCH_MAX, CLIENTS, Generator};
-use crate::operations::Operations;
+use crate::generator::{BATCH_MAX, Generator};
+use crate::operations::{CLIENTS, Operations};
 use crate::outcomes::Outcomes;
 use crate::run::{Entry, EntryKind, Run, Step, not_delivered};
 use crate::verdicts::Part;
