@@ -23,6 +23,7 @@ use std::time::Duration;
 use pgraft_core::rpc::{Answer, FailureKind, Op, Request};
 use pgraft_host::HostCode;
 use pgraft_judge::history::{Call, Done, Ended, EventKind, Invoke, Reply};
+use pgraft_judge::inputs;
 use pgraft_judge::machine_spec::reply;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
@@ -30,7 +31,7 @@ use turmoil::net::TcpStream;
 
 use crate::journal::Journal;
 use crate::seed::Rng;
-use crate::workload::{End, Operation, Workload};
+use crate::workload::{End, Name, Operation, Workload};
 use etcd::Etcd;
 use roster::{Connection, FindLeader, Roster};
 use sql::{Sql, Way};
@@ -170,6 +171,9 @@ impl Shared {
         let principal = match (&self.etcd, sql) {
             (Some(_), _) => etcd::PRINCIPAL.to_owned(),
             (None, Some((_, way))) => way.principal().to_owned(),
+            // A user's machine may keep data for each caller. A client has only one open request,
+            // so the log entries of its operations can still be told apart.
+            (None, None) if operation.workload == Name::Custom => inputs::principal(client - 1),
             // This name is unique, so it identifies the log entry of the operation.
             (None, None) => format!("c{client}.{op}"),
         };

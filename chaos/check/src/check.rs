@@ -112,6 +112,8 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         let (modules, rounds) = ([&old, &candidate], arguments.rounds(10));
         let part = upgrade::check(modules, &operations, seed, rounds, UPGRADE_ENTRIES, &repeat)?;
         printer.add(part).map_err(output_error)?;
+    } else if arguments.only.is_empty() {
+        upgrade::skip(&candidate, upgrade::NO_OLD_MODULE, &mut printer).map_err(output_error)?;
     }
     let subject =
         Subject { candidate: &candidate, operations: &operations, seed, reproduce: &reproduce };

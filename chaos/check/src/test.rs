@@ -125,16 +125,13 @@ fn finish(
         let rounds = Rounds { least: 6, most: 6, time: Duration::ZERO };
         upgrade::check([&old, candidate], operations, seed, rounds, arguments.entries, &repeat)
     });
-    let skipped = |why: &str| format!("upgrade            skipped: {why}");
     let printed = match upgraded.transpose()? {
         // The author may have replaced all commands since the last test.
         Some(part) if part.rank == Rank::Unknown && arguments.from.is_none() => {
-            printer.print_line(&skipped(&part.says))
+            upgrade::skip(candidate, &part.says, &mut printer)
         }
         Some(part) => printer.add(part),
-        None => {
-            printer.print_line(&skipped("no older version is known; pass one with --from OLD.wasm"))
-        }
+        None => upgrade::skip(candidate, upgrade::NO_OLD_MODULE, &mut printer),
     };
     printed.map_err(output_error)?;
     let passed = printer.end().map_err(output_error)?;

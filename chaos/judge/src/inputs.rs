@@ -77,10 +77,18 @@ impl Inputs {
 
     /// The caller of a client's command. `seq` must grow with each of its commands.
     pub fn caller(&self, client: usize, seq: u64) -> Caller {
-        // The configuration of a user's test can give rights to the name `tester`.
-        let principal = if client == 0 { "tester".to_owned() } else { format!("client{client}") };
-        Caller { principal, session: session(self.opened.index, client), seq }
+        Caller {
+            principal: principal(client as u64),
+            session: session(self.opened.index, client),
+            seq,
+        }
     }
+}
+
+/// The name of a client; the first one has the number 0. The configuration of a user's test can
+/// give rights to the name `tester`.
+pub fn principal(client: u64) -> String {
+    if client == 0 { "tester".to_owned() } else { format!("client{client}") }
 }
 
 pub(crate) fn following(last: &EntryContext, time_ms: u64, seed: u64) -> EntryContext {

@@ -22,10 +22,11 @@ use crate::outcomes::Outcomes;
 use crate::run::{Entry, EntryKind, Property, Run, Sent, Step};
 use crate::story::Story;
 use crate::test::{answers, tables};
-use crate::verdicts::Part;
+use crate::verdicts::{Part, VerdictPrinter};
 
 /// Name of this part in the output.
 pub const NAME: &str = "upgrade";
+pub(crate) const NO_OLD_MODULE: &str = "no older version is known; pass one with --from OLD.wasm";
 /// Maximum number of steps of a migration.
 const STEPS_MAX: u32 = 1_000;
 /// Number of entries in each log but the first.
@@ -102,6 +103,18 @@ pub fn check(
             Ok(Part { detail, repeat: Some(repeat.to_owned()), ..Part::fail(NAME, says) })
         }
     }
+}
+
+/// Says why the test does not run. That is a gap if the module has a migration.
+pub(crate) fn skip(
+    new: &Candidate,
+    why: &str,
+    printer: &mut VerdictPrinter<'_>,
+) -> std::io::Result<()> {
+    if new.manifest().migrates_from < new.manifest().schema {
+        printer.remark("the migration never ran");
+    }
+    printer.print_line(&format!("{NAME:18} skipped: {why}"))
 }
 
 impl<'a> Upgrade<'a> {

@@ -28,6 +28,7 @@ export function check(_ctx, from, { issue }) {
 
 export function apply(ctx, from, { issue, redeem, token }) {
   if (Number(from.session) === 0) wrong("apply got no session");
+  if (!/^(tester|client\d+)$/.test(from.principal)) wrong(`the caller is ${from.principal}`);
   if (issue === 0) wrong("check was ignored");
   if (issue !== undefined) {
     const id = Number(notes.get("last") ?? 0) + 1;
