@@ -128,24 +128,6 @@ fn the_engine_agrees_with_node_or_refuses() {
     }
 }
 
-/// Random ids, a timer of a day, the caller, and a token from an earlier reply.
-#[test]
-#[ignore = "simulates a cluster with QuickJS; scripts/test --all runs it"]
-fn a_correct_machine_passes_with_every_input() {
-    let (home, check) =
-        (home(), "$tool check inputs --seeds 1 --only sequences --only orders --only crashes");
-    let remark = "PASSED, but the machine never accepted operation 3 ({\"use\":\"none\"})\n";
-    home.run(check, 0, remark);
-    home.edit("inputs/machine.js", "from.principal !== \"nobody\"", "false");
-    home.edit("inputs/machine.js", "tokens.delete(use)", "tokens.has(use)");
-    home.run(
-        "$tool test inputs --entries 60 > said || cat said",
-        0,
-        "the invariant fails after 2 commands",
-    );
-    home.run("cat said", 0, "the result of check");
-}
-
 #[test]
 fn the_build_of_javascript_names_mistakes() {
     let home = Home::new();

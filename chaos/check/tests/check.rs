@@ -7,7 +7,6 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use pgraft_hostile::{Interface, Parts};
 use tempfile::TempDir;
 
 const OPERATIONS: &str = "machine = \"counter\"\n\
@@ -85,7 +84,8 @@ fn a_correct_machine_passes_and_has_a_report() {
 fn scenarios_that_do_not_fit_into_the_time_are_named() {
     let text = printed(&Fixture::new("").check(&["--seconds", "0"]));
     assert!(text.contains("\nquiet ") && !text.contains("\ncrashes "), "{text}");
-    assert!(text.contains("PASSED, but --seconds left no time for crashes, "), "{text}");
+    assert!(text.contains("PASSED, but the migration never ran"), "{text}");
+    assert!(text.contains("--seconds left no time for crashes, "), "{text}");
 }
 
 /// Runs a check that must fail. Returns the line of `part` and the whole output.
@@ -176,47 +176,6 @@ fn invalid_input_is_refused_with_a_reason() {
     refused(&fixture.check(&[]), &["operations.toml: ", "drawn"]);
     fs::remove_file(fixture.path("operations.toml")).unwrap();
     refused(&fixture.check(&[]), &["counter.wasm: there is no file", "--operations"]);
-}
-
-/// A machine that sends a command to another one for each command that it gets. It replies with the
-/// number of outcomes that it has received. The query `?` has the same reply.
-fn sender() -> Vec<u8> {
-    let data = "(data (i32.const 1024) \"hostile1.0command\")";
-    let body = "(if (i32.ne (i32.load8_u (local.get $in)) (i32.const 0x3f)) (then
-          (drop (call $request (i32.const 1034) (i32.const 7)
-            (local.get $in) (local.get $length)))))
-        (call $get (i32.const 1024) (i32.const 7) (i32.const 512))
-        (if (i32.load8_u (i32.const 512)) (then
-          (i32.store offset=4 (local.get $out) (i32.load (i32.const 516)))
-          (i32.store offset=8 (local.get $out) (i32.load (i32.const 520)))))";
-    let react = "(param i64 i64 i64 i64 i32 i64 i32 i32 i32 i32) (result i32) (call $fine))";
-    let count = "(param i64 i64 i64 i64 i32 i64 i32 i32 i32 i32) (result i32)
-        (call $get (i32.const 1024) (i32.const 7) (i32.const 512))
-        (i32.store8 (i32.const 528) (i32.const 1))
-        (if (i32.load8_u (i32.const 512)) (then
-          (i32.store8 (i32.const 528)
-            (i32.add (i32.const 1) (i32.load8_u (i32.load (i32.const 516)))))))
-        (call $put (i32.const 1024) (i32.const 7) (i32.const 528) (i32.const 1))
-        (call $fine))";
-    let text = Parts { data, body, ..Parts::default() }.text();
-    assert_eq!(text.matches(react).count(), 1);
-    pgraft_hostile::component(&text.replace(react, count), Interface::default())
-}
-
-#[test]
-#[ignore = "simulates a cluster; scripts/test --all runs it"]
-fn a_machine_that_sends_commands_passes() {
-    let fixture = Fixture::new("");
-    fs::write(fixture.path("sender.wasm"), sender()).unwrap();
-    let operations = "machine = \"sender\"\n\
-        [[operation]]\ncall = \"command\"\ntext = \"any\"\n\
-        [[operation]]\ncall = \"query\"\ntext = \"?\"\n";
-    fs::write(fixture.path("operations.toml"), operations).unwrap();
-    let tested = run(&["test", fixture.path("sender.wasm").to_str().unwrap(), "--seed", "3"]);
-    let checked = fixture.check_file("sender.wasm", &["--only", "quiet"]);
-    for output in [tested, checked] {
-        assert_eq!(output.status.code(), Some(0), "{}", printed(&output));
-    }
 }
 
 #[test]

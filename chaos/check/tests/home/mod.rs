@@ -28,22 +28,27 @@ impl Home {
         fs::write(file, text).unwrap();
     }
 
+    pub(crate) fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.0.path().join(file)).unwrap()
+    }
+
     #[track_caller]
     pub(crate) fn edit(&self, file: &str, old: &str, new: &str) {
-        let text = fs::read_to_string(self.0.path().join(file)).unwrap();
+        let text = self.read(file);
         assert!(text.contains(old), "{old}");
         self.write(file, &text.replace(old, new));
     }
 
-    /// Runs a line of the shell, in which `$tool` is the program.
+    /// Runs a line of the shell, in which `$tool` is the program. Returns what it has printed.
     #[track_caller]
-    pub(crate) fn run(&self, line: &str, code: i32, says: &str) {
+    pub(crate) fn run(&self, line: &str, code: i32, says: &str) -> String {
         let mut shell = Command::new("sh");
         shell.env("tool", env!("CARGO_BIN_EXE_pgraft-check")).current_dir(&self.0);
         shell.env("root", Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
         let output = shell.args(["-ec", &format!("exec 2>&1; {line}")]).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.code() == Some(code) && text.contains(says), "{line}: {text}");
+        text.into_owned()
     }
 
     #[track_caller]
