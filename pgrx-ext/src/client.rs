@@ -124,9 +124,9 @@ pub(crate) fn call_node_as(op: Op, timeout: Duration, how: Waiting) -> Result<An
     }
 }
 
-/// Sends a small request on a new connection, and does not wait for the answer.
+/// Sends a small request on a new connection. Waits neither for the node nor for its answer.
 pub(crate) fn tell_node(op: Op) -> Option<UnixStream> {
-    let mut stream = open_stream().ok()?;
+    let mut stream = socket::connect(crate::socket_place::path()).ok()?;
     let request = Request { id: 1, deadline_ms: 0, principal: String::new(), op };
     stream.write_all(&request.encode()).ok().map(|()| stream)
 }

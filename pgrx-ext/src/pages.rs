@@ -179,7 +179,10 @@ fn history_is_gone() -> SqlError {
         PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
         "a compaction has deleted the revision that this statement reads",
     )
-    .hint("Run the statement again. If this happens often, raise pgraft.auto_compaction_retention.")
+    .hint(
+        "Run the statement again. If this happens often, raise pgraft.auto_compaction_retention, \
+         or run it with max_parallel_workers_per_gather = 0.",
+    )
 }
 
 /// The keys of some spans, in ascending order.

@@ -166,6 +166,16 @@ fn two_servers_and_a_node_without_postgresql() {
     until("a majority is left", || sql.put("without", "node2").ok());
 }
 
+#[test]
+fn an_id_can_be_added_although_another_member_is_named_after_it() {
+    let cluster = Cluster::start(1);
+    let mut sql = cluster.connect(0);
+    sql.run("SELECT pgraft_add_node(2, '127.0.0.1', 1, 'node3')").unwrap();
+    let failure = sql.refused("SELECT pgraft_add_node(3, '127.0.0.1', 2, 'node3')");
+    assert!(failure.to_string().contains("member 2 has the name"), "{failure}");
+    sql.run("SELECT pgraft_add_node(3, '127.0.0.1', 2)").unwrap();
+}
+
 /// The settings of the first server still name only itself.
 #[test]
 fn a_grown_server_without_its_node_founds_no_second_cluster() {

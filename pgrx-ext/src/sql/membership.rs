@@ -1,5 +1,7 @@
 //! SQL functions that add and remove nodes. They work on every node.
 
+use std::cell::Cell;
+
 use pgrx::prelude::*;
 
 use pgraft_core::address::Address;
@@ -19,7 +21,7 @@ use crate::sql_error::SqlError;
 /// Returns true when the new member list is durable on a majority of the nodes.
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_add_node(node_id: Option<i32>, address: Option<Text>, port: Option<i32>) -> bool {
-    let named = id_of(node_id).and_then(|id| add(id, address, port, format!("node{id}")));
+    let named = id_of(node_id).and_then(|id| add(id, address, port, None));
     named.unwrap_or_else(|error| error.raise())
 }
 
@@ -34,7 +36,7 @@ fn pgraft_add_named_node(
 ) -> bool {
     let named = id_of(node_id).and_then(|id| {
         let Text(name) = name.ok_or_else(|| SqlError::null_argument("name"))?;
-        add(id, address, port, name)
+        add(id, address, port, Some(name))
     });
     named.unwrap_or_else(|error| error.raise())
 }
@@ -80,7 +82,12 @@ fn pgraft_transfer_leadership(target_node_id: Option<i32>) -> bool {
     transferred.unwrap_or_else(|error| error.raise())
 }
 
-fn add(id: u64, address: Option<Text>, port: Option<i32>, name: String) -> Result<bool, SqlError> {
+fn add(
+    id: u64,
+    address: Option<Text>,
+    port: Option<i32>,
+    name: Option<String>,
+) -> Result<bool, SqlError> {
     let Text(host) = address.ok_or_else(|| SqlError::null_argument("address"))?;
     let port = port.ok_or_else(|| SqlError::null_argument("port"))?;
     // Adds the brackets to an IPv6 address that has none, for example one of the type inet.
@@ -90,7 +97,18 @@ fn add(id: u64, address: Option<Text>, port: Option<i32>, name: String) -> Resul
         SqlError::invalid(why.to_string())
             .hint("Give a host name or an IP address, and a port from 1 to 65535.")
     })?;
-    command(&Command::Add { id, name, address: address.to_string() })
+    let add = |name| Command::Add { id, name, address: address.to_string() };
+    if let Some(name) = name {
+        return command(&add(name));
+    }
+    // The server of another member can have the name that this id suggests.
+    let is_taken = Cell::new(false);
+    let payload = add(format!("node{id}")).encode();
+    let added = call_machine(Op::Command { machine: "membership".to_owned(), payload }, |why| {
+        is_taken.set(why.code == Refused::DuplicateName(String::new(), 0).code());
+        refused(why)
+    });
+    if is_taken.get() { command(&add(format!("unnamed{id}"))) } else { added.map(|_| true) }
 }
 
 fn remove(node_id: Option<i32>) -> Result<bool, SqlError> {
