@@ -92,7 +92,7 @@ fn javascript_suite(module: &Candidate) {
         assert_outcome(check(returned).unwrap(), "");
     }
     for result in ["false", r#""too many""#, r#"{"error":"too many"}"#] {
-        let command = serde_json::json!({ "result": result }).to_string();
+        let command = serde_json::json!({ "result": result, "error": "too many" }).to_string();
         assert_outcome(check(&command).unwrap(), "!the result of check");
     }
     let steps = [0, 1, 2, 3, 4, 5].map(|step| function.migrate(&state, &ENTRY, 0, step).unwrap());

@@ -68,8 +68,10 @@ function key(name, payload) {
  * @param {any} result @param {Data} payload
  */
 function looksLikeRefusal(result, payload) {
-  if (typeof result === "string") return !JSON.stringify(parse(payload)).includes(JSON.stringify(result));
-  return result === false || Boolean(result?.error && !JSON.stringify(parse(payload)).includes('"error":'));
+  if (typeof result === "string") return result !== parse(payload);
+  if (!result?.error) return result === false;
+  const fields = Object.keys(parse(payload));
+  return !(fields.includes("error") && fields.every((it) => it in result));
 }
 
 /** @type {Record<string, (...given: any[]) => unknown>} */
