@@ -362,7 +362,7 @@ mod tests {
     fn a_transaction_that_only_reads_is_no_write_in_the_api_of_etcd() {
         let success = vec![pgraft_kv::Op::Range(RangeRequest::prefix(b"a"))];
         let operation = Operation {
-            workload: crate::workload::Name::Transactions,
+            workload: Name::Transactions,
             machine: crate::modules::KV.to_owned(),
             call: Call::Command,
             payload: Command::Txn(Txn { success, ..Txn::default() }).encode(),

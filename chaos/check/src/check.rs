@@ -211,6 +211,9 @@ impl Parts {
                 facts::NAME => parts.facts = true,
                 sequences::NAME => parts.sequences = true,
                 orders::NAME => parts.orders = true,
+                upgrade::NAME => {
+                    return Err(format!("--only {part}: use --only facts with --from OLD.wasm"));
+                }
                 outcomes::NAME => {
                     return Err(format!("--only {part}: name a scenario; outcomes are part of it"));
                 }

@@ -100,7 +100,11 @@ impl Generator {
     pub(crate) fn advance(&mut self, run: &mut Run<'_>) -> Result<(Step, Entry), Fault> {
         let step = self.draw(run);
         let entry = run.apply(step.clone())?;
-        self.templates.evidence.note_timer(&run.now, matches!(entry.kind, EntryKind::Wake));
+        self.templates.evidence.note_timer(
+            run.function,
+            &run.now,
+            matches!(entry.kind, EntryKind::Wake),
+        )?;
         for (sent, outcome) in entry.replies() {
             let is_accepted = outcome.is_ok() && entry.refused.iter().all(|it| it.0.id != sent.id);
             sent.template.inspect(|it| self.templates.evidence.note_answer(*it, is_accepted));

@@ -4,7 +4,7 @@ use pgraft_chaos::workload::Operation;
 use pgraft_host::{
     EntryContext, Fault, HostCode, Outcome, Rejection, Specification, State, Transition,
 };
-use pgraft_judge::evidence::{NEVER_RESTS, never_rests};
+use pgraft_judge::evidence::{NEVER_RESTS, failed_wake, never_rests};
 use pgraft_judge::inputs::{self, Caller, GENESIS, START_MS, View};
 use pgraft_sdk::typed::MALFORMED;
 
@@ -69,6 +69,8 @@ pub enum Property {
     Invariant,
     /// Its timer comes to rest.
     Rests,
+    /// No wake-up returns an error.
+    Wakes,
     /// No call traps or exceeds a limit.
     Returns,
 }
@@ -205,6 +207,9 @@ impl<'a> Run<'a> {
         if let Some(Rejection { code, message }) = failed {
             let says = format!("{message} (code {code}){}", pgraft_host::hint_for_trap(message));
             findings.push(Finding { property: Property::Returns, says });
+        }
+        if let (EntryKind::Wake, [Err(why)]) = (&entry.kind, &entry.outcomes[..]) {
+            findings.push(Finding { property: Property::Wakes, says: failed_wake(&why.message) });
         }
         Ok(findings)
     }

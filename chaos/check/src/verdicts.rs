@@ -116,7 +116,8 @@ impl<'a> VerdictPrinter<'a> {
     /// When the output is closed.
     pub fn end(self) -> io::Result<bool> {
         let passed = self.overall() == Rank::Pass;
-        let remark = self.remark.as_ref().map_or(String::new(), |text| format!(", but {text}"));
+        let word = if passed { "but" } else { "and" };
+        let remark = self.remark.as_ref().map_or(String::new(), |text| format!(", {word} {text}"));
         writeln!(self.out, "{}{remark}", if passed { "PASSED" } else { "FAILED" })?;
         self.out.flush()?;
         Ok(passed)

@@ -68,7 +68,7 @@ fn correct_timers_pass_and_gaps_are_named() {
         ("periodic", ISSUE, ""),
         ("strict", "json = { issue = 0 }", refused),
         ("plain", "text = '{reply.no}'", "the machine never got operation 3 ({reply.no})"),
-        ("busy", ISSUE, "every wake-up left the timer due"),
+        ("busy", ISSUE, "the timer was still due after 500 wake-ups in a row"),
     ] {
         let operations = operations(variant, &[ISSUE, REDEEM, more]);
         assert_eq!(sequences(&operations, 3).rank, Rank::Pass, "{variant}");
@@ -81,6 +81,7 @@ fn canary_mistakes_are_found_and_reduced() {
     let guess = "json = { redeem = '{random 5..9}' }";
     for (variant, redeem, says, last_ms) in [
         ("restless", REDEEM, "the timer never rests after 1 command:", 7321),
+        ("failing", REDEEM, "after 1 command: the wake-up failed: not today", 7321),
         ("boundary", REDEEM, "after 2 commands: redeemed too late", 7321),
         ("kept", REDEEM, "after 3 commands: redeemed twice", 0),
         ("kept", guess, "after 3 commands: redeemed twice", 0),
@@ -129,6 +130,14 @@ fn canary_an_upgrade_is_compared_on_commands_with_tokens() {
         let part = upgrade(&new, &commands);
         assert!(part.rank == Rank::Pass && part.gaps.is_empty(), "{part:?}");
     }
+    // Only the query shows that the new module sets no timer.
+    let issue_and_count = format!("{ISSUE}\n[[operation]]\ncall = 'query'\njson = {{}}");
+    let new = build("1, 100]");
+    for (variant, rank) in [("plain", Rank::Pass), ("forgetful", Rank::Fail)] {
+        let operations = operations(variant, &[&issue_and_count]);
+        let part = upgrade::check([&MODULE, &new], &operations, SEED, rounds(2), 60, "").unwrap();
+        assert_eq!(part.rank, rank, "{part:?}");
+    }
 }
 
 #[test]
@@ -138,7 +147,9 @@ fn hosts_and_clusters_give_the_same_inputs_and_verdicts() {
     for part in hosts::check(&MODULE, &log, "").unwrap() {
         assert_eq!(part.rank, Rank::Pass, "{part:?}");
     }
-    for (variant, rank) in [("strict", Rank::Pass), ("restless", Rank::Fail)] {
+    for (variant, rank) in
+        [("strict", Rank::Pass), ("restless", Rank::Fail), ("failing", Rank::Fail)]
+    {
         let modules = Modules::with("built", &MODULE.module.component, &MODULE.module.compiled);
         let suite = Suite::of(modules.unwrap(), operations(variant, &[ISSUE, REDEEM]).templates);
         let (_, trial) = suite.run_until_struck(&Scenario::find("quiet").unwrap(), SEED).unwrap();

@@ -1,8 +1,8 @@
 //! The rule by which every tool says what of a machine never ran.
 //!
 //! Such a *gap* is named beside the verdict, but does not change it: a request may be meant to be
-//! refused, and a timer may work off a long backlog. Only a timer that does nothing and stays due
-//! is a failure.
+//! refused, and a timer may work off a long backlog. A timer is a failure only if its wake-up fails,
+//! or does nothing and leaves it due.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -15,6 +15,10 @@ pub const NEVER_RESTS: &str = "wake changes no row and leaves the timer due, so 
     call it without end. Delete the deadline that has passed, or set a later time";
 /// The pause between idle wake-ups doubles this often from 1 ms, which takes about an hour.
 const IDLE_WAKES: u32 = 22;
+/// A timer that is still due after so many wake-ups in a row is a gap.
+const BACKLOG_MAX: u32 = 500;
+/// Further backlogs are not worked off once this has taken so many wake-ups.
+const BACKLOG_WAKES_MAX: u32 = 10 * BACKLOG_MAX;
 
 /// How far the runs got with a kind of request, or with the timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +40,8 @@ struct Seen {
     kinds: Vec<Kind>,
     /// `None` if the timer was never set.
     timer: Option<Reached>,
+    backlog_wakes: u32,
+    has_endless_backlog: bool,
 }
 
 /// What has run so far. Clones share it.
@@ -46,7 +52,7 @@ impl Evidence {
     /// Expects these kinds of requests, which are numbered from 0. One without a name need not run.
     pub fn new(names: impl IntoIterator<Item = Option<String>>) -> Evidence {
         let kinds = names.into_iter().map(|name| Kind { name, reached: Reached::Nothing });
-        Evidence(Arc::new(Mutex::new(Seen { kinds: kinds.collect(), timer: None })))
+        Evidence(Arc::new(Mutex::new(Seen { kinds: kinds.collect(), ..Seen::default() })))
     }
 
     fn seen(&self) -> MutexGuard<'_, Seen> {
@@ -64,15 +70,33 @@ impl Evidence {
         self.seen().kinds[kind].name = None;
     }
 
-    /// Notes the timer after an entry.
-    pub fn note_timer(&self, after: &View, was_woken: bool) {
-        let reached = match was_woken {
-            true if is_due(&after.state, after.entry.time_ms) => Some(Reached::Called),
-            true => Some(Reached::Succeeded),
-            false => timer_ms(&after.state).map(|_| Reached::Nothing),
-        };
-        let timer = &mut self.seen().timer;
-        *timer = reached.max(*timer);
+    /// Notes the timer after an entry. If a wake-up has left it due, tries whether more end that.
+    ///
+    /// # Errors
+    /// When the engine fails.
+    pub fn note_timer(
+        &self,
+        function: &Specification,
+        after: &View,
+        was_woken: bool,
+    ) -> Result<(), Fault> {
+        let mut seen = self.seen();
+        let is_set = timer_ms(&after.state).map(|_| Reached::Nothing);
+        seen.timer = seen.timer.max(if was_woken { Some(Reached::Called) } else { is_set });
+        if !was_woken || seen.has_endless_backlog || seen.backlog_wakes >= BACKLOG_WAKES_MAX {
+            return Ok(());
+        }
+        let View { mut state, mut entry } = after.clone();
+        for _ in 0..BACKLOG_MAX {
+            if !is_due(&state, entry.time_ms) {
+                return Ok(());
+            }
+            entry = following(&entry, entry.time_ms + 1, after.entry.entropy);
+            state = function.wake(&state, &entry)?.state;
+            seen.backlog_wakes += 1;
+        }
+        seen.has_endless_backlog = true;
+        Ok(())
     }
 
     /// Says what never ran. Empty if no request was answered: then there is no pass to qualify.
@@ -88,13 +112,19 @@ impl Evidence {
                 gaps.push(format!("the machine never {verb} {}", names.join(", ")));
             }
         }
-        match seen.timer {
-            Some(Reached::Nothing) => gaps.push("the timer never fired".to_owned()),
-            Some(Reached::Called) => gaps.push("every wake-up left the timer due".to_owned()),
-            Some(Reached::Succeeded) | None => {}
+        if seen.timer == Some(Reached::Nothing) {
+            gaps.push("the timer never fired".to_owned());
+        }
+        if seen.has_endless_backlog {
+            gaps.push(format!("the timer was still due after {BACKLOG_MAX} wake-ups in a row"));
         }
         gaps
     }
+}
+
+/// The failure of a wake-up that has returned this message. No client would see it.
+pub fn failed_wake(message: &str) -> String {
+    format!("the wake-up failed: {message}. A cluster would turn the timer off")
 }
 
 /// Whether a wake-up has done nothing and left the timer due, and later ones would do the same.

@@ -6,7 +6,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::{Arc, Mutex};
 
 use pgraft_host::{Command, EntryContext, Fault, Outcome, Transition};
-use pgraft_judge::evidence::{NEVER_RESTS, never_rests};
+use pgraft_judge::evidence::{NEVER_RESTS, failed_wake, never_rests};
 use pgraft_judge::inputs::{self, Admission, Caller, Inputs, START_MS, View};
 use pgraft_judge::replies;
 use pgraft_replica::Index;
@@ -231,7 +231,7 @@ impl Orders {
         }
         let mut state = State { machine, inputs, ..last.clone() };
         state.earlier.push(state.view());
-        self.subject.evidence.note_timer(&state.view(), is_wake);
+        self.subject.evidence.note_timer(function, &state.view(), is_wake)?;
         match *action {
             Action::Next(client) => state.answered(client, &outcomes[0]),
             Action::Both(one, other) => {
@@ -249,7 +249,7 @@ impl Orders {
         let failed = outcomes.first().filter(|_| is_wake);
         let failed = failed
             .and_then(|outcome| outcome.as_ref().err())
-            .map(|why| Violation::Invariant(format!("the wake-up failed: {}", why.message)));
+            .map(|why| Violation::Invariant(failed_wake(&why.message)));
         let events = events.into_iter().map(|event| (event.topic, event.payload)).collect();
         state.log.push(Arc::new(ExpectedEntry { context, commands, outcomes, events }));
         state.violation = failed.or_else(|| batch.map(Violation::Batch));

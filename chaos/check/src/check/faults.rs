@@ -134,7 +134,7 @@ impl<'a> Clusters<'a> {
             }
         }
         for (name, (rank, says, runs)) in &self.claims_checked {
-            let part = Part::new(name, *rank, format!("{says}; so in {runs} runs"));
+            let part = Part::new(name, *rank, format!("{says}; runs with this verdict: {runs}"));
             printer.add(part).map_err(|why| format!("standard output: {why}"))?;
         }
         Ok(())

@@ -46,7 +46,7 @@ impl Violation {
         let fails = match self.finding.property {
             Property::Invariant => "the invariant fails",
             Property::Rests => "the timer never rests",
-            Property::Returns => "the module fails",
+            Property::Wakes | Property::Returns => "the module fails",
         };
         let says = format!("{fails} after {commands} command{plural}: {}", self.finding.says);
         Part { detail: lines, ..Part::fail(name, says) }

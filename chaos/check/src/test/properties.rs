@@ -22,8 +22,10 @@ pub(super) fn check(
     let (entries, wakes, mut parts) = (log.entries.len(), log.wakes(), Vec::new());
     let held = candidate.has_invariant.then(|| format!("held after each of {entries} entries"));
     let rested = (wakes > 0).then(|| format!("{wakes} wake-ups"));
+    let has_failed = log.entries.iter().any(|it| it.finding(Property::Wakes).is_some());
+    let of_timer = if has_failed { Property::Wakes } else { Property::Rests };
     for (name, property, passed) in
-        [(INVARIANT, Property::Invariant, held), (TIMER, Property::Rests, rested)]
+        [(INVARIANT, Property::Invariant, held), (TIMER, of_timer, rested)]
     {
         let Some(finding) = log.entries.iter().find_map(|it| it.finding(property)) else {
             parts.extend(passed.map(|says| Part::pass(name, says)));

@@ -29,6 +29,9 @@ pub const NAME: &str = "upgrade";
 pub(crate) const NO_OLD_MODULE: &str = "no older version is known; pass one with --from OLD.wasm";
 /// Maximum number of steps of a migration.
 const STEPS_MAX: u32 = 1_000;
+/// Maximum number of wake-ups in a row that only one module gets.
+const WAKES_MAX: u32 = 50;
+const ONLY_OLD: &str = "   only the old module has its timer due, and wakes";
 /// Number of entries in each log but the first.
 const ENTRIES: u64 = 100;
 /// Maximum number of calls that a failure shows.
@@ -163,23 +166,29 @@ impl<'a> Upgrade<'a> {
     fn run(&mut self, mut generator: Generator, seed: Seed, entries: u64) -> Result<(), Stop> {
         let first = Run::new(&self.old.function, self.operations.config())?;
         let (mut old, mut rng) = (Run::without_lag(first.function, first.now), seed.stream(NAME));
-        let (mut beside, mut has_written, mut next_upgrade) = (None, false, 0);
+        let (mut beside, mut has_written, mut next_upgrade) = (None::<Run<'_>>, false, 0);
         self.has_held = true;
         for number in 0..entries {
-            let timer_ms = old.now.state.wake_ms();
+            let effects = old.function.effects(&old.now.state);
             let (step, entry) = generator.advance(&mut old)?;
             self.has_accepted |= entry.outcomes.iter().any(Result::is_ok);
             self.has_held &= entry.findings.iter().all(|it| it.property == Property::Returns);
             has_written |= entry.state.size() > 0;
-            if let Some(new) = &mut beside
-                && (!self.follow(new, step, &entry, timer_ms)? || rng.permille(40))
-            {
-                beside = None;
+            if let Some(new) = &mut beside {
+                // An outcome is for both only if they have sent the same commands.
+                let is_shared = !matches!(step.kind, EntryKind::EffectDone(_))
+                    || new.function.effects(&new.now.state) == effects;
+                let goes_on = is_shared
+                    && self.follow(new, step, &entry)?
+                    && self.wake_alone(&mut old, new, &mut generator)?;
+                if !goes_on || rng.permille(40) {
+                    beside = None;
+                }
             }
             if beside.is_none() && has_written && number >= next_upgrade {
                 let new = self.take_over(&old, &mut generator)?;
                 // A long migration is repeated less often.
-                next_upgrade = number + new.now.entry.index.0 - entry.turn.index.0;
+                next_upgrade = number + new.now.entry.index.0 - old.now.entry.index.0;
                 old.now.entry = new.now.entry;
                 beside = Some(new);
             }
@@ -202,15 +211,37 @@ impl<'a> Upgrade<'a> {
         found.map_or(Ok(()), |it| Err(Stop::Failed(it.says.clone())))
     }
 
-    /// Gives the new module an entry of the old one, whose timer was `timer_ms` before it. Returns
-    /// whether their next answers must be equal, too.
-    fn follow(
+    /// If only one of the two timers is due, wakes that module until it rests. So a forgotten timer
+    /// shows in later answers. Returns whether these must be equal.
+    fn wake_alone(
         &mut self,
+        old: &mut Run<'_>,
         new: &mut Run<'_>,
-        mut step: Step,
-        before: &Entry,
-        timer_ms: Option<u64>,
+        generator: &mut Generator,
     ) -> Result<bool, Stop> {
+        for _ in 0..WAKES_MAX {
+            let [was_due, is_due] =
+                [&old.now, &new.now].map(|it| is_due(&it.state, it.entry.time_ms));
+            if was_due == is_due || !self.has_held {
+                return Ok(self.has_held);
+            }
+            let step = Step { turn: generator.append(), kind: EntryKind::Wake, queries: vec![] };
+            (old.now.entry, new.now.entry) = (step.turn, step.turn);
+            if is_due {
+                let entry = new.apply(step)?;
+                self.story.add(&entry);
+                self.judge(&entry)?;
+            } else {
+                self.has_held &= old.apply(step)?.findings.is_empty();
+                self.story.lines.push(ONLY_OLD.to_owned());
+            }
+        }
+        Ok(false)
+    }
+
+    /// Gives the new module an entry of the old one. Returns whether their next answers must be
+    /// equal, too.
+    fn follow(&mut self, new: &mut Run<'_>, mut step: Step, before: &Entry) -> Result<bool, Stop> {
         // The old module does not know these requests, or fails at them. They have changed nothing.
         let unknown =
             before.replies().filter(|it| it.1.as_ref().is_err_and(|why| why.code <= MALFORMED));
@@ -218,22 +249,21 @@ impl<'a> Upgrade<'a> {
         unknown.iter().filter_map(|it| it.template).for_each(|it| self.evidence.excuse(it));
         let is_known = |sent: &Sent| unknown.iter().all(|it| it.id != sent.id);
         step.queries.retain(is_known);
-        // When and in which portions a module does the work of its timer is its own affair.
-        let is_comparable = match &mut step.kind {
-            EntryKind::Commands(commands) => {
-                commands.retain(is_known);
-                true
+        match &mut step.kind {
+            EntryKind::Commands(commands) => commands.retain(is_known),
+            _ if before.outcomes.iter().any(Result::is_err) => return Ok(false),
+            EntryKind::Wake if !is_due(&new.now.state, step.turn.time_ms) => {
+                new.now.entry = step.turn;
+                self.story.lines.push(ONLY_OLD.to_owned());
+                return Ok(true);
             }
-            EntryKind::Wake => new.now.state.wake_ms() == timer_ms && before.outcomes[0].is_ok(),
-            EntryKind::EffectDone(_) => false,
-        };
-        if !is_comparable {
-            return Ok(false);
+            EntryKind::Wake | EntryKind::EffectDone(_) => {}
         }
         let now = new.apply(step)?;
         self.story.add(&now);
         self.judge(&now)?;
         let [was_due, is_due] = [before, &now].map(|it| is_due(&it.state, it.turn.time_ms));
+        // In which portions a module does the work of its timer is its own affair.
         if matches!(now.kind, EntryKind::Wake) && (was_due || is_due) {
             return Ok(false);
         }
@@ -256,7 +286,7 @@ impl<'a> Upgrade<'a> {
                 )));
             }
         }
-        Ok(was_due == is_due && self.has_held)
+        Ok(true)
     }
 
     /// The new module on the rows of the old one.

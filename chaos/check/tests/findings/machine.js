@@ -18,6 +18,7 @@ export function init(ctx, { variant }) {
 }
 
 function arm(ctx) {
+  if (is("forgetful") && PAID > 1) return;
   setTimer(is("periodic") ? ctx.timeMs + 1000 : (vouchers.first()?.[1].until ?? null));
 }
 
@@ -53,7 +54,8 @@ export function apply(ctx, from, { issue, redeem, token }) {
 export function wake(ctx) {
   const [id, first] = vouchers.first() ?? [];
   const isOver = first && +first.until + (is("strict") ? 1 : 0) <= ctx.timeMs;
-  if (is("busy")) notes.put("woken", String(ctx.index));
+  if (is("failing")) reject(104, "not today");
+  if (is("busy") && id > 1) notes.put("woken", String(ctx.index));
   else if (isOver && !is("restless")) vouchers.delete(id);
   arm(ctx);
 }
