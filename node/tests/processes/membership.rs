@@ -3,9 +3,11 @@
 
 use std::path::Path;
 
-use pgraft_membership::Command;
+use pgraft_membership::{Command, Query, Reply};
+use pgraft_node::rpc::Op;
 
 use crate::cluster::{Cluster, Node, free_ports, wait_until};
+use crate::machines::ask;
 
 /// More entries and bytes than the log keeps, so that a new node needs a snapshot.
 const WRITES: usize = 6500;
@@ -128,6 +130,17 @@ fn a_member_that_was_added_under_another_name_replaces_its_disk_and_returns_afte
     cluster.nodes[0].change(&Command::Remove { id: 8 }).unwrap();
     cluster.nodes[0].change(&add(9)).unwrap();
     rejoin(&mut cluster, 9);
+
+    // A member without a vote does not get one in this way.
+    cluster.nodes[0].change(&Command::Demote { id: 9 }).unwrap();
+    cluster.nodes[at].kill();
+    std::fs::write(dir.join("rejoin"), "").unwrap();
+    cluster.boot_existing(at);
+    wait_until("it is a member", || cluster.nodes[0].role_of(10).is_some());
+    let (machine, payload) = ("membership".to_owned(), Query::Learners.encode());
+    let reply = ask(&cluster.nodes[0].socket(), Op::Query { machine, payload, stale: false });
+    let reply = Reply::decode(&reply.unwrap()).unwrap();
+    assert!(matches!(&reply, Reply::Members(all) if all.iter().any(|it| it.id == 10)), "{reply:?}");
 }
 
 #[test]

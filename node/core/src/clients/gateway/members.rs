@@ -120,6 +120,7 @@ impl Gateway {
             return Ok((old.id, members));
         }
         self.check_replacement(&old).await?;
+        let stays_learner = self.is_permanent_learner(&old).await.map_err(|it| it.message)?;
         while Instant::now() < deadline {
             if let Ok(members) = self.members_after_change(deadline, deadline).await {
                 let command = match named(&members) {
@@ -136,6 +137,9 @@ impl Gateway {
                         Command::Remove { id }
                     }
                     Some(other) => return Err(format!("{name} is now member {}", other.id)),
+                    None if stays_learner => {
+                        Command::AddLearner { name: name.into(), address: address.into() }
+                    }
                     None => Command::Add { id: 0, name: name.into(), address: address.into() },
                 };
                 // The next member list shows whether the command took effect.
@@ -147,6 +151,17 @@ impl Gateway {
             sleep(Duration::from_millis(10 * RETRY_MS)).await;
         }
         Err(format!("member {name} was not replaced in time"))
+    }
+
+    /// Whether only a client may give this member a vote. An old module has no such members.
+    async fn is_permanent_learner(&self, member: &Member) -> Result<bool, Failure> {
+        if member.role != Role::Learner {
+            return Ok(false);
+        }
+        let query = Query::Learners.encode();
+        let answer = self.readers.query(MEMBERSHIP.to_owned(), NODE.to_owned(), query).await?;
+        let reply = answer.outcome.ok().and_then(|reply| Reply::decode(&reply).ok());
+        Ok(matches!(reply, Some(Reply::Members(all)) if all.iter().any(|it| it.id == member.id)))
     }
 
     /// Gives this node's member the name of the node.
