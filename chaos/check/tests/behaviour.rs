@@ -91,7 +91,9 @@ fn javascript_suite(module: &Candidate) {
     for returned in [r#"{"put":1}"#, "[0]", r#""next""#, r#"{"error":"a"}"#, r#"{"result":"0"}"#] {
         assert_outcome(check(returned).unwrap(), "");
     }
-    for result in ["false", r#""too many""#, r#"{"error":"too many"}"#] {
+    for result in
+        ["false", r#""too many""#, r#"{"error":"too many"}"#, r#"{"result":1,"error":"no"}"#]
+    {
         let command = serde_json::json!({ "result": result, "error": "too many" }).to_string();
         assert_outcome(check(&command).unwrap(), "!the result of check");
     }

@@ -70,8 +70,9 @@ function key(name, payload) {
 function looksLikeRefusal(result, payload) {
   if (typeof result === "string") return result !== parse(payload);
   if (!result?.error) return result === false;
-  const fields = Object.keys(parse(payload));
-  return !(fields.includes("error") && fields.every((it) => it in result));
+  const command = parse(payload);
+  const isSameError = JSON.stringify(result.error) === JSON.stringify(command.error);
+  return !isSameError || !Object.keys(command).every((it) => it in result);
 }
 
 /** @type {Record<string, (...given: any[]) => unknown>} */
