@@ -130,13 +130,19 @@ fn canary_an_upgrade_is_compared_on_commands_with_tokens() {
         let part = upgrade(&new, &commands);
         assert!(part.rank == Rank::Pass && part.gaps.is_empty(), "{part:?}");
     }
-    // Only the query shows that the new module sets no timer.
+    // No reply to a command shows these differences.
     let issue_and_count = format!("{ISSUE}\n[[operation]]\ncall = 'query'\njson = {{}}");
     let new = build("1, 100]");
-    for (variant, rank) in [("plain", Rank::Pass), ("forgetful", Rank::Fail)] {
+    for (variant, rank, gap) in [
+        ("plain", Rank::Pass, ""),
+        ("forgetful", Rank::Fail, ""),
+        ("draining", Rank::Fail, ""),
+        ("sending", Rank::Pass, "in the upgrade the machine sends other commands"),
+        ("emitting", Rank::Pass, "in the upgrade the machine emits other events"),
+    ] {
         let operations = operations(variant, &[&issue_and_count]);
         let part = upgrade::check([&MODULE, &new], &operations, SEED, rounds(2), 60, "").unwrap();
-        assert_eq!(part.rank, rank, "{part:?}");
+        assert_eq!((part.rank, &*part.gaps.concat()), (rank, gap), "{variant}: {part:?}");
     }
 }
 

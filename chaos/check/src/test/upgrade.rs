@@ -3,11 +3,14 @@
 //!
 //! The old module runs a random log. Now and then, the new module takes over a copy of its rows and
 //! gets the same entries for a while, so a wrong row shows in a later answer. That ends early where
-//! the two may rightly differ. After the log, the new module goes on alone.
+//! the two may rightly differ, which is a gap unless `changed_in` has declared it.
+//! After the log, the new module goes on alone.
+
+use std::collections::BTreeSet;
 
 use pgraft_chaos::progress::Ticker;
 use pgraft_chaos::seed::Seed;
-use pgraft_host::{Fault, Progress};
+use pgraft_host::{EntryContext, Fault, Progress};
 use pgraft_judge::Rank;
 use pgraft_judge::evidence::Evidence;
 use pgraft_judge::history::Call;
@@ -29,8 +32,9 @@ pub const NAME: &str = "upgrade";
 pub(crate) const NO_OLD_MODULE: &str = "no older version is known; pass one with --from OLD.wasm";
 /// Maximum number of steps of a migration.
 const STEPS_MAX: u32 = 1_000;
-/// Maximum number of wake-ups in a row that only one module gets.
-const WAKES_MAX: u32 = 50;
+/// Maximum number of wake-ups in a row.
+const WAKES_MAX: u32 = 100;
+const OLD_FAILS: &str = "no answers were compared after a failure of the old module";
 const ONLY_OLD: &str = "   only the old module has its timer due, and wakes";
 /// Number of entries in each log but the first.
 const ENTRIES: u64 = 100;
@@ -58,6 +62,8 @@ struct Upgrade<'a> {
     is_changed: Vec<bool>,
     /// The requests whose answers were compared.
     evidence: Evidence,
+    /// What could not be compared, or has differed although it is no answer.
+    gaps: BTreeSet<&'static str>,
     compared: u64,
     has_accepted: bool,
     /// Whether the old module has violated nothing in this log. A node allows an upgrade from rows
@@ -120,6 +126,12 @@ pub(crate) fn skip(
     printer.print_line(&format!("{NAME:18} skipped: {why}"))
 }
 
+/// Whether the result of a wake-up in the entry `turn` depends on its index or random number.
+fn wakes_by_chance(run: &Run<'_>, turn: &EntryContext) -> Result<bool, Fault> {
+    let after = |entry| run.function.wake(&run.now.state, entry).map(|it| it.state);
+    Ok(after(turn)? != after(&run.now.entry)?)
+}
+
 impl<'a> Upgrade<'a> {
     fn new(old: &'a Candidate, new: &'a Candidate, operations: &'a Operations) -> Upgrade<'a> {
         let (from, to) = (&old.manifest().version, &new.manifest().version);
@@ -131,13 +143,14 @@ impl<'a> Upgrade<'a> {
             Vec::from_iter(operations.templates.changed_in().map(|it| it.is_some_and(applies)));
         let evidence = operations.templates.with_own_evidence().evidence;
         (0..is_changed.len()).filter(|it| is_changed[*it]).for_each(|it| evidence.excuse(it));
-        let (compared, has_accepted, has_held, story, outcomes) = Default::default();
+        let (gaps, compared, has_accepted, has_held, story, outcomes) = Default::default();
         Upgrade {
             old,
             new,
             operations,
             is_changed,
             evidence,
+            gaps,
             compared,
             has_accepted,
             has_held,
@@ -158,7 +171,9 @@ impl<'a> Upgrade<'a> {
         let says = format!(
             "goes on with the rows of version {version}: {compared} answers as before; {says}"
         );
-        let gaps = self.evidence.gaps().iter().map(|it| format!("in the upgrade {it}")).collect();
+        let gaps =
+            self.evidence.gaps().into_iter().chain(self.gaps.iter().map(|it| it.to_string()));
+        let gaps = gaps.map(|it| format!("in the upgrade {it}")).collect();
         Part { gaps, ..Part::new(NAME, if compared == 0 { rank } else { Rank::Pass }, says) }
     }
 
@@ -178,9 +193,10 @@ impl<'a> Upgrade<'a> {
                 // An outcome is for both only if they have sent the same commands.
                 let is_shared = !matches!(step.kind, EntryKind::EffectDone(_))
                     || new.function.effects(&new.now.state) == effects;
-                let goes_on = is_shared
+                let goes_on = self.unless(!is_shared, "the machine sends other commands")
+                    && self.unless(!self.has_held, OLD_FAILS)
                     && self.follow(new, step, &entry)?
-                    && self.wake_alone(&mut old, new, &mut generator)?;
+                    && self.settle(&mut old, new, &entry, &mut generator)?;
                 if !goes_on || rng.permille(40) {
                     beside = None;
                 }
@@ -211,32 +227,51 @@ impl<'a> Upgrade<'a> {
         found.map_or(Ok(()), |it| Err(Stop::Failed(it.says.clone())))
     }
 
-    /// If only one of the two timers is due, wakes that module until it rests. So a forgotten timer
-    /// shows in later answers. Returns whether these must be equal.
-    fn wake_alone(
+    /// Names a gap if the condition holds. Returns whether the comparison can go on.
+    fn unless(&mut self, condition: bool, gap: &'static str) -> bool {
+        self.gaps.extend(condition.then_some(gap));
+        !condition
+    }
+
+    /// When and in which portions a module does the work of its timer is its own affair. So after a
+    /// wake-up, or if only one timer is due, both are woken until they rest. Returns whether their
+    /// next answers must be equal.
+    fn settle(
         &mut self,
         old: &mut Run<'_>,
         new: &mut Run<'_>,
+        last: &Entry,
         generator: &mut Generator,
     ) -> Result<bool, Stop> {
         for _ in 0..WAKES_MAX {
-            let [was_due, is_due] =
+            let [old_wakes, new_wakes] =
                 [&old.now, &new.now].map(|it| is_due(&it.state, it.entry.time_ms));
-            if was_due == is_due || !self.has_held {
-                return Ok(self.has_held);
+            if old_wakes == new_wakes && !(old_wakes && matches!(last.kind, EntryKind::Wake)) {
+                return Ok(self.unless(!self.has_held, OLD_FAILS));
             }
             let step = Step { turn: generator.append(), kind: EntryKind::Wake, queries: vec![] };
+            let by_chance = old_wakes != new_wakes
+                && if old_wakes {
+                    wakes_by_chance(old, &step.turn)?
+                } else {
+                    wakes_by_chance(new, &step.turn)?
+                };
+            if !self.unless(by_chance, "wake-ups with other random numbers were not compared") {
+                return Ok(false);
+            }
             (old.now.entry, new.now.entry) = (step.turn, step.turn);
-            if is_due {
+            if old_wakes {
+                self.has_held &= old.apply(step.clone())?.findings.is_empty();
+            }
+            if new_wakes {
                 let entry = new.apply(step)?;
                 self.story.add(&entry);
                 self.judge(&entry)?;
             } else {
-                self.has_held &= old.apply(step)?.findings.is_empty();
                 self.story.lines.push(ONLY_OLD.to_owned());
             }
         }
-        Ok(false)
+        Ok(self.unless(true, "the work of a timer that stays due was not compared"))
     }
 
     /// Gives the new module an entry of the old one. Returns whether their next answers must be
@@ -251,7 +286,9 @@ impl<'a> Upgrade<'a> {
         step.queries.retain(is_known);
         match &mut step.kind {
             EntryKind::Commands(commands) => commands.retain(is_known),
-            _ if before.outcomes.iter().any(Result::is_err) => return Ok(false),
+            _ if before.outcomes.iter().any(Result::is_err) => {
+                return Ok(self.unless(true, OLD_FAILS));
+            }
             EntryKind::Wake if !is_due(&new.now.state, step.turn.time_ms) => {
                 new.now.entry = step.turn;
                 self.story.lines.push(ONLY_OLD.to_owned());
@@ -263,9 +300,9 @@ impl<'a> Upgrade<'a> {
         self.story.add(&now);
         self.judge(&now)?;
         let [was_due, is_due] = [before, &now].map(|it| is_due(&it.state, it.turn.time_ms));
-        // In which portions a module does the work of its timer is its own affair.
+        // These queries have seen half of the work.
         if matches!(now.kind, EntryKind::Wake) && (was_due || is_due) {
-            return Ok(false);
+            return Ok(true);
         }
         for ((sent, then), (_, answer)) in
             before.replies().filter(|it| is_known(it.0)).zip(now.replies())
@@ -286,6 +323,7 @@ impl<'a> Upgrade<'a> {
                 )));
             }
         }
+        self.unless(now.events != before.events, "the machine emits other events");
         Ok(true)
     }
 

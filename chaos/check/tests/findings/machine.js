@@ -1,5 +1,5 @@
 // Vouchers that expire. The configuration names a mistake, or another correct way to use the timer.
-import { reject, setTimer, t, table } from "pgraft";
+import { emit, reject, sendCommand, setTimer, t, table } from "pgraft";
 
 const vouchers = table("vouchers", 1, t.u32, t.struct({ token: t.string, until: t.date, worth: t.u32 }));
 const notes = table("notes", 2, t.string, t.string);
@@ -36,6 +36,8 @@ export function apply(ctx, from, { issue, redeem, token }) {
     const token = `${id}/${crypto.randomUUID()}`;
     notes.put("last", String(id));
     vouchers.put(id, { token, until: new Date(ctx.timeMs + VALID_MS), worth: issue * STORED });
+    if (is("sending")) sendCommand("bank", { pay: PAID });
+    if (is("emitting")) emit("paid", PAID);
     arm(ctx);
     return { id, token };
   }
@@ -58,6 +60,10 @@ export function wake(ctx) {
   if (is("busy") && id > 1) notes.put("woken", String(ctx.index));
   else if (isOver && !is("restless")) vouchers.delete(id);
   arm(ctx);
+  if (is("draining") && isOver) {
+    notes.put("refunded", String(PAID));
+    setTimer(ctx.timeMs);
+  }
 }
 
-export const query = () => vouchers.count();
+export const query = () => [vouchers.count(), notes.get("refunded")];
