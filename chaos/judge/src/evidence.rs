@@ -1,8 +1,8 @@
 //! The rule by which every tool says what of a machine never ran.
 //!
 //! Such a *gap* is named beside the verdict, but does not change it: a request may be meant to be
-//! refused, and a timer may work off a long backlog. A timer is a failure only if its wake-up fails,
-//! or does nothing and leaves it due.
+//! refused, and a timer may work off a long backlog. A timer is a failure only if its wake-up
+//! fails, or does nothing and leaves it due.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 

@@ -2,6 +2,7 @@
 //! servers. PostgreSQL refuses to run as root.
 
 use std::ffi::CStr;
+use std::fs::File;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -149,15 +150,21 @@ impl Installation {
 
     /// Creates a new data directory.
     pub fn copy_template(&self, to: &Path) {
+        let _reading = self.lock_template(File::lock_shared);
         self.copy(&self.template, to);
+    }
+
+    /// Other test programs copy and change the template at the same time.
+    fn lock_template(&self, lock: fn(&File) -> std::io::Result<()>) -> File {
+        let template = File::open(&self.template).expect("the template exists");
+        lock(&template).expect("a folder can be locked");
+        template
     }
 
     /// Gives later servers the modules that a node has compiled, because compiling takes seconds.
     pub fn keep_compiled_code(&self, data: &Path) {
         let folder = self.template.join("pgraft");
-        // Several test programs can do this at the same time.
-        let template = std::fs::File::open(&self.template).expect("the template exists");
-        template.lock().expect("a folder can be locked");
+        let _writing = self.lock_template(File::lock);
         let _absent = std::fs::remove_dir_all(&folder);
         self.folder(&folder);
         self.copy(&data.join("pgraft/code"), &folder);
@@ -166,6 +173,7 @@ impl Installation {
     /// Creates the folder of a node, with the compiled modules that an earlier test has kept.
     pub fn place_compiled_code(&self, folder: &Path) {
         self.folder(folder);
+        let _reading = self.lock_template(File::lock_shared);
         copy_compiled_code(&self.template.join("pgraft"), folder);
     }
 
