@@ -28,7 +28,7 @@ fn a_newcomer_catches_up_by_snapshot_and_the_leader_can_leave() {
                     let key = format!("key{}", number % 500);
                     let put = pgraft_kv::Put::new(key, format!("{number:0VALUE_BYTES$}"));
                     let payload = pgraft_kv::Command::Put(put).encode();
-                    let op = pgraft_node::rpc::Op::Command { machine: "kv".to_owned(), payload };
+                    let op = Op::Command { machine: "kv".to_owned(), payload };
                     client.ask(op).unwrap();
                 }
             });
