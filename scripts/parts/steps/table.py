@@ -11,7 +11,7 @@ PACKAGES = f"{SERVER} {HARNESS} scripts/package scripts/parts/copyright scripts/
 PROGRAMS = "extension verifiers"
 TRANSACTIONS = "pgraft-chaos chaos/deployments/test-transactions docs/TRANSACTIONS.md"
 # The simulated scenarios that docs/GUARANTEES.md names.
-PROMISED = ["everything", "slow-answers", "pauses", "read-leases", "accidents", "live-upgrade"]
+PROMISED = ["everything", "slow-answers", "pauses", "read-leases", "accidents", "live-upgrade", "turnover"]
 
 
 def deployment(name: str, about: str, inputs: str, needs: str = "", words: str = "") -> Step:
