@@ -50,7 +50,7 @@ impl fmt::Display for Term {
     }
 }
 
-/// Id of a node. Never 0, and never reused within a cluster.
+/// Id of a node. Never 0, and never reused once a node has taken part with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(u64);
 
