@@ -226,28 +226,21 @@ fn put_back(connection: Connection) {
     CACHED.with_borrow_mut(|cached| *cached = Some(ManuallyDrop::new(connection)));
 }
 
-fn open_stream() -> io::Result<UnixStream> {
-    let path = crate::socket_place::path();
-    if !settings::is_attached() {
-        return socket::connect(path);
-    }
-    let stream = pgraft_client::socket::connect(path, CONNECT_TIMEOUT)?;
-    stream.set_nonblocking(true).map(|()| stream)
-}
-
 fn connect(timeout: Duration, how: Waiting) -> Result<Connection, SqlError> {
     // A delay begins with a restart, so no session has an earlier connection.
     crate::failover::check_rights_are_current()?;
     let open = |stream| Connection { waits: None, stream };
     let path = crate::socket_place::path();
     if !settings::is_attached() {
-        return open_stream().map(open).map_err(|e| unreachable_worker(&e));
+        return socket::connect(path).map(open).map_err(|e| unreachable_worker(&e));
     }
     // Without the worker, nobody would renew the leases of locks.
     if shared_status()?.starts() == 0 {
         return Err(unreachable_worker(&ErrorKind::NotFound.into()));
     }
-    let mut connection = open_stream().map(open).map_err(|e| unreachable_node(path, &e))?;
+    let stream = pgraft_client::socket::connect(path, CONNECT_TIMEOUT)
+        .and_then(|stream| stream.set_nonblocking(true).map(|()| stream));
+    let mut connection = stream.map(open).map_err(|e| unreachable_node(path, &e))?;
     // Each session has its own pgraft.read_consistency, which the node's setting must not replace.
     let hello = Op::Hello { version: VERSION, own_consistency: true };
     let mut hello = Exchange::new(hello, timeout, how);
