@@ -7,7 +7,8 @@ use pgraft_core::rpc::{Answer, Op};
 use pgraft_host::Rejection;
 use pgraft_kv::{
     Command, Compare, CompareResult, CompareTarget, HistoryReply, HistoryRequest, LargeRevision,
-    PageRequest, Query, RangeReply, RangeRequest, Rejection as Refused, Reply, Txn, TxnReply,
+    PageRequest, Query, REQUEST_BYTES_MAX, RangeReply, RangeRequest, Rejection as Refused, Reply,
+    Txn, TxnReply,
 };
 
 use crate::client::{call_node, lease_reads};
@@ -16,6 +17,8 @@ use crate::sql_error::SqlError;
 
 /// Name of the machine.
 const MACHINE: &str = "kv";
+/// Bytes of a request besides its command.
+const REQUEST_OVERHEAD_BYTES: usize = 256;
 
 /// Sends a command to the store.
 ///
@@ -33,7 +36,20 @@ pub(crate) type Outcome = (u64, Result<Reply, Rejection>);
 /// # Errors
 /// If there is no reply.
 pub(crate) fn send(command: &Command) -> Result<Outcome, SqlError> {
-    outcome(call_node(Op::Command { machine: MACHINE.to_owned(), payload: command.encode() })?)
+    send_encoded(command.encode())
+}
+
+/// Like [`send`], for a command that is already encoded.
+///
+/// # Errors
+/// If there is no reply.
+pub(crate) fn send_encoded(payload: Vec<u8>) -> Result<Outcome, SqlError> {
+    outcome(call_node(Op::Command { machine: MACHINE.to_owned(), payload })?)
+}
+
+/// The size of an encoded command that the settings and every version of the store accept.
+pub(crate) fn command_bytes_max() -> usize {
+    settings::request_bytes_max().min(REQUEST_BYTES_MAX) - REQUEST_OVERHEAD_BYTES
 }
 
 /// Sends a command that deletes keys. Returns the number of deleted keys.
@@ -52,7 +68,18 @@ pub(crate) fn deleted(delete: &Command) -> Result<i64, SqlError> {
 /// # Errors
 /// As for [`range_at`].
 pub(crate) fn range(request: RangeRequest) -> Result<RangeReply, SqlError> {
-    Ok(range_in(ask_with(&Query::Range(request), settings::read_consistency())?)?.1)
+    Ok(range_with(request, settings::read_consistency())?.1)
+}
+
+/// Like [`range_at`], but can also use the leader's lease.
+///
+/// # Errors
+/// As for [`range_at`].
+pub(crate) fn range_with(
+    request: RangeRequest,
+    consistency: ReadConsistency,
+) -> Result<(u64, RangeReply), SqlError> {
+    range_in(ask_with(&Query::Range(request), consistency)?)
 }
 
 /// Reads a range that fits into one reply. Also returns the index at which it was read.

@@ -21,7 +21,7 @@ use pgraft_kv::{
 };
 
 use crate::kv_client::{self, equal};
-use crate::sql::access::{self, Privilege};
+use crate::sql::access::request::Privileges;
 use crate::sql_error::SqlError;
 use held::{Pending, Until};
 use place::Place;
@@ -59,26 +59,27 @@ pub(crate) fn check_name(name: &str) -> Result<(), SqlError> {
 pub(crate) fn acquire(wish: &Wish<'_>) -> Result<Option<i64>, SqlError> {
     let Wish { name, value, ttl, waits, until } = *wish;
     check_name(name)?;
-    access::check_key(Privilege::Write, name)?;
+    let mut privileges = Privileges::to_write(None, name)?;
     held::observe_transactions();
-    if let Some((token, key)) = held::find(name)
-        && confirm(key, token, value)?
-    {
-        held::keep(name, until);
-        return Ok(Some(token));
+    if let Some((token, key)) = held::find(name) {
+        privileges.confirm()?;
+        if confirm(key, token, value)? {
+            held::keep(name, until);
+            return Ok(Some(token));
+        }
     }
     held::remove(name);
     // Programs call `pgraft_try_lock` repeatedly. A read costs less than a write that fails.
     if !waits && queue::holder(name)?.is_some() {
-        return Ok(None);
+        return privileges.confirm().map(|()| None);
     }
     let mut pending = Pending::new(Place::new(name, ttl)?);
-    let mut outcome = enqueue(&mut pending, wish)?;
+    let mut outcome = enqueue(&mut pending, wish, &mut privileges)?;
     if outcome.1.as_ref().is_err_and(|why| why.code == Rejection::LeaseNotFound.code()) {
         // The worker does not know yet that the lease of the session has ended.
         pending.place().give_up_lease();
         pending = Pending::new(Place::new(name, ttl)?);
-        outcome = enqueue(&mut pending, wish)?;
+        outcome = enqueue(&mut pending, wish, &mut privileges)?;
     }
     let (index, reply) = (outcome.0, outcome.1.map_err(|why| kv_client::refused(&why))?);
     let (token, last) = match reply {
@@ -96,7 +97,11 @@ pub(crate) fn acquire(wish: &Wish<'_>) -> Result<Option<i64>, SqlError> {
 
 /// Writes the key of this session into the queue, and reads the last keys. If the session does
 /// not wait, this succeeds only if the queue is empty.
-fn enqueue(pending: &mut Pending, wish: &Wish<'_>) -> Result<kv_client::Outcome, SqlError> {
+fn enqueue(
+    pending: &mut Pending,
+    wish: &Wish<'_>,
+    privileges: &mut Privileges,
+) -> Result<kv_client::Outcome, SqlError> {
     let place = pending.place();
     let last = queue::last(wish.name, 0);
     let is_absent = |key: &[u8]| equal(key, CompareTarget::Create(0));
@@ -107,7 +112,7 @@ fn enqueue(pending: &mut Pending, wish: &Wish<'_>) -> Result<kv_client::Outcome,
     let mut success = place.writes(wish.value.unwrap_or_default());
     success.push(Op::Range(last));
     pending.is_sent();
-    let outcome = kv_client::send(&Command::Txn(Txn { compare, success, failure: Vec::new() }));
+    let outcome = privileges.send(&Command::Txn(Txn { compare, success, failure: Vec::new() }));
     if !outcome.as_ref().is_err_and(SqlError::is_unknown) {
         let succeeded =
             matches!(outcome, Ok((_, Ok(Reply::Txn(TxnReply { succeeded: true, .. })))));

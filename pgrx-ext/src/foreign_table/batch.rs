@@ -10,18 +10,15 @@ use std::rc::Rc;
 use pgrx::prelude::*;
 
 use pgraft_kv::{
-    CompareTarget, DeleteRange, KeyValue, Op, Put, REQUEST_BYTES_MAX, RangeRequest, Reply,
-    TXN_OPS_MAX, TxnReply,
+    CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest, Reply, TXN_OPS_MAX, TxnReply,
 };
 
-use crate::kv_client::{equal, run};
+use crate::kv_client::{command_bytes_max, equal, run};
 use crate::pages::ReadPoint;
-use crate::settings;
 use crate::sql_error::SqlError;
 
-/// Bytes of a request besides its keys and values: for each key, and once.
+/// Bytes of a request besides its keys and values, for each key.
 const KEY_OVERHEAD_BYTES: usize = 48;
-const REQUEST_OVERHEAD_BYTES: usize = 256;
 
 /// The change of one row.
 pub(super) struct Change {
@@ -84,9 +81,7 @@ impl Batch {
     /// As [`Batch::write`].
     pub(super) fn add(&mut self, change: Change) -> Result<Vec<Option<KeyValue>>, SqlError> {
         let (count, bytes) = change.size();
-        let bytes_max =
-            settings::request_bytes_max().min(REQUEST_BYTES_MAX) - REQUEST_OVERHEAD_BYTES;
-        let fits = self.size.0 + count <= TXN_OPS_MAX && self.size.1 + bytes <= bytes_max;
+        let fits = self.size.0 + count <= TXN_OPS_MAX && self.size.1 + bytes <= command_bytes_max();
         let rows = if fits { Vec::new() } else { self.write()? };
         self.changes.push(change);
         self.size = (self.size.0 + count, self.size.1 + bytes);

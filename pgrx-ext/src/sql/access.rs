@@ -5,64 +5,33 @@
 //! stored in the key-value store itself, under keys that begin with a zero byte. SQL text cannot
 //! contain this byte, so no other function can reach them.
 
+mod grants;
+pub(crate) mod request;
 mod version_1_0;
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::ffi::CStr;
 use std::rc::Rc;
 
 use pgrx::prelude::*;
 
 use pgraft_client::pages::Span;
-use pgraft_kv::{Command, DeleteRange, KEY_BYTES_MAX, Put};
+use pgraft_kv::{Command, DeleteRange, Put};
 
 use crate::kv_client;
-use crate::pages::{Pages, Shows, View, with_prefix};
+use crate::pages::{Shows, View, with_prefix};
 use crate::settings::{self, ReadConsistency};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 use crate::{monitoring, role};
 
+pub(crate) use grants::Privilege;
+use grants::{covers, key_of};
+
 const READER: &CStr = c"pgraft_reader";
 const WRITER: &CStr = c"pgraft_writer";
-/// Prefix of the keys that contain grants. The role and the granted prefix follow, separated by a
-/// zero byte. The value is the name of the privilege.
-const GRANTS: &[u8] = b"\0grant/";
-
-/// The kind of access that a role has to keys. Writing includes reading.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Privilege {
-    Read,
-    Write,
-}
-
-impl Privilege {
-    fn name(self) -> &'static str {
-        match self {
-            Privilege::Read => "read",
-            Privilege::Write => "write",
-        }
-    }
-
-    fn parse(text: &str) -> Option<Privilege> {
-        [Privilege::Read, Privilege::Write].into_iter().find(|one| one.name() == text)
-    }
-}
-
-struct Grant {
-    role: String,
-    prefix: String,
-    privilege: Privilege,
-    /// The revision in which it was granted.
-    revision: i64,
-}
-
-impl Grant {
-    /// Whether the current role has the privileges of the role of this grant.
-    fn is_own(&self) -> bool {
-        role::named(&self.role).any(|name| role::is_member(&name))
-    }
-}
+/// A statement that needs more grants reads all of them at once.
+const SINGLE_GRANTS_MAX: usize = 4;
 
 /// The keys that the current role may read, or those that it may write. The grants are read at most
 /// once, so a statement with many keys keeps one of these.
@@ -74,20 +43,42 @@ pub(crate) struct Access {
     allowed: OnceCell<Vec<Span>>,
     /// Whether the grants were read, and the role has one with any privilege.
     has_grant: Cell<bool>,
+    /// The keys of the grants that were read one by one.
+    confirmed: RefCell<Vec<Span>>,
+    /// The SQL function, if version 1.0 had it.
+    function: Option<&'static str>,
 }
 
 impl Access {
+    /// For writes, and for reads with the consistency that the session has set.
     pub(crate) fn new(privilege: Privilege) -> Access {
+        let access = Access::current(privilege);
+        match privilege {
+            Privilege::Read => Access { consistency: settings::read_consistency(), ..access },
+            Privilege::Write => access,
+        }
+    }
+
+    /// For requests that see current data, even if `pgraft.read_consistency` is `stale`.
+    pub(crate) fn current(privilege: Privilege) -> Access {
         let all = role::is_admin()
             || role::is_member(WRITER)
             || (privilege == Privilege::Read && role::is_member(READER));
         let allowed = if all { OnceCell::from(vec![Span::prefix(b"")]) } else { OnceCell::new() };
-        // A revoked grant must not allow writes, even if `pgraft.read_consistency` is `stale`.
-        let consistency = match privilege {
-            Privilege::Read => settings::read_consistency(),
-            Privilege::Write => ReadConsistency::Linearizable,
-        };
-        Access { privilege, consistency, allowed, has_grant: Cell::new(false) }
+        let consistency = ReadConsistency::Linearizable;
+        let (has_grant, confirmed, function) = Default::default();
+        Access { privilege, consistency, allowed, has_grant, confirmed, function }
+    }
+
+    /// Also accepts the privileges of version 1.0 for this function. A role with a grant for a
+    /// prefix is always limited to its prefixes.
+    pub(crate) fn in_function(self, function: Option<&'static str>) -> Access {
+        Access { function, ..self }
+    }
+
+    /// Whether [`Access::check`] needs no request.
+    fn is_decided(&self) -> bool {
+        self.allowed.get().is_some()
     }
 
     /// Whether the role may use all keys without a grant.
@@ -99,12 +90,29 @@ impl Access {
         if let Some(allowed) = self.allowed.get() {
             return Ok(allowed);
         }
-        let grants = grants_in(View::at(Rc::default(), Shows::FirstOrNewer, self.consistency))?;
+        let view = View::at(Rc::default(), Shows::FirstOrNewer, self.consistency);
+        let grants = grants::read_all(view)?;
         let own =
             grants.iter().filter(|grant| grant.is_own()).inspect(|_| self.has_grant.set(true));
         let own = own.filter(|grant| grant.privilege >= self.privilege);
-        let allowed = own.map(|grant| Span::prefix(grant.prefix.as_bytes())).collect();
+        let allowed = own.map(|grant| grant.keys.clone()).collect();
         Ok(self.allowed.get_or_init(|| allowed))
+    }
+
+    /// Whether a remembered grant permits it, and still exists.
+    fn has_same_grant(&self, span: &Span) -> Result<bool, SqlError> {
+        if self.confirmed.borrow().iter().any(|allowed| covers(allowed, span)) {
+            return Ok(true);
+        }
+        if !self.is_decided()
+            && self.confirmed.borrow().len() < SINGLE_GRANTS_MAX
+            && let Some(grant) = grants::remembered(self.privilege, span)
+            && grant.confirm(self.consistency)?.is_some()
+        {
+            self.confirmed.borrow_mut().push(grant.keys.clone());
+            return Ok(true);
+        }
+        Ok(false)
     }
 
     /// Checks whether the role may use all keys of a span.
@@ -112,11 +120,10 @@ impl Access {
     /// # Errors
     /// If it may not, or if the grants cannot be read.
     pub(crate) fn check(&self, span: &Span) -> Result<(), SqlError> {
-        let covers = |allowed: &Span| {
-            allowed.start <= span.start
-                && allowed.end.as_ref().is_none_or(|end| span.ends_before(end))
-        };
-        if self.allowed()?.iter().any(covers) {
+        if self.has_same_grant(span)?
+            || self.allowed()?.iter().any(|allowed| covers(allowed, span))
+            || (!self.has_grant.get() && self.function.is_some_and(version_1_0::allows))
+        {
             return Ok(());
         }
         let start = String::from_utf8_lossy(&span.start);
@@ -142,37 +149,12 @@ pub(crate) fn check_writer() -> Result<(), SqlError> {
     }
 }
 
-/// Checks whether the current role may use one key.
-///
-/// # Errors
-/// As for [`Access::check`].
-pub(crate) fn check_key(privilege: Privilege, key: &str) -> Result<(), SqlError> {
-    Access::new(privilege).check(&Span::key(key.as_bytes()))
-}
-
 /// Checks whether the current role may use all keys that begin with `prefix`.
 ///
 /// # Errors
 /// As for [`Access::check`].
 pub(crate) fn check_prefix(privilege: Privilege, prefix: &str) -> Result<(), SqlError> {
     Access::new(privilege).check(&with_prefix(prefix))
-}
-
-/// Like [`Access::check`], for a function that version 1.0 had. A role with a grant for a prefix is
-/// always limited to its prefixes.
-///
-/// # Errors
-/// As for [`Access::check`].
-pub(crate) fn check_call(
-    function: &str,
-    privilege: Privilege,
-    keys: &Span,
-) -> Result<(), SqlError> {
-    let access = Access::new(privilege);
-    access.check(keys).or_else(|error| {
-        let has_no_grant = access.allowed.get().is_some() && !access.has_grant.get();
-        if has_no_grant && version_1_0::allows(function) { Ok(()) } else { Err(error) }
-    })
 }
 
 fn denied(privilege: Privilege, what: &str) -> SqlError {
@@ -233,42 +215,15 @@ fn pgraft_get_grants() -> TableIterator<
     'static,
     (name!(role, Text), name!(prefix, Text), name!(privilege, &'static str), name!(revision, i64)),
 > {
-    let rows = monitoring::newest(grants).unwrap_or_else(|error| error.raise()).into_iter();
-    TableIterator::new(rows.map(|grant| {
-        (Text(grant.role), Text(grant.prefix), grant.privilege.name(), grant.revision)
+    let rows = monitoring::newest(|stale| grants::read_all(View::new(Shows::FirstOrNewer, stale)));
+    TableIterator::new(rows.unwrap_or_else(|error| error.raise()).into_iter().map(|grant| {
+        let prefix = String::from_utf8_lossy(&grant.keys.start).into_owned();
+        (Text(grant.role.clone()), Text(prefix), grant.privilege.name(), grant.revision)
     }))
-}
-
-/// Reads all grants.
-fn grants(stale: bool) -> Result<Vec<Grant>, SqlError> {
-    grants_in(View::new(Shows::FirstOrNewer, stale))
-}
-
-fn grants_in(view: Rc<View>) -> Result<Vec<Grant>, SqlError> {
-    let pages = Pages::new(view, vec![Span::prefix(GRANTS)], false);
-    let mut grants = Vec::new();
-    for pair in pages.all()? {
-        let text = String::from_utf8_lossy(&pair.key[GRANTS.len()..]).into_owned();
-        let privilege = std::str::from_utf8(&pair.value).ok().and_then(Privilege::parse);
-        if let (Some((role, prefix)), Some(privilege)) = (text.split_once('\0'), privilege) {
-            let (role, prefix) = (role.to_owned(), prefix.to_owned());
-            grants.push(Grant { role, prefix, privilege, revision: pair.mod_revision });
-        }
-    }
-    Ok(grants)
 }
 
 fn arguments(role: Option<Text>, prefix: Option<Text>) -> Result<(String, String), SqlError> {
     let Text(role) = role.ok_or_else(|| SqlError::null_argument("role"))?;
     let Text(prefix) = prefix.ok_or_else(|| SqlError::null_argument("prefix"))?;
     Ok((role, prefix))
-}
-
-fn key_of(role: &str, prefix: &str) -> Result<Vec<u8>, SqlError> {
-    let key = [GRANTS, role.as_bytes(), b"\0", prefix.as_bytes()].concat();
-    if key.len() > KEY_BYTES_MAX {
-        let bytes_max = KEY_BYTES_MAX - (key.len() - prefix.len());
-        return Err(SqlError::too_long("prefix", prefix.len(), bytes_max));
-    }
-    Ok(key)
 }

@@ -7,15 +7,15 @@ use std::fmt::Write as _;
 
 use pgrx::prelude::*;
 
-use pgraft_client::pages::Span;
 use pgraft_kv::{
     Command, DeleteRange, KEY_BYTES_MAX, KeyValue, Put, Query, RangeRequest, Reply, VALUE_BYTES_MAX,
 };
 
-use crate::kv_client::{command, deleted, query, range, revision, unexpected};
+use crate::kv_client::{command, deleted, query, revision, unexpected};
 use crate::pages::{Pages, Shows, View, with_prefix};
 use crate::shared_status::{Call, shared_status};
-use crate::sql::access::{self, Privilege};
+use crate::sql::access::request::{Privileges, read_key};
+use crate::sql::access::{self, Access, Privilege};
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
 use crate::{encoding, monitoring};
@@ -127,12 +127,9 @@ fn put(key: Option<Text>, value: Option<Vec<u8>>, lease: i64) -> Result<bool, Sq
         SqlError::null_argument("value").hint("Use pgraft_kv_delete to remove a key.")
     })?;
     check_pair(&key, &value)?;
-    match lease {
-        0 => access::check_call("pgraft_kv_put", Privilege::Write, &Span::key(key.as_bytes()))?,
-        _ => access::check_key(Privilege::Write, &key)?,
-    }
+    let privileges = Privileges::to_write((lease == 0).then_some("pgraft_kv_put"), &key)?;
     shared_status()?.count(Call::Put);
-    match command(&Command::Put(Put { lease, ..Put::new(key, value) }))? {
+    match privileges.command(&Command::Put(Put { lease, ..Put::new(key, value) }))? {
         Reply::Put { .. } => Ok(true),
         other => Err(unexpected(&other)),
     }
@@ -141,28 +138,28 @@ fn put(key: Option<Text>, value: Option<Vec<u8>>, lease: i64) -> Result<bool, Sq
 fn delete(key: Option<Text>) -> Result<bool, SqlError> {
     let Text(key) = key.ok_or_else(|| SqlError::null_argument("key"))?;
     check_key(&key)?;
-    access::check_call("pgraft_kv_delete", Privilege::Write, &Span::key(key.as_bytes()))?;
+    let privileges = Privileges::to_write(Some("pgraft_kv_delete"), &key)?;
     shared_status()?.count(Call::Delete);
-    deleted(&Command::DeleteRange(DeleteRange::key(key)))?;
+    privileges.command(&Command::DeleteRange(DeleteRange::key(key)))?;
     Ok(true)
 }
 
 fn get(key: &str) -> Result<Option<KeyValue>, SqlError> {
     check_key(key)?;
-    access::check_call("pgraft_kv_get", Privilege::Read, &Span::key(key.as_bytes()))?;
     shared_status()?.count(Call::Get);
-    Ok(range(RangeRequest::key(key))?.kvs.pop())
+    Ok(read_key("pgraft_kv_get", RangeRequest::key(key))?.kvs.pop())
 }
 
 fn exists(key: &str) -> Result<bool, SqlError> {
     check_key(key)?;
-    access::check_call("pgraft_kv_exists", Privilege::Read, &Span::key(key.as_bytes()))?;
     let request = RangeRequest { count_only: true, ..RangeRequest::key(key) };
-    Ok(range(request)?.count > 0)
+    Ok(read_key("pgraft_kv_exists", request)?.count > 0)
 }
 
 fn list_keys() -> Result<Text, SqlError> {
-    access::check_call("pgraft_kv_list_keys", Privilege::Read, &with_prefix(""))?;
+    Access::new(Privilege::Read)
+        .in_function(Some("pgraft_kv_list_keys"))
+        .check(&with_prefix(""))?;
     let mut list = String::from("[");
     for pair in all_keys().rows() {
         let separator = if list.len() > 1 { "," } else { "" };

@@ -6,7 +6,7 @@ use pgraft_client::pages::Span;
 use pgraft_kv::{Command, Query, Reply, Txn};
 
 use crate::kv_client;
-use crate::pages::{Pages, Shows, View};
+use crate::pages::{Pages, Shows, View, with_prefix};
 use crate::sql::access::{self, Access, Privilege};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
@@ -47,7 +47,7 @@ fn pgraft_get_leases() -> TableIterator<
     'static,
     (name!(lease, i64), name!(ttl, i64), name!(remaining, i64), name!(keys, Vec<Text>)),
 > {
-    let leases = access::check_prefix(Privilege::Read, "").and_then(|()| {
+    let leases = Access::current(Privilege::Read).check(&with_prefix("")).and_then(|()| {
         let Reply::Leases { ids, .. } = kv_client::query(&Query::Leases, false)? else {
             return Err(SqlError::protocol("no list of leases"));
         };

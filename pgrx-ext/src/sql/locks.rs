@@ -2,10 +2,12 @@
 
 use pgrx::prelude::*;
 
+use pgraft_client::pages::Span;
+
 use crate::locks::held::{self, Until};
 use crate::locks::queue::{self, Entry};
 use crate::locks::{self, Wish};
-use crate::sql::access::{self, Access, Privilege};
+use crate::sql::access::{Access, Privilege};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 use crate::{monitoring, role};
@@ -66,7 +68,8 @@ fn pgraft_elect(
 /// Returns the value of the elected session, or NULL if there is none.
 #[pg_extern(volatile, strict, parallel_restricted)]
 fn pgraft_elected(name: Text) -> Option<Text> {
-    let elected = access::check_key(Privilege::Read, &name.0).and_then(|()| queue::holder(&name.0));
+    let allowed = Access::current(Privilege::Read).check(&Span::key(name.0.as_bytes()));
+    let elected = allowed.and_then(|()| queue::holder(&name.0));
     elected.unwrap_or_else(|error| error.raise()).map(|entry| Text(entry.session.value))
 }
 

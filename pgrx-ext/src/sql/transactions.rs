@@ -6,13 +6,15 @@ use serde_json::{Value, json};
 
 use pgraft_client::pages::Span;
 use pgraft_kv::{
-    Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest, Reply,
+    Command, Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest,
+    Reply, Txn, TxnReply,
 };
 
-use crate::kv_client::{equal, run};
+use crate::kv_client::{equal, unexpected};
 use crate::locks;
 use crate::pages::with_prefix;
-use crate::sql::access::{self, Access, Privilege};
+use crate::sql::access::Privilege;
+use crate::sql::access::request::Privileges;
 use crate::sql::kv::{check_key, check_pair, key_of, value_of};
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
@@ -78,7 +80,7 @@ fn pgraft_kv_compare_and_set(
     let changed = key.ok_or_else(|| SqlError::null_argument("key")).and_then(|Text(key)| {
         let value = value.map(|Text(value)| value.into_bytes());
         check_pair(&key, value.as_deref().unwrap_or_default())?;
-        access::check_key(Privilege::Write, &key)?;
+        let privileges = Privileges::to_write(None, &key)?;
         let target = match expected {
             Some(Text(expected)) => CompareTarget::Value(expected.into_bytes()),
             None => CompareTarget::Version(0),
@@ -87,7 +89,8 @@ fn pgraft_kv_compare_and_set(
             Some(value) => Op::Put(Put::new(&*key, value)),
             None => Op::DeleteRange(DeleteRange::key(&*key)),
         };
-        Ok(run(vec![equal(key.as_bytes(), target)], vec![change], Vec::new())?.succeeded)
+        let compare = vec![equal(key.as_bytes(), target)];
+        Ok(run(Txn { compare, success: vec![change], failure: Vec::new() }, privileges)?.succeeded)
     });
     changed.unwrap_or_else(|error| error.raise())
 }
@@ -100,13 +103,14 @@ fn pgraft_kv_txn(
     success: Option<Json>,
     failure: default!(Option<Json>, "'[]'"),
 ) -> Json {
-    let (read, write) = (Access::new(Privilege::Read), Access::new(Privilege::Write));
-    let operations = |list, name| {
-        let operations: Vec<Operation> = parse(list, name)?;
-        operations.into_iter().map(|one| operation(one, &read, &write)).collect::<Result<_, _>>()
-    };
-    let reply = conditions(compare, &read).and_then(|compare| {
-        run(compare, operations(success, "success")?, operations(failure, "failure")?)
+    let mut privileges = Privileges::new(None);
+    let reply = conditions(compare, &mut privileges).and_then(|compare| {
+        let mut operations = |list, name| {
+            let list: Vec<Operation> = parse(list, name)?;
+            list.into_iter().map(|one| operation(one, &mut privileges)).collect::<Result<_, _>>()
+        };
+        let (success, failure) = (operations(success, "success")?, operations(failure, "failure")?);
+        run(Txn { compare, success, failure }, privileges)
     });
     let reply = reply.unwrap_or_else(|error| error.raise());
     Json::of(&json!({
@@ -116,12 +120,22 @@ fn pgraft_kv_txn(
     }))
 }
 
-fn conditions(compare: Option<Json>, read: &Access) -> Result<Vec<Compare>, SqlError> {
-    let conditions: Vec<Condition> = parse(compare, "compare")?;
-    conditions.into_iter().map(|one| condition(one, read)).collect()
+fn run(txn: Txn, privileges: Privileges) -> Result<TxnReply, SqlError> {
+    match privileges.command(&Command::Txn(txn))? {
+        Reply::Txn(reply) => Ok(reply),
+        other => Err(unexpected(&other)),
+    }
 }
 
-fn condition(condition: Condition, read: &Access) -> Result<Compare, SqlError> {
+fn conditions(
+    compare: Option<Json>,
+    privileges: &mut Privileges,
+) -> Result<Vec<Compare>, SqlError> {
+    let conditions: Vec<Condition> = parse(compare, "compare")?;
+    conditions.into_iter().map(|one| condition(one, privileges)).collect()
+}
+
+fn condition(condition: Condition, privileges: &mut Privileges) -> Result<Compare, SqlError> {
     let Condition { lock, key, is, value, version, create_revision, mod_revision, lease } =
         condition;
     let targets = [
@@ -143,7 +157,7 @@ fn condition(condition: Condition, read: &Access) -> Result<Compare, SqlError> {
         }
     };
     check_key(&key)?;
-    read.check(&Span::key(key.as_bytes()))?;
+    privileges.require(Privilege::Read, Span::key(key.as_bytes()))?;
     let result = match is.unwrap_or_default() {
         Relation::Equal => CompareResult::Equal,
         Relation::NotEqual => CompareResult::NotEqual,
@@ -153,31 +167,35 @@ fn condition(condition: Condition, read: &Access) -> Result<Compare, SqlError> {
     Ok(Compare { key: key.into_bytes(), range_end: Vec::new(), result, target })
 }
 
-fn operation(operation: Operation, read: &Access, write: &Access) -> Result<Op, SqlError> {
+fn operation(operation: Operation, privileges: &mut Privileges) -> Result<Op, SqlError> {
     Ok(match operation {
         Operation::Put { key, value, lease } => {
             check_pair(&key, value.as_bytes())?;
-            write.check(&Span::key(key.as_bytes()))?;
+            privileges.require(Privilege::Write, Span::key(key.as_bytes()))?;
             Op::Put(Put { lease, ..Put::new(key, value) })
         }
-        Operation::Get(keys) => Op::Range(range(keys, read)?),
+        Operation::Get(keys) => Op::Range(range(keys, Privilege::Read, privileges)?),
         Operation::Delete(keys) => {
-            let RangeRequest { key, range_end, .. } = range(keys, write)?;
+            let RangeRequest { key, range_end, .. } = range(keys, Privilege::Write, privileges)?;
             Op::DeleteRange(DeleteRange { key, range_end, prev_kv: false })
         }
     })
 }
 
-fn range(keys: Keys, access: &Access) -> Result<RangeRequest, SqlError> {
+fn range(
+    keys: Keys,
+    needed: Privilege,
+    privileges: &mut Privileges,
+) -> Result<RangeRequest, SqlError> {
     match keys {
         Keys::Key(key) => {
             check_key(&key)?;
-            access.check(&Span::key(key.as_bytes()))?;
+            privileges.require(needed, Span::key(key.as_bytes()))?;
             Ok(RangeRequest::key(key))
         }
         Keys::Prefix(prefix) => {
             let span = with_prefix(&prefix);
-            access.check(&span)?;
+            privileges.require(needed, span.clone())?;
             let range_end = span.end.unwrap_or(vec![0]);
             Ok(RangeRequest { range_end, ..RangeRequest::key(span.start) })
         }
