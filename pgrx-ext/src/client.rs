@@ -18,14 +18,14 @@ use pgrx::prelude::*;
 
 use pgraft_client::rpc::{Answer, FailureKind, Op, Request, VERSION};
 use pgraft_client::status::State;
+use pgraft_core::shared_cache::CacheReader;
 
-use crate::settings;
+use crate::settings::{self, ReadConsistency};
 use crate::shared_status::{Phase, SharedStatus, shared_status};
 use crate::sql_error::SqlError;
 
 pub(crate) mod control;
 mod exchange;
-pub(crate) mod lease_reads;
 mod socket;
 
 use exchange::{Exchange, ExchangeError};
@@ -55,6 +55,21 @@ struct Connection {
     // Declared before the stream, so that it is freed while the descriptor is still open.
     waits: Option<WaitSet>,
     stream: UnixStream,
+    cache: Cache,
+}
+
+impl Connection {
+    fn new(stream: UnixStream) -> Connection {
+        Connection { waits: None, stream, cache: Cache::NotAsked }
+    }
+}
+
+/// The node's answers in shared memory. They are valid only as long as the connection.
+enum Cache {
+    NotAsked,
+    /// The node is of another release, or its file did not arrive.
+    Unavailable,
+    Mapped(CacheReader),
 }
 
 thread_local! {
@@ -68,6 +83,20 @@ thread_local! {
 /// If the node is not running, does not reply in time, or could not carry out the request.
 pub(crate) fn call_node(op: Op) -> Result<Answer, SqlError> {
     call_node_within(op, settings::request_timeout())
+}
+
+/// Runs a query. The caller checks the privileges, also for an answer from the cache.
+///
+/// # Errors
+/// As for [`call_node`].
+pub(crate) fn query(
+    machine: &str,
+    payload: Vec<u8>,
+    consistency: ReadConsistency,
+) -> Result<Answer, SqlError> {
+    let stale = consistency == ReadConsistency::Stale;
+    let op = Op::Query { machine: machine.to_owned(), payload, stale };
+    call_node(if consistency == ReadConsistency::Lease { op.under_lease() } else { op })
 }
 
 /// Like [`call_node`], with another timeout.
@@ -229,7 +258,7 @@ fn put_back(connection: Connection) {
 fn connect(timeout: Duration, how: Waiting) -> Result<Connection, SqlError> {
     // A delay begins with a restart, so no session has an earlier connection.
     crate::failover::check_rights_are_current()?;
-    let open = |stream| Connection { waits: None, stream };
+    let open = Connection::new;
     let path = crate::socket_place::path();
     if !settings::is_attached() {
         return socket::connect(path).map(open).map_err(|e| unreachable_worker(&e));

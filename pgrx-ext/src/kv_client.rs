@@ -11,7 +11,7 @@ use pgraft_kv::{
     Txn, TxnReply,
 };
 
-use crate::client::{call_node, lease_reads};
+use crate::client::{self, call_node};
 use crate::settings::{self, ReadConsistency};
 use crate::sql_error::SqlError;
 
@@ -143,7 +143,7 @@ pub(crate) fn ask(query: &Query, stale: bool) -> Result<Outcome, SqlError> {
 /// # Errors
 /// If there is no reply.
 pub(crate) fn ask_with(query: &Query, consistency: ReadConsistency) -> Result<Outcome, SqlError> {
-    outcome(lease_reads::query(MACHINE, query.encode(), consistency)?)
+    outcome(client::query(MACHINE, query.encode(), consistency)?)
 }
 
 fn outcome(answer: Answer) -> Result<Outcome, SqlError> {

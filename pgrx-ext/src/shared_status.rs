@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_shmem_init};
 
 use pgraft_core::clock::boottime_ns;
-use pgraft_core::status::{ReadLease, State, Status, StatusSink};
+use pgraft_core::status::{State, Status, StatusSink};
 
 use crate::settings;
 use crate::sql_error::SqlError;
@@ -79,11 +79,6 @@ pub(crate) struct SharedStatus {
     calls: [AtomicU64; 3],
     /// Whether the worker uses the log level `debug` instead of the setting.
     debug: AtomicBool,
-    /// The end of the lease for reads, or 0, and its index.
-    lease_until_ns: AtomicU64,
-    lease_index: AtomicU64,
-    /// Grows whenever that index changes or a new lease begins.
-    data_version: AtomicU64,
 }
 
 /// SQL functions whose calls are counted.
@@ -128,7 +123,6 @@ impl SharedStatus {
         let sequence = self.sequence.load(Ordering::Relaxed);
         self.sequence.store(sequence + sequence % 2, Ordering::Release);
         self.starts.fetch_add(1, Ordering::Relaxed);
-        self.publish_lease(None);
         self.publish(&Status { state: State::Starting, ..Status::default() });
         self.set_phase(Phase::Starting);
     }
@@ -182,13 +176,6 @@ impl SharedStatus {
         (age <= settings::status_age_max()).then_some(status)
     }
 
-    /// While this node has a lease: a number that changes before any data of the cluster do.
-    pub(crate) fn data_version(&self) -> Option<u64> {
-        // The order is the reverse of the writer's, so the version is at least that of the lease.
-        let until_ns = self.lease_until_ns.load(Ordering::SeqCst);
-        (boottime_ns() < until_ns).then(|| self.data_version.load(Ordering::SeqCst))
-    }
-
     /// The last status, regardless of its age. All zeros if none was published or it cannot be
     /// read.
     pub(crate) fn last(&self) -> Status {
@@ -213,17 +200,6 @@ impl SharedStatus {
 }
 
 impl StatusSink for SharedStatus {
-    fn publish_lease(&self, lease: Option<ReadLease>) {
-        let Some(ReadLease { index, until_ns }) = lease else {
-            self.lease_until_ns.store(0, Ordering::SeqCst);
-            return self.lease_index.store(0, Ordering::Relaxed);
-        };
-        if self.lease_index.swap(index.0, Ordering::Relaxed) != index.0 {
-            self.data_version.fetch_add(1, Ordering::SeqCst);
-        }
-        self.lease_until_ns.store(until_ns, Ordering::SeqCst);
-    }
-
     fn publish(&self, status: &Status) {
         let sequence = self.sequence.load(Ordering::Relaxed);
         self.sequence.store(sequence + 1, Ordering::Relaxed);

@@ -19,7 +19,7 @@ use pgrx::bgworkers::{
 use pgrx::prelude::*;
 
 use pgraft_core::settings::{Retention, Settings};
-use pgraft_core::status::{ReadLease, Status, StatusSink};
+use pgraft_core::status::{Status, StatusSink};
 use pgraft_core::{Ended, Node};
 
 use crate::shared_status::{Phase, SharedStatus, shared_status};
@@ -182,10 +182,6 @@ struct Publisher(&'static SharedStatus);
 impl StatusSink for Publisher {
     fn publish(&self, status: &Status) {
         self.0.publish(status);
-    }
-
-    fn publish_lease(&self, lease: Option<ReadLease>) {
-        self.0.publish_lease(lease);
     }
 }
 

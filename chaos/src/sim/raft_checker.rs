@@ -429,7 +429,7 @@ fn emitted(event: &pgraft_host::Event) -> Emitted {
 }
 
 impl StatusSink for NodeObserver {
-    /// The lease of a killed node stays, as it does in the shared memory of PostgreSQL.
+    /// The lease of a killed node stays, as it does in its shared memory.
     fn publish_lease(&self, lease: Option<ReadLease>) {
         let mut inner = self.checker.inner();
         let Some(leases) = inner.leases.as_mut().filter(|_| !self.process.is_dead()) else {

@@ -196,6 +196,12 @@ pub enum Op {
         /// The snapshot lasts as long as this connection, even if nobody reads it.
         keep: bool,
     },
+    /// The node's cache in shared memory. Its file descriptor is attached to the response, if the
+    /// node has this layout. The reply is the node's CLOCK_BOOTTIME in nanoseconds.
+    SharedCache {
+        /// The version of the layout that the client reads.
+        layout: u32,
+    },
 }
 
 /// The number of the keys of [`Op::WaitForKeys`] whose change ends the wait.
@@ -240,7 +246,7 @@ impl Op {
             Op::WaitForKeys { .. } => 3,
             Op::FollowChange { .. } | Op::Rows { .. } => 4,
             Op::Tables { .. } | Op::Scan { .. } | Op::LeaseQuery { .. } => 5,
-            Op::ShareSnapshot { .. } => 6,
+            Op::ShareSnapshot { .. } | Op::SharedCache { .. } => 6,
         }
     }
 
@@ -265,6 +271,7 @@ impl Op {
             | Op::Tables { .. }
             | Op::Scan { .. }
             | Op::ShareSnapshot { .. }
+            | Op::SharedCache { .. }
             | Op::WaitForKeys { .. } => false,
         }
     }

@@ -16,18 +16,23 @@ pub(crate) mod rejoin_requests;
 mod session;
 mod table_reads;
 
+use std::any::Any;
 use std::io;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pgraft_client::rpc;
-use pgraft_transport::{AnyListener, AnyNet, Net};
+use pgraft_transport::{AnyListener, AnyNet, Net, Stream};
 use pgraft_watch as watch;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::environment::clock::boottime_ns;
 use crate::node::settings::Settings;
+use crate::state::shared_cache::{self, SharedCache, descriptor};
 
 use excluded::Excluded;
 use gateway::Gateway;
@@ -157,15 +162,44 @@ struct Connection<'a> {
     /// Present if the client is the main server.
     claim: Option<Claim<'a>>,
     tables: TableReads,
+    /// Present if the client has asked for it. It then gets the answers of this connection.
+    cache: Option<Arc<SharedCache>>,
+    /// Whether the file of the cache goes with the next response.
+    sends_cache: bool,
+}
+
+impl Connection<'_> {
+    async fn answer(&mut self, gateway: &Gateway, request: Request) -> Answer {
+        if let Op::SharedCache { layout } = request.op {
+            self.cache = (layout == shared_cache::LAYOUT).then(|| gateway.shared_cache()).flatten();
+            self.sends_cache = true;
+            return Answer::Outcome { index: 0, outcome: Ok(boottime_ns().to_le_bytes().into()) };
+        }
+        let cache = self.cache.as_ref().filter(|_| shared_cache::is_cacheable(&request.op));
+        let cache = cache.map(|cache| (cache, request.op.clone()));
+        let answer = gateway.handle(request).await;
+        if let Some((cache, op)) = cache {
+            cache.add(&op, &answer);
+        }
+        answer
+    }
+
+    /// Sends the first bytes of a response with the file of the cache, if it is due. Returns their
+    /// number. A client that gets no file sends each query to the node.
+    fn send_cache(&mut self, stream: &dyn Any, response: &[u8]) -> Option<usize> {
+        let cache = std::mem::take(&mut self.sends_cache).then_some(self.cache.as_ref())??;
+        descriptor::write(stream.downcast_ref::<UnixStream>()?.as_fd(), response, cache.file()).ok()
+    }
 }
 
 async fn talk(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: Box<dyn Stream>,
     service: watch::Receiver<Service>,
     rules: &Rules,
 ) -> io::Result<()> {
-    let tables = TableReads::default();
-    let mut connection = Connection { rules, follows_setting: true, claim: None, tables };
+    let (claim, tables, cache, sends_cache) = Default::default();
+    let mut connection =
+        Connection { rules, follows_setting: true, claim, tables, cache, sends_cache };
     // One system call reads the length and the body of a small request.
     let (mut stream, mut body) = (BufReader::with_capacity(1 << 10, stream), Vec::new());
     loop {
@@ -186,7 +220,9 @@ async fn talk(
         }
         let response = respond(&body, &service, &mut stream, &mut connection).await?;
         drop(held);
-        stream.write_all(&response.encode()).await?;
+        let response = response.encode();
+        let sent = connection.send_cache(&**stream.get_ref(), &response).unwrap_or(0);
+        stream.write_all(&response[sent..]).await?;
         if body.capacity() > 64 << 10 {
             body = Vec::new();
         }
@@ -253,7 +289,7 @@ async fn respond(
         }
         (Service::Excluded(node), _) => node.handle(request).await,
         (Service::Joining(rejoin), Op::Rejoin) => rejoin.send(request.deadline_ms).await,
-        (Service::Running(gateway), _) => gateway.handle(request).await,
+        (Service::Running(gateway), _) => connection.answer(&gateway, request).await,
         (service, _) => Answer::Failed(unavailable(&service)),
     };
     if let Answer::Status(report) = &mut answer {

@@ -49,6 +49,7 @@ pub use node::data_dir::DataDirError;
 pub use node::finding::{was_called, was_removed};
 pub use node::{CertificateError, Ended, Node, StartError, address, restore, settings, take_over};
 pub use pgraft_client::{client, rpc};
+pub use state::shared_cache;
 
 /// An error and all its sources, on one line.
 fn chain(error: &dyn std::error::Error) -> String {

@@ -6,12 +6,14 @@ pub(crate) mod applier;
 pub(crate) mod checkpointer;
 pub(crate) mod commits;
 pub(crate) mod key_events;
+mod key_slots;
 pub(crate) mod key_waiters;
 mod last_writes;
 mod query_cache;
 pub(crate) mod readers;
 pub(crate) mod recovery;
 mod refusals;
+pub mod shared_cache;
 pub(crate) mod snapshots;
 pub(crate) mod timer_failures;
 

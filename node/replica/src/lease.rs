@@ -26,12 +26,36 @@ const MS: u64 = 1_000_000;
 
 /// Until `until_ns`, a state that contains the entry `index` is current. The leader replaces this
 /// value before anybody learns of a later commit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ReadLease {
     /// The commit index.
     pub index: Index,
     /// Nanoseconds of the leader's clock.
     pub until_ns: u64,
+}
+
+/// An answer in a node's cache, and what another process has read about the node after it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct CachedAnswer {
+    /// The answer is that of the state after this entry.
+    pub index: Index,
+    /// The last applied entry that can have changed the answer.
+    pub written: Index,
+    /// The last applied entry.
+    pub applied: Index,
+    /// Its end is 0 if the node has no lease.
+    pub lease: ReadLease,
+    /// A sole voter that starts again can commit entries before its old lease has ended.
+    pub is_node_running: bool,
+}
+
+impl CachedAnswer {
+    /// Whether a read may return the answer. `now_ns` is the node's time after the read has begun.
+    pub fn is_hit(&self, now_ns: u64, may_be_stale: bool) -> bool {
+        // A follower can show a committed entry before the leader has applied it.
+        let is_state_current = now_ns < self.lease.until_ns && self.applied >= self.lease.index;
+        self.is_node_running && self.written <= self.index && (may_be_stale || is_state_current)
+    }
 }
 
 /// The promises that a node has given and received. Times are nanoseconds of its own clock.

@@ -39,7 +39,7 @@ mod view;
 pub use conf::{ConfChange, ConfChangeKind, ConfError, ConfState};
 pub use effects::{Committed, Effects, Fetch, Persist, Refusal, Role, RoleChange, Stop};
 pub use input::{Config, Input, LogRetention, Proposal, StoredState, Ticket};
-pub use lease::{Lease, ReadLease};
+pub use lease::{CachedAnswer, Lease, ReadLease};
 pub use log::{Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term};
 pub use message::{Message, MessageKind};
 pub use replica::{DropReason, Replica, RestoreError};

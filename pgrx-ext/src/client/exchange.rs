@@ -1,6 +1,7 @@
 //! One request to the node: its deadline, the wait for its reply, and the error if there is none.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
@@ -8,15 +9,22 @@ use pgrx::prelude::*;
 
 use pgraft_client::rpc::{Answer, FRAME_BYTES_MAX, Op, Request};
 use pgraft_client::{ClientError, exchange, system};
+use pgraft_core::clock::boottime_ns;
+use pgraft_core::shared_cache::{self, CacheReader, descriptor};
 
 use super::socket::{self, WaitSet};
-use super::{Connection, DEADLINE_MARGIN_MAX, USUAL, Waiting, connect, put_back, take_cached};
+use super::{
+    Cache, Connection, DEADLINE_MARGIN_MAX, USUAL, Waiting, connect, put_back, take_cached,
+};
 use crate::role::principal;
 use crate::settings;
 use crate::sql_error::SqlError;
 
 /// Responses up to this size are read with one system call.
 const BUFFER_BYTES: usize = 4 << 10;
+/// The duration of the request for the cache is subtracted from each lease. So a request that has
+/// taken longer than this is repeated with the next query.
+const CACHE_REQUEST_NS_MAX: u64 = 50_000_000;
 
 /// The reason why there is no reply.
 pub(super) enum ExchangeError {
@@ -49,12 +57,14 @@ struct Wait {
     deadline: Instant,
     /// Whether any byte was sent. Before that, the request cannot have had an effect.
     sent: bool,
+    /// The file that came with the reply.
+    file: Option<OwnedFd>,
 }
 
 impl Exchange {
     pub(super) fn new(op: Op, timeout: Duration, how: Waiting) -> Exchange {
         let deadline = Instant::now() + timeout;
-        let wait = Wait { how, writes: op.writes(), timeout, deadline, sent: false };
+        let wait = Wait { how, writes: op.writes(), timeout, deadline, sent: false, file: None };
         let principal = if how == Waiting::Uninterrupted { String::new() } else { principal() };
         Exchange { request: Request { id: 1, deadline_ms: 0, principal, op }, wait }
     }
@@ -71,7 +81,7 @@ impl Exchange {
             let new = || connect(self.time_left(), self.wait.how);
             let mut connection =
                 cached.take().map_or_else(new, Ok).map_err(ExchangeError::Unreachable)?;
-            match self.run(&mut connection) {
+            match self.run_unless_cached(&mut connection) {
                 // If the node has ended before the request, no byte could be sent.
                 Err(ExchangeError::Closed) if !is_new && !self.wait.is_in_doubt() => {}
                 // An older node has no lease, and asks a majority instead.
@@ -84,6 +94,35 @@ impl Exchange {
                 answer => return answer.inspect(|_| put_back(connection)),
             }
         }
+    }
+
+    fn run_unless_cached(&mut self, connection: &mut Connection) -> Result<Answer, ExchangeError> {
+        if matches!(connection.cache, Cache::NotAsked)
+            && shared_cache::is_cacheable(&self.request.op)
+        {
+            connection.cache = self.ask_for_cache(connection)?;
+        }
+        if let Cache::Mapped(cache) = &connection.cache
+            && let Some(answer) = cache.get(&self.request.op, &connection.stream)
+        {
+            return Ok(answer);
+        }
+        self.run(connection)
+    }
+
+    fn ask_for_cache(&self, connection: &mut Connection) -> Result<Cache, ExchangeError> {
+        let (op, asked_ns) = (Op::SharedCache { layout: shared_cache::LAYOUT }, boottime_ns());
+        let mut exchange = Exchange::new(op, self.time_left(), self.wait.how);
+        Ok(match (exchange.run(connection), exchange.wait.file) {
+            (Ok(_), Some(_)) if boottime_ns() - asked_ns > CACHE_REQUEST_NS_MAX => Cache::NotAsked,
+            (Ok(Answer::Outcome { outcome: Ok(reply), .. }), Some(file)) => {
+                CacheReader::open(&file, &reply, asked_ns).map_or(Cache::Unavailable, Cache::Mapped)
+            }
+            // The node is starting.
+            (Ok(Answer::Failed(_)), _) => Cache::NotAsked,
+            (Ok(_) | Err(ExchangeError::Unsupported(_)), _) => Cache::Unavailable,
+            (Err(cause), _) => return Err(cause),
+        })
     }
 
     pub(super) fn run(&mut self, connection: &mut Connection) -> Result<Answer, ExchangeError> {
@@ -160,8 +199,8 @@ pub(super) fn exchange_line(
     timeout: Duration,
 ) -> Result<String, ExchangeError> {
     let deadline = Instant::now() + timeout;
-    let wait = &mut Wait { how: USUAL, writes, timeout, deadline, sent: false };
-    let connection = &mut Connection { waits: None, stream };
+    let wait = &mut Wait { how: USUAL, writes, timeout, deadline, sent: false, file: None };
+    let connection = &mut Connection::new(stream);
     let stream = WaitingStream { wait, connection, has_written: false, gave_up: None };
     let (mut stream, mut reply) = (Buffered(BufReader::new(stream)), String::new());
     match stream.write_all(line.as_bytes()).and_then(|()| stream.0.read_line(&mut reply)) {
@@ -258,7 +297,11 @@ impl WaitingStream<'_> {
 impl Read for WaitingStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let must_wait = std::mem::take(&mut self.has_written);
-        self.when_ready(pg_sys::WL_SOCKET_READABLE, must_wait, |stream| stream.read(buffer))
+        let mut file = self.wait.file.take();
+        let read = |stream: &mut UnixStream| descriptor::read(stream, buffer, &mut file);
+        let count = self.when_ready(pg_sys::WL_SOCKET_READABLE, must_wait, read);
+        self.wait.file = file;
+        count
     }
 }
 

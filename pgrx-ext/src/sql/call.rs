@@ -100,7 +100,7 @@ fn run_query(machine: &str, payload: Vec<u8>) -> Result<(u64, Vec<u8>), SqlError
     if machine == pgraft_host::system::FAILOVER && !pgraft_core::failover::is_public(&payload) {
         crate::sql::config::require_superuser();
     }
-    let answer = crate::client::lease_reads::query(machine, payload, settings::read_consistency())?;
+    let answer = crate::client::query(machine, payload, settings::read_consistency())?;
     outcome(answer, |rejection| SqlError::machine_rejection(machine, rejection))
 }
 

@@ -79,6 +79,7 @@ impl Request {
             19 => Op::Scan { machine: body.string()?, ranges: read_ranges(&mut body)? },
             20 => Op::LeaseQuery { machine: body.string()?, payload: body.bytes()?.to_vec() },
             21 => Op::ShareSnapshot { id: body.u64()?, keep: body.u8()? != 0 },
+            22 => Op::SharedCache { layout: body.u32()? },
             _ => return Err(FrameError::Malformed("unknown operation")),
         };
         body.end()?;
@@ -115,6 +116,10 @@ fn write_op(out: &mut Writer, op: &Op) {
             out.u8(21);
             out.u64(*id);
             out.u8(u8::from(*keep));
+        }
+        Op::SharedCache { layout } => {
+            out.u8(22);
+            out.u32(*layout);
         }
         Op::Machines { stale } => {
             out.u8(5);
@@ -323,6 +328,7 @@ mod tests {
             Op::Scan { machine: "stock".to_owned(), ranges: vec![[vec![1], vec![]]] },
             Op::LeaseQuery { machine: "kv".to_owned(), payload: vec![1] },
             Op::ShareSnapshot { id: 9, keep: true },
+            Op::SharedCache { layout: 1 },
         ];
         ops.into_iter()
             .map(|op| Request { id: 7, deadline_ms: 5000, principal: "alice".to_owned(), op })

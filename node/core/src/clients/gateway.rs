@@ -19,7 +19,7 @@ mod requests;
 
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,6 +45,7 @@ use crate::state::Space;
 use crate::state::key_events::KeyEvents;
 use crate::state::key_waiters::KeyWaiters;
 use crate::state::readers::Readers;
+use crate::state::shared_cache::SharedCache;
 
 use quota::Quota;
 use reads::Rounds;
@@ -109,6 +110,8 @@ struct Shared {
     /// Term of the last applied entry.
     applied_term: AtomicU64,
     lease: Mutex<Option<ReadLease>>,
+    /// Set when the first client asks for it; `None` if it could not be created.
+    cache: OnceLock<Option<Arc<SharedCache>>>,
     /// A term whose leader does not know [`PeerRequest::ReadIndexIn`].
     term_of_old_leader: AtomicU64,
     /// See [`Gateway::catch_up`].
@@ -154,6 +157,7 @@ impl Gateway {
             applied: parts.applied,
             applied_term: AtomicU64::new(0),
             lease: Mutex::default(),
+            cache: OnceLock::new(),
             term_of_old_leader: AtomicU64::new(0),
             // Without clients of etcd, nobody waits for this.
             caught_up: watch::Sender::new(settings.client_address.is_empty()),

@@ -34,8 +34,10 @@ use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
 use crate::rpc::{Failure, FailureKind};
 use crate::state::commits::CommitWaiter;
-use crate::state::last_writes::{Unchanged, slot_of};
+use crate::state::key_slots::slot_of;
+use crate::state::last_writes::Unchanged;
 use crate::state::query_cache::QueryCache;
+use crate::state::shared_cache::SharedCache;
 use crate::state::snapshots::{self, Chunks};
 use crate::state::timer_failures::{self, TimerFailure};
 
@@ -179,12 +181,25 @@ impl Readers {
     }
 
     /// Makes all following queries read this generation, after a snapshot was installed.
-    pub(crate) fn switch(&self, generation: u64) {
+    pub(crate) fn switch(&self, generation: u64, index: Index) {
+        // The lock keeps a query from taking the old generation for the state at `index`.
+        let mut writes = self.shared.committed.last_writes();
+        writes.record(index, None);
         self.shared.generation.store(generation, Ordering::Release);
+    }
+
+    /// Tells the cache about all further writes, until [`Readers::close`].
+    pub(crate) fn share_writes(&self, cache: Arc<SharedCache>) {
+        let mut writes = self.shared.committed.last_writes();
+        writes.share(cache);
+        if self.shared.pool().is_closed {
+            writes.stop_sharing();
+        }
     }
 
     /// Ends the workers. Later queries fail because the node is stopping.
     pub(crate) fn close(&self) {
+        self.shared.committed.last_writes().stop_sharing();
         let mut pool = self.shared.pool();
         pool.is_closed = true;
         pool.waiting.clear();
@@ -224,8 +239,7 @@ impl Readers {
 
     /// The states that give the same result as the last applied one; see [`slot_of`].
     fn unchanged(&self, slot: Option<usize>) -> Unchanged {
-        let applied = *self.shared.applied.borrow();
-        self.shared.committed.last_writes().unchanged(slot, applied)
+        self.shared.committed.last_writes().unchanged(slot)
     }
 
     /// Waits until queries see the entry `index`.

@@ -6,7 +6,7 @@
 //! be older than a write that was acknowledged since.
 
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pgraft_replica::{Index, ReadLease, Term};
@@ -17,6 +17,7 @@ use super::{Gateway, RETRY_MS, no_quorum, stopping};
 use crate::consensus::DriverRequest;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
 use crate::rpc::{Failure, FailureKind};
+use crate::state::shared_cache::SharedCache;
 
 /// How long a node that was started again waits for a leader before it shows its old state to
 /// clients of etcd.
@@ -93,6 +94,23 @@ impl Gateway {
 
     pub(crate) fn set_lease(&self, lease: Option<ReadLease>) {
         *self.shared.lease.lock().unwrap_or_else(PoisonError::into_inner) = lease;
+        if let Some(Some(cache)) = self.shared.cache.get() {
+            cache.set_lease(lease);
+        }
+    }
+
+    /// The answers in shared memory. Call this on the driver's thread, like `set_lease`.
+    pub(crate) fn shared_cache(&self) -> Option<Arc<SharedCache>> {
+        let create = || {
+            let cache = SharedCache::create().inspect_err(|error| {
+                tracing::warn!(%error, "no shared memory for the cache; reads are slower");
+            });
+            let cache = Arc::new(cache.ok()?);
+            self.readers.share_writes(Arc::clone(&cache));
+            cache.set_lease(*self.shared.lease.lock().unwrap_or_else(PoisonError::into_inner));
+            Some(cache)
+        };
+        self.shared.cache.get_or_init(create).clone()
     }
 
     /// Records the term of the last applied entry.
@@ -177,8 +195,6 @@ impl Gateway {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use pgraft_host::{LoadedModules, Place};
     use pgraft_replica::NodeId;
     use pgraft_store::Disk;

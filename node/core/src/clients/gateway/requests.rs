@@ -132,6 +132,7 @@ impl Gateway {
             | Op::Tables { .. }
             | Op::Scan { .. }
             | Op::ShareSnapshot { .. }
+            | Op::SharedCache { .. }
             | Op::Hello { .. } => {
                 unreachable!("clients.rs answers these")
             }

@@ -72,7 +72,7 @@ impl Driver {
         tracing::info!(index = %meta.index, generation, "snapshot installed");
         self.counts.snapshots_received += 1;
         self.on_report(report);
-        self.parts.readers.switch(generation);
+        self.parts.readers.switch(generation, meta.index);
         self.parts.checkpointer.switch(generation);
         self.parts.snapshots.received(Some(generation));
         self.step(Input::Persisted { number: task.number });
