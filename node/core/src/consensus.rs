@@ -5,6 +5,7 @@
 
 pub(crate) mod driver;
 pub(crate) mod log_writer;
+pub(crate) mod overlap;
 pub(crate) mod peer_rpc;
 
 use std::collections::BTreeSet;

@@ -351,6 +351,11 @@ impl Replica {
         is_busy.then_some(Refusal::Busy)
     }
 
+    /// The number of entries that are not applied yet; `None` while some are being written.
+    pub fn entries_in_progress(&self) -> Option<u64> {
+        self.writes.is_empty().then(|| self.applied.distance_to(self.raft.last()))
+    }
+
     /// Number of bytes that can still be proposed.
     fn room(&self) -> u64 {
         crate::limits::UNCOMMITTED_BYTES_MAX.saturating_sub(self.raft.uncommitted_bytes())

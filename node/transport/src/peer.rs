@@ -3,6 +3,7 @@
 
 mod outbox;
 
+use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -24,6 +25,9 @@ use crate::shared::Shared;
 use crate::wire::frame::{FrameKind, FrameReader};
 use crate::wire::handshake::{ConnectionRefusal, Purpose};
 
+/// With the default timing, these are the pings of ten seconds.
+const PINGS_KEPT: usize = 25;
+
 /// Status of the connection to a peer, for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Health {
@@ -31,7 +35,8 @@ pub(crate) struct Health {
     pub(crate) encrypted: bool,
     pub(crate) connects: u64,
     pub(crate) incarnation: Option<u128>,
-    pub(crate) round_trip: Option<Duration>,
+    /// The durations of the last pings, oldest first.
+    pub(crate) round_trips: VecDeque<Duration>,
     pub(crate) last_error: Option<String>,
 }
 
@@ -143,7 +148,7 @@ fn on_connection_ended<N: Net>(shared: &Shared<N>, link: &PeerLink, error: &Conn
     link.update_health(|health| {
         health.connected = false;
         health.encrypted = false;
-        health.round_trip = None;
+        health.round_trips.clear();
         health.last_error = Some(why.clone());
     });
     if error.is_suspicious() {
@@ -239,7 +244,10 @@ async fn read<N: Net>(
             FrameKind::Pong if frame.body.len() == 8 => {
                 let left = Duration::from_micros((&frame.body[..]).get_u64_le());
                 link.update_health(|health| {
-                    health.round_trip = Some(since.elapsed().saturating_sub(left));
+                    if health.round_trips.len() == PINGS_KEPT {
+                        health.round_trips.pop_front();
+                    }
+                    health.round_trips.push_back(since.elapsed().saturating_sub(left));
                 });
             }
             FrameKind::Refused => {

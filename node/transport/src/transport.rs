@@ -47,6 +47,8 @@ pub struct PeerStatus {
     pub incarnation: Option<u128>,
     /// Round-trip time of the last ping.
     pub round_trip: Option<Duration>,
+    /// That of the fastest recent ping, which has waited least for a processor.
+    pub least_round_trip: Option<Duration>,
     /// Number of queued messages.
     pub queued_messages: usize,
     /// Total size of the queued messages.
@@ -277,7 +279,8 @@ impl<N: Net> Transport<N> {
             encrypted: health.encrypted,
             connects: health.connects,
             incarnation: health.incarnation,
-            round_trip: health.round_trip,
+            round_trip: health.round_trips.back().copied(),
+            least_round_trip: health.round_trips.iter().min().copied(),
             queued_messages: fill.messages,
             queued_bytes: fill.bytes,
             sent_messages: fill.sent,

@@ -18,7 +18,7 @@ mod reads;
 mod requests;
 
 use std::future::Future;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -112,6 +112,8 @@ struct Shared {
     lease: Mutex<Option<ReadLease>>,
     /// Set when the first client asks for it; `None` if it could not be created.
     cache: OnceLock<Option<Arc<SharedCache>>>,
+    /// Whether reads mainly wait for the network, so that their rounds overlap.
+    is_far: AtomicBool,
     /// A term whose leader does not know [`PeerRequest::ReadIndexIn`].
     term_of_old_leader: AtomicU64,
     /// See [`Gateway::catch_up`].
@@ -158,6 +160,7 @@ impl Gateway {
             applied_term: AtomicU64::new(0),
             lease: Mutex::default(),
             cache: OnceLock::new(),
+            is_far: AtomicBool::new(false),
             term_of_old_leader: AtomicU64::new(0),
             // Without clients of etcd, nobody waits for this.
             caught_up: watch::Sender::new(settings.client_address.is_empty()),

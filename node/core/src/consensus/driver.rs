@@ -35,6 +35,7 @@ use tokio::time::{Duration, Instant, sleep_until};
 use crate::clients::gateway::{Gateway, Leadership};
 use crate::consensus::DriverEvent;
 use crate::consensus::log_writer::LogWriter;
+use crate::consensus::overlap::{self, FAR, Overlap};
 use crate::environment::{Environment, Observer};
 use crate::state::ApplierReport;
 use crate::state::applier::ApplyWorker;
@@ -61,6 +62,8 @@ const TURN_EVENTS_MAX: usize = 1024;
 const PUBLISH_TICKS: u64 = 4;
 /// Ticks between two checks for duties of the leader.
 const DUTY_TICKS: u64 = 10;
+/// Ticks between two looks at the round trips to the peers.
+const ROUND_TRIP_TICKS: u64 = 100;
 /// Ticks between two checks whether this node can connect to the leader.
 const LEADER_CHECK_TICKS: u64 = 500;
 
@@ -109,6 +112,9 @@ pub(crate) struct Driver {
     /// Whether `proposals` contains a command that another node has forwarded.
     has_forwarded: bool,
     reads: Batch<Ticket>,
+    /// See [`overlap::round_trip`]; zero if it is not known.
+    round_trip: Duration,
+    entry_overlap: Overlap,
     commit_notices: CommitNotices,
     duties: Duties,
     received_generation: Option<u64>,
@@ -152,6 +158,8 @@ impl Driver {
             proposals: Batch::new(),
             has_forwarded: false,
             reads: Batch::new(),
+            round_trip: Duration::ZERO,
+            entry_overlap: Overlap::default(),
             commit_notices: CommitNotices::new(Instant::now()),
             duties: Duties::default(),
             received_generation: None,
@@ -234,9 +242,20 @@ impl Driver {
     fn flush(&mut self) {
         let now = Instant::now();
         let are_notices_due = self.commit_notices.due_at().is_some_and(|due| due <= now);
+        if self.round_trip >= FAR {
+            // The gateways and the replica limit the number of rounds.
+            self.reads.stop_waiting();
+        }
+        if self.overlaps_entries()
+            && let Some(entries) = self.parts.replica.entries_in_progress()
+            && self.entry_overlap.may_begin(entries, self.proposals.len(), self.waiters.len())
+        {
+            self.proposals.stop_waiting();
+        }
         if let Some(proposals) = self.proposals.take(now) {
             tracing::trace!(commands = proposals.len(), "way of a write: ② replica");
             self.commit_notices.on_proposed(now, std::mem::take(&mut self.has_forwarded));
+            self.entry_overlap.on_begun();
             self.step(Input::Propose(proposals));
         }
         if are_notices_due {
@@ -260,7 +279,23 @@ impl Driver {
         if self.ticks.is_multiple_of(LEADER_CHECK_TICKS) && self.unreachable_leader().is_some() {
             self.request_member_list();
         }
+        if self.ticks.is_multiple_of(ROUND_TRIP_TICKS) {
+            self.update_round_trip();
+        }
         self.finish_stopping();
+    }
+
+    fn update_round_trip(&mut self) {
+        let (view, peers) = (self.parts.replica.view(), self.parts.transport.status());
+        let peers = peers.iter().filter_map(|it| Some((it.node, it.least_round_trip?))).collect();
+        let with = |leader| overlap::round_trip((view.id, leader), &view.voters, &peers);
+        self.round_trip = view.leader.and_then(with).unwrap_or_default();
+        self.parts.gateway.set_far(self.round_trip >= FAR);
+    }
+
+    /// With a longer round trip, the time limit of a batch lets more entries overlap.
+    fn overlaps_entries(&self) -> bool {
+        (FAR..batch::WAIT_MAX).contains(&self.round_trip)
     }
 
     /// The timestamp for a log entry created now.

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::{Gateway, RETRY_MS, no_quorum, stopping};
 use crate::consensus::DriverRequest;
+use crate::consensus::overlap::Overlap;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
 use crate::rpc::{Failure, FailureKind};
 use crate::state::shared_cache::SharedCache;
@@ -26,9 +27,37 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 /// The ReadIndex rounds of one thread.
 #[derive(Default)]
 pub(super) struct Rounds {
-    running: bool,
+    /// The rounds in progress, and the reads in them.
+    running: u64,
+    asking: usize,
     /// The reads that wait for the next round.
     waiting: Vec<oneshot::Sender<Option<Index>>>,
+    /// A new task is about to take the waiting reads. Until it runs, more of them arrive.
+    is_starting: bool,
+    overlap: Overlap,
+}
+
+impl Rounds {
+    fn may_begin(&mut self, is_far: bool) -> bool {
+        let waiting = self.waiting.len();
+        let has_room = self.overlap.may_begin(self.running, waiting, self.asking + waiting);
+        waiting > 0 && has_room && (is_far || self.running == 0)
+    }
+
+    /// The reads of a new round, if one begins now.
+    fn begin(&mut self, is_far: bool) -> Option<Vec<oneshot::Sender<Option<Index>>>> {
+        self.may_begin(is_far).then(|| {
+            self.overlap.on_begun();
+            self.running += 1;
+            self.asking += self.waiting.len();
+            std::mem::take(&mut self.waiting)
+        })
+    }
+
+    fn end(&mut self, reads: usize) {
+        self.running -= 1;
+        self.asking -= reads;
+    }
 }
 
 impl Gateway {
@@ -130,7 +159,7 @@ impl Gateway {
         let begin = {
             let mut rounds = self.rounds();
             rounds.waiting.push(reply);
-            !std::mem::replace(&mut rounds.running, true)
+            rounds.may_begin(self.is_far()) && !std::mem::replace(&mut rounds.is_starting, true)
         };
         if begin {
             tokio::spawn(self.clone().run_rounds());
@@ -138,22 +167,25 @@ impl Gateway {
         index.await.ok()?
     }
 
-    /// Runs rounds until no read is waiting.
+    /// Runs rounds until no read is waiting, or another task will take the waiting ones.
     async fn run_rounds(self) {
+        self.rounds().is_starting = false;
         loop {
-            let asking = {
-                let mut rounds = self.rounds();
-                if rounds.waiting.is_empty() {
-                    rounds.running = false;
-                    return;
-                }
-                std::mem::take(&mut rounds.waiting)
-            };
+            let Some(asking) = self.rounds().begin(self.is_far()) else { return };
             let index = self.read_index().await;
+            self.rounds().end(asking.len());
             for reply in asking {
                 let _gone = reply.send(index);
             }
         }
+    }
+
+    fn is_far(&self) -> bool {
+        self.shared.is_far.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_far(&self, is_far: bool) {
+        self.shared.is_far.store(is_far, Ordering::Relaxed);
     }
 
     fn rounds(&self) -> MutexGuard<'_, Rounds> {

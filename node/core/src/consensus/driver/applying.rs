@@ -38,7 +38,9 @@ impl Driver {
             observer.applied(&applied, &report.digests);
         }
         self.on_report(report);
-        self.proposals.stop_waiting();
+        if !self.overlaps_entries() {
+            self.proposals.stop_waiting();
+        }
         self.commit_notices.on_applied(Instant::now());
         let mut members_changed = false;
         let (mut last, mut events) = (None, Vec::new());

@@ -25,6 +25,10 @@ impl<T> Batch<T> {
         self.requests.push(request);
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.requests.len()
+    }
+
     /// Returns the requests, unless there are none or they must still wait.
     pub(super) fn take(&mut self, now: Instant) -> Option<Vec<T>> {
         if self.requests.is_empty() || self.wait_until.is_some_and(|until| now < until) {
