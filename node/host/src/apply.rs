@@ -27,6 +27,7 @@ use crate::apply::plan::{Plan, PlannedCommand, Step};
 use crate::command::change::Sha256Bytes;
 use crate::fault::Fault;
 use crate::guest::interface::{EntryContext, GuestError, Trigger};
+use crate::guest::spare::SpareInstance;
 use crate::host_rows::digest::Digests;
 use crate::host_rows::events::Event;
 use crate::host_rows::outbox::Effect;
@@ -83,6 +84,7 @@ pub struct Applier {
     wake_ups: WakeUps,
     /// The registration of `kv` at the last call of [`Applier::take_key_writes`].
     last_kv: Option<Registration>,
+    spare: SpareInstance,
 }
 
 impl Applier {
@@ -92,7 +94,7 @@ impl Applier {
     /// When a needed module is not in `modules`, when a row is malformed, or when the disk fails.
     pub fn open(modules: Arc<LoadedModules>, state: StateStore) -> Result<Applier, Fault> {
         let rows = HostRows::load(&state, &modules)?;
-        let (uncommitted, wake_ups, last_kv) = Default::default();
+        let (uncommitted, wake_ups, last_kv, spare) = Default::default();
         Ok(Applier {
             modules,
             state: Some(state),
@@ -101,6 +103,7 @@ impl Applier {
             uncommitted,
             wake_ups,
             last_kv,
+            spare,
         })
     }
 
@@ -159,6 +162,11 @@ impl Applier {
         })?;
         self.uncommitted.extend_from_slice(&batch[..applied.len()]);
         Ok(applied)
+    }
+
+    /// Creates the instance for the next entry in advance; see `guest/spare.rs`.
+    pub fn prepare_instance(&mut self) {
+        self.spare.prepare(&self.modules.spare_holders);
     }
 
     /// Commits the open transaction, if there is one.

@@ -12,6 +12,7 @@ pub(crate) mod call;
 pub(crate) mod imports;
 pub(crate) mod interface;
 pub(crate) mod module;
+pub(crate) mod spare;
 pub(crate) mod verdict;
 
 use std::cell::RefCell;

@@ -48,6 +48,8 @@ impl<'a> Code<'a> {
 pub struct LoadedModules {
     engine: Engine,
     modules: RwLock<BTreeMap<[u8; 32], Arc<Module>>>,
+    /// Counts the instances of `guest/spare.rs` in the engine's pool.
+    pub(crate) spare_holders: Arc<()>,
 }
 
 impl LoadedModules {
@@ -71,7 +73,8 @@ impl LoadedModules {
     /// # Errors
     /// Same as [`LoadedModules::load`].
     pub fn with_engine(engine: Engine, modules: &[Code<'_>]) -> Result<LoadedModules, Fault> {
-        let loaded = LoadedModules { engine, modules: RwLock::default() };
+        let loaded =
+            LoadedModules { engine, modules: RwLock::default(), spare_holders: Arc::default() };
         for code in modules {
             loaded.load_built_in(code)?;
         }
@@ -83,7 +86,8 @@ impl LoadedModules {
     #[must_use]
     pub fn fork(&self) -> LoadedModules {
         let modules = self.modules.read().unwrap_or_else(PoisonError::into_inner).clone();
-        LoadedModules { engine: self.engine.clone(), modules: RwLock::new(modules) }
+        let spare_holders = Arc::clone(&self.spare_holders);
+        LoadedModules { engine: self.engine.clone(), modules: RwLock::new(modules), spare_holders }
     }
 
     /// Loads a compiled module. This takes a fraction of a millisecond and needs no compiler.

@@ -150,6 +150,7 @@ impl Worker {
                 }
             }
             self.apply_all(&mut applier, &batch).await?;
+            applier.prepare_instance();
             uncommitted_bytes += batch.iter().map(|one| one.entry.data.len()).sum::<usize>();
             if uncommitted_bytes >= UNCOMMITTED_BYTES_MAX {
                 self.commit(&mut applier).await?;

@@ -1,12 +1,15 @@
 //! Calls that may change state. Each call runs inside a savepoint. `guest/verdict.rs` decides
 //! whether its writes are kept or rolled back.
 
+use std::sync::Arc;
+
 use crate::apply::Applier;
 use crate::apply::plan::PlannedCommand;
 use crate::fault::Fault;
 use crate::guest::call::{Call, Changes};
 use crate::guest::interface::{Caller, Context, EntryContext, GuestCommand, Progress, Trigger};
 use crate::guest::module::Module;
+use crate::guest::spare::SpareInstance;
 use crate::guest::verdict::{Verdict, apply_batch_or_each, judge, judge_outcomes, verdict_of};
 use crate::guest::{self, Returned};
 use crate::host_rows::events::{self, Event};
@@ -33,6 +36,7 @@ impl Applier {
         }
         let limits = *called.limits();
         let commands: Vec<GuestCommand<'_>> = commands.iter().map(guest_command).collect();
+        let mut spare = std::mem::take(&mut self.spare);
         let outcomes = apply_batch_or_each(&limits, &commands, |commands, fuel| {
             // Check before each call: if the commands run one by one, the earlier ones may have
             // used up the machine's share of fuel.
@@ -43,10 +47,11 @@ impl Applier {
                 machine,
                 entry,
                 events,
-                |module, call, context| guest::apply(module, call, fuel, context, commands),
+                |module, call, context| spare.apply(module, call, fuel, (context, commands)),
                 judge_outcomes(commands.len()),
             )
         })?;
+        self.spare = spare;
         let hash = hash_outcomes(outcomes.iter());
         self.rows.registry.get_mut(machine).chain(entry.index, hash);
         Ok(outcomes)
@@ -135,9 +140,11 @@ impl Applier {
         id: u32,
         entry: &EntryContext,
         events: &mut Vec<Event>,
-        make: impl FnOnce(&Module, Call, Context) -> Returned<R>,
+        make: impl FnOnce(&Arc<Module>, Call, Context) -> Returned<R>,
         judge: impl FnOnce(R) -> Verdict<T>,
     ) -> Result<Result<T, Rejection>, Fault> {
+        // The pool has room for one instance of the applier.
+        self.spare = SpareInstance::default();
         self.store().savepoint()?;
         let machine = self.rows.registry.get_mut(id);
         let context = entry.for_machine(&machine.name);

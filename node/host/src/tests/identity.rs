@@ -257,7 +257,8 @@ fn check_equal(ours: &FinalState, theirs: &FinalState) -> Result<(), String> {
 }
 
 /// Applies the log in batches of random size, several of them in one transaction. Some batches end
-/// with an unreadable entry and are rolled back. Sometimes the node restarts.
+/// with an unreadable entry and are rolled back. Sometimes the node restarts. Unlike the author of
+/// the log, it creates instances in advance.
 fn replay(
     log: &[Committed],
     options: Options,
@@ -281,6 +282,7 @@ fn replay(
         } else {
             applied.extend(node.applier.apply(&batch).map_err(|fault| fault.to_string())?);
             at += batch.len();
+            node.applier.prepare_instance();
         }
         if rng.below(2) == 0 {
             node.applier.commit().map_err(|fault| fault.to_string())?;
