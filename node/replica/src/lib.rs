@@ -34,6 +34,7 @@ mod log;
 mod message;
 mod raft_adapter;
 mod replica;
+mod stored_commit;
 mod view;
 
 pub use conf::{ConfChange, ConfChangeKind, ConfError, ConfState};
@@ -43,4 +44,5 @@ pub use lease::{CachedAnswer, Lease, ReadLease};
 pub use log::{Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term};
 pub use message::{Message, MessageKind};
 pub use replica::{DropReason, Replica, RestoreError};
+pub use stored_commit::StoredCommit;
 pub use view::{PeerState, PeerView, View};

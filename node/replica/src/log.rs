@@ -95,7 +95,7 @@ pub struct Entry {
 }
 
 /// The state that Raft must keep across a crash (Raft paper, figure 2), and the commit index.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
     /// Latest term that this node has seen.
     pub term: Term,

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pgraft_membership::Member;
-use pgraft_replica::{Index, Input, Lease, Proposal, ReadLease, Replica, Ticket};
+use pgraft_replica::{Index, Input, Lease, Proposal, ReadLease, Replica, StoredCommit, Ticket};
 use pgraft_transport::{AnyNet, NetworkEvent, Transport};
 use pgraft_watch as watch;
 use tokio::sync::mpsc;
@@ -122,6 +122,7 @@ pub(crate) struct Driver {
     members_at: Index,
     /// Members that another node reported. They may be missing in this node's log.
     reported_members: Vec<Member>,
+    stored_commit: StoredCommit,
     lease: Lease,
     /// The lease that readers were last told of.
     read_lease: Option<ReadLease>,
@@ -149,6 +150,7 @@ impl Driver {
         let lease = Lease::new(timeout_ms, parts.replica.view().term, parts.env.boottime_ns());
         Driver {
             ticker: Ticker::new(parts.env.tick(), parts.heartbeat_ticks, Instant::now()),
+            stored_commit: StoredCommit::new(parts.replica.view().last_index),
             parts,
             lifecycle: Lifecycle::Running,
             observer,

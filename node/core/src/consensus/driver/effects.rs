@@ -90,7 +90,8 @@ impl Driver {
         self.commit_notices.take().into_iter().for_each(|one| self.parts.transport.send(one));
     }
 
-    fn persist(&mut self, task: Persist) {
+    fn persist(&mut self, mut task: Persist) {
+        self.stored_commit.adjust(&mut task, self.parts.env.boottime_ns());
         if task.snapshot.is_none() {
             return self.parts.log.submit(LogJob::Write(task));
         }
