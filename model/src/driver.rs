@@ -68,6 +68,7 @@
 //! messages), the depth, and the time. A breadth-first search checks a scope completely up to a
 //! depth; random walks reach deeper states.
 
+mod cache;
 mod cluster;
 mod disk;
 mod fingerprint;

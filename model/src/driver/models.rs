@@ -35,7 +35,7 @@ fn size(bounds: &Bounds) -> u8 {
 
 /// All models of the driver.
 pub fn models() -> Vec<ListedModel> {
-    [small(), deep(), found(), canaries(), with_leases()].concat()
+    [small(), deep(), found(), canaries(), with_leases(), with_cache()].concat()
 }
 
 /// Models that are searched completely up to a depth.
@@ -140,13 +140,7 @@ fn with_leases() -> Vec<ListedModel> {
             "reads without a round, with all events, also changes of members: random walks",
             Bounds::walks(4, 200, 30_000, 1),
             Expected::Holds,
-            |size| Scope {
-                nodes_with_leases: size,
-                clock_steps: 12,
-                reads: 40,
-                required_marks: &[Marks::READ_SERVED, Marks::TRANSFERRED, Marks::CONF_CHANGED],
-                ..everything(size)
-            }
+            lease_walks
         ),
         old_read!("driver-canary-promise-forgotten" "a restarted node forgets its promise"
             PromiseForgotten),
@@ -159,6 +153,70 @@ fn with_leases() -> Vec<ListedModel> {
         old_read!("driver-canary-follower-term" "a follower of a later term confirms a leader"
             FollowerTermIgnored),
     ]
+}
+
+/// The same reads, from the cache in shared memory.
+fn with_cache() -> Vec<ListedModel> {
+    macro_rules! old_read {
+        ($name:literal $about:literal $bug:ident $size:literal $scope:ident) => {
+            canary!($name, $about, Bounds::to_depth($size, 12), LinearizableReads, $bug, $scope)
+        };
+    }
+    vec![
+        model!(
+            "driver-lease-cache",
+            "backends read the cache, with a transfer, a restart and a frozen node",
+            Bounds::to_depth(3, 12),
+            Expected::Holds,
+            cache
+        ),
+        model!(
+            "driver-lease-cache-writes",
+            "backends read the cache of a sole voter, which applies late and restarts",
+            Bounds::to_depth(1, 12),
+            Expected::Holds,
+            cache_with_writes
+        ),
+        model!(
+            "driver-lease-cache-walks",
+            "backends read the cache, with all events: random walks",
+            Bounds::walks(4, 200, 30_000, 1),
+            Expected::Holds,
+            |size| Scope { shares_cache: true, ..lease_walks(size) }
+        ),
+        old_read!("driver-canary-cache-transfer" "the cache keeps its lease during a transfer"
+            LeaseKeptInTransfer 3 cache),
+        old_read!("driver-canary-cache-commit" "the cache does not get the commit index"
+            CacheLacksCommit 1 cache_with_writes),
+        old_read!("driver-canary-cache-write" "the cache does not get the written keys"
+            CacheLacksWrite 1 cache_with_writes),
+        old_read!("driver-canary-cache-restart" "the cache of a killed node is still used"
+            CacheOutlivesNode 1 cache_with_writes),
+    ]
+}
+
+fn cache(size: u8) -> Scope {
+    Scope { shares_cache: true, ..leases(size) }
+}
+
+fn cache_with_writes(size: u8) -> Scope {
+    Scope {
+        nodes_with_leases: size,
+        proposals: 2,
+        applies_at_once: false,
+        required_marks: &[Marks::READ_SERVED, Marks::ENTRY_COMMITTED, Marks::RESTARTED],
+        ..cache(size)
+    }
+}
+
+fn lease_walks(size: u8) -> Scope {
+    Scope {
+        nodes_with_leases: size,
+        clock_steps: 12,
+        reads: 40,
+        required_marks: &[Marks::READ_SERVED, Marks::TRANSFERRED, Marks::CONF_CHANGED],
+        ..everything(size)
+    }
 }
 
 fn leases(size: u8) -> Scope {

@@ -7,8 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use pgraft_replica::invariants::{self, LogShape};
-use pgraft_replica::{Committed, Entry, Fetch, Index, Lease, NodeId, Persist, Replica, Term, View};
+use pgraft_replica::{
+    Committed, Entry, Fetch, Index, Lease, NodeId, Persist, Replica, StoredCommit, Term, View,
+};
 
+use super::cache::Cache;
 use super::disk::{Disk, Machine};
 use super::fingerprint::{Fingerprint, Key};
 use super::network::Item;
@@ -66,6 +69,10 @@ pub(super) struct Node {
     pub(super) now_ns: u64,
     /// `None` unless the scope has leases, and on a node of an older release.
     pub(super) lease: Option<Lease>,
+    /// Present together with `lease`, because it needs the same clock.
+    pub(super) stored_commit: Option<StoredCommit>,
+    /// One for each start, if the scope shares the cache.
+    pub(super) caches: Vec<Cache>,
     pub(super) writes: VecDeque<Persist>,
     pub(super) applies: VecDeque<Committed>,
     pub(super) fetches: VecDeque<Fetch>,
@@ -87,6 +94,8 @@ impl Node {
             starts: 0,
             now_ns: 0,
             lease: None,
+            stored_commit: None,
+            caches: Vec::new(),
             disk,
             writes: VecDeque::new(),
             applies: VecDeque::new(),
@@ -122,9 +131,8 @@ impl Node {
         hash.field("node ends");
         hash.add(u64::from(self.broken) << 1 | u64::from(self.stopped));
         hash.field("lease");
-        hash.add(
-            BuildHasherDefault::<DefaultHasher>::default().hash_one((self.now_ns, &self.lease)),
-        );
+        let timed = (self.now_ns, &self.lease, &self.stored_commit, &self.caches);
+        hash.add(BuildHasherDefault::<DefaultHasher>::default().hash_one(timed));
         self.disk.hash_into(hash);
         hash.field("queued writes");
         hash.add(self.writes.len() as u64);

@@ -57,4 +57,10 @@ pub(super) enum PlantedBug {
     LeaderClockStops,
     /// A follower confirms a leader although it is in a later term.
     FollowerTermIgnored,
+    /// The shared cache learns of an entry only when it is applied.
+    CacheLacksCommit,
+    /// The shared cache does not learn that a key was written.
+    CacheLacksWrite,
+    /// A backend uses the cache of a killed node until its lease ends.
+    CacheOutlivesNode,
 }

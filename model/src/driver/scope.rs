@@ -46,6 +46,8 @@ pub(super) struct Scope {
     /// The first nodes give promises, and answer reads only if they need no round. The others are
     /// of an older release.
     pub(super) nodes_with_leases: u8,
+    /// Backends read the cache of these nodes, instead of asking them.
+    pub(super) shares_cache: bool,
     /// How often all promises may end.
     pub(super) clock_steps: u8,
     /// Configuration changes, proposed in this order.
@@ -90,6 +92,7 @@ impl Scope {
             repeats: 0,
             reads: 0,
             nodes_with_leases: 0,
+            shares_cache: false,
             clock_steps: 0,
             changes: Vec::new(),
             transfers: 0,

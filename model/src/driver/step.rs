@@ -7,9 +7,10 @@ use bytes::Bytes;
 use pgraft_replica::limits::PROMISE_MS_MAX;
 use pgraft_replica::{
     ConfChange, Config, Effects, Lease, Message, MessageKind, Persist, Proposal, Refusal, Replica,
-    Role, Term, Ticket,
+    Role, StoredCommit, Term, Ticket,
 };
 
+use super::cache::Cache;
 use super::disk;
 use super::network::Item;
 use super::node::{Input, LiveNode, Node, Outcome};
@@ -149,6 +150,10 @@ impl Step<'_> {
         let term = if forgets { Term(0) } else { restored.hard_state.term };
         let has_lease = node.number <= self.scope.nodes_with_leases;
         node.lease = has_lease.then(|| Lease::new(1_000, term, node.now_ns));
+        node.stored_commit = has_lease.then(|| StoredCommit::new(node.disk.last()));
+        if has_lease && self.scope.shares_cache {
+            node.caches.push(Cache::new(node.disk.machine.applied));
+        }
         match Replica::new(config, restored) {
             Ok(replica) => self.live.replica = Some(replica),
             Err(error) => {
@@ -179,7 +184,9 @@ impl Step<'_> {
             self.out.marks.set(Marks::STATE_LOST);
             node.disk.machine = node.disk.durable.clone();
         }
+        node.caches.iter_mut().for_each(|cache| cache.is_node_running = false);
         *node = Node {
+            caches: std::mem::take(&mut node.caches),
             starts: node.starts,
             now_ns: node.now_ns,
             ..Node::new(node.number, node.disk.clone())
@@ -212,7 +219,10 @@ impl Step<'_> {
         let node = &mut self.live.node;
         let Some(persist) = node.writes.pop_front() else { return };
         node.disk.write(&persist, &node.received, bug);
-        if persist.snapshot.is_some() {
+        if let Some(meta) = &persist.snapshot {
+            if let Some(cache) = node.caches.last_mut() {
+                cache.on_applied(meta.index, true);
+            }
             self.out.marks.set(Marks::SNAPSHOT_INSTALLED);
         }
         if bug != Some(PlantedBug::ConfirmedBeforeDurable) {
@@ -227,6 +237,9 @@ impl Step<'_> {
         let before = node.disk.machine.effects.len();
         node.disk.machine.apply(&committed, bug);
         let machine = &node.disk.machine;
+        if let Some(cache) = node.caches.last_mut() {
+            cache.on_applied(machine.applied, machine.effects.len() > before);
+        }
         let repeated = disk::commands(&committed.entry).len() > machine.effects.len() - before;
         self.out.marks.set_if(repeated, Marks::REPEAT_IGNORED);
         self.out.marks.set_if(machine.effects.len() > before, Marks::ENTRY_COMMITTED);
@@ -267,10 +280,11 @@ impl Step<'_> {
 
     /// Answers a read without a round. The input is impossible if the read needs one.
     fn read_at_once(&mut self, ticket: u8, follower: Option<u8>) {
-        let Node { lease, now_ns, .. } = self.live.node.clone();
-        let replica = self.replica();
+        let Node { lease, now_ns, caches, .. } = self.live.node.clone();
+        let (bug, replica) = (self.scope.bug, self.replica());
         let index = match follower {
             Some(follower) => replica.read_index_for(id(follower), replica.view().term),
+            None if !caches.is_empty() => caches.iter().find_map(|cache| cache.read(now_ns, bug)),
             None => lease.and_then(|lease| Some(lease.for_reads(replica, now_ns)?.index)),
         };
         self.out.impossible = index.is_none();
@@ -378,6 +392,11 @@ impl Step<'_> {
         }
         send.into_iter().for_each(|message| self.send(message));
         let node = &mut self.live.node;
+        if let (Some(cache), Some(lease), Some(replica)) =
+            (node.caches.last_mut(), &node.lease, &self.live.replica)
+        {
+            cache.lease = lease.for_reads(replica, node.now_ns).unwrap_or_default();
+        }
         node.fetches.extend(fetch);
         node.snapshot_requests.extend(prepare_snapshot);
         node.applies.extend(apply.iter().cloned());
@@ -420,7 +439,10 @@ impl Step<'_> {
         self.out.items.push(Item::Message { message: Box::new(message), machine });
     }
 
-    fn persist(&mut self, persist: Persist) {
+    fn persist(&mut self, mut persist: Persist) {
+        if let Some(stored) = &mut self.live.node.stored_commit {
+            stored.adjust(&mut persist, self.live.node.now_ns);
+        }
         let number = persist.number;
         self.send_early(&persist);
         self.live.node.writes.push_back(persist);

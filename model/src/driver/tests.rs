@@ -51,6 +51,13 @@ models! {
     canary_lease_transfer "driver-canary-lease-transfer";
     canary_lease_clock "driver-canary-lease-clock";
     canary_follower_term "driver-canary-follower-term";
+    lease_cache "driver-lease-cache";
+    lease_cache_writes "driver-lease-cache-writes";
+    lease_cache_walks "driver-lease-cache-walks";
+    canary_cache_transfer "driver-canary-cache-transfer";
+    canary_cache_commit "driver-canary-cache-commit";
+    canary_cache_write "driver-canary-cache-write";
+    canary_cache_restart "driver-canary-cache-restart";
     found_install "driver-found-install";
     found_conf "driver-found-conf";
     canary_vote_lost "driver-canary-vote-lost";
