@@ -281,7 +281,8 @@ impl RealRun {
             etcd.then(|| Etcd::new(Network::Real(program::client_address), &roster, &journal));
         let deadline = Duration::from_millis(input.load.timeout_ms);
         let folder = site.sql_folder().filter(|_| etcd.is_none());
-        let sql = folder.map(|folder| Sql::new(folder, &roster, &journal, deadline));
+        let leases = input.scenario.node.lease_reads;
+        let sql = folder.map(|folder| Sql::new(folder, &roster, &journal, deadline, leases));
         let shared = shared(input, &roster, &journal, leader, etcd, sql);
         Ok(RealRun { cluster, nemesis, monitor, changes, shared, journal, clock })
     }

@@ -71,6 +71,8 @@ pub(crate) struct Sql {
     journal: Journal,
     /// The value of `pgraft.request_timeout`.
     deadline: Duration,
+    /// The value of `pgraft.read_consistency`.
+    consistency: &'static str,
     /// The sessions that no operation of the workloads uses now, by place.
     idle: RefCell<BTreeMap<u64, Vec<Session>>>,
     sessions: Cell<u64>,
@@ -84,12 +86,14 @@ impl Sql {
         roster: &Rc<Roster>,
         journal: &Journal,
         deadline: Duration,
+        lease_reads: bool,
     ) -> Rc<Sql> {
         Rc::new(Sql {
             folder: Box::new(folder),
             roster: Rc::clone(roster),
             journal: journal.clone(),
             deadline,
+            consistency: if lease_reads { "lease" } else { "linearizable" },
             idle: RefCell::default(),
             sessions: Cell::default(),
             behind: RefCell::default(),
@@ -153,8 +157,10 @@ impl Sql {
         let session = Session { number, node, connection: Connection::open(&keywords).await? };
         let setup = format!(
             "SELECT pg_advisory_lock(1); CREATE EXTENSION IF NOT EXISTS pgraft; \
-             SELECT pg_advisory_unlock(1); SET pgraft.request_timeout = {}",
-            self.deadline.as_millis()
+             SELECT pg_advisory_unlock(1); SET pgraft.request_timeout = {}; \
+             SET pgraft.read_consistency = {}",
+            self.deadline.as_millis(),
+            self.consistency
         );
         self.run(&session, &setup).await?;
         Ok(session)

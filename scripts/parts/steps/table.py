@@ -98,6 +98,7 @@ def all_steps(packages: dict[str, Package]) -> list[Step]:
             faults("nodes", "real --seconds 20", Level.SAMPLE),
             faults("etcd-api", "real etcd-api --seconds 20", Level.CI),
             faults("postgres", "needs_root; real --postgres --seconds 15", Level.CI),
+            faults("postgres-cache", "needs_root; real read-leases --postgres --seconds 15", Level.CI),
         ]),
         Step("pgraft-chaos sql on one server",
              [Entry("isolation", "chaos/deployments/test-transactions --quick", TRANSACTIONS, PROGRAMS, Level.CI)]),

@@ -81,7 +81,7 @@ const ALLOWED: [AllowedPaths; 20] = [
             "node/core/src/machines/new_term.rs",
             "node/core/src/machines/probes.rs",
             "node/core/src/state/key_waiters.rs",
-            "node/core/src/state/last_writes.rs",
+            "node/core/src/state/key_slots.rs",
             "pgrx-ext/",
             "chaos/src/clients/etcd",
             "chaos/src/clients/sql",

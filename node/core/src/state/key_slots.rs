@@ -34,6 +34,12 @@ pub(crate) fn slot_of(machine: &str, request: &[u8]) -> Option<usize> {
     (range.revision <= 0).then(|| slot(&range.key[..bytes]))
 }
 
+/// Whether the query reads the current state of one key.
+pub(crate) fn is_get(machine: &str, request: &[u8]) -> bool {
+    let query = (machine == KV).then(|| Query::decode(request));
+    matches!(query, Some(Ok(Query::Range(it))) if it.range_end.is_empty() && it.revision <= 0)
+}
+
 fn slot(bytes: &[u8]) -> usize {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(bytes) as usize % SLOTS
 }

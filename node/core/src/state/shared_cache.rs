@@ -19,13 +19,11 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, PoisonError};
 
 use pgraft_host::QueryResult;
-use pgraft_kv::{Query, RangeRequest};
 use pgraft_replica::{CachedAnswer, Index, ReadLease};
 
 use crate::environment::clock::boottime_ns;
-use crate::machines::KV;
 use crate::rpc::{Answer, Op};
-use crate::state::key_slots::{SLOTS, slot_of, with_revision};
+use crate::state::key_slots::{SLOTS, is_get, slot_of, with_revision};
 
 use answers::{Answers, Stored};
 use memory::Memory;
@@ -45,12 +43,9 @@ const WORDS: usize = ANSWERS + answers::WORDS;
 /// Whether the cache can have the answer to this operation. Other stale queries are mostly the
 /// further pages of a scan, which nobody repeats.
 pub fn is_cacheable(op: &Op) -> bool {
-    let is_get = |range: &RangeRequest| range.range_end.is_empty() && range.revision <= 0;
     match op {
         Op::LeaseQuery { .. } => true,
-        Op::Query { machine, payload, stale: true } => {
-            machine == KV && matches!(Query::decode(payload), Ok(Query::Range(it)) if is_get(&it))
-        }
+        Op::Query { machine, payload, stale: true } => is_get(machine, payload),
         _ => false,
     }
 }

@@ -1,6 +1,8 @@
+//! Tests both sides of the cache, connected by a socket.
+
 use std::io::Write as _;
 
-use pgraft_kv::{RangeReply, Reply};
+use pgraft_kv::{Query, RangeReply, RangeRequest, Reply};
 
 use super::*;
 use crate::state::key_slots::slots_of_key;
