@@ -37,12 +37,12 @@ pub(crate) fn is_admin() -> bool {
 
 /// Whether the current role is a superuser, or has the privileges of `role`.
 pub(crate) fn is_member(role: &CStr) -> bool {
+    if is_superuser() {
+        return true;
+    }
     let id = id_of(role);
     // SAFETY: called on the backend's thread inside a statement.
-    unsafe {
-        pg_sys::superuser()
-            || (id != pg_sys::InvalidOid && pg_sys::has_privs_of_role(pg_sys::GetUserId(), id))
-    }
+    id != pg_sys::InvalidOid && unsafe { pg_sys::has_privs_of_role(pg_sys::GetUserId(), id) }
 }
 
 /// The roles that have this name, in UTF-8 or in the encoding of this database.

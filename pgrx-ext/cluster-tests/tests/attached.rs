@@ -46,6 +46,35 @@ fn leader(sessions: &mut [Sql]) -> usize {
 }
 
 #[test]
+fn sessions_share_the_cache_of_a_node_until_it_ends() {
+    let installation = Installation::default_major();
+    let mut node = nodes(&installation, 1).remove(0);
+    node.start();
+    let (server, mut sql) = attach(&installation, &node.socket());
+    let mut other = server.connect();
+    until("the node accepts a key", || sql.put("a", "old").ok());
+    for session in [&mut sql, &mut other] {
+        session
+            .run("SET pgraft.read_consistency = lease; SET pgraft.request_timeout = '2s'")
+            .unwrap();
+    }
+    // On a busy computer, the lease can end before the read.
+    until("a session gets another one's answer from a frozen node, after a write", || {
+        sql.get("a").and(other.get("b")).and(sql.put("c", "")).ok()?;
+        node.suspend();
+        let read = other.get("a");
+        node.resume();
+        read.ok().map(|value| assert_eq!(value.unwrap(), "old"))
+    });
+    node.end(libc::SIGKILL);
+    assert_eq!(other.get("a").unwrap_err().code, "57P03", "although the lease has not ended");
+    node.start();
+    until("the node accepts a key again", || other.put("a", "new").ok());
+    assert_eq!(until("it answers", || sql.get("a").ok()).unwrap(), "new");
+    server.assert_never_crashed();
+}
+
+#[test]
 fn the_functions_work_with_a_node_that_starts_later_and_restarts() {
     let installation = Installation::default_major();
     let mut node = nodes(&installation, 1).remove(0);
@@ -229,6 +258,14 @@ fn check_older_nodes(installation: &Installation, program: &Path, socket: fn(&No
     let (servers, mut sessions) = check_leadership(installation, &nodes, &sockets);
     sessions[0].run("SET pgraft.read_consistency = 'lease'").unwrap();
     assert_eq!(sessions[0].get("a").unwrap().as_deref(), Some("1"));
+    sessions[0]
+        .run("CREATE ROLE app; SELECT pgraft_grant('app', 'a', 'write'); SET ROLE app")
+        .unwrap();
+    for value in ["2", "3"] {
+        sessions[0].put("a", value).unwrap();
+        assert_eq!(sessions[0].get("a").unwrap().unwrap(), value);
+    }
+    sessions[0].run("RESET ROLE").unwrap();
     let has_version_1 = sockets[0] != nodes[0].socket();
     if has_version_1 {
         assert_eq!(sessions[0].refused("SELECT pgraft_rejoin()").code, "0A000");

@@ -65,8 +65,7 @@ impl Exchange {
     pub(super) fn new(op: Op, timeout: Duration, how: Waiting) -> Exchange {
         let deadline = Instant::now() + timeout;
         let wait = Wait { how, writes: op.writes(), timeout, deadline, sent: false, file: None };
-        let principal = if how == Waiting::Uninterrupted { String::new() } else { principal() };
-        Exchange { request: Request { id: 1, deadline_ms: 0, principal, op }, wait }
+        Exchange { request: Request { id: 1, deadline_ms: 0, principal: String::new(), op }, wait }
     }
 
     pub(super) fn time_left(&self) -> Duration {
@@ -130,6 +129,9 @@ impl Exchange {
         let left = self.time_left().saturating_sub(margin);
         self.request.deadline_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
         self.wait.sent = false;
+        if self.wait.how != Waiting::Uninterrupted {
+            self.request.principal = principal();
+        }
         let bytes = self.request.encode().len();
         if bytes > self.bytes_max() {
             return Err(ExchangeError::TooLarge(bytes));

@@ -9,7 +9,8 @@ use pgraft_kv::{Command, Op, RangeReply, RangeRequest, Reply, Txn, TxnReply};
 use super::Access;
 use super::grants::{self, Grant, Privilege};
 use crate::kv_client::{self, Outcome};
-use crate::settings::ReadConsistency;
+use crate::role;
+use crate::settings::{self, ReadConsistency};
 use crate::sql_error::SqlError;
 
 /// Reads one key for a function that version 1.0 had.
@@ -20,18 +21,17 @@ pub(crate) fn read_key(
     function: &'static str,
     request: RangeRequest,
 ) -> Result<RangeReply, SqlError> {
-    let access = Access::new(Privilege::Read).in_function(Some(function));
     let key = Span::key(&request.key);
-    if !access.is_decided()
+    if !role::is_superuser()
         && let Some(grant) = grants::remembered(Privilege::Read, &key)
     {
-        let (index, reply) = kv_client::range_with(request.clone(), access.consistency)?;
+        let (index, reply) = kv_client::range_with(request.clone(), settings::read_consistency())?;
         // The node has applied the entry `index`, unless it has started again since.
         if grant.confirm(ReadConsistency::Stale)?.is_some_and(|at| at >= index) {
             return Ok(reply);
         }
     }
-    access.check(&key)?;
+    Access::new(Privilege::Read).in_function(Some(function)).check(&key)?;
     kv_client::range(request)
 }
 
