@@ -68,18 +68,18 @@ pub(crate) fn deleted(delete: &Command) -> Result<i64, SqlError> {
 /// # Errors
 /// As for [`range_at`].
 pub(crate) fn range(request: RangeRequest) -> Result<RangeReply, SqlError> {
-    Ok(range_with(request, settings::read_consistency())?.1)
+    range_with(request, settings::read_consistency())
 }
 
-/// Like [`range_at`], but can also use the leader's lease.
+/// Like [`range`], with this consistency.
 ///
 /// # Errors
 /// As for [`range_at`].
 pub(crate) fn range_with(
     request: RangeRequest,
     consistency: ReadConsistency,
-) -> Result<(u64, RangeReply), SqlError> {
-    range_in(ask_with(&Query::Range(request), consistency)?)
+) -> Result<RangeReply, SqlError> {
+    Ok(range_in(ask_with(&Query::Range(request), consistency)?)?.1)
 }
 
 /// Reads a range that fits into one reply. Also returns the index at which it was read.

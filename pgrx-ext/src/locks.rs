@@ -21,7 +21,7 @@ use pgraft_kv::{
 };
 
 use crate::kv_client::{self, equal};
-use crate::sql::access::request::Privileges;
+use crate::sql::access::commands::Privileges;
 use crate::sql_error::SqlError;
 use held::{Pending, Until};
 use place::Place;
@@ -59,11 +59,11 @@ pub(crate) fn check_name(name: &str) -> Result<(), SqlError> {
 pub(crate) fn acquire(wish: &Wish<'_>) -> Result<Option<i64>, SqlError> {
     let Wish { name, value, ttl, waits, until } = *wish;
     check_name(name)?;
-    let mut privileges = Privileges::to_write(None, name)?;
+    let privileges = Privileges::to_write(None, name)?;
     held::observe_transactions();
     if let Some((token, key)) = held::find(name) {
         privileges.confirm()?;
-        if confirm(key, token, value)? {
+        if confirm(key, token, value, &privileges)? {
             held::keep(name, until);
             return Ok(Some(token));
         }
@@ -73,13 +73,13 @@ pub(crate) fn acquire(wish: &Wish<'_>) -> Result<Option<i64>, SqlError> {
     if !waits && queue::holder(name)?.is_some() {
         return privileges.confirm().map(|()| None);
     }
-    let mut pending = Pending::new(Place::new(name, ttl)?);
-    let mut outcome = enqueue(&mut pending, wish, &mut privileges)?;
+    let mut pending = Pending::new(Place::new(name, ttl, &privileges)?);
+    let mut outcome = enqueue(&mut pending, wish, &privileges)?;
     if outcome.1.as_ref().is_err_and(|why| why.code == Rejection::LeaseNotFound.code()) {
         // The worker does not know yet that the lease of the session has ended.
         pending.place().give_up_lease();
-        pending = Pending::new(Place::new(name, ttl)?);
-        outcome = enqueue(&mut pending, wish, &mut privileges)?;
+        pending = Pending::new(Place::new(name, ttl, &privileges)?);
+        outcome = enqueue(&mut pending, wish, &privileges)?;
     }
     let (index, reply) = (outcome.0, outcome.1.map_err(|why| kv_client::refused(&why))?);
     let (token, last) = match reply {
@@ -100,7 +100,7 @@ pub(crate) fn acquire(wish: &Wish<'_>) -> Result<Option<i64>, SqlError> {
 fn enqueue(
     pending: &mut Pending,
     wish: &Wish<'_>,
-    privileges: &mut Privileges,
+    privileges: &Privileges,
 ) -> Result<kv_client::Outcome, SqlError> {
     let place = pending.place();
     let last = queue::last(wish.name, 0);
@@ -123,7 +123,12 @@ fn enqueue(
 
 /// Asks the cluster whether the session still has a lock. The worker does not know this while the
 /// server has no connection. If there is a `value`, shows it to all sessions.
-fn confirm(key: Vec<u8>, token: i64, value: Option<&str>) -> Result<bool, SqlError> {
+fn confirm(
+    key: Vec<u8>,
+    token: i64,
+    value: Option<&str>,
+    privileges: &Privileges,
+) -> Result<bool, SqlError> {
     let own = kv_client::range_at(RangeRequest::key(key), false)?.1.kvs.pop();
     let own = own.filter(|own| own.create_revision == token);
     let Some(mut entry) = own.and_then(queue::Entry::of) else { return Ok(false) };
@@ -131,7 +136,8 @@ fn confirm(key: Vec<u8>, token: i64, value: Option<&str>) -> Result<bool, SqlErr
     value.clone_into(&mut entry.session.value);
     let is_held = equal(&entry.key, CompareTarget::Create(token));
     let put = Put { ignore_lease: true, ..Put::new(entry.key, entry.session.encode()) };
-    Ok(kv_client::run(vec![is_held], vec![Op::Put(put)], Vec::new())?.succeeded)
+    let txn = Txn { compare: vec![is_held], success: vec![Op::Put(put)], failure: Vec::new() };
+    Ok(privileges.run(txn)?.succeeded)
 }
 
 /// A condition for a transaction of the store: true if this session holds the lock `name`.

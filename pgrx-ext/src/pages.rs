@@ -192,13 +192,25 @@ pub(crate) struct Pages {
     /// It chooses the revision of the view, and keeps it or fails, as a cursor must.
     is_first_scan: bool,
     has_warned: bool,
+    check: Option<Check>,
+    /// The revision of the view at the last check.
+    checked: Option<i64>,
 }
+
+/// Decides whether a page may be returned. The argument is the store's revision at its read.
+type Check = Box<dyn Fn(i64) -> Result<(), SqlError>>;
 
 impl Pages {
     /// The spans must be in ascending order, and must not overlap.
     pub(crate) fn new(view: Rc<View>, spans: Vec<Span>, keys_only: bool) -> Pages {
         let is_first_scan = view.revision() == 0;
-        Pages { view, pager: Pager::new(spans, keys_only), is_first_scan, has_warned: false }
+        let pager = Pager::new(spans, keys_only);
+        Pages { view, pager, is_first_scan, has_warned: false, check: None, checked: None }
+    }
+
+    /// Calls `check` for the first page, and for each one that shows another revision.
+    pub(crate) fn checked_by(self, check: Check) -> Pages {
+        Pages { check: Some(check), ..self }
     }
 
     /// Returns the next pairs, at least one; `None` after the last ones.
@@ -208,6 +220,11 @@ impl Pages {
     pub(crate) fn next(&mut self) -> Result<Option<Vec<KeyValue>>, SqlError> {
         while let Some(page) = self.view.read(&mut self.pager, self.is_first_scan)? {
             crate::user_code::check_for_interrupts();
+            let shown = Some(self.view.revision());
+            if let Some(check) = self.check.as_ref().filter(|_| self.checked != shown) {
+                check(page.revision)?;
+                self.checked = shown.filter(|revision| *revision != 0);
+            }
             let keys = self.pager.counted_by_old_module();
             if keys >= MANY_KEYS && !std::mem::replace(&mut self.has_warned, true) {
                 let message = format!("reading {keys} keys is slow in this cluster");

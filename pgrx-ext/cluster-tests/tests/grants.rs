@@ -1,7 +1,9 @@
 //! Tests sessions that remember the grants of prefixes.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
-use pgraft_cluster_tests::{Cluster, Sql};
+use std::time::Duration;
+
+use pgraft_cluster_tests::{Cluster, Sql, until};
 
 const WRITES: [&str; 9] = [
     "SELECT pgraft_kv_delete('app/a')",
@@ -14,7 +16,8 @@ const WRITES: [&str; 9] = [
     "SELECT pgraft_try_lock('app/taken')",
     "SELECT pgraft_lock('app/own' || pg_backend_pid())",
 ];
-const READS: [&str; 4] = [
+const READS: [&str; 5] = [
+    "SELECT * FROM pgraft_kv_history('app/')",
     "SELECT pgraft_kv_get('app/a')",
     "SELECT pgraft_kv_exists('app/a')",
     "SELECT * FROM pgraft_kv_range('app/')",
@@ -77,7 +80,7 @@ fn a_remembered_grant_serves_only_its_role_and_lowers_no_limit() {
     assert_eq!(sql.get("app/a").unwrap().unwrap(), "1");
     assert_eq!(sql.get("secret").unwrap_err().code, "42501", "although the cache has it");
     let conditional = "SELECT count(*) FROM pgraft_get_log(1, 1000) WHERE command ? 'txn'";
-    assert_eq!(admin.one::<i64>(conditional).unwrap(), 1, "the second put checks the grant itself");
+    assert_eq!(admin.one::<i64>(conditional).unwrap(), 2, "each put checks the grant itself");
     admin.run("REVOKE app FROM member").unwrap();
     assert_eq!(sql.get("app/a").unwrap_err().code, "42501");
     assert_eq!(sql.put("app/a", "2").unwrap_err().code, "42501");
@@ -90,4 +93,27 @@ fn a_remembered_grant_serves_only_its_role_and_lowers_no_limit() {
     let sizes: Vec<usize> = (0..4 << 20).collect();
     let longest = sizes.partition_point(|bytes| admin.run(&put(*bytes)).is_ok()) - 1;
     sql.run(&put(longest)).unwrap();
+}
+
+#[test]
+fn a_running_statement_loses_its_grant() {
+    let cluster = Cluster::start(1);
+    let (mut admin, mut app) = (cluster.connect(0), cluster.connect(0));
+    admin.run(&format!("CREATE ROLE app; {GRANT}; SELECT pg_advisory_lock(2)")).unwrap();
+    app.run("SET ROLE app").unwrap();
+    app.send(
+        "INSERT INTO pgraft.kv (key, value)
+         SELECT 'app/' || n, pg_advisory_xact_lock(n)::text FROM generate_series(1, 2) n",
+    );
+    let waits = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)";
+    until("the second row waits", || admin.one::<bool>(waits).unwrap().then_some(()));
+    admin.run(&format!("{REVOKE}; SELECT pg_advisory_unlock(2)")).unwrap();
+    assert_eq!(app.receive(Duration::from_secs(60)).unwrap_err().code, "42501");
+    assert_eq!(admin.get("app/2").unwrap(), None);
+
+    admin.run(GRANT).unwrap();
+    app.put("app/a", "").unwrap();
+    admin.run(REVOKE).unwrap();
+    assert_eq!(app.refused("SELECT pgraft_lock('app/a')").code, "42501");
+    assert_eq!(admin.one::<i64>("SELECT count(*) FROM pgraft_get_leases()").unwrap(), 0);
 }

@@ -9,12 +9,15 @@ use std::rc::Rc;
 
 use pgrx::prelude::*;
 
+use pgraft_client::pages::Span;
 use pgraft_kv::{
-    CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest, Reply, TXN_OPS_MAX, TxnReply,
+    CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest, Reply, TXN_OPS_MAX, Txn, TxnReply,
 };
 
-use crate::kv_client::{command_bytes_max, equal, run};
+use crate::kv_client::{command_bytes_max, equal};
 use crate::pages::ReadPoint;
+use crate::sql::access::Privilege;
+use crate::sql::access::commands::Privileges;
 use crate::sql_error::SqlError;
 
 /// Bytes of a request besides its keys and values, for each key.
@@ -173,12 +176,14 @@ impl Batch {
 
 fn send(writes: &BTreeMap<&[u8], Write<'_>>) -> Result<TxnReply, SqlError> {
     let (mut compare, mut success, mut failure) = (Vec::new(), Vec::new(), Vec::new());
+    let mut privileges = Privileges::new(None);
     for (key, Write { old, new }) in writes {
+        privileges.require(Privilege::Write, Span::key(key))?;
         compare.push(equal(key, CompareTarget::Mod(old.map_or(0, |old| old.mod_revision))));
         success.push(new.cloned().map_or_else(|| Op::DeleteRange(DeleteRange::key(*key)), Op::Put));
         failure.push(Op::Range(RangeRequest { keys_only: true, ..RangeRequest::key(*key) }));
     }
-    run(compare, success, failure)
+    privileges.run(Txn { compare, success, failure })
 }
 
 fn written(new: &Put, old: Option<&KeyValue>, revision: i64) -> KeyValue {

@@ -128,7 +128,7 @@ impl Changes {
                 Some(stored) => stored.key.clone(),
                 None => check_key(&key).map(|()| key.into_bytes())?,
             };
-            self.access.check(&Span::key(&key))?;
+            self.access.check_early(&Span::key(&key))?;
             let value = match (source(VALUE).get(VALUE), &stored) {
                 (Some(Text(value)), _) => value.into_bytes(),
                 (None, Some(stored)) if !new.has(VALUE) => self.bytes_of(stored)?,
@@ -150,7 +150,7 @@ impl Changes {
             let key = old.get(0).and_then(|row| self.statement.key_of(row));
             let key = key.or_else(|| old.get(KEY).map(|Text(key)| key.into_bytes()));
             let key = key.expect("a key is never null");
-            self.access.check(&Span::key(&key))?;
+            self.access.check_early(&Span::key(&key))?;
             Ok(KeyValue {
                 key,
                 // A zero byte is no text, so RETURNING shows NULL again.

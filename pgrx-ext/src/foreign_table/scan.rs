@@ -145,13 +145,11 @@ impl Scan {
                     Some(condition) => unsafe { condition.spans(&self.key, context) },
                     None => vec![with_prefix("")],
                 };
-                let allowed = spans.iter().try_for_each(|span| self.access.check(span));
-                allowed.map_err(|error| match self.condition {
+                let pages = self.access.pages(Rc::clone(&self.view), spans, !self.with_value);
+                self.pages.insert(pages.map_err(|error| match self.condition {
                     None => error.detail(NO_CONDITION),
                     Some(_) => error,
-                })?;
-                let view = Rc::clone(&self.view);
-                self.pages.insert(Pages::new(view, spans, !self.with_value))
+                })?)
             }
         };
         self.rows = pages.next()?.unwrap_or_default().into_iter();

@@ -14,6 +14,7 @@ use pgraft_kv::{Op, Put};
 use super::queue::{self, Session};
 use crate::held_leases::{self, HeldLease};
 use crate::role::principal;
+use crate::sql::access::commands::Privileges;
 use crate::sql::leases;
 use crate::sql_error::SqlError;
 use crate::{attached, settings};
@@ -50,11 +51,11 @@ pub(super) struct Place {
 impl Place {
     /// # Errors
     /// If the session needs a new lease, and does not get it.
-    pub(super) fn new(name: &str, ttl: i32) -> Result<Place, SqlError> {
+    pub(super) fn new(name: &str, ttl: i32, privileges: &Privileges) -> Result<Place, SqlError> {
         let known = LEASES.with_borrow(|leases| leases.get(&ttl).cloned());
         let lease = match known.filter(|lease| lease.held.resume()) {
             Some(lease) => lease,
-            None => grant(ttl)?,
+            None => privileges.confirm().and_then(|()| grant(ttl))?,
         };
         lease.places.update(|places| places + 1);
         let hasher = BuildHasherDefault::<DefaultHasher>::default();

@@ -5,8 +5,9 @@
 //! stored in the key-value store itself, under keys that begin with a zero byte. SQL text cannot
 //! contain this byte, so no other function can reach them.
 
+pub(crate) mod commands;
 mod grants;
-pub(crate) mod request;
+pub(crate) mod reads;
 mod version_1_0;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -39,6 +40,8 @@ pub(crate) struct Access {
     privilege: Privilege,
     /// For reading the grants.
     consistency: ReadConsistency,
+    /// The role is no member of a role that may use all keys.
+    needs_grant: bool,
     /// Set from the beginning if the role needs no grant.
     allowed: OnceCell<Vec<Span>>,
     /// Whether the grants were read, and the role has one with any privilege.
@@ -67,7 +70,15 @@ impl Access {
         let allowed = if all { OnceCell::from(vec![Span::prefix(b"")]) } else { OnceCell::new() };
         let consistency = ReadConsistency::Linearizable;
         let (has_grant, confirmed, function) = Default::default();
-        Access { privilege, consistency, allowed, has_grant, confirmed, function }
+        Access {
+            privilege,
+            consistency,
+            needs_grant: !all,
+            allowed,
+            has_grant,
+            confirmed,
+            function,
+        }
     }
 
     /// Also accepts the privileges of version 1.0 for this function. A role with a grant for a
@@ -91,10 +102,9 @@ impl Access {
             return Ok(allowed);
         }
         let view = View::at(Rc::default(), Shows::FirstOrNewer, self.consistency);
-        let grants = grants::read_all(view)?;
-        let own =
-            grants.iter().filter(|grant| grant.is_own()).inspect(|_| self.has_grant.set(true));
-        let own = own.filter(|grant| grant.privilege >= self.privilege);
+        let own = grants::read_own(view)?;
+        self.has_grant.set(!own.is_empty());
+        let own = own.iter().filter(|grant| grant.privilege >= self.privilege);
         let allowed = own.map(|grant| grant.keys.clone()).collect();
         Ok(self.allowed.get_or_init(|| allowed))
     }
@@ -113,6 +123,16 @@ impl Access {
             return Ok(true);
         }
         Ok(false)
+    }
+
+    /// Like [`Access::check`], but trusts a remembered grant. `commands.rs` or `reads.rs` must
+    /// check it again.
+    ///
+    /// # Errors
+    /// As for [`Access::check`].
+    pub(crate) fn check_early(&self, span: &Span) -> Result<(), SqlError> {
+        let is_likely = !self.is_decided() && grants::remembered(self.privilege, span).is_some();
+        if is_likely { Ok(()) } else { self.check(span) }
     }
 
     /// Checks whether the role may use all keys of a span.
@@ -215,10 +235,11 @@ fn pgraft_get_grants() -> TableIterator<
     'static,
     (name!(role, Text), name!(prefix, Text), name!(privilege, &'static str), name!(revision, i64)),
 > {
-    let rows = monitoring::newest(|stale| grants::read_all(View::new(Shows::FirstOrNewer, stale)));
+    let rows =
+        monitoring::newest(|stale| grants::read(View::new(Shows::FirstOrNewer, stale), |_| true));
     TableIterator::new(rows.unwrap_or_else(|error| error.raise()).into_iter().map(|grant| {
         let prefix = String::from_utf8_lossy(&grant.keys.start).into_owned();
-        (Text(grant.role.clone()), Text(prefix), grant.privilege.name(), grant.revision)
+        (Text(grant.role), Text(prefix), grant.privilege.name(), grant.revision)
     }))
 }
 

@@ -11,10 +11,11 @@ use pgraft_kv::{
     Command, DeleteRange, KEY_BYTES_MAX, KeyValue, Put, Query, RangeRequest, Reply, VALUE_BYTES_MAX,
 };
 
-use crate::kv_client::{command, deleted, query, revision, unexpected};
+use crate::kv_client::{command, query, revision, unexpected};
 use crate::pages::{Pages, Shows, View, with_prefix};
 use crate::shared_status::{Call, shared_status};
-use crate::sql::access::request::{Privileges, read_key};
+use crate::sql::access::commands::Privileges;
+use crate::sql::access::reads::read_key;
 use crate::sql::access::{self, Access, Privilege};
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
@@ -147,21 +148,19 @@ fn delete(key: Option<Text>) -> Result<bool, SqlError> {
 fn get(key: &str) -> Result<Option<KeyValue>, SqlError> {
     check_key(key)?;
     shared_status()?.count(Call::Get);
-    Ok(read_key("pgraft_kv_get", RangeRequest::key(key))?.kvs.pop())
+    Ok(read_key("pgraft_kv_get", &RangeRequest::key(key))?.kvs.pop())
 }
 
 fn exists(key: &str) -> Result<bool, SqlError> {
     check_key(key)?;
     let request = RangeRequest { count_only: true, ..RangeRequest::key(key) };
-    Ok(read_key("pgraft_kv_exists", request)?.count > 0)
+    Ok(read_key("pgraft_kv_exists", &request)?.count > 0)
 }
 
 fn list_keys() -> Result<Text, SqlError> {
-    Access::new(Privilege::Read)
-        .in_function(Some("pgraft_kv_list_keys"))
-        .check(&with_prefix(""))?;
+    let access = Access::new(Privilege::Read).in_function(Some("pgraft_kv_list_keys"));
     let mut list = String::from("[");
-    for pair in all_keys().rows() {
+    for pair in all_keys(&access)?.rows() {
         let separator = if list.len() > 1 { "," } else { "" };
         let key = serde_json::Value::from(key_of(&pair));
         write!(list, "{separator} {key}").expect("writing to a String cannot fail");
@@ -171,18 +170,20 @@ fn list_keys() -> Result<Text, SqlError> {
     Ok(Text(if encoding::is_utf8() { list } else { encoding::escaped(&list, r"\\").into_owned() }))
 }
 
-fn all_keys() -> Pages {
-    let view = View::of_session(Shows::FirstOrNewer);
-    Pages::new(view, vec![with_prefix("")], true)
+fn all_keys(access: &Access) -> Result<Pages, SqlError> {
+    access.pages(View::of_session(Shows::FirstOrNewer), vec![with_prefix("")], true)
 }
 
 fn reset() -> Result<(), SqlError> {
-    access::check_prefix(Privilege::Write, "")?;
-    let mut pages = all_keys();
+    let mut privileges = Privileges::new(None);
+    privileges.require(Privilege::Write, with_prefix(""))?;
+    privileges.confirm()?;
+    let mut pages = all_keys(&Access::new(Privilege::Read))?;
     while let Some(page) = pages.next()? {
         for part in page.chunks(DELETED_KEYS_MAX) {
             let (key, range_end) = (part[0].key.clone(), after(&part[part.len() - 1].key));
-            deleted(&Command::DeleteRange(DeleteRange { key, range_end, prev_kv: false }))?;
+            let delete = DeleteRange { key, range_end, prev_kv: false };
+            privileges.command(&Command::DeleteRange(delete))?;
         }
     }
     Ok(())

@@ -6,9 +6,10 @@ use pgraft_client::pages::Span;
 use pgraft_kv::{Event, EventKind, HistoryReply, HistoryRequest, KeyValue};
 
 use crate::kv_client;
-use crate::pages::{Pages, Shows, View, with_prefix};
+use crate::pages::{Shows, View, with_prefix};
 use crate::settings;
-use crate::sql::access::{self, Access, Privilege};
+use crate::sql::access::reads::check_read;
+use crate::sql::access::{Access, Privilege};
 use crate::sql::kv::{key_of, value_of};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
@@ -90,10 +91,14 @@ fn range(
     let bytes = |Text(text)| String::into_bytes(text);
     let between = Span { start: start.map(bytes).unwrap_or_default(), end: stop.map(bytes) };
     let span = with_prefix(&prefix).intersection(&between);
-    Access::new(Privilege::Read).check(span.as_ref().unwrap_or(&with_prefix(&prefix)))?;
+    let access = Access::new(Privilege::Read);
+    if span.is_none() || max == 0 {
+        access.check(span.as_ref().unwrap_or(&with_prefix(&prefix)))?;
+    }
     let shows = if revision == 0 { Shows::FirstOrNewer } else { Shows::Revision(revision) };
     let view = View::of_session(shows);
-    Ok(Pages::new(view, span.into_iter().collect(), false).rows().take(max).map(|pair| row(&pair)))
+    let pages = access.pages(view, span.into_iter().collect(), false)?;
+    Ok(pages.rows().take(max).map(|pair| row(&pair)))
 }
 
 fn row(pair: &KeyValue) -> Pair {
@@ -114,13 +119,16 @@ pub(crate) fn history(
     if since < 1 {
         return Err(SqlError::invalid(format!("since must be at least 1, but is {since}")));
     }
-    access::check_prefix(Privilege::Read, prefix)?;
+    Access::new(Privilege::Read).check_early(&with_prefix(prefix))?;
     let (prefix, stale) = (prefix.to_owned(), settings::reads_stale());
-    let HistoryReply { revision: newest, events, next_revision: mut next } =
-        page(&prefix, since, stale)?;
+    let read = move |since| {
+        let reply = page(&prefix, since, stale)?;
+        check_read(None, &[with_prefix(&prefix)], reply.revision).map(|_| reply)
+    };
+    let HistoryReply { revision: newest, events, next_revision: mut next } = read(since)?;
     let later = std::iter::from_fn(move || {
         crate::user_code::check_for_interrupts();
-        let reply = (next <= newest).then(|| page(&prefix, next, stale))?;
+        let reply = (next <= newest).then(|| read(next))?;
         let reply = reply.unwrap_or_else(|error| error.raise());
         next = reply.next_revision;
         Some(reply.events)

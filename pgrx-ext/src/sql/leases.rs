@@ -47,7 +47,8 @@ fn pgraft_get_leases() -> TableIterator<
     'static,
     (name!(lease, i64), name!(ttl, i64), name!(remaining, i64), name!(keys, Vec<Text>)),
 > {
-    let leases = Access::current(Privilege::Read).check(&with_prefix("")).and_then(|()| {
+    let check = || Access::current(Privilege::Read).check(&with_prefix(""));
+    let leases = check().and_then(|()| {
         let Reply::Leases { ids, .. } = kv_client::query(&Query::Leases, false)? else {
             return Err(SqlError::protocol("no list of leases"));
         };
@@ -56,7 +57,9 @@ fn pgraft_get_leases() -> TableIterator<
             kv_client::command(&Command::Txn(Txn::default()))?;
         }
         let leases = ids.into_iter().map(|id| Ok((id, read(id)?)));
-        leases.collect::<Result<Vec<_>, SqlError>>()
+        let leases = leases.collect::<Result<Vec<_>, SqlError>>()?;
+        // The grant can have ended meanwhile.
+        check().map(|()| leases)
     });
     let leases = leases.unwrap_or_else(|error| error.raise()).into_iter();
     // A lease may have ended since the list was read.

@@ -68,8 +68,8 @@ fn pgraft_elect(
 /// Returns the value of the elected session, or NULL if there is none.
 #[pg_extern(volatile, strict, parallel_restricted)]
 fn pgraft_elected(name: Text) -> Option<Text> {
-    let allowed = Access::current(Privilege::Read).check(&Span::key(name.0.as_bytes()));
-    let elected = allowed.and_then(|()| queue::holder(&name.0));
+    let check = || Access::current(Privilege::Read).check(&Span::key(name.0.as_bytes()));
+    let elected = queue::holder(&name.0).and_then(|holder| check().map(|()| holder));
     elected.unwrap_or_else(|error| error.raise()).map(|entry| Text(entry.session.value))
 }
 
@@ -89,11 +89,11 @@ fn pgraft_get_locks() -> TableIterator<
     ),
 > {
     let access = Access::new(Privilege::Read);
-    let entries = match role::is_member(c"pg_monitor") {
-        true => Ok(()),
-        false => access.check(&crate::pages::with_prefix("")),
-    };
-    let entries = entries.and_then(|()| monitoring::newest(|stale| queue::read(None, stale)));
+    let entries = monitoring::newest(|stale| queue::read(None, stale));
+    let entries = entries.and_then(|entries| match role::is_member(c"pg_monitor") {
+        true => Ok(entries),
+        false => access.check(&crate::pages::with_prefix("")).map(|()| entries),
+    });
     let entries = entries.unwrap_or_else(|error| error.raise());
     // The value of an election is as secret as that of the key with its name.
     let shows_values = access.is_unlimited() || !role::is_member(c"pg_monitor");

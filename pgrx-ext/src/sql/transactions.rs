@@ -6,15 +6,14 @@ use serde_json::{Value, json};
 
 use pgraft_client::pages::Span;
 use pgraft_kv::{
-    Command, Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest,
-    Reply, Txn, TxnReply,
+    Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest, Reply, Txn,
 };
 
-use crate::kv_client::{equal, unexpected};
+use crate::kv_client::equal;
 use crate::locks;
 use crate::pages::with_prefix;
 use crate::sql::access::Privilege;
-use crate::sql::access::request::Privileges;
+use crate::sql::access::commands::Privileges;
 use crate::sql::kv::{check_key, check_pair, key_of, value_of};
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
@@ -90,7 +89,7 @@ fn pgraft_kv_compare_and_set(
             None => Op::DeleteRange(DeleteRange::key(&*key)),
         };
         let compare = vec![equal(key.as_bytes(), target)];
-        Ok(run(Txn { compare, success: vec![change], failure: Vec::new() }, privileges)?.succeeded)
+        Ok(privileges.run(Txn { compare, success: vec![change], failure: Vec::new() })?.succeeded)
     });
     changed.unwrap_or_else(|error| error.raise())
 }
@@ -110,7 +109,7 @@ fn pgraft_kv_txn(
             list.into_iter().map(|one| operation(one, &mut privileges)).collect::<Result<_, _>>()
         };
         let (success, failure) = (operations(success, "success")?, operations(failure, "failure")?);
-        run(Txn { compare, success, failure }, privileges)
+        privileges.run(Txn { compare, success, failure })
     });
     let reply = reply.unwrap_or_else(|error| error.raise());
     Json::of(&json!({
@@ -118,13 +117,6 @@ fn pgraft_kv_txn(
         "revision": reply.revision,
         "results": reply.responses.iter().map(result).collect::<Vec<Value>>(),
     }))
-}
-
-fn run(txn: Txn, privileges: Privileges) -> Result<TxnReply, SqlError> {
-    match privileges.command(&Command::Txn(txn))? {
-        Reply::Txn(reply) => Ok(reply),
-        other => Err(unexpected(&other)),
-    }
 }
 
 fn conditions(

@@ -3,11 +3,12 @@
 //! A remembered grant permits nothing. It only tells which key of the store must be checked.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use pgraft_client::pages::Span;
-use pgraft_kv::{Compare, CompareTarget, KEY_BYTES_MAX, RangeRequest};
+use pgraft_kv::{Compare, CompareTarget, KEY_BYTES_MAX, KeyValue, RangeRequest};
 
 use crate::pages::{Pages, View};
 use crate::settings::ReadConsistency;
@@ -49,8 +50,16 @@ pub(super) struct Grant {
 }
 
 impl Grant {
+    fn of(pair: KeyValue) -> Option<Grant> {
+        let privilege = Privilege::parse(std::str::from_utf8(&pair.value).ok()?)?;
+        let text = String::from_utf8_lossy(&pair.key[GRANTS.len()..]);
+        let (role, prefix) = text.split_once('\0')?;
+        let (role, keys) = (role.to_owned(), Span::prefix(prefix.as_bytes()));
+        Some(Grant { key: pair.key, role, keys, privilege, revision: pair.mod_revision })
+    }
+
     /// Whether the current role has the privileges of the role of this grant.
-    pub(super) fn is_own(&self) -> bool {
+    fn is_own(&self) -> bool {
         role::named(&self.role).any(|name| role::is_member(&name))
     }
 
@@ -60,14 +69,21 @@ impl Grant {
         kv_client::equal(&self.key, CompareTarget::Value(self.privilege.name().into()))
     }
 
-    /// Reads the grant. Returns the log index of this read, if the store still has the grant.
+    /// Reads the grant. If the store still has it, returns the revisions of its last change and of
+    /// this read.
     ///
     /// # Errors
     /// If there is no reply.
-    pub(super) fn confirm(&self, consistency: ReadConsistency) -> Result<Option<u64>, SqlError> {
-        let (index, found) = kv_client::range_with(RangeRequest::key(&*self.key), consistency)?;
-        let is_there = found.kvs.iter().any(|it| it.value == self.privilege.name().as_bytes());
-        Ok(is_there.then_some(index))
+    pub(super) fn confirm(
+        &self,
+        consistency: ReadConsistency,
+    ) -> Result<Option<RangeInclusive<i64>>, SqlError> {
+        let reply = kv_client::range_with(RangeRequest::key(&*self.key), consistency)?;
+        let found = reply.kvs.iter().find(|it| it.value == self.privilege.name().as_bytes());
+        if found.is_none() {
+            forget();
+        }
+        Ok(found.map(|it| it.mod_revision..=reply.revision))
     }
 }
 
@@ -80,7 +96,7 @@ pub(super) fn covers(allowed: &Span, span: &Span) -> bool {
 type ByPrefix = BTreeMap<Vec<u8>, Vec<Rc<Grant>>>;
 
 thread_local! {
-    /// The grants of all roles, by the length of their prefix. A session can change its role.
+    /// The grants of the roles that this session has had, by the length of their prefix.
     static REMEMBERED: RefCell<BTreeMap<usize, ByPrefix>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -97,26 +113,43 @@ pub(super) fn remembered(privilege: Privilege, span: &Span) -> Option<Rc<Grant>>
     })
 }
 
-/// Reads all grants, and remembers them.
+/// Call this when a remembered grant has ended.
+pub(super) fn forget() {
+    REMEMBERED.take();
+}
+
+/// Reads the grants that are `wanted`.
 ///
 /// # Errors
 /// If there is no reply.
-pub(super) fn read_all(view: Rc<View>) -> Result<Vec<Rc<Grant>>, SqlError> {
-    let (mut grants, mut all) = (Vec::new(), BTreeMap::<usize, ByPrefix>::new());
-    for pair in Pages::new(view, vec![Span::prefix(GRANTS)], false).all()? {
-        let text = String::from_utf8_lossy(&pair.key[GRANTS.len()..]).into_owned();
-        let privilege = std::str::from_utf8(&pair.value).ok().and_then(Privilege::parse);
-        if let (Some((role, prefix)), Some(privilege)) = (text.split_once('\0'), privilege) {
-            let (role, keys) = (role.to_owned(), Span::prefix(prefix.as_bytes()));
-            let revision = pair.mod_revision;
-            let grant = Rc::new(Grant { key: pair.key, role, keys, privilege, revision });
-            let same_length = all.entry(prefix.len()).or_default();
-            same_length.entry(prefix.into()).or_default().push(Rc::clone(&grant));
-            grants.push(grant);
-        }
+pub(super) fn read(
+    view: Rc<View>,
+    wanted: impl Fn(&Grant) -> bool,
+) -> Result<Vec<Grant>, SqlError> {
+    let (mut pages, mut grants) = (Pages::new(view, vec![Span::prefix(GRANTS)], false), Vec::new());
+    while let Some(page) = pages.next()? {
+        grants.extend(page.into_iter().filter_map(Grant::of).filter(&wanted));
+    }
+    Ok(grants)
+}
+
+/// Reads the grants of the current role, and remembers them.
+///
+/// # Errors
+/// If there is no reply.
+pub(super) fn read_own(view: Rc<View>) -> Result<Vec<Rc<Grant>>, SqlError> {
+    let earlier_roles: BTreeSet<String> = REMEMBERED.with_borrow(|all| {
+        all.values().flat_map(ByPrefix::values).flatten().map(|it| it.role.clone()).collect()
+    });
+    let grants = read(view, |grant| earlier_roles.contains(&grant.role) || grant.is_own())?;
+    let (mut own, mut all) = (Vec::new(), BTreeMap::<usize, ByPrefix>::new());
+    for grant in grants.into_iter().map(Rc::new) {
+        own.extend(grant.is_own().then(|| Rc::clone(&grant)));
+        let prefix = grant.keys.start.clone();
+        all.entry(prefix.len()).or_default().entry(prefix).or_default().push(grant);
     }
     REMEMBERED.set(all);
-    Ok(grants)
+    Ok(own)
 }
 
 /// The key of a grant in the store.

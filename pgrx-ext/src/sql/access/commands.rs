@@ -1,53 +1,27 @@
-//! Checks a remembered grant together with the request that needs it, so that a role with a grant
-//! waits for the cluster only once. Whenever this does not succeed, [`Access`] decides.
-
-use std::rc::Rc;
+//! Makes the grants that a command needs a condition of that command. So the role waits for the
+//! cluster only once, and the command fails if a grant is revoked before it in the log.
 
 use pgraft_client::pages::Span;
-use pgraft_kv::{Command, Op, RangeReply, RangeRequest, Reply, Txn, TxnReply};
+use pgraft_kv::{Command, Op, Reply, Txn, TxnReply};
 
 use super::Access;
-use super::grants::{self, Grant, Privilege};
+use super::grants::{self, Privilege};
 use crate::kv_client::{self, Outcome};
-use crate::role;
-use crate::settings::{self, ReadConsistency};
 use crate::sql_error::SqlError;
-
-/// Reads one key for a function that version 1.0 had.
-///
-/// # Errors
-/// If the role may not read the key, or if there is no reply.
-pub(crate) fn read_key(
-    function: &'static str,
-    request: RangeRequest,
-) -> Result<RangeReply, SqlError> {
-    let key = Span::key(&request.key);
-    if !role::is_superuser()
-        && let Some(grant) = grants::remembered(Privilege::Read, &key)
-    {
-        let (index, reply) = kv_client::range_with(request.clone(), settings::read_consistency())?;
-        // The node has applied the entry `index`, unless it has started again since.
-        if grant.confirm(ReadConsistency::Stale)?.is_some_and(|at| at >= index) {
-            return Ok(reply);
-        }
-    }
-    Access::new(Privilege::Read).in_function(Some(function)).check(&key)?;
-    kv_client::range(request)
-}
 
 /// The privileges that one command needs.
 pub(crate) struct Privileges {
     read: Option<Access>,
     write: Access,
-    /// The keys that only a remembered grant has permitted so far.
-    unconfirmed: Vec<(Privilege, Span, Rc<Grant>)>,
+    /// The keys for which the role needs a grant.
+    needed: Vec<(Privilege, Span)>,
 }
 
 impl Privileges {
     /// `function` is the SQL function, if version 1.0 had it.
     pub(crate) fn new(function: Option<&'static str>) -> Privileges {
         let write = Access::current(Privilege::Write).in_function(function);
-        Privileges { read: None, write, unconfirmed: Vec::new() }
+        Privileges { read: None, write, needed: Vec::new() }
     }
 
     /// For a command that writes one key.
@@ -74,12 +48,15 @@ impl Privileges {
     /// [`Privileges::send`] or [`Privileges::confirm`] has succeeded.
     ///
     /// # Errors
-    /// As for [`Access::check`], if no remembered grant permits it.
+    /// As for [`Access::check_early`].
     pub(crate) fn require(&mut self, privilege: Privilege, keys: Span) -> Result<(), SqlError> {
         let access = self.access(privilege);
-        match (!access.is_decided()).then(|| grants::remembered(privilege, &keys)).flatten() {
-            Some(grant) => self.unconfirmed.push((privilege, keys, grant)),
-            None => access.check(&keys)?,
+        if access.needs_grant {
+            access.check_early(&keys)?;
+            // Otherwise the privileges of version 1.0 permit it.
+            if !access.is_decided() || access.has_grant.get() {
+                self.needed.push((privilege, keys));
+            }
         }
         Ok(())
     }
@@ -88,26 +65,33 @@ impl Privileges {
     ///
     /// # Errors
     /// As for [`Access::check`].
-    pub(crate) fn confirm(&mut self) -> Result<(), SqlError> {
-        for (privilege, keys, _) in self.unconfirmed.clone() {
-            self.access(privilege).check(&keys)?;
+    pub(crate) fn confirm(&self) -> Result<(), SqlError> {
+        if self.needed.is_empty() {
+            return Ok(());
         }
-        self.unconfirmed.clear();
-        Ok(())
+        let mut now = Privileges::new(self.write.function);
+        self.needed.iter().try_for_each(|(privilege, keys)| now.access(*privilege).check(keys))
     }
 
     /// Like [`kv_client::send`], if the role has the privileges.
     ///
     /// # Errors
     /// If it does not have them, or if there is no reply.
-    pub(crate) fn send(&mut self, command: &Command) -> Result<Outcome, SqlError> {
-        // A rejected transaction has changed nothing. It may exceed a limit that `command` keeps.
-        if let Some(conditional) = self.conditional(command)
-            && let (index, Ok(reply)) = kv_client::send_encoded(conditional)?
-            && let Reply::Txn(TxnReply { succeeded: true, mut responses, .. }) = reply
-        {
-            let reply = responses.pop().ok_or_else(|| SqlError::protocol("no result"))?;
-            return Ok((index, Ok(reply)));
+    pub(crate) fn send(&self, command: &Command) -> Result<Outcome, SqlError> {
+        while let Some(conditional) = self.conditional(command) {
+            match kv_client::send_encoded(conditional)? {
+                (index, Ok(Reply::Txn(TxnReply { succeeded: true, mut responses, .. }))) => {
+                    let reply = responses.pop().ok_or_else(|| SqlError::protocol("no result"))?;
+                    return Ok((index, Ok(reply)));
+                }
+                // A grant has ended, but the role may have another one.
+                (_, Ok(_)) => {
+                    grants::forget();
+                    self.confirm()?;
+                }
+                // Nothing has changed. The conditions may exceed a limit that `command` keeps.
+                (_, Err(_)) => break,
+            }
         }
         self.confirm()?;
         kv_client::send(command)
@@ -117,20 +101,33 @@ impl Privileges {
     ///
     /// # Errors
     /// As for [`Privileges::send`], and if the store refuses the command.
-    pub(crate) fn command(mut self, command: &Command) -> Result<Reply, SqlError> {
+    pub(crate) fn command(&self, command: &Command) -> Result<Reply, SqlError> {
         self.send(command)?.1.map_err(|rejection| kv_client::refused(&rejection))
+    }
+
+    /// Runs a transaction.
+    ///
+    /// # Errors
+    /// As for [`Privileges::command`].
+    pub(crate) fn run(&self, txn: Txn) -> Result<TxnReply, SqlError> {
+        match self.command(&Command::Txn(txn))? {
+            Reply::Txn(reply) => Ok(reply),
+            other => Err(kv_client::unexpected(&other)),
+        }
     }
 
     /// An encoded transaction that runs the command only if the remembered grants still exist.
     fn conditional(&self, command: &Command) -> Option<Vec<u8>> {
         let operation = match command {
-            _ if self.unconfirmed.is_empty() => return None,
+            _ if self.needed.is_empty() => return None,
             Command::Put(put) => Op::Put(put.clone()),
             Command::DeleteRange(delete) => Op::DeleteRange(delete.clone()),
             Command::Txn(txn) => Op::Txn(txn.clone()),
             _ => return None,
         };
-        let mut compare: Vec<_> = self.unconfirmed.iter().map(|it| it.2.condition()).collect();
+        let grants =
+            self.needed.iter().map(|(privilege, keys)| grants::remembered(*privilege, keys));
+        let mut compare = grants.map(|it| Some(it?.condition())).collect::<Option<Vec<_>>>()?;
         compare.sort_by(|one, other| one.key.cmp(&other.key));
         compare.dedup();
         let txn = Command::Txn(Txn { compare, success: vec![operation], failure: Vec::new() });
