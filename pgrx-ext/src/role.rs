@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 use crate::encoding;
 
 /// The role that may manage machines and use all of them.
-const ADMIN: &CStr = c"pgraft_admin";
+pub(crate) const ADMIN: &CStr = c"pgraft_admin";
 
 /// The current role, which is passed to the machines.
 pub(crate) fn principal() -> String {
@@ -26,8 +26,7 @@ pub(crate) fn principal() -> String {
 }
 
 pub(crate) fn is_superuser() -> bool {
-    // SAFETY: called on the backend's thread inside a statement.
-    unsafe { pg_sys::superuser() }
+    User::current().is_superuser()
 }
 
 /// Whether the current role is a superuser, or a member of `pgraft_admin`.
@@ -37,12 +36,33 @@ pub(crate) fn is_admin() -> bool {
 
 /// Whether the current role is a superuser, or has the privileges of `role`.
 pub(crate) fn is_member(role: &CStr) -> bool {
-    if is_superuser() {
-        return true;
+    User::current().is_member(role)
+}
+
+/// A role whose privileges are checked. The current role can change while a cursor is open.
+#[derive(Clone, Copy)]
+pub(crate) struct User(pg_sys::Oid);
+
+impl User {
+    pub(crate) fn current() -> User {
+        // SAFETY: there is a current user inside a transaction.
+        User(unsafe { pg_sys::GetUserId() })
     }
-    let id = id_of(role);
-    // SAFETY: called on the backend's thread inside a statement.
-    id != pg_sys::InvalidOid && unsafe { pg_sys::has_privs_of_role(pg_sys::GetUserId(), id) }
+
+    pub(crate) fn is_superuser(self) -> bool {
+        // SAFETY: called on the backend's thread inside a statement.
+        unsafe { pg_sys::superuser_arg(self.0) }
+    }
+
+    /// Whether it is a superuser, or has the privileges of `role`.
+    pub(crate) fn is_member(self, role: &CStr) -> bool {
+        if self.is_superuser() {
+            return true;
+        }
+        let id = id_of(role);
+        // SAFETY: called on the backend's thread inside a statement.
+        id != pg_sys::InvalidOid && unsafe { pg_sys::has_privs_of_role(self.0, id) }
+    }
 }
 
 /// The roles that have this name, in UTF-8 or in the encoding of this database.

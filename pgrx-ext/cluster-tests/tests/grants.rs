@@ -81,6 +81,10 @@ fn a_remembered_grant_serves_only_its_role_and_lowers_no_limit() {
     assert_eq!(sql.get("secret").unwrap_err().code, "42501", "although the cache has it");
     let conditional = "SELECT count(*) FROM pgraft_get_log(1, 1000) WHERE command ? 'txn'";
     assert_eq!(admin.one::<i64>(conditional).unwrap(), 2, "each put checks the grant itself");
+    let cursor = "BEGIN; DECLARE c CURSOR FOR
+        SELECT (SELECT value FROM pgraft.kv WHERE key = 'app/' || n) FROM generate_series(1, 3) n;
+        FETCH c; SET LOCAL ROLE pg_monitor; FETCH ALL c; END";
+    sql.run(cursor).expect("a cursor keeps its role");
     admin.run("REVOKE app FROM member").unwrap();
     assert_eq!(sql.get("app/a").unwrap_err().code, "42501");
     assert_eq!(sql.put("app/a", "2").unwrap_err().code, "42501");

@@ -21,6 +21,7 @@ use pgraft_kv::{Command, DeleteRange, Put};
 
 use crate::kv_client;
 use crate::pages::{Shows, View, with_prefix};
+use crate::role::User;
 use crate::settings::{self, ReadConsistency};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
@@ -40,6 +41,8 @@ pub(crate) struct Access {
     privilege: Privilege,
     /// For reading the grants.
     consistency: ReadConsistency,
+    /// The grants are those of the role at the first check.
+    user: OnceCell<User>,
     /// The role is no member of a role that may use all keys.
     needs_grant: bool,
     /// Set from the beginning if the role needs no grant.
@@ -64,15 +67,20 @@ impl Access {
 
     /// For requests that see current data, even if `pgraft.read_consistency` is `stale`.
     pub(crate) fn current(privilege: Privilege) -> Access {
-        let all = role::is_admin()
-            || role::is_member(WRITER)
-            || (privilege == Privilege::Read && role::is_member(READER));
+        Access { user: OnceCell::new(), ..Access::of(User::current(), privilege) }
+    }
+
+    fn of(user: User, privilege: Privilege) -> Access {
+        let all = user.is_member(role::ADMIN)
+            || user.is_member(WRITER)
+            || (privilege == Privilege::Read && user.is_member(READER));
         let allowed = if all { OnceCell::from(vec![Span::prefix(b"")]) } else { OnceCell::new() };
         let consistency = ReadConsistency::Linearizable;
         let (has_grant, confirmed, function) = Default::default();
         Access {
             privilege,
             consistency,
+            user: user.into(),
             needs_grant: !all,
             allowed,
             has_grant,
@@ -85,6 +93,10 @@ impl Access {
     /// prefix is always limited to its prefixes.
     pub(crate) fn in_function(self, function: Option<&'static str>) -> Access {
         Access { function, ..self }
+    }
+
+    fn user(&self) -> User {
+        *self.user.get_or_init(User::current)
     }
 
     /// Whether [`Access::check`] needs no request.
@@ -102,7 +114,7 @@ impl Access {
             return Ok(allowed);
         }
         let view = View::at(Rc::default(), Shows::FirstOrNewer, self.consistency);
-        let own = grants::read_own(view)?;
+        let own = grants::read_own(self.user(), view)?;
         self.has_grant.set(!own.is_empty());
         let own = own.iter().filter(|grant| grant.privilege >= self.privilege);
         let allowed = own.map(|grant| grant.keys.clone()).collect();
@@ -116,7 +128,7 @@ impl Access {
         }
         if !self.is_decided()
             && self.confirmed.borrow().len() < SINGLE_GRANTS_MAX
-            && let Some(grant) = grants::remembered(self.privilege, span)
+            && let Some(grant) = grants::remembered(self.user(), self.privilege, span)
             && grant.confirm(self.consistency)?.is_some()
         {
             self.confirmed.borrow_mut().push(grant.keys.clone());
@@ -131,7 +143,8 @@ impl Access {
     /// # Errors
     /// As for [`Access::check`].
     pub(crate) fn check_early(&self, span: &Span) -> Result<(), SqlError> {
-        let is_likely = !self.is_decided() && grants::remembered(self.privilege, span).is_some();
+        let is_likely =
+            !self.is_decided() && grants::remembered(self.user(), self.privilege, span).is_some();
         if is_likely { Ok(()) } else { self.check(span) }
     }
 

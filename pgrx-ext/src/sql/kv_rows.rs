@@ -7,6 +7,7 @@ use pgraft_kv::{Event, EventKind, HistoryReply, HistoryRequest, KeyValue};
 
 use crate::kv_client;
 use crate::pages::{Shows, View, with_prefix};
+use crate::role::User;
 use crate::settings;
 use crate::sql::access::reads::check_read;
 use crate::sql::access::{Access, Privilege};
@@ -120,10 +121,10 @@ pub(crate) fn history(
         return Err(SqlError::invalid(format!("since must be at least 1, but is {since}")));
     }
     Access::new(Privilege::Read).check_early(&with_prefix(prefix))?;
-    let (prefix, stale) = (prefix.to_owned(), settings::reads_stale());
+    let (user, prefix, stale) = (User::current(), prefix.to_owned(), settings::reads_stale());
     let read = move |since| {
         let reply = page(&prefix, since, stale)?;
-        check_read(None, &[with_prefix(&prefix)], reply.revision).map(|_| reply)
+        check_read(user, None, &[with_prefix(&prefix)], reply.revision).map(|_| reply)
     };
     let HistoryReply { revision: newest, events, next_revision: mut next } = read(since)?;
     let later = std::iter::from_fn(move || {

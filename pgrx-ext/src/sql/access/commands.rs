@@ -125,8 +125,10 @@ impl Privileges {
             Command::Txn(txn) => Op::Txn(txn.clone()),
             _ => return None,
         };
-        let grants =
-            self.needed.iter().map(|(privilege, keys)| grants::remembered(*privilege, keys));
+        let grants = self
+            .needed
+            .iter()
+            .map(|(privilege, keys)| grants::remembered(self.write.user(), *privilege, keys));
         let mut compare = grants.map(|it| Some(it?.condition())).collect::<Option<Vec<_>>>()?;
         compare.sort_by(|one, other| one.key.cmp(&other.key));
         compare.dedup();

@@ -11,6 +11,7 @@ use pgraft_client::pages::Span;
 use pgraft_kv::{Compare, CompareTarget, KEY_BYTES_MAX, KeyValue, RangeRequest};
 
 use crate::pages::{Pages, View};
+use crate::role::User;
 use crate::settings::ReadConsistency;
 use crate::sql_error::SqlError;
 use crate::{kv_client, role};
@@ -58,9 +59,9 @@ impl Grant {
         Some(Grant { key: pair.key, role, keys, privilege, revision: pair.mod_revision })
     }
 
-    /// Whether the current role has the privileges of the role of this grant.
-    fn is_own(&self) -> bool {
-        role::named(&self.role).any(|name| role::is_member(&name))
+    /// Whether the user has the privileges of the role of this grant.
+    fn is_for(&self, user: User) -> bool {
+        role::named(&self.role).any(|name| user.is_member(&name))
     }
 
     /// The condition that the store still has this grant. It does not compare the revision, which
@@ -100,9 +101,10 @@ thread_local! {
     static REMEMBERED: RefCell<BTreeMap<usize, ByPrefix>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// A grant that would let the current role use these keys. It may have been revoked.
-pub(super) fn remembered(privilege: Privilege, span: &Span) -> Option<Rc<Grant>> {
-    let permits = |it: &Grant| it.privilege >= privilege && covers(&it.keys, span) && it.is_own();
+/// A grant that would let the user use these keys. It may have been revoked.
+pub(super) fn remembered(user: User, privilege: Privilege, span: &Span) -> Option<Rc<Grant>> {
+    let permits =
+        |it: &Grant| it.privilege >= privilege && covers(&it.keys, span) && it.is_for(user);
     REMEMBERED.with_borrow_mut(|all| {
         all.range_mut(..=span.start.len()).rev().find_map(|(length, by_prefix)| {
             let grants = by_prefix.get_mut(&span.start[..*length])?;
@@ -133,18 +135,18 @@ pub(super) fn read(
     Ok(grants)
 }
 
-/// Reads the grants of the current role, and remembers them.
+/// Reads the grants of the user, and remembers them.
 ///
 /// # Errors
 /// If there is no reply.
-pub(super) fn read_own(view: Rc<View>) -> Result<Vec<Rc<Grant>>, SqlError> {
+pub(super) fn read_own(user: User, view: Rc<View>) -> Result<Vec<Rc<Grant>>, SqlError> {
     let earlier_roles: BTreeSet<String> = REMEMBERED.with_borrow(|all| {
         all.values().flat_map(ByPrefix::values).flatten().map(|it| it.role.clone()).collect()
     });
-    let grants = read(view, |grant| earlier_roles.contains(&grant.role) || grant.is_own())?;
+    let grants = read(view, |grant| earlier_roles.contains(&grant.role) || grant.is_for(user))?;
     let (mut own, mut all) = (Vec::new(), BTreeMap::<usize, ByPrefix>::new());
     for grant in grants.into_iter().map(Rc::new) {
-        own.extend(grant.is_own().then(|| Rc::clone(&grant)));
+        own.extend(grant.is_for(user).then(|| Rc::clone(&grant)));
         let prefix = grant.keys.start.clone();
         all.entry(prefix.len()).or_default().entry(prefix).or_default().push(grant);
     }

@@ -8,10 +8,11 @@ use pgraft_kv::{RangeReply, RangeRequest};
 
 use super::Access;
 use super::grants::{self, Grant, Privilege, covers};
+use crate::kv_client;
 use crate::pages::{Pages, View};
-use crate::settings::ReadConsistency;
+use crate::role::User;
+use crate::settings::{self, ReadConsistency};
 use crate::sql_error::SqlError;
-use crate::{kv_client, role};
 
 /// Reads one key for a function that version 1.0 had.
 ///
@@ -24,7 +25,7 @@ pub(crate) fn read_key(
     loop {
         let reply = kv_client::range(request.clone())?;
         let key = [Span::key(&request.key)];
-        if check_read(Some(function), &key, reply.revision)? <= reply.revision {
+        if check_read(User::current(), Some(function), &key, reply.revision)? <= reply.revision {
             return Ok(reply);
         }
     }
@@ -36,11 +37,12 @@ pub(crate) fn read_key(
 /// # Errors
 /// As for [`Access::check`].
 pub(crate) fn check_read(
+    user: User,
     function: Option<&'static str>,
     spans: &[Span],
     revision: i64,
 ) -> Result<i64, SqlError> {
-    if role::is_superuser() {
+    if user.is_superuser() {
         return Ok(0);
     }
     let (mut since, mut access, mut last) = (0, None, None::<Rc<Grant>>);
@@ -48,17 +50,18 @@ pub(crate) fn check_read(
         if last.as_ref().is_some_and(|grant| covers(&grant.keys, span)) {
             continue;
         }
-        if let Some(grant) = grants::remembered(Privilege::Read, span)
+        if let Some(grant) = grants::remembered(user, Privilege::Read, span)
             && let Some(revisions) = grant.confirm(ReadConsistency::Stale)?
             // A node that has started again can have an older state.
             && *revisions.end() >= revision
         {
             (since, last) = (since.max(*revisions.start()), Some(grant));
         } else {
-            let new = || Access::new(Privilege::Read).in_function(function);
+            let consistency = settings::read_consistency();
+            let new = || Access { consistency, function, ..Access::of(user, Privilege::Read) };
             access.get_or_insert_with(new).check(span)?;
-            since =
-                since.max(grants::remembered(Privilege::Read, span).map_or(0, |it| it.revision));
+            since = since
+                .max(grants::remembered(user, Privilege::Read, span).map_or(0, |it| it.revision));
         }
     }
     Ok(since)
@@ -79,8 +82,9 @@ impl Access {
             return Ok(Pages::new(view, spans, keys_only));
         }
         spans.iter().try_for_each(|span| self.check_early(span))?;
+        let user = self.user();
         let (pages, function) = (Pages::new(view, spans.clone(), keys_only), self.function);
         // A grant that is newer than the read also permits it, as it permits the history.
-        Ok(pages.checked_by(Box::new(move |at| check_read(function, &spans, at).map(drop))))
+        Ok(pages.checked_by(Box::new(move |at| check_read(user, function, &spans, at).map(drop))))
     }
 }
