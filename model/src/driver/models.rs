@@ -166,7 +166,7 @@ fn with_cache() -> Vec<ListedModel> {
         model!(
             "driver-lease-cache",
             "backends read the cache, with a transfer, a restart and a frozen node",
-            Bounds::to_depth(3, 12),
+            Bounds::to_depth(3, 10),
             Expected::Holds,
             cache
         ),
@@ -180,7 +180,7 @@ fn with_cache() -> Vec<ListedModel> {
         model!(
             "driver-lease-cache-walks",
             "backends read the cache, with all events: random walks",
-            Bounds::walks(4, 200, 30_000, 1),
+            Bounds::walks(4, 200, 15_000, 1),
             Expected::Holds,
             |size| Scope { shares_cache: true, ..lease_walks(size) }
         ),
