@@ -65,6 +65,12 @@ class Load:
         (self.product.home / name).write_text(f"\\set n random(1, {self.keys})\n{statement}\n")
         return f"--file={self.product.home / name}"
 
+    def warm_up(self) -> None:
+        """The table is in memory from the start. Keys get there with their first read."""
+        if isinstance(self.product, Keys) and self.row.statements == GET:
+            reads = f"SELECT count(pgraft_kv_get('key/' || n)) FROM generate_series(1, {self.keys}) n"
+            self.product.libpq.query(self.product.connection(self.product.primary()), f"SET pgraft.read_consistency = lease; {reads}")
+
     def rate(self, clients: int, seconds: int) -> float:
         self.product.environment["PGOPTIONS"] = self.row.options
         run = functools.partial(rate, self.product, server=self.product.primary())
@@ -143,6 +149,7 @@ class Table(Plain):
 
 
 def compare(loads: list[Load], clients: int, flags: argparse.Namespace) -> list[str]:
+    loads[0].warm_up()
     return compared(*alternate(flags.rounds, loads, lambda load: load.rate(clients, flags.seconds)))
 
 
@@ -192,6 +199,7 @@ def hooks(both: list[Product], flags: argparse.Namespace) -> None:
 
     for product in both:
         fill(product, 1)
+    os.sync()
     print_head("`pgbench -S`", "with the extension: per second", "without: per second", "ratio")
     print_row("16 clients", *compared(*alternate(flags.rounds, both, functools.partial(measure, 16))))
 
