@@ -20,6 +20,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const WORK: &str = "the reading of the cluster's state";
 /// Limits the queries while the log is busy with other machines.
 const QUERY_PAUSE: Duration = Duration::from_millis(10);
+/// The pause grows to this while the log stays busy: each query costs a commit of state.db.
+const QUERY_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Brings the server's view of the machine up to date, with the help of a majority.
 pub(crate) async fn read_linearizably(server: &Hub, limit: Duration) -> Result<()> {
@@ -83,15 +85,21 @@ async fn follow(server: &Hub, answered: &mut Instant) -> Result<()> {
         return Ok(());
     }
     server.learn(News::Joined(report.node_id));
+    let mut pause = QUERY_PAUSE;
     loop {
         let reading @ Reading { index, .. } = connection.read(true, REQUEST_LIMIT).await?;
         if std::mem::replace(answered, Instant::now()).elapsed() > PATIENCE {
             server.tried(WORK, Ok(()));
         }
-        if !show(server, reading) {
-            sleep(QUERY_PAUSE).await;
+        let is_new = show(server, reading);
+        if !is_new {
+            sleep(pause).await;
         }
+        let waiting = Instant::now();
         connection.ask(Op::Wait { above: index }, REQUEST_LIMIT).await?;
+        // A change of the machine is usually followed by more.
+        let stays_busy = !is_new && waiting.elapsed() < QUERY_PAUSE_MAX;
+        pause = if stays_busy { QUERY_PAUSE_MAX.min(pause + pause / 32) } else { QUERY_PAUSE };
     }
 }
 
