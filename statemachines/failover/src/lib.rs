@@ -12,6 +12,7 @@
 //! | `forks` | where each timeline begins |
 //! | `history` | records versions and appointments |
 //! | `refusal` | reasons to refuse a command |
+//! | `numbers` | the types of LSNs, timelines, epochs and eras |
 
 #![warn(missing_docs)]
 
@@ -22,6 +23,7 @@ mod eras;
 mod forks;
 mod history;
 mod moves;
+mod numbers;
 mod order;
 mod plan;
 mod refound;
@@ -34,6 +36,7 @@ pub use decide::decide;
 pub use eras::{Era, Eras, Former, Kind, Loss, Operation, Stage, Step, Target};
 pub use forks::{FORKS_MAX, Fork};
 pub use history::{APPOINTMENTS_MAX, Appointment, VERSIONS_MAX, Version};
+pub use numbers::{Epoch, Lsn, Timeline};
 pub use order::{Order, SETTINGS_BYTES_MAX, Settings, Verdict};
 use pgraft_sdk::typed::{Caller, Context, Item, Machine};
 pub use pgraft_sdk::typed::{Encoding, MALFORMED};
