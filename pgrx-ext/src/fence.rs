@@ -120,7 +120,7 @@ unsafe extern "C-unwind" fn on_run(
     query: *mut QueryDesc,
     direction: ScanDirection::Type,
     count: u64,
-    #[cfg(not(feature = "pg18"))] once: bool,
+    #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17"))] once: bool,
 ) {
     fresh::check::run();
     // The snapshot is from before the last `check`, so the end of the postmaster does not matter.
@@ -130,9 +130,9 @@ unsafe extern "C-unwind" fn on_run(
     let next = NEXT.get().and_then(|next| next.run).unwrap_or(standard_ExecutorRun);
     // SAFETY: the arguments are passed on unchanged.
     unsafe {
-        #[cfg(not(feature = "pg18"))]
+        #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17"))]
         next(query, direction, count, once);
-        #[cfg(feature = "pg18")]
+        #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17")))]
         next(query, direction, count);
     }
 }

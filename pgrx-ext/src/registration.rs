@@ -9,7 +9,7 @@ use crate::sql_error::SqlError;
 /// The head of that list, or an entry. From PostgreSQL 18 on, the list is a ring.
 #[repr(C)]
 struct Link {
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17")))]
     previous: *const Link,
     next: *const Link,
 }

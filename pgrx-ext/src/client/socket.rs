@@ -122,12 +122,12 @@ const NO_SOCKET: pg_sys::pgsocket = -1;
 
 /// Creates a set that is not freed at the end of a transaction.
 unsafe fn create(events: i32) -> *mut pg_sys::WaitEventSet {
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16")))]
     // SAFETY: without a resource owner, the set is in the top memory context.
     unsafe {
         pg_sys::CreateWaitEventSet(std::ptr::null_mut(), events)
     }
-    #[cfg(not(any(feature = "pg17", feature = "pg18")))]
+    #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16"))]
     // SAFETY: the top memory context lives as long as the process.
     unsafe {
         pg_sys::CreateWaitEventSet(pg_sys::TopMemoryContext, events)

@@ -161,14 +161,19 @@ pub(super) unsafe fn add_path(
             table,
             ptr::null_mut(),
             rows,
-            #[cfg(feature = "pg18")]
+            #[cfg(not(any(
+                feature = "pg14",
+                feature = "pg15",
+                feature = "pg16",
+                feature = "pg17"
+            )))]
             0,
             startup,
             startup + reading,
             ptr::null_mut(),
             outer,
             ptr::null_mut(),
-            #[cfg(any(feature = "pg17", feature = "pg18"))]
+            #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16")))]
             ptr::null_mut(),
             ptr::null_mut(),
         );

@@ -36,7 +36,8 @@ unsafe extern "C-unwind" {
         query: *mut QueryDesc,
         direction: ScanDirection::Type,
         count: u64,
-        #[cfg(not(feature = "pg18"))] once: bool,
+        #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17"))]
+        once: bool,
     );
 }
 
@@ -104,7 +105,7 @@ unsafe extern "C-unwind" fn on_run(
     query: *mut QueryDesc,
     direction: ScanDirection::Type,
     count: u64,
-    #[cfg(not(feature = "pg18"))] once: bool,
+    #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17"))] once: bool,
 ) {
     let (depth, next) =
         (enter(query), NEXT.get().and_then(|it| it.0).unwrap_or(standard_ExecutorRun));
@@ -112,9 +113,9 @@ unsafe extern "C-unwind" fn on_run(
     unsafe {
         let level =
             (*(*query).plannedstmt).parallelModeNeeded.then(|| statement::begin_parallel(query));
-        #[cfg(not(feature = "pg18"))]
+        #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17"))]
         next(query, direction, count, once);
-        #[cfg(feature = "pg18")]
+        #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17")))]
         next(query, direction, count);
         if let Some(level) = level {
             statement::end_parallel(query, level);

@@ -10,17 +10,17 @@ use pgrx::prelude::*;
 const NAME: &CStr = c"PgraftLock";
 
 /// Requests the shared memory.
-#[cfg(any(feature = "pg17", feature = "pg18"))]
+#[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16")))]
 pub(crate) fn request() {}
 
-#[cfg(any(feature = "pg17", feature = "pg18"))]
+#[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16")))]
 pub(super) fn number() -> u32 {
     // SAFETY: called on the backend's thread. All processes get the same number for the name.
     unsafe { pg_sys::WaitEventExtensionNew(NAME.as_ptr()) }
 }
 
 /// Requests the shared memory.
-#[cfg(not(any(feature = "pg17", feature = "pg18")))]
+#[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16"))]
 #[expect(unexpected_cfgs, reason = "the macro also knows PostgreSQL 13")]
 pub(crate) fn request() {
     // SAFETY: no other lock has this name.
@@ -28,7 +28,7 @@ pub(crate) fn request() {
     pgrx::pg_shmem_init!(UNUSED);
 }
 
-#[cfg(not(any(feature = "pg17", feature = "pg18")))]
+#[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16"))]
 pub(super) fn number() -> u32 {
     // SAFETY: `request` has asked for the lock, which stays in shared memory.
     let tranche = unsafe { (*pg_sys::GetNamedLWLockTranche(NAME.as_ptr())).lock.tranche };

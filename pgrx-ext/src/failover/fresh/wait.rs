@@ -74,7 +74,7 @@ fn holds(tag: &pg_sys::LOCKTAG) -> bool {
         pg_sys::LockHeldByMe(
             tag,
             mode.cast_signed(),
-            #[cfg(any(feature = "pg17", feature = "pg18"))]
+            #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16")))]
             false,
         )
     })
