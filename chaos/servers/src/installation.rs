@@ -13,7 +13,7 @@ use std::time::SystemTime;
 /// A private PostgreSQL installation with the extension. Only one test of a program uses
 /// installations at a time.
 pub struct Installation {
-    /// Major version, 14 to 18.
+    /// The major version.
     pub major: u32,
     bin: PathBuf,
     template: PathBuf,
@@ -235,10 +235,18 @@ pub fn root() -> &'static Path {
     root.expect("this crate lies two folders below the root")
 }
 
-/// The major version for tests that do not choose one: 17, unless scripts/setup has found another.
+/// The major version for tests that do not choose one: the default feature of the extension,
+/// unless scripts/setup has found another.
 pub fn default_major() -> u32 {
     let text = std::fs::read_to_string(root().join("target/pgrx/major")).unwrap_or_default();
-    text.trim().parse().unwrap_or(17)
+    text.trim().parse().unwrap_or_else(|_| default_feature())
+}
+
+fn default_feature() -> u32 {
+    let manifest = include_str!("../../../pgrx-ext/Cargo.toml");
+    let major =
+        |line: &str| line.strip_prefix("default = [\"pg")?.strip_suffix("\"]")?.parse().ok();
+    manifest.lines().find_map(major).expect("the extension has a default feature pgNN")
 }
 
 /// The path of pg_config that scripts/setup has stored.

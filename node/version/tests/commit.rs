@@ -55,6 +55,7 @@ fn a_copy_of_a_program_shows_the_commit_that_was_written_into_it() {
 fn each_installed_program_has_the_commit_from_which_it_was_built() {
     let lines = in_repository(
         r#"cp "$0/scripts/install" scripts; mkdir --parents bin pg pgrx-ext/sql target/release
+        cp "$0/scripts/parts/majors" scripts/parts; cp "$0/pgrx-ext/Cargo.toml" pgrx-ext
         touch pgrx-ext/pgraft.control pgrx-ext/sql/pgraft--1.sql target/release/libpgraft.so
         stand_in() { printf '#!/bin/bash\n%s\n' "$2" > "$1"; chmod +x "$1"; }
         stand_in scripts/setup true; stand_in scripts/parts/check-headers true

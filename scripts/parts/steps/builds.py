@@ -1,11 +1,13 @@
 """The builds that entries can need. cargo knows what it has built, so they run whenever an entry needs them."""
 
+from steps import majors
 from steps.report import BUILD
 from steps.step import Entry, Kind
 
 # In their order. "tools", which is `scripts/setup --all`, comes before them.
 BUILDS = {
-    **{f"extension-{major}": f"extension {major}" for major in (14, 16, 18, 15)},
+    # 15 is last, so that its package needs no other build.
+    **{f"extension-{major}": f"extension {major}" for major in sorted(majors.OTHERS, key=lambda it: it == 15)},
     "package-15": "scripts/package --dev 15",
     "packaging": "scripts/package --dev",
     "extension": 'extension "$major"; compile_modules',

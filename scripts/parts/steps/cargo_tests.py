@@ -28,7 +28,8 @@ GROUPS = {
     "models": Group("the model checker", Kind.COMPUTING, "pgraft-compile statemachines/", "pgraft-model"),
     "modules": Group("the state machines and their SDK", Kind.COMPUTING, "statemachines/"),
     "libraries": Group("all other packages", Kind.COMPUTING,
-                       "statemachines/ pgrx-ext/src/ scripts/parts/commit scripts/install .gitattributes"),
+                       "statemachines/ pgrx-ext/src/ scripts/parts/commit scripts/install .gitattributes "
+                       "scripts/parts/majors pgrx-ext/Cargo.toml"),
 }
 # These libraries are tested with real sockets or a browser, and so with time limits.
 TIMED = {f"pgraft-{it}" for it in ("client", "core", "monitor", "report", "run", "run-http", "servers", "tls", "transport")}

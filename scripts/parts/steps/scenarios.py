@@ -4,6 +4,7 @@ import re
 import shlex
 from pathlib import Path
 
+from steps import majors
 from steps.sources import FAILOVER, git
 from steps.step import Entry, Level, Step
 
@@ -14,7 +15,8 @@ SAMPLE = ["kills", "cut-off", "canary"]
 # They run the code that depends on the version: WAL records, rewinds, prepared transactions, slots, settings and reads.
 OF_VERSIONS = ["kills", "cut-record", "rewind-primary", "prepared", "subscriber", "physical-slots", "shared-settings",
                "fresh-messages"]
-TO_18 = '--upgrade-to "$(dirname "$(pg_config_of 18)")"'
+DEFAULT, OLDEST = str(majors.DEFAULT), str(majors.OLDEST)
+TO_NEWEST = f'--upgrade-to "$(dirname "$(pg_config_of {majors.NEWEST})")"'
 SLICE, SLICES = "failover-slice", 12
 # Each slice includes the points at which a sweep has found a fault, by words in their names.
 FAULTY_POINTS = ["the search for files in the archive: ask postgres", "in preload.rs",
@@ -39,9 +41,9 @@ def select(words: str) -> list[str]:
 
 def entry(name: str, words: str, level: Level, major: str = "$major", more: str = "") -> Entry:
     needs = ["extension", "scenarios", *(["tools"] if more or major != "$major" else [])]
-    needs += [f"extension-{major}"] if major not in ("$major", "17") else []
+    needs += [f"extension-{major}"] if major not in ("$major", DEFAULT) else []
     if words.startswith(("major-", "era-steps")):
-        words, needs = f"{words} {TO_18}", [*needs, "extension-18"]
+        words, needs = f"{words} {TO_NEWEST}", [*needs, f"extension-{majors.NEWEST}"]
     return Entry(name, f"failover {major} {words}", f"{FAILOVER} {more}", " ".join(needs), level)
 
 
@@ -51,7 +53,11 @@ def once(step: str, about: str, words: str, major: str = "$major", more: str = "
                         for name in select(words)])
 
 
-def again(major: int, words: str, promised: list[str]) -> Step:
+def again(major: int) -> Step:
+    """The oldest and the newest version repeat many scenarios, and the others a few."""
+    many = "1-3,10-15,23,27,29-33,restarts,37"
+    words = {15: "14,22,27,31", majors.OLDEST: many, majors.NEWEST: f"{many},pgbackrest"}.get(major, "14,27,31")
+    promised = OF_VERSIONS if major in (majors.OLDEST, majors.NEWEST) else []
     names = [name for name in select(words) if name not in ("logical-slots", "idle-reader") or major >= 17]
     entries = [entry(f"failover-{major}/{name}", name, Level.PROMISES if name in promised else Level.ALL, str(major))
                for name in names]
@@ -67,7 +73,6 @@ def steps() -> list[Step]:
     def points(*more: str) -> str:
         return shlex.join(f"--points={it}" for it in (slice_of_commit(), *more))
 
-    many = "1-3,10-15,23,27,29-33,restarts,37"
     return [
         Step("a selection of the failover's scenarios",
              [entry(f"failover/{it}", f"{it} --quick", Level.SAMPLE if it in SAMPLE else Level.CI) for it in QUICK]),
@@ -81,22 +86,20 @@ def steps() -> list[Step]:
         once("failover-operation", "shared settings, restarts, pools and Patroni's paths", "33-36",
              more="docs/CLUSTER.md scripts/package-files/"),
         once("failover-reads", "fresh reads", "37-38", more="docs/FRESH_READS.md"),
-        once("failover-eras", "restores and major upgrades", "39-49", "17", "docs/CLUSTER.md scripts/package-files/"),
-        Step("pgBackRest's restores, and an upgrade from PostgreSQL 14",
-             [entry(f"failover-eras-14/{it}", it, Level.ALL, "14") for it in ("restore-pgbackrest", "major-upgrade")]),
+        once("failover-eras", "restores and major upgrades", "39-49", DEFAULT, "docs/CLUSTER.md scripts/package-files/"),
+        Step(f"pgBackRest's restores, and an upgrade from PostgreSQL {OLDEST}",
+             [entry(f"failover-eras-{OLDEST}/{it}", it, Level.ALL, OLDEST)
+              for it in ("restore-pgbackrest", "major-upgrade")]),
         once("failover-sites", "a far site, moves and take-overs", "50-59"),
         once("failover-damage", "damaged WAL, failing disks and failed copies", "60-99"),
         once("failover-minor", "a failover between a minor upgrade and its restart", "replaced-programs", "15"),
         Step("the part of the next three steps that the commit selects", [
             entry(f"{SLICE}/steps", f"all-steps --quick {points(*FAULTY_POINTS)}", Level.PROMISES),
-            entry(f"{SLICE}/era-steps", f"era-steps {points(ERA_POINT)}", Level.PROMISES, "17"),
+            entry(f"{SLICE}/era-steps", f"era-steps {points(ERA_POINT)}", Level.PROMISES, DEFAULT),
             entry(f"{SLICE}/damaged-files", f"damaged-files {points(*FAULTY_FILES)}", Level.PROMISES),
         ], is_for_release=True),
         sweep("failover-steps", "each step of pgraft run fails, hangs and kills it", "all-steps --quick", SLICES),
-        sweep("failover-era-steps", "failures and power cuts in restores and upgrades", "era-steps", 4, "17"),
+        sweep("failover-era-steps", "failures and power cuts in restores and upgrades", "era-steps", 4, DEFAULT),
         sweep("failover-files", "each file that pgraft reads is damaged", "damaged-files", SLICES),
-        again(14, many, OF_VERSIONS),
-        again(15, "14,22,27,31", []),
-        again(16, "14,27,31", []),
-        again(18, f"{many},pgbackrest", OF_VERSIONS),
+        *map(again, majors.OTHERS),
     ]

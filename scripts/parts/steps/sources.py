@@ -15,7 +15,8 @@ from typing import Any
 BUILD = ("Cargo.", ".cargo/", "rust-toolchain.toml", "statemachines/released/", "statemachines/wit/")
 # Inputs of many entries.
 NODE = "pgraft-node pgraft-compile"
-SERVER = f"{NODE} pgraft scripts/install scripts/setup scripts/parts/setup- scripts/parts/check-headers scripts/parts/commit"
+SERVER = (f"{NODE} pgraft scripts/install scripts/setup scripts/parts/setup- scripts/parts/check-headers "
+          "scripts/parts/commit scripts/parts/majors")
 CHAOS = "pgraft-chaos pgraft-compile statemachines/"
 DEMO = "scripts/demo scripts/cluster scripts/parts/failover/ scripts/parts/cluster-"
 FAILOVER = f"{SERVER} pgraft-failover-chaos"

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from steps import cargo_tests, planted, scenarios
+from steps import cargo_tests, majors, planted, scenarios
 from steps.sources import CHAOS, DEMO, FAILOVER, NODE, SERVER, Package
 from steps.step import Entry, Kind, Level, Step
 
@@ -108,8 +108,8 @@ def all_steps(packages: dict[str, Package]) -> list[Step]:
              [Entry("lint", "scripts/lint", "Cargo. chaos/ clippy.toml model/ node/ pgrx-ext/ scripts/ statemachines/",
                     level=Level.CI, kind=Kind.ALONE)]),
         *scenarios.steps(),
-        Step("the extension with PostgreSQL 14 to 18",
-             [sql_version(major, packages["pgraft-cluster-tests"]) for major in (14, 15, 16, 18)]),
+        Step(f"the extension with PostgreSQL {majors.OLDEST} to {majors.NEWEST}",
+             [sql_version(major, packages["pgraft-cluster-tests"]) for major in majors.OTHERS]),
         Step("every simulated scenario with a fresh seed, and random modules", [
             *(simulated(f"seeds/{name}", f"sweep {name} --seeds 3", Level.PROMISES) for name in PROMISED),
             simulated("seeds/failover-sim", "failover-sim --seeds 100", Level.PROMISES),

@@ -1,16 +1,4 @@
-//! One test for each supported PostgreSQL major version. scripts/test selects them by their names.
+//! `test_each_major!(check)` defines a test `postgresql_NN` for each supported major version, which
+//! calls `check(NN)`. scripts/test selects these tests by their names. build.rs writes the macro.
 
-/// Defines the tests `postgresql_14` and so on. Each calls `$check` with its major version.
-macro_rules! test_each_major {
-    ($check:ident) => {
-        test_each_major!($check:
-            postgresql_14 14, postgresql_15 15, postgresql_16 16, postgresql_17 17, postgresql_18 18
-        );
-    };
-    ($check:ident: $($name:ident $major:literal),*) => {$(
-        #[test]
-        fn $name() {
-            $check($major);
-        }
-    )*};
-}
+include!(concat!(env!("OUT_DIR"), "/majors.rs"));

@@ -30,7 +30,7 @@ def patterns(kind, words):
     first, _, rest = words.partition(" ")
     if first == "--failover":
         names = scenarios.select(rest.split()[0] if rest else "1-99")
-        return [rf"failover (\$major|15|17) {name}( |$)" for name in names]
+        return [rf"failover (\$major|15|{scenarios.DEFAULT}) {name}( |$)" for name in names]
     if kind == "package":
         return [f"^tests pgraft-{first} {it.option} " for it in PACKAGES[f"pgraft-{first}"].programs]
     return {
@@ -73,6 +73,8 @@ class Steps(unittest.TestCase):
             ("docs/TUTORIAL.md", {"sql"}, {"nodes", "libraries"}),
             ("docs/monitoring/alerts.yaml", {"libraries", "failover-tools"}, {"sql"}),
             ("chaos/deployments/debian/steps", {"debian"}, {"simulation"}),
+            ("pgrx-ext/Cargo.toml", {"sql-versions", "packages", "libraries"}, {"models"}),
+            ("scripts/parts/majors", {"sql-versions", "packages", "libraries"}, {"models"}),
             ("Cargo.lock", {"sql", "models", "docker"}, set()),
         ]:
             self.assertEqual(affected(file) & (selected | left_out), selected, file)
