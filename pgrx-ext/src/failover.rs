@@ -1,10 +1,14 @@
-//! The part of automatic failover that runs inside PostgreSQL. It needs `pgraft run`, which starts
-//! the server and passes on two file descriptors (`pgraft_run_types::fence`).
+//! The part of automatic failover that runs inside PostgreSQL. The supervisor `pgraft run` starts
+//! the server and passes on two file descriptors: a socket for its questions, and shared memory,
+//! the *fence*. The fence says whether the server is *open* for clients, or *closed* because its
+//! data may be out of date. This file takes both over in the postmaster, and reads the fence for
+//! the rest of the extension.
 //!
 //! * `closed` has the checks with which the hooks in `crate::fence` keep clients away.
 //! * `idle` ends the sessions that send no statement, and so reach none of these checks.
 //! * `fresh`, `messages` and `port` keep old data from the clients of a standby.
 //! * `reporter` tells `pgraft run` the positions in the WAL.
+//! * `postmaster` tells a session whether the postmaster still runs.
 //! * `marker` refuses to start a data directory of a failover cluster without `pgraft run`.
 //! * `barman` keeps a server that Barman has restored out of the archive.
 //! * `limits` gives a backup of such a directory the limits that its recovery needs.
@@ -41,7 +45,8 @@ struct Inheritance {
 }
 
 static INHERITANCE: OnceLock<Inheritance> = OnceLock::new();
-/// Whether this process serves a client that is not exempt.
+/// Whether this process must obey the fence. It must if it serves a client, except for a superuser
+/// on the Unix socket.
 pub(crate) static IS_FENCED: AtomicBool = AtomicBool::new(false);
 
 fn is_fenced() -> bool {
@@ -61,27 +66,30 @@ pub(crate) fn is_closed() -> bool {
 
 /// Whether `pgraft run` stops this server, and releases no more commits.
 pub(crate) fn is_stopping() -> bool {
-    shared().is_some_and(|fence| fence.is_stopping.load(Ordering::Acquire))
+    shared_fence().is_some_and(|fence| fence.is_stopping.load(Ordering::Acquire))
 }
 
-/// Whether commits on this primary wait for the replay of standbys.
+/// Whether commits on this primary wait for the replay of standbys that serve fresh reads.
 pub(crate) fn has_readers() -> bool {
-    shared().is_some_and(|fence| fence.has_readers.load(Ordering::Relaxed))
+    shared_fence().is_some_and(|fence| fence.has_readers.load(Ordering::Relaxed))
 }
 
-/// Whether the gate needs no position from the sender of WAL that releases the commits.
+/// Whether the WAL sender that releases the commits need not announce each flush. Its peer is the
+/// gate, the replication proxy in `pgraft run`.
 pub(crate) fn counts_quietly() -> bool {
-    shared().is_some_and(|fence| fence.counts_quietly.load(Ordering::Relaxed))
+    shared_fence().is_some_and(|fence| fence.counts_quietly.load(Ordering::Relaxed))
 }
 
-/// The cluster may have revoked any right that a delayed standby still shows.
+/// Refuses requests to the cluster on a delayed standby, because the cluster may have revoked any
+/// privilege that this standby still shows.
 ///
 /// # Errors
 /// If this process must not pass requests to the node or to `pgraft run`.
 pub(crate) fn check_rights_are_current() -> Result<(), SqlError> {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     let is_exempt = || !is_fenced() && unsafe { pg_sys::ParallelWorkerNumber } < 0;
-    if !shared().is_some_and(|fence| fence.is_delayed.load(Ordering::Acquire)) || is_exempt() {
+    if !shared_fence().is_some_and(|fence| fence.is_delayed.load(Ordering::Acquire)) || is_exempt()
+    {
         return Ok(());
     }
     let message = "a delayed standby passes no requests to the cluster";
@@ -90,12 +98,12 @@ pub(crate) fn check_rights_are_current() -> Result<(), SqlError> {
         .hint("Connect to another server, or as a superuser on the Unix socket."))
 }
 
-fn shared() -> Option<&'static Fence> {
+fn shared_fence() -> Option<&'static Fence> {
     INHERITANCE.get().map(|inheritance| inheritance.fence)
 }
 
 /// The end of the WAL that this primary has flushed.
-pub(crate) fn flushed_here() -> u64 {
+pub(crate) fn flush_lsn() -> u64 {
     // SAFETY: only reads shared memory.
     unsafe {
         #[cfg(feature = "pg14")]
@@ -110,14 +118,16 @@ pub(crate) fn reporter() -> Option<BackgroundWorkerBuilder> {
     is_active().then(reporter::description)
 }
 
-/// Tells `pgraft run` how many workers were registered up to ours.
+/// Tells `pgraft run` how many background workers were registered up to ours. This is the lowest
+/// `max_worker_processes` with which ours start.
 pub(crate) fn note_workers(count: usize) {
-    if let Some(fence) = shared() {
+    if let Some(fence) = shared_fence() {
         fence.workers_needed.store(count as u64, Ordering::Relaxed);
     }
 }
 
-/// Called by the postmaster.
+/// Called by the postmaster while it loads libraries. Without `pgraft run`, it only prepares the
+/// start of a backup, and the check that the data directory belongs to no failover cluster.
 pub(crate) fn install() {
     let Some(value) = std::env::var_os(VARIABLE) else {
         limits::raise_for_recovery();
@@ -136,6 +146,7 @@ pub(crate) fn install() {
     }
 }
 
+/// Maps the fence and takes the socket. `value` is JSON with the numbers of their descriptors.
 fn inherit(value: &str) -> Result<Inheritance, SqlError> {
     let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
     let invalid = |why: &dyn std::fmt::Display| {
@@ -152,15 +163,15 @@ fn inherit(value: &str) -> Result<Inheritance, SqlError> {
         return Err(SqlError::new(code, message).hint(hint));
     }
     let inherited: Inherited = serde_json::from_value(fields).map_err(|why| invalid(&why))?;
-    let memory = take(inherited.memory).map_err(|why| invalid(&why))?;
+    let memory = take_descriptor(inherited.memory).map_err(|why| invalid(&why))?;
     let fence = Fence::map(memory.as_fd()).map_err(|why| invalid(&why))?;
     drop(memory);
-    let socket = take(inherited.socket).map_err(|why| invalid(&why))?.into();
+    let socket = take_descriptor(inherited.socket).map_err(|why| invalid(&why))?.into();
     Ok(Inheritance { fence, socket })
 }
 
 /// Takes an inherited descriptor. Programs such as the `archive_command` do not inherit it.
-fn take(descriptor: RawFd) -> io::Result<OwnedFd> {
+fn take_descriptor(descriptor: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: takes no pointers. The descriptor is open if the call succeeds, and PostgreSQL does
     // not know it.
     unsafe {

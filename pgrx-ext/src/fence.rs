@@ -106,7 +106,7 @@ unsafe extern "C-unwind" fn on_start(query: *mut QueryDesc, flags: c_int) {
     // SAFETY: PostgreSQL passes a planned query.
     unsafe {
         fresh::arrival::note_statement((*query).plannedstmt, (*query).sourceText);
-        fresh::check::query(query, flags);
+        fresh::check::before_query(query, flags);
     }
     // In this order, because a new snapshot needs an open server, too.
     check();
@@ -122,7 +122,7 @@ unsafe extern "C-unwind" fn on_run(
     count: u64,
     #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17"))] once: bool,
 ) {
-    fresh::check::run();
+    fresh::check::on_executor_run();
     // The snapshot is from before the last `check`, so the end of the postmaster does not matter.
     if must_wait() {
         wait_or_end();
@@ -151,7 +151,7 @@ unsafe extern "C-unwind" fn on_access(
             answer::note_function(object);
             fresh::plpgsql::note_function(object);
             if pg_sys::debug_query_string.is_null() {
-                fresh::check::call();
+                fresh::check::before_call();
                 check();
             }
         }

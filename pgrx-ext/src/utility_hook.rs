@@ -55,7 +55,7 @@ unsafe extern "C-unwind" fn on_utility_statement(
     unsafe {
         let node = (*statement).utilityStmt;
         failover::fresh::arrival::note_statement(statement, text);
-        failover::fresh::check::utility(node);
+        failover::fresh::check::before_utility(node);
         let (is_guarded, discards_all) = (commit_guard::guards(node), discards_all(node));
         if is_guarded {
             failover::closed::check_open();

@@ -84,7 +84,7 @@ unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argume
         // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
         XactEvent::XACT_EVENT_COMMIT => check(unsafe { pg_sys::XactLastCommitEnd }),
         // PostgreSQL does not keep the end of this record.
-        XactEvent::XACT_EVENT_PREPARE => check(failover::flushed_here()),
+        XactEvent::XACT_EVENT_PREPARE => check(failover::flush_lsn()),
         XactEvent::XACT_EVENT_ABORT => NEEDED.store(0, Ordering::Relaxed),
         _ => return,
     }

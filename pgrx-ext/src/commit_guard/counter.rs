@@ -31,7 +31,7 @@ pub(super) fn await_report() {
         let sender = pg_sys::MyWalSnd;
         if sender.is_null()
             || (*sender).state != pg_sys::WalSndState::WALSNDSTATE_STREAMING
-            || (*sender).sentPtr < failover::flushed_here()
+            || (*sender).sentPtr < failover::flush_lsn()
         {
             return;
         }

@@ -63,7 +63,7 @@ unsafe extern "C-unwind" fn on_message(kind: u8, bytes: *const u8, length: usize
     // SAFETY: a message has `length` bytes. The pointer to an empty one can be null.
     unsafe {
         let put = |kind, body: &[u8]| (next.put)(kind, body.as_ptr(), body.len());
-        match messages::matters(kind) {
+        match messages::needs_filter(kind) {
             true if length == 0 => messages::send(kind, &[], put),
             true => messages::send(kind, std::slice::from_raw_parts(bytes, length), put),
             false => (next.put)(kind, bytes, length),
@@ -116,7 +116,7 @@ extern "C-unwind" fn wait(lsn: u64) {
         pgrx::check_for_interrupts!();
         failover::is_closed()
     };
-    if super::is_synchronous() && !confirmed::wait(lsn.min(failover::flushed_here()), gives_up) {
+    if super::is_synchronous() && !confirmed::wait(lsn.min(failover::flush_lsn()), gives_up) {
         closed::end_session();
     }
 }

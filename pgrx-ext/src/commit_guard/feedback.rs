@@ -79,7 +79,7 @@ extern "C-unwind" fn wait() {
         }
         false
     };
-    if !confirmed::wait(failover::flushed_here(), handle_signals) {
+    if !confirmed::wait(failover::flush_lsn(), handle_signals) {
         // SAFETY: the postmaster has ended, after which every worker ends in this way.
         unsafe { pg_sys::proc_exit(1) };
     }

@@ -1,5 +1,6 @@
-//! Keeps a server that Barman has restored out of the cluster's WAL archive. Barman sets
-//! `archive_command` to `false` for this, but not in an included file such as the cluster's.
+//! Keeps a server that Barman has restored from writing into the cluster's WAL archive. Barman sets
+//! `archive_command` to `false` for this, but not in an included file. So this module does the same
+//! in the file with the settings that all servers of the cluster share.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -11,25 +12,26 @@ use pgrx::prelude::*;
 
 const SETTINGS: &str = "pgraft.cluster.conf";
 
-/// For the first start of a backup, in the postmaster.
-pub(super) fn stop_archiving(server: &Path) -> io::Result<()> {
-    let has_all = ["backup_label", ".barman-recover.info", SETTINGS]
+/// Called by the postmaster at the first start of a backup. Changes both the file and the value in
+/// force, and does nothing unless Barman has restored the backup.
+pub(super) fn stop_archiving(pgdata: &Path) -> io::Result<()> {
+    let is_restored_by_barman = ["backup_label", ".barman-recover.info", SETTINGS]
         .iter()
-        .all(|it| server.join(it).exists());
-    if !has_all {
+        .all(|it| pgdata.join(it).exists());
+    if !is_restored_by_barman {
         return Ok(());
     }
-    let old = fs::read_to_string(server.join(SETTINGS))?;
+    let old = fs::read_to_string(pgdata.join(SETTINGS))?;
     let Some(line) = old.lines().find(|it| it.starts_with("archive_command ")) else {
         return Ok(());
     };
-    let (text, fresh) =
-        (old.replace(line, "archive_command = 'false'"), server.join("pgsql_tmp.conf"));
-    let mut file = File::create(&fresh)?;
+    let text = old.replace(line, "archive_command = 'false'");
+    let temporary = pgdata.join("pgsql_tmp.conf");
+    let mut file = File::create(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(fresh, server.join(SETTINGS))?;
-    File::open(server)?.sync_all()?;
+    fs::rename(temporary, pgdata.join(SETTINGS))?;
+    File::open(pgdata)?.sync_all()?;
     // SAFETY: on PostgreSQL's thread. Both strings are null-terminated, and are copied.
     unsafe {
         pg_sys::SetConfigOption(

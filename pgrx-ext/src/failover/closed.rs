@@ -1,4 +1,10 @@
-//! What a session does while `pgraft run` has closed the server: it waits for a moment, then ends.
+//! The checks that a session makes before a statement and before a commit.
+//!
+//! The supervisor `pgraft run` *closes* a server whose data may be out of date, for example a
+//! primary without a quorum. A session then waits a moment for the server to open again, and
+//! otherwise ends. Before a switchover, `pgraft run` also *holds* new transactions, so that the
+//! running ones can finish. Both apply only to *fenced* sessions: those of all clients except a
+//! superuser on the Unix socket.
 
 use std::time::{Duration, Instant};
 
@@ -6,14 +12,15 @@ use pgrx::prelude::*;
 
 use pgraft_run_types::fence::Fence;
 
-use super::{has_postmaster, is_closed, is_fenced, shared};
+use super::{has_postmaster, is_closed, is_fenced, shared_fence};
 use crate::client::pause;
 use crate::sql_error::SqlError;
 
 /// How long a statement waits for the server to open again.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// The time from 1970 to 2000.
+/// The time from 1970 to 2000, when PostgreSQL's timestamps begin.
 const POSTGRES_EPOCH_US: u64 = 946_684_800_000_000;
+/// How long a waiting session sleeps between two checks.
 pub(super) const PAUSE: Duration = Duration::from_millis(10);
 
 /// Returns if the server is open for this session, or opens soon. Otherwise ends the session.
@@ -24,7 +31,8 @@ pub(crate) fn check() {
     check_open();
 }
 
-/// The same for the end of a prepared transaction, for whose locks running ones may wait.
+/// Like [`check`], but does not wait for a switchover. The end of a prepared transaction uses this,
+/// because running transactions may wait for its locks.
 pub(crate) fn check_open() {
     if must_wait() {
         wait_or_end();
@@ -35,15 +43,16 @@ pub(crate) fn check_open() {
     }
 }
 
-/// Like [`check`], if the transaction has written something.
+/// Before a commit on a closed server: waits or ends, if the transaction has written something.
 pub(crate) fn check_commit() {
     if must_wait() {
         wait_or_end_if_written();
     }
 }
 
+/// Transactions that begin after this Unix time must wait. It is 0 unless a switchover is near.
 fn held_since_us() -> u64 {
-    shared().map_or(0, Fence::held_since_us)
+    shared_fence().map_or(0, Fence::held_since_us)
 }
 
 /// Before a switchover, a new transaction waits. It then ends without having done anything.
@@ -51,7 +60,8 @@ fn held_since_us() -> u64 {
 extern "C-unwind" fn wait_for_switchover() {
     // SAFETY: only reads a variable of this process.
     let began_us = unsafe { pg_sys::GetCurrentTransactionStartTimestamp() }.unsigned_abs();
-    while (1..began_us + POSTGRES_EPOCH_US).contains(&held_since_us()) && !is_closed() {
+    let began_after_hold = || (1..began_us + POSTGRES_EPOCH_US).contains(&held_since_us());
+    while began_after_hold() && !is_closed() {
         pause(PAUSE, pg_sys::PG_WAIT_EXTENSION);
     }
 }
@@ -87,7 +97,7 @@ pub(crate) extern "C-unwind" fn end_session() {
     ));
 }
 
-/// With SQLSTATE 57P03, libpq tries the next host of its list.
+/// Ends the session with this error. If its SQLSTATE is 57P03, libpq tries its next host.
 pub(crate) fn end(error: SqlError) {
     error
         .detail("The server is not in contact with enough other servers of its failover cluster.")

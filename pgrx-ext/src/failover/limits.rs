@@ -1,6 +1,7 @@
-//! Lets a backup, or a released standby, start without `pgraft run`. A recovery with `hot_standby`
-//! needs at least the primary's limits. `pgraft run` gives some of them on the command line, so the
-//! configuration files of a backup lack them. Its control file has them.
+//! Lets a backup, or a standby that has left its cluster, start without the supervisor `pgraft
+//! run`. A recovery with `hot_standby` needs at least the primary's limits, such as
+//! `max_connections`. `pgraft run` gives some of them on the command line, so the configuration
+//! files lack them. This module takes them from the control file.
 
 use std::ffi::{CStr, CString};
 

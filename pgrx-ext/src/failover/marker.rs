@@ -1,6 +1,10 @@
-//! Refuses to start a data directory of a failover cluster without `pgraft run`. Such a server
-//! would have no fence, and could become a second primary. A restored backup starts, and loses the
-//! files that describe its former server.
+//! Refuses to start a data directory of a failover cluster without the supervisor `pgraft run`.
+//! Nothing would fence such a server, so it could become a second primary. The file [`MARKER`]
+//! identifies such a directory.
+//!
+//! A restored backup may start. It loses the marker and the other [`STATE_FILES`], which describe
+//! its former server. The check is installed only if the postmaster has inherited no fence, the
+//! shared memory through which `pgraft run` admits clients.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -42,11 +46,11 @@ unsafe extern "C-unwind" fn on_start() {
 
 #[pg_guard]
 extern "C-unwind" fn check() {
-    let server = settings::server_dir();
-    let sign = SIGNS_OF_A_BACKUP.into_iter().find(|name| server.join(name).exists());
-    if let Some(sign) = sign.filter(|_| server.join(MARKER).exists() || !is_started_by_run()) {
-        clean_backup(&server, sign);
-    } else if server.join(MARKER).exists() {
+    let pgdata = settings::server_dir();
+    let sign = SIGNS_OF_A_BACKUP.into_iter().find(|name| pgdata.join(name).exists());
+    if let Some(sign) = sign.filter(|_| pgdata.join(MARKER).exists() || !is_started_by_run()) {
+        clean_backup(&pgdata, sign);
+    } else if pgdata.join(MARKER).exists() {
         SqlError::new(WRONG_STATE, "pgraft: this data directory belongs to a failover cluster")
             .detail("Without \"pgraft run\", the server could become a second primary.")
             .hint(format!(
@@ -54,29 +58,30 @@ extern "C-unwind" fn check() {
                  \"pgraft failover release\". If the cluster is lost, use \
                  \"pgraft failover abandon\", or remove the files {MARKER} and standby.signal \
                  from {}.",
-                server.display()
+                pgdata.display()
             ))
             .log(PgLogLevel::FATAL);
     }
 }
 
-/// An abandoned server also recovers without a fence, and must keep its files. Every release of
-/// `pgraft run` gives it this option.
+/// `pgraft failover abandon` takes a server out of a lost cluster. `pgraft run` then recovers it
+/// without a fence, and it must keep its files. Every release gives it this option.
 fn is_started_by_run() -> bool {
     let line = fs::read("/proc/self/cmdline").unwrap_or_default();
     line.split(|byte| *byte == 0).any(|word| word.starts_with(b"--pgraft.node_socket="))
 }
 
-fn clean_backup(server: &Path, sign: &str) {
-    if let Err(why) = super::barman::stop_archiving(server) {
+/// Turns a backup into an ordinary server. `sign` is the file that shows it to be a backup.
+fn clean_backup(pgdata: &Path, sign: &str) {
+    if let Err(why) = super::barman::stop_archiving(pgdata) {
         let message =
             format!("pgraft: could not change archive_command in pgraft.cluster.conf: {why}");
         SqlError::new(WRONG_STATE, message).log(PgLogLevel::FATAL);
     }
-    let names = Vec::from_iter(STATE_FILES.into_iter().filter(|it| server.join(it).exists()));
-    for file in names.iter().map(|name| server.join(name)) {
-        // Synchronized, because the sign disappears during recovery.
-        if let Err(why) = fs::remove_file(&file).and_then(|()| File::open(server)?.sync_all()) {
+    let names = Vec::from_iter(STATE_FILES.into_iter().filter(|it| pgdata.join(it).exists()));
+    for file in names.iter().map(|name| pgdata.join(name)) {
+        // The removal must be durable, because the file `sign` disappears during recovery.
+        if let Err(why) = fs::remove_file(&file).and_then(|()| File::open(pgdata)?.sync_all()) {
             let message = format!("pgraft: could not remove {}: {why}", file.display());
             SqlError::new(WRONG_STATE, message).log(PgLogLevel::FATAL);
         }

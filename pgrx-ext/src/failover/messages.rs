@@ -1,41 +1,58 @@
-//! What the messages to a client mean for fresh reads. Some end a proof. Others can be old although
-//! no statement has started: the login, the description of a prepared statement, and an error such
-//! as "relation does not exist".
+//! Filters the messages to a client on a standby with fresh reads, which must never answer from old
+//! data. A *proof* is the knowledge that this standby has replayed all commits that were
+//! acknowledged before a request began.
+//!
+//! Three answers can come from an old catalog although no statement has started: the result of the
+//! login, the description of a prepared statement, and an error such as "relation does not exist".
+//! Without a proof, they are delayed, or replaced by a *refusal*, an error that tells the client to
+//! try again. Sent messages are reported to `arrival`, because a proof ends with its statement.
 
 use std::ffi::c_int;
 
+use pgraft_fresh_session::protocol::{backend, has_error_field};
+
 use super::fresh::{arrival, check, login, refusal, state};
 
-/// The classes of errors that say nothing about the data.
-const NEUTRAL: [&[u8]; 5] = [b"C08", b"C25", b"C40", b"C53", b"C57"];
+/// The SQLSTATE classes (field C) that say nothing about the data: connection exception, invalid
+/// transaction state, transaction rollback, insufficient resources, and operator intervention.
+const NEUTRAL_CLASSES: [&[u8]; 5] = [b"C08", b"C25", b"C40", b"C53", b"C57"];
 
 /// Whether a message of this kind must pass [`send`]. Rows need not.
-pub(crate) fn matters(kind: u8) -> bool {
-    !matches!(kind, b'D' | b'd') && (login::is_held() || state::fence().is_some())
+pub(crate) fn needs_filter(kind: u8) -> bool {
+    !matches!(kind, backend::DATA_ROW | backend::COPY_DATA)
+        && (login::is_held() || state::fence().is_some())
 }
 
+/// Sends, delays or replaces one message. `put` is PostgreSQL's `pq_putmessage`, and 0 is success.
+///
 /// An error exits this function with `longjmp`, at places where it has no destructors.
 pub(crate) fn send(kind: u8, body: &[u8], put: impl Fn(u8, &[u8]) -> c_int) -> c_int {
-    let has = |start: &[u8]| body.split(|byte| *byte == 0).any(|field| field.starts_with(start));
+    let has = |start: &[u8]| has_error_field(body, start);
+    // The field V has the severity.
+    let is_fatal = || !has(b"VERROR");
+    let may_depend_on_data = || !NEUTRAL_CLASSES.into_iter().any(has);
     match kind {
-        b'R' | b'N' if login::is_held() => {
+        backend::AUTHENTICATION | backend::NOTICE_RESPONSE if login::is_held() => {
             login::hold(kind, body);
             return 0;
         }
-        // The settings are reported when the session is ready.
-        b'S' if login::is_held() => {
+        // PostgreSQL reports its parameters at the end of the login.
+        backend::PARAMETER_STATUS if login::is_held() => {
             login::finish().iter().for_each(|(kind, body)| _ = put(*kind, body));
         }
-        b'1' | b't' => check::description(),
-        b'E' if has(b"VERROR") && !NEUTRAL.into_iter().any(has) && arrival::hold_error(body) => {
+        backend::PARSE_COMPLETE | backend::PARAMETER_DESCRIPTION => check::before_description(),
+        backend::ERROR_RESPONSE
+            if !is_fatal() && may_depend_on_data() && arrival::hold_error(body) =>
+        {
             return 0;
         }
-        b'E' => {
-            let is_fatal = !has(b"VERROR");
-            let doubt = if is_fatal { login::doubt() } else { check::doubt() };
+        backend::ERROR_RESPONSE => {
+            let is_fatal = is_fatal();
+            let refused =
+                if is_fatal { login::pending_refusal() } else { check::catalog_refusal() };
             arrival::on_error();
-            if let Some(why) = doubt.filter(|_| !NEUTRAL.into_iter().any(has)) {
-                return put(kind, refusal::message(why, is_fatal).as_bytes());
+            if let Some(why) = refused.filter(|_| may_depend_on_data()) {
+                return put(kind, refusal::error_response(why, is_fatal).as_bytes());
             }
         }
         _ => {}

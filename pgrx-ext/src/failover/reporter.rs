@@ -1,6 +1,9 @@
-//! The background worker that tells `pgraft run` the positions in the WAL. It uses no database, so
-//! it also answers before recovery is consistent. It also passes `pgraft.read_lease` on, and
-//! wakes the `idle` sessions that must end.
+//! The background worker that answers the supervisor `pgraft run` on an inherited socket, with the
+//! server's replay, flush and insert LSNs. It uses no database, so it also answers before recovery
+//! is consistent.
+//!
+//! It also copies the setting `pgraft.read_lease` into the *fence*, the memory that the server
+//! shares with `pgraft run`, and ends the idle sessions of a primary that may have been replaced.
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixDatagram;
@@ -33,14 +36,14 @@ pub extern "C-unwind" fn pgraft_reporter_main(_argument: pg_sys::Datum) {
         super::INHERITANCE.get().expect("set before the worker is registered");
     let events = pg_sys::WL_LATCH_SET | pg_sys::WL_SOCKET_READABLE | pg_sys::WL_EXIT_ON_PM_DEATH;
     let events = i32::try_from(events | pg_sys::WL_TIMEOUT).expect("a few low bits");
-    let mut watch = super::idle::Watch::default();
+    let mut watchdog = super::idle::Watchdog::default();
     while !BackgroundWorker::sigterm_received() {
         if BackgroundWorker::sighup_received() {
             // SAFETY: called on the only thread, outside of a transaction.
             unsafe { pg_sys::ProcessConfigFile(pg_sys::GucContext::PGC_SIGHUP) };
         }
         fence.declines_lease.store(super::fresh::settings::declines_lease(), Ordering::Relaxed);
-        let wait_ms = watch.look(fence);
+        let wait_ms = watchdog.poll(fence);
         // SAFETY: called on the only thread. The socket lives as long as the process.
         unsafe {
             let (latch, why) = (pg_sys::MyLatch, pg_sys::PG_WAIT_EXTENSION);
@@ -75,8 +78,8 @@ fn report(question: Question) -> Report {
             report.paused =
                 pg_sys::GetRecoveryPauseState() != pg_sys::RecoveryPauseState::RECOVERY_NOT_PAUSED;
         } else {
-            let flushed = super::flushed_here();
-            // Read second, so that it is never behind.
+            let flushed = super::flush_lsn();
+            // The insert LSN is read second, so that it is never behind the flush LSN.
             (report.flushed, report.inserted) = (flushed, pg_sys::GetXLogInsertRecPtr());
         }
         report.replayed = pg_sys::GetXLogReplayRecPtr(&raw mut report.timeline);

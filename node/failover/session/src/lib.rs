@@ -1,18 +1,26 @@
-//! The decisions of one PostgreSQL session on a standby with fresh reads. This crate has no I/O;
-//! `pgrx-ext/src/failover/fresh` connects it to PostgreSQL.
+//! The decisions of one PostgreSQL session on a standby with *fresh reads*: each statement must see
+//! all commits that the primary had acknowledged before the statement began. This crate has no I/O;
+//! `pgrx-ext/src/failover/fresh` reports the events to a [`Session`], and obeys its answers.
 //!
 //! When a request arrives, and before it holds a lock or a snapshot, the session waits until the
 //! standby has all acknowledged commits. The result is a *proof*. It holds for the messages that
 //! had arrived by then, and ends when a statement begins to run.
 //!
-//! A snapshot that is taken during a proof gets a [`Mark`]. All that uses this snapshot later is
+//! A snapshot that is taken during a proof gets a [`Mark`]. Each later use of this snapshot is
 //! fresh, too: a cursor, a `STABLE` function, a `REPEATABLE READ` transaction. A snapshot without a
 //! mark, for example in a procedure, needs a proof of its own.
+//!
+//! While the standby has a *read lease*, commits wait for its replay, so its sessions need not
+//! wait.
 #![warn(missing_docs)]
 
 pub mod preview;
+pub mod protocol;
 
 use preview::{Objects, Preview};
+use protocol::frontend::{
+    BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, FUNCTION_CALL, PARSE, QUERY, SYNC,
+};
 
 /// Why a statement gets no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,24 +49,28 @@ pub enum Mark {
 /// What must happen before a statement uses a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing.
+    /// The statement can use the snapshot as it is.
     Fresh,
-    /// Wait for a proof, and bring the snapshot up to date.
+    /// The session waits for a proof, and brings the snapshot up to date.
     Renew,
-    /// The same, but the statement fails if the catalog has changed since it was planned.
+    /// Like `Renew`, but the statement fails if the catalog has changed since it was planned.
     RenewAndCheckCatalog,
     /// The statement fails.
     Refuse(Refusal),
 }
 
+/// Whether the present message has a proof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Proof {
+    /// The session has not waited for this message.
     Missing,
     /// The message should read nothing new. If it takes a snapshot anyway, that is checked.
     Needless,
+    /// The wait has succeeded, so a snapshot that is taken now is fresh.
     Held,
     /// The statement runs, so a new snapshot is not covered.
     Used,
+    /// The wait has failed, so a statement that reads gets this refusal.
     Failed(Refusal),
 }
 
@@ -79,17 +91,17 @@ impl Session {
 
     /// These bytes, which begin with a message, are the next that PostgreSQL will read.
     pub fn on_preview(&mut self, bytes: &[u8], objects: &impl Objects) {
-        self.preview.read(bytes, objects);
+        self.preview.scan(bytes, objects);
     }
 
-    /// A message is next. It `is_new` unless it had arrived together with the previous one. Returns
-    /// whether it needs a proof.
+    /// PostgreSQL is about to read a message of the type `kind`. `is_new` is false if it had
+    /// arrived together with the previous one. Returns whether the session must wait for a proof.
     pub fn on_message(&mut self, kind: u8, is_new: bool) -> bool {
         self.message = Some(kind);
-        let can_read = matches!(kind, b'Q' | b'P' | b'B' | b'D' | b'E' | b'F');
-        let reads = !self.preview.take(kind) && can_read;
+        let can_read = matches!(kind, QUERY | PARSE | BIND | DESCRIBE | EXECUTE | FUNCTION_CALL);
+        let reads = !self.preview.pop_is_harmless(kind) && can_read;
         // PostgreSQL ignores the messages of COPY here, so their end would not be seen.
-        if !can_read && !matches!(kind, b'S' | b'H' | b'C') {
+        if !can_read && !matches!(kind, SYNC | FLUSH | CLOSE) {
             *self = Session::UNKNOWN;
         } else if is_new || !matches!(self.proof, Proof::Held | Proof::Failed(_)) {
             self.proof = if reads { Proof::Missing } else { Proof::Needless };
@@ -125,16 +137,16 @@ impl Session {
 
     /// Whether the message is a simple query, which can have several statements.
     pub fn is_simple_query(&self) -> bool {
-        matches!(self.message, Some(b'Q'))
+        matches!(self.message, Some(QUERY))
     }
 
     /// Whether PostgreSQL will certainly read the next message without sending ReadyForQuery.
-    pub fn reads_on(&self) -> bool {
-        matches!(self.message, Some(b'P' | b'B' | b'D' | b'E' | b'C' | b'H'))
+    pub fn reads_next_message(&self) -> bool {
+        matches!(self.message, Some(PARSE | BIND | DESCRIBE | EXECUTE | CLOSE | FLUSH))
     }
 
-    /// Judges a snapshot. `is_leased` says whether a read lease has lasted since before it was
-    /// taken.
+    /// Decides whether a statement may use a snapshot with this mark. `is_leased` says whether a
+    /// read lease has lasted since before the snapshot was taken.
     pub fn judge(&self, mark: Option<Mark>, is_leased: impl FnOnce() -> bool) -> Verdict {
         match (mark, self.proof) {
             (Some(Mark::Fresh), _) | (None, Proof::Held) => Verdict::Fresh,
@@ -147,19 +159,22 @@ impl Session {
     }
 
     /// Whether this ErrorResponse can come from a part of the catalog that no proof has covered.
-    pub fn doubts_error(&self, body: &[u8]) -> bool {
-        let has = |start: &[u8]| body.split(|byte| *byte == 0).any(|it| it.starts_with(start));
+    pub fn suspects_old_catalog(&self, body: &[u8]) -> bool {
+        let has = |start: &[u8]| protocol::has_error_field(body, start);
         match self.proof {
-            // The error has a context, and is about a name, a privilege or the text of a query.
+            // The error comes from inside of a function, so it has a context (field W). It is about
+            // a name or a privilege (SQLSTATE 42...), a schema (3F...), or the text of an internal
+            // query (field q).
             Proof::Used => has(b"W") && (has(b"C42") || has(b"C3F") || has(b"q")),
-            // SET has refused the user or the value.
+            // SET has failed with insufficient_privilege or invalid_parameter_value.
             Proof::Needless => has(b"C42501") || has(b"C22023"),
             Proof::Missing | Proof::Held | Proof::Failed(_) => false,
         }
     }
 
-    /// Why an answer from the catalog, such as "no such table", must not be sent.
-    pub fn doubt(&self, is_leased: impl FnOnce() -> bool) -> Option<Refusal> {
+    /// The refusal that must replace an answer from the catalog, such as "no such table", because
+    /// the catalog can be old. Returns `None` if the answer may be sent.
+    pub fn catalog_refusal(&self, is_leased: impl FnOnce() -> bool) -> Option<Refusal> {
         match self.proof {
             Proof::Held | Proof::Needless | Proof::Used => None,
             Proof::Missing => (!is_leased()).then_some(Refusal::Behind),
@@ -207,8 +222,8 @@ mod tests {
         assert_eq!(session.judge(Some(Mark::Fresh), || false), Verdict::Fresh);
         assert_eq!(session.judge(None, || false), Verdict::Renew);
         assert_eq!(session.judge(None, || true), Verdict::Fresh);
-        assert_eq!(session.doubt(|| false), None);
+        assert_eq!(session.catalog_refusal(|| false), None);
         session.on_end();
-        assert_eq!(session.doubt(|| false), Some(Refusal::Behind));
+        assert_eq!(session.catalog_refusal(|| false), Some(Refusal::Behind));
     }
 }

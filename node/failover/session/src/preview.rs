@@ -1,6 +1,17 @@
-//! Finds the requests that need not wait, such as `COMMIT`, before PostgreSQL has read them.
+//! Looks at a client's messages before PostgreSQL reads them, and counts the first ones that are
+//! *harmless*: they read neither data nor the catalog, as `COMMIT` or `SHOW`.
+//!
+//! On a standby with fresh reads, each other request first waits until the standby has replayed all
+//! acknowledged commits. A harmless one skips that wait. An unknown or incomplete message is never
+//! harmless.
 
-/// The objects of a session.
+use crate::protocol::frontend::{BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC};
+
+// The first byte in the body of a Describe message says what the client asks about.
+const OF_STATEMENT: u8 = b'S';
+const OF_PORTAL: u8 = b'P';
+
+/// The prepared statements, the portals and the isolation level of a session.
 pub trait Objects {
     /// The text of a named prepared statement.
     fn statement(&self, name: &[u8]) -> Option<&[u8]>;
@@ -12,15 +23,18 @@ pub trait Objects {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Preview {
-    /// This number of the next messages reads nothing.
+    /// How many of the next messages are harmless.
     harmless: usize,
+    /// Whether the unnamed prepared statement is harmless. A later request can bind it again.
     is_unnamed_harmless: bool,
 }
 
 impl Preview {
     pub(crate) const NONE: Preview = Preview { harmless: 0, is_unnamed_harmless: false };
 
-    pub(crate) fn read(&mut self, mut bytes: &[u8], objects: &impl Objects) {
+    /// Counts the harmless messages at the start of `bytes`.
+    pub(crate) fn scan(&mut self, mut bytes: &[u8], objects: &impl Objects) {
+        // These lists have the names of the objects that harmless messages create.
         let (mut statements, mut portals) = (Vec::new(), Vec::new());
         statements.extend(self.is_unnamed_harmless.then_some(&b""[..]));
         let mut is_repeatable = objects.is_repeatable();
@@ -28,15 +42,20 @@ impl Preview {
         while let Some((kind, body)) = next_message(&mut bytes) {
             let mut fields = body.split(|byte| *byte == 0);
             let [first, second] = [(); 2].map(|()| fields.next().unwrap_or_default());
+            // This is the SQL text that the message refers to, or `None` if it is unknown.
             let text = match (kind, first, second) {
-                (b'Q', text, _) | (b'P', _, text) => Some(text),
-                (b'B', _, name) | (b'D', [b'S', name @ ..], _) if !statements.contains(&name) => {
+                (QUERY, text, _) | (PARSE, _, text) => Some(text),
+                (BIND, _, name) | (DESCRIBE, [OF_STATEMENT, name @ ..], _)
+                    if !statements.contains(&name) =>
+                {
                     objects.statement(name)
                 }
-                (b'E', name, _) | (b'D', [b'P', name @ ..], _) if !portals.contains(&name) => {
+                (EXECUTE, name, _) | (DESCRIBE, [OF_PORTAL, name @ ..], _)
+                    if !portals.contains(&name) =>
+                {
                     objects.portal(name)
                 }
-                (b'B' | b'D' | b'E' | b'C' | b'H' | b'S', ..) => Some(&b""[..]),
+                (BIND | DESCRIBE | EXECUTE | CLOSE | FLUSH | SYNC, ..) => Some(&b""[..]),
                 _ => None,
             };
             if text.is_none_or(|text| reads(text, is_repeatable)) {
@@ -44,27 +63,28 @@ impl Preview {
             }
             self.harmless += 1;
             match kind {
-                b'P' => statements.push(first),
-                b'B' => portals.push(first),
-                // It can have changed the isolation level.
-                b'E' => is_repeatable = true,
-                // Its later statements can change the objects.
-                b'Q' => break,
+                PARSE => statements.push(first),
+                BIND => portals.push(first),
+                // The executed statement can have changed the isolation level.
+                EXECUTE => is_repeatable = true,
+                // The later statements of a simple query can change the objects.
+                QUERY => break,
                 _ => {}
             }
         }
         self.is_unnamed_harmless = statements.contains(&&b""[..]);
     }
 
-    /// Whether the next message is known to read nothing.
-    pub(crate) fn take(&mut self, kind: u8) -> bool {
+    /// Moves past the next message, and returns whether it is known to be harmless.
+    pub(crate) fn pop_is_harmless(&mut self, kind: u8) -> bool {
         let is_harmless = self.harmless > 0;
         self.harmless -= usize::from(is_harmless);
-        self.is_unnamed_harmless &= is_harmless || kind != b'P';
+        self.is_unnamed_harmless &= is_harmless || kind != PARSE;
         is_harmless
     }
 }
 
+/// Takes one message, and returns its type and body. The length includes its own four bytes.
 fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let (&[kind, length @ ..], rest) = bytes.split_first_chunk::<5>()?;
     let length = usize::try_from(u32::from_be_bytes(length)).ok()?.checked_sub(4)?;
@@ -75,37 +95,37 @@ fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
 
 /// Whether the first statement of this SQL text may read data or the catalog.
 pub fn reads(mut text: &[u8], is_repeatable: bool) -> bool {
-    let is = |word: &[u8], list: &str| {
+    let is_one_of = |word: &[u8], list: &str| {
         list.split(' ').any(|known| word.eq_ignore_ascii_case(known.as_bytes()))
     };
     let mut words = std::iter::from_fn(|| next_word(&mut text)).skip_while(|word| *word == b";");
     match words.next() {
         None => false,
-        Some(word) if is(word, "set") => {
-            words.take(3).any(|word| is(word, "role authorization session_authorization snapshot"))
-        }
-        // These take a snapshot, and do not use it.
-        Some(word) if is(word, "close deallocate discard") => is_repeatable,
-        Some(word) if is(word, "show reset fetch move") => false,
-        Some(word) => !is(word, "begin start commit end rollback abort savepoint release"),
+        Some(word) if is_one_of(word, "set") => words
+            .take(3)
+            .any(|word| is_one_of(word, "role authorization session_authorization snapshot")),
+        // These statements take a snapshot without using it, but the transaction may keep it.
+        Some(word) if is_one_of(word, "close deallocate discard") => is_repeatable,
+        Some(word) if is_one_of(word, "show reset fetch move") => false,
+        Some(word) => !is_one_of(word, "begin start commit end rollback abort savepoint release"),
     }
 }
 
 /// Skips space and comments, and takes a word or one other byte.
 fn next_word<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let mut depth = 0_usize;
+    let mut comment_depth = 0_usize;
     loop {
         let skipped = match *text {
             [] => return None,
             [b'/', b'*', ..] => {
-                depth += 1;
+                comment_depth += 1;
                 2
             }
-            [b'*', b'/', ..] if depth > 0 => {
-                depth -= 1;
+            [b'*', b'/', ..] if comment_depth > 0 => {
+                comment_depth -= 1;
                 2
             }
-            [byte, ..] if depth > 0 || byte.is_ascii_whitespace() => 1,
+            [byte, ..] if comment_depth > 0 || byte.is_ascii_whitespace() => 1,
             [b'-', b'-', ..] => text.iter().take_while(|it| !b"\r\n".contains(it)).count(),
             _ => break,
         };
@@ -153,7 +173,7 @@ mod tests {
                 let length = u32::try_from(message.len() + 3).unwrap().to_be_bytes();
                 bytes.extend([&message[..1], &length, &message[1..]].concat());
             }
-            preview.read(&bytes[..bytes.len() - cut], &["commit", "select"]);
+            preview.scan(&bytes[..bytes.len() - cut], &["commit", "select"]);
             preview.harmless
         };
         assert_eq!(count("P\0begin DS B\0 DP E P\0select B\0 E S", 0), 5);

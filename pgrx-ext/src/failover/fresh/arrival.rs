@@ -1,5 +1,12 @@
-//! Gets the proof for a request before PostgreSQL reads it. PostgreSQL has no hook for that, so
-//! this module waits for the input itself, at the last moments before PostgreSQL would:
+//! On a standby with fresh reads, gets the proof for a request before PostgreSQL reads it. The
+//! session then waits without the request's locks and snapshot, which could block the replay. A
+//! *proof* is the knowledge that this standby has replayed all commits that were acknowledged
+//! before a request began. While the standby has a *read lease*, commits wait for its replay, so
+//! its sessions need not wait. The *fence*, memory shared with `pgraft run`, shows the lease.
+//! [`Session`] decides which messages need a proof.
+//!
+//! PostgreSQL has no hook before it reads a message. So this module waits for the input itself, at
+//! the last moments before PostgreSQL would:
 //!
 //! * after it has flushed ReadyForQuery;
 //! * between two messages of the extended protocol, when it frees the memory of the first one.
@@ -16,6 +23,10 @@ use pgrx::pg_sys::{MemoryContext, MemoryContextCallback};
 use pgrx::prelude::*;
 
 use pgraft_fresh_session::preview::{self, Objects};
+use pgraft_fresh_session::protocol::backend::{
+    COMMAND_COMPLETE, EMPTY_QUERY_RESPONSE, ERROR_RESPONSE, PORTAL_SUSPENDED, READY_FOR_QUERY,
+};
+use pgraft_fresh_session::protocol::frontend::{BIND, PARSE, QUERY};
 use pgraft_fresh_session::{Refusal, Session};
 use pgraft_run_types::fence::Fence;
 
@@ -32,18 +43,35 @@ static IS_READY: AtomicBool = AtomicBool::new(false);
 static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
 /// Where the present statement ends in the text of a simple query, or 0 if nothing follows.
 static STATEMENT_END: AtomicUsize = AtomicUsize::new(0);
-/// An error that the client has yet to get, and the number of changes of the catalog before it.
-static HELD_ERROR: Mutex<Option<(Vec<u8>, u64)>> = Mutex::new(None);
+static HELD_ERROR: Mutex<Option<HeldError>> = Mutex::new(None);
+
+/// An ErrorResponse that the client has yet to get, because an old catalog may have caused it.
+struct HeldError {
+    body: Vec<u8>,
+    /// How many invalidations of the catalog the session had processed before the error.
+    invalidations: u64,
+}
+
+/// What happens to the finished unnamed portal before a wait. Its snapshot can block the replay,
+/// but it may only be dropped when a message begins a new statement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+enum FinishedPortal {
+    Keep,
+    Drop,
+}
 
 unsafe extern "C-unwind" {
     safe fn IsAbortedTransactionBlockState() -> bool;
     fn MemoryContextRegisterResetCallback(of: MemoryContext, callback: *mut MemoryContextCallback);
 }
 
+/// Called when a statement starts. Remembers where the next one begins in a simple query.
+///
 /// # Safety
 /// `statement` must be valid, and come from `text`.
 pub(crate) unsafe fn note_statement(statement: *const pg_sys::PlannedStmt, text: *const c_char) {
-    plpgsql::watch();
+    plpgsql::install_if_needed();
     // SAFETY: see above.
     unsafe {
         if (*statement).stmt_len > 0 && text == pg_sys::debug_query_string {
@@ -53,67 +81,75 @@ pub(crate) unsafe fn note_statement(statement: *const pg_sys::PlannedStmt, text:
     }
 }
 
-/// A message to the client is in the buffer.
+/// Called when a message to the client is in the buffer. If it ends a statement, the proof ends.
 pub(crate) fn on_sent(kind: u8) {
-    if matches!(kind, b'C' | b's' | b'I' | b'Z')
+    if matches!(kind, COMMAND_COMPLETE | PORTAL_SUSPENDED | EMPTY_QUERY_RESPONSE | READY_FOR_QUERY)
         && let Some(fence) = state::fence()
     {
-        check::mark_transaction(fence);
-        state::change(Session::on_end);
-        IS_READY.store(kind == b'Z', Relaxed);
+        check::mark_transaction_snapshot(fence);
+        state::update_session(Session::on_end);
+        IS_READY.store(kind == READY_FOR_QUERY, Relaxed);
         let end = STATEMENT_END.swap(0, Relaxed);
-        if kind == b'C' && end > 0 && state::session().is_simple_query() {
+        if kind == COMMAND_COMPLETE && end > 0 && state::session().is_simple_query() {
             before_statement(fence, end);
         }
     }
-    register();
+    register_callback();
 }
 
+/// After an error, PostgreSQL skips messages, so the session forgets what it knew about them.
 pub(crate) fn on_error() {
     if let Some(fence) = state::fence() {
-        check::mark_transaction(fence);
+        check::mark_transaction_snapshot(fence);
     }
-    state::change(|session| *session = Session::UNKNOWN);
+    state::update_session(|session| *session = Session::UNKNOWN);
 }
 
-/// Returns whether this error waits for a proof. It does so after the rollback, without locks.
+/// Holds an error back if an old catalog may have caused it, and returns whether it has done so.
+/// The session waits for a proof later, when the rollback has released its locks.
 pub(crate) fn hold_error(body: &[u8]) -> bool {
-    let is_late = state::fence().is_some_and(|fence| !state::is_leased(fence));
-    let waits = is_late && state::session().doubts_error(body) && check::needs_catalog();
+    let lacks_lease = state::fence().is_some_and(|fence| !state::is_leased(fence));
+    let waits =
+        lacks_lease && state::session().suspects_old_catalog(body) && check::needs_newest_catalog();
     if waits {
         // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-        let held = (body.to_vec(), unsafe { pg_sys::SharedInvalidMessageCounter });
+        let invalidations = unsafe { pg_sys::SharedInvalidMessageCounter };
+        let held = HeldError { body: body.to_vec(), invalidations };
         *HELD_ERROR.lock().unwrap_or_else(PoisonError::into_inner) = Some(held);
         on_error();
-        register();
+        register_callback();
     }
     waits
 }
 
-/// The error passes `messages` again, which replaces it if the proof has failed.
-fn send_error(body: &[u8], changes: u64) {
+/// Waits for a proof, and sends the error. If the wait has failed or the catalog has changed, the
+/// filter in `messages` replaces it with an error that tells the client to try again.
+fn send_held_error(error: &HeldError) {
     if let Some(fence) = state::fence() {
-        wait_for_proof(fence, false);
+        wait_for_proof(fence, FinishedPortal::Keep);
     }
     state::AcceptInvalidationMessages();
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    if check::doubt().is_none() && changes != unsafe { pg_sys::SharedInvalidMessageCounter } {
-        state::change(|session| session.on_waited(Err(Refusal::Outdated)));
+    let invalidations = || unsafe { pg_sys::SharedInvalidMessageCounter };
+    if check::catalog_refusal().is_none() && error.invalidations != invalidations() {
+        state::update_session(|session| session.on_waited(Err(Refusal::Outdated)));
     }
-    port::send(b'E', body);
+    port::send(ERROR_RESPONSE, &error.body);
 }
 
-/// Wraps PostgreSQL's function that sends the buffer.
+/// Wraps PostgreSQL's function that sends the buffer. After ReadyForQuery, waits for a request.
 pub(crate) fn flush(send: impl FnOnce() -> c_int) -> c_int {
-    if !IS_READY.load(Relaxed) && !state::session().reads_on() {
+    if !IS_READY.load(Relaxed) && !state::session().reads_next_message() {
         return send();
     }
-    let (is_ready, was_untouched) = (IS_READY.swap(false, Relaxed), port::is_untouched());
+    let is_ready = IS_READY.swap(false, Relaxed);
+    // A flush uses the socket, but reads no new input, so this flag is restored afterwards.
+    let was_untouched = port::is_untouched();
     let result = send();
     if is_ready {
         before_message(result == 0);
-    } else if state::session().reads_on() {
-        register();
+    } else if state::session().reads_next_message() {
+        register_callback();
         if was_untouched {
             port::set_untouched();
         }
@@ -121,8 +157,9 @@ pub(crate) fn flush(send: impl FnOnce() -> c_int) -> c_int {
     result
 }
 
-/// A callback cannot register itself again. But each message has an answer, or flushes.
-fn register() {
+/// Makes PostgreSQL call [`on_message_end`] once, when it resets `MessageContext`. A callback
+/// cannot register itself again, so each answer and each flush calls this function.
+fn register_callback() {
     static mut CALLBACK: MemoryContextCallback = MemoryContextCallback {
         func: Some(on_message_end),
         arg: std::ptr::null_mut(),
@@ -143,39 +180,47 @@ fn register() {
 
 unsafe extern "C-unwind" fn on_message_end(_argument: *mut c_void) {
     let held = HELD_ERROR.lock().unwrap_or_else(PoisonError::into_inner).take();
-    if let Some((body, changes)) = held {
-        interrupts::deferred(|| send_error(&body, changes));
-    } else if state::session().reads_on() {
+    if let Some(error) = held {
+        interrupts::with_cancels_held(|| send_held_error(&error));
+    } else if state::session().reads_next_message() {
         before_message(true);
     } else if let Some(fence) = state::fence() {
-        check::mark_transaction(fence);
-        state::change(Session::on_end);
+        check::mark_transaction_snapshot(fence);
+        state::update_session(Session::on_end);
     }
     IS_REGISTERED.store(false, Relaxed);
 }
 
+/// Waits for the next message of the client, and then for its proof if it needs one.
 fn before_message(is_connected: bool) {
-    let forget = || state::change(|session| *session = Session::UNKNOWN);
+    let forget = || state::update_session(|session| *session = Session::UNKNOWN);
     let Some(fence) = state::fence() else { return forget() };
-    check::mark_transaction(fence);
-    interrupts::deferred(|| {
+    check::mark_transaction_snapshot(fence);
+    interrupts::with_cancels_held(|| {
+        // A buffered message has arrived together with the previous one, and can share its proof,
+        // if PostgreSQL has not touched the socket since then.
         let is_new = !(port::has_buffered() && port::is_untouched());
-        let next = if is_connected && is_watched(fence) { next_message(fence) } else { None };
+        let next = if is_connected && watches_input(fence) { next_message(fence) } else { None };
         let Some(kind) = next else {
-            state::refresh(fence);
+            state::refresh_catalog(fence);
             return forget();
         };
         port::set_untouched();
-        if state::change(|session| session.on_message(kind, is_new)) {
-            interrupts::without_earlier_cancel(|| prove(fence, matches!(kind, b'Q' | b'P' | b'B')));
+        if state::update_session(|session| session.on_message(kind, is_new)) {
+            let portal = match kind {
+                QUERY | PARSE | BIND => FinishedPortal::Drop,
+                _ => FinishedPortal::Keep,
+            };
+            interrupts::without_earlier_cancel(|| prove(fence, portal));
         }
     });
 }
 
-/// A primary needs no proofs, and its idle sessions must get notifications.
-fn is_watched(fence: &Fence) -> bool {
+/// Whether this module waits for the input. A primary needs no proofs, and its idle sessions must
+/// get notifications.
+fn watches_input(fence: &Fence) -> bool {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    (state::RecoveryInProgress() || !fence.is_fresh_since(u64::MAX))
+    (state::RecoveryInProgress() || !state::is_fresh_now(fence))
         && !unsafe { pg_sys::am_walsender }
         && port::is_visible()
 }
@@ -188,64 +233,69 @@ fn next_message(fence: &Fence) -> Option<u8> {
     if !port::has_buffered() {
         InvalidateCatalogSnapshotConditionally();
         loop {
-            if !interrupts::while_idle() {
+            if !interrupts::process_while_idle() {
                 return None;
             }
             if port::wait()? {
                 break;
             }
         }
-        if !fence.is_fresh_since(u64::MAX) {
+        if !state::is_fresh_now(fence) {
             preview_input();
         }
     }
     port::next_kind()
 }
 
+/// Shows the unread input to the session, which finds the requests that need no proof.
 #[pg_guard]
 extern "C-unwind" fn preview_input() {
     let mut bytes = [0; PREVIEW_BYTES];
     let length = port::peek(&mut bytes).unwrap_or(0);
-    state::change(|session| session.on_preview(&bytes[..length], &Backend));
+    state::update_session(|session| session.on_preview(&bytes[..length], &Backend));
 }
 
+/// Gets the proof for the statement that begins at the offset `start` of a simple query.
 fn before_statement(fence: &Fence, start: usize) {
     // SAFETY: the text of a simple query exists until its end.
     let rest = || unsafe { bytes_of(pg_sys::debug_query_string) }?.get(start..);
     let reads = |text| preview::reads(text, Backend.is_repeatable());
-    if fence.is_fresh_since(u64::MAX) || rest().is_none_or(reads) {
-        interrupts::deferred(|| prove(fence, false));
+    if state::is_fresh_now(fence) || rest().is_none_or(reads) {
+        interrupts::with_cancels_held(|| prove(fence, FinishedPortal::Keep));
     } else {
-        state::change(Session::on_needless);
+        state::update_session(Session::on_needless);
     }
 }
 
-fn prove(fence: &Fence, begins_statement: bool) {
-    if fence.is_fresh_since(u64::MAX) {
-        state::change(|session| session.on_waited(Ok(())));
+/// Waits for a proof, unless there is a lease, the transaction will take no new snapshot, or the
+/// session accepts old data.
+fn prove(fence: &Fence, portal: FinishedPortal) {
+    if state::is_fresh_now(fence) {
+        state::update_session(|session| session.on_waited(Ok(())));
     } else if IsAbortedTransactionBlockState() || Snapshot::of_transaction().exists() {
-        state::change(Session::on_needless);
+        state::update_session(Session::on_needless);
     } else if !settings::allows_old_reads() {
-        wait_for_proof(fence, begins_statement);
+        wait_for_proof(fence, portal);
     }
-    state::refresh(fence);
+    state::refresh_catalog(fence);
 }
 
 #[pg_guard]
-extern "C-unwind" fn wait_for_proof(fence: &Fence, begins_statement: bool) {
-    if begins_statement {
+extern "C-unwind" fn wait_for_proof(fence: &Fence, portal: FinishedPortal) {
+    if portal == FinishedPortal::Drop {
         drop_finished_portal();
     }
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    let own = Duration::from_millis(unsafe { pg_sys::StatementTimeout }.unsigned_abs().into());
-    let is_shorter = !own.is_zero() && own < settings::timeout();
-    let limit = if is_shorter { own } else { settings::timeout() };
-    let result = match wait::for_proof(fence, limit, interrupts::while_waiting) {
+    let timeout_ms = unsafe { pg_sys::StatementTimeout };
+    let statement_timeout = Duration::from_millis(timeout_ms.unsigned_abs().into());
+    let is_shorter = !statement_timeout.is_zero() && statement_timeout < settings::timeout();
+    let limit = if is_shorter { statement_timeout } else { settings::timeout() };
+    let result = match wait::for_proof(fence, limit, interrupts::process_while_waiting) {
         // A client with a short timeout must also leave a standby that stays behind.
         Err(Refusal::Behind) if is_shorter && fence.keeps_up() => Err(Refusal::Timeout),
         result => result,
     };
-    state::change(|session| session.on_waited(result));
+    state::update_session(|session| session.on_waited(result));
 }
 
 /// The unnamed portal keeps the snapshot of the previous query until the next one replaces it.
@@ -266,6 +316,7 @@ unsafe fn bytes_of<'a>(text: *const c_char) -> Option<&'a [u8]> {
     (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_bytes())
 }
 
+/// Looks up the prepared statements and the portals of this process.
 struct Backend;
 
 impl Objects for Backend {

@@ -1,4 +1,12 @@
-//! The check before each use of a snapshot. It returns only if the answer will be fresh.
+//! The checks that PostgreSQL's hooks make before each use of a snapshot on a standby with fresh
+//! reads. Unless the session accepts old data, a check returns only if the answer will be fresh.
+//!
+//! A *proof* is the knowledge that this standby has replayed all commits that were acknowledged
+//! before a request began. Usually the session has got one when the request arrived, or the standby
+//! has a *read lease*, during which commits wait for its replay. Otherwise the check waits now, and
+//! brings the snapshot up to date, or raises an error. The result is stored in the snapshot as its
+//! [`Mark`]. The *fence* is the memory that the server shares with `pgraft run`. `state::fence`
+//! returns none if this session needs no checks.
 
 use std::ffi::{CStr, c_int};
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,39 +19,43 @@ use pgraft_run_types::fence::Fence;
 
 use super::snapshot::{self, Snapshot};
 use super::{interrupts, plan, refusal, settings, state, wait};
-use crate::failover::{closed, shared};
+use crate::failover::{closed, shared_fence};
 
-/// What a statement has taken from the catalog before its check. A wait can make that obsolete.
-enum Basis {
-    Nothing,
-    Catalog,
+/// Whether a statement has used the catalog before its check. A wait can make that use obsolete.
+enum CatalogUse {
+    Unused,
+    Used,
 }
 
+/// Checks the snapshot of a query, and plans the query again if a wait has changed the catalog.
+///
 /// # Safety
 /// `query` must be about to start.
-pub(crate) unsafe fn query(query: *mut QueryDesc, flags: c_int) {
+pub(crate) unsafe fn before_query(query: *mut QueryDesc, flags: c_int) {
     // SAFETY: such a query has a plan, and has registered its snapshot.
     unsafe {
         if pg_sys::ParallelWorkerNumber >= 0 && !crate::failover::is_fenced() {
-            follow_leader();
+            enable_in_parallel_worker();
         }
         let Some(fence) = state::fence() else { return };
-        let snapshots = [Snapshot::of_transaction(), Snapshot::at((*query).snapshot)];
-        let verdict =
-            state::session().judge(snapshots[1].mark(), || fence.is_fresh_since(u64::MAX));
-        let check = || check(fence, snapshots, &Basis::Catalog);
+        let snapshots @ [_, of_query] =
+            [Snapshot::of_transaction(), Snapshot::at((*query).snapshot)];
+        let verdict = state::session().judge(of_query.mark(), || state::is_fresh_now(fence));
+        let check = || check_snapshots(fence, snapshots, &CatalogUse::Used);
         plan::keep_current(query, flags, verdict == Verdict::Renew, check);
     }
 }
 
-/// A parallel worker gets checked snapshots without their marks. Its functions can take new ones.
-fn follow_leader() {
+/// Turns the checks on in a parallel worker, whose functions can take new snapshots. The leader has
+/// checked the snapshots that the worker inherits, but their marks are not passed on.
+fn enable_in_parallel_worker() {
     let is_needed = |it: &&Fence| it.demands_fresh_reads() && state::RecoveryInProgress();
-    if let Some(fence) = shared().filter(is_needed).filter(|_| settings::FENCES_WORKERS.get()) {
+    if let Some(fence) = shared_fence().filter(is_needed).filter(|_| settings::FENCES_WORKERS.get())
+    {
         crate::failover::IS_FENCED.store(true, Relaxed);
         Snapshot::of_transaction().set_mark(Mark::Fresh);
         Snapshot::active().set_mark(Mark::Fresh);
-        state::refresh(fence);
+        state::refresh_catalog(fence);
         use_proof();
     }
 }
@@ -52,7 +64,7 @@ fn follow_leader() {
 ///
 /// # Safety
 /// `statement` must be a valid node.
-pub(crate) unsafe fn utility(statement: *mut pg_sys::Node) {
+pub(crate) unsafe fn before_utility(statement: *mut pg_sys::Node) {
     let Some(fence) = state::fence() else { return };
     // SAFETY: the tag of a node says which type it has. A name is null or null-terminated.
     unsafe {
@@ -63,41 +75,45 @@ pub(crate) unsafe fn utility(statement: *mut pg_sys::Node) {
                     |name: &[u8]| CStr::from_ptr(set.name).to_bytes().eq_ignore_ascii_case(name);
                 // The role outlasts the transaction, so the mark of a snapshot is not enough.
                 if !set.args.is_null() && (is(b"role") || is(b"session_authorization")) {
-                    check(fence, [Snapshot::NONE; 2], &Basis::Nothing);
+                    check_snapshots(fence, [Snapshot::NONE; 2], &CatalogUse::Unused);
                 }
             }
             NodeTag::T_VariableShowStmt | NodeTag::T_DiscardStmt | NodeTag::T_DeallocateStmt => {}
             NodeTag::T_FetchStmt | NodeTag::T_ClosePortalStmt | NodeTag::T_TransactionStmt => {}
-            NodeTag::T_DoStmt | NodeTag::T_CallStmt => call(),
+            NodeTag::T_DoStmt | NodeTag::T_CallStmt => before_call(),
             // The arguments of EXECUTE can call functions before the executor runs.
-            NodeTag::T_ExecuteStmt | NodeTag::T_ExplainStmt => call(),
-            _ => check(fence, [Snapshot::of_transaction(), Snapshot::active()], &Basis::Catalog),
+            NodeTag::T_ExecuteStmt | NodeTag::T_ExplainStmt => before_call(),
+            _ => check_snapshots(
+                fence,
+                [Snapshot::of_transaction(), Snapshot::active()],
+                &CatalogUse::Used,
+            ),
         }
     }
 }
 
-/// A procedure or a function is called without a query.
-pub(crate) fn call() {
+/// Checks a call of a procedure or a function without a query.
+pub(crate) fn before_call() {
     let Some(fence) = state::fence() else { return };
-    check(fence, [Snapshot::of_transaction(), Snapshot::active()], &Basis::Catalog);
+    check_snapshots(fence, [Snapshot::of_transaction(), Snapshot::active()], &CatalogUse::Used);
     use_proof();
 }
 
 /// A running function is about to take a snapshot that no query will use. A `STABLE` one uses the
 /// snapshot that its caller has `taken`.
-pub(super) fn expression(taken: Snapshot) {
+pub(super) fn before_expression(taken: Snapshot) {
     let Some(fence) = state::fence() else { return };
     let snapshot = Snapshot::of_transaction();
     if state::session().judge(snapshot.mark(), || state::is_leased(fence)) == Verdict::Renew {
         let unused = if taken.mark().is_none() { taken } else { Snapshot::NONE };
-        check(fence, [snapshot, unused], &Basis::Nothing);
+        check_snapshots(fence, [snapshot, unused], &CatalogUse::Unused);
         closed::check();
     }
 }
 
 /// The executor runs a query. Without an active portal, the client's statement is still being
 /// planned.
-pub(crate) fn run() {
+pub(crate) fn on_executor_run() {
     // SAFETY: the pointer is null or valid.
     if let Some(portal) = unsafe { pg_sys::ActivePortal.as_ref() }
         && portal.status == pg_sys::PortalStatus::PORTAL_ACTIVE
@@ -106,38 +122,40 @@ pub(crate) fn run() {
     }
 }
 
+/// Notes that the statement runs, so that its proof covers no later snapshot.
 fn use_proof() {
-    if let Err(why) = state::change(Session::on_run) {
+    if let Err(why) = state::update_session(Session::on_run) {
         refusal::raise(&why);
     }
 }
 
-/// A statement has been prepared, or is about to be described.
-pub(crate) fn description() {
+/// Checks that a statement that has been prepared, or is about to be described, has seen no old
+/// catalog.
+pub(crate) fn before_description() {
     // SAFETY: a plain variable of PostgreSQL. It is false if nothing has been read.
     let has_read = state::IsTransactionState() && unsafe { pg_sys::FirstSnapshotSet };
-    if let (Some(_), Some(fence)) = (doubt(), state::fence())
-        && (has_read || state::session().reads_on())
+    if let (Some(_), Some(fence)) = (catalog_refusal(), state::fence())
+        && (has_read || state::session().reads_next_message())
     {
-        check(fence, [Snapshot::of_transaction(), Snapshot::NONE], &Basis::Catalog);
+        check_snapshots(fence, [Snapshot::of_transaction(), Snapshot::NONE], &CatalogUse::Used);
     }
 }
 
-/// Why an answer from the catalog must not be sent.
-pub(crate) fn doubt() -> Option<Refusal> {
+/// The error that must replace an answer from the catalog, because the catalog can be old.
+pub(crate) fn catalog_refusal() -> Option<Refusal> {
     let fence = state::fence()?;
-    state::session().doubt(|| state::is_leased(fence)).filter(|_| needs_catalog())
+    state::session().catalog_refusal(|| state::is_leased(fence)).filter(|_| needs_newest_catalog())
 }
 
 /// Whether the session must answer from the newest catalog.
-pub(super) fn needs_catalog() -> bool {
+pub(super) fn needs_newest_catalog() -> bool {
     let is_proven = Snapshot::of_transaction().mark() == Some(Mark::Fresh);
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     !is_proven && !settings::allows_old_reads() && !unsafe { pg_sys::am_walsender }
 }
 
 /// Before a proof ends: marks the snapshot that a transaction has taken without running a query.
-pub(super) fn mark_transaction(fence: &Fence) {
+pub(super) fn mark_transaction_snapshot(fence: &Fence) {
     let snapshot = Snapshot::of_transaction();
     if snapshot.exists() && snapshot.mark().is_none() {
         let verdict = state::session().judge(None, || state::is_leased(fence));
@@ -148,38 +166,46 @@ pub(super) fn mark_transaction(fence: &Fence) {
     }
 }
 
-fn check(fence: &Fence, snapshots @ [of_transaction, own]: [Snapshot; 2], basis: &Basis) {
-    let known = of_transaction.mark().or(own.mark());
+/// Judges the snapshots of the transaction and of the statement, renews them if necessary, and
+/// marks them. Either can be absent.
+fn check_snapshots(
+    fence: &Fence,
+    snapshots @ [of_transaction, of_statement]: [Snapshot; 2],
+    catalog: &CatalogUse,
+) {
+    let known = of_transaction.mark().or(of_statement.mark());
     let mark = match state::session().judge(known, || state::is_leased(fence)) {
         Verdict::Fresh => Mark::Fresh,
         _ if settings::allows_old_reads() || !fence.demands_fresh_reads() => Mark::Old,
         Verdict::Refuse(why) => return refusal::raise(&why),
         verdict => {
-            renew(fence, &snapshots, basis, verdict == Verdict::RenewAndCheckCatalog);
+            wait_and_renew(fence, &snapshots, catalog, verdict == Verdict::RenewAndCheckCatalog);
             Mark::Fresh
         }
     };
     of_transaction.set_mark(mark);
-    own.set_mark(mark);
+    of_statement.set_mark(mark);
 }
 
+/// Waits for a proof, and brings the snapshots and the catalog up to date. `checks_catalog` means
+/// that the statement was parsed without a proof, so it fails if a catalog that it used was old.
 #[pg_guard]
-extern "C-unwind" fn renew(
+extern "C-unwind" fn wait_and_renew(
     fence: &Fence,
     snapshots: &[Snapshot; 2],
-    basis: &Basis,
+    catalog: &CatalogUse,
     checks_catalog: bool,
 ) {
-    if let Err(why) = wait::for_proof(fence, settings::timeout(), interrupts::as_usual) {
+    if let Err(why) = wait::for_proof(fence, settings::timeout(), interrupts::process_normally) {
         refusal::raise(&why);
     }
     if snapshots.iter().any(|it| it.exists()) {
         snapshot::renew(*snapshots);
     }
-    // In this order, so that the catalog is at least as new as the snapshot.
+    // The catalog comes second, so that it is at least as new as the snapshot.
     state::AcceptInvalidationMessages();
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    let has_read = !matches!(basis, Basis::Nothing) && unsafe { pg_sys::FirstSnapshotSet };
+    let has_read = !matches!(catalog, CatalogUse::Unused) && unsafe { pg_sys::FirstSnapshotSet };
     if checks_catalog && has_read && state::has_catalog_changed() {
         refusal::raise(&Refusal::Outdated);
     }
@@ -187,6 +213,6 @@ extern "C-unwind" fn renew(
         state::outdate_plans();
     }
     if checks_catalog {
-        state::change(|session| session.on_waited(Ok(())));
+        state::update_session(|session| session.on_waited(Ok(())));
     }
 }

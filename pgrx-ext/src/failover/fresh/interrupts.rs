@@ -1,5 +1,9 @@
-//! Handles interrupts while a session waits between two messages. PostgreSQL does not know that the
-//! session is idle there, and an error would be an answer for which the client has not asked.
+//! Handles interrupts while the extension makes a session on a standby wait: for the client's next
+//! message, or for the replay of the commits that this message must see (fresh reads).
+//!
+//! Between two messages, PostgreSQL does not know that the session is idle, and an error would be
+//! an answer for which the client has not asked. So a cancel or a recovery conflict is not raised
+//! there. It is returned as a [`Refusal`], and becomes the error of the request later.
 //!
 //! The flags are plain variables of PostgreSQL, which signal handlers set.
 
@@ -7,8 +11,8 @@ use pgrx::prelude::*;
 
 use pgraft_fresh_session::Refusal;
 
-/// Runs `work` without cancels. Any other error ends the session.
-pub(super) fn deferred(work: impl FnOnce()) {
+/// Runs `work` while query cancels are held off. Any other error ends the session.
+pub(super) fn with_cancels_held(work: impl FnOnce()) {
     // SAFETY: called on PostgreSQL's thread. No error returns from `work`.
     unsafe {
         let before = (pg_sys::ExitOnAnyError, pg_sys::CurrentMemoryContext);
@@ -28,14 +32,14 @@ fn are_pending() -> bool {
     }
 }
 
-/// Does what PostgreSQL does for an idle session. Returns false if a conflict with the replay is
-/// left.
-pub(super) fn while_idle() -> bool {
-    !are_pending() || serve()
+/// Processes interrupts as PostgreSQL does for an idle session. Returns false if a recovery
+/// conflict is still pending.
+pub(super) fn process_while_idle() -> bool {
+    !are_pending() || process_pending()
 }
 
 #[pg_guard]
-extern "C-unwind" fn serve() -> bool {
+extern "C-unwind" fn process_pending() -> bool {
     // SAFETY: PostgreSQL calls the same functions while it waits for a message.
     unsafe {
         pgrx::check_for_interrupts!();
@@ -65,22 +69,25 @@ pub(super) fn without_earlier_cancel(work: impl FnOnce()) {
     }
 }
 
-/// For a request that has arrived, inside of [`deferred`]. Returns the error that it must get.
-pub(super) fn while_waiting() -> Result<(), Refusal> {
+/// Processes interrupts for a request that has arrived, inside of [`with_cancels_held`]. The
+/// session is no longer idle, so its idle timeouts are dropped. Returns the error that the request
+/// must get.
+pub(super) fn process_while_waiting() -> Result<(), Refusal> {
     // SAFETY: called on PostgreSQL's thread.
     let is_canceled = unsafe {
         (&raw mut pg_sys::IdleSessionTimeoutPending).write_volatile(0);
         (&raw mut pg_sys::IdleInTransactionSessionTimeoutPending).write_volatile(0);
         (&raw const pg_sys::QueryCancelPending).read_volatile() != 0
     };
-    if !while_idle() && take_conflict() {
+    if !process_while_idle() && catch_recovery_conflict() {
         return Err(Refusal::BlocksReplay);
     }
     if is_canceled { Err(Refusal::Canceled) } else { Ok(()) }
 }
 
-/// PostgreSQL would end a session that has a conflict while it reads a message.
-fn take_conflict() -> bool {
+/// Lets PostgreSQL raise the error of a pending recovery conflict, catches it, and returns whether
+/// there was one. PostgreSQL would end a session that still has a conflict when it reads a message.
+fn catch_recovery_conflict() -> bool {
     // SAFETY: the error comes straight from `ProcessInterrupts`, so nothing needs a rollback.
     unsafe {
         let before = (pg_sys::ExitOnAnyError, pg_sys::QueryCancelHoldoffCount);
@@ -95,8 +102,8 @@ fn take_conflict() -> bool {
     }
 }
 
-/// In a statement or a login, where an interrupt may raise an error.
-pub(super) fn as_usual() -> Result<(), Refusal> {
+/// Processes interrupts in a statement or a login, where they may raise an error.
+pub(super) fn process_normally() -> Result<(), Refusal> {
     crate::user_code::check_for_interrupts();
     // SAFETY: in a transaction, it only reads changes of the catalog.
     unsafe { pg_sys::ProcessCatchupInterrupt() };

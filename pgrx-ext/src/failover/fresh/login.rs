@@ -1,8 +1,12 @@
-//! A login must not succeed or fail because of an old catalog.
+//! On a standby with fresh reads, a login must not succeed or fail because of an old catalog, such
+//! as a replaced password. So it waits for a *proof*: the standby has replayed all commits that
+//! were acknowledged before. It need not wait during a *read lease*, when commits wait for this
+//! standby.
 //!
-//! libpq tries the next host only before it has heard of a successful login. But the settings of
-//! the role and of the connection, which can allow old data, are read later. So without a proof,
-//! that message is held back.
+//! If the wait fails, or roles have changed meanwhile, the login is refused unless the session
+//! allows old data. But PostgreSQL reads the settings of the role and of the connection only after
+//! it has sent AuthenticationOk, and after that message libpq no longer tries its next host. So the
+//! messages of such a login are held back until the settings are known.
 
 use std::ffi::c_int;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,14 +21,17 @@ use pgraft_fresh_session::Refusal;
 
 use super::{interrupts, refusal, settings, state, wait};
 
-/// Less than the usual `connect_timeout` of 2 seconds.
+/// How long a login waits. This is less than the usual `connect_timeout` of 2 seconds.
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
 
+/// How many invalidations of roles and their memberships this process has seen.
 static ROLE_CHANGES: AtomicU64 = AtomicU64::new(0);
 static IS_HELD: AtomicBool = AtomicBool::new(false);
+/// The type and the body of each message that is held back.
 static HELD: Mutex<Vec<(u8, Vec<u8>)>> = Mutex::new(Vec::new());
 
-/// Called by the postmaster, because a session has no hook before it checks the password.
+/// Starts to count the changes of roles. The postmaster calls this, because a session has no hook
+/// before it checks the password.
 pub(crate) fn install() {
     unsafe extern "C-unwind" fn on_change(_: pg_sys::Datum, _: c_int, _: u32) {
         ROLE_CHANGES.fetch_add(1, Relaxed);
@@ -37,20 +44,22 @@ pub(crate) fn install() {
     }
 }
 
-/// Called after the check of the password, whatever its result. The caller needs `#[pg_guard]`.
+/// Waits for the proof. Called after the check of the password, whatever its result. The caller
+/// needs `#[pg_guard]`.
 pub(crate) fn prove() {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     let Some(fence) = state::fence().filter(|_| !unsafe { pg_sys::am_walsender }) else { return };
     if state::is_leased(fence) {
         return;
     }
+    // A standby that has been up to date, but is now seconds behind, is not worth a wait.
     let stays_behind = fence.covered.get() > 0 && !fence.keeps_up();
     let limit = if stays_behind { Duration::ZERO } else { WAIT_MAX.min(settings::timeout()) };
-    let result = wait::for_proof(fence, limit, interrupts::as_usual);
-    state::refresh(fence);
+    let result = wait::for_proof(fence, limit, interrupts::process_normally);
+    state::refresh_catalog(fence);
     IS_HELD.store(result.is_err() || role_changes() > 0, Relaxed);
-    // For triggers on the login.
-    state::change(|session| session.on_waited(result));
+    // Event triggers on the login use this proof.
+    state::update_session(|session| session.on_waited(result));
 }
 
 pub(super) fn role_changes() -> u64 {
@@ -65,14 +74,14 @@ pub(crate) fn hold(kind: u8, body: &[u8]) {
     HELD.lock().unwrap_or_else(PoisonError::into_inner).push((kind, body.to_vec()));
 }
 
-/// Why the result of the login must not be sent.
-pub(crate) fn doubt() -> Option<Refusal> {
+/// The error that must replace the result of the login, if there is one.
+pub(crate) fn pending_refusal() -> Option<Refusal> {
     (is_held() && !settings::allows_old_reads()).then_some(Refusal::Behind)
 }
 
 /// Ends the session, or returns the messages that were held back.
 pub(crate) fn finish() -> Vec<(u8, Vec<u8>)> {
-    if let Some(why) = doubt() {
+    if let Some(why) = pending_refusal() {
         refusal::raise(&why);
     }
     IS_HELD.store(false, Relaxed);

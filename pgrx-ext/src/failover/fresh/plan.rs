@@ -1,7 +1,13 @@
-//! Makes a plan again if a wait has brought a newer catalog.
+//! Plans a query again if a wait for the replay has brought a newer catalog. On a standby with
+//! fresh reads, a statement waits until all acknowledged commits are replayed, unless the standby
+//! has a *read lease*, during which commits wait for it.
 //!
 //! A statement in a function is planned before it can wait. Its locks do not hold back every
 //! change: the replay can retire an index, attach a partition or replace an inlined function.
+//!
+//! So the planner's hook attaches an [`Origin`] to such a plan: a copy of the query, and the
+//! session's *plan generation*, which grows when a wait changes the catalog. [`keep_current`]
+//! compares the generation before the executor starts.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -19,20 +25,26 @@ type Plan = *mut PlannedStmt;
 
 static NEXT: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
 
-/// The cells of a list that is the last of a plan's `invalItems`, and so is copied and freed with
-/// the plan. PostgreSQL takes the list's length for the number of a cache that plans do not use.
+/// All that is needed to make a plan again. The fields are the three cells of a `List`, which is
+/// the last of the plan's `invalItems`, and so is copied and freed with the plan. PostgreSQL reads
+/// that list as a `PlanInvalItem`, and takes its length for the id of a cache that plans do not
+/// use.
 #[repr(C)]
 struct Origin {
     query: *mut Query,
+    /// A constant whose bytes are the [`Facts`].
     facts: *mut pg_sys::Const,
+    /// The plan that replaces this one, or null.
     successor: Plan,
 }
 
+/// The circumstances in which a plan was made.
 struct Facts {
-    epoch: u64,
+    generation: u64,
+    /// The planner's `cursorOptions`.
     options: c_int,
     has_parameters: bool,
-    /// The result of [`names`] for a catalog that can be old.
+    /// The result of [`hash_names`] at that time, if the catalog could be old.
     names: Option<u64>,
 }
 
@@ -56,25 +68,32 @@ unsafe extern "C-unwind" fn on_plan(
     unsafe {
         let next = NEXT.get().copied().flatten().unwrap_or(standard_planner);
         let is_nested = text != pg_sys::debug_query_string;
-        let is_late = state::fence().is_some_and(|fence| !state::is_leased(fence));
-        if !(is_late || (is_nested && state::epoch() > 0 && state::RecoveryInProgress())) {
+        let lacks_lease = state::fence().is_some_and(|fence| !state::is_leased(fence));
+        // A function's plan can still be in use after the lease has ended.
+        let may_wait_later = lacks_lease
+            || (is_nested && state::plan_generation() > 0 && state::RecoveryInProgress());
+        if !may_wait_later {
             return next(query, text, options, parameters);
         }
-        let (epoch, has_parameters) = (state::epoch(), !parameters.is_null());
-        let names = (is_late && is_nested).then(|| names(query));
-        let origin = pack(query, &Facts { epoch, options, has_parameters, names });
+        let generation = state::plan_generation();
+        let has_parameters = !parameters.is_null();
+        let names = (lacks_lease && is_nested).then(|| hash_names(query));
+        let origin = new_origin(query, &Facts { generation, options, has_parameters, names });
         let plan = next(query, text, options, parameters);
         (*plan).invalItems = lappend((*plan).invalItems, origin);
         plan
     }
 }
 
+/// Returns a new list with the layout of an [`Origin`], and with copies of both arguments.
 #[pg_guard]
-unsafe extern "C-unwind" fn pack(query: *mut Query, facts: *const Facts) -> *mut c_void {
+unsafe extern "C-unwind" fn new_origin(query: *mut Query, facts: *const Facts) -> *mut c_void {
     // SAFETY: the copy of a constant has its own bytes, with the largest alignment.
     unsafe {
-        let (none, size) = (pg_sys::Oid::INVALID, size_of::<Facts>() as c_int);
-        let facts = pg_sys::makeConst(none, -1, none, size, facts.into(), false, false);
+        let no_oid = pg_sys::Oid::INVALID;
+        let size = size_of::<Facts>() as c_int;
+        let (is_null, by_value) = (false, false);
+        let facts = pg_sys::makeConst(no_oid, -1, no_oid, size, facts.into(), is_null, by_value);
         let cells = [query.cast(), facts.cast(), null_mut()];
         let list = cells.into_iter().fold(null_mut(), |list, it| pg_sys::lappend(list, it));
         pg_sys::copyObjectImpl(list.cast())
@@ -82,8 +101,8 @@ unsafe extern "C-unwind" fn pack(query: *mut Query, facts: *const Facts) -> *mut
 }
 
 /// Gives `query` the last successor of its plan, and returns the origin of that plan.
-unsafe fn latest<'a>(query: *mut QueryDesc) -> Option<(&'a mut Origin, &'a mut Facts)> {
-    // SAFETY: a list is never empty, each node begins with its tag, and only `pack` adds a list.
+unsafe fn use_latest_plan<'a>(query: *mut QueryDesc) -> Option<(&'a mut Origin, &'a mut Facts)> {
+    // SAFETY: a list is never empty, each node begins with its tag, and only we add a list.
     unsafe {
         loop {
             let items = (*(*query).plannedstmt).invalItems.as_ref()?;
@@ -99,7 +118,9 @@ unsafe fn latest<'a>(query: *mut QueryDesc) -> Option<(&'a mut Origin, &'a mut F
     }
 }
 
-/// Runs `check`, which can wait, and then brings the plan up to date.
+/// Runs `check`, and then brings the plan up to date. `waits` says whether `check` is expected to
+/// wait. If a new plan is needed, the statement fails if the old one has no origin, or if its names
+/// now mean other objects.
 ///
 /// # Safety
 /// `query` must be about to start with these `flags`.
@@ -111,17 +132,18 @@ pub(super) unsafe fn keep_current(
 ) {
     // SAFETY: such a query has a plan, its locks, and an active snapshot.
     unsafe {
-        let (found, before) = (latest(query), state::epoch());
+        let found = use_latest_plan(query);
+        let generation_before = state::plan_generation();
         let Some((origin, facts)) = found else {
             check();
-            return if state::epoch() != before {
+            return if state::plan_generation() != generation_before {
                 refusal::raise(&Refusal::Outdated)
             };
         };
-        let known = facts.names.take().or_else(|| waits.then(|| names(origin.query)));
+        let names_before = facts.names.take().or_else(|| waits.then(|| hash_names(origin.query)));
         check();
-        if facts.epoch != state::epoch() {
-            if known.is_some_and(|it| it != names(origin.query)) {
+        if facts.generation != state::plan_generation() {
+            if names_before.is_some_and(|it| it != hash_names(origin.query)) {
                 refusal::raise(&Refusal::Outdated);
             }
             origin.successor = plan_again(&*query, flags, origin.query, facts);
@@ -130,7 +152,7 @@ pub(super) unsafe fn keep_current(
     }
 }
 
-/// The new plan lasts as long as the old one, which a cursor or a caller can still use.
+/// Makes a new plan in the memory of the old one, which a cursor or a caller can still use.
 #[pg_guard]
 unsafe extern "C-unwind" fn plan_again(
     old: &QueryDesc,
@@ -144,6 +166,7 @@ unsafe extern "C-unwind" fn plan_again(
     // SAFETY: after an error, the temporary context ends with its parent.
     unsafe {
         let (parent, name) = (pg_sys::CurrentMemoryContext, c"pgraft plan".as_ptr());
+        // The sizes are `ALLOCSET_DEFAULT_SIZES`.
         let temporary = pg_sys::AllocSetContextCreateInternal(parent, name, 0, 8 << 10, 8 << 20);
         pg_sys::CurrentMemoryContext = temporary;
         let query = pg_sys::copyObjectImpl(query.cast()).cast();
@@ -159,14 +182,15 @@ unsafe extern "C-unwind" fn plan_again(
 /// A hash of what a new plan cannot repair: the names by which the session finds the objects of a
 /// query, its right to use their schemas, and the roles that have selected its policies.
 #[pg_guard]
-unsafe extern "C-unwind" fn names(query: *mut Query) -> u64 {
+unsafe extern "C-unwind" fn hash_names(query: *mut Query) -> u64 {
     let mut hasher = DefaultHasher::new();
     // SAFETY: the texts are null-terminated. The output functions accept the OID of no object.
     unsafe {
-        let take = |text: *mut c_char| {
+        let into_string = |text: *mut c_char| {
             (CStr::from_ptr(text).to_string_lossy().into_owned(), pg_sys::pfree(text.cast())).0
         };
-        let text = take(pg_sys::nodeToString(query.cast()));
+        let text = into_string(pg_sys::nodeToString(query.cast()));
+        // The text has each field of each node as " :name value". Built-in objects are left out.
         for (field, value) in text.split(" :").filter_map(|it| it.split_once(' ')) {
             let output = match field {
                 "relid" => pg_sys::F_REGCLASSOUT,
@@ -176,7 +200,8 @@ unsafe extern "C-unwind" fn names(query: *mut Query) -> u64 {
                 _ => continue,
             };
             if let Ok(oid @ pg_sys::FirstNormalObjectId..) = value.parse::<u32>() {
-                take(pg_sys::OidOutputFunctionCall(output.into(), oid.into())).hash(&mut hasher);
+                into_string(pg_sys::OidOutputFunctionCall(output.into(), oid.into()))
+                    .hash(&mut hasher);
                 let schema = match output {
                     pg_sys::F_REGCLASSOUT => pg_sys::get_rel_namespace(oid.into()),
                     pg_sys::F_REGPROCEDUREOUT => pg_sys::get_func_namespace(oid.into()),

@@ -1,8 +1,11 @@
-//! PL/pgSQL evaluates a simple expression with a new snapshot, but without the executor. Such an
-//! expression can read a large object.
+//! A plugin for PL/pgSQL, for reads that the executor's hooks do not see. On a standby with fresh
+//! reads, each new snapshot needs a *proof*: a wait until the standby has replayed all acknowledged
+//! commits, which can cost a round trip to the primary. `check::before_expression` gets one.
 //!
-//! PostgreSQL reports the functions of an expression only before its first use in a transaction.
-//! From then on, each statement of PL/pgSQL gets a proof. Other transactions pay no round trips.
+//! PL/pgSQL evaluates a simple expression with a new snapshot, but without the executor. Such an
+//! expression can read a large object. PostgreSQL reports the functions of an expression only
+//! before its first use in a transaction. So once a transaction has used a function that reads
+//! large objects, each of its statements in PL/pgSQL gets a proof.
 //!
 //! An exception handler can hide an error from an old catalog. So a query in a subtransaction also
 //! gets a proof before it is parsed.
@@ -17,25 +20,25 @@ use super::snapshot::Snapshot;
 use super::{check, state};
 
 /// The fixed OIDs of `lo_export`, `lo_open` and both forms of `lo_get`.
-const READERS: [u32; 4] = [765, 952, 3458, 3459];
+const LARGE_OBJECT_READERS: [u32; 4] = [765, 952, 3458, 3459];
 
-/// The start of the last transaction that has used one of the [`READERS`].
-static TRANSACTION: AtomicI64 = AtomicI64::new(0);
+/// The start of the last transaction that has used one of the [`LARGE_OBJECT_READERS`].
+static READING_TRANSACTION: AtomicI64 = AtomicI64::new(0);
 
 /// An expression that calls `function` is being prepared.
 pub(crate) fn note_function(function: Oid) {
-    watch();
-    if READERS.contains(&u32::from(function)) && state::fence().is_some() {
-        TRANSACTION.store(state::GetCurrentTransactionStartTimestamp(), Relaxed);
+    install_if_needed();
+    if LARGE_OBJECT_READERS.contains(&u32::from(function)) && state::fence().is_some() {
+        READING_TRANSACTION.store(state::GetCurrentTransactionStartTimestamp(), Relaxed);
         install_plugin();
-        check::expression(Snapshot::active());
+        check::before_expression(Snapshot::active());
     }
 }
 
 /// Installs the plugin once the session needs fresh reads.
-pub(super) fn watch() {
+pub(super) fn install_if_needed() {
     static IS_DONE: AtomicBool = AtomicBool::new(false);
-    if state::epoch() > 0 && !IS_DONE.swap(true, Relaxed) {
+    if state::plan_generation() > 0 && !IS_DONE.swap(true, Relaxed) {
         install_plugin();
     }
 }
@@ -53,16 +56,20 @@ extern "C-unwind" fn install_plugin() {
     }
 }
 
+/// Runs before each statement. A read-only function takes no new snapshots.
 unsafe extern "C-unwind" fn on_statement(
     function: *mut PLpgSQL_execstate,
     next: *mut PLpgSQL_stmt,
 ) {
-    let has_opened = TRANSACTION.load(Relaxed) == state::GetCurrentTransactionStartTimestamp();
+    let reads_large_objects =
+        READING_TRANSACTION.load(Relaxed) == state::GetCurrentTransactionStartTimestamp();
     // SAFETY: PL/pgSQL passes the state of the running function, and its next statement.
-    if unsafe {
-        !(*function).readonly_func && (has_opened || (state::IsSubTransaction() && is_query(next)))
-    } {
-        check::expression(Snapshot::NONE);
+    let needs_proof = unsafe {
+        !(*function).readonly_func
+            && (reads_large_objects || (state::IsSubTransaction() && is_query(next)))
+    };
+    if needs_proof {
+        check::before_expression(Snapshot::NONE);
     }
 }
 

@@ -1,4 +1,6 @@
-//! The settings for fresh reads.
+//! Defines and reads PostgreSQL's configuration parameters for fresh reads, with which a standby
+//! answers only after it has replayed all acknowledged commits. `fresh_reads` itself is a setting
+//! of the failover cluster, and is not defined here.
 
 use std::time::Duration;
 
@@ -16,10 +18,12 @@ enum OldReads {
 static OLD_READS: GucSetting<OldReads> = GucSetting::<OldReads>::new(OldReads::Deny);
 static TIMEOUT_MS: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 static READ_LEASE: GucSetting<bool> = GucSetting::<bool>::new(true);
-/// It is a setting because parallel workers inherit those.
+/// Whether parallel workers must check their reads, too. It is a hidden setting because they
+/// inherit the settings of their session.
 pub(super) static FENCES_WORKERS: GucSetting<bool> = GucSetting::<bool>::new(false);
 
-/// Called at the login of a session that is not exempt. The caller needs `#[pg_guard]`.
+/// Called at each login, except for a superuser on the Unix socket, who is exempt from fresh reads.
+/// The caller needs `#[pg_guard]`.
 pub(crate) fn fence_workers() {
     use pg_sys::{GucContext::PGC_SU_BACKEND, GucSource::PGC_S_OVERRIDE};
     let (name, value) = (c"pgraft.fences_workers".as_ptr(), c"on".as_ptr());

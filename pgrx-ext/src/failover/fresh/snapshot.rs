@@ -1,4 +1,7 @@
-//! Stores a proof in the snapshot that it covers, so that both end together.
+//! Marks and renews PostgreSQL's snapshots on a standby with fresh reads. A [`Mark`] says whether a
+//! snapshot has all commits that were acknowledged before its statement began. It is stored in the
+//! snapshot itself, so that both end together. After a wait for the replay, [`renew`] brings an
+//! unused snapshot up to date.
 //!
 //! The mark is in `speculativeToken`, which PostgreSQL uses only in snapshots of another type. Each
 //! copy of a snapshot inherits it. A new snapshot is a copy of a static one, which is never marked.
@@ -85,8 +88,8 @@ impl Snapshot {
 }
 
 /// Lets snapshots that no query has used see all that is replayed now. They change in place,
-/// because callers have pointers to them. `xmin` stays: it is only a lower bound, and the key of a
-/// heap.
+/// because callers have pointers to them. `xmin` stays: it is only a lower bound, and the key in
+/// PostgreSQL's heap of registered snapshots.
 pub(super) fn renew(snapshots: [Snapshot; 2]) {
     // SAFETY: called in a transaction, whose memory outlives its snapshots. `new` is static, so it
     // is none of the copies.
@@ -106,6 +109,8 @@ pub(super) fn renew(snapshots: [Snapshot; 2]) {
     }
 }
 
+/// Copies transaction ids into the array `to`, which is replaced if it is too small.
+///
 /// # Safety
 /// `to` must be null or have `room` elements, and `from` must have `count`.
 unsafe fn copy_ids(to: &mut *mut TransactionId, room: u32, from: *const TransactionId, count: u32) {

@@ -1,4 +1,9 @@
-//! The state of this session, and how old its knowledge of the catalog can be.
+//! The variables of one session for fresh reads, with which a standby answers only after it has
+//! replayed all acknowledged commits: the [`Session`], which decides when to wait for the replay,
+//! and how old the session's catalog caches and plans can be.
+//!
+//! While the standby has a *read lease*, commits wait for its replay, so its sessions need not
+//! wait. The supervisor `pgraft run` shows the lease in shared memory, the *fence*.
 
 use pgrx::prelude::*;
 
@@ -6,13 +11,15 @@ use pgraft_fresh_session::Session;
 use pgraft_run_types::fence::{Fence, now_ns};
 
 use crate::failover::is_fenced;
-use crate::failover::shared;
+use crate::failover::shared_fence;
 
 // Only PostgreSQL's thread uses these.
 static mut SESSION: Session = Session::UNKNOWN;
-/// The time of the last [`refresh`], and the number of changes of the catalog at the last proof.
-static mut REFRESHED: (u64, u64) = (0, 0);
-static mut EPOCH: u64 = 0;
+/// The time of the last [`refresh_catalog`].
+static mut REFRESHED_AT_NS: u64 = 0;
+/// PostgreSQL's count of catalog invalidations at the last refresh or [`outdate_plans`].
+static mut SEEN_INVALIDATIONS: u64 = 0;
+static mut PLAN_GENERATION: u64 = 0;
 
 unsafe extern "C-unwind" {
     pub(super) safe fn RecoveryInProgress() -> bool;
@@ -24,14 +31,15 @@ unsafe extern "C-unwind" {
     pub(super) safe fn GetCurrentTransactionStartTimestamp() -> i64;
 }
 
-/// The fence, if this session keeps proofs. On a standby it always does, because the setting can be
-/// turned on while the session is idle, or has a cursor.
+/// The fence, if this session must track which of its snapshots are fresh. On a standby it must
+/// even without `fresh_reads`, which can be turned on while the session is idle, or has a cursor.
+/// Background workers and superusers on the Unix socket are not fenced, and never must.
 pub(crate) fn fence() -> Option<&'static Fence> {
-    let fence = shared()?;
+    let fence = shared_fence()?;
     if (is_standby() || fence.demands_fresh_reads()) && is_fenced() { Some(fence) } else { None }
 }
 
-/// Each message to a client asks this. A primary stays one, so it need not call PostgreSQL.
+/// This runs for each message to a client. A primary stays one, so that answer is cached.
 fn is_standby() -> bool {
     static mut IS_STANDBY: bool = true;
     // SAFETY: called on PostgreSQL's thread.
@@ -46,7 +54,7 @@ pub(super) fn session() -> Session {
     unsafe { SESSION }
 }
 
-pub(super) fn change<T>(change: impl FnOnce(&mut Session) -> T) -> T {
+pub(super) fn update_session<T>(change: impl FnOnce(&mut Session) -> T) -> T {
     let mut session = session();
     let result = change(&mut session);
     // SAFETY: called on PostgreSQL's thread.
@@ -55,10 +63,10 @@ pub(super) fn change<T>(change: impl FnOnce(&mut Session) -> T) -> T {
 }
 
 /// Reads the replayed changes of the catalog; a new transaction does that by itself. All snapshots
-/// of the session must have their marks.
-pub(super) fn refresh(fence: &Fence) {
+/// of the session must already be marked as fresh or old, because [`is_leased`] counts from now on.
+pub(super) fn refresh_catalog(fence: &Fence) {
     if fence.demands_fresh_reads() {
-        if epoch() == 0 {
+        if plan_generation() == 0 {
             outdate_plans();
         }
         let now = now_ns();
@@ -66,31 +74,44 @@ pub(super) fn refresh(fence: &Fence) {
             AcceptInvalidationMessages();
         }
         // SAFETY: called on PostgreSQL's thread.
-        unsafe { REFRESHED = (now, pg_sys::SharedInvalidMessageCounter) };
+        unsafe {
+            REFRESHED_AT_NS = now;
+            SEEN_INVALIDATIONS = pg_sys::SharedInvalidMessageCounter;
+        }
     }
 }
 
-/// A plan from an earlier epoch must not start. It is 0 until the session needs fresh reads.
-pub(super) fn epoch() -> u64 {
+/// A number that grows with each [`outdate_plans`]. A plan from an earlier generation must not
+/// start. The number is 0 until the session needs fresh reads.
+pub(super) fn plan_generation() -> u64 {
     // SAFETY: called on PostgreSQL's thread.
-    unsafe { EPOCH }
+    unsafe { PLAN_GENERATION }
 }
 
 pub(super) fn outdate_plans() {
     ResetPlanCache();
     // SAFETY: called on PostgreSQL's thread.
-    unsafe { (EPOCH, REFRESHED.1) = (EPOCH + 1, pg_sys::SharedInvalidMessageCounter) };
+    unsafe {
+        PLAN_GENERATION += 1;
+        SEEN_INVALIDATIONS = pg_sys::SharedInvalidMessageCounter;
+    }
 }
 
 pub(super) fn has_catalog_changed() -> bool {
     // SAFETY: called on PostgreSQL's thread.
-    unsafe { REFRESHED.1 != pg_sys::SharedInvalidMessageCounter }
+    unsafe { SEEN_INVALIDATIONS != pg_sys::SharedInvalidMessageCounter }
 }
 
-/// Whether a read lease has lasted since the last [`refresh`], or the start of the transaction.
+/// Whether the server has a read lease at this moment, or its reads need not be fresh.
+pub(super) fn is_fresh_now(fence: &Fence) -> bool {
+    fence.is_fresh_since(u64::MAX)
+}
+
+/// Whether a read lease has lasted since the last [`refresh_catalog`], or since the start of the
+/// transaction.
 pub(super) fn is_leased(fence: &Fence) -> bool {
     // SAFETY: called on PostgreSQL's thread.
-    fence.is_fresh_since(unsafe { REFRESHED.0 }) || {
+    fence.is_fresh_since(unsafe { REFRESHED_AT_NS }) || {
         // PostgreSQL notes only the time of day, so the age of the timestamp is used.
         let now = now_ns();
         let age_us = GetCurrentTimestamp() - GetCurrentTransactionStartTimestamp() + 1;

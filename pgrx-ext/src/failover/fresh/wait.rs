@@ -1,4 +1,10 @@
-//! Waits until the standby has all commits that are acknowledged now.
+//! Makes a session wait until this standby has replayed all commits that are acknowledged now.
+//! Success is the *proof* that a fresh read needs.
+//!
+//! The session writes the present time into `wanted` in the *fence*, the memory that it shares with
+//! the supervisor `pgraft run`. That process asks the primary for an LSN, like Raft's read index,
+//! and advances `covered` when the replay has reached it. A *read lease*, during which commits wait
+//! for this standby, also ends the wait. A session that itself blocks the replay gives up.
 
 use std::ffi::CStr;
 use std::time::{Duration, Instant};
@@ -15,14 +21,17 @@ use crate::failover::has_postmaster;
 /// and name a position before the conflict.
 const BLOCKING_MAX: Duration = Duration::from_millis(250);
 
-/// Waits for a read lease or a read index. The caller needs `#[pg_guard]`.
+/// Waits for at most `limit`, and calls `on_interrupts` after each sleep. The caller needs
+/// `#[pg_guard]`.
 pub(super) fn for_proof(
     fence: &Fence,
     limit: Duration,
     on_interrupts: fn() -> Result<(), Refusal>,
 ) -> Result<(), Refusal> {
-    let (began, wanted_ns) = (Instant::now(), now_ns());
-    let mut unblocked = began;
+    let began = Instant::now();
+    let wanted_ns = now_ns();
+    let mut last_unblocked = began;
+    // The snapshot of the catalog could block the replay.
     // SAFETY: PostgreSQL takes another one when it reads the catalog.
     unsafe { pg_sys::InvalidateCatalogSnapshot() };
     while !fence.covers(wanted_ns) {
@@ -30,20 +39,20 @@ pub(super) fn for_proof(
             return Err(Refusal::Behind);
         }
         if !blocks_replay() {
-            unblocked = Instant::now();
-        } else if unblocked.elapsed() >= BLOCKING_MAX {
+            last_unblocked = Instant::now();
+        } else if last_unblocked.elapsed() >= BLOCKING_MAX {
             return Err(Refusal::BlocksReplay);
         }
         fence.wanted.advance(wanted_ns);
-        show(pg_sys::PG_WAIT_EXTENSION);
+        report_wait_event(pg_sys::PG_WAIT_EXTENSION);
         fence.covered.wait_beyond(wanted_ns, PAUSE);
-        show(0);
+        report_wait_event(0);
         on_interrupts()?;
     }
     Ok(())
 }
 
-fn show(wait_event: u32) {
+fn report_wait_event(wait_event: u32) {
     // SAFETY: the pointer is always valid, and only this process writes through it.
     unsafe { pg_sys::my_wait_event_info.write_volatile(wait_event) };
 }
@@ -61,13 +70,13 @@ fn blocks_replay() -> bool {
             let lock = (&raw const (*process).waitLock).read_volatile();
             let event = (&raw const (*process).wait_event_info).read_volatile();
             let name = || CStr::from_ptr(pg_sys::pgstat_get_wait_event(event));
-            (!lock.is_null() && holds(&(&raw const (*lock).tag).read_volatile()))
+            (!lock.is_null() && holds_lock(&(&raw const (*lock).tag).read_volatile()))
                 || (has_snapshot && event != 0 && name() == c"RecoveryConflictSnapshot")
         })
     }
 }
 
-fn holds(tag: &pg_sys::LOCKTAG) -> bool {
+fn holds_lock(tag: &pg_sys::LOCKTAG) -> bool {
     // A standby allows no stronger lock.
     // SAFETY: looks into a table of this process.
     (pg_sys::AccessShareLock..=pg_sys::RowExclusiveLock).any(|mode| unsafe {
@@ -75,7 +84,7 @@ fn holds(tag: &pg_sys::LOCKTAG) -> bool {
             tag,
             mode.cast_signed(),
             #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16")))]
-            false,
+            false, // orstronger
         )
     })
 }
