@@ -20,7 +20,7 @@ pub(crate) struct Port {
     remote_port: *const c_char,
     #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16"))]
     can_accept_connections: c_int,
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17")))]
     local_host: [c_char; 64],
     database_name: *const c_char,
     pub(crate) user_name: *const c_char,
@@ -31,7 +31,7 @@ pub(crate) struct Port {
     #[cfg(any(feature = "pg14", feature = "pg15"))]
     authn_id: *const c_char,
     keepalives: [c_int; 8],
-    #[cfg(feature = "pg18")]
+    #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16", feature = "pg17")))]
     scram_keys: [u8; 65],
     gss: *const c_void,
     ssl_in_use: bool,
@@ -60,7 +60,7 @@ unsafe extern "C-unwind" {
     fn pq_endmsgread();
     #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16"))]
     safe fn pq_buffer_has_data() -> bool;
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16")))]
     safe fn pq_buffer_remaining_data() -> isize;
 }
 
@@ -138,7 +138,7 @@ pub(super) fn is_visible() -> bool {
 pub(super) fn has_buffered() -> bool {
     #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16"))]
     return pq_buffer_has_data();
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(not(any(feature = "pg14", feature = "pg15", feature = "pg16")))]
     return pq_buffer_remaining_data() > 0;
 }
 

@@ -1,4 +1,5 @@
-//! Everything that knows PostgreSQL's programs, files and protocol.
+//! Everything that knows PostgreSQL's programs, files and protocol. The binary formats of the files
+//! are in the crate `pgraft-formats`.
 //!
 //! * `programs`: finds the programs
 //! * `children`: runs them
@@ -17,7 +18,6 @@
 //! * `pgbackrest`: calls that program
 //! * `records`: reads the records of the WAL
 //! * `scan`: searches them for the target of a restore, and for changes
-//! * `locks`: what is locked at such a target
 //! * `two_phase`: the files of prepared transactions
 //! * `logical`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
@@ -27,7 +27,6 @@ pub(crate) mod children;
 mod complaint;
 mod defaults;
 pub(crate) mod family;
-pub(crate) mod locks;
 pub(crate) mod logical;
 pub(crate) mod marks;
 pub(crate) mod needs;

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
+use pgraft_formats::{file_names, page};
 use pgraft_supervisor::Wal;
 pub(crate) use pgraft_supervisor::archive::Name;
 use pgraft_supervisor::archive::{self, Mark, PgWal};
@@ -26,22 +27,20 @@ impl Marks {
 
     pub(crate) fn text(&self, name: Name) -> String {
         match name {
-            Name::History(timeline) => format!("{timeline:08X}.history"),
+            Name::History(timeline) => file_names::history_name(Timeline(timeline)),
             Name::Segment(Position { timeline, lsn }) => {
-                let (high, low) = (lsn >> 32, (lsn & 0xffff_ffff) / self.segment_bytes);
-                format!("{timeline:08X}{high:08X}{low:08X}")
+                file_names::segment_name(Timeline(timeline), Lsn(lsn), self.segment_bytes)
             }
         }
     }
 
     pub(crate) fn parse(&self, text: &str) -> Option<Name> {
-        let part = |at: usize| u32::from_str_radix(text.get(at..at + 8)?, 16).ok();
-        let name = match text.ends_with(".history") {
-            true => Name::History(part(0).filter(|timeline| *timeline > 1)?),
-            false => {
-                let lsn = u64::from(part(8)?) << 32 | (u64::from(part(16)?) * self.segment_bytes);
-                Name::Segment(Position { timeline: part(0)?, lsn })
-            }
+        let timeline = file_names::timeline_of(text)?.0;
+        let name = if text.ends_with(".history") {
+            (timeline > 1).then_some(Name::History(timeline))?
+        } else {
+            let lsn = file_names::segment_start(text, self.segment_bytes)?.0;
+            Name::Segment(Position { timeline, lsn })
         };
         (self.text(name) == text).then_some(name)
     }
@@ -52,9 +51,10 @@ impl Marks {
 
     /// Whether a segment has WAL for its name. PostgreSQL renames old files for later use.
     pub(crate) fn is_used(&self, start: Position) -> bool {
-        let (file, mut address) = (File::open(self.file(Name::Segment(start))), [0; 8]);
-        let read = file.and_then(|file| file.read_exact_at(&mut address, 8));
-        read.is_err() || u64::from_ne_bytes(address) == start.lsn
+        let file = File::open(self.file(Name::Segment(start)));
+        let mut header = [0; page::ADDRESS_END];
+        let read = file.and_then(|file| file.read_exact_at(&mut header, 0));
+        read.is_err() || page::address(&header) == Some(Lsn(start.lsn))
     }
 
     /// The whole segments of this WAL from a position on.

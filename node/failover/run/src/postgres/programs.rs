@@ -1,17 +1,22 @@
-//! Finds the programs of PostgreSQL, and reads `pg_control`.
+//! Finds the programs of PostgreSQL, and reads `pg_control` with `pg_controldata`.
+//!
+//! [`Programs::at`] refuses a major version whose file formats pgraft does not know. That check
+//! covers every database, because each one is used only with the programs of its own version.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use pgraft_failover::Position;
+use pgraft_failover::Lsn;
+pub(crate) use pgraft_formats::control::ControlData;
+use pgraft_formats::control::WalLevelMinimal;
+use pgraft_formats::version::Major;
 use tokio::process::Command;
 
 use super::children::{ask, output, printed, run_tool};
 use crate::directory::{first_number, major_of};
 use crate::files;
-use crate::trouble::{At, Result, passing, refuse};
+use crate::trouble::{At, Result, Trouble, passing, refuse};
 
 /// Where Debian and Ubuntu install each major version.
 const DEBIAN: &str = "/usr/lib/postgresql";
@@ -22,7 +27,13 @@ pub(crate) const SHELL: &str = "/bin/sh";
 /// One installation of PostgreSQL: its folder, and its major version. Only the job that exchanges
 /// the data directory changes that of the server.
 #[derive(Debug)]
-pub(crate) struct Programs(Mutex<(PathBuf, u32)>);
+pub(crate) struct Programs(Mutex<Installation>);
+
+#[derive(Clone, Debug)]
+struct Installation {
+    bindir: PathBuf,
+    major: Major,
+}
 
 impl Programs {
     pub(crate) async fn find(bindir: Option<&Path>, pgdata: &Path) -> Result<Programs> {
@@ -52,19 +63,22 @@ impl Programs {
             }
         }
         let version = output(Command::new(bindir.join("postgres")).arg("--version")).await?;
-        Ok(Programs(Mutex::new((bindir, first_number(&version).unwrap_or_default()))))
+        match Major::new(first_number(&version).unwrap_or_default()) {
+            Ok(major) => Ok(Programs(Mutex::new(Installation { bindir, major }))),
+            Err(unsupported) => refuse(format!("{}: {unsupported}", bindir.display())),
+        }
     }
 
-    fn locked(&self) -> MutexGuard<'_, (PathBuf, u32)> {
+    fn locked(&self) -> MutexGuard<'_, Installation> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn bindir(&self) -> PathBuf {
-        self.locked().0.clone()
+        self.locked().bindir.clone()
     }
 
     pub(crate) fn major(&self) -> u32 {
-        self.locked().1
+        self.locked().major.number()
     }
 
     pub(crate) fn change_to(&self, other: &Programs) {
@@ -111,10 +125,7 @@ impl Programs {
         let mut command = self.command("pg_controldata");
         let said = ask(command.env("LC_ALL", "C").arg("-D").arg(pgdata)).await?;
         let text = printed(&said, "pg_controldata".as_ref())?;
-        let lines = text.lines().filter_map(|line| line.split_once(':'));
-        // The id of a transaction follows its epoch and a colon.
-        let value = |text: &str| text.rsplit(':').next().unwrap_or_default().trim().to_owned();
-        let data = ControlData(lines.map(|(name, text)| (name.to_owned(), value(text))).collect());
+        let data = ControlData::parse(self.locked().major, &text);
         // Before version 17, the warnings are in the standard output.
         let all = String::from_utf8_lossy(&said.stderr) + &*text;
         let is_warning =
@@ -140,63 +151,16 @@ fn search(major: Option<u32>) -> Option<PathBuf> {
     folders.chain(installed.into_iter().map(debian)).find(|it| it.join("postgres").is_file())
 }
 
-/// The values in the file `pg_control`.
-#[derive(Clone)]
-pub(crate) struct ControlData(pub(super) BTreeMap<String, String>);
-
-impl ControlData {
-    pub(crate) fn number(&self, label: &str) -> u64 {
-        self.known(label).unwrap_or_default()
-    }
-
-    pub(super) fn known(&self, label: &str) -> Option<u64> {
-        self.text(label).parse().ok().or_else(|| parse_lsn(self.text(label)))
-    }
-
-    pub(crate) fn text(&self, label: &str) -> &str {
-        self.0.get(label).map_or("", String::as_str)
-    }
-
-    /// Every start is a start as a standby, which PostgreSQL refuses after this level.
-    pub(crate) fn check_wal_level(&self) -> Result<()> {
-        match self.text("wal_level setting") {
-            "minimal" => refuse(
-                "the data directory has last run with wal_level = minimal; set wal_level = \
-                 replica, start and stop it once with pg_ctl, and then start pgraft run",
-            ),
-            _ => Ok(()),
-        }
-    }
-
-    /// Whether a primary has stopped cleanly.
-    pub(crate) fn is_shut_down(&self) -> bool {
-        self.text("Database cluster state") == "shut down"
-    }
-
-    pub(crate) fn system(&self) -> u64 {
-        self.number("Database system identifier")
-    }
-
-    /// The sizes of a segment and of a page of the WAL.
-    pub(crate) fn sizes(&self) -> (u64, u64) {
-        (self.number("Bytes per WAL segment"), self.number("WAL block size"))
-    }
-
-    /// Recovery must reach this position. It is the default if there is none.
-    pub(crate) fn consistent_at(&self) -> Position {
-        let timeline = self.number("Min recovery ending loc's timeline").try_into().unwrap_or(0);
-        Position { timeline, lsn: self.number("Minimum recovery ending location") }
-    }
-
-    /// The latest timeline that recovery must reach.
-    pub(crate) fn timeline(&self) -> u32 {
-        let checkpoint = self.number("Latest checkpoint's TimeLineID").try_into().unwrap_or(1);
-        self.consistent_at().timeline.max(checkpoint)
+impl From<WalLevelMinimal> for Trouble {
+    fn from(_: WalLevelMinimal) -> Trouble {
+        Trouble::Final(
+            "the data directory has last run with wal_level = minimal; set wal_level = \
+             replica, start and stop it once with pg_ctl, and then start pgraft run"
+                .to_owned(),
+        )
     }
 }
 
 pub(crate) fn parse_lsn(text: &str) -> Option<u64> {
-    let (high, low) = text.split_once('/')?;
-    let half = |text| u32::from_str_radix(text, 16).ok().map(u64::from);
-    Some(half(high)? << 32 | half(low)?)
+    Lsn::parse(text).map(|lsn| lsn.0)
 }

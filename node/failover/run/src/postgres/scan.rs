@@ -1,27 +1,14 @@
 //! Answers questions from the records of the WAL: where a restore must end, where the last commit
 //! is, and whether clients have changed anything.
 
-use pgraft_failover::Target;
+use pgraft_failover::{Lsn, Target};
+use pgraft_formats::changes;
+use pgraft_formats::locks::{LockTracker, PossibleDrop};
+use pgraft_formats::record::{Record, RecordKind};
 use serde::{Deserialize, Serialize};
 
-use super::locks::{Locks, Mark, before_drop};
-use super::records::{Reader, Record};
+use super::records::Reader;
 use crate::trouble::{Result, passing};
-
-/// The microseconds from 1970 to 2000, where PostgreSQL's times begin.
-const EPOCH_US: u64 = 946_684_800_000_000;
-/// Kinds of records, without the bit that only flags more data.
-const SHUTDOWN: (u8, u8) = (0, 0);
-const BACKUP_END: (u8, u8) = (0, 0x50);
-const NEW_LIMITS: (u8, u8) = (0, 0x60);
-const COMMITS: [(u8, u8); 2] = [(1, 0), (1, 0x30)];
-const MESSAGE: (u8, u8) = (21, 0);
-const NEW_TABLESPACE: (u8, u8) = (5, 0);
-/// In tables and in sequences.
-const CHANGES_OF_ROWS: [(u8, u8); 6] =
-    [(10, 0), (10, 0x10), (10, 0x20), (10, 0x40), (9, 0x50), (15, 0)];
-/// The files that `ANALYZE` writes: those of two catalogs, and of their TOAST tables.
-const STATISTICS: [u32; 4] = [2619, 2840, 3429, 3430];
 
 /// A place at which a restored database can end.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
@@ -55,18 +42,17 @@ pub(crate) struct Search {
     pub(crate) backup: (u64, Option<u64>),
     pub(crate) at: u64,
     pub(crate) cut: Cut,
-    locks: Locks,
-    /// The last one before the cut.
-    mark: Option<Mark>,
+    locks: LockTracker,
+    /// The last record before the cut that may have begun a `DROP DATABASE`.
+    possible_drop: Option<PossibleDrop>,
 }
 
 /// The time of a commit, whether the record lies after the target, and whether a cut may follow it.
 fn judge(record: &Record, target: Target) -> (Option<u64>, bool, bool) {
-    let first = record.main_data().first_chunk().copied().map(u64::from_ne_bytes);
-    let commit_us = first.filter(|_| COMMITS.contains(&record.action())).map(|us| us + EPOCH_US);
+    let commit_us = record.commit_time_us();
     match target {
         Target::Time(us) => (commit_us, commit_us > Some(us), commit_us.is_some()),
-        Target::Lsn(lsn) => (commit_us, record.next > lsn, true),
+        Target::Lsn(lsn) => (commit_us, record.next.0 > lsn, true),
     }
 }
 
@@ -82,11 +68,11 @@ pub(crate) fn cut_after(
 ) -> Result<(Cut, bool)> {
     let (mut at, mut cut) = (start, Cut { lsn: start, ..Cut::default() });
     // A batch ends before a damaged or unreadable record, which the next batch reports.
-    let (is_batch, mut locks) = (bytes_max < u64::MAX, Locks::default());
-    let (mut mark, mut is_reached) = (None, false);
+    let (is_batch, mut locks) = (bytes_max < u64::MAX, LockTracker::default());
+    let (mut possible_drop, mut is_reached) = (None, false);
     while at < end && at - start < bytes_max && target != Target::Lsn(at) {
         let record = match reader.record_at(at) {
-            Ok(Some(record)) if record.next <= end => record,
+            Ok(Some(record)) if record.next.0 <= end => record,
             _ if is_batch && cut.lsn != start => break,
             Err(why) => return Err(why),
             Ok(None) if !reader.may_continue(at, end) => return passing(damaged(at)),
@@ -97,14 +83,16 @@ pub(crate) fn cut_after(
             is_reached = true;
             break;
         }
-        locks.note(&record, at);
-        (at, cut.commit_us) = (record.next, commit_us.or(cut.commit_us));
+        locks.apply(&record, Lsn(at));
+        (at, cut.commit_us) = (record.next.0, commit_us.or(cut.commit_us));
         if may_end || (cut.lsn == start && at - start >= bytes_max) {
-            (cut.lsn, cut.before_lock, mark) = (at, locks.since(), locks.marked);
+            cut.lsn = at;
+            cut.before_lock = locks.locked_since().map(|lsn| lsn.0);
+            possible_drop = locks.possible_drop();
         }
     }
     if !is_batch {
-        cut.before_lock = before_drop(&mut reader, cut.lsn, mark).or(cut.before_lock);
+        cut.before_lock = before_drop(&mut reader, cut.lsn, possible_drop).or(cut.before_lock);
     }
     Ok((cut, is_reached || target == Target::Lsn(at)))
 }
@@ -117,38 +105,37 @@ impl Search {
             backup,
             at: backup.0,
             cut: Cut::default(),
-            locks: Locks::default(),
-            mark: None,
+            locks: LockTracker::default(),
+            possible_drop: None,
         }
     }
 
     /// Reads as far as the files reach. Between two calls, a file may be replaced by a longer one.
     pub(crate) fn advance(&mut self) -> Result<Finding> {
-        self.reader.forget_page();
+        self.reader.records.source.clear_cache();
         while let Some(record) = self.reader.record_at(self.at)? {
-            let (kind, data) = (record.action(), record.main_data());
-            let first = data.first_chunk().copied().map(u64::from_ne_bytes);
             let (commit_us, is_late, may_end) = judge(&record, self.target);
             if is_late {
                 return Ok(self.end());
             }
-            match kind {
-                BACKUP_END if first == Some(self.backup.0) => {
-                    self.backup.1.get_or_insert(record.next);
+            match record.kind {
+                RecordKind::BackupEnd if record.backup_start() == Some(Lsn(self.backup.0)) => {
+                    self.backup.1.get_or_insert(record.next.0);
                 }
-                NEW_TABLESPACE => return Ok(Finding::NewTablespace),
-                NEW_LIMITS => {
-                    let new = data.as_chunks().0.iter().copied().map(u32::from_ne_bytes);
+                RecordKind::TablespaceCreate => return Ok(Finding::NewTablespace),
+                RecordKind::ParameterChange => {
+                    let new = record.standby_limits().unwrap_or_default();
                     self.cut.limits.iter_mut().zip(new).for_each(|(it, new)| *it = new.max(*it));
                 }
                 _ => {}
             }
-            self.locks.note(&record, self.at);
+            self.locks.apply(&record, Lsn(self.at));
             if may_end || !self.is_consistent() {
-                self.cut.lsn = record.next;
-                (self.cut.before_lock, self.mark) = (self.locks.since(), self.locks.marked);
+                self.cut.lsn = record.next.0;
+                self.cut.before_lock = self.locks.locked_since().map(|lsn| lsn.0);
+                self.possible_drop = self.locks.possible_drop();
             }
-            (self.at, self.cut.commit_us) = (record.next, commit_us.or(self.cut.commit_us));
+            (self.at, self.cut.commit_us) = (record.next.0, commit_us.or(self.cut.commit_us));
             if self.target == Target::Lsn(self.at) {
                 return Ok(self.end());
             }
@@ -166,7 +153,7 @@ impl Search {
     }
 
     pub(crate) fn end(&mut self) -> Finding {
-        let before = before_drop(&mut self.reader, self.cut.lsn, self.mark);
+        let before = before_drop(&mut self.reader, self.cut.lsn, self.possible_drop);
         self.cut.before_lock = before.or(self.cut.before_lock);
         if self.is_consistent() { Finding::Reached } else { Finding::TooNew }
     }
@@ -175,13 +162,15 @@ impl Search {
 /// Whether the WAL between two positions is the checkpoint of a shutdown. With an archive, that
 /// record begins a segment, which is never archived.
 pub(crate) fn is_only_shutdown(reader: &mut Reader, start: u64, end: u64) -> Result<bool> {
-    Ok(reader.record_at(start)?.is_some_and(|it| it.action() == SHUTDOWN && end <= it.next))
+    Ok(reader
+        .record_at(start)?
+        .is_some_and(|it| it.kind == RecordKind::CheckpointShutdown && end <= it.next.0))
 }
 
 /// The end of the good records, and whether only a record that goes on after `end` follows them.
 pub(crate) fn end_of_records(mut reader: Reader, mut at: u64, end: u64) -> Result<(u64, bool)> {
     while let Some(record) = reader.record_at(at)? {
-        at = record.next;
+        at = record.next.0;
     }
     Ok((at, end <= at || reader.may_continue(at, end)))
 }
@@ -194,33 +183,19 @@ pub(crate) fn last_commit(
 ) -> Result<(Option<u64>, bool)> {
     let mut last = None;
     while let Some(record) = reader.record_at(at)? {
-        at = record.next;
-        last = COMMITS.contains(&record.action()).then_some(at).or(last);
+        at = record.next.0;
+        last = record.kind.is_commit().then_some(at).or(last);
     }
     Ok((last, flushed <= at || reader.is_incomplete(at, flushed)))
 }
 
 /// Whether all WAL between two positions is there, and changes no rows but those of the statistics.
 /// A logical message of a client is a change. The WAL must be of PostgreSQL 15 or later.
-pub(crate) fn is_unchanged(mut reader: Reader, mut at: u64, until: u64) -> Result<bool> {
-    let file_of = |data: &[u8]| {
-        let image_bytes = match data {
-            [_, flags, ..] if flags & 0x10 == 0 => 0,
-            // A compressed image with a hole has the length of the hole, too.
-            [_, _, _, _, _, _, _, _, info, ..] if info & 1 != 0 && info & 0x1c != 0 => 7,
-            _ => 5,
-        };
-        Some(u32::from_ne_bytes(*data.get(12 + image_bytes..)?.first_chunk()?))
-    };
-    while let Some(record) = reader.record_at(at)? {
-        let is_statistics = || file_of(&record.data).is_some_and(|it| STATISTICS.contains(&it));
-        let is_ours = || record.main_data().get(24..31) == Some(b"pgraft\0");
-        if (CHANGES_OF_ROWS.contains(&record.action()) && !is_statistics())
-            || (record.action() == MESSAGE && !is_ours())
-        {
-            return Ok(false);
-        }
-        at = record.next;
-    }
-    Ok(at >= until)
+pub(crate) fn is_unchanged(mut reader: Reader, at: u64, until: u64) -> Result<bool> {
+    changes::is_unchanged(&mut reader.records, Lsn(at), Lsn(until))
+}
+
+/// If a `DROP DATABASE` is unfinished at `cut`: the last position at which nothing was locked.
+fn before_drop(reader: &mut Reader, cut: u64, possible_drop: Option<PossibleDrop>) -> Option<u64> {
+    Some(possible_drop?.confirm(&mut reader.records, Lsn(cut))?.0)
 }

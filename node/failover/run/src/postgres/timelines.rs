@@ -3,7 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
+use pgraft_formats::file_names;
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::history::is_valid;
@@ -53,7 +54,7 @@ impl Timelines {
     }
 
     pub(crate) fn history_file(&self, timeline: u32) -> PathBuf {
-        self.0.join(format!("{timeline:08X}.history"))
+        self.0.join(file_names::history_name(Timeline(timeline)))
     }
 
     /// Where each ancestor of a timeline ends.
@@ -118,10 +119,11 @@ impl Timelines {
             if let Some(Name::Segment(start)) = marks.parse(&name)
                 && start.timeline == end.timeline
             {
-                last = last.max(reader.last_page(start.lsn, end.lsn)?);
+                last = last
+                    .max(reader.records.source.last_written_page(Lsn(start.lsn), Lsn(end.lsn))?);
             }
         }
-        Ok(last.map(|lsn| Position { lsn, ..end }))
+        Ok(last.map(|Lsn(lsn)| Position { lsn, ..end }))
     }
 
     /// Where the parent of a timeline ends.
@@ -189,15 +191,15 @@ impl Timelines {
 
 /// The timeline in the name of a segment or history file, or of their marks for the archiver.
 fn timeline_of(name: &str) -> Option<u32> {
-    let (stem, rest) = name.split_once('.').unwrap_or((name, ""));
-    let is_ours = stem.len() == 24 || (stem.len() == 8 && rest.starts_with("history"));
-    let is_hex = stem.bytes().all(|byte| byte.is_ascii_hexdigit());
-    u32::from_str_radix(stem.get(..8).filter(|_| is_ours && is_hex)?, 16).ok()
+    file_names::timeline_of(name).map(|timeline| timeline.0)
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs;
+
+    use pgraft_formats::pg::{self, XLogPageHeaderData, XLogRecord};
+    use pgraft_formats::version::Major;
 
     use super::*;
 
@@ -210,14 +212,17 @@ mod tests {
         fs::write(timelines.history_file(3), format!("1\t0/40\twhy\n\n2\t0/{start:X}\t\n"))
             .unwrap();
         let mut record = [7; 50];
-        record[..4].copy_from_slice(&50_u32.to_ne_bytes());
-        let checksum = crc32c::crc32c(&[&record[24..], &record[..20]].concat());
-        record[20..24].copy_from_slice(&checksum.to_ne_bytes());
+        XLogRecord::xl_tot_len.write(&mut record, 50);
+        let covered =
+            [&record[pg::SizeOfXLogRecord..], &record[..XLogRecord::xl_crc.offset]].concat();
+        XLogRecord::xl_crc.write(&mut record, crc32c::crc32c(&covered));
         let mut wal = vec![0; 2 << 20];
         for (number, page) in wal.chunks_mut(8192).enumerate() {
-            page[8..16].copy_from_slice(&(number as u64 * 8192).to_ne_bytes());
+            XLogPageHeaderData::xlp_pageaddr.write(page, number as u64 * 8192);
         }
-        let places = (start..).filter(|at| at % SIZES.0 >= 40 && at % SIZES.1 >= 24);
+        let places = (start..).filter(|at| {
+            at % SIZES.0 >= pg::SizeOfXLogLongPHD && at % SIZES.1 >= pg::SizeOfXLogShortPHD
+        });
         for (at, byte) in places.zip(&record[..written]) {
             wal[at as usize] = *byte;
         }
@@ -242,7 +247,8 @@ mod tests {
             ("WAL block size", SIZES.1),
             ("Latest checkpoint's TimeLineID", 1),
         ];
-        let control = ControlData(lines.map(|it| (it.0.to_owned(), it.1.to_string())).into());
+        let output = lines.map(|(label, value)| format!("{label}: {value}\n")).concat();
+        let control = ControlData::parse(Major::new(17).unwrap(), &output);
         for name in ["00000003.history", "000000030000000000000000"] {
             let folder = tempfile::tempdir().unwrap();
             let (timelines, file) = (Timelines(folder.path().to_owned()), folder.path().join(name));

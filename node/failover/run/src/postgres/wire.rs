@@ -13,7 +13,21 @@ use super::programs::parse_lsn;
 use crate::steps::Step;
 use crate::trouble::{At, Result, passing, refuse};
 
+/// `PG_PROTOCOL(3, 0)`.
 const PROTOCOL: u32 = 3 << 16;
+/// Replaces the protocol's version in an `SSLRequest`.
+const NEGOTIATE_SSL_CODE: u32 = 1234 << 16 | 5679;
+/// The length field of a message, which counts itself.
+const LENGTH_BYTES: usize = 4;
+/// The type and the length of a message.
+const FRAME_BYTES: usize = 1 + LENGTH_BYTES;
+/// A column in a `RowDescription`, without a name, a table and a type.
+const ANONYMOUS_COLUMN: [u8; 19] = [0; 19];
+/// A whole `CopyData` message with a standby status update, and the offsets of the LSNs in its body.
+const STATUS_UPDATE_BYTES: usize = 39;
+const WRITE_LSN_AT: usize = 1;
+const FLUSH_LSN_AT: usize = 9;
+const APPLY_LSN_AT: usize = 17;
 /// The longest message that is read as a whole.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// How much of a message a [`Scanner`] keeps.
@@ -36,8 +50,13 @@ pub(crate) fn parameters(pairs: &[(&str, &str)]) -> Parameters {
 
 /// A message with its type and length.
 pub(crate) fn message(kind: u8, body: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(body.len() + 4).expect("our messages are short");
+    let length = u32::try_from(body.len() + LENGTH_BYTES).expect("our messages are short");
     [&[kind][..], &length.to_be_bytes(), body].concat()
+}
+
+/// The first message of a connection has no type.
+fn startup_message(body: &[u8]) -> Vec<u8> {
+    message(0, body).split_off(1)
 }
 
 pub(crate) fn query_message(text: &str) -> Vec<u8> {
@@ -48,8 +67,8 @@ pub(crate) fn query_message(text: &str) -> Vec<u8> {
 pub(crate) fn result_messages(row: &[String]) -> Vec<u8> {
     let short = "our rows are short";
     let count = u16::try_from(row.len()).expect(short).to_be_bytes();
-    // A column without a name, a table and a type.
-    let (columns, mut values) = ([&count[..], &[0; 19].repeat(row.len())].concat(), count.to_vec());
+    let (columns, mut values) =
+        ([&count[..], &ANONYMOUS_COLUMN.repeat(row.len())].concat(), count.to_vec());
     for text in row {
         values.extend(u32::try_from(text.len()).expect(short).to_be_bytes());
         values.extend(text.as_bytes());
@@ -63,7 +82,7 @@ pub(crate) async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> Resul
 }
 
 async fn read_body(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>> {
-    let length = (stream.read_u32().await? as usize).wrapping_sub(4);
+    let length = (stream.read_u32().await? as usize).wrapping_sub(LENGTH_BYTES);
     if length > MESSAGE_BYTES_MAX {
         return passing("a message is not in PostgreSQL's protocol");
     }
@@ -75,7 +94,7 @@ async fn read_body(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>> {
 /// Reads the first message of a client.
 pub(crate) async fn read_startup(client: &mut UnixStream) -> Result<Parameters> {
     let body = read_body(client).await?;
-    let texts = String::from_utf8_lossy(body.get(4..).unwrap_or_default());
+    let texts = String::from_utf8_lossy(body.get(size_of_val(&PROTOCOL)..).unwrap_or_default());
     let texts: Vec<&str> = texts.split('\0').collect();
     let pairs = texts.chunks_exact(2).take_while(|pair| !pair[0].is_empty());
     Ok(pairs.map(|pair| (pair[0].to_owned(), pair[1].to_owned())).collect())
@@ -121,7 +140,7 @@ pub(crate) async fn try_log_in(socket: &Path, parameters: &Parameters) -> Result
     let mut stream = UnixStream::connect(socket).await.at(socket)?;
     let texts: String = parameters.iter().map(|(name, it)| format!("{name}\0{it}\0")).collect();
     let body = [&PROTOCOL.to_be_bytes(), texts.as_bytes(), b"\0"].concat();
-    stream.write_all(&message(0, &body)[1..]).await?;
+    stream.write_all(&startup_message(&body)).await?;
     let (mut greeting, mut pid) = (Vec::new(), 0);
     loop {
         let (kind, body) = read_message(&mut stream).await?;
@@ -145,9 +164,9 @@ pub(crate) async fn try_log_in(socket: &Path, parameters: &Parameters) -> Result
 
 /// Fails unless the postmaster takes a connection. Returns whether it has started a process for it.
 pub(crate) async fn reacts(socket: &Path) -> Result<bool> {
-    const ENCRYPTION_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+    let ssl_request = startup_message(&NEGOTIATE_SSL_CODE.to_be_bytes());
     let mut stream = UnixStream::connect(socket).await?;
-    let _can_have_refused = stream.write_all(&ENCRYPTION_REQUEST).await;
+    let _can_have_refused = stream.write_all(&ssl_request).await;
     Ok(matches!(stream.read_u8().await?, b'S' | b'N'))
 }
 
@@ -236,16 +255,17 @@ impl Scanner {
     /// Calls `found` with the type and the beginning of each message that ends in this piece.
     pub(crate) fn scan(&mut self, mut piece: &[u8], mut found: impl FnMut(u8, &[u8])) {
         while !piece.is_empty() {
-            let is_in_header = self.head.len() < 5;
-            let wanted = if is_in_header { 5 - self.head.len() } else { self.missing };
+            let is_in_header = self.head.len() < FRAME_BYTES;
+            let wanted = if is_in_header { FRAME_BYTES - self.head.len() } else { self.missing };
             let (taken, rest) = piece.split_at(wanted.min(piece.len()));
             piece = rest;
             self.head.extend_from_slice(&taken[..taken.len().min(HEAD_BYTES - self.head.len())]);
-            let Some(([kind, length @ ..], body)) = self.head.split_first_chunk::<5>() else {
+            let Some(([kind, length @ ..], body)) = self.head.split_first_chunk::<FRAME_BYTES>()
+            else {
                 return;
             };
             self.missing = match is_in_header {
-                true => (u32::from_be_bytes(*length) as usize).saturating_sub(4),
+                true => (u32::from_be_bytes(*length) as usize).saturating_sub(LENGTH_BYTES),
                 false => self.missing - taken.len(),
             };
             if self.missing == 0 {
@@ -265,7 +285,7 @@ pub(crate) struct StreamRequest<'a> {
 impl<'a> StreamRequest<'a> {
     /// A receiver writes the message at once, and only after the previous answer.
     pub(crate) fn in_piece(piece: &'a [u8]) -> Option<StreamRequest<'a>> {
-        StreamRequest::parse(piece.strip_prefix(b"Q")?.get(4..)?)
+        StreamRequest::parse(piece.strip_prefix(b"Q")?.get(LENGTH_BYTES..)?)
     }
 
     pub(crate) fn parse(body: &'a [u8]) -> Option<StreamRequest<'a>> {
@@ -304,17 +324,25 @@ pub(crate) struct Receiver {
 impl Receiver {
     /// The last report in this piece.
     pub(crate) fn scan(&mut self, piece: &[u8]) -> Option<Progress> {
-        let is_report =
-            |it: &[u8]| matches!(it, [b'd', 0, 0, 0, 38, b'r', .., 0]) && it.len() == 39;
-        let is_alone = self.scanner.head.is_empty() && piece.chunks(39).all(is_report);
+        let is_report = |message: &[u8]| {
+            const LENGTH: u8 = STATUS_UPDATE_BYTES as u8 - 1;
+            const NO_REPLY: u8 = 0;
+            matches!(message, [b'd', 0, 0, 0, LENGTH, b'r', .., NO_REPLY])
+                && message.len() == STATUS_UPDATE_BYTES
+        };
+        let is_alone =
+            self.scanner.head.is_empty() && piece.chunks(STATUS_UPDATE_BYTES).all(is_report);
         let mut last = None;
         self.scanner.scan(piece, |kind, body| match (kind, body) {
             (b'Q', text) => {
                 self.timeline = StreamRequest::parse(text).map_or(0, |it| it.start.timeline);
             }
             (b'd', [b'r', ..]) => {
-                if let (Some(flushed), Some(applied)) = (number_at(body, 9), number_at(body, 17)) {
-                    let (timeline, has_more) = (self.timeline, number_at(body, 1) > Some(flushed));
+                if let (Some(flushed), Some(applied)) =
+                    (number_at(body, FLUSH_LSN_AT), number_at(body, APPLY_LSN_AT))
+                {
+                    let (timeline, has_more) =
+                        (self.timeline, number_at(body, WRITE_LSN_AT) > Some(flushed));
                     last = Some(Progress { timeline, flushed, applied, has_more, is_alone });
                 }
             }

@@ -1,0 +1,91 @@
+//! The values in `global/pg_control`. The layout of that file changes with most major versions, so
+//! pgraft parses the output of the matching `pg_controldata`, which must run with `LC_ALL=C`.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Lsn, Position};
+
+use crate::record::Checkpoint;
+use crate::version::Major;
+
+#[derive(Clone)]
+pub struct ControlData {
+    pub(crate) major: Major,
+    values_by_label: BTreeMap<String, String>,
+}
+
+/// The server has last run with `wal_level = minimal`, and so cannot start as a standby.
+#[derive(Debug, PartialEq, Eq)]
+pub struct WalLevelMinimal;
+
+impl ControlData {
+    /// Parses lines of the form `label: value`.
+    pub fn parse(major: Major, output: &str) -> ControlData {
+        let entry = |line: &str| {
+            let (label, rest) = line.split_once(':')?;
+            // A transaction id follows its epoch and another colon.
+            Some((label.to_owned(), rest.rsplit(':').next()?.trim().to_owned()))
+        };
+        ControlData { major, values_by_label: output.lines().filter_map(entry).collect() }
+    }
+
+    /// The value with this label; empty if it is missing.
+    pub fn text(&self, label: &str) -> &str {
+        self.values_by_label.get(label).map_or("", String::as_str)
+    }
+
+    /// The decimal number or the LSN with this label; 0 if it is missing.
+    pub fn number(&self, label: &str) -> u64 {
+        self.try_number(label).unwrap_or_default()
+    }
+
+    fn try_number(&self, label: &str) -> Option<u64> {
+        let text = self.text(label);
+        text.parse().ok().or_else(|| Some(Lsn::parse(text)?.0))
+    }
+
+    /// pgraft starts every server as a standby first.
+    pub fn check_wal_level(&self) -> Result<(), WalLevelMinimal> {
+        if self.text("wal_level setting") == "minimal" { Err(WalLevelMinimal) } else { Ok(()) }
+    }
+
+    /// Whether a primary has stopped cleanly.
+    pub fn is_shut_down(&self) -> bool {
+        self.text("Database cluster state") == "shut down"
+    }
+
+    /// The system identifier.
+    pub fn system(&self) -> u64 {
+        self.number("Database system identifier")
+    }
+
+    /// The sizes of a segment and of a page of the WAL.
+    pub fn sizes(&self) -> (u64, u64) {
+        (self.number("Bytes per WAL segment"), self.number("WAL block size"))
+    }
+
+    /// Where the record of the latest checkpoint begins.
+    pub fn checkpoint_lsn(&self) -> Lsn {
+        Lsn(self.number("Latest checkpoint location"))
+    }
+
+    /// The control file's copy of the latest checkpoint.
+    pub fn checkpoint(&self) -> Option<Checkpoint> {
+        Some(Checkpoint {
+            redo: Lsn(self.try_number("Latest checkpoint's REDO location")?),
+            next_xid: self.try_number("Latest checkpoint's NextXID")?.try_into().ok()?,
+        })
+    }
+
+    /// `minRecoveryPoint`, which recovery must reach. Timeline and LSN are 0 if there is none.
+    pub fn consistent_at(&self) -> Position {
+        let timeline = self.number("Min recovery ending loc's timeline").try_into().unwrap_or(0);
+        Position { timeline, lsn: self.number("Minimum recovery ending location") }
+    }
+
+    /// The latest timeline that recovery must reach.
+    pub fn timeline(&self) -> u32 {
+        let checkpoint = self.number("Latest checkpoint's TimeLineID").try_into().unwrap_or(1);
+        self.consistent_at().timeline.max(checkpoint)
+    }
+}
