@@ -9,6 +9,7 @@ mod code;
 mod dependencies;
 mod documents;
 mod driver;
+mod majors;
 mod names;
 mod release;
 mod source;
@@ -21,6 +22,7 @@ pub use documents::{
     undocumented_absences, with_placeholders,
 };
 pub use driver::driver_violations;
+pub use majors::{conditions_on_new_majors, outdated_major_ranges};
 pub use names::{absent_names, bad_file_names};
 pub use release::{wrong_metadata, wrong_versions};
 pub use source::{
