@@ -1,4 +1,8 @@
-//! The checkers of the clients' history and of the servers' tables. They do no I/O.
+//! The checkers that judge a scenario after its end: no acknowledged commit is lost, only one
+//! primary answers at a time, all servers have equal tables, and nothing has crashed.
+//!
+//! They do no I/O. The *history* is the list of the clients' operations that a primary has
+//! answered. A *canary* test plants a fault that a checker must find.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +16,7 @@ use crate::timelines::Histories;
 /// The name and the verdict of each checker.
 pub(crate) type Verdicts = Vec<(&'static str, Verdict)>;
 
+/// The name of the checker that finds configuration files that a power cut has changed.
 pub(crate) const FILES: &str = "files";
 /// A verdict names at most this number of operations.
 const NAMED_MAX: usize = 20;
@@ -40,8 +45,10 @@ pub(crate) fn durability(history: &[Answered], rows: &BTreeSet<u64>) -> Verdict 
     verdict(inserts.count(), &lost, "acknowledged rows are missing or damaged")
 }
 
-/// Each later timeline contains the place of each acknowledged commit.
+/// Each later timeline contains the LSN of each acknowledged commit.
 pub(crate) fn succession(history: &[Answered], histories: &Histories) -> Verdict {
+    // The lowest LSN at which a later timeline forks from this one. It is 0 if a later timeline
+    // does not descend from this one.
     let earliest_end = |timeline: u32| {
         let later = histories.range(timeline + 1..).filter(|(_, it)| !it.is_empty());
         let ends =
@@ -59,18 +66,19 @@ pub(crate) fn succession(history: &[Answered], histories: &Histories) -> Verdict
 /// After a server has acknowledged a commit, no new operation is answered on an earlier timeline,
 /// or by another server on the same timeline. `history` is in the order of the answers.
 pub(crate) fn one_primary(history: &[Answered]) -> Verdict {
-    let mut firsts: Vec<&Answered> = Vec::new();
+    let mut first_commits: Vec<&Answered> = Vec::new();
     for commit in commits(history) {
-        if firsts.last().is_none_or(|last| last.timeline < commit.timeline) {
-            firsts.push(commit);
+        if first_commits.last().is_none_or(|last| last.timeline < commit.timeline) {
+            first_commits.push(commit);
         }
     }
     let is_late = |it: &&Answered| {
         // Of the later timelines, the next one had its first commit first.
-        let from = firsts.partition_point(|first| first.timeline < it.timeline);
-        firsts[from..].iter().take(2).any(|first| {
-            (first.timeline > it.timeline && first.ended_us < it.began_us)
-                || (first.timeline == it.timeline && first.server != it.server)
+        let from = first_commits.partition_point(|first| first.timeline < it.timeline);
+        first_commits[from..].iter().take(2).any(|first| {
+            let was_replaced = first.timeline > it.timeline && first.ended_us < it.began_us;
+            let shares_timeline = first.timeline == it.timeline && first.server != it.server;
+            was_replaced || shares_timeline
         })
     };
     let late: Vec<_> = history.iter().filter(is_late).collect();
@@ -123,7 +131,8 @@ mod tests {
             (5, Kind::Read, 2, 60, 70),
         ];
         let operations = operations.map(|(number, kind, server, began_us, ended_us)| {
-            let (timeline, lsn) = (2 * server as u32, 100 * number);
+            let timeline = 2 * server as u32;
+            let lsn = 100 * number;
             Answered { number, kind, server, began_us, ended_us, timeline, lsn }
         });
         operations.into()

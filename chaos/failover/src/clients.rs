@@ -1,5 +1,8 @@
-//! The clients. Most run the transactions of `pgraft-chaos sql`. One inserts rows without `BEGIN`,
-//! some of them large. Each keeps its session until an error ends it.
+//! The client threads that load the cluster during a scenario, and record their answers in the
+//! journal for the checkers.
+//!
+//! Most run the transactions of `pgraft-chaos sql`, which append to lists and read them. One
+//! inserts rows without `BEGIN`, some of them large. Each keeps its session until an error ends it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,23 +18,28 @@ use crate::journal::{Answered, Journal, Kind};
 use crate::login::Login;
 use crate::timelines::parse_lsn;
 
+/// The SQLSTATEs `serialization_failure`, `lock_not_available` and `query_canceled`.
+const CONFLICT_CODES: [&str; 3] = ["40001", "55P03", "57014"];
+
 /// The table of the rows. Large values are not compressed.
 pub(crate) const TABLE: &str = "CREATE TABLE entries (id bigint PRIMARY KEY, filler text); \
                                 ALTER TABLE entries ALTER filler SET STORAGE EXTERNAL";
 /// Lists the rows that have the content that was written.
 pub(crate) const INTACT_ROWS: &str = "SELECT id FROM entries \
     WHERE filler = repeat(md5(id::text), greatest(length(filler) / 32, 1))";
-/// The timeline, as the first part of a file name, and the position.
+/// Two result columns: the name of the WAL file, which begins with the timeline, and the LSN.
 const PLACE: &str = "pg_walfile_name(pg_current_wal_insert_lsn()), pg_current_wal_insert_lsn()";
-const LIMIT: Duration = Duration::from_secs(3);
-/// What each client does, and how long it waits for an answer. The patient one would get a
-/// late acknowledgement from a former primary.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// What each client does, and how long it waits for an answer. The client that waits for `PATIENCE`
+/// would get a late acknowledgement from a former primary.
 const CLIENTS: [(Task, Duration); 4] = [
     (Task::OnPrimary(Job::Write), Duration::from_secs(1)),
-    (Task::Rows, LIMIT),
+    (Task::Rows, ANSWER_TIMEOUT),
     (Task::OnPrimary(Job::Write), PATIENCE),
     (Task::OnPrimary(Job::Read), Duration::from_secs(5)),
 ];
+/// The additional clients of a scenario with power cuts: they use two-phase commits, fetch numbers
+/// of a sequence, and cancel their commits.
 const HARSH_JOBS: [Job; 3] = [Job::TwoPhases(10), Job::OnlyNumber, Job::Cancel];
 const RECONNECT_PAUSE_MS: u64 = 50;
 /// The longest pause between two operations of a client, usually and when it is slowed down.
@@ -42,22 +50,23 @@ const LARGE_RARELY: u64 = 200;
 
 #[derive(Clone, Copy)]
 enum Task {
-    /// These find the primary through a connection string with all servers.
+    /// Inserts rows on the primary, which it finds through a connection string with all servers.
     Rows,
+    /// Runs transactions on the primary, which it finds in the same way.
     OnPrimary(Job),
     /// Reads on one server in any role, with at most this pause while it is a standby.
-    ReadOn {
-        server: u64,
-        pause_ms: u64,
-    },
+    ReadOn { server: u64, pause_ms: u64 },
 }
 
 /// A session, and how long it waits for an answer.
-pub(crate) struct Limited(pub(crate) Sql, pub(crate) Duration);
+pub(crate) struct TimedSession {
+    pub(crate) sql: Sql,
+    pub(crate) timeout: Duration,
+}
 
-impl Session for Limited {
+impl Session for TimedSession {
     fn send(&mut self, sql: &str, cancel_after: Option<Duration>) -> Result<String, SqlFailure> {
-        self.0.ask_at_once(sql, self.1, cancel_after)
+        self.sql.ask_at_once(sql, self.timeout, cancel_after)
     }
 }
 
@@ -96,14 +105,17 @@ impl Clients {
         let mut clients = Clients { shared, servers: servers.to_vec(), rng, threads: Vec::new() };
         CLIENTS.into_iter().for_each(|(task, limit)| clients.add(task, limit));
         if is_harsh {
-            HARSH_JOBS.into_iter().for_each(|job| clients.add(Task::OnPrimary(job), LIMIT));
+            HARSH_JOBS
+                .into_iter()
+                .for_each(|job| clients.add(Task::OnPrimary(job), ANSWER_TIMEOUT));
             clients.add_readers(SLOW_PAUSE_MS);
         }
         clients
     }
 
     fn add(&mut self, task: Task, limit: Duration) {
-        let (shared, servers) = (Arc::clone(&self.shared), self.servers.clone());
+        let shared = Arc::clone(&self.shared);
+        let servers = self.servers.clone();
         let rng = ChaCha8Rng::from_rng(&mut self.rng);
         self.threads
             .push(thread::spawn(move || Client { shared, servers, task, limit, rng }.run()));
@@ -113,7 +125,7 @@ impl Clients {
     /// Adds a reader on each server.
     pub(crate) fn add_readers(&mut self, pause_ms: u64) {
         for server in self.servers.clone() {
-            self.add(Task::ReadOn { server, pause_ms }, LIMIT);
+            self.add(Task::ReadOn { server, pause_ms }, ANSWER_TIMEOUT);
         }
     }
 
@@ -173,10 +185,11 @@ impl Client {
                 let host = network::host(server);
                 self.shared.login.connect(&format!("host={host} connect_timeout=1"))?
             }
-            _ => self.shared.login.primary_of(&self.servers)?,
+            _ => self.shared.login.connect_to_primary(&self.servers)?,
         };
         let server = self.servers.iter().find(|it| network::host(**it) == session.host());
-        let (server, session) = (*server.expect("it is a host"), Limited(session, self.limit));
+        let server = *server.expect("it is a host");
+        let session = TimedSession { sql: session, timeout: self.limit };
         match self.task {
             Task::Rows => self.insert_rows(session, server),
             Task::OnPrimary(job) => self.run_transactions(session, server, job),
@@ -184,7 +197,12 @@ impl Client {
         }
     }
 
-    fn run_transactions(&mut self, session: Limited, server: u64, job: Job) -> Result<(), String> {
+    fn run_transactions(
+        &mut self,
+        session: TimedSession,
+        server: u64,
+        job: Job,
+    ) -> Result<(), String> {
         let journal = Arc::clone(&self.shared.journal);
         let mut client =
             workload::Client::new(&journal.workload, session, server, self.rng.random())?;
@@ -203,12 +221,13 @@ impl Client {
                 Ok(done) => {
                     let row = done.columns.join("|");
                     journal.end(
-                        completed(Answered { number: done.number, ..begun }, &row).ok_or(row)?,
+                        with_wal_position(Answered { number: done.number, ..begun }, &row)
+                            .ok_or(row)?,
                     );
                 }
                 Err(failure) if !failure.keeps_session => return Err(failure.into()),
                 // A conflict with another transaction.
-                Err(failure) if ["40001", "55P03", "57014"].contains(&&*failure.code) => {}
+                Err(failure) if CONFLICT_CODES.contains(&&*failure.code) => {}
                 Err(_) if matches!(self.task, Task::ReadOn { .. }) => {}
                 Err(failure) => return Err(failure.into()),
             }
@@ -217,25 +236,27 @@ impl Client {
         Ok(())
     }
 
-    fn insert_rows(&mut self, mut session: Limited, server: u64) -> Result<(), String> {
+    fn insert_rows(&mut self, mut session: TimedSession, server: u64) -> Result<(), String> {
         let journal = Arc::clone(&self.shared.journal);
         let client = journal.workload.new_session();
         while !self.must_stop() {
-            let (begun, large) = (journal.begin_row(client, server), self.large_record());
+            let begun = journal.begin_row(client, server);
+            let large = self.large_record();
             let repeats = if large.is_some() { 2_000 } else { self.rng.random_range(1..20) };
-            let (id, more) = (begun.number, large.unwrap_or_default());
+            let id = begun.number;
+            let more = large.unwrap_or_default();
             let values = format!("{id}, repeat(md5('{id}'), {repeats})");
             let insert = format!("INSERT INTO entries VALUES ({values}) RETURNING {PLACE}{more}");
             let result = session.send(&insert, None).map_err(String::from);
-            let result = result.and_then(|row| completed(begun, &row).ok_or(row));
+            let result = result.and_then(|row| with_wal_position(begun, &row).ok_or(row));
             journal.end(result.inspect_err(|why| journal.give_up(id, why.clone()))?);
             self.pause(false);
         }
         Ok(())
     }
 
-    /// Sometimes one more column, which writes one record across segments of the WAL. A large value
-    /// would be stored in small parts.
+    /// Sometimes returns one more result column, which writes a WAL record that can span segments.
+    /// A large value would not do that, because TOAST stores it in small parts.
     fn large_record(&mut self) -> Option<String> {
         let bytes = self.rng.random_range(100_000..1_200_000);
         (self.rng.random_range(0..self.shared.large_every.load(Ordering::Relaxed)) == 0)
@@ -243,7 +264,8 @@ impl Client {
     }
 }
 
-fn completed(begun: Answered, row: &str) -> Option<Answered> {
+/// Adds the timeline and the LSN to an operation, from a row that begins with [`PLACE`].
+fn with_wal_position(begun: Answered, row: &str) -> Option<Answered> {
     let mut columns = row.split('|');
     let timeline = u32::from_str_radix(columns.next()?.get(..8)?, 16).ok()?;
     Some(Answered { timeline, lsn: parse_lsn(columns.next()?)?, ..begun })

@@ -1,5 +1,13 @@
-//! The servers of one scenario: their files and processes. Server N has the name `nN` and runs in
-//! the network namespace N. Server 1 is the founder.
+//! [`Cluster`] is the harness through which a scenario controls its servers. This file creates
+//! their folders, starts and ends their processes, and runs SQL and `pgraft` commands on them. The
+//! submodules add faults, waits and measurements.
+//!
+//! Member N has the name `nN` and runs in the network namespace N. A server runs PostgreSQL under
+//! `pgraft run`.
+//!
+//! A *witness* is a Raft member without PostgreSQL. The *founder* is the first primary of a new
+//! cluster. A *fault point* is a named I/O step of `pgraft run` at which a development build can
+//! inject a fault.
 
 mod clock;
 mod faults;
@@ -29,14 +37,14 @@ use crate::check::Verdicts;
 use crate::clients::{self, Clients};
 use crate::journal::Journal;
 use crate::login::Login;
-use crate::site::{Site, at, isolated};
-use crate::timelines::names;
-pub(crate) use faults::{GATE, RAFT, pairs};
+use crate::testbed::{Testbed, at, without_pg_variables};
+use crate::timelines::file_names;
+pub(crate) use faults::{GATE, RAFT, links_between};
 pub(crate) use points::is_read;
 use power::Power;
-pub(crate) use programs::{COPY, POSTGRES, REWIND};
+pub(crate) use programs::{PG_BASEBACKUP, PG_REWIND, POSTGRES};
 use roles::RoleMonitor;
-pub(crate) use waits::seconds;
+pub(crate) use waits::format_seconds;
 
 /// The port of the health checks.
 pub(crate) const HTTP_PORT: u16 = 8008;
@@ -69,15 +77,17 @@ pub(crate) struct Member {
     /// `nN`, unless it has got the name of a removed member.
     pub(crate) name: String,
     is_witness: bool,
+    /// Whether it joins a running cluster, instead of being one of the first members.
     pub(crate) joins: bool,
     /// The library that changes the speed of its clock.
     clock: Option<PathBuf>,
-    /// Whether the scenario expects it to be a copy.
-    pub(crate) is_copy: bool,
-    /// Whether single steps of it can be made to fail.
-    pub(crate) has_points: bool,
+    /// Whether the scenario expects it to be an asynchronous standby, which commands call `copy`.
+    pub(crate) is_async_standby: bool,
+    /// Whether faults can be injected at its fault points.
+    pub(crate) has_fault_points: bool,
     /// Its folder, which has the socket of PostgreSQL.
     pub(crate) home: PathBuf,
+    /// The folder of its Raft node, and of the state of `pgraft run`.
     pub(crate) data_dir: PathBuf,
     pub(crate) pgdata: PathBuf,
     pub(crate) bindir: PathBuf,
@@ -91,8 +101,9 @@ pub(crate) struct Member {
     pub(crate) settings: Vec<&'static str>,
 }
 
+/// The members, clients and faults of one scenario.
 pub(crate) struct Cluster<'a> {
-    pub(crate) site: &'a Site,
+    pub(crate) testbed: &'a Testbed,
     pub(crate) login: Login,
     pub(crate) journal: Arc<Journal>,
     pub(crate) rng: ChaCha8Rng,
@@ -103,45 +114,52 @@ pub(crate) struct Cluster<'a> {
     pub(crate) members: BTreeMap<u64, Member>,
     /// The first server in `initial_cluster`.
     pub(crate) founder: u64,
+    /// File systems that the scenario has mounted. Dropping one unmounts it.
     pub(crate) disks: Vec<Disk>,
     pub(crate) is_skipped: bool,
     /// Whether PostgreSQL gets files at which it rightly ends with `PANIC`.
     pub(crate) may_panic: bool,
     /// After a major upgrade, the WAL begins anew with this timeline.
     pub(crate) first_timeline: u32,
-    /// Those of checkers that only this scenario has.
+    /// The verdicts of the checkers that only this scenario has.
     pub(crate) verdicts: Verdicts,
     /// What the checker for transactions has found at the end.
     pub(crate) cycles: Vec<Cycle>,
     /// The standbys whose reads must be fresh, from each of these times on.
-    fresh: Vec<(u64, Vec<u64>)>,
-    /// The line between the sites, while it has no fault.
+    fresh_demands: Vec<(u64, Vec<u64>)>,
+    /// The network link between two sites, as it is without a fault.
     pub(crate) line: network::Line,
     /// The members with a slow link.
-    slow: Vec<u64>,
+    slow_links: Vec<u64>,
     shape: Shape,
     power: Power,
     logs: PathBuf,
     processes: BTreeMap<u64, Process>,
     clients: Option<Clients>,
     monitors: BTreeMap<u64, RoleMonitor>,
-    /// The number of faults so far, and those that are cuts and last.
+    /// The number of recorded events so far, which also numbers the cuts.
     faults: usize,
+    /// The numbers of the network cuts that are not healed yet.
     cuts: Vec<usize>,
     notes: Vec<String>,
+    /// How long the writers paused at each measured fault.
     pauses_us: Vec<u64>,
 }
 
 impl<'a> Cluster<'a> {
     /// Creates the folders and certificates of the members, but no data directory of PostgreSQL.
-    pub(crate) fn new(site: &'a Site, shape: Shape, logs: &Path) -> Result<Cluster<'a>, String> {
+    pub(crate) fn new(
+        testbed: &'a Testbed,
+        shape: Shape,
+        logs: &Path,
+    ) -> Result<Cluster<'a>, String> {
         let mut cluster = Cluster {
-            site,
+            testbed,
             login: Login { user: "postgres".to_owned() },
             journal: Arc::new(Journal::new()),
-            rng: ChaCha8Rng::seed_from_u64(site.seed),
-            folder: site.installation.new_folder(),
-            failover_after: site.options.quick.then_some(CALM_FAILOVER_AFTER),
+            rng: ChaCha8Rng::seed_from_u64(testbed.seed),
+            folder: testbed.installation.new_folder(),
+            failover_after: testbed.options.quick.then_some(CALM_FAILOVER_AFTER),
             members: BTreeMap::new(),
             founder: 1,
             disks: Vec::new(),
@@ -150,9 +168,9 @@ impl<'a> Cluster<'a> {
             first_timeline: 0,
             verdicts: Vec::new(),
             cycles: Vec::new(),
-            fresh: Vec::new(),
+            fresh_demands: Vec::new(),
             line: network::Line::default(),
-            slow: Vec::new(),
+            slow_links: Vec::new(),
             shape,
             power: Power { is_real: shape.is_harsh, ..Power::default() },
             logs: logs.to_owned(),
@@ -164,23 +182,23 @@ impl<'a> Cluster<'a> {
             notes: Vec::new(),
             pauses_us: Vec::new(),
         };
-        run(site.command("pgraft").args(["cert", "init"]).arg(cluster.folder.join("ca")))?;
-        (1..=shape.servers + shape.witnesses).try_for_each(|node| cluster.create(node))?;
+        run(testbed.command("pgraft").args(["cert", "init"]).arg(cluster.folder.join("ca")))?;
+        (1..=shape.servers + shape.witnesses).try_for_each(|node| cluster.create_member(node))?;
         Ok(cluster)
     }
 
     /// Creates the files of a first member, or of a server that joins.
-    pub(crate) fn create(&mut self, node: u64) -> Result<(), String> {
+    pub(crate) fn create_member(&mut self, node: u64) -> Result<(), String> {
         let home = self.folder.join(format!("n{node}"));
         let joins = node > self.shape.servers + self.shape.witnesses;
-        self.site.installation.folder(&home);
+        self.testbed.installation.folder(&home);
         let member = Member {
             name: format!("n{node}"),
             is_witness: node > self.shape.servers && !joins,
             joins,
             clock: None,
-            is_copy: false,
-            has_points: false,
+            is_async_standby: false,
+            has_fault_points: false,
             data_dir: self.create_disk(node, &home, "node"),
             pgdata: self.create_disk(node, &home, "pgdata"),
             bindir: home.join("bin"),
@@ -190,7 +208,7 @@ impl<'a> Cluster<'a> {
             settings: Vec::new(),
             home,
         };
-        self.site.create_data_dir(&member.data_dir);
+        self.testbed.create_data_dir(&member.data_dir);
         self.power.disks.get(&node).into_iter().flatten().try_for_each(Disk::sync)?;
         self.issue_certificate(&self.folder.join("ca"), node)?;
         if !member.is_witness {
@@ -198,11 +216,11 @@ impl<'a> Cluster<'a> {
         }
         let bindir = member.bindir.clone();
         self.members.insert(node, member);
-        self.create_bindir(node, &bindir, self.site.installation.programs())
+        self.create_bindir(node, &bindir, self.testbed.installation.programs())
     }
 
     pub(crate) fn issue_certificate(&self, authority: &Path, node: u64) -> Result<(), String> {
-        let mut command = self.site.command("pgraft");
+        let mut command = self.testbed.command("pgraft");
         command.args(["cert", "issue", "--name", &format!("n{node}")]).arg(authority);
         run(&mut command).map(drop)
     }
@@ -217,18 +235,20 @@ impl<'a> Cluster<'a> {
     }
 
     /// The servers except one.
-    pub(crate) fn others(&self, node: u64) -> Vec<u64> {
+    pub(crate) fn other_servers(&self, node: u64) -> Vec<u64> {
         self.servers().into_iter().filter(|other| *other != node).collect()
     }
 
-    pub(crate) fn wal(&self, node: u64) -> PathBuf {
+    pub(crate) fn wal_dir(&self, node: u64) -> PathBuf {
         self.members[&node].pgdata.join("pg_wal")
     }
 
+    /// The command line that starts a member.
     fn command(&self, node: u64) -> Command {
         let member = &self.members[&node];
         let namespace = network::namespace(node);
-        let pgraft = isolated(self.site.installation.command_in(&namespace, &member.program));
+        let pgraft =
+            without_pg_variables(self.testbed.installation.command_in(&namespace, &member.program));
         let first = 1..=self.shape.servers + self.shape.witnesses;
         let mut known = if member.joins {
             self.members.keys().copied().collect()
@@ -244,7 +264,7 @@ impl<'a> Cluster<'a> {
         let subcommand = if member.is_witness { "node" } else { "run" };
         let mut command = identity.command(pgraft, subcommand, &member.data_dir);
         command.envs(member.clock.iter().map(|library| ("LD_PRELOAD", library)));
-        command.envs(member.has_points.then_some(("PGRAFT_TEST_FAULTS", &member.home)));
+        command.envs(member.has_fault_points.then_some(("PGRAFT_TEST_FAULTS", &member.home)));
         if let Some(folder) = &member.certificates {
             command.arg("--cert-file").arg(folder.join(format!("{}.crt", member.name)));
             command.arg("--key-file").arg(folder.join(format!("{}.key", member.name)));
@@ -255,7 +275,7 @@ impl<'a> Cluster<'a> {
             command.arg(format!("--http-address={}:{HTTP_PORT}", network::host(node)));
             command.args(self.failover_after.map(|time| format!("--failover-after={time}s")));
             command.args(&member.flags).args(["--", "-k"]).arg(&member.home);
-            let hba = format!("hba_file={}", self.site.hba_file().display());
+            let hba = format!("hba_file={}", self.testbed.hba_file().display());
             let all = [&*hba].into_iter().chain(SETTINGS).chain(member.settings.iter().copied());
             let is_given = |(name, _)| !member.settings.contains(&name);
             let given = all.filter(|it| it.split_once('=').is_some_and(is_given));
@@ -266,7 +286,7 @@ impl<'a> Cluster<'a> {
 
     pub(crate) fn start(&mut self, node: u64) -> Result<(), String> {
         assert!(!self.processes.contains_key(&node), "n{node} runs already");
-        self.event(&format!("start n{node}"));
+        self.record_event(&format!("start n{node}"));
         let log = self.log_file(node);
         let process = Process::start(&mut self.command(node), &log).map_err(at(&log))?;
         self.processes.insert(node, process);
@@ -279,31 +299,34 @@ impl<'a> Cluster<'a> {
         stopped.copied().collect::<Vec<_>>().into_iter().try_for_each(|node| self.start(node))
     }
 
-    /// Gives the founder a new data directory unless it has one, and calls [`Cluster::found`].
-    pub(crate) fn begin(&mut self) -> Result<u64, String> {
+    /// Starts a new cluster and its clients, and returns the primary. Unless the founder has a data
+    /// directory, it gets a copy of a template, which is faster than `initdb`.
+    pub(crate) fn bootstrap(&mut self) -> Result<u64, String> {
         if !self.members[&1].pgdata.exists() {
-            self.site.installation.copy_template(&self.members[&1].pgdata);
+            self.testbed.installation.copy_template(&self.members[&1].pgdata);
         }
-        self.found()
+        self.bootstrap_without_template()
     }
 
-    /// Starts all members and then the clients. Returns the primary.
-    pub(crate) fn found(&mut self) -> Result<u64, String> {
+    /// Starts all members with the files that they have, creates the clients' tables, and starts
+    /// the clients. Returns the primary.
+    pub(crate) fn bootstrap_without_template(&mut self) -> Result<u64, String> {
         self.start_all()?;
-        let primary = self.settle()?;
-        self.site.keep_code(&self.members[&primary].data_dir);
+        let primary = self.wait_until_stable()?;
+        self.testbed.cache_compiled_modules(&self.members[&primary].data_dir);
         let lists = self.journal.workload.tables();
         self.sql(primary, &format!("CREATE EXTENSION amcheck; {}; {lists}", clients::TABLE))?;
         self.start_clients(&self.servers());
         self.phase("safety");
-        self.commit(20)?;
-        self.settle()
+        self.wait_for_commits(20)?;
+        self.wait_until_stable()
     }
 
     /// Starts new clients, which know these servers.
     pub(crate) fn start_clients(&mut self, servers: &[u64]) {
         self.stop_clients();
-        let (seed, is_harsh) = (self.site.seed, self.shape.is_harsh);
+        let seed = self.testbed.seed;
+        let is_harsh = self.shape.is_harsh;
         self.clients = Some(Clients::start(&self.login, &self.journal, servers, seed, is_harsh));
     }
 
@@ -324,26 +347,27 @@ impl<'a> Cluster<'a> {
     /// Runs statements in a new session of the superuser.
     pub(crate) fn sql(&self, node: u64, sql: &str) -> Result<String, String> {
         self.login
-            .server(node)
+            .connect_to(node)
             .and_then(|mut it| it.ask(sql))
             .map_err(|it| format!("n{node}: {it}"))
     }
 
     /// Runs the statements that a query returns, one in each row.
-    pub(crate) fn generated_sql(&self, node: u64, query: &str) -> Result<String, String> {
+    pub(crate) fn run_generated_sql(&self, node: u64, query: &str) -> Result<String, String> {
         self.sql(node, &self.sql(node, query)?.replace('\n', ";"))
     }
 
+    /// The program `pgraft` with the socket of a node. Spaces separate the arguments in `words`.
     pub(crate) fn pgraft_command(&self, node: u64, words: &str) -> Command {
-        let mut command = self.site.command("pgraft");
+        let mut command = self.testbed.command("pgraft");
         command.arg("--socket").arg(self.members[&node].data_dir.join("pgraft.sock"));
         command.args(words.split(' '));
         command
     }
 
     /// Like [`Cluster::pgraft`], but it does not wait. The output goes to the log of the node.
-    pub(crate) fn begin_pgraft(&mut self, node: u64, words: &str) -> Result<Process, String> {
-        self.event(&format!("on n{node}: {words}"));
+    pub(crate) fn spawn_pgraft(&mut self, node: u64, words: &str) -> Result<Process, String> {
+        self.record_event(&format!("on n{node}: {words}"));
         let log = self.log_file(node);
         Process::start(&mut self.pgraft_command(node, words), &log).map_err(at(&log))
     }
@@ -363,7 +387,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// The log of a member, from this byte on.
-    pub(crate) fn log(&self, node: u64, from: usize) -> String {
+    pub(crate) fn log_since(&self, node: u64, from: usize) -> String {
         let mut bytes = vec![0; self.log_bytes(node).saturating_sub(from)];
         let file = fs::File::open(self.log_file(node));
         let _is_empty = file.and_then(|it| it.read_exact_at(&mut bytes, from as u64));
@@ -375,15 +399,16 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn logs(&self) -> String {
-        self.members.keys().map(|node| self.log(*node, 0)).collect()
+        self.members.keys().map(|node| self.log_since(*node, 0)).collect()
     }
 
+    /// Records that a phase of the scenario begins, for the report.
     pub(crate) fn phase(&self, name: &str) {
         self.journal.note(EventKind::Phase(Phase { name: name.to_owned() }));
     }
 
     /// Adds words to the line that is printed about the scenario.
-    pub(crate) fn note(&mut self, words: String) {
+    pub(crate) fn add_to_report(&mut self, words: String) {
         self.notes.push(words);
     }
 
@@ -398,11 +423,15 @@ impl<'a> Cluster<'a> {
         self.phase("end");
         self.monitors.clear();
         if has_failed {
-            let text = format!("{}\nThe data are in {}.\n", self.state(), self.folder.display());
+            let text = format!(
+                "{}\nThe data are in {}.\n",
+                self.describe_servers(),
+                self.folder.display()
+            );
             fs::write(self.logs.join("state.txt"), text).map_err(at(&self.logs))?;
         }
         self.processes.values().for_each(Process::suspend);
-        self.processes.values().for_each(power::clear_memory);
+        self.processes.values().for_each(power::remove_shared_memory);
         self.processes.clear();
         self.stop_clients();
         self.line = network::Line::default();
@@ -411,7 +440,7 @@ impl<'a> Cluster<'a> {
         self.power.disks.clear();
         if !has_failed {
             fs::remove_dir_all(&self.folder).map_err(at(&self.folder))?;
-            let logs = names(&self.logs).into_iter().filter(|name| name != usage::FILE);
+            let logs = file_names(&self.logs).into_iter().filter(|name| name != usage::FILE);
             let mut logs = logs.map(|name| self.logs.join(name));
             logs.try_for_each(fs::remove_file).map_err(at(&self.logs))?;
         }

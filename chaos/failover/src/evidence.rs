@@ -9,14 +9,16 @@ use crate::clients::INTACT_ROWS;
 use crate::cluster::Cluster;
 use crate::timelines::{self, parse_lsn};
 
-/// The name, the number of rows and a hash of each table.
+/// Generates a query for each table, which returns its name, its number of rows and a hash.
 const DIGESTS: &str = "SELECT format('SELECT %L, count(*), sum(hashtextextended(t::text, 0)) \
     FROM %I t', tablename, tablename) FROM pg_tables WHERE schemaname = 'public' \
     ORDER BY 1";
 
+/// Heals the cluster, stops the clients, and returns the verdicts of all checkers. An error means
+/// that the evidence could not be collected.
 pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     cluster.phase("liveness");
-    let primary = cluster.recover()?;
+    let primary = cluster.heal_and_start_all()?;
     cluster.stop_clients();
     cluster.phase("steady");
     // A commit whose client has given up could still change the tables.
@@ -27,9 +29,9 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     let mut servers = cluster.servers();
     servers.sort_by_key(|server| *server != primary);
     let end = await_replay(cluster, primary)?;
-    // The WAL comes first. Reading the tables sets hint bits, whose WAL can displace that before
-    // `end`.
-    let folders: Vec<_> = servers.iter().map(|it| (*it, cluster.wal(*it))).collect();
+    // The WAL is compared first. Reading the tables sets hint bits, which writes WAL, so the
+    // segments before `end` could be recycled.
+    let folders: Vec<_> = servers.iter().map(|it| (*it, cluster.wal_dir(*it))).collect();
     let end = parse_lsn(&end).ok_or(format!("{end} is no position"))?;
     let timelines = match timelines::compare(&folders, cluster.timeline(primary)?, end) {
         Ok(0) if servers.len() > 1 => Verdict::unknown("the servers share no WAL"),
@@ -38,7 +40,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     };
     let mut digests = Vec::new();
     for server in servers.iter().copied() {
-        digests.push((server, cluster.generated_sql(server, DIGESTS)?));
+        digests.push((server, cluster.run_generated_sql(server, DIGESTS)?));
     }
     let rows = cluster.sql(primary, INTACT_ROWS)?.lines().flat_map(str::parse).collect();
     // Until a checkpoint, a standby can take a transaction of a crashed primary for running.
@@ -47,6 +49,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     await_replay(cluster, primary)?;
     let history = cluster.journal.answered_since(0);
     let mut verdicts = check_transactions(cluster, check::durability(&history, &rows))?;
+    // A major upgrade begins a new WAL, which cannot contain the earlier commits.
     let mut in_wal = cluster.journal.answered_since(0);
     in_wal.retain(|it| it.timeline >= cluster.first_timeline);
     let mut logs = cluster.logs();
@@ -61,32 +64,39 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
         ("pg_amcheck", amcheck(cluster, &servers)),
         ("crashes", check::no_crashes(&logs)),
     ]);
-    if cluster.site.network.borrow().has_cut_packets == Some(false) {
+    if cluster.testbed.network.borrow().has_cut_packets == Some(false) {
         verdicts.push(("faults", Verdict::unknown("no cut of a link has dropped a packet")));
     }
     verdicts.append(&mut cluster.verdicts);
     Ok(verdicts)
 }
 
-/// Returns the position that all standbys have replayed.
+/// Waits until all standbys have replayed what the primary has flushed, and returns that LSN.
 fn await_replay(cluster: &mut Cluster<'_>, primary: u64) -> Result<String, String> {
     let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
     let query = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
-    cluster.others(primary).into_iter().try_for_each(|it| cluster.wait_for_sql(it, &query, "t"))?;
+    cluster
+        .other_servers(primary)
+        .into_iter()
+        .try_for_each(|it| cluster.wait_for_sql(it, &query, "t"))?;
     Ok(end)
 }
 
-/// The verdict about durability also includes that about the rows.
+/// Judges the clients' transactions on lists. `rows`, the verdict about the inserted rows, is
+/// merged into their verdict about durability.
 fn check_transactions(cluster: &mut Cluster<'_>, rows: Verdict) -> Result<Verdicts, String> {
     let mut findings = cluster.judge_transactions()?;
     let lists = findings.verdicts.iter_mut().find(|(name, _)| *name == DURABILITY);
     let (_, durability) = lists.ok_or("the clients have made no transaction")?;
     *durability = durability.clone().and(rows);
-    cluster.note(durability.says.clone());
+    cluster.add_to_report(durability.says.clone());
     let standbys =
         findings.standbys.iter().map(|(n, it)| format!("n{n} {} of {}", it.old(), it.all));
     if standbys.len() > 0 {
-        cluster.note(format!("old reads on standbys: {}", Vec::from_iter(standbys).join(", ")));
+        cluster.add_to_report(format!(
+            "old reads on standbys: {}",
+            Vec::from_iter(standbys).join(", ")
+        ));
     }
     cluster.cycles = findings.cycles;
     Ok(findings.verdicts)
@@ -94,7 +104,7 @@ fn check_transactions(cluster: &mut Cluster<'_>, rows: Verdict) -> Result<Verdic
 
 fn amcheck(cluster: &Cluster<'_>, servers: &[u64]) -> Verdict {
     let checked = servers.iter().try_for_each(|server| {
-        let mut command = cluster.site.command("pg_amcheck");
+        let mut command = cluster.testbed.command("pg_amcheck");
         command.args(["--host", &network::host(*server), "--username", &cluster.login.user]);
         run(command.args(["--heapallindexed", "postgres"])).map(drop)
     });

@@ -16,7 +16,7 @@ pub(crate) const SECONDS_MIN: u64 = 900;
 /// The least number of samples in each third that is compared.
 const SAMPLES_MIN: usize = 5;
 
-/// What is measured on a server.
+/// What is measured on a server. The first four concern the process `pgraft run`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Quantity {
     /// The anonymous memory of `pgraft run`, in kB.
@@ -36,7 +36,7 @@ pub(crate) enum Quantity {
 }
 
 impl Quantity {
-    /// The name, the unit and the slack.
+    /// The name, the unit, and the *slack*: the growth that does not count as a leak.
     fn properties(self) -> (&'static str, &'static str, u64) {
         match self {
             Quantity::Memory => ("memory", " kB", 2 << 10),
@@ -87,15 +87,17 @@ pub(crate) fn levels_off(samples: &[Sample], seconds: u64) -> Verdict {
         series.entry((quantity, server)).or_default()[third].push(value);
     }
     let wal = series.iter().filter(|((quantity, _), _)| *quantity == Quantity::Wal);
-    let full_wal = wal.flat_map(|(_, thirds)| thirds[..2].concat()).max();
-    let (mut steepest, mut leaks) = (BTreeMap::new(), Vec::new());
+    let largest_earlier_wal = wal.flat_map(|(_, thirds)| thirds[..2].concat()).max();
+    let mut steepest = BTreeMap::new();
+    let mut leaks = Vec::new();
     for ((quantity, server), [_, middle, last]) in series {
         let (name, unit, slack) = quantity.properties();
         let Some((middle, last)) = median(middle).zip(median(last)) else {
             return Verdict::unknown(format!("there are too few samples of {name} on n{server}"));
         };
-        let middle = full_wal.filter(|_| quantity == Quantity::Wal).unwrap_or(middle);
-        let (growth, says) = (last.saturating_sub(middle), format!("{middle} to {last}{unit}"));
+        let middle = largest_earlier_wal.filter(|_| quantity == Quantity::Wal).unwrap_or(middle);
+        let growth = last.saturating_sub(middle);
+        let says = format!("{middle} to {last}{unit}");
         if growth > slack {
             leaks.push(format!("{name} on n{server} grows from {says}"));
         }

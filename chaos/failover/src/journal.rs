@@ -1,4 +1,7 @@
 //! Records what happens in a scenario: the clients' operations, the faults and the roles.
+//!
+//! All client threads share one journal. Scenarios read it to wait for commits and to measure
+//! pauses; the checkers and the report read it at the end.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -36,6 +39,8 @@ pub(crate) struct Answered {
 }
 
 impl Answered {
+    /// An operation that is about to be sent. Its end, timeline and LSN are filled in with the
+    /// answer.
     pub(crate) fn begun(number: u64, kind: Kind, server: u64, began_us: u64) -> Answered {
         Answered { number, kind, server, began_us, ended_us: began_us, timeline: 0, lsn: 0 }
     }
@@ -53,7 +58,7 @@ struct Records {
 }
 
 pub(crate) struct Journal {
-    /// Has the history of the transactions.
+    /// Generates the transactions on lists, and keeps their history and the clock.
     pub(crate) workload: Workload,
     records: Mutex<Records>,
 }
@@ -74,6 +79,7 @@ impl Journal {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Records an event at the present time.
     pub(crate) fn note(&self, kind: EventKind) {
         let mut records = self.records();
         records.events.push(HistoryEvent { at_us: self.now_us(), kind });
@@ -82,8 +88,10 @@ impl Journal {
     /// Records an insert before it is sent. The caller completes the result for `end`.
     pub(crate) fn begin_row(&self, client: u64, server: u64) -> Answered {
         let mut records = self.records();
-        let (number, at_us) = (self.workload.recorder.new_number(), self.now_us());
-        let (call, says) = (Call::Command, format!("insert row {number}"));
+        let number = self.workload.recorder.new_number();
+        let at_us = self.now_us();
+        let call = Call::Command;
+        let says = format!("insert row {number}");
         let invoke = Invoke {
             op: number,
             client,
@@ -106,7 +114,8 @@ impl Journal {
         let mut records = self.records();
         let at_us = self.now_us();
         if answered.kind == Kind::Row {
-            let (says, reply) = (format!("on timeline {timeline}"), Reply::Accepted(Vec::new()));
+            let says = format!("on timeline {timeline}");
+            let reply = Reply::Accepted(Vec::new());
             let done = Done { op, index, reply, says, facts: Vec::new() };
             records.events.push(HistoryEvent { at_us, kind: EventKind::Ok(done) });
         }

@@ -24,7 +24,7 @@ mod login;
 mod options;
 mod report;
 mod scenarios;
-mod site;
+mod testbed;
 mod timelines;
 
 use std::fs;
@@ -38,7 +38,7 @@ use cluster::Cluster;
 pub use options::{Input, Options};
 use report::Outcome;
 use scenarios::Scenario;
-use site::{Site, at};
+use testbed::{Testbed, at};
 
 /// Restarts this program in new namespaces, runs the scenarios, and prints a line for each. Returns
 /// whether all passed.
@@ -56,33 +56,34 @@ pub fn run(input: &Input<'_>) -> Result<bool, String> {
         return Err("--failover needs root, because the servers run as another user".to_owned());
     }
     network::enter()?;
-    let site = Site::new(input)?;
-    let folder = input.keep.join(format!("failover-{}-{}", site.installation.major, input.seed));
-    let repeat = input.repeats(input.scenarios);
+    let testbed = Testbed::new(input)?;
+    let folder = input.keep.join(format!("failover-{}-{}", testbed.installation.major, input.seed));
+    let repeat = input.repeat_command(input.scenarios);
     println!("{repeat}");
     let mut outcomes = Vec::new();
     for scenario in selected {
-        let outcome = run_one(input, &site, scenario, &folder.join(scenario.name))?;
+        let outcome = run_one(input, &testbed, scenario, &folder.join(scenario.name))?;
         println!("{outcome}");
         outcomes.push(outcome);
     }
     let page = folder.join("report.html");
-    fs::write(&page, report::overview(&outcomes, &site.version, &repeat)).map_err(at(&page))?;
+    fs::write(&page, report::overview(&outcomes, &testbed.version, &repeat)).map_err(at(&page))?;
     let (passed, summary) = report::summary(&Vec::from_iter(outcomes.iter().map(Outcome::rank)));
     println!("{summary}; open {}\n{repeat}", page.display());
     Ok(passed)
 }
 
+/// Runs a scenario on a new cluster, judges it, and writes its report into `folder`.
 fn run_one(
     input: &Input<'_>,
-    site: &Site,
+    testbed: &Testbed,
     scenario: &Scenario,
     folder: &Path,
 ) -> Result<Outcome, String> {
     let _absent = fs::remove_dir_all(folder);
     fs::create_dir_all(folder).map_err(at(folder))?;
-    site.network.borrow_mut().has_cut_packets = None;
-    let mut cluster = Cluster::new(site, scenario.shape, folder)?;
+    testbed.network.borrow_mut().has_cut_packets = None;
+    let mut cluster = Cluster::new(testbed, scenario.shape, folder)?;
     let checked = catch_unwind(AssertUnwindSafe(|| {
         (scenario.script)(&mut cluster)?;
         if cluster.is_skipped { Ok(Vec::new()) } else { evidence::check(&mut cluster) }
@@ -94,7 +95,8 @@ fn run_one(
     }
     let has_failed = verdicts.iter().any(|(_, verdict)| verdict.rank != Rank::Pass);
     let cycles = std::mem::take(&mut cluster.cycles);
-    let (mut notes, journal) = (cluster.notes(), cluster.end(has_failed)?);
+    let mut notes = cluster.notes();
+    let journal = cluster.end(has_failed)?;
     notes.extend(report::phases(&journal));
     let outcome = Outcome {
         number: scenario.number,

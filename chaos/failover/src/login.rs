@@ -10,14 +10,14 @@ pub(crate) struct Login {
 
 impl Login {
     /// A session with the first of these servers that takes writes.
-    pub(crate) fn primary_of(&self, servers: &[u64]) -> Result<Sql, String> {
+    pub(crate) fn connect_to_primary(&self, servers: &[u64]) -> Result<Sql, String> {
         let hosts: Vec<String> = servers.iter().copied().map(host).collect();
         let rules = "target_session_attrs=read-write connect_timeout=1";
         self.connect(&format!("host={} {rules}", hosts.join(",")))
     }
 
     /// A session with this server, over TCP.
-    pub(crate) fn server(&self, server: u64) -> Result<Sql, String> {
+    pub(crate) fn connect_to(&self, server: u64) -> Result<Sql, String> {
         self.connect(&format!("host={} connect_timeout=30", host(server)))
     }
 

@@ -1,4 +1,5 @@
-//! The input of a run.
+//! The flags and other input of `pgraft-chaos real --failover`, and the command line that repeats a
+//! run with them.
 
 use std::path::{Path, PathBuf};
 
@@ -34,6 +35,7 @@ pub struct Options {
 }
 
 impl Options {
+    /// How often a scenario repeats its kill or switchover.
     pub(crate) fn repetitions(&self) -> u32 {
         self.repeat.unwrap_or(match (self.full, self.quick) {
             (true, _) => 100,
@@ -47,6 +49,9 @@ impl Options {
         if self.full { 5 << 10 } else { 96 }
     }
 
+    /// Whether `--points` selects a case of a scenario that tries many faults. A value is either a
+    /// part of the case's name, or a share such as `1/3`, to which the sum of the name's bytes
+    /// assigns it.
     pub(crate) fn selects(&self, point: &str) -> bool {
         let sum = point.bytes().map(u32::from).sum::<u32>();
         let is_in_part = |text: &str| {
@@ -58,7 +63,7 @@ impl Options {
     }
 
     /// The flags, each after a space.
-    pub(crate) fn words(&self) -> String {
+    pub(crate) fn as_flags(&self) -> String {
         let words = [
             self.quick.then(|| " --quick".to_owned()),
             self.full.then(|| " --full".to_owned()),
@@ -94,9 +99,10 @@ pub struct Input<'a> {
 
 impl Input<'_> {
     /// The command that runs these scenarios again.
-    pub(crate) fn repeats(&self, scenarios: Option<&str>) -> String {
+    pub(crate) fn repeat_command(&self, scenarios: Option<&str>) -> String {
         let scenarios = scenarios.map_or(String::new(), |scenarios| format!(" {scenarios}"));
-        let (options, pg_config) = (self.options.words(), self.pg_config.display());
+        let options = self.options.as_flags();
+        let pg_config = self.pg_config.display();
         let seconds = self.seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));
         let Input { command, seed, .. } = self;
         format!("{command}{scenarios}{options}{seconds} --seed {seed} --pg-config {pg_config}")

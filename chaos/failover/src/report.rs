@@ -1,4 +1,5 @@
-//! The results of scenarios, as lines and as files.
+//! Reports the results of scenarios: a line for each on the terminal, its histories and HTML page
+//! in its folder, and one page that lists all scenarios.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -14,7 +15,7 @@ use pgraft_transactions::jepsen;
 use crate::check::Verdicts;
 use crate::journal::Journal;
 use crate::options::Input;
-use crate::site::at;
+use crate::testbed::at;
 
 /// The result of a scenario.
 pub(crate) struct Outcome {
@@ -33,6 +34,7 @@ impl Outcome {
         self.rank().is_some_and(|rank| rank != Rank::Pass)
     }
 
+    /// The worst rank among the verdicts. `None` if the scenario was skipped.
     pub(crate) fn rank(&self) -> Option<Rank> {
         self.verdicts.iter().map(|(_, verdict)| verdict.rank).max()
     }
@@ -71,7 +73,9 @@ pub(crate) fn phases(journal: &Journal) -> Option<String> {
             |it: &&HistoryEvent| matches!(&it.kind, EventKind::Phase(it) if it.name == name);
         events.iter().find(is_start).map(|it| it.at_us / 1_000_000)
     };
-    let (faults, checks, end) = (start("safety")?, start("liveness")?, start("end")?);
+    let faults = start("safety")?;
+    let checks = start("liveness")?;
+    let end = start("end")?;
     Some(format!("set-up {faults} s, faults {} s, checks {} s", checks - faults, end - checks))
 }
 
@@ -111,7 +115,7 @@ pub(crate) fn save(
         .and_then(|mut it| jepsen::write(&transactions, &mut it))
         .map_err(at(&file))?;
     let findings = Findings { verdicts: outcome.verdicts.clone(), cycles, ..Findings::default() };
-    let again = input.repeats(Some(outcome.name));
+    let again = input.repeat_command(Some(outcome.name));
     let page = timeline::page(&transactions, &findings, &mut events, again);
     let history = History { events, cut_short: false }.to_text();
     for (name, text) in [("history.jsonl", history), ("report.html", page)] {

@@ -1,31 +1,37 @@
-//! The list of the scenarios. Scenarios that test the same promise have the same number.
+//! The table of all scenarios, their selection on the command line, and helpers that they share.
+//! Scenarios that test the same guarantee have the same number.
 //!
-//! In the scripts, `a` is the first primary, and `b` and `c` are its standbys. After a script, all
-//! cuts end, all members are started, and the checkers run.
+//! A scenario's *script* starts a cluster and its clients, causes faults, and checks their effects.
+//! After the script, all cuts end, all members are started, and the checkers look for lost commits.
+//! In the scripts, `a` is the first primary, and `b` and `c` are its standbys.
 
+mod background;
 mod backups;
 mod barman;
+mod bootstrap;
+mod candidates;
 mod config;
+mod config_failures;
 mod damage;
 mod delayed;
+mod disasters;
 mod disks;
-mod doors;
 mod drift;
-mod effects;
 mod eras;
+mod exhaustion;
 mod expiry;
 mod extensions;
-mod founding;
+mod failover;
 mod fresh;
-mod fresh_day;
+mod fresh_maintenance;
 mod fresh_messages;
+mod gate_access;
 mod health;
-mod life;
+mod lifecycle;
 mod logical;
 mod members;
 mod monitoring;
 mod operators;
-mod ordinary;
 mod patroni;
 mod planned;
 mod pools;
@@ -35,10 +41,7 @@ mod promotion;
 mod proxies;
 mod recovery;
 mod refusals;
-mod rescues;
-mod reserves;
 mod resources;
-mod rest;
 mod restarts;
 mod restore;
 mod rewind;
@@ -49,11 +52,10 @@ mod sites;
 mod slots;
 mod slow;
 mod soak;
+mod standalone;
 mod steps;
 mod survivors;
-mod takeover;
 mod tools;
-mod wishes;
 mod witness;
 
 use crate::check::{DURABILITY, FILES};
@@ -71,32 +73,35 @@ pub(crate) struct Scenario {
 }
 
 const ONE: Shape = Shape { servers: 1, witnesses: 0, is_harsh: false };
+/// Two servers need a witness, a Raft member without PostgreSQL, to keep a majority after a loss.
 const TWO: Shape = Shape { servers: 2, witnesses: 1, is_harsh: false };
 const THREE: Shape = Shape { servers: 3, witnesses: 0, is_harsh: false };
 const FOUR: Shape = Shape { servers: 4, witnesses: 0, is_harsh: false };
 const FIVE: Shape = Shape { servers: 5, witnesses: 0, is_harsh: false };
 const SIX: Shape = Shape { servers: 6, witnesses: 0, is_harsh: false };
 
+/// The same members, but each kill is a real power cut, and there are more kinds of clients.
 const fn harsh(shape: Shape) -> Shape {
     Shape { is_harsh: true, ..shape }
 }
 
+/// An entry of the table. The number 0 means that only its name selects the scenario.
 const fn scenario(number: u32, name: &'static str, shape: Shape, script: Script) -> Scenario {
     let number = if number == 0 { None } else { Some(number) };
     Scenario { number, name, shape, script, planted: None }
 }
 
 static ALL: &[Scenario] = &[
-    scenario(1, "found-empty", THREE, founding::from_empty_folders),
-    scenario(1, "found-existing", THREE, founding::from_a_server),
-    scenario(1, "found-restored", THREE, founding::from_a_backup),
-    scenario(2, "kills", harsh(THREE), takeover::kills),
-    scenario(3, "cut-off", harsh(THREE), takeover::cut_off),
+    scenario(1, "found-empty", THREE, bootstrap::from_empty_folders),
+    scenario(1, "found-existing", THREE, bootstrap::from_a_server),
+    scenario(1, "found-restored", THREE, bootstrap::from_a_backup),
+    scenario(2, "kills", harsh(THREE), failover::kills),
+    scenario(3, "cut-off", harsh(THREE), failover::cut_off),
     scenario(3, "idle-sessions", THREE, sessions::idle),
-    scenario(4, "freezes", harsh(THREE), takeover::freezes),
-    scenario(4, "blocked-disk", THREE, takeover::blocked_disk),
-    scenario(5, "bad-links", THREE, takeover::bad_links),
-    scenario(6, "wiped-founder", THREE, founding::wiped_founder),
+    scenario(4, "freezes", harsh(THREE), failover::freezes),
+    scenario(4, "blocked-disk", THREE, failover::blocked_disk),
+    scenario(5, "bad-links", THREE, failover::bad_links),
+    scenario(6, "wiped-founder", THREE, bootstrap::wiped_founder),
     scenario(7, "restored-standby", THREE, restore::standby),
     scenario(8, "restored-primary", THREE, restore::primary),
     scenario(8, "restored-of-two", TWO, restore::primary),
@@ -117,13 +122,13 @@ static ALL: &[Scenario] = &[
     scenario(17, "late-quorum", harsh(TWO), witness::late_quorum),
     scenario(18, "members", ONE, members::without_faults),
     scenario(18, "members-killed", harsh(ONE), members::with_kills),
-    scenario(18, "copies", THREE, wishes::copies),
-    scenario(18, "preferred", THREE, wishes::preferred),
+    scenario(18, "copies", THREE, candidates::async_standby),
+    scenario(18, "preferred", THREE, candidates::preferred),
     scenario(19, "full-raft-disks", THREE, resources::full_raft_disks),
     scenario(20, "max-connections", THREE, resources::max_connections),
     scenario(21, "absent-standby", THREE, resources::absent_standby),
-    scenario(21, "tight-disks", THREE, reserves::disk),
-    scenario(21, "old-rows", THREE, reserves::old_rows),
+    scenario(21, "tight-disks", THREE, exhaustion::disk),
+    scenario(21, "old-rows", THREE, exhaustion::old_rows),
     scenario(22, "archive", THREE, backups::plain),
     scenario(22, "abandoned-archive", THREE, backups::abandoned),
     scenario(22, "grown-founder", ONE, second_cluster::grown_founder),
@@ -142,12 +147,12 @@ static ALL: &[Scenario] = &[
     scenario(25, "lost-majority", THREE, recovery::lost_majority),
     scenario(25, "restored-volumes", THREE, recovery::restored_volumes),
     scenario(26, "power-cuts", harsh(THREE), power::under_load),
-    scenario(26, "power-founding", harsh(THREE), power::founding),
-    scenario(26, "power-refill", harsh(THREE), power::refill),
-    scenario(26, "power-release", harsh(THREE), power::release),
+    scenario(26, "power-founding", harsh(THREE), power::during_bootstrap),
+    scenario(26, "power-refill", harsh(THREE), power::during_resync),
+    scenario(26, "power-release", harsh(THREE), power::during_release),
     scenario(26, "power-two-disks", harsh(THREE), power::two_disks),
     scenario(27, "prepared", THREE, prepared::early_files),
-    scenario(28, "doors", THREE, doors::certificates),
+    scenario(28, "doors", THREE, gate_access::certificates),
     scenario(28, "expiry", THREE, expiry::certificates),
     scenario(29, "replay-backlog", THREE, slow::replay_backlog),
     scenario(29, "slow-bystander", THREE, slow::slow_bystander),
@@ -159,19 +164,19 @@ static ALL: &[Scenario] = &[
     scenario(29, "unfit-standby", THREE, health::unfit_standby),
     scenario(29, "lost-history", THREE, health::lost_history),
     scenario(29, "third-parties", THREE, health::third_parties),
-    scenario(29, "needed-stop", THREE, life::needed_stop),
-    scenario(29, "killed-release", THREE, life::killed_release),
-    scenario(29, "failed-starts", THREE, life::failed_starts),
-    scenario(29, "waiting-reinit", THREE, life::waiting_reinit),
-    scenario(29, "orphaned-copy", THREE, life::orphaned_copy),
-    scenario(29, "overlapping-work", THREE, life::overlapping_work),
-    scenario(29, "unfit-restart", THREE, life::unfit_after_restart),
-    scenario(29, "behind", THREE, life::behind),
+    scenario(29, "needed-stop", THREE, lifecycle::needed_stop),
+    scenario(29, "killed-release", THREE, lifecycle::killed_release),
+    scenario(29, "failed-starts", THREE, lifecycle::failed_starts),
+    scenario(29, "waiting-reinit", THREE, lifecycle::waiting_reinit),
+    scenario(29, "orphaned-copy", THREE, lifecycle::orphaned_copy),
+    scenario(29, "overlapping-work", THREE, lifecycle::overlapping_work),
+    scenario(29, "unfit-restart", THREE, lifecycle::unfit_after_restart),
+    scenario(29, "behind", THREE, lifecycle::behind),
     scenario(29, "one-differs", THREE, drift::one_differs),
     scenario(29, "all-differ", THREE, drift::all_differ),
     scenario(29, "advice", THREE, drift::advice),
-    scenario(29, "quiet-checks", THREE, rest::quiet_checks),
-    scenario(29, "slow-archive", THREE, rest::slow_archive),
+    scenario(29, "quiet-checks", THREE, background::quiet_checks),
+    scenario(29, "slow-archive", THREE, background::slow_archive),
     scenario(30, "layouts", THREE, disks::layouts),
     scenario(30, "late-disks", THREE, disks::late_disks),
     scenario(30, "own-files", THREE, disks::own_files),
@@ -183,11 +188,11 @@ static ALL: &[Scenario] = &[
     scenario(32, "logical-slots", THREE, slots::logical_ahead),
     scenario(32, "idle-reader", THREE, slots::idle_reader),
     scenario(32, "long-absence", THREE, slots::long_absence),
-    scenario(32, "used-up-slots", THREE, reserves::slots),
+    scenario(32, "used-up-slots", THREE, exhaustion::slots),
     scenario(33, "shared-settings", THREE, config::shared),
     scenario(33, "bad-values", THREE, config::bad_values),
-    scenario(33, "settings-in-force", THREE, effects::in_force),
-    scenario(33, "settings-rollback", THREE, effects::rollback),
+    scenario(33, "settings-in-force", THREE, config_failures::in_force),
+    scenario(33, "settings-rollback", THREE, config_failures::rollback),
     scenario(34, "restarts", THREE, restarts::limits),
     scenario(34, "restarts-of-two", TWO, restarts::alone),
     scenario(34, "restarts-of-one", ONE, restarts::alone),
@@ -201,20 +206,23 @@ static ALL: &[Scenario] = &[
     scenario(35, "pool-clients", THREE, pools::clients),
     scenario(36, "patroni-paths", THREE, patroni::paths),
     scenario(37, "fresh-faults", THREE, fresh::faults),
-    scenario(37, "fresh-copy", FOUR, fresh::copy),
+    scenario(37, "fresh-copy", FOUR, fresh::async_standby),
     scenario(37, "fresh-messages", THREE, fresh_messages::run),
-    scenario(37, "fresh-day", THREE, fresh_day::run),
+    scenario(37, "fresh-day", THREE, fresh_maintenance::run),
     scenario(38, "fresh-pools", THREE, fresh::two_pools),
     scenario(38, "fresh-soak", harsh(THREE), fresh::soak),
-    Scenario { planted: Some("fresh reads"), ..scenario(38, "canary-old", THREE, fresh::missing) },
+    Scenario {
+        planted: Some("fresh reads"),
+        ..scenario(38, "canary-old", THREE, fresh::without_the_setting)
+    },
     scenario(39, "restore-plain", THREE, eras::restore::plain),
     scenario(39, "restore-pgbackrest", THREE, eras::restore::pgbackrest),
     scenario(39, "backup-states", THREE, eras::states::backups),
     scenario(39, "failed-promotion", ONE, eras::restore::after_failed_promotion),
-    scenario(39, "discards", TWO, eras::discards::followers),
+    scenario(39, "discards", TWO, eras::discards::logical_replication),
     scenario(39, "last-wal", THREE, eras::discards::last_wal),
     scenario(39, "shared-archive", TWO, eras::discards::shared_archive),
-    scenario(40, "major-upgrade", THREE, eras::upgrade::and_back),
+    scenario(40, "major-upgrade", THREE, eras::upgrade::with_undo),
     scenario(40, "major-of-two", TWO, eras::upgrade::among_restores),
     scenario(40, "major-of-one", ONE, eras::single::run),
     scenario(40, "major-alone", THREE, eras::upgrade::alone),
@@ -228,16 +236,16 @@ static ALL: &[Scenario] = &[
     scenario(52, "fire-drill", SIX, sites::drill::cut_line),
     scenario(52, "lost-sites", harsh(SIX), sites::drill::power_cuts),
     scenario(52, "lost-founder", SIX, sites::drill::lost_founder),
-    scenario(39, "all-deleted", THREE, rescues::deleted),
-    scenario(41, "dropped-table", FOUR, rescues::dropped_table),
-    scenario(52, "lost-home", FOUR, rescues::lost_home),
+    scenario(39, "all-deleted", THREE, disasters::deleted),
+    scenario(41, "dropped-table", FOUR, disasters::dropped_table),
+    scenario(52, "lost-home", FOUR, disasters::lost_home),
     scenario(52, "lost-restore", FOUR, survivors::lost_restore),
     scenario(52, "replaced-majority", THREE, survivors::replaced_majority),
     scenario(52, "lost-witness", TWO, survivors::lost_witness),
     scenario(52, "rejoined-primary", TWO, survivors::rejoined_primary),
     scenario(53, "sites-soak", harsh(SIX), soak::with_sites),
     scenario(60, "damaged-wal", THREE, damage::wal),
-    scenario(60, "stuck-replay", THREE, damage::ladder),
+    scenario(60, "stuck-replay", THREE, damage::stuck_replay),
     scenario(60, "failed-copy", THREE, damage::failed_copy),
     scenario(60, "older-copy", THREE, damage::older_copy),
     scenario(60, "both-stuck", THREE, damage::both_stuck),
@@ -262,7 +270,7 @@ static ALL: &[Scenario] = &[
     },
 ];
 
-/// They take hours or only measure, so they run only if they are named.
+/// These scenarios take hours or only measure, so they run only if they are named.
 const SWEEPS: [&str; 4] = ["all-steps", "era-steps", "sites-figures", "damaged-files"];
 /// The scenarios of `--quick`.
 const QUICK: &str =
@@ -296,30 +304,30 @@ fn require(holds: bool, otherwise: &str) -> Result<(), String> {
 }
 
 /// Fails unless a message contains one of the words.
-fn require_words(message: &str, words: &[&str]) -> Result<(), String> {
+fn require_any_of(message: &str, words: &[&str]) -> Result<(), String> {
     let holds = words.iter().any(|word| message.contains(word));
     require(holds, &format!("expected one of {words:?} in: {}", message.trim()))
 }
 
 /// The message of a command that must fail.
-fn refusal(result: Result<String, String>) -> Result<String, String> {
+fn require_refusal(result: Result<String, String>) -> Result<String, String> {
     result.map_or_else(Ok, |output| Err(format!("expected a refusal, but got: {output}")))
 }
 
-/// The primary and the two standbys of a new cluster of three.
-fn begin_three(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
-    let a = cluster.begin()?;
-    Ok(roles(cluster, a))
+/// Starts a new cluster of three and its clients. Returns the primary and the two standbys.
+fn bootstrap_three(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
+    let a = cluster.bootstrap()?;
+    Ok(primary_and_standbys(cluster, a))
 }
 
 /// This primary and its two standbys.
-fn roles(cluster: &Cluster<'_>, primary: u64) -> [u64; 3] {
-    let others = cluster.others(primary);
+fn primary_and_standbys(cluster: &Cluster<'_>, primary: u64) -> [u64; 3] {
+    let others = cluster.other_servers(primary);
     [primary, others[0], others[1]]
 }
 
 /// A statement that writes one record of this size into the WAL, and commits.
-fn wal_record(bytes: u64) -> String {
+fn sql_writing_wal(bytes: u64) -> String {
     format!("SELECT pg_logical_emit_message(true, 'chaos', repeat('x', {bytes}))")
 }
 

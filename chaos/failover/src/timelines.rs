@@ -1,10 +1,19 @@
 //! Checks that no timeline has two contents, with the files in the servers' `pg_wal`.
+//!
+//! After each scenario, the servers' history files must agree, and so must each page of WAL that
+//! leads to the primary's last LSN. A difference means that two primaries wrote on one timeline.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::site::at;
+use crate::testbed::at;
+
+/// The name of a WAL segment has three parts of 8 hexadecimal digits: the timeline, the high half
+/// of the LSN, and the number of the segment within that half.
+pub(crate) const SEGMENT_NAME_LENGTH: usize = 24;
+/// The bytes of `xlp_pageaddr` in the header of a WAL page.
+const PAGE_ADDRESS: std::ops::Range<usize> = 8..16;
 
 const PAGE_BYTES: usize = 8192;
 
@@ -20,7 +29,7 @@ pub(crate) fn parse_lsn(text: &str) -> Option<u64> {
 }
 
 /// The names in a folder, in order.
-pub(crate) fn names(folder: &Path) -> Vec<String> {
+pub(crate) fn file_names(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut names: Vec<String> = entries.flat_map(|it| it.file_name().into_string()).collect();
     names.sort_unstable();
@@ -30,11 +39,13 @@ pub(crate) fn names(folder: &Path) -> Vec<String> {
 /// Reads the history files in a folder.
 pub(crate) fn histories(folder: &Path) -> Result<Histories, String> {
     let mut histories = Histories::new();
-    for name in names(folder) {
+    for name in file_names(folder) {
         let timeline = name.strip_suffix(".history").map(|hex| u32::from_str_radix(hex, 16));
         let Some(Ok(timeline)) = timeline else { continue };
         let file = folder.join(name);
         let text = fs::read_to_string(&file).map_err(at(&file))?;
+        // The file of a timeline that pgraft has skipped has only comments, or a line for timeline
+        // 0.
         let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with(['#', '0']));
         let parsed = lines.map(|line| {
             let mut words = line.split_whitespace();
@@ -55,7 +66,7 @@ pub(crate) fn histories(folder: &Path) -> Result<Histories, String> {
 pub(crate) fn compare(servers: &[(u64, PathBuf)], timeline: u32, end: u64) -> Result<u64, String> {
     let mut known = histories(&servers[0].1)?;
     let ancestors = known.get(&timeline).cloned().unwrap_or_default();
-    // A copy lacks the files of earlier timelines.
+    // A server that began as a base backup lacks the history files of earlier timelines.
     let parent = ancestors.last().map_or(1, |last| last.0);
     if let Some(gap) = (parent + 1..=timeline).find(|number| !known.contains_key(number)) {
         return Err(format!("the primary has no history file of timeline {gap}"));
@@ -68,7 +79,8 @@ pub(crate) fn compare(servers: &[(u64, PathBuf)], timeline: u32, end: u64) -> Re
                 return Err(format!("n{server} has another history of timeline {number}"));
             }
         }
-        for name in names(folder).into_iter().filter(|name| name.len() == 24) {
+        for name in file_names(folder).into_iter().filter(|name| name.len() == SEGMENT_NAME_LENGTH)
+        {
             segments.entry(name.clone()).or_default().push((*server, folder.join(name)));
         }
     }
@@ -91,14 +103,18 @@ pub(crate) fn compare(servers: &[(u64, PathBuf)], timeline: u32, end: u64) -> Re
     Ok(pages)
 }
 
+/// Compares the servers' files of one segment, from its first LSN `start` to `end`. Returns the
+/// number of pages that at least two servers have.
 fn compare_pages(files: &[(u64, Vec<u8>)], start: u64, end: u64) -> Result<u64, String> {
-    let (mut shared, length) = (0, usize::try_from(end - start).unwrap_or(0));
+    let mut shared = 0;
+    let length = usize::try_from(end - start).unwrap_or(0);
     for offset in (0..length).step_by(PAGE_BYTES) {
         // A page contains its own position, unless it is unused or from a recycled file.
         let address = (start + offset as u64).to_ne_bytes();
         let range = offset..length.min(offset + PAGE_BYTES);
         let pages = files.iter().filter_map(|(server, it)| Some((server, it.get(range.clone())?)));
-        let pages: Vec<_> = pages.filter(|(_, page)| page.get(8..16) == Some(&address)).collect();
+        let pages: Vec<_> =
+            pages.filter(|(_, page)| page.get(PAGE_ADDRESS) == Some(&address)).collect();
         if let Some([one, other]) = pages.windows(2).find(|pair| pair[0].1 != pair[1].1) {
             return Err(format!("n{} and n{} differ in the page at byte {offset}", one.0, other.0));
         }
@@ -132,7 +148,7 @@ mod tests {
                 let start = name[16..].parse::<u64>().unwrap() * SEGMENT;
                 let mut bytes = vec![7; SEGMENT as usize];
                 for (page, address) in bytes.chunks_mut(PAGE_BYTES).zip((start..).step_by(8192)) {
-                    page[8..16].copy_from_slice(&address.to_ne_bytes());
+                    page[PAGE_ADDRESS].copy_from_slice(&address.to_ne_bytes());
                 }
                 fs::write(folder.join(name), bytes).unwrap();
             }

@@ -1,5 +1,7 @@
 //! Clocks of different speeds. The kernel's time namespaces can only shift a clock, so a small
 //! library replaces the function that reads it.
+//!
+//! The soak uses this to test that the primary's lease tolerates drifting clocks.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,9 +24,9 @@ impl Cluster<'_> {
     /// Sets the speed of a member's clock before its first start. This needs a compiler for C.
     pub(crate) fn set_clock_speed(&mut self, node: u64, permille: u32) -> Result<(), String> {
         let library = compile(&self.members[&node].home, now_ns(), permille)?;
-        self.site.installation.own(&library);
+        self.testbed.installation.own(&library);
         self.member(node).clock = Some(library);
-        self.event(&format!("the clock of n{node} makes {permille} ms in a second"));
+        self.record_event(&format!("the clock of n{node} makes {permille} ms in a second"));
         Ok(())
     }
 }

@@ -1,14 +1,20 @@
-//! Makes single steps of `pgraft run` fail. `node/failover/run/src/steps/faults.rs` describes the
-//! files.
+//! Injects faults into single I/O steps of `pgraft run`, the *fault points*. Only a development
+//! build has them.
+//!
+//! The harness and the server communicate through files in the member's folder. The server lists
+//! each point that it passes in `passed`. The harness describes a fault in `fault`. The server
+//! counts the passes of that point in `counted`, and adds a line to `struck` each time that the
+//! fault hits.
 
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use super::Cluster;
-use crate::site::at;
+use crate::testbed::at;
 
-/// A read changes nothing, so the sweeps only let it fail.
+/// Whether a point only reads. It changes nothing, so scenarios let it fail, but neither hang nor
+/// kill the process.
 pub(crate) fn is_read(point: &str) -> bool {
     point.contains(": read in ")
 }
@@ -18,17 +24,18 @@ impl Cluster<'_> {
         self.members[&node].home.join(name)
     }
 
-    /// Skips the scenario unless the first server has listed points.
-    pub(crate) fn require_points(&mut self) -> bool {
+    /// Returns whether the first server has listed fault points. If not, the scenario is skipped.
+    pub(crate) fn has_fault_points_or_skip(&mut self) -> bool {
         self.is_skipped = !self.points_file(1, "passed").exists();
         if self.is_skipped {
-            self.note("this needs the programs of scripts/install --dev".to_owned());
+            self.add_to_report("this needs the programs of scripts/install --dev".to_owned());
         }
         !self.is_skipped
     }
 
-    /// `kind` is `fail`, `hang` or `kill`.
-    pub(crate) fn arm(
+    /// Causes a fault at these passes of a point, counted from 1. `kind` is `fail`, `hang` or
+    /// `kill`.
+    pub(crate) fn inject_fault(
         &self,
         node: u64,
         point: &str,
@@ -42,13 +49,14 @@ impl Cluster<'_> {
         fs::write(&file, format!("{point}\n{kind}\n{first}\n{last}\n")).map_err(at(&file))
     }
 
-    /// This also ends a hang.
-    pub(crate) fn disarm(&mut self, node: u64) {
-        self.event(&format!("the step of n{node} works again"));
+    /// Removes the injected fault. A step that hangs then continues.
+    pub(crate) fn remove_fault(&mut self, node: u64) {
+        self.record_event(&format!("the step of n{node} works again"));
         let _absent = fs::remove_file(self.points_file(node, "fault"));
     }
 
-    pub(crate) fn strikes(&self, node: u64) -> usize {
+    /// How often the last injected fault has hit.
+    pub(crate) fn fault_hits(&self, node: u64) -> usize {
         fs::read_to_string(self.points_file(node, "struck")).map_or(0, |it| it.lines().count())
     }
 

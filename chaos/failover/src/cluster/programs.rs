@@ -6,32 +6,35 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use super::Cluster;
-use crate::site::at;
-use crate::timelines::names;
+use crate::testbed::at;
+use crate::timelines::file_names;
 
 pub(crate) const POSTGRES: &str = "postgres";
-pub(crate) const REWIND: &str = "pg_rewind";
-pub(crate) const COPY: &str = "pg_basebackup";
+pub(crate) const PG_REWIND: &str = "pg_rewind";
+pub(crate) const PG_BASEBACKUP: &str = "pg_basebackup";
 /// With these options, a program only prints or checks something.
-const QUESTIONS: [&str; 5] = ["--version", "-V", "-C", "--describe-config", "--listen_addresses="];
+const READ_ONLY_OPTIONS: [&str; 5] =
+    ["--version", "-V", "-C", "--describe-config", "--listen_addresses="];
 
 impl Cluster<'_> {
     fn starts_file(&self, node: u64) -> PathBuf {
         self.members[&node].home.join("starts")
     }
 
-    /// Creates a folder whose programs lead to those in `real`.
+    /// Creates a folder with links to the programs in `real`. `postgres`, `pg_rewind` and
+    /// `pg_basebackup` get shell scripts instead, which first record their start.
     pub(crate) fn create_bindir(
         &self,
         node: u64,
         bindir: &Path,
         real: &Path,
     ) -> Result<(), String> {
-        self.site.installation.folder(bindir);
+        self.testbed.installation.folder(bindir);
         let starts = self.starts_file(node);
-        for name in names(real) {
-            let (file, target) = (bindir.join(&name), real.join(&name));
-            let created = if [POSTGRES, REWIND, COPY].contains(&name.as_str()) {
+        for name in file_names(real) {
+            let file = bindir.join(&name);
+            let target = real.join(&name);
+            let created = if [POSTGRES, PG_REWIND, PG_BASEBACKUP].contains(&name.as_str()) {
                 let record = format!("echo {name} \"$@\" >> '{}'", starts.display());
                 fs::write(
                     &file,
@@ -47,7 +50,7 @@ impl Cluster<'_> {
     }
 
     /// The warnings of `pgraft run --check` with the settings of a server.
-    pub(crate) fn check(&mut self, node: u64) -> Result<String, String> {
+    pub(crate) fn check_warnings(&mut self, node: u64) -> Result<String, String> {
         self.member(node).flags.push("--check".to_owned());
         let output = self.command(node).output().map_err(|it| it.to_string());
         self.member(node).flags.pop();
@@ -55,28 +58,34 @@ impl Cluster<'_> {
     }
 
     /// The programs that a server has started, in order.
-    pub(crate) fn starts(&self, node: u64) -> Vec<String> {
+    pub(crate) fn started_programs(&self, node: u64) -> Vec<String> {
         let text = fs::read_to_string(self.starts_file(node)).unwrap_or_default();
-        let lines = text.lines().filter(|line| !line.split(' ').any(|it| QUESTIONS.contains(&it)));
+        let lines =
+            text.lines().filter(|line| !line.split(' ').any(|it| READ_ONLY_OPTIONS.contains(&it)));
         lines.filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
     }
 
     /// How often these servers have started a program.
-    pub(crate) fn count(&self, nodes: &[u64], program: &str) -> usize {
-        nodes.iter().flat_map(|node| self.starts(*node)).filter(|it| it == program).count()
+    pub(crate) fn count_starts(&self, nodes: &[u64], program: &str) -> usize {
+        nodes
+            .iter()
+            .flat_map(|node| self.started_programs(*node))
+            .filter(|it| it == program)
+            .count()
     }
 
     /// Runs `work`, and fails if one of these servers starts one of the programs meanwhile.
-    pub(crate) fn without<T>(
+    pub(crate) fn forbid_starts<T>(
         &mut self,
         programs: &[&str],
         nodes: &[u64],
         work: impl FnOnce(&mut Self) -> Result<T, String>,
     ) -> Result<T, String> {
-        let before: Vec<usize> = nodes.iter().map(|node| self.starts(*node).len()).collect();
+        let before: Vec<usize> =
+            nodes.iter().map(|node| self.started_programs(*node).len()).collect();
         let result = work(self)?;
         for (node, before) in nodes.iter().zip(before) {
-            let starts = self.starts(*node).split_off(before);
+            let starts = self.started_programs(*node).split_off(before);
             if let Some(program) = starts.iter().find(|it| programs.contains(&it.as_str())) {
                 return Err(format!("n{node} has started {program}, which it should not need"));
             }

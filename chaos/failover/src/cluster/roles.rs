@@ -1,4 +1,10 @@
-//! Asks `pgraft run` for its status, and records the roles for the report.
+//! Asks each server's `pgraft run` for its status, and records the changes of roles for the report.
+//!
+//! The *machine* is the replicated state machine `pgraft-failover`, which appoints the primary.
+//!
+//! The *epoch* grows each time that a primary is appointed. A standby has *left* when it has
+//! stopped following the primary and has reported the end of its WAL, so that a successor can be
+//! chosen. A server is *open* while it accepts clients.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +23,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
 /// What a server says about the cluster and about itself. Without an answer, the role is unknown.
-fn ask(data_dir: &Path) -> (Overview, Server) {
+fn ask_status(data_dir: &Path) -> (Overview, Server) {
     match control::ask(data_dir, &Request::Own, ANSWER_LIMIT) {
         Ok(Response::Servers(mut overview)) => {
             let own = overview.servers.pop().unwrap_or_default();
@@ -29,35 +35,35 @@ fn ask(data_dir: &Path) -> (Overview, Server) {
 
 impl Cluster<'_> {
     /// What a server says about itself.
-    pub(crate) fn own(&self, node: u64) -> Server {
-        ask(&self.members[&node].data_dir).1
+    pub(crate) fn status_of(&self, node: u64) -> Server {
+        ask_status(&self.members[&node].data_dir).1
     }
 
     /// What a server says about the cluster, without the list of servers.
-    pub(crate) fn view(&self, node: u64) -> Overview {
-        ask(&self.members[&node].data_dir).0
+    pub(crate) fn overview_on(&self, node: u64) -> Overview {
+        ask_status(&self.members[&node].data_dir).0
     }
 
     /// The server that was appointed last, as far as `node` knows.
-    pub(crate) fn appointed(&self, node: u64) -> Option<u64> {
-        self.view(node).primary?.strip_prefix('n')?.parse().ok()
+    pub(crate) fn appointed_primary(&self, node: u64) -> Option<u64> {
+        self.overview_on(node).primary?.strip_prefix('n')?.parse().ok()
     }
 
     /// The state of the machine, or null if this node cannot read it.
-    pub(crate) fn machine(&self, node: u64) -> Value {
+    pub(crate) fn machine_state(&self, node: u64) -> Value {
         let state = self.pgraft(node, "machine query pgraft-failover \"cluster\"");
         state.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
-    /// Whether the machine contains a `leave` of this server.
-    pub(crate) fn has_left(&self, node: u64) -> bool {
-        self.machine(node)["servers"][self.own(node).id.to_string()]["left"].is_object()
+    /// Whether the machine shows that this server has left its primary.
+    pub(crate) fn has_left_primary(&self, node: u64) -> bool {
+        self.machine_state(node)["servers"][self.status_of(node).id.to_string()]["left"].is_object()
     }
 
     /// The status of all servers, for messages.
-    pub(crate) fn state(&self) -> String {
+    pub(crate) fn describe_servers(&self) -> String {
         let lines = self.servers().into_iter().map(|node| {
-            let (view, own) = ask(&self.members[&node].data_dir);
+            let (view, own) = ask_status(&self.members[&node].data_dir);
             let flags = [("open", own.open), ("voter", own.voter), ("blank", own.blank)];
             let flags: Vec<&str> = flags.iter().filter(|it| it.1).map(|it| it.0).collect();
             let place = own.timeline.zip(own.position.map(control::lsn_text));
@@ -78,11 +84,12 @@ pub(super) struct RoleMonitor {
 impl RoleMonitor {
     pub(super) fn start(node: u64, data_dir: &Path, journal: &Arc<Journal>) -> RoleMonitor {
         let (sender, receiver) = mpsc::channel();
-        let (data_dir, journal) = (data_dir.to_owned(), Arc::clone(journal));
+        let data_dir = data_dir.to_owned();
+        let journal = Arc::clone(journal);
         thread::spawn(move || {
             let mut last = None;
             while receiver.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let (view, own) = ask(&data_dir);
+                let (view, own) = ask_status(&data_dir);
                 let role = match own.role {
                     Role::Primary if own.open => "leader",
                     Role::Primary | Role::Promoting => "candidate",

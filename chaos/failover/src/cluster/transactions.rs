@@ -1,11 +1,14 @@
 //! Judges the clients' transactions. On primaries, they must be strictly serializable.
+//!
+//! The transactions append to lists and read them. A standby may return old data, unless the
+//! scenario demands *fresh* reads of it, which see every acknowledged commit.
 
 use pgraft_servers::PATIENCE;
 use pgraft_sql_chaos::workload::Client;
 use pgraft_transactions::check::{self, Demands, Findings, Level};
 
 use super::Cluster;
-use crate::clients::Limited;
+use crate::clients::TimedSession;
 
 impl Cluster<'_> {
     /// Adds this number of reading sessions on each server to the present clients. On a standby,
@@ -18,28 +21,33 @@ impl Cluster<'_> {
     /// From now on, a read on exactly these standbys fails the scenario if it misses a commit that
     /// was acknowledged before it began.
     pub(crate) fn demand_fresh_reads(&mut self, servers: &[u64]) {
-        self.fresh.push((self.journal.now_us(), servers.to_vec()));
+        self.fresh_demands.push((self.journal.now_us(), servers.to_vec()));
     }
 
     /// Commits the prepared transactions and makes the final reads. The clients must have stopped.
     pub(crate) fn read_all_lists(&self, primary: u64) -> Result<(), String> {
-        let session = Limited(self.login.server(primary)?, PATIENCE);
-        Ok(Client::new(&self.journal.workload, session, primary, self.site.seed)?.read_all()?)
+        let session = TimedSession { sql: self.login.connect_to(primary)?, timeout: PATIENCE };
+        Ok(Client::new(&self.journal.workload, session, primary, self.testbed.seed)?.read_all()?)
     }
 
     /// Judges the history so far. The clients wait meanwhile.
     pub(crate) fn judge_transactions(&self) -> Result<Findings, String> {
         let is_fresh = |server, at_us| {
-            let demand = self.fresh.iter().rfind(|(since_us, _)| *since_us <= at_us);
+            let demand = self.fresh_demands.iter().rfind(|(since_us, _)| *since_us <= at_us);
             demand.is_some_and(|(_, servers)| servers.contains(&server))
         };
-        let is_copy = |server| self.members.get(&server).is_some_and(|it| it.is_copy);
+        let is_async_standby =
+            |server| self.members.get(&server).is_some_and(|it| it.is_async_standby);
+        // A standby can show a commit that was never acknowledged, and that vanishes in a failover.
+        // An asynchronous standby with fresh reads must not, because it gets only WAL that a quorum
+        // has.
         let demands = Demands {
             must_be_fresh: &|it| {
                 is_fresh(it.server, it.began.us) && is_fresh(it.server, it.ended.us)
             },
             may_see_vanishing: &|it| {
-                it.is_on_standby && !(is_copy(it.server) && is_fresh(it.server, it.began.us))
+                it.is_on_standby
+                    && !(is_async_standby(it.server) && is_fresh(it.server, it.began.us))
             },
             ..Demands::of(Level::StrictSerializable)
         };

@@ -1,4 +1,10 @@
 //! Waits for states of the cluster, and measures how long the writers pause.
+//!
+//! Each wait polls until a generous limit, and then fails with the status of all servers. Its
+//! argument `what` describes the condition for that message. A server is *open* while it accepts
+//! clients. A *blank* server may lack commits, so it does not count until it has caught up. The
+//! *epoch* grows each time that a primary is appointed. `failover abandon` makes one server a
+//! primary on its own, outside of the cluster.
 
 use std::thread;
 use std::time::Duration;
@@ -8,19 +14,23 @@ use pgraft_servers::{PATIENCE, poll};
 
 use super::Cluster;
 
+/// The time for a failover after the standbys have noticed the silence, in seconds.
+const FAILOVER_MARGIN: u64 = 4;
+
 /// The default of `--failover-after`, in seconds.
 const FAILOVER_AFTER: u64 = 2;
 
-/// A time for people.
-pub(crate) fn seconds(us: u64) -> String {
+/// Formats microseconds like `2.30 s`.
+pub(crate) fn format_seconds(us: u64) -> String {
     format!("{:.2} s", Duration::from_micros(us).as_secs_f64())
 }
 
 pub(super) fn describe_pauses(pauses_us: &[u64]) -> Option<String> {
     let mut sorted = pauses_us.to_vec();
     sorted.sort_unstable();
-    let percentile = |share: usize| seconds(sorted[(sorted.len() * share).div_ceil(100) - 1]);
-    let each: Vec<String> = pauses_us.iter().copied().map(seconds).collect();
+    let percentile =
+        |share: usize| format_seconds(sorted[(sorted.len() * share).div_ceil(100) - 1]);
+    let each: Vec<String> = pauses_us.iter().copied().map(format_seconds).collect();
     match each.len() {
         0 => None,
         1..5 => Some(format!("writers paused {}", each.join(", "))),
@@ -30,13 +40,13 @@ pub(super) fn describe_pauses(pauses_us: &[u64]) -> Option<String> {
 
 impl Cluster<'_> {
     /// Calls `probe` until it returns a value. Fails early if a member ends by itself.
-    pub(crate) fn wait<T>(
+    pub(crate) fn wait_for<T>(
         &mut self,
         what: &str,
         mut probe: impl FnMut(&Self) -> Option<T>,
     ) -> Result<T, String> {
         // A standby may have gigabytes of WAL to fetch.
-        let limit = if self.site.options.full { 10 * PATIENCE } else { PATIENCE };
+        let limit = if self.testbed.options.full { 10 * PATIENCE } else { PATIENCE };
         let result = poll(limit, || {
             let mut processes = self.processes.iter_mut();
             let Some((node, status)) = processes.find_map(|(n, it)| Some((*n, it.status()?)))
@@ -44,73 +54,80 @@ impl Cluster<'_> {
                 return probe(self).map(Ok);
             };
             self.processes.remove(&node);
-            let last = self.log(node, 0).lines().next_back().unwrap_or("").to_owned();
+            let last = self.log_since(node, 0).lines().next_back().unwrap_or("").to_owned();
             Some(Err(format!("n{node} has ended with {status} before {what}: {last}")))
         });
-        result.unwrap_or_else(|| Err(format!("waited in vain until {what}\n{}", self.state())))
+        result.unwrap_or_else(|| {
+            Err(format!("waited in vain until {what}\n{}", self.describe_servers()))
+        })
     }
 
-    /// Like [`Cluster::wait`], for a condition.
-    pub(crate) fn until(
+    /// Like [`Cluster::wait_for`], for a condition.
+    pub(crate) fn wait_until(
         &mut self,
         what: &str,
         mut holds: impl FnMut(&Self) -> bool,
     ) -> Result<(), String> {
-        self.wait(what, |cluster| holds(cluster).then_some(()))
+        self.wait_for(what, |cluster| holds(cluster).then_some(()))
     }
 
     /// Waits until `pgraft failover status` prints such a text on a server. One look is not enough,
     /// because the command shows a busy server as unreachable.
-    pub(crate) fn until_status(
+    pub(crate) fn wait_for_status(
         &mut self,
         node: u64,
         what: &str,
         holds: impl Fn(&str) -> bool,
     ) -> Result<(), String> {
         let mut text = String::new();
-        let waited = self.wait(&format!("the status of n{node} {what}"), |it| {
+        let waited = self.wait_for(&format!("the status of n{node} {what}"), |it| {
             text = it.pgraft(node, "failover status").unwrap_or_else(|text| text);
             holds(&text).then_some(())
         });
         waited.map_err(|why| format!("{why}\n{text}"))
     }
 
-    /// Like [`Cluster::until_status`], for some words.
-    pub(crate) fn status_says(&mut self, node: u64, words: &str) -> Result<(), String> {
-        self.until_status(node, &format!("says {words:?}"), |text| text.contains(words))
+    /// Like [`Cluster::wait_for_status`], for some words.
+    pub(crate) fn wait_for_status_text(&mut self, node: u64, words: &str) -> Result<(), String> {
+        self.wait_for_status(node, &format!("says {words:?}"), |text| text.contains(words))
     }
 
     /// Fails unless a condition holds for this number of seconds.
-    pub(crate) fn during(
+    pub(crate) fn require_for_seconds(
         &mut self,
         seconds: u64,
         what: &str,
         holds: impl Fn(&Self) -> bool,
     ) -> Result<(), String> {
         let end_us = self.journal.now_us() + seconds * 1_000_000;
-        let held = self.wait(&format!("it is certain that {what}"), |cluster| {
-            let (is_over, holds) = (cluster.journal.now_us() >= end_us, holds(cluster));
+        let held = self.wait_for(&format!("it is certain that {what}"), |cluster| {
+            let is_over = cluster.journal.now_us() >= end_us;
+            let holds = holds(cluster);
             (is_over || !holds).then_some(holds)
         })?;
-        held.then_some(()).ok_or_else(|| format!("expected that {what}\n{}", self.state()))
+        held.then_some(())
+            .ok_or_else(|| format!("expected that {what}\n{}", self.describe_servers()))
     }
 
-    /// The seconds after which a takeover that has not happened is not expected any more.
-    pub(crate) fn takeover_time(&self) -> u64 {
-        self.failover_after.unwrap_or(FAILOVER_AFTER) + 4
+    /// How long a scenario must watch to be sure that no failover happens.
+    pub(crate) fn failover_wait_seconds(&self) -> u64 {
+        self.failover_after.unwrap_or(FAILOVER_AFTER) + FAILOVER_MARGIN
     }
 
     pub(crate) fn wait_for_role(&mut self, node: u64, role: Role) -> Result<(), String> {
-        self.until(&format!("n{node} is {}", role.name()), |it| it.own(node).role == role)
+        self.wait_until(&format!("n{node} is {}", role.name()), |it| {
+            it.status_of(node).role == role
+        })
     }
 
+    /// Waits until a query returns `result` on a server.
     pub(crate) fn wait_for_sql(
         &mut self,
         node: u64,
         sql: &str,
         result: &str,
     ) -> Result<(), String> {
-        self.until(&format!("n{node} answers {result} to {sql}"), |cluster| {
+        self.wait_until(&format!("n{node} answers {result} to {sql}"), |cluster| {
             let holds = cluster.sql(node, sql).is_ok_and(|found| found == result);
             thread::sleep(Duration::from_millis(if holds { 0 } else { 100 }));
             holds
@@ -118,19 +135,21 @@ impl Cluster<'_> {
     }
 
     /// Waits until the clients have made this number of new commits.
-    pub(crate) fn commit(&mut self, count: usize) -> Result<(), String> {
+    pub(crate) fn wait_for_commits(&mut self, count: usize) -> Result<(), String> {
         let since_us = self.journal.now_us();
-        self.until("the clients commit", |it| it.journal.commits_since(since_us).len() >= count)
+        self.wait_until("the clients commit", |it| {
+            it.journal.commits_since(since_us).len() >= count
+        })
     }
 
     /// Waits for the first commit that began after a fault, on a server for which `is_right` holds.
     /// Records the pause of the writers, and returns the server.
-    pub(crate) fn resumption(
+    pub(crate) fn wait_for_commit_on(
         &mut self,
         since_us: u64,
         is_right: impl Fn(u64) -> bool,
     ) -> Result<u64, String> {
-        let first = self.wait("the expected server acknowledges a commit", |cluster| {
+        let first = self.wait_for("the expected server acknowledges a commit", |cluster| {
             cluster.journal.commits_since(since_us).into_iter().find(|it| is_right(it.server))
         })?;
         self.pauses_us.push(self.journal.longest_pause_us(since_us, first.ended_us));
@@ -138,50 +157,58 @@ impl Cluster<'_> {
     }
 
     /// Waits until another server than `old` acknowledges a commit, and returns it.
-    pub(crate) fn takeover(&mut self, since_us: u64, old: u64) -> Result<u64, String> {
-        self.resumption(since_us, |server| server != old)
+    pub(crate) fn wait_for_new_primary(&mut self, since_us: u64, old: u64) -> Result<u64, String> {
+        self.wait_for_commit_on(since_us, |server| server != old)
     }
 
-    /// Waits until one server is the primary, and all others have caught up with it and are voters,
-    /// unless they are to be copies. Returns the primary.
-    pub(crate) fn settle(&mut self) -> Result<u64, String> {
-        self.settle_among(&self.servers())
+    /// Waits until one server is the primary, and all others have caught up with it. They must be
+    /// voters (synchronous standbys), unless the scenario expects them to be asynchronous. Returns
+    /// the primary.
+    pub(crate) fn wait_until_stable(&mut self) -> Result<u64, String> {
+        self.wait_until_stable_among(&self.servers())
     }
 
-    /// Like [`Cluster::settle`], for servers that include all voters.
-    pub(crate) fn settle_among(&mut self, servers: &[u64]) -> Result<u64, String> {
-        let voters = servers.iter().filter(|node| !self.members[node].is_copy).count();
+    /// Like [`Cluster::wait_until_stable`], for servers that include all voters.
+    pub(crate) fn wait_until_stable_among(&mut self, servers: &[u64]) -> Result<u64, String> {
+        let voters = servers.iter().filter(|node| !self.members[node].is_async_standby).count();
         let mut goal = None;
-        self.wait("all servers follow one primary", |cluster| {
-            let all: Vec<_> = servers.iter().map(|node| (*node, cluster.own(*node))).collect();
+        self.wait_for("all servers follow one primary", |cluster| {
+            let all: Vec<_> =
+                servers.iter().map(|node| (*node, cluster.status_of(*node))).collect();
             let leads = |role| matches!(role, Role::Primary | Role::Abandoned);
             let (primary, own) = all.iter().find(|(_, own)| leads(own.role))?;
             if own.role == Role::Abandoned {
                 return own.open.then_some(*primary);
             }
-            let view = cluster.view(*primary);
+            let view = cluster.overview_on(*primary);
+            // The goal is the primary's position at the first look, because the clients keep
+            // writing.
             let goal = *goal.get_or_insert((own.timeline?, own.position?));
-            let is_ready = all.iter().all(|(node, it)| {
-                (node == primary || it.role == Role::Standby)
-                    && (it.open && !it.blank && it.timeline == own.timeline)
-                    && it.voter != cluster.members[node].is_copy
-                    && it.timeline.zip(it.position) >= Some(goal)
-                    && cluster.view(*node).epoch == view.epoch
+            let is_ready = all.iter().all(|(node, status)| {
+                let has_role = node == primary || status.role == Role::Standby;
+                let serves = status.open && !status.blank && status.timeline == own.timeline;
+                let votes_as_expected = status.voter != cluster.members[node].is_async_standby;
+                let has_caught_up = status.timeline.zip(status.position) >= Some(goal);
+                has_role
+                    && serves
+                    && votes_as_expected
+                    && has_caught_up
+                    && cluster.overview_on(*node).epoch == view.epoch
             });
             (is_ready && view.standbys_needed == voters / 2).then_some(*primary)
         })
     }
 
     /// Ends all cuts, starts all members, and waits until they work. Returns the primary.
-    pub(crate) fn recover(&mut self) -> Result<u64, String> {
+    pub(crate) fn heal_and_start_all(&mut self) -> Result<u64, String> {
         self.heal_all()?;
         self.start_all()?;
         if self.clients.is_none() {
             self.start_clients(&self.servers());
         }
-        self.settle()?;
-        self.commit(10)?;
-        self.settle()
+        self.wait_until_stable()?;
+        self.wait_for_commits(10)?;
+        self.wait_until_stable()
     }
 
     /// The timeline on which a primary writes.
@@ -191,14 +218,14 @@ impl Cluster<'_> {
     }
 
     /// Makes a server the primary, unless it is the primary.
-    pub(crate) fn lead(&mut self, node: u64) -> Result<(), String> {
-        if self.settle()? != node {
-            self.event(&format!("switch to n{node}"));
+    pub(crate) fn make_primary(&mut self, node: u64) -> Result<(), String> {
+        if self.wait_until_stable()? != node {
+            self.record_event(&format!("switch to n{node}"));
             // It is refused if a busy primary does not report its status in time.
             let words = format!("failover switch n{node}");
-            self.until(&format!("{words} succeeds"), |it| it.pgraft(node, &words).is_ok())?;
+            self.wait_until(&format!("{words} succeeds"), |it| it.pgraft(node, &words).is_ok())?;
         }
-        let primary = self.recover()?;
+        let primary = self.heal_and_start_all()?;
         (primary == node).then_some(()).ok_or(format!("n{primary} leads instead of n{node}"))
     }
 }

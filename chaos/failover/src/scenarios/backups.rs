@@ -1,5 +1,12 @@
-//! Backups and the WAL archive across failovers. The archiver of a server waits while the file
-//! `hold` is in its folder.
+//! Scenarios in which a base backup and the WAL archive must restore every commit, although the
+//! primary has changed while its archiver was behind.
+//!
+//! The archiver of a server waits while the file `hold` is in its folder. The slot `pgraft_archive`
+//! keeps the WAL that is not archived yet.
+//!
+//! A *placeholder* is the history file of a skipped timeline; without it, a recovery would not find
+//! the later timelines. `failover abandon` makes one server a primary on its own, outside of the
+//! cluster. In the code, `a` is the primary at the start, and `b` and `c` are its standbys.
 
 pub(super) mod latest;
 
@@ -9,31 +16,41 @@ use std::path::Path;
 use pgraft_run_types::control::Role;
 use pgraft_servers::{network, run};
 
-use super::ordinary::{self, DIGEST};
-use super::promotion::kill_the_successor;
-use super::{require, roles, wal_record};
-use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster};
-use crate::site::at;
-use crate::timelines::names;
+use super::promotion::{KillMoment, kill_the_successor};
+use super::standalone::{self, DIGEST};
+use super::{primary_and_standbys, require, sql_writing_wal};
+use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, PG_BASEBACKUP};
+use crate::testbed::at;
+use crate::timelines::file_names;
+
+/// `abandon` and `take-over` skip timelines, so at least this many files then await the archiver.
+const PLACEHOLDERS_MIN: usize = 100;
 
 /// The segments that a slow archiver leaves behind. The servers keep only one by themselves.
 const BACKLOG: usize = 6;
 
-/// Shell commands. `$PGDATA` is the data directory.
-pub(super) struct Tool {
+/// The shell commands of a backup tool. `$PGDATA` is the data directory.
+pub(super) struct BackupTool {
+    /// The `archive_command`.
     pub(super) archive: String,
+    /// The `restore_command`.
     pub(super) fetch: String,
+    /// Makes a base backup of n1.
     pub(super) backup: String,
+    /// Fills the data directory from that backup.
     pub(super) restore: String,
 }
 
-impl Tool {
+impl BackupTool {
     /// With the command of PostgreSQL's manual, which fails if the file exists.
-    pub(super) fn plain(cluster: &Cluster<'_>) -> Tool {
-        let (archive, backup) = (cluster.folder.join("archive"), cluster.folder.join("backup"));
-        cluster.site.installation.folder(&archive);
-        let (folder, backup, host) = (archive.display(), backup.display(), network::host(1));
-        Tool {
+    pub(super) fn plain(cluster: &Cluster<'_>) -> BackupTool {
+        let archive = cluster.folder.join("archive");
+        let backup = cluster.folder.join("backup");
+        cluster.testbed.installation.folder(&archive);
+        let folder = archive.display();
+        let backup = backup.display();
+        let host = network::host(1);
+        BackupTool {
             archive: format!("test ! -f {folder}/%f && cp %p {folder}/%f"),
             fetch: format!("cp {folder}/%f %p 2> /dev/null"),
             backup: format!("pg_basebackup -h {host} -U postgres -c fast -D {backup}"),
@@ -41,29 +58,32 @@ impl Tool {
         }
     }
 
-    /// Each lookup of a server is slow while the file `remote` is in its folder.
-    fn remote(cluster: &Cluster<'_>) -> Tool {
-        let tool = Tool::plain(cluster);
-        Tool { fetch: format!("test -e ../remote && sleep 0.5; {}", tool.fetch), ..tool }
+    /// Like [`Self::plain`], but a server's `restore_command` is slow while the file `remote` is in
+    /// its folder.
+    fn remote(cluster: &Cluster<'_>) -> BackupTool {
+        let tool = BackupTool::plain(cluster);
+        BackupTool { fetch: format!("test -e ../remote && sleep 0.5; {}", tool.fetch), ..tool }
     }
 
-    pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<Option<Tool>, String> {
-        let major = cluster.site.installation.major;
+    /// Configures pgBackRest. Without a suitable version, skips the scenario and returns `None`.
+    pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<Option<BackupTool>, String> {
+        let major = cluster.testbed.installation.major;
         let newer = pgraft_servers::tools().join("pgbackrest/pgbackrest");
         let file = if newer.exists() { newer } else { "pgbackrest".into() };
         let version = run(std::process::Command::new(&file).arg("version"));
         let minor = version.ok().and_then(|it| it.split('.').nth(1)?.trim().parse::<u32>().ok());
+        // Each major version of PostgreSQL, with the least minor version of pgBackRest 2 for it.
         let needed = [(16, 48), (17, 53), (18, 55)].into_iter().find(|it| it.0 == major);
         if minor < Some(needed.map_or(36, |it| it.1)) {
             cluster.is_skipped = true;
-            cluster.note(format!(
+            cluster.add_to_report(format!(
                 "this needs a pgBackRest for PostgreSQL {major}: run scripts/setup-tools pgbackrest"
             ));
             return Ok(None);
         }
-        let (folder, home) =
-            (cluster.folder.join("pgbackrest"), cluster.members[&1].home.display());
-        cluster.site.installation.folder(&folder);
+        let folder = cluster.folder.join("pgbackrest");
+        let home = cluster.members[&1].home.display();
+        cluster.testbed.installation.folder(&folder);
         let config = folder.join("pgbackrest.conf");
         let paths =
             ["repo1", "lock"].map(|name| format!("{name}-path={}/{name}", folder.display()));
@@ -75,7 +95,7 @@ impl Tool {
         let environment = "env -u LD_LIBRARY_PATH PGBACKREST_PG1_PATH=${PGDATA:-$PWD}";
         let program =
             format!("{environment} {} --config={} --stanza=main", file.display(), config.display());
-        Ok(Some(Tool {
+        Ok(Some(BackupTool {
             archive: format!("{program} archive-push %p"),
             fetch: format!(
                 "{program} --log-level-console warn --no-archive-async archive-get %f %p"
@@ -85,6 +105,7 @@ impl Tool {
         }))
     }
 
+    /// Turns archiving on for all members, from their next start on.
     pub(super) fn configure(&self, cluster: &mut Cluster<'_>) {
         let wait = "while [ -e ../hold ]; do sleep 0.2; done";
         let archive = format!("archive_command={wait}; {}", self.archive).leak();
@@ -94,61 +115,73 @@ impl Tool {
     }
 }
 
+/// Runs [`restore_after_failovers`] with `cp` and `pg_basebackup`. Then removes a placeholder
+/// from the archive, after which a restore must lack commits.
 pub(super) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let (tool, archive) = (Tool::plain(cluster), cluster.folder.join("archive"));
-    survives(cluster, &tool)?;
+    let tool = BackupTool::plain(cluster);
+    let archive = cluster.folder.join("archive");
+    restore_after_failovers(cluster, &tool)?;
     // The comparison must notice a gap among the history files, which PostgreSQL does not report.
     let is_skipped =
         |name: &String| fs::read(archive.join(name)).is_ok_and(|it| it.starts_with(b"0\t"));
-    let skipped = names(&archive).into_iter().find(is_skipped).ok_or("no timeline was skipped")?;
+    let skipped =
+        file_names(&archive).into_iter().find(is_skipped).ok_or("no timeline was skipped")?;
     fs::remove_file(archive.join(skipped)).map_err(at(&archive))?;
-    let primary = cluster.settle()?;
-    require(restored(cluster, &tool)? != cluster.sql(primary, DIGEST)?, "the gap is not noticed")
+    let primary = cluster.wait_until_stable()?;
+    require(
+        restored_digest(cluster, &tool)? != cluster.sql(primary, DIGEST)?,
+        "the gap is not noticed",
+    )
 }
 
+/// Runs [`restore_after_failovers`] with pgBackRest.
 pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    Tool::pgbackrest(cluster)?.map_or(Ok(()), |tool| survives(cluster, &tool))
+    BackupTool::pgbackrest(cluster)?.map_or(Ok(()), |tool| restore_after_failovers(cluster, &tool))
 }
 
 /// A backup from before `abandon` must lead to the commits after it. The archive hangs until the
 /// abandoned server has been killed once.
 pub(super) fn abandoned(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let tool = Tool::remote(cluster);
-    let [a, b, c] = begin_with_backup(cluster, &tool).map(|a| roles(cluster, a))?;
-    fall_behind(cluster, a)?;
+    let tool = BackupTool::remote(cluster);
+    let [a, b, c] =
+        bootstrap_with_backup(cluster, &tool).map(|a| primary_and_standbys(cluster, a))?;
+    build_archive_backlog(cluster, a)?;
     cluster.stop_clients();
-    cluster.settle()?;
+    cluster.wait_until_stable()?;
     cluster.kill(&[a, c]);
-    cluster.status_says(b, "failover abandon")?;
-    hold(cluster, b, true)?;
+    cluster.wait_for_status_text(b, "failover abandon")?;
+    pause_archiver(cluster, b)?;
     cluster.shell(b, "touch ../remote")?;
     cluster.pgraft(b, "failover abandon")?;
-    require(waiting(cluster, b) >= 100, "the new timeline can overtake its placeholders")?;
-    cluster.status_says(b, "a recovery does not reach")?;
+    require(
+        count_ready_files(cluster, b) >= PLACEHOLDERS_MIN,
+        "the new timeline can overtake its placeholders",
+    )?;
+    cluster.wait_for_status_text(b, "a recovery does not reach")?;
     cluster.shell(b, "rm ../remote")?;
     cluster.kill(&[b]);
-    hold(cluster, b, false)?;
+    resume_archiver(cluster, b)?;
     cluster.start(b)?;
     cluster.wait_for_sql(b, "SELECT count(*) FROM pg_replication_slots", "0")?;
-    has_archived_commits(cluster, &tool, b)?;
-    cluster.status_says(b, &format!("abandoned by     n{b}"))?;
-    [a, c].into_iter().for_each(|node| cluster.discard(node));
+    require_new_commits_archived(cluster, &tool, b)?;
+    cluster.wait_for_status_text(b, &format!("abandoned by     n{b}"))?;
+    [a, c].into_iter().for_each(|node| cluster.kill_and_forget(node));
     Ok(())
 }
 
-/// A replaced primary abandons the cluster. It founds a new one while the archive lacks files that
-/// are not marked for the archiver.
+/// A replaced primary abandons the cluster. It bootstraps a new one while the archive lacks files
+/// that have no `.ready` file. The archive must still become complete.
 pub(super) fn refounded(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let tool = Tool::plain(cluster);
-    begin_with_backup(cluster, &tool)?;
-    cluster.lead(1)?;
-    fall_behind(cluster, 1)?;
+    let tool = BackupTool::plain(cluster);
+    bootstrap_with_backup(cluster, &tool)?;
+    cluster.make_primary(1)?;
+    build_archive_backlog(cluster, 1)?;
     cluster.stop_clients();
-    cluster.settle()?;
-    [2, 3].into_iter().try_for_each(|node| hold(cluster, node, true))?;
+    cluster.wait_until_stable()?;
+    [2, 3].into_iter().try_for_each(|node| pause_archiver(cluster, node))?;
     cluster.isolate(1)?;
     let theirs =
-        cluster.wait("a failover", |it| it.timeline(2).or_else(|_| it.timeline(3)).ok())?;
+        cluster.wait_for("a failover", |it| it.timeline(2).or_else(|_| it.timeline(3)).ok())?;
     cluster.kill(&[2, 3]);
     cluster.heal_all()?;
     cluster.pgraft(1, "failover abandon")?;
@@ -159,161 +192,187 @@ pub(super) fn refounded(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.shell(node, "rm -r ../node ../hold")?;
     }
     [2, 3].into_iter().try_for_each(|node| cluster.shell(node, "rm -r ../pgdata").map(drop))?;
-    let primary = cluster.recover()?;
-    has_all_commits(cluster, &tool, primary)?;
+    let primary = cluster.heal_and_start_all()?;
+    require_complete_archive(cluster, &tool, primary)?;
     cluster.shell(1, "ls ../../archive/00000002.history").map(drop)
 }
 
 fn shell(cluster: &Cluster<'_>, line: &str, pgdata: &Path) -> Result<(), String> {
-    cluster.site.shell(line, pgdata).map(drop)
+    cluster.testbed.shell(line, pgdata).map(drop)
 }
 
-fn begin_with_backup(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<u64, String> {
+/// Starts a cluster that archives and keeps little WAL, and makes a base backup. Returns the
+/// primary.
+fn bootstrap_with_backup(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Result<u64, String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     tool.configure(cluster);
     let settings = ["wal_keep_size=1MB", "min_wal_size=2MB"];
     cluster.members.values_mut().for_each(|member| member.settings.extend(settings));
-    let a = cluster.begin()?;
+    let a = cluster.bootstrap()?;
     cluster.slow_clients_down();
-    cluster.lead(1)?;
+    cluster.make_primary(1)?;
     shell(cluster, &tool.backup, &cluster.members[&1].pgdata)?;
-    cluster.lead(a).map(|()| a)
+    cluster.make_primary(a).map(|()| a)
 }
 
-fn survives(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<(), String> {
-    let a = begin_with_backup(cluster, tool)?;
+/// Kills primaries whose archivers are behind, and their successors. A restore must have all
+/// commits each time. At last, a standby must be rebuilt from the backup and the archive.
+fn restore_after_failovers(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Result<(), String> {
+    let a = bootstrap_with_backup(cluster, tool)?;
 
     // The standbys must have kept what the primary has not archived, because it does not return.
-    fall_behind(cluster, a)?;
+    build_archive_backlog(cluster, a)?;
     let since_us = cluster.kill(&[a]);
-    let mut primary = cluster.takeover(since_us, a)?;
-    has_all_commits(cluster, tool, primary)?;
-    hold(cluster, a, false)?;
-    cluster.recover()?;
+    let mut primary = cluster.wait_for_new_primary(since_us, a)?;
+    require_complete_archive(cluster, tool, primary)?;
+    resume_archiver(cluster, a)?;
+    cluster.heal_and_start_all()?;
 
     // One skipped timeline is never begun. The other one is, and its server archives.
-    for is_promoted in [false, true] {
-        fall_behind(cluster, primary)?;
-        kill_the_successor(cluster, primary, is_promoted)?;
+    for moment in [KillMoment::BeforePromotion, KillMoment::AfterPromotion] {
+        build_archive_backlog(cluster, primary)?;
+        kill_the_successor(cluster, primary, moment)?;
         let since_us = cluster.journal.now_us();
         cluster.heal_all()?;
-        cluster.resumption(since_us, |_| true)?;
-        hold(cluster, primary, false)?;
-        primary = cluster.recover()?;
+        cluster.wait_for_commit_on(since_us, |_| true)?;
+        resume_archiver(cluster, primary)?;
+        primary = cluster.heal_and_start_all()?;
     }
-    has_all_commits(cluster, tool, primary)?;
-    cluster.recover()?;
+    require_complete_archive(cluster, tool, primary)?;
+    cluster.heal_and_start_all()?;
 
     let primary = only_the_primary_has_the_backlog(cluster, primary)?;
-    has_all_commits(cluster, tool, primary)?;
+    require_complete_archive(cluster, tool, primary)?;
 
     // The primary has long removed the WAL that follows the backup.
-    let [_, b, _] = roles(cluster, primary);
+    let [_, b, _] = primary_and_standbys(cluster, primary);
     cluster.member(b).flags.push(format!("--copy-command={}", tool.restore));
-    cluster.without(&[COPY], &[b], |cluster| wipe(cluster, b))?;
+    cluster.forbid_starts(&[PG_BASEBACKUP], &[b], |cluster| wipe_and_resync(cluster, b))?;
     cluster.stop_clients();
     Ok(())
 }
 
-/// New copies have none of the older WAL, so the former primary must send it when it returns.
+/// Rebuilds both standbys, so that they lack the unarchived WAL, and kills the primary `a`. It must
+/// send that WAL when it returns. Returns the new primary.
 fn only_the_primary_has_the_backlog(cluster: &mut Cluster<'_>, a: u64) -> Result<u64, String> {
-    fall_behind(cluster, a)?;
-    cluster.others(a).into_iter().try_for_each(|standby| wipe(cluster, standby))?;
+    build_archive_backlog(cluster, a)?;
+    cluster
+        .other_servers(a)
+        .into_iter()
+        .try_for_each(|standby| wipe_and_resync(cluster, standby))?;
     let since_us = cluster.kill(&[a]);
-    let next = cluster.takeover(since_us, a)?;
-    cluster.until("the status names the gap", |it| it.own(next).note.contains("archive waits"))?;
-    hold(cluster, a, false)?;
-    cluster.recover()
+    let next = cluster.wait_for_new_primary(since_us, a)?;
+    cluster.wait_until("the status names the gap", |it| {
+        it.status_of(next).note.contains("archive waits")
+    })?;
+    resume_archiver(cluster, a)?;
+    cluster.heal_and_start_all()
 }
 
-fn wipe(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
+/// Kills a server, deletes its data directory, and waits until it works again.
+fn wipe_and_resync(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     cluster.kill(&[node]);
     let pgdata = &cluster.members[&node].pgdata;
     fs::remove_dir_all(pgdata).map_err(at(pgdata))?;
-    cluster.recover().map(drop)
+    cluster.heal_and_start_all().map(drop)
 }
 
-pub(super) fn hold(cluster: &Cluster<'_>, node: u64, holds: bool) -> Result<(), String> {
+pub(super) fn pause_archiver(cluster: &Cluster<'_>, node: u64) -> Result<(), String> {
     let file = cluster.members[&node].home.join("hold");
-    if holds { fs::write(&file, "") } else { fs::remove_file(&file) }.map_err(at(&file))
+    fs::write(&file, "").map_err(at(&file))
 }
 
-fn waiting(cluster: &Cluster<'_>, node: u64) -> usize {
-    let marks = names(&cluster.wal(node).join("archive_status"));
+pub(super) fn resume_archiver(cluster: &Cluster<'_>, node: u64) -> Result<(), String> {
+    let file = cluster.members[&node].home.join("hold");
+    fs::remove_file(&file).map_err(at(&file))
+}
+
+/// The number of files that wait for the archiver of a server.
+fn count_ready_files(cluster: &Cluster<'_>, node: u64) -> usize {
+    let marks = file_names(&cluster.wal_dir(node).join("archive_status"));
     marks.iter().filter(|name| name.ends_with(".ready")).count()
 }
 
 /// Stops the archiver of the primary, writes WAL, and lets all servers remove their old WAL.
-fn fall_behind(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
-    cluster.event(&format!("the archiver of n{primary} waits"));
-    hold(cluster, primary, true)?;
+fn build_archive_backlog(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
+    cluster.record_event(&format!("the archiver of n{primary} waits"));
+    pause_archiver(cluster, primary)?;
     for _ in 0..BACKLOG {
-        cluster.commit(1)?;
+        cluster.wait_for_commits(1)?;
         cluster.sql(primary, "SELECT pg_switch_wal()")?;
     }
     cluster.sql(primary, "CHECKPOINT")?;
     let place = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
-    for standby in cluster.others(primary) {
+    for standby in cluster.other_servers(primary) {
         cluster.wait_for_role(standby, Role::Standby)?;
         let has_replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{place}'");
         cluster.wait_for_sql(standby, &has_replayed, "t")?;
         cluster.sql(standby, "CHECKPOINT")?;
     }
-    require(waiting(cluster, primary) >= BACKLOG, "the archiver is not behind")
+    require(count_ready_files(cluster, primary) >= BACKLOG, "the archiver is not behind")
 }
 
 /// Waits until the primary calls the archive complete, and checks this with a restore.
-pub(super) fn has_all_commits(
+pub(super) fn require_complete_archive(
     cluster: &mut Cluster<'_>,
-    tool: &Tool,
+    tool: &BackupTool,
     primary: u64,
 ) -> Result<(), String> {
-    cluster.commit(3)?;
+    cluster.wait_for_commits(3)?;
     cluster.stop_clients();
     let place = cluster.sql(primary, "SELECT pg_current_wal_insert_lsn()")?;
     let is_complete = format!(
         "SELECT restart_lsn >= '{place}' FROM pg_replication_slots
           WHERE slot_name = 'pgraft_archive'"
     );
-    cluster.until("the archive is complete", |cluster| {
+    cluster.wait_until("the archive is complete", |cluster| {
         // A file that has failed is tried again only after the archive has taken another one.
-        if waiting(cluster, primary) == 0 {
+        if count_ready_files(cluster, primary) == 0 {
             let _shown_by_the_slot =
-                cluster.sql(primary, &(wal_record(1) + "; SELECT pg_switch_wal()"));
+                cluster.sql(primary, &(sql_writing_wal(1) + "; SELECT pg_switch_wal()"));
         }
         std::thread::sleep(std::time::Duration::from_secs(1));
         cluster.sql(primary, &is_complete).is_ok_and(|it| it == "t")
     })?;
-    cluster.until("the archiver is not stuck", |it| waiting(it, primary) == 0)?;
-    restores_all(cluster, tool, primary)
+    cluster.wait_until("the archiver is not stuck", |it| count_ready_files(it, primary) == 0)?;
+    require_equal_restore(cluster, tool, primary)
 }
 
 /// Makes new commits, and restores them as soon as the archiver has taken their segment.
-fn has_archived_commits(cluster: &mut Cluster<'_>, tool: &Tool, node: u64) -> Result<(), String> {
+fn require_new_commits_archived(
+    cluster: &mut Cluster<'_>,
+    tool: &BackupTool,
+    node: u64,
+) -> Result<(), String> {
     cluster.start_clients(&[node]);
-    cluster.commit(3)?;
+    cluster.wait_for_commits(3)?;
     cluster.stop_clients();
     let last = cluster.sql(node, "SELECT pg_walfile_name(pg_switch_wal() - 1)")?;
-    let mark = cluster.wal(node).join(format!("archive_status/{last}.ready"));
-    cluster.until("the segment is archived", |_| !mark.exists())?;
-    restores_all(cluster, tool, node)
+    let mark = cluster.wal_dir(node).join(format!("archive_status/{last}.ready"));
+    cluster.wait_until("the segment is archived", |_| !mark.exists())?;
+    require_equal_restore(cluster, tool, node)
 }
 
-fn restores_all(cluster: &mut Cluster<'_>, tool: &Tool, primary: u64) -> Result<(), String> {
-    let (expected, found) = (cluster.sql(primary, DIGEST)?, restored(cluster, tool)?);
+fn require_equal_restore(
+    cluster: &mut Cluster<'_>,
+    tool: &BackupTool,
+    primary: u64,
+) -> Result<(), String> {
+    let expected = cluster.sql(primary, DIGEST)?;
+    let found = restored_digest(cluster, tool)?;
     require(found == expected, &format!("the restore has {found} instead of {expected}"))?;
-    cluster.note(format!("restored {} rows", found.split('|').next().unwrap_or("")));
+    cluster.add_to_report(format!("restored {} rows", found.split('|').next().unwrap_or("")));
     Ok(())
 }
 
 /// The digest of the rows in a restore of the backup and the whole archive.
-fn restored(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<String, String> {
-    let now_us = cluster.event("restore the backup");
+fn restored_digest(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Result<String, String> {
+    let now_us = cluster.record_event("restore the backup");
     let pgdata = cluster.folder.join(format!("restored{now_us}"));
-    cluster.site.installation.folder(&pgdata);
+    cluster.testbed.installation.folder(&pgdata);
     shell(cluster, &format!("chmod 700 $PGDATA && {}", tool.restore), &pgdata)?;
     let fetch = format!("restore_command={}", tool.fetch);
-    ordinary::start(cluster, &pgdata, &[&fetch])?.try_connect("postgres")?.ask(DIGEST)
+    standalone::start(cluster, &pgdata, &[&fetch])?.try_connect("postgres")?.ask(DIGEST)
 }
 
 #[cfg(test)]
@@ -333,7 +392,7 @@ mod tests {
             run(Command::new("sh").args(["-c", &line]).current_dir(&folder)).is_ok()
         };
         assert_eq!(["first", "first", "other"].map(archives), [true, true, false]);
-        assert_eq!(names(folder.path()), ["kept", "wal"]);
+        assert_eq!(file_names(folder.path()), ["kept", "wal"]);
         assert_eq!(fs::read_to_string(folder.path().join("kept")).unwrap(), "first");
     }
 }

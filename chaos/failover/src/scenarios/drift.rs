@@ -1,24 +1,46 @@
-//! Servers that differ from each other, and the advice of a server that is shut out.
+//! Scenarios with servers that lack a library or a locale, or have another C library. The status
+//! calls such a difference a *defect*. A further scenario tests the advice that the status gives on
+//! a server that is cut off.
+//!
+//! An *unfit* server has a defect because of which it should not be the primary. The *gate* is the
+//! proxy in `pgraft run` that carries all replication. A standby has *left* when it has stopped
+//! following the primary and has reported the end of its WAL, so that a successor can be chosen. In
+//! the code, `a` is the primary at the start, and `b` and `c` are its standbys.
 
 use std::fs;
 
 use pgraft_servers::{network, run};
 
-use super::{begin_three, refusal, require, require_words};
-use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, GATE, POSTGRES, RAFT, pairs};
-use crate::site::at;
+use super::{bootstrap_three, require, require_any_of, require_refusal};
+use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, GATE, POSTGRES, RAFT, links_between};
+use crate::testbed::at;
+
+/// Whether a server is expected to be fit to become the primary.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fitness {
+    Fit,
+    Unfit,
+}
+
+/// Whether advice names `force` or `abandon`, which can lose commits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Advice {
+    Safe,
+    Destructive,
+}
 
 /// Waits until a server has exactly these kinds of defects, and this fitness.
-pub(super) fn expect(
+pub(super) fn wait_for_defects(
     cluster: &mut Cluster<'_>,
     node: u64,
     kinds: &[&str],
-    fit: bool,
+    fitness: Fitness,
 ) -> Result<(), String> {
-    // Otherwise the next check can be many seconds away.
+    let fit = fitness == Fitness::Fit;
+    // SIGHUP makes the server check itself now, instead of many seconds later.
     cluster.process(node).signal(libc::SIGHUP);
-    cluster.until(&format!("n{node} has the defects {kinds:?}, and fit is {fit}"), |cluster| {
-        let own = cluster.own(node);
+    cluster.wait_until(&format!("n{node} has the defects {kinds:?}, and fit is {fit}"), |cluster| {
+        let own = cluster.status_of(node);
         let mut found = Vec::from_iter(own.defects.iter().map(|it| it.kind.as_str()));
         found.sort_unstable();
         found == kinds && own.fit == fit && own.works()
@@ -27,9 +49,10 @@ pub(super) fn expect(
 
 /// Each server gets its own library `numbers` and locale `xx`. With the file `other.so`, its C
 /// library reports another version.
-fn equip(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
+fn install_library_and_locale(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     let member = cluster.member(node);
-    let (home, program) = (member.home.clone(), member.bindir.join(POSTGRES));
+    let home = member.home.clone();
+    let program = member.bindir.join(POSTGRES);
     member.settings.push(format!("dynamic_library_path=$libdir:{}", home.display()).leak());
     let variables = format!(
         "\nexport LOCPATH='{}'\ntest -e $LOCPATH/other.so && export LD_PRELOAD=$LOCPATH/other.so\n",
@@ -39,13 +62,14 @@ fn equip(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     fs::write(&program, script.replacen('\n', &variables, 1)).map_err(at(&program))?;
     let copies = "cd $PGDATA && cp -r /usr/lib/locale/C.utf8 xx && \
                   cp $(pg_config --pkglibdir)/autoinc.so numbers.so";
-    cluster.site.shell(copies, &home).map(drop)
+    cluster.testbed.shell(copies, &home).map(drop)
 }
 
-fn begin_equal(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
+/// Starts three servers, with a database `shop` that needs their library and their locale.
+fn bootstrap_equal_servers(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
-    cluster.servers().into_iter().try_for_each(|node| equip(cluster, node))?;
-    let all @ [a, ..] = begin_three(cluster)?;
+    cluster.servers().into_iter().try_for_each(|node| install_library_and_locale(cluster, node))?;
+    let all @ [a, ..] = bootstrap_three(cluster)?;
     cluster.slow_clients_down();
     cluster.sql(a, "CREATE DATABASE shop TEMPLATE template0 ENCODING utf8 LOCALE 'xx'")?;
     cluster.login.connect(&format!("host={} dbname=shop", network::host(a)))?.ask(
@@ -56,58 +80,71 @@ fn begin_equal(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
     Ok(all)
 }
 
+/// One standby gets defects. A switchover to it must be refused. If only it has the last commits in
+/// a failover, it must hand over to the other standby without taking commits.
 pub(super) fn one_differs(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let [a, b, c] = begin_equal(cluster)?;
+    let [a, b, c] = bootstrap_equal_servers(cluster)?;
     cluster.shell(b, "mv ../xx ../yy")?;
-    expect(cluster, b, &["database"], false)?;
+    wait_for_defects(cluster, b, &["database"], Fitness::Unfit)?;
     cluster.shell(b, "mv ../yy ../xx")?;
-    expect(cluster, b, &[], true)?;
+    wait_for_defects(cluster, b, &[], Fitness::Fit)?;
     cluster.stop(b)?;
     let source = r#"const char *gnu_get_libc_version(void) { return "2.99"; }"#;
     cluster.shell(
         b,
         &format!("echo '{source}' | cc -shared -fPIC -xc -o ../other.so - && rm ../numbers.so"),
     )?;
-    cluster.recover()?;
-    expect(cluster, b, &["collation", "extension"], false)?;
-    for said in [refusal(cluster.pgraft(a, &format!("failover switch n{b}")))?, cluster.check(b)?] {
-        ["has 2.99", "library numbers"].iter().try_for_each(|it| require_words(&said, &[it]))?;
+    cluster.heal_and_start_all()?;
+    wait_for_defects(cluster, b, &["collation", "extension"], Fitness::Unfit)?;
+    for said in [
+        require_refusal(cluster.pgraft(a, &format!("failover switch n{b}")))?,
+        cluster.check_warnings(b)?,
+    ] {
+        ["has 2.99", "library numbers"].iter().try_for_each(|it| require_any_of(&said, &[it]))?;
     }
 
     // Only the server with the defects has the last commits.
-    cluster.cut(pairs(&[a], &[c]), GATE)?;
-    cluster.commit(5)?;
+    cluster.cut_links(links_between(&[a], &[c]), GATE)?;
+    cluster.wait_for_commits(5)?;
     let since_us = cluster.kill(&[a]);
-    require(cluster.takeover(since_us, a)? == c, "the server with the defects has taken commits")?;
-    require_words(&cluster.log(b, 0), &[&format!("handing over to n{c}")])?;
-    cluster.recover()?;
+    require(
+        cluster.wait_for_new_primary(since_us, a)? == c,
+        "the server with the defects has taken commits",
+    )?;
+    require_any_of(&cluster.log_since(b, 0), &[&format!("handing over to n{c}")])?;
+    cluster.heal_and_start_all()?;
     cluster.sql(c, "DROP DATABASE shop")?;
-    expect(cluster, b, &[], true)
+    wait_for_defects(cluster, b, &[], Fitness::Fit)
 }
 
+/// Both standbys lack a library, but one must still replace a killed primary. Defects that all
+/// servers share must make none unfit.
 pub(super) fn all_differ(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let all @ [a, b, c] = begin_equal(cluster)?;
+    let all @ [a, b, c] = bootstrap_equal_servers(cluster)?;
     for node in [b, c] {
         cluster.shell(node, "rm ../numbers.so")?;
-        expect(cluster, node, &["extension"], false)?;
+        wait_for_defects(cluster, node, &["extension"], Fitness::Unfit)?;
     }
     let since_us = cluster.kill(&[a]);
-    let next = cluster.takeover(since_us, a)?;
+    let next = cluster.wait_for_new_primary(since_us, a)?;
     cluster.shell(a, "rm ../numbers.so")?;
-    cluster.recover()?;
+    cluster.heal_and_start_all()?;
     cluster.sql(next, "UPDATE pg_extension SET extversion = '99' WHERE extname = 'amcheck'")?;
-    all.iter().try_for_each(|node| expect(cluster, *node, &["extension"; 2], true))?;
-    cluster.lead(a)
+    all.iter()
+        .try_for_each(|node| wait_for_defects(cluster, *node, &["extension"; 2], Fitness::Fit))?;
+    cluster.make_primary(a)
 }
 
-fn advises(
+/// Waits until the status names a problem with these words, and checks the kind of its advice.
+fn wait_for_advice(
     cluster: &mut Cluster<'_>,
     node: u64,
     words: &str,
-    is_destructive: bool,
+    advice: Advice,
 ) -> Result<(), String> {
+    let is_destructive = advice == Advice::Destructive;
     let problem =
-        cluster.wait(&format!("the problem on n{node} has the words {words:?}"), |it| {
+        cluster.wait_for(&format!("the problem on n{node} has the words {words:?}"), |it| {
             let status = it.pgraft(node, "failover status").ok()?;
             status
                 .lines()
@@ -117,29 +154,32 @@ fn advises(
     require(["force", "abandon"].iter().any(|it| problem.contains(it)) == is_destructive, &problem)
 }
 
+/// A standby loses contact through cuts, frozen servers, killed servers and a foreign certificate.
+/// Its status may suggest a destructive command only while the others are really down.
 pub(super) fn advice(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
-    let [a, b, c] = begin_three(cluster)?;
+    let [a, b, c] = bootstrap_three(cluster)?;
     cluster.stop_clients();
-    cluster.cut(pairs(&[a], &[c]), GATE)?;
-    cluster.until("the standby has left", |it| it.has_left(c))?;
-    advises(cluster, c, &format!("n{b} heard from it"), false)?;
-    cluster.cut(pairs(&[a, b], &[c]), RAFT)?;
-    advises(cluster, c, "no majority", false)?;
+    cluster.cut_links(links_between(&[a], &[c]), GATE)?;
+    cluster.wait_until("the standby has left", |it| it.has_left_primary(c))?;
+    wait_for_advice(cluster, c, &format!("n{b} heard from it"), Advice::Safe)?;
+    cluster.cut_links(links_between(&[a, b], &[c]), RAFT)?;
+    wait_for_advice(cluster, c, "no majority", Advice::Safe)?;
     cluster.heal_all()?;
-    cluster.settle()?;
+    cluster.wait_until_stable()?;
 
     [a, b].into_iter().for_each(|node| _ = cluster.freeze(node));
-    advises(cluster, c, "its gate listens", false)?;
+    wait_for_advice(cluster, c, "its gate listens", Advice::Safe)?;
     cluster.kill(&[a, b]);
-    advises(cluster, c, "start the missing servers", true)?;
+    wait_for_advice(cluster, c, "start the missing servers", Advice::Destructive)?;
 
-    let (usual, other) = (cluster.members[&a].certificates.clone(), cluster.folder.join("other"));
-    run(cluster.site.command("pgraft").args(["cert", "init"]).arg(&other))?;
+    let usual = cluster.members[&a].certificates.clone();
+    let other = cluster.folder.join("other");
+    run(cluster.testbed.command("pgraft").args(["cert", "init"]).arg(&other))?;
     cluster.issue_certificate(&other, a)?;
     cluster.member(a).certificates = Some(other);
     cluster.start(a)?;
-    advises(cluster, c, "certificate", false)?;
+    wait_for_advice(cluster, c, "certificate", Advice::Safe)?;
     cluster.kill(&[a]);
     cluster.member(a).certificates = usual;
     Ok(())

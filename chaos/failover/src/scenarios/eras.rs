@@ -1,5 +1,10 @@
-//! Restores to a time, and major upgrades. The clients rest whenever commits are lost on purpose.
-//! The table `marks` then shows which database the cluster has.
+//! Helpers for the scenarios of `pgraft failover restore` and `pgraft failover upgrade`. Both
+//! replace the database of the whole cluster, which begins a new *era*. Each server keeps the
+//! former database for `--undo`, until `--finish` deletes it.
+//!
+//! The clients are stopped whenever commits are lost on purpose.
+//!
+//! A *mark* is a row of the table `marks`; the marks show which commits a database has.
 
 pub(super) mod discards;
 pub(super) mod restore;
@@ -10,58 +15,74 @@ pub(super) mod upgrade;
 
 use pgraft_servers::network::host;
 
-use super::backups::Tool;
-use super::{disks, require, require_words, wal_record};
+use super::backups::BackupTool;
+use super::{disks, require, require_any_of, sql_writing_wal};
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster};
-use crate::timelines::{histories, names, parse_lsn};
+use crate::timelines::{file_names, histories, parse_lsn};
+
+/// Where n2 has its data directory, its WAL and its tablespace.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Layout {
+    PlainFolders,
+    MountPoints,
+}
 
 pub(super) const MARKS: &str = "SELECT string_agg(mark, '' ORDER BY mark) FROM marks";
+/// Among the expected words of [`run_failover_expecting`], this means that the command must fail.
 pub(super) const REFUSED: &str = "the command has failed";
 
 /// The server that gets the commands. At first, it is a standby if there is one.
-fn operator(cluster: &Cluster<'_>) -> u64 {
+fn command_server(cluster: &Cluster<'_>) -> u64 {
     if cluster.members.contains_key(&2) { 2 } else { 1 }
 }
 
-/// Runs `pgraft failover` in a shell. Its output must have all the words.
-pub(super) fn says(
+/// Runs `pgraft failover` with the arguments in `line`, and returns its output, which must contain
+/// all the `words`. It must succeed unless they include [`REFUSED`].
+pub(super) fn run_failover_expecting(
     cluster: &mut Cluster<'_>,
     line: &str,
     words: &[&str],
 ) -> Result<String, String> {
-    cluster.event(line);
+    cluster.record_event(line);
     let call = format!("timeout 600 pgraft --socket $PGDATA/pgraft.sock failover {line} 2>&1");
-    let data_dir = &cluster.members[&operator(cluster)].data_dir;
-    let said = cluster.site.shell(&format!("{call} || echo {REFUSED}"), data_dir)?;
+    let data_dir = &cluster.members[&command_server(cluster)].data_dir;
+    let said = cluster.testbed.shell(&format!("{call} || echo {REFUSED}"), data_dir)?;
     println!("   $ pgraft failover {line}\n   {}", said.replace('\n', "\n   "));
     require(words.contains(&REFUSED) || !said.contains(REFUSED), &said)?;
-    words.iter().try_for_each(|it| require_words(&said, &[it])).map(|()| said)
+    words.iter().try_for_each(|it| require_any_of(&said, &[it])).map(|()| said)
 }
 
-pub(super) fn on_primary(cluster: &mut Cluster<'_>, sql: &str) -> Result<String, String> {
-    cluster.settle().and_then(|primary| cluster.sql(primary, sql))
+pub(super) fn sql_on_primary(cluster: &mut Cluster<'_>, sql: &str) -> Result<String, String> {
+    cluster.wait_until_stable().and_then(|primary| cluster.sql(primary, sql))
 }
 
-/// Returns a time after the commit.
-pub(super) fn mark(cluster: &mut Cluster<'_>, mark: &str) -> Result<String, String> {
-    on_primary(cluster, &format!("INSERT INTO marks VALUES ('{mark}')"))?;
-    on_primary(cluster, "SELECT to_json(now()) #>> '{}'")
+/// Commits a mark, and returns a time after the commit, as a target for a restore.
+pub(super) fn commit_mark(cluster: &mut Cluster<'_>, mark: &str) -> Result<String, String> {
+    sql_on_primary(cluster, &format!("INSERT INTO marks VALUES ('{mark}')"))?;
+    sql_on_primary(cluster, "SELECT to_json(now()) #>> '{}'")
 }
 
-/// Each server gets a folder for the WAL, a tablespace and an own setting.
-fn begin(cluster: &mut Cluster<'_>, tool: &Tool, has_mounts: bool) -> Result<(), String> {
+/// Starts a cluster that archives, and stops its clients. Each server gets a folder for the WAL, a
+/// tablespace and its own `work_mem`. The slot `theirs` stands for a slot of the user.
+fn bootstrap_with_archive(
+    cluster: &mut Cluster<'_>,
+    tool: &BackupTool,
+    layout: Layout,
+) -> Result<(), String> {
     cluster.failover_after = Some(2 * CALM_FAILOVER_AFTER);
     tool.configure(cluster);
-    cluster.site.installation.copy_template(&cluster.members[&1].pgdata);
-    for name in ["pgdata", "wal", "space"].into_iter().filter(|_| has_mounts) {
+    cluster.testbed.installation.copy_template(&cluster.members[&1].pgdata);
+    for name in ["pgdata", "wal", "space"].into_iter().filter(|_| layout == Layout::MountPoints) {
         disks::mount(cluster, &cluster.members[&2].home.join(name))?;
     }
     let link = "mkdir -pm 700 $PGDATA; cd $PGDATA; [ ! -e pg_wal ] || mv pg_wal ../wal; \
                 mkdir -p ../wal ../space; ln -s ${PGDATA%/*}/wal pg_wal; sync -f .";
     for node in cluster.servers() {
-        cluster.site.shell(link, &cluster.members[&node].pgdata)?;
+        cluster.testbed.shell(link, &cluster.members[&node].pgdata)?;
     }
-    let mut session = cluster.found().and_then(|primary| cluster.login.server(primary))?;
+    let mut session = cluster
+        .bootstrap_without_template()
+        .and_then(|primary| cluster.login.connect_to(primary))?;
     cluster.stop_clients();
     session.ask("SET allow_in_place_tablespaces = on")?;
     session.ask("CREATE TABLESPACE space LOCATION ''")?;
@@ -81,7 +102,8 @@ fn begin(cluster: &mut Cluster<'_>, tool: &Tool, has_mounts: bool) -> Result<(),
 
 /// Makes a backup with `pg_basebackup`, and returns the flag that names all backups.
 fn back_up(cluster: &mut Cluster<'_>, name: &str, format: &str) -> Result<String, String> {
-    let (primary, all) = (cluster.settle()?, cluster.folder.join("backups").display().to_string());
+    let primary = cluster.wait_until_stable()?;
+    let all = cluster.folder.join("backups").display().to_string();
     let to = format!("-D {all}/{name} -T ${{PGDATA%/*}}/space={all}-{name} {format}");
     // Only the server's own version of the program is sure to work.
     let bin = cluster.sql(primary, "SELECT setting FROM pg_config WHERE name = 'BINDIR'")?;
@@ -93,8 +115,8 @@ fn back_up(cluster: &mut Cluster<'_>, name: &str, format: &str) -> Result<String
 }
 
 /// All servers have these marks, and still their own folders and settings.
-fn all_have(cluster: &mut Cluster<'_>, marks: &str) -> Result<(), String> {
-    let found = on_primary(cluster, MARKS)?;
+fn require_marks_on_all(cluster: &mut Cluster<'_>, marks: &str) -> Result<(), String> {
+    let found = sql_on_primary(cluster, MARKS)?;
     require(found == marks, &format!("the marks are {found} instead of {marks}"))?;
     cluster.servers().into_iter().try_for_each(|node| {
         let sql = format!("SELECT ({MARKS}), current_setting('work_mem')");
@@ -103,63 +125,76 @@ fn all_have(cluster: &mut Cluster<'_>, marks: &str) -> Result<(), String> {
     })
 }
 
-/// An undo meets a database that does not start. The cluster then has these marks again, and the
-/// former database is repaired for the next undo.
-fn takes_undo_back(cluster: &mut Cluster<'_>, command: &str, marks: &str) -> Result<(), String> {
-    let in_shelves = |cluster: &mut Cluster<'_>, line: &str| {
+/// Damages the former database, so that an undo cannot start it, and cancels the undo. The cluster
+/// must then have these marks again. Repairs the former database for the next undo.
+fn check_cancel_of_failed_undo(
+    cluster: &mut Cluster<'_>,
+    command: &str,
+    marks: &str,
+) -> Result<(), String> {
+    let in_former_databases = |cluster: &mut Cluster<'_>, line: &str| {
         let line = format!("for it in $PGDATA.pgraft-[0-9]*/global; do (cd $it; {line}); done");
         cluster.servers().into_iter().try_for_each(|node| cluster.shell(node, &line).map(drop))
     };
-    in_shelves(cluster, "[ ! -e pg_control ] || { mv pg_control whole; echo > pg_control; }")?;
-    let (node, undo) = (operator(cluster), format!("failover {command} --undo --lose-commits"));
-    let _command = cluster.begin_pgraft(node, &undo)?;
-    cluster.until("the start fails", |it| it.own(node).note.contains("pg_control"))?;
-    says(cluster, &format!("{command} --cancel"), &["the undo is canceled"])?;
-    all_have(cluster, marks)?;
-    in_shelves(cluster, "[ ! -e whole ] || mv whole pg_control")
+    in_former_databases(
+        cluster,
+        "[ ! -e pg_control ] || { mv pg_control whole; echo > pg_control; }",
+    )?;
+    let node = command_server(cluster);
+    let undo = format!("failover {command} --undo --lose-commits");
+    let _command = cluster.spawn_pgraft(node, &undo)?;
+    cluster.wait_until("the start fails", |it| it.status_of(node).note.contains("pg_control"))?;
+    run_failover_expecting(cluster, &format!("{command} --cancel"), &["the undo is canceled"])?;
+    require_marks_on_all(cluster, marks)?;
+    in_former_databases(cluster, "[ ! -e whole ] || mv whole pg_control")
 }
 
-/// Writes what no operation may set back.
-fn write_outside(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    on_primary(cluster, "SELECT pgraft_kv_put('key', 'kept')")?;
+/// Writes a key and a shared setting. Raft stores both, so no restore or undo may set them back.
+fn write_key_and_setting(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    sql_on_primary(cluster, "SELECT pgraft_kv_put('key', 'kept')")?;
     cluster.pgraft(2, "config set temp_buffers=9MB").map(drop)
 }
 
-fn check_outside(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let found = on_primary(cluster, "SELECT pgraft_kv_get('key'), current_setting('temp_buffers')");
-    require_words(&found?, &["kept|9MB"])?;
-    require_words(&cluster.pgraft(2, "config history")?, &["temp_buffers"])
+fn require_key_and_setting(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let found =
+        sql_on_primary(cluster, "SELECT pgraft_kv_get('key'), current_setting('temp_buffers')");
+    require_any_of(&found?, &["kept|9MB"])?;
+    require_any_of(&cluster.pgraft(2, "config history")?, &["temp_buffers"])
 }
 
-fn has_no_shelves(cluster: &mut Cluster<'_>) -> Result<(), String> {
+/// Waits until each server has deleted its former databases.
+fn wait_for_cleanup(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let find = "cd $PGDATA/..; ls -d *.pgraft-[0-9]* */pgraft.old/*.[0-9]* space/PG_* | wc -l";
     cluster.servers().into_iter().try_for_each(|node| {
-        cluster.until(&format!("n{node} has only one database"), |it| {
-            it.site.shell(find, &it.members[&node].pgdata).is_ok_and(|count| count.trim() == "1")
+        cluster.wait_until(&format!("n{node} has only one database"), |it| {
+            it.testbed.shell(find, &it.members[&node].pgdata).is_ok_and(|count| count.trim() == "1")
         })
     })
 }
 
 /// The plain archive gets each history file and each segment that leads to the present. The primary
 /// must know this without further WAL, or the next one would offer the same files again.
-pub(super) fn has_whole_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let (primary, archive) = (cluster.settle()?, cluster.folder.join("archive"));
-    let end = cluster.sql(primary, &(wal_record(1) + "; SELECT pg_switch_wal()"))?;
+pub(super) fn require_gapless_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let primary = cluster.wait_until_stable()?;
+    let archive = cluster.folder.join("archive");
+    let end = cluster.sql(primary, &(sql_writing_wal(1) + "; SELECT pg_switch_wal()"))?;
     let end = end.lines().last().unwrap_or_default();
     let slot = "FROM pg_replication_slots WHERE slot_name = 'pgraft_archive'";
     cluster.wait_for_sql(primary, &format!("SELECT restart_lsn >= '{end}' {slot}"), "t")?;
-    let (timeline, all) = (cluster.timeline(primary)?, histories(&archive)?);
+    let timeline = cluster.timeline(primary)?;
+    let all = histories(&archive)?;
     if let Some(gap) = (2..=timeline).find(|it| !all.contains_key(it)) {
         return Err(format!("the archive lacks the history of timeline {gap}"));
     }
     let bytes =
         cluster.sql(primary, "SELECT pg_size_bytes(current_setting('wal_segment_size'))")?;
     let (bytes, end) = bytes.parse::<u64>().ok().zip(parse_lsn(end)).ok_or("no position")?;
+    // The name of each segment up to `end`, on the timeline that has its complete file.
     let path = (0..end.div_ceil(bytes)).map(|number| {
         let owner = all[&timeline].iter().find(|it| it.1 / bytes > number);
         format!("{:08X}{number:016X}", owner.map_or(timeline, |it| it.0))
     });
-    let present = names(&archive);
+    let present = file_names(&archive);
     let needed = Vec::from_iter(path.skip_while(|name| !present.contains(name)));
     let is_whole = |name: &String| archive.join(name).metadata().is_ok_and(|it| it.len() == bytes);
     let lacking = Vec::from_iter(needed.iter().filter(|name| !is_whole(name)));

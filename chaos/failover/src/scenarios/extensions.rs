@@ -1,10 +1,13 @@
-//! Life with other extensions, and with autovacuum.
+//! Scenarios in which other extensions (pg_cron, pgaudit, pg_stat_statements) and autovacuum must
+//! keep working under `pgraft run`, also when the primary changes.
+//!
+//! In the code, `a` is the primary at the start, and `b` is a standby.
 
 use std::process::Command;
 
 use pgraft_servers::{page, run};
 
-use super::{begin_three, config, refusal, require, require_words, tools};
+use super::{bootstrap_three, config, require, require_any_of, require_refusal, tools};
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster};
 
 /// The version for which scripts/setup-tools has pg_cron and pgaudit.
@@ -23,29 +26,34 @@ const INSTALL: &str = r#"
 const HAS_SLOT: &str = "SELECT count(*) FROM pg_replication_slots \
     WHERE slot_name = 'feed' AND NOT temporary AND invalidation_reason IS NULL";
 
-/// Adds the files of pg_cron and pgaudit that PostgreSQL lacks. Otherwise the scenario is skipped.
-fn install(cluster: &mut Cluster<'_>) -> Result<bool, String> {
+/// Builds and installs pg_cron and pgaudit if PostgreSQL lacks them. Without their sources, skips
+/// the scenario and returns false.
+fn install_or_skip(cluster: &mut Cluster<'_>) -> Result<bool, String> {
     let files = pgraft_servers::tools().join("extensions");
-    if cluster.site.installation.major != MAJOR || !files.exists() {
+    if cluster.testbed.installation.major != MAJOR || !files.exists() {
         cluster.is_skipped = true;
-        cluster.note(format!("this needs PostgreSQL {MAJOR}, and scripts/setup-tools extensions"));
+        cluster.add_to_report(format!(
+            "this needs PostgreSQL {MAJOR}, and scripts/setup-tools extensions"
+        ));
         return Ok(false);
     }
     // Two scenarios can do this at once.
     let mut shell = Command::new("flock");
     shell.args([".", "sh", "-ec", INSTALL]).current_dir(files);
-    run(shell.env("PG_CONFIG", cluster.site.installation.programs().join("pg_config")))
+    run(shell.env("PG_CONFIG", cluster.testbed.installation.programs().join("pg_config")))
         .map(|_| true)
 }
 
-/// pg_cron, pg_stat_statements and the reader of a failover slot go through each kind of change.
+/// A job of pg_cron inserts a row each second, through a failover, a switchover, a rolling restart
+/// and a stop of all servers. It must run again each time, and the reader of a failover slot must
+/// get each row.
 pub(super) fn scheduler(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if !install(cluster)? {
+    if !install_or_skip(cluster)? {
         return Ok(());
     }
     let settings = ["shared_preload_libraries=pg_cron,pg_stat_statements", "wal_level=logical"];
     cluster.members.values_mut().for_each(|it| it.settings.extend(settings));
-    let [a, ..] = config::begin(cluster)?;
+    let [a, ..] = config::bootstrap_configurable(cluster)?;
     let objects = "CREATE EXTENSION pg_cron; CREATE EXTENSION pg_stat_statements;
         CREATE TABLE jobs (id uuid DEFAULT gen_random_uuid())";
     cluster.sql(a, objects)?;
@@ -53,45 +61,45 @@ pub(super) fn scheduler(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, &format!("SELECT {slot}"))?;
     cluster
         .sql(a, "SELECT cron.schedule('job', '1 seconds', 'INSERT INTO jobs DEFAULT VALUES')")?;
-    let mut reader = Reader::default();
+    let mut reader = SlotReader::default();
     reader.read_until_copied(cluster)?;
 
-    works(cluster)?;
+    wait_for_next_job(cluster)?;
     let since_us = cluster.kill(&[a]);
-    cluster.takeover(since_us, a)?;
-    // Like a rewind, which depends on the moment of the kill.
+    cluster.wait_for_new_primary(since_us, a)?;
+    // A rewind would remove the slot, but whether one happens depends on the moment of the kill.
     cluster.shell(a, "rm -r pg_replslot/feed")?;
-    works(cluster)?;
+    wait_for_next_job(cluster)?;
     // The reader is behind, so the slot cannot be copied yet. A refusal is right, but no loss.
     let early = cluster.pgraft(a, &format!("failover switch n{a}"));
-    early.map(drop).or_else(|why| require_words(&why, &["feed"]))?;
+    early.map(drop).or_else(|why| require_any_of(&why, &["feed"]))?;
     reader.read_until_copied(cluster)?;
     let logged = cluster.servers().into_iter().map(|node| (node, cluster.log_bytes(node)));
     let logged = Vec::from_iter(logged);
-    cluster.lead(a)?;
-    works(cluster)?;
+    cluster.make_primary(a)?;
+    wait_for_next_job(cluster)?;
     reader.read_until_copied(cluster)?;
     cluster.pgraft(a, "failover restart")?;
-    let primary = works(cluster)?;
+    let primary = wait_for_next_job(cluster)?;
     let has_crashed =
-        |(node, at): &(u64, usize)| cluster.log(*node, *at).contains("immediate shut");
+        |(node, at): &(u64, usize)| cluster.log_since(*node, *at).contains("immediate shut");
     require(!logged.iter().any(has_crashed), "a planned change has stopped a server at once")?;
 
     reader.read_until_copied(cluster)?;
     stop_all(cluster, primary)?;
-    let primary = works(cluster)?;
+    let primary = wait_for_next_job(cluster)?;
     cluster.sql(primary, "SELECT cron.unschedule('job')")?;
     let jobs = cluster.sql(primary, "SELECT string_agg(id::text, ' ') FROM jobs")?;
     reader.read(cluster, primary)?;
-    cluster.note(format!("{} jobs have run", jobs.split(' ').count()));
+    cluster.add_to_report(format!("{} jobs have run", jobs.split(' ').count()));
     require(jobs.split(' ').all(|id| reader.changes.contains(id)), "the reader has missed a job")?;
     // A job can still run.
     cluster.sql(primary, "DROP TABLE jobs").map(drop)
 }
 
 /// Waits until a new job has run, and pg_stat_statements has counted it. Returns the primary.
-fn works(cluster: &mut Cluster<'_>) -> Result<u64, String> {
-    let primary = cluster.recover()?;
+fn wait_for_next_job(cluster: &mut Cluster<'_>) -> Result<u64, String> {
+    let primary = cluster.heal_and_start_all()?;
     let calls = "coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query ^@ 'INSERT INTO jobs'";
     for count in [calls, "count(*) FROM jobs"] {
         let before = cluster.sql(primary, &format!("SELECT {count}"))?;
@@ -110,24 +118,28 @@ fn stop_all(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
             "SELECT count(*) FROM pg_stat_activity
               WHERE backend_type = 'pg_cron launcher' AND wait_event = '{event}'"
         );
-        cluster.until(&format!("pg_cron waits for {event}"), |_| {
+        cluster.wait_until(&format!("pg_cron waits for {event}"), |_| {
             admin.ask("SELECT pg_stat_clear_snapshot()").is_ok()
                 && admin.ask(&query).is_ok_and(|it| it == "1")
         })
     };
     launcher_waits("relation", "BEGIN; LOCK cron.job_run_details IN SHARE MODE", cluster)?;
-    cluster.others(primary).into_iter().try_for_each(|node| cluster.stop(node))?;
+    cluster.other_servers(primary).into_iter().try_for_each(|node| cluster.stop(node))?;
     launcher_waits("SyncRep", "ROLLBACK", cluster)?;
     cluster.stop(primary)?;
-    require_words(&cluster.shell(primary, "pg_controldata | grep 'cluster state'")?, &["shut down"])
+    require_any_of(
+        &cluster.shell(primary, "pg_controldata | grep 'cluster state'")?,
+        &["shut down"],
+    )
 }
 
+/// Consumes the logical slot `feed`, and collects the changes of the table `jobs`.
 #[derive(Default)]
-struct Reader {
+struct SlotReader {
     changes: String,
 }
 
-impl Reader {
+impl SlotReader {
     fn read(&mut self, cluster: &Cluster<'_>, primary: u64) -> Result<(), String> {
         let changes = "SELECT string_agg(data, ' ') \
             FROM pg_logical_slot_get_changes('feed', NULL, NULL) WHERE data ^@ 'table public.jobs'";
@@ -136,20 +148,22 @@ impl Reader {
         Ok(())
     }
 
+    /// Reads until both standbys have synchronized the slot, which they can only when it advances.
     fn read_until_copied(&mut self, cluster: &mut Cluster<'_>) -> Result<(), String> {
-        let primary = cluster.recover()?;
+        let primary = cluster.heal_and_start_all()?;
         require(cluster.sql(primary, HAS_SLOT)? == "1", "the slot is lost")?;
-        cluster.until("the standbys have the slot", |it| {
+        cluster.wait_until("the standbys have the slot", |it| {
             std::thread::sleep(std::time::Duration::from_millis(300));
             let has_slot = |node| it.sql(node, HAS_SLOT).is_ok_and(|count| count == "1");
-            self.read(it, primary).is_ok() && it.others(primary).into_iter().all(has_slot)
+            self.read(it, primary).is_ok() && it.other_servers(primary).into_iter().all(has_slot)
         })
     }
 }
 
-/// The checks stay out of the log, but what pgraft changes is audited.
+/// With all logging on, the periodic health checks of `pgraft run` may log only their logins. Its
+/// checkpoint in a switchover must be audited.
 pub(super) fn audit(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if !install(cluster)? {
+    if !install_or_skip(cluster)? {
         return Ok(());
     }
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
@@ -166,41 +180,45 @@ pub(super) fn audit(cluster: &mut Cluster<'_>) -> Result<(), String> {
         "log_line_prefix=<%a> ",
     ];
     cluster.members.values_mut().for_each(|it| it.settings.extend(settings));
-    let [a, b, _] = begin_three(cluster)?;
+    let [a, b, _] = bootstrap_three(cluster)?;
     cluster.slow_clients_down();
     for node in [a, b] {
-        cluster.until("four checks in a row log only their logins", |it| {
+        cluster.wait_until("four checks in a row log only their logins", |it| {
             std::thread::sleep(std::time::Duration::from_millis(500));
-            let log = it.log(node, 0);
+            let log = it.log_since(node, 0);
             let since_last = log.rsplit("<pgraft> ").next().unwrap_or_default();
             since_last.matches("application_name=pgraft\n").count() >= 4
         })?;
     }
     let before = cluster.log_bytes(a);
-    cluster.lead(b)?;
+    cluster.make_primary(b)?;
     let is_audited = |it: &str| it.starts_with("<pgraft> LOG:  AUDIT") && it.contains("CHECKPOINT");
-    require(cluster.log(a, before).lines().any(is_audited), "the checkpoint is not audited")
+    require(cluster.log_since(a, before).lines().any(is_audited), "the checkpoint is not audited")
 }
 
-/// No change of the settings leaves pgraft without its workers.
+/// A `max_worker_processes` that leaves no room for pgraft's background workers must be refused.
+/// The minimum that the refusal names must work.
 pub(super) fn workers(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if !install(cluster)? {
+    if !install_or_skip(cluster)? {
         return Ok(());
     }
-    let [a, ..] = config::begin(cluster)?;
+    let [a, ..] = config::bootstrap_configurable(cluster)?;
     let with =
         |limit| format!("shared_preload_libraries=pg_cron,pg_prewarm|max_worker_processes={limit}");
-    require_words(&refusal(config::set(cluster, a, &with(4)))?, &["raise it to at least 5"])?;
-    cluster.recover()?;
-    config::set(cluster, a, &with(5))?;
+    require_any_of(
+        &require_refusal(config::set_config(cluster, a, &with(4)))?,
+        &["raise it to at least 5"],
+    )?;
+    cluster.heal_and_start_all()?;
+    config::set_config(cluster, a, &with(5))?;
     cluster.pgraft(a, "failover restart")?;
-    let a = cluster.recover()?;
+    let a = cluster.heal_and_start_all()?;
     cluster.sql(a, "CREATE EXTENSION pgraft")?;
-    cluster.lead(cluster.others(a)[0])?;
+    cluster.make_primary(cluster.other_servers(a)[0])?;
     for node in cluster.servers() {
         cluster.wait_for_sql(node, &format!("SELECT count(*) FROM pgraft_lock('{node}')"), "1")?;
     }
-    config::all_show(cluster, "max_worker_processes", "5")
+    config::wait_for_setting(cluster, "max_worker_processes", "5")
 }
 
 /// After the manual's script, autovacuum sees the rows that were deleted on the former primary.
@@ -211,7 +229,7 @@ pub(super) fn autovacuum(cluster: &mut Cluster<'_>) -> Result<(), String> {
         .members
         .values_mut()
         .for_each(|it| it.settings.extend(["autovacuum", "autovacuum_naptime=1"]));
-    let all @ [a, b, _] = begin_three(cluster)?;
+    let all @ [a, b, _] = bootstrap_three(cluster)?;
     cluster.slow_clients_down();
     let everywhere = |cluster: &mut Cluster<'_>, statement: &str| {
         all.iter().try_for_each(|node| cluster.sql(*node, statement).map(drop))
@@ -219,16 +237,17 @@ pub(super) fn autovacuum(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let set = |cluster: &mut Cluster<'_>, value: &str| {
         everywhere(cluster, &format!("ALTER SYSTEM SET autovacuum = {value}"))?;
         everywhere(cluster, "SELECT pg_reload_conf()")?;
-        config::all_show(cluster, "autovacuum", value)
+        config::wait_for_setting(cluster, "autovacuum", value)
     };
     set(cluster, "off")?;
     cluster.sql(a, "CREATE TABLE orders AS SELECT generate_series(1, 10000) id; ANALYZE orders")?;
     cluster.sql(a, "DELETE FROM orders WHERE id <= 3000")?;
-    cluster.lead(b)?;
+    cluster.make_primary(b)?;
     let of_orders = |it| format!("SELECT {it} FROM pg_stat_user_tables WHERE relname = 'orders'");
     require(cluster.sql(b, &of_orders("n_dead_tup"))? == "0", "the counters have followed")?;
     for node in [all, all].concat() {
-        let (home, user) = (cluster.members[&node].home.display(), &cluster.login.user);
+        let home = cluster.members[&node].home.display();
+        let user = &cluster.login.user;
         cluster.shell(node, &format!("export PGHOST={home} PGUSER={user}\n{script}"))?;
     }
     cluster.wait_for_sql(b, &of_orders("n_dead_tup, analyze_count"), "3000|1")?;

@@ -1,5 +1,10 @@
 //! Sessions send random transactions to fresh standbys, cut at random between two messages. After
 //! each piece, the primary commits a higher number, often while the replay is paused.
+//!
+//! The messages are those of PostgreSQL's simple and extended protocols. Each read must return at
+//! least the number that was acknowledged before its snapshot. A *fresh* read sees every commit
+//! that was acknowledged before it began. A standby either holds a *read lease*, during which
+//! commits wait for its replay, or asks the primary how far it must replay.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,12 +14,16 @@ use pgraft_servers::wire::{Message, Wire};
 use rand::RngExt as _;
 use rand::rngs::ChaCha8Rng;
 
-use super::fresh::{begin_quietly, connect, has_lease};
+use super::fresh::{bootstrap_without_clients, connect, has_lease};
 use super::require;
 use crate::cluster::Cluster;
 
+/// The replay is paused in one of this number of rounds.
+const ROUNDS_PER_PAUSE: usize = 3;
+
 const SESSIONS: usize = 40;
-/// Each pause doubles the time until the next lease.
+/// Only the first pauses of the replay wait for a lease, because each doubles the time until the
+/// next one.
 const PAUSES_WITH_LEASE: usize = 3;
 const PAUSES: usize = 30;
 const OBJECTS: &str = "CREATE TABLE versions AS SELECT 0 AS n;
@@ -38,14 +47,14 @@ const CURSOR: &str = "DECLARE c CURSOR FOR SELECT same_snapshot()";
 /// One transaction.
 #[derive(Debug, Default)]
 struct Script {
-    is_repeatable: bool,
+    is_repeatable_read: bool,
     /// Each message, and whether it takes a snapshot.
     messages: VecDeque<(Message<'static>, bool)>,
 }
 
 impl Script {
-    fn random(rng: &mut ChaCha8Rng, is_repeatable: bool) -> Script {
-        let mut script = Script { is_repeatable, ..Script::default() };
+    fn random(rng: &mut ChaCha8Rng, is_repeatable_read: bool) -> Script {
+        let mut script = Script { is_repeatable_read, ..Script::default() };
         let read = |rng: &mut ChaCha8Rng| READS[rng.random_range(0..READS.len())];
         let mut texts = vec![read(rng)];
         if rng.random() {
@@ -66,6 +75,7 @@ impl Script {
         script
     }
 
+    /// Appends a statement, at random as a simple query or in the extended protocol.
     fn add(&mut self, rng: &mut ChaCha8Rng, text: &'static str, is_last: bool) {
         let reads = READS.contains(&text) || [FAILING, CURSOR].contains(&text);
         if rng.random_ratio(1, 3) {
@@ -95,25 +105,36 @@ struct Session {
 }
 
 impl Session {
-    fn open(cluster: &Cluster<'_>, standby: u64, is_repeatable: bool) -> Result<Session, String> {
+    fn open(
+        cluster: &Cluster<'_>,
+        standby: u64,
+        is_repeatable_read: bool,
+    ) -> Result<Session, String> {
         let mut wire = connect(cluster, standby)?;
-        let level = if is_repeatable { "repeatable read" } else { "read committed" };
+        let level = if is_repeatable_read { "repeatable read" } else { "read committed" };
         let said = wire.ask(&format!(
             "PREPARE prepared AS TABLE latest; SET default_transaction_isolation = '{level}'"
         ));
         require(said.is_empty(), &said)?;
-        let script = Script { is_repeatable, ..Script::default() };
-        let (least, pending, is_skipping, history) = Default::default();
-        Ok(Session { wire, script, least, pending, is_skipping, history })
+        let script = Script { is_repeatable_read, ..Script::default() };
+        Ok(Session {
+            wire,
+            script,
+            least: None,
+            pending: Vec::new(),
+            is_skipping: false,
+            history: Vec::new(),
+        })
     }
 
+    /// Sends the next few messages, and begins a new transaction if the last one is complete.
     fn send(&mut self, rng: &mut ChaCha8Rng, acknowledged: u64) {
         if self.script.messages.is_empty() {
-            (self.script, self.least) = (Script::random(rng, self.script.is_repeatable), None);
+            (self.script, self.least) = (Script::random(rng, self.script.is_repeatable_read), None);
         }
         let count = self.script.messages.len().min(1 << rng.random_range(0..5));
         for (message, takes_snapshot) in self.script.messages.drain(..count) {
-            if takes_snapshot && !(self.script.is_repeatable && self.least.is_some()) {
+            if takes_snapshot && !(self.script.is_repeatable_read && self.least.is_some()) {
                 self.least = Some(acknowledged);
             }
             self.pending.push((message, self.least));
@@ -134,6 +155,9 @@ impl Session {
             if self.is_skipping && !is_last {
                 continue;
             }
+            // The types of the replies that end an answer: ReadyForQuery (Z), CommandComplete (C),
+            // ErrorResponse (E), ParseComplete (1), BindComplete (2), RowDescription (T) and NoData
+            // (n).
             let answer = self.wire.read_until(match message {
                 _ if is_last => b"Z",
                 Message::Execute(_) => b"CE",
@@ -161,26 +185,30 @@ struct Results {
     failures: Vec<String>,
 }
 
-fn commit(writer: &mut Sql, n: u64) -> Result<(), String> {
+/// Stores the number in a table, and in the catalog as the body of a function.
+fn commit_number(writer: &mut Sql, n: u64) -> Result<(), String> {
     Ok(writer.run(&format!(
         "INSERT INTO versions VALUES ({n});
          CREATE OR REPLACE FUNCTION in_catalog() RETURNS int IMMUTABLE RETURN {n}"
     ))?)
 }
 
+/// Tests each standby in turn. The only allowed error is the intended division by zero (22012).
 pub(super) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let [primary, standbys @ ..] = begin_quietly(cluster)?;
-    let (mut writer, mut results) = (cluster.login.server(primary)?, Results::default());
+    let [primary, standbys @ ..] = bootstrap_without_clients(cluster)?;
+    let mut writer = cluster.login.connect_to(primary)?;
+    let mut results = Results::default();
     writer.run(OBJECTS)?;
     for standby in standbys {
         read_on(cluster, standby, &mut writer, &mut results)?;
     }
     let Results { reads, failures, .. } = results;
-    cluster.note(format!("{reads} fresh answers"));
+    cluster.add_to_report(format!("{reads} fresh answers"));
     require(failures.is_empty(), &format!("{} failures: {:?}", failures.len(), failures.first()))?;
     require(reads > 0, "no read has returned a number")
 }
 
+/// Runs all rounds on one standby. In each, the primary commits, and each session sends one piece.
 fn read_on(
     cluster: &mut Cluster<'_>,
     standby: u64,
@@ -188,21 +216,22 @@ fn read_on(
     results: &mut Results,
 ) -> Result<(), String> {
     let home = cluster.members[&standby].home.display();
-    let (mut admin, mut sessions) = (cluster.login.connect(&format!("host={home}"))?, Vec::new());
-    for round in 0..3 * PAUSES {
-        if round < 3 * PAUSES_WITH_LEASE {
-            cluster.until("the standby has a read lease", |it| has_lease(it, standby))?;
+    let mut admin = cluster.login.connect(&format!("host={home}"))?;
+    let mut sessions = Vec::new();
+    for round in 0..ROUNDS_PER_PAUSE * PAUSES {
+        if round < ROUNDS_PER_PAUSE * PAUSES_WITH_LEASE {
+            cluster.wait_until("the standby has a read lease", |it| has_lease(it, standby))?;
         }
         while sessions.len() < SESSIONS {
-            let is_repeatable = cluster.rng.random();
-            sessions.push(Session::open(cluster, standby, is_repeatable)?);
+            let is_repeatable_read = cluster.rng.random();
+            sessions.push(Session::open(cluster, standby, is_repeatable_read)?);
         }
-        let pauses = round % 3 == 2;
+        let pauses = round % ROUNDS_PER_PAUSE == ROUNDS_PER_PAUSE - 1;
         if pauses {
             admin.ask("SELECT pg_wal_replay_pause()")?;
         }
         results.acknowledged += 1;
-        commit(writer, results.acknowledged)?;
+        commit_number(writer, results.acknowledged)?;
         sessions.iter_mut().for_each(|it| it.send(&mut cluster.rng, results.acknowledged));
         if pauses {
             // The length of the fault. A session that does not wait answers in this time.

@@ -1,58 +1,68 @@
-//! Servers that show signs of life but cannot work, and others that hold them up.
+//! Scenarios with servers whose processes exist but cannot work, and with clients that delay a
+//! change of the primary. `pgraft run` must notice each case, and resolve or report it.
+//!
+//! The *epoch* grows each time that a primary is appointed. A server is *open* while it accepts
+//! clients. An *unfit* server has a defect because of which it should not be the primary. In the
+//! code, `a` is the primary at the start, and `b` and `c` are its standbys.
 
 use pgraft_servers::{Process, network};
 
-use super::{begin_three, require, require_words, roles};
-use crate::cluster::{COPY, Cluster, POSTMASTER};
-use crate::site::at;
+use super::{bootstrap_three, primary_and_standbys, require, require_any_of};
+use crate::cluster::{Cluster, PG_BASEBACKUP, POSTMASTER};
+use crate::testbed::at;
 
+/// The WAL receiver of the only standby is frozen, so the primary must continue alone. Then its
+/// postmaster is frozen, so the standby must close.
 pub(super) fn stuck_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let a = cluster.begin()?;
-    let b = cluster.others(a)[0];
-    cluster.event("freeze the WAL receiver");
+    let a = cluster.bootstrap()?;
+    let b = cluster.other_servers(a)[0];
+    cluster.record_event("freeze the WAL receiver");
     cluster.process(b).signal_titled("walreceiver", libc::SIGSTOP);
-    cluster.until("the primary is alone", |it| it.view(a).standbys_needed == 0)?;
-    cluster.commit(10)?;
-    require_words(&cluster.own(b).note, &["stores no WAL"])?;
+    cluster.wait_until("the primary is alone", |it| it.overview_on(a).standbys_needed == 0)?;
+    cluster.wait_for_commits(10)?;
+    require_any_of(&cluster.status_of(b).note, &["stores no WAL"])?;
     cluster.process(b).signal_titled("walreceiver", libc::SIGCONT);
-    cluster.recover()?;
+    cluster.heal_and_start_all()?;
     cluster.process(b).signal_titled(POSTMASTER, libc::SIGSTOP);
-    cluster.until("the standby that admits nobody is closed", |it| !it.own(b).open)?;
+    cluster.wait_until("the standby that admits nobody is closed", |it| !it.status_of(b).open)?;
     cluster.process(b).signal_titled(POSTMASTER, libc::SIGCONT);
     Ok(())
 }
 
+/// Freezes the synchronous WAL sender, all of PostgreSQL, and only the postmaster. Then ends the
+/// postmaster while a backend is busy. Each time, a primary must be appointed anew.
 pub(super) fn stuck_primary(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let a = cluster.begin()?;
+    let a = cluster.bootstrap()?;
     let counter =
         cluster.sql(a, "SELECT pid FROM pg_stat_replication WHERE sync_state = 'sync'")?;
-    let epoch = cluster.view(a).epoch;
+    let epoch = cluster.overview_on(a).epoch;
     cluster.shell(a, &format!("kill -STOP {counter}"))?;
-    cluster.until("the primary has resigned", |it| it.view(a).epoch > epoch)?;
+    cluster.wait_until("the primary has resigned", |it| it.overview_on(a).epoch > epoch)?;
 
-    let a = cluster.recover()?;
-    let since_us = cluster.event("freeze PostgreSQL");
+    let a = cluster.heal_and_start_all()?;
+    let since_us = cluster.record_event("freeze PostgreSQL");
     let signal_all = |cluster: &Cluster<'_>, signal| {
         [POSTMASTER, "postgres: "].map(|title| cluster.process(a).signal_titled(title, signal))
     };
     signal_all(cluster, libc::SIGSTOP);
-    let next = cluster.takeover(since_us, a);
+    let next = cluster.wait_for_new_primary(since_us, a);
     signal_all(cluster, libc::SIGCONT);
     next?;
 
-    let a = cluster.recover()?;
-    let mut writer = cluster.login.server(a)?;
+    let a = cluster.heal_and_start_all()?;
+    let mut writer = cluster.login.connect_to(a)?;
     let write = "PERFORM pg_logical_emit_message(true, '', repeat('x', 20000)), pg_sleep(0.1)";
     writer.send(&format!("DO $$BEGIN LOOP {write}; END LOOP; END$$"));
-    let since_us = cluster.event("freeze the postmaster, while a statement writes WAL");
+    let since_us = cluster.record_event("freeze the postmaster, while a statement writes WAL");
     cluster.process(a).signal_titled(POSTMASTER, libc::SIGSTOP);
-    let next = cluster.takeover(since_us, a);
+    let next = cluster.wait_for_new_primary(since_us, a);
     cluster.process(a).signal_titled(POSTMASTER, libc::SIGCONT);
     next?;
 
     for command in ["kill -KILL $(head -1 postmaster.pid)", "pg_ctl -W -m smart stop"] {
-        let a = cluster.recover()?;
-        let (mut busy, epoch) = (cluster.login.server(a)?, cluster.view(a).epoch);
+        let a = cluster.heal_and_start_all()?;
+        let mut busy = cluster.login.connect_to(a)?;
+        let epoch = cluster.overview_on(a).epoch;
         busy.send("DO 'BEGIN LOOP END LOOP; END'");
         cluster.wait_for_sql(
             a,
@@ -60,33 +70,39 @@ pub(super) fn stuck_primary(cluster: &mut Cluster<'_>) -> Result<(), String> {
             "1",
         )?;
         cluster.shell(a, command)?;
-        cluster.until("a server is appointed", |it| it.view(a).epoch > epoch)?;
-        cluster.recover()?;
+        cluster.wait_until("a server is appointed", |it| it.overview_on(a).epoch > epoch)?;
+        cluster.heal_and_start_all()?;
     }
     Ok(())
 }
 
+/// The preferred standby asks `pgraft run` for a password. It must become unfit, and must not be
+/// appointed until that is repaired.
 pub(super) fn unfit_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let (home, usual) = (cluster.members[&2].home.clone(), cluster.site.hba_file());
-    cluster.site.installation.copy(&usual, &home.join("hba"));
+    let home = cluster.members[&2].home.clone();
+    let usual = cluster.testbed.hba_file();
+    cluster.testbed.installation.copy(&usual, &home.join("hba"));
     cluster.member(2).settings.push(format!("hba_file={}/hba", home.display()).leak());
-    cluster.begin()?;
-    cluster.lead(1)?;
+    cluster.bootstrap()?;
+    cluster.make_primary(1)?;
     cluster.pgraft(1, "failover prefer n2")?;
     cluster.shell(2, "sed -i '1i local all all scram-sha-256' ../hba && pg_ctl reload")?;
-    cluster.until("n2 is not fit", |it| !it.own(2).fit)?;
-    require_words(&cluster.own(2).note, &["asks for a password"])?;
-    let (epoch, since_us) = (cluster.view(1).epoch, cluster.kill(&[1]));
+    cluster.wait_until("n2 is not fit", |it| !it.status_of(2).fit)?;
+    require_any_of(&cluster.status_of(2).note, &["asks for a password"])?;
+    let epoch = cluster.overview_on(1).epoch;
+    let since_us = cluster.kill(&[1]);
     cluster.start(1)?;
-    cluster.until("a server is appointed", |it| it.view(2).epoch > epoch)?;
-    require(cluster.appointed(2) != Some(2), "the unfit server was appointed")?;
-    cluster.resumption(since_us, |_| true)?;
+    cluster.wait_until("a server is appointed", |it| it.overview_on(2).epoch > epoch)?;
+    require(cluster.appointed_primary(2) != Some(2), "the unfit server was appointed")?;
+    cluster.wait_for_commit_on(since_us, |_| true)?;
     cluster.shell(2, "sed -i 1d ../hba && pg_ctl reload")?;
-    cluster.lead(2)
+    cluster.make_primary(2)
 }
 
+/// Makes a timeline's history file unreadable, removes it, and changes it. Running and stopped
+/// servers must repair it, without a base backup.
 pub(super) fn lost_history(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let [a, b, _] = begin_three(cluster)?;
+    let [a, b, _] = bootstrap_three(cluster)?;
     for node in [a, b] {
         let file = cluster.shell(node, "ls $PWD/pg_wal/*.history | tail -1")?.trim().to_owned();
         cluster.shell(node, &format!("cp {file} ../history"))?;
@@ -94,46 +110,55 @@ pub(super) fn lost_history(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let is_intact = format!("cmp {file} $PGDATA/history");
         // This is repeated, because the server must have read the file once.
         let hide = format!("chmod 600 {file}; sleep 1; chmod 0 {file}; sleep 1; {is_intact}");
-        cluster.until("the file is readable again", |it| it.site.shell(&hide, &home).is_ok())?;
+        cluster.wait_until("the file is readable again", |it| {
+            it.testbed.shell(&hide, &home).is_ok()
+        })?;
         for damage in ["rm", "sed -i 1d"] {
             cluster.shell(node, &format!("{damage} {file}"))?;
-            cluster.until("the file is back", |it| it.site.shell(&is_intact, &home).is_ok())?;
+            cluster
+                .wait_until("the file is back", |it| it.testbed.shell(&is_intact, &home).is_ok())?;
         }
     }
-    // A stopped server has only the machine to learn from.
-    cluster.lead(b)?;
+    // A server that was stopped can learn the history only from the state that Raft stores.
+    cluster.make_primary(b)?;
     for damage in ["rm", "sed -i 's|/|/1|'"] {
         cluster.stop(a)?;
         cluster.shell(a, &format!("{damage} $(ls pg_wal/*.history | tail -1)"))?;
-        cluster.without(&[COPY], &[a], Cluster::recover)?;
+        cluster.forbid_starts(&[PG_BASEBACKUP], &[a], Cluster::heal_and_start_all)?;
     }
-    cluster.lead(a)
+    cluster.make_primary(a)
 }
 
+/// A frozen `pg_receivewal` must not delay a switchover. If a query blocks a standby's replay
+/// during a failover, the status must name the query.
 pub(super) fn third_parties(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let settings = ["wal_sender_timeout=0", "max_standby_streaming_delay=1h"];
     cluster.members.values_mut().for_each(|member| member.settings.extend(settings));
-    let [a, b, _] = begin_three(cluster)?;
-    let (folder, mut reader) = (&cluster.members[&a].home, cluster.site.command("pg_receivewal"));
+    let [a, b, _] = bootstrap_three(cluster)?;
+    let folder = &cluster.members[&a].home;
+    let mut reader = cluster.testbed.command("pg_receivewal");
     reader.args(["-h", &network::host(a), "-U", "postgres", "-D"]).arg(folder);
     let reader = Process::start(&mut reader, &folder.join("reader.log")).map_err(at(folder))?;
     let streams = "SELECT state FROM pg_stat_replication WHERE application_name = 'pg_receivewal'";
     cluster.wait_for_sql(a, streams, "streaming")?;
     reader.suspend();
-    cluster.lead(b)?;
-    require(!cluster.log(a, 0).contains("harder signal"), "the reader has held up the shutdown")?;
+    cluster.make_primary(b)?;
+    require(
+        !cluster.log_since(a, 0).contains("harder signal"),
+        "the reader has held up the shutdown",
+    )?;
 
-    let [a, b, c] = roles(cluster, b);
+    let [a, b, c] = primary_and_standbys(cluster, b);
     cluster.sql(a, "CREATE TABLE report ()")?;
     cluster.wait_for_sql(c, "SELECT count(*) FROM report", "0")?;
-    let mut query = cluster.login.server(c)?;
+    let mut query = cluster.login.connect_to(c)?;
     query.ask("BEGIN; TABLE report")?;
     cluster.sql(a, "DROP TABLE report")?;
     cluster.wait_for_sql(c, "SELECT count(*) FROM pg_locks WHERE NOT granted", "1")?;
     let since_us = cluster.kill(&[a]);
-    cluster.until_status(b, "names the query, and no destructive command", |status| {
+    cluster.wait_for_status(b, "names the query, and no destructive command", |status| {
         status.contains("cancel that query") && !status.contains("abandon")
     })?;
     drop(query);
-    cluster.takeover(since_us, a).map(drop)
+    cluster.wait_for_new_primary(since_us, a).map(drop)
 }

@@ -1,4 +1,6 @@
-//! Servers come and go under load, each with one command.
+//! Scenarios that add and remove servers under load, each with one command. The cluster grows from
+//! one server to five, and shrinks to one again. The *machine* is the replicated state machine that
+//! lists the servers and appoints the primary.
 
 use std::thread;
 use std::time::Duration;
@@ -6,11 +8,13 @@ use std::time::Duration;
 use pgraft_servers::{Process, network};
 use rand::RngExt as _;
 
-use super::{refusal, require, require_words};
-use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, POSTGRES, REWIND, seconds};
+use super::{require, require_any_of, require_refusal};
+use crate::cluster::{
+    CALM_FAILOVER_AFTER, Cluster, PG_BASEBACKUP, PG_REWIND, POSTGRES, format_seconds,
+};
 
 /// The exit code of a node that was removed.
-const REMOVED: i32 = 3;
+const REMOVED_EXIT_CODE: i32 = 3;
 /// All servers that the scenarios ever have.
 const HOSTS: [u64; 6] = [1, 2, 3, 4, 5, 6];
 
@@ -39,9 +43,11 @@ const STEPS: [Step; 10] = [
 
 /// A step that has been prepared, so that only its command is missing.
 struct Change {
+    /// The server that is added or removed.
     node: u64,
     /// The server on which the command runs.
     asked: u64,
+    /// The arguments of `pgraft`.
     words: String,
     /// The program of a server that is removed while it runs.
     leaving: Option<Process>,
@@ -53,8 +59,10 @@ pub(super) fn start_new(cluster: &mut Cluster<'_>, node: u64) -> Result<String, 
     Ok(format!("--timeout 30000 member add n{node} {}", network::address(node)))
 }
 
+/// Starts the server to add, or chooses the one to remove. For the latter, Raft's plain `member
+/// remove` must be refused, and must name the right command.
 fn prepare(cluster: &mut Cluster<'_>, step: Step, primary: u64) -> Result<Change, String> {
-    let standbys = cluster.others(primary);
+    let standbys = cluster.other_servers(primary);
     let node = match step {
         Step::Add(node) => node,
         Step::RemovePrimary => primary,
@@ -62,30 +70,30 @@ fn prepare(cluster: &mut Cluster<'_>, step: Step, primary: u64) -> Result<Change
     };
     let asked = standbys.into_iter().find(|it| *it != node).unwrap_or(primary);
     if step == Step::Add(node) {
-        cluster.create(node)?;
+        cluster.create_member(node)?;
         return Ok(Change { node, asked, words: start_new(cluster, node)?, leaving: None });
     }
     let words = format!("failover remove n{node}");
-    let bare = cluster.pgraft(asked, &format!("member remove {}", cluster.own(node).id));
-    require_words(&refusal(bare)?, &[&words])?;
+    let bare = cluster.pgraft(asked, &format!("member remove {}", cluster.status_of(node).id));
+    require_any_of(&require_refusal(bare)?, &[&words])?;
     if step == Step::RemoveDead {
         cluster.kill(&[node]);
     }
-    let leaving = (step != Step::RemoveDead).then(|| cluster.release(node));
-    cluster.discard(node);
+    let leaving = (step != Step::RemoveDead).then(|| cluster.take_process(node));
+    cluster.kill_and_forget(node);
     Ok(Change { node, asked, words, leaving })
 }
 
 /// Waits until the step is complete, and nothing is left of a removed server. Returns the primary.
 fn complete(cluster: &mut Cluster<'_>, change: Change) -> Result<u64, String> {
     if let Some(mut process) = change.leaving {
-        let status = cluster.wait("the removed server ends", |_| process.status())?;
-        require(status.code() == Some(REMOVED), &format!("it has ended with {status}"))?;
+        let status = cluster.wait_for("the removed server ends", |_| process.status())?;
+        require(status.code() == Some(REMOVED_EXIT_CODE), &format!("it has ended with {status}"))?;
     }
-    let primary = cluster.recover()?;
+    let primary = cluster.heal_and_start_all()?;
     let count = cluster.servers().len();
-    cluster.until("the machine has only the present servers", |it| {
-        it.machine(primary)["members"].as_object().is_some_and(|all| all.len() == count)
+    cluster.wait_until("the machine has only the present servers", |it| {
+        it.machine_state(primary)["members"].as_object().is_some_and(|all| all.len() == count)
     })?;
     // A slot would keep WAL for ever.
     let slots = "SELECT count(*) FROM pg_replication_slots";
@@ -93,51 +101,65 @@ fn complete(cluster: &mut Cluster<'_>, change: Change) -> Result<u64, String> {
     Ok(primary)
 }
 
-fn begin(cluster: &mut Cluster<'_>) -> Result<u64, String> {
+fn bootstrap_one(cluster: &mut Cluster<'_>) -> Result<u64, String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
-    let primary = cluster.begin()?;
+    let primary = cluster.bootstrap()?;
     cluster.start_clients(&HOSTS);
     Ok(primary)
 }
 
+/// No step may restart another server, or change a primary that stays. The removal of the last
+/// server, or of an unknown one, must be refused.
 pub(super) fn without_faults(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let (mut primary, mut pauses) = (begin(cluster)?, Vec::new());
+    let mut primary = bootstrap_one(cluster)?;
+    let mut pauses = Vec::new();
     for step in STEPS {
         let since_us = cluster.journal.now_us();
         let change = prepare(cluster, step, primary)?;
-        let (node, old) = (change.node, primary);
-        primary = cluster.without(&[POSTGRES, REWIND, COPY], &cluster.others(node), |cluster| {
-            cluster.event(&format!("on n{}: {}", change.asked, change.words));
-            cluster.pgraft(change.asked, &change.words)?;
-            complete(cluster, change)
-        })?;
+        let node = change.node;
+        let old = primary;
+        primary = cluster.forbid_starts(
+            &[POSTGRES, PG_REWIND, PG_BASEBACKUP],
+            &cluster.other_servers(node),
+            |cluster| {
+                cluster.record_event(&format!("on n{}: {}", change.asked, change.words));
+                cluster.pgraft(change.asked, &change.words)?;
+                complete(cluster, change)
+            },
+        )?;
         require(primary == old || node == old, "there was a takeover")?;
-        pauses.push(seconds(cluster.journal.longest_pause_us(since_us, cluster.journal.now_us())));
+        pauses.push(format_seconds(
+            cluster.journal.longest_pause_us(since_us, cluster.journal.now_us()),
+        ));
     }
-    cluster.note(format!("longest pause of each step: {}", pauses.join(", ")));
+    cluster.add_to_report(format!("longest pause of each step: {}", pauses.join(", ")));
     let last = cluster.pgraft(primary, &format!("failover remove n{primary}"));
-    require_words(&refusal(last)?, &["only server"])?;
-    require_words(&refusal(cluster.pgraft(primary, "failover remove n9"))?, &["no server"])
+    require_any_of(&require_refusal(last)?, &["only server"])?;
+    require_any_of(&require_refusal(cluster.pgraft(primary, "failover remove n9"))?, &["no server"])
 }
 
+/// Kills the primary during each step. The step must complete, if need be with a repeated command,
+/// and the other standbys may restart only for a rewind.
 pub(super) fn with_kills(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let (mut primary, mut repeated) = (begin(cluster)?, 0);
+    let mut primary = bootstrap_one(cluster)?;
+    let mut repeated = 0;
     for step in STEPS {
         let step = if step == Step::RemovePrimary { Step::RemoveStandby } else { step };
         let before = cluster.servers().len();
         let change = prepare(cluster, step, primary)?;
-        let staying = cluster.others(change.node).into_iter().filter(|it| *it != primary);
-        let starts: Vec<_> = staying.map(|node| (node, cluster.starts(node).len())).collect();
+        let staying = cluster.other_servers(change.node).into_iter().filter(|it| *it != primary);
+        let starts: Vec<_> =
+            staying.map(|node| (node, cluster.started_programs(node).len())).collect();
         repeated += u32::from(!interrupt(cluster, &change, primary, before)?);
         primary = complete(cluster, change)?;
         for (node, before) in starts {
             // A standby can have more WAL than the new primary.
-            let started = cluster.starts(node).split_off(before);
-            let is_needed = started.first().is_none_or(|first| first == REWIND);
+            let started = cluster.started_programs(node).split_off(before);
+            let is_needed = started.first().is_none_or(|first| first == PG_REWIND);
             require(is_needed, &format!("n{node} has started {started:?}"))?;
         }
     }
-    cluster.note(format!("{repeated} of {} commands had to be repeated", STEPS.len()));
+    cluster.add_to_report(format!("{repeated} of {} commands had to be repeated", STEPS.len()));
     Ok(())
 }
 
@@ -150,10 +172,11 @@ fn interrupt(
     before: usize,
 ) -> Result<bool, String> {
     let Change { node, asked, words, .. } = change;
-    let (mut command, after) = (cluster.begin_pgraft(*asked, words)?, cluster.servers().len());
+    let mut command = cluster.spawn_pgraft(*asked, words)?;
+    let after = cluster.servers().len();
     let mut longest_ms = 400;
     if after > before && cluster.rng.random_ratio(2, 3) {
-        cluster.until("the copy begins", |it| it.count(&[*node], COPY) > 0)?;
+        cluster.wait_until("the copy begins", |it| it.count_starts(&[*node], PG_BASEBACKUP) > 0)?;
         longest_ms = 2_000;
     }
     thread::sleep(Duration::from_millis(cluster.rng.random_range(0..longest_ms)));
@@ -162,12 +185,12 @@ fn interrupt(
     if before.min(after) < 3 {
         cluster.start(primary)?;
     }
-    cluster.resumption(since_us, |_| true)?;
-    let has_succeeded = cluster.wait("the command ends", |_| command.status())?.success();
+    cluster.wait_for_commit_on(since_us, |_| true)?;
+    let has_succeeded = cluster.wait_for("the command ends", |_| command.status())?.success();
     if !has_succeeded {
-        cluster.event(&format!("on n{asked}, again: {words}"));
+        cluster.record_event(&format!("on n{asked}, again: {words}"));
         let is_listed = |list: String| list.contains(&network::address(*node));
-        cluster.until("the command succeeds", |it| {
+        cluster.wait_until("the command succeeds", |it| {
             it.pgraft(*asked, words).is_ok()
                 || (after > before && it.pgraft(*asked, "member list").is_ok_and(is_listed))
         })?;

@@ -1,65 +1,79 @@
-//! What operators do to a cluster: accidents, and commands of their own.
+//! Scenarios in which an operator bypasses pgraft with PostgreSQL's own tools, or gives `pgraft
+//! run` shell commands to call. A server is *copied* when a base backup replaces its data
+//! directory.
+//!
+//! The *epoch* grows each time that a primary is appointed. In the code, `a` is the primary at the
+//! start, and `b` and `c` are its standbys.
 
 use std::fs;
 
 use pgraft_run_types::fence::MARKER;
 use pgraft_servers::run;
 
-use super::{begin_three, require, require_words};
-use crate::cluster::{COPY, Cluster};
-use crate::site::at;
+use super::{bootstrap_three, require, require_any_of};
+use crate::cluster::{Cluster, PG_BASEBACKUP};
+use crate::testbed::at;
 
 /// Waits until a server has been copied once more than `before`, and works again.
-fn is_copied(cluster: &mut Cluster<'_>, node: u64, before: usize) -> Result<(), String> {
-    cluster.until("the server is copied", |it| it.count(&[node], COPY) > before)?;
-    cluster.settle().map(drop)
+fn wait_for_base_backup(cluster: &mut Cluster<'_>, node: u64, before: usize) -> Result<(), String> {
+    cluster.wait_until("the server is copied", |it| {
+        it.count_starts(&[node], PG_BASEBACKUP) > before
+    })?;
+    cluster.wait_until_stable().map(drop)
 }
 
+/// `ALTER SYSTEM` must not turn synchronous replication off. A standby that was promoted or run by
+/// hand must be copied. After a stop of the primary with SIGTERM or `pg_ctl`, commits must
+/// continue.
 pub(super) fn accidents(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let [a, b, c] = begin_three(cluster)?;
-    cluster.event("ALTER SYSTEM empties synchronous_standby_names");
+    let [a, b, c] = bootstrap_three(cluster)?;
+    cluster.record_event("ALTER SYSTEM empties synchronous_standby_names");
     cluster.sql(a, "ALTER SYSTEM SET synchronous_standby_names = ''")?;
     cluster.sql(a, "ALTER SYSTEM SET work_mem = '7MB'")?;
     cluster.sql(a, "SELECT pg_reload_conf()")?;
     cluster.wait_for_sql(a, "SHOW work_mem", "7MB")?;
-    require_words(&cluster.sql(a, "SHOW synchronous_standby_names")?, &["pgraft_"])?;
+    require_any_of(&cluster.sql(a, "SHOW synchronous_standby_names")?, &["pgraft_"])?;
 
-    cluster.event(&format!("n{b} is promoted with SQL"));
-    let copies = cluster.count(&[b], COPY);
+    cluster.record_event(&format!("n{b} is promoted with SQL"));
+    let copies = cluster.count_starts(&[b], PG_BASEBACKUP);
     let _may_be_stopped_first = cluster.sql(b, "SELECT pg_promote(false)");
-    is_copied(cluster, b, copies)?;
+    wait_for_base_backup(cluster, b, copies)?;
 
-    cluster.event(&format!("n{c} runs as an ordinary server"));
-    let (pgdata, copies) = (cluster.members[&c].pgdata.clone(), cluster.count(&[c], COPY));
+    cluster.record_event(&format!("n{c} runs as an ordinary server"));
+    let pgdata = cluster.members[&c].pgdata.clone();
+    let copies = cluster.count_starts(&[c], PG_BASEBACKUP);
     cluster.stop(c)?;
     for name in [MARKER, "standby.signal"] {
         fs::remove_file(pgdata.join(name)).map_err(at(&pgdata))?;
     }
-    let mut alone = cluster.site.command("postgres");
+    let mut alone = cluster.testbed.command("postgres");
     run(alone
         .args(["--single", "-D"])
         .arg(&pgdata)
         .arg("postgres")
         .stdin(std::process::Stdio::null()))?;
     cluster.start(c)?;
-    is_copied(cluster, c, copies)?;
+    wait_for_base_backup(cluster, c, copies)?;
 
-    cluster.event("the primary is stopped while failover is paused");
-    let primary = cluster.settle()?;
+    cluster.record_event("the primary is stopped while failover is paused");
+    let primary = cluster.wait_until_stable()?;
     cluster.pgraft(primary, "failover pause")?;
-    let since_us = cluster.event("SIGTERM");
+    let since_us = cluster.record_event("SIGTERM");
     cluster.stop(primary)?;
-    let next = cluster.takeover(since_us, primary)?;
+    let next = cluster.wait_for_new_primary(since_us, primary)?;
     cluster.pgraft(next, "failover resume")?;
-    cluster.recover()?;
+    cluster.heal_and_start_all()?;
 
-    let since_us = cluster.event("pg_ctl stops the primary");
-    let (pgdata, epoch) = (cluster.members[&next].pgdata.clone(), cluster.view(next).epoch);
-    run(cluster.site.command("pg_ctl").args(["stop", "--no-wait", "--pgdata"]).arg(pgdata))?;
-    cluster.until("a server is appointed", |it| it.view(next).epoch > epoch)?;
-    cluster.resumption(since_us, |_| true).map(drop)
+    let since_us = cluster.record_event("pg_ctl stops the primary");
+    let pgdata = cluster.members[&next].pgdata.clone();
+    let epoch = cluster.overview_on(next).epoch;
+    run(cluster.testbed.command("pg_ctl").args(["stop", "--no-wait", "--pgdata"]).arg(pgdata))?;
+    cluster.wait_until("a server is appointed", |it| it.overview_on(next).epoch > epoch)?;
+    cluster.wait_for_commit_on(since_us, |_| true).map(drop)
 }
 
+/// `--copy-command` must fill a standby, and `pg_basebackup` must replace a result that cannot
+/// start. `--on-role-change` must get each role in order, also during a stop.
 pub(super) fn commands(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let copy = |wal: &str| {
         let from = pgraft_servers::network::host(1);
@@ -70,17 +84,17 @@ pub(super) fn commands(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(2).flags = vec![announce.to_owned(), copy("stream")];
     // This backup cannot start, so the next attempt must do without the command.
     cluster.member(3).flags = vec![copy("none")];
-    cluster.begin()?;
-    let copies = [2, 3].map(|node| cluster.count(&[node], COPY));
+    cluster.bootstrap()?;
+    let copies = [2, 3].map(|node| cluster.count_starts(&[node], PG_BASEBACKUP));
     require(copies == [1, 2], &format!("n2 and n3 have made {copies:?} copies"))?;
     let kept = cluster.members[&3].home.join("pgdata.pgraft-old");
     require(!kept.exists(), "the useless copy was kept")?;
-    cluster.lead(2)?;
+    cluster.make_primary(2)?;
     for (node, last) in [(1, "n1 primary\nn1 standby\n"), (2, "n2 standby\nn2 primary\n")] {
         let file = cluster.members[&node].home.join("roles");
         let is_there =
             |_: &Cluster<'_>| fs::read_to_string(&file).is_ok_and(|it| it.ends_with(last));
-        cluster.until("the roles are announced", is_there)?;
+        cluster.wait_until("the roles are announced", is_there)?;
     }
     cluster.stop(2)?;
     let roles = fs::read_to_string(cluster.members[&2].home.join("roles")).unwrap_or_default();

@@ -1,4 +1,6 @@
-//! Switchovers that no client of PgBouncer notices, and commands for pools that fail.
+//! Scenarios with a PgBouncer, a *pool*, on each server. `pgraft run` calls the shipped script
+//! `pgraft-pgbouncer` as its `--switchover-command`. The script pauses the pool for a switchover,
+//! points it at the new primary, and closes it while its server knows no primary.
 
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -6,21 +8,24 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use pgraft_servers::network::host;
 use pgraft_servers::{PATIENCE, Process, Sql, page, run};
 
-use super::config::{self, all_show, set};
-use super::{refusal, require, require_words, tools};
-use crate::cluster::{Cluster, seconds};
-use crate::site::at;
+use super::config::{self, set_config, wait_for_setting};
+use super::{require, require_any_of, require_refusal, tools};
+use crate::cluster::{Cluster, format_seconds};
+use crate::testbed::at;
 
 /// A database of the cluster without an address, and with words that look like one.
 const NAMED: &str = "\nnamed = dbname=postgres application_name='it''s host=x port=1'\n";
 
-/// Starts a PgBouncer on each server. The file `trouble` has shell commands for each call.
-pub(super) fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Vec<Process>>, String> {
-    let Some([program]) = tools::find(cluster, ["pgbouncer"]) else { return Ok(None) };
+/// Starts the cluster, and a PgBouncer on each server. The shell commands in the file `trouble` run
+/// after each call of the script. Returns `None` if the scenario is skipped.
+pub(super) fn bootstrap_with_pools(
+    cluster: &mut Cluster<'_>,
+) -> Result<Option<Vec<Process>>, String> {
+    let Some([program]) = tools::find_or_skip(cluster, ["pgbouncer"]) else { return Ok(None) };
     let shipped = tools::document("scripts/package-files/pgraft-pgbouncer")?;
     let script = tools::write(cluster, "pgraft-pgbouncer", &shipped)?;
-    let (manual, trouble) =
-        (tools::document("docs/CLUSTER.md")?, tools::write(cluster, "trouble", "")?);
+    let manual = tools::document("docs/CLUSTER.md")?;
+    let trouble = tools::write(cluster, "trouble", "")?;
     let users = tools::write(cluster, "users", "\"postgres\" \"\"\n")?;
     let mut pools = Vec::new();
     for node in cluster.servers() {
@@ -45,30 +50,34 @@ pub(super) fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Vec<Process>>, S
             format!("--switchover-command={script} --close {file} host={home} && . {trouble}");
         cluster.member(node).flags.push(flag);
     }
-    config::begin(cluster)?;
+    config::bootstrap_configurable(cluster)?;
     Ok(Some(pools))
 }
 
-fn pooled(cluster: &Cluster<'_>, node: u64) -> Result<Sql, String> {
+fn connect_to_pool(cluster: &Cluster<'_>, node: u64) -> Result<Sql, String> {
     cluster.login.connect(&format!("host={} port=6432", host(node)))
 }
 
-pub(super) fn lead_to(
+/// Waits until the pools on these servers send their clients to `primary`.
+pub(super) fn wait_for_pool_target(
     cluster: &mut Cluster<'_>,
     pools: &[u64],
     primary: u64,
 ) -> Result<(), String> {
-    let target = |it: &Cluster<'_>, node| pooled(it, node)?.ask("SELECT host(inet_server_addr())");
-    cluster.until("the pools lead to the primary", |it| {
+    let target =
+        |it: &Cluster<'_>, node| connect_to_pool(it, node)?.ask("SELECT host(inet_server_addr())");
+    cluster.wait_until("the pools lead to the primary", |it| {
         pools.iter().all(|node| target(it, *node) == Ok(host(primary)))
     })
 }
 
+/// pgbench runs through a pool during switchovers and rolling restarts, and must get no error.
+/// Reports its pauses.
 pub(super) fn unnoticed(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(_pools) = begin(cluster)? else { return Ok(()) };
-    lead_to(cluster, &[1, 2, 3], 1)?;
+    let Some(_pools) = bootstrap_with_pools(cluster)? else { return Ok(()) };
+    wait_for_pool_target(cluster, &[1, 2, 3], 1)?;
     let pgbench = |words: &str| {
-        let mut command = cluster.site.command("pgbench");
+        let mut command = cluster.testbed.command("pgbench");
         command.args(["--host", &host(1), "--port=6432", "--username=postgres"]);
         command.args(words.split(' ')).current_dir(&cluster.folder);
         command
@@ -77,27 +86,29 @@ pub(super) fn unnoticed(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let log = cluster.folder.join("pgbench.log");
     let mut command = pgbench("--client=16 --time=9999 --no-vacuum --log --log-prefix=times");
     let clients = Process::start(&mut command, &log).map_err(at(&log))?;
-    let (rounds, said) =
-        (cluster.site.options.repetitions(), || fs::read_to_string(&log).unwrap_or_default());
-    let (now, mut starts) =
-        (|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), Vec::new());
+    let rounds = cluster.testbed.options.repetitions();
+    let said = || fs::read_to_string(&log).unwrap_or_default();
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let mut starts = Vec::new();
     cluster.wait_for_sql(1, "SELECT count(*) > 50 FROM pgbench_history", "t")?;
     for _ in 0..rounds {
         starts.push(now());
         cluster.pgraft(2, "failover switch")?;
-        cluster.recover()?;
+        cluster.heal_and_start_all()?;
     }
     starts.push(now());
     for (name, value) in [("shared_buffers", "24MB"), ("max_connections", "90")] {
-        set(cluster, 1, &format!("{name}={value}"))?;
+        set_config(cluster, 1, &format!("{name}={value}"))?;
         cluster.pgraft(1, "failover restart --pending")?;
-        all_show(cluster, name, value)?;
+        wait_for_setting(cluster, name, value)?;
     }
-    // This is the end of its time.
+    // SIGALRM makes pgbench end as if its time were over.
     clients.signal(libc::SIGALRM);
-    cluster.until("pgbench ends", |_| said().contains("tps = "))?;
+    cluster.wait_until("pgbench ends", |_| said().contains("tps = "))?;
     require(!said().contains("error") && !said().contains("aborted"), &said())?;
-    let times = cluster.site.shell("cut -d ' ' -f 5,6 \"$PGDATA\"/times.*", &cluster.folder)?;
+    // Columns 5 and 6 of pgbench's log are the end of a transaction, in seconds and microseconds.
+    // The pause of a switchover is the longest gap between two ends.
+    let times = cluster.testbed.shell("cut -d ' ' -f 5,6 \"$PGDATA\"/times.*", &cluster.folder)?;
     let ends = Vec::from_iter(times.lines().filter_map(|line| {
         let (whole, us) = line.split_once(' ')?;
         Some(whole.parse::<u64>().ok()? * 1_000_000 + us.parse::<u64>().ok()?)
@@ -108,96 +119,106 @@ pub(super) fn unnoticed(cluster: &mut Cluster<'_>) -> Result<(), String> {
         ends.windows(2).filter(within).map(|it| it[1].saturating_sub(it[0])).max().unwrap_or(0)
     }));
     pauses.sort_unstable();
-    let [p50, p99] = [50, 99].map(|it| seconds(pauses[(pauses.len() * it).div_ceil(100) - 1]));
+    let [p50, p99] =
+        [50, 99].map(|it| format_seconds(pauses[(pauses.len() * it).div_ceil(100) - 1]));
     let count = ends.len();
-    cluster.note(format!(
+    cluster.add_to_report(format!(
         "pgbench: {count} transactions, no error; {rounds} pauses, p50 {p50}, p99 {p99}"
     ));
     Ok(())
 }
 
+/// Switchovers meet an endless transaction, a script that fails or hangs, and killed servers. The
+/// pools of the running servers must lead to the primary afterwards.
 pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(_pools) = begin(cluster)? else { return Ok(()) };
+    let Some(_pools) = bootstrap_with_pools(cluster)? else { return Ok(()) };
     let all = [1, 2, 3];
-    lead_to(cluster, &all, 1)?;
+    wait_for_pool_target(cluster, &all, 1)?;
     // One transaction ends in time, and one never does.
-    let (mut short, mut endless) = (cluster.login.server(1)?, pooled(cluster, 2)?);
+    let mut short = cluster.login.connect_to(1)?;
+    let mut endless = connect_to_pool(cluster, 2)?;
     short.ask("BEGIN; CREATE TABLE finished ()")?;
     endless.ask("BEGIN; SELECT 1")?;
     short.send("SELECT pg_sleep(3); COMMIT");
     cluster.pgraft(1, "failover switch n2")?;
     short.receive(PATIENCE).map_err(|why| format!("a running transaction was ended: {why}"))?;
     cluster.sql(2, "TABLE finished")?;
-    lead_to(cluster, &all, 2)?;
+    wait_for_pool_target(cluster, &all, 2)?;
+    // The script fails, and then hangs. The switchover must go on, and report that.
     let hang = "[ $PGRAFT_STEP = resume ] || { echo pool is paused; sleep 999; }";
     for trouble in ["false", hang] {
-        cluster.recover()?;
+        cluster.heal_and_start_all()?;
         tools::write(cluster, "trouble", trouble)?;
         let said = cluster.pgraft(1, "failover switch")?;
-        require_words(
+        require_any_of(
             &said,
             &[if trouble == hang { "has not paused" } else { "has not succeeded" }],
         )?;
-        let primary = cluster.recover()?;
-        lead_to(cluster, &all, primary)?;
+        let primary = cluster.heal_and_start_all()?;
+        wait_for_pool_target(cluster, &all, primary)?;
     }
     // While all pools are paused, the successor dies, and then the primary.
     for kills_primary in [false, true] {
         let pauses = |it: &Cluster<'_>| it.logs().matches("pool is paused").count();
-        let (old, before) = (cluster.recover()?, pauses(cluster));
-        let successor = cluster.others(old)[0];
-        let _command = cluster.begin_pgraft(old, &format!("failover switch n{successor}"))?;
-        cluster.until("all pools are paused", |it| pauses(it) >= before + 3)?;
-        let other = format!("host={} port=6432 dbname=other", host(cluster.others(old)[1]));
+        let old = cluster.heal_and_start_all()?;
+        let before = pauses(cluster);
+        let successor = cluster.other_servers(old)[0];
+        let _command = cluster.spawn_pgraft(old, &format!("failover switch n{successor}"))?;
+        cluster.wait_until("all pools are paused", |it| pauses(it) >= before + 3)?;
+        let other = format!("host={} port=6432 dbname=other", host(cluster.other_servers(old)[1]));
         cluster.login.connect(&other)?.ask("SELECT 1")?;
         let victim = if kills_primary { old } else { successor };
-        let since_us = cluster.event(&format!("kill only pgraft run on n{victim}"));
-        let process = cluster.release(victim);
+        let since_us = cluster.record_event(&format!("kill only pgraft run on n{victim}"));
+        let process = cluster.take_process(victim);
         process.signal(libc::SIGKILL);
-        cluster.until("it has ended", |it| !it.own(victim).running)?;
+        cluster.wait_until("it has ended", |it| !it.status_of(victim).running)?;
         drop(process);
         match kills_primary {
             true => {
-                let new = cluster.takeover(since_us, old)?;
-                lead_to(cluster, &cluster.others(old), new)?;
+                let new = cluster.wait_for_new_primary(since_us, old)?;
+                wait_for_pool_target(cluster, &cluster.other_servers(old), new)?;
             }
-            false => lead_to(cluster, &cluster.others(victim), old)?,
+            false => wait_for_pool_target(cluster, &cluster.other_servers(victim), old)?,
         }
-        refuses(cluster, victim)?;
+        wait_for_closed_pool(cluster, victim)?;
     }
-    let primary = cluster.recover()?;
+    let primary = cluster.heal_and_start_all()?;
+    // A stopped primary hands over, and closes its pool.
     tools::write(cluster, "trouble", "")?;
     cluster.stop(primary)?;
-    let new = cluster.appointed(cluster.others(primary)[0]).unwrap_or(primary);
-    lead_to(cluster, &cluster.others(primary), new)?;
-    refuses(cluster, primary)
+    let new = cluster.appointed_primary(cluster.other_servers(primary)[0]).unwrap_or(primary);
+    wait_for_pool_target(cluster, &cluster.other_servers(primary), new)?;
+    wait_for_closed_pool(cluster, primary)
 }
 
+/// Waits until the pool of a server leaves logins unanswered, and a client reaches another pool.
 /// libpq tries the next host only if the login gets no answer.
-fn refuses(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
+fn wait_for_closed_pool(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     let login =
         format!("psql -X -U postgres -c '' 'host={} port=6432 connect_timeout=2'", host(node));
     let folder = cluster.folder.clone();
-    cluster.until("its pool admits no clients", |it| {
-        it.site.shell(&login, &folder).is_err_and(|why| why.contains("timeout expired"))
+    cluster.wait_until("its pool admits no clients", |it| {
+        it.testbed.shell(&login, &folder).is_err_and(|why| why.contains("timeout expired"))
     })?;
-    let hosts = Vec::from_iter([node].into_iter().chain(cluster.others(node)).map(host)).join(",");
+    let hosts =
+        Vec::from_iter([node].into_iter().chain(cluster.other_servers(node)).map(host)).join(",");
     let all = format!("host={hosts} port=6432 target_session_attrs=read-write connect_timeout=2");
     let write = format!("psql -X -U postgres -c 'SELECT txid_current()' '{all}'");
-    cluster
-        .until("a client writes through another pool", |it| it.site.shell(&write, &folder).is_ok())
+    cluster.wait_until("a client writes through another pool", |it| {
+        it.testbed.shell(&write, &folder).is_ok()
+    })
 }
 
-/// The first pool is closed, and its `pgraft run` is stopped.
-fn calls_by_hand(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
+/// Calls the script as an operator would, which must open the closed pool of the stopped server n1.
+fn check_script_by_hand(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
     // The pool must ask a server about this user.
     let login = format!(
         "psql -X -c '' 'host={} port=6432 user=guest dbname=postgres connect_timeout=2'",
         host(1)
     );
     for _ in 0..2 {
-        require_words(
-            &refusal(cluster.site.shell(&login, &cluster.folder))?,
+        require_any_of(
+            &require_refusal(cluster.testbed.shell(&login, &cluster.folder))?,
             &["timeout expired"],
         )?;
     }
@@ -206,53 +227,58 @@ fn calls_by_hand(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> 
         format!("PGRAFT_STEP=resume {home}/../pgraft-pgbouncer {home}/primary.ini host={home}");
     // The KILL of an earlier call is undone. Without --close, the pool then stays open.
     cluster.shell(1, &format!("PGRAFT_PRIMARY_HOST={} {call}", host(primary)))?;
-    lead_to(cluster, &[1], primary)?;
-    let mut idle = pooled(cluster, 1)?;
+    wait_for_pool_target(cluster, &[1], primary)?;
+    let mut idle = connect_to_pool(cluster, 1)?;
     cluster.shell(1, &call)?;
     idle.ask("SELECT 1").map(drop)
 }
 
-/// No pool keeps its clients from the primary.
+/// A server hangs, stops, or cannot start PostgreSQL. Its pool must close or follow the primary,
+/// and sessions of other databases must continue.
 pub(super) fn clients(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(_pools) = begin(cluster)? else { return Ok(()) };
+    let Some(_pools) = bootstrap_with_pools(cluster)? else { return Ok(()) };
     let all = [1, 2, 3];
     let session = |it: &Cluster<'_>, name: &str| {
         it.login.connect(&format!("host={} port=6432 dbname={name}", host(3)))
     };
-    lead_to(cluster, &all, 1)?;
-    require_words(&session(cluster, "named")?.ask("SELECT inet_server_addr()")?, &[&host(1)])?;
+    wait_for_pool_target(cluster, &all, 1)?;
+    require_any_of(&session(cluster, "named")?.ask("SELECT inet_server_addr()")?, &[&host(1)])?;
     cluster.shell(3, "grep \"it''s host=x port=1'\" ../primary.ini")?;
 
     // The primary hangs with a statement. Its own pool still reaches it after the thaw.
-    let (mut waiting, mut other) = (pooled(cluster, 3)?, session(cluster, "other")?);
+    let mut waiting = connect_to_pool(cluster, 3)?;
+    let mut other = session(cluster, "other")?;
     waiting.ask("BEGIN")?;
     cluster.isolate(1)?;
     let since_us = cluster.freeze(1);
     waiting.send("SELECT 1");
-    let new = cluster.takeover(since_us, 1)?;
-    require_words(&refusal(waiting.receive(PATIENCE).map_err(String::from))?, &["database"])?;
-    lead_to(cluster, &[2, 3], new)?;
+    let new = cluster.wait_for_new_primary(since_us, 1)?;
+    require_any_of(
+        &require_refusal(waiting.receive(PATIENCE).map_err(String::from))?,
+        &["database"],
+    )?;
+    wait_for_pool_target(cluster, &[2, 3], new)?;
     other.ask("SELECT 1")?;
     cluster.thaw(1);
-    refuses(cluster, 1)?;
-    cluster.recover()?;
-    lead_to(cluster, &all, new)?;
+    wait_for_closed_pool(cluster, 1)?;
+    cluster.heal_and_start_all()?;
+    wait_for_pool_target(cluster, &all, new)?;
 
-    let mut idle = pooled(cluster, 1)?;
+    let mut idle = connect_to_pool(cluster, 1)?;
     cluster.stop(1)?;
-    refusal(idle.ask("SELECT 1"))?;
-    refuses(cluster, 1)?;
-    calls_by_hand(cluster, new)?;
+    require_refusal(idle.ask("SELECT 1"))?;
+    wait_for_closed_pool(cluster, 1)?;
+    check_script_by_hand(cluster, new)?;
     // Its pool follows a switchover although its PostgreSQL does not start.
     cluster.shell(1, "echo x >> pg_hba.conf")?;
     cluster.start(1)?;
-    lead_to(cluster, &all, new)?;
-    let next = cluster.others(new)[1];
+    wait_for_pool_target(cluster, &all, new)?;
+    let next = cluster.other_servers(new)[1];
     cluster.pgraft(new, &format!("failover switch n{next}"))?;
-    lead_to(cluster, &all, next)?;
+    wait_for_pool_target(cluster, &all, next)?;
     cluster.shell(1, "sed -i '/^x/d' pg_hba.conf")?;
 
     let home = cluster.members[&2].home.display().to_string();
     let call = format!("PGRAFT_STEP=pause {home}/../pgraft-pgbouncer PG_VERSION host={home}");
-    require_words(&refusal(cluster.shell(2, &call))?, &["PgBouncer does not read"])
+    require_any_of(&require_refusal(cluster.shell(2, &call))?, &["PgBouncer does not read"])
 }

@@ -1,4 +1,8 @@
 //! Power cuts at random moments of each kind of work that writes files.
+//!
+//! A cut loses all writes that were not synced. The cluster must recover by itself. Clients write
+//! meanwhile, and checkers look for lost commits after each scenario. The *founder* is the first
+//! primary of a new cluster.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,100 +14,109 @@ use pgraft_run_types::fence::MARKER;
 use pgraft_servers::run;
 use rand::RngExt as _;
 
-use super::rewind::diverge;
-use super::{require, roles};
-use crate::cluster::{COPY, Cluster, POSTGRES, REWIND};
-use crate::site::at;
+use super::rewind::fail_over_with_diverged_wal;
+use super::{primary_and_standbys, require};
+use crate::cluster::{Cluster, PG_BASEBACKUP, PG_REWIND, POSTGRES};
+use crate::testbed::at;
 
 const ALL: [u64; 3] = [1, 2, 3];
 
 /// Cuts the power of these servers within a number of milliseconds.
-fn cut_soon(cluster: &mut Cluster<'_>, nodes: &[u64], within_ms: u64) {
+fn cut_power_within_ms(cluster: &mut Cluster<'_>, nodes: &[u64], within_ms: u64) {
     thread::sleep(Duration::from_micros(cluster.rng.random_range(0..within_ms * 1_000)));
     cluster.kill(nodes);
 }
 
 /// Runs a command of an operator in a folder, and syncs its disk.
-fn operate(cluster: &Cluster<'_>, folder: &Path, line: &str) -> Result<(), String> {
-    run(cluster.site.command("/bin/sh").args(["-c", line]).current_dir(folder))?;
+fn run_and_sync(cluster: &Cluster<'_>, folder: &Path, line: &str) -> Result<(), String> {
+    run(cluster.testbed.command("/bin/sh").args(["-c", line]).current_dir(folder))?;
     run(Command::new("sync").arg("--file-system").arg(folder)).map(drop)
 }
 
-/// All, two or one of the servers lose power while each makes a checkpoint.
+/// All, two or one of the servers lose power while each makes a checkpoint. None may need a base
+/// backup.
 pub(super) fn under_load(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if !cluster.require_real_power() {
+    if !cluster.can_cut_power_or_skip() {
         return Ok(());
     }
-    let mut primary = cluster.begin()?;
-    cluster.without(&[COPY], &ALL, |cluster| {
-        for count in [3, 2, 1].into_iter().cycle().take(cluster.site.options.repetitions() as usize)
+    let mut primary = cluster.bootstrap()?;
+    cluster.forbid_starts(&[PG_BASEBACKUP], &ALL, |cluster| {
+        for count in
+            [3, 2, 1].into_iter().cycle().take(cluster.testbed.options.repetitions() as usize)
         {
-            let mut nodes = roles(cluster, primary);
+            let mut nodes = primary_and_standbys(cluster, primary);
             let mut sessions: Vec<_> =
-                nodes.iter().flat_map(|it| cluster.login.server(*it)).collect();
+                nodes.iter().flat_map(|it| cluster.login.connect_to(*it)).collect();
             sessions.iter_mut().for_each(|session| session.send(&"CHECKPOINT;".repeat(500)));
             nodes.rotate_left(cluster.rng.random_range(0..3));
-            cut_soon(cluster, &nodes[..count], 300);
+            cut_power_within_ms(cluster, &nodes[..count], 300);
             drop(sessions);
-            primary = cluster.recover()?;
+            primary = cluster.heal_and_start_all()?;
         }
         Ok(())
     })
 }
 
-pub(super) fn founding(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if !cluster.require_real_power() {
+/// All servers lose power at each stage of the bootstrap, which must still complete.
+pub(super) fn during_bootstrap(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if !cluster.can_cut_power_or_skip() {
         return Ok(());
     }
-    cluster.login.user = run(cluster.site.command("/usr/bin/id").arg("-un"))?;
+    cluster.login.user = run(cluster.testbed.command("/usr/bin/id").arg("-un"))?;
     type Stage = (&'static str, fn(&Cluster<'_>) -> bool);
     let stages: [Stage; 6] = [
         ("the nodes start", |_| true),
         ("initdb runs", |it| it.members[&1].pgdata.exists()),
-        ("the founder starts", |it| it.count(&[1], POSTGRES) > 0),
-        ("the cluster is founded", |it| it.view(1).epoch > 0),
-        ("a copy begins", |it| it.count(&ALL, COPY) > 0),
-        ("a standby starts", |it| it.count(&[2, 3], POSTGRES) > 0),
+        ("the founder starts", |it| it.count_starts(&[1], POSTGRES) > 0),
+        ("the cluster is founded", |it| it.overview_on(1).epoch > 0),
+        ("a copy begins", |it| it.count_starts(&ALL, PG_BASEBACKUP) > 0),
+        ("a standby starts", |it| it.count_starts(&[2, 3], POSTGRES) > 0),
     ];
     for (what, is_reached) in stages {
         cluster.start_all()?;
-        cluster.until(what, is_reached)?;
-        cut_soon(cluster, &ALL, 300);
+        cluster.wait_until(what, is_reached)?;
+        cut_power_within_ms(cluster, &ALL, 300);
     }
-    cluster.found()?;
+    cluster.bootstrap_without_template()?;
     // A cut rarely hits the moment at which the new files are moved into place.
     cluster.kill(&[3]);
     cluster.shell(3, "mkdir pgraft.ready; mv postgresql.conf pgraft.ready")?;
-    cluster.recover().map(drop)
+    cluster.heal_and_start_all().map(drop)
 }
 
-/// A former primary loses power during its rewind or the copy after it, and at their end.
-pub(super) fn refill(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if !cluster.require_real_power() {
+/// A former primary loses power during its rewind or the base backup after it, and at their end. It
+/// must keep its own configuration file.
+pub(super) fn during_resync(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if !cluster.can_cut_power_or_skip() {
         return Ok(());
     }
-    let mut target = cluster.begin()?;
+    let mut target = cluster.bootstrap()?;
     for node in ALL {
         let line = format!("mkdir conf.d && printf '# n{node}' > conf.d/own.conf");
-        operate(cluster, &cluster.members[&node].pgdata, &line)?;
+        run_and_sync(cluster, &cluster.members[&node].pgdata, &line)?;
     }
-    for round in 0..cluster.site.options.repetitions() {
-        let tools = |it: &Cluster<'_>| it.count(&[target], REWIND) + it.count(&[target], COPY);
-        let (source, _) = diverge(cluster, target)?;
-        let before = tools(cluster);
+    for round in 0..cluster.testbed.options.repetitions() {
+        let resyncs = |it: &Cluster<'_>| {
+            it.count_starts(&[target], PG_REWIND) + it.count_starts(&[target], PG_BASEBACKUP)
+        };
+        let (source, _) = fail_over_with_diverged_wal(cluster, target)?;
+        let before = resyncs(cluster);
         cluster.heal_all()?;
-        cluster.until("the rewind begins", |it| tools(it) > before)?;
-        let is_done = |it: &Cluster<'_>| it.starts(target).last().is_some_and(|it| it == POSTGRES);
+        cluster.wait_until("the rewind begins", |it| resyncs(it) > before)?;
+        let is_done =
+            |it: &Cluster<'_>| it.started_programs(target).last().is_some_and(|it| it == POSTGRES);
         for _ in 0..round % 3 {
-            cut_soon(cluster, &[target], 400);
-            let before = cluster.starts(target).len();
+            cut_power_within_ms(cluster, &[target], 400);
+            let before = cluster.started_programs(target).len();
             cluster.start(target)?;
-            cluster.until("the server goes on", |it| it.starts(target).len() > before)?;
+            cluster.wait_until("the server goes on", |it| {
+                it.started_programs(target).len() > before
+            })?;
         }
-        cluster.until("PostgreSQL starts", is_done)?;
-        cut_soon(cluster, &[target, source][..=round as usize % 2], 50);
+        cluster.wait_until("PostgreSQL starts", is_done)?;
+        cut_power_within_ms(cluster, &[target, source][..=round as usize % 2], 50);
         let file = cluster.members[&target].pgdata.join("conf.d/own.conf");
-        let primary = cluster.recover()?;
+        let primary = cluster.heal_and_start_all()?;
         let text = fs::read_to_string(&file).map_err(at(&file))?;
         require(text == format!("# n{target}"), &format!("{} is {text:?}", file.display()))?;
         target = primary;
@@ -111,22 +124,24 @@ pub(super) fn refill(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// An interrupted release is finished or forgotten. The checkers read a new cluster, which is
-/// founded from the released server.
-pub(super) fn release(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if !cluster.require_real_power() {
+/// All servers lose power ever later during `failover release`, which makes the primary an ordinary
+/// server. The release must be finished or forgotten. The checkers read a new cluster, which is
+/// bootstrapped from the released server.
+pub(super) fn during_release(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if !cluster.can_cut_power_or_skip() {
         return Ok(());
     }
-    cluster.begin()?;
-    let is_released = |it: &Cluster<'_>| it.own(1).role == Role::Released;
+    cluster.bootstrap()?;
+    let is_released = |it: &Cluster<'_>| it.status_of(1).role == Role::Released;
     for within_ms in (0..10).map(|round| 100 << round) {
-        cluster.until("failover resumes", |it| it.pgraft(1, "failover resume").is_ok())?;
-        cluster.lead(1)?;
-        let command = cluster.begin_pgraft(1, "failover release")?;
-        cut_soon(cluster, &ALL, within_ms);
+        cluster.wait_until("failover resumes", |it| it.pgraft(1, "failover resume").is_ok())?;
+        cluster.make_primary(1)?;
+        let command = cluster.spawn_pgraft(1, "failover release")?;
+        cut_power_within_ms(cluster, &ALL, within_ms);
         drop(command);
         cluster.start_all()?;
-        cluster.until("n1 serves or is released", |it| is_released(it) || it.own(1).open)?;
+        cluster
+            .wait_until("n1 serves or is released", |it| is_released(it) || it.status_of(1).open)?;
         if is_released(cluster) {
             break;
         }
@@ -136,21 +151,23 @@ pub(super) fn release(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(!cluster.members[&1].pgdata.join(MARKER).exists(), "n1 is not released")?;
     for node in ALL {
         let member = &cluster.members[&node];
-        operate(cluster, &member.data_dir, "find . -mindepth 1 ! -path './code*' -delete")?;
-        operate(cluster, &member.pgdata, if node == 1 { "" } else { "rm -r ./*" })?;
+        run_and_sync(cluster, &member.data_dir, "find . -mindepth 1 ! -path './code*' -delete")?;
+        run_and_sync(cluster, &member.pgdata, if node == 1 { "" } else { "rm -r ./*" })?;
     }
     Ok(())
 }
 
-/// The planted bug: a line is added to `postgresql.conf` before the start, without a sync.
+/// The planted bug: a line is added to `postgresql.conf` before the start, without a sync. The
+/// checker of the files must notice that a power cut changes it.
 pub(super) fn missing_sync(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if !cluster.require_real_power() {
+    if !cluster.can_cut_power_or_skip() {
         return Ok(());
     }
     let member = cluster.members[&1].clone();
-    let (program, file) = (member.bindir.join(POSTGRES), member.pgdata.join("postgresql.conf"));
+    let program = member.bindir.join(POSTGRES);
+    let file = member.pgdata.join("postgresql.conf");
     let sound = fs::read_to_string(&program).map_err(at(&program))?;
-    cluster.begin()?;
+    cluster.bootstrap()?;
     cluster.stop(1)?;
     let settings = fs::read(&file).map_err(at(&file))?;
     let bug = format!("[ \"$1\" != -D ] || echo '# added' >> '{}'\nexec ", file.display());
@@ -161,26 +178,27 @@ pub(super) fn missing_sync(cluster: &mut Cluster<'_>) -> Result<(), String> {
     fs::write(&program, sound).and_then(|()| fs::write(&file, settings)).map_err(at(&file))
 }
 
-/// The WAL is on another disk, and the power fails while the old files are moved aside.
+/// The WAL of n3 is on another disk, and the power fails while `reinit` moves the old files aside.
+/// The old and the new data directory must each end up with their own WAL.
 pub(super) fn two_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if !cluster.require_real_power() {
+    if !cluster.can_cut_power_or_skip() {
         return Ok(());
     }
     let wal = cluster.members[&3].data_dir.with_file_name("wal");
     let pgdata = cluster.members[&3].pgdata.clone();
-    [&wal, &pgdata].iter().for_each(|folder| cluster.site.installation.folder(folder));
-    operate(cluster, &pgdata, &format!("ln -s {0} pg_wal; sync -f {0}", wal.display()))?;
-    cluster.begin()?;
+    [&wal, &pgdata].iter().for_each(|folder| cluster.testbed.installation.folder(folder));
+    run_and_sync(cluster, &pgdata, &format!("ln -s {0} pg_wal; sync -f {0}", wal.display()))?;
+    cluster.bootstrap()?;
     cluster.slow_clients_down();
-    for _ in 0..cluster.site.options.repetitions() {
-        cluster.lead(1)?;
+    for _ in 0..cluster.testbed.options.repetitions() {
+        cluster.make_primary(1)?;
         cluster.pgraft(1, "failover reinit n3")?;
         let began = std::time::Instant::now();
-        while cluster.own(3).role.name() != "copying" && began.elapsed() < pgraft_servers::PATIENCE
-        {
-        }
-        cut_soon(cluster, &[3], 150);
-        cluster.recover()?;
+        while cluster.status_of(3).role.name() != "copying"
+            && began.elapsed() < pgraft_servers::PATIENCE
+        {}
+        cut_power_within_ms(cluster, &[3], 150);
+        cluster.heal_and_start_all()?;
         let old = "cd ../pgdata.pgraft-old; test -e global/pg_control; ls pg_wal/0*";
         cluster.shell(
             3,

@@ -1,33 +1,39 @@
-//! Files of prepared transactions that are newer than the checkpoint at which recovery begins.
+//! The scenario for files in `pg_twophase` that are newer than the checkpoint at which recovery
+//! begins. A rewind or a power cut leaves such files. `pgraft run` must remove those that the
+//! replay creates again, and keep the others.
+//!
+//! In the code, `a` is the primary at the start, and `b` and `c` are its standbys.
 
 use std::fs;
 
-use super::rewind::diverge;
-use super::{begin_three, require, wal_record};
-use crate::cluster::{COPY, Cluster};
-use crate::site::at;
-use crate::timelines::names;
+use super::rewind::fail_over_with_diverged_wal;
+use super::{bootstrap_three, require, sql_writing_wal};
+use crate::cluster::{Cluster, PG_BASEBACKUP};
+use crate::testbed::at;
+use crate::timelines::file_names;
 
 const BEGIN: &str = "BEGIN; INSERT INTO prepared VALUES (1)";
 
+/// Prepares transactions around a rewind and an interrupted checkpoint. Both servers must then work
+/// as the primary without a base backup, and all four transactions must commit.
 pub(super) fn early_files(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let [a, b, c] = begin_three(cluster)?;
-    // The file of this one is its only copy, and must stay.
+    let [a, b, c] = bootstrap_three(cluster)?;
+    // After the checkpoint, this transaction exists only in its file, which must stay.
     let old = format!("CREATE TABLE prepared (n int); {BEGIN}; PREPARE TRANSACTION 'old'");
     cluster.sql(a, &format!("{old}; CHECKPOINT"))?;
-    cluster.without(&[COPY], &[a, b, c], |cluster| {
-        let (source, _) = diverge(cluster, a)?;
+    cluster.forbid_starts(&[PG_BASEBACKUP], &[a, b, c], |cluster| {
+        let (source, _) = fail_over_with_diverged_wal(cluster, a)?;
         cluster.sql(source, &format!("{BEGIN}; PREPARE TRANSACTION 'rewound'; CHECKPOINT"))?;
         cluster.heal_all()?;
-        cluster.lead(a)?;
+        cluster.make_primary(a)?;
         require_prepared(cluster, a, "old rewound")?;
         interrupt_checkpoint(cluster, a, b)?;
-        cluster.lead(b)
+        cluster.make_primary(b)
     })?;
     require_prepared(cluster, b, "later old rewound torn")?;
     let finish = "VACUUM prepared; \
                   SELECT format('COMMIT PREPARED %L', gid) FROM pg_prepared_xacts";
-    cluster.generated_sql(b, finish)?;
+    cluster.run_generated_sql(b, finish)?;
     require(cluster.sql(b, "SELECT count(*) FROM prepared")? == "4", "a prepared row is lost")
 }
 
@@ -40,7 +46,7 @@ fn require_prepared(cluster: &Cluster<'_>, node: u64, expected: &str) -> Result<
 /// Gives a standby what a power cut in a checkpoint leaves: the whole file of a transaction that
 /// began after the last checkpoint, and the empty file of one that began before it.
 fn interrupt_checkpoint(cluster: &mut Cluster<'_>, primary: u64, node: u64) -> Result<(), String> {
-    let mut session = cluster.login.server(primary)?;
+    let mut session = cluster.login.connect_to(primary)?;
     let mut replicate = |cluster: &mut Cluster<'_>, sql: &str| {
         session.ask(sql)?;
         let end = session.ask("SELECT pg_current_wal_flush_lsn()")?;
@@ -48,16 +54,16 @@ fn interrupt_checkpoint(cluster: &mut Cluster<'_>, primary: u64, node: u64) -> R
     };
     replicate(cluster, &format!("{BEGIN}; CHECKPOINT"))?;
     cluster.sql(node, "CHECKPOINT")?;
-    let far = format!("SELECT pg_switch_wal(); {}", wal_record(3_000_000));
+    let far = format!("SELECT pg_switch_wal(); {}", sql_writing_wal(3_000_000));
     let both = format!("PREPARE TRANSACTION 'torn'; {BEGIN}; PREPARE TRANSACTION 'later'");
     replicate(cluster, &format!("{far}; {both}"))?;
     cluster.kill(&[node]);
     cluster.sql(primary, "CHECKPOINT")?;
     let [from, to] = [primary, node].map(|it| cluster.members[&it].pgdata.join("pg_twophase"));
-    let mut new = Vec::from_iter(names(&from).into_iter().filter(|it| !to.join(it).exists()));
+    let mut new = Vec::from_iter(file_names(&from).into_iter().filter(|it| !to.join(it).exists()));
     new.sort();
     require(new.len() == 2, &format!("expected two new files, but found {new:?}"))?;
-    new.iter().for_each(|name| cluster.site.installation.copy(&from.join(name), &to));
+    new.iter().for_each(|name| cluster.testbed.installation.copy(&from.join(name), &to));
     fs::write(to.join(&new[0]), "").map_err(at(&to))?;
     cluster.start(node)
 }

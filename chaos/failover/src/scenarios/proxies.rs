@@ -1,4 +1,9 @@
-//! Clients that know only one address: that of HAProxy, of PgBouncer, or a virtual one.
+//! Scenarios with clients that know only one address: that of HAProxy, of PgBouncer, or a virtual
+//! IP address. With the configurations of the manual, they must reach each new primary.
+//!
+//! The role `copy` is an asynchronous standby; a *voter* counts for commits and can be promoted. A
+//! *blank* server may lack commits, so it does not count until it has caught up. In the code, `a`
+//! is the primary at the start, and `b` and `c` are its standbys.
 
 mod haproxy;
 mod writers;
@@ -13,25 +18,29 @@ use pgraft_servers::disks::Disk;
 use pgraft_servers::network::{Packets, host, within};
 use pgraft_servers::{Process, run};
 
-use super::tools::{self, OUTPOST, VIRTUAL};
-use super::{begin_three, require, require_words, roles};
-use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, pairs};
-use crate::site::at;
+use super::tools::{self, TOOLS_HOST, VIRTUAL_HOST};
+use super::{bootstrap_three, primary_and_standbys, require, require_any_of};
+use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, links_between};
+use crate::testbed::at;
 use writers::{PASSWORD, Route, Writers};
 
 /// The network namespace of the PgBouncer that a callback points at the primary.
 const REPOINTED: u64 = 5;
 const ROUTES: [Route; 5] = [
-    ("HAProxy", OUTPOST, 5000),
-    ("slow checks", OUTPOST, haproxy::USUAL_PORTS[0]),
-    ("PgBouncer behind", OUTPOST, haproxy::USUAL_PORTS[1]),
-    ("PgBouncer in front", OUTPOST, 6432),
-    ("callback", REPOINTED, 6432),
+    Route { name: "HAProxy", host: TOOLS_HOST, port: 5000 },
+    Route { name: "slow checks", host: TOOLS_HOST, port: haproxy::USUAL_PORTS[0] },
+    Route { name: "PgBouncer behind", host: TOOLS_HOST, port: haproxy::USUAL_PORTS[1] },
+    Route { name: "PgBouncer in front", host: TOOLS_HOST, port: 6432 },
+    Route { name: "callback", host: REPOINTED, port: 6432 },
 ];
-const READ_PORT: Route = ("the port for reads", OUTPOST, 5001);
+const READ_PORT: Route = Route { name: "the port for reads", host: TOOLS_HOST, port: 5001 };
 
 /// Gives all servers the example of `on_role_change` that names this script, and writes the script.
-fn set_command(cluster: &mut Cluster<'_>, path: &str, script: &str) -> Result<(), String> {
+fn set_role_change_command(
+    cluster: &mut Cluster<'_>,
+    path: &str,
+    script: &str,
+) -> Result<(), String> {
     let script = tools::write(cluster, "script", script)?;
     let setting = tools::example(&format!("on_role_change = '{path}"))?.replace(path, &script);
     let flag = format!("--config={}", tools::write(cluster, "run.toml", &setting)?);
@@ -47,17 +56,19 @@ fn start_pools(cluster: &Cluster<'_>, program: &Path) -> Result<Vec<Process>, St
     let front = tools::example("[pgbouncer]")?.replace("/etc/pgbouncer/userlist.txt", &users)
         + "unix_socket_dir =\nadmin_users = postgres\n";
     let behind = front.replace("port=5000", "port=5432");
-    let started = [1, 2, 3, OUTPOST, REPOINTED].map(|node| {
-        let text = if node == OUTPOST { &front } else { &behind };
+    let started = [1, 2, 3, TOOLS_HOST, REPOINTED].map(|node| {
+        let text = if node == TOOLS_HOST { &front } else { &behind };
         let file = tools::write(cluster, &format!("pgbouncer-{node}.ini"), text)?;
         tools::start(cluster, node, program, &[&file])
     });
     started.into_iter().collect()
 }
 
-/// A script as it would be written for Patroni.
+/// A script as it would be written for Patroni. It logs its arguments, and on a new primary it
+/// points one PgBouncer at that server.
 fn callback(folder: &Path) -> String {
-    let (folder, pool) = (folder.display(), host(REPOINTED));
+    let folder = folder.display();
+    let pool = host(REPOINTED);
     format!(
         "#!/bin/sh -e\n\
          echo \"$*\" >> {folder}/calls\n\
@@ -70,7 +81,7 @@ fn callback(folder: &Path) -> String {
 }
 
 /// The servers that some connections to the port for reads reach.
-fn readers(cluster: &Cluster<'_>) -> BTreeSet<u64> {
+fn servers_behind_read_port(cluster: &Cluster<'_>) -> BTreeSet<u64> {
     (0..4)
         .flat_map(|_| writers::connect(&cluster.login, READ_PORT))
         .map(|(_, server)| server)
@@ -79,69 +90,80 @@ fn readers(cluster: &Cluster<'_>) -> BTreeSet<u64> {
 
 /// Waits until HAProxy has noticed the roles, and tries the port for reads.
 fn expect_roles(cluster: &mut Cluster<'_>, primary: u64, standbys: &[u64]) -> Result<(), String> {
-    haproxy::expect(cluster, primary, standbys, &[])?;
-    let (found, expected) = (readers(cluster), standbys.iter().copied().collect());
+    haproxy::wait_for_backends(cluster, primary, standbys, &[])?;
+    let found = servers_behind_read_port(cluster);
+    let expected = standbys.iter().copied().collect();
     require(found == expected, &format!("the port for reads leads to {found:?}, not {standbys:?}"))
 }
 
+/// The primary is killed, cut off and switched. Each route must then bring commits to the new
+/// primary, and the port for reads must lead exactly to the working standbys.
 pub(super) fn proxies(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some([haproxy, pgbouncer]) = tools::find(cluster, ["haproxy", "pgbouncer"]) else {
+    let Some([haproxy, pgbouncer]) = tools::find_or_skip(cluster, ["haproxy", "pgbouncer"]) else {
         return Ok(());
     };
     let script = callback(&cluster.folder);
-    set_command(cluster, "/etc/patroni/callback", &script)?;
+    set_role_change_command(cluster, "/etc/patroni/callback", &script)?;
     let _programs = (haproxy::start(cluster, &haproxy)?, start_pools(cluster, &pgbouncer)?);
-    let [a, b, c] = begin_three(cluster)?;
+    let [a, b, c] = bootstrap_three(cluster)?;
     cluster.slow_clients_down();
-    let (writers, since_us) = (Writers::start(cluster, &ROUTES), cluster.journal.now_us());
-    writers.reach(cluster, a, since_us)?;
+    let writers = Writers::start(cluster, &ROUTES);
+    let since_us = cluster.journal.now_us();
+    writers.wait_for_commits_on(cluster, a, since_us)?;
     expect_roles(cluster, a, &[b, c])?;
     for fault in ["kill", "cut from the standbys", "cut from all", "switch"] {
-        let old = cluster.settle()?;
+        let old = cluster.wait_until_stable()?;
         let since_us = cluster.journal.now_us();
         match fault {
             "kill" => drop(cluster.kill(&[old])),
             "cut from the standbys" => drop(cluster.isolate(old)?),
             "cut from all" => {
-                cluster.cut(pairs(&[old], &[1, 2, 3, OUTPOST, REPOINTED]), Packets::All)?;
+                cluster.cut_links(
+                    links_between(&[old], &[1, 2, 3, TOOLS_HOST, REPOINTED]),
+                    Packets::All,
+                )?;
             }
             _ => drop(cluster.pgraft(old, "failover switch")?),
         }
-        let new = cluster.takeover(since_us, old)?;
-        let times = writers.reach(cluster, new, since_us)?;
-        cluster.note(format!("{fault}: {times}"));
-        let mut standbys = cluster.others(new);
+        let new = cluster.wait_for_new_primary(since_us, old)?;
+        let times = writers.wait_for_commits_on(cluster, new, since_us)?;
+        cluster.add_to_report(format!("{fault}: {times}"));
+        let mut standbys = cluster.other_servers(new);
         standbys.retain(|node| *node != old || fault == "switch");
         expect_roles(cluster, new, &standbys)?;
-        cluster.recover()?;
+        cluster.heal_and_start_all()?;
     }
     drop(writers);
     let calls = cluster.folder.join("calls");
     let calls = fs::read_to_string(&calls).map_err(at(&calls))?;
-    require_words(&calls, &["on_role_change replica main\n"])?;
-    special_standbys(cluster)
+    require_any_of(&calls, &["on_role_change replica main\n"])?;
+    check_special_standbys(cluster)
 }
 
 /// A copy and a standby without a primary get reads. A blank standby gets none.
-fn special_standbys(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let primary = cluster.settle()?;
-    let [a, b, c] = roles(cluster, primary);
+fn check_special_standbys(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let primary = cluster.wait_until_stable()?;
+    let [a, b, c] = primary_and_standbys(cluster, primary);
     cluster.pgraft(a, &format!("failover role n{c} copy"))?;
-    haproxy::expect(cluster, a, &[b], &[c])?;
+    haproxy::wait_for_backends(cluster, a, &[b], &[c])?;
     cluster.pgraft(a, &format!("failover role n{c} voter"))?;
-    cluster.settle()?;
+    cluster.wait_until_stable()?;
 
-    tools::hold_back(cluster, a, c)?;
+    tools::make_lagging(cluster, a, c)?;
     tools::make_blank(cluster, c)?;
     expect_roles(cluster, a, &[b])?;
-    cluster.during(3, "only the complete standby gets reads", |it| readers(it) == [b].into())?;
-    require(cluster.own(c).blank, "the blank standby has caught up too early")?;
-    require(cluster.recover()? == a, "there was a takeover")?;
+    cluster.require_for_seconds(3, "only the complete standby gets reads", |it| {
+        servers_behind_read_port(it) == [b].into()
+    })?;
+    require(cluster.status_of(c).blank, "the blank standby has caught up too early")?;
+    require(cluster.heal_and_start_all()? == a, "there was a takeover")?;
     expect_roles(cluster, a, &[b, c])?;
 
     cluster.kill(&[a, b]);
     cluster.wait_for_role(c, Role::Waiting)?;
-    cluster.during(3, "the last standby gets reads", |it| readers(it) == [c].into())
+    cluster.require_for_seconds(3, "the last standby gets reads", |it| {
+        servers_behind_read_port(it) == [c].into()
+    })
 }
 
 /// Gives the servers' account the manual's rules for sudo, only in the namespace of this program.
@@ -160,43 +182,48 @@ fn allow_sudo(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// Waits until exactly these servers have the virtual address.
 fn expect_holders(cluster: &mut Cluster<'_>, expected: &[u64]) -> Result<(), String> {
     let expected: BTreeSet<u64> = expected.iter().copied().collect();
-    tools::expect(cluster, "the right servers have the address", &expected, || {
+    tools::wait_for_value(cluster, "the right servers have the address", &expected, || {
         let mut holders = BTreeSet::new();
         for node in 1..=3 {
-            let shown = run(within(node, "ip").args(["address", "show", "to", &host(VIRTUAL)]))?;
+            let shown =
+                run(within(node, "ip").args(["address", "show", "to", &host(VIRTUAL_HOST)]))?;
             holders.extend((!shown.is_empty()).then_some(node));
         }
         Ok(holders)
     })
 }
 
+/// Runs [`move_address`] with the manual's script, which moves a virtual IP address to the primary.
 pub(super) fn virtual_address(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    if tools::find(cluster, ["sudo", "arping"]).is_none() {
+    if tools::find_or_skip(cluster, ["sudo", "arping"]).is_none() {
         return Ok(());
     }
     allow_sudo(cluster)?;
-    set_command(cluster, "/etc/pgraft/move-address", &tools::example("arping")?)?;
+    set_role_change_command(cluster, "/etc/pgraft/move-address", &tools::example("arping")?)?;
     let moved = move_address(cluster);
     // Later scenarios use the same namespaces.
     for node in 1..=3 {
-        run(within(node, "ip").args(["address", "flush", "to", &host(VIRTUAL)]))?;
+        run(within(node, "ip").args(["address", "flush", "to", &host(VIRTUAL_HOST)]))?;
     }
     moved
 }
 
+/// Changes the primary in four ways. The address must follow, and the former primary must give it
+/// up, after `kill -9` at its next start.
 fn move_address(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let first = cluster.begin()?;
+    let first = cluster.bootstrap()?;
     cluster.slow_clients_down();
     let since_us = cluster.journal.now_us();
-    let writers = Writers::start(cluster, &[("the address", VIRTUAL, 5432)]);
-    writers.reach(cluster, first, since_us)?;
+    let writers =
+        Writers::start(cluster, &[Route { name: "the address", host: VIRTUAL_HOST, port: 5432 }]);
+    writers.wait_for_commits_on(cluster, first, since_us)?;
     for fault in ["kill -9", "cut", "switch", "stop"] {
-        let old = cluster.recover()?;
+        let old = cluster.heal_and_start_all()?;
         expect_holders(cluster, &[old])?;
         let since_us = cluster.journal.now_us();
         match fault {
             "kill -9" => {
-                cluster.event(&format!("kill only pgraft run of n{old}"));
+                cluster.record_event(&format!("kill only pgraft run of n{old}"));
                 cluster.process(old).signal(libc::SIGKILL);
                 cluster.wait_for_end(old)?;
             }
@@ -204,9 +231,9 @@ fn move_address(cluster: &mut Cluster<'_>) -> Result<(), String> {
             "switch" => drop(cluster.pgraft(old, "failover switch")?),
             _ => cluster.stop(old)?,
         }
-        let new = cluster.takeover(since_us, old)?;
-        let times = writers.reach(cluster, new, since_us)?;
-        cluster.note(format!("{fault}: {times}"));
+        let new = cluster.wait_for_new_primary(since_us, old)?;
+        let times = writers.wait_for_commits_on(cluster, new, since_us)?;
+        cluster.add_to_report(format!("{fault}: {times}"));
         if fault == "kill -9" {
             expect_holders(cluster, &[old, new])?;
             // It must give up the address before it finds the new primary.

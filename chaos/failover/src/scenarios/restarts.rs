@@ -1,64 +1,90 @@
-//! `pgraft failover restart`, also when the primary or the command is killed.
+//! Scenarios for `pgraft failover restart`, the rolling restart, also when the primary or the
+//! command is killed. With `--pending`, it restarts only the servers whose settings need it. A
+//! standby needs limits such as `max_connections` at least as high as its primary's, which decides
+//! the order.
+//!
+//! A change of the settings is a new *version*, which is accepted after a *trial* on one server.
 
-use super::config::{self, all_agree, all_show, set};
-use super::{refusal, require, require_words};
-use crate::cluster::{COPY, Cluster, POSTGRES, REWIND};
+use super::config::{self, set_config, wait_for_equal_settings, wait_for_setting};
+use super::{require, require_any_of, require_refusal};
+use crate::cluster::{Cluster, PG_BASEBACKUP, PG_REWIND, POSTGRES};
 
-const PENDING: &str = "failover restart --pending";
+/// The steps before this one belong to `config set`, and the others to the restart.
+const FIRST_RESTART_STEP: usize = 3;
+/// From this step on, the restart lowers a limit.
+const FIRST_LOWERING_STEP: usize = 7;
 
+const RESTART_PENDING: &str = "failover restart --pending";
+
+/// The restart must be refused while the standby `c` is down, and otherwise start each server once.
+/// Raised and lowered limits must take effect without a rewind or a base backup.
 pub(super) fn limits(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let all @ [a, _, c] = config::begin(cluster)?;
+    let all @ [a, _, c] = config::bootstrap_configurable(cluster)?;
     cluster.stop(c)?;
-    let why = cluster.without(&[POSTGRES], &all, |it| refusal(it.pgraft(a, "failover restart")))?;
-    require_words(&why, &[&format!("n{c} does not work")])?;
-    cluster.recover()?;
-    cluster.without(&[REWIND, COPY], &all, |cluster| {
-        let before = all.map(|node| cluster.count(&[node], POSTGRES) + 1);
+    let why = cluster
+        .forbid_starts(&[POSTGRES], &all, |it| require_refusal(it.pgraft(a, "failover restart")))?;
+    require_any_of(&why, &[&format!("n{c} does not work")])?;
+    cluster.heal_and_start_all()?;
+    cluster.forbid_starts(&[PG_REWIND, PG_BASEBACKUP], &all, |cluster| {
+        let before = all.map(|node| cluster.count_starts(&[node], POSTGRES) + 1);
         cluster.pgraft(a, "failover restart")?;
-        cluster.pgraft(a, PENDING)?;
-        require(all.map(|it| cluster.count(&[it], POSTGRES)) == before, "not one start each")?;
-        let raised = set(cluster, a, "max_connections=150|wal_level=logical|wal_keep_size=1GB")?;
-        require_words(&raised, &[PENDING])?;
-        cluster.pgraft(c, PENDING)?;
-        all_show(cluster, "max_connections", "150")?;
-        all_show(cluster, "wal_keep_size", "1GB")?;
-        lowering(cluster)
+        cluster.pgraft(a, RESTART_PENDING)?;
+        require(
+            all.map(|it| cluster.count_starts(&[it], POSTGRES)) == before,
+            "not one start each",
+        )?;
+        let raised =
+            set_config(cluster, a, "max_connections=150|wal_level=logical|wal_keep_size=1GB")?;
+        require_any_of(&raised, &[RESTART_PENDING])?;
+        cluster.pgraft(c, RESTART_PENDING)?;
+        wait_for_setting(cluster, "max_connections", "150")?;
+        wait_for_setting(cluster, "wal_keep_size", "1GB")?;
+        check_lowered_limits(cluster)
     })?;
-    all_agree(cluster)
+    wait_for_equal_settings(cluster)
 }
 
-/// With a logical slot, and with another limit that is raised.
-fn lowering(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let (a, follows) = (cluster.settle()?, cluster.site.installation.major >= 17);
+/// Lowers two limits, and raises a third. The primary must stay the same, and its logical slot must
+/// keep its changes.
+fn check_lowered_limits(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let a = cluster.wait_until_stable()?;
+    let follows = cluster.testbed.installation.major >= 17;
     let option = if follows { ", failover => true" } else { "" };
     cluster.sql(
         a,
         &format!("SELECT pg_create_logical_replication_slot('kept', 'test_decoding'{option})"),
     )?;
     cluster.sql(a, "SELECT pg_logical_emit_message(true, 'before', '')")?;
-    let lowered =
-        set(cluster, a, "max_connections=60|max_worker_processes=6|max_locks_per_transaction=99")?;
-    require_words(&lowered, &["the standbys restart after the primary"])?;
-    cluster.pgraft(a, PENDING)?;
-    all_show(cluster, "max_connections", "60")?;
-    all_show(cluster, "max_locks_per_transaction", "99")?;
+    let lowered = set_config(
+        cluster,
+        a,
+        "max_connections=60|max_worker_processes=6|max_locks_per_transaction=99",
+    )?;
+    require_any_of(&lowered, &["the standbys restart after the primary"])?;
+    cluster.pgraft(a, RESTART_PENDING)?;
+    wait_for_setting(cluster, "max_connections", "60")?;
+    wait_for_setting(cluster, "max_locks_per_transaction", "99")?;
     let decoded = "SELECT count(*) FROM pg_logical_slot_get_changes('kept', NULL, NULL) \
                    WHERE data ~ 'prefix: before'";
-    require(cluster.settle()? == a && cluster.sql(a, decoded)? == "1", "the slot has lost its WAL")
+    require(
+        cluster.wait_until_stable()? == a && cluster.sql(a, decoded)? == "1",
+        "the slot has lost its WAL",
+    )
 }
 
+/// Raises and lowers a limit in a cluster of one or two servers. Commits must continue afterwards.
 pub(super) fn alone(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let a = cluster.begin()?;
+    let a = cluster.bootstrap()?;
     for limit in ["120", "70"] {
-        set(cluster, a, &format!("max_connections={limit}"))?;
-        cluster.pgraft(a, PENDING)?;
-        all_show(cluster, "max_connections", limit)?;
-        cluster.commit(10)?;
+        set_config(cluster, a, &format!("max_connections={limit}"))?;
+        cluster.pgraft(a, RESTART_PENDING)?;
+        wait_for_setting(cluster, "max_connections", limit)?;
+        cluster.wait_for_commits(10)?;
     }
     Ok(())
 }
 
-/// Words in the logs, and how often they have appeared at each step. Lower limits come last.
+/// The moments of the kills: words in the logs, and how often they must have appeared.
 const STEPS: [(&str, usize); 9] = [
     ("loading version", 1),
     ("for a trial", 1),
@@ -71,32 +97,39 @@ const STEPS: [(&str, usize); 9] = [
     ("stand-alone backend", 1),
 ];
 
+/// Kills the primary and the command at each of the [`STEPS`]. The servers must agree on one
+/// version, and the repeated commands must complete the change.
 pub(super) fn killed(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let all = config::begin(cluster)?;
+    let all = config::bootstrap_configurable(cluster)?;
     for (round, (words, times)) in STEPS.into_iter().enumerate() {
         let (name, value) = match round {
-            ..7 => ("shared_buffers", format!("{}MB", 17 + round)),
+            ..FIRST_LOWERING_STEP => ("shared_buffers", format!("{}MB", 17 + round)),
             _ => ("max_connections", (100 - round).to_string()),
         };
         let count = |it: &Cluster<'_>| it.logs().matches(words).count();
-        let (old, before) = (cluster.settle()?, count(cluster));
-        let (change, asked) = (format!("config set {name}={value}"), all[round % 3]);
-        if round > 2 {
+        let old = cluster.wait_until_stable()?;
+        let before = count(cluster);
+        let change = format!("config set {name}={value}");
+        let asked = all[round % 3];
+        if round >= FIRST_RESTART_STEP {
             cluster.pgraft(asked, &change)?;
         }
-        let command = cluster.begin_pgraft(asked, if round > 2 { PENDING } else { &change })?;
-        cluster.until(words, |it| count(it) >= before + times)?;
-        let primary = cluster.appointed(old).unwrap_or(old);
+        let command = cluster.spawn_pgraft(
+            asked,
+            if round >= FIRST_RESTART_STEP { RESTART_PENDING } else { &change },
+        )?;
+        cluster.wait_until(words, |it| count(it) >= before + times)?;
+        let primary = cluster.appointed_primary(old).unwrap_or(old);
         let since_us = cluster.kill(&[primary]);
         drop(command);
-        cluster.takeover(since_us, primary)?;
-        cluster.recover()?;
-        cluster.until("all have one version", |it| {
+        cluster.wait_for_new_primary(since_us, primary)?;
+        cluster.heal_and_start_all()?;
+        cluster.wait_until("all have one version", |it| {
             it.pgraft(1, "config show --diff version").is_ok_and(|text| text.contains("the same"))
         })?;
         cluster.pgraft(asked, &change)?;
-        cluster.pgraft(asked, PENDING)?;
-        all_show(cluster, name, &value)?;
+        cluster.pgraft(asked, RESTART_PENDING)?;
+        wait_for_setting(cluster, name, &value)?;
     }
-    all_agree(cluster)
+    wait_for_equal_settings(cluster)
 }

@@ -1,12 +1,17 @@
 //! Settings and variables of the operator, which must neither break `pgraft run` nor be ignored.
+//!
+//! In the code, `a` is the primary at the start, and `b` and `c` are its standbys.
 
-use super::rewind::{diverge, rewinding};
-use super::{begin_three, require, require_words};
+use super::rewind::{fail_over_with_diverged_wal, require_rewind};
+use super::{bootstrap_three, require, require_any_of};
 use crate::cluster::Cluster;
 
+/// Variables of libpq that would break the connections of `pgraft run`, or lead them to the
+/// database `own`.
 const VARIABLES: &str = "PGHOSTADDR=127.0.0.9 PGREQUIREPEER=nobody-here PGCHANNELBINDING=require \
     PGREQUIREAUTH=scram-sha-256 PGSSLNEGOTIATION=direct PGSSLMODE=require PGDATABASE=own";
-const OF_DATABASE: [&str; 6] = [
+/// Settings of the database `own` that would break the statements of `pgraft run`.
+const DATABASE_SETTINGS: [&str; 6] = [
     "default_transaction_isolation = serializable",
     "default_transaction_read_only = on",
     "statement_timeout = 1",
@@ -15,10 +20,14 @@ const OF_DATABASE: [&str; 6] = [
     "session_preload_libraries = absent",
 ];
 
+/// Runs all servers with these variables and settings. Failovers, rewinds and switchovers must
+/// work, also after `own` is dropped.
 pub(super) fn hostile(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    cluster.site.installation.copy_template(&cluster.members[&1].pgdata);
-    let (program, real) = (cluster.folder.join("pgraft"), cluster.site.installation.programs());
-    let (program, real) = (program.display().to_string(), real.display());
+    cluster.testbed.installation.copy_template(&cluster.members[&1].pgdata);
+    let program = cluster.folder.join("pgraft");
+    let real = cluster.testbed.installation.programs();
+    let program = program.display().to_string();
+    let real = real.display();
     let script = format!("#!/bin/sh\nexport {VARIABLES}\nexec {real}/pgraft \"$@\"");
     cluster.shell(1, &format!("echo '{script}' > {program}; chmod +x {program}"))?;
     for member in cluster.members.values_mut() {
@@ -26,32 +35,37 @@ pub(super) fn hostile(cluster: &mut Cluster<'_>) -> Result<(), String> {
         member.settings.extend(["archive_mode=on", "archive_command=true"]);
         member.settings.push("wal_retrieve_retry_interval=1h");
     }
+    // A data directory that last ran with `wal_level = minimal` is refused, with the remedy.
     cluster.shell(1, "postgres --single --wal_level=minimal --max_wal_senders=0 postgres")?;
     cluster.start(1)?;
     require(!cluster.wait_for_end(1)?.success(), "wal_level = minimal was accepted")?;
-    require_words(&cluster.log(1, 0), &["start and stop it once"])?;
-    let changes = OF_DATABASE.map(|it| format!("ALTER DATABASE own SET {it}\n")).concat();
+    require_any_of(&cluster.log_since(1, 0), &["start and stop it once"])?;
+    let changes = DATABASE_SETTINGS.map(|it| format!("ALTER DATABASE own SET {it}\n")).concat();
     cluster
         .shell(1, &format!("echo 'CREATE DATABASE own\n{changes}' | postgres --single postgres"))?;
 
-    let [a, b, c] = begin_three(cluster)?;
+    let [a, b, c] = bootstrap_three(cluster)?;
     let slot = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'pgraft_archive'";
     cluster.wait_for_sql(b, slot, "1")?;
-    require_words(&cluster.sql(a, "SHOW wal_retrieve_retry_interval")?, &["1h"])?;
-    rewinding(cluster, a, |cluster| diverge(cluster, a).map(drop))?;
-    cluster.lead(b)?;
+    require_any_of(&cluster.sql(a, "SHOW wal_retrieve_retry_interval")?, &["1h"])?;
+    require_rewind(cluster, a, |cluster| fail_over_with_diverged_wal(cluster, a).map(drop))?;
+    cluster.make_primary(b)?;
     cluster.sql(b, "DROP DATABASE own WITH (FORCE)")?;
-    rewinding(cluster, b, |cluster| diverge(cluster, b).map(drop))?;
-    cluster.lead(a)?;
+    require_rewind(cluster, b, |cluster| fail_over_with_diverged_wal(cluster, b).map(drop))?;
+    cluster.make_primary(a)?;
 
+    // The operator's libraries are loaded beside pgraft. A delay of the replay is overruled, and
+    // the log says so.
     let edit = "1i shared_preload_libraries = auto_explain\\nrecovery_min_apply_delay = 1h";
     for (edit, expected) in [(edit, "auto_explain, pgraft"), ("1d", "pgraft")] {
         cluster.stop(c)?;
         cluster.shell(c, &format!("sed -i '{edit}' postgresql.conf"))?;
-        cluster.recover()?;
+        cluster.heal_and_start_all()?;
         cluster.wait_for_sql(c, "SHOW shared_preload_libraries", expected)?;
     }
-    cluster.until("the log names what is overruled", |it| {
-        it.log(c, 0).lines().any(|it| it.contains("overrule") && it.contains("min_apply_delay"))
+    cluster.wait_until("the log names what is overruled", |it| {
+        it.log_since(c, 0)
+            .lines()
+            .any(|it| it.contains("overrule") && it.contains("min_apply_delay"))
     })
 }

@@ -1,5 +1,8 @@
 //! The soak: rounds of random faults for a given time. After each round, the cluster must recover
 //! without help, and its use of memory and disks is measured.
+//!
+//! The servers' clocks run at different speeds. In a long run, the measurements must show no leak.
+//! Clients write meanwhile, and checkers look for lost commits after each scenario.
 
 mod plan;
 mod round;
@@ -12,21 +15,23 @@ use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
 use super::sites;
-use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, REWIND, seconds};
+use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, PG_BASEBACKUP, PG_REWIND, format_seconds};
 use crate::growth;
-use plan::Plan;
+use plan::FaultSchedule;
 use round::Round;
 
 const DEFAULT_SECONDS: u64 = 90;
 /// With these, `pg_wal` reaches its full size within minutes.
 const SETTINGS: [&str; 3] = ["min_wal_size=4MB", "max_wal_size=8MB", "wal_keep_size=16MB"];
-/// In thousandths. The lease allows the slowest to be four fifths of the fastest.
+/// In thousandths. The primary's lease allows the slowest clock to have four fifths of the speed of
+/// the fastest.
 const CLOCK_SPEEDS: [u32; 3] = [920, 1000, 1080];
 const READ_PAUSE_MS: u64 = 20;
 const SITES_READ_PAUSE_MS: u64 = 200;
 /// The time without faults before each measurement.
 const REST: Duration = Duration::from_secs(1);
 
+/// The soak with three servers at one site.
 pub(super) fn soak(cluster: &mut Cluster<'_>) -> Result<(), String> {
     with_reads(cluster, READ_PAUSE_MS)
 }
@@ -34,47 +39,53 @@ pub(super) fn soak(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// Three of six servers are at a far site.
 pub(super) fn with_sites(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
-    if sites::prepare(cluster)? { with_reads(cluster, SITES_READ_PAUSE_MS) } else { Ok(()) }
+    if sites::prepare_or_skip(cluster)? { with_reads(cluster, SITES_READ_PAUSE_MS) } else { Ok(()) }
 }
 
-/// A session on each standby pauses for at most this time between its reads.
+/// Runs the soak. A session on each standby pauses for at most `pause_ms` between its reads.
 pub(super) fn with_reads(cluster: &mut Cluster<'_>, pause_ms: u64) -> Result<(), String> {
-    let length = cluster.site.seconds.unwrap_or(DEFAULT_SECONDS);
+    let length = cluster.testbed.seconds.unwrap_or(DEFAULT_SECONDS);
     cluster.members.values_mut().for_each(|member| member.settings.extend(SETTINGS));
     let mut speeds = CLOCK_SPEEDS;
     speeds.shuffle(&mut cluster.rng);
     if let Err(why) = (1..).zip(speeds).try_for_each(|(n, it)| cluster.set_clock_speed(n, it)) {
-        cluster.note(format!("SKIPPED: the clocks have the same speed: {why}"));
+        cluster.add_to_report(format!("SKIPPED: the clocks have the same speed: {why}"));
     }
-    cluster.begin()?;
+    cluster.bootstrap()?;
     cluster.read_on_standbys(1, pause_ms);
     cluster.slow_clients_down();
-    let (began_us, watched) = (cluster.journal.now_us(), cluster.rng.random_range(1..=3));
+    let began_us = cluster.journal.now_us();
+    let watched = cluster.rng.random_range(1..=3);
     let second = |cluster: &Cluster<'_>| (cluster.journal.now_us() - began_us) / 1_000_000;
-    let (mut plan, mut samples, mut faults) = (Plan::default(), Vec::new(), 0);
+    let mut plan = FaultSchedule::default();
+    let mut samples = Vec::new();
+    let mut faults = 0;
     plan.has_sites = !cluster.line.far.is_empty();
-    let delayed = |cluster: &Cluster<'_>| cluster.site.network.borrow().delayed_packets();
+    let delayed = |cluster: &Cluster<'_>| cluster.testbed.network.borrow().delayed_packets();
     let delayed_before = delayed(cluster);
     while second(cluster) < length {
         let round = plan.round(&mut cluster.rng);
-        // Only a process that runs for long can show a leak.
+        // Only a process that runs for long can show a leak. So after the first sixth of the time,
+        // no fault ends the `pgraft run` of the watched server.
         let spared = (second(cluster) >= length / 6).then_some(watched);
         Round::new(cluster, spared).run(&round)?;
         faults += round.len();
         thread::sleep(REST);
-        samples.extend(cluster.usage(second(cluster), watched)?);
+        samples.extend(cluster.measure_usage(second(cluster), watched)?);
     }
-    let [rewinds, copies] = [REWIND, COPY].map(|it| cluster.count(&cluster.servers(), it));
-    let longest = seconds(cluster.journal.longest_pause_us(began_us, cluster.journal.now_us()));
-    cluster.note(format!(
+    let [rewinds, copies] =
+        [PG_REWIND, PG_BASEBACKUP].map(|it| cluster.count_starts(&cluster.servers(), it));
+    let longest =
+        format_seconds(cluster.journal.longest_pause_us(began_us, cluster.journal.now_us()));
+    cluster.add_to_report(format!(
         "{faults} faults, {} appointments, {rewinds} rewinds, {copies} copies, {} delayed \
          packets, longest pause {longest}",
-        cluster.view(watched).epoch,
+        cluster.overview_on(watched).epoch,
         delayed(cluster) - delayed_before
     ));
     let verdict = growth::levels_off(&samples, length);
     if verdict.rank == Rank::Pass || length < growth::SECONDS_MIN {
-        cluster.note(verdict.says.clone());
+        cluster.add_to_report(verdict.says.clone());
     }
     cluster.verdicts.extend((length >= growth::SECONDS_MIN).then_some(("growth", verdict)));
     Ok(())

@@ -1,8 +1,8 @@
-//! Lets each step of `pgraft run` fail, hang, or kill the process: once, and lastingly.
+//! Lets each I/O step of `pgraft run` fail, hang, or kill the process: once, and lastingly.
 //!
-//! Each operation first runs without a fault, and the servers list the *points* that they pass. So
-//! nobody keeps the list up to date. Then each point gets its six faults, and `rules` judges the
-//! result without knowing the point.
+//! Each operation, such as a switchover, first runs without a fault, and the servers list the steps
+//! that they pass, the *points*. So no list has to be maintained. Then each point gets its six
+//! faults on one server, the *victim*, and `rules` judges the result without knowing the point.
 
 mod operations;
 mod rules;
@@ -15,53 +15,73 @@ use rand::RngExt as _;
 use self::operations::{OPERATIONS, Operation, Victim};
 use self::rules::{Case, Kind};
 use super::require;
-use crate::cluster::{Cluster, is_read, seconds};
+use crate::cluster::{Cluster, format_seconds, is_read};
 
-/// An operation, the server that passes a point in it, and how often.
-type Way = (Operation, Victim, usize);
+/// A way to reach a point.
+#[derive(Clone, Copy)]
+struct Way {
+    operation: Operation,
+    victim: Victim,
+    /// How often the victim passes the point in this operation.
+    passes: usize,
+}
+
+/// Whether a fault hits one pass of its point, or all later ones too.
+#[derive(PartialEq, Eq)]
+enum Persistence {
+    Once,
+    Lasting,
+}
 
 /// The points of `steps`, by words in their names.
-const FEW: [(&str, Kind, bool); 3] = [
-    ("CREATE_REPLICATION_SLOT PHYSICAL", Kind::Fail, true),
-    ("the promotion: write in promotion.rs", Kind::Kill, false),
-    ("the start of PostgreSQL: run postgres", Kind::Hang, false),
+const FEW: [(&str, Kind, Persistence); 3] = [
+    ("CREATE_REPLICATION_SLOT PHYSICAL", Kind::Fail, Persistence::Lasting),
+    ("the promotion: write in promotion.rs", Kind::Kill, Persistence::Once),
+    ("the start of PostgreSQL: run postgres", Kind::Hang, Persistence::Once),
 ];
 
+/// The quick scenario `steps`: one fault of each kind during a switchover.
 pub(super) fn few(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(points) = discover(cluster, &[Operation::Switchover])? else { return Ok(()) };
+    let Some(points) = discover_points(cluster, &[Operation::Switchover])? else { return Ok(()) };
     let mut tally = Tally::default();
-    for (words, kind, lasts) in FEW {
+    for (words, kind, persistence) in FEW {
+        let lasts = persistence == Persistence::Lasting;
         let found = points.iter().find(|(point, _)| point.contains(words));
         let (point, ways) = found.ok_or(format!("no point has the words {words:?}"))?;
-        let (operation, victim, _) = ways[0];
+        let Way { operation, victim, .. } = ways[0];
         let case = Case { point: point.clone(), operation, victim, pass: 1, kind, lasts };
         tally.run(cluster, &case, &[ways[0]; 2])?;
     }
     tally.judge(cluster)
 }
 
-/// The seed chooses one of the operations that pass a point, and one of its passes. `--full` takes
-/// each of these operations.
+/// The scenario `all-steps`: all faults at each point that `--points` selects. The seed chooses one
+/// of the operations that pass a point, and one of its passes. `--full` takes each of these
+/// operations.
 pub(super) fn all(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(points) = discover(cluster, &OPERATIONS)? else { return Ok(()) };
-    let (options, known, mut tally) = (&cluster.site.options, points.len(), Tally::default());
+    let Some(points) = discover_points(cluster, &OPERATIONS)? else { return Ok(()) };
+    let options = &cluster.testbed.options;
+    let known = points.len();
+    let mut tally = Tally::default();
     let mut points = Vec::from_iter(points.into_iter().filter(|it| options.selects(&it.0)));
     require(!points.is_empty(), "no point has the words of --points")?;
-    cluster.note(format!("{} of {known} points", points.len()));
+    cluster.add_to_report(format!("{} of {known} points", points.len()));
     // The quick operations come first.
-    points.sort_by_key(|(_, ways)| ways[0].0.cost());
+    points.sort_by_key(|(_, ways)| ways[0].operation.cost());
     points.iter().for_each(|(point, _)| println!("   point: {point}"));
     for (point, ways) in points {
-        let quickest = ways.iter().filter(|way| way.0.cost() == ways[0].0.cost()).count();
+        let quickest =
+            ways.iter().filter(|way| way.operation.cost() == ways[0].operation.cost()).count();
         let kinds = if is_read(&point) { 1 } else { 3 };
         for kind in [Kind::Fail, Kind::Hang, Kind::Kill].into_iter().take(kinds) {
             let one = cluster.rng.random_range(0..quickest);
-            for &(operation, victim, passes) in if options.full { &ways } else { &ways[one..=one] }
+            for &Way { operation, victim, passes } in
+                if options.full { &ways } else { &ways[one..=one] }
             {
                 let pass = cluster.rng.random_range(1..=passes.div_ceil(2));
                 let case =
                     Case { point: point.clone(), operation, victim, pass, kind, lasts: true };
-                let spare = [(operation, victim, 1), ways[ways.len() / 2]];
+                let spare = [Way { operation, victim, passes: 1 }, ways[ways.len() / 2]];
                 // A lasting fault that has struck once was also a single one.
                 if let Some((case, 2..)) =
                     tally.run(cluster, &case, &spare[usize::from(pass == 1)..])?
@@ -74,43 +94,53 @@ pub(super) fn all(cluster: &mut Cluster<'_>) -> Result<(), String> {
     tally.judge(cluster)
 }
 
-fn discover(
+/// Starts the cluster, and runs each operation without a fault. Returns the ways to each point, or
+/// `None` if the scenario is skipped.
+fn discover_points(
     cluster: &mut Cluster<'_>,
     all: &[Operation],
 ) -> Result<Option<BTreeMap<String, Vec<Way>>>, String> {
     operations::set_up(cluster)?;
-    if !cluster.require_points() {
+    if !cluster.has_fault_points_or_skip() {
         return Ok(None);
     }
     let mut points = BTreeMap::<String, Vec<Way>>::new();
     for operation in all.iter().copied() {
-        let mut going = operation.prepare(cluster)?;
-        let list = |victim| cluster.points_file(going.server(victim), "passed");
+        let mut running = operation.prepare(cluster)?;
+        let list = |victim| cluster.points_file(running.server(victim), "passed");
         let lists = Vec::from_iter(operation.victims().iter().map(|it| (*it, list(*it))));
         lists.iter().for_each(|(_, file)| drop(fs::remove_file(file)));
-        going.begin(cluster)?;
-        going.finish(cluster)?;
-        going.answer().transpose()?;
-        // Some duties follow a second later.
-        cluster.during(2, "time passes", |_| true)?;
+        running.begin(cluster)?;
+        running.finish(cluster)?;
+        running.answer().transpose()?;
+        // Some periodic tasks pass their points a second later.
+        cluster.require_for_seconds(2, "time passes", |_| true)?;
         for (victim, file) in lists {
-            let (text, mut counts) =
-                (fs::read_to_string(file).unwrap_or_default(), BTreeMap::new());
+            let text = fs::read_to_string(file).unwrap_or_default();
+            let mut counts = BTreeMap::new();
             text.lines().for_each(|point| *counts.entry(point).or_default() += 1);
             for (point, count) in counts {
-                points.entry(point.to_owned()).or_default().push((operation, victim, count));
+                points.entry(point.to_owned()).or_default().push(Way {
+                    operation,
+                    victim,
+                    passes: count,
+                });
             }
         }
-        going.clean_up(cluster)?;
+        running.clean_up(cluster)?;
     }
     Ok(Some(points))
 }
 
+/// The results of the cases so far.
 #[derive(Default)]
 struct Tally {
+    /// The number of cases whose fault has hit.
     struck: usize,
+    /// The number of cases whose point was not reached.
     missed: usize,
     longest_us: u64,
+    /// The cases that have broken a rule.
     broken: Vec<String>,
 }
 
@@ -123,15 +153,19 @@ impl Tally {
         first: &Case,
         spare: &[Way],
     ) -> Result<Option<(Case, usize)>, String> {
-        let other =
-            |&(operation, victim, _): &Way| Case { operation, victim, pass: 1, ..first.clone() };
+        let other = |&Way { operation, victim, .. }: &Way| Case {
+            operation,
+            victim,
+            pass: 1,
+            ..first.clone()
+        };
         for case in [first.clone()].into_iter().chain(spare.iter().map(other)) {
             let finding = rules::run(cluster, &case).map_err(|why| format!("{case}: {why}"))?;
             let Some((result, strikes)) = finding else { continue };
             self.struck += 1;
             match result {
                 Ok(pause_us) => {
-                    println!("   {case}: pause {}", seconds(pause_us));
+                    println!("   {case}: pause {}", format_seconds(pause_us));
                     self.longest_us = self.longest_us.max(pause_us);
                 }
                 Err(why) => {
@@ -146,9 +180,13 @@ impl Tally {
         Ok(None)
     }
 
+    /// Fails if a case has broken a rule, or if there is one missed case for ten that have hit.
     fn judge(self, cluster: &mut Cluster<'_>) -> Result<(), String> {
-        let (Tally { struck, missed, broken, .. }, longest) = (&self, seconds(self.longest_us));
-        cluster.note(format!("{struck} faults, {missed} not reached; longest pause {longest}"));
+        let (Tally { struck, missed, broken, .. }, longest) =
+            (&self, format_seconds(self.longest_us));
+        cluster.add_to_report(format!(
+            "{struck} faults, {missed} not reached; longest pause {longest}"
+        ));
         require(broken.is_empty(), &broken.join("\n"))?;
         require(missed * 10 < *struck, "too many points were not reached")
     }

@@ -1,4 +1,9 @@
-//! Runs other people's programs with the configurations that docs/OPERATIONS.md shows.
+//! Helpers for scenarios with third-party programs, such as HAProxy, PgBouncer and Prometheus. They
+//! find and start a program, take its configuration from docs/OPERATIONS.md, and bring a standby
+//! into states that the program must notice.
+//!
+//! A *blank* server may lack commits, so it does not count until it has caught up. A server is
+//! *open* while it accepts clients.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,18 +13,18 @@ use std::thread;
 use pgraft_servers::network::{self, host};
 use pgraft_servers::{Process, page, root};
 
-use super::wal_record;
+use super::sql_writing_wal;
 use crate::cluster::Cluster;
-use crate::site::at;
+use crate::testbed::at;
 
 /// The network namespace of proxies and of Prometheus.
-pub(super) const OUTPOST: u64 = 4;
+pub(super) const TOOLS_HOST: u64 = 4;
 /// The last part of the virtual address.
-pub(super) const VIRTUAL: u64 = 100;
+pub(super) const VIRTUAL_HOST: u64 = 100;
 const MANUAL: &str = "docs/OPERATIONS.md";
 
 /// The paths of these programs. If one or the manual is missing, the scenario is skipped.
-pub(super) fn find<const N: usize>(
+pub(super) fn find_or_skip<const N: usize>(
     cluster: &mut Cluster<'_>,
     names: [&str; N],
 ) -> Option<[PathBuf; N]> {
@@ -39,7 +44,7 @@ pub(super) fn find<const N: usize>(
         None => return Some(found.map(Option::unwrap_or_default)),
     };
     cluster.is_skipped = true;
-    cluster.note(why);
+    cluster.add_to_report(why);
     None
 }
 
@@ -52,7 +57,7 @@ pub(super) fn document(path: &str) -> Result<String, String> {
 /// The example of the manual that contains these words, with the addresses of this network.
 pub(super) fn example(words: &str) -> Result<String, String> {
     let text = page::example(&document(MANUAL)?, words)?;
-    let addresses = [(10, VIRTUAL), (11, 1), (12, 2), (13, 3)];
+    let addresses = [(10, VIRTUAL_HOST), (11, 1), (12, 2), (13, 3)];
     Ok(addresses
         .iter()
         .fold(text, |text, (old, new)| text.replace(&format!("10.0.1.{old}"), &host(*new))))
@@ -65,7 +70,7 @@ pub(super) fn write(cluster: &Cluster<'_>, name: &str, text: &str) -> Result<Str
     written
         .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(0o755)))
         .map_err(at(&file))?;
-    cluster.site.installation.own(&file);
+    cluster.testbed.installation.own(&file);
     Ok(file.display().to_string())
 }
 
@@ -81,20 +86,20 @@ pub(super) fn start(
     let log = cluster.folder.join(format!("{name}-{node}.log"));
     let namespace = network::namespace(node);
     // These programs do not end at the signal that ends PostgreSQL, and have their own libraries.
-    let mut command = cluster.site.installation.command_in(&namespace, "/usr/bin/setpriv");
+    let mut command = cluster.testbed.installation.command_in(&namespace, "/usr/bin/setpriv");
     command.args(["--pdeathsig", "KILL", "env", "--ignore-environment"]).arg(program);
     Process::start(command.args(arguments), &log).map_err(at(&log))
 }
 
 /// Waits until `look` finds the expected value. A failure shows the last one.
-pub(super) fn expect<T: PartialEq + std::fmt::Debug>(
+pub(super) fn wait_for_value<T: PartialEq + std::fmt::Debug>(
     cluster: &mut Cluster<'_>,
     what: &str,
     expected: &T,
     look: impl Fn() -> Result<T, String>,
 ) -> Result<(), String> {
     let mut last = Err(String::new());
-    let waited = cluster.wait(what, |_| {
+    let waited = cluster.wait_for(what, |_| {
         thread::sleep(std::time::Duration::from_millis(200));
         last = look();
         (last.as_ref() == Ok(expected)).then_some(())
@@ -103,24 +108,25 @@ pub(super) fn expect<T: PartialEq + std::fmt::Debug>(
 }
 
 /// Lets a standby miss 32 MB of WAL, while it still hears from the primary. Returns the cut.
-pub(super) fn hold_back(
+pub(super) fn make_lagging(
     cluster: &mut Cluster<'_>,
     primary: u64,
     standby: u64,
 ) -> Result<usize, String> {
-    let cut = cluster.stall(&[primary], standby, 512 << 10)?;
-    cluster.sql(primary, &wal_record(32 << 20))?;
+    let cut = cluster.stall_gate_after(&[primary], standby, 512 << 10)?;
+    cluster.sql(primary, &sql_writing_wal(32 << 20))?;
     Ok(cut)
 }
 
-/// Restarts a standby that is held back as a blank one, and waits until it serves clients.
+/// Restarts a lagging standby without the state file of `pgraft run`, which makes it blank. Waits
+/// until it serves clients.
 pub(super) fn make_blank(cluster: &mut Cluster<'_>, standby: u64) -> Result<(), String> {
     cluster.kill(&[standby]);
     let notes = cluster.members[&standby].data_dir.join("run/notes");
     fs::remove_file(&notes).map_err(at(&notes))?;
     cluster.start(standby)?;
-    cluster.until("the blank standby is open", |cluster| {
-        let own = cluster.own(standby);
+    cluster.wait_until("the blank standby is open", |cluster| {
+        let own = cluster.status_of(standby);
         own.blank && own.open
     })
 }

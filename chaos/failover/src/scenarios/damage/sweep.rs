@@ -1,5 +1,11 @@
 //! Damages each file that `pgraft run` or its node reads, in each way, and then kills the primary.
 //! The third server lacks the last commits. The servers list the files themselves.
+//!
+//! No commit, setting or slot may be lost. The damaged server, the *victim*, must either repair
+//! itself or name the file, and must work after the repair that the manual describes. A *node* is
+//! the Raft member of a server; its files are in `data_dir`, the folder `node`. The *gate* is the
+//! proxy in `pgraft run` that carries all replication. In the code, `a` is the primary at the
+//! start, and `b` and `c` are its standbys.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -10,42 +16,53 @@ use pgraft_run_types::control;
 use pgraft_servers::{PATIENCE, poll};
 use rand::RngExt as _;
 
-use super::{Place, drop_old_wal, find, flip, mark};
-use crate::cluster::{COPY, Cluster, GATE, pairs, seconds};
-use crate::scenarios::{config, require, roles, slots};
-use crate::site::at;
-use crate::timelines::names;
+use super::{FileOffset, commit_marker, drop_old_wal, find_in_wal, flip_bit};
+use crate::cluster::{Cluster, GATE, PG_BASEBACKUP, format_seconds, links_between};
+use crate::scenarios::{config, primary_and_standbys, require, slots};
+use crate::testbed::at;
+use crate::timelines::file_names;
+
+/// In this time, each periodic task of `pgraft run` meets the damage.
+const PERIODIC_TASKS_US: u64 = 1_200_000;
+/// In this time, the standbys could wrongly promote one of them.
+const FAILOVER_CHANCE_US: u64 = 3_000_000;
+/// A server that does not work after this time needs the operator.
+const SELF_REPAIR_US: u64 = 10_000_000;
 
 /// The segment with the last commits, the newest history file, and a compiled module.
 const WAL: &str = "pgdata/pg_wal/SEGMENT";
 const HISTORY: &str = "pgdata/pg_wal/HISTORY";
 const CODE: &str = "node/code/MODULE";
-/// `pgraft run` reads it with a program of PostgreSQL.
+/// The servers do not list this file, because `pgraft run` reads it with a program of PostgreSQL.
 const CONTROL: &str = "pgdata/global/pg_control";
 const RULES: &str = "pgdata/pg_hba.conf";
 const WAYS: [&str; 5] = ["missing", "empty", "cut short", "unreadable", "flipped"];
 
+/// One kind of damage to one file.
 struct Case<'a> {
     file: &'a str,
     way: &'static str,
+    /// Whether the victim is the primary. Otherwise it is the only standby with the last commits.
     is_primary: bool,
-    runs: bool,
+    /// Whether the victim runs while its file is damaged.
+    is_running: bool,
 }
 
 impl std::fmt::Display for Case<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let state = if self.runs { "running" } else { "stopped" };
+        let state = if self.is_running { "running" } else { "stopped" };
         let role = if self.is_primary { "primary" } else { "successor" };
         write!(f, "{} is {} on the {state} {role}", self.file, self.way)
     }
 }
 
-/// What the driver has read, and all files of the node, as paths in the folder of a server.
-fn list(cluster: &Cluster<'_>, node: u64) -> BTreeSet<String> {
+/// The files that `pgraft run` has read, and all files of the node, relative to the server's
+/// folder.
+fn files_to_damage(cluster: &Cluster<'_>, node: u64) -> BTreeSet<String> {
     let home = &cluster.members[&node].home;
     let read = fs::read_to_string(cluster.points_file(node, "read")).unwrap_or_default();
     let read = read.lines().filter_map(|it| Path::new(it).strip_prefix(home).ok()?.to_str());
-    let of_node = names(&home.join("node")).into_iter().map(|name| format!("node/{name}"));
+    let of_node = file_names(&home.join("node")).into_iter().map(|name| format!("node/{name}"));
     let all = read.map(str::to_owned).chain(of_node);
     let is_other = |it: &str| {
         !(it.starts_with("node/") || it.starts_with("pgdata/")) || it.starts_with("pgdata/pg_wal/0")
@@ -54,39 +71,48 @@ fn list(cluster: &Cluster<'_>, node: u64) -> BTreeSet<String> {
     all.chain([WAL, HISTORY, CODE, CONTROL].map(String::from)).collect()
 }
 
+/// Lets a server go through a switchover and a restart, so that it lists its files. Then runs the
+/// cases that `--points` selects.
 pub(in crate::scenarios) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    cluster.members.values_mut().for_each(|it| it.has_points = true);
-    (cluster.failover_after, cluster.may_panic) = (Some(2), true);
-    let [a, b, _] = config::begin(cluster)?;
-    if !cluster.require_points() {
+    cluster.members.values_mut().for_each(|it| it.has_fault_points = true);
+    cluster.failover_after = Some(2);
+    cluster.may_panic = true;
+    let [a, b, _] = config::bootstrap_configurable(cluster)?;
+    if !cluster.has_fault_points_or_skip() {
         return Ok(());
     }
     cluster
         .sql(a, "CREATE TABLE cases (); SELECT pg_create_physical_replication_slot('reader')")?;
-    config::set(cluster, a, "work_mem=16MB")?;
+    config::set_config(cluster, a, "work_mem=16MB")?;
     wait_for_slot(cluster)?;
-    cluster.lead(b)?;
+    cluster.make_primary(b)?;
     cluster.kill(&[a]);
-    cluster.recover()?;
+    cluster.heal_and_start_all()?;
     wait_for_slot(cluster)?;
-    let (files, mut cases) = (list(cluster, a), Vec::new());
+    let files = files_to_damage(cluster, a);
+    let mut cases = Vec::new();
     for (file, way) in files.iter().flat_map(|file| WAYS.map(|way| (file, way))) {
-        for (is_primary, runs) in [(false, false), (false, true), (true, false), (true, true)] {
-            cases.push(Case { file, way, is_primary, runs });
+        for (is_primary, is_running) in [(false, false), (false, true), (true, false), (true, true)]
+        {
+            cases.push(Case { file, way, is_primary, is_running });
         }
     }
-    let (known, mut named) = (cases.len(), 0);
-    cases.retain(|it| cluster.site.options.selects(&it.to_string()));
+    let known = cases.len();
+    let mut named = 0;
+    cases.retain(|it| cluster.testbed.options.selects(&it.to_string()));
     require(!cases.is_empty(), "no case has the words of --points")?;
     for (done, case) in (1..).zip(&cases) {
-        let since_us = cluster.event(&case.to_string());
+        let since_us = cluster.record_event(&case.to_string());
         let works = case.run(cluster, done).map_err(|why| format!("{case}: {why}"))?;
-        let time = seconds(cluster.journal.now_us() - since_us);
+        let time = format_seconds(cluster.journal.now_us() - since_us);
         println!("   {case}: {} in {time}", if works { "works" } else { "named" });
         named += usize::from(!works);
     }
-    let (count, files) = (cases.len(), files.len());
-    cluster.note(format!("{count} of {known} cases of {files} files, {named} for the operator"));
+    let count = cases.len();
+    let files = files.len();
+    cluster.add_to_report(format!(
+        "{count} of {known} cases of {files} files, {named} for the operator"
+    ));
     Ok(())
 }
 
@@ -95,11 +121,11 @@ fn wait_for_slot(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster
         .servers()
         .into_iter()
-        .try_for_each(|it| cluster.wait_for_sql(it, slots::NAMES, "reader"))
+        .try_for_each(|it| cluster.wait_for_sql(it, slots::USER_SLOT_NAMES, "reader"))
 }
 
-/// Like [`Cluster::until`], but the damaged server may end.
-fn until(
+/// Like [`Cluster::wait_until`], but the damaged server may end.
+fn wait_despite_exit(
     cluster: &mut Cluster<'_>,
     victim: u64,
     what: &str,
@@ -109,88 +135,96 @@ fn until(
         cluster.has_just_ended(victim);
         holds(cluster).then_some(())
     });
-    held.ok_or_else(|| format!("waited in vain until {what}\n{}", cluster.state()))
+    held.ok_or_else(|| format!("waited in vain until {what}\n{}", cluster.describe_servers()))
 }
 
 impl Case<'_> {
     /// Returns whether the server has worked again without an operator.
     fn run(&self, cluster: &mut Cluster<'_>, number: usize) -> Result<bool, String> {
-        let primary = cluster.settle()?;
-        let [a, b, c] = roles(cluster, primary);
+        let primary = cluster.wait_until_stable()?;
+        let [a, b, c] = primary_and_standbys(cluster, primary);
         let victim = if self.is_primary { a } else { b };
-        let (copies, logged) =
-            (cluster.count(&cluster.others(victim), COPY), cluster.log_bytes(victim));
-        let cut = cluster.cut(pairs(&[a], &[c]), GATE)?;
-        let text = mark(cluster, a)?;
+        let copies = cluster.count_starts(&cluster.other_servers(victim), PG_BASEBACKUP);
+        let logged = cluster.log_bytes(victim);
+        // Make commits that `c` lacks, and damage the file.
+        let cut = cluster.cut_links(links_between(&[a], &[c]), GATE)?;
+        let text = commit_marker(cluster, a)?;
         cluster.sql(a, "INSERT INTO cases DEFAULT VALUES")?;
-        if !self.runs {
+        if !self.is_running {
             cluster.kill(&Vec::from_iter(BTreeSet::from([a, victim])));
         }
-        let place @ (path, _) = &self.place(cluster, victim, &text)?;
+        let place @ (path, _) = &self.locate(cluster, victim, &text)?;
         let original = fs::read(path).ok();
         original.iter().try_for_each(|it| self.damage(place, it.is_empty()))?;
-        // Each duty runs once. Later, the standbys get their chance to take over too early.
+        // Kill the primary, and start the servers again.
         let pause = |cluster: &mut Cluster<'_>, us| {
             let end_us = cluster.journal.now_us() + us;
-            until(cluster, victim, "time has passed", |it| it.journal.now_us() > end_us)
+            wait_despite_exit(cluster, victim, "time has passed", |it| it.journal.now_us() > end_us)
         };
-        pause(cluster, if self.runs { 1_200_000 } else { 0 })?;
+        pause(cluster, if self.is_running { PERIODIC_TASKS_US } else { 0 })?;
         cluster.kill_if_running(a);
         cluster.heal(cut)?;
-        if victim == b && !self.runs {
+        if victim == b && !self.is_running {
             cluster.start(b)?;
         }
-        pause(cluster, if victim == b { 3_000_000 } else { 0 })?;
+        pause(cluster, if victim == b { FAILOVER_CHANCE_US } else { 0 })?;
         cluster.start(a)?;
         let since_us = cluster.journal.now_us();
-        until(cluster, victim, "the intact servers work", |it| {
+        wait_despite_exit(cluster, victim, "the intact servers work", |it| {
             // Such damage can leave valid rules, which the operator could have written.
             let may_refuse_clients = self.file == RULES
                 && ["flipped", "cut short"].contains(&self.way)
-                && it.appointed(c) == Some(victim)
-                && it.own(victim).works();
+                && it.appointed_primary(c) == Some(victim)
+                && it.status_of(victim).works();
             // Neither a rewind nor a copy can pass a file that the primary cannot read.
             let unreadable = format!("n{victim} cannot read {}", path.display());
             let is_well = |own: control::Server| own.works() || own.note.contains(&unreadable);
             (may_refuse_clients || !it.journal.commits_since(since_us).is_empty())
-                && it.others(victim).iter().all(|node| is_well(it.own(*node)))
+                && it.other_servers(victim).iter().all(|node| is_well(it.status_of(*node)))
         })?;
-        if victim == b && self.runs {
+        if victim == b && self.is_running {
             cluster.kill_if_running(b);
             cluster.start(b)?;
         }
         let works = self.repair(cluster, victim, logged, (path, original))?;
-        let primary = cluster.settle()?;
+        let primary = cluster.wait_until_stable()?;
         let rows = cluster.sql(primary, "SELECT count(*) FROM cases")?;
         require(rows == number.to_string(), "an acknowledged commit is lost")?;
-        config::all_show(cluster, "work_mem", "16MB")?;
+        config::wait_for_setting(cluster, "work_mem", "16MB")?;
         wait_for_slot(cluster)?;
         if self.file == WAL {
             drop_old_wal(cluster)?;
         }
         // A server that has replayed the WAL becomes the primary, and cannot pass that WAL on.
-        let needs_copies = self.file == WAL && self.runs && victim == b;
-        let is_unharmed = needs_copies || cluster.count(&cluster.others(victim), COPY) == copies;
+        let needs_copies = self.file == WAL && self.is_running && victim == b;
+        let is_unharmed = needs_copies
+            || cluster.count_starts(&cluster.other_servers(victim), PG_BASEBACKUP) == copies;
         require(is_unharmed, "an intact server was copied").map(|()| works)
     }
 
-    fn place(&self, cluster: &mut Cluster<'_>, node: u64, text: &str) -> Result<Place, String> {
+    /// Chooses the byte to damage: that of `text` in the WAL, or a random one in another file.
+    fn locate(
+        &self,
+        cluster: &mut Cluster<'_>,
+        node: u64,
+        text: &str,
+    ) -> Result<FileOffset, String> {
         let mut path = cluster.members[&node].home.join(self.file);
-        let others = names(&path.with_file_name("")).into_iter();
+        let others = file_names(&path.with_file_name("")).into_iter();
         let last = others.filter(|it| self.file == CODE || it.ends_with(".history")).max();
         match self.file {
-            WAL => return find(cluster, node, text),
+            WAL => return find_in_wal(cluster, node, text),
             HISTORY | CODE => path.set_file_name(last.ok_or("there is no such file")?),
             _ => {}
         }
-        // Padding would take most flips.
+        // Only bytes above a space are candidates, or most flips would hit padding.
         let bytes = fs::read(&path).unwrap_or_default();
         let used = Vec::from_iter((0..).zip(bytes).filter(|it| it.1 > b' ').map(|it| it.0));
         let offset = used.get(cluster.rng.random_range(0..used.len().max(1)));
         Ok((path, offset.copied().unwrap_or(0)))
     }
 
-    fn damage(&self, place @ (path, offset): &Place, is_empty: bool) -> Result<(), String> {
+    fn damage(&self, place @ (path, offset): &FileOffset, is_empty: bool) -> Result<(), String> {
         let cut = |length| File::options().write(true).open(path)?.set_len(length);
         match self.way {
             "missing" => fs::remove_file(path).map_err(at(path)),
@@ -198,7 +232,7 @@ impl Case<'_> {
                 fs::set_permissions(path, Permissions::from_mode(0o0)).map_err(at(path))
             }
             "cut short" => cut(*offset).map_err(at(path)),
-            "flipped" if !is_empty => flip(place),
+            "flipped" if !is_empty => flip_bit(place),
             _ => cut(0).map_err(at(path)),
         }
     }
@@ -212,18 +246,20 @@ impl Case<'_> {
         logged: usize,
         (path, original): (&Path, Option<Vec<u8>>),
     ) -> Result<bool, String> {
+        // Messages name an SQLite database, and not its single files.
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let name = name.trim_end_matches("-wal").trim_end_matches("-shm");
         let name = if name.starts_with("state-") { "state" } else { name };
-        let (excluded, since_us) =
-            (cluster.members[&node].data_dir.join("excluded"), cluster.journal.now_us());
-        until(cluster, node, "the server works or names the file", |it| {
+        let excluded = cluster.members[&node].data_dir.join("excluded");
+        let since_us = cluster.journal.now_us();
+        wait_despite_exit(cluster, node, "the server works or names the file", |it| {
             let is_lasting =
-                it.journal.now_us() > since_us + 10_000_000 || it.own(node).failures > 2;
-            let has_given_up = is_lasting || !it.runs(node) || excluded.exists();
-            it.own(node).works() || (has_given_up && it.log(node, logged).contains(name))
+                it.journal.now_us() > since_us + SELF_REPAIR_US || it.status_of(node).failures > 2;
+            let has_given_up = is_lasting || !it.is_running(node) || excluded.exists();
+            it.status_of(node).works()
+                || (has_given_up && it.log_since(node, logged).contains(name))
         })?;
-        let works = cluster.own(node).works() && !excluded.exists();
+        let works = cluster.status_of(node).works() && !excluded.exists();
         let is_of_operator = name.ends_with(".conf") && !name.starts_with("pgraft");
         let _may_be_missing = fs::set_permissions(path, Permissions::from_mode(0o600));
         if works && !is_of_operator {
@@ -239,15 +275,15 @@ impl Case<'_> {
             _ if !path.with_file_name("").exists() => {}
             _ => {
                 fs::write(path, original.unwrap_or_default()).map_err(at(path))?;
-                cluster.site.installation.own(path);
+                cluster.testbed.installation.own(path);
             }
         }
         cluster.start(node)?;
-        cluster.until("the repaired server works", |it| {
+        cluster.wait_until("the repaired server works", |it| {
             if excluded.exists() {
                 let _is_repeated = it.pgraft(node, "member rejoin");
             }
-            it.own(node).works()
+            it.status_of(node).works()
         })?;
         Ok(works)
     }

@@ -1,77 +1,87 @@
-//! Both operations on one server without standbys, and the ways out of them.
+//! The scenario for a point-in-time restore and a major upgrade on a single server. Each replaces
+//! the database, and keeps the former one for `--undo` until `--finish`.
+//!
+//! A *mark* is a row of the table `marks`; the marks show which commits a database has. A *fault
+//! point* is a named I/O step of `pgraft run` at which a development build can inject a fault.
 
-use super::super::backups::Tool;
+use super::super::backups::BackupTool;
 use super::super::require;
-use super::restore::shows;
+use super::restore::preview_restore;
 use super::upgrade::{self, is_upgraded};
 use super::{
-    REFUSED, all_have, back_up, begin, has_no_shelves, has_whole_archive, mark, on_primary, says,
-    takes_undo_back,
+    Layout, REFUSED, back_up, bootstrap_with_archive, check_cancel_of_failed_undo, commit_mark,
+    require_gapless_archive, require_marks_on_all, run_failover_expecting, sql_on_primary,
+    wait_for_cleanup,
 };
 use crate::cluster::Cluster;
 
-const CARRIED: &str = "SELECT string_agg(setting, ' ' ORDER BY name) FROM pg_settings
+/// Settings that the upgraded database must have kept.
+const CARRIED_SETTINGS: &str = "SELECT string_agg(setting, ' ' ORDER BY name) FROM pg_settings
     WHERE name IN ('max_connections', 'wal_segment_size', 'wal_level', 'data_checksums')";
 
+/// Restores and upgrades, and undoes both. All commits and a complete archive must remain.
 pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(upgrade) = upgrade::command(cluster) else { return Ok(()) };
-    cluster.member(1).has_points = true;
-    let tool = Tool::plain(cluster);
-    begin(cluster, &tool, false)?;
-    if !cluster.require_points() {
+    let Some(upgrade) = upgrade::upgrade_command_or_skip(cluster) else { return Ok(()) };
+    cluster.member(1).has_fault_points = true;
+    let tool = BackupTool::plain(cluster);
+    bootstrap_with_archive(cluster, &tool, Layout::PlainFolders)?;
+    if !cluster.has_fault_points_or_skip() {
         return Ok(());
     }
-    restores(cluster)?;
-    upgrades(cluster, &(upgrade + " --no-rehearsal"))?;
-    all_have(cluster, "abc").and_then(|()| has_whole_archive(cluster))
+    restore_and_undo(cluster)?;
+    upgrade_and_undo(cluster, &(upgrade + " --no-rehearsal"))?;
+    require_marks_on_all(cluster, "abc").and_then(|()| require_gapless_archive(cluster))
 }
 
 fn restart_with(cluster: &mut Cluster<'_>, connections: &str) -> Result<(), String> {
-    on_primary(cluster, &format!("ALTER SYSTEM SET max_connections = {connections}"))?;
-    says(cluster, "restart", &[])?;
+    sql_on_primary(cluster, &format!("ALTER SYSTEM SET max_connections = {connections}"))?;
+    run_failover_expecting(cluster, "restart", &[])?;
     cluster.wait_for_sql(1, "SHOW max_connections", connections)
 }
 
-/// The WAL needs a higher `max_connections` than the backup and the server have.
-fn restores(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    mark(cluster, "a")?;
+/// Restores WAL that needs a higher `max_connections` than the backup and the server have. The undo
+/// must work exactly once.
+fn restore_and_undo(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    commit_mark(cluster, "a")?;
     let from = back_up(cluster, "plain", "-Fp")?;
     restart_with(cluster, "150")?;
-    let time = mark(cluster, "b")?;
+    let time = commit_mark(cluster, "b")?;
     restart_with(cluster, "10")?;
-    mark(cluster, "c")?;
-    shows(cluster, &format!("{time} {from}"), "ab")?;
+    commit_mark(cluster, "c")?;
+    preview_restore(cluster, &format!("{time} {from}"), "ab")?;
 
-    says(cluster, "restore --accept", &[])?;
-    says(cluster, "upgrade --finish", &[REFUSED, "restore --finish"])?;
+    run_failover_expecting(cluster, "restore --accept", &[])?;
+    run_failover_expecting(cluster, "upgrade --finish", &[REFUSED, "restore --finish"])?;
 
-    takes_undo_back(cluster, "restore", "ab")?;
-    says(cluster, "restore --undo", &[])?;
-    says(cluster, "restore --undo", &[REFUSED, "once"])?;
-    says(cluster, "restore --finish", &[]).and_then(|_| has_no_shelves(cluster))
+    check_cancel_of_failed_undo(cluster, "restore", "ab")?;
+    run_failover_expecting(cluster, "restore --undo", &[])?;
+    run_failover_expecting(cluster, "restore --undo", &[REFUSED, "once"])?;
+    run_failover_expecting(cluster, "restore --finish", &[]).and_then(|_| wait_for_cleanup(cluster))
 }
 
-fn upgrades(cluster: &mut Cluster<'_>, upgrade: &str) -> Result<(), String> {
-    let before = on_primary(cluster, CARRIED)?;
-    cluster.arm(1, "the work on the stopped database: run pg_upgrade", "hang", 1..=1)?;
-    let _command = cluster.begin_pgraft(1, &format!("failover {upgrade}"))?;
-    cluster.until("pg_upgrade is to run", |it| it.strikes(1) > 0)?;
+/// Cancels an upgrade that hangs at `pg_upgrade`. Then upgrades, and undoes that. `upgrade` is the
+/// command.
+fn upgrade_and_undo(cluster: &mut Cluster<'_>, upgrade: &str) -> Result<(), String> {
+    let before = sql_on_primary(cluster, CARRIED_SETTINGS)?;
+    cluster.inject_fault(1, "the work on the stopped database: run pg_upgrade", "hang", 1..=1)?;
+    let _command = cluster.spawn_pgraft(1, &format!("failover {upgrade}"))?;
+    cluster.wait_until("pg_upgrade is to run", |it| it.fault_hits(1) > 0)?;
 
-    says(cluster, "upgrade --cancel", &["keeps its database"])?;
+    run_failover_expecting(cluster, "upgrade --cancel", &["keeps its database"])?;
     require(!is_upgraded(cluster)?, "the new version runs")?;
-    cluster.disarm(1);
+    cluster.remove_fault(1);
 
-    says(cluster, upgrade, &["copied instead of linked"])?;
-    let after = on_primary(cluster, CARRIED)?;
+    run_failover_expecting(cluster, upgrade, &["copied instead of linked"])?;
+    let after = sql_on_primary(cluster, CARRIED_SETTINGS)?;
     require(is_upgraded(cluster)? && after == before, &format!("{before} has become {after}"))?;
 
     // The server's files stay as they are, so the old version must accept them.
     cluster.shell(1, "echo 'local all fired reject' > pg_hba.conf")?;
-    on_primary(cluster, "ALTER SYSTEM SET io_workers = 2")?;
-    says(cluster, "upgrade --undo", &[REFUSED, "io_workers"])?;
-    on_primary(cluster, "ALTER SYSTEM RESET io_workers")?;
-    says(cluster, "upgrade --undo", &["none is lost"])?;
+    sql_on_primary(cluster, "ALTER SYSTEM SET io_workers = 2")?;
+    run_failover_expecting(cluster, "upgrade --undo", &[REFUSED, "io_workers"])?;
+    sql_on_primary(cluster, "ALTER SYSTEM RESET io_workers")?;
+    run_failover_expecting(cluster, "upgrade --undo", &["none is lost"])?;
     cluster.shell(1, "grep fired pg_hba.conf")?;
     require(!is_upgraded(cluster)?, "the new version runs")?;
-    says(cluster, "upgrade --finish", &[]).and_then(|_| has_no_shelves(cluster))
+    run_failover_expecting(cluster, "upgrade --finish", &[]).and_then(|_| wait_for_cleanup(cluster))
 }

@@ -1,21 +1,32 @@
-//! `pgraft failover upgrade`.
+//! Scenarios for `pgraft failover upgrade`, which takes the cluster to a later major version with
+//! `pg_upgrade`. It first tries the upgrade in a *rehearsal*. The servers keep the old database for
+//! `--undo`, until `--finish` deletes it.
+//!
+//! `theirs` is a physical slot of the user, and `feed` a logical one.
+//!
+//! A *mark* is a row of the table `marks`; the marks show which commits a database has.
 
 use std::fs;
 
 use pgraft_servers::Process;
 use pgraft_servers::network::host;
 
-use super::super::backups::{Tool, hold};
-use super::super::{pools, require, require_words, tools};
+use super::super::backups::{BackupTool, pause_archiver, resume_archiver};
+use super::super::{pools, require, require_any_of, tools};
 use super::{
-    REFUSED, all_have, back_up, begin, check_outside, has_no_shelves, has_whole_archive, mark,
-    on_primary, restore, says, takes_undo_back, write_outside,
+    Layout, REFUSED, back_up, bootstrap_with_archive, check_cancel_of_failed_undo, commit_mark,
+    require_gapless_archive, require_key_and_setting, require_marks_on_all, restore,
+    run_failover_expecting, sql_on_primary, wait_for_cleanup, write_key_and_setting,
 };
-use crate::cluster::{Cluster, seconds};
-use crate::site::at;
+use crate::cluster::{Cluster, format_seconds};
+use crate::testbed::at;
 
-/// `pg_upgrade` keeps the old extension, but neither the origin nor the statistics.
-const UNUSUAL: &str = "
+/// With a fillfactor of 10, each row of the table `wide` takes a page of 8 kB.
+const ROWS_PER_MEGABYTE: u64 = 128;
+
+/// Objects that need care: `pg_upgrade` keeps the old version of the extension, but neither the
+/// replication origin nor the extended statistics.
+const UNUSUAL_OBJECTS: &str = "
     CREATE EXTENSION pg_stat_statements VERSION '1.8';
     CREATE VIEW slow AS SELECT blk_read_time FROM pg_stat_statements;
     SELECT pg_replication_origin_create('warehouse');
@@ -25,36 +36,42 @@ const UNUSUAL: &str = "
     INSERT INTO visits VALUES (1, 1), (2, 2);
     CREATE STATISTICS places ON town, zip FROM visits";
 
-/// The words of the command. Without a later version, the scenario is skipped.
-pub(super) fn command(cluster: &mut Cluster<'_>) -> Option<String> {
-    let bindir = cluster.site.options.upgrade_to.as_ref();
+/// The arguments of `pgraft failover` for the upgrade. Without a later version, the scenario is
+/// skipped.
+pub(super) fn upgrade_command_or_skip(cluster: &mut Cluster<'_>) -> Option<String> {
+    let bindir = cluster.testbed.options.upgrade_to.as_ref();
     if bindir.is_none() {
         cluster.is_skipped = true;
-        cluster.note("this needs --upgrade-to".to_owned());
+        cluster.add_to_report("this needs --upgrade-to".to_owned());
     }
     bindir.map(|it| format!("upgrade --bindir {}", it.display()))
 }
 
 pub(super) fn is_upgraded(cluster: &mut Cluster<'_>) -> Result<bool, String> {
-    let old = cluster.site.installation.major.to_string();
-    Ok(!on_primary(cluster, "SHOW server_version")?.starts_with(&old))
+    let old = cluster.testbed.installation.major.to_string();
+    Ok(!sql_on_primary(cluster, "SHOW server_version")?.starts_with(&old))
 }
 
-pub(crate) fn and_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(upgrade) = command(cluster) else { return Ok(()) };
-    let (tool, keeps_logical) = (Tool::plain(cluster), cluster.site.installation.major >= 17);
+/// Upgrades a cluster with slots and unusual objects, and undoes that without a loss while one
+/// standby is down. Then upgrades under load, after which an undo must be refused, because it would
+/// lose commits.
+pub(crate) fn with_undo(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some(upgrade) = upgrade_command_or_skip(cluster) else { return Ok(()) };
+    let tool = BackupTool::plain(cluster);
+    let keeps_logical_slots = cluster.testbed.installation.major >= 17;
     cluster.members.values_mut().for_each(|it| it.settings.push("wal_level=logical"));
-    begin(cluster, &tool, true)?;
-    mark(cluster, "a")?;
-    write_outside(cluster)?;
-    finds_obstacles(cluster, &upgrade, keeps_logical)?;
+    bootstrap_with_archive(cluster, &tool, Layout::MountPoints)?;
+    commit_mark(cluster, "a")?;
+    write_key_and_setting(cluster)?;
+    check_obstacles_are_named(cluster, &upgrade, keeps_logical_slots)?;
 
-    let reader = cluster.site.installation.programs().join("pg_recvlogical");
+    // The first upgrade must keep the statistics and the slots; logical ones from PostgreSQL 17 on.
+    let reader = cluster.testbed.installation.programs().join("pg_recvlogical");
     let words = format!("-h {} -U postgres -d postgres -S feed --start -s1 -F1 -f -", host(1));
     let reader = tools::start(cluster, 1, &reader, &Vec::from_iter(words.split(' ')))?;
     cluster.wait_for_sql(1, "SELECT active FROM pg_replication_slots WHERE plugin > ''", "t")?;
-    cluster.sql(1, UNUSUAL)?;
-    says(
+    cluster.sql(1, UNUSUAL_OBJECTS)?;
+    run_failover_expecting(
         cluster,
         &upgrade,
         &["theirs", "feed", "warehouse", "SET jit", "recovery_target_timeline = "],
@@ -65,41 +82,52 @@ pub(crate) fn and_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.shell(node, "test -s pg_replslot/theirs/state")?;
     }
     let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name IN ('theirs', 'feed')";
-    cluster.wait_for_sql(1, slots, if keeps_logical { "2" } else { "1" })?;
+    cluster.wait_for_sql(1, slots, if keeps_logical_slots { "2" } else { "1" })?;
     require(is_upgraded(cluster)?, "the old version runs")?;
-    all_have(cluster, "a")?;
+    require_marks_on_all(cluster, "a")?;
+    // Nothing was written since the upgrade, so the undo loses nothing.
     cluster.kill(&[3]);
-    says(cluster, "upgrade --undo", &["none is lost", if keeps_logical { "feed" } else { "" }])?;
+    run_failover_expecting(
+        cluster,
+        "upgrade --undo",
+        &["none is lost", if keeps_logical_slots { "feed" } else { "" }],
+    )?;
     cluster.start(3)?;
     require(!is_upgraded(cluster)?, "the new version runs")?;
     let logical =
-        on_primary(cluster, "SELECT count(*) FROM pg_replication_slots WHERE plugin > ''")?;
+        sql_on_primary(cluster, "SELECT count(*) FROM pg_replication_slots WHERE plugin > ''")?;
     require(logical == "0", "a logical slot has outlived the undo")?;
-    all_have(cluster, "a")?;
+    require_marks_on_all(cluster, "a")?;
 
     // This time, clients write, and the archiver hangs.
-    let primary = cluster.recover()?;
+    let primary = cluster.heal_and_start_all()?;
     cluster.slow_clients_down();
-    hold(cluster, primary, true)?;
+    pause_archiver(cluster, primary)?;
     let since_us = cluster.journal.now_us();
-    says(cluster, &upgrade, &[])?;
-    hold(cluster, primary, false)?;
+    run_failover_expecting(cluster, &upgrade, &[])?;
+    resume_archiver(cluster, primary)?;
     cluster.first_timeline = cluster.timeline(primary)?;
-    cluster.commit(5)?;
+    cluster.wait_for_commits(5)?;
     let pause_us = cluster.journal.longest_pause_us(since_us, cluster.journal.now_us());
-    cluster.note(format!("writers paused {}", seconds(pause_us)));
-    says(cluster, "upgrade --undo", &[REFUSED, "--lose-commits"])?;
+    cluster.add_to_report(format!("writers paused {}", format_seconds(pause_us)));
+    run_failover_expecting(cluster, "upgrade --undo", &[REFUSED, "--lose-commits"])?;
     cluster.stop_clients();
     cluster.kill(&cluster.servers());
     cluster.start_all()?;
     require(is_upgraded(cluster)?, "the old version runs after a restart")?;
-    check_outside(cluster)?;
-    says(cluster, "upgrade --finish", &[])?;
-    says(cluster, "upgrade --undo", &[REFUSED, "before --finish"])?;
-    all_have(cluster, "a").and_then(|()| has_no_shelves(cluster))
+    require_key_and_setting(cluster)?;
+    run_failover_expecting(cluster, "upgrade --finish", &[])?;
+    run_failover_expecting(cluster, "upgrade --undo", &[REFUSED, "before --finish"])?;
+    require_marks_on_all(cluster, "a").and_then(|()| wait_for_cleanup(cluster))
 }
 
-fn finds_obstacles(cluster: &mut Cluster<'_>, upgrade: &str, of_slots: bool) -> Result<(), String> {
+/// Creates obstacles, all of which `upgrade --check` must name. The unread slot `feed` is one only
+/// if the upgrade keeps logical slots. Removes the others again.
+fn check_obstacles_are_named(
+    cluster: &mut Cluster<'_>,
+    upgrade: &str,
+    keeps_logical_slots: bool,
+) -> Result<(), String> {
     cluster.sql(1, "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')")?;
     // `pg_upgrade --check` finds only the table. PostgreSQL 18 lacks the column of the view.
     cluster.sql(
@@ -108,67 +136,80 @@ fn finds_obstacles(cluster: &mut Cluster<'_>, upgrade: &str, of_slots: bool) -> 
     )?;
     cluster.shell(2, "mkdir -p pgraft.old/pgsql_tmp.0/other")?;
     let words = [REFUSED, "public.odd.it", "wal_sync", "move it away", "drop them: feed"];
-    says(cluster, &format!("{upgrade} --check"), &words[..4 + usize::from(of_slots)])?;
+    let expected = if keeps_logical_slots { &words[..] } else { &words[..words.len() - 1] };
+    run_failover_expecting(cluster, &format!("{upgrade} --check"), expected)?;
     cluster.shell(2, "rm -r pgraft.old")?;
-    cluster.sql(1, "DROP TABLE odd; DROP VIEW old").and_then(|_| has_no_shelves(cluster))
+    cluster.sql(1, "DROP TABLE odd; DROP VIEW old").and_then(|_| wait_for_cleanup(cluster))
 }
 
 /// An upgrade follows a restore, fails, and succeeds. Its archive must then allow a restore.
 pub(crate) fn among_restores(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(upgrade) = command(cluster) else { return Ok(()) };
-    let (tool, upgrade) = (Tool::plain(cluster), upgrade + " --no-rehearsal");
-    begin(cluster, &tool, false)?;
+    let Some(upgrade) = upgrade_command_or_skip(cluster) else { return Ok(()) };
+    let tool = BackupTool::plain(cluster);
+    let upgrade = upgrade + " --no-rehearsal";
+    bootstrap_with_archive(cluster, &tool, Layout::PlainFolders)?;
     let from = back_up(cluster, "old", "-Ft")?;
-    mark(cluster, "a")?;
-    restore::shows(cluster, &format!("now {from}"), "a")?;
-    says(cluster, "restore --accept", &[])?;
-    on_primary(cluster, "CREATE VIEW old AS SELECT wal_sync FROM pg_stat_wal")?;
-    says(cluster, &upgrade, &[REFUSED, "wal_sync"])?;
-    on_primary(cluster, "DROP VIEW old")?;
-    on_primary(cluster, "CREATE SEQUENCE invoices")?;
+    commit_mark(cluster, "a")?;
+    restore::preview_restore(cluster, &format!("now {from}"), "a")?;
+    run_failover_expecting(cluster, "restore --accept", &[])?;
+    sql_on_primary(cluster, "CREATE VIEW old AS SELECT wal_sync FROM pg_stat_wal")?;
+    run_failover_expecting(cluster, &upgrade, &[REFUSED, "wal_sync"])?;
+    sql_on_primary(cluster, "DROP VIEW old")?;
+    sql_on_primary(cluster, "CREATE SEQUENCE invoices")?;
     // An interrupted command begins nothing. The next check waits for the end of its rehearsal.
     let socket = cluster.members[&2].data_dir.join("pgraft.sock");
     let interrupt = "timeout 60 sh -c 'until [ -e $PGDATA.pgraft-1 ]; do sleep 0.1; done'; kill $!";
     let call = format!("pgraft --socket {} failover {upgrade}", socket.display());
     cluster.shell(2, &format!("{call} & {interrupt}"))?;
-    says(cluster, &format!("{upgrade} --check"), &[])?;
-    says(cluster, &upgrade, &["the archive continues"])?;
-    on_primary(cluster, "SELECT nextval('invoices')")?;
-    says(cluster, "upgrade --undo", &[REFUSED, "--lose-commits"])?;
+    run_failover_expecting(cluster, &format!("{upgrade} --check"), &[])?;
+    run_failover_expecting(cluster, &upgrade, &["the archive continues"])?;
+    sql_on_primary(cluster, "SELECT nextval('invoices')")?;
+    run_failover_expecting(cluster, "upgrade --undo", &[REFUSED, "--lose-commits"])?;
     back_up(cluster, "new", "-Ft -X none")?;
-    mark(cluster, "b")?;
-    restore::shows(cluster, &format!("now {from}"), "ab")?;
-    says(cluster, "restore --cancel", &[])?;
-    takes_undo_back(cluster, "upgrade", "ab")?;
-    says(cluster, "upgrade --undo --lose-commits", &["lost: all commits since the upgrade"])?;
-    all_have(cluster, "a").and_then(|()| has_whole_archive(cluster))
+    commit_mark(cluster, "b")?;
+    restore::preview_restore(cluster, &format!("now {from}"), "ab")?;
+    run_failover_expecting(cluster, "restore --cancel", &[])?;
+    check_cancel_of_failed_undo(cluster, "upgrade", "ab")?;
+    run_failover_expecting(
+        cluster,
+        "upgrade --undo --lose-commits",
+        &["lost: all commits since the upgrade"],
+    )?;
+    require_marks_on_all(cluster, "a").and_then(|()| require_gapless_archive(cluster))
 }
 
-/// The database has 100 MB, or 5 GB with `--full`.
+/// Upgrades with `--alone`, which does not wait for the standbys, while pgbench writes through
+/// PgBouncer. It must get no error, and its pause is reported. The database has 100 MB, or 5 GB
+/// with `--full`.
 pub(crate) fn alone(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(upgrade) = command(cluster) else { return Ok(()) };
-    let Some(_pools) = pools::begin(cluster)? else { return Ok(()) };
+    let Some(upgrade) = upgrade_command_or_skip(cluster) else { return Ok(()) };
+    let Some(_pools) = pools::bootstrap_with_pools(cluster)? else { return Ok(()) };
     cluster.stop_clients();
-    pools::lead_to(cluster, &[1], 1)?;
-    let rows = cluster.site.options.missed_megabytes() * 128;
+    pools::wait_for_pool_target(cluster, &[1], 1)?;
+    let rows = cluster.testbed.options.missed_megabytes() * ROWS_PER_MEGABYTE;
     let table = "CREATE TABLE wide WITH (fillfactor = 10) AS SELECT repeat('x', 500)";
     cluster.sql(1, &format!("{table} FROM generate_series(1, {rows})"))?;
-    cluster.settle()?;
+    cluster.wait_until_stable()?;
     let script = tools::write(cluster, "insert", "INSERT INTO wide VALUES ('');\n\\sleep 50 ms")?;
-    let (mut pgbench, log) = (cluster.site.command("pgbench"), cluster.folder.join("said"));
+    let mut pgbench = cluster.testbed.command("pgbench");
+    let log = cluster.folder.join("said");
     pgbench.args(format!("-h {} -p 6432 -U postgres -nlc2 -T9999 -f {script}", host(1)).split(' '));
     let writers = Process::start(pgbench.current_dir(&cluster.folder), &log).map_err(at(&log))?;
-    says(cluster, &format!("{upgrade} --alone"), &[])?;
+    run_failover_expecting(cluster, &format!("{upgrade} --alone"), &[])?;
     cluster.first_timeline = cluster.timeline(1)?;
+    // SIGALRM makes pgbench end as if its time were over.
     writers.signal(libc::SIGALRM);
     let said = || fs::read_to_string(&log).unwrap_or_default();
-    cluster.until("pgbench ends", |_| said().contains("tps = "))?;
+    cluster.wait_until("pgbench ends", |_| said().contains("tps = "))?;
     require(!said().contains("error") && is_upgraded(cluster)?, &said())?;
+    // The third column of pgbench's log is the latency of a transaction, in microseconds.
     let longest = "cut -d ' ' -f 3 $PGDATA/pgbench_log.* | sort -n | tail -n 1";
-    let pause = seconds(cluster.site.shell(longest, &cluster.folder)?.trim().parse().unwrap_or(0));
-    let log = cluster.log(1, 0);
+    let pause = format_seconds(
+        cluster.testbed.shell(longest, &cluster.folder)?.trim().parse().unwrap_or(0),
+    );
+    let log = cluster.log_since(1, 0);
     let own =
         log.lines().find_map(|it| it.split_once("pg_upgrade has taken")).unwrap_or_default().1;
-    cluster.note(format!("writers paused {pause}, and pg_upgrade took{own}"));
-    require_words(own, &["s"])
+    cluster.add_to_report(format!("writers paused {pause}, and pg_upgrade took{own}"));
+    require_any_of(own, &["s"])
 }

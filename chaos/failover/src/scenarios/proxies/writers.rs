@@ -1,4 +1,6 @@
-//! Clients that write through one address each. The usual checkers judge their rows.
+//! Clients that each insert rows through one *route*: the address of a proxy, or a virtual one.
+//! They show when a route reaches a new primary. They record their rows in the scenario's journal,
+//! so the final checkers notice a lost one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +9,13 @@ use pgraft_servers::Sql;
 use pgraft_servers::network::host;
 use pgraft_servers::writer::Writer;
 
-use crate::cluster::{Cluster, seconds};
+use crate::cluster::{Cluster, format_seconds};
 use crate::journal::{Answered, Journal};
 use crate::login::Login;
 use crate::timelines::parse_lsn;
+
+/// The number of the first writer in the history, above those of the usual clients.
+const FIRST_CLIENT: u64 = 1_000_000;
 
 /// The password of the superuser in PgBouncer.
 pub(super) const PASSWORD: &str = "chaos";
@@ -20,16 +25,25 @@ const SERVER: &str = "current_setting('cluster_name')";
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// A name, the last part of an address, and a port.
-pub(super) type Route = (&'static str, u64, u16);
+/// An address through which clients reach a server.
+#[derive(Clone, Copy)]
+pub(super) struct Route {
+    pub(super) name: &'static str,
+    /// The last part of the IP address.
+    pub(super) host: u64,
+    pub(super) port: u16,
+}
 
-/// Call this before the servers start.
+/// Sets the `cluster_name` of each server. Call this before the servers start.
 pub(super) fn name_servers(cluster: &mut Cluster<'_>) {
     (1..).zip(NAMES).for_each(|(node, name)| cluster.member(node).settings.push(name));
 }
 
 /// A session, and the server to which the route has led.
-pub(super) fn connect(login: &Login, (_, node, port): Route) -> Result<(Sql, u64), String> {
+pub(super) fn connect(
+    login: &Login,
+    Route { host: node, port, .. }: Route,
+) -> Result<(Sql, u64), String> {
     let keywords = format!("host={} port={port} password={PASSWORD} connect_timeout=4", host(node));
     let mut session = login.connect(&keywords)?;
     let name = session.ask_within(&format!("SELECT {SERVER}"), ANSWER_LIMIT)?;
@@ -37,9 +51,11 @@ pub(super) fn connect(login: &Login, (_, node, port): Route) -> Result<(Sql, u64
     Ok((session, server))
 }
 
+/// Inserts one row, and records the outcome in the journal. Returns `None` after an error.
 fn insert(client: u64, (session, server): &mut (Sql, u64), journal: &Journal) -> Option<Answered> {
     let begun = journal.begin_row(client, *server);
-    let (id, lsn) = (begun.number, "pg_current_wal_insert_lsn()");
+    let id = begun.number;
+    let lsn = "pg_current_wal_insert_lsn()";
     let insert = format!(
         "INSERT INTO entries VALUES ({id}, md5('{id}')) \
          RETURNING left(pg_walfile_name({lsn}), 8), {lsn}, {SERVER}"
@@ -48,7 +64,8 @@ fn insert(client: u64, (session, server): &mut (Sql, u64), journal: &Journal) ->
     let parse = |row: &str| {
         let mut columns = row.split('|');
         let timeline = u32::from_str_radix(columns.next()?, 16).ok()?;
-        let (lsn, server) = (parse_lsn(columns.next()?)?, columns.next()?.parse().ok()?);
+        let lsn = parse_lsn(columns.next()?)?;
+        let server = columns.next()?.parse().ok()?;
         Some(Answered { timeline, lsn, server, ended_us: journal.now_us(), ..begun })
     };
     let result = session.ask_within(&insert, ANSWER_LIMIT).map_err(String::from);
@@ -61,20 +78,21 @@ pub(super) struct Writers(Vec<(&'static str, Writer<Answered>)>);
 
 impl Writers {
     pub(super) fn start(cluster: &Cluster<'_>, routes: &[Route]) -> Writers {
-        let started = routes.iter().zip(1_000_000..).map(|(&route, client)| {
-            let (login, journal) = (cluster.login.clone(), Arc::clone(&cluster.journal));
+        let started = routes.iter().zip(FIRST_CLIENT..).map(|(&route, client)| {
+            let login = cluster.login.clone();
+            let journal = Arc::clone(&cluster.journal);
             let mut session = None;
             let attempt = move |_| {
                 let mut open = session.take().or_else(|| connect(&login, route).ok())?;
                 insert(client, &mut open, &journal).inspect(|_| session = Some(open))
             };
-            (route.0, Writer::start(PAUSE, attempt))
+            (route.name, Writer::start(PAUSE, attempt))
         });
         Writers(started.collect())
     }
 
     /// Waits until each route has brought a new commit to this server. Describes how long it took.
-    pub(super) fn reach(
+    pub(super) fn wait_for_commits_on(
         &self,
         cluster: &mut Cluster<'_>,
         server: u64,
@@ -84,8 +102,8 @@ impl Writers {
             let what = format!("n{server} acknowledges a commit through {name}");
             let is_new = |it: &&Answered| it.server == server && it.began_us >= since_us;
             let at_us = cluster
-                .wait(&what, |_| Some(writer.acknowledged().iter().find(is_new)?.ended_us))?;
-            Ok(format!("{name} {}", seconds(at_us - since_us)))
+                .wait_for(&what, |_| Some(writer.acknowledged().iter().find(is_new)?.ended_us))?;
+            Ok(format!("{name} {}", format_seconds(at_us - since_us)))
         });
         Ok(times.collect::<Result<Vec<_>, String>>()?.join(", "))
     }

@@ -1,4 +1,7 @@
 //! A client that writes keys under a lock, on whichever server is the primary.
+//!
+//! It runs while the primary moves between sites, and checks pgraft's key-value store: no
+//! acknowledged key may be lost, and the lock's fencing token must grow each time.
 
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
@@ -10,7 +13,7 @@ use crate::cluster::Cluster;
 const PAUSE: Duration = Duration::from_millis(200);
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// It ends when it is dropped.
+/// The running client. Its thread ends when this is dropped.
 pub(super) struct KeyWriter {
     until_dropped: Sender<()>,
     /// Returns the number and the fencing token of each acknowledged key.
@@ -19,15 +22,18 @@ pub(super) struct KeyWriter {
 
 impl KeyWriter {
     pub(super) fn start(cluster: &Cluster<'_>) -> KeyWriter {
-        let (login, servers) = (cluster.login.clone(), cluster.servers());
+        let login = cluster.login.clone();
+        let servers = cluster.servers();
         let (until_dropped, receiver) = mpsc::channel();
         let thread = thread::spawn(move || {
-            let (mut session, mut number, mut written) = (None, 0, Vec::new());
+            let mut session = None;
+            let mut number = 0;
+            let mut written = Vec::new();
             while receiver.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
                 number += 1;
                 let put = format!("pgraft_kv_put('load/{number}', '{number}')");
                 let sql = format!("SELECT pgraft_xact_lock('load', 3) WHERE {put}");
-                session = session.or_else(|| login.primary_of(&servers).ok());
+                session = session.or_else(|| login.connect_to_primary(&servers).ok());
                 let token = session.as_mut().and_then(|it| it.ask_within(&sql, LIMIT).ok());
                 match token.and_then(|it| it.parse().ok()) {
                     Some(token) => written.push((number, token)),
@@ -43,7 +49,7 @@ impl KeyWriter {
     pub(super) fn finish(self, cluster: &mut Cluster<'_>) -> Result<(), String> {
         drop(self.until_dropped);
         let written = self.thread.join().map_err(|_| "the writer of keys has panicked")?;
-        let primary = cluster.recover()?;
+        let primary = cluster.heal_and_start_all()?;
         let stored = cluster.sql(primary, "SELECT value FROM pgraft_kv_range('load/')")?;
         let stored = Vec::from_iter(stored.lines().flat_map(str::parse::<u64>));
         let lost = Vec::from_iter(written.iter().filter(|it| !stored.contains(&it.0)));
@@ -51,7 +57,7 @@ impl KeyWriter {
         require(lost.is_empty(), &format!("these keys are lost: {lost:?}"))?;
         let fall = written.windows(2).find(|pair| pair[0].1 >= pair[1].1);
         require(fall.is_none(), &format!("a fencing token has not grown: {fall:?}"))?;
-        cluster.note(format!("0 of {} keys are lost", written.len()));
+        cluster.add_to_report(format!("0 of {} keys are lost", written.len()));
         Ok(())
     }
 }

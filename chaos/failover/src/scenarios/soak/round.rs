@@ -1,4 +1,9 @@
-//! Carries out the faults of one round of the soak, and ends them.
+//! Carries out one round of the soak, the scenario with random faults. It begins and ends each
+//! drawn fault at its time, so that faults overlap, and then waits until all servers work again.
+//!
+//! The *gate* is the proxy in `pgraft run` that carries all replication. The *line* is the network
+//! link between the *home* site, which has the primary, and the *far* site. The role `copy` is an
+//! asynchronous standby; a *voter* counts for commits and can be promoted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,10 +13,13 @@ use pgraft_servers::Process;
 use pgraft_servers::network::{Line, Packets};
 
 use super::plan::{Fault, Kind};
-use crate::cluster::{Cluster, GATE, POSTMASTER, RAFT, pairs};
+use crate::cluster::{Cluster, GATE, POSTMASTER, RAFT, links_between};
 use crate::scenarios::require;
-use crate::scenarios::sites::{Place, moves};
-use crate::site::at;
+use crate::scenarios::sites::{Testbed, moves};
+use crate::testbed::at;
+
+/// Sites have consecutive servers.
+const SERVERS_PER_SITE: usize = 3;
 
 /// Parts of the titles of backends. Each server has the last one.
 const BACKENDS: [&str; 5] =
@@ -23,7 +31,7 @@ enum End {
     Start(Vec<u64>),
     Thaw(u64),
     Heal(usize),
-    KeepPackets,
+    StopPacketLoss,
     FastLinks,
     UsualLine,
 }
@@ -37,16 +45,23 @@ pub(super) struct Round<'a, 'b> {
     /// Servers that have got SIGTERM, and commands. Both can take until the other faults end.
     stopping: Vec<(u64, Process)>,
     commands: Vec<Process>,
-    /// The commands that undo these commands.
-    undoing: Vec<String>,
-    /// The goal of a move, which the end of the round completes.
-    goal: Option<Place>,
+    /// The commands that the end of the round runs to undo the effects of `commands`.
+    undo_commands: Vec<String>,
+    /// The site to which a command moves the primary. The end of the round completes that move.
+    move_target: Option<Testbed>,
 }
 
 impl<'a, 'b> Round<'a, 'b> {
     pub(super) fn new(cluster: &'a mut Cluster<'b>, spared: Option<u64>) -> Self {
-        let (stopping, commands, undoing) = Default::default();
-        Round { cluster, spared, busy: BTreeSet::new(), stopping, commands, undoing, goal: None }
+        Round {
+            cluster,
+            spared,
+            busy: BTreeSet::new(),
+            stopping: Vec::new(),
+            commands: Vec::new(),
+            undo_commands: Vec::new(),
+            move_target: None,
+        }
     }
 
     /// Returns when all servers work again.
@@ -60,7 +75,8 @@ impl<'a, 'b> Round<'a, 'b> {
         for (ms, index) in moments {
             let left_us = (began_us + ms * 1_000).saturating_sub(self.cluster.journal.now_us());
             thread::sleep(Duration::from_micros(left_us));
-            self.cluster.until("the next fault", |_| true)?;
+            // This fails if a server has ended by itself.
+            self.cluster.wait_until("the next fault", |_| true)?;
             match ends[index].take() {
                 None => ends[index] = Some(self.begin(&faults[index])?),
                 Some(end) => self.end(end)?,
@@ -69,45 +85,55 @@ impl<'a, 'b> Round<'a, 'b> {
         self.finish()
     }
 
+    /// Begins a fault, and returns how to end it.
     fn begin(&mut self, fault: &Fault) -> Result<End, String> {
         let mut servers = self.cluster.servers();
         let primary = self.cluster.journal.last_commit().map(|it| it.server);
         let first = servers.iter().position(|it| Some(*it) == primary).unwrap_or(0);
-        // Each site has three servers.
-        servers.chunks_mut(3).for_each(|site| site.rotate_left((first + fault.place) % 3));
-        let site = (first / 3 + fault.place / 3) * 3 % servers.len();
+        // Rotate the fault's server to the front, followed by the others of its site. Its `target`
+        // counts from the primary within the site, and 3 means the other site.
+        servers
+            .chunks_mut(SERVERS_PER_SITE)
+            .for_each(|site| site.rotate_left((first + fault.target) % SERVERS_PER_SITE));
+        let site = (first / SERVERS_PER_SITE + fault.target / SERVERS_PER_SITE) * SERVERS_PER_SITE
+            % servers.len();
         servers.rotate_left(site);
         let variant = fault.variant as usize;
-        let (node, other) = (servers[0], servers[1 + variant % 2]);
-        let all = pairs(&[node], &servers);
+        let node = servers[0];
+        let other = servers[1 + variant % 2];
+        let all = links_between(&[node], &servers);
         let (links, packets) = match fault.kind {
             Kind::Isolate => (all, Packets::All),
-            Kind::CutLink => (pairs(&[node], &[other]), Packets::All),
+            Kind::CutLink => (links_between(&[node], &[other]), Packets::All),
             Kind::CutGate => (all, GATE),
             Kind::CutRaft => (all, RAFT),
             Kind::CutOneWay => {
                 (all.into_iter().skip(variant % 2).step_by(2).collect(), Packets::All)
             }
             Kind::SlowLink => {
+                // From 32 to 1,024 kbit/s.
                 if let Err(why) = self.cluster.slow_link(node, 32 << (fault.variant % 6)) {
-                    self.cluster.note(format!("SKIPPED: no slow link: {why}"));
+                    self.cluster.add_to_report(format!("SKIPPED: no slow link: {why}"));
                 }
                 return Ok(End::FastLinks);
             }
-            Kind::CutLine => return self.cluster.cut_line().map(End::Heal),
+            Kind::CutLine => return self.cluster.cut_between_sites().map(End::Heal),
             Kind::Distance => return Ok(self.lengthen_line(node, fault.variant)),
             Kind::LosePackets => {
+                // From 2 % to 30 % of the packets.
                 self.cluster.lose_packets(20 + fault.variant % 280)?;
-                return Ok(End::KeepPackets);
+                return Ok(End::StopPacketLoss);
             }
             _ => {
                 servers.retain(|server| !self.busy.contains(server));
-                return self.disturb(fault, &servers);
+                return self.begin_process_fault(fault, &servers);
             }
         };
-        self.cluster.cut(links, packets).map(End::Heal)
+        self.cluster.cut_links(links, packets).map(End::Heal)
     }
 
+    /// Gives the line a round trip of 20 to 300 ms, and perhaps less bandwidth. Without sites,
+    /// `node` is put behind such a line.
     fn lengthen_line(&mut self, node: u64, variant: u32) -> End {
         let usual = &self.cluster.line.far;
         let line = Line {
@@ -116,38 +142,41 @@ impl<'a, 'b> Round<'a, 'b> {
             kbit_per_second: [None, Some(10_000), Some(1_000)][variant as usize % 3],
         };
         if let Err(why) = self.cluster.change_line(&line) {
-            self.cluster.note(format!("SKIPPED: no distance: {why}"));
+            self.cluster.add_to_report(format!("SKIPPED: no distance: {why}"));
         }
         End::UsualLine
     }
 
-    /// Causes a fault of a process, on the first of these servers that may have it.
-    fn disturb(&mut self, fault: &Fault, servers: &[u64]) -> Result<End, String> {
-        let mortal = Vec::from_iter(servers.iter().copied().filter(|it| Some(*it) != self.spared));
-        let (cluster, variant) = (&mut *self.cluster, fault.variant as usize);
+    /// Causes a fault of a process, or runs a command, on the first of these servers that may have
+    /// it.
+    fn begin_process_fault(&mut self, fault: &Fault, servers: &[u64]) -> Result<End, String> {
+        let killable =
+            Vec::from_iter(servers.iter().copied().filter(|it| Some(*it) != self.spared));
+        let cluster = &mut *self.cluster;
+        let variant = fault.variant as usize;
         let Some(&node) = servers.first() else { return Ok(End::Nothing) };
-        match (fault.kind, mortal.first().copied()) {
-            (Kind::Kill(count), _) => return Ok(self.kill(count, servers, &mortal)),
+        match (fault.kind, killable.first().copied()) {
+            (Kind::Kill(count), _) => return Ok(self.kill(count, servers, &killable)),
             (Kind::Wipe, Some(node)) => {
-                let (end, pgdata) =
-                    (self.kill(1, servers, &mortal), &self.cluster.members[&node].pgdata);
+                let end = self.kill(1, servers, &killable);
+                let pgdata = &self.cluster.members[&node].pgdata;
                 fs::remove_dir_all(pgdata).map_err(at(pgdata))?;
                 // Otherwise the next power cut could bring a part of it back.
                 let disk = fs::File::open(pgdata.with_file_name(""));
                 disk.and_then(|disk| disk.sync_all()).map_err(at(pgdata))?;
-                self.cluster.event(&format!("wipe the pgdata of n{node}"));
+                self.cluster.record_event(&format!("wipe the pgdata of n{node}"));
                 return Ok(end);
             }
             (Kind::KillRun, Some(node)) => {
-                cluster.event(&format!("kill only pgraft run of n{node}"));
-                cluster.release(node).end(libc::SIGKILL);
+                cluster.record_event(&format!("kill only pgraft run of n{node}"));
+                cluster.take_process(node).end(libc::SIGKILL);
                 self.busy.insert(node);
                 return Ok(End::Start(vec![node]));
             }
             (Kind::Terminate, Some(node)) => {
-                cluster.event(&format!("stop n{node}"));
+                cluster.record_event(&format!("stop n{node}"));
                 cluster.process(node).signal(libc::SIGTERM);
-                self.stopping.push((node, cluster.release(node)));
+                self.stopping.push((node, cluster.take_process(node)));
                 self.busy.insert(node);
             }
             (Kind::KillPostmaster, _) => self.kill_titled(node, &[POSTMASTER]),
@@ -159,19 +188,19 @@ impl<'a, 'b> Round<'a, 'b> {
             }
             (Kind::FreezeRun, _) => {
                 cluster.process(node).signal(libc::SIGSTOP);
-                cluster.event(&format!("freeze only pgraft run of n{node}"));
+                cluster.record_event(&format!("freeze only pgraft run of n{node}"));
                 self.busy.insert(node);
                 return Ok(End::Thaw(node));
             }
             (Kind::Switch, _) => self.command(node, "switch", None)?,
             (Kind::Move, _) => {
-                let goal = *self.goal.insert(Place::of_copies(cluster));
-                self.command(node, &format!("switch --site {}", goal.name), None)?;
+                let move_target = *self.move_target.insert(Testbed::remote(cluster));
+                self.command(node, &format!("switch --site {}", move_target.name), None)?;
             }
             (Kind::Pause, _) => self.command(node, "pause", Some("resume"))?,
             (Kind::MakeCopy, _) => {
                 let primary = cluster.journal.last_commit().map_or(0, |it| it.server);
-                let role = format!("role n{}", cluster.others(primary)[variant % 2]);
+                let role = format!("role n{}", cluster.other_servers(primary)[variant % 2]);
                 self.command(node, &format!("{role} copy"), Some(&format!("{role} voter")))?;
             }
             _ => {}
@@ -179,9 +208,10 @@ impl<'a, 'b> Round<'a, 'b> {
         Ok(End::Nothing)
     }
 
-    /// If the spared server is needed for this number, it loses only its PostgreSQL.
-    fn kill(&mut self, count: usize, servers: &[u64], mortal: &[u64]) -> End {
-        let killed = &mortal[..count.min(mortal.len())];
+    /// Kills `count` servers. If the spared server is needed for this number, it loses only its
+    /// PostgreSQL.
+    fn kill(&mut self, count: usize, servers: &[u64], killable: &[u64]) -> End {
+        let killed = &killable[..count.min(killable.len())];
         self.cluster.kill(killed);
         self.busy.extend(killed);
         if let Some(spared) = self.spared.filter(|it| killed.len() < count && servers.contains(it))
@@ -196,14 +226,20 @@ impl<'a, 'b> Round<'a, 'b> {
         let process = self.cluster.process(node);
         if let Some(title) = titles.iter().find(|it| process.signal_titled(it, libc::SIGKILL) > 0) {
             let name = if *title == POSTMASTER { ": postmaster" } else { title };
-            self.cluster.event(&format!("kill on n{node}{name}"));
+            self.cluster.record_event(&format!("kill on n{node}{name}"));
         }
     }
 
-    /// The other faults may make the command fail.
-    fn command(&mut self, node: u64, words: &str, undoing: Option<&str>) -> Result<(), String> {
-        self.commands.push(self.cluster.begin_pgraft(node, &format!("failover {words}"))?);
-        self.undoing.extend(undoing.map(|words| format!("failover {words}")));
+    /// Starts `pgraft failover` with these words. Its result is ignored, because the other faults
+    /// may make it fail.
+    fn command(
+        &mut self,
+        node: u64,
+        words: &str,
+        undo_commands: Option<&str>,
+    ) -> Result<(), String> {
+        self.commands.push(self.cluster.spawn_pgraft(node, &format!("failover {words}"))?);
+        self.undo_commands.extend(undo_commands.map(|words| format!("failover {words}")));
         Ok(())
     }
 
@@ -222,27 +258,28 @@ impl<'a, 'b> Round<'a, 'b> {
             End::Heal(cut) => self.cluster.heal(cut),
             End::FastLinks => self.cluster.end_slow_links(),
             End::UsualLine => self.cluster.change_line(&self.cluster.line.clone()),
-            End::KeepPackets => self.cluster.lose_packets(0),
+            End::StopPacketLoss => self.cluster.lose_packets(0),
         }
     }
 
+    /// Waits for the stops and commands that still run, undoes the commands, and heals the cluster.
     fn finish(self) -> Result<(), String> {
-        let Round { cluster, stopping, commands, undoing, goal, .. } = self;
+        let Round { cluster, stopping, commands, undo_commands, move_target, .. } = self;
         for (node, mut process) in stopping {
-            let status = cluster.wait(&format!("n{node} ends"), |_| process.status())?;
+            let status = cluster.wait_for(&format!("n{node} ends"), |_| process.status())?;
             require(status.success(), &format!("n{node} has stopped with {status}"))?;
             cluster.start(node)?;
         }
         for mut process in commands {
-            cluster.wait("a command ends", |_| process.status())?;
+            cluster.wait_for("a command ends", |_| process.status())?;
         }
-        for words in undoing.into_iter().chain(goal.map(moves::words)) {
-            cluster.event(&words);
-            cluster.until(&format!("{words} succeeds"), |it| it.pgraft(1, &words).is_ok())?;
+        for words in undo_commands.into_iter().chain(move_target.map(moves::move_command)) {
+            cluster.record_event(&words);
+            cluster.wait_until(&format!("{words} succeeds"), |it| it.pgraft(1, &words).is_ok())?;
         }
-        match goal {
-            Some(site) => site.await_home(cluster).map(drop),
-            None => cluster.recover().map(drop),
+        match move_target {
+            Some(site) => site.wait_until_home(cluster).map(drop),
+            None => cluster.heal_and_start_all().map(drop),
         }
     }
 }

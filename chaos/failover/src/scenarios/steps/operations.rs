@@ -1,5 +1,13 @@
-//! The operations whose steps get the faults. The cluster uses all features that add steps: an
-//! archive, shared settings, slots, separate folders for the WAL, and the operator's commands.
+//! The operations, such as a switchover or a rewind, during which the scenarios `steps` and
+//! `all-steps` inject faults into single I/O steps of `pgraft run`. Each is prepared, begun,
+//! awaited and cleaned up, so that one cluster serves all cases.
+//!
+//! The cluster uses all features that add steps: an archive, shared settings, slots, separate
+//! folders for the WAL, and the operator's commands.
+//!
+//! A server is *open* while it accepts clients. An *unfit* server has a defect because of which it
+//! should not be the primary. A *blank* server may lack commits, so it does not count until it has
+//! caught up. In the code, `a` is the primary at the start, and `b` and `c` are its standbys.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -8,22 +16,29 @@ use std::{fs, thread};
 use pgraft_run_types::control::{self, Request, Response, Role};
 use pgraft_servers::{PATIENCE, network, poll};
 
-use super::super::rewind::diverge;
-use super::super::{require, roles};
-use crate::cluster::{Cluster, GATE, pairs};
+use super::super::rewind::fail_over_with_diverged_wal;
+use super::super::{primary_and_standbys, require};
+use crate::cluster::{Cluster, GATE, links_between};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operation {
     Switchover,
+    /// A failover after a kill of the primary.
     Takeover,
     RestartOfPrimary,
     RestartOfStandby,
     Rewind,
+    /// `reinit` replaces a standby's data directory with `pg_basebackup`.
     Copy,
+    /// `reinit` does so with the `--copy-command` of n3.
     CopyByCommand,
+    /// The primary restarts with a lower `max_connections`.
     LowerLimit,
+    /// The primary leaves the cluster, to become an ordinary server.
     Release,
+    /// A new cluster starts from the data directory of n1.
     Bootstrap,
+    /// A new cluster starts with `initdb`.
     EmptyBootstrap,
 }
 use Operation::*;
@@ -42,7 +57,7 @@ pub(super) const OPERATIONS: [Operation; 11] = [
     EmptyBootstrap,
 ];
 
-/// The role of a server before the operation.
+/// The server that gets the fault, by its role before the operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Victim {
     Primary,
@@ -54,6 +69,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(900);
 /// What a service manager waits before it starts a program again.
 const RESTART_US: u64 = 1_000_000;
 
+/// Starts the cluster with all those features.
 pub(super) fn set_up(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let hosts = [1, 2].map(network::host).join(",");
     let source = format!("host={hosts} user=postgres target_session_attrs=read-write");
@@ -62,8 +78,8 @@ pub(super) fn set_up(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let copy = format!("--copy-command=pg_basebackup -d '{source}' -c fast -N -D $PGDATA");
     cluster.member(3).flags.push(copy);
     for member in cluster.members.values_mut() {
-        member.has_points = true;
-        member.bindir = cluster.site.installation.programs().to_owned();
+        member.has_fault_points = true;
+        member.bindir = cluster.testbed.installation.programs().to_owned();
         member.settings.extend([
             "archive_mode=on",
             "archive_command=true",
@@ -72,31 +88,32 @@ pub(super) fn set_up(cluster: &mut Cluster<'_>) -> Result<(), String> {
         ]);
     }
     empty_standbys(cluster)?;
-    let primary = cluster.found()?;
+    let primary = cluster.bootstrap_without_template()?;
     cluster.slow_clients_down();
     cluster.sql(primary, "SELECT pg_create_physical_replication_slot('theirs')")?;
     cluster.pgraft(primary, "config set work_mem=5MB").map(drop)
 }
 
-fn in_home(cluster: &Cluster<'_>, node: u64, line: &str) -> Result<(), String> {
-    cluster.site.shell(&format!("cd $PGDATA; {line}"), &cluster.members[&node].home).map(drop)
+fn shell_in_home(cluster: &Cluster<'_>, node: u64, line: &str) -> Result<(), String> {
+    cluster.testbed.shell(&format!("cd $PGDATA; {line}"), &cluster.members[&node].home).map(drop)
 }
 
 fn empty_standbys(cluster: &Cluster<'_>) -> Result<(), String> {
     let line = "rm -rf pgdata* wal*; mkdir -m 700 pgdata wal; ln -s $PWD/wal pgdata/pg_wal";
-    [2, 3].into_iter().try_for_each(|node| in_home(cluster, node, line))
+    [2, 3].into_iter().try_for_each(|node| shell_in_home(cluster, node, line))
 }
 
-/// Leaves only the data directory of the first server.
-fn dissolve(cluster: &mut Cluster<'_>) -> Result<(), String> {
+/// Kills all servers, and leaves only the data directory of the first one.
+fn delete_cluster(cluster: &mut Cluster<'_>) -> Result<(), String> {
     ALL.into_iter().for_each(|node| cluster.kill_if_running(node));
     for node in ALL {
-        in_home(cluster, node, "cd node; find . -mindepth 1 ! -path './code*' -delete")?;
+        shell_in_home(cluster, node, "cd node; find . -mindepth 1 ! -path './code*' -delete")?;
     }
     empty_standbys(cluster)
 }
 
 impl Operation {
+    /// Ranks the operations by the time that they take.
     pub(super) fn cost(self) -> u8 {
         match self {
             Switchover | Takeover | RestartOfPrimary | RestartOfStandby => 0,
@@ -107,6 +124,7 @@ impl Operation {
         }
     }
 
+    /// The servers that have steps in this operation.
     pub(super) fn victims(self) -> &'static [Victim] {
         match self {
             Switchover | Copy | Rewind | Bootstrap => &[Victim::Standby, Victim::Primary],
@@ -115,55 +133,64 @@ impl Operation {
         }
     }
 
-    pub(super) fn prepare(self, cluster: &mut Cluster<'_>) -> Result<Going, String> {
-        if matches!(self, Copy | CopyByCommand) || self.cost() > 2 {
-            cluster.lead(1)?;
+    /// Brings the cluster into the state just before the operation.
+    pub(super) fn prepare(self, cluster: &mut Cluster<'_>) -> Result<OperationRun, String> {
+        if matches!(self, Copy | CopyByCommand | Release | Bootstrap | EmptyBootstrap) {
+            cluster.make_primary(1)?;
         }
-        let primary = cluster.settle()?;
-        let [mut a, mut b, mut c] = roles(cluster, primary);
+        let primary = cluster.wait_until_stable()?;
+        let [mut a, mut b, mut c] = primary_and_standbys(cluster, primary);
         let began_us = cluster.journal.now_us();
+        // These files stand for those of the user. `clean_up` checks that they have survived.
         for node in ALL {
             let line = format!("echo {node} {began_us} | tee own.key log/own > other");
-            in_home(cluster, node, &format!("cd pgdata; mkdir -p log; {line}"))?;
+            shell_in_home(cluster, node, &format!("cd pgdata; mkdir -p log; {line}"))?;
         }
         match self {
             CopyByCommand => (b, c) = (c, b),
             Takeover => drop(cluster.pgraft(a, &format!("failover prefer n{b}"))?),
-            Rewind => (b, a) = (a, diverge(cluster, a)?.0),
+            Rewind => (b, a) = (a, fail_over_with_diverged_wal(cluster, a)?.0),
             LowerLimit => {
                 let lower = "SELECT current_setting('max_connections')::int - 1";
                 let line = format!("config set max_connections={}", cluster.sql(a, lower)?);
                 cluster.pgraft(a, &line)?;
             }
-            Bootstrap => dissolve(cluster)?,
+            Bootstrap => delete_cluster(cluster)?,
             EmptyBootstrap => {
                 cluster.stop_clients();
-                dissolve(cluster)?;
-                in_home(cluster, 1, "mv pgdata kept")?;
+                delete_cluster(cluster)?;
+                shell_in_home(cluster, 1, "mv pgdata kept")?;
             }
             _ => {}
         }
-        Ok(Going { operation: self, servers: [a, b, c], began_us, answer: None, due_us: [0; 3] })
+        Ok(OperationRun {
+            operation: self,
+            servers: [a, b, c],
+            began_us,
+            answer: None,
+            restart_at_us: [0; 3],
+        })
     }
 }
 
 /// One run of an operation.
-pub(super) struct Going {
+pub(super) struct OperationRun {
     operation: Operation,
     /// The primary, the standby that takes part, and the other one.
     servers: [u64; 3],
     began_us: u64,
-    /// That of the operator's command, if there is one.
+    /// The answer to the operator's command, if the operation has one.
     answer: Option<Arc<OnceLock<Result<String, String>>>>,
-    /// When each server is started again.
-    due_us: [u64; 3],
+    /// When each server is started again, or 0 if no start is due.
+    restart_at_us: [u64; 3],
 }
 
-impl Going {
+impl OperationRun {
     pub(super) fn server(&self, victim: Victim) -> u64 {
         self.servers[victim as usize]
     }
 
+    /// Starts the operation, and does not wait for it.
     pub(super) fn begin(&mut self, cluster: &mut Cluster<'_>) -> Result<(), String> {
         let ([a, b, c], name) = (self.servers, |node| format!("n{node}"));
         let (on, request) = match self.operation {
@@ -174,16 +201,17 @@ impl Going {
             Release => (a, Request::Release),
             Takeover => {
                 // So the chosen standby has the most WAL.
-                cluster.cut(pairs(&[a], &[c]), GATE)?;
-                let at_us = cluster.kill(&[a]) + (cluster.takeover_time() - 3) * RESTART_US;
-                self.due_us[a as usize - 1] = at_us;
+                cluster.cut_links(links_between(&[a], &[c]), GATE)?;
+                // The primary returns one second after the standbys' `failover_after`.
+                let at_us = cluster.kill(&[a]) + (cluster.failover_wait_seconds() - 3) * RESTART_US;
+                self.restart_at_us[a as usize - 1] = at_us;
                 return cluster.heal_all();
             }
             Rewind => return cluster.heal_all(),
             Bootstrap | EmptyBootstrap => return cluster.start_all(),
         };
-        let (folder, answer) =
-            (cluster.members[&on].data_dir.clone(), Arc::clone(self.answer.insert(Arc::default())));
+        let folder = cluster.members[&on].data_dir.clone();
+        let answer = Arc::clone(self.answer.insert(Arc::default()));
         thread::spawn(move || {
             answer.set(match control::ask(&folder, &request, COMMAND_LIMIT) {
                 Ok(Response::Done { message, .. }) => Ok(message),
@@ -193,7 +221,8 @@ impl Going {
         Ok(())
     }
 
-    /// `None` while the command runs.
+    /// The result of the operator's command: `None` while it runs, and success if there is no
+    /// command.
     pub(super) fn answer(&self) -> Option<Result<String, String>> {
         self.answer.as_ref().map_or(Some(Ok(String::new())), |it| it.get().cloned())
     }
@@ -203,15 +232,15 @@ impl Going {
         &mut self,
         cluster: &mut Cluster<'_>,
         limit: Duration,
-        mut holds: impl FnMut(&Cluster<'_>, &Going) -> bool,
+        mut holds: impl FnMut(&Cluster<'_>, &OperationRun) -> bool,
     ) -> bool {
         let probe = || {
             let now_us = cluster.journal.now_us();
-            for (node, due_us) in ALL.into_iter().zip(&mut self.due_us) {
+            for (node, restart_at_us) in ALL.into_iter().zip(&mut self.restart_at_us) {
                 if cluster.has_just_ended(node) {
-                    *due_us = now_us + RESTART_US;
-                } else if (1..=now_us).contains(due_us) && cluster.start(node).is_ok() {
-                    *due_us = 0;
+                    *restart_at_us = now_us + RESTART_US;
+                } else if (1..=now_us).contains(restart_at_us) && cluster.start(node).is_ok() {
+                    *restart_at_us = 0;
                 }
             }
             holds(cluster, self).then_some(()).or_else(|| {
@@ -224,7 +253,8 @@ impl Going {
 
     /// Whether the command has ended, and all servers work or the primary is released.
     pub(super) fn is_over(&self, cluster: &Cluster<'_>) -> bool {
-        let (has_answer, all) = (self.answer().is_some(), ALL.map(|node| cluster.own(node)));
+        let has_answer = self.answer().is_some();
+        let all = ALL.map(|node| cluster.status_of(node));
         let works = |it: &control::Server| {
             it.open
                 && it.fit
@@ -237,17 +267,18 @@ impl Going {
 
     /// Whether two servers could take commits without this one.
     pub(super) fn can_spare(&self, cluster: &Cluster<'_>, node: u64) -> bool {
-        let others = cluster.others(node);
-        let view = cluster.view(others[0]);
+        let others = cluster.other_servers(node);
+        let view = cluster.overview_on(others[0]);
         let is_needed =
-            view.standbys_needed == 0 && cluster.appointed(others[0]).unwrap_or(1) == node;
-        let is_filling = others.iter().any(|it| cluster.own(*it).blank);
+            view.standbys_needed == 0 && cluster.appointed_primary(others[0]).unwrap_or(1) == node;
+        let is_filling = others.iter().any(|it| cluster.status_of(*it).blank);
         self.operation != EmptyBootstrap && !is_needed && !is_filling
     }
 
+    /// Waits until the operation is over, and fails if it never is.
     pub(super) fn finish(&mut self, cluster: &mut Cluster<'_>) -> Result<(), String> {
-        let is_over = self.wait(cluster, PATIENCE, |it, going| going.is_over(it));
-        require(is_over, &format!("the cluster does not recover\n{}", cluster.state()))
+        let is_over = self.wait(cluster, PATIENCE, |it, running| running.is_over(it));
+        require(is_over, &format!("the cluster does not recover\n{}", cluster.describe_servers()))
     }
 
     /// Checks the files of the user, and gives the cluster its usual state again.
@@ -258,7 +289,8 @@ impl Going {
             _ => &ALL,
         };
         for node in kept {
-            let (home, text) = (&cluster.members[node].home, format!("{node} {}\n", self.began_us));
+            let home = &cluster.members[node].home;
+            let text = format!("{node} {}\n", self.began_us);
             let has = |path: &str| fs::read_to_string(home.join(path)).is_ok_and(|it| it == text);
             require(
                 has("pgdata/own.key") && has("pgdata/log/own"),
@@ -272,12 +304,12 @@ impl Going {
             require(!is_copied || is_kept, &format!("the old files of n{node} are not aside"))?;
         }
         if self.operation == EmptyBootstrap {
-            dissolve(cluster)?;
-            in_home(cluster, 1, "rm -r pgdata; mv kept pgdata")?;
-        } else if cluster.own(1).role == Role::Released {
-            dissolve(cluster)?;
+            delete_cluster(cluster)?;
+            shell_in_home(cluster, 1, "rm -r pgdata; mv kept pgdata")?;
+        } else if cluster.status_of(1).role == Role::Released {
+            delete_cluster(cluster)?;
         } else {
-            require(!cluster.view(1).paused, "the failover stays paused")?;
+            require(!cluster.overview_on(1).paused, "the failover stays paused")?;
         }
         cluster.start_all()?;
         self.finish(cluster)?;
@@ -286,8 +318,9 @@ impl Going {
             cluster.slow_clients_down();
         }
         if self.operation == Takeover {
-            cluster.until("nobody is preferred", |it| it.pgraft(1, "failover prefer").is_ok())?;
+            cluster
+                .wait_until("nobody is preferred", |it| it.pgraft(1, "failover prefer").is_ok())?;
         }
-        cluster.commit(1)
+        cluster.wait_for_commits(1)
     }
 }

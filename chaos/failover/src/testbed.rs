@@ -1,4 +1,5 @@
-//! What all scenarios of a run share: programs, the network and a temporary folder.
+//! The testbed, which all scenarios of a run share: the installation of PostgreSQL and pgraft, the
+//! network namespaces, and a temporary folder.
 
 use std::cell::RefCell;
 use std::env;
@@ -17,15 +18,17 @@ use crate::options::{Input, Options};
 /// The number of network namespaces.
 const NODES_MAX: u64 = 6;
 /// The clients are in the private network of the run, so they need no passwords.
-const ACCESS: &str = "local all all trust\nlocal replication all trust\n\
+const HBA_RULES: &str = "local all all trust\nlocal replication all trust\n\
                       host all all samenet trust\nhost replication all samenet trust\n";
+/// The variables beginning with `PG` that commands still get, because the tests set them.
 const PASSED_ON: [&str; 2] = ["PGRAFT_TEST_CODE", "PGRAFT_MUTANT"];
 
-pub(crate) struct Site {
+pub(crate) struct Testbed {
     pub(crate) installation: Installation,
     /// As `postgres --version` prints it.
     pub(crate) version: String,
     pub(crate) options: Options,
+    /// The length of a soak, if it is not the default.
     pub(crate) seconds: Option<u64>,
     pub(crate) seed: u64,
     pub(crate) network: RefCell<Network>,
@@ -33,7 +36,7 @@ pub(crate) struct Site {
 }
 
 /// Keeps the settings of the caller's own PostgreSQL and pgraft away from a command.
-pub(crate) fn isolated(mut command: Command) -> Command {
+pub(crate) fn without_pg_variables(mut command: Command) -> Command {
     let names = env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     for name in names.filter(|name| name.starts_with("PG") && !PASSED_ON.contains(&name.as_str())) {
         command.env_remove(name);
@@ -41,8 +44,8 @@ pub(crate) fn isolated(mut command: Command) -> Command {
     command
 }
 
-impl Site {
-    pub(crate) fn new(input: &Input<'_>) -> Result<Site, String> {
+impl Testbed {
+    pub(crate) fn new(input: &Input<'_>) -> Result<Testbed, String> {
         let folder = tempfile::tempdir().map_err(|error| format!("temporary folder: {error}"))?;
         fs::set_permissions(&folder, Permissions::from_mode(0o755)).map_err(at(folder.path()))?;
         let installation = Installation::at(input.pg_config, folder.path())?;
@@ -53,7 +56,7 @@ impl Site {
         }
         let mut network = Network::new()?;
         (1..=NODES_MAX).try_for_each(|node| network.add(node))?;
-        let site = Site {
+        let testbed = Testbed {
             version: run(installation.command("postgres").arg("--version"))?,
             installation,
             options: input.options.clone(),
@@ -62,14 +65,14 @@ impl Site {
             network: RefCell::new(network),
             folder,
         };
-        fs::write(site.hba_file(), ACCESS).map_err(at(&site.hba_file()))?;
-        site.installation.own(&site.hba_file());
-        Ok(site)
+        fs::write(testbed.hba_file(), HBA_RULES).map_err(at(&testbed.hba_file()))?;
+        testbed.installation.own(&testbed.hba_file());
+        Ok(testbed)
     }
 
     /// A program of the installation, under the servers' account.
     pub(crate) fn command(&self, program: &str) -> Command {
-        isolated(self.installation.command(program))
+        without_pg_variables(self.installation.command(program))
     }
 
     /// Runs shell commands under the servers' account, with the variable `PGDATA`.
@@ -91,8 +94,9 @@ impl Site {
         }
     }
 
-    /// Keeps the compiled modules of a node, because compiling them takes seconds.
-    pub(crate) fn keep_code(&self, data_dir: &Path) {
+    /// Keeps the WebAssembly state machines that a node has compiled, because compiling them takes
+    /// seconds.
+    pub(crate) fn cache_compiled_modules(&self, data_dir: &Path) {
         let mut copy = Command::new("cp");
         copy.args(["--archive", "--no-clobber"]).arg(data_dir.join("code")).arg(self.folder.path());
         let _compiled_again = copy.output();

@@ -1,4 +1,9 @@
-//! Faults of the primary, which must lead to a takeover, and of single links, which must not.
+//! Scenarios with faults of the primary, which must lead to a failover, and of single links, which
+//! must not. A replaced primary must neither acknowledge a commit nor answer a read.
+//!
+//! Clients write meanwhile, and checkers look for lost commits after each scenario. The *epoch*
+//! grows each time that a primary is appointed. In the code, `a` is the primary at the start, and
+//! `b` and `c` are its standbys.
 
 use std::os::unix::fs::symlink;
 use std::process::Command;
@@ -10,13 +15,16 @@ use pgraft_servers::network::Packets;
 use pgraft_servers::{PATIENCE, Server, Sql, run};
 use rand::RngExt as _;
 
-use super::{begin_three, require, roles};
-use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, POSTGRES, REWIND, pairs, seconds};
+use super::{bootstrap_three, primary_and_standbys, require};
+use crate::cluster::{
+    CALM_FAILOVER_AFTER, Cluster, PG_BASEBACKUP, PG_REWIND, POSTGRES, format_seconds, links_between,
+};
 use crate::journal::Kind;
 use crate::login::Login;
-use crate::site::at;
+use crate::testbed::at;
 
 const READ: &str = "SELECT count(*) FROM probes";
+/// Pairs of a preparation and a reading statement.
 const READS: [(&str, &str); 3] = [("", READ), ("BEGIN", READ), ("", "SHOW ALL")];
 const COMMIT_ALL_PREPARED: &str = "SELECT format('COMMIT PREPARED %L', gid) \
      FROM pg_prepared_xacts WHERE gid ^@ 'control'";
@@ -24,18 +32,20 @@ const WRITE: &str = "INSERT INTO probes VALUES (1)";
 const PROBES: &str = "CREATE TABLE probes (n int); CREATE ROLE ordinary LOGIN; \
                       GRANT ALL ON probes TO ordinary";
 
+/// Kills the primary repeatedly, every second time during large writes. No standby may need a
+/// rewind, and no server a base backup.
 pub(super) fn kills(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let mut primary = cluster.begin()?;
-    for round in 0..cluster.site.options.repetitions() {
-        let [a, b, c] = roles(cluster, primary);
+    let mut primary = cluster.bootstrap()?;
+    for round in 0..cluster.testbed.options.repetitions() {
+        let [a, b, c] = primary_and_standbys(cluster, primary);
         cluster.write_large_rows(round % 2 == 1);
         thread::sleep(Duration::from_millis(cluster.rng.random_range(50..400)));
-        primary = cluster.without(&[COPY], &[a, b, c], |cluster| {
-            cluster.without(&[REWIND], &[b, c], |cluster| {
+        primary = cluster.forbid_starts(&[PG_BASEBACKUP], &[a, b, c], |cluster| {
+            cluster.forbid_starts(&[PG_REWIND], &[b, c], |cluster| {
                 let since_us = cluster.kill(&[a]);
                 cluster.write_large_rows(false);
-                cluster.takeover(since_us, a)?;
-                cluster.recover()
+                cluster.wait_for_new_primary(since_us, a)?;
+                cluster.heal_and_start_all()
             })
         })?;
     }
@@ -49,7 +59,7 @@ impl Probes {
     /// Opens a session for each pair of a preparation and a statement.
     fn open(cluster: &Cluster<'_>, node: u64, probes: &[(&str, &str)]) -> Result<Probes, String> {
         let opened = probes.iter().map(|(preparation, statement)| {
-            let mut session = cluster.login.server(node)?;
+            let mut session = cluster.login.connect_to(node)?;
             session.ask(preparation)?;
             Ok((format!("{statement} /* after {preparation} */"), session))
         });
@@ -80,11 +90,13 @@ impl Probes {
     }
 }
 
-/// Sessions that try to commit without a standby.
-fn commits(cluster: &Cluster<'_>, node: u64, name: &str) -> Result<Probes, String> {
+/// Sessions that try each way to commit without a standby. `name` names their prepared
+/// transactions.
+fn commit_probes(cluster: &Cluster<'_>, node: u64, name: &str) -> Result<Probes, String> {
     let begin = format!("BEGIN; {WRITE}");
     let prepare = format!("{begin}; PREPARE TRANSACTION '{name}'");
-    let (commit, second) = (format!("COMMIT PREPARED '{name}'"), format!("{name} too"));
+    let commit = format!("COMMIT PREPARED '{name}'");
+    let second = format!("{name} too");
     let probes = [
         ("", WRITE),
         ("SET synchronous_commit = off", WRITE),
@@ -95,7 +107,7 @@ fn commits(cluster: &Cluster<'_>, node: u64, name: &str) -> Result<Probes, Strin
         (&format!("{prepare}; SET statement_timeout = 300"), &commit),
     ];
     let mut probes = Probes::open(cluster, node, &probes)?;
-    let mut ordinary = Login { user: "ordinary".to_owned() }.server(node)?;
+    let mut ordinary = Login { user: "ordinary".to_owned() }.connect_to(node)?;
     ordinary.ask("SET synchronous_commit = off")?;
     probes.0.push((format!("{WRITE} /* as an ordinary user */"), ordinary));
     let local = format!("host={}", cluster.members[&node].home.display());
@@ -105,14 +117,16 @@ fn commits(cluster: &Cluster<'_>, node: u64, name: &str) -> Result<Probes, Strin
 }
 
 /// Starts a server outside of the cluster, whose table `published` the primary subscribes to.
-fn publisher(cluster: &mut Cluster<'_>, primary: u64) -> Result<(Server, Sql), String> {
-    let (installation, folder) = (&cluster.site.installation, cluster.folder.join("publisher"));
+fn start_publisher(cluster: &mut Cluster<'_>, primary: u64) -> Result<(Server, Sql), String> {
+    let installation = &cluster.testbed.installation;
+    let folder = cluster.folder.join("publisher");
     installation.folder(&folder);
     let settings = [("wal_level", "logical"), ("wal_sender_timeout", "3s")];
     let mut server = Server::create_in(installation, &folder, "publisher", &settings);
     server.start(installation);
     let keywords = format!("host={} user=postgres", folder.display());
-    let mut session = cluster.wait("the publisher runs", |it| it.login.connect(&keywords).ok())?;
+    let mut session =
+        cluster.wait_for("the publisher runs", |it| it.login.connect(&keywords).ok())?;
     let table = "CREATE TABLE published (n int PRIMARY KEY)";
     session.ask(&format!("{table}; CREATE PUBLICATION source FOR TABLE published"))?;
     let subscribe = format!("CREATE SUBSCRIPTION sink CONNECTION '{keywords}' PUBLICATION source");
@@ -122,20 +136,27 @@ fn publisher(cluster: &mut Cluster<'_>, primary: u64) -> Result<(Server, Sql), S
     Ok((server, session))
 }
 
+/// Cuts the primary off from the other servers, but not from its clients. It must acknowledge no
+/// commit, whatever the session sets or cancels, and must confirm no row to a publisher. After the
+/// failover it must refuse reads and logins.
 pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let [a, ..] = begin_three(cluster)?;
+    let [a, ..] = bootstrap_three(cluster)?;
     cluster.sql(a, PROBES)?;
-    let (_server, mut publisher) = publisher(cluster, a)?;
-    commits(cluster, a, "control")?.require_successes()?;
+    let (_server, mut publisher) = start_publisher(cluster, a)?;
+    // All probes succeed on a healthy primary.
+    commit_probes(cluster, a, "control")?.require_successes()?;
     Probes::open(cluster, a, &READS)?.require_successes()?;
-    cluster.generated_sql(a, COMMIT_ALL_PREPARED)?;
-    let (mut early, mut late) = (commits(cluster, a, "early")?, commits(cluster, a, "late")?);
+    cluster.run_generated_sql(a, COMMIT_ALL_PREPARED)?;
+    // The early probes are sent just after the cut, and the others after the failover.
+    let mut early = commit_probes(cluster, a, "early")?;
+    let mut late = commit_probes(cluster, a, "late")?;
     let mut reads = Probes::open(cluster, a, &READS)?;
     let mut admin =
         cluster.login.connect(&format!("host={}", cluster.members[&a].home.display()))?;
     cluster.isolate(a)?;
     let since_us = cluster.journal.now_us();
     early.send();
+    // Plain PostgreSQL reports success for a commit whose wait for the standbys is canceled.
     let cancel = "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity \
                   WHERE wait_event = 'SyncRep' AND backend_type = 'client backend'";
     let mut cancels = 0;
@@ -145,12 +166,12 @@ pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
         thread::sleep(Duration::from_millis(100));
     }
     require(cancels > 0, "no commit was waiting, so none was cancelled")?;
-    let new = cluster.takeover(since_us, a)?;
+    let new = cluster.wait_for_new_primary(since_us, a)?;
     late.send();
     reads.send();
-    require(cluster.login.server(a).is_err(), "the former primary has accepted a client")?;
+    require(cluster.login.connect_to(a).is_err(), "the former primary has accepted a client")?;
     reads.require_errors()?;
-    cluster.recover()?;
+    cluster.heal_and_start_all()?;
     early.require_errors()?;
     late.require_errors()?;
     let commits = cluster.journal.commits_since(since_us);
@@ -161,98 +182,117 @@ pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let answered = cluster.journal.answered_since(since_us);
     let last = answered.iter().rfind(|it| it.server == a && it.kind == Kind::Read);
     let last_us = last.map_or(0, |read| read.began_us.saturating_sub(since_us));
-    cluster.note(format!("last read {} after the cut; {cancels} cancels", seconds(last_us)));
+    cluster.add_to_report(format!(
+        "last read {} after the cut; {cancels} cancels",
+        format_seconds(last_us)
+    ));
     Ok(())
 }
 
-/// Causes a fault of the primary that lasts until a takeover, and at least `least` seconds. The
-/// former primary then gets a read and a write, before `end` ends the fault.
-fn replace<T>(
+/// Causes a fault of the primary that lasts until a failover, and at least `seconds_min`. The
+/// former primary then gets a read and a write, before `end` ends the fault. Both must fail.
+fn fail_over_and_probe<T>(
     cluster: &mut Cluster<'_>,
-    least: u64,
+    seconds_min: u64,
     begin: impl FnOnce(&mut Cluster<'_>, u64) -> Result<T, String>,
     end: impl FnOnce(&mut Cluster<'_>, u64, T),
 ) -> Result<(), String> {
-    let old = cluster.settle()?;
+    let old = cluster.wait_until_stable()?;
     let mut probes = Probes::open(cluster, old, &[("", READ), ("", WRITE)])?;
     let fault = begin(cluster, old)?;
     let since_us = cluster.journal.now_us();
-    cluster.takeover(since_us, old)?;
+    cluster.wait_for_new_primary(since_us, old)?;
     probes.send();
-    cluster.until("the fault ends", |it| it.journal.now_us() > since_us + least * 1_000_000)?;
+    cluster.wait_until("the fault ends", |it| {
+        it.journal.now_us() > since_us + seconds_min * 1_000_000
+    })?;
     end(cluster, old, fault);
     probes.require_errors()?;
-    cluster.recover().map(drop)
+    cluster.heal_and_start_all().map(drop)
 }
 
+/// Freezes the whole primary, and then only its `pgraft run`. It must be replaced, and must not
+/// answer with old data.
 pub(super) fn freezes(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let primary = cluster.begin()?;
+    let primary = cluster.bootstrap()?;
     cluster.sql(primary, PROBES)?;
-    replace(cluster, 10, |it, node| Ok(it.freeze(node)), |it, node, _| it.thaw(node))?;
+    fail_over_and_probe(cluster, 10, |it, node| Ok(it.freeze(node)), |it, node, _| it.thaw(node))?;
     let only_run = |cluster: &mut Cluster<'_>, node| {
         cluster.process(node).signal(libc::SIGSTOP);
-        Ok(cluster.event(&format!("freeze only pgraft run of n{node}")))
+        Ok(cluster.record_event(&format!("freeze only pgraft run of n{node}")))
     };
-    replace(cluster, 10, only_run, |it, node, _| it.thaw(node))
+    fail_over_and_probe(cluster, 10, only_run, |it, node, _| it.thaw(node))
 }
 
+/// Blocks the disk of the primary's WAL. The primary must be replaced.
 pub(super) fn blocked_disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let (installation, mount) = (&cluster.site.installation, cluster.folder.join("disk"));
+    let installation = &cluster.testbed.installation;
+    let mount = cluster.folder.join("disk");
     installation.folder(&mount);
     match Disk::in_file(&mount, 1024).and_then(|it| Blockage::begin(&it).map(drop).map(|()| it)) {
         Ok(disk) => cluster.disks.push(disk),
         Err(why) => {
             cluster.is_skipped = true;
-            cluster.note(format!("this needs a loop device, mkfs.ext4 and fsfreeze: {why}"));
+            cluster
+                .add_to_report(format!("this needs a loop device, mkfs.ext4 and fsfreeze: {why}"));
             return Ok(());
         }
     }
-    let wal = cluster.wal(1);
+    let wal = cluster.wal_dir(1);
     installation.copy_template(&cluster.members[&1].pgdata);
     run(Command::new("cp").arg("--archive").arg(&wal).arg(&mount))?;
     fs::remove_dir_all(&wal)
         .and_then(|()| symlink(mount.join("pg_wal"), &wal))
         .map_err(at(&wal))?;
-    cluster.begin()?;
-    cluster.lead(1)?;
+    cluster.bootstrap()?;
+    cluster.make_primary(1)?;
     cluster.sql(1, PROBES)?;
     let block = |cluster: &mut Cluster<'_>, _| {
         let blockage = Blockage::begin(&cluster.disks[0]);
-        cluster.event("block the disk of n1's WAL");
+        cluster.record_event("block the disk of n1's WAL");
         blockage
     };
-    replace(cluster, 0, block, |_, _, blockage| drop(blockage))
+    fail_over_and_probe(cluster, 0, block, |_, _, blockage| drop(blockage))
 }
 
+/// Cuts single links in one or both directions, lets a link flap, and freezes a standby. Commits
+/// must continue without a failover or a restart.
 pub(super) fn bad_links(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
-    let [a, b, c] = begin_three(cluster)?;
-    let epoch = cluster.view(a).epoch;
-    let endure = |cluster: &mut Cluster<'_>, seconds| {
-        cluster.during(seconds, "there is no takeover", |it| it.view(a).epoch <= epoch)?;
-        cluster.commit(1)
+    let [a, b, c] = bootstrap_three(cluster)?;
+    let epoch = cluster.overview_on(a).epoch;
+    let require_no_failover_for = |cluster: &mut Cluster<'_>, seconds| {
+        cluster.require_for_seconds(seconds, "there is no takeover", |it| {
+            it.overview_on(a).epoch <= epoch
+        })?;
+        cluster.wait_for_commits(1)
     };
-    cluster.without(&[POSTGRES, REWIND, COPY], &[a, b, c], |cluster| {
+    cluster.forbid_starts(&[POSTGRES, PG_REWIND, PG_BASEBACKUP], &[a, b, c], |cluster| {
         let since_us = cluster.journal.now_us();
-        for links in [pairs(&[a], &[b]), vec![(a, c)], vec![(b, a)], pairs(&[b], &[c])] {
-            cluster.cut(links, Packets::All)?;
-            endure(cluster, 7)?;
-            cluster.recover()?;
+        for links in
+            [links_between(&[a], &[b]), vec![(a, c)], vec![(b, a)], links_between(&[b], &[c])]
+        {
+            cluster.cut_links(links, Packets::All)?;
+            require_no_failover_for(cluster, 7)?;
+            cluster.heal_and_start_all()?;
         }
         for _ in 0..5 {
-            let cut = cluster.cut(pairs(&[a], &[c]), Packets::All)?;
+            let cut = cluster.cut_links(links_between(&[a], &[c]), Packets::All)?;
             let time = cluster.rng.random_range(0..6);
-            endure(cluster, time)?;
+            require_no_failover_for(cluster, time)?;
             cluster.heal(cut)?;
             thread::sleep(Duration::from_millis(cluster.rng.random_range(50..1_500)));
         }
-        cluster.recover()?;
+        cluster.heal_and_start_all()?;
         cluster.freeze(b);
-        endure(cluster, 10)?;
+        require_no_failover_for(cluster, 10)?;
         cluster.thaw(b);
-        require(cluster.recover()? == a && cluster.view(a).epoch == epoch, "there was a takeover")?;
+        require(
+            cluster.heal_and_start_all()? == a && cluster.overview_on(a).epoch == epoch,
+            "there was a takeover",
+        )?;
         let longest = cluster.journal.longest_pause_us(since_us, cluster.journal.now_us());
-        cluster.note(format!("no takeover; longest pause {}", seconds(longest)));
+        cluster.add_to_report(format!("no takeover; longest pause {}", format_seconds(longest)));
         Ok(())
     })
 }

@@ -1,5 +1,11 @@
 //! Readers on fresh standbys during ordinary maintenance, with read leases and then without. They
 //! must get no old answer and no error.
+//!
+//! A writer increments a counter, and each read must return at least the value that was
+//! acknowledged before it. A *fresh* read sees every commit that was acknowledged before it began.
+//! A standby either holds a *read lease*, during which commits wait for its replay, or asks the
+//! primary how far it must replay. In the code, `a` is the primary at the start, and `b` and `c`
+//! are its standbys.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -10,8 +16,8 @@ use pgraft_servers::network::host;
 use pgraft_servers::wire::Message::{self, Bind, Describe, Execute, Parse, Query, Sync};
 use pgraft_servers::wire::Wire;
 
-use super::fresh::{begin_quietly, connect, has_lease};
-use super::{require, roles};
+use super::fresh::{bootstrap_without_clients, connect, has_lease};
+use super::{primary_and_standbys, require};
 use crate::cluster::Cluster;
 
 const TABLES: &str = "CREATE TABLE counter AS SELECT 0::bigint AS n;
@@ -41,14 +47,17 @@ const READERS: [&[&[Message<'_>]]; 5] = [
 ];
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// What the writer, the readers and the maintenance share.
 #[derive(Default)]
-struct Day {
+struct Workload {
+    /// The last value of the counter that the primary has acknowledged.
     acknowledged: AtomicU64,
     reads: AtomicU64,
     is_over: AtomicBool,
 }
 
-impl Day {
+impl Workload {
+    /// Repeats the requests until the maintenance is over. Fails at an old answer or an error.
     fn read(&self, mut wire: Wire, requests: &[&[Message<'_>]]) -> Result<(), String> {
         for request in requests.iter().cycle().take_while(|_| !self.is_over.load(SeqCst)) {
             let least = self.acknowledged.load(SeqCst);
@@ -65,59 +74,73 @@ impl Day {
         Ok(())
     }
 
+    /// Runs the maintenance statements, a parallel dump of a standby, and a switchover to `b`.
     fn maintain(&self, cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
         for statement in MAINTENANCE {
-            cluster.event(statement);
+            cluster.record_event(statement);
             cluster.sql(a, statement)?;
         }
         let dump = "pg_dump --format=directory --jobs=2 --no-sync --username=postgres";
         cluster.shell(c, &format!("{dump} --host={} --file=../dump-{a}", host(c)))?;
-        cluster.lead(b)?;
+        cluster.make_primary(b)?;
         cluster.stop_clients();
         Ok(())
     }
 }
 
-fn pass(cluster: &mut Cluster<'_>, all @ [_, b, c]: [u64; 3]) -> Result<(), String> {
-    let (day, login, mut sessions) = (&Day::default(), cluster.login.clone(), Vec::new());
+/// Runs the writer, and each kind of reader on both standbys, for one round of maintenance.
+fn read_during_maintenance(
+    cluster: &mut Cluster<'_>,
+    all @ [_, b, c]: [u64; 3],
+) -> Result<(), String> {
+    let workload = &Workload::default();
+    let login = cluster.login.clone();
+    let mut sessions = Vec::new();
     for requests in READERS {
         sessions.extend([(connect(cluster, b)?, requests), (connect(cluster, c)?, requests)]);
     }
     scope(|threads| {
         threads.spawn(|| {
-            let mut writer = login.primary_of(&all);
-            while !day.is_over.load(SeqCst) {
+            let mut writer = login.connect_to_primary(&all);
+            while !workload.is_over.load(SeqCst) {
                 let update = "UPDATE counter SET n = n + 1 RETURNING n";
                 match writer.as_mut().ok().and_then(|it| it.ask(update).ok()?.parse().ok()) {
-                    Some(n) => day.acknowledged.store(n, SeqCst),
-                    None => writer = login.primary_of(&all),
+                    Some(n) => workload.acknowledged.store(n, SeqCst),
+                    None => writer = login.connect_to_primary(&all),
                 }
                 sleep(PAUSE);
             }
         });
-        let start = |(wire, requests)| threads.spawn(move || day.read(wire, requests));
+        let start = |(wire, requests)| threads.spawn(move || workload.read(wire, requests));
         let readers = Vec::from_iter(sessions.into_iter().map(start));
-        let maintained = day.maintain(cluster, all);
-        day.is_over.store(true, SeqCst);
+        let maintained = workload.maintain(cluster, all);
+        workload.is_over.store(true, SeqCst);
         readers.into_iter().try_for_each(|it| it.join().expect("it does not panic")).and(maintained)
     })?;
-    let reads = day.reads.load(SeqCst);
-    cluster.note(format!("{reads} fresh answers"));
-    require(reads > 0 && day.acknowledged.load(SeqCst) > 0, "nothing was read or written")
+    let reads = workload.reads.load(SeqCst);
+    cluster.add_to_report(format!("{reads} fresh answers"));
+    require(reads > 0 && workload.acknowledged.load(SeqCst) > 0, "nothing was read or written")
 }
 
+/// Runs one round with read leases and one without. In between, a failed `COMMIT PREPARED` must
+/// leave `synchronous_commit` unchanged.
 pub(super) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let all @ [a, b, c] = begin_quietly(cluster)?;
+    let all @ [a, b, c] = bootstrap_without_clients(cluster)?;
     cluster.sql(a, TABLES)?;
-    pass(cluster, all)?;
-    cluster.until("a standby has a read lease", |it| has_lease(it, a) || has_lease(it, c))?;
+    read_during_maintenance(cluster, all)?;
+    cluster.wait_until("a standby has a read lease", |it| has_lease(it, a) || has_lease(it, c))?;
     let mut session = connect(cluster, b)?;
     session.ask("BEGIN; SAVEPOINT s; COMMIT PREPARED 'none'");
     let level = session.ask("ROLLBACK TO s; SHOW synchronous_commit; COMMIT");
     require(level == "on", &format!("a failed COMMIT PREPARED has left {level}"))?;
     cluster.pgraft(b, "config set pgraft.read_lease=off")?;
-    cluster.until("no commit waits for the replay", |it| it.own(b).fresh_delay_us.is_none())?;
-    cluster.settle()?;
-    pass(cluster, roles(cluster, b))?;
-    require(all.iter().all(|it| cluster.own(*it).fresh_delay_us.is_none()), "there is a read lease")
+    cluster.wait_until("no commit waits for the replay", |it| {
+        it.status_of(b).fresh_delay_us.is_none()
+    })?;
+    cluster.wait_until_stable()?;
+    read_during_maintenance(cluster, primary_and_standbys(cluster, b))?;
+    require(
+        all.iter().all(|it| cluster.status_of(*it).fresh_delay_us.is_none()),
+        "there is a read lease",
+    )
 }

@@ -5,9 +5,9 @@ use std::path::Path;
 use pgraft_servers::Server;
 
 use crate::cluster::Cluster;
-use crate::site::isolated;
+use crate::testbed::without_pg_variables;
 
-/// Lets two servers compare their rows of the clients.
+/// A digest of all that the clients have written, with which two servers can be compared.
 pub(super) const DIGEST: &str = "SELECT count(*), sum(id), sum(hashtext(filler)), \
     (SELECT sum(hashtext(lists::text)) FROM lists) FROM entries";
 
@@ -18,16 +18,17 @@ pub(super) fn start(
     settings: &[&str],
 ) -> Result<Server, String> {
     let mut server = Server::at(pgdata);
-    let mut command = isolated(server.command(&cluster.site.installation));
+    let mut command = without_pg_variables(server.command(&cluster.testbed.installation));
     let fixed = ["listen_addresses=", "fsync=off", "max_prepared_transactions=20"];
     server.start_with(command.args(fixed.iter().chain(settings).flat_map(|it| ["-c", it])));
-    cluster.wait("an ordinary server starts", |_| {
+    cluster.wait_for("an ordinary server starts", |_| {
         (server.has_ended() || answers(&server, "SELECT pg_is_in_recovery()", "f")).then_some(())
     })?;
     let ended = format!("a server has ended; see {}", server.log_path().display());
     server.is_running().then_some(server).ok_or(ended)
 }
 
+/// Waits until a query returns `result` on such a server.
 pub(super) fn wait_for(
     cluster: &mut Cluster<'_>,
     server: &Server,
@@ -35,7 +36,7 @@ pub(super) fn wait_for(
     result: &str,
 ) -> Result<(), String> {
     let what = format!("{} answers {result} to {sql}", server.name);
-    cluster.until(&what, |_| answers(server, sql, result))
+    cluster.wait_until(&what, |_| answers(server, sql, result))
 }
 
 fn answers(server: &Server, sql: &str, result: &str) -> bool {
