@@ -25,11 +25,11 @@ use pgraft_supervisor::operator::Goal;
 use tokio::net::UnixListener;
 use tokio::task::spawn_local;
 
-use crate::jobs::Jobs;
 use crate::link::protocol::Link;
+use crate::parts::Parts;
 use crate::trouble::{Result, passing};
 
-pub(crate) async fn serve(server: &'static Jobs, listener: UnixListener) {
+pub(crate) async fn serve(parts: &'static Parts, listener: UnixListener) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -37,7 +37,7 @@ pub(crate) async fn serve(server: &'static Jobs, listener: UnixListener) {
         };
         let mut link = Link::over(stream);
         spawn_local(async move {
-            let response = attend(server, &mut link).await;
+            let response = attend(parts, &mut link).await;
             let response = response.unwrap_or_else(|why| Response::Refused(why.to_string()));
             let _client_has_left = link.send(&response).await;
         });
@@ -46,40 +46,41 @@ pub(crate) async fn serve(server: &'static Jobs, listener: UnixListener) {
 
 /// The checks for an upgrade take long, and nothing shows or cancels them. So no upgrade may begin
 /// after its command has ended.
-async fn attend(server: &'static Jobs, link: &mut Link) -> Result<Response> {
+async fn attend(parts: &'static Parts, link: &mut Link) -> Result<Response> {
     let request = link.receive().await?;
     let inner = if let Request::Begin(inner, _) = &request { &**inner } else { &request };
     let needs_client = matches!(inner, Request::Era(Upgrade { .. }));
     tokio::select! {
         biased;
         () = link.readable(), if needs_client => passing("the command has ended"),
-        response = respond(server, request) => response,
+        response = respond(parts, request) => response,
     }
 }
 
-async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
+async fn respond(parts: &'static Parts, request: Request) -> Result<Response> {
+    let hub = parts.hub;
     match request {
-        Request::Servers => Ok(Response::Servers(status::all(server, status::ANSWER_LIMIT).await)),
-        Request::Own => Ok(Response::Servers(status::overview(server, vec![status::own(server)]))),
-        Request::Switch { to, wait } => operator::switch(server, to.as_deref(), wait).await,
+        Request::Servers => Ok(Response::Servers(status::all(parts, status::ANSWER_LIMIT).await)),
+        Request::Own => Ok(Response::Servers(status::overview(hub, vec![status::own(parts)]))),
+        Request::Switch { to, wait } => operator::switch(parts, to.as_deref(), wait).await,
 
-        Request::Pause => operator::pause(server, true).await,
-        Request::Resume => operator::pause(server, false).await,
-        Request::Role { name, is_voter } => operator::role(server, &name, is_voter).await,
+        Request::Pause => operator::pause(hub, true).await,
+        Request::Resume => operator::pause(hub, false).await,
+        Request::Role { name, is_voter } => operator::role(hub, &name, is_voter).await,
 
-        Request::Prefer(name) => operator::prefer(server, name).await,
+        Request::Prefer(name) => operator::prefer(hub, name).await,
 
-        Request::Pending => settings::pending(server).await,
-        Request::Restart(name) => settings::restart(server, &name).await,
-        Request::Config(request) => settings::respond(server, request).await,
-        Request::Begin(request, consent) => Box::pin(plans::begin(server, &request, consent)).await,
-        Request::Watch(goal) => Ok(plans::look(server, plans::parse(goal)?).await),
-        Request::Era(Progress) => Ok(plans::look(server, Goal::Rest).await),
+        Request::Pending => settings::pending(parts).await,
+        Request::Restart(name) => settings::restart(parts, &name).await,
+        Request::Config(request) => settings::respond(parts, request).await,
+        Request::Begin(request, consent) => Box::pin(plans::begin(parts, &request, consent)).await,
+        Request::Watch(goal) => Ok(plans::look(parts, plans::parse(goal)?).await),
+        Request::Era(Progress) => Ok(plans::look(parts, Goal::Rest).await),
         Request::History => {
-            let history = server.node.query(pgraft_failover::Query::History).await?;
+            let history = hub.node.query(pgraft_failover::Query::History).await?;
             Ok(Response::Data(history.unwrap_or_else(|| serde_json::json!([]))))
         }
-        Request::Release => leaving::release(server).await,
-        planned => Box::pin(plans::respond(server, &planned)).await,
+        Request::Release => leaving::release(parts).await,
+        planned => Box::pin(plans::respond(parts, &planned)).await,
     }
 }

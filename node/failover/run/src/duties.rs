@@ -1,207 +1,59 @@
 //! What is done again and again, whatever the role. A duty that touches PostgreSQL or its files
-//! runs only [beside](crate::instance::Instance::beside) a running server.
+//! runs only [beside](crate::instance::Instance::beside) a running server. This file
+//! schedules all duties, also those of other modules.
 //!
 //! * `probes`: whether the server works, and could be the primary
 //! * `defects`: what it lacks to serve all databases
 //! * `retention`: how much its slots keep
-//! * `replay`: how far it has come
 //! * `silence`: whether it could replace a silent primary
-//! * `history`: the history files of its timelines
-//! * `slots`: the replication slots that follow the primary
-//! * `archive`, `segments`: keep the WAL archive complete across failovers
-//! * `discards`: the subscriptions after a loss of commits
 //! * `sessions`: whether a closed primary can have been replaced
 //! * `votes`: which nodes vote
-//! * `succession`: take-overs
 
-pub(crate) mod archive;
 mod defects;
-pub(crate) mod discards;
-pub(crate) mod history;
 mod probes;
-pub(crate) mod replay;
 mod retention;
-pub(crate) mod segments;
 mod sessions;
 mod silence;
-pub(crate) mod slots;
-pub(crate) mod succession;
-pub(crate) mod votes;
+mod votes;
 
-use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Command, Forks, ServerId};
+use pgraft_failover::{Command, ServerId};
 use pgraft_run_types::config::RULES;
-use pgraft_run_types::control::Defect;
+use pgraft_supervisor::PROBE_MS;
 use pgraft_supervisor::keeper::{DriftNews, Event, News};
 use pgraft_supervisor::leadership::Claim;
 use pgraft_supervisor::rollout::Patience;
-use pgraft_supervisor::slots::Listing;
-use pgraft_supervisor::{PROBE_MS, Phase};
-use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use crate::archive::{self, Archive, segments};
 use crate::config::{Configuration, inspection, rollout};
-use crate::hub::builds_on;
-use crate::link::status;
+use crate::history::{self, History};
+use crate::hub::Hub;
+use crate::link::{Links, status};
+use crate::node::reaches_leader;
+use crate::observations::Observations;
+use crate::options::Options;
+use crate::parts::Parts;
 use crate::postgres::spare_files::{self, Copied};
+use crate::replay::{self, ReplayWatch};
+use crate::rhythm::{self, SECOND};
 use crate::scope::aside;
 use crate::trouble::{Repeated, Result};
-use crate::{founding, machine, rhythm, sql, steps};
+use crate::{discards, founding, machine, slots, sql, steps, succession};
 
 const TICK: Duration = Duration::from_millis(50);
-const SECOND: Duration = Duration::from_secs(1);
 
-pub(crate) struct Duties {
-    configuration: Configuration,
-    archive: archive::State,
-    /// Held while a standby sends files for the archive.
-    incoming: Mutex<()>,
-    /// Held while `restore_command` runs.
-    fetching: Mutex<()>,
-    /// On a standby: since when the primary lacks files for the archive, which it may have.
-    asked_for_wal: Cell<Option<Instant>>,
-    /// Whether it has some of them, for which the primary has no room yet.
-    owes_wal: Cell<Option<bool>>,
-    /// The epoch of the last pulse if its archiver works, and whether it lacked such files.
-    heir: Cell<Option<(u64, bool)>>,
-    /// An epoch, and the physical slots of its primary.
-    slots: RefCell<(u64, Option<Listing>)>,
-    /// A process of PostgreSQL, and the names of the operator's slots on its disk.
-    own_slots: RefCell<(u32, slots::Names)>,
-    /// For the status: what this server lacks, and the slots that keep much.
-    defects: RefCell<Vec<Defect>>,
-    holders: RefCell<Vec<String>>,
-    /// Also for the status: a folder with confirmed WAL that a rewind has removed.
-    removed_wal: RefCell<Option<String>>,
-    /// What the node says about settings that would found a second cluster.
-    warning: RefCell<Option<String>>,
-    /// The process of PostgreSQL, if its program was replaced.
-    runs_replaced: Cell<Option<u32>>,
-    /// The last whole history from the machine, and the last forks that it has got from here.
-    forks: RefCell<history::History>,
-    claimed: RefCell<Option<Forks>>,
-    /// Since the last look at the replay: whether the primary has refused a connection.
-    is_excused: Cell<bool>,
-    /// When the node last reached a leader.
-    led_at: Cell<Option<Instant>>,
-    /// Held while this server prepares to found the cluster of a take-over.
-    founding: Mutex<()>,
+struct Schedule<'a> {
+    tasks: &'a mut JoinSet<()>,
+    hub: &'static Hub,
 }
-
-builds_on!(Duties, configuration: Configuration);
-
-impl Duties {
-    pub(crate) fn new(configuration: Configuration) -> Duties {
-        let (archive, incoming, asked_for_wal, owes_wal, slots) = Default::default();
-        let (defects, holders, own_slots, led_at, founding) = Default::default();
-        let (removed_wal, runs_replaced, forks, claimed, is_excused) = Default::default();
-        Duties {
-            configuration,
-            archive,
-            fetching: Mutex::default(),
-            incoming,
-            asked_for_wal,
-            owes_wal,
-            heir: Cell::default(),
-            own_slots,
-            slots,
-            defects,
-            holders,
-            removed_wal,
-            warning: RefCell::default(),
-            runs_replaced,
-            forks,
-            claimed,
-            is_excused,
-            led_at,
-            founding,
-        }
-    }
-
-    pub(crate) fn defects(&self) -> Vec<Defect> {
-        self.defects.borrow().clone()
-    }
-
-    pub(crate) fn holders(&self) -> Vec<String> {
-        self.holders.borrow().clone()
-    }
-
-    pub(crate) fn removed_wal(&self) -> Option<String> {
-        self.removed_wal.borrow().clone()
-    }
-
-    pub(crate) fn warning(&self) -> Option<String> {
-        self.warning.borrow().clone()
-    }
-
-    pub(crate) fn runs_replaced_programs(&self) -> bool {
-        self.instance().is_some_and(|it| Some(it.pid) == self.runs_replaced.get())
-    }
-
-    pub(crate) fn excuse_replay(&self) {
-        self.is_excused.set(true);
-    }
-
-    pub(crate) fn led_at(&self) -> Option<Instant> {
-        self.led_at.get()
-    }
-
-    pub(crate) fn archive_delay(&self) -> Duration {
-        let writes = self.keeper().leads() || self.keeper().phase() == Phase::Abandoned;
-        if writes { self.archive.delay.get() } else { Duration::ZERO }
-    }
-
-    /// Whether this standby may have files that the primary must archive.
-    pub(crate) fn lacks_wal_of(&self, id: ServerId) -> bool {
-        self.archive.backlog.borrow().lacking(id).next().is_some()
-    }
-
-    pub(crate) fn primary_slots(&self) -> Option<Listing> {
-        let (epoch, slots) = &*self.slots.borrow();
-        slots.clone().filter(|_| *epoch == self.keeper().epoch())
-    }
-
-    /// `None` until they have been read during this run of PostgreSQL.
-    pub(crate) fn slot_names(&self) -> Option<slots::Names> {
-        let (pid, names) = self.own_slots.borrow().clone();
-        self.instance().is_some_and(|it| it.pid == pid).then_some(names)
-    }
-
-    /// The physical ones.
-    pub(crate) fn own_slots(&self) -> Vec<String> {
-        self.slot_names().unwrap_or_default().physical
-    }
-
-    /// On the primary: whether a former primary may leave its waiting files to this one.
-    pub(crate) fn archives(&self) -> bool {
-        archive::marks(self).is_some() && self.archive.backlog.borrow().works()
-    }
-
-    pub(crate) fn on_pulse(
-        &self,
-        epoch: u64,
-        lacks_wal: bool,
-        archives: bool,
-        slots: Option<Listing>,
-    ) {
-        let goes_on = lacks_wal && self.slots.borrow().0 == epoch;
-        let since = self.asked_for_wal.get().filter(|_| goes_on);
-        self.asked_for_wal.set(since.or_else(|| lacks_wal.then(Instant::now)));
-        self.owes_wal.set(self.owes_wal.get().filter(|_| goes_on));
-        self.heir.set(archives.then_some((epoch, lacks_wal)));
-        self.slots.replace((epoch, slots));
-    }
-}
-
-struct Schedule<'a>(&'a mut JoinSet<()>, &'static Duties);
 
 impl Schedule<'_> {
     fn always(&mut self, pause: Duration, mut duty: impl AsyncFnMut() + 'static) {
-        self.0.spawn_local(async move {
+        self.tasks.spawn_local(async move {
             loop {
                 duty().await;
                 sleep_until(rhythm::next(pause)).await;
@@ -214,175 +66,217 @@ impl Schedule<'_> {
         &mut self,
         pause: Duration,
         name: &'static str,
-        mut duty: impl AsyncFnMut(&'static Duties) -> Result<()> + 'static,
+        mut duty: impl AsyncFnMut() -> Result<()> + 'static,
     ) {
-        let server = self.1;
+        let hub = self.hub;
         self.always(pause, async move || {
-            let instance = server.until(|_| server.instance()).await;
-            let result = instance.beside(name, duty(server)).await;
-            if let Some(result) = result.filter(|_| !server.keeper().is_stopping()) {
-                server.tried(name, result);
+            let instance = hub.until(|_| hub.instance()).await;
+            let result = instance.beside(name, duty()).await;
+            if let Some(result) = result.filter(|_| !hub.keeper().is_stopping()) {
+                hub.tried(name, result);
             }
         });
     }
 }
 
-pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
-    let mut all = Schedule(tasks, server);
-    all.always(TICK, async move || server.notify(Event::Tick));
+pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
+    let Parts { hub, links, config, history, slots, replay, archive, observations, .. } = *parts;
+    let mut all = Schedule { tasks, hub };
+    all.always(TICK, async move || hub.notify(Event::Tick));
     all.always(SECOND, async move || {
-        steps::stuck().into_iter().for_each(|it| server.learn(News::Stuck(it)))
+        steps::stuck().into_iter().for_each(|it| hub.learn(News::Stuck(it)))
     });
-    all.always(SECOND, async move || server.check_peers());
-    all.always(SECOND, async move || sessions::ask_voters(server));
-    all.always(SECOND * 3, async move || server.look_up_gates().await);
+    all.always(SECOND, async move || links.check_peers());
+    all.always(SECOND, async move || sessions::ask_voters(hub, links));
+    all.always(SECOND * 3, async move || links.look_up_gates().await);
     all.always(SECOND * 5, async move || {
-        server.tried("the reload of the certificates", server.reload_certificates().await);
-        server.ask_node_for_expiry().await;
+        hub.tried("the reload of the certificates", links.reload_certificates().await);
+        links.ask_node_for_expiry().await;
     });
-    all.always(TICK, async move || probes::await_disk(server).await);
+    all.always(TICK, async move || probes::await_disk(hub).await);
     let mut claim = Claim::default();
     all.always(SECOND, async move || {
-        let _is_repeated = machine::move_leadership(server, &mut claim).await;
+        let _is_repeated = machine::move_leadership(hub, &mut claim).await;
     });
 
-    let probe = Duration::from_millis(PROBE_MS.into());
-    all.beside(TICK, "the wait for the end of PostgreSQL", probes::await_end);
-    all.beside(probe, "the probe of PostgreSQL", probes::postmaster);
-    all.beside(SECOND, "the probe of the disk", probes::disk);
-    all.beside(SECOND, probes::TABLES, probes::tables);
-    all.beside(SECOND, "the probe for a shutdown", probes::shutdown);
-    let (mut proven, mut replayed) = (None, 0);
-    all.beside(SECOND, "the check of the server", async move |it| {
-        probes::prove_readiness(it, &mut proven).await
-    });
-    all.beside(SECOND, "the note of the position", async move |it| {
-        replay::watch(it, &mut replayed).await
-    });
-    all.beside(TICK, "the wait for a silent primary", silence::watch);
+    start_probes(&mut all, hub, replay);
     let mut timeline = 0;
-    all.beside(TICK, "the check of the history file", async move |it| {
-        history::keep(it, &mut timeline).await
+    all.beside(TICK, "the check of the history file", async move || {
+        history::keep(hub, history, &mut timeline).await
     });
-    all.beside(SECOND * 2, "the upgrade of the machine", history::upgrade_machine);
-    all.beside(SECOND * 2, "the check of the programs", probes::programs);
-    all.beside(SECOND * 2, "the check of the members", follow_members);
-    start_settings(&mut all);
-    start_sites(&mut all);
-    all.beside(SECOND / 4, "the stop of the subscriptions", discards::settle);
-    all.always(SECOND, async move || ask_founder(server).await);
+    all.beside(SECOND * 2, "the upgrade of the machine", async move || {
+        upgrade_machine(hub, links, history).await
+    });
+    all.beside(SECOND * 2, "the check of the programs", async move || {
+        probes::programs(hub, observations).await
+    });
+    all.beside(SECOND * 2, "the check of the members", async move || {
+        follow_members(hub, observations).await
+    });
+    start_settings(&mut all, hub, links, config);
+    start_sites(&mut all, hub, links, observations);
+    all.beside(SECOND / 4, "the stop of the subscriptions", async move || {
+        discards::settle(hub).await
+    });
+    all.always(SECOND, async move || ask_founder(hub, links).await);
     let (mut survey, mut asked) = (defects::Survey::default(), Instant::now());
-    all.beside(SECOND, "the check of the databases", async move |it| {
-        defects::check(it, &mut survey).await
+    all.beside(SECOND, "the check of the databases", async move || {
+        defects::check(hub, slots, observations, &mut survey).await
     });
-    all.beside(SECOND, "the check of the slots", async move |it| {
-        retention::limit(it, &mut asked).await
+    all.beside(SECOND, "the check of the slots", async move || {
+        retention::limit(hub, archive, observations, &mut asked).await
     });
 
     let (mut followed, mut epoch) = (slots::Followed::default(), 0);
-    all.beside(SECOND, "the copying of physical slots", async move |it| {
-        slots::follow(it, &mut followed).await
+    all.beside(SECOND, "the copying of physical slots", async move || {
+        slots::follow(hub, slots, &mut followed).await
     });
-    all.beside(SECOND, "the advance of logical slots", async move |it| {
-        slots::advance_originals(it, &mut epoch).await
+    all.beside(SECOND, "the advance of logical slots", async move || {
+        slots::advance_originals(hub, &mut epoch).await
     });
-    start_archive(&mut all);
+    start_archive(&mut all, hub, archive);
 }
 
-fn start_archive(all: &mut Schedule<'_>) {
+fn start_probes(all: &mut Schedule<'_>, hub: &'static Hub, replay: &'static ReplayWatch) {
+    let probe = Duration::from_millis(PROBE_MS.into());
+    all.beside(TICK, "the wait for the end of PostgreSQL", async move || {
+        probes::await_end(hub).await
+    });
+    all.beside(probe, "the probe of PostgreSQL", async move || probes::postmaster(hub).await);
+    all.beside(SECOND, "the probe of the disk", async move || probes::disk(hub).await);
+    all.beside(SECOND, probes::TABLES, async move || probes::tables(hub).await);
+    all.beside(SECOND, "the probe for a shutdown", async move || probes::shutdown(hub).await);
+    let (mut proven, mut replayed) = (None, 0);
+    all.beside(SECOND, "the check of the server", async move || {
+        probes::prove_readiness(hub, &mut proven).await
+    });
+    all.beside(SECOND, "the note of the position", async move || {
+        replay::watch(hub, replay, &mut replayed).await
+    });
+    all.beside(TICK, "the wait for a silent primary", async move || silence::watch(hub).await);
+}
+
+fn start_archive(all: &mut Schedule<'_>, hub: &'static Hub, archive: &'static Archive) {
     let (mut kept, mut reported) = (None, None);
-    all.beside(SECOND, "the search for files in the archive", archive::look_up);
-    all.beside(SECOND, "the search for timelines in the archive", async move |it| {
-        archive::numbers::watch(it, &mut reported).await
+    all.beside(SECOND, "the search for files in the archive", async move || {
+        archive::look_up(hub, archive).await
     });
-    all.beside(SECOND, "the advance of the archive's slot", async move |it| {
-        archive::keep_wal(it, &mut kept).await
+    all.beside(SECOND, "the search for timelines in the archive", async move || {
+        archive::numbers::watch(hub, archive, &mut reported).await
     });
-    all.beside(SECOND, "the archiving of inherited files", archive::watch);
-    all.beside(SECOND * 5, "the check of the archiver", archive::measure_delay);
-    all.beside(SECOND, "the transfer of WAL for the archive", segments::offer_if_asked);
+    all.beside(SECOND, "the advance of the archive's slot", async move || {
+        archive::keep_wal(hub, archive, &mut kept).await
+    });
+    all.beside(SECOND, "the archiving of inherited files", async move || {
+        archive::watch(hub, archive).await
+    });
+    all.beside(SECOND * 5, "the check of the archiver", async move || {
+        archive::measure_delay(hub, archive).await
+    });
+    all.beside(SECOND, "the transfer of WAL for the archive", async move || {
+        segments::offer_if_asked(hub, archive).await
+    });
 }
 
-fn start_settings(all: &mut Schedule<'_>) {
+fn start_settings(
+    all: &mut Schedule<'_>,
+    hub: &'static Hub,
+    links: &'static Links,
+    config: &'static Configuration,
+) {
     let (mut patience, mut seen) = (Patience::default(), (Vec::new(), Instant::now()));
-    all.beside(TICK, "the change of settings or restart", async |it| {
-        rollout::follow_plan(it).await
+    all.beside(TICK, "the change of settings or restart", async move || {
+        rollout::follow_plan(hub, config).await
     });
-    all.beside(SECOND, "the oversight of the settings", async move |it| {
-        rollout::oversee(it, &mut patience).await
+    all.beside(SECOND, "the oversight of the settings", async move || {
+        rollout::oversee(hub, links, &mut patience).await
     });
-    all.beside(SECOND, "the inclusion of the cluster's settings", async |it| {
-        rollout::keep_included(it).await
+    all.beside(SECOND, "the inclusion of the cluster's settings", async move || {
+        rollout::keep_included(hub, config).await
     });
     let mut copied = Copied::default();
-    all.beside(SECOND, "the copy of the configuration files", async move |it| {
-        let (options, before) = (&it.surroundings().options, copied.clone());
-        let are_moved = are_files_moved(it).await?;
+    all.beside(SECOND, "the copy of the configuration files", async move || {
+        let (options, before) = (hub.options, copied.clone());
+        let are_moved = are_files_moved(hub.options, config).await?;
         aside(move || before.refresh(options, are_moved)).await.map(|now| copied = now)
     });
-    let server = all.1;
     all.always(SECOND, async move || {
-        let are_old = server.facts().not_in_force.iter().any(|it| RULES.contains(&it.as_str()));
-        server.learn(News::Drift(DriftNews::OldRules(are_old)));
+        let are_old = config.facts().not_in_force.iter().any(|it| RULES.contains(&it.as_str()));
+        hub.learn(News::Drift(DriftNews::OldRules(are_old)));
     });
-    all.beside(SECOND, "the search for pending restarts", async move |it| {
-        inspection::refresh(it, &mut seen).await
+    all.beside(SECOND, "the search for pending restarts", async move || {
+        inspection::refresh(hub, config, &mut seen).await
     });
 }
 
 /// Whether configuration files have left the data directory because the settings name other ones.
-async fn are_files_moved(server: &Duties) -> Result<bool> {
-    let options = &server.surroundings().options;
+async fn are_files_moved(options: &'static Options, config: &Configuration) -> Result<bool> {
     let mut are_moved = aside(move || Result::Ok(spare_files::has_lost_files(options))).await?;
     for name in ["config_file", "hba_file", "ident_file"] {
-        are_moved = are_moved && crate::files::exists(server.setting(name).await?.as_ref())?;
+        are_moved = are_moved && crate::files::exists(config.setting(name).await?.as_ref())?;
     }
     Ok(are_moved)
 }
 
-fn start_sites(all: &mut Schedule<'_>) {
-    let (server, mut herald) = (all.1, succession::Herald::default());
-    all.0.spawn_local(succession::keep_left_out(server));
-    all.0.spawn_local(succession::keep_record(server));
-    all.always(SECOND / 4, async move || herald.call(server).await);
+fn start_sites(
+    all: &mut Schedule<'_>,
+    hub: &'static Hub,
+    links: &'static Links,
+    observations: &'static Observations,
+) {
+    let mut herald = succession::Herald::default();
+    all.tasks.spawn_local(succession::keep_left_out(hub, links));
+    all.tasks.spawn_local(succession::keep_record(hub));
+    all.always(SECOND / 4, async move || herald.call(hub, links).await);
     all.always(SECOND / 4, async move || {
-        server.tried("the founding of the new cluster", succession::found(server).await);
+        hub.tried("the founding of the new cluster", succession::found(hub).await);
     });
     let mut failures = Repeated::default();
     all.always(SECOND, async move || {
-        failures.warn("changing the votes of the nodes", votes::adjust(server).await);
+        failures
+            .warn("changing the votes of the nodes", votes::adjust(hub, links, observations).await);
     });
 }
 
-async fn ask_founder(server: &Duties) {
-    let founder = server.keeper().awaited_founder();
+async fn ask_founder(hub: &Hub, links: &Links) {
+    let founder = hub.keeper().awaited_founder();
     if let Some(id) = founder
-        && status::ask(server, id, status::COMMAND_LIMIT).await.running
+        && status::ask(hub, links, id, status::COMMAND_LIMIT).await.running
     {
-        server.learn(News::FounderAnswers);
+        hub.learn(News::FounderAnswers);
     }
 }
 
 /// The primary forgets the servers whose nodes have been removed, drops their slots, and records
 /// whether it is the only member.
-async fn follow_members(server: &Duties) -> Result<()> {
-    let Ok(report) = server.node.report(Op::Status).await else { return Ok(()) };
+async fn follow_members(hub: &Hub, observations: &Observations) -> Result<()> {
+    let Ok(report) = hub.node.report(Op::Status).await else { return Ok(()) };
     let warning = report.other.get(pgraft_founding::Report::WARNING);
-    server.warning.replace(warning.and_then(|it| it.as_str()).map(str::to_owned));
-    let cluster = server.keeper().cluster().cloned().filter(|_| server.keeper().leads());
+    observations.warning.replace(warning.and_then(|it| it.as_str()).map(str::to_owned));
+    let cluster = hub.keeper().cluster().cloned().filter(|_| hub.keeper().leads());
     let Some(cluster) = cluster else { return Ok(()) };
     // The cluster of a take-over has never had the nodes that were removed before.
-    let is_current =
-        votes::reaches_leader(&report) && report.applied_index >= server.keeper().index();
+    let is_current = reaches_leader(&report) && report.applied_index >= hub.keeper().index();
     let node = |id: ServerId| report.members.iter().find(|it| it.id == id);
     let witnesses = cluster.sites.places.keys().filter(|id| !cluster.members.contains_key(id));
     let known = cluster.members.keys().chain(witnesses).copied();
     for id in known.filter(|id| node(*id).map_or(is_current, |it| it.role == "gone")) {
-        let index = server.node.command(&Command::Forget(id)).await?;
-        server.within(SECOND, |keeper| keeper.index() >= index).await;
-        sql::keep_slots(server).await;
+        let index = hub.node.command(&Command::Forget(id)).await?;
+        hub.within(SECOND, |keeper| keeper.index() >= index).await;
+        sql::keep_slots(hub).await;
     }
-    let (pgdata, marker) = (&server.surroundings().options.pgdata, server.keeper().notes().marker);
+    let (pgdata, marker) = (&hub.options.pgdata, hub.keeper().notes().marker);
     aside(move || founding::note_members(pgdata, marker.identity, &report, cluster.members.len()))
         .await
+}
+
+/// On the primary: lets a machine of an earlier release record the forks.
+async fn upgrade_machine(hub: &Hub, links: &Links, history: &History) -> Result<()> {
+    let cluster = hub.keeper().cluster().filter(|_| hub.keeper().leads()).cloned();
+    match cluster.filter(|it| !it.sites.is_missing) {
+        Some(cluster) if history::known(hub, history, cluster.timeline).await == Ok(None) => {
+            votes::upgrade_machine(hub, links, &cluster).await
+        }
+        _ => Ok(()),
+    }
 }

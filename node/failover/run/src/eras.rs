@@ -33,13 +33,18 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
+use crate::archive::Archive;
+use crate::config::Configuration;
 use crate::gate::Gateway;
-use crate::hub::builds_on;
+use crate::history::History;
+use crate::hub::Hub;
+use crate::link::Links;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::postgres::children::{self, WRITER, run_server};
 use crate::postgres::family;
 use crate::scope::{self, Scope, aside};
+use crate::slots::Slots;
 use crate::trouble::{Result, passing};
 use crate::{files, layout, shelves};
 
@@ -50,8 +55,15 @@ const PORT: u16 = 5432;
 const TIDYING: &str = "the removal of a former database";
 const LISTING: &str = "the search for kept databases";
 
-pub(crate) struct Workshop {
-    gateway: Gateway,
+/// The state of the work on databases beside the data directory, for a restore or an upgrade.
+pub(crate) struct Staging {
+    hub: &'static Hub,
+    links: &'static Links,
+    config: &'static Configuration,
+    history: &'static History,
+    slots: &'static Slots,
+    archive: &'static Archive,
+    gateway: &'static Gateway,
     /// For the status.
     doing: RefCell<String>,
     shelves: RefCell<Vec<u64>>,
@@ -60,16 +72,36 @@ pub(crate) struct Workshop {
     tails: RefCell<tails::Tails>,
     /// An upgrade's number and its `pg_upgrade`. To make this command runs many programs.
     prepared: Cell<Option<(u64, Command)>>,
-    /// Held by the work that uses [`Workshop::side`].
+    /// Held by the work that uses [`Staging::side`].
     turn: Mutex<()>,
 }
 
-builds_on!(Workshop, gateway: Gateway);
-
-impl Workshop {
-    pub(crate) fn new(gateway: Gateway) -> Workshop {
-        let (doing, shelves, usable, cannot_delete, tails, prepared, turn) = Default::default();
-        Workshop { gateway, usable, cannot_delete, tails, doing, shelves, prepared, turn }
+impl Staging {
+    pub(crate) fn new(
+        hub: &'static Hub,
+        links: &'static Links,
+        config: &'static Configuration,
+        history: &'static History,
+        slots: &'static Slots,
+        archive: &'static Archive,
+        gateway: &'static Gateway,
+    ) -> Staging {
+        Staging {
+            hub,
+            links,
+            config,
+            history,
+            slots,
+            archive,
+            gateway,
+            doing: RefCell::default(),
+            shelves: RefCell::default(),
+            usable: RefCell::default(),
+            cannot_delete: Cell::default(),
+            tails: RefCell::default(),
+            prepared: Cell::default(),
+            turn: Mutex::default(),
+        }
     }
 
     pub(crate) fn shelves(&self) -> Vec<u64> {
@@ -86,21 +118,21 @@ impl Workshop {
 
     /// Deletes the shelves that are over, and tells the status and the machine of the others.
     async fn tend_shelves(&self) -> Result<()> {
-        let (options, mut deleted) = (&self.surroundings().options, Ok(()));
+        let (options, mut deleted) = (self.hub.options, Ok(()));
         let all = aside(|| shelves::all(options)).await?;
         self.shelves.replace(all.clone());
-        for era in all.iter().filter(|era| self.keeper().discards(**era)) {
+        for era in all.iter().filter(|era| self.hub.keeper().discards(**era)) {
             deleted = deleted.and(scope::named(TIDYING, self.discard(*era)).await.map(drop));
         }
         self.cannot_delete.set(deleted.is_err());
-        self.tried(TIDYING, deleted);
+        self.hub.tried(TIDYING, deleted);
         let is_usable = |era: &u64| {
             shelves::has_files(options, *era) == Ok(true)
                 && shelves::notes_of(options, *era)
                     .is_ok_and(|it| it.is_some_and(|it| it.is_usable()))
         };
         self.usable.replace(aside(move || all.into_iter().filter(is_usable).collect()).await);
-        tails::report(self).await
+        tails::report(self.hub, self).await
     }
 
     pub(crate) fn doing(&self) -> String {
@@ -109,11 +141,11 @@ impl Workshop {
 
     /// The folder for the socket and the rules of a second server. Only this user can enter it.
     fn side(&self) -> PathBuf {
-        self.sockets.join("side")
+        self.hub.sockets.join("side")
     }
 
     fn side_id(&self) -> String {
-        format!("{} beside", layout::identity(&self.options.data_dir).unwrap_or_default())
+        format!("{} beside", layout::identity(&self.hub.options.data_dir).unwrap_or_default())
     }
 
     /// Prepares a program that writes into a shelf.
@@ -123,7 +155,7 @@ impl Workshop {
 
     /// Ends the programs of earlier work on a shelf, and returns its path.
     async fn claim(&self, era: u64) -> Result<PathBuf> {
-        let (id, shelf) = (self.side_id(), layout::shelf(&self.options.pgdata, era));
+        let (id, shelf) = (self.side_id(), layout::shelf(&self.hub.options.pgdata, era));
         aside(move || children::end_all(None, Some(&id))).await;
         family::wait_until_unused(&shelf).await?;
         let side = self.side();
@@ -136,13 +168,14 @@ impl Workshop {
     }
 
     async fn discard(&self, era: u64) -> Result<PathBuf> {
-        let (shelf, around) = (self.claim(era).await?, self.surroundings());
-        aside(move || shelves::discard(&around.options, era, around.programs.major())).await?;
+        let shelf = self.claim(era).await?;
+        let Hub { options, programs, .. } = *self.hub;
+        aside(move || shelves::discard(options, era, programs.major())).await?;
         Ok(shelf)
     }
 
     async fn new_shelf(&self, era: u64) -> Result<PathBuf> {
-        let folders = [shelves::record(&self.options, era), self.discard(era).await?];
+        let folders = [shelves::record(self.hub.options, era), self.discard(era).await?];
         let shelf = folders[1].clone();
         aside(move || folders.iter().try_for_each(|it| files::private_folder(it))).await?;
         Ok(shelf)
@@ -195,25 +228,25 @@ impl Workshop {
         let command = pgraft_failover::Command::Era(it.era.number, step);
         let is_same = |now: &Operation| now.era == it.era && now.stage == stage;
         let has_left = |keeper: &Keeper| !keeper.operation().is_some_and(is_same);
-        while !has_left(&self.keeper()) {
-            let _is_repeated = self.node.command(&command).await;
-            self.within(RETRY, has_left).await;
+        while !has_left(&self.hub.keeper()) {
+            let _is_repeated = self.hub.node.command(&command).await;
+            self.hub.within(RETRY, has_left).await;
         }
     }
 }
 
-pub(crate) async fn serve(server: &'static Workshop) {
+pub(crate) async fn serve(hub: &'static Hub, staging: &'static Staging) {
     loop {
-        server.within(RETRY, |keeper| keeper.side_work().is_some()).await;
-        let _turn = server.turn.lock().await;
-        server.tried(LISTING, scope::named(LISTING, server.tend_shelves()).await);
+        hub.within(RETRY, |keeper| keeper.side_work().is_some()).await;
+        let _turn = staging.turn.lock().await;
+        hub.tried(LISTING, scope::named(LISTING, staging.tend_shelves()).await);
         // After a start, the own copy of the machine can show a stage that is over.
-        let has_work = server.keeper().side_work().is_some();
-        if has_work && read_linearizably(server, REQUEST_LIMIT).await.is_err() {
+        let has_work = hub.keeper().side_work().is_some();
+        if has_work && read_linearizably(hub, REQUEST_LIMIT).await.is_err() {
             sleep(POLL).await;
             continue;
         }
-        let Some(it) = server.keeper().side_work().cloned() else { continue };
+        let Some(it) = hub.keeper().side_work().cloned() else { continue };
         let is_same = |now: &Operation| {
             now.era == it.era && now.stage.max(Stage::Due) == it.stage.max(Stage::Due)
         };
@@ -225,27 +258,27 @@ pub(crate) async fn serve(server: &'static Workshop) {
         let scope = Scope::default();
         tokio::select! {
             biased;
-            () = server.when(|keeper| !keeper.side_work().is_some_and(is_same)) => {}
-            () = scope.run(name, Box::pin(work(server, &it))) => {}
+            () = hub.when(|keeper| !keeper.side_work().is_some_and(is_same)) => {}
+            () = scope.run(name, Box::pin(work(hub, staging, &it))) => {}
         }
         scope.ended().await;
-        server.doing.take();
+        staging.doing.take();
     }
 }
 
-async fn work(server: &Workshop, it: &Operation) {
+async fn work(hub: &Hub, staging: &Staging, it: &Operation) {
     let result = match (&it.kind, it.stage) {
-        (Kind::Upgrade { slots, .. }, Stage::Open) => upgrade::complete(server, slots).await,
+        (Kind::Upgrade { slots, .. }, Stage::Open) => upgrade::complete(hub, staging, slots).await,
         (Kind::Undo(_), _) | (_, Stage::Open) => Ok(()),
-        (Kind::Upgrade { links, .. }, _) => upgrade::prepare(server, &it.era, *links).await,
+        (Kind::Upgrade { links, .. }, _) => upgrade::prepare(hub, staging, &it.era, *links).await,
         (Kind::Restore { target, from }, _) => {
-            restore::run(server, it, *target, from.as_deref()).await
+            restore::run(hub, staging, it, *target, from.as_deref()).await
         }
     };
-    let stage = server.keeper().operation().map_or(it.stage, |now| now.stage);
-    let step = match result.map_err(|why| format!("on {}, {why}", server.options.name)) {
+    let stage = hub.keeper().operation().map_or(it.stage, |now| now.stage);
+    let step = match result.map_err(|why| format!("on {}, {why}", hub.options.name)) {
         Err(why) if stage < Stage::Closed => Step::Cancel(why),
         result => Step::Pass(stage, result.err().unwrap_or_default()),
     };
-    server.leave(it, stage, step).await;
+    staging.leave(it, stage, step).await;
 }

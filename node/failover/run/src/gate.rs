@@ -38,9 +38,12 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::duties::Duties;
-use crate::hub::builds_on;
+use crate::archive::Archive;
+use crate::hub::Hub;
+use crate::link::Links;
 use crate::link::protocol::{self, PIECE_BYTES};
+use crate::replay::ReplayWatch;
+use crate::slots::Slots;
 use crate::trouble::Result;
 
 /// After a shorter read, nothing more has arrived.
@@ -48,8 +51,13 @@ const LONG_READ_BYTES: usize = 8 << 10;
 /// The pause after a connection has failed.
 const RETRY: Duration = Duration::from_millis(50);
 
+/// The state of the replication connections that pass through the gate.
 pub(crate) struct Gateway {
-    duties: Duties,
+    hub: &'static Hub,
+    links: &'static Links,
+    slots: &'static Slots,
+    replay: &'static ReplayWatch,
+    archive: &'static Archive,
     followers: RefCell<BTreeMap<ServerId, Follower>>,
     /// On the primary: the position that enough voters have replayed.
     applied: watch::Sender<u64>,
@@ -65,8 +73,6 @@ pub(crate) struct Gateway {
     delayed: delay::Progress,
 }
 
-builds_on!(Gateway, duties: Duties);
-
 /// What the primary knows about a standby.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Follower {
@@ -80,19 +86,27 @@ pub(crate) struct Follower {
 }
 
 impl Gateway {
-    pub(crate) fn new(duties: Duties) -> Gateway {
-        let (followers, applied, has_receiver, receiver_of, fetched, delayed) = Default::default();
-        let store = Box::leak(Box::new(delay::Store::of(&duties.options.pgdata)));
+    pub(crate) fn new(
+        hub: &'static Hub,
+        links: &'static Links,
+        slots: &'static Slots,
+        replay: &'static ReplayWatch,
+        archive: &'static Archive,
+    ) -> Gateway {
         Gateway {
-            duties,
-            followers,
-            applied,
-            has_receiver,
-            receiver_of,
-            fetched,
+            hub,
+            links,
+            slots,
+            replay,
+            archive,
+            followers: RefCell::default(),
+            applied: watch::Sender::default(),
+            has_receiver: Cell::default(),
+            receiver_of: Cell::default(),
+            fetched: Cell::default(),
             refused: Cell::default(),
-            store,
-            delayed,
+            store: Box::leak(Box::new(delay::Store::of(&hub.options.pgdata))),
+            delayed: delay::Progress::default(),
         }
     }
 
@@ -118,14 +132,19 @@ pub(crate) struct Entrances {
     pub(crate) tools: UnixListener,
 }
 
-pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Gateway, entrances: Entrances) {
-    tasks.spawn_local(follow::hurry_replay(server));
-    tasks.spawn_local(counter::count(server));
-    tasks.spawn_local(reads::borrow(server));
-    tasks.spawn_local(delay::serve(server));
-    tasks.spawn_local(follow::hear_pulses(server));
-    tasks.spawn_local(follow::serve_receiver(server, entrances.receiver));
-    tasks.spawn_local(follow::serve_tools(server, entrances.tools));
+pub(crate) fn start(
+    tasks: &mut JoinSet<()>,
+    hub: &'static Hub,
+    gateway: &'static Gateway,
+    entrances: Entrances,
+) {
+    tasks.spawn_local(follow::hurry_replay(hub, gateway));
+    tasks.spawn_local(counter::count(hub, gateway));
+    tasks.spawn_local(reads::borrow(hub, gateway.links));
+    tasks.spawn_local(delay::serve(hub, gateway));
+    tasks.spawn_local(follow::hear_pulses(hub, gateway));
+    tasks.spawn_local(follow::serve_receiver(hub, gateway, entrances.receiver));
+    tasks.spawn_local(follow::serve_tools(hub, gateway, entrances.tools));
 }
 
 /// What happens to a piece of a stream.

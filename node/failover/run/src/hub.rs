@@ -6,7 +6,7 @@ mod succession;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -29,20 +29,6 @@ use crate::trouble::{Result, passing};
 use crate::{files, notes, scope};
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
-
-/// Lets a layer of the driver use all that the layer below it offers.
-macro_rules! builds_on {
-    ($layer:ty, $field:ident: $lower:ty) => {
-        impl std::ops::Deref for $layer {
-            type Target = $lower;
-
-            fn deref(&self) -> &$lower {
-                &self.$field
-            }
-        }
-    };
-}
-pub(crate) use builds_on;
 
 /// What does not change.
 pub(crate) struct Surroundings {
@@ -68,8 +54,16 @@ pub(crate) struct Inputs {
     pub(crate) fresh_reads: watch::Sender<Option<bool>>,
 }
 
+/// The keeper, and what nearly all work needs: the options, the node and the running PostgreSQL.
 pub(crate) struct Hub {
-    surroundings: &'static Surroundings,
+    /// Options, programs and `sockets` are never freed, so that other threads can use them.
+    pub(crate) options: &'static Options,
+    pub(crate) programs: &'static Programs,
+    /// The folder of the Unix sockets.
+    pub(crate) sockets: &'static Path,
+    pub(crate) fence: &'static Fence,
+    /// The shared memory that contains the fence.
+    pub(crate) memory: OwnedFd,
     pub(crate) node: Node,
     /// The name of the connection that is PostgreSQL's only synchronous standby.
     pub(crate) counter_name: String,
@@ -92,8 +86,6 @@ pub(crate) struct Hub {
     fresh_reads: watch::Receiver<Option<bool>>,
 }
 
-builds_on!(Hub, surroundings: Surroundings);
-
 impl Hub {
     pub(crate) fn new(
         surroundings: Surroundings,
@@ -103,9 +95,14 @@ impl Hub {
     ) -> (Hub, Inputs, Errands) {
         let (instance, fresh_reads) = (watch::Sender::default(), watch::Sender::default());
         let (errands, receiver) = unbounded_channel();
+        let Surroundings { options, programs, sockets, fence, memory } = surroundings;
         let hub = Hub {
-            node: Node::in_folder(&surroundings.options.data_dir),
-            surroundings: Box::leak(Box::new(surroundings)),
+            node: Node::in_folder(&options.data_dir),
+            options: Box::leak(Box::new(options)),
+            programs: Box::leak(Box::new(programs)),
+            sockets: Box::leak(sockets.into_boxed_path()),
+            fence,
+            memory,
             counter_name: format!("pgraft_{:016x}", files::random()),
             keeper: RefCell::new(keeper),
             time_ms: Cell::new(now_ns() / NS_PER_MS),
@@ -122,11 +119,6 @@ impl Hub {
             fresh_reads: fresh_reads.subscribe(),
         };
         (hub, Inputs { instance, fresh_reads }, Errands(receiver))
-    }
-
-    /// For work on another thread.
-    pub(crate) fn surroundings(&self) -> &'static Surroundings {
-        self.surroundings
     }
 
     /// The result must be dropped before the next `await` or event.

@@ -4,23 +4,37 @@
 //! Everything runs on one thread, which does not need the node: a primary continues when Raft has
 //! trouble. Only the changes of files run on other threads.
 //!
-//! A module imports only those below it in this table, which `scripts/tidy` reads. Those with a
-//! type own some state, which no other module can write. Each of these types contains the next one.
+//! The state is divided into *parts*, one for each subject, which stand side by side. A function
+//! takes the parts that it needs, and a part keeps private references to those that its module
+//! uses. Only the top layer sees `Parts`, which has them all.
 //!
-//! | module | type | content |
+//! A module imports only those that come after it in this table, which `scripts/tidy` reads.
+//!
+//! | module | part | content |
 //! |---|---|---|
+//! | **Top layer** | | **distributes the work** |
 //! | `preparation` | | the checks before anything is changed |
-//! | `rolling` | | the decisions of `pgraft failover restart` |
-//! | `control` | | the status, and the requests of operators and of the other servers |
+//! | `control`, `rolling` | | the status, requests, and `pgraft failover restart` |
+//! | `dispatch`, `duties` | | run the keeper's jobs, and the periodic work |
+//! | `parts` | | creates the parts |
+//! | **Subjects** | | **do the work** |
 //! | `jobs` | `Jobs` | starts, promotes, stops, rewinds and copies PostgreSQL |
-//! | `eras` | `Workshop` | makes the database of a restore or a major upgrade |
+//! | `eras` | `Staging` | makes the database of a restore or a major upgrade |
 //! | `gate` | `Gateway` | WAL and pulses |
-//! | `duties` | `Duties` | what is done again and again: probes, slots, the archive |
+//! | `archive` | `Archive` | keeps the WAL archive complete across failovers |
 //! | `config` | `Configuration` | the settings for the whole cluster, and restarts |
+//! | `slots` | `Slots` | the replication slots that follow the primary |
+//! | `history` | `History` | the history files of the timelines |
+//! | `succession` | `Succession` | take-overs |
+//! | `discards` | | the subscriptions after a loss of commits |
+//! | `replay` | `ReplayWatch` | how far the replay has come |
+//! | `observations` | `Observations` | the results of the periodic checks, for the status |
 //! | `hooks` | | the operator's commands for roles and pools |
+//! | **Core** | | **reaches the keeper, PostgreSQL and the other servers** |
 //! | `link` | `Links` | the connections between the servers |
 //! | `machine`, `transactions`, `sql` | | read the state machine, and ask PostgreSQL |
 //! | `hub` | `Hub` | gives the events to the keeper, and applies its orders |
+//! | **Base** | | **knows no part** |
 //! | `shelves` | | the databases of other eras |
 //! | `generation`, `founding` | | what a server remembers of take-overs and earlier clusters |
 //! | `instance`, `node`, `notes` | | a running PostgreSQL, the node's socket, the keeper's file |
@@ -31,15 +45,19 @@
 //! | `options`, `trouble` | | settings and errors |
 #![warn(missing_docs)]
 
+mod archive;
 mod config;
 mod control;
 mod directory;
+mod discards;
+mod dispatch;
 mod duties;
 mod eras;
 mod files;
 mod founding;
 mod gate;
 mod generation;
+mod history;
 mod hooks;
 mod hub;
 mod instance;
@@ -49,15 +67,20 @@ mod link;
 mod machine;
 mod node;
 mod notes;
+mod observations;
 mod options;
+mod parts;
 mod postgres;
 mod preparation;
+mod replay;
 mod rhythm;
 pub mod rolling;
 mod scope;
 mod shelves;
+mod slots;
 mod sql;
 mod steps;
+mod succession;
 mod transactions;
 mod trouble;
 
@@ -72,10 +95,13 @@ use pgraft_tls::{Files, Tls};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
 
+use gate::Gateway;
 pub use generation::NodeStart;
 use hooks::{announcement, pool};
-use jobs::Jobs;
+use hub::Hub;
+use link::Links;
 pub use options::Options;
+use parts::Parts;
 use steps::PREPARATION;
 
 /// A running driver.
@@ -184,30 +210,28 @@ fn drive(
 ) -> Result<Option<Ended>, String> {
     let runtime = runtime()?;
     let result = LocalSet::new().block_on(&runtime, async {
-        let (server, listeners) = scope::named(PREPARATION, preparation::prepare(options)).await?;
-        let notes = server.keeper().notes();
-        let _waits =
-            started.send(founding::database(&server.programs, &server.options, notes).await);
-        spawn_local(obey_signals(server, reloads));
+        let (parts, listeners) = scope::named(PREPARATION, preparation::prepare(options)).await?;
+        let Parts { hub, links, gateway, staging, .. } = *parts;
+        let notes = hub.keeper().notes();
+        let _waits = started.send(founding::database(hub.programs, hub.options, notes).await);
+        spawn_local(obey_signals(hub, links, gateway, reloads));
         // A panic in one of these must end all. PostgreSQL ends with this thread.
         let mut tasks = tokio::task::JoinSet::new();
-        tasks.spawn_local(server.run_errands(listeners.errands));
-        tasks.spawn_local(jobs::serve(server));
-        tasks.spawn_local(eras::serve(server));
-        tasks.spawn_local(machine::observe(server));
-        tasks.spawn_local(control::serve(server, listeners.control));
-        tasks.spawn_local(control::peers::serve(server, listeners.network));
-        tasks.spawn_local(scope::named("the command for the pool", pool::serve(server)));
-        gate::start(&mut tasks, server, listeners.gate);
-        duties::start(&mut tasks, server);
+        tasks.spawn_local(hub.run_errands(listeners.errands));
+        tasks.spawn_local(dispatch::serve(parts));
+        tasks.spawn_local(eras::serve(hub, staging));
+        tasks.spawn_local(machine::observe(hub));
+        tasks.spawn_local(control::serve(parts, listeners.control));
+        tasks.spawn_local(control::peers::serve(parts, listeners.network));
+        tasks.spawn_local(scope::named("the command for the pool", pool::serve(hub, links)));
+        gate::start(&mut tasks, hub, gateway, listeners.gate);
+        duties::start(&mut tasks, parts);
         let end = async {
-            let result = server.until(Keeper::result).await;
-            pool::finish(server).await;
-            result
-                .map(|()| server.must_restart().then_some(Ended::Replaced))
-                .or_else(trouble::refuse)
+            let result = hub.until(Keeper::result).await;
+            pool::finish(hub).await;
+            result.map(|()| hub.must_restart().then_some(Ended::Replaced)).or_else(trouble::refuse)
         };
-        let life = async { tokio::join!(end, announcement::announce(server)).0 };
+        let life = async { tokio::join!(end, announcement::announce(hub)).0 };
         tokio::select! {
             result = life => result,
             _ = tasks.join_next() => trouble::refuse("a task of the driver has panicked"),
@@ -218,19 +242,24 @@ fn drive(
     result.map_err(|trouble| trouble.to_string())
 }
 
-async fn obey_signals(server: &Jobs, mut reloads: UnboundedReceiver<Option<Files>>) {
+async fn obey_signals(
+    hub: &Hub,
+    links: &Links,
+    gateway: &Gateway,
+    mut reloads: UnboundedReceiver<Option<Files>>,
+) {
     while let Some(certificates) = reloads.recv().await {
-        if let Some(Err(error)) = certificates.map(|it| server.use_certificates(Tls::load(it)?)) {
+        if let Some(Err(error)) = certificates.map(|it| links.use_certificates(Tls::load(it)?)) {
             tracing::error!("the gate keeps its certificates: {error}");
         }
-        if let Some(instance) = server.instance() {
+        if let Some(instance) = hub.instance() {
             instance.reload();
-            server.learn(News::Settings(SettingsNews::Reloaded));
+            hub.learn(News::Settings(SettingsNews::Reloaded));
         }
     }
-    let mut standbys = Vec::from_iter(server.followers().keys().copied());
-    let is_elsewhere = |id| server.keeper().cluster().is_some_and(|it| it.is_elsewhere(id));
+    let mut standbys = Vec::from_iter(gateway.followers().keys().copied());
+    let is_elsewhere = |id| hub.keeper().cluster().is_some_and(|it| it.is_elsewhere(id));
     standbys
-        .sort_by_key(|id| (is_elsewhere(*id), std::cmp::Reverse(server.followers()[id].applied)));
-    let _never_refused = server.ask(Goal::End(standbys));
+        .sort_by_key(|id| (is_elsewhere(*id), std::cmp::Reverse(gateway.followers()[id].applied)));
+    let _never_refused = hub.ask(Goal::End(standbys));
 }

@@ -19,12 +19,13 @@ use pgraft_supervisor::take_over::LeftOut;
 use pgraft_tls::{Audience, Tls};
 
 use self::peers::Peers;
-use crate::hub::{Hub, builds_on};
+use crate::hub::Hub;
 use crate::scope::aside;
 use crate::trouble::{Result, Trouble};
 
+/// The certificates, addresses and open connections for the traffic between the servers.
 pub(crate) struct Links {
-    hub: Hub,
+    hub: &'static Hub,
     tls: RefCell<Option<Tls>>,
     expiry_of_node: Cell<Option<i64>>,
     /// Remembers the addresses of the other gates.
@@ -34,12 +35,16 @@ pub(crate) struct Links {
     left_out: RefCell<LeftOut>,
 }
 
-builds_on!(Links, hub: Hub);
-
 impl Links {
-    pub(crate) fn new(hub: Hub, tls: Option<Tls>) -> Links {
-        let (expiry_of_node, resolver, peers, left_out) = Default::default();
-        Links { hub, tls: RefCell::new(tls), expiry_of_node, resolver, peers, left_out }
+    pub(crate) fn new(hub: &'static Hub, tls: Option<Tls>) -> Links {
+        Links {
+            hub,
+            tls: RefCell::new(tls),
+            expiry_of_node: Cell::default(),
+            resolver: pgraft_transport::Tcp::default(),
+            peers: Peers::default(),
+            left_out: RefCell::default(),
+        }
     }
 
     pub(crate) fn left_out(&self) -> LeftOut {
@@ -56,7 +61,7 @@ impl Links {
 
     /// Replaces the certificates, unless the other gates would refuse the new ones.
     pub(crate) fn use_certificates(&self, new: Tls) -> std::result::Result<(), pgraft_tls::Error> {
-        self.tls().map_or(Ok(()), |old| new.check_replaces(&old, &self.options.name))?;
+        self.tls().map_or(Ok(()), |old| new.check_replaces(&old, &self.hub.options.name))?;
         self.tls.replace(Some(new));
         self.peers.doubt();
         Ok(())
@@ -74,7 +79,7 @@ impl Links {
 
     /// Only the node knows the certificate for the clients of etcd.
     pub(crate) async fn ask_node_for_expiry(&self) {
-        if let Ok(report) = self.node.report(Op::Status).await {
+        if let Ok(report) = self.hub.node.report(Op::Status).await {
             self.expiry_of_node.set(report.certificate_expires());
         }
     }
@@ -86,12 +91,12 @@ impl Links {
     }
 
     pub(crate) fn check_peers(&self) {
-        self.peers.check(&self.directory().unwrap_or_default().1, self.tls().as_ref());
+        self.peers.check(&self.hub.directory().unwrap_or_default().1, self.tls().as_ref());
     }
 
     /// Looks up the names of all gates in advance, because DNS may fail together with the primary.
     pub(crate) async fn look_up_gates(&self) {
-        let cluster = self.keeper().cluster().cloned();
+        let cluster = self.hub.keeper().cluster().cloned();
         for member in cluster.iter().flat_map(|it| it.members.values()) {
             let _logged_by_the_one_who_dials = self.resolver.resolve(&member.gate).await;
         }

@@ -24,19 +24,19 @@ const QUERY_PAUSE: Duration = Duration::from_millis(10);
 const QUERY_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Brings the server's view of the machine up to date, with the help of a majority.
-pub(crate) async fn read_linearizably(server: &Hub, limit: Duration) -> Result<()> {
-    let reading = async { server.node.connect().await?.read(false, limit).await }.await;
-    let shown = reading.map(|reading| _ = show(server, reading));
-    server.transition().map_or(shown, passing)
+pub(crate) async fn read_linearizably(hub: &Hub, limit: Duration) -> Result<()> {
+    let reading = async { hub.node.connect().await?.read(false, limit).await }.await;
+    let shown = reading.map(|reading| _ = show(hub, reading));
+    hub.transition().map_or(shown, passing)
 }
 
 /// Brings the leadership to a new primary, and away from a closed one.
-pub(crate) async fn move_leadership(server: &Hub, claim: &mut Claim) -> Result<()> {
-    let is_closed = server.keeper().phase() == Phase::Primary && !server.keeper().takes_commits();
+pub(crate) async fn move_leadership(hub: &Hub, claim: &mut Claim) -> Result<()> {
+    let is_closed = hub.keeper().phase() == Phase::Primary && !hub.keeper().takes_commits();
     if !claim.gives_way(is_closed) {
-        return take_leadership(server, claim).await;
+        return take_leadership(hub, claim).await;
     }
-    let mut connection = server.node.connect().await?;
+    let mut connection = hub.node.connect().await?;
     let report = connection.report(Op::Status).await?;
     let others = Vec::from_iter(report.voters().map(|it| it.id).filter(|id| *id != report.node_id));
     if report.state == State::Leader {
@@ -50,13 +50,13 @@ pub(crate) async fn move_leadership(server: &Hub, claim: &mut Claim) -> Result<(
     Ok(())
 }
 
-async fn take_leadership(server: &Hub, claim: &mut Claim) -> Result<()> {
-    let (epoch, after_ms) = (server.keeper().epoch(), server.keeper().failover_after_ms());
-    let is_harmless = Claim::is_harmless(server.options.election_timeout_ms, after_ms);
-    if !(is_harmless && server.keeper().serves_at().is_some() && claim.is_open(epoch)) {
+async fn take_leadership(hub: &Hub, claim: &mut Claim) -> Result<()> {
+    let (epoch, after_ms) = (hub.keeper().epoch(), hub.keeper().failover_after_ms());
+    let is_harmless = Claim::is_harmless(hub.options.election_timeout_ms, after_ms);
+    if !(is_harmless && hub.keeper().serves_at().is_some() && claim.is_open(epoch)) {
         return Ok(());
     }
-    let mut connection = server.node.connect().await?;
+    let mut connection = hub.node.connect().await?;
     let report = connection.report(Op::Status).await?;
     if report.leader_id != 0 && claim.look(epoch, report.term, report.state == State::Leader) {
         connection.ask(Op::Transfer { to: report.node_id }, REQUEST_LIMIT).await?;
@@ -66,32 +66,32 @@ async fn take_leadership(server: &Hub, claim: &mut Claim) -> Result<()> {
 }
 
 /// Follows the node's id and its copy of the machine.
-pub(crate) async fn observe(server: &'static Hub) {
+pub(crate) async fn observe(hub: &'static Hub) {
     let mut answered = Instant::now();
     loop {
-        let result = follow(server, &mut answered).await;
-        if answered.elapsed() > PATIENCE && server.transition().is_none() {
-            server.tried(WORK, result);
+        let result = follow(hub, &mut answered).await;
+        if answered.elapsed() > PATIENCE && hub.transition().is_none() {
+            hub.tried(WORK, result);
         }
         sleep(RETRY).await;
     }
 }
 
-async fn follow(server: &Hub, answered: &mut Instant) -> Result<()> {
-    let mut connection = server.node.connect().await?;
+async fn follow(hub: &Hub, answered: &mut Instant) -> Result<()> {
+    let mut connection = hub.node.connect().await?;
     let report = connection.report(Op::Status).await?;
-    server.learn(News::Excluded(report.state == State::Excluded));
+    hub.learn(News::Excluded(report.state == State::Excluded));
     if !matches!(report.state, State::Follower | State::Candidate | State::Leader) {
         return Ok(());
     }
-    server.learn(News::Joined(report.node_id));
+    hub.learn(News::Joined(report.node_id));
     let mut pause = QUERY_PAUSE;
     loop {
         let reading @ Reading { index, .. } = connection.read(true, REQUEST_LIMIT).await?;
         if std::mem::replace(answered, Instant::now()).elapsed() > PATIENCE {
-            server.tried(WORK, Ok(()));
+            hub.tried(WORK, Ok(()));
         }
-        let is_new = show(server, reading);
+        let is_new = show(hub, reading);
         if !is_new {
             sleep(pause).await;
         }
@@ -104,11 +104,11 @@ async fn follow(server: &Hub, answered: &mut Instant) -> Result<()> {
 }
 
 /// Returns whether the state is new.
-fn show(server: &Hub, Reading { index, cluster, plan }: Reading) -> bool {
-    if !server.accepts(cluster.as_ref()) {
+fn show(hub: &Hub, Reading { index, cluster, plan }: Reading) -> bool {
+    if !hub.accepts(cluster.as_ref()) {
         return false;
     }
-    let is_new = server.keeper().cluster() != cluster.as_ref();
-    server.learn(News::Machine(index, cluster, plan));
+    let is_new = hub.keeper().cluster() != cluster.as_ref();
+    hub.learn(News::Machine(index, cluster, plan));
     is_new
 }

@@ -20,6 +20,10 @@ const INSTALLATION_LIMIT: Duration = Duration::from_secs(60);
 /// The code of `pgraft_membership::Rejection::Malformed`.
 const UNKNOWN_TO_MEMBERSHIP: u32 = 100;
 
+pub(crate) fn reaches_leader(report: &Report) -> bool {
+    report.members.iter().any(|it| it.id == report.leader_id && report.can_reach(it))
+}
+
 /// The node beside this server.
 #[derive(Clone)]
 pub(crate) struct Node(PathBuf);

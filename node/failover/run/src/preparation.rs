@@ -14,19 +14,17 @@ use rustix::fs::MemfdFlags;
 use tokio::net::{TcpListener, UnixListener, lookup_host};
 
 use crate::config::kept::Kept;
-use crate::config::{Configuration, writing};
-use crate::duties::Duties;
-use crate::eras::Workshop;
-use crate::gate::{Entrances, Gateway};
-use crate::generation::Stage;
+use crate::config::writing;
+use crate::gate::Entrances;
+use crate::generation::{self, Stage};
 use crate::hub::{Errands, Hub, NS_PER_MS, Surroundings};
-use crate::jobs::Jobs;
-use crate::link::{Links, local};
+use crate::link::local;
 use crate::options::Options;
+use crate::parts::Parts;
 use crate::postgres::programs::Programs;
 use crate::postgres::{children, family, logical, recovery};
 use crate::trouble::{At, Result, Trouble, refuse};
-use crate::{directory, files, generation, layout, notes, shelves};
+use crate::{directory, files, layout, notes, shelves};
 
 /// The longest path of a folder whose sockets fit into an address.
 const FOLDER_BYTES_MAX: usize = 80;
@@ -72,7 +70,7 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
     Ok((tls, programs, notes))
 }
 
-pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, Listeners)> {
+pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Listeners)> {
     let (tls, programs, notes) = check(&mut options).await?;
     let (folder, (kept, stored)) = (options.data_dir.join(FOLDER), Kept::read(&options));
     let (address, record) = (&options.gate_address, generation::read(&options)?);
@@ -109,12 +107,9 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, List
     reach.get().into_iter().for_each(|it| keeper.recall(it));
     let (hub, inputs, errands) =
         Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper, record, reach);
-    let configuration = Configuration::new(Links::new(hub, tls), kept, inputs.fresh_reads);
-    let server =
-        Jobs::new(Workshop::new(Gateway::new(Duties::new(configuration))), inputs.instance);
+    let parts = Parts::create(hub, inputs, tls, kept);
     let gate = Entrances { receiver, tools };
-    // It is needed until the process ends.
-    Ok((Box::leak(Box::new(server)), Listeners { errands, network, gate, control }))
+    Ok((parts, Listeners { errands, network, gate, control }))
 }
 
 fn setup(options: &Options) -> Setup {

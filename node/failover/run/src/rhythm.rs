@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 /// How often the checks run that need SQL.
 pub(crate) const ROUND: Duration = Duration::from_secs(15);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 

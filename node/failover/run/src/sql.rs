@@ -18,6 +18,7 @@ use crate::files;
 use crate::hub::Hub;
 use crate::instance::{Instance, Lingering};
 use crate::postgres::logical;
+use crate::postgres::programs::Programs;
 use crate::postgres::settings::Configured;
 use crate::postgres::wire::{self, Parameters, Said, Session};
 use crate::scope::{self, in_time};
@@ -89,15 +90,15 @@ pub(crate) fn logins() -> Vec<(String, String)> {
     databases.flat_map(|it| users.iter().map(move |user| (user.clone(), it.clone()))).collect()
 }
 
-pub(crate) fn neutral(server: &Hub) -> Parameters {
-    let known = NEUTRAL.iter().filter(|(.., first)| server.programs.major() >= *first);
+pub(crate) fn neutral(programs: &Programs) -> Parameters {
+    let known = NEUTRAL.iter().filter(|(.., first)| programs.major() >= *first);
     known.map(|(name, it, _)| ((*name).to_owned(), (*it).to_owned())).collect()
 }
 
 /// Logs in as the superuser. A failure that will not pass by itself makes the server unfit.
-pub(crate) async fn log_in(server: &Hub, mut parameters: Parameters) -> Result<Session> {
-    let process = server.running()?;
-    parameters.extend(neutral(server));
+pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<Session> {
+    let process = hub.running()?;
+    parameters.extend(neutral(hub.programs));
     let mut logins = logins();
     // A tool can stay for long, and a session in template1 prevents CREATE DATABASE.
     let (known, is_tool) =
@@ -123,40 +124,32 @@ pub(crate) async fn log_in(server: &Hub, mut parameters: Parameters) -> Result<S
          role and database",
         failures.join("; ")
     );
-    server.see(&process, Fact::Obstacle(Some(why.clone())));
+    hub.see(&process, Fact::Obstacle(Some(why.clone())));
     passing(why)
 }
 
 /// Runs statements on a replication connection, which `max_connections` does not limit.
-pub(crate) async fn run(server: &Hub, statements: &str) -> Result<()> {
-    row(server, statements).await.map(drop)
+pub(crate) async fn run(hub: &Hub, statements: &str) -> Result<()> {
+    row(hub, statements).await.map(drop)
 }
 
 /// Like [`run`]. Returns the last row.
-pub(crate) async fn row(server: &Hub, statements: &str) -> Result<Vec<String>> {
-    run_as(server, "database", statements).await
+pub(crate) async fn row(hub: &Hub, statements: &str) -> Result<Vec<String>> {
+    run_as(hub, "database", statements).await
 }
 
-pub(crate) async fn run_as(
-    server: &Hub,
-    replication: &str,
-    statements: &str,
-) -> Result<Vec<String>> {
-    run_with(server, &[("replication", replication)], statements).await
+pub(crate) async fn run_as(hub: &Hub, replication: &str, statements: &str) -> Result<Vec<String>> {
+    run_with(hub, &[("replication", replication)], statements).await
 }
 
 /// Like [`run_as`], for statements that change nothing. They are neither logged nor audited.
-pub(crate) async fn read_as(
-    server: &Hub,
-    replication: &str,
-    statements: &str,
-) -> Result<Vec<String>> {
-    run_with(server, &[&UNLOGGED[..], &[("replication", replication)]].concat(), statements).await
+pub(crate) async fn read_as(hub: &Hub, replication: &str, statements: &str) -> Result<Vec<String>> {
+    run_with(hub, &[&UNLOGGED[..], &[("replication", replication)]].concat(), statements).await
 }
 
-async fn run_with(server: &Hub, pairs: &[(&str, &str)], statements: &str) -> Result<Vec<String>> {
+async fn run_with(hub: &Hub, pairs: &[(&str, &str)], statements: &str) -> Result<Vec<String>> {
     let pairs = [pairs, &[("application_name", "pgraft")]].concat();
-    let mut stream = log_in(server, wire::parameters(&pairs)).await?.stream;
+    let mut stream = log_in(hub, wire::parameters(&pairs)).await?.stream;
     let row = wire::query(&mut stream, statements).await?;
     wire::close(stream).await;
     Ok(row)
@@ -168,20 +161,20 @@ async fn run_with(server: &Hub, pairs: &[(&str, &str)], statements: &str) -> Res
 ///
 /// The query must change nothing, because it is neither logged nor audited.
 pub(crate) async fn glance<T: DeserializeOwned>(
-    server: &Hub,
+    hub: &Hub,
     database: Option<&str>,
     query: &str,
 ) -> Result<Said<T>> {
-    let instance = server.running()?;
+    let instance = hub.running()?;
     if instance.login.borrow().is_none() {
-        run(server, "SELECT").await?;
+        run(hub, "SELECT").await?;
     }
     let (user, usual) = instance.login.borrow().clone().unwrap_or_default();
     let is_usual = database.is_none_or(|it| it == usual);
     // A check that hangs must not hold up the others.
     let turn = timeout(LINGERING * 10, instance.checks.lock());
     let mut shared = if is_usual { turn.await.ok() } else { None };
-    let mut parameters = neutral(server);
+    let mut parameters = neutral(hub.programs);
     parameters.extend(wire::parameters(&[
         ("user", &user),
         ("database", database.unwrap_or(&usual)),
@@ -232,9 +225,9 @@ async fn close_at(instance: Rc<Instance>, time: Instant) {
 
 /// The values that settings have in the server itself; empty for a name that it does not know. A
 /// session for physical replication gets no settings of a role or a database.
-pub(crate) async fn values_of_server(server: &Hub, names: &[String]) -> Result<Vec<String>> {
+pub(crate) async fn values_of_server(hub: &Hub, names: &[String]) -> Result<Vec<String>> {
     const UNKNOWN_NAME: &str = "42704";
-    let instance = server.running()?;
+    let instance = hub.running()?;
     let (user, _) = instance.login.borrow().clone().unwrap_or_default();
     let parameters = wire::parameters(&[("user", &user), ("replication", "true")]);
     let mut stream = wire::log_in(&instance.socket, &parameters).await?.stream;
@@ -252,10 +245,10 @@ pub(crate) async fn values_of_server(server: &Hub, names: &[String]) -> Result<V
 }
 
 /// Fails if an ordinary login is rejected with this setting, but admitted without it.
-pub(crate) async fn try_login_with(server: &Hub, name: &str, value: &str) -> Result<()> {
-    let instance = server.running()?;
+pub(crate) async fn try_login_with(hub: &Hub, name: &str, value: &str) -> Result<()> {
+    let instance = hub.running()?;
     let (user, database) = instance.login.borrow().clone().unwrap_or_default();
-    let mut without = neutral(server);
+    let mut without = neutral(hub.programs);
     without.extend(wire::parameters(&[("user", &user), ("database", &database)]));
     let mut with = without.clone();
     with.extend(wire::parameters(&[(name, value)]));
@@ -274,20 +267,20 @@ pub(crate) async fn try_login_with(server: &Hub, name: &str, value: &str) -> Res
 }
 
 /// The number of the other servers.
-pub(crate) fn standbys(server: &Hub) -> usize {
-    server.keeper().cluster().map_or(0, |it| it.members.len().saturating_sub(1))
+pub(crate) fn standbys(hub: &Hub) -> usize {
+    hub.keeper().cluster().map_or(0, |it| it.members.len().saturating_sub(1))
 }
 
 /// The number of slots that pgraft needs on a primary.
-pub(crate) fn reserved_slots(server: &Hub, configured: &Configured) -> usize {
-    standbys(server) + usize::from(configured.archives()) + usize::from(configured.moves_slots())
+pub(crate) fn reserved_slots(hub: &Hub, configured: &Configured) -> usize {
+    standbys(hub) + usize::from(configured.archives()) + usize::from(configured.moves_slots())
 }
 
 /// Every start has at least this number of slots. A primary without enough could send no WAL, and
 /// no other server may have all commits.
-pub(crate) fn least_slots(server: &Hub, configured: &Configured) -> Result<u64> {
-    let pgdata = &server.options.pgdata;
-    let needed = other_slots(pgdata)?.len() + reserved_slots(server, configured);
+pub(crate) fn least_slots(hub: &Hub, configured: &Configured) -> Result<u64> {
+    let pgdata = &hub.options.pgdata;
+    let needed = other_slots(pgdata)?.len() + reserved_slots(hub, configured);
     Ok(needed.max(logical::folders(pgdata)?.len()) as u64)
 }
 
@@ -298,36 +291,36 @@ pub(crate) fn other_slots(pgdata: &Path) -> Result<Vec<String>> {
 
 /// Makes sure that exactly the other registered servers have slots. A failure is only reported,
 /// so it stops no standby that has its slot. This needs no database, and waits for no lock.
-pub(crate) async fn keep_slots(server: &Hub) {
-    let own = server.keeper().id().unwrap_or_default();
-    let wanted = server.keeper().cluster().map(|it| slots::for_standbys(it, own));
+pub(crate) async fn keep_slots(hub: &Hub) {
+    let own = hub.keeper().id().unwrap_or_default();
+    let wanted = hub.keeper().cluster().map(|it| slots::for_standbys(it, own));
     let Some(wanted) = wanted else { return };
-    let existing = logical::folders(&server.options.pgdata).unwrap_or_default();
+    let existing = logical::folders(&hub.options.pgdata).unwrap_or_default();
     let unwanted = slots::obsolete(&existing, &wanted);
     let (drops, creations) =
         (unwanted.iter().map(|it| (it, false)), wanted.iter().map(|it| (it, true)));
     let mut result = Ok(());
     for (name, is_wanted) in drops.chain(creations) {
-        result = result.and(set_slot(server, name, is_wanted).await);
+        result = result.and(set_slot(hub, name, is_wanted).await);
     }
-    server.tried(SLOTS_WORK, result);
+    hub.tried(SLOTS_WORK, result);
 }
 
 /// Each slot has a turn of its own, so that writers do not wait for the slots of many copies.
-async fn set_slot(server: &Hub, name: &String, is_wanted: bool) -> Result<()> {
-    let Some(instance) = server.instance() else { return Ok(()) };
+async fn set_slot(hub: &Hub, name: &String, is_wanted: bool) -> Result<()> {
+    let Some(instance) = hub.instance() else { return Ok(()) };
     let _turn = instance.slots.lock().await;
-    let command = match (logical::folders(&server.options.pgdata)?.contains(name), is_wanted) {
+    let command = match (logical::folders(&hub.options.pgdata)?.contains(name), is_wanted) {
         (false, true) => format!("CREATE_REPLICATION_SLOT {name} PHYSICAL RESERVE_WAL"),
         (true, false) => format!("DROP_REPLICATION_SLOT {name}"),
         _ => return Ok(()),
     };
-    in_time(LOGIN_LIMIT, scope::named(SLOTS_WORK, run_as(server, "true", &command))).await.map(drop)
+    in_time(LOGIN_LIMIT, scope::named(SLOTS_WORK, run_as(hub, "true", &command))).await.map(drop)
 }
 
 /// Prepares the slot of a server that connects. One that has passed its limit is renewed only now,
 /// so that an absent server does not hold WAL again.
-pub(crate) async fn prepare_slot(server: &Hub, id: ServerId) {
+pub(crate) async fn prepare_slot(hub: &Hub, id: ServerId) {
     let statement = format!(
         "SET lock_timeout = 200;
          SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
@@ -335,14 +328,14 @@ pub(crate) async fn prepare_slot(server: &Hub, id: ServerId) {
         slot(id)
     );
     // At a takeover, the slots are new, and the writers wait for this standby.
-    if Duration::from_millis(server.keeper().turn_ms()) > SLOTS_ARE_NEW {
+    if Duration::from_millis(hub.keeper().turn_ms()) > SLOTS_ARE_NEW {
         const WORK: &str = "the renewal of a standby's slot";
-        let renewal = scope::named(WORK, run(server, &statement));
-        server.tried(WORK, timeout(RENEWAL_LIMIT, renewal).await.unwrap_or(Ok(())));
-        return keep_slots(server).await;
+        let renewal = scope::named(WORK, run(hub, &statement));
+        hub.tried(WORK, timeout(RENEWAL_LIMIT, renewal).await.unwrap_or(Ok(())));
+        return keep_slots(hub).await;
     }
-    if let failed @ Err(_) = set_slot(server, &slot(id), true).await {
-        server.tried(SLOTS_WORK, failed);
+    if let failed @ Err(_) = set_slot(hub, &slot(id), true).await {
+        hub.tried(SLOTS_WORK, failed);
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn now() -> Duration {
 }
 
 /// Waits for the transactions of clients that began between these times.
-pub(crate) async fn await_between(server: &Hub, from: Duration, to: Duration) -> Result<()> {
+pub(crate) async fn await_between(hub: &Hub, from: Duration, to: Duration) -> Result<()> {
     let query = format!(
         "SELECT true FROM pg_stat_activity WHERE backend_type = 'client backend' AND state <> 'idle'
             AND extract(epoch FROM coalesce(xact_start, query_start)) BETWEEN {} AND {} LIMIT 1",
@@ -26,7 +26,7 @@ pub(crate) async fn await_between(server: &Hub, from: Duration, to: Duration) ->
     );
     let pairs = [("replication", "database"), ("application_name", "pgraft")];
     let pairs = [&pairs[..], &sql::UNLOGGED].concat();
-    let mut stream = sql::log_in(server, wire::parameters(&pairs)).await?.stream;
+    let mut stream = sql::log_in(hub, wire::parameters(&pairs)).await?.stream;
     while !wire::query(&mut stream, &query).await?.is_empty() {
         sleep((now().saturating_sub(to) / 10).max(POLL)).await;
     }
@@ -35,12 +35,12 @@ pub(crate) async fn await_between(server: &Hub, from: Duration, to: Duration) ->
 }
 
 /// Waits for the transactions that run now. Others go on, so a long one causes no pause.
-pub(crate) async fn await_running(server: &Hub) -> Result<()> {
-    let limit = server.options.switchover_wait;
+pub(crate) async fn await_running(hub: &Hub) -> Result<()> {
+    let limit = hub.options.switchover_wait;
     if limit.is_zero() {
         return Ok(());
     }
-    timeout(limit, await_between(server, Duration::ZERO, now())).await.unwrap_or_else(|_| {
+    timeout(limit, await_between(hub, Duration::ZERO, now())).await.unwrap_or_else(|_| {
         tracing::warn!(
             "transactions still run after {limit:?} (switchover_wait), and will be ended"
         );

@@ -9,7 +9,7 @@ use pgraft_run_types::control::FOLDER;
 
 use super::rehearsal;
 use super::writing::{FILE, configured};
-use crate::config::Configuration;
+use crate::hub::Hub;
 use crate::layout::Layout;
 use crate::postgres::needs::library_files;
 use crate::postgres::settings::{Configured, PRELOAD, list_items, with_pgraft};
@@ -47,12 +47,8 @@ fn bad_lines((name, view, column, _): (&str, &str, &str, u32), is_shared: bool) 
 }
 
 /// A reload only logs what it cannot apply.
-pub(super) async fn after_reload(
-    server: &Configuration,
-    all: &Settings,
-    changed: &Changes,
-) -> Result<()> {
-    let (programs, options) = (&server.programs, &server.options);
+pub(super) async fn after_reload(hub: &Hub, all: &Settings, changed: &Changes) -> Result<()> {
+    let (programs, options) = (hub.programs, hub.options);
     let mut statements = String::new();
     for (name, folder) in LIBRARIES {
         for library in all.get(name).into_iter().flat_map(|list| libraries(list)) {
@@ -78,8 +74,8 @@ pub(super) async fn after_reload(
     }
     queries.push(NO_RULES.to_owned());
     queries.extend(changed.contains_key("log_directory").then(|| OLD_LOG.to_owned()));
-    sql::run_as(server, "true", "IDENTIFY_SYSTEM").await?;
-    if let Some(why) = sql::row(server, &(statements + &queries.join(" UNION ALL "))).await?.pop() {
+    sql::run_as(hub, "true", "IDENTIFY_SYSTEM").await?;
+    if let Some(why) = sql::row(hub, &(statements + &queries.join(" UNION ALL "))).await?.pop() {
         return passing(why);
     } else if changed.contains_key("hot_standby")
         && configured(programs, options, "hot_standby").await? == "off"
@@ -89,11 +85,11 @@ pub(super) async fn after_reload(
     // A login finds its libraries by other rules than LOAD.
     for name in ["session_preload_libraries", "local_preload_libraries"] {
         if let Some(list) = all.get(name) {
-            sql::try_login_with(server, name, list).await?;
+            sql::try_login_with(hub, name, list).await?;
         }
     }
     if changed.contains_key(WORKERS) {
-        lack_of_workers(server, &Configured::read(programs, options).await?)
+        lack_of_workers(hub, &Configured::read(programs, options).await?)
             .map_or(Ok(()), passing)?;
     }
     let with_tls = changed.keys().any(|name| name.starts_with("ssl"));
@@ -101,30 +97,28 @@ pub(super) async fn after_reload(
 }
 
 /// Why PostgreSQL would not come back from a restart with its present files.
-pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
-    let (programs, options) = (&server.programs, &server.options);
+pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
+    let (programs, options) = (hub.programs, hub.options);
     let next = match Configured::read(programs, options).await {
         Ok(next) => next,
         Err(why) => return Some(why.to_string()),
     };
-    if let Some(name) = or_report(server, missing_library(server, &next).await).flatten() {
+    if let Some(name) = or_report(hub, missing_library(hub, &next).await).flatten() {
         return Some(format!("the library {name} is missing; install it, or correct {PRELOAD}"));
     }
-    if let Some(path) = or_report(server, configured(programs, options, "hba_file").await)
+    if let Some(path) = or_report(hub, configured(programs, options, "hba_file").await)
         && let Err(why) = std::fs::File::open(&path)
     {
         return Some(format!("{path} cannot be read: {why}; repair the file or its permissions"));
     }
-    if let Some(why) =
-        unusable_folder(server, &next).await.or_else(|| lack_of_workers(server, &next))
-    {
+    if let Some(why) = unusable_folder(hub, &next).await.or_else(|| lack_of_workers(hub, &next)) {
         return Some(why);
     }
-    let control = or_report(server, programs.control_data(&options.pgdata).await)?;
+    let control = or_report(hub, programs.control_data(&options.pgdata).await)?;
     let views = VIEWS.into_iter().filter(|(.., first)| programs.major() >= *first);
     let mut queries = Vec::from_iter(views.map(|it| bad_lines(it, false)));
     queries.push(NO_RULES.to_owned());
-    for (name, limit) in next.limits(Some(&control).filter(|_| !server.keeper().leads())) {
+    for (name, limit) in next.limits(Some(&control).filter(|_| !hub.keeper().leads())) {
         let (view, remedy) = match name {
             "max_prepared_transactions" => ("pg_prepared_xacts", "commit or roll back"),
             "max_replication_slots" => ("pg_replication_slots", "drop"),
@@ -142,27 +136,27 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
         queries.push(query.to_owned());
     }
     // A restart may be the remedy for a server that does not answer.
-    let row = or_report(server, sql::row(server, &queries.join(" UNION ALL ")).await);
+    let row = or_report(hub, sql::row(hub, &queries.join(" UNION ALL ")).await);
     match row.unwrap_or_default().pop() {
         Some(why) => Some(why),
-        None => or_report(server, rehearsal::objection(programs, options, true).await)?,
+        None => or_report(hub, rehearsal::objection(programs, options, true).await)?,
     }
 }
 
 /// The start of a standby does not show this, because it keeps the higher limit of the primary.
-fn lack_of_workers(server: &Configuration, next: &Configured) -> Option<String> {
+fn lack_of_workers(hub: &Hub, next: &Configured) -> Option<String> {
     let (_, limit) = next.limits(None).into_iter().find(|(name, _)| *name == WORKERS)?;
-    let needed = server.fence.workers_needed.load(Ordering::Relaxed);
-    let has_same_libraries = server.instance()?.configured.get(PRELOAD) == next.get(PRELOAD);
+    let needed = hub.fence.workers_needed.load(Ordering::Relaxed);
+    let has_same_libraries = hub.instance()?.configured.get(PRELOAD) == next.get(PRELOAD);
     (has_same_libraries && limit < needed).then(|| {
         format!("{WORKERS} = {limit} leaves no room for pgraft; raise it to at least {needed}")
     })
 }
 
 /// The rehearsal uses none of the server's folders.
-async fn unusable_folder(server: &Configuration, next: &Configured) -> Option<String> {
-    let (programs, options) = (&server.programs, &server.options);
-    let setting = async |name| or_report(server, configured(programs, options, name).await);
+async fn unusable_folder(hub: &Hub, next: &Configured) -> Option<String> {
+    let (programs, options) = (hub.programs, hub.options);
+    let setting = async |name| or_report(hub, configured(programs, options, name).await);
     let sockets = list_items(next.get("unix_socket_directories")).map(str::trim);
     let sockets = sockets.map(|it| it.trim_matches('"')).filter(|it| it.starts_with('/'));
     let mut folders = Vec::from_iter(sockets.map(PathBuf::from));
@@ -198,11 +192,11 @@ fn check_folder(folder: &Path) -> Result<()> {
 }
 
 /// The rehearsal loads no library, because a library could disturb the running server.
-async fn missing_library(server: &Configuration, next: &Configured) -> Result<Option<String>> {
+async fn missing_library(hub: &Hub, next: &Configured) -> Result<Option<String>> {
     const LIBDIR: &str = "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'";
-    let libdir = sql::row(server, LIBDIR).await?.concat();
-    let path = configured(&server.programs, &server.options, "dynamic_library_path").await?;
-    let (pgdata, major) = (server.options.pgdata.clone(), server.programs.major());
+    let libdir = sql::row(hub, LIBDIR).await?.concat();
+    let path = configured(hub.programs, hub.options, "dynamic_library_path").await?;
+    let (pgdata, major) = (hub.options.pgdata.clone(), hub.programs.major());
     let list = with_pgraft(next.get(PRELOAD));
     let search = move || {
         let exists = |name| {
@@ -219,6 +213,6 @@ fn libraries(list: &str) -> impl Iterator<Item = &str> {
 }
 
 /// A check that cannot be made is no reason against a restart.
-fn or_report<T>(server: &Configuration, result: Result<T>) -> Option<T> {
-    result.map_err(|why| server.tried("a check before the restart", Err(why))).ok()
+fn or_report<T>(hub: &Hub, result: Result<T>) -> Option<T> {
+    result.map_err(|why| hub.tried("a check before the restart", Err(why))).ok()
 }

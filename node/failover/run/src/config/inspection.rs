@@ -9,8 +9,9 @@ use pgraft_run_types::control::Postgres;
 use tokio::time::Instant;
 
 use super::writing::{self, FILE, OWN};
-use super::{checks, rules_in_force};
-use crate::config::Configuration;
+use super::{Configuration, checks, rules_in_force};
+use crate::hub::Hub;
+use crate::options::Options;
 use crate::postgres::family::is_ready;
 use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
 use crate::scope::in_time;
@@ -44,10 +45,10 @@ pub(crate) type Values = BTreeMap<String, Difference>;
 type Hidden = Vec<String>;
 
 /// Also updates the status.
-pub(crate) async fn inspect(server: &Configuration) -> Result<(Values, Hidden)> {
-    let instance = server.running()?;
+pub(crate) async fn inspect(hub: &Hub, config: &Configuration) -> Result<(Values, Hidden)> {
+    let instance = hub.running()?;
     let generation = instance.generation();
-    let row = in_time(LIMIT, sql::row(server, VALUES)).await?;
+    let row = in_time(LIMIT, sql::row(hub, VALUES)).await?;
     let [started, reloaded, json, hidden] = <[String; 4]>::try_from(row).unwrap_or_default();
     let rows: Vec<Difference> = serde_json::from_str(&json).map_err(std::io::Error::from)?;
     let hidden = serde_json::from_str(&hidden).map_err(std::io::Error::from)?;
@@ -56,11 +57,11 @@ pub(crate) async fn inspect(server: &Configuration) -> Result<(Values, Hidden)> 
     let unchanged = Some(instance.configured.clone()).filter(|_| reloaded == "f");
     let new = match unchanged {
         Some(configured) => configured,
-        None => Configured::read(&server.programs, &server.options).await?,
+        None => Configured::read(hub.programs, hub.options).await?,
     };
-    let lowers = compare_with_next_start(server, &new, &mut values).await?;
-    credit_cluster(server, &mut values).await?;
-    let not_in_force = not_in_force(server, &values).await?;
+    let lowers = compare_with_next_start(hub, &new, &mut values).await?;
+    credit_cluster(hub, config, &mut values).await?;
+    let not_in_force = not_in_force(hub, config, &values).await?;
     let value = |name| values.get(name).map_or("", |it: &Difference| &it.value);
     let pending = values.values().filter(|it| it.pending_restart);
     let facts = Postgres {
@@ -74,20 +75,16 @@ pub(crate) async fn inspect(server: &Configuration) -> Result<(Values, Hidden)> 
     if instance.is_over() {
         return passing("PostgreSQL has stopped");
     }
-    server.kept.borrow_mut().inspected = Some((generation, facts));
+    config.kept.borrow_mut().inspected = Some((generation, facts));
     Ok((values, hidden))
 }
 
 /// PostgreSQL does not know its next command line. Returns whether that lowers a limit.
-async fn compare_with_next_start(
-    server: &Configuration,
-    new: &Configured,
-    values: &mut Values,
-) -> Result<bool> {
-    let (options, programs) = (&server.options, &server.programs);
+async fn compare_with_next_start(hub: &Hub, new: &Configured, values: &mut Values) -> Result<bool> {
+    let (options, programs) = (hub.options, hub.programs);
     let control = programs.control_data(&options.pgdata).await?;
-    let keeper = server.keeper();
-    let process = server.running()?;
+    let keeper = hub.keeper();
+    let process = hub.running()?;
     let old = &process.configured;
     let [before, after] = [old, new].map(|it| {
         let mut all = BTreeMap::from_iter(it.for_cluster(options, process.segment_bytes)?);
@@ -96,7 +93,7 @@ async fn compare_with_next_start(
     });
     let (before, after, mut lowers) = (before?, after?, false);
     let mut limits = BTreeMap::from(new.limits(Some(&control).filter(|_| !keeper.leads())));
-    let slots = sql::least_slots(server, new)?;
+    let slots = sql::least_slots(hub, new)?;
     limits.entry("max_replication_slots").and_modify(|it| *it = slots.max(*it));
     for Difference { name, value, source, pending_restart, .. } in values.values_mut() {
         let name = name.as_str();
@@ -128,15 +125,15 @@ async fn compare_with_next_start(
 }
 
 /// The command line of `pgraft run` can repeat a value of the cluster, which is then in force.
-async fn credit_cluster(server: &Configuration, values: &mut Values) -> Result<()> {
+async fn credit_cluster(hub: &Hub, config: &Configuration, values: &mut Values) -> Result<()> {
     for it in values.values_mut().filter(|it| it.source == OURS) {
-        let Some(shared) = server.shared_value(&it.name) else {
+        let Some(shared) = config.shared_value(&it.name) else {
             continue;
         };
         let shared = match it.name.as_str() {
             PRELOAD => with_pgraft(&shared),
             "unix_socket_directories" | "restore_command" => shared,
-            name => writing::configured(&server.programs, &server.options, name).await?,
+            name => writing::configured(hub.programs, hub.options, name).await?,
         };
         if shared.trim() == it.value.trim() {
             CLUSTER.clone_into(&mut it.source);
@@ -146,11 +143,11 @@ async fn credit_cluster(server: &Configuration, values: &mut Values) -> Result<(
 }
 
 /// The names that are overruled here. Those that wait for a restart are not listed.
-async fn not_in_force(server: &Configuration, values: &Values) -> Result<Vec<String>> {
-    let kept = server.kept.borrow().clone();
+async fn not_in_force(hub: &Hub, config: &Configuration, values: &Values) -> Result<Vec<String>> {
+    let kept = config.kept.borrow().clone();
     let shares_rules = RULES.iter().any(|name| kept.in_files.contains_key(*name));
-    let rules = if shares_rules { rules(server).await? } else { Vec::new() };
-    let others = Vec::from_iter(rules.into_iter().map(|it| it.0).chain([fresh_reads(server)]));
+    let rules = if shares_rules { rules(hub, config).await? } else { Vec::new() };
+    let others = Vec::from_iter(rules.into_iter().map(|it| it.0).chain([fresh_reads(hub, config)]));
     let counts = |name: &String| {
         let row = values.get(name).or(others.iter().find(|it| it.name == *name));
         row.is_some_and(|it| it.source == CLUSTER || it.pending_restart)
@@ -159,12 +156,12 @@ async fn not_in_force(server: &Configuration, values: &Values) -> Result<Vec<Str
 }
 
 /// All that can differ between the servers: the settings, the rules, and the version.
-pub(crate) async fn everything(server: &Configuration) -> Vec<Difference> {
-    let (rows, trouble) = match values_and_rules(server).await {
+pub(crate) async fn everything(hub: &Hub, config: &Configuration) -> Vec<Difference> {
+    let (rows, trouble) = match values_and_rules(hub, config).await {
         Ok(rows) => (rows, None),
         Err(trouble) => (Vec::new(), Some(trouble.to_string())),
     };
-    let keeper = server.keeper();
+    let keeper = hub.keeper();
     let failure = keeper.rollout().failure(keeper.plan().accepted);
     let failure =
         failure.map(|why| format!("version {} has failed: {why}", keeper.plan().accepted));
@@ -176,38 +173,39 @@ pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
     Difference { name: name.to_owned(), value, source, ..Difference::default() }
 }
 
-async fn values_and_rules(server: &Configuration) -> Result<Vec<Difference>> {
-    let (mut values, hidden) = inspect(server).await?;
-    let shown = in_time(LIMIT, sql::values_of_server(server, &hidden)).await;
-    let shown = shown.unwrap_or_else(|why| vec![unreadable(server, &why); hidden.len()]);
+async fn values_and_rules(hub: &Hub, config: &Configuration) -> Result<Vec<Difference>> {
+    let (mut values, hidden) = inspect(hub, config).await?;
+    let shown = in_time(LIMIT, sql::values_of_server(hub, &hidden)).await;
+    let shown = shown.unwrap_or_else(|why| vec![unreadable(hub.options, &why); hidden.len()]);
     for (name, value) in hidden.into_iter().zip(shown) {
         values.entry(name).and_modify(|it| it.value = value);
     }
-    let obstacle = checks::before_restart(server).await;
+    let obstacle = checks::before_restart(hub).await;
     let obstacle = obstacle.map(|why| row(RESTART, "would fail".to_owned(), why));
     let mut all = Vec::from_iter(values.into_values());
-    for (mut it, path) in rules(server).await? {
+    for (mut it, path) in rules(hub, config).await? {
         if !it.value.starts_with(RULES_NOTE) {
-            let text = rules_in_force::describe(server, (&it.name, &path), &it.value).await;
-            it.value = text.unwrap_or_else(|why| RULES_NOTE.to_owned() + &unreadable(server, &why));
+            let text = rules_in_force::describe(hub, (&it.name, &path), &it.value).await;
+            it.value =
+                text.unwrap_or_else(|why| RULES_NOTE.to_owned() + &unreadable(hub.options, &why));
         }
         all.push(it);
     }
-    Ok(all.into_iter().chain([fresh_reads(server)]).chain(obstacle).collect())
+    Ok(all.into_iter().chain([fresh_reads(hub, config)]).chain(obstacle).collect())
 }
 
 /// With the server's name, this value differs from that of every other server.
-fn unreadable(server: &Configuration, why: &Trouble) -> String {
-    format!("cannot be read on {}: {why}", server.options.name)
+fn unreadable(options: &Options, why: &Trouble) -> String {
+    format!("cannot be read on {}: {why}", options.name)
 }
 
-async fn rules(server: &Configuration) -> Result<Vec<(Difference, PathBuf)>> {
-    let [_, rules @ ..] = writing::places(&server.programs, &server.options).await?;
+async fn rules(hub: &Hub, config: &Configuration) -> Result<Vec<(Difference, PathBuf)>> {
+    let [_, rules @ ..] = writing::places(hub.programs, hub.options).await?;
     let rules = rules.iter().zip(RULES).map(|(path, name)| {
-        let shared = server.kept.borrow().in_files.get(name).map(|it| without_comments(it));
+        let shared = config.kept.borrow().in_files.get(name).map(|it| without_comments(it));
         let rules = match files::text(path) {
             Ok(text) => without_comments(&text),
-            Err(why) => RULES_NOTE.to_owned() + &unreadable(server, &why),
+            Err(why) => RULES_NOTE.to_owned() + &unreadable(hub.options, &why),
         };
         let is_shared = shared.as_ref() == Some(&rules);
         let source = if is_shared { CLUSTER.to_owned() } else { path.display().to_string() };
@@ -216,15 +214,11 @@ async fn rules(server: &Configuration) -> Result<Vec<(Difference, PathBuf)>> {
     Ok(rules.collect())
 }
 
-fn fresh_reads(server: &Configuration) -> Difference {
-    let shared = server.fresh_reads.borrow().map(|_| CLUSTER);
-    let source = server
-        .options
-        .fresh_reads
-        .map(|_| "settings of pgraft run")
-        .or(shared)
-        .unwrap_or("default");
-    let value = if server.has_fresh_reads() { "on" } else { "off" };
+fn fresh_reads(hub: &Hub, config: &Configuration) -> Difference {
+    let shared = config.fresh_reads.borrow().map(|_| CLUSTER);
+    let source =
+        hub.options.fresh_reads.map(|_| "settings of pgraft run").or(shared).unwrap_or("default");
+    let value = if hub.has_fresh_reads() { "on" } else { "off" };
     row(FRESH_READS, value.into(), source.into())
 }
 
@@ -237,21 +231,22 @@ fn without_comments(rules: &str) -> String {
 
 /// Keeps the status up to date. `seen` is what has shown the last reload or promotion, and when.
 pub(crate) async fn refresh(
-    server: &Configuration,
+    hub: &Hub,
+    config: &Configuration,
     seen: &mut (Vec<String>, Instant),
 ) -> Result<()> {
     const SIGNS: &str = "SELECT json_build_array(pg_conf_load_time(), pg_is_in_recovery()::text)";
-    let last = server.inspected().map(|_| seen.1);
-    let is_open = server.fence.is_open() && is_ready(&server.options.pgdata);
+    let last = config.inspected().map(|_| seen.1);
+    let is_open = hub.fence.is_open() && is_ready(&hub.options.pgdata);
     // The probe for readiness reports a failed login.
-    if !is_open || server.keeper().obstacle().is_some() || !last.is_none_or(rhythm::is_due) {
+    if !is_open || hub.keeper().obstacle().is_some() || !last.is_none_or(rhythm::is_due) {
         return Ok(());
     }
-    let signs = in_time(LIMIT, sql::glance::<Vec<String>>(server, None, SIGNS)).await?;
+    let signs = in_time(LIMIT, sql::glance::<Vec<String>>(hub, None, SIGNS)).await?;
     let mut signs = signs.or_else(|it| passing(it.text))?;
-    signs.push(server.keeper().epoch().to_string());
+    signs.push(hub.keeper().epoch().to_string());
     if last.is_none() || signs != seen.0 {
-        inspect(server).await?;
+        inspect(hub, config).await?;
     }
     *seen = (signs, Instant::now());
     Ok(())

@@ -11,16 +11,17 @@ use pgraft_supervisor::restart::can_spare;
 use pgraft_supervisor::rollout::{Patience, Step};
 use tokio::time::{sleep, timeout};
 
-use super::checks;
 use super::inspection::{self, LIMIT, OVERRULING};
 use super::kept::HBA;
 use super::writing::{self, FILE};
-use crate::config::Configuration;
+use super::{Configuration, checks};
+use crate::hub::Hub;
+use crate::link::Links;
 use crate::link::status::{self, COMMAND_LIMIT};
 use crate::postgres::family::is_ready;
-use crate::scope::{aside, in_time};
+use crate::scope::{self, aside, in_time};
 use crate::trouble::{Result, passing};
-use crate::{scope, sql, transactions};
+use crate::{sql, transactions};
 
 const RETRY: Duration = Duration::from_millis(200);
 /// How often a proof is made, and how often the cluster is asked whether it can spare a server.
@@ -29,66 +30,64 @@ const ATTEMPTS: usize = 3;
 const CHECKED_AT_START: [&str; 4] = ["ssl", "dynamic_library_path", "log_directory", "log_file"];
 
 /// Only a proof needs a connection. A trial fails on a server that will never take one.
-fn is_possible(server: &Configuration, keeper: &Keeper, step: &Step) -> bool {
+fn is_possible(hub: &Hub, keeper: &Keeper, step: &Step) -> bool {
     let Step::Prove(number) = step else { return true };
-    let stays_closed =
-        server.instance().is_some_and(|it| it.configured.get("hot_standby") == "off");
-    is_ready(&server.options.pgdata) || (stays_closed && *number > keeper.plan().accepted)
+    let stays_closed = hub.instance().is_some_and(|it| it.configured.get("hot_standby") == "off");
+    is_ready(&hub.options.pgdata) || (stays_closed && *number > keeper.plan().accepted)
 }
 
 /// Runs while PostgreSQL does.
-pub(crate) async fn follow_plan(server: &'static Configuration) -> Result<()> {
+pub(crate) async fn follow_plan(hub: &'static Hub, config: &'static Configuration) -> Result<()> {
     loop {
-        let step = server
-            .until(|it| it.settings_step().filter(|step| is_possible(server, it, step)))
-            .await;
-        let plan = server.keeper().plan().clone();
+        let step =
+            hub.until(|it| it.settings_step().filter(|step| is_possible(hub, it, step))).await;
+        let plan = hub.keeper().plan().clone();
         let done = match step.clone() {
-            Step::Prove(number) => prove(server, number).await,
-            Step::Return(number) => reload(server, number).await,
-            Step::Store(stored) => super::store(server, stored).await,
-            Step::Restart => restart(server).await,
-            Step::Report(order) => report(server, order).await,
+            Step::Prove(number) => prove(hub, config, number).await,
+            Step::Return(number) => reload(hub, config, number).await,
+            Step::Store(stored) => super::store(hub.options, config, stored).await,
+            Step::Restart => restart(hub, config.links).await,
+            Step::Report(order) => report(hub, order).await,
         };
         if let (Err(why), Step::Return(_) | Step::Store(_) | Step::Restart) = (&done, &step) {
-            server.note(SettingsNews::Obstacle(plan, why.to_string()));
+            config.note(SettingsNews::Obstacle(plan, why.to_string()));
         }
         let pause = if done.is_ok() { RETRY } else { RETRY * 10 };
-        server.tried(scope::current().work, done);
-        server.within(pause, |keeper| keeper.settings_step().as_ref() != Some(&step)).await;
+        hub.tried(scope::current().work, done);
+        hub.within(pause, |keeper| keeper.settings_step().as_ref() != Some(&step)).await;
     }
 }
 
-async fn reload(server: &Configuration, number: u64) -> Result<()> {
-    let _turn = server.writing.lock().await;
-    let Some(instance) = server.instance().filter(|_| server.keeper().settings_step().is_some())
-    else {
+async fn reload(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
+    let _turn = config.writing.lock().await;
+    let Some(instance) = hub.instance().filter(|_| hub.keeper().settings_step().is_some()) else {
         return passing("PostgreSQL has stopped");
     };
     tracing::info!("loading version {number} of the cluster's settings");
-    let before = server.keeper().rollout().written;
-    server.note(SettingsNews::Written(number));
-    let written = super::write(server, number).await;
+    let before = hub.keeper().rollout().written;
+    config.note(SettingsNews::Written(number));
+    let written = super::write(hub, config, number).await;
     // The files may have parts of both. This is repaired by a return to the good version.
-    if written.is_err() && number == server.keeper().rollout().stored.good {
-        server.note(SettingsNews::Written(before));
+    if written.is_err() && number == hub.keeper().rollout().stored.good {
+        config.note(SettingsNews::Written(before));
     }
     written.map(|()| instance.reload())
 }
 
-async fn prove(server: &Configuration, number: u64) -> Result<()> {
-    let (good, instance) = (server.keeper().rollout().stored.good, server.running()?);
-    let (old, new) = (super::settings(server, good).await?, super::settings(server, number).await?);
+async fn prove(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
+    let (good, instance) = (hub.keeper().rollout().stored.good, hub.running()?);
+    let (old, new) =
+        (super::settings(hub, config, good).await?, super::settings(hub, config, number).await?);
     let changed = changes(&old, &new);
     let examine = async || {
-        in_time(LIMIT * 2, checks::after_reload(server, &new, &changed)).await?;
-        Result::Ok(inspection::inspect(server).await?.0)
+        in_time(LIMIT * 2, checks::after_reload(hub, &new, &changed)).await?;
+        Result::Ok(inspection::inspect(hub, config).await?.0)
     };
     let proof = async {
-        reload(server, number).await?;
+        reload(hub, config, number).await?;
         for _ in 1..ATTEMPTS {
             match examine().await {
-                Err(why) if server.keeper().obstacle().is_none() => {
+                Err(why) if hub.keeper().obstacle().is_none() => {
                     tracing::info!("the check of version {number} is repeated: {why}");
                     sleep(RETRY).await;
                 }
@@ -98,7 +97,7 @@ async fn prove(server: &Configuration, number: u64) -> Result<()> {
         examine().await
     };
     let (verdict, needs_start) = match proof.await {
-        _ if instance.end().is_some() || !server.keeper().phase().is_steady() => return Ok(()),
+        _ if instance.end().is_some() || !hub.keeper().phase().is_steady() => return Ok(()),
         Err(why) => {
             tracing::warn!("version {number} of the cluster's settings is taken back here: {why}");
             (Verdict::Bad(why.to_string()), false)
@@ -114,61 +113,61 @@ async fn prove(server: &Configuration, number: u64) -> Result<()> {
     // New rules can rely on new settings for TLS or on a new map, and would then admit nobody.
     let is_separable = changed.keys().any(|name| name != HBA)
         && !changed.keys().any(|name| name.starts_with("ssl") || name == "pg_ident");
-    if matches!(verdict, Verdict::Bad(_)) && number == server.keeper().plan().accepted {
+    if matches!(verdict, Verdict::Bad(_)) && number == hub.keeper().plan().accepted {
         match new.get(HBA) {
-            _ if !changed.contains_key(HBA) => server.kept.borrow_mut().rescued = None,
-            Some(rules) if is_separable => rescue_rules(server, number, rules).await,
+            _ if !changed.contains_key(HBA) => config.kept.borrow_mut().rescued = None,
+            Some(rules) if is_separable => rescue_rules(hub, config, number, rules).await,
             _ => {}
         }
     }
-    server.note(SettingsNews::Proved(number, verdict, needs_start));
+    config.note(SettingsNews::Proved(number, verdict, needs_start));
     Ok(())
 }
 
 /// Tries the `pg_hba` of a failed version with the last good values, because a primary stays open.
-async fn rescue_rules(server: &Configuration, number: u64, rules: &str) {
-    let good = server.keeper().rollout().stored.good;
-    let before = server.kept.borrow_mut().rescued.replace((number, rules.to_owned()));
+async fn rescue_rules(hub: &Hub, config: &Configuration, number: u64, rules: &str) {
+    let good = hub.keeper().rollout().stored.good;
+    let before = config.kept.borrow_mut().rescued.replace((number, rules.to_owned()));
     let only = Settings::from([(HBA.to_owned(), rules.to_owned())]);
     let proof = async {
-        reload(server, good).await?;
-        in_time(LIMIT * 2, checks::after_reload(server, &only, &Changes::new())).await
+        reload(hub, config, good).await?;
+        in_time(LIMIT * 2, checks::after_reload(hub, &only, &Changes::new())).await
     };
     if let Err(why) = proof.await {
         tracing::warn!("{HBA} of version {number} does not work by itself either: {why}");
-        server.kept.borrow_mut().rescued = before;
+        config.kept.borrow_mut().rescued = before;
         // The files still have this part of the version, so a return is due.
-        server.note(SettingsNews::Written(number));
+        config.note(SettingsNews::Written(number));
     }
 }
 
-async fn restart(server: &'static Configuration) -> Result<()> {
+async fn restart(hub: &'static Hub, links: &'static Links) -> Result<()> {
     let is_due = |keeper: &Keeper| keeper.settings_step() == Some(Step::Restart);
-    if let Ok(Some(why)) = timeout(LIMIT, checks::before_restart(server)).await {
+    if let Ok(Some(why)) = timeout(LIMIT, checks::before_restart(hub)).await {
         return passing(why);
     }
-    if !server.keeper().leads() {
+    if !hub.keeper().leads() {
         // The shutdown is then short.
-        let checkpoint = in_time(LIMIT * 30, sql::run(server, "CHECKPOINT")).await;
-        let drained = transactions::await_running(server).await;
-        server.tried("the checkpoint before the restart", checkpoint.and(drained));
-        if !is_spared(server).await {
+        let checkpoint = in_time(LIMIT * 30, sql::run(hub, "CHECKPOINT")).await;
+        let drained = transactions::await_running(hub).await;
+        hub.tried("the checkpoint before the restart", checkpoint.and(drained));
+        if !is_spared(hub, links).await {
             return passing("its restart would stop the commits; first start the other servers");
         }
     }
-    if !is_due(&server.keeper()) || server.keeper().phase() == Phase::Waiting {
+    if !is_due(&hub.keeper()) || hub.keeper().phase() == Phase::Waiting {
         return Ok(());
     }
-    server.ask(Goal::Restart)?;
-    server.when(|keeper| !is_due(keeper)).await;
+    hub.ask(Goal::Restart)?;
+    hub.when(|keeper| !is_due(keeper)).await;
     Ok(())
 }
 
-async fn is_spared(server: &'static Configuration) -> bool {
+async fn is_spared(hub: &'static Hub, links: &'static Links) -> bool {
     for _ in 0..ATTEMPTS {
-        let id = server.keeper().id().unwrap_or_default();
-        let all = status::gather(server, COMMAND_LIMIT, || Status { id, ..Status::default() });
-        let overview = status::overview(server, all.await);
+        let id = hub.keeper().id().unwrap_or_default();
+        let all = status::gather(hub, links, COMMAND_LIMIT, || Status { id, ..Status::default() });
+        let overview = status::overview(hub, all.await);
         if can_spare(&status::seen(&overview), id, overview.standbys_needed) {
             return true;
         }
@@ -179,7 +178,7 @@ async fn is_spared(server: &'static Configuration) -> bool {
 
 /// The next job may take another server away, so this one must be back first. It may need long to
 /// catch up, but a hindrance that lasts ends the job.
-async fn report(server: &Configuration, mut order: Order) -> Result<()> {
+async fn report(hub: &Hub, mut order: Order) -> Result<()> {
     // A far copy could need hours to catch up, and no job needs it.
     let is_far = |it: &Keeper| it.followed().and(it.id()).is_some_and(|id| it.is_far(id));
     let is_back = |it: &Keeper| {
@@ -187,33 +186,31 @@ async fn report(server: &Configuration, mut order: Order) -> Result<()> {
     };
     match &mut order {
         Order::Finish { verdict: Verdict::Bad(why), .. } => {
-            server.within(LIMIT, is_back).await;
-            *why = format!("on {}, {why}", server.options.name);
+            hub.within(LIMIT, is_back).await;
+            *why = format!("on {}, {why}", hub.options.name);
         }
-        Order::Finish { verdict, .. } if !server.within(RETRY, is_back).await => {
-            server.within(LIMIT, |it| it.hindrance().is_none()).await;
-            let Some(why) = server.keeper().hindrance() else { return Ok(()) };
-            *verdict = Verdict::Bad(format!("on {}, {why}", server.options.name));
+        Order::Finish { verdict, .. } if !hub.within(RETRY, is_back).await => {
+            hub.within(LIMIT, |it| it.hindrance().is_none()).await;
+            let Some(why) = hub.keeper().hindrance() else { return Ok(()) };
+            *verdict = Verdict::Bad(format!("on {}, {why}", hub.options.name));
         }
         _ => {}
     }
-    server.node.command(&Command::Order(order)).await.map(drop)
+    hub.node.command(&Command::Order(order)).await.map(drop)
 }
 
 /// Ansible and similar programs write the main configuration file anew.
-pub(crate) async fn keep_included(server: &Configuration) -> Result<()> {
-    let _turn = server.writing.lock().await;
-    let ours = server.options.pgdata.join(FILE);
-    if server.keeper().phase().is_steady()
-        && aside(move || crate::files::open(&ours).is_err()).await
-    {
+pub(crate) async fn keep_included(hub: &Hub, config: &Configuration) -> Result<()> {
+    let _turn = config.writing.lock().await;
+    let ours = hub.options.pgdata.join(FILE);
+    if hub.keeper().phase().is_steady() && aside(move || crate::files::open(&ours).is_err()).await {
         // No other server could be rewound or copied from this one.
-        let written = server.keeper().rollout().written;
-        writing::write_own(&server.options, &super::settings(server, written).await?).await?;
+        let written = hub.keeper().rollout().written;
+        writing::write_own(hub.options, &super::settings(hub, config, written).await?).await?;
     }
-    let (main, pgdata) = (server.kept.borrow().main_file.clone(), server.options.pgdata.clone());
-    let is_needed = server.keeper().phase().is_steady() && server.keeper().rollout().written > 0;
-    let (Some(main), Some(process), true) = (main, server.instance(), is_needed) else {
+    let (main, pgdata) = (config.kept.borrow().main_file.clone(), hub.options.pgdata.clone());
+    let is_needed = hub.keeper().phase().is_steady() && hub.keeper().rollout().written > 0;
+    let (Some(main), Some(process), true) = (main, hub.instance(), is_needed) else {
         return Ok(());
     };
     // Another program may still be writing it.
@@ -223,7 +220,7 @@ pub(crate) async fn keep_included(server: &Configuration) -> Result<()> {
     let include = move || {
         Result::Ok(main.metadata().is_ok_and(is_at_rest) && writing::include(&main, &pgdata)?)
     };
-    if aside(include).await? && is_ready(&server.options.pgdata) {
+    if aside(include).await? && is_ready(&hub.options.pgdata) {
         tracing::info!("the main configuration file includes {FILE} in its last line again");
         process.reload();
     }
@@ -231,35 +228,35 @@ pub(crate) async fn keep_included(server: &Configuration) -> Result<()> {
 }
 
 /// On the primary, once a second: upgrades the machine, and ends a job whose server is gone.
-pub(crate) async fn oversee(server: &Configuration, patience: &mut Patience) -> Result<()> {
-    let (cluster, plan) = (server.keeper().cluster().cloned(), server.keeper().plan().clone());
-    let Some(cluster) = cluster.filter(|_| server.keeper().leads()) else { return Ok(()) };
-    let order = if server.keeper().is_old_machine() {
+pub(crate) async fn oversee(hub: &Hub, links: &Links, patience: &mut Patience) -> Result<()> {
+    let (cluster, plan) = (hub.keeper().cluster().cloned(), hub.keeper().plan().clone());
+    let Some(cluster) = cluster.filter(|_| hub.keeper().leads()) else { return Ok(()) };
+    let order = if hub.keeper().is_old_machine() {
         // Until all have this release, each can still return to the last one.
         for id in cluster.members.keys().filter(|id| **id != cluster.primary) {
-            if status::ask(server, *id, COMMAND_LIMIT).await.settings_version.is_none() {
+            if status::ask(hub, links, *id, COMMAND_LIMIT).await.settings_version.is_none() {
                 return Ok(());
             }
         }
-        if let Err(trouble) = server.node.install(&server.options.upgrade).await {
+        if let Err(trouble) = hub.node.install(&hub.options.upgrade).await {
             tracing::warn!("the machine of the failover cannot be upgraded yet: {trouble}");
             // Each attempt writes the module into the log.
-            server.within(LIMIT * 6, |keeper| !keeper.is_old_machine()).await;
+            hub.within(LIMIT * 6, |keeper| !keeper.is_old_machine()).await;
         }
         None
     } else if let Some(job) = &plan.job {
         let answers = job.server == cluster.primary
-            || status::ask(server, job.server, COMMAND_LIMIT).await.role != Role::Unknown;
+            || status::ask(hub, links, job.server, COMMAND_LIMIT).await.role != Role::Unknown;
         patience.pass(&plan, 1_000, answers)
     } else if plan.newest == 0 {
-        let settings = writing::inherited(&server.programs, &server.options).await?;
+        let settings = writing::inherited(hub.programs, hub.options).await?;
         let (after, testers, author) = (plan.jobs, Vec::new(), "an earlier cluster".to_owned());
         (!settings.is_empty()).then_some(Order::Propose { after, settings, testers, author })
     } else {
         None
     };
     match order {
-        Some(order) => server.node.command(&Command::Order(order)).await.map(drop),
+        Some(order) => hub.node.command(&Command::Order(order)).await.map(drop),
         None => Ok(()),
     }
 }

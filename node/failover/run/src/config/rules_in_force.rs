@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 
 use pgraft_run_types::config::{RULES, RULES_NOTE};
 
-use crate::config::Configuration;
-use crate::files;
-use crate::sql;
+use crate::hub::Hub;
 use crate::trouble::{At, Result};
+use crate::{files, sql};
 
 const HBA: (&str, &str) = (
     "pg_hba_file_rules",
@@ -21,21 +20,17 @@ const IDENT: (&str, &str) = ("pg_ident_file_mappings", "map_name, sys_name, pg_u
 const IDENT_MAJOR: u32 = 15;
 
 /// `text` has the rules of the file `path`, without comments.
-pub(super) async fn describe(
-    server: &Configuration,
-    (name, path): (&str, &Path),
-    text: &str,
-) -> Result<String> {
+pub(super) async fn describe(hub: &Hub, (name, path): (&str, &Path), text: &str) -> Result<String> {
     let (mut text, mut paths) = (text.to_owned(), vec![path.to_owned()]);
     let names_files = text.lines().any(|it| it.starts_with("include") || it.contains('@'));
-    if names_files && (name == RULES[0] || server.programs.major() >= IDENT_MAJOR) {
+    if names_files && (name == RULES[0] || hub.programs.major() >= IDENT_MAJOR) {
         let (view, columns) = if name == RULES[0] { HBA } else { IDENT };
         // The views have the column `file_name` from PostgreSQL 16 on.
         let query = format!(
             "SELECT string_agg(concat_ws(' ', {columns}), E'\\n'),
                     string_agg(to_json(r) ->> 'file_name', E'\\n') FROM {view} r"
         );
-        let mut row = sql::row(server, &query).await?;
+        let mut row = sql::row(hub, &query).await?;
         paths.extend(row.pop().unwrap_or_default().lines().map(PathBuf::from));
         text = row.concat();
     }
@@ -47,8 +42,8 @@ pub(super) async fn describe(
         changed_us = changed_us.max(file.ctime() * 1_000_000 + file.ctime_nsec() / 1_000);
     }
     let is_newer = format!("SELECT {changed_us} > extract(epoch FROM pg_conf_load_time()) * 1e6");
-    if sql::row(server, &is_newer).await? == ["t"] {
-        text += &format!("\n{RULES_NOTE}changed on {} since its last reload", server.options.name);
+    if sql::row(hub, &is_newer).await? == ["t"] {
+        text += &format!("\n{RULES_NOTE}changed on {} since its last reload", hub.options.name);
     }
     Ok(text.trim_start().to_owned())
 }

@@ -11,30 +11,34 @@ use pgraft_supervisor::operator::{check_delay, reason};
 use super::status;
 use crate::eras::{delayed, times};
 use crate::gate::delay::Store;
-use crate::jobs::Jobs;
-
+use crate::parts::Parts;
 use crate::trouble::{Result, passing};
 
 /// How long a command waits for a start of PostgreSQL, or for a replay that stands still.
 const LIMIT: Duration = Duration::from_secs(30);
 
-pub(super) async fn carry_out(server: &Jobs, order: Order) -> Result<String> {
-    let name = &server.options.name;
+pub(super) async fn carry_out(parts: &Parts, order: Order) -> Result<String> {
+    let hub = parts.hub;
+    let name = &hub.options.name;
     let lsn = match order {
-        Order::Delay { ms, apply } => return change_delay(server, ms, apply).await,
+        Order::Delay { ms, apply } => return change_delay(parts, ms, apply).await,
         Order::Resume => {
             let resume = |it: &mut Schedule, _: &Store| Ok((it.hold.take(), it.delay_ms));
-            let (hold, ms) = server.change_schedule(resume).await?;
+            let (hold, ms) = parts.gateway.change_schedule(resume).await?;
             let state = if hold.is_some() { "is no longer held" } else { "was not held" };
             return Ok(format!("{name} {state}, and replays all that is older than {}", text(ms)));
         }
-        Order::Hold => (delayed::hold(server, None).await?, true),
+        Order::Hold => (delayed::hold(parts.config, parts.gateway, None).await?, true),
         Order::To(to) => {
-            if !server.within(LIMIT, Keeper::replays_late).await && server.instance().is_none() {
-                return passing(format!("PostgreSQL does not run; {}", own_trouble(server)));
+            if !hub.within(LIMIT, Keeper::replays_late).await && hub.instance().is_none() {
+                return passing(format!("PostgreSQL does not run; {}", own_trouble(parts)));
             }
-            let (cut, is_sure) =
-                delayed::find_readable(server, times::target(server, &to).await?.0).await?;
+            let (cut, is_sure) = delayed::find_readable(
+                hub,
+                parts.staging,
+                times::target(parts.config, &to).await?.0,
+            )
+            .await?;
             let advance = move |it: &mut Schedule, _: &Store| match &mut it.hold {
                 Some(hold) if it.released <= cut.lsn => {
                     *hold = cut.lsn;
@@ -42,55 +46,57 @@ pub(super) async fn carry_out(server: &Jobs, order: Order) -> Result<String> {
                 }
                 _ => passing("another command has moved the replay meanwhile"),
             };
-            server.change_schedule(advance).await.map(|()| (cut.lsn, is_sure))?
+            parts.gateway.change_schedule(advance).await.map(|()| (cut.lsn, is_sure))?
         }
     };
-    let ((lsn, is_sure), hold) = (lsn, || server.store.schedule().and_then(|it| it.hold));
+    let ((lsn, is_sure), hold) = (lsn, || parts.gateway.store.schedule().and_then(|it| it.hold));
     let shows = |keeper: &Keeper| {
-        let commit_us = server.store.schedule().map(|it| it.commit_us);
+        let commit_us = parts.gateway.store.schedule().map(|it| it.commit_us);
         keeper.replays_late()
             && Some(keeper.replayed()) >= hold()
-            && server.delay().map(|it| it.replayed_us) == commit_us
+            && parts.gateway.delay().map(|it| it.replayed_us) == commit_us
     };
-    let waited = await_replay(server, shows).await;
+    let waited = await_replay(parts, shows).await;
     waited.or_else(|why| passing(format!("the hold at {} is stored, but {why}", lsn_text(lsn))))?;
-    let (Some(lsn), Some(delay)) = (hold(), server.delay()) else {
+    let (Some(lsn), Some(delay)) = (hold(), parts.gateway.delay()) else {
         return passing("another command has ended the hold");
     };
-    let time = times::text(server, delay.replayed_us).await?;
+    let time = times::text(parts.config, delay.replayed_us).await?;
     let doubt = if is_sure { "" } else { "; it has stored no later commit, and can lack some" };
     Ok(format!("{name} is held at {}, and has replayed up to {time}{doubt}", lsn_text(lsn)))
 }
 
-fn own_trouble(server: &Jobs) -> String {
-    let own = status::own(server);
+fn own_trouble(parts: &Parts) -> String {
+    let own = status::own(parts);
     reason(&own, own.failures)
 }
 
 /// Waits as long as the replay moves.
-async fn await_replay(server: &Jobs, is_done: impl Fn(&Keeper) -> bool) -> Result<()> {
+async fn await_replay(parts: &Parts, is_done: impl Fn(&Keeper) -> bool) -> Result<()> {
+    let hub = parts.hub;
     let mut before = None;
-    while !server.within(LIMIT, &is_done).await {
-        let now = Some(server.keeper().replayed());
+    while !hub.within(LIMIT, &is_done).await {
+        let now = Some(hub.keeper().replayed());
         if std::mem::replace(&mut before, now) == now {
-            return passing(format!("the replay stands; {}", own_trouble(server)));
+            return passing(format!("the replay stands; {}", own_trouble(parts)));
         }
     }
     Ok(())
 }
 
-async fn change_delay(server: &Jobs, ms: u64, apply: bool) -> Result<String> {
-    let name = server.options.name.clone();
+async fn change_delay(parts: &Parts, ms: u64, apply: bool) -> Result<String> {
+    let hub = parts.hub;
+    let name = hub.options.name.clone();
     let change = move |it: &mut Schedule, _: &Store| {
         check_delay(&name, (it.delay_ms, it.hold.is_some()), ms, apply).or_else(passing)?;
         it.delay_ms = ms;
         Ok(if it.hold.is_some() { ", and is still held" } else { "" })
     };
-    let (held, name) = (server.change_schedule(change).await?, &server.options.name);
+    let (held, name) = (parts.gateway.change_schedule(change).await?, &hub.options.name);
     if ms > 0 {
-        server.within(LIMIT, |keeper| keeper.registered_delay_ms() == Some(ms)).await;
+        hub.within(LIMIT, |keeper| keeper.registered_delay_ms() == Some(ms)).await;
         return Ok(format!("{name} is a copy with a delay of {}{held}", text(ms)));
     }
     let has_ended = |keeper: &Keeper| keeper.delay_ms().is_none() && keeper.has_caught_up();
-    await_replay(server, has_ended).await.map(|()| format!("{name} is a copy without a delay"))
+    await_replay(parts, has_ended).await.map(|()| format!("{name} is a copy without a delay"))
 }

@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep};
 
 use super::operator::{HAND_OVER_MAX, current, done, pursue};
 use super::status;
-use crate::duties::discards::is_held_alone;
-use crate::duties::replay::serves_alone;
-use crate::jobs::Jobs;
+use crate::discards::is_held_alone;
+use crate::parts::Parts;
+use crate::replay::serves_alone;
 use crate::scope::{self, in_time};
 use crate::sql;
 use crate::trouble::{Result, passing};
@@ -22,19 +22,20 @@ use crate::trouble::{Result, passing};
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(100);
 
-pub(super) async fn release(server: &'static Jobs) -> Result<Response> {
-    let (name, pgdata) = (&server.options.name, server.options.pgdata.display());
-    if server.keeper().fate() == Some(Phase::Abandoned) {
+pub(super) async fn release(parts: &'static Parts) -> Result<Response> {
+    let hub = parts.hub;
+    let (name, pgdata) = (&hub.options.name, hub.options.pgdata.display());
+    if hub.keeper().fate() == Some(Phase::Abandoned) {
         return passing(format!("{name} has abandoned its cluster; just stop `pgraft run`"));
     }
-    if is_released(&server.keeper()) {
+    if is_released(&hub.keeper()) {
         return done(format!("{name} is released already"), Some(name));
     }
-    let cluster = current(server).await?;
-    let is_primary = server.keeper().id() == Some(cluster.primary);
+    let cluster = current(hub).await?;
+    let is_primary = hub.keeper().id() == Some(cluster.primary);
     let (role, result) = match is_primary {
-        true => ("primary", primary(server, &cluster).await),
-        false => ("standby", standby(server, &cluster).await),
+        true => ("primary", primary(parts, &cluster).await),
+        false => ("standby", standby(parts, &cluster).await),
     };
     result.or_else(|why| passing(format!("{name} is not released: {why}")))?;
     done(format!("{name} is released: {pgdata} is a stopped {role} with all commits"), Some(name))
@@ -44,27 +45,28 @@ fn is_released(keeper: &Keeper) -> bool {
     keeper.phase() == Phase::Released
 }
 
-async fn primary(server: &Jobs, cluster: &Cluster) -> Result<()> {
-    if server.keeper().phase() == Phase::Primary {
+async fn primary(parts: &Parts, cluster: &Cluster) -> Result<()> {
+    let hub = parts.hub;
+    if hub.keeper().phase() == Phase::Primary {
         // The checkpoint of the shutdown is then short.
         const WORK: &str = "the checkpoint before the release";
-        let result =
-            in_time(HAND_OVER_MAX, scope::named(WORK, sql::run(server, "CHECKPOINT"))).await;
-        server.tried(WORK, result.clone());
+        let result = in_time(HAND_OVER_MAX, scope::named(WORK, sql::run(hub, "CHECKPOINT"))).await;
+        hub.tried(WORK, result.clone());
         result.or_else(|why| passing(format!("{WORK} has failed: {why}")))?;
     }
-    let streams = |id: &u64| server.followers().get(id).is_some_and(|it| it.stream.is_some());
+    let streams =
+        |id: &u64| parts.gateway.followers().get(id).is_some_and(|it| it.stream.is_some());
     let streaming = cluster.members.keys().copied().filter(streams).collect();
-    pursue(server, Goal::ReleasePrimary(streaming), HAND_OVER_MAX, is_released).await?;
-    server.within(ANSWER_LIMIT, |keeper| keeper.cluster().is_some_and(|it| it.paused)).await;
+    pursue(parts, Goal::ReleasePrimary(streaming), HAND_OVER_MAX, is_released).await?;
+    hub.within(ANSWER_LIMIT, |keeper| keeper.cluster().is_some_and(|it| it.paused)).await;
     Ok(())
 }
 
-async fn standby(server: &Jobs, cluster: &Cluster) -> Result<()> {
-    let (began, mut primary) = (Instant::now(), status::of(server, cluster.primary).await);
+async fn standby(parts: &Parts, cluster: &Cluster) -> Result<()> {
+    let (began, mut primary) = (Instant::now(), status::of(parts, cluster.primary).await);
     while primary.role == Role::Unknown && began.elapsed() < ANSWER_LIMIT {
         sleep(RETRY).await;
-        primary = status::of(server, cluster.primary).await;
+        primary = status::of(parts, cluster.primary).await;
     }
     let name = &primary.name;
     let (Role::Released, Some(timeline), Some(lsn)) =
@@ -75,17 +77,18 @@ async fn standby(server: &Jobs, cluster: &Cluster) -> Result<()> {
              run` running"
         ));
     };
-    pursue(server, Goal::ReleaseStandby(Position { timeline, lsn }), HAND_OVER_MAX, is_released)
+    pursue(parts, Goal::ReleaseStandby(Position { timeline, lsn }), HAND_OVER_MAX, is_released)
         .await
 }
 
-pub(super) async fn abandon(server: &Jobs) -> Result<()> {
+pub(super) async fn abandon(parts: &Parts) -> Result<()> {
+    let hub = parts.hub;
     let serves = |keeper: &Keeper| {
-        keeper.phase() == Phase::Abandoned && serves_alone(server) && !is_held_alone(server)
+        keeper.phase() == Phase::Abandoned && serves_alone(hub) && !is_held_alone(hub)
     };
-    match pursue(server, Goal::Abandon, HAND_OVER_MAX, serves).await {
-        Err(why) if server.keeper().fate().is_some() => {
-            let name = &server.options.name;
+    match pursue(parts, Goal::Abandon, HAND_OVER_MAX, serves).await {
+        Err(why) if hub.keeper().fate().is_some() => {
+            let name = &hub.options.name;
             passing(format!("{name} has left its cluster, but does not serve: {why}"))
         }
         result => result,

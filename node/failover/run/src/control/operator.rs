@@ -10,11 +10,10 @@ use pgraft_supervisor::operator::{self, reason};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::status;
-use crate::jobs::Jobs;
-
+use crate::hub::Hub;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
-
+use crate::parts::Parts;
 use crate::steps;
 use crate::trouble::{Result, passing};
 
@@ -28,11 +27,11 @@ pub(super) fn done(message: impl Into<String>, name: Option<&str>) -> Result<Res
     Ok(Response::Done { message: message.into(), name: name.map(str::to_owned) })
 }
 
-pub(super) async fn current(server: &Jobs) -> Result<Cluster> {
-    let read = read_linearizably(server, REQUEST_LIMIT).await;
+pub(super) async fn current(hub: &Hub) -> Result<Cluster> {
+    let read = read_linearizably(hub, REQUEST_LIMIT).await;
     let refusal = |trouble| format!("this needs a majority of the nodes: {trouble}");
-    read.or_else(|trouble| passing(server.transition().unwrap_or_else(|| refusal(trouble))))?;
-    let cluster = server.keeper().cluster().cloned();
+    read.or_else(|trouble| passing(hub.transition().unwrap_or_else(|| refusal(trouble))))?;
+    let cluster = hub.keeper().cluster().cloned();
     cluster.map_or_else(|| passing("the cluster is not founded yet; start its first server"), Ok)
 }
 
@@ -41,49 +40,51 @@ pub(super) fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId> {
 }
 
 /// Returns when this server sees the effect.
-pub(super) async fn send(server: &Jobs, command: &Command) -> Result<()> {
-    let index = server.node.command(command).await?;
-    server.within(RESULT_LIMIT, |keeper| keeper.index() >= index).await;
+pub(super) async fn send(hub: &Hub, command: &Command) -> Result<()> {
+    let index = hub.node.command(command).await?;
+    hub.within(RESULT_LIMIT, |keeper| keeper.index() >= index).await;
     Ok(())
 }
 
 /// Gives the keeper a goal. Waits until it is reached, or a step on the way fails or hangs.
 pub(super) async fn pursue(
-    server: &Jobs,
+    parts: &Parts,
     goal: Goal,
     limit: Duration,
     is_reached: impl Fn(&Keeper) -> bool,
 ) -> Result<()> {
-    let (before, began) = (server.keeper().last_failure().0, Instant::now());
-    server.ask(goal)?;
+    let hub = parts.hub;
+    let (before, began) = (hub.keeper().last_failure().0, Instant::now());
+    hub.ask(goal)?;
     let result = |keeper: &Keeper| match keeper.last_failure() {
         _ if is_reached(keeper) => Some(Ok(())),
         (count, why) if count > before => Some(passing(why)),
         _ if began.elapsed() > limit
             || (began.elapsed() > RESULT_LIMIT / 2 && steps::stuck().is_some()) =>
         {
-            Some(passing(format!("the work goes on; {}", reason(&status::own(server), before))))
+            Some(passing(format!("the work goes on; {}", reason(&status::own(parts), before))))
         }
         _ => None,
     };
-    server.until(result).await
+    hub.until(result).await
 }
 
 /// `before` is the status of the server before it was chosen.
-async fn until_it_serves(server: &'static Jobs, before: &Status) -> Result<()> {
+async fn until_it_serves(parts: &'static Parts, before: &Status) -> Result<()> {
+    let hub = parts.hub;
     let (Status { id, name, failures, .. }, began) = (before, Instant::now());
     loop {
-        let now = status::of(server, *id).await;
+        let now = status::of(parts, *id).await;
         if now.open && matches!(now.role, Role::Primary | Role::Abandoned) {
             return Ok(());
         }
-        let primary = server.keeper().cluster().map_or(0, |cluster| cluster.primary);
+        let primary = hub.keeper().cluster().map_or(0, |cluster| cluster.primary);
         let has_failed =
             now.failures > *failures && !matches!(now.role, Role::Primary | Role::Promoting);
         let why = reason(&now, *failures);
         if primary != *id {
-            let primary = server.keeper().name_of(primary);
-            let facts = status::facts(server, status::COMMAND_LIMIT).await;
+            let primary = hub.keeper().name_of(primary);
+            let facts = status::facts(parts, status::COMMAND_LIMIT).await;
             let why = operator::hindrance(&facts, *id).unwrap_or(why);
             return passing(format!("{name} has not taken over; {primary} is the primary; {why}"));
         } else if has_failed || began.elapsed() > RESULT_LIMIT {
@@ -94,12 +95,13 @@ async fn until_it_serves(server: &'static Jobs, before: &Status) -> Result<()> {
 }
 
 pub(super) async fn switch(
-    server: &'static Jobs,
+    parts: &'static Parts,
     to: Option<&str>,
     wait: bool,
 ) -> Result<Response> {
-    let cluster = current(server).await?;
-    let facts = status::facts(server, status::COMMAND_LIMIT).await;
+    let hub = parts.hub;
+    let cluster = current(hub).await?;
+    let facts = status::facts(parts, status::COMMAND_LIMIT).await;
     let wished = to.map(|name| id_of(&cluster, name)).transpose()?;
     if wished == Some(cluster.primary) && operator::advice(&facts).is_none() {
         return done(format!("{} is the primary already", to.unwrap_or_default()), to);
@@ -107,24 +109,24 @@ pub(super) async fn switch(
     let chosen @ Status { id, name, .. } = operator::successor(&facts, wished).or_else(passing)?;
     let epoch = cluster.epoch;
     if !wait {
-        server.node.command(&Command::Switch { epoch, to: Some(*id) }).await?;
+        hub.node.command(&Command::Switch { epoch, to: Some(*id) }).await?;
         return done(format!("{name} is about to become the primary"), Some(name));
     }
-    send(server, &Command::Switch { epoch, to: Some(*id) }).await?;
+    send(hub, &Command::Switch { epoch, to: Some(*id) }).await?;
     let is_decided = |keeper: &Keeper| keeper.cluster().is_some_and(|it| it.successor != Some(*id));
     // A primary that serves on withdraws the request itself, if the successor comes no closer.
-    while !server.within(HAND_OVER_MAX, is_decided).await {
-        let facts = status::facts(server, status::COMMAND_LIMIT).await;
+    while !hub.within(HAND_OVER_MAX, is_decided).await {
+        let facts = status::facts(parts, status::COMMAND_LIMIT).await;
         if !facts.has_leader || operator::switchover(&facts).is_none() {
-            server.within(HAND_OVER_MAX, is_decided).await;
+            hub.within(HAND_OVER_MAX, is_decided).await;
             break;
         }
     }
-    until_it_serves(server, chosen).await?;
+    until_it_serves(parts, chosen).await?;
     done(
         format!(
             "{name} is the primary{}",
-            until_pools_resume(server, facts.servers.iter().filter(|it| !cluster.is_far(it.id)))
+            until_pools_resume(parts, facts.servers.iter().filter(|it| !cluster.is_far(it.id)))
                 .await
         ),
         Some(name),
@@ -132,12 +134,12 @@ pub(super) async fn switch(
 }
 
 /// Returns a warning if one does not.
-async fn until_pools_resume(server: &Jobs, servers: impl Iterator<Item = &Status>) -> String {
+async fn until_pools_resume(parts: &Parts, servers: impl Iterator<Item = &Status>) -> String {
     let mut warning = String::new();
     for Status { id, name, .. } in servers.filter(|it| it.role != Role::Unknown) {
         let wait = async {
             loop {
-                match status::of(server, *id).await {
+                match status::of(parts, *id).await {
                     Status { pool_waits: true, .. } => sleep(POLL * 5).await,
                     Status { pool_failure, .. } => break pool_failure,
                 }
@@ -153,14 +155,14 @@ async fn until_pools_resume(server: &Jobs, servers: impl Iterator<Item = &Status
     warning
 }
 
-pub(super) async fn pause(server: &Jobs, paused: bool) -> Result<Response> {
-    current(server).await?;
-    send(server, &Command::Pause(paused)).await?;
+pub(super) async fn pause(hub: &Hub, paused: bool) -> Result<Response> {
+    current(hub).await?;
+    send(hub, &Command::Pause(paused)).await?;
     done(if paused { "failover is paused" } else { "failover is automatic" }, None)
 }
 
-pub(super) async fn role(server: &Jobs, name: &str, is_voter: bool) -> Result<Response> {
-    let cluster = current(server).await?;
+pub(super) async fn role(hub: &Hub, name: &str, is_voter: bool) -> Result<Response> {
+    let cluster = current(hub).await?;
     let id = id_of(&cluster, name)?;
     if id == cluster.primary && !is_voter {
         return passing(format!("{name} is the primary; run `pgraft failover switch` first"));
@@ -174,21 +176,21 @@ pub(super) async fn role(server: &Jobs, name: &str, is_voter: bool) -> Result<Re
         true => (Command::MakeVoter(id), "voter"),
         false => (Command::MakeCopy(id), "copy"),
     };
-    send(server, &command).await?;
+    send(hub, &command).await?;
     let has_role = |it: &Cluster| it.rule.voters.contains(&id) == is_voter;
-    match server.within(RESULT_LIMIT / 4, |it| it.cluster().is_some_and(has_role)).await {
+    match hub.within(RESULT_LIMIT / 4, |it| it.cluster().is_some_and(has_role)).await {
         true => done(format!("{name} is a {role}"), Some(name)),
         false => done(format!("{name} becomes a {role} when enough voters are near"), Some(name)),
     }
 }
 
-pub(super) async fn prefer(server: &Jobs, name: Option<String>) -> Result<Response> {
-    let (cluster, name) = (current(server).await?, name.as_deref());
-    send(server, &Command::Prefer(name.map(|name| id_of(&cluster, name)).transpose()?)).await?;
+pub(super) async fn prefer(hub: &Hub, name: Option<String>) -> Result<Response> {
+    let (cluster, name) = (current(hub).await?, name.as_deref());
+    send(hub, &Command::Prefer(name.map(|name| id_of(&cluster, name)).transpose()?)).await?;
     done(format!("{} is preferred", name.unwrap_or("no server")), name)
 }
 
 /// Returns when the wish survives a crash.
-pub(super) async fn order_copy(server: &Jobs) -> Result<()> {
-    pursue(server, Goal::Reinit, RESULT_LIMIT / 4, |keeper| keeper.wishes(Wish::Reinit)).await
+pub(super) async fn order_copy(parts: &Parts) -> Result<()> {
+    pursue(parts, Goal::Reinit, RESULT_LIMIT / 4, |keeper| keeper.wishes(Wish::Reinit)).await
 }

@@ -11,24 +11,25 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::{operator, status};
+use crate::archive::segments;
 use crate::config::inspection;
-use crate::duties::{segments, succession};
 use crate::eras::{rehearsal, sources};
 use crate::gate::lead;
 use crate::hooks::pool;
-use crate::jobs::Jobs;
+use crate::hub::Hub;
 use crate::layout::{self, Layout};
 use crate::link::protocol::{Purpose, Reply, Size, greet};
+use crate::parts::Parts;
 use crate::scope::aside;
-use crate::sql::FLUSH;
+use crate::sql::{self, FLUSH};
 use crate::trouble::Result;
-use crate::{directory, files, sql};
+use crate::{directory, files, succession};
 
 const RETRY: Duration = Duration::from_millis(50);
 /// The limit for connections that are open at the same time. Each needs two file descriptors.
 const CONNECTIONS_MAX: usize = 256;
 
-pub(crate) async fn serve(server: &'static Jobs, listener: TcpListener) {
+pub(crate) async fn serve(parts: &'static Parts, listener: TcpListener) {
     let connections = Rc::new(());
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
@@ -39,7 +40,7 @@ pub(crate) async fn serve(server: &'static Jobs, listener: TcpListener) {
         if Rc::strong_count(&counted) <= CONNECTIONS_MAX {
             spawn_local(async move {
                 // The other side logs it.
-                if let Err(trouble) = answer(server, stream).await {
+                if let Err(trouble) = answer(parts, stream).await {
                     tracing::debug!(%peer, "a connection to the gate has ended: {trouble}");
                 }
                 drop(counted);
@@ -48,47 +49,52 @@ pub(crate) async fn serve(server: &'static Jobs, listener: TcpListener) {
     }
 }
 
-async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
-    let (mut link, from, purpose) = greet(server, stream).await?;
+async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
+    let hub = parts.hub;
+    let (mut link, from, purpose) = greet(hub, parts.links, stream).await?;
     let reply = match purpose {
         Purpose::Pulses { epoch }
         | Purpose::Wal { epoch }
         | Purpose::Reads { epoch }
         | Purpose::Tool { epoch, .. } => {
-            return lead::serve(server, link, from, epoch, purpose).await;
+            return lead::serve(hub, parts.gateway, link, from, epoch, purpose).await;
         }
-        Purpose::Size => size(server).await,
-        Purpose::CopyTurn => match server.ask(Goal::CopyTurn(from)) {
+        Purpose::Size => size(hub).await,
+        Purpose::CopyTurn => match hub.ask(Goal::CopyTurn(from)) {
             Ok(()) => Reply::Accepted,
             Err(why) => Reply::Wait(why.to_string()),
         },
-        Purpose::Archive => return segments::fetch(server, link, from).await,
-        Purpose::Segment(wanted) => return sources::send(server, link, wanted).await,
-        Purpose::Flush => reply_to(sql::run(server, FLUSH).await),
+        Purpose::Archive => return segments::fetch(hub, parts.archive, link, from).await,
+        Purpose::Segment(wanted) => return sources::send(hub.options, link, wanted).await,
+        Purpose::Flush => reply_to(sql::run(hub, FLUSH).await),
         Purpose::Approach(lsn) => {
             let is_before = format!("pg_current_wal_insert_lsn() < '{}'", lsn_text(lsn));
             let switch = format!("SELECT pg_switch_wal() WHERE {is_before}; {FLUSH}");
-            reply_to(sql::run(server, &switch).await)
+            reply_to(sql::run(hub, &switch).await)
         }
-        Purpose::Reinit => reply_to(operator::order_copy(server).await),
-        Purpose::Era(inquiry) => Reply::Findings(rehearsal::answer(server, inquiry).await.into()),
-        Purpose::Legacy => Reply::Legacy(rehearsal::legacy(server).await),
-        Purpose::Found(change) => reply_to(succession::begin_founding(server, change, None).await),
+        Purpose::Reinit => reply_to(operator::order_copy(parts).await),
+        Purpose::Era(inquiry) => Reply::Findings(
+            rehearsal::answer(hub, parts.observations, parts.staging, inquiry).await.into(),
+        ),
+        Purpose::Legacy => Reply::Legacy(rehearsal::legacy(hub, parts.observations).await),
+        Purpose::Found(change) => {
+            reply_to(succession::begin_founding(hub, parts.succession, change, None).await)
+        }
         Purpose::FoundInEra { change, era } => {
-            reply_to(succession::begin_founding(server, change, Some(era)).await)
+            reply_to(succession::begin_founding(hub, parts.succession, change, Some(era)).await)
         }
         Purpose::Delay(order) => {
-            let done = super::delay::carry_out(server, order).await;
+            let done = super::delay::carry_out(parts, order).await;
             done.map_or_else(|why| Reply::Refused(why.to_string()), Reply::Done)
         }
-        Purpose::Values => Reply::Values(inspection::everything(server).await),
+        Purpose::Values => Reply::Values(inspection::everything(hub, parts.config).await),
         Purpose::Pause(at) => {
-            pool::ask(server, at);
+            pool::ask(hub, at);
             link.send(&Reply::Accepted).await?;
-            pool::until_done(server).await;
+            pool::until_done(hub).await;
             return Ok(());
         }
-        Purpose::Status => Reply::Status(status::own(server).into()),
+        Purpose::Status => Reply::Status(status::own(parts).into()),
     };
     link.send(&reply).await
 }
@@ -97,8 +103,8 @@ fn reply_to(done: Result<()>) -> Reply {
     done.map_or_else(|why| Reply::Refused(why.to_string()), |()| Reply::Accepted)
 }
 
-async fn size(server: &Jobs) -> Reply {
-    let (pgdata, major) = (server.options.pgdata.clone(), server.programs.major());
+async fn size(hub: &Hub) -> Reply {
+    let (pgdata, major) = (hub.options.pgdata.clone(), hub.programs.major());
     let measure = move || {
         directory::repair_version(&pgdata, major)?;
         let layout = Layout::of(&pgdata, 0)?;
@@ -115,8 +121,8 @@ async fn size(server: &Jobs) -> Reply {
         let tablespaces = links.values().map(|(text, _)| text.clone()).collect();
         Result::Ok(Size { bytes: sizes.sum(), tablespaces, links, unreadable })
     };
-    let refuse = |why| Reply::Refused(format!("on {}, {why}", server.options.name));
-    let leads = server.keeper().leads();
+    let refuse = |why| Reply::Refused(format!("on {}, {why}", hub.options.name));
+    let leads = hub.keeper().leads();
     match leads {
         true => aside(measure).await.map_or_else(refuse, Reply::Size),
         false => Reply::Refused("it is not the primary now".to_owned()),

@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep};
 
 use super::operator::{RESULT_LIMIT, current, done, order_copy, send};
 use super::{delay, leaving, status};
-use crate::duties::succession;
 use crate::eras::rehearsal;
-use crate::jobs::Jobs;
 use crate::link::protocol::{Purpose, Reply, dial};
+use crate::parts::Parts;
 use crate::scope::in_time;
+use crate::succession;
 use crate::trouble::{Result, passing};
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
@@ -36,11 +36,11 @@ pub(super) fn parse<T: serde::de::DeserializeOwned>(value: Value) -> Result<T> {
 }
 
 /// Answers when the goal is reached, unless the request is documented to return at once.
-pub(super) async fn respond(server: &'static Jobs, request: &Request) -> Result<Response> {
-    let (mut plan, _) = carry_out(server, request, None).await?;
+pub(super) async fn respond(parts: &'static Parts, request: &Request) -> Result<Response> {
+    let (mut plan, _) = carry_out(parts, request, None).await?;
     if !matches!(request, Request::Era(_) | Request::TakeOver { .. }) {
         let with_losses = |why| passing(format!("{why}\n{}", plan.message()).trim_end());
-        let end = reach(server, plan.goal.clone()).await.or_else(with_losses)?;
+        let end = reach(parts, plan.goal.clone()).await.or_else(with_losses)?;
         plan.report.splice(..0, end.lines);
         plan.name = end.name.or(plan.name);
     }
@@ -49,30 +49,30 @@ pub(super) async fn respond(server: &'static Jobs, request: &Request) -> Result<
 
 /// Answers after the steps. The client watches the goal.
 pub(super) async fn begin(
-    server: &'static Jobs,
+    parts: &'static Parts,
     request: &Request,
     consent: Value,
 ) -> Result<Response> {
-    let (plan, consent) = carry_out(server, request, parse(consent)?).await?;
+    let (plan, consent) = carry_out(parts, request, parse(consent)?).await?;
     let begun = Begun { message: plan.message(), consent: json!(consent), goal: json!(plan.goal) };
     Ok(Response::Data(json!(begun)))
 }
 
-pub(super) async fn look(server: &'static Jobs, goal: Goal) -> Response {
-    Response::Data(json!(Watch::new(goal).look(&facts(server).await, 0)))
+pub(super) async fn look(parts: &'static Parts, goal: Goal) -> Response {
+    Response::Data(json!(Watch::new(goal).look(&facts(parts).await, 0)))
 }
 
-async fn facts(server: &'static Jobs) -> Facts {
-    status::facts(server, status::COMMAND_LIMIT).await
+async fn facts(parts: &'static Parts) -> Facts {
+    status::facts(parts, status::COMMAND_LIMIT).await
 }
 
-async fn reach(server: &'static Jobs, goal: Goal) -> Result<Progress> {
+async fn reach(parts: &'static Parts, goal: Goal) -> Result<Progress> {
     let (mut watch, began) = (Watch::new(goal.clone()), Instant::now());
     if goal == Goal::Steps {
         return Ok(Progress::default());
     }
     loop {
-        match watch.look(&facts(server).await, age_ms(began)) {
+        match watch.look(&facts(parts).await, age_ms(began)) {
             Progress { failure: Some(why), .. } => return passing(why),
             Progress { is_running: true, .. } => sleep(POLL).await,
             end => return Ok(end),
@@ -81,17 +81,18 @@ async fn reach(server: &'static Jobs, goal: Goal) -> Result<Progress> {
 }
 
 async fn carry_out(
-    server: &'static Jobs,
+    parts: &'static Parts,
     request: &Request,
     consent: Option<Consent>,
 ) -> Result<(Plan, Consent)> {
+    let hub = parts.hub;
     let gather = async || {
         if operator::needs_majority(request) {
-            current(server).await?;
+            current(hub).await?;
         }
-        let mut facts = facts(server).await;
+        let mut facts = facts(parts).await;
         if let Request::Era(_) = request {
-            facts.history = server.node.query(Query::History).await?.unwrap_or_default();
+            facts.history = hub.node.query(Query::History).await?.unwrap_or_default();
         }
         Result::Ok(facts)
     };
@@ -102,7 +103,7 @@ async fn carry_out(
             Err(Halt::Ask(ids, inquiry)) => {
                 let mut asked = JoinSet::new();
                 for id in ids {
-                    asked.spawn_local(inquire(server, id, inquiry.clone()));
+                    asked.spawn_local(inquire(parts, id, inquiry.clone()));
                 }
                 facts.answers.extend(asked.join_all().await);
             }
@@ -114,17 +115,18 @@ async fn carry_out(
         }
     };
     for step in plan.steps.clone() {
-        plan.report.extend(Box::pin(take(server, step)).await?);
+        plan.report.extend(Box::pin(take(parts, step)).await?);
     }
     let consent = plan.consent(&facts.cluster.eras);
     Ok((plan, consent))
 }
 
 async fn inquire(
-    server: &'static Jobs,
+    parts: &'static Parts,
     id: ServerId,
     inquiry: Inquiry,
 ) -> (ServerId, Inquiry, Findings) {
+    let Parts { hub, links, observations, staging, .. } = *parts;
     let limit = if let Inquiry::Upgrade { .. }
     | Inquiry::ArchiveRest { .. }
     | Inquiry::ArchiveEnd
@@ -135,9 +137,10 @@ async fn inquire(
         ANSWER_LIMIT
     };
     let answer = async {
-        if server.keeper().id().unwrap_or_default() == id {
+        if hub.keeper().id().unwrap_or_default() == id {
             // A rehearsal must remove its files, also if nobody waits for it any more.
-            let answer = spawn_local(rehearsal::answer(server, inquiry.clone()));
+            let answer =
+                spawn_local(rehearsal::answer(hub, observations, staging, inquiry.clone()));
             return answer.await.or_else(|why| passing(why.to_string()));
         }
         let purpose = if inquiry == Inquiry::Legacy {
@@ -145,7 +148,7 @@ async fn inquire(
         } else {
             Purpose::Era(inquiry.clone())
         };
-        match dial(server, id, purpose).await?.1 {
+        match dial(hub, links, id, purpose).await?.1 {
             Reply::Findings(found) => Ok(*found),
             Reply::Legacy(legacy) => Ok(Findings { legacy, ..Findings::default() }),
             other => passing(format!("it has answered {other:?}")),
@@ -157,22 +160,25 @@ async fn inquire(
 }
 
 /// Returns a further line for the operator.
-async fn take(server: &'static Jobs, step: Step) -> Result<Option<String>> {
-    let own = server.keeper().id().unwrap_or_default();
+async fn take(parts: &'static Parts, step: Step) -> Result<Option<String>> {
+    let hub = parts.hub;
+    let own = hub.keeper().id().unwrap_or_default();
     let order = async |id, limit, purpose| {
-        let name = server.keeper().name_of(id);
-        in_time(limit, dial(server, id, purpose)).await.map(drop).or_else(|why| {
+        let name = hub.keeper().name_of(id);
+        in_time(limit, dial(hub, parts.links, id, purpose)).await.map(drop).or_else(|why| {
             passing(format!("{name} has not accepted: {why}; see `pgraft failover status` there"))
         })
     };
     match step {
-        Step::Send(command) => send(server, &command).await?,
-        Step::UpgradeMachine => server.node.install(&server.options.upgrade).await?,
-        Step::Await(goal) => _ = reach(server, goal).await?,
-        Step::Reinit(id) if id == own => order_copy(server).await?,
+        Step::Send(command) => send(hub, &command).await?,
+        Step::UpgradeMachine => hub.node.install(&hub.options.upgrade).await?,
+        Step::Await(goal) => _ = reach(parts, goal).await?,
+        Step::Reinit(id) if id == own => order_copy(parts).await?,
         Step::Reinit(id) => order(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
         Step::Found { founder, change, former_era } => match former_era {
-            _ if founder == own => succession::begin_founding(server, change, former_era).await?,
+            _ if founder == own => {
+                succession::begin_founding(hub, parts.succession, change, former_era).await?
+            }
             Some(era) => {
                 order(founder, SNAPSHOT_LIMIT, Purpose::FoundInEra { change, era }).await?
             }
@@ -180,7 +186,7 @@ async fn take(server: &'static Jobs, step: Step) -> Result<Option<String>> {
         },
         Step::CatchUp(id, end) => {
             let (.., Findings { end, problems, .. }) =
-                inquire(server, id, Inquiry::CatchUp(end)).await;
+                inquire(parts, id, Inquiry::CatchUp(end)).await;
             let end = end.map_or("an unknown position".to_owned(), lsn_text);
             let short = |why| format!("; the rest is lost, because {why}");
             return Ok(Some(format!(
@@ -188,15 +194,17 @@ async fn take(server: &'static Jobs, step: Step) -> Result<Option<String>> {
                 String::from_iter(problems.iter().map(short))
             )));
         }
-        Step::Abandon => leaving::abandon(server).await?,
-        Step::RemoveNode(id) => server.node.remove(id, RESULT_LIMIT).await?,
+        Step::Abandon => leaving::abandon(parts).await?,
+        Step::RemoveNode(id) => hub.node.remove(id, RESULT_LIMIT).await?,
         Step::Delay(id, order) if id == own => {
-            return delay::carry_out(server, order).await.map(Some);
+            return delay::carry_out(parts, order).await.map(Some);
         }
-        Step::Delay(id, order) => match dial(server, id, Purpose::Delay(order)).await?.1 {
-            Reply::Done(message) => return Ok(Some(message)),
-            other => return passing(format!("the delayed standby has answered {other:?}")),
-        },
+        Step::Delay(id, order) => {
+            match dial(hub, parts.links, id, Purpose::Delay(order)).await?.1 {
+                Reply::Done(message) => return Ok(Some(message)),
+                other => return passing(format!("the delayed standby has answered {other:?}")),
+            }
+        }
     }
     Ok(None)
 }

@@ -17,10 +17,14 @@ use tokio::time::{Instant, sleep};
 use super::operator::{current, done, id_of, send};
 use super::status;
 use crate::config::inspection::{self, CLUSTER};
-use crate::config::{self, writing};
-use crate::jobs::Jobs;
+use crate::config::{self, Configuration, writing};
+use crate::hub::Hub;
+use crate::link::Links;
 use crate::link::protocol::{Purpose, Reply, dial};
 use crate::node::REQUEST_LIMIT;
+use crate::options::Options;
+use crate::parts::Parts;
+use crate::postgres::programs::Programs;
 use crate::scope::in_time;
 use crate::trouble::{Result, passing};
 
@@ -33,55 +37,65 @@ const BY_ROLLBACK: &str = " (rollback)";
 const OLD_MACHINE: &str =
     "this needs the present release on all servers; upgrade and start them, and wait a minute";
 
-pub(super) async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
-    let version = server.keeper().plan().accepted.max(server.keeper().rollout().stored.good);
+pub(super) async fn respond(parts: &'static Parts, request: Request) -> Result<Response> {
+    let hub = parts.hub;
+    let version = hub.keeper().plan().accepted.max(hub.keeper().rollout().stored.good);
     Ok(Response::Data(match request {
         Request::Show => {
-            json!(Accepted { version, settings: config::settings(server, version).await? })
+            json!(Accepted {
+                version,
+                settings: config::settings(hub, parts.config, version).await?
+            })
         }
         Request::Differences => {
-            json!(differences(ask_all(server).await, &config::settings(server, version).await?))
+            json!(differences(
+                ask_all(hub, parts.links, parts.config).await,
+                &config::settings(hub, parts.config, version).await?
+            ))
         }
         Request::Values(name) => {
-            let servers = ask_all(server).await;
+            let servers = ask_all(hub, parts.links, parts.config).await;
             let values = Vec::from_iter(servers.iter().filter_map(|(server, rows)| {
                 let row = rows.iter().find(|it| it.name.eq_ignore_ascii_case(&name))?;
                 Some(Difference { server: server.clone(), ..row.clone() })
             }));
-            let differences = differences(servers, &config::settings(server, version).await?);
+            let differences =
+                differences(servers, &config::settings(hub, parts.config, version).await?);
             json!(Comparison { values, differences })
         }
-        Request::History => json!(history(server).await?),
+        Request::History => json!(history(hub).await?),
         Request::Change { changes, base, is_import, author } => {
-            let plan = plan(server).await?;
+            let plan = plan(hub).await?;
             if base.is_some_and(|base| base != plan.accepted) {
                 return passing("somebody has changed the settings meanwhile; try again");
             }
-            let mut settings = config::settings(server, plan.accepted).await?;
-            let skipped = change(server, &mut settings, changes, is_import).await?;
-            let author = format!("{author} on {}", server.options.name);
-            return match propose(server, &plan, settings, author, false).await {
+            let mut settings = config::settings(hub, parts.config, plan.accepted).await?;
+            let skipped =
+                change(hub.options, hub.programs, &mut settings, changes, is_import).await?;
+            let author = format!("{author} on {}", hub.options.name);
+            return match propose(parts, &plan, settings, author, false).await {
                 Ok(text) => done(skipped + &text, None),
                 Err(why) => passing(format!("{skipped}{why}")),
             };
         }
-        Request::Rollback { to, author } => return done(rollback(server, to, author).await?, None),
+        Request::Rollback { to, author } => return done(rollback(parts, to, author).await?, None),
     }))
 }
 
 /// Needs only a majority of the nodes, because the present version may keep all servers down.
-async fn rollback(server: &'static Jobs, to: Option<u64>, author: String) -> Result<String> {
-    current(server).await?;
-    let before = server.keeper().plan().clone();
+async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Result<String> {
+    let hub = parts.hub;
+    current(hub).await?;
+    let before = hub.keeper().plan().clone();
     // Otherwise only a primary ends the job of a server that is down.
     if let Some(job) = &before.job
-        && status::all(server, status::COMMAND_LIMIT).await.problem.is_some()
+        && status::all(parts, status::COMMAND_LIMIT).await.problem.is_some()
     {
         let verdict = Verdict::Bad("a rollback has ended it".to_owned());
         let order = Order::Finish { job: before.jobs, server: job.server, verdict };
-        send(server, &Command::Order(order)).await?;
+        send(hub, &Command::Order(order)).await?;
     }
-    let (plan, mut entries) = (plan(server).await?, history(server).await?);
+    let (plan, mut entries) = (plan(hub).await?, history(hub).await?);
     let (is_guess, accepted) = (to.is_none(), plan.accepted);
     if is_guess && before.is_trying() && plan.job.is_none() && accepted == before.accepted {
         return Ok(format!(
@@ -97,13 +111,13 @@ async fn rollback(server: &'static Jobs, to: Option<u64>, author: String) -> Res
         return passing("no earlier version is kept; see `pgraft config history`");
     };
     let was_accepted = to == 0 || entries.iter().any(|it| it.version == to);
-    let settings = config::settings(server, to).await?;
-    let changed = changes(&config::settings(server, accepted).await?, &settings);
+    let settings = config::settings(hub, parts.config, to).await?;
+    let changed = changes(&config::settings(hub, parts.config, accepted).await?, &settings);
     let names = Vec::from_iter(changed.keys().cloned()).join(", ");
     // This may be a retry. It must not bring back the wrong version without a trial.
     let may_be_retry = is_guess && is_repeated;
-    let author = format!("{author} on {}{BY_ROLLBACK}", server.options.name);
-    let text = propose(server, &plan, settings, author, was_accepted && !may_be_retry).await?;
+    let author = format!("{author} on {}{BY_ROLLBACK}", hub.options.name);
+    let text = propose(parts, &plan, settings, author, was_accepted && !may_be_retry).await?;
     Ok(match changed.is_empty() {
         true => text,
         false => format!("{text}\nthe rollback to version {to} has changed {names}"),
@@ -111,17 +125,23 @@ async fn rollback(server: &'static Jobs, to: Option<u64>, author: String) -> Res
 }
 
 /// The plan when no job runs. A command that was interrupted may have left one.
-async fn plan(server: &Jobs) -> Result<Plan> {
-    current(server).await?;
-    if !server.within(SPREAD_LIMIT, |keeper| !keeper.is_old_machine()).await {
+async fn plan(hub: &Hub) -> Result<Plan> {
+    current(hub).await?;
+    if !hub.within(SPREAD_LIMIT, |keeper| !keeper.is_old_machine()).await {
         return passing(OLD_MACHINE);
     }
-    server.within(SPREAD_LIMIT * 6, |keeper| keeper.plan().job.is_none()).await;
-    Ok(server.keeper().plan().clone())
+    hub.within(SPREAD_LIMIT * 6, |keeper| keeper.plan().job.is_none()).await;
+    Ok(hub.keeper().plan().clone())
 }
 
 /// Returns a line for each setting that an import leaves out.
-async fn change(server: &Jobs, all: &mut Settings, new: Changes, skips: bool) -> Result<String> {
+async fn change(
+    options: &Options,
+    programs: &Programs,
+    all: &mut Settings,
+    new: Changes,
+    skips: bool,
+) -> Result<String> {
     let mut skipped = String::new();
     for (name, value) in new {
         let name = name.trim().to_lowercase();
@@ -134,7 +154,7 @@ async fn change(server: &Jobs, all: &mut Settings, new: Changes, skips: bool) ->
         let (mut objection, one) = (writing::objection(&name, &value), [(name, value)].into());
         // Patroni ignores what this version of PostgreSQL does not know.
         if skips && objection.is_none() {
-            let checked = writing::check_new(&server.programs, &server.options, &one).await;
+            let checked = writing::check_new(programs, options, &one).await;
             objection = checked.err().map(|why| why.to_string());
         }
         match objection {
@@ -146,11 +166,11 @@ async fn change(server: &Jobs, all: &mut Settings, new: Changes, skips: bool) ->
     Ok(skipped)
 }
 
-async fn run_job(server: &Jobs, plan: &Plan, order: Order) -> Result<Plan> {
+async fn run_job(hub: &Hub, plan: &Plan, order: Order) -> Result<Plan> {
     let unknown =
         "the outcome is not known yet; see `pgraft failover status` and `pgraft config history`";
-    send(server, &Command::Order(order)).await?;
-    let ended = server.until(|keeper| {
+    send(hub, &Command::Order(order)).await?;
+    let ended = hub.until(|keeper| {
         let now = keeper.plan();
         (now.jobs > plan.jobs + u64::from(now.job.is_some())).then(|| now.clone())
     });
@@ -159,48 +179,49 @@ async fn run_job(server: &Jobs, plan: &Plan, order: Order) -> Result<Plan> {
 
 /// Settings that were accepted before get a trial only if all servers work.
 async fn propose(
-    server: &'static Jobs,
+    parts: &'static Parts,
     plan: &Plan,
     settings: Settings,
     author: String,
     was_accepted: bool,
 ) -> Result<String> {
-    if config::settings(server, plan.accepted).await? == settings {
+    let hub = parts.hub;
+    if config::settings(hub, parts.config, plan.accepted).await? == settings {
         // A retry must not turn the failure of this version into a success.
-        if status::all(server, status::COMMAND_LIMIT)
+        if status::all(parts, status::COMMAND_LIMIT)
             .await
             .servers
             .iter()
             .any(|it| it.settings_failed)
         {
-            await_spread(server, plan.accepted, true).await?;
+            await_spread(parts, plan.accepted, true).await?;
         }
         return Ok(format!("nothing has changed; the version is {}", plan.accepted));
     }
-    let checked = writing::check_new(&server.programs, &server.options, &settings).await;
+    let checked = writing::check_new(hub.programs, hub.options, &settings).await;
     checked.or_else(|why| passing(format!("nothing was changed: {why}")))?;
-    let overview = status::all(server, status::COMMAND_LIMIT).await;
-    let warning = warning(server, &overview).await.filter(|_| !settings.is_empty());
+    let overview = status::all(parts, status::COMMAND_LIMIT).await;
+    let warning = warning(hub, &overview).await.filter(|_| !settings.is_empty());
     let is_tried = !was_accepted || all_work(&status::seen(&overview));
-    let testers = if is_tried { testers(server, overview)? } else { Vec::new() };
+    let testers = if is_tried { testers(hub, overview)? } else { Vec::new() };
     let number = plan.newest + 1;
-    run_job(server, plan, Order::Propose { after: plan.jobs, settings, testers, author }).await?;
-    let outcome = match config::version(server, number).await?.and_then(|it| it.rejection) {
+    run_job(hub, plan, Order::Propose { after: plan.jobs, settings, testers, author }).await?;
+    let outcome = match config::version(hub, number).await?.and_then(|it| it.rejection) {
         Some(why) => passing(format!("version {number} was taken back: {why}")),
-        None => await_spread(server, number, is_tried).await,
+        None => await_spread(parts, number, is_tried).await,
     };
     // The history also has the versions that were taken back.
     let warning = warning.map(|text| format!("\n{text}")).unwrap_or_default();
     outcome.map(|text| text + &warning).or_else(|why| passing(format!("{why}{warning}")))
 }
 
-async fn warning(server: &Jobs, overview: &Overview) -> Option<String> {
+async fn warning(hub: &Hub, overview: &Overview) -> Option<String> {
     let names = overview.servers.iter().filter(|it| it.serves_etcd).map(|it| it.name.as_str());
-    let answer = async { server.node.connect().await?.ask(login_query(), REQUEST_LIMIT).await };
+    let answer = async { hub.node.connect().await?.ask(login_query(), REQUEST_LIMIT).await };
     snapshot_warning(&Vec::from_iter(names), answer.await.ok())
 }
 
-fn testers(server: &Jobs, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
+fn testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
     if let Some(problem) = problem {
         return passing(format!(
             "without a primary, only `pgraft config rollback VERSION` with an accepted version \
@@ -216,8 +237,7 @@ fn testers(server: &Jobs, Overview { mut servers, problem, .. }: Overview) -> Re
         servers.retain(|it| it.role == Role::Standby && can_try(it));
     }
     // The session that asks should not be ended by the trial.
-    servers
-        .sort_by_key(|it| (!it.open, Some(it.id) == server.keeper().id(), it.voter, it.preferred));
+    servers.sort_by_key(|it| (!it.open, Some(it.id) == hub.keeper().id(), it.voter, it.preferred));
     if servers.is_empty() {
         return passing("no standby can try the settings; see `pgraft failover status`");
     }
@@ -225,14 +245,15 @@ fn testers(server: &Jobs, Overview { mut servers, problem, .. }: Overview) -> Re
 }
 
 /// Without a trial, this also waits for the servers that the version should bring back.
-async fn await_spread(server: &'static Jobs, number: u64, is_tried: bool) -> Result<String> {
+async fn await_spread(parts: &'static Parts, number: u64, is_tried: bool) -> Result<String> {
+    let hub = parts.hub;
     let has_it = |it: &Status| it.settings_version >= Some(number) && it.postgres.version > 0;
     let is_absent = |it: &Status| if is_tried { !it.open } else { it.role == Role::Unknown };
     let (began, limit) = (Instant::now(), SPREAD_LIMIT * if is_tried { 1 } else { 3 });
     let servers = loop {
         // Until a server has heard of this version, it reports the failure of the one before.
         sleep(POLL).await;
-        let servers = status::all(server, status::COMMAND_LIMIT).await.servers;
+        let servers = status::all(parts, status::COMMAND_LIMIT).await.servers;
         let are_done = servers.iter().all(|it| has_it(it) || it.settings_failed || is_absent(it));
         if are_done || began.elapsed() > limit {
             break servers;
@@ -243,7 +264,7 @@ async fn await_spread(server: &'static Jobs, number: u64, is_tried: bool) -> Res
     let mut has_failed = false;
     if servers.iter().any(|it| it.settings_failed) {
         let start = format!("version {number} has failed: ");
-        for (name, rows) in ask_all(server).await {
+        for (name, rows) in ask_all(hub, parts.links, parts.config).await {
             if let Some(why) = rows.last().and_then(|it| it.source.strip_prefix(&start)) {
                 text += &format!("\nit has failed on {name}: {why}");
                 has_failed = true;
@@ -281,16 +302,17 @@ fn grouped(servers: &[Status], list: fn(&Status) -> &Vec<String>) -> BTreeMap<St
     groups.into_iter().map(|(list, names)| (list, names.join(", "))).collect()
 }
 
-pub(super) async fn restart(server: &Jobs, name: &str) -> Result<Response> {
-    let (id, plan) = (id_of(&current(server).await?, name)?, plan(server).await?);
-    let before = status::of(server, id).await.failures;
-    match run_job(server, &plan, Order::Restart { after: plan.jobs, server: id }).await?.failure {
+pub(super) async fn restart(parts: &Parts, name: &str) -> Result<Response> {
+    let hub = parts.hub;
+    let (id, plan) = (id_of(&current(hub).await?, name)?, plan(hub).await?);
+    let before = status::of(parts, id).await.failures;
+    match run_job(hub, &plan, Order::Restart { after: plan.jobs, server: id }).await?.failure {
         Some(mut why) => {
             // An appointment ends the job without knowing the cause.
             if !why.starts_with(&format!("on {name},")) {
                 why += &format!(
                     "; {}",
-                    pgraft_supervisor::operator::reason(&status::of(server, id).await, before)
+                    pgraft_supervisor::operator::reason(&status::of(parts, id).await, before)
                 );
             }
             passing(format!("the restart of {name} has failed: {why}"))
@@ -300,26 +322,27 @@ pub(super) async fn restart(server: &Jobs, name: &str) -> Result<Response> {
 }
 
 /// The status, in which no pending restart is missing. It is refused if a restart would fail.
-pub(super) async fn pending(server: &'static Jobs) -> Result<Response> {
-    plan(server).await?;
-    let cluster = server.keeper().cluster().cloned();
+pub(super) async fn pending(parts: &'static Parts) -> Result<Response> {
+    let hub = parts.hub;
+    plan(hub).await?;
+    let cluster = hub.keeper().cluster().cloned();
     // A far copy restarts last, and is then checked again.
     let is_far =
         |name: &str| cluster.iter().any(|it| id_of(it, name).is_ok_and(|id| it.is_far(id)));
-    for (name, rows) in ask_all(server).await {
+    for (name, rows) in ask_all(hub, parts.links, parts.config).await {
         if let Some(it) = rows.iter().find(|it| it.name == RESTART && !is_far(&name)) {
             return passing(format!("a restart of {name} would fail: {}", it.source));
         }
     }
-    Ok(Response::Servers(status::all(server, status::COMMAND_LIMIT).await))
+    Ok(Response::Servers(status::all(parts, status::COMMAND_LIMIT).await))
 }
 
-async fn history(server: &Jobs) -> Result<Vec<Entry>> {
-    let (plan, mut entries) = (server.keeper().plan().clone(), Vec::new());
+async fn history(hub: &Hub) -> Result<Vec<Entry>> {
+    let (plan, mut entries) = (hub.keeper().plan().clone(), Vec::new());
     let (first, mut base) = (plan.newest.saturating_sub(VERSIONS_MAX) + 1, Settings::new());
     let older = Some(plan.accepted).filter(|accepted| (1..first).contains(accepted));
     for version in older.into_iter().chain(first..=plan.newest) {
-        let Some(it) = config::version(server, version).await? else { continue };
+        let Some(it) = config::version(hub, version).await? else { continue };
         let (changes, time) = (changes(&base, &it.settings), time_text(it.time_ms));
         let state = match it.rejection {
             Some(_) => "rejected",
@@ -336,16 +359,20 @@ async fn history(server: &Jobs) -> Result<Vec<Entry>> {
 }
 
 /// All values of each server, by its name.
-async fn ask_all(server: &'static Jobs) -> BTreeMap<String, Vec<Difference>> {
-    let (mut asked, cluster) = (JoinSet::new(), server.keeper().cluster().cloned());
+async fn ask_all(
+    hub: &'static Hub,
+    links: &'static Links,
+    config: &'static Configuration,
+) -> BTreeMap<String, Vec<Difference>> {
+    let (mut asked, cluster) = (JoinSet::new(), hub.keeper().cluster().cloned());
     for (id, member) in cluster.into_iter().flat_map(|it| it.members) {
         asked.spawn_local(async move {
-            if server.keeper().id() == Some(id) {
-                return (member.name, inspection::everything(server).await);
+            if hub.keeper().id() == Some(id) {
+                return (member.name, inspection::everything(hub, config).await);
             }
-            let is_far = server.keeper().is_far(id);
+            let is_far = hub.keeper().is_far(id);
             let limit = if is_far { status::COMMAND_LIMIT } else { inspection::LIMIT };
-            let why = match in_time(limit, dial(server, id, Purpose::Values)).await {
+            let why = match in_time(limit, dial(hub, links, id, Purpose::Values)).await {
                 Ok((_, Reply::Values(rows))) => return (member.name, rows),
                 Ok((_, other)) => format!("it has answered {other:?}"),
                 Err(trouble) => format!("it cannot be reached: {trouble}"),

@@ -12,16 +12,19 @@ use pgraft_supervisor::slots::Lack;
 use pgraft_supervisor::votes::Node;
 use pgraft_supervisor::{Contents, Phase, losses};
 
-use crate::duties::replay::serves_alone;
-use crate::duties::votes::reaches_leader;
-use crate::duties::{archive, segments};
+use crate::archive::{self, segments};
 use crate::files::megabytes;
+use crate::gate::Gateway;
 use crate::generation::Stage;
 use crate::hooks::pool;
+use crate::hub::Hub;
 use crate::jobs::Jobs;
 pub(super) use crate::link::status::{ANSWER_LIMIT, COMMAND_LIMIT, overview, seen};
 use crate::link::status::{TOO_FEW, ask, gather, host_of};
+use crate::node::reaches_leader;
+use crate::parts::Parts;
 use crate::postgres::family::is_ready;
+use crate::replay::serves_alone;
 use crate::scope::in_time;
 use crate::{steps, transactions};
 
@@ -30,79 +33,82 @@ const NAMED_MAX: usize = 3;
 const REPLACED: &str =
     "PostgreSQL runs programs that were replaced (run `pgraft failover restart`)";
 
-pub(crate) fn own(server: &Jobs) -> Status {
-    let own = as_ordinary(server);
-    let Some(delay) = server.delay() else { return own };
-    let stored = server.store.schedule().map(|it| it.end()).filter(|it| it.lsn > 0);
-    let mut parts = server.delay_note();
-    parts.extend(Some(own.note).filter(|it| !it.is_empty()));
-    let replays = server.keeper().replays_late() && delay.replayed_us > 0;
+pub(crate) fn own(parts: &Parts) -> Status {
+    let hub = parts.hub;
+    let own = as_ordinary(parts);
+    let Some(delay) = parts.gateway.delay() else { return own };
+    let stored = parts.gateway.store.schedule().map(|it| it.end()).filter(|it| it.lsn > 0);
+    let mut remarks = parts.gateway.delay_note();
+    remarks.extend(Some(own.note).filter(|it| !it.is_empty()));
+    let replays = hub.keeper().replays_late() && delay.replayed_us > 0;
     Status {
         delay: Some(delay),
         timeline: stored.map(|it| it.timeline),
         position: stored.map(|it| it.lsn),
         blank: false,
         complete: true,
-        fit: replays && server.delay_obstacle().is_none() && !server.keeper().awaits_reinit(),
-        note: parts.join("; "),
+        fit: replays && parts.gateway.delay_obstacle().is_none() && !hub.keeper().awaits_reinit(),
+        note: remarks.join("; "),
         ..own
     }
 }
 
-fn as_ordinary(server: &Jobs) -> Status {
-    let keeper = server.keeper();
+fn as_ordinary(parts: &Parts) -> Status {
+    let hub = parts.hub;
+    let keeper = hub.keeper();
     let (role, is_stuck) = (keeper.role(), keeper.is_stuck());
     // PostgreSQL itself takes no connections before its recovery is consistent.
     let open = match role {
-        Role::Primary => server.fence.is_open() && keeper.takes_commits(),
-        Role::Abandoned => serves_alone(server),
-        _ => server.fence.is_open() && !is_stuck && is_ready(&server.options.pgdata),
+        Role::Primary => hub.fence.is_open() && keeper.takes_commits(),
+        Role::Abandoned => serves_alone(hub),
+        _ => hub.fence.is_open() && !is_stuck && is_ready(&hub.options.pgdata),
     };
-    let mut parts = vec![condition(server, &keeper, is_stuck, open), server.progress()];
-    parts.extend(keeper.failures().map(str::to_owned).chain(steps::slow()));
-    let defects = server.defects();
-    parts.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
-    parts.extend(server.holders().into_iter().take(NAMED_MAX));
-    let faults = archive::faults::all(server);
-    parts.extend(faults.iter().cloned().chain(segments::note(server)));
-    parts.extend(server.removed_wal().map(|folder| {
+    let mut remarks =
+        vec![condition(hub, parts.jobs, &keeper, is_stuck, open), parts.jobs.progress()];
+    remarks.extend(keeper.failures().map(str::to_owned).chain(steps::slow()));
+    let defects = parts.observations.defects();
+    remarks.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
+    remarks.extend(parts.observations.holders().into_iter().take(NAMED_MAX));
+    let faults = archive::faults::all(hub, parts.archive);
+    remarks.extend(faults.iter().cloned().chain(segments::note(hub, parts.archive)));
+    remarks.extend(parts.observations.removed_wal().map(|folder| {
         format!("a rewind has removed confirmed commits (examine {folder}, then remove it)")
     }));
-    parts.extend(server.runs_replaced_programs().then(|| REPLACED.to_owned()));
-    parts.extend(server.warning().filter(|_| open));
+    remarks.extend(parts.observations.runs_replaced_programs().then(|| REPLACED.to_owned()));
+    remarks.extend(parts.observations.warning().filter(|_| open));
     // It can end with a command for the shell, so nothing may follow it.
-    parts.push(server.doing());
-    parts.retain(|part| !part.is_empty());
+    remarks.push(parts.staging.doing());
+    remarks.retain(|part| !part.is_empty());
     keeper.status(Status {
-        running: server.instance().is_some(),
+        running: hub.instance().is_some(),
         open,
         defects,
-        shelves: Some(server.shelves()),
-        kept: server.usable_shelves(),
-        cannot_delete: server.cannot_delete(),
-        slots: server.own_slots(),
-        failover_slots: server.slot_names().map(|it| it.failover),
-        local_slots: server.slot_names().unwrap_or_default().local,
+        shelves: Some(parts.staging.shelves()),
+        kept: parts.staging.usable_shelves(),
+        cannot_delete: parts.staging.cannot_delete(),
+        slots: parts.slots.own_slots(),
+        failover_slots: parts.slots.slot_names().map(|it| it.failover),
+        local_slots: parts.slots.slot_names().unwrap_or_default().local,
         consistent: open,
-        founds: server.record().is_some_and(|it| matches!(it.stage, Stage::Founding { .. })),
-        archive_delay_seconds: server.archive_delay().as_secs(),
+        founds: hub.record().is_some_and(|it| matches!(it.stage, Stage::Founding { .. })),
+        archive_delay_seconds: parts.archive.archive_delay().as_secs(),
         archive_leads_elsewhere: !faults.is_empty(),
-        note: parts.join("; "),
-        ..details(server, &keeper)
+        note: remarks.join("; "),
+        ..details(parts, &keeper)
     })
 }
 
 /// Why this server is not fit or not open, apart from the failures of steps.
-fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> String {
+fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> String {
     let (role, notes) = (keeper.role(), keeper.notes());
     let why = match (notes.condition, keeper.contents()) {
-        _ if let Some(text) = server.transition().filter(|_| role != Role::Abandoned) => {
+        _ if let Some(text) = hub.transition().filter(|_| role != Role::Abandoned) => {
             return text;
         }
-        _ if let Some(why) = keeper.obstacle().filter(|_| server.instance().is_some()) => why,
+        _ if let Some(why) = keeper.obstacle().filter(|_| hub.instance().is_some()) => why,
         _ if role == Role::Abandoned
             && notes.archived.is_some()
-            && archive::marks(server).is_some() =>
+            && archive::marks(hub).is_some() =>
         {
             "it has abandoned its cluster, and still archives the cluster's last files"
         }
@@ -112,7 +118,7 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         _ if role == Role::Released => "its data directory is released, and only its node runs",
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
         _ if let Some(why) = keeper.damage() => why,
-        _ if !server.progress().is_empty() => "",
+        _ if !jobs.progress().is_empty() => "",
         _ if keeper.waits_to_leave() && keeper.has_backlog() => {
             let rest = megabytes(keeper.flushed().lsn.saturating_sub(keeper.replayed()));
             return format!(
@@ -127,7 +133,7 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
             "it took no commits after its last appointment, and lets the others try first"
         }
         _ if let Some(why) = keeper.sickness() => why,
-        _ if role == Role::Standby && server.ignores_fresh_reads() => {
+        _ if role == Role::Standby && hub.ignores_fresh_reads() => {
             "its extension is too old for fresh_reads; install this release"
         }
         _ if is_stuck && keeper.failures().next().is_some() => "it stores no WAL",
@@ -146,7 +152,7 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
             "it lacks the accepted rules for clients; remove the cause, and restart its pgraft run"
         }
         _ if keeper.has_drifted() => "it takes over only if no intact server can",
-        _ if server.options.place != Place::default()
+        _ if hub.options.place != Place::default()
             && keeper.cluster().is_some_and(|it| it.sites.is_missing) =>
         {
             "its site takes effect when all servers run this release"
@@ -156,36 +162,36 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
     why.to_owned()
 }
 
-fn details(server: &Jobs, keeper: &Keeper) -> Status {
-    let (options, rollout, last) = (&server.options, keeper.rollout(), server.last_instance());
-    let is_reader =
-        server.has_fresh_reads() && !keeper.leads() && keeper.phase() != Phase::Abandoned;
-    let postgres = server.facts();
+fn details(parts: &Parts, keeper: &Keeper) -> Status {
+    let hub = parts.hub;
+    let (options, rollout, last) = (hub.options, keeper.rollout(), hub.last_instance());
+    let is_reader = hub.has_fresh_reads() && !keeper.leads() && keeper.phase() != Phase::Abandoned;
+    let postgres = parts.config.facts();
     let cluster_name = last.as_ref().map_or("", |it| it.configured.get("cluster_name")).to_owned();
     Status {
         host: host_of(&options.advertised_gate_address).to_owned(),
         http_port: options.http_port,
         site: options.place.site.clone(),
         zone: options.place.zone.clone(),
-        replaced: server.transition().is_some(),
+        replaced: hub.transition().is_some(),
         lag_seconds: lag_ms(keeper).map(|ms| ms / 1_000),
-        standbys: if keeper.leads() { standbys(server, keeper) } else { Vec::new() },
+        standbys: if keeper.leads() { standbys(parts.gateway, keeper) } else { Vec::new() },
         replayed: Some(keeper.replayed()).filter(|lsn| *lsn > 0 && !keeper.leads()),
         settings_version: Some(rollout.stored.good.min(rollout.written)),
         settings_failed: rollout.failure(keeper.plan().accepted).is_some(),
         fresh: is_reader.then(|| {
-            server.fence.is_open() && server.fence.demands_fresh_reads() && server.fence.keeps_up()
+            hub.fence.is_open() && hub.fence.demands_fresh_reads() && hub.fence.keeps_up()
         }),
         fresh_delay_us: (keeper.leads() && keeper.lent_ms() > 0)
-            .then_some(server.fresh_delay_ns() / 1000),
-        certificate_expires: server.certificate_expires(),
+            .then_some(hub.fresh_delay_ns() / 1000),
+        certificate_expires: parts.links.certificate_expires(),
         pgraft_version: Some(pgraft_version::NUMBER.to_owned()),
         pgraft_commit: pgraft_version::recorded_commit().map(str::to_owned),
-        programs_replaced: Some(server.runs_replaced_programs()),
-        has_removed_wal: server.removed_wal().is_some(),
+        programs_replaced: Some(parts.observations.runs_replaced_programs()),
+        has_removed_wal: parts.observations.removed_wal().is_some(),
         serves_etcd: options.serves_etcd,
-        pool_failure: pool::failure(server, keeper),
-        pool_waits: pool::is_waiting(server, keeper),
+        pool_failure: pool::failure(hub.options, keeper),
+        pool_waits: pool::is_waiting(hub.options, keeper),
         postgres: Postgres { port: last.map_or(0, |it| it.port()), cluster_name, ..postgres },
         ..Status::default()
     }
@@ -200,11 +206,11 @@ fn lag_ms(keeper: &Keeper) -> Option<u64> {
     Some(if keeper.primary_end().is_some() { behind_ms } else { behind_ms.max(silence_ms) })
 }
 
-fn standbys(server: &Jobs, keeper: &Keeper) -> Vec<Lag> {
+fn standbys(gateway: &Gateway, keeper: &Keeper) -> Vec<Lag> {
     let Some(cluster) = keeper.cluster() else { return Vec::new() };
     let others = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
     let lag = |(id, member): (&ServerId, &Member)| {
-        let reported = server.followers().get(id).map_or(0, |it| it.applied);
+        let reported = gateway.followers().get(id).map_or(0, |it| it.applied);
         let lsn = reported.max(keeper.wal().end().lsn);
         let (bytes, seconds) =
             (keeper.flushed().lsn.saturating_sub(lsn), keeper.lag_ms(lsn) / 1_000);
@@ -215,31 +221,35 @@ fn standbys(server: &Jobs, keeper: &Keeper) -> Vec<Lag> {
 }
 
 /// Asks a server for its status, for a command.
-pub(crate) async fn of(server: &Jobs, id: ServerId) -> Status {
-    if server.keeper().id() == Some(id) {
-        own(server)
+pub(crate) async fn of(parts: &Parts, id: ServerId) -> Status {
+    let hub = parts.hub;
+    if hub.keeper().id() == Some(id) {
+        own(parts)
     } else {
-        ask(server, id, COMMAND_LIMIT).await
+        ask(hub, parts.links, id, COMMAND_LIMIT).await
     }
 }
 
 /// The answers of the servers belong to the same stage of an operation as the state of the machine.
-pub(super) async fn facts(server: &'static Jobs, limit: Duration) -> Facts {
+pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
+    let hub = parts.hub;
     let ask_node = async || {
-        let report = server.node.report(Op::Status).await?;
-        let has_eras = server.keeper().eras().is_some_and(|it| it.last > 0);
-        let history = if has_eras { server.node.query(Query::History).await? } else { None };
+        let report = hub.node.report(Op::Status).await?;
+        let has_eras = hub.keeper().eras().is_some_and(|it| it.last > 0);
+        let history = if has_eras { hub.node.query(Query::History).await? } else { None };
         Ok((report, history.unwrap_or_default()))
     };
     let (servers, (report, history)) = loop {
-        let before = server.keeper().eras().cloned();
-        let (servers, node) =
-            tokio::join!(gather(server, limit, || own(server)), in_time(limit, ask_node()));
-        if before.as_ref() == server.keeper().eras() {
+        let before = hub.keeper().eras().cloned();
+        let (servers, node) = tokio::join!(
+            gather(hub, parts.links, limit, || own(parts)),
+            in_time(limit, ask_node())
+        );
+        if before.as_ref() == hub.keeper().eras() {
             break (servers, node.unwrap_or_default());
         }
     };
-    let (keeper, voters) = (server.keeper(), Vec::from_iter(report.voters().map(|it| it.id)));
+    let (keeper, voters) = (hub.keeper(), Vec::from_iter(report.voters().map(|it| it.id)));
     let nodes = report.current_members().map(|it| Node {
         id: it.id,
         votes: voters.contains(&it.id),
@@ -248,36 +258,37 @@ pub(super) async fn facts(server: &'static Jobs, limit: Duration) -> Facts {
     Facts {
         own: keeper.id().unwrap_or_default(),
         now_us: u64::try_from(transactions::now().as_micros()).unwrap_or(0),
-        cluster: server.last_cluster().unwrap_or_default(),
+        cluster: hub.last_cluster().unwrap_or_default(),
         history,
         servers,
         nodes: nodes.collect(),
         node_names: report.members.iter().map(|it| (it.id, it.name.clone())).collect(),
         has_leader: reaches_leader(&report),
         last_pulse: keeper.last_pulse().zip(keeper.silence_ms()),
-        programs: (server.programs.major(), server.programs.bindir().display().to_string()),
+        programs: (hub.programs.major(), hub.programs.bindir().display().to_string()),
         answers: Vec::new(),
     }
 }
 
-pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
-    let facts = facts(server, limit).await;
+pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
+    let hub = parts.hub;
+    let facts = facts(parts, limit).await;
     let mut problem = operator::advice(&facts).map(|it| it.text);
-    let is_cut_off = problem.is_some() && !facts.has_leader && server.transition().is_none();
-    if is_cut_off && server.keeper().is_excluded() {
-        let report = in_time(ANSWER_LIMIT, server.node.report(Op::Status)).await;
+    let is_cut_off = problem.is_some() && !facts.has_leader && hub.transition().is_none();
+    if is_cut_off && hub.keeper().is_excluded() {
+        let report = in_time(ANSWER_LIMIT, hub.node.report(Op::Status)).await;
         let finding = report.ok().and_then(|it| it.finding);
         let finding = finding.as_deref().unwrap_or("see `pgraft status`");
         problem = Some(format!("this node is excluded: {finding}"));
     } else if is_cut_off {
-        problem = moved(server).or(problem);
+        problem = moved(hub).or(problem);
     }
     let mut overview = Overview {
         problem,
         operation: operator::operation(&facts),
         switchover: operator::switchover(&facts),
         mixed_versions: versions::mixed(&facts.servers),
-        ..overview(server, facts.servers.clone())
+        ..overview(hub, facts.servers.clone())
     };
     overview.servers.iter_mut().for_each(|it| note_lacking_slots(it, &facts.servers));
     let own = overview.servers.iter_mut().find(|it| it.id == facts.own);
@@ -286,7 +297,7 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
         own.note = format!("{}{separator}{}", advice.text, own.note);
     }
     let Facts { cluster, nodes, servers, .. } = &facts;
-    overview.awaited = Some(vec![server.options.name.clone()]);
+    overview.awaited = Some(vec![hub.options.name.clone()]);
     if overview.problem.is_none() && !nodes.is_empty() {
         let current = servers.iter().filter(|it| !it.is_behind(servers));
         let is_voter = |it: &Status| cluster.rule.voters.contains(&it.id);
@@ -315,8 +326,8 @@ fn note_lacking_slots(it: &mut Status, servers: &[Status]) {
 }
 
 /// Why the others do not find this server, if it has another address than they know.
-fn moved(server: &Jobs) -> Option<String> {
-    let (keeper, now) = (server.keeper(), &server.options.advertised_gate_address);
+fn moved(hub: &Hub) -> Option<String> {
+    let (keeper, now) = (hub.keeper(), &hub.options.advertised_gate_address);
     let known = &keeper.cluster()?.members.get(&keeper.id()?)?.gate;
     (known != now).then(|| {
         format!(

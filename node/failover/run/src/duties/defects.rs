@@ -11,14 +11,17 @@ use pgraft_run_types::control::{Defect, FOLDER};
 use pgraft_supervisor::keeper::{DriftNews, Fact, JobId, News};
 use tokio::time::Instant;
 
-use super::{Duties, SECOND};
 use crate::directory::REMOVED_WAL;
+use crate::hub::Hub;
 use crate::layout::{Layout, MAKE_READABLE};
+use crate::observations::Observations;
 use crate::options::Options;
 use crate::postgres::family;
 use crate::postgres::needs::{Needs, Shared, is_older, library_files};
-use crate::rhythm::{self, ROUND};
+use crate::postgres::programs::Programs;
+use crate::rhythm::{self, ROUND, SECOND};
 use crate::scope::aside;
+use crate::slots::Slots;
 use crate::trouble::{Result, Trouble, passing};
 use crate::{files, sql};
 
@@ -93,18 +96,23 @@ impl Defects {
     }
 }
 
-pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
-    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
-    let era = server.keeper().notes().era;
+pub(super) async fn check(
+    hub: &Hub,
+    slots: &Slots,
+    observations: &Observations,
+    survey: &mut Survey,
+) -> Result<()> {
+    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
+    let era = hub.keeper().notes().era;
     if survey.era != era {
         *survey = Survey { era, ..Survey::default() };
     }
     // After a start of all servers, the first appointment needs the result.
     if survey.shared.is_none() {
-        server.when(|keeper| keeper.supervisor().is_some() || keeper.fate().is_some()).await;
+        hub.when(|keeper| keeper.supervisor().is_some() || keeper.fate().is_some()).await;
     }
     let is_ready = aside(|| family::is_ready(pgdata)).await;
-    if !is_ready || server.keeper().is_stopping() || server.keeper().obstacle().is_some() {
+    if !is_ready || hub.keeper().is_stopping() || hub.keeper().obstacle().is_some() {
         return Ok(());
     }
     if survey.generation.replace(instance.generation()) != Some(instance.generation()) {
@@ -113,9 +121,13 @@ pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
     }
     if survey.due <= Some(Instant::now()) {
         // First, while the session of this round is open.
-        let read = survey.read_shared(server).await;
-        survey.look_at_files(server).await.inspect_err(|_| survey.due = None).and(read)?;
-        survey.report(server).await?;
+        let read = survey.read_shared(hub).await;
+        survey
+            .look_at_files(hub.options, observations)
+            .await
+            .inspect_err(|_| survey.due = None)
+            .and(read)?;
+        survey.report(hub, slots, observations).await?;
     }
     let mut due = Vec::from_iter(survey.databases.iter_mut());
     due.retain(|(_, it)| it.due <= Some(Instant::now()));
@@ -126,16 +138,16 @@ pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
     }
     due.truncate(due.partition_point(|(_, it)| it.due.is_none()).clamp(1, FIRST_VISITS));
     for (name, database) in due {
-        database.visit(server, name, signs.clone()).await?;
+        database.visit(hub, name, signs.clone()).await?;
     }
-    survey.report(server).await
+    survey.report(hub, slots, observations).await
 }
 
 impl Database {
-    async fn visit(&mut self, server: &Duties, name: &str, signs: Option<String>) -> Result<()> {
+    async fn visit(&mut self, hub: &Hub, name: &str, signs: Option<String>) -> Result<()> {
         self.due = Some(rhythm::next(if self.is_visited { ROUND } else { SECOND }));
         self.signs = None;
-        match sql::glance(server, Some(name), &Needs::query(server.programs.major())).await {
+        match sql::glance(hub, Some(name), &Needs::query(hub.programs.major())).await {
             Ok(Ok(needs)) => (self.needs, self.error, self.signs) = (needs, None, signs),
             Ok(Err(why)) if why.is_in(&BUSY) && !self.is_visited => {
                 return passing(format!("in the database {name}: {}", why.text));
@@ -144,8 +156,8 @@ impl Database {
             Ok(Err(why)) => self.error = Some(why.text),
             Err(Trouble::Final(why)) => {
                 // A database that was dropped can soon be created again.
-                let query = Shared::query(server.programs.major());
-                let all = sql::glance::<Shared>(server, None, &query);
+                let query = Shared::query(hub.programs.major());
+                let all = sql::glance::<Shared>(hub, None, &query);
                 if all.await?.is_ok_and(|all| all.databases.iter().any(|it| it == name)) {
                     tracing::warn!("the needs of the database {name} cannot be checked: {why}");
                     self.due = Some(Instant::now() + AFTER_REFUSAL);
@@ -162,20 +174,26 @@ impl Database {
 
 impl Survey {
     /// The files of the tables are left out, because there can be millions.
-    async fn look_at_files(&mut self, server: &Duties) -> Result<()> {
-        let Options { pgdata, data_dir, .. } = &server.surroundings().options;
+    async fn look_at_files(
+        &mut self,
+        options: &'static Options,
+        observations: &Observations,
+    ) -> Result<()> {
+        let Options { pgdata, data_dir, .. } = options;
         let layout = aside(|| Layout::of(pgdata, 0)).await?;
         let readable = aside(move || layout.check_readable(2).and(layout.check_wal_readable()));
         self.unreadable = readable.await.err().map(|why| why.to_string());
         let names = aside(|| files::names(&data_dir.join(FOLDER))).await?;
         let kept =
             names.into_iter().find(|it| it.starts_with(REMOVED_WAL) && !it.ends_with(".tmp"));
-        server.removed_wal.replace(kept.map(|it| format!("{}/{FOLDER}/{it}", data_dir.display())));
+        observations
+            .removed_wal
+            .replace(kept.map(|it| format!("{}/{FOLDER}/{it}", data_dir.display())));
         Ok(())
     }
 
-    async fn read_shared(&mut self, server: &Duties) -> Result<()> {
-        match sql::glance::<Shared>(server, None, &Shared::query(server.programs.major())).await? {
+    async fn read_shared(&mut self, hub: &Hub) -> Result<()> {
+        match sql::glance::<Shared>(hub, None, &Shared::query(hub.programs.major())).await? {
             Ok(shared) => {
                 let mut known = std::mem::take(&mut self.databases);
                 let keep = |name: &String| (name.clone(), known.remove(name).unwrap_or_default());
@@ -192,7 +210,7 @@ impl Survey {
         Ok(())
     }
 
-    async fn report(&self, server: &Duties) -> Result<()> {
+    async fn report(&self, hub: &Hub, slots: &Slots, observations: &Observations) -> Result<()> {
         let (Some(shared), mut defects) = (&self.shared, Defects::default()) else { return Ok(()) };
         for (database, recorded, actual) in &shared.collations {
             defects.add_collation(database, "default", recorded, actual);
@@ -202,19 +220,25 @@ impl Survey {
             let text = format!("no server could be rewound from this one: {why} ({MAKE_READABLE})");
             defects.add("file", why.rsplit('/').next().unwrap_or_default(), text);
         }
-        self.find_libraries(server, shared, &mut defects).await;
-        find_shortages(server, shared, &mut defects).await?;
-        let before = server.defects.replace(defects.0.values().cloned().collect());
+        self.find_libraries(hub.options, hub.programs, shared, &mut defects).await;
+        find_shortages(hub, slots, shared, &mut defects).await?;
+        let before = observations.defects.replace(defects.0.values().cloned().collect());
         for new in defects.0.values().filter(|it| !before.contains(it)) {
             tracing::warn!("{}", new.text);
         }
         let is_whole = self.databases.values().all(|it| it.is_visited);
-        server.learn(News::Drift(DriftNews::Own(defects.0.into_keys().collect(), is_whole)));
+        hub.learn(News::Drift(DriftNews::Own(defects.0.into_keys().collect(), is_whole)));
         Ok(())
     }
 
-    async fn find_libraries(&self, server: &Duties, shared: &Shared, defects: &mut Defects) {
-        let (pgdata, major) = (&server.surroundings().options.pgdata, server.programs.major());
+    async fn find_libraries(
+        &self,
+        options: &'static Options,
+        programs: &Programs,
+        shared: &Shared,
+        defects: &mut Defects,
+    ) {
+        let (pgdata, major) = (&options.pgdata, programs.major());
         let (mut seen, mut all) = (BTreeSet::new(), Vec::new());
         for (database, Database { needs, .. }) in &self.databases {
             for name in needs.libraries.iter().filter(|it| seen.insert((*it, &needs.library_path)))
@@ -233,17 +257,22 @@ impl Survey {
 }
 
 /// Only a standby has these defects.
-async fn find_shortages(server: &Duties, shared: &Shared, defects: &mut Defects) -> Result<()> {
-    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
-    let mut slots = BTreeSet::from_iter(aside(|| sql::other_slots(pgdata)).await?);
-    if slots.len() + sql::reserved_slots(server, &instance.configured) > shared.slots {
-        server.see(&instance, Fact::LacksSlots);
+async fn find_shortages(
+    hub: &Hub,
+    slots: &Slots,
+    shared: &Shared,
+    defects: &mut Defects,
+) -> Result<()> {
+    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
+    let mut names = BTreeSet::from_iter(aside(|| sql::other_slots(pgdata)).await?);
+    if names.len() + sql::reserved_slots(hub, &instance.configured) > shared.slots {
+        hub.see(&instance, Fact::LacksSlots);
     }
-    if server.keeper().leads() || server.keeper().fate().is_some() {
+    if hub.keeper().leads() || hub.keeper().fate().is_some() {
         return Ok(());
     }
-    slots.extend(server.primary_slots().unwrap_or_default().users.into_keys());
-    let needed = slots.len() + sql::reserved_slots(server, &instance.configured);
+    names.extend(slots.primary_slots().unwrap_or_default().users.into_keys());
+    let needed = names.len() + sql::reserved_slots(hub, &instance.configured);
     if needed > shared.slots {
         let text = format!(
             "as the primary it needs {needed} replication slots, but it has {} (raise \
@@ -252,7 +281,7 @@ async fn find_shortages(server: &Duties, shared: &Shared, defects: &mut Defects)
         );
         defects.add("slots", "", text);
     }
-    let needed = sql::standbys(server) + OWN_SENDERS;
+    let needed = sql::standbys(hub) + OWN_SENDERS;
     if needed > shared.senders {
         let text = format!(
             "as the primary it needs {needed} WAL senders, but {} are free (raise max_wal_senders, \

@@ -12,14 +12,17 @@ use pgraft_supervisor::keeper::{Fact, JobId, Keeper, News};
 use pgraft_supervisor::{Gate, PROBE_MS, Probe};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Duties, SECOND, TICK};
+use super::TICK;
+use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::layout::Layout;
+use crate::observations::Observations;
 use crate::postgres::needs::SIGNS;
 use crate::postgres::{family, wire};
+use crate::rhythm::{self, SECOND};
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
-use crate::{directory, files, rhythm, sql};
+use crate::{directory, files, sql};
 
 pub(super) const TABLES: &str = "the probe of the disks of the tables";
 /// A disk with less free space counts as full.
@@ -39,46 +42,44 @@ pub(super) struct Proof {
     signs: Option<String>,
 }
 
-pub(super) async fn prove_readiness(server: &Duties, proven: &mut Option<Proof>) -> Result<()> {
-    let (instance, options, major) =
-        (server.running()?, &server.surroundings().options, server.programs.major());
+pub(super) async fn prove_readiness(hub: &Hub, proven: &mut Option<Proof>) -> Result<()> {
+    let (instance, options, major) = (hub.running()?, hub.options, hub.programs.major());
     let look = move || {
         let layout = Layout::of(&options.pgdata, major)?;
         Result::Ok((layout.check_complete(), family::is_ready(&options.pgdata), layout))
     };
     let (complete, takes_connections, layout) = aside(look).await?;
     if let Err(why) = complete {
-        server.see(&instance, Fact::Obstacle(Some(why.to_string())));
+        hub.see(&instance, Fact::Obstacle(Some(why.to_string())));
         return Ok(());
     }
     let generation = instance.generation();
     let last = proven.as_ref();
-    let last =
-        last.filter(|it| it.generation == generation && server.keeper().obstacle().is_none());
+    let last = last.filter(|it| it.generation == generation && hub.keeper().obstacle().is_none());
     let (is_new, is_due) = (last.is_none(), last.is_none_or(|it| rhythm::is_due(it.at)));
-    if !takes_connections || !server.keeper().phase().is_steady() || !is_due {
+    if !takes_connections || !hub.keeper().phase().is_steady() || !is_due {
         return Ok(());
     }
     let mut signs = None;
     let answer = async {
-        if server.keeper().obstacle().is_none() {
+        if hub.keeper().obstacle().is_none() {
             // Once an hour covers what a login depends on outside of PostgreSQL.
             let query = format!("SELECT to_json(concat({SIGNS}, date_trunc('hour', now())))");
-            match sql::glance(server, None, &query).await {
+            match sql::glance(hub, None, &query).await {
                 Ok(said) => signs = said.ok(),
                 Err(why) => tracing::info!("the short check of the server has failed: {why}"),
             }
         }
         if signs.is_none() || last.is_none_or(|it| it.signs != signs) {
-            sql::read_as(server, "true", "IDENTIFY_SYSTEM").await?;
+            sql::read_as(hub, "true", "IDENTIFY_SYSTEM").await?;
         }
-        if is_new || signs.is_none() { sql::row(server, OVERRULED).await } else { Ok(Vec::new()) }
+        if is_new || signs.is_none() { sql::row(hub, OVERRULED).await } else { Ok(Vec::new()) }
     };
     let row = match in_time(ANSWER_LIMIT * 2, answer).await {
-        Err(_) if server.keeper().obstacle().is_some() => return Ok(()),
+        Err(_) if hub.keeper().obstacle().is_some() => return Ok(()),
         row => row?,
     };
-    server.see(&instance, Fact::Obstacle(None));
+    hub.see(&instance, Fact::Obstacle(None));
     *proven = Some(Proof { generation, at: Instant::now(), signs });
     if let Some(names) = row.first().filter(|names| is_new && !names.is_empty()) {
         tracing::warn!("pgraft run or postgres_options overrule the files' value of {names}");
@@ -86,17 +87,17 @@ pub(super) async fn prove_readiness(server: &Duties, proven: &mut Option<Proof>)
     aside(move || layout.store(options)).await
 }
 
-pub(super) async fn await_end(server: &Duties) -> Result<()> {
-    let instance = server.running()?;
-    let (why, pgdata) = (instance.complaint().await, &server.surroundings().options.pgdata);
+pub(super) async fn await_end(hub: &Hub) -> Result<()> {
+    let instance = hub.running()?;
+    let (why, pgdata) = (instance.complaint().await, &hub.options.pgdata);
     let (since, bytes) = (instance.control_written, instance.segment_bytes);
-    if server.keeper().has_failed_to_start() && !why.contains("SIGKILL") {
+    if hub.keeper().has_failed_to_start() && !why.contains("SIGKILL") {
         let look = in_time(SECOND, aside(move || has_tried_replay(pgdata, since, bytes)));
         if look.await == Ok(true) {
-            server.see(&instance, Fact::ReplayFailed);
+            hub.see(&instance, Fact::ReplayFailed);
         }
     }
-    server.see(&instance, Fact::Ended(why));
+    hub.see(&instance, Fact::Ended(why));
     Ok(())
 }
 
@@ -114,23 +115,23 @@ fn has_tried_replay(pgdata: &Path, since: Option<SystemTime>, segment_bytes: u64
 }
 
 /// After a smart shutdown, PostgreSQL answers but admits nobody until the last session has ended.
-pub(super) async fn shutdown(server: &Duties) -> Result<()> {
-    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
+pub(super) async fn shutdown(hub: &Hub) -> Result<()> {
+    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
     if aside(|| family::is_stopping(pgdata)).await {
-        server.see(&instance, Fact::Ended("another program has shut PostgreSQL down".to_owned()));
+        hub.see(&instance, Fact::Ended("another program has shut PostgreSQL down".to_owned()));
     }
     Ok(())
 }
 
-pub(super) async fn programs(server: &Duties) -> Result<()> {
-    let pid = server.running()?.pid;
-    server.runs_replaced.set(aside(move || family::is_replaced(pid)).await.then_some(pid));
+pub(super) async fn programs(hub: &Hub, observations: &Observations) -> Result<()> {
+    let pid = hub.running()?.pid;
+    observations.runs_replaced.set(aside(move || family::is_replaced(pid)).await.then_some(pid));
     Ok(())
 }
 
 /// Runs the write of a probe, and reports while it waits.
 async fn write(
-    server: &Duties,
+    hub: &Hub,
     instance: &Instance,
     probe: Probe,
     work: impl Future<Output = Result<()>>,
@@ -138,32 +139,32 @@ async fn write(
     let mut work = pin!(work);
     loop {
         match timeout(Duration::from_millis(PROBE_MS.into()), &mut work).await {
-            Err(_) => server.see(instance, Fact::AwaitsDisk(probe)),
-            Ok(result) => return result.map(|()| server.see(instance, Fact::Answered(probe))),
+            Err(_) => hub.see(instance, Fact::AwaitsDisk(probe)),
+            Ok(result) => return result.map(|()| hub.see(instance, Fact::Answered(probe))),
         }
     }
 }
 
-pub(super) async fn disk(server: &Duties) -> Result<()> {
-    let Some(instance) = server.instance().filter(|_| server.keeper().fate().is_none()) else {
+pub(super) async fn disk(hub: &Hub) -> Result<()> {
+    let Some(instance) = hub.instance().filter(|_| hub.keeper().fate().is_none()) else {
         return Ok(());
     };
-    let path = server.options.pgdata.join("pg_wal/pgraft.probe");
-    write(server, &instance, Probe::Disk, aside(move || files::overwrite(&path, b"probe\n"))).await
+    let path = hub.options.pgdata.join("pg_wal/pgraft.probe");
+    write(hub, &instance, Probe::Disk, aside(move || files::overwrite(&path, b"probe\n"))).await
 }
 
 /// Writes to each other disk, once a second. Its files close with the gate.
-pub(super) async fn tables(server: &Duties) -> Result<()> {
-    let (pgdata, mut open) = (&server.surroundings().options.pgdata, BTreeMap::new());
-    let gate = Some(server.keeper().gate()).filter(|it| *it != Gate::Closed);
-    while let Some(instance) = server.instance().filter(|_| gate == Some(server.keeper().gate())) {
+pub(super) async fn tables(hub: &Hub) -> Result<()> {
+    let (pgdata, mut open) = (&hub.options.pgdata, BTreeMap::new());
+    let gate = Some(hub.keeper().gate()).filter(|it| *it != Gate::Closed);
+    while let Some(instance) = hub.instance().filter(|_| gate == Some(hub.keeper().gate())) {
         let work = async {
             let mut taken = std::mem::take(&mut open);
             let result;
             (result, open) = aside(move || (write_to_disks(pgdata, &mut taken), taken)).await;
             result
         };
-        server.tried(TABLES, write(server, &instance, Probe::Tables, work).await);
+        hub.tried(TABLES, write(hub, &instance, Probe::Tables, work).await);
         sleep_until(rhythm::next(SECOND)).await;
     }
     Ok(())
@@ -192,9 +193,8 @@ fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> 
 
 /// Each connection starts a process, and can write to the log. So between the logins of the checks,
 /// it is enough that the kernel shows the postmaster waiting for connections.
-pub(super) async fn postmaster(server: &Duties) -> Result<()> {
-    let Some(instance) = server.instance().filter(|_| server.keeper().gate() != Gate::Closed)
-    else {
+pub(super) async fn postmaster(hub: &Hub) -> Result<()> {
+    let Some(instance) = hub.instance().filter(|_| hub.keeper().gate() != Gate::Closed) else {
         return Ok(());
     };
     if !family::is_listening(instance.pid) {
@@ -209,21 +209,21 @@ pub(super) async fn postmaster(server: &Duties) -> Result<()> {
         };
         instance.connected_at.set(has_forked.then(Instant::now));
     }
-    server.see(&instance, Fact::Answered(Probe::Postmaster));
+    hub.see(&instance, Fact::Answered(Probe::Postmaster));
     if instance.connected_at.get().is_none() {
         return passing("PostgreSQL cannot start a process; check its limits and the free memory");
     }
-    server.see(&instance, Fact::Answered(Probe::Fork));
+    hub.see(&instance, Fact::Answered(Probe::Fork));
     Ok(())
 }
 
 /// Reports a disk that is mounted while the data are missing. A restore by hand writes to the same
 /// disk, and must not be started before it is complete.
-pub(super) async fn await_disk(server: &Duties) {
-    server.when(Keeper::is_missing).await;
-    let wal = server.options.pgdata.join(directory::WAL);
+pub(super) async fn await_disk(hub: &Hub) {
+    hub.when(Keeper::is_missing).await;
+    let wal = hub.options.pgdata.join(directory::WAL);
     let disk = || wal.ancestors().find_map(|it| Some(files::metadata(it).ok()??.dev()));
     let before = disk();
-    server.when(|keeper| !keeper.is_missing() || disk() != before).await;
-    server.learn(News::DiskAppeared);
+    hub.when(|keeper| !keeper.is_missing() || disk() != before).await;
+    hub.learn(News::DiskAppeared);
 }

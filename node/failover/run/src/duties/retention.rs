@@ -8,13 +8,15 @@ use pgraft_supervisor::retention::{Held, Room, Verdict};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::{Duties, segments, slots};
+use crate::archive::{Archive, segments};
 use crate::directory::WAL;
 use crate::files::{self, megabytes};
+use crate::hub::Hub;
+use crate::observations::Observations;
 use crate::postgres::family;
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
-use crate::{rhythm, sql};
+use crate::{rhythm, slots, sql};
 
 const DROP_LIMIT: Duration = Duration::from_secs(5);
 const QUERY: &str = "SELECT json_build_array(pg_size_bytes(current_setting('wal_keep_size')),
@@ -37,8 +39,8 @@ impl Slot {
         pgraft_supervisor::slots::server_of(&self.name)
     }
 
-    fn describe(&self, server: &Duties, held: Held, room: Room) -> String {
-        let owner = self.standby().map(|id| format!(" of {}", server.keeper().name_of(id)));
+    fn describe(&self, hub: &Hub, held: Held, room: Room) -> String {
+        let owner = self.standby().map(|id| format!(" of {}", hub.keeper().name_of(id)));
         let rows =
             (held.age > 0).then(|| format!(" and the old rows of {} transactions", held.age));
         let [owner, rows] = [owner, rows].map(Option::unwrap_or_default);
@@ -48,9 +50,14 @@ impl Slot {
 }
 
 /// `asked` is the time of the last query.
-pub(super) async fn limit(server: &Duties, asked: &mut Instant) -> Result<()> {
-    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
-    let (wal, list) = (pgdata.join(WAL), slots::list_of_copies(server));
+pub(super) async fn limit(
+    hub: &Hub,
+    archive: &Archive,
+    observations: &Observations,
+    asked: &mut Instant,
+) -> Result<()> {
+    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
+    let (wal, list) = (pgdata.join(WAL), slots::list_of_copies(hub.options));
     let look = move || {
         let copies = slots::copies_in(&list)?;
         Result::Ok((
@@ -64,54 +71,54 @@ pub(super) async fn limit(server: &Duties, asked: &mut Instant) -> Result<()> {
     // Some file systems report no sizes.
     let free_bytes = if disk_bytes == 0 { u64::MAX } else { free_bytes };
     let (phase, is_tight) =
-        (server.keeper().phase(), segments as u64 * instance.segment_bytes > free_bytes / 2);
+        (hub.keeper().phase(), segments as u64 * instance.segment_bytes > free_bytes / 2);
     if !is_ready || !phase.is_steady() {
-        server.holders.take();
+        observations.holders.take();
         return Ok(());
     } else if !is_tight && !rhythm::is_due(*asked) {
         return Ok(());
     }
     *asked = Instant::now();
     let (kept_bytes, freeze_age, all): (u64, u64, Vec<Slot>) =
-        sql::glance(server, None, QUERY).await?.or_else(|it| passing(it.text))?;
+        sql::glance(hub, None, QUERY).await?.or_else(|it| passing(it.text))?;
     let room = Room { free_bytes, kept_bytes: kept_bytes + 2 * instance.segment_bytes, freeze_age };
     let (mut holders, mut has_emptied) = (Vec::new(), false);
-    for slot in all.iter().take_while(|_| server.keeper().phase() == phase) {
+    for slot in all.iter().take_while(|_| hub.keeper().phase() == phase) {
         let is_copy = (copies.contains(&slot.name) || slot.standby().is_some()) && !slot.active;
         // A primary keeps the WAL for its archiver with or without the slot.
-        let (end, is_ours) = match server.keeper() {
+        let (end, is_ours) = match hub.keeper() {
             keeper if keeper.leads() => (keeper.durable(), slot.standby().is_some()),
             keeper if slot.name == sql::ARCHIVE_SLOT => {
-                (keeper.replayed(), !segments::must_keep(server))
+                (keeper.replayed(), !segments::must_keep(hub, archive))
             }
             keeper => (keeper.replayed(), is_copy),
         };
         let bytes = slot.start.map(|start| end.saturating_sub(start));
-        let is_duplicate = is_copy && !server.keeper().leads();
+        let is_duplicate = is_copy && !hub.keeper().leads();
         let held = Held { bytes, age: slot.age, is_active: slot.active, is_ours, is_duplicate };
         match room.judge(held) {
             Verdict::Keep => {}
-            Verdict::Report => holders.push(slot.describe(server, held, room)),
+            Verdict::Report => holders.push(slot.describe(hub, held, room)),
             Verdict::Empty => {
                 // The lock also keeps the standby from connecting again.
                 let _turn = instance.slots.lock().await;
-                in_time(DROP_LIMIT, empty(server, &slot.name)).await?;
-                tracing::warn!("emptied a slot, because {}", slot.describe(server, held, room));
+                in_time(DROP_LIMIT, empty(hub, &slot.name)).await?;
+                tracing::warn!("emptied a slot, because {}", slot.describe(hub, held, room));
                 has_emptied = true;
             }
         }
     }
-    server.holders.replace(holders);
-    if has_emptied { sql::run(server, "CHECKPOINT").await } else { Ok(()) }
+    observations.holders.replace(holders);
+    if has_emptied { sql::run(hub, "CHECKPOINT").await } else { Ok(()) }
 }
 
 /// The slot then keeps nothing until it is renewed, like one that PostgreSQL has invalidated.
-async fn empty(server: &Duties, name: &str) -> Result<()> {
+async fn empty(hub: &Hub, name: &str) -> Result<()> {
     let statements = format!(
         "SELECT pg_terminate_backend(active_pid, 2000) FROM pg_replication_slots
           WHERE slot_name = '{name}';
          SELECT pg_drop_replication_slot('{name}');
          SELECT pg_create_physical_replication_slot('{name}')"
     );
-    sql::run(server, &statements).await
+    sql::run(hub, &statements).await
 }

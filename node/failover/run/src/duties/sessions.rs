@@ -4,17 +4,17 @@ use pgraft_run_types::control::Role;
 use pgraft_supervisor::keeper::News;
 use tokio::task::spawn_local;
 
-use super::Duties;
-use crate::link::status;
+use crate::hub::Hub;
+use crate::link::{Links, status};
 
 /// Does not wait for the answers, so that a silent voter delays no question to another one.
-pub(super) fn ask_voters(duties: &'static Duties) {
-    for server in duties.keeper().voters_to_ask() {
+pub(super) fn ask_voters(hub: &'static Hub, links: &'static Links) {
+    for id in hub.keeper().voters_to_ask() {
         spawn_local(async move {
-            let status = status::ask(duties, server, status::COMMAND_LIMIT).await;
+            let status = status::ask(hub, links, id, status::COMMAND_LIMIT).await;
             if status.role != Role::Unknown {
                 let timeline = status.timeline.unwrap_or(0);
-                duties.learn(News::OnTimeline { server, timeline });
+                hub.learn(News::OnTimeline { server: id, timeline });
             }
         });
     }

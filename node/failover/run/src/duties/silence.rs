@@ -7,10 +7,12 @@ use pgraft_client::rpc::Op;
 use pgraft_supervisor::keeper::{Fact, Keeper, News};
 use tokio::time::sleep;
 
-use super::replay::{needs_higher_settings, replayed};
-use super::{Duties, SECOND, votes};
+use crate::hub::Hub;
 use crate::instance::Instance;
+use crate::node::reaches_leader;
 use crate::postgres::timelines::Timelines;
+use crate::replay::{needs_higher_settings, replayed};
+use crate::rhythm::SECOND;
 use crate::scope::{aside, in_time};
 use crate::trouble::Result;
 
@@ -25,35 +27,35 @@ enum Replay {
     Stuck,
 }
 
-pub(super) async fn watch(server: &Duties) -> Result<()> {
-    let instance = server.running()?;
-    server.when(Keeper::doubts_primary).await;
-    while server.keeper().doubts_primary() {
-        let replay = examine(server, &instance).await?;
-        if replay == Replay::AtEnd && is_cut_off(server).await {
-            server.learn(News::CutOff);
+pub(super) async fn watch(hub: &Hub) -> Result<()> {
+    let instance = hub.running()?;
+    hub.when(Keeper::doubts_primary).await;
+    while hub.keeper().doubts_primary() {
+        let replay = examine(hub, &instance).await?;
+        if replay == Replay::AtEnd && is_cut_off(hub).await {
+            hub.learn(News::CutOff);
         }
-        server.see(&instance, Fact::Backlog(replay == Replay::Behind));
-        let limit_ms = u64::from(server.keeper().failover_after_ms());
-        let is_urgent = replay == Replay::Behind || server.keeper().silence_ms() < Some(limit_ms);
+        hub.see(&instance, Fact::Backlog(replay == Replay::Behind));
+        let limit_ms = u64::from(hub.keeper().failover_after_ms());
+        let is_urgent = replay == Replay::Behind || hub.keeper().silence_ms() < Some(limit_ms);
         sleep(if is_urgent { BACKLOG_POLL } else { SECOND / 4 }).await;
     }
     Ok(())
 }
 
-async fn examine(server: &Duties, instance: &Instance) -> Result<Replay> {
+async fn examine(hub: &Hub, instance: &Instance) -> Result<Replay> {
     let report = instance.report(false).await?;
-    if report.paused && server.keeper().waits_to_leave() {
-        if needs_higher_settings(server, instance).await? {
+    if report.paused && hub.keeper().waits_to_leave() {
+        if needs_higher_settings(hub.options, hub.programs, instance).await? {
             return Ok(Replay::Stuck);
         }
         instance.report(true).await?;
     }
-    let (end, flushed, sizes) = (replayed(&report), server.keeper().flushed(), instance.sizes());
+    let (end, flushed, sizes) = (replayed(&report), hub.keeper().flushed(), instance.sizes());
     if flushed.lsn <= end.lsn {
         return Ok(Replay::AtEnd);
     }
-    let timelines = Timelines::of(&server.options.pgdata);
+    let timelines = Timelines::of(&hub.options.pgdata);
     aside(move || {
         Ok(if timelines.is_cut(end, flushed, sizes)? {
             Replay::AtEnd
@@ -66,9 +68,9 @@ async fn examine(server: &Duties, instance: &Instance) -> Result<Replay> {
     .await
 }
 
-async fn is_cut_off(server: &Duties) -> bool {
-    in_time(SECOND, server.node.report(Op::Status)).await.is_ok_and(|report| {
+async fn is_cut_off(hub: &Hub) -> bool {
+    in_time(SECOND, hub.node.report(Op::Status)).await.is_ok_and(|report| {
         let reached = report.voters().filter(|it| report.can_reach(it)).count();
-        !votes::reaches_leader(&report) && 2 * reached <= report.voters().count()
+        !reaches_leader(&report) && 2 * reached <= report.voters().count()
     })
 }

@@ -7,9 +7,12 @@ use pgraft_membership::Command;
 use pgraft_supervisor::votes::{self, Change, Node};
 use tokio::time::{Instant, sleep};
 
-use super::{Duties, SECOND};
+use crate::hub::Hub;
+use crate::link::Links;
 use crate::link::status::{self, COMMAND_LIMIT};
-use crate::node::REQUEST_LIMIT;
+use crate::node::{REQUEST_LIMIT, reaches_leader};
+use crate::observations::Observations;
+use crate::rhythm::SECOND;
 use crate::trouble::Result;
 
 /// The members in a report; `None` while one of them changes its role.
@@ -21,23 +24,19 @@ pub(crate) fn nodes(report: &Report) -> Option<Vec<Node>> {
     report.current_members().map(node).collect()
 }
 
-pub(crate) fn reaches_leader(report: &Report) -> bool {
-    report.members.iter().any(|it| it.id == report.leader_id && report.can_reach(it))
-}
-
-pub(super) async fn adjust(server: &Duties) -> Result<()> {
+pub(super) async fn adjust(hub: &Hub, links: &Links, observations: &Observations) -> Result<()> {
     let has_work = |it: &&Cluster| *it.sites != Sites::default() || !it.copies.is_empty();
     loop {
-        let cluster = server.keeper().cluster().filter(has_work).cloned();
+        let cluster = hub.keeper().cluster().filter(has_work).cloned();
         let Some(cluster) = cluster else { break };
-        let Ok(report) = server.node.report(Op::Status).await else { break };
+        let Ok(report) = hub.node.report(Op::Status).await else { break };
         if reaches_leader(&report) {
-            server.led_at.set(Some(Instant::now()));
+            observations.led_at.set(Some(Instant::now()));
         }
-        if !(reaches_leader(&report) && server.keeper().takes_commits()) {
+        if !(reaches_leader(&report) && hub.keeper().takes_commits()) {
             break;
         } else if cluster.sites.is_missing {
-            return upgrade_machine(server, &cluster).await;
+            return upgrade_machine(hub, links, &cluster).await;
         }
         let Some(nodes) = nodes(&report) else { break };
         let (id, command, text) = match votes::next(&cluster, &nodes) {
@@ -48,11 +47,11 @@ pub(super) async fn adjust(server: &Duties) -> Result<()> {
         // A leader that loses its vote would choose any successor, also one that is next in line.
         if id == report.leader_id && report.voters().any(|it| it.id == report.node_id) {
             let transfer = Op::Transfer { to: report.node_id };
-            server.node.connect().await?.ask(transfer, REQUEST_LIMIT).await?;
+            hub.node.connect().await?.ask(transfer, REQUEST_LIMIT).await?;
         }
-        if !server.node.change_members(&command).await? {
+        if !hub.node.change_members(&command).await? {
             tracing::info!("upgrading the machine membership, which cannot demote a node yet");
-            return upgrade(server, &server.options.membership_upgrade).await;
+            return upgrade(hub, &hub.options.membership_upgrade).await;
         }
         tracing::info!("the node of {} {text}", report.name_of(id).unwrap_or_default());
         sleep(SECOND / 4).await;
@@ -61,18 +60,18 @@ pub(super) async fn adjust(server: &Duties) -> Result<()> {
 }
 
 /// Until all servers have this release, each can still return to the last one.
-pub(super) async fn upgrade_machine(server: &Duties, cluster: &Cluster) -> Result<()> {
+pub(super) async fn upgrade_machine(hub: &Hub, links: &Links, cluster: &Cluster) -> Result<()> {
     for id in cluster.members.keys().filter(|id| **id != cluster.primary) {
-        if status::ask(server, *id, COMMAND_LIMIT).await.programs_replaced.is_none() {
+        if status::ask(hub, links, *id, COMMAND_LIMIT).await.programs_replaced.is_none() {
             return Ok(());
         }
     }
-    upgrade(server, &server.options.upgrade).await
+    upgrade(hub, &hub.options.upgrade).await
 }
 
 /// Each attempt writes the module into the log, so a failed one is not repeated at once.
-async fn upgrade(server: &Duties, requests: &[Op]) -> Result<()> {
-    if let Err(why) = server.node.install(requests).await {
+async fn upgrade(hub: &Hub, requests: &[Op]) -> Result<()> {
+    if let Err(why) = hub.node.install(requests).await {
         tracing::warn!("a built-in machine cannot be upgraded yet: {why}");
         sleep(SECOND * 60).await;
     }

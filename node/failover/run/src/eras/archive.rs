@@ -15,11 +15,10 @@ use pgraft_supervisor::restore::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::backups::{self, LABEL};
-use super::{RETRY, Workshop, sources, times};
+use super::{RETRY, Staging, sources, times};
+use crate::archive::lookup::{self, INCOMING};
 use crate::directory::WAL;
-use crate::duties::archive::lookup::{self, INCOMING};
-use crate::duties::history;
-use crate::files;
+use crate::hub::Hub;
 use crate::link::protocol::Segment;
 use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
@@ -28,6 +27,7 @@ use crate::postgres::scan::{Cut, Finding, Search};
 use crate::postgres::timelines::{Timelines, history_text};
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
+use crate::{files, history};
 
 /// How long a segment that the primary has written may take to reach the archive.
 const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
@@ -38,7 +38,8 @@ const FILE_LIMIT: Duration = Duration::from_mins(60);
 pub(super) struct Archive<'a> {
     /// Whether its last answer was late. The servers are then asked sooner.
     pub(super) is_slow: Cell<bool>,
-    pub(super) server: &'a Workshop,
+    pub(super) hub: &'a Hub,
+    pub(super) staging: &'a Staging,
     pub(super) shelf: &'a Path,
     /// `restore_command`.
     pub(super) line: String,
@@ -62,11 +63,11 @@ impl Archive<'_> {
             (marks.text(name), marks.file(name), self.shelf.join(INCOMING));
         // pgBackRest needs a control file to find the archive.
         let is_filled = files::exists(&self.shelf.join("global"))?;
-        let pgdata = if is_filled { self.shelf } else { &self.server.options.pgdata };
+        let pgdata = if is_filled { self.shelf } else { &self.hub.options.pgdata };
         let to = if is_filled { INCOMING.into() } else { incoming.to_string_lossy() };
-        let mut command = lookup::command(&self.server.programs, &self.line, pgdata, &text, &to);
+        let mut command = lookup::command(self.hub.programs, &self.line, pgdata, &text, &to);
         command.current_dir(self.shelf);
-        let fetched = run_tool("restore_command", self.server.as_side(&mut command)).await;
+        let fetched = run_tool("restore_command", self.staging.as_side(&mut command)).await;
         let fits =
             move |it: Vec<u8>| wanted.map_or(!it.is_empty(), |wanted| sources::fits(wanted, &it));
         aside(move || match fetched {
@@ -81,7 +82,7 @@ impl Archive<'_> {
     }
 
     fn ending(&self, last: Option<u32>) -> Option<Ending> {
-        self.server.keeper().cluster()?.discards.endings.get(&last?).cloned()
+        self.hub.keeper().cluster()?.discards.endings.get(&last?).cloned()
     }
 
     /// The timelines that lead to the target.
@@ -107,10 +108,10 @@ impl Archive<'_> {
 
     /// Asks the machine, the own data directory, and the archive. The inner error is the archive's.
     async fn history(&self, timeline: u32) -> Result<Result<Vec<Position>>> {
-        if let Some(forks) = history::whole(self.server, timeline).await? {
+        if let Some(forks) = history::whole(self.hub, self.staging.history, timeline).await? {
             return Ok(Ok(forks));
         }
-        let own = Timelines::of(&self.server.options.pgdata).history(timeline)?;
+        let own = Timelines::of(&self.hub.options.pgdata).history(timeline)?;
         if !own.is_empty() || timeline == 1 {
             return Ok(Ok(own));
         }
@@ -126,13 +127,16 @@ impl Archive<'_> {
         path: &Wal,
         origin: &Backup,
     ) -> Result<Option<(u32, Cut)>> {
-        let (server, start, target) = (self.server, origin.start.lsn, self.restore.target);
-        let control = server.programs.control_data(self.shelf).await?;
+        let (start, target) = (origin.start.lsn, self.restore.target);
+        let control = self.hub.programs.control_data(self.shelf).await?;
         let (label, marks) = (self.shelf.join(LABEL), Marks::new(self.shelf, control.sizes().0));
         let label = String::from_utf8_lossy(&files::required(&label)?).into_owned();
         let is_of_standby = backups::field(&label, "BACKUP FROM") == Some("standby");
         // The label has whole seconds, and the WAL shows no commit from before the backup.
-        let began = times::parse(server, backups::field(&label, "START TIME").unwrap_or_default());
+        let began = times::parse(
+            self.staging.config,
+            backups::field(&label, "START TIME").unwrap_or_default(),
+        );
         let sure_us = began.await.map_or(u64::MAX, |us| us + 1_000_000);
         let needs_commit = matches!(target, Target::Time(us) if us < sure_us);
         let reader = Reader::new(self.shelf.join(WAL), path.clone(), control.sizes());
@@ -143,7 +147,7 @@ impl Archive<'_> {
         let mut unread: Vec<Segment> = Vec::new();
         for name in marks.segments(path, start) {
             let Name::Segment(start) = name else { continue };
-            server.doing.replace(format!("fetching {} for the restore", marks.text(name)));
+            self.staging.doing.replace(format!("fetching {} for the restore", marks.text(name)));
             let finding;
             let wanted = Segment { system: control.system(), start, bytes: marks.segment_bytes };
             unread.retain(|it| search.at < it.start.lsn + it.bytes);
@@ -206,9 +210,14 @@ impl Archive<'_> {
             }
             None if is_former => return Ok("the WAL has no commit after the backup".to_owned()),
             None => lsn,
-            Some(us) if is_former => times::text(self.server, us).await? + ", in a former database",
+            Some(us) if is_former => {
+                times::text(self.staging.config, us).await? + ", in a former database"
+            }
             Some(us) => {
-                format!("{lsn}, after the commit of {}", times::text(self.server, us).await?)
+                format!(
+                    "{lsn}, after the commit of {}",
+                    times::text(self.staging.config, us).await?
+                )
             }
         };
         Ok(format!("the last target that can be reached is {last}"))
@@ -216,8 +225,8 @@ impl Archive<'_> {
 
     /// Where to look for a segment that the archive lacks, in this order.
     fn places(&self, path: &Wal, Segment { start, bytes, .. }: Segment) -> Vec<Place> {
-        let mut ids = Vec::from_iter(self.server.directory().unwrap_or_default().1.into_keys());
-        ids.sort_by_key(|id| Some(*id) != self.server.keeper().id());
+        let mut ids = Vec::from_iter(self.hub.directory().unwrap_or_default().1.into_keys());
+        ids.sort_by_key(|id| Some(*id) != self.hub.keeper().id());
         let of_servers = |end| ids.iter().map(move |id| Place { server: Some(*id), end });
         let of_parents = forks_within(path, start.lsn..start.lsn + bytes)
             .flat_map(|end| of_servers(end).chain([Place { server: None, end }]));
@@ -229,7 +238,9 @@ impl Archive<'_> {
         let start = Position { timeline: place.end.timeline, ..wanted.start };
         let (wanted, name) = (Segment { start, ..wanted }, Name::Segment(start));
         let mut all = match place.server {
-            Some(id) => sources::copies(self.server, id, wanted).await.unwrap_or_default(),
+            Some(id) => {
+                sources::copies(self.hub, self.staging.links, id, wanted).await.unwrap_or_default()
+            }
             None => {
                 let _is_often_absent =
                     timeout(ARCHIVER_LIMIT, self.fetch(marks, name, Some(wanted))).await;
@@ -252,7 +263,7 @@ impl Archive<'_> {
         path: &Wal,
         segments @ (_, wanted): (&[Segment], Segment),
     ) -> Result<(Search, Result<Finding>)> {
-        let (server, start, began) = (self.server, wanted.start, Instant::now());
+        let (start, began) = (wanted.start, Instant::now());
         let name = Name::Segment(start);
         let is_on_its_way = |keeper: &Keeper| {
             let end = keeper.primary_end().or(keeper.leads().then(|| keeper.flushed()));
@@ -262,19 +273,22 @@ impl Archive<'_> {
         let places = self.places(path, wanted);
         let mut limit = if self.is_slow.get() { RETRY } else { ARCHIVER_LIMIT };
         loop {
-            let may_come = is_on_its_way(&server.keeper());
+            let may_come = is_on_its_way(&self.hub.keeper());
             let mut finding;
             let fetched = timeout(limit, self.fetch(marks, name, Some(wanted))).await;
             self.is_slow.set(fetched.is_err());
             let fetched = fetched.unwrap_or_else(|_| passing("restore_command does not answer"));
-            (search, finding) = sources::advance(server, search, marks, segments).await?;
+            (search, finding) =
+                sources::advance(self.hub, self.staging.links, search, marks, segments).await?;
             let is_archived = finding.is_some();
             let (mut places, mut copies) = (places.iter(), Vec::new());
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
                     let good = if search.at > search.backup.0 { search.at } else { 0 };
                     sources::extend(marks.file(name), start, good, content).await?;
-                    (search, finding) = sources::advance(server, search, marks, segments).await?;
+                    (search, finding) =
+                        sources::advance(self.hub, self.staging.links, search, marks, segments)
+                            .await?;
                 } else if let Some(place) = places.find(|it| search.at < it.end.lsn) {
                     copies = self.copies(marks, wanted, *place).await?;
                 } else {

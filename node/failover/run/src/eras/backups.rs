@@ -10,12 +10,15 @@ use pgraft_supervisor::restore::Backup;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{Workshop, times, upgrade};
+use super::{Staging, times, upgrade};
+use crate::config::Configuration;
 use crate::directory::WAL;
+use crate::hub::Hub;
 use crate::layout::{self, Layout};
+use crate::options::Options;
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::pgbackrest;
-use crate::postgres::programs::parse_lsn;
+use crate::postgres::programs::{Programs, parse_lsn};
 use crate::scope::aside;
 use crate::trouble::{Result, Trouble, passing};
 use crate::{files, sql};
@@ -43,9 +46,14 @@ pub(super) fn field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
     label.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
 
-async fn pgbackrest(server: &Workshop, name: &str, shelf: &Path) -> Result<Command> {
-    let setting = server.setting("restore_command").await?;
-    let Some(mut command) = pgbackrest::command(&server.programs, &setting, name, shelf) else {
+async fn pgbackrest(
+    programs: &Programs,
+    config: &Configuration,
+    name: &str,
+    shelf: &Path,
+) -> Result<Command> {
+    let setting = config.setting("restore_command").await?;
+    let Some(mut command) = pgbackrest::command(programs, &setting, name, shelf) else {
         return passing(
             "restore_command is no plain call of pgbackrest, so name the folder of your base \
              backups with --from",
@@ -55,8 +63,13 @@ async fn pgbackrest(server: &Workshop, name: &str, shelf: &Path) -> Result<Comma
     Ok(command)
 }
 
-async fn info(server: &Workshop, shelf: &Path, set: Option<&str>) -> Result<Vec<Value>> {
-    let mut command = pgbackrest(server, "info", shelf).await?;
+async fn info(
+    programs: &Programs,
+    config: &Configuration,
+    shelf: &Path,
+    set: Option<&str>,
+) -> Result<Vec<Value>> {
+    let mut command = pgbackrest(programs, config, "info", shelf).await?;
     command.arg("--output=json").args(set.map(|label| format!("--set={label}")));
     let all: Value = serde_json::from_str(&output(&mut command).await?).unwrap_or_default();
     match all[0]["backup"].as_array().filter(|backups| !backups.is_empty()) {
@@ -112,7 +125,8 @@ async fn label_of(folder: &Path) -> Result<String> {
 /// `from` is a label, a backup, or a folder of backups. The newest comes first. Also returns the
 /// first failure to read a backup.
 pub(super) async fn list(
-    server: &Workshop,
+    programs: &Programs,
+    config: &Configuration,
     shelf: &Path,
     from: Option<&str>,
 ) -> Result<(Vec<Backup>, Option<Trouble>)> {
@@ -140,13 +154,13 @@ pub(super) async fn list(
                 all.push(Backup {
                     name,
                     start,
-                    start_us: times::parse(server, time).await.unwrap_or(0),
+                    start_us: times::parse(config, time).await.unwrap_or(0),
                     has_errors: false,
                 });
             }
         }
     } else {
-        all.extend(info(server, shelf, None).await?.iter().filter_map(|it| {
+        all.extend(info(programs, config, shelf, None).await?.iter().filter_map(|it| {
             let timeline =
                 u32::from_str_radix(it["archive"]["start"].as_str()?.get(..8)?, 16).ok()?;
             let start = Position { timeline, lsn: parse_lsn(it["lsn"]["start"].as_str()?)? };
@@ -176,9 +190,8 @@ pub(super) fn start_of(label: &str) -> Option<Position> {
 }
 
 /// Fills an empty shelf. Its WAL and its tablespaces lie beside those of the running server.
-pub(super) async fn fill(server: &Workshop, era: u64, source: Source<'_>) -> Result<()> {
-    let (pgdata, own) =
-        (&server.options.pgdata, Layout::recall(&server.options, server.programs.major())?);
+pub(super) async fn fill(hub: &Hub, staging: &Staging, era: u64, source: Source<'_>) -> Result<()> {
+    let (pgdata, own) = (&hub.options.pgdata, Layout::recall(hub.options, hub.programs.major())?);
     let shelf = layout::shelf(pgdata, era);
     let place = |oid: &str, former: Option<&str>| {
         let home = own.links.get(&format!("{SPACES}/{oid}")).cloned().or(former.map(PathBuf::from));
@@ -188,20 +201,20 @@ pub(super) async fn fill(server: &Workshop, era: u64, source: Source<'_>) -> Res
         )
     };
     if let Source::Folder(backup) = source {
-        copy(server, Path::new(backup), &shelf, &own, place).await?;
+        copy(hub.options, staging, Path::new(backup), &shelf, &own, place).await?;
     } else if let Source::Set(backup) = source {
-        let mut command = pgbackrest(server, "restore", &shelf).await?;
+        let mut command = pgbackrest(hub.programs, staging.config, "restore", &shelf).await?;
         command.args(["--type=standby", "--target-timeline=current", "--no-delta"]);
         command.args(["--no-link-all", "--reset-link-map", &format!("--set={backup}")]);
         command.arg(format!("--tablespace-map-all={}/pgraft.tablespaces", shelf.display()));
-        let described = info(server, &shelf, Some(backup)).await?;
+        let described = info(hub.programs, staging.config, &shelf, Some(backup)).await?;
         for it in described.iter().filter_map(|it| it["tablespace"].as_array()).flatten() {
             let place = place(&it["oid"].to_string(), it["destination"].as_str());
             command.arg(format!("--tablespace-map={}={}", it["oid"], place.display()));
         }
-        run_tool("pgbackrest restore", server.as_side(&mut command)).await?;
+        run_tool("pgbackrest restore", staging.as_side(&mut command)).await?;
     } else {
-        copy_own(server, &shelf, |oid| place(oid, None)).await?;
+        copy_own(hub, staging, &shelf, |oid| place(oid, None)).await?;
     }
     let wal = own.links.get(WAL).map(|folder| own.place(folder, era));
     aside(move || {
@@ -221,9 +234,14 @@ pub(super) async fn fill(server: &Workshop, era: u64, source: Source<'_>) -> Res
     .await
 }
 
-async fn copy_own(server: &Workshop, shelf: &Path, place: impl Fn(&str) -> PathBuf) -> Result<()> {
+async fn copy_own(
+    hub: &Hub,
+    staging: &Staging,
+    shelf: &Path,
+    place: impl Fn(&str) -> PathBuf,
+) -> Result<()> {
     let (mut command, spaces) =
-        (server.programs.tool("pg_basebackup"), server.options.pgdata.join(SPACES));
+        (hub.programs.tool("pg_basebackup"), hub.options.pgdata.join(SPACES));
     command.args(["--checkpoint=fast", "--wal-method=fetch", "--no-manifest", "--no-sync", "-D"]);
     command.arg(shelf);
     for oid in files::names(&spaces)? {
@@ -232,12 +250,13 @@ async fn copy_own(server: &Workshop, shelf: &Path, place: impl Fn(&str) -> PathB
         command.arg(format!("--tablespace-mapping={from}={to}"));
     }
     // This finds the role that can log in.
-    sql::run(server, "SELECT").await?;
-    run_tool("pg_basebackup", server.as_side(upgrade::connect(server, &mut command)?)).await
+    sql::run(hub, "SELECT").await?;
+    run_tool("pg_basebackup", staging.as_side(upgrade::connect(hub, &mut command)?)).await
 }
 
 async fn copy(
-    server: &Workshop,
+    options: &Options,
+    staging: &Staging,
     from: &Path,
     shelf: &Path,
     own: &Layout,
@@ -252,7 +271,7 @@ async fn copy(
     }
     let mut copies = Vec::new();
     for (part, source) in parts {
-        if own.links.values().chain([&server.options.pgdata]).any(|it| *it == resolved(&source)) {
+        if own.links.values().chain([&options.pgdata]).any(|it| *it == resolved(&source)) {
             return passing(format!(
                 "{} has the files of this server, not a backup",
                 source.display()
@@ -291,13 +310,13 @@ async fn copy(
             }
             command.args(["-RL", "--preserve=mode", "--"]).args(names).current_dir(&source);
         }
-        run_tool(name, server.as_side(command.arg(&to))).await?;
+        run_tool(name, staging.as_side(command.arg(&to))).await?;
         copies.push(to.clone());
         let spaces = shelf.join(SPACES);
         aside(move || refuse_links(&to, &spaces)).await?;
     }
     // A backup may be protected against changes. `chmod` follows no link inside of the copies.
-    run_tool("chmod", server.as_side(Command::new("chmod").args(["-R", "u+w"]).args(copies))).await
+    run_tool("chmod", staging.as_side(Command::new("chmod").args(["-R", "u+w"]).args(copies))).await
 }
 
 /// Through a link, the recovery would write into the backup or into the running server.

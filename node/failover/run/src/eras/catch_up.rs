@@ -9,11 +9,10 @@ use pgraft_supervisor::Wal;
 use pgraft_supervisor::archive::EndSearch;
 use pgraft_supervisor::operator::Findings;
 
-use super::{Workshop, sources};
+use super::{Staging, sources};
+use crate::archive::lookup;
 use crate::directory::WAL;
-use crate::duties::archive::lookup;
-use crate::duties::{history, replay};
-use crate::files;
+use crate::hub::Hub;
 use crate::link::protocol::Segment;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::records::Reader;
@@ -21,6 +20,7 @@ use crate::postgres::scan;
 use crate::postgres::timelines::Timelines;
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
+use crate::{files, history, replay};
 
 /// The archive can have been lost with the site. This is its time for one file, before the consent.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
@@ -29,46 +29,59 @@ const SPARE_SEGMENTS: u64 = 16;
 
 /// The history that continues the WAL of this server, as far as its node knows the timelines.
 struct Sequel<'a> {
-    server: &'a Workshop,
+    hub: &'a Hub,
+    staging: &'a Staging,
     own: Position,
     path: Wal,
     marks: Marks,
 }
 
 impl Sequel<'_> {
-    async fn of(server: &Workshop) -> Result<Sequel<'_>> {
+    async fn of<'a>(hub: &'a Hub, staging: &'a Staging) -> Result<Sequel<'a>> {
         let (pgdata, own) =
-            (&server.options.pgdata, replay::replayed(&server.running()?.report(false).await?));
-        let timeline = server.last_cluster().map_or(0, |it| it.timeline);
-        let forks = history::whole(server, timeline).await.ok().flatten();
+            (&hub.options.pgdata, replay::replayed(&hub.running()?.report(false).await?));
+        let timeline = hub.last_cluster().map_or(0, |it| it.timeline);
+        let forks = history::whole(hub, staging.history, timeline).await.ok().flatten();
         let path = forks.map(|it| Wal([it, vec![Position { timeline, lsn: u64::MAX }]].concat()));
         let path = path
             .filter(|it| it.leads_to(own))
             .unwrap_or(Timelines::of(pgdata).wal(own)?.until(u64::MAX));
-        Ok(Sequel { server, own, path, marks: Marks::new(pgdata, server.running()?.segment_bytes) })
+        Ok(Sequel {
+            hub,
+            staging,
+            own,
+            path,
+            marks: Marks::new(pgdata, hub.running()?.segment_bytes),
+        })
     }
 
     async fn fetch(&self, number: u64) -> Result<Option<(Position, Vec<u8>)>> {
-        let (Sequel { server, path, marks, .. }, bytes) = (self, self.marks.segment_bytes);
+        let (Sequel { path, marks, .. }, bytes) = (self, self.marks.segment_bytes);
         let Some(name @ Name::Segment(start)) = marks.segments(path, number * bytes).next() else {
             return Ok(None);
         };
-        let wanted = Segment { system: server.keeper().notes().system, start, bytes };
-        let content = lookup::fetch(server, &server.options.pgdata, &marks.text(name)).await?;
+        let wanted = Segment { system: self.hub.keeper().notes().system, start, bytes };
+        let content = lookup::fetch(
+            self.hub,
+            self.staging.archive,
+            &self.hub.options.pgdata,
+            &marks.text(name),
+        )
+        .await?;
         Ok(content.filter(|it| sources::fits(wanted, it)).map(|it| (start, it)))
     }
 }
 
 /// Finds the end of the archive with few requests, and changes nothing.
-pub(super) async fn survey(server: &Workshop, found: &mut Findings) -> Result<()> {
-    if server.setting("restore_command").await?.is_empty() {
+pub(super) async fn survey(hub: &Hub, staging: &Staging, found: &mut Findings) -> Result<()> {
+    if staging.config.setting("restore_command").await?.is_empty() {
         let archives =
-            server.last_instance().is_some_and(|it| it.configured.get("archive_mode") != "off");
+            hub.last_instance().is_some_and(|it| it.configured.get("archive_mode") != "off");
         let why = "restore_command is not set; to get its commits, set it in postgresql.conf, \
                    and repeat the command";
         return if archives { passing(why) } else { Ok(()) };
     }
-    let sequel = Sequel::of(server).await?;
+    let sequel = Sequel::of(hub, staging).await?;
     let bytes = sequel.marks.segment_bytes;
     let mut search = EndSearch::new(sequel.own.lsn / bytes);
     found.end = Some(0);
@@ -80,17 +93,21 @@ pub(super) async fn survey(server: &Workshop, found: &mut Findings) -> Result<()
         }
     }
     let known =
-        server.last_cluster().map_or(0, |it| it.discards.taken.max(sequel.path.end().timeline));
-    let last = lookup::last_timeline(server, known, ANSWER_LIMIT).await?;
+        hub.last_cluster().map_or(0, |it| it.discards.taken.max(sequel.path.end().timeline));
+    let last = lookup::last_timeline(hub, staging.archive, known, ANSWER_LIMIT).await?;
     found.later_timeline = (last > known).then_some(last);
     Ok(())
 }
 
 /// Adds the WAL before `end` to `pg_wal`. The findings say how far its records are good.
-pub(super) async fn fetch(server: &Workshop, end: u64, found: &mut Findings) -> Result<()> {
-    let sequel @ Sequel { own, path, marks, .. } = &Sequel::of(server).await?;
-    let (pgdata, sizes, mut at) =
-        (&server.surroundings().options.pgdata, server.running()?.sizes(), own.lsn);
+pub(super) async fn fetch(
+    hub: &Hub,
+    staging: &Staging,
+    end: u64,
+    found: &mut Findings,
+) -> Result<()> {
+    let sequel @ Sequel { own, path, marks, .. } = &Sequel::of(hub, staging).await?;
+    let (pgdata, sizes, mut at) = (&hub.options.pgdata, hub.running()?.sizes(), own.lsn);
     for number in own.lsn / sizes.0..end / sizes.0 {
         found.end = Some(at);
         let Some((start, content)) = sequel.fetch(number).await? else {
@@ -98,11 +115,11 @@ pub(super) async fn fetch(server: &Workshop, end: u64, found: &mut Findings) -> 
         };
         if files::is_full(&pgdata.join(WAL), SPARE_SEGMENTS * sizes.0)? {
             return passing("the disk of pg_wal is full");
-        } else if server.keeper().primary_end().is_some() {
+        } else if hub.keeper().primary_end().is_some() {
             return passing("the primary answers again");
         }
         let (path, is_own) = (path.until(start.lsn + sizes.0), start.timeline == own.timeline);
-        let good = if is_own { own.lsn.max(server.keeper().flushed().lsn) } else { 0 };
+        let good = if is_own { own.lsn.max(hub.keeper().flushed().lsn) } else { 0 };
         sources::extend(marks.file(Name::Segment(start)), start, good, content).await?;
         let is_whole;
         (at, is_whole) = aside(move || {

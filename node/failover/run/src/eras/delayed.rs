@@ -10,12 +10,15 @@ use tokio::time::{Instant, sleep};
 
 use super::archive::trim;
 use super::backups::{self, LABEL, Source};
-use super::{POLL, Workshop, times};
+use super::{POLL, Staging, times};
+use crate::config::Configuration;
 use crate::directory::WAL;
 use crate::files;
+use crate::gate::Gateway;
 use crate::gate::delay::Store;
+use crate::hub::Hub;
 use crate::link::protocol::{Purpose, dial};
-use crate::link::status;
+use crate::link::{Links, status};
 use crate::postgres::marks::Marks;
 use crate::postgres::records::Reader;
 use crate::postgres::scan::{Cut, Finding, Search};
@@ -28,17 +31,21 @@ const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
 const PULSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Holds the replay where it is, unless it has passed the target. Returns the position.
-pub(crate) async fn hold(server: &Workshop, target: Option<Target>) -> Result<u64> {
+pub(crate) async fn hold(
+    config: &Configuration,
+    gateway: &Gateway,
+    target: Option<Target>,
+) -> Result<u64> {
     let hold = move |it: &mut Schedule, _: &Store| match target {
         _ if it.delay_ms == 0 => passing("its delay ends; set a new one with --delay"),
         Some(target) if it.has_passed(target) => Ok(Err((it.released, it.commit_us))),
         _ => Ok(Ok(*it.hold.insert(it.released))),
     };
-    match server.change_schedule(hold).await? {
+    match gateway.change_schedule(hold).await? {
         Ok(lsn) => Ok(lsn),
         Err((lsn, us)) => passing(format!(
             "the replay has passed the target, and stands at {} ({}); restore a backup instead",
-            times::text(server, us).await?,
+            times::text(config, us).await?,
             lsn_text(lsn)
         )),
     }
@@ -46,12 +53,12 @@ pub(crate) async fn hold(server: &Workshop, target: Option<Target>) -> Result<u6
 
 /// Holds the replay, and returns where it must end for a target. The flag is false if commits
 /// before the target may not have arrived.
-async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool)> {
-    let (sizes, store) = (server.running()?.sizes(), server.store);
-    if let Some(last) = last_before(server, target).await? {
+async fn find(hub: &Hub, staging: &Staging, target: Target) -> Result<(Cut, bool)> {
+    let (sizes, store) = (hub.running()?.sizes(), staging.gateway.store);
+    if let Some(last) = last_before(hub, staging, target).await? {
         return passing(format!("the target lies in the future; the last one is {last}"));
     }
-    hold(server, Some(target)).await?;
+    hold(staging.config, staging.gateway, Some(target)).await?;
     let mut known: Option<(u32, Cut)> = None;
     let mut search = async || {
         let mut it = store.schedule().unwrap_or_default();
@@ -69,7 +76,8 @@ async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool)> {
     // Only a record after the target proves that nothing is missing. The primary is asked more
     // than once, because its clock can be behind.
     let (mut found, began) = (search().await?, Instant::now());
-    while !found.1 && began.elapsed() < ARRIVAL_LIMIT && commit_on_primary(server).await {
+    while !found.1 && began.elapsed() < ARRIVAL_LIMIT && commit_on_primary(hub, staging.links).await
+    {
         sleep(POLL).await;
         found = search().await?;
     }
@@ -78,9 +86,13 @@ async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool)> {
 
 /// Like [`find`], but refuses a target at which something is locked. The exception is the position
 /// of the last stored commit, which `abandon` needs.
-pub(crate) async fn find_readable(server: &Workshop, target: Target) -> Result<(Cut, bool)> {
+pub(crate) async fn find_readable(
+    hub: &Hub,
+    staging: &Staging,
+    target: Target,
+) -> Result<(Cut, bool)> {
     let (found @ (cut, _), store, sizes) =
-        (find(server, target).await?, server.store, server.running()?.sizes());
+        (find(hub, staging, target).await?, staging.gateway.store, hub.running()?.sizes());
     let Some(free) = cut.before_lock.map(lsn_text) else { return Ok(found) };
     let rest = Schedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
     // Each commit lies after this time.
@@ -99,20 +111,20 @@ pub(crate) async fn find_readable(server: &Workshop, target: Target) -> Result<(
 }
 
 /// The last possible target, if this one lies in the future.
-async fn last_before(server: &Workshop, target: Target) -> Result<Option<String>> {
+async fn last_before(hub: &Hub, staging: &Staging, target: Target) -> Result<Option<String>> {
     let end = |keeper: &Keeper| {
-        let stored = server.store.schedule().unwrap_or_default().end();
+        let stored = staging.gateway.store.schedule().unwrap_or_default().end();
         stored.max(keeper.primary_end().unwrap_or_default()).lsn
     };
-    let last = || end(&server.keeper());
+    let last = || end(&hub.keeper());
     match target {
-        Target::Time(us) => match times::parse(server, "now").await? {
-            now if us > now => times::text(server, now).await.map(Some),
+        Target::Time(us) => match times::parse(staging.config, "now").await? {
+            now if us > now => times::text(staging.config, now).await.map(Some),
             _ => Ok(None),
         },
         Target::Lsn(lsn) => {
-            if lsn > last() && commit_on_primary(server).await {
-                server.within(PULSE_LIMIT, |keeper| lsn <= end(keeper)).await;
+            if lsn > last() && commit_on_primary(hub, staging.links).await {
+                hub.within(PULSE_LIMIT, |keeper| lsn <= end(keeper)).await;
             }
             Ok(Some(last()).filter(|last| lsn > *last).map(lsn_text))
         }
@@ -122,34 +134,39 @@ async fn last_before(server: &Workshop, target: Target) -> Result<Option<String>
 /// Lets the primary write an empty commit. That commit follows all commits that were acknowledged
 /// before this call, also the asynchronous ones. A closed primary would not do, because it can be
 /// deposed.
-async fn commit_on_primary(server: &Workshop) -> bool {
+async fn commit_on_primary(hub: &Hub, links: &Links) -> bool {
     // A primary that is known to be silent is not waited for.
-    let primary = server.keeper().primary_end().and(server.keeper().cluster().map(|it| it.primary));
+    let primary = hub.keeper().primary_end().and(hub.keeper().cluster().map(|it| it.primary));
     let Some(primary) = primary else { return false };
-    let it = status::ask(server, primary, ARRIVAL_LIMIT).await;
+    let it = status::ask(hub, links, primary, ARRIVAL_LIMIT).await;
     it.role == Role::Primary
         && it.open
-        && in_time(ARRIVAL_LIMIT, dial(server, primary, Purpose::Flush)).await.is_ok()
+        && in_time(ARRIVAL_LIMIT, dial(hub, links, primary, Purpose::Flush)).await.is_ok()
 }
 
 /// Fills a shelf with a copy of this server, and with its WAL up to the target.
-pub(super) async fn build(server: &Workshop, era: u64, target: Target) -> Result<(u32, Cut)> {
-    server.when(|keeper| keeper.replays_late() || keeper.is_stranded()).await;
-    let (cut, is_sure) = find(server, target).await?;
+pub(super) async fn build(
+    hub: &Hub,
+    staging: &Staging,
+    era: u64,
+    target: Target,
+) -> Result<(u32, Cut)> {
+    hub.when(|keeper| keeper.replays_late() || keeper.is_stranded()).await;
+    let (cut, is_sure) = find(hub, staging, target).await?;
     if !is_sure {
         let lsn = lsn_text(cut.lsn);
         return passing(format!("the stored WAL ends before the target; the last one is {lsn}"));
     }
-    let (shelf, store) = (server.new_shelf(era).await?, server.store);
-    server.doing.replace("copying this server for the restore".to_owned());
-    backups::fill(server, era, Source::Own).await?;
-    let (control, label) = (server.programs.control_data(&shelf).await?, shelf.join(LABEL));
+    let (shelf, store) = (staging.new_shelf(era).await?, staging.gateway.store);
+    staging.doing.replace("copying this server for the restore".to_owned());
+    backups::fill(hub, staging, era, Source::Own).await?;
+    let (control, label) = (hub.programs.control_data(&shelf).await?, shelf.join(LABEL));
     let start = backups::start_of(&String::from_utf8_lossy(&files::required(&label)?))
         .unwrap_or_default()
         .lsn;
     let (sizes, path) =
         (control.sizes(), store.schedule().unwrap_or_default().wal().until(u64::MAX));
-    let [own, marks] = [&server.options.pgdata, &shelf].map(|it| Marks::new(it, sizes.0));
+    let [own, marks] = [&hub.options.pgdata, &shelf].map(|it| Marks::new(it, sizes.0));
     aside(move || {
         let starts = (start / sizes.0..cut.lsn.div_ceil(sizes.0)).map(|number| number * sizes.0);
         for (name, lsn) in marks.segments(&path, start).zip(starts) {

@@ -8,10 +8,11 @@ use pgraft_supervisor::restore::Backup;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::Workshop;
+use super::Staging;
 use super::backups::LABEL;
 use crate::files;
 use crate::postgres::children::run_tool;
+use crate::postgres::programs::Programs;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
 
@@ -49,7 +50,8 @@ struct File {
 /// Fails if the shelf differs from the manifest. Returns the reason if the contents of the files
 /// cannot be compared.
 pub(super) async fn verify(
-    server: &Workshop,
+    programs: &Programs,
+    staging: &Staging,
     backup: &Backup,
     shelf: &Path,
 ) -> Result<Option<String>> {
@@ -60,15 +62,15 @@ pub(super) async fn verify(
     };
     let (path, folder) = (file.clone(), shelf.to_owned());
     let (ignored, has_checksums) = aside(move || read(&path, &folder)).await?;
-    if !files::exists(&server.programs.bindir().join(TOOL))? {
+    if !files::exists(&programs.bindir().join(TOOL))? {
         return Ok(Some(format!("{TOOL} is not installed")));
     }
-    server.doing.replace(format!("verifying the backup {} for the restore", backup.name));
-    let mut command = server.programs.tool(TOOL);
+    staging.doing.replace(format!("verifying the backup {} for the restore", backup.name));
+    let mut command = programs.tool(TOOL);
     // The search for the target checks each record of the WAL.
     command.args(["--no-parse-wal", "--exit-on-error", "--quiet", "--manifest-path"]).arg(file);
     command.args(ignored.iter().map(|name| format!("--ignore={name}"))).arg(shelf);
-    run_tool(TOOL, server.as_side(&mut command)).await?;
+    run_tool(TOOL, staging.as_side(&mut command)).await?;
     Ok((!has_checksums).then(|| format!("its {FILE} has no checksums")))
 }
 

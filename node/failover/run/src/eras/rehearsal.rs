@@ -7,12 +7,15 @@ use pgraft_failover::Era;
 
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
 
-use super::{PORT, Workshop, catch_up, tails, times, upgrade};
+use super::{PORT, Staging, catch_up, tails, times, upgrade};
 use crate::directory::{WAL, contents};
-use crate::duties::votes::reaches_leader;
 use crate::files::{self, megabytes};
+use crate::hub::Hub;
 use crate::layout::{self, Layout};
 use crate::link::status;
+use crate::node::reaches_leader;
+use crate::observations::Observations;
+use crate::options::Options;
 use crate::postgres::children::{WRITER, run_reading, run_tool};
 use crate::postgres::programs::{Programs, parse_lsn};
 use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
@@ -41,48 +44,63 @@ const SLOTS: &str = "SELECT json_build_object(
     'archiver', CASE WHEN current_setting('archive_mode') <> 'off'
                      THEN current_setting('archive_command') ~ 'pgbackrest' END)";
 
-pub(crate) async fn answer(server: &Workshop, inquiry: Inquiry) -> Findings {
+pub(crate) async fn answer(
+    hub: &Hub,
+    observations: &Observations,
+    staging: &Staging,
+    inquiry: Inquiry,
+) -> Findings {
     let mut found = Findings::default();
-    let result =
-        scope::named("the check for another database", inquire(server, inquiry, &mut found));
+    let result = scope::named(
+        "the check for another database",
+        inquire(hub, observations, staging, inquiry, &mut found),
+    );
     let problem = Box::pin(result).await.err();
     found.problems.extend(problem.map(|why| why.to_string()));
     found
 }
 
-async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> Result<()> {
-    let (options, leads, own) = (&server.options, server.keeper().leads(), server.keeper().notes());
+async fn inquire(
+    hub: &Hub,
+    observations: &Observations,
+    staging: &Staging,
+    inquiry: Inquiry,
+    found: &mut Findings,
+) -> Result<()> {
+    let (options, leads, own) = (hub.options, hub.keeper().leads(), hub.keeper().notes());
     if matches!(inquiry, Inquiry::Slots | Inquiry::Upgrade { .. })
         || (leads && inquiry == Inquiry::Tails)
     {
-        *found = sql::glance(server, None, SLOTS).await?.or_else(|it| passing(it.text))?;
+        *found = sql::glance(hub, None, SLOTS).await?.or_else(|it| passing(it.text))?;
     }
     match inquiry {
         Inquiry::Slots => Ok(()),
-        Inquiry::Target(to) => times::target(server, &to).await.map(|it| found.target = Some(it)),
+        Inquiry::Target(to) => {
+            times::target(staging.config, &to).await.map(|it| found.target = Some(it))
+        }
         Inquiry::Programs(bindir) => {
             Programs::at(bindir.as_ref()).await.map(|it| found.major = it.major())
         }
         Inquiry::Legacy => {
-            found.legacy = legacy(server).await;
+            found.legacy = legacy(hub, observations).await;
             Ok(())
         }
         // The commit shows that the archive has all earlier ones.
         Inquiry::Archive => {
             let switch = format!("BEGIN; {}; COMMIT; SELECT pg_switch_wal()", sql::FLUSH);
-            sql::row(server, &switch).await.map(|row| found.end = parse_lsn(&row.concat()))
+            sql::row(hub, &switch).await.map(|row| found.end = parse_lsn(&row.concat()))
         }
         Inquiry::Tails => {
-            found.archives_always = server.setting("archive_mode").await? == "always";
-            tails::all(server).await.map(|all| found.tails = all)
+            found.archives_always = staging.config.setting("archive_mode").await? == "always";
+            tails::all(hub, staging).await.map(|all| found.tails = all)
         }
         Inquiry::ArchiveRest { era, from, with_last } => {
-            let result = tails::archive(server, era, from, with_last).await;
-            tails::all(server).await.map(|all| found.tails = all).and(result)
+            let result = tails::archive(hub, staging, era, from, with_last).await;
+            tails::all(hub, staging).await.map(|all| found.tails = all).and(result)
         }
-        Inquiry::ArchiveEnd => catch_up::survey(server, found).await,
-        Inquiry::CatchUp(end) => catch_up::fetch(server, end, found).await,
-        Inquiry::Restore => check_shelf(server),
+        Inquiry::ArchiveEnd => catch_up::survey(hub, staging, found).await,
+        Inquiry::CatchUp(end) => catch_up::fetch(hub, staging, end, found).await,
+        Inquiry::Restore => check_shelf(hub),
         Inquiry::Undo(era) => {
             let known = shelves::installations(options)?.remove(&era.number);
             let old =
@@ -95,59 +113,63 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
             } else if let Some(notes) = shelves::notes_of(options, era.number)? {
                 found.note_former(notes, shelves::has_files(options, era.number)?);
             }
-            found.is_unchanged =
-                leads && era.major < server.programs.major() && is_unchanged(server).await?;
-            if old.major() != server.programs.major() {
-                check_own_settings(server, &old).await?;
+            found.is_unchanged = leads
+                && era.major < hub.programs.major()
+                && is_unchanged(hub.options, hub.programs).await?;
+            if old.major() != hub.programs.major() {
+                check_own_settings(hub.options, &old).await?;
             }
-            let accepted = server.keeper().plan().accepted;
-            config::writing::check(&old, options, &config::settings(server, accepted).await?).await
+            let accepted = hub.keeper().plan().accepted;
+            config::writing::check(
+                &old,
+                options,
+                &config::settings(hub, staging.config, accepted).await?,
+            )
+            .await
         }
         Inquiry::Upgrade { era, links, rehearses } => {
-            let (era, _turn) = (Era { number: SCRATCH, ..era }, server.turn.lock().await);
-            let room = check_room(server, !(leads && links)).await;
+            let (era, _turn) = (Era { number: SCRATCH, ..era }, staging.turn.lock().await);
+            let room = check_room(hub.options, !(leads && links)).await;
             found.problems.extend(
-                [check_shelf(server), room]
-                    .into_iter()
-                    .filter_map(|it| Some(it.err()?.to_string())),
+                [check_shelf(hub), room].into_iter().filter_map(|it| Some(it.err()?.to_string())),
             );
-            let result = rehearse(server, &era, (links, rehearses), found).await;
-            server.discard(SCRATCH).await.and(result)
+            let result = rehearse(hub, staging, &era, (links, rehearses), found).await;
+            staging.discard(SCRATCH).await.and(result)
         }
     }
 }
 
 /// What this server could contribute to a take-over.
-pub(crate) async fn legacy(server: &Workshop) -> Legacy {
+pub(crate) async fn legacy(hub: &Hub, observations: &Observations) -> Legacy {
     const LAST_COMMIT: &str = "SELECT coalesce(pg_last_xact_replay_timestamp()::text, '')";
-    let commit = in_time(status::COMMAND_LIMIT, sql::row(server, LAST_COMMIT)).await;
+    let commit = in_time(status::COMMAND_LIMIT, sql::row(hub, LAST_COMMIT)).await;
     let mut report = Report::default();
-    if server.transition().is_none() {
-        report = server.node.report(Op::Status).await.unwrap_or_default();
-    } else if let Ok(Some(keys)) = generation::keys(&server.options) {
+    if hub.transition().is_none() {
+        report = hub.node.report(Op::Status).await.unwrap_or_default();
+    } else if let Ok(Some(keys)) = generation::keys(hub.options) {
         report.applied_index = keys.applied;
     }
-    let keeper = server.keeper();
+    let keeper = hub.keeper();
     Legacy {
         last_commit: commit.unwrap_or_default().concat(),
         last_pulse: keeper.last_pulse().zip(keeper.silence_ms()),
         applied: report.applied_index,
         has_leader: reaches_leader(&report),
-        keys_age_ms: server.led_at().map(|at| at.elapsed().as_secs() * 1_000),
+        keys_age_ms: observations.led_at().map(|at| at.elapsed().as_secs() * 1_000),
     }
 }
 
 /// The server keeps its configuration files when it returns to another version.
-async fn check_own_settings(server: &Workshop, other: &Programs) -> Result<()> {
-    let Err(why) = Configured::read(other, &server.options).await else { return Ok(()) };
+async fn check_own_settings(options: &Options, other: &Programs) -> Result<()> {
+    let Err(why) = Configured::read(other, options).await else { return Ok(()) };
     let major = other.major();
     passing(format!("PostgreSQL {major} rejects the settings of this server; correct them: {why}"))
 }
 
 /// Whether no client has changed the database since its upgrade.
-pub(crate) async fn is_unchanged(server: &Workshop) -> Result<bool> {
-    let control = server.programs.control_data(&server.options.pgdata).await?;
-    let timelines = Timelines::of(&server.options.pgdata);
+pub(crate) async fn is_unchanged(options: &Options, programs: &Programs) -> Result<bool> {
+    let control = programs.control_data(&options.pgdata).await?;
+    let timelines = Timelines::of(&options.pgdata);
     let end = pgraft_failover::Position {
         timeline: timelines.newest()?,
         lsn: control.number("Latest checkpoint location"),
@@ -158,12 +180,9 @@ pub(crate) async fn is_unchanged(server: &Workshop) -> Result<bool> {
 }
 
 /// Fails if the data directory would be mixed with other files on its shelf.
-pub(crate) fn check_shelf(server: &Workshop) -> Result<()> {
-    let (own, era) =
-        (Layout::recall(&server.options, server.programs.major())?, server.keeper().notes().era);
-    for folder in
-        own.links.values().chain([&server.options.pgdata]).map(|it| layout::shelf(it, era))
-    {
+pub(crate) fn check_shelf(hub: &Hub) -> Result<()> {
+    let (own, era) = (Layout::recall(hub.options, hub.programs.major())?, hub.keeper().notes().era);
+    for folder in own.links.values().chain([&hub.options.pgdata]).map(|it| layout::shelf(it, era)) {
         if !files::names(&folder)?.is_empty() {
             return passing(format!(
                 "{} is needed for the present database; move it away",
@@ -174,8 +193,8 @@ pub(crate) fn check_shelf(server: &Workshop) -> Result<()> {
     Ok(())
 }
 
-async fn check_room(server: &Workshop, copies: bool) -> Result<()> {
-    let pgdata = &server.surroundings().options.pgdata;
+async fn check_room(options: &'static Options, copies: bool) -> Result<()> {
+    let pgdata = &options.pgdata;
     aside(move || {
         let (mut links, mut disks) =
             (Layout::of(pgdata, 0)?.links, std::collections::BTreeMap::new());
@@ -206,12 +225,17 @@ async fn check_room(server: &Workshop, copies: bool) -> Result<()> {
 }
 
 /// `pg_upgrade` logs in as the first superuser. Only its check obeys the server's `pg_hba.conf`.
-async fn can_check(server: &Workshop, owner: &str, found: &mut Findings) -> Result<bool> {
-    if sql::row(server, "SELECT rolcanlogin FROM pg_roles WHERE oid = 10").await? != ["t"] {
+async fn can_check(
+    hub: &Hub,
+    staging: &Staging,
+    owner: &str,
+    found: &mut Findings,
+) -> Result<bool> {
+    if sql::row(hub, "SELECT rolcanlogin FROM pg_roles WHERE oid = 10").await? != ["t"] {
         return passing(format!("pg_upgrade must log in as {owner}; run ALTER ROLE {owner} LOGIN"));
     }
-    for database in upgrade::databases(server).await? {
-        if let Err(why) = upgrade::psql(server, Some(owner), &database, "SELECT").await {
+    for database in upgrade::databases(hub).await? {
+        if let Err(why) = upgrade::psql(hub, staging, Some(owner), &database, "SELECT").await {
             found.remarks.push(format!(
                 "`pg_upgrade --check` runs only after the stop of the primary; to run it now, let \
     the role {owner} log in on the Unix socket without a password ({why})"
@@ -225,12 +249,13 @@ async fn can_check(server: &Workshop, owner: &str, found: &mut Findings) -> Resu
 /// `pg_upgrade --check` misses objects that the new version rejects, and asks no standby. So each
 /// server starts the new version with its own settings, and loads the schema into it.
 async fn rehearse(
-    server: &Workshop,
+    hub: &Hub,
+    staging: &Staging,
     era: &Era,
     (links, loads): (bool, bool),
     found: &mut Findings,
 ) -> Result<()> {
-    let (new, options) = (Programs::at(era.bindir.as_ref()).await?, &server.options);
+    let (new, options) = (Programs::at(era.bindir.as_ref()).await?, hub.options);
     if new.major() != era.major {
         return passing(format!(
             "{} has PostgreSQL {}, not {}",
@@ -240,23 +265,23 @@ async fn rehearse(
         ));
     }
     let (configured, owner) =
-        (Configured::read(&new, options).await?, upgrade::create(server, era).await?);
+        (Configured::read(&new, options).await?, upgrade::create(hub, staging, era).await?);
     let (shelf, schema) =
-        (layout::shelf(&options.pgdata, SCRATCH), server.side().join("schema.sql"));
-    if server.keeper().leads() && can_check(server, &owner, found).await? {
+        (layout::shelf(&options.pgdata, SCRATCH), staging.side().join("schema.sql"));
+    if hub.keeper().leads() && can_check(hub, staging, &owner, found).await? {
         let mut check =
-            upgrade::command(server, era, links, Some(server.running()?.port())).await?;
+            upgrade::command(hub, staging, era, links, Some(hub.running()?.port())).await?;
         found.problems.extend(
             upgrade::run(&mut check, shelf.clone(), |_| {}).await.err().map(|why| why.to_string()),
         );
     }
-    let mut psql = upgrade::client(server, &new, "psql");
+    let mut psql = upgrade::client(hub, staging, &new, "psql");
     // The end of a writer would kill the second server, too.
     psql.env_remove(WRITER);
-    psql.args("-Xq -o /dev/null -v VERBOSITY=terse -d postgres -h".split(' ')).arg(server.side());
+    psql.args("-Xq -o /dev/null -v VERBOSITY=terse -d postgres -h".split(' ')).arg(staging.side());
     psql.args(["-p", &PORT.to_string(), "-U", &owner, "-c", "SELECT"]);
     if loads {
-        let mut dump = upgrade::client(server, &new, "pg_dumpall");
+        let mut dump = upgrade::client(hub, staging, &new, "pg_dumpall");
         // As in `pg_upgrade`, each extension keeps its version and its objects.
         dump.args([
             "--schema-only",
@@ -267,23 +292,24 @@ async fn rehearse(
         ]);
         dump.args(["--quote-all-identifiers", "--no-sync", "--lock-wait-timeout=30s", "-f"])
             .arg(&schema);
-        run_tool("pg_dumpall", upgrade::connect(server, &mut dump)?).await?;
+        run_tool("pg_dumpall", upgrade::connect(hub, &mut dump)?).await?;
         psql.arg("-f").arg(schema);
     }
     let (mut postgres, mut errors) = (new.tool("postgres"), Vec::new());
     postgres
-        .args(upgrade::server_options(server, &configured, &shelf).await?)
+        .args(upgrade::server_options(hub, staging, &configured, &shelf).await?)
         .args(["--fsync=off", "-b"]);
     // CREATE EXTENSION needs the library, which must neither start a node nor reach ours.
     postgres.arg(format!("--{PRELOAD}={}", with_pgraft(configured.get(PRELOAD))));
-    postgres.arg(format!("--pgraft.node_socket={}/none", server.side().display()));
+    postgres.arg(format!("--pgraft.node_socket={}/none", staging.side().display()));
     let expected = format!("role \"{owner}\" already exists");
     let note = |line: &str| {
         errors.extend(
             line.split_once("ERROR:  ").map(|it| it.1.to_owned()).filter(|it| *it != expected),
         )
     };
-    let loaded = server.with_server((postgres, &shelf), run_reading("psql", &mut psql, note)).await;
+    let loaded =
+        staging.with_server((postgres, &shelf), run_reading("psql", &mut psql, note)).await;
     let text = |why| {
         format!(
             "PostgreSQL {} rejects a part of the database: {why}; the log has the statement",

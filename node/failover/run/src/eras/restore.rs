@@ -9,11 +9,14 @@ use pgraft_supervisor::restore::{Backup, Branch, Restore};
 use tokio::time::sleep;
 
 use super::archive::Archive;
-use super::backups::Source;
-use super::{POLL, PORT, Workshop, backups, delayed, manifest, times};
+use super::backups::{self, Source};
+use super::{POLL, PORT, Staging, delayed, manifest, times};
+use crate::archive::numbers;
 use crate::directory::major_of;
-use crate::duties::archive::numbers;
+use crate::hub::Hub;
 use crate::layout::Layout;
+use crate::options::Options;
+use crate::postgres::programs::Programs;
 use crate::postgres::scan::Cut;
 use crate::postgres::settings::{AT_LEAST, PRELOAD, without_pgraft};
 use crate::postgres::{recovery, spare_files, two_phase, wire};
@@ -29,38 +32,39 @@ const SETTINGS: [&str; 2] = ["postgresql.auto.conf", "pgraft.auto"];
 const WARNINGS: &str = "warnings";
 
 pub(super) async fn run(
-    server: &Workshop,
+    hub: &Hub,
+    staging: &Staging,
     it: &Operation,
     target: Target,
     from: Option<&str>,
 ) -> Result<()> {
-    let (options, era) = (&server.surroundings().options, it.era.number);
+    let (options, era) = (hub.options, it.era.number);
     if shelves::notes_of(options, era)?.is_some() {
         return Ok(());
     }
-    let (shelf, file) = (server.claim(era).await?, shelves::record(options, era).join("cut"));
+    let (shelf, file) = (staging.claim(era).await?, shelves::record(options, era).join("cut"));
     let work = async {
         let (timeline, cut) = match files::load(&file, "begin the restore again")? {
             Some(known) => known,
             None => {
-                let found = match (from, server.delay()) {
-                    (None, Some(_)) => delayed::build(server, era, target).await?,
-                    _ => build(server, era, target, from).await?,
+                let found = match (from, staging.gateway.delay()) {
+                    (None, Some(_)) => delayed::build(hub, staging, era, target).await?,
+                    _ => build(hub, staging, era, target, from).await?,
                 };
-                prepare_start(server, &shelf).await?;
+                prepare_start(hub.programs, &shelf).await?;
                 aside(move || files::store(&file, &found)).await?;
                 found
             }
         };
-        show(server, it, &shelf, cut).await.map(|()| Position { timeline, lsn: cut.lsn })
+        show(hub, staging, it, &shelf, cut).await.map(|()| Position { timeline, lsn: cut.lsn })
     };
     let end = tokio::select! {
         end = work => end?,
-        full = watch_disks(server) => return full,
+        full = watch_disks(hub.options) => return full,
     };
-    numbers::ask_briefly(server, &shelf).await;
-    let system = server.programs.control_data(&shelf).await?.system();
-    let notes = server.keeper().notes_for_founder(era, system, end);
+    numbers::ask_briefly(hub, staging.archive, &shelf).await;
+    let system = hub.programs.control_data(&shelf).await?.system();
+    let notes = hub.keeper().notes_for_founder(era, system, end);
     aside(move || {
         let [used, hidden] = SETTINGS.map(|name| shelf.join(name));
         bring_back_settings(&hidden, &used)?;
@@ -77,8 +81,8 @@ fn bring_back_settings(hidden: &Path, used: &Path) -> Result<()> {
     files::write(used, &text[..end])
 }
 
-async fn prepare_start(server: &Workshop, shelf: &Path) -> Result<()> {
-    let (folder, control) = (shelf.to_owned(), server.programs.control_data(shelf).await?);
+async fn prepare_start(programs: &Programs, shelf: &Path) -> Result<()> {
+    let (folder, control) = (shelf.to_owned(), programs.control_data(shelf).await?);
     aside(move || {
         let [used, hidden] = SETTINGS.map(|name| folder.join(name));
         files::append(&used, b"").and_then(|()| files::rename(&used, &hidden))?;
@@ -87,11 +91,11 @@ async fn prepare_start(server: &Workshop, shelf: &Path) -> Result<()> {
         files::write(&folder.join("standby.signal"), "")
     })
     .await?;
-    server.programs.sync(shelf).await
+    programs.sync(shelf).await
 }
 
-async fn watch_disks(server: &Workshop) -> Result<()> {
-    let pgdata = &server.surroundings().options.pgdata;
+async fn watch_disks(options: &'static Options) -> Result<()> {
+    let pgdata = &options.pgdata;
     let is_full =
         |it: &PathBuf| files::space(it).is_ok_and(|(free, all)| free < RESERVE_BYTES.min(all / 20));
     loop {
@@ -108,12 +112,14 @@ async fn watch_disks(server: &Workshop) -> Result<()> {
 
 /// Takes the newest backup that leads to the target.
 async fn build(
-    server: &Workshop,
+    hub: &Hub,
+    staging: &Staging,
     era: u64,
     target: Target,
     from: Option<&str>,
 ) -> Result<(u32, Cut)> {
-    let (shelf, line) = (&server.new_shelf(era).await?, server.setting("restore_command").await?);
+    let (shelf, line) =
+        (&staging.new_shelf(era).await?, staging.config.setting("restore_command").await?);
     if line.is_empty() {
         return passing(
             "restore_command is empty; set it with `pgraft config set`, or without a primary \
@@ -121,12 +127,12 @@ async fn build(
         );
     }
     // First, so that the appointments include that of this timeline.
-    let timeline = server.keeper().cluster().map_or(1, |cluster| cluster.timeline);
-    let appointments = server.node.query(Query::History).await?.unwrap_or_default();
+    let timeline = hub.keeper().cluster().map_or(1, |cluster| cluster.timeline);
+    let appointments = hub.node.query(Query::History).await?.unwrap_or_default();
     let restore = &Restore { target, appointments, timeline };
     let archive =
-        Archive { server, shelf, line, restore, lacking: None.into(), is_slow: false.into() };
-    let (all, unreadable) = backups::list(server, shelf, from).await?;
+        Archive { hub, staging, shelf, line, restore, lacking: None.into(), is_slow: false.into() };
+    let (all, unreadable) = backups::list(hub.programs, staging.config, shelf, from).await?;
     let skipped = unreadable.map_or_else(String::new, |why| {
         format!("; if this is a backup, repair it or its permissions: {why}")
     });
@@ -137,7 +143,8 @@ async fn build(
             "{place} has no full base backup of the database that ran at the target{skipped}"
         ));
     };
-    let (time, lsn) = (times::text(server, oldest.start_us).await?, lsn_text(oldest.start.lsn));
+    let (time, lsn) =
+        (times::text(staging.config, oldest.start_us).await?, lsn_text(oldest.start.lsn));
     let range = format!(
         "the first target is the end of the backup {}, which began {time} at {lsn}{skipped}",
         oldest.name
@@ -148,7 +155,9 @@ async fn build(
             Some(older) => format!("; for an older one, use --from {}", older.name),
             None => "; to use another one, name it with --from".to_owned(),
         };
-        if let Err(why) = take(server, era, backup, from.is_some_and(|it| !is_label(it))).await {
+        if let Err(why) =
+            take(hub, staging, era, backup, from.is_some_and(|it| !is_label(it))).await
+        {
             return passing(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
         }
         let found = archive.fetch_all(Branch::Discarded, &path, backup).await;
@@ -157,7 +166,7 @@ async fn build(
         };
         if let Some(file) = archive.lacking.take() {
             warn(
-                server,
+                hub.options,
                 era,
                 format!("the archive has no good {file}, so WAL of the servers is used"),
             )
@@ -168,17 +177,23 @@ async fn build(
     passing(format!("the target is too early: {range}"))
 }
 
-async fn warn(server: &Workshop, era: u64, text: String) -> Result<()> {
-    let file = shelves::record(&server.options, era).join(WARNINGS);
+async fn warn(options: &Options, era: u64, text: String) -> Result<()> {
+    let file = shelves::record(options, era).join(WARNINGS);
     aside(move || files::write(&file, format!("{}; {text}", files::text(&file)?))).await
 }
 
 /// Copies a backup to a new shelf, and checks the copy. pgBackRest verifies the files itself.
-async fn take(server: &Workshop, era: u64, backup: &Backup, is_folder: bool) -> Result<()> {
-    let (shelf, major) = (server.new_shelf(era).await?, server.programs.major());
-    server.doing.replace(format!("copying the backup {} for the restore", backup.name));
+async fn take(
+    hub: &Hub,
+    staging: &Staging,
+    era: u64,
+    backup: &Backup,
+    is_folder: bool,
+) -> Result<()> {
+    let (shelf, major) = (staging.new_shelf(era).await?, hub.programs.major());
+    staging.doing.replace(format!("copying the backup {} for the restore", backup.name));
     let source = if is_folder { Source::Folder } else { Source::Set };
-    backups::fill(server, era, source(&backup.name)).await?;
+    backups::fill(hub, staging, era, source(&backup.name)).await?;
     if let Some(name) = ["PG_VERSION", "global/pg_control"]
         .iter()
         .find(|it| files::exists(&shelf.join(it)) == Ok(false))
@@ -187,61 +202,62 @@ async fn take(server: &Workshop, era: u64, backup: &Backup, is_folder: bool) -> 
     } else if major_of(&shelf)? != Some(major) {
         return passing(format!("it is no backup of PostgreSQL {major}, so restore it by hand"));
     }
-    if is_folder && let Some(why) = manifest::verify(server, backup, &shelf).await? {
-        warn(server, era, format!("the backup is not verified, because {why}")).await?;
+    if is_folder && let Some(why) = manifest::verify(hub.programs, staging, backup, &shelf).await? {
+        warn(hub.options, era, format!("the backup is not verified, because {why}")).await?;
     } else if backup.has_errors {
-        warn(server, era, format!("pgBackRest has found damaged pages in {}", backup.name)).await?;
+        warn(hub.options, era, format!("pgBackRest has found damaged pages in {}", backup.name))
+            .await?;
     }
-    let has_files = major_of(&server.options.pgdata)?.is_some()
-        || spare_files::substitute(&server.options)?.is_some();
+    let has_files =
+        major_of(&hub.options.pgdata)?.is_some() || spare_files::substitute(hub.options)?.is_some();
     if !has_files && files::exists(&shelf.join("pg_hba.conf"))? {
         let text = "this server has no configuration files, so it gets those of the backup; \
                     check pg_hba.conf in";
-        warn(server, era, format!("{text} {}", shelf.display())).await?;
+        warn(hub.options, era, format!("{text} {}", shelf.display())).await?;
     }
-    let system = server.programs.control_data(&shelf).await?.system();
-    match server.keeper().cluster().is_some_and(|it| it.system != system) {
+    let system = hub.programs.control_data(&shelf).await?.system();
+    match hub.keeper().cluster().is_some_and(|it| it.system != system) {
         true => passing("it is a backup of another cluster"),
         false => Ok(()),
     }
 }
 
 /// Returns when the restored database is accepted, and has stopped.
-async fn show(server: &Workshop, it: &Operation, shelf: &Path, cut: Cut) -> Result<()> {
+async fn show(hub: &Hub, staging: &Staging, it: &Operation, shelf: &Path, cut: Cut) -> Result<()> {
     let (control, mut command) =
-        (server.programs.control_data(shelf).await?, server.programs.tool("postgres"));
+        (hub.programs.control_data(shelf).await?, hub.programs.tool("postgres"));
     let used = shelf.join(SETTINGS[0]);
     aside(move || files::remove(&used)).await?;
-    command.args(server.apart(shelf)).args(["--config_file=/dev/null", "--ident_file=/dev/null"]);
-    command.arg(format!("--{PRELOAD}={}", without_pgraft(&server.setting(PRELOAD).await?)));
+    command.args(staging.apart(shelf)).args(["--config_file=/dev/null", "--ident_file=/dev/null"]);
+    command.arg(format!("--{PRELOAD}={}", without_pgraft(&staging.config.setting(PRELOAD).await?)));
     for name in ["timezone", "max_replication_slots", "dynamic_library_path"] {
-        command.arg(format!("--{name}={}", server.setting(name).await?));
+        command.arg(format!("--{name}={}", staging.config.setting(name).await?));
     }
     for ((name, label, _), limit) in AT_LEAST.iter().zip(cut.limits) {
         command.arg(format!("--{name}={}", control.number(label).max(limit.into())));
     }
     command.arg("--wal_retrieve_retry_interval=1h");
-    let (end, side) = (lsn_text(cut.lsn), server.side());
-    server.doing.replace(format!("replaying the WAL of the restore, up to {end}"));
+    let (end, side) = (lsn_text(cut.lsn), staging.side());
+    staging.doing.replace(format!("replaying the WAL of the restore, up to {end}"));
     let work = async {
-        let (user, row) = await_replay(server, &end).await?;
+        let (user, row) = await_replay(hub.programs, staging, &end).await?;
         let mut report = format!("the restored database ends at {end}");
         if let Some(us) = cut.commit_us {
-            report += &format!(", after the commit of {}", times::text(server, us).await?);
+            report += &format!(", after the commit of {}", times::text(staging.config, us).await?);
         }
         if !row[1].is_empty() {
             report += &format!("; {}, so you may need an earlier target", row[1]);
             report.extend(cut.before_lock.map(|lsn| format!(", such as {}", lsn_text(lsn))));
         }
-        report += &files::text(&shelves::record(&server.options, it.era.number).join(WARNINGS))?;
+        report += &files::text(&shelves::record(hub.options, it.era.number).join(WARNINGS))?;
         let login = format!("psql -h {} -p {PORT} -U {user}", side.display());
-        server.doing.replace(format!("to read the restored database, run: {login}"));
-        server.leave(it, Stage::Preparing, Step::Pass(Stage::Preparing, report)).await;
-        server.when(|keeper| keeper.operation().is_some_and(|now| now.stage > Stage::Ready)).await;
-        server.doing.take();
+        staging.doing.replace(format!("to read the restored database, run: {login}"));
+        staging.leave(it, Stage::Preparing, Step::Pass(Stage::Preparing, report)).await;
+        hub.when(|keeper| keeper.operation().is_some_and(|now| now.stage > Stage::Ready)).await;
+        staging.doing.take();
         Ok(())
     };
-    server.with_server((command, shelf), work).await?;
+    staging.with_server((command, shelf), work).await?;
     match files::exists(&shelf.join("standby.signal"))? {
         true => Ok(()),
         false => passing("the restored database has been promoted by hand; restore it again"),
@@ -249,10 +265,14 @@ async fn show(server: &Workshop, it: &Operation, shelf: &Path, cut: Cut) -> Resu
 }
 
 /// Returns the last result of [`ask`].
-async fn await_replay(server: &Workshop, end: &str) -> Result<(String, Vec<String>)> {
+async fn await_replay(
+    programs: &Programs,
+    staging: &Staging,
+    end: &str,
+) -> Result<(String, Vec<String>)> {
     let mut before = Vec::new();
     loop {
-        let (user, row) = ask(server).await?;
+        let (user, row) = ask(programs, staging).await?;
         if row[0] == end {
             return Ok((user, row));
         } else if row[2] == "t" && row == before {
@@ -261,7 +281,7 @@ async fn await_replay(server: &Workshop, end: &str) -> Result<(String, Vec<Strin
                 row[0]
             ));
         }
-        server.doing.replace(format!("replaying the WAL of the restore: {} of {end}", row[0]));
+        staging.doing.replace(format!("replaying the WAL of the restore: {} of {end}", row[0]));
         before = row;
         sleep(POLL * 5).await;
     }
@@ -269,16 +289,16 @@ async fn await_replay(server: &Workshop, end: &str) -> Result<(String, Vec<Strin
 
 /// The role that can log in, the position of the replay, what was half done there, and whether
 /// the replay waits for more WAL.
-async fn ask(server: &Workshop) -> Result<(String, Vec<String>)> {
+async fn ask(programs: &Programs, staging: &Staging) -> Result<(String, Vec<String>)> {
     const QUERY: &str = "SELECT pg_last_wal_replay_lsn(), coalesce(
         (SELECT 'the database ' || min(datname::text) || ' was being dropped'
            FROM pg_database WHERE datconnlimit = -2),
         (SELECT 'a table was locked for a change, and cannot be read yet'
            FROM pg_locks WHERE mode = 'AccessExclusiveLock' LIMIT 1), ''),
         EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval')";
-    let (socket, mut result) = (server.side().join(format!(".s.PGSQL.{PORT}")), passing(""));
+    let (socket, mut result) = (staging.side().join(format!(".s.PGSQL.{PORT}")), passing(""));
     for (user, database) in sql::logins() {
-        let mut parameters = sql::neutral(server);
+        let mut parameters = sql::neutral(programs);
         parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));
         result = wire::log_in(&socket, &parameters).await.map(|session| (user, session.stream));
         if result.is_ok() {

@@ -8,8 +8,9 @@ use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::control::FOLDER;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::Workshop;
 use crate::directory::WAL;
+use crate::hub::Hub;
+use crate::link::Links;
 use crate::link::protocol::{Link, PIECE_BYTES, Purpose, Reply, Segment, dial};
 use crate::link::status::COMMAND_LIMIT;
 use crate::options::Options;
@@ -41,8 +42,7 @@ fn folders(options: &Options) -> Result<Vec<PathBuf>> {
 }
 
 /// A folder that cannot be read may be the reason for the restore.
-async fn own(server: &Workshop, wanted: Segment) -> Result<Vec<Vec<u8>>> {
-    let options = &server.surroundings().options;
+async fn own(options: &'static Options, wanted: Segment) -> Result<Vec<Vec<u8>>> {
     let name = Marks::new(&options.pgdata, wanted.bytes.max(1)).text(Name::Segment(wanted.start));
     aside(move || {
         let paths = folders(options)?
@@ -59,15 +59,16 @@ async fn own(server: &Workshop, wanted: Segment) -> Result<Vec<Vec<u8>>> {
 
 /// Each copy that a server has. A copy can end early, or be damaged.
 pub(super) async fn copies(
-    server: &Workshop,
+    hub: &Hub,
+    links: &Links,
     id: ServerId,
     wanted: Segment,
 ) -> Result<Vec<Vec<u8>>> {
-    if server.keeper().id() == Some(id) {
-        return own(server, wanted).await;
+    if hub.keeper().id() == Some(id) {
+        return own(hub.options, wanted).await;
     }
     let (mut link, _) =
-        in_time(COMMAND_LIMIT * 2, dial(server, id, Purpose::Segment(wanted))).await?;
+        in_time(COMMAND_LIMIT * 2, dial(hub, links, id, Purpose::Segment(wanted))).await?;
     let mut all = Vec::new();
     while in_time(PIECE_LIMIT, link.receive()).await? {
         let mut content = vec![0; usize::try_from(wanted.bytes).unwrap_or_default()];
@@ -80,9 +81,9 @@ pub(super) async fn copies(
 }
 
 /// Answers [`copies`] of another server.
-pub(crate) async fn send(server: &Workshop, mut link: Link, wanted: Segment) -> Result<()> {
+pub(crate) async fn send(options: &'static Options, mut link: Link, wanted: Segment) -> Result<()> {
     link.send(&Reply::Accepted).await?;
-    for content in own(server, wanted).await? {
+    for content in own(options, wanted).await? {
         link.send(&true).await?;
         link.0.write_all(&content).await?;
     }
@@ -124,7 +125,8 @@ async fn step(
 /// Searches the wanted segment. If its first record is bad, the damage can lie in an earlier
 /// segment of that record, so the servers' copies of those are tried.
 pub(super) async fn advance(
-    server: &Workshop,
+    hub: &Hub,
+    links: &Links,
     search: Search,
     marks: &Marks,
     (earlier, wanted): (&[Segment], Segment),
@@ -139,8 +141,8 @@ pub(super) async fn advance(
     for &segment in earlier {
         let path = file(segment);
         let before = aside(move || files::required(&path)).await?;
-        for id in server.directory().unwrap_or_default().1.into_keys() {
-            for content in copies(server, id, segment).await.unwrap_or_default() {
+        for id in hub.directory().unwrap_or_default().1.into_keys() {
+            for content in copies(hub, links, id, segment).await.unwrap_or_default() {
                 extend(file(segment), segment.start, at, content).await?;
                 (search, finding) = again(search).await?;
                 if search.at > at || finding.as_ref().is_some_and(|it| *it != Finding::NeedsMore) {

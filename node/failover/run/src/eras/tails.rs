@@ -8,8 +8,11 @@ use std::time::Duration;
 use pgraft_failover::{Position, Tail};
 use pgraft_supervisor::keeper::Notes;
 
-use super::Workshop;
-use crate::duties::archive::lookup;
+use crate::archive::{Archive, lookup};
+use crate::config::Configuration;
+use crate::eras::Staging;
+use crate::hub::Hub;
+use crate::options::Options;
 use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::programs::ControlData;
@@ -26,40 +29,40 @@ const FILE_LIMIT: Duration = Duration::from_secs(120);
 pub(super) type Tails = BTreeMap<u64, (Notes, Tail)>;
 
 /// The tails of the databases that this server keeps until `--finish`.
-pub(super) async fn all(server: &Workshop) -> Result<BTreeMap<u64, Tail>> {
-    let (options, mut all) = (&server.surroundings().options, BTreeMap::new());
-    let kept = server.keeper().eras().map(|it| it.kept.clone()).unwrap_or_default();
-    if server.keeper().changes_database() {
+pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<u64, Tail>> {
+    let (options, mut all) = (hub.options, BTreeMap::new());
+    let kept = hub.keeper().eras().map(|it| it.kept.clone()).unwrap_or_default();
+    if hub.keeper().changes_database() {
         return passing("it changes its database");
     }
-    for era in kept.into_iter().filter(|era| *era != server.keeper().notes().era) {
+    for era in kept.into_iter().filter(|era| *era != hub.keeper().notes().era) {
         let Some(notes) = aside(move || shelves::notes_of(options, era)).await? else { continue };
-        let known = server.tails.borrow().get(&era).filter(|it| it.0 == notes).map(|it| it.1);
+        let known = staging.tails.borrow().get(&era).filter(|it| it.0 == notes).map(|it| it.1);
         let tail = match known {
             Some(tail) => tail,
-            None => read(server, notes).await?,
+            None => read(hub.options, staging.config, notes).await?,
         };
-        server.tails.borrow_mut().insert(era, (notes, tail));
+        staging.tails.borrow_mut().insert(era, (notes, tail));
         all.insert(era, tail);
     }
     Ok(all)
 }
 
-pub(super) async fn report(server: &Workshop) -> Result<()> {
-    if server.keeper().changes_database() {
+pub(super) async fn report(hub: &Hub, staging: &Staging) -> Result<()> {
+    if hub.keeper().changes_database() {
         return Ok(());
     }
-    for (era, tail) in all(server).await? {
-        let command = server.keeper().report_of(era, tail);
+    for (era, tail) in all(hub, staging).await? {
+        let command = hub.keeper().report_of(era, tail);
         if let Some(command) = command {
-            let _is_repeated = server.node.command(&command).await;
+            let _is_repeated = hub.node.command(&command).await;
         }
     }
     Ok(())
 }
 
-async fn control(server: &Workshop, era: u64) -> Result<ControlData> {
-    let (options, known) = (&server.options, shelves::installations(&server.options)?.remove(&era));
+async fn control(options: &Options, era: u64) -> Result<ControlData> {
+    let known = shelves::installations(options)?.remove(&era);
     let programs = shelves::programs(options, known.as_ref()).await?;
     programs.control_data(&layout::shelf(&options.pgdata, era)).await
 }
@@ -73,11 +76,11 @@ fn marks_of(shelf: &Path) -> Result<Option<Marks>> {
     Ok(bytes.is_power_of_two().then(|| Marks::new(shelf, bytes)))
 }
 
-async fn read(server: &Workshop, notes: Notes) -> Result<Tail> {
-    let shelf = layout::shelf(&server.options.pgdata, notes.era);
+async fn read(options: &Options, config: &Configuration, notes: Notes) -> Result<Tail> {
+    let shelf = layout::shelf(&options.pgdata, notes.era);
     // A restore is the remedy for a damaged database, and `pg_upgrade` hides the control file.
-    let is_always = server.setting("archive_mode").await? == "always";
-    let control = control(server, notes.era).await.ok().filter(|_| notes.is_usable());
+    let is_always = config.setting("archive_mode").await? == "always";
+    let control = control(options, notes.era).await.ok().filter(|_| notes.is_usable());
     aside(move || {
         let Some(marks) = marks_of(&shelf)? else { return Ok(Tail::default()) };
         let (mut end, mut archived, mut is_whole) =
@@ -119,41 +122,58 @@ async fn read(server: &Workshop, notes: Notes) -> Result<Tail> {
 }
 
 /// Runs `archive_command` for the files from a position on. [`all`] shows how far it has come.
-pub(super) async fn archive(server: &Workshop, era: u64, from: u64, with_last: bool) -> Result<()> {
-    let (_turn, shelf) = (server.turn.lock().await, layout::shelf(&server.options.pgdata, era));
+pub(super) async fn archive(
+    hub: &Hub,
+    staging: &Staging,
+    era: u64,
+    from: u64,
+    with_last: bool,
+) -> Result<()> {
+    let (_turn, shelf) = (staging.turn.lock().await, layout::shelf(&hub.options.pgdata, era));
     let (Some(Tail { end, .. }), Some(marks)) =
-        (all(server).await?.remove(&era), marks_of(&shelf)?)
+        (all(hub, staging).await?.remove(&era), marks_of(&shelf)?)
     else {
         return Ok(());
     };
     let lsn = if with_last { end.lsn.next_multiple_of(marks.segment_bytes) } else { end.lsn };
     let wal = Timelines::of(&shelf).wal(Position { lsn, ..end })?;
     for (name, number) in marks.segments(&wal, from).zip(from / marks.segment_bytes + 1..) {
-        let stored = in_time(FILE_LIMIT, store(server, &shelf, &marks, name, end.lsn)).await;
+        let stored = in_time(
+            FILE_LIMIT,
+            store(hub, staging.config, staging.archive, &shelf, &marks, name, end.lsn),
+        )
+        .await;
         stored.or_else(|why| passing(format!("{} is not archived: {why}", marks.text(name))))?;
         let archived = Some(number * marks.segment_bytes);
-        server.tails.borrow_mut().entry(era).and_modify(|it| it.1.archived = archived);
+        staging.tails.borrow_mut().entry(era).and_modify(|it| it.1.archived = archived);
     }
-    report(server).await
+    report(hub, staging).await
 }
 
 /// The former primary can have archived the file after its last pulse, and with more WAL.
-async fn store(server: &Workshop, shelf: &Path, marks: &Marks, name: Name, end: u64) -> Result<()> {
-    let (text, line) = (marks.text(name), server.setting("archive_command").await?);
-    if lookup::is_archived(server, shelf, marks, name, end).await? {
+async fn store(
+    hub: &Hub,
+    config: &Configuration,
+    archive: &Archive,
+    shelf: &Path,
+    marks: &Marks,
+    name: Name,
+    end: u64,
+) -> Result<()> {
+    let (text, line) = (marks.text(name), config.setting("archive_command").await?);
+    if lookup::is_archived(hub, archive, shelf, marks, name, end).await? {
         return Ok(());
     } else if !files::exists(&marks.file(name))? {
         return passing("this server lacks the file");
     } else if line.is_empty() {
         return passing("archive_command is empty");
     }
-    let pgdata = lookup::with_control_file(server, shelf)?;
+    let pgdata = lookup::with_control_file(hub.options, shelf)?;
     let path = if pgdata == shelf { Path::new("pg_wal").join(&text) } else { marks.file(name) };
-    let mut command =
-        lookup::command(&server.programs, &line, pgdata, &text, &path.to_string_lossy());
+    let mut command = lookup::command(hub.programs, &line, pgdata, &text, &path.to_string_lossy());
     run_tool("archive_command", &mut command).await?;
-    let can_look = !server.setting("restore_command").await?.is_empty();
-    if can_look && !lookup::is_archived(server, shelf, marks, name, end).await? {
+    let can_look = !config.setting("restore_command").await?.is_empty();
+    if can_look && !lookup::is_archived(hub, archive, shelf, marks, name, end).await? {
         return passing(
             "archive_command reports a success, but restore_command does not deliver this content; \
              check both, and pgBackRest's archive-push-queue-max",

@@ -7,7 +7,7 @@ use pgraft_failover::Target;
 use pgraft_run_types::control::lsn_text;
 use tokio::process::Command;
 
-use super::Workshop;
+use crate::config::Configuration;
 use crate::postgres::children::output;
 use crate::postgres::programs::parse_lsn;
 use crate::trouble::{Result, passing};
@@ -17,17 +17,17 @@ async fn date(zone: &str, text: &str, format: &str) -> Result<String> {
 }
 
 /// Microseconds since 1970. A time without a zone has that of the server's log.
-pub(crate) async fn parse(server: &Workshop, text: &str) -> Result<u64> {
-    parse_in(&server.setting("log_timezone").await?, text).await
+pub(crate) async fn parse(config: &Configuration, text: &str) -> Result<u64> {
+    parse_in(&config.setting("log_timezone").await?, text).await
 }
 
 /// The value of `--to`, and its text for messages.
-pub(crate) async fn target(server: &Workshop, to: &str) -> Result<(Target, String)> {
+pub(crate) async fn target(config: &Configuration, to: &str) -> Result<(Target, String)> {
     if let Some(lsn) = parse_lsn(to.trim()) {
         return Ok((Target::Lsn(lsn), lsn_text(lsn)));
     }
-    let us = parse(server, to).await?;
-    Ok((Target::Time(us), text(server, us).await?))
+    let us = parse(config, to).await?;
+    Ok((Target::Time(us), text(config, us).await?))
 }
 
 async fn parse_in(own: &str, text: &str) -> Result<u64> {
@@ -70,9 +70,9 @@ async fn is_repeated(zone: &str, time: &str, seconds: u64) -> bool {
             .contains(&clock(seconds).await)
 }
 
-pub(crate) async fn text(server: &Workshop, us: u64) -> Result<String> {
+pub(crate) async fn text(config: &Configuration, us: u64) -> Result<String> {
     let seconds = format!("@{}.{:06}", us / 1_000_000, us % 1_000_000);
-    date(&server.setting("log_timezone").await?, &seconds, "+%F %T.%6N%:z").await
+    date(&config.setting("log_timezone").await?, &seconds, "+%F %T.%6N%:z").await
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ use pgraft_failover::Era;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use super::{PORT, Workshop};
+use super::{PORT, Staging};
 use crate::directory::WAL;
+use crate::hub::Hub;
 use crate::layout::{self, Layout};
 use crate::postgres::children::{WRITER, run_reading, run_tool};
 use crate::postgres::programs::{Programs, SHELL};
@@ -27,39 +28,40 @@ const AUTO: &str = "postgresql.auto.conf";
 const OWNER: &str = "owner";
 
 /// A program whose sessions get no limits from the settings of servers, databases and roles.
-pub(super) fn client(server: &Workshop, programs: &Programs, name: &str) -> Command {
+pub(super) fn client(hub: &Hub, staging: &Staging, programs: &Programs, name: &str) -> Command {
     // The messages of some are in the standard output.
     let mut command = programs.tool(SHELL);
     command.args(["-c", "exec \"$0\" \"$@\" >&2"]).arg(programs.bindir().join(name));
-    let neutral = sql::neutral(server).into_iter().filter(|(name, _)| name != "search_path");
+    let neutral = sql::neutral(hub.programs).into_iter().filter(|(name, _)| name != "search_path");
     let options = neutral.map(|(name, value)| format!("--{name}={}", value.replace(' ', "\\ ")));
-    server.as_side(&mut command).env("PGOPTIONS", Vec::from_iter(options).join(" "));
+    staging.as_side(&mut command).env("PGOPTIONS", Vec::from_iter(options).join(" "));
     command
 }
 
 /// Lets a client connect to the running server.
-pub(super) fn connect<'a>(server: &Workshop, command: &'a mut Command) -> Result<&'a mut Command> {
-    let instance = server.running()?;
+pub(super) fn connect<'a>(hub: &Hub, command: &'a mut Command) -> Result<&'a mut Command> {
+    let instance = hub.running()?;
     let (user, _) = instance.login.borrow().clone().unwrap_or_default();
-    command.env("PGHOST", &server.sockets).env("PGPORT", instance.port().to_string());
+    command.env("PGHOST", hub.sockets).env("PGPORT", instance.port().to_string());
     Ok(command.env("PGUSER", user).arg("--no-password"))
 }
 
-pub(super) async fn databases(server: &Workshop) -> Result<Vec<String>> {
+pub(super) async fn databases(hub: &Hub) -> Result<Vec<String>> {
     const ALL: &str =
         "SELECT json_agg(datname) FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
-    sql::glance(server, None, ALL).await?.or_else(|it| passing(it.text))
+    sql::glance(hub, None, ALL).await?.or_else(|it| passing(it.text))
 }
 
 /// Runs a statement in an ordinary session.
 pub(super) async fn psql(
-    server: &Workshop,
+    hub: &Hub,
+    staging: &Staging,
     user: Option<&str>,
     database: &str,
     statement: &str,
 ) -> Result<()> {
-    let mut command = client(server, &server.programs, "psql");
-    connect(server, &mut command)?.env("PGDATABASE", database).envs(user.map(|it| ("PGUSER", it)));
+    let mut command = client(hub, staging, hub.programs, "psql");
+    connect(hub, &mut command)?.env("PGDATABASE", database).envs(user.map(|it| ("PGUSER", it)));
     command.env_remove(WRITER).args([
         "-Xq",
         "-o",
@@ -71,15 +73,15 @@ pub(super) async fn psql(
 }
 
 /// Runs `initdb` with the options of the running database. Returns the superuser.
-pub(super) async fn create(server: &Workshop, era: &Era) -> Result<String> {
+pub(super) async fn create(hub: &Hub, staging: &Staging, era: &Era) -> Result<String> {
     const FACTS: &str = "SELECT pg_get_userbyid(10), pg_encoding_to_char(encoding), datcollate,
         datctype, pg_size_bytes(current_setting('wal_segment_size')) >> 20,
         current_setting('data_checksums'), current_setting('data_directory_mode')
         FROM pg_database WHERE datname = 'template0'";
-    let (new, facts) = (Programs::at(era.bindir.as_ref()).await?, sql::row(server, FACTS).await?);
+    let (new, facts) = (Programs::at(era.bindir.as_ref()).await?, sql::row(hub, FACTS).await?);
     let [owner, .., checksums, mode] = &facts[..] else { return passing("template0 is missing") };
-    let (shelf, pgdata) = (server.new_shelf(era.number).await?, &server.options.pgdata);
-    let mut initdb = client(server, &new, "initdb");
+    let (shelf, pgdata) = (staging.new_shelf(era.number).await?, &hub.options.pgdata);
+    let mut initdb = client(hub, staging, &new, "initdb");
     let names = ["username", "encoding", "lc-collate", "lc-ctype", "wal-segsize"];
     initdb.args(names.iter().zip(&facts).map(|(name, value)| format!("--{name}={value}")));
     initdb.args((checksums == "on").then_some("--data-checksums"));
@@ -93,11 +95,8 @@ pub(super) async fn create(server: &Workshop, era: &Era) -> Result<String> {
         initdb.args(["--auth=reject", "--no-instructions", "--no-sync"]).arg(&shelf),
     )
     .await?;
-    let (own, file, text) = (
-        pgdata.join(AUTO),
-        shelves::record(&server.options, era.number).join(OWNER),
-        owner.clone(),
-    );
+    let (own, file, text) =
+        (pgdata.join(AUTO), shelves::record(hub.options, era.number).join(OWNER), owner.clone());
     aside(move || {
         // After a power cut, the version tells which folders in the tablespaces are to be removed.
         files::sync(&shelf.join("PG_VERSION"))?;
@@ -111,15 +110,16 @@ pub(super) async fn create(server: &Workshop, era: &Era) -> Result<String> {
 /// The options of `postgres` for the old or the new data directory.
 /// Both read the server's settings.
 pub(super) async fn server_options(
-    server: &Workshop,
+    hub: &Hub,
+    staging: &Staging,
     configured: &Configured,
     pgdata: &Path,
 ) -> Result<Vec<String>> {
-    let own = server.options.postgres_options.iter().map(|it| it.to_string_lossy().into_owned());
-    let control = server.programs.control_data(&server.options.pgdata).await?;
+    let own = hub.options.postgres_options.iter().map(|it| it.to_string_lossy().into_owned());
+    let control = hub.programs.control_data(&hub.options.pgdata).await?;
     let mut settings = configured.raised(Some(&control));
     let [.., (name, limit)] = configured.limits(None);
-    settings.push((name, sql::least_slots(server, configured)?.max(limit).to_string()));
+    settings.push((name, sql::least_slots(hub, configured)?.max(limit).to_string()));
     settings.extend(
         (configured.get("wal_level") == "minimal").then(|| ("wal_level", "replica".into())),
     );
@@ -130,7 +130,7 @@ pub(super) async fn server_options(
         (PRELOAD, without_pgraft(configured.get(PRELOAD))),
     ]);
     let settings = settings.iter().map(|(name, value)| format!("--{name}={value}"));
-    Ok(own.chain(server.apart(pgdata)).chain(settings).collect())
+    Ok(own.chain(staging.apart(pgdata)).chain(settings).collect())
 }
 
 /// `pg_upgrade` puts the options into double quotes for one shell, and `pg_ctl` calls a second one.
@@ -142,45 +142,51 @@ fn quoted(options: &[String]) -> String {
 }
 
 /// Does all that needs no stop of the primary.
-pub(super) async fn prepare(server: &Workshop, era: &Era, links: bool) -> Result<()> {
-    create(server, era).await?;
-    server.prepared.set(Some((era.number, command(server, era, links, None).await?)));
+pub(super) async fn prepare(hub: &Hub, staging: &Staging, era: &Era, links: bool) -> Result<()> {
+    create(hub, staging, era).await?;
+    staging.prepared.set(Some((era.number, command(hub, staging, era, links, None).await?)));
     Ok(())
 }
 
 /// The command for the stopped primary. It is made again if `pgraft run` has restarted meanwhile.
-pub(crate) async fn prepared(server: &Workshop, era: &Era, links: bool) -> Result<Command> {
-    match server.prepared.take() {
+pub(crate) async fn prepared(
+    hub: &Hub,
+    staging: &Staging,
+    era: &Era,
+    links: bool,
+) -> Result<Command> {
+    match staging.prepared.take() {
         Some((number, command)) if number == era.number => Ok(command),
-        _ => command(server, era, links, None).await,
+        _ => command(hub, staging, era, links, None).await,
     }
 }
 
 /// The command `pg_upgrade`. `live_port` is that of the old server if it runs.
 pub(super) async fn command(
-    server: &Workshop,
+    hub: &Hub,
+    staging: &Staging,
     era: &Era,
     links: bool,
     live_port: Option<u16>,
 ) -> Result<Command> {
-    let (options, shelf) = (&server.options, layout::shelf(&server.options.pgdata, era.number));
+    let (options, shelf) = (hub.options, layout::shelf(&hub.options.pgdata, era.number));
     let (owner, new) = (
         shelves::record(options, era.number).join(OWNER),
         Programs::at(era.bindir.as_ref()).await?,
     );
     let (configured, mut command) =
-        (Configured::read(&server.programs, options).await?, client(server, &new, "pg_upgrade"));
-    command.arg("-b").arg(server.programs.bindir()).arg("-B").arg(&era.bindir);
-    command.arg("-d").arg(&options.pgdata).arg("-D").arg(&shelf).arg("-s").arg(server.side());
+        (Configured::read(hub.programs, options).await?, client(hub, staging, &new, "pg_upgrade"));
+    command.arg("-b").arg(hub.programs.bindir()).arg("-B").arg(&era.bindir);
+    command.arg("-d").arg(&options.pgdata).arg("-D").arg(&shelf).arg("-s").arg(staging.side());
     command
         .args(["-U", &String::from_utf8_lossy(&files::required(&owner)?)])
-        .current_dir(server.side());
+        .current_dir(staging.side());
     // A check refuses equal ports, although the sockets are in different folders.
     let ports = [live_port.unwrap_or(PORT), PORT + u16::from(live_port == Some(PORT))];
     for ((flags, pgdata), port) in
         [(["-o", "-p"], &options.pgdata), (["-O", "-P"], &shelf)].into_iter().zip(ports)
     {
-        let all = quoted(&server_options(server, &configured, pgdata).await?);
+        let all = quoted(&server_options(hub, staging, &configured, pgdata).await?);
         command.args([flags[0], &format!("{all} -p {port}"), flags[1], &port.to_string()]);
     }
     command.args(links.then_some("--link")).arg(live_port.map_or("--no-sync", |_| "--check"));
@@ -247,23 +253,24 @@ async fn until_idle(shelf: PathBuf) {
 }
 
 /// On the new primary: brings back what `pg_upgrade` leaves out.
-pub(super) async fn complete(server: &Workshop, slots: &[String]) -> Result<()> {
-    sql::run(server, "SELECT").await?;
+pub(super) async fn complete(hub: &Hub, staging: &Staging, slots: &[String]) -> Result<()> {
+    sql::run(hub, "SELECT").await?;
     for name in slots {
-        sql::run(server, &sql::moving_slot(name, 1)).await?;
+        sql::run(hub, &sql::moving_slot(name, 1)).await?;
     }
     // The command waits until the standbys have the slots that the status lists.
-    server.within(LISTING_LIMIT, |_| slots.iter().all(|it| server.own_slots().contains(it))).await;
-    server.doing.replace("collecting the statistics for the planner".to_owned());
-    let mut vacuumdb = client(server, &server.programs, "vacuumdb");
-    vacuumdb.args((server.programs.major() >= MODERN_MAJOR).then_some("--missing-stats-only"));
+    hub.within(LISTING_LIMIT, |_| slots.iter().all(|it| staging.slots.own_slots().contains(it)))
+        .await;
+    staging.doing.replace("collecting the statistics for the planner".to_owned());
+    let mut vacuumdb = client(hub, staging, hub.programs, "vacuumdb");
+    vacuumdb.args((hub.programs.major() >= MODERN_MAJOR).then_some("--missing-stats-only"));
     run_tool(
         "vacuumdb --all --analyze-in-stages",
-        connect(server, vacuumdb.args(["--all", "--analyze-in-stages"]))?,
+        connect(hub, vacuumdb.args(["--all", "--analyze-in-stages"]))?,
     )
     .await?;
     // Neither `vacuumdb` nor autovacuum analyzes a partitioned table.
-    let (only, which) = if server.programs.major() >= MODERN_MAJOR {
+    let (only, which) = if hub.programs.major() >= MODERN_MAJOR {
         ("ONLY", "true")
     } else {
         ("", "NOT relispartition")
@@ -276,8 +283,8 @@ pub(super) async fn complete(server: &Workshop, slots: &[String]) -> Result<()> 
             END LOOP;
         END $$"
     );
-    for database in databases(server).await? {
-        psql(server, None, &database, &analysis).await?;
+    for database in databases(hub).await? {
+        psql(hub, staging, None, &database, &analysis).await?;
     }
     Ok(())
 }

@@ -12,8 +12,8 @@ use pgraft_supervisor::{Phase, Probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{MissedTickBehavior, interval_at, sleep};
 
-use super::{PIECE_BYTES, RETRY, socket};
-use crate::gate::Gateway;
+use super::{Gateway, PIECE_BYTES, RETRY, socket};
+use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::postgres::logical::CONFIRMED_SLOT;
 use crate::postgres::programs::parse_lsn;
@@ -25,39 +25,39 @@ use crate::{rhythm, sql};
 const REPEAT_EVERY: Duration = Duration::from_millis(100);
 const WORK: &str = "the release of commits";
 
-pub(super) async fn count(server: &'static Gateway) {
+pub(super) async fn count(hub: &'static Hub, gateway: &'static Gateway) {
     loop {
-        let instance = server.until(|it| server.instance().filter(|_| it.leads())).await;
+        let instance = hub.until(|it| hub.instance().filter(|_| it.leads())).await;
         let attempts = async {
             loop {
-                server.tried(WORK, report(server, &instance).await);
+                hub.tried(WORK, report(hub, gateway, &instance).await);
                 sleep(RETRY).await;
             }
         };
         tokio::select! {
             biased;
             // A shutdown would wait until this connection has confirmed all WAL.
-            () = server.when(|keeper| keeper.phase() != Phase::Primary) => {}
+            () = hub.when(|keeper| keeper.phase() != Phase::Primary) => {}
             _ = instance.beside(WORK, attempts) => {}
         }
-        server.when(|keeper| !keeper.leads()).await;
-        server.followers.take();
-        server.applied.send_replace(0);
+        hub.when(|keeper| !keeper.leads()).await;
+        gateway.followers.take();
+        gateway.applied.send_replace(0);
     }
 }
 
-async fn report(server: &Gateway, instance: &Instance) -> Result<()> {
+async fn report(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()> {
     let pairs = [
         ("replication", "true"),
-        ("application_name", &server.counter_name),
+        ("application_name", &hub.counter_name),
         ("wal_sender_timeout", "0"),
     ];
-    let mut stream = sql::log_in(server, wire::parameters(&pairs)).await?.stream;
+    let mut stream = sql::log_in(hub, wire::parameters(&pairs)).await?.stream;
     let identity = wire::query(&mut stream, "IDENTIFY_SYSTEM").await?;
     let Some(end) = identity.get(2).and_then(|text| parse_lsn(text)) else {
         return passing(format!("IDENTIFY_SYSTEM has answered {identity:?}"));
     };
-    note_own(server, instance, end);
+    note_own(hub, gateway, instance, end);
     let mut slot = String::new();
     if instance.configured.moves_slots() {
         let creation = format!("CREATE_REPLICATION_SLOT {CONFIRMED_SLOT} TEMPORARY PHYSICAL");
@@ -68,7 +68,7 @@ async fn report(server: &Gateway, instance: &Instance) -> Result<()> {
     wire::send_query(&mut stream, &start).await?;
     let (mut reader, mut writer) = socket::split(stream)?;
     let (mut buffer, mut scanner) = (vec![0; PIECE_BYTES], Scanner::default());
-    let (mut confirmed, mut applied) = (server.released(), server.applied.subscribe());
+    let (mut confirmed, mut applied) = (hub.released(), gateway.applied.subscribe());
     let first = rhythm::next(REPEAT_EVERY) - REPEAT_EVERY;
     let (mut times, mut is_new) = (interval_at(first, REPEAT_EVERY), true);
     times.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -80,11 +80,11 @@ async fn report(server: &Gateway, instance: &Instance) -> Result<()> {
             _ = applied.changed() => {}
             _ = times.tick() => (message, is_new) = (wire::progress_question as _, true),
             length = reader.read(&mut buffer) => {
-                let asks = scan(server, instance, &mut scanner, &buffer[..length?])?;
+                let asks = scan(hub, gateway, instance, &mut scanner, &buffer[..length?])?;
                 // The WAL sender also answers the repeated reports, so each commit need not count.
                 if std::mem::take(&mut is_new) {
-                    server.see(instance, Fact::Answered(Probe::Counter));
-                    server.tried(WORK, Ok(()));
+                    hub.see(instance, Fact::Answered(Probe::Counter));
+                    hub.tried(WORK, Ok(()));
                 }
                 if !asks {
                     continue;
@@ -92,8 +92,8 @@ async fn report(server: &Gateway, instance: &Instance) -> Result<()> {
             }
         }
         // WAL that a standby must confirm passes `lead` first, which notes its position.
-        let needs_standby = server.keeper().cluster().is_some_and(|it| it.rule.standbys > 0);
-        server.fence.counts_quietly.store(needs_standby, Ordering::Relaxed);
+        let needs_standby = hub.keeper().cluster().is_some_and(|it| it.rule.standbys > 0);
+        hub.fence.counts_quietly.store(needs_standby, Ordering::Relaxed);
         let (flushed, applied) = (*confirmed.borrow_and_update(), *applied.borrow_and_update());
         writer.write_all(&message(flushed, applied.min(flushed))).await?;
     }
@@ -101,7 +101,8 @@ async fn report(server: &Gateway, instance: &Instance) -> Result<()> {
 
 /// Reads what the WAL sender sends. Returns whether it asks for a report.
 fn scan(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     instance: &Instance,
     scanner: &mut Scanner,
     piece: &[u8],
@@ -120,22 +121,22 @@ fn scan(
         _ => {}
     });
 
-    flushed.into_iter().for_each(|flushed| note_own(server, instance, flushed));
+    flushed.into_iter().for_each(|flushed| note_own(hub, gateway, instance, flushed));
     result
 }
 
 /// The primary has flushed its WAL at least up to this position.
-pub(super) fn note_own(server: &Gateway, instance: &Instance, lsn: u64) {
-    let before = server.keeper().flushed();
-    if lsn > before.lsn && server.keeper().leads() {
-        server.see(instance, Fact::Flushed(Position { lsn, ..before }));
-        note_applied(server);
+pub(super) fn note_own(hub: &Hub, gateway: &Gateway, instance: &Instance, lsn: u64) {
+    let before = hub.keeper().flushed();
+    if lsn > before.lsn && hub.keeper().leads() {
+        hub.see(instance, Fact::Flushed(Position { lsn, ..before }));
+        note_applied(hub, gateway);
     }
 }
 
 /// For `synchronous_commit = remote_apply`: the position that enough voters have replayed.
-pub(super) fn note_applied(server: &Gateway) {
-    let (keeper, followers) = (server.keeper(), server.followers());
+pub(super) fn note_applied(hub: &Hub, gateway: &Gateway) {
+    let (keeper, followers) = (hub.keeper(), gateway.followers());
     let Some(rule) = keeper.cluster().map(|cluster| &cluster.rule) else {
         return;
     };
@@ -144,8 +145,8 @@ pub(super) fn note_applied(server: &Gateway) {
     let is_enough = |at: &u64| applied.clone().filter(|other| other >= at).count() >= rule.standbys;
     let reached = applied.clone().chain([u64::MAX]).filter(is_enough).max().unwrap_or(0);
     // Under load, the next confirmation carries it.
-    let flushed = *server.released().borrow();
-    server.applied.send_if_modified(|applied| {
+    let flushed = *hub.released().borrow();
+    gateway.applied.send_if_modified(|applied| {
         std::mem::replace(applied, reached) < flushed && reached >= flushed
     });
 }

@@ -24,9 +24,10 @@ use tokio::time::sleep;
 
 pub(crate) use self::store::Store;
 use super::{Gateway, RETRY};
-use crate::duties::replay::replayed;
+use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::link::status::OTHER_DATABASE;
+use crate::replay::replayed;
 use crate::scope::aside;
 use crate::transactions;
 use crate::trouble::Result;
@@ -45,7 +46,7 @@ pub(super) struct Progress {
 impl Gateway {
     /// Reads the schedule of the data directory. With `begins`, a new delay gets one.
     pub(crate) async fn load_schedule(&self, begins: bool) -> Result<()> {
-        let (store, new_ms) = (self.store, self.keeper().delay_ms().filter(|_| begins));
+        let (store, new_ms) = (self.store, self.hub.keeper().delay_ms().filter(|_| begins));
         let loaded = aside(move || store.load(new_ms)).await;
         self.report_schedule();
         loaded
@@ -64,18 +65,18 @@ impl Gateway {
     }
 
     fn report_schedule(&self) {
-        self.learn(News::Delayed(self.store.delay_ms()));
+        self.hub.learn(News::Delayed(self.store.delay_ms()));
     }
 
     pub(crate) fn delay(&self) -> Option<Delay> {
         let held = self.store.schedule().is_some_and(|it| it.hold.is_some());
         let replayed_us = self.delayed.replayed_us.get();
-        Some(Delay { ms: self.keeper().delay_ms()?, held, replayed_us })
+        Some(Delay { ms: self.hub.keeper().delay_ms()?, held, replayed_us })
     }
 
     /// Why a delayed standby cannot keep up with the cluster, with the remedy.
     pub(crate) fn delay_obstacle(&self) -> Option<String> {
-        let (keeper, reinit) = (self.keeper(), self.reinit_advice());
+        let (keeper, reinit) = (self.hub.keeper(), self.reinit_advice());
         let is_other = keeper.is_outdated()
             || keeper.cluster().is_some_and(|it| it.system != keeper.notes().system);
         if keeper.is_stranded() {
@@ -88,7 +89,7 @@ impl Gateway {
     }
 
     fn reinit_advice(&self) -> String {
-        let name = &self.options.name;
+        let name = &self.hub.options.name;
         format!("when you no longer need its old data, run `pgraft failover reinit {name}`")
     }
 
@@ -105,31 +106,31 @@ impl Gateway {
     }
 }
 
-pub(super) async fn serve(server: &'static Gateway) {
+pub(super) async fn serve(hub: &'static Hub, gateway: &'static Gateway) {
     loop {
-        let instance = server.until(|it| server.instance().filter(|_| it.replays_late())).await;
+        let instance = hub.until(|it| hub.instance().filter(|_| it.replays_late())).await;
         let work = async {
-            begin(server, &instance).await?;
+            begin(hub, gateway, &instance).await?;
             tokio::select! {
-                () = receive::run(server, &instance) => Ok(()),
-                () = release(server, &instance) => Ok(()),
+                () = receive::run(hub, gateway, &instance) => Ok(()),
+                () = release(hub, gateway, &instance) => Ok(()),
             }
         };
         tokio::select! {
             biased;
-            () = server.when(|keeper| !keeper.replays_late()) => {}
-            Some(failed) = instance.beside(WORK, work) => server.tried(WORK, failed),
+            () = hub.when(|keeper| !keeper.replays_late()) => {}
+            Some(failed) = instance.beside(WORK, work) => hub.tried(WORK, failed),
         }
         // The next start can have another data directory.
-        server.delayed.replayed_us.take();
-        server.delayed.obstacle.take();
+        gateway.delayed.replayed_us.take();
+        gateway.delayed.obstacle.take();
         sleep(RETRY).await;
     }
 }
 
 /// The store begins with the segment in which PostgreSQL's own WAL ends.
-async fn begin(server: &Gateway, instance: &Instance) -> Result<()> {
-    let (wal, sizes) = (server.keeper().wal().clone(), instance.sizes());
+async fn begin(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()> {
+    let (wal, sizes) = (hub.keeper().wal().clone(), instance.sizes());
     let now_us = transactions::now().as_micros().try_into().unwrap_or(0);
     let begin = move |it: &mut Schedule, store: &Store| {
         if wal.end().lsn > it.released {
@@ -138,13 +139,13 @@ async fn begin(server: &Gateway, instance: &Instance) -> Result<()> {
         }
         Ok(())
     };
-    server.change_schedule(begin).await
+    gateway.change_schedule(begin).await
 }
 
-async fn release(server: &Gateway, instance: &Instance) {
+async fn release(hub: &Hub, gateway: &Gateway, instance: &Instance) {
     let mut searched = None;
     loop {
-        server.tried(WORK, release_next(server, instance, &mut searched).await);
+        hub.tried(WORK, release_next(hub, gateway, instance, &mut searched).await);
         sleep(POLL).await;
     }
 }
@@ -152,13 +153,14 @@ async fn release(server: &Gateway, instance: &Instance) {
 /// Releases more WAL when PostgreSQL has replayed the last. `searched` is the last range in which
 /// nothing could be released.
 async fn release_next(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     instance: &Instance,
     searched: &mut Option<(u64, Option<(u64, Target)>)>,
 ) -> Result<()> {
     let (at, sizes, known) =
         (replayed(&instance.report(false).await?), instance.sizes(), *searched);
-    server.see(instance, Fact::Replayed(at.lsn));
+    hub.see(instance, Fact::Replayed(at.lsn));
     let step = move |it: &mut Schedule, store: &Store| {
         let (before, shown_us) = (it.released, (at.lsn >= it.released).then_some(it.commit_us));
         let range = (before, it.due());
@@ -172,14 +174,14 @@ async fn release_next(
         Ok((shown_us, (shown_us.is_some() && it.released == before).then_some(range)))
     };
     let shown_us;
-    (shown_us, *searched) = server.change_schedule(step).await?;
-    shown_us.into_iter().for_each(|us| server.delayed.replayed_us.set(us));
+    (shown_us, *searched) = gateway.change_schedule(step).await?;
+    shown_us.into_iter().for_each(|us| gateway.delayed.replayed_us.set(us));
     let is_free = |it: &Keeper| it.cluster().is_some() && it.registered_delay_ms().is_none();
-    let is_over = server.store.delay_ms() == Some(0) && is_free(&server.keeper());
+    let is_over = gateway.store.delay_ms() == Some(0) && is_free(&hub.keeper());
     if let Some((released, _)) = searched.filter(|_| is_over) {
-        let store = server.store;
+        let store = gateway.store;
         let removed = aside(move || store.end_at(released)).await;
-        server.report_schedule();
+        gateway.report_schedule();
         removed?;
     }
     Ok(())

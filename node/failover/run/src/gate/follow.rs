@@ -19,14 +19,16 @@ use tokio::time::sleep;
 
 use super::inflow::Inflow;
 use super::traffic::Traffic;
-use super::{Passage, RETRY, carry, delay, fork};
-use crate::gate::Gateway;
+use super::{Gateway, Passage, RETRY, carry, delay, fork};
+use crate::hub::Hub;
 use crate::instance::Instance;
+use crate::link::Links;
 use crate::link::protocol::{Answered, FromPrimary, Link, Purpose, dial};
 use crate::postgres::family::{self, parent_of};
 use crate::postgres::wire::{
     self, LOGGED_IN, Parameters, Progress, Receiver, Scanner, StreamRequest,
 };
+use crate::replay::ReplayWatch;
 use crate::scope::in_time;
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
@@ -47,21 +49,21 @@ fn is_copy(keeper: &Keeper) -> bool {
     keeper.cluster().zip(keeper.id()).is_some_and(|(it, id)| it.is_copy(id))
 }
 
-pub(super) async fn hear_pulses(server: &'static Gateway) {
+pub(super) async fn hear_pulses(hub: &'static Hub, gateway: &'static Gateway) {
     let mut failures = Repeated::default();
     loop {
-        let (primary, epoch) = server.until(other_primary).await;
+        let (primary, epoch) = hub.until(other_primary).await;
         let ended = tokio::select! {
             biased;
-            () = server.when(|keeper| keeper.epoch() != epoch) => continue,
-            ended = hear(server, primary, epoch, &mut failures) => ended,
+            () = hub.when(|keeper| keeper.epoch() != epoch) => continue,
+            ended = hear(hub, gateway, primary, epoch, &mut failures) => ended,
         };
         if let Err(Trouble::Final(why)) = &ended {
-            server.learn(News::Refused(why.clone()));
+            hub.learn(News::Refused(why.clone()));
         }
-        let doing = format!("no pulses from {}", server.keeper().name_of(primary));
+        let doing = format!("no pulses from {}", hub.keeper().name_of(primary));
         failures.warn(&doing, ended);
-        server.within(RETRY, |keeper| keeper.epoch() != epoch).await;
+        hub.within(RETRY, |keeper| keeper.epoch() != epoch).await;
     }
 }
 
@@ -89,9 +91,15 @@ async fn next_message(
     }
 }
 
-async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repeated) -> Result<()> {
-    let redial = || Redial::new(server.failover_after(), is_copy(&server.keeper()));
-    let connect = async || Ok(dial(server, from, Purpose::Pulses { epoch }).await?.0);
+async fn hear(
+    hub: &Hub,
+    gateway: &Gateway,
+    from: ServerId,
+    epoch: u64,
+    failures: &mut Repeated,
+) -> Result<()> {
+    let redial = || Redial::new(hub.failover_after(), is_copy(&hub.keeper()));
+    let connect = async || Ok(dial(hub, gateway.links, from, Purpose::Pulses { epoch }).await?.0);
     let mut link = in_time(redial().limit, connect()).await?;
     let mut history = Vec::new();
     loop {
@@ -113,37 +121,34 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 progress,
             } => {
                 if let Some(defects) = defects {
-                    server.learn(News::Drift(DriftNews::Primary(defects)));
+                    hub.learn(News::Drift(DriftNews::Primary(defects)));
                 }
                 if let Some(port) = serves_at {
-                    server.learn(News::Served(Served {
-                        primary: from,
-                        at: (epoch, sent_ns),
-                        port,
-                    }));
+                    hub.learn(News::Served(Served { primary: from, at: (epoch, sent_ns), port }));
                 }
                 *failures = Repeated::default();
                 let wal = Wal(history.iter().copied().chain([end]).collect());
-                server.learn(News::Archived(archived));
-                server.learn(News::Confirmed(confirmed));
-                server.learn(News::Progress(from, progress));
-                server.on_pulse(epoch, lacks_wal, archives, slots);
+                hub.learn(News::Archived(archived));
+                hub.learn(News::Confirmed(confirmed));
+                hub.learn(News::Progress(from, progress));
+                gateway.archive.on_pulse(epoch, lacks_wal, archives);
+                gateway.slots.note_listing(epoch, slots);
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
-                if let Some(Answer { caught_up, .. }) = server.answer(Input::Pulse(pulse)).answer {
-                    let has_pool = server.options.switchover_command.is_some();
-                    let is_intact = server.keeper().is_intact();
-                    let is_blank = server.keeper().is_blank();
-                    let progress = server.keeper().progress();
+                if let Some(Answer { caught_up, .. }) = hub.answer(Input::Pulse(pulse)).answer {
+                    let has_pool = hub.options.switchover_command.is_some();
+                    let is_intact = hub.keeper().is_intact();
+                    let is_blank = hub.keeper().is_blank();
+                    let progress = hub.keeper().progress();
                     let answered =
                         Answered { sent_ns, caught_up, has_pool, is_intact, is_blank, progress };
                     // A primary that has closed the connection may have resigned before.
                     let _next_receive_fails = in_time(limit, link.send(&answered)).await;
                 }
             }
-            FromPrimary::Promoting => server.step(Input::Promoting(epoch)),
+            FromPrimary::Promoting => hub.step(Input::Promoting(epoch)),
             FromPrimary::Resigned => {
-                server.step(Input::Resigned(epoch));
-                server.within(limit, |keeper| keeper.epoch() != epoch).await;
+                hub.step(Input::Resigned(epoch));
+                hub.within(limit, |keeper| keeper.epoch() != epoch).await;
                 return Ok(());
             }
         }
@@ -151,7 +156,11 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
 }
 
 /// The WAL receiver connects here, and so does the worker that copies logical slots.
-pub(super) async fn serve_receiver(server: &'static Gateway, listener: UnixListener) {
+pub(super) async fn serve_receiver(
+    hub: &'static Hub,
+    gateway: &'static Gateway,
+    listener: UnixListener,
+) {
     // PostgreSQL has one WAL receiver at a time.
     let receiver = Rc::new(Mutex::new(()));
     loop {
@@ -165,53 +174,58 @@ pub(super) async fn serve_receiver(server: &'static Gateway, listener: UnixListe
             match wire::read_startup(&mut local).await {
                 Ok(parameters) if parameters.contains_key("replication") => {
                     let _turn = receiver.lock().await;
-                    lead_receiver(server, local, parent).await;
+                    lead_receiver(hub, gateway, local, parent).await;
                 }
-                Ok(parameters) => lead_slot_worker(server, local, parameters).await,
+                Ok(parameters) => lead_slot_worker(hub, gateway, local, parameters).await,
                 Err(_) => {}
             }
         });
     }
 }
 
-async fn lead_receiver(server: &Gateway, mut receiver: UnixStream, parent: Option<u32>) {
-    server.receiver_of.set(parent);
-    note_receiver(server, true);
+async fn lead_receiver(
+    hub: &Hub,
+    gateway: &Gateway,
+    mut receiver: UnixStream,
+    parent: Option<u32>,
+) {
+    gateway.receiver_of.set(parent);
+    note_receiver(hub, gateway, true);
     let opened = tokio::select! {
         biased;
         _ended = receiver.read_u8() => None,
-        opened = open(server) => Some(Some(opened)),
-        () = server.when(Keeper::replays_late) => Some(None),
+        opened = open(hub, gateway.links, gateway.replay) => Some(Some(opened)),
+        () = hub.when(Keeper::replays_late) => Some(None),
     };
-    server.receiver_of.take();
-    if let (Some(None), Some(instance)) = (&opened, server.instance()) {
-        let _logged_by_the_receiver = delay::feed::serve(server, &instance, receiver).await;
+    gateway.receiver_of.take();
+    if let (Some(None), Some(instance)) = (&opened, hub.instance()) {
+        let _logged_by_the_receiver = delay::feed::serve(hub, gateway, &instance, receiver).await;
     } else if let Some(Some((link, gate))) = opened {
         tokio::select! {
             biased;
-            () = server.when(|keeper| keeper.gate() != gate) => {}
-            () = until_backed_off(server, link.backoff()) => {
+            () = hub.when(|keeper| keeper.gate() != gate) => {}
+            () = until_backed_off(hub, link.backoff()) => {
                 tracing::info!("replacing {WORK}, which has lost packets for a long time");
             }
-            _logged_by_the_receiver = receive_wal(server, receiver, link, gate) => {}
+            _logged_by_the_receiver = receive_wal(hub, gateway, receiver, link, gate) => {}
         }
     }
-    note_receiver(server, false);
+    note_receiver(hub, gateway, false);
 }
 
 /// Returns when the primary is back after a gap, and a new stream would work sooner than this one.
-async fn until_backed_off(server: &Gateway, backoff: impl Fn() -> Duration) {
+async fn until_backed_off(hub: &Hub, backoff: impl Fn() -> Duration) {
     loop {
-        server.when(Keeper::doubts_primary).await;
+        hub.when(Keeper::doubts_primary).await;
         let mut longest = Duration::ZERO;
-        while !server.within(RETRY, |it| !it.doubts_primary()).await {
+        while !hub.within(RETRY, |it| !it.doubts_primary()).await {
             longest = longest.max(backoff());
         }
         let is_due = |it: &Keeper| replaces_stream(longest, it.has_backlog(), is_copy(it));
         // A backlog can end before the pause does. The primary would then take itself for stuck.
         let has_run_dry = |it: &Keeper| is_due(it) && it.progress() == keeper::Progress::Idle;
-        let is_due_now = is_due(&server.keeper());
-        if is_due_now || server.within(longest, has_run_dry).await {
+        let is_due_now = is_due(&hub.keeper());
+        if is_due_now || hub.within(longest, has_run_dry).await {
             return;
         }
     }
@@ -219,37 +233,42 @@ async fn until_backed_off(server: &Gateway, backoff: impl Fn() -> Duration) {
 
 /// A promotion waits for this worker, so it must not wait for a primary that is gone. It logs a
 /// failure, and starts again after some seconds.
-async fn lead_slot_worker(server: &Gateway, worker: UnixStream, parameters: Parameters) {
+async fn lead_slot_worker(
+    hub: &Hub,
+    gateway: &Gateway,
+    worker: UnixStream,
+    parameters: Parameters,
+) {
     let follows = |keeper: &Keeper| matches!(keeper.gate(), Gate::Follow { .. });
-    if server.within(SLOT_WORKER_WAITS, |it| follows(it) || !it.phase().is_steady()).await {
+    if hub.within(SLOT_WORKER_WAITS, |it| follows(it) || !it.phase().is_steady()).await {
         tokio::select! {
             biased;
-            () = server.when(|keeper| !follows(keeper)) => {}
-            _logged_by_the_worker = lead_tool(server, worker, parameters) => {}
+            () = hub.when(|keeper| !follows(keeper)) => {}
+            _logged_by_the_worker = lead_tool(hub, gateway, worker, parameters) => {}
         }
     }
 }
 
 /// Waits until the gate is open and the primary has accepted.
-async fn open(server: &Gateway) -> (Link, Gate) {
+async fn open(hub: &Hub, links: &Links, replay: &ReplayWatch) -> (Link, Gate) {
     loop {
-        let (gate, primary, epoch) = server
+        let (gate, primary, epoch) = hub
             .until(|keeper| match keeper.gate() {
                 gate @ Gate::Follow { primary, epoch } => Some((gate, primary, epoch)),
                 _ => None,
             })
             .await;
-        let limit = server.failover_after() * 2;
+        let limit = hub.failover_after() * 2;
         let dialed = tokio::select! {
             biased;
-            () = server.when(|keeper| keeper.gate() != gate) => continue,
-            dialed = in_time(limit, dial(server, primary, Purpose::Wal { epoch })) => dialed,
+            () = hub.when(|keeper| keeper.gate() != gate) => continue,
+            dialed = in_time(limit, dial(hub, links, primary, Purpose::Wal { epoch })) => dialed,
         };
         match dialed {
             Ok((link, _)) => return (link, gate),
             Err(why) => {
-                server.excuse_replay();
-                server.tried(WORK, Err(why));
+                replay.excuse_replay();
+                hub.tried(WORK, Err(why));
             }
         }
         sleep(RETRY).await;
@@ -257,21 +276,22 @@ async fn open(server: &Gateway) -> (Link, Gate) {
 }
 
 async fn receive_wal(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     mut local: UnixStream,
     link: Link,
     gate: Gate,
 ) -> Result<()> {
-    let (instance, mut is_new) = (server.running()?, true);
+    let (instance, mut is_new) = (hub.running()?, true);
     local.write_all(LOGGED_IN).await?;
     let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
     let (inflow, traffic) = (Cell::new(None), Traffic::default());
-    let if_open = |passage| if server.keeper().gate() == gate { passage } else { Passage::End };
+    let if_open = |passage| if hub.keeper().gate() == gate { passage } else { Passage::End };
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
-            let checked = check_request(server, gate, piece, &inflow).await;
+            let checked = check_request(hub, gateway, gate, piece, &inflow).await;
             let failed = |why| {
-                server.tried(WORK, Err(why));
+                hub.tried(WORK, Err(why));
                 Passage::End
             };
             return if_open(checked.unwrap_or_else(failed));
@@ -279,27 +299,27 @@ async fn receive_wal(
         traffic.on_report();
         // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
         let is_early =
-            !note_progress(server, &instance, progress) && progress.has_more && progress.is_alone;
+            !note_progress(hub, &instance, progress) && progress.has_more && progress.is_alone;
         if_open(if is_early { Passage::Skip } else { Passage::Pass })
     };
     let inward = async |piece: &[u8]| {
         sender.scan(piece, |kind, body| match kind {
-            b'd' if server.refused.get() < Some(server.keeper().replayed())
+            b'd' if gateway.refused.get() < Some(hub.keeper().replayed())
                 && std::mem::take(&mut is_new) =>
             {
-                server.tried(WORK, Ok(()))
+                hub.tried(WORK, Ok(()))
             }
             b'E' => {
                 match wire::field(body, b'C') == SLOT_IN_USE {
-                    true => server.excuse_replay(),
-                    false => server.see(&instance, Fact::StreamFailed),
+                    true => gateway.replay.excuse_replay(),
+                    false => hub.see(&instance, Fact::StreamFailed),
                 }
-                server.tried(WORK, passing(wire::field(body, b'M')));
+                hub.tried(WORK, passing(wire::field(body, b'M')));
             }
             // At the end of a timeline, the receiver stays and waits for the replay.
             b'c' | b'W' => {
                 traffic.set_streaming(kind == b'W');
-                note_receiver(server, kind == b'W');
+                note_receiver(hub, gateway, kind == b'W');
             }
             _ => {}
         });
@@ -307,10 +327,10 @@ async fn receive_wal(
         let Some(mut own) = inflow.take() else { return if_open(Passage::Pass) };
         let kept = own.keep(piece).await;
         if let Some(lsn) = own.damaged {
-            server.refused.set(Some(lsn));
-            server.see(&instance, Fact::StreamFailed);
+            gateway.refused.set(Some(lsn));
+            hub.see(&instance, Fact::StreamFailed);
             let why = format!("its record at {} is damaged; check its disk", lsn_text(lsn));
-            server.tried(WORK, passing(why));
+            hub.tried(WORK, passing(why));
             sleep(RETRY * 10).await;
             return Passage::End;
         }
@@ -320,12 +340,13 @@ async fn receive_wal(
     tokio::select! {
         biased;
         ended = carry(local, link, outward, inward) => ended,
-        never = traffic.watch(|fact| server.see(&instance, fact)) => never,
+        never = traffic.watch(|fact| hub.see(&instance, fact)) => never,
     }
 }
 
 async fn check_request(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     gate: Gate,
     piece: &[u8],
     inflow: &Cell<Option<Inflow>>,
@@ -334,9 +355,9 @@ async fn check_request(
     else {
         return Ok(Passage::Pass);
     };
-    let corrected = fork::corrected(server, primary, &request).await?;
+    let corrected = fork::corrected(hub, gateway.links, primary, &request).await?;
     let lsn = corrected.unwrap_or(request.start.lsn);
-    let (new, instead) = Inflow::of(server, Position { lsn, ..request.start }).await?;
+    let (new, instead) = Inflow::of(hub, gateway, Position { lsn, ..request.start }).await?;
     inflow.set(Some(new));
     Ok(instead
         .or(corrected)
@@ -344,40 +365,40 @@ async fn check_request(
 }
 
 /// Returns whether commits may wait for this report.
-fn note_progress(server: &Gateway, instance: &Instance, progress: Progress) -> bool {
+fn note_progress(hub: &Hub, instance: &Instance, progress: Progress) -> bool {
     let position = Position { timeline: progress.timeline, lsn: progress.flushed };
-    let has_replayed = progress.applied > server.keeper().replayed();
-    let is_awaited = has_replayed && server.fence.demands_fresh_reads();
+    let has_replayed = progress.applied > hub.keeper().replayed();
+    let is_awaited = has_replayed && hub.fence.demands_fresh_reads();
     if has_replayed {
-        server.see(instance, Fact::Replayed(progress.applied));
+        hub.see(instance, Fact::Replayed(progress.applied));
     }
     if is_awaited {
-        let id = server.keeper().id().unwrap_or_default();
-        server.step(Input::Replayed(id, progress.applied));
+        let id = hub.keeper().id().unwrap_or_default();
+        hub.step(Input::Replayed(id, progress.applied));
     }
     // A receiver also repeats its report, which is no sign of life of the primary.
-    let has_flushed = position > server.keeper().flushed();
+    let has_flushed = position > hub.keeper().flushed();
     if has_flushed {
-        server.see(instance, Fact::Flushed(position));
+        hub.see(instance, Fact::Flushed(position));
     }
     has_flushed || is_awaited
 }
 
-fn note_receiver(server: &Gateway, is_connected: bool) {
-    server.has_receiver.set(is_connected);
-    server.wake();
+fn note_receiver(hub: &Hub, gateway: &Gateway, is_connected: bool) {
+    gateway.has_receiver.set(is_connected);
+    hub.wake();
 }
 
 /// Without a WAL receiver, the replay sleeps for `wal_retrieve_retry_interval`, which would delay a
 /// takeover. That setting is also the pause of a failing subscription, so it must stay as it is.
 /// SIGUSR2 ends the sleep, and does nothing else without the file `promote`.
-pub(super) async fn hurry_replay(server: &'static Gateway) {
+pub(super) async fn hurry_replay(hub: &'static Hub, gateway: &'static Gateway) {
     let mut replay = None;
     loop {
         let sleeps = |it: &Keeper| {
-            matches!(it.phase(), Phase::Waiting | Phase::Standby) && !server.has_receiver.get()
+            matches!(it.phase(), Phase::Waiting | Phase::Standby) && !gateway.has_receiver.get()
         };
-        let pid = server.until(|it| Some(server.instance().filter(|_| sleeps(it))?.pid)).await;
+        let pid = hub.until(|it| Some(hub.instance().filter(|_| sleeps(it))?.pid)).await;
         replay = replay.filter(|known| parent_of(*known) == Some(pid));
         replay = replay.or_else(|| family::children(pid, "startup").first().copied());
         replay.into_iter().for_each(|pid| family::signal(pid, Signal::USR2));
@@ -386,7 +407,11 @@ pub(super) async fn hurry_replay(server: &'static Gateway) {
 }
 
 /// Tools need no open gate, because their reports do not count.
-pub(super) async fn serve_tools(server: &'static Gateway, listener: UnixListener) {
+pub(super) async fn serve_tools(
+    hub: &'static Hub,
+    gateway: &'static Gateway,
+    listener: UnixListener,
+) {
     loop {
         let Ok((mut tool, _)) = listener.accept().await else {
             sleep(RETRY).await;
@@ -394,27 +419,32 @@ pub(super) async fn serve_tools(server: &'static Gateway, listener: UnixListener
         };
         spawn_local(async move {
             let Ok(parameters) = wire::read_startup(&mut tool).await else { return };
-            if let Err(trouble) = lead_tool(server, tool, parameters).await {
+            if let Err(trouble) = lead_tool(hub, gateway, tool, parameters).await {
                 tracing::warn!("a tool cannot reach the primary: {trouble}");
             }
         });
     }
 }
 
-async fn lead_tool(server: &Gateway, mut tool: UnixStream, parameters: Parameters) -> Result<()> {
-    let primary = other_primary(&server.keeper());
+async fn lead_tool(
+    hub: &Hub,
+    gateway: &Gateway,
+    mut tool: UnixStream,
+    parameters: Parameters,
+) -> Result<()> {
+    let primary = other_primary(&hub.keeper());
     let Some((primary, epoch)) = primary else {
         return passing("there is none");
     };
-    let dialed = dial(server, primary, Purpose::Tool { epoch, parameters });
+    let dialed = dial(hub, gateway.links, primary, Purpose::Tool { epoch, parameters });
     let (link, _) = in_time(TOOL_WAITS, dialed).await?;
     tool.write_all(LOGGED_IN).await?;
     let count = async |piece: &[u8]| {
-        server.fetched.update(|bytes| bytes + piece.len() as u64);
+        gateway.fetched.update(|bytes| bytes + piece.len() as u64);
         Passage::Pass
     };
     tokio::select! {
-        () = server.when(|keeper| keeper.epoch() != epoch) => passing("another one is appointed"),
+        () = hub.when(|keeper| keeper.epoch() != epoch) => passing("another one is appointed"),
         _logged_by_the_tool = carry(tool, link, async |_| Passage::Pass, count) => Ok(()),
     }
 }

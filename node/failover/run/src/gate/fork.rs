@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
 
-use crate::duties::replay::replayed;
-use crate::gate::Gateway;
+use crate::hub::Hub;
+use crate::link::Links;
 use crate::link::protocol::{Purpose, dial};
 use crate::postgres::timelines::Timelines;
 use crate::postgres::wire::StreamRequest;
+use crate::replay::replayed;
 use crate::scope::in_time;
 use crate::trouble::Result;
 
@@ -20,14 +21,15 @@ const SWITCHING_LIMIT: Duration = Duration::from_secs(2);
 
 /// Where the stream must begin, if the request of the WAL receiver would leave a gap.
 pub(crate) async fn corrected(
-    server: &Gateway,
+    hub: &Hub,
+    links: &Links,
     primary: ServerId,
     request: &StreamRequest<'_>,
 ) -> Result<Option<u64>> {
     let Position { timeline, lsn } = request.start;
-    let fork = Timelines::of(&server.options.pgdata).fork(timeline)?;
-    let fork = fork.filter(|it| it.lsn < lsn && server.keeper().wal().end() <= *it);
-    let (Some(fork), Some(process)) = (fork, server.instance()) else { return Ok(None) };
+    let fork = Timelines::of(&hub.options.pgdata).fork(timeline)?;
+    let fork = fork.filter(|it| it.lsn < lsn && hub.keeper().wal().end() <= *it);
+    let (Some(fork), Some(process)) = (fork, hub.instance()) else { return Ok(None) };
     if replayed(&process.report(false).await?) != fork {
         return Ok(None);
     }
@@ -36,7 +38,7 @@ pub(crate) async fn corrected(
     let segment_bytes = process.segment_bytes;
     let switches = async {
         for _ in fork.lsn / segment_bytes..lsn / segment_bytes {
-            dial(server, primary, Purpose::Approach(lsn)).await?;
+            dial(hub, links, primary, Purpose::Approach(lsn)).await?;
         }
         Ok(())
     };

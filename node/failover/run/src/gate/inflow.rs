@@ -10,12 +10,13 @@ use std::path::PathBuf;
 use pgraft_failover::Position;
 
 use super::Gateway;
-use crate::duties::replay::replayed;
 use crate::files;
+use crate::hub::Hub;
 use crate::postgres::arriving::{Arriving, Pages};
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::timelines::Timelines;
 use crate::postgres::wire::{WAL_HEADER_BYTES, number_at};
+use crate::replay::replayed;
 use crate::scope::aside;
 use crate::trouble::Result;
 
@@ -40,12 +41,16 @@ pub(super) struct Inflow {
 impl Inflow {
     /// For a stream that is about to begin. Also returns where it must begin instead, if it would
     /// continue a record whose stored part may be damaged.
-    pub(super) async fn of(server: &Gateway, asked: Position) -> Result<(Inflow, Option<u64>)> {
-        let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
+    pub(super) async fn of(
+        hub: &Hub,
+        gateway: &Gateway,
+        asked: Position,
+    ) -> Result<(Inflow, Option<u64>)> {
+        let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
         let (end, (segment_bytes, page_bytes)) =
             (replayed(&instance.report(false).await?), instance.sizes());
         let (system, is_suspect) =
-            (server.keeper().notes().system, server.refused.get() == Some(end.lsn));
+            (hub.keeper().notes().system, gateway.refused.get() == Some(end.lsn));
         aside(move || {
             let timelines = Timelines::of(pgdata);
             let mut stored = timelines.reader(end.timeline, (segment_bytes, page_bytes))?;

@@ -10,9 +10,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Gateway, Passage, carry, counter, reads};
-use crate::hub::NS_PER_MS;
+use crate::archive::Archive;
+use crate::hub::{Hub, NS_PER_MS};
 use crate::link::protocol::{Answered, FromPrimary, Link, Purpose, Reply};
 use crate::postgres::wire::{self, Parameters, Progress, Receiver, Scanner};
+use crate::slots::Slots;
 use crate::trouble::Result;
 use crate::{files, rhythm, sql};
 
@@ -23,51 +25,53 @@ const REPORT_EVERY_NS: u64 = 20 * NS_PER_MS;
 
 /// Serves a connection that only the primary of `epoch` accepts.
 pub(crate) async fn serve(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     mut link: Link,
     from: ServerId,
     epoch: u64,
     purpose: Purpose,
 ) -> Result<()> {
     // A standby can learn of the appointment before the promotion.
-    let (gate, limit) = (Gate::Lead { epoch }, server.failover_after() / 4);
+    let (gate, limit) = (Gate::Lead { epoch }, hub.failover_after() / 4);
     let wants_pulses = matches!(purpose, Purpose::Pulses { .. });
     let is_ready = |it: &Keeper| {
         it.gate() == gate || (wants_pulses && it.sign() == Some(Input::Promoting(epoch)))
     };
-    if !server.within(limit, is_ready).await {
+    if !hub.within(limit, is_ready).await {
         return link.send(&Reply::Refused("it is not the primary now".to_owned())).await;
     }
     match purpose {
-        Purpose::Wal { .. } => send_wal(server, link, from, gate).await,
-        Purpose::Reads { .. } => reads::lend(server, link, from, gate).await,
+        Purpose::Wal { .. } => send_wal(hub, gateway, link, from, gate).await,
+        Purpose::Reads { .. } => reads::lend(hub, link, from, gate).await,
         Purpose::Tool { mut parameters, .. } => {
             // Otherwise a running statement would outlive its connection.
             parameters.extend(wire::parameters(&[("client_connection_check_interval", "1s")]));
             let all = async |_: &[u8]| Passage::Pass;
-            let must_end = server.when(|keeper| keeper.gate() != gate || keeper.is_stopping());
+            let must_end = hub.when(|keeper| keeper.gate() != gate || keeper.is_stopping());
             tokio::select! {
                 biased;
                 () = must_end => Ok(()),
-                ended = pass(server, link, from, parameters, all, all) => ended,
+                ended = pass(hub, gateway, link, from, parameters, all, all) => ended,
             }
         }
-        _ => send_pulses(server, link, from, epoch).await,
+        _ => send_pulses(hub, gateway, link, from, epoch).await,
     }
 }
 
 /// Connects the other side with PostgreSQL.
 async fn pass(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     mut link: Link,
     from: ServerId,
     parameters: Parameters,
     outward: impl AsyncFnMut(&[u8]) -> Passage,
     inward: impl AsyncFnMut(&[u8]) -> Passage,
 ) -> Result<()> {
-    sql::prepare_slot(server, from).await;
-    let is_receiver = parameters.get("application_name") == Some(&server.keeper().name_of(from));
-    let local = match sql::log_in(server, parameters).await {
+    sql::prepare_slot(hub, from).await;
+    let is_receiver = parameters.get("application_name") == Some(&hub.keeper().name_of(from));
+    let local = match sql::log_in(hub, parameters).await {
         Ok(local) => local,
         Err(trouble) => return link.send(&Reply::Refused(trouble.to_string())).await,
     };
@@ -75,22 +79,28 @@ async fn pass(
     link.0.write_all(&local.greeting).await?;
     link.0.flush().await?;
     if is_receiver {
-        server.follower(from, |it| it.sender = local.pid);
+        gateway.follower(from, |it| it.sender = local.pid);
     }
     carry(local.stream, link, outward, inward).await
 }
 
-async fn send_wal(server: &Gateway, link: Link, from: ServerId, gate: Gate) -> Result<()> {
+async fn send_wal(
+    hub: &Hub,
+    gateway: &Gateway,
+    link: Link,
+    from: ServerId,
+    gate: Gate,
+) -> Result<()> {
     // An earlier connection of this standby would keep its slot.
     let stream = Some(files::random());
-    let instance = server.running()?;
-    server.follower(from, |it| it.stream = stream);
-    server.wake();
-    let is_current = || server.followers().get(&from).is_some_and(|it| it.stream == stream);
+    let instance = hub.running()?;
+    gateway.follower(from, |it| it.stream = stream);
+    hub.wake();
+    let is_current = || gateway.followers().get(&from).is_some_and(|it| it.stream == stream);
     // A shutdown waits until each standby that is connected has all WAL.
     let delays = |keeper: &Keeper| keeper.is_stopping() && !keeper.awaits(from);
-    let must_end = server.when(|it| it.gate() != gate || !is_current() || delays(it));
-    let name = server.keeper().name_of(from);
+    let must_end = hub.when(|it| it.gate() != gate || !is_current() || delays(it));
+    let name = hub.keeper().name_of(from);
     let parameters = wire::parameters(&[("replication", "true"), ("application_name", &name)]);
     let (mut receiver, mut passed_ns) = (Receiver::default(), 0);
     let mut sender = Scanner::default();
@@ -101,17 +111,17 @@ async fn send_wal(server: &Gateway, link: Link, from: ServerId, gate: Gate) -> R
             end = end.max(wire::number_at(body, 9).filter(|_| kind == b'd' && body[0] == b'w'));
         });
         if let Some(end) = end {
-            counter::note_own(server, &instance, end);
-            reads::until_sendable(server, from, end).await;
+            counter::note_own(hub, gateway, &instance, end);
+            reads::until_sendable(hub, from, end).await;
         }
         Passage::Pass
     };
     let inward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else { return Passage::Pass };
-        note_progress(server, from, progress);
+        note_progress(hub, gateway, from, progress);
         if progress.is_alone
             && now_ns() - passed_ns < REPORT_EVERY_NS
-            && !server.keeper().is_stopping()
+            && !hub.keeper().is_stopping()
         {
             return Passage::Skip;
         }
@@ -121,91 +131,97 @@ async fn send_wal(server: &Gateway, link: Link, from: ServerId, gate: Gate) -> R
     let ended = tokio::select! {
         biased;
         () = must_end => Ok(()),
-        ended = pass(server, link, from, parameters, outward, inward) => ended,
+        ended = pass(hub, gateway, link, from, parameters, outward, inward) => ended,
     };
     if is_current() {
-        server.follower(from, |it| it.stream = None);
-        server.wake();
+        gateway.follower(from, |it| it.stream = None);
+        hub.wake();
     }
     ended
 }
 
-fn note_progress(server: &Gateway, from: ServerId, progress: Progress) {
+fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: Progress) {
     let Progress { timeline, flushed, applied, .. } = progress;
     let report = Input::Flushed(from, Position { timeline, lsn: flushed });
-    if timeline != server.keeper().flushed().timeline {
+    if timeline != hub.keeper().flushed().timeline {
         // It counts for no commit, but shows that the standby gets on.
-        return server.step(report);
-    } else if flushed > server.keeper().flushed().lsn {
+        return hub.step(report);
+    } else if flushed > hub.keeper().flushed().lsn {
         // This gate has not sent that WAL. A standby that got it by a rewind repeats its report.
         return;
     }
-    let before = server.follower(from, |follower| {
+    let before = gateway.follower(from, |follower| {
         follower.applied = applied;
         std::mem::replace(&mut follower.flushed, flushed)
     });
     if flushed > before {
-        server.step(report);
+        hub.step(report);
     }
-    if server.keeper().lent_ms() > 0 {
-        server.step(Input::Replayed(from, applied));
+    if hub.keeper().lent_ms() > 0 {
+        hub.step(Input::Replayed(from, applied));
     }
-    if server.keeper().plans_hand_over() {
-        server.learn(News::Applied(from, applied));
+    if hub.keeper().plans_hand_over() {
+        hub.learn(News::Applied(from, applied));
     }
-    counter::note_applied(server);
+    counter::note_applied(hub, gateway);
 }
 
 /// Repeats what the keeper says instead of pulses. Returns whether the pulses begin.
-async fn send_signs(server: &Gateway, link: &mut Link, epoch: u64) -> Result<bool> {
+async fn send_signs(hub: &Hub, link: &mut Link, epoch: u64) -> Result<bool> {
     let is_over = |it: &Keeper| it.epoch() != epoch || it.sign() == Some(Input::Resigned(epoch));
-    while !server.within(PULSE_EVERY, |it| it.leads() || is_over(it)).await {
-        if server.keeper().sign() == Some(Input::Promoting(epoch)) {
+    while !hub.within(PULSE_EVERY, |it| it.leads() || is_over(it)).await {
+        if hub.keeper().sign() == Some(Input::Promoting(epoch)) {
             link.send(&FromPrimary::Promoting).await?;
         }
     }
-    if !is_over(&server.keeper()) {
+    if !is_over(&hub.keeper()) {
         return Ok(true);
     }
     link.send(&FromPrimary::Resigned).await.map(|()| false)
 }
 
-async fn send_pulses(server: &Gateway, mut link: Link, to: ServerId, epoch: u64) -> Result<()> {
+async fn send_pulses(
+    hub: &Hub,
+    gateway: &Gateway,
+    mut link: Link,
+    to: ServerId,
+    epoch: u64,
+) -> Result<()> {
     link.send(&Reply::Accepted).await?;
-    if !send_signs(server, &mut link, epoch).await? {
+    if !send_signs(hub, &mut link, epoch).await? {
         return Ok(());
     }
     // The WAL that was read before the promotion ends where the new timeline begins.
-    let history = server.keeper().wal().0.clone();
+    let history = hub.keeper().wal().0.clone();
     link.send(&FromPrimary::History(history)).await?;
     let (mut due, mut served_at) = (Instant::now(), None);
     let mut urgent_until = Some(due + PULSE_EVERY * 5);
     loop {
         tokio::select! {
             biased;
-            () = server.when(|keeper| keeper.gate() != Gate::Lead { epoch }) => {
-                return send_signs(server, &mut link, epoch).await.map(drop);
+            () = hub.when(|keeper| keeper.gate() != Gate::Lead { epoch }) => {
+                return send_signs(hub, &mut link, epoch).await.map(drop);
             }
             () = link.readable() => {
-                note_answer(server, to, epoch, &link.receive().await?);
+                note_answer(hub, gateway, to, epoch, &link.receive().await?);
                 urgent_until = None;
                 continue;
             }
-            () = server.when(|keeper| keeper.serves_at() != served_at) => {}
+            () = hub.when(|keeper| keeper.serves_at() != served_at) => {}
             () = sleep_until(due) => {}
         }
-        served_at = server.keeper().serves_at();
+        served_at = hub.keeper().serves_at();
         // The writers wait for the first answer, which the standby gives only when it follows.
         let is_urgent = served_at.is_none() && Some(Instant::now()) < urgent_until;
         due = rhythm::next(if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY });
-        if let Some(pulse) = pulse(server, to) {
+        if let Some(pulse) = pulse(hub, gateway.slots, gateway.archive, to) {
             link.send(&pulse).await?;
         }
     }
 }
 
-fn pulse(server: &Gateway, to: ServerId) -> Option<FromPrimary> {
-    let keeper = server.keeper();
+fn pulse(hub: &Hub, slots: &Slots, archive: &Archive, to: ServerId) -> Option<FromPrimary> {
+    let keeper = hub.keeper();
     let pulse = keeper.supervisor()?.pulse()?;
     Some(FromPrimary::Pulse {
         sent_ns: now_ns(),
@@ -213,9 +229,9 @@ fn pulse(server: &Gateway, to: ServerId) -> Option<FromPrimary> {
         checkpointed: pulse.checkpointed,
         is_established: pulse.is_established,
         archived: keeper.notes().archived,
-        lacks_wal: server.lacks_wal_of(to),
-        archives: server.archives(),
-        slots: server.primary_slots(),
+        lacks_wal: archive.lacks_wal_of(to),
+        archives: archive.archives(),
+        slots: slots.primary_slots(),
         serves_at: keeper.serves_at(),
         defects: keeper.served_defects(),
         confirmed: keeper.durable(),
@@ -223,15 +239,15 @@ fn pulse(server: &Gateway, to: ServerId) -> Option<FromPrimary> {
     })
 }
 
-fn note_answer(server: &Gateway, from: ServerId, epoch: u64, answered: &Answered) {
+fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: u64, answered: &Answered) {
     let Answered { sent_ns, caught_up, has_pool, is_intact, is_blank, progress } = *answered;
-    server.learn(News::Progress(from, progress));
-    server.learn(News::Blank(from, is_blank));
+    hub.learn(News::Progress(from, progress));
+    hub.learn(News::Blank(from, is_blank));
     if let Some(is_intact) = is_intact {
-        server.learn(News::Drift(DriftNews::Standby(from, is_intact)));
+        hub.learn(News::Drift(DriftNews::Standby(from, is_intact)));
     }
-    server.follower(from, |it| it.has_pool = has_pool);
-    server.learn(News::Applied(from, server.follower(from, |it| it.applied)));
+    gateway.follower(from, |it| it.has_pool = has_pool);
+    hub.learn(News::Applied(from, gateway.follower(from, |it| it.applied)));
     let answer = Answer { epoch, caught_up };
-    server.step_aged(sent_ns, |age_ms| Input::Answered { from, age_ms, answer });
+    hub.step_aged(sent_ns, |age_ms| Input::Answered { from, age_ms, answer });
 }

@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 
 use super::RETRY;
 use crate::files;
-use crate::gate::Gateway;
+use crate::hub::Hub;
+use crate::link::Links;
 use crate::link::protocol::{Link, Purpose, Reply, dial};
 use crate::postgres::records::Reader;
 use crate::scope::{aside, in_time};
@@ -26,50 +27,51 @@ const REPORT_WAIT: Duration = Duration::from_millis(3);
 const REPLAY_POLL: Duration = Duration::from_millis(1);
 
 /// On the primary.
-pub(super) async fn lend(server: &Gateway, mut link: Link, to: ServerId, gate: Gate) -> Result<()> {
+pub(super) async fn lend(hub: &Hub, mut link: Link, to: ServerId, gate: Gate) -> Result<()> {
     let borrower = (to, files::random());
     link.send(&Reply::Accepted).await?;
     loop {
         let (wants, replayed) = in_time(LIMIT * 4, link.receive()).await?;
-        let leads = server.keeper().gate() == gate;
+        let leads = hub.keeper().gate() == gate;
         let asked = leads.then_some(Input::Asked(borrower, Ask { wants, replayed }));
-        let Some(offer) = asked.and_then(|asked| server.answer(asked).offer) else { return Ok(()) };
+        let Some(offer) = asked.and_then(|asked| hub.answer(asked).offer) else { return Ok(()) };
         link.send(&(offer.ms, offer.released, offer.waiting)).await?;
     }
 }
 
 /// On the primary: waits until a standby may get the WAL up to this position.
-pub(super) async fn until_sendable(server: &Gateway, to: ServerId, lsn: u64) {
-    let may_send = || server.keeper().supervisor().iter().any(|it| it.may_send(to, lsn));
+pub(super) async fn until_sendable(hub: &Hub, to: ServerId, lsn: u64) {
+    let may_send = || hub.keeper().supervisor().iter().any(|it| it.may_send(to, lsn));
     while !may_send() {
-        let _checked_again = timeout(RETRY, server.durable().changed()).await;
+        let _checked_again = timeout(RETRY, hub.durable().changed()).await;
     }
 }
 
-pub(super) async fn borrow(server: &'static Gateway) {
+pub(super) async fn borrow(hub: &'static Hub, links: &'static Links) {
     let source = |keeper: &Keeper| match keeper.gate() {
-        Gate::Follow { primary, epoch } if server.has_fresh_reads() => Some((primary, epoch)),
+        Gate::Follow { primary, epoch } if hub.has_fresh_reads() => Some((primary, epoch)),
         _ => None,
     };
     let mut failures = Repeated::default();
     loop {
-        let ((primary, epoch), mut link) = (server.until(source).await, None);
+        let ((primary, epoch), mut link) = (hub.until(source).await, None);
         let work = async {
-            let dialed = in_time(LIMIT * 4, dial(server, primary, Purpose::Reads { epoch })).await;
-            ask(server, link.insert(dialed?.0), epoch).await
+            let dialed =
+                in_time(LIMIT * 4, dial(hub, links, primary, Purpose::Reads { epoch })).await;
+            ask(hub, link.insert(dialed?.0), epoch).await
         };
         let failed = tokio::select! {
             biased;
-            () = server.when(|keeper| source(keeper) != Some((primary, epoch))) => None,
+            () = hub.when(|keeper| source(keeper) != Some((primary, epoch))) => None,
             ended = work => Some(ended),
         };
         if let Some(failure) = failed {
             failures
-                .warn(&format!("no read lease from {}", server.keeper().name_of(primary)), failure);
+                .warn(&format!("no read lease from {}", hub.keeper().name_of(primary)), failure);
             sleep(RETRY).await;
             continue;
         }
-        server.step(Input::Returned);
+        hub.step(Input::Returned);
         if let Some(mut link) = link {
             let _ends_by_itself = timeout(ASK_EVERY, link.send(&(false, 0))).await;
             // To close it with an unread answer could discard the message.
@@ -80,51 +82,50 @@ pub(super) async fn borrow(server: &'static Gateway) {
     }
 }
 
-async fn ask(server: &Gateway, link: &mut Link, epoch: u64) -> Result<()> {
-    let (mut wanted, mut flushed) = (false, server.durable());
+async fn ask(hub: &Hub, link: &mut Link, epoch: u64) -> Result<()> {
+    let (mut wanted, mut flushed) = (false, hub.durable());
     loop {
-        note_replay(server).await;
+        note_replay(hub).await;
         let sent_ns = now_ns();
-        let declines_lease = server.fence.declines_lease.load(Ordering::Relaxed);
-        server.step(Input::Asking { at: sent_ns, declines_lease });
-        let Ask { wants, replayed } = next_question(&server.keeper());
+        let declines_lease = hub.fence.declines_lease.load(Ordering::Relaxed);
+        hub.step(Input::Asking { at: sent_ns, declines_lease });
+        let Ask { wants, replayed } = next_question(&hub.keeper());
         let exchange = async {
             link.send(&(wants, replayed)).await?;
             link.receive().await
         };
         let (ms, released, waiting) = in_time(LIMIT, exchange).await?;
         let offer = Offer { epoch, ms, released, waiting };
-        server.step_aged(sent_ns, |age_ms| Input::Offered(offer, age_ms));
+        hub.step_aged(sent_ns, |age_ms| Input::Offered(offer, age_ms));
         match (std::mem::replace(&mut wanted, wants), wants) {
             (false, true) => tracing::info!("this standby takes a read lease"),
             (true, false) => tracing::info!("no read lease; fresh reads now ask the primary"),
             _ => {}
         }
         let unreported = async {
-            while next_question(&server.keeper()).wants == wants && flushed.changed().await.is_ok()
-            {
+            while next_question(&hub.keeper()).wants == wants && flushed.changed().await.is_ok() {
                 let lsn = *flushed.borrow();
                 sleep(REPORT_WAIT).await;
-                if wants && server.keeper().replayed() < lsn {
+                if wants && hub.keeper().replayed() < lsn {
                     break;
                 }
             }
         };
         tokio::select! {
             _due = timeout(ASK_EVERY, unreported) => {}
-            () = until_wanted(server, sent_ns), if !server.fence.is_fresh_since(u64::MAX) => {}
+            () = until_wanted(hub, sent_ns), if !hub.fence.is_fresh_since(u64::MAX) => {}
         }
     }
 }
 
 /// Returns when a session needs a later question than that of `sent_ns`.
-async fn until_wanted(server: &Gateway, sent_ns: u64) {
-    let fence = server.fence;
+async fn until_wanted(hub: &Hub, sent_ns: u64) {
+    let fence = hub.fence;
     while fence.wanted.get() < sent_ns {
         // A session that has given up must not keep this loop busy.
         let is_recent = Duration::from_nanos(sent_ns.saturating_sub(fence.wanted.get())) < LIMIT;
         if is_recent && !fence.covers(fence.wanted.get()) {
-            note_replay(server).await;
+            note_replay(hub).await;
             if !fence.covers(fence.wanted.get()) {
                 sleep(REPLAY_POLL).await;
             }
@@ -134,11 +135,11 @@ async fn until_wanted(server: &Gateway, sent_ns: u64) {
     }
 }
 
-async fn note_replay(server: &Gateway) {
-    let found = timeout(ASK_EVERY, replayed(server)).await.ok().flatten();
-    let lsn = server.keeper().replayed().max(found.unwrap_or(0));
-    let id = server.keeper().id().unwrap_or_default();
-    server.step(Input::Replayed(id, lsn));
+async fn note_replay(hub: &Hub) {
+    let found = timeout(ASK_EVERY, replayed(hub)).await.ok().flatten();
+    let lsn = hub.keeper().replayed().max(found.unwrap_or(0));
+    let id = hub.keeper().id().unwrap_or_default();
+    hub.step(Input::Replayed(id, lsn));
 }
 
 fn next_question(keeper: &Keeper) -> Ask {
@@ -147,15 +148,15 @@ fn next_question(keeper: &Keeper) -> Ask {
 
 /// A position up to which all whole records are replayed. The flushed WAL can end inside of a
 /// record, whose rest comes only with the next commit.
-async fn replayed(server: &Gateway) -> Option<u64> {
-    let (flushed, known) = (server.keeper().flushed(), next_question(&server.keeper()).replayed);
-    let instance = server.instance().filter(|_| known < flushed.lsn)?;
+async fn replayed(hub: &Hub) -> Option<u64> {
+    let (flushed, known) = (hub.keeper().flushed(), next_question(&hub.keeper()).replayed);
+    let instance = hub.instance().filter(|_| known < flushed.lsn)?;
     let sizes @ (_, page_bytes) = (instance.segment_bytes, instance.page_bytes);
     let lsn = instance.report(false).await.ok()?.replayed;
     if lsn >= flushed.lsn || !flushed.lsn.is_multiple_of(page_bytes) {
         return Some(lsn);
     }
-    let mut reader = Reader::new(server.options.pgdata.join("pg_wal"), Wal(vec![flushed]), sizes);
+    let mut reader = Reader::new(hub.options.pgdata.join("pg_wal"), Wal(vec![flushed]), sizes);
     let is_cut = aside(move || reader.may_continue(lsn, flushed.lsn)).await;
     Some(if is_cut { flushed.lsn } else { lsn })
 }

@@ -17,31 +17,27 @@ const WORK: &str = "the announcement of the role";
 
 /// A primary that has closed or ended is a standby. So is a server that starts: it may have been
 /// killed as the primary, and still have its address.
-fn role(server: &Hub, keeper: &Keeper) -> Role {
-    let is_alone = keeper.phase() == Phase::Abandoned && server.instance().is_some();
-    if is_alone || (keeper.leads() && server.fence.is_open()) {
-        Role::Primary
-    } else {
-        Role::Standby
-    }
+fn role(hub: &Hub, keeper: &Keeper) -> Role {
+    let is_alone = keeper.phase() == Phase::Abandoned && hub.instance().is_some();
+    if is_alone || (keeper.leads() && hub.fence.is_open()) { Role::Primary } else { Role::Standby }
 }
 
 /// Returns at the end of the program, when a primary has given up its virtual address, for example.
-pub(crate) async fn announce(server: &Hub) {
-    let (options, mut announced) = (&server.options, None);
+pub(crate) async fn announce(hub: &Hub) {
+    let (options, mut announced) = (hub.options, None);
     let Some(line) = &options.on_role_change else { return };
     loop {
-        let next = |it: &Keeper| Some(role(server, it)).filter(|it| Some(*it) != announced);
+        let next = |it: &Keeper| Some(role(hub, it)).filter(|it| Some(*it) != announced);
         let role = tokio::select! {
             biased;
-            new = server.until(next) => new,
-            _ = server.until(Keeper::result) => return,
+            new = hub.until(next) => new,
+            _ = hub.until(Keeper::result) => return,
         };
         announced = Some(role);
-        let mut command = server.programs.shell(line, &options.pgdata);
+        let mut command = hub.programs.shell(line, &options.pgdata);
         command.env("PGRAFT_ROLE", role.name()).env("PGRAFT_NAME", &options.name);
         let result = timeout(LIMIT, scope::named(WORK, run_tool("--on-role-change", &mut command)));
         let killed = |_| passing(format!("--on-role-change was killed after {LIMIT:?}"));
-        server.tried(WORK, result.await.unwrap_or_else(killed));
+        hub.tried(WORK, result.await.unwrap_or_else(killed));
     }
 }

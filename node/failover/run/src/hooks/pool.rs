@@ -11,9 +11,11 @@ use pgraft_supervisor::keeper::{Keeper, News};
 use pgraft_supervisor::pool::{Call, Moment};
 use tokio::time::sleep;
 
+use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::protocol::{Purpose, Reply, dial};
 use crate::link::status::host_of;
+use crate::options::Options;
 use crate::postgres::children::run_tool;
 use crate::scope::in_time;
 use crate::trouble::{Repeated, Result};
@@ -25,82 +27,82 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 /// An epoch, its primary, and the port of that server.
 type Target = Option<(u64, ServerId, u16)>;
 
-pub(crate) fn ask(server: &Links, at: Moment) {
-    server.learn(News::PauseAsked(at));
+pub(crate) fn ask(hub: &Hub, at: Moment) {
+    hub.learn(News::PauseAsked(at));
 }
 
-pub(crate) async fn until_done(server: &Links) {
+pub(crate) async fn until_done(hub: &Hub) {
     let is_due = |keeper: &Keeper| matches!(keeper.pool().next(), Some(Call::Pause(_)));
-    server.when(|keeper| server.options.switchover_command.is_none() || !is_due(keeper)).await;
+    hub.when(|keeper| hub.options.switchover_command.is_none() || !is_due(keeper)).await;
 }
 
-pub(crate) fn is_waiting(server: &Links, keeper: &Keeper) -> bool {
-    server.options.switchover_command.is_some() && keeper.pool().is_waiting()
+pub(crate) fn is_waiting(options: &Options, keeper: &Keeper) -> bool {
+    options.switchover_command.is_some() && keeper.pool().is_waiting()
 }
 
-pub(crate) fn failure(server: &Links, keeper: &Keeper) -> Option<String> {
-    server.options.switchover_command.as_ref().and(keeper.pool().failure()).map(str::to_owned)
+pub(crate) fn failure(options: &Options, keeper: &Keeper) -> Option<String> {
+    options.switchover_command.as_ref().and(keeper.pool().failure()).map(str::to_owned)
 }
 
-pub(crate) async fn serve(server: &'static Links) {
-    let Some(line) = &server.options.switchover_command else {
+pub(crate) async fn serve(hub: &'static Hub, links: &'static Links) {
+    let Some(line) = &hub.options.switchover_command else {
         return std::future::pending().await;
     };
     let found = Cell::new(None);
-    tokio::join!(search(server, &found), make_calls(server, line, &found));
+    tokio::join!(search(hub, links, &found), make_calls(hub, line, &found));
 }
 
 /// A server gets no pulses while its PostgreSQL is down or is copied, but its pool has clients.
-async fn search(server: &Links, found: &Cell<Target>) {
+async fn search(hub: &Hub, links: &Links, found: &Cell<Target>) {
     loop {
         sleep(SEARCH_PAUSE).await;
-        if server.keeper().pool().needs_news()
-            && let target @ Some((epoch, ..)) = find_primary(server, found.get()).await
+        if hub.keeper().pool().needs_news()
+            && let target @ Some((epoch, ..)) = find_primary(hub, links, found.get()).await
         {
             found.set(target);
-            server.learn(News::PrimaryFound(epoch));
+            hub.learn(News::PrimaryFound(epoch));
         }
     }
 }
 
-async fn find_primary(server: &Links, last: Target) -> Target {
-    let own = server.keeper().id()?;
+async fn find_primary(hub: &Hub, links: &Links, last: Target) -> Target {
+    let own = hub.keeper().id()?;
     // An abandoned server is its own primary, after all epochs.
     if let Some((u64::MAX, ..)) = last {
         return last;
-    } else if server.keeper().phase() == Phase::Abandoned {
-        return Some((u64::MAX, own, server.instance()?.port()));
+    } else if hub.keeper().phase() == Phase::Abandoned {
+        return Some((u64::MAX, own, hub.instance()?.port()));
     }
-    let appointed = server.keeper().cluster().map(|it| (it.epoch, it.primary));
+    let appointed = hub.keeper().cluster().map(|it| (it.epoch, it.primary));
     let (epoch, id) = appointed.filter(|(_, id)| *id != own)?;
-    let (_, reply) = in_time(LIMIT / 2, dial(server, id, Purpose::Status)).await.ok()?;
+    let (_, reply) = in_time(LIMIT / 2, dial(hub, links, id, Purpose::Status)).await.ok()?;
     let Reply::Status(it) = reply else { return None };
     (it.role == Role::Primary && it.open).then_some((epoch, id, it.postgres.port))
 }
 
-async fn make_calls(server: &Links, line: &str, found: &Cell<Target>) {
+async fn make_calls(hub: &Hub, line: &str, found: &Cell<Target>) {
     let mut failures = Repeated::default();
     loop {
-        let call = server.until(|keeper| keeper.pool().next()).await;
-        server.learn(News::PoolCalled);
+        let call = hub.until(|keeper| keeper.pool().next()).await;
+        hub.learn(News::PoolCalled);
         let is_pause = matches!(call, Call::Pause(_));
         let result = tokio::select! {
-            result = run(server, line, call, found.get()) => result,
-            () = server.when(|keeper| keeper.pool().next() != Some(call)), if is_pause => continue,
+            result = run(hub, line, call, found.get()) => result,
+            () = hub.when(|keeper| keeper.pool().next() != Some(call)), if is_pause => continue,
         };
-        server.learn(News::PoolAnswered(call, result.is_ok()));
+        hub.learn(News::PoolAnswered(call, result.is_ok()));
         failures.warn(if is_pause { "pausing the pool" } else { "resuming the pool" }, result);
     }
 }
 
-async fn run(server: &Links, line: &str, call: Call, found: Target) -> Result<()> {
-    let options = &server.options;
-    let mut command = server.programs.shell(line, &options.pgdata);
+async fn run(hub: &Hub, line: &str, call: Call, found: Target) -> Result<()> {
+    let options = hub.options;
+    let mut command = hub.programs.shell(line, &options.pgdata);
     command.env("PGRAFT_STEP", if let Call::Pause(_) = call { "pause" } else { "resume" });
     command.env("PGRAFT_NAME", &options.name).env("PGRAFT_PID", std::process::id().to_string());
-    let target = server.keeper().served().map(|it| (it.at.0, it.primary, it.port)).max(found);
+    let target = hub.keeper().served().map(|it| (it.at.0, it.primary, it.port)).max(found);
     if let (Call::Resume(Some(_)), Some((_, id, port))) = (call, target)
-        && let Some(primary) = server.keeper().cluster().and_then(|it| it.members.get(&id))
+        && let Some(primary) = hub.keeper().cluster().and_then(|it| it.members.get(&id))
     {
         command.env("PGRAFT_PRIMARY", &primary.name);
         command.env("PGRAFT_PRIMARY_HOST", host_of(&primary.gate));
@@ -111,9 +113,9 @@ async fn run(server: &Links, line: &str, call: Call, found: Target) -> Result<()
 }
 
 /// A primary that has handed over at its end still lets the waiting clients reach the successor.
-pub(crate) async fn finish(server: &Links) {
-    let is_done = |keeper: &Keeper| !is_waiting(server, keeper);
-    server.within(LIMIT, is_done).await;
-    server.learn(News::PoolUnattended);
-    server.within(LIMIT, is_done).await;
+pub(crate) async fn finish(hub: &Hub) {
+    let is_done = |keeper: &Keeper| !is_waiting(hub.options, keeper);
+    hub.within(LIMIT, is_done).await;
+    hub.learn(News::PoolUnattended);
+    hub.within(LIMIT, is_done).await;
 }

@@ -9,18 +9,21 @@ use pgraft_supervisor::keeper::{Condition, Directory, Outcome};
 use tokio::time::sleep;
 
 use super::{Jobs, exchange, leaving};
-use crate::directory::major_of;
+use crate::config::{self, Configuration};
+use crate::directory::{self, major_of};
+use crate::gate::Gateway;
+use crate::hub::Hub;
 use crate::node::REQUEST_LIMIT;
 use crate::notes::found_in;
 use crate::postgres::recovery;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
-use crate::{config, directory, founding, machine};
+use crate::{founding, machine};
 
 const RETRY: Duration = Duration::from_millis(100);
 
-pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
-    let (options, notes) = (&server.surroundings().options, server.keeper().notes());
+pub(crate) async fn examine(hub: &Hub, gateway: &Gateway, jobs: &Jobs) -> Result<Directory> {
+    let (options, notes) = (hub.options, hub.keeper().notes());
     let (pgdata, is_usable) = (&options.pgdata, notes.condition == Condition::Usable);
     if let Some(position) = aside(|| leaving::released_at(options)).await? {
         return Ok(Directory::Released(position));
@@ -33,10 +36,10 @@ pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
         return Ok(Directory::Abandoned);
     }
     if !is_usable || major_of(pgdata)?.is_none() {
-        server.claim_directory().await?;
+        jobs.claim_directory().await?;
     }
     aside(|| directory::finish(pgdata)).await?;
-    server.load_schedule(false).await?;
+    gateway.load_schedule(false).await?;
     if is_usable {
         aside(|| exchange::enable_again(options)).await?;
         directory::check_contents(pgdata)?;
@@ -44,7 +47,7 @@ pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
     if major_of(pgdata)?.is_none() {
         return Ok(Directory::Empty);
     }
-    match server.programs.control_data(pgdata).await {
+    match hub.programs.control_data(pgdata).await {
         Ok(it) => Ok(Directory::Found(found_in(pgdata, it.system())?, it.consistent_at())),
         Err(why) if is_usable => Err(why),
         Err(why) => {
@@ -55,50 +58,51 @@ pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
 }
 
 /// Waits until a majority has shown that there is a cluster, or that this server may found it.
-pub(super) async fn admit(server: &Jobs) -> Result<Outcome> {
+pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Result<Outcome> {
     // A request that went to a leader which has just failed uses up its whole time.
     let mut limit = RETRY * 2;
     loop {
         limit = (limit + RETRY).min(REQUEST_LIMIT);
-        let read = machine::read_linearizably(server, limit).await;
-        let is_founded = server.keeper().cluster().is_some();
+        let read = machine::read_linearizably(hub, limit).await;
+        let is_founded = hub.keeper().cluster().is_some();
         let waits_for = match read {
             Err(_) => "a majority of the nodes".to_owned(),
-            Ok(()) if is_founded => match server.node.report(Op::Status).await {
-                Ok(node) => break prepare_joining(server, &node).await?,
+            Ok(()) if is_founded => match hub.node.report(Op::Status).await {
+                Ok(node) => break prepare_joining(hub, &node).await?,
                 Err(_) => "its node".to_owned(),
             },
-            Ok(()) => match prepare_founding(server).await {
-                Ok(node) => break begin_founding(server, node).await?,
+            Ok(()) => match prepare_founding(hub).await {
+                Ok(node) => break begin_founding(hub, node).await?,
                 Err(trouble) => trouble.to_string(),
             },
         };
-        if !server.keeper().is_excluded() && server.transition().is_none() {
-            server.tell(format!("waiting for {waits_for}"));
+        if !hub.keeper().is_excluded() && hub.transition().is_none() {
+            jobs.tell(format!("waiting for {waits_for}"));
         } else {
-            server.progress.take();
+            jobs.progress.take();
         }
         sleep(RETRY).await;
     }
-    let is_outdated = server.instance().is_some() && config::forget_earlier_cluster(server).await?;
+    let is_outdated =
+        hub.instance().is_some() && config::forget_earlier_cluster(hub, config).await?;
     Ok(if is_outdated { Outcome::NeedsStart } else { Outcome::Done })
 }
 
-async fn prepare_joining(server: &Jobs, node: &Report) -> Result<()> {
-    let options = &server.surroundings().options;
+async fn prepare_joining(hub: &Hub, node: &Report) -> Result<()> {
+    let options = hub.options;
     directory::check_not_abandoned(&options.pgdata)?;
-    founding::check_same_cluster(options, server.keeper().notes().marker.identity, node)?;
-    if server.instance().is_none() {
+    founding::check_same_cluster(options, hub.keeper().notes().marker.identity, node)?;
+    if hub.instance().is_none() {
         return Ok(());
     }
     aside(|| founding::use_consent(&options.pgdata)).await
 }
 
 /// Returns the status of the node if this server may found the cluster, or else what it waits for.
-async fn prepare_founding(server: &Jobs) -> Result<Report> {
-    let (options, notes) = (&server.options, server.keeper().notes());
-    let leader = server.node.report(Op::LeaderStatus).await.or(passing("a leader"))?;
-    let node = server.node.report(Op::Status).await.or(passing("its node"))?;
+async fn prepare_founding(hub: &Hub) -> Result<Report> {
+    let (options, notes) = (hub.options, hub.keeper().notes());
+    let leader = hub.node.report(Op::LeaderStatus).await.or(passing("a leader"))?;
+    let node = hub.node.report(Op::Status).await.or(passing("its node"))?;
     let known = founding::report_in(&node);
     let first_member = |member: &Member| {
         let answer = known.others.iter().find(|it| it.name == member.name);
@@ -123,7 +127,7 @@ async fn prepare_founding(server: &Jobs) -> Result<Report> {
         has_listened: known.has_listened,
     };
     obstacle(decide(&facts), &known).map_or(Ok(()), passing)?;
-    let installed = server.node.install(&options.installation).await;
+    let installed = hub.node.install(&options.installation).await;
     installed.or_else(|why| passing(format!("the installation of the machine: {why}")))?;
     Ok(node)
 }
@@ -174,11 +178,11 @@ fn obstacle(decision: Decision<'_>, known: &pgraft_founding::Report) -> Option<S
 }
 
 /// This runs before the first start of PostgreSQL, and again after it.
-async fn begin_founding(server: &Jobs, node: Report) -> Result<()> {
-    let (options, marker) = (&server.surroundings().options, server.keeper().notes().marker);
-    if server.instance().is_none() {
+async fn begin_founding(hub: &Hub, node: Report) -> Result<()> {
+    let (options, marker) = (hub.options, hub.keeper().notes().marker);
+    if hub.instance().is_none() {
         // `init_command` can have restored a backup.
-        return recovery::check_finished(&server.programs, options).await;
+        return recovery::check_finished(hub.programs, options).await;
     }
     aside(move || {
         founding::use_consent(&options.pgdata)?;

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep};
 
 use super::{Jobs, leaving};
 use crate::directory::{self, NEW, major_of};
-use crate::eras::{rehearsal, upgrade};
+use crate::eras::{Staging, rehearsal, upgrade};
+use crate::hub::Hub;
 use crate::layout::{self, Layout};
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
@@ -25,18 +26,18 @@ const RETRY: Duration = Duration::from_millis(50);
 const READERS_LIMIT: Duration = Duration::from_secs(10);
 
 /// `pg_upgrade` refuses a logical slot with unread changes.
-pub(super) async fn await_subscribers(server: &Jobs) -> Result<()> {
+pub(super) async fn await_subscribers(hub: &Hub) -> Result<()> {
     let is_upgrade =
-        server.keeper().operation().is_some_and(|it| matches!(it.kind, Kind::Upgrade { .. }));
+        hub.keeper().operation().is_some_and(|it| matches!(it.kind, Kind::Upgrade { .. }));
     if !is_upgrade {
         return Ok(());
     }
     in_time(READERS_LIMIT, async {
-        let end = sql::row(server, "SELECT pg_current_wal_flush_lsn()").await?.concat();
+        let end = sql::row(hub, "SELECT pg_current_wal_flush_lsn()").await?.concat();
         let behind = format!(
             "SELECT true FROM pg_replication_slots WHERE active AND confirmed_flush_lsn < '{end}'"
         );
-        while !sql::row(server, &behind).await?.is_empty() {
+        while !sql::row(hub, &behind).await?.is_empty() {
             sleep(RETRY).await;
         }
         Ok(())
@@ -45,29 +46,28 @@ pub(super) async fn await_subscribers(server: &Jobs) -> Result<()> {
 }
 
 /// Returns the system identifier of the next database.
-pub(super) async fn convert(server: &Jobs) -> Result<u64> {
-    let (options, operation) =
-        (&server.surroundings().options, server.keeper().operation().cloned());
+pub(crate) async fn convert(hub: &Hub, staging: &Staging, jobs: &Jobs) -> Result<u64> {
+    let (options, operation) = (hub.options, hub.keeper().operation().cloned());
     let Some(it) = operation else { return passing("the operation has ended") };
-    server.claim_directory().await?;
+    jobs.claim_directory().await?;
     let links = match it.kind {
         Kind::Upgrade { links, .. } => links,
-        Kind::Undo(Loss::None) if !rehearsal::is_unchanged(server).await? => {
+        Kind::Undo(Loss::None) if !rehearsal::is_unchanged(hub.options, hub.programs).await? => {
             return passing(
                 "the new version has taken commits; add --lose-commits to give them up",
             );
         }
-        _ => return Ok(server.keeper().notes().system),
+        _ => return Ok(hub.keeper().notes().system),
     };
-    if !server.programs.control_data(&options.pgdata).await?.is_shut_down() {
+    if !hub.programs.control_data(&options.pgdata).await?.is_shut_down() {
         return passing("PostgreSQL has not shut down cleanly; see its log, and try again");
     }
-    server.tell("running pg_upgrade");
+    jobs.tell("running pg_upgrade");
     let shelf = layout::shelf(&options.pgdata, it.era.number);
-    let mut command = upgrade::prepared(server, &it.era, links).await?;
-    let show = |line: &str| drop(server.progress.replace(format!("pg_upgrade: {line}")));
+    let mut command = upgrade::prepared(hub, staging, &it.era, links).await?;
+    let show = |line: &str| drop(jobs.progress.replace(format!("pg_upgrade: {line}")));
     let (new, began) = (Programs::at(it.era.bindir.as_ref()).await?, Instant::now());
-    upgrade::run(server.as_writer(&mut command), shelf.clone(), show).await?;
+    upgrade::run(jobs.as_writer(&mut command), shelf.clone(), show).await?;
     // After its own sync, `pg_upgrade` would start the server once more, with `fsync = off`.
     new.sync(&shelf).await?;
     tracing::info!("pg_upgrade has taken {:.2?}", began.elapsed());
@@ -76,7 +76,7 @@ pub(super) async fn convert(server: &Jobs) -> Result<u64> {
         timeline: control.timeline(),
         lsn: control.number("Latest checkpoint location"),
     };
-    let notes = server.keeper().notes_for_founder(it.era.number, control.system(), end);
+    let notes = hub.keeper().notes_for_founder(it.era.number, control.system(), end);
     aside(move || {
         // The server gets its own settings, which may lie in another folder.
         let of_initdb = ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"];
@@ -105,22 +105,21 @@ pub(super) fn enable_again(options: &Options) -> Result<()> {
 }
 
 /// The state of the machine shows whether the seal has counted.
-pub(super) async fn refound(server: &Jobs, number: u64, epoch: u64, system: u64) -> Result<()> {
-    let sealed = server.node.command(&Command::Era(number, Step::Seal { epoch, system })).await;
-    read_linearizably(server, REQUEST_LIMIT).await.and(sealed.map(drop))
+pub(crate) async fn refound(hub: &Hub, number: u64, epoch: u64, system: u64) -> Result<()> {
+    let sealed = hub.node.command(&Command::Era(number, Step::Seal { epoch, system })).await;
+    read_linearizably(hub, REQUEST_LIMIT).await.and(sealed.map(drop))
 }
 
-pub(super) async fn consult(server: &Jobs) -> Result<()> {
-    if leaving::released_at(&server.options)?.is_some() {
+pub(crate) async fn consult(hub: &Hub) -> Result<()> {
+    if leaving::released_at(hub.options)?.is_some() {
         return passing("the data directory is released");
     }
-    directory::check_not_abandoned(&server.options.pgdata)?;
-    read_linearizably(server, REQUEST_LIMIT).await?;
+    directory::check_not_abandoned(&hub.options.pgdata)?;
+    read_linearizably(hub, REQUEST_LIMIT).await?;
     // A server with new disks has no record of the last upgrade.
-    let (options, era) =
-        (&server.surroundings().options, server.keeper().eras().map(|it| it.current.clone()));
-    let is_new = server.keeper().notes().marker.starts == 0;
-    let Some(era) = era.filter(|it| is_new && it.major > server.programs.major()) else {
+    let (options, era) = (hub.options, hub.keeper().eras().map(|it| it.current.clone()));
+    let is_new = hub.keeper().notes().marker.starts == 0;
+    let Some(era) = era.filter(|it| is_new && it.major > hub.programs.major()) else {
         return Ok(());
     };
     let mut all = shelves::installations(options)?;
@@ -130,21 +129,21 @@ pub(super) async fn consult(server: &Jobs) -> Result<()> {
     )
     .await?;
     aside(move || shelves::store_installations(options, &all)).await?;
-    server.programs.change_to(&programs);
+    hub.programs.change_to(&programs);
     Ok(())
 }
 
-pub(super) async fn pack(server: &Jobs) -> Result<()> {
-    let (options, major) = (&server.surroundings().options, server.programs.major());
+pub(crate) async fn pack(hub: &Hub, jobs: &Jobs) -> Result<()> {
+    let (options, major) = (hub.options, hub.programs.major());
     let (notes, is_ruined) =
-        (server.keeper().notes_for_shelf(), server.keeper().notes().condition == Condition::Ruined);
-    let next = server.keeper().eras().map(|eras| eras.current.clone()).unwrap_or_default();
-    let (mut all, own) = (shelves::installations(options)?, (major, server.programs.bindir()));
+        (hub.keeper().notes_for_shelf(), hub.keeper().notes().condition == Condition::Ruined);
+    let next = hub.keeper().eras().map(|eras| eras.current.clone()).unwrap_or_default();
+    let (mut all, own) = (shelves::installations(options)?, (major, hub.programs.bindir()));
     all.insert(notes.era, own.clone());
     let named = if next.major == major { own } else { (next.major, next.bindir.into()) };
     shelves::programs(options, Some(all.entry(next.number).or_insert(named))).await?;
-    rehearsal::check_shelf(server)?;
-    server.claim_directory().await?;
+    rehearsal::check_shelf(hub)?;
+    jobs.claim_directory().await?;
     aside(move || {
         let (pgdata, saved, record) =
             (&options.pgdata, own_files::saved(options), shelves::record(options, notes.era));
@@ -163,17 +162,16 @@ pub(super) async fn pack(server: &Jobs) -> Result<()> {
     .await
 }
 
-pub(super) async fn shelve(server: &Jobs) -> Result<()> {
-    let (options, major, era) =
-        (&server.surroundings().options, server.programs.major(), server.keeper().notes().era);
-    server.claim_directory().await?;
+pub(crate) async fn shelve(hub: &Hub, jobs: &Jobs) -> Result<()> {
+    let (options, major, era) = (hub.options, hub.programs.major(), hub.keeper().notes().era);
+    jobs.claim_directory().await?;
     aside(move || Layout::recall(options, major)?.move_to(|it: &Path| layout::shelf(it, era))).await
 }
 
-pub(super) async fn unshelve(server: &Jobs) -> Result<Option<Notes>> {
-    let (options, era) = (&server.surroundings().options, server.keeper().notes().era);
+pub(crate) async fn unshelve(hub: &Hub) -> Result<Option<Notes>> {
+    let (options, era) = (hub.options, hub.keeper().notes().era);
     let programs = shelves::programs(options, shelves::installations(options)?.get(&era)).await?;
-    server.programs.change_to(&programs);
+    hub.programs.change_to(&programs);
     aside(move || {
         let (pgdata, saved, before) =
             (&options.pgdata, own_files::saved(options), Layout::stored(options)?);

@@ -32,10 +32,10 @@ pub(super) struct Launch {
 }
 
 impl Launch {
-    pub(super) fn command(&self, server: &Hub) -> Result<Command> {
-        let (options, is_single) = (&server.options, matches!(self.purpose, Purpose::Single));
-        let settings = self.settings(server)?;
-        let mut command = server.programs.command("postgres");
+    pub(super) fn command(&self, hub: &Hub) -> Result<Command> {
+        let (options, is_single) = (hub.options, matches!(self.purpose, Purpose::Single));
+        let settings = self.settings(hub)?;
+        let mut command = hub.programs.command("postgres");
         command.args(is_single.then_some("--single")).arg("-D").arg(&options.pgdata);
         command.args(&options.postgres_options);
         command.args(settings.iter().map(|(name, value)| format!("--{name}={value}")));
@@ -44,13 +44,13 @@ impl Launch {
     }
 
     /// Of two values for one name, PostgreSQL takes the later one.
-    fn settings(&self, server: &Hub) -> Result<Vec<(&'static str, String)>> {
+    fn settings(&self, hub: &Hub) -> Result<Vec<(&'static str, String)>> {
         let Launch { purpose, configured, control } = self;
-        let mut all = configured.for_cluster(&server.options, control.sizes().0)?;
+        let mut all = configured.for_cluster(hub.options, control.sizes().0)?;
         if let Purpose::Leave(_) | Purpose::Alone = purpose {
             all.retain(|(name, _)| FOR_ORDINARY.iter().any(|start| name.starts_with(start)));
             // An old value in a file is emptied once, but no file outranks the command line.
-            let mut options = server.options.postgres_options.iter().map(|it| it.to_string_lossy());
+            let mut options = hub.options.postgres_options.iter().map(|it| it.to_string_lossy());
             if options.any(|it| it.replace('-', "_").contains("synchronous_standby_names=")) {
                 all.push(("synchronous_standby_names", String::new()));
             }
@@ -58,27 +58,27 @@ impl Launch {
         let recovers = matches!(purpose, Purpose::Standby { .. } | Purpose::Leave(_));
         all.extend(configured.raised(recovers.then_some(control)));
         let [.., (name, limit)] = configured.limits(None);
-        let slots = sql::least_slots(server, configured)?;
+        let slots = sql::least_slots(hub, configured)?;
         all.extend((slots > limit).then(|| (name, slots.to_string())));
         let folders = configured.get("unix_socket_directories");
-        let folders = [folders.trim(), &server.sockets.to_string_lossy()].join(",");
+        let folders = [folders.trim(), &hub.sockets.to_string_lossy()].join(",");
         all.push(("unix_socket_directories", folders.trim_start_matches(',').to_owned()));
         if let Purpose::Standby { restores } = purpose {
             all.extend([
-                ("synchronous_standby_names", server.counter_name.clone()),
-                ("primary_conninfo", local::connection_string(server, local::RECEIVER_PORT)),
-                ("primary_slot_name", sql::slot(server.keeper().id().unwrap_or_default())),
+                ("synchronous_standby_names", hub.counter_name.clone()),
+                ("primary_conninfo", local::connection_string(hub, local::RECEIVER_PORT)),
+                ("primary_slot_name", sql::slot(hub.keeper().id().unwrap_or_default())),
             ]);
             all.extend((!restores).then_some(("restore_command", String::new())));
             // The latest timeline in the archive can be that of another program.
-            let own = server
+            let own = hub
                 .keeper()
                 .cluster()
                 .filter(|it| *restores && it.discards.taken > it.timeline)
                 .map(|it| it.timeline);
             all.extend(own.map(|it| ("recovery_target_timeline", it.to_string())));
-            let is_late = server.keeper().delay_ms().is_some();
-            let copies_slots = server.programs.major() >= logical::FIRST_MAJOR;
+            let is_late = hub.keeper().delay_ms().is_some();
+            let copies_slots = hub.programs.major() >= logical::FIRST_MAJOR;
             all.extend((is_late && copies_slots).then(|| ("sync_replication_slots", "off".into())));
             return Ok(all);
         }

@@ -13,10 +13,8 @@ use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::release;
 use tokio::time::{Instant, sleep};
 
+use crate::archive::{Archive, numbers};
 use crate::directory::ABANDONED;
-use crate::duties::archive::numbers;
-use crate::duties::{Duties, discards};
-use crate::files;
 use crate::hub::Hub;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
@@ -24,6 +22,7 @@ use crate::options::Options;
 use crate::postgres::logical;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
+use crate::{discards, files};
 
 /// How long the stopped primary waits for a majority of the nodes.
 const MAJORITY_LIMIT: Duration = Duration::from_secs(10);
@@ -41,19 +40,19 @@ pub(super) fn released_at(options: &Options) -> Result<Option<Position>> {
 }
 
 /// Returns the start of the last record of the stopped primary. All its commits lie before it.
-pub(super) async fn seal(server: &Hub, epoch: u64) -> Result<Position> {
-    let control = server.programs.control_data(&server.options.pgdata).await?;
+pub(crate) async fn seal(hub: &Hub, epoch: u64) -> Result<Position> {
+    let control = hub.programs.control_data(&hub.options.pgdata).await?;
     if !control.is_shut_down() {
         return passing("PostgreSQL has not shut down cleanly; see its log, and try again");
     }
     let (began, lsn) = (Instant::now(), control.number("Latest checkpoint location"));
     loop {
-        let _the_command_fails_too = read_linearizably(server, REQUEST_LIMIT).await;
-        let command = server.keeper().cluster().and_then(|it| release::last_command(it, epoch));
+        let _the_command_fails_too = read_linearizably(hub, REQUEST_LIMIT).await;
+        let command = hub.keeper().cluster().and_then(|it| release::last_command(it, epoch));
         let Some(command) = command else {
             return passing("another server has taken over; try again on that one");
         };
-        match server.node.command(&command).await {
+        match hub.node.command(&command).await {
             Ok(_) => return Ok(Position { timeline: control.timeline(), lsn }),
             Err(trouble) if began.elapsed() > MAJORITY_LIMIT => {
                 return passing(format!("this needs a majority of the nodes: {trouble}"));
@@ -63,13 +62,13 @@ pub(super) async fn seal(server: &Hub, epoch: u64) -> Result<Position> {
     }
 }
 
-pub(super) async fn record_release(server: &Hub, position: Position) -> Result<()> {
-    let path = release_file(&server.options);
+pub(crate) async fn record_release(options: &Options, position: Position) -> Result<()> {
+    let path = release_file(options);
     aside(move || files::store(&path, &position)).await
 }
 
-pub(super) async fn unmark(server: &Hub) -> Result<()> {
-    let pgdata = &server.surroundings().options.pgdata;
+pub(crate) async fn unmark(options: &'static Options) -> Result<()> {
+    let pgdata = &options.pgdata;
     // Without the marker, the data directory is no longer ours.
     if files::exists(&pgdata.join(MARKER))? {
         aside(|| {
@@ -91,14 +90,14 @@ pub(super) fn abandoned(pgdata: &Path) -> Result<Option<(u64, u32)>> {
     Ok(words.next().and_then(|identity| identity.parse().ok().zip(words.next()?.parse().ok())))
 }
 
-pub(super) async fn abandon(server: &Duties) -> Result<()> {
-    let pgdata = &server.surroundings().options.pgdata;
-    let identity = server.keeper().notes().marker.identity;
+pub(crate) async fn abandon(hub: &Hub, archive: &Archive) -> Result<()> {
+    let pgdata = &hub.options.pgdata;
+    let identity = hub.keeper().notes().marker.identity;
     // This cannot be undone, so a data directory that cannot start is refused first.
-    server.programs.control_data(pgdata).await?;
-    let timeline = numbers::after_gap(server).await?;
-    let (holds, drops) = (server.keeper().holds_subscriptions(), server.keeper().drops_slots());
-    discards::hold_subscriptions(server, holds).await?;
+    hub.programs.control_data(pgdata).await?;
+    let timeline = numbers::after_gap(hub, archive).await?;
+    let (holds, drops) = (hub.keeper().holds_subscriptions(), hub.keeper().drops_slots());
+    discards::hold_subscriptions(hub.options, holds).await?;
     aside(move || {
         if drops {
             logical::drop_all(pgdata)?;

@@ -10,13 +10,16 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Jobs;
-use crate::duties::{archive, discards, history, replay, slots};
+use crate::archive::{self, Archive};
+use crate::gate::Gateway;
+use crate::history::{self, History};
+use crate::hub::Hub;
 use crate::postgres::logical;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::timelines::Timelines;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
-use crate::{files, sql};
+use crate::{discards, files, replay, slots, sql};
 
 const POLL: Duration = Duration::from_millis(2);
 const REPLAY_POLL: Duration = Duration::from_millis(200);
@@ -28,13 +31,18 @@ const DROP_SLOTS: &str = "
 
 /// The whole WAL of a standby whose gate is closed. Its WAL receiver connects only when all WAL on
 /// the disk has been replayed. The received position would not do: it can lie inside a record.
-pub(super) async fn read_wal(server: &Jobs) -> Result<Outcome> {
-    let (pgdata, timelines) = (&server.options.pgdata, Timelines::of(&server.options.pgdata));
-    let (instance, mut progress) = (server.running()?, (0, Instant::now()));
-    server.progress.replace("PostgreSQL replays its WAL".to_owned());
+pub(crate) async fn read_wal(
+    hub: &Hub,
+    history: &History,
+    gateway: &Gateway,
+    jobs: &Jobs,
+) -> Result<Outcome> {
+    let (pgdata, timelines) = (&hub.options.pgdata, Timelines::of(&hub.options.pgdata));
+    let (instance, mut progress) = (hub.running()?, (0, Instant::now()));
+    jobs.progress.replace("PostgreSQL replays its WAL".to_owned());
     loop {
         let is_at_end =
-            server.within(REPLAY_POLL, |_| server.receiver_of() == Some(instance.pid)).await;
+            hub.within(REPLAY_POLL, |_| gateway.receiver_of() == Some(instance.pid)).await;
         // The keeper gets the message of a server that has ended, and cancels this job.
         let report = match instance.report(false).await {
             Err(_) if instance.end().is_some() => std::future::pending().await,
@@ -44,50 +52,52 @@ pub(super) async fn read_wal(server: &Jobs) -> Result<Outcome> {
             sleep(POLL).await;
             continue;
         } else if is_at_end {
-            let known = history::known(server, report.timeline).await;
+            let known = history::known(hub, history, report.timeline).await;
             // No position can be stated without the node, but a delayed standby states none.
-            if known.is_err() && server.keeper().supervisor().is_some() {
+            if known.is_err() && hub.keeper().supervisor().is_some() {
                 sleep(REPLAY_POLL).await;
                 continue;
             }
-            let lines = history::best(server, report.timeline, known.ok().flatten());
-            if history::correct(server, report.timeline, lines).await? {
+            let lines = history::best(hub, report.timeline, known.ok().flatten());
+            if history::correct(hub, report.timeline, lines).await? {
                 return Ok(Outcome::NeedsStart);
             }
         } else if report.replayed == progress.0 {
-            replay::report_if_starved(server, &instance, &report, false).await?;
+            replay::report_if_starved(hub, &instance, &report, false).await?;
         }
         let needs_start = match is_at_end {
-            false if report.paused => replay::needs_higher_settings(server, &instance).await?,
+            false if report.paused => {
+                replay::needs_higher_settings(hub.options, hub.programs, &instance).await?
+            }
             false => false,
-            true if replay::waits_at_fork(server, &instance, &report)? => true,
+            true if replay::waits_at_fork(hub.options, &instance, &report)? => true,
             // The server would stay bound to a timeline of which it has only the history.
             true if timelines.newest()? > report.timeline => {
-                timelines.unused(&server.programs.control_data(pgdata).await?)?.is_some()
+                timelines.unused(&hub.programs.control_data(pgdata).await?)?.is_some()
             }
             true => false,
         };
         if needs_start {
             return Ok(Outcome::NeedsStart);
         } else if is_at_end {
-            return examine_end(server, replay::replayed(&report)).await.map(Outcome::Replayed);
+            return examine_end(hub, replay::replayed(&report)).await.map(Outcome::Replayed);
         } else if report.paused {
             instance.report(true).await?;
         }
-        show_replay(server, report.replayed, &mut progress);
+        show_replay(hub, jobs, report.replayed, &mut progress);
     }
 }
 
 /// Looks at what the files have after the end of the replay.
-async fn examine_end(server: &Jobs, end: Position) -> Result<Replay> {
-    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
-    let (notes, sizes) = (server.keeper().notes(), instance.sizes());
+async fn examine_end(hub: &Hub, end: Position) -> Result<Replay> {
+    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
+    let (notes, sizes) = (hub.keeper().notes(), instance.sizes());
     // A primary flushes WAL before the gate hears of it. Only a power cut can tear its writes.
     let has_no_gaps = instance.follows_crash
-        && (server.keeper().knows_reach() && !server.keeper().has_run())
+        && (hub.keeper().knows_reach() && !hub.keeper().has_run())
         && notes.reached.timeline == end.timeline;
     let is_consistent = (notes.is_new_copy || notes.contents != Contents::Complete) && {
-        let control = server.programs.control_data(pgdata).await?;
+        let control = hub.programs.control_data(pgdata).await?;
         control.number("Backup start location") == 0 && control.consistent_at().lsn <= end.lsn
     };
     aside(move || {
@@ -103,33 +113,38 @@ async fn examine_end(server: &Jobs, end: Position) -> Result<Replay> {
 }
 
 /// `progress` is the last position, and since when the replay is there.
-fn show_replay(server: &Jobs, lsn: u64, progress: &mut (u64, Instant)) {
+fn show_replay(hub: &Hub, jobs: &Jobs, lsn: u64, progress: &mut (u64, Instant)) {
     if progress.0 != lsn {
         *progress = (lsn, Instant::now());
     }
     let mut text = format!("PostgreSQL replays its WAL, at {}", lsn_text(lsn));
-    let end = server.keeper().flushed().max(server.keeper().notes().reached);
+    let end = hub.keeper().flushed().max(hub.keeper().notes().reached);
     if lsn > 0 && end.lsn > lsn {
         text += &format!(", with up to {} to go", files::megabytes(end.lsn - lsn));
     }
     if lsn > 0 && progress.1.elapsed() > Duration::from_secs(2) {
-        return server.tell(text + "; if a query holds it up, cancel that query");
+        return jobs.tell(text + "; if a query holds it up, cancel that query");
     }
-    server.progress.replace(text);
+    jobs.progress.replace(text);
 }
 
-pub(super) async fn promote(server: &Jobs, timeline: u32) -> Result<Outcome> {
-    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
-    let (timelines, from) = (Timelines::of(pgdata), server.keeper().wal().end());
+pub(crate) async fn promote(
+    hub: &Hub,
+    archive: &Archive,
+    jobs: &Jobs,
+    timeline: u32,
+) -> Result<Outcome> {
+    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
+    let (timelines, from) = (Timelines::of(pgdata), hub.keeper().wal().end());
     tracing::info!(timeline, at = %lsn_text(from.lsn), "promoting PostgreSQL");
     aside(move || Timelines::of(pgdata).skip(from.timeline, timeline)).await?;
     if timelines.newest()? >= timeline {
         return passing(format!("pg_wal has files of timeline {timeline} or a later one"));
     }
-    archive::inherit(server, timeline).await?;
-    let (holds, drops) = (server.keeper().holds_subscriptions(), server.keeper().drops_slots());
+    archive::inherit(hub, archive, timeline).await?;
+    let (holds, drops) = (hub.keeper().holds_subscriptions(), hub.keeper().drops_slots());
     if holds {
-        discards::hold_subscriptions(server, true).await?;
+        discards::hold_subscriptions(hub.options, true).await?;
     }
     aside(|| files::write(&pgdata.join("promote"), "")).await?;
     instance.signal(Signal::USR1);
@@ -144,32 +159,32 @@ pub(super) async fn promote(server: &Jobs, timeline: u32) -> Result<Outcome> {
     };
     // The checkpoint after the promotion would remove WAL that absent servers need. A standby does
     // not always take connections, so `checkpoint` repeats this.
-    let (_tried, report) = tokio::join!(timeout(SLOTS_LIMIT, sql::keep_slots(server)), promoted);
+    let (_tried, report) = tokio::join!(timeout(SLOTS_LIMIT, sql::keep_slots(hub)), promoted);
     let wal = timelines.wal(Position { timeline, lsn: report?.flushed })?;
     let is_right = timelines.newest()? == timeline && wal.0.iter().rev().nth(1) == Some(&from);
     // The gate still confirms nothing, so no subscriber has got a change.
     while is_right && drops && !aside(|| logical::names(pgdata)).await?.is_empty() {
-        server.tell("dropping the logical slots, whose subscribers can be ahead of this server");
+        jobs.tell("dropping the logical slots, whose subscribers can be ahead of this server");
         // A subscriber can take its slot again between the two statements.
-        server.tried("the removal of the logical slots", sql::run(server, DROP_SLOTS).await);
+        hub.tried("the removal of the logical slots", sql::run(hub, DROP_SLOTS).await);
         sleep(POLL * 10).await;
     }
     // After a loss of commits, as in a restore, the readers of the WAL must begin anew.
     if is_right
         && !holds
-        && let Err(why) = slots::create_missing(server).await
+        && let Err(why) = slots::create_missing(hub).await
     {
         tracing::warn!("physical slots may be lost; check pg_replication_slots: {why}");
     }
     Ok(if is_right { Outcome::Wal(wal) } else { Outcome::Strayed })
 }
 
-pub(super) async fn checkpoint(server: &Jobs) -> Result<()> {
+pub(crate) async fn checkpoint(hub: &Hub) -> Result<()> {
     // It occupies the disk, so the first commits go first, unless they need a rewound standby.
-    sql::keep_slots(server).await;
-    if server.within(OPENING_LIMIT, |_| server.fence.is_open()).await {
+    sql::keep_slots(hub).await;
+    if hub.within(OPENING_LIMIT, |_| hub.fence.is_open()).await {
         sleep(OPENING_LIMIT / 4).await;
     }
-    sql::keep_slots(server).await;
-    sql::run(server, "CHECKPOINT").await
+    sql::keep_slots(hub).await;
+    sql::run(hub, "CHECKPOINT").await
 }

@@ -17,12 +17,15 @@ use tokio::time::sleep;
 use super::Jobs;
 use crate::directory::{NEW, READY, WAL, contents, finish, major_of};
 use crate::files::{self, megabytes};
+use crate::gate::Gateway;
+use crate::hub::Hub;
 use crate::layout::{self, Layout, MAKE_READABLE, old_folder};
-use crate::link::local;
 use crate::link::protocol::{Purpose, Reply, Size, dial};
+use crate::link::{Links, local};
+use crate::options::Options;
 use crate::postgres::children::run_tool;
 use crate::postgres::own_files;
-use crate::postgres::programs::SHELL;
+use crate::postgres::programs::{Programs, SHELL};
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, Trouble, passing, refuse};
 use crate::{notes, sql};
@@ -48,15 +51,16 @@ pub(super) struct Plan {
 
 /// Fills the empty data directory with the program that `command` makes for a folder.
 async fn fill(
-    server: &Jobs,
+    hub: &Hub,
+    jobs: &Jobs,
     layout: &Layout,
     name: &str,
     command: impl FnOnce(&Path) -> Command,
 ) -> Result<()> {
-    let (pgdata, new) = (&server.options.pgdata, server.options.pgdata.join(NEW));
+    let (pgdata, new) = (&hub.options.pgdata, hub.options.pgdata.join(NEW));
     let unfinished = new.clone();
     aside(move || files::remove(&unfinished)).await?;
-    fill_in_place(server, name, command(&new), &new).await?;
+    fill_in_place(hub.programs, jobs, name, command(&new), &new).await?;
     let (pgdata, layout) = (pgdata.clone(), layout.clone());
     aside(move || {
         layout.publish(&new)?;
@@ -66,31 +70,42 @@ async fn fill(
     .await
 }
 
-async fn fill_in_place(server: &Jobs, name: &str, mut command: Command, at: &Path) -> Result<()> {
+async fn fill_in_place(
+    programs: &Programs,
+    jobs: &Jobs,
+    name: &str,
+    mut command: Command,
+    at: &Path,
+) -> Result<()> {
     let folder = at.to_owned();
     aside(move || files::private_folder(&folder)).await?;
-    run_tool(name, server.as_writer(&mut command)).await?;
-    if major_of(at)? != Some(server.programs.major()) {
-        let major = server.programs.major();
+    run_tool(name, jobs.as_writer(&mut command)).await?;
+    if major_of(at)? != Some(programs.major()) {
+        let major = programs.major();
         return passing(format!("{name} has made no data directory of version {major} in $PGDATA"));
     }
     // The command of an operator need not sync.
     if command.as_std().get_program() == SHELL {
-        server.programs.sync(at).await?;
+        programs.sync(at).await?;
     }
     Ok(())
 }
 
 /// Programs for backups have the path of the data directory in their own configuration, so this
 /// command fills the data directory itself. The notes keep its remains from being started.
-pub(super) async fn restore(server: &Jobs) -> Result<()> {
-    let (pgdata, layout) = (&server.options.pgdata, server.plan.borrow().layout.clone());
-    let line = server.options.copy_command.as_ref().expect("the keeper knows that there is one");
-    server.tell("copying with copy_command");
-    let command = server.programs.shell(line, pgdata);
+pub(crate) async fn restore(
+    hub: &Hub,
+    links: &Links,
+    gateway: &Gateway,
+    jobs: &Jobs,
+) -> Result<()> {
+    let (pgdata, layout) = (&hub.options.pgdata, jobs.plan.borrow().layout.clone());
+    let line = hub.options.copy_command.as_ref().expect("the keeper knows that there is one");
+    jobs.tell("copying with copy_command");
+    let command = hub.programs.shell(line, pgdata);
     let filled = tokio::select! {
-        filled = fill_in_place(server, "--copy-command", command, pgdata) => filled,
-        never = keep_turn(server, false) => never,
+        filled = fill_in_place(hub.programs, jobs, "--copy-command", command, pgdata) => filled,
+        never = keep_turn(hub, links, gateway, false) => never,
     };
     aside(move || match filled {
         Ok(()) => layout.link_wal(),
@@ -99,28 +114,28 @@ pub(super) async fn restore(server: &Jobs) -> Result<()> {
     .await
 }
 
-pub(super) async fn create(server: &Jobs) -> Result<()> {
-    let pgdata = &server.options.pgdata;
+pub(crate) async fn create(hub: &Hub, jobs: &Jobs) -> Result<()> {
+    let pgdata = &hub.options.pgdata;
     if !contents(pgdata)?.is_empty() {
         let pgdata = pgdata.display();
         return refuse(format!("{pgdata} is unusable; found the cluster from another server"));
     }
-    server.tell("creating the data directory");
-    let filled = match &server.options.init_command {
+    jobs.tell("creating the data directory");
+    let filled = match &hub.options.init_command {
         Some(line) => {
-            fill(server, &Layout::default(), "--init-command", |new| {
-                server.programs.shell(line, new)
+            fill(hub, jobs, &Layout::default(), "--init-command", |new| {
+                hub.programs.shell(line, new)
             })
             .await
         }
         None => {
             let initdb = |new: &Path| {
-                let mut command = server.programs.command("initdb");
+                let mut command = hub.programs.command("initdb");
                 command.args(["--auth-local=peer", "--auth-host=scram-sha-256"]);
                 command.args(["--data-checksums", "--no-instructions", "--pgdata"]).arg(new);
                 command
             };
-            fill(server, &Layout::default(), "initdb", initdb).await
+            fill(hub, jobs, &Layout::default(), "initdb", initdb).await
         }
     };
     filled.map_err(|trouble| {
@@ -129,15 +144,14 @@ pub(super) async fn create(server: &Jobs) -> Result<()> {
 }
 
 /// This fails unless the server is the primary, and can read the files that are needed.
-async fn size_of(server: &Jobs, primary: ServerId) -> Result<Size> {
-    let is_source =
-        server.options.copy_command.is_none() || server.keeper().phase() == Phase::Rewinding;
-    let epoch = server.keeper().epoch();
+async fn size_of(hub: &Hub, links: &Links, primary: ServerId) -> Result<Size> {
+    let is_source = hub.options.copy_command.is_none() || hub.keeper().phase() == Phase::Rewinding;
+    let epoch = hub.keeper().epoch();
     tokio::select! {
-        () = server.when(|keeper| keeper.epoch() != epoch) => passing("the primary has changed"),
-        dialed = in_time(SIZE_LIMIT, dial(server, primary, Purpose::Size)) => match dialed?.1 {
+        () = hub.when(|keeper| keeper.epoch() != epoch) => passing("the primary has changed"),
+        dialed = in_time(SIZE_LIMIT, dial(hub, links, primary, Purpose::Size)) => match dialed?.1 {
             Reply::Size(Size { unreadable: (Some(why), _), .. }) if is_source => {
-                let name = server.keeper().name_of(primary);
+                let name = hub.keeper().name_of(primary);
                 passing(format!("{name} cannot read {why}; {MAKE_READABLE}"))
             }
             Reply::Size(size) => Ok(size),
@@ -146,9 +160,9 @@ async fn size_of(server: &Jobs, primary: ServerId) -> Result<Size> {
     }
 }
 
-pub(super) async fn measure(server: &Jobs, primary: ServerId) -> Result<()> {
-    let (options, major) = (&server.surroundings().options, server.programs.major());
-    let (size, pgdata) = (size_of(server, primary).await?, &options.pgdata);
+pub(crate) async fn measure(hub: &Hub, links: &Links, primary: ServerId) -> Result<()> {
+    let (options, major) = (hub.options, hub.programs.major());
+    let (size, pgdata) = (size_of(hub, links, primary).await?, &options.pgdata);
     aside(move || {
         // These are removed first.
         let replaced = contents(pgdata)?
@@ -167,38 +181,43 @@ pub(super) async fn measure(server: &Jobs, primary: ServerId) -> Result<()> {
         ))
     })
     .await?;
-    match ask_for_turn(server).await.filter(|_| server.keeper().needs_turn_to_copy()) {
+    match ask_for_turn(hub, links).await.filter(|_| hub.keeper().needs_turn_to_copy()) {
         Some(why) => passing(why),
         None => Ok(()),
     }
 }
 
 /// Returns why this server must wait. A primary of an earlier release gives no answer.
-async fn ask_for_turn(server: &Jobs) -> Option<String> {
-    let primary = server.keeper().cluster()?.primary;
-    match in_time(TURN_EVERY, dial(server, primary, Purpose::CopyTurn)).await {
+async fn ask_for_turn(hub: &Hub, links: &Links) -> Option<String> {
+    let primary = hub.keeper().cluster()?.primary;
+    match in_time(TURN_EVERY, dial(hub, links, primary, Purpose::CopyTurn)).await {
         Ok((_, Reply::Wait(why))) => Some(why),
         _ => None,
     }
 }
 
 /// Keeps the turn while a copy gets on, which only the gate can see. This never returns.
-async fn keep_turn<T>(server: &Jobs, passes_gate: bool) -> T {
+async fn keep_turn<T>(hub: &Hub, links: &Links, gateway: &Gateway, passes_gate: bool) -> T {
     loop {
-        let before = server.fetched();
+        let before = gateway.fetched();
         sleep(TURN_EVERY).await;
-        if server.fetched() > before || !passes_gate {
-            ask_for_turn(server).await;
+        if gateway.fetched() > before || !passes_gate {
+            ask_for_turn(hub, links).await;
         }
     }
 }
 
-pub(super) async fn survey(server: &Jobs, primary: ServerId) -> Result<Folders> {
-    let (options, major) = (&server.surroundings().options, server.programs.major());
+pub(crate) async fn survey(
+    hub: &Hub,
+    links: &Links,
+    jobs: &Jobs,
+    primary: ServerId,
+) -> Result<Folders> {
+    let (options, major) = (hub.options, hub.programs.major());
     let (pgdata, saved) = (&options.pgdata, own_files::saved(options));
-    let is_copy = server.keeper().phase() == Phase::Copying;
-    server.claim_directory().await?;
-    let size = size_of(server, primary).await?;
+    let is_copy = hub.keeper().phase() == Phase::Copying;
+    jobs.claim_directory().await?;
+    let size = size_of(hub, links, primary).await?;
     let (folders, plan) = aside(move || {
         finish(pgdata)?;
         let layout = Layout::recall(options, major)?;
@@ -220,7 +239,7 @@ pub(super) async fn survey(server: &Jobs, primary: ServerId) -> Result<Folders> 
         Result::Ok((folders, plan))
     })
     .await?;
-    server.plan.replace(plan);
+    jobs.plan.replace(plan);
     Ok(folders)
 }
 
@@ -253,8 +272,8 @@ fn plan(mut layout: Layout, size: &Size) -> Result<Plan> {
     Ok(Plan { layout, options, bytes: size.bytes, unreadable_wal: None })
 }
 
-pub(super) async fn clear(server: &Jobs, how: Clearing) -> Result<()> {
-    let (options, layout) = (&server.surroundings().options, server.plan.borrow().layout.clone());
+pub(crate) async fn clear(options: &'static Options, jobs: &Jobs, how: Clearing) -> Result<()> {
+    let layout = jobs.plan.borrow().layout.clone();
     aside(move || {
         let saved = own_files::saved(options);
         let (moving, restoring) = (saved.join(MOVING), saved.join(RESTORING));
@@ -277,79 +296,83 @@ pub(super) async fn clear(server: &Jobs, how: Clearing) -> Result<()> {
     .await
 }
 
-pub(super) async fn copy(server: &Jobs, primary: ServerId) -> Result<()> {
-    let Plan { layout, options, bytes, .. } = server.plan.borrow().clone();
+pub(crate) async fn copy(
+    hub: &Hub,
+    links: &Links,
+    gateway: &Gateway,
+    jobs: &Jobs,
+    primary: ServerId,
+) -> Result<()> {
+    let Plan { layout, options, bytes, .. } = jobs.plan.borrow().clone();
     let (slot, name) =
-        (sql::slot(server.keeper().id().unwrap_or_default()), server.keeper().name_of(primary));
+        (sql::slot(hub.keeper().id().unwrap_or_default()), hub.keeper().name_of(primary));
     tracing::info!("copying {} from {name}", megabytes(bytes));
     let command = |new: &Path| {
-        let mut command = server.programs.tool("pg_basebackup");
+        let mut command = hub.programs.tool("pg_basebackup");
         command.args(["--checkpoint=fast", "--no-manifest", "--no-password", "--slot", &slot]);
-        command.arg("--dbname").arg(local::connection_string(server, local::TOOL_PORT));
+        command.arg("--dbname").arg(local::connection_string(hub, local::TOOL_PORT));
         command.arg("--pgdata").arg(new).args(options);
         command
     };
     tokio::select! {
-        copied = fill(server, &layout, "pg_basebackup", command) => copied,
-        never = keep_turn(server, true) => never,
-        () = show_progress(server, &name, bytes) => unreachable!("it counts for ever"),
+        copied = fill(hub, jobs, &layout, "pg_basebackup", command) => copied,
+        never = keep_turn(hub, links, gateway, true) => never,
+        () = show_progress(gateway, jobs, &name, bytes) => unreachable!("it counts for ever"),
     }
 }
 
-async fn show_progress(server: &Jobs, name: &str, bytes: u64) {
-    let before = server.fetched();
+async fn show_progress(gateway: &Gateway, jobs: &Jobs, name: &str, bytes: u64) {
+    let before = gateway.fetched();
     for round in 1_u64.. {
-        let done = (server.fetched() - before).min(bytes);
+        let done = (gateway.fetched() - before).min(bytes);
         let (done, all, percent) = (megabytes(done), megabytes(bytes), done * 100 / bytes.max(1));
         let text = format!("copied {done} of {all} from {name} ({percent}%)");
         if round % 50 == 0 {
             tracing::info!("{text}");
         }
-        server.progress.replace(text);
+        jobs.progress.replace(text);
         sleep(Duration::from_millis(200)).await;
     }
 }
 
-pub(super) async fn save(server: &Jobs) -> Result<()> {
-    let options = &server.surroundings().options;
+pub(crate) async fn save(options: &'static Options) -> Result<()> {
     aside(|| own_files::save(options, &own_files::saved(options))).await
 }
 
 /// Makes a rewound or copied data directory this server's own. Returns its system identifier.
-pub(super) async fn adopt(server: &Jobs) -> Result<u64> {
-    let (options, marker) = (&server.surroundings().options, server.keeper().notes().next_marker());
+pub(crate) async fn adopt(hub: &Hub) -> Result<u64> {
+    let (options, marker) = (hub.options, hub.keeper().notes().next_marker());
     aside(|| own_files::put_back(&own_files::saved(options), &options.pgdata)).await?;
-    let system = server.programs.control_data(&options.pgdata).await?.system();
+    let system = hub.programs.control_data(&options.pgdata).await?.system();
     aside(move || notes::mark(&options.pgdata, marker)).await.map(|()| system)
 }
 
-pub(super) async fn withdraw(server: &Jobs) -> Result<Outcome> {
-    let (options, major) = (&server.surroundings().options, server.programs.major());
-    let (pgdata, has_left) =
-        (&options.pgdata, server.keeper().notes().old_files == OldFiles::Aside);
-    server.claim_directory().await?;
+pub(crate) async fn withdraw(hub: &Hub, jobs: &Jobs) -> Result<Outcome> {
+    let (options, major) = (hub.options, hub.programs.major());
+    let (pgdata, has_left) = (&options.pgdata, hub.keeper().notes().old_files == OldFiles::Aside);
+    jobs.claim_directory().await?;
     let names = aside(|| files::names(&own_files::saved(options))).await?;
     let how = match [MOVING, RESTORING].map(|name| names.iter().any(|it| it == name)) {
         [true, _] if files::exists(&old_folder(pgdata))? || major_of(pgdata)?.is_some() => {
             Clearing::Resume
         }
-        [false, false] if !has_left => return mark_old(server).await,
+        [false, false] if !has_left => return mark_old(hub).await,
         _ => match aside(|| check_present(&old_folder(pgdata))).await {
             Ok(()) => Clearing::Remove,
-            Err(why) => return without_old_files(server, why),
+            Err(why) => return without_old_files(hub, why),
         },
     };
     let layout =
         aside(move || finish(pgdata).and_then(|()| Layout::recall(options, major))).await?;
-    server.plan.replace(Plan { layout, ..Plan::default() });
-    clear(server, how).await.map(|()| Outcome::HasOldFiles(true))
+    jobs.plan.replace(Plan { layout, ..Plan::default() });
+    clear(hub.options, jobs, how).await.map(|()| Outcome::HasOldFiles(true))
 }
 
-pub(super) async fn bring_back(server: &Jobs) -> Result<Outcome> {
-    let pgdata = &server.surroundings().options.pgdata;
+pub(crate) async fn bring_back(hub: &Hub) -> Result<Outcome> {
+    let pgdata = &hub.options.pgdata;
     match aside(|| layout::bring_back_old(pgdata)).await {
-        Ok(()) => mark_old(server).await,
-        Err(why) => without_old_files(server, why),
+        Ok(()) => mark_old(hub).await,
+        Err(why) => without_old_files(hub, why),
     }
 }
 
@@ -361,16 +384,16 @@ fn check_present(pgdata: &Path) -> Result<()> {
 }
 
 /// A disk can be late. So the old files are given up only while a primary can replace them.
-fn without_old_files(server: &Jobs, why: Trouble) -> Result<Outcome> {
-    server.keeper().primary_end().ok_or(why.clone())?;
+fn without_old_files(hub: &Hub, why: Trouble) -> Result<Outcome> {
+    hub.keeper().primary_end().ok_or(why.clone())?;
     tracing::warn!("the old files cannot return, so this server needs another copy: {why}");
     Ok(Outcome::HasOldFiles(false))
 }
 
-async fn mark_old(server: &Jobs) -> Result<Outcome> {
-    let (pgdata, notes) = (&server.surroundings().options.pgdata, server.keeper().notes());
+async fn mark_old(hub: &Hub) -> Result<Outcome> {
+    let (pgdata, notes) = (&hub.options.pgdata, hub.keeper().notes());
     if let Err(why) = aside(|| check_present(pgdata)).await {
-        return without_old_files(server, why);
+        return without_old_files(hub, why);
     }
     aside(move || notes::mark(pgdata, notes.next_marker())).await?;
     Ok(Outcome::Marked(notes.system))

@@ -11,8 +11,9 @@ use tokio::time::timeout;
 
 use super::Jobs;
 use crate::directory::{REMOVED_WAL, lost_wal};
-use crate::link::local;
+use crate::hub::Hub;
 use crate::link::protocol::{Purpose, dial};
+use crate::link::{Links, local};
 use crate::postgres::children::run_reading;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::own_files;
@@ -49,8 +50,8 @@ impl Said {
     }
 }
 
-pub(super) async fn rewind(server: &Jobs) -> Outcome {
-    let options = &server.surroundings().options;
+pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> Outcome {
+    let options = hub.options;
     let inner = match aside(|| shelves::inner_part(options)).await {
         Ok(inner) => inner,
         Err(why) => return Outcome::NotRewound(Rewind::Unconnected, why.to_string()),
@@ -62,21 +63,21 @@ pub(super) async fn rewind(server: &Jobs) -> Outcome {
         );
         return Outcome::NotRewound(Rewind::Unchanged, why);
     }
-    if let Some(why) = server.plan.borrow().unreadable_wal.clone() {
+    if let Some(why) = jobs.plan.borrow().unreadable_wal.clone() {
         return Outcome::NotRewound(Rewind::Unchanged, format!("the primary cannot read {why}"));
     }
-    if let Err(why) = save_wal(server).await {
+    if let Err(why) = save_wal(hub).await {
         return Outcome::NotRewound(Rewind::Unchanged, format!("its WAL cannot be saved: {why}"));
     }
-    server.tried(
+    hub.tried(
         "the replacement of read-only files",
         aside(|| own_files::make_writable(options)).await,
     );
-    let (mut command, mut said) = (server.programs.tool("pg_rewind"), Said::default());
+    let (mut command, mut said) = (hub.programs.tool("pg_rewind"), Said::default());
     command.args(["--no-ensure-shutdown", "--progress", "--source-server"]);
-    command.arg(local::connection_string(server, local::TOOL_PORT));
-    command.arg("--target-pgdata").arg(&server.options.pgdata);
-    match run_reading("pg_rewind", server.as_writer(&mut command), |line| said.read(line)).await {
+    command.arg(local::connection_string(hub, local::TOOL_PORT));
+    command.arg("--target-pgdata").arg(&hub.options.pgdata);
+    match run_reading("pg_rewind", jobs.as_writer(&mut command), |line| said.read(line)).await {
         Ok(()) => Outcome::Done,
         Err(why) => Outcome::NotRewound(said.failure(), why.to_string()),
     }
@@ -84,22 +85,22 @@ pub(super) async fn rewind(server: &Jobs) -> Outcome {
 
 /// Where the confirmed records begin that the rewind removes. A quorum also confirms the first
 /// pages of a record, which every failover drops, and which contain no acknowledged commit.
-async fn removed_records(server: &Jobs, timeline: u32) -> Result<Option<u64>> {
-    let Some(ends) = server.keeper().removes_confirmed() else { return Ok(None) };
+async fn removed_records(hub: &Hub, timeline: u32) -> Result<Option<u64>> {
+    let Some(ends) = hub.keeper().removes_confirmed() else { return Ok(None) };
     let [fork, quorum] = ends.map(|lsn| Position { timeline, lsn });
-    let pgdata = &server.surroundings().options.pgdata;
-    let sizes = server.programs.control_data(pgdata).await?.sizes();
+    let pgdata = &hub.options.pgdata;
+    let sizes = hub.programs.control_data(pgdata).await?.sizes();
     let is_cut = aside(move || Timelines::of(pgdata).is_cut(fork, quorum, sizes)).await?;
     Ok((!is_cut).then_some(fork.lsn))
 }
 
 /// The WAL that a take-over or `force` has given up can contain acknowledged commits. If there is
 /// no room for it, the server is copied, which keeps all its old files.
-async fn save_wal(server: &Jobs) -> Result<()> {
-    let options = &server.surroundings().options;
+async fn save_wal(hub: &Hub) -> Result<()> {
+    let options = hub.options;
     let newest = Timelines::of(&options.pgdata).newest()?;
-    let take_over = server.keeper().cluster().and_then(|it| replacing(it, newest)).cloned();
-    let (name, lsn) = match (take_over, removed_records(server, newest).await?) {
+    let take_over = hub.keeper().cluster().and_then(|it| replacing(it, newest)).cloned();
+    let (name, lsn) = match (take_over, removed_records(hub, newest).await?) {
         (Some(TakeOver { timeline, lsn, .. }), fork) => {
             (lost_wal(timeline), lsn.min(fork.unwrap_or(lsn)))
         }
@@ -107,7 +108,7 @@ async fn save_wal(server: &Jobs) -> Result<()> {
         (None, None) => return Ok(()),
     };
     let folder = options.data_dir.join(name);
-    let (segment_bytes, _) = server.programs.control_data(&options.pgdata).await?.sizes();
+    let (segment_bytes, _) = hub.programs.control_data(&options.pgdata).await?.sizes();
     let marks = Marks::new(&options.pgdata, segment_bytes);
     aside(move || {
         let names = files::names(&options.pgdata.join("pg_wal"))?;
@@ -134,7 +135,7 @@ async fn save_wal(server: &Jobs) -> Result<()> {
 }
 
 /// The server is consistent only with WAL that an idle primary does not flush for seconds.
-pub(super) async fn flush(server: &Jobs, primary: ServerId) -> Result<()> {
-    let asked = timeout(FLUSH_LIMIT, dial(server, primary, Purpose::Flush)).await;
+pub(crate) async fn flush(hub: &Hub, links: &Links, primary: ServerId) -> Result<()> {
+    let asked = timeout(FLUSH_LIMIT, dial(hub, links, primary, Purpose::Flush)).await;
     asked.map_or(Ok(()), |answer| answer.map(drop))
 }

@@ -9,10 +9,12 @@ use pgraft_supervisor::slots::{HandOver, Lack, Motive, Sight, Verdict};
 use tokio::time::Instant;
 
 use super::Jobs;
-use crate::duties::slots::{self, Names};
+use crate::hub::Hub;
+use crate::link::Links;
 use crate::link::protocol::{Purpose, Reply, dial};
 use crate::link::status::{self, COMMAND_LIMIT};
 use crate::scope::{aside, in_time};
+use crate::slots::{self, Names};
 use crate::sql;
 use crate::trouble::Result;
 
@@ -33,19 +35,24 @@ impl Cleared {
     }
 }
 
-fn successor(server: &Jobs) -> Option<ServerId> {
-    server.keeper().cluster()?.successor
+fn successor(hub: &Hub) -> Option<ServerId> {
+    hub.keeper().cluster()?.successor
 }
 
 /// Returns `false` if the request for the switchover has been withdrawn.
-pub(super) async fn await_successor(server: &Jobs, patience_ms: u64) -> Result<bool> {
-    let was_asked = successor(server).is_some();
-    while let Some(id) = successor(server) {
+pub(super) async fn await_successor(
+    hub: &Hub,
+    links: &Links,
+    jobs: &Jobs,
+    patience_ms: u64,
+) -> Result<bool> {
+    let was_asked = successor(hub).is_some();
+    while let Some(id) = successor(hub) {
         tokio::select! {
             biased;
-            () = server.when(|_| successor(server) != Some(id)) => {}
-            result = clear(server, id, HandOver::new(patience_ms)) => {
-                server.progress.take();
+            () = hub.when(|_| successor(hub) != Some(id)) => {}
+            result = clear(hub, links, jobs, id, HandOver::new(patience_ms)) => {
+                jobs.progress.take();
                 return result.map(|()| true);
             }
         }
@@ -54,33 +61,39 @@ pub(super) async fn await_successor(server: &Jobs, patience_ms: u64) -> Result<b
 }
 
 /// Returns only if this successor may take over.
-async fn clear(server: &Jobs, id: ServerId, mut wait: HandOver) -> Result<()> {
-    let (pgdata, name) = (&server.surroundings().options.pgdata, server.keeper().name_of(id));
-    let (epoch, began, mut read) = (server.keeper().epoch(), Instant::now(), 0);
+async fn clear(
+    hub: &Hub,
+    links: &Links,
+    jobs: &Jobs,
+    id: ServerId,
+    mut wait: HandOver,
+) -> Result<()> {
+    let (pgdata, name) = (&hub.options.pgdata, hub.keeper().name_of(id));
+    let (epoch, began, mut read) = (hub.keeper().epoch(), Instant::now(), 0);
     let (cleared, damage) = loop {
-        let Some(motive) = server.keeper().motive() else { return Ok(()) };
+        let Some(motive) = hub.keeper().motive() else { return Ok(()) };
         // A switchover is a remedy for damaged files, so they are only reported.
         let (files, damage) = aside(|| slots::read(pgdata)).await?;
         let now = Cleared { successor: id, motive, slots: Names::of(&files) };
         let Names { physical, failover, .. } = now.slots.clone();
-        if server.cleared.take().as_ref() == Some(&now) {
-            server.cleared.set(Some(now));
+        if jobs.cleared.take().as_ref() == Some(&now) {
+            jobs.cleared.set(Some(now));
             return damage;
         } else if physical.is_empty() && failover.is_empty() {
             break (now, damage);
         }
-        let (position, failover_slots) = (Some(server.keeper().flushed().lsn), Some(failover));
+        let (position, failover_slots) = (Some(hub.keeper().flushed().lsn), Some(failover));
         let own = &Status { slots: physical, failover_slots, position, ..Status::default() };
-        let (successor, mut others) = (&ask(server, id).await, Vec::new());
+        let (successor, mut others) = (&ask(hub, links, id).await, Vec::new());
         if motive != Motive::Command && Lack::between(own, successor).is_some() {
-            let able = server.keeper().able_successors();
+            let able = hub.keeper().able_successors();
             for other in able.into_iter().filter(|it| *it != id) {
-                others.push(ask(server, other).await);
+                others.push(ask(hub, links, other).await);
             }
         }
         let age_ms = began.elapsed().as_millis().try_into().unwrap_or(u64::MAX);
         let request = async |to| {
-            let _is_repeated = server.node.command(&Command::Switch { epoch, to }).await;
+            let _is_repeated = hub.node.command(&Command::Switch { epoch, to }).await;
         };
         match wait.judge(Sight { motive, own, successor, others: &others, read }, age_ms) {
             Verdict::Go => break (now, damage),
@@ -89,8 +102,8 @@ async fn clear(server: &Jobs, id: ServerId, mut wait: HandOver) -> Result<()> {
                 break (now, damage);
             }
             Verdict::Wait(lack) => {
-                server.tell(format!("the switchover waits, because {name} lacks {lack}"));
-                read = in_time(COMMAND_LIMIT, hasten(server, &lack)).await.unwrap_or(read);
+                jobs.tell(format!("the switchover waits, because {name} lacks {lack}"));
+                read = in_time(COMMAND_LIMIT, hasten(hub, &lack)).await.unwrap_or(read);
             }
             Verdict::Choose(other) => request(Some(other)).await,
             Verdict::Withdraw(lack) => {
@@ -104,16 +117,16 @@ async fn clear(server: &Jobs, id: ServerId, mut wait: HandOver) -> Result<()> {
         let names = cleared.slots.local.join(", ");
         tracing::warn!("these logical slots stay here, and {name} will not have them: {names}");
     }
-    server.cleared.set(Some(cleared));
+    jobs.cleared.set(Some(cleared));
     damage
 }
 
 /// A silent server has no slots. Up to release 1.2.0, the status does not list the logical ones,
 /// and a server without shelves is too old for any question about them.
-async fn ask(server: &Jobs, id: ServerId) -> Status {
-    let mut it = status::ask(server, id, COMMAND_LIMIT).await;
+async fn ask(hub: &Hub, links: &Links, id: ServerId) -> Status {
+    let mut it = status::ask(hub, links, id, COMMAND_LIMIT).await;
     if it.failover_slots.is_none() && (it.shelves.is_some() || it.role == Role::Unknown) {
-        let question = dial(server, id, Purpose::Era(Inquiry::Slots));
+        let question = dial(hub, links, id, Purpose::Era(Inquiry::Slots));
         if let Ok((_, Reply::Findings(found))) = in_time(COMMAND_LIMIT, question).await {
             it.slots = found.slots(false).cloned().collect();
             it.failover_slots = Some(found.slots(true).cloned().collect());
@@ -125,7 +138,7 @@ async fn ask(server: &Jobs, id: ServerId) -> Status {
 
 /// A copy becomes permanent when the reader has passed a later list of the running transactions,
 /// which PostgreSQL writes rarely. Returns the position of the slowest reader.
-async fn hasten(server: &Jobs, lack: &Lack) -> Result<u64> {
+async fn hasten(hub: &Hub, lack: &Lack) -> Result<u64> {
     if !lack.needs_reader() {
         return Ok(0);
     }
@@ -135,5 +148,5 @@ async fn hasten(server: &Jobs, lack: &Lack) -> Result<u64> {
           WHERE slot_name IN ('{}')",
         lack.logical.join("', '")
     );
-    Ok(sql::row(server, &statements).await?.concat().parse().unwrap_or(0))
+    Ok(sql::row(hub, &statements).await?.concat().parse().unwrap_or(0))
 }

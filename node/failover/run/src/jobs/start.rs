@@ -13,39 +13,51 @@ use pgraft_supervisor::slots;
 
 use super::launch::{Launch, Purpose};
 use super::{Jobs, leaving};
+use crate::archive::{self, Archive};
+use crate::config::{self, Configuration};
 use crate::directory::{SCHEDULE, control_written};
-use crate::duties::{archive, discards, history};
+use crate::gate::Gateway;
+use crate::history::{self, History};
+use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::layout::Layout;
+use crate::options::Options;
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::process::Process;
-use crate::postgres::programs::ControlData;
+use crate::postgres::programs::{ControlData, Programs};
 use crate::postgres::settings::{Configured, PRELOAD, list_items, show};
 use crate::postgres::timelines::Timelines;
 use crate::postgres::{logical, own_files, preload, recovery, two_phase};
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
-use crate::{config, files, notes};
+use crate::{discards, files, notes};
 
 /// No server takes commits while the limits are lowered.
 const SINGLE_LIMIT: Duration = Duration::from_secs(15);
 
-async fn read(server: &Jobs, purpose: Purpose) -> Result<Launch> {
-    let configured = Configured::read(&server.programs, &server.options).await?;
-    let control = server.programs.control_data(&server.options.pgdata).await?;
+async fn read(options: &Options, programs: &Programs, purpose: Purpose) -> Result<Launch> {
+    let configured = Configured::read(programs, options).await?;
+    let control = programs.control_data(&options.pgdata).await?;
     Ok(Launch { purpose, configured, control })
 }
 
-pub(super) async fn has_archive(server: &Jobs) -> Result<bool> {
-    let configured = Configured::read(&server.programs, &server.options).await?;
+pub(crate) async fn has_archive(options: &Options, programs: &Programs) -> Result<bool> {
+    let configured = Configured::read(programs, options).await?;
     Ok(!configured.get("restore_command").is_empty())
 }
 
-pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
-    let (options, programs) = (&server.surroundings().options, &server.surroundings().programs);
+pub(crate) async fn configure(
+    hub: &Hub,
+    config: &Configuration,
+    history: &History,
+    gateway: &Gateway,
+    jobs: &Jobs,
+    mode: Mode,
+) -> Result<Outcome> {
+    let (options, programs) = (hub.options, hub.programs);
     let pgdata = &options.pgdata;
-    server.claim_directory().await?;
+    jobs.claim_directory().await?;
     let layout = aside(|| {
         // The data directory is whole, so its own files are the newest.
         files::discard(&own_files::saved(options))?;
@@ -59,40 +71,42 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
             recovery::check_finished(programs, options).await?;
         }
         // The last server of a cluster must start even without one of its disks.
-        server.tried("the check of the folders", layout.map(drop));
+        hub.tried("the check of the folders", layout.map(drop));
         aside(|| files::remove(&pgdata.join(SCHEDULE))).await?;
-        forget_standbys(server).await?;
-        server.launch.set(Some(read(server, Purpose::Alone).await?));
+        forget_standbys(hub.options, hub.programs).await?;
+        jobs.launch.set(Some(read(hub.options, hub.programs, Purpose::Alone).await?));
         return Ok(Outcome::Done);
     }
     let layout = layout?;
     aside(|| recovery::clean_backup(pgdata)).await?;
-    server.tried(Layout::NOTE, aside(move || layout.store(options)).await);
-    server.load_schedule(true).await?;
-    config::before_start(server).await?;
-    if server.shared_value(PRELOAD).is_none() {
-        server.tried(
+    hub.tried(Layout::NOTE, aside(move || layout.store(options)).await);
+    gateway.load_schedule(true).await?;
+    config::before_start(hub, config).await?;
+    if config.shared_value(PRELOAD).is_none() {
+        hub.tried(
             "the update of shared_preload_libraries",
             preload::refresh(programs, pgdata).await,
         );
     }
-    let launch = read(server, Purpose::Standby { restores: mode == Mode::Archive }).await?;
+    let launch =
+        read(hub.options, hub.programs, Purpose::Standby { restores: mode == Mode::Archive })
+            .await?;
     launch.control.check_wal_level()?;
-    correct_histories(server, &launch.control).await?;
-    if mode == Mode::Standby && server.keeper().has_failed_to_start() {
+    correct_histories(hub, history, &launch.control).await?;
+    if mode == Mode::Standby && hub.keeper().has_failed_to_start() {
         let control = launch.control.clone();
         if let Some(file) = aside(move || lacking_checkpoint(pgdata, &control)).await? {
             return Ok(Outcome::LacksCheckpoint(file));
         }
     }
-    discards::hold_subscriptions(server, false).await?;
-    if server.keeper().drops_slots() {
+    discards::hold_subscriptions(hub.options, false).await?;
+    if hub.keeper().drops_slots() {
         aside(|| logical::drop_all(pgdata)).await?;
-    } else if server.keeper().delay_ms().is_some() {
+    } else if hub.keeper().delay_ms().is_some() {
         aside(|| logical::drop_following(pgdata)).await?;
     } else if launch.configured.moves_slots() {
         aside(|| logical::mark_as_copies(pgdata)).await?;
-    } else if launch.configured.get("wal_level") == "logical" && server.last_instance().is_none() {
+    } else if launch.configured.get("wal_level") == "logical" && hub.last_instance().is_none() {
         tracing::warn!(
             "before PostgreSQL {}, logical replication slots do not follow the primary; create \
              each subscription anew after a failover",
@@ -100,20 +114,20 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
         );
     }
     preload::add(programs, pgdata).await?;
-    let (marker, system) = (server.keeper().notes().next_marker(), launch.control.system());
+    let (marker, system) = (hub.keeper().notes().next_marker(), launch.control.system());
     aside(move || notes::mark(pgdata, marker)).await?;
-    server.launch.set(Some(launch));
+    jobs.launch.set(Some(launch));
     Ok(Outcome::Marked(system))
 }
 
 /// Without its history, the WAL of a timeline would be removed as unused. A start needs no node, so
 /// the end of the replay repeats this check.
-async fn correct_histories(server: &Jobs, control: &ControlData) -> Result<()> {
-    let newest = Timelines::of(&server.options.pgdata).newest()?;
-    let reached = server.keeper().notes().reached.timeline;
+async fn correct_histories(hub: &Hub, history: &History, control: &ControlData) -> Result<()> {
+    let newest = Timelines::of(&hub.options.pgdata).newest()?;
+    let reached = hub.keeper().notes().reached.timeline;
     for timeline in BTreeSet::from([control.timeline(), reached, newest]).split_off(&2) {
-        let Ok(Some(known)) = history::known(server, timeline).await else { break };
-        history::correct(server, timeline, known).await?;
+        let Ok(Some(known)) = history::known(hub, history, timeline).await else { break };
+        history::correct(hub, timeline, known).await?;
     }
     Ok(())
 }
@@ -134,11 +148,10 @@ fn lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option<Str
 }
 
 /// The cluster has overruled this setting. A value from the time before would stop all commits.
-async fn forget_standbys(server: &Jobs) -> Result<()> {
+async fn forget_standbys(options: &Options, programs: &Programs) -> Result<()> {
     const NAME: &str = "synchronous_standby_names";
-    let (options, file) = (&server.options, server.options.pgdata.join("postgresql.auto.conf"));
-    let old = output(&mut show(&server.programs, &options.pgdata, &options.postgres_options, NAME))
-        .await?;
+    let file = options.pgdata.join("postgresql.auto.conf");
+    let old = output(&mut show(programs, &options.pgdata, &options.postgres_options, NAME)).await?;
     if old.is_empty() || !files::exists(&options.pgdata.join(MARKER))? {
         return Ok(());
     }
@@ -151,19 +164,21 @@ async fn forget_standbys(server: &Jobs) -> Result<()> {
 }
 
 /// Returns the port.
-pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
-    let mut launch = server.launch.take().expect("`Configure` comes first");
-    let (around, pgdata) = (server.surroundings(), &server.surroundings().options.pgdata);
-    let owes_wal = launch.configured.archives() && server.keeper().notes().archived.is_some();
+pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) -> Result<u16> {
+    let mut launch = jobs.launch.take().expect("`Configure` comes first");
+    let (options, programs) = (hub.options, hub.programs);
+    let pgdata = &options.pgdata;
+    let sockets = hub.sockets;
+    let owes_wal = launch.configured.archives() && hub.keeper().notes().archived.is_some();
     if matches!(launch.purpose, Purpose::Standby { .. }) {
         let result = aside(|| recovery::forget_targets(pgdata)).await;
-        server.tried("the removal of an old recovery target", result);
+        hub.tried("the removal of an old recovery target", result);
     }
     let for_slots = match launch.purpose {
         Purpose::Standby { restores } => slots::Launch {
             archives: launch.configured.archives(),
             follows: !restores
-                && server.keeper().delay_ms().is_none()
+                && hub.keeper().delay_ms().is_none()
                 && launch.configured.get("hot_standby") == "on",
         },
         _ => slots::Launch { archives: owes_wal, follows: false },
@@ -174,28 +189,28 @@ pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
             Purpose::Standby { restores } => become_standby(
                 pgdata,
                 &launch,
-                restores && around.programs.major() >= two_phase::FIRST_FAULTY_MAJOR,
+                restores && programs.major() >= two_phase::FIRST_FAULTY_MAJOR,
             )?,
             _ => launch.purpose = become_ordinary(pgdata, &launch.control)?,
         }
-        remove_locks(pgdata, &around.sockets, &launch.configured).map(|()| launch)
+        remove_locks(pgdata, sockets, &launch.configured).map(|()| launch)
     })
     .await?;
     if let Purpose::Standby { restores: true } = launch.purpose {
         tracing::info!("PostgreSQL replays WAL from the archive");
     } else if let Purpose::Leave(timeline) = launch.purpose {
-        archive::before_leaving(server, timeline, launch.control.sizes().0).await?;
+        archive::before_leaving(hub, archive, timeline, launch.control.sizes().0).await?;
     }
-    server.fence.knows_fresh_reads.store(false, Ordering::Release);
-    let fence = matches!(launch.purpose, Purpose::Standby { .. }).then_some(&server.memory);
-    let socket = server.sockets.join(socket_name(&launch.configured));
+    hub.fence.knows_fresh_reads.store(false, Ordering::Release);
+    let fence = matches!(launch.purpose, Purpose::Standby { .. }).then_some(&hub.memory);
+    let socket = hub.sockets.join(socket_name(&launch.configured));
     let written = aside(|| control_written(pgdata)).await?;
-    let process = Process::start(launch.command(server)?, fence, socket, pgdata.clone()).await?;
-    let last = server.last_instance();
+    let process = Process::start(launch.command(hub)?, fence, socket, pgdata.clone()).await?;
+    let last = hub.last_instance();
     let instance =
         Instance::new(id, process, (launch.configured, launch.control), written, last.as_deref());
     let port = instance.port();
-    server.instance.send_replace(Some(Rc::new(instance)));
+    jobs.instance.send_replace(Some(Rc::new(instance)));
     Ok(port)
 }
 
@@ -248,11 +263,12 @@ fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &Configured) -> R
 
 /// A primary starts again as a standby, which needs the limits in `pg_control`. Only a primary can
 /// lower these. So PostgreSQL first runs briefly without clients, and writes them into its WAL.
-pub(super) async fn lower_limits(server: &Jobs) -> Result<()> {
-    let launch @ Launch { configured, control, .. } = &read(server, Purpose::Single).await?;
+pub(crate) async fn lower_limits(hub: &Hub, jobs: &Jobs) -> Result<()> {
+    let launch @ Launch { configured, control, .. } =
+        &read(hub.options, hub.programs, Purpose::Single).await?;
     if !control.is_shut_down() || configured.limits(None) == configured.limits(Some(control)) {
         return Ok(());
     }
-    let mut command = launch.command(server)?;
-    in_time(SINGLE_LIMIT, run_tool("postgres --single", server.as_writer(&mut command))).await
+    let mut command = launch.command(hub)?;
+    in_time(SINGLE_LIMIT, run_tool("postgres --single", jobs.as_writer(&mut command))).await
 }

@@ -12,13 +12,13 @@ pub(crate) const RECEIVER_PORT: u16 = 1;
 /// The number in the name of the socket for `pg_basebackup` and `pg_rewind`.
 pub(crate) const TOOL_PORT: u16 = 2;
 
-pub(crate) fn socket(server: &Hub, port: u16) -> PathBuf {
-    server.sockets.join(FOLDER).join(format!(".s.PGSQL.{port}"))
+pub(crate) fn socket(hub: &Hub, port: u16) -> PathBuf {
+    hub.sockets.join(FOLDER).join(format!(".s.PGSQL.{port}"))
 }
 
 /// The connection string with which a program of this server reaches the primary.
-pub(crate) fn connection_string(server: &Hub, port: u16) -> String {
-    let folder = server.sockets.join(FOLDER);
+pub(crate) fn connection_string(hub: &Hub, port: u16) -> String {
+    let folder = hub.sockets.join(FOLDER);
     // The primary's gate chooses the role. The options replace those of the environment.
     let fixed = [
         ("user=pgraft sslmode=disable gssencmode=disable target_session_attrs=any", 0),
@@ -27,7 +27,7 @@ pub(crate) fn connection_string(server: &Hub, port: u16) -> String {
         ("sslnegotiation=postgres", 17),
         ("min_protocol_version=3.0 max_protocol_version=3.0", 18),
     ];
-    let fixed = fixed.iter().filter(|(_, first)| server.programs.major() >= *first);
+    let fixed = fixed.iter().filter(|(_, first)| hub.programs.major() >= *first);
     let fixed = Vec::from_iter(fixed.map(|(options, _)| *options)).join(" ");
     let database = sql::database().replace('\\', "\\\\").replace('\'', "\\'");
     format!("host={} port={port} dbname='{database}' {fixed}", folder.display())

@@ -20,9 +20,9 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use super::backoff;
 use super::peers::Peer;
-use crate::link::Links;
+use super::{Links, backoff};
+use crate::hub::Hub;
 use crate::postgres::marks::Name;
 use crate::postgres::wire::Parameters;
 use crate::scope::in_time;
@@ -59,13 +59,13 @@ struct Hello {
 }
 
 impl Hello {
-    fn new(server: &Links, to: ServerId, purpose: Purpose) -> Result<Hello> {
-        let Some(((system, _), from)) = server.directory().zip(server.keeper().id()) else {
+    fn new(hub: &Hub, links: &Links, to: ServerId, purpose: Purpose) -> Result<Hello> {
+        let Some(((system, _), from)) = hub.directory().zip(hub.keeper().id()) else {
             return passing("this server does not know its cluster yet");
         };
         let (major, generation, left_out) =
-            (server.programs.major(), server.generation(), server.left_out());
-        let first_timeline = server.last_cluster().as_ref().and_then(first_timeline);
+            (hub.programs.major(), hub.generation(), links.left_out());
+        let first_timeline = hub.last_cluster().as_ref().and_then(first_timeline);
         Ok(Hello {
             version: VERSION,
             system,
@@ -80,9 +80,9 @@ impl Hello {
     }
 
     /// Whether the generations differ only because the two servers are in different clusters.
-    fn is_foreign(&self, server: &Links) -> bool {
-        self.generation != server.generation()
-            && server.last_cluster().is_some_and(|it| is_founded_apart(self.first_timeline, &it))
+    fn is_foreign(&self, hub: &Hub) -> bool {
+        self.generation != hub.generation()
+            && hub.last_cluster().is_some_and(|it| is_founded_apart(self.first_timeline, &it))
     }
 }
 
@@ -302,36 +302,42 @@ fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
 }
 
 /// Connects to the gate of a registered server. The caller must set a time limit.
-pub(crate) async fn dial(server: &Links, to: ServerId, purpose: Purpose) -> Result<(Link, Reply)> {
-    dial_noting(server, to, purpose, &Cell::default()).await
+pub(crate) async fn dial(
+    hub: &Hub,
+    links: &Links,
+    to: ServerId,
+    purpose: Purpose,
+) -> Result<(Link, Reply)> {
+    dial_noting(hub, links, to, purpose, &Cell::default()).await
 }
 
 /// Like [`dial`]. `round_trip` is set when the gate has accepted the connection. That tells a
 /// server which refuses, is slow or is far away from one that may be gone.
 pub(super) async fn dial_noting(
-    server: &Links,
+    hub: &Hub,
+    links: &Links,
     to: ServerId,
     purpose: Purpose,
     round_trip: &Cell<Option<Duration>>,
 ) -> Result<(Link, Reply)> {
-    let Some(member) = server.member(to) else { return passing("it has not registered yet") };
-    let (mut link, peer) = connect(server, to, &member, round_trip).await?;
-    link.1 = Some(server.peers.add(peer));
-    if server.keeper().is_outdated() && !purpose.spans_eras() {
+    let Some(member) = hub.member(to) else { return passing("it has not registered yet") };
+    let (mut link, peer) = connect(links, to, &member, round_trip).await?;
+    link.1 = Some(links.peers.add(peer));
+    if hub.keeper().is_outdated() && !purpose.spans_eras() {
         return passing("this server is changing its database");
     }
-    let hello @ Hello { system, major, from, .. } = Hello::new(server, to, purpose)?;
+    let hello @ Hello { system, major, from, .. } = Hello::new(hub, links, to, purpose)?;
     link.send(&hello).await?;
     match link.receive().await? {
         Reply::Refused(why) => passing(why),
         Reply::Replaced(generation) => {
             // The node of a new server can still be applying the log from before the take-over.
-            if server.member(from).is_some() {
-                server.hear(&generation);
+            if hub.member(from).is_some() {
+                hub.hear(&generation);
             }
             passing("it belongs to a cluster that has taken over")
         }
-        Reply::OtherMajor(_) if server.keeper().cluster().is_some_and(|it| it.system != system) => {
+        Reply::OtherMajor(_) if hub.keeper().cluster().is_some_and(|it| it.system != system) => {
             passing("the cluster has another database now")
         }
         Reply::OtherMajor(theirs) => refuse(format!(
@@ -344,9 +350,13 @@ pub(super) async fn dial_noting(
 }
 
 /// Tells a removed server of this one's generation. Nothing that it answers is believed.
-pub(crate) async fn tell_removed(server: &Links, Callee { id, member }: &Callee) -> Result<()> {
-    let (mut link, _) = connect(server, *id, member, &Cell::default()).await?;
-    link.send(&Hello::new(server, *id, Purpose::Status)?).await?;
+pub(crate) async fn tell_removed(
+    hub: &Hub,
+    links: &Links,
+    Callee { id, member }: &Callee,
+) -> Result<()> {
+    let (mut link, _) = connect(links, *id, member, &Cell::default()).await?;
+    link.send(&Hello::new(hub, links, *id, Purpose::Status)?).await?;
     match link.receive().await? {
         Reply::Status(_) => Ok(()),
         _ => passing("it may not have heard"),
@@ -354,15 +364,15 @@ pub(crate) async fn tell_removed(server: &Links, Callee { id, member }: &Callee)
 }
 
 async fn connect(
-    server: &Links,
+    links: &Links,
     to: ServerId,
     member: &Member,
     round_trip: &Cell<Option<Duration>>,
 ) -> Result<(Link, Peer)> {
-    let tls = server.tls();
+    let tls = links.tls();
     let reached = async {
-        let addresses = server.resolver.resolve(&member.gate).await?;
-        server.resolver.reach(&member.gate, &addresses).await
+        let addresses = links.resolver.resolve(&member.gate).await?;
+        links.resolver.reach(&member.gate, &addresses).await
     };
     let reached = reached.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
     round_trip.set(Some(reached.round_trip));
@@ -385,8 +395,12 @@ async fn connect(
 }
 
 /// Finds out which registered server has connected, and what it wants. The caller replies.
-pub(crate) async fn greet(server: &Links, stream: TcpStream) -> Result<(Link, ServerId, Purpose)> {
-    let tls = server.tls();
+pub(crate) async fn greet(
+    hub: &Hub,
+    links: &Links,
+    stream: TcpStream,
+) -> Result<(Link, ServerId, Purpose)> {
+    let tls = links.tls();
     tune(&stream, tls.is_some())?;
     let socket = SockRef::from(&stream).try_clone()?.into();
     let greeting = async {
@@ -396,14 +410,14 @@ pub(crate) async fn greet(server: &Links, stream: TcpStream) -> Result<(Link, Se
         };
         let hello: Hello = link.receive().await?;
         // The sender can see its registration before this server does.
-        server.within(REGISTRATION_LIMIT, |_| server.member(hello.from).is_some()).await;
+        hub.within(REGISTRATION_LIMIT, |_| hub.member(hello.from).is_some()).await;
         let peer = Peer { id: hello.from, certificate, is_inbound: true, socket };
-        if is_successor(server, &hello, &peer).await {
-            server.hear(&hello.generation);
+        if is_successor(hub, links, &hello, &peer).await {
+            hub.hear(&hello.generation);
         }
-        let Some(refusal) = refusal(server, &hello, &peer) else {
-            link.1 = Some(server.peers.add(peer));
-            server.add_left_out(&hello.left_out);
+        let Some(refusal) = refusal(hub, links, &hello, &peer) else {
+            link.1 = Some(links.peers.add(peer));
+            links.add_left_out(&hello.left_out);
             return Ok((link, hello.from, hello.purpose));
         };
         link.send(&refusal).await?;
@@ -414,41 +428,41 @@ pub(crate) async fn greet(server: &Links, stream: TcpStream) -> Result<(Link, Se
 
 /// Whether the sender has news of a take-over. The new site can have replaced all servers that this
 /// one knows, so any server of the cluster's authority is believed, except for a removed one.
-async fn is_successor(server: &Links, hello: &Hello, peer: &Peer) -> bool {
-    let (system, new) = (server.directory().unwrap_or_default().0, &hello.generation);
-    let is_news = *new != server.generation()
+async fn is_successor(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> bool {
+    let (system, new) = (hub.directory().unwrap_or_default().0, &hello.generation);
+    let is_news = *new != hub.generation()
         && hello.version == VERSION
-        && Some(hello.to) == server.keeper().id()
+        && Some(hello.to) == hub.keeper().id()
         && (system == hello.system || new.take_overs.iter().any(|it| it.system == system));
-    if !is_news || hello.is_foreign(server) || !peer.is_server(server.tls().as_ref()) {
+    if !is_news || hello.is_foreign(hub) || !peer.is_server(links.tls().as_ref()) {
         return false;
     }
-    let report = in_time(REGISTRATION_LIMIT, server.node.report(Op::Status)).await;
+    let report = in_time(REGISTRATION_LIMIT, hub.node.report(Op::Status)).await;
     let members = report.iter().flat_map(|it| &it.members);
     let same = members
         .filter(|it| peer.certificate.iter().any(|by| by.is_of_member(&it.name, &it.address)));
-    (report.is_ok() || server.transition().is_some())
+    (report.is_ok() || hub.transition().is_some())
         && same.max_by_key(|it| it.id).is_none_or(|it| it.role != "gone")
 }
 
-fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
-    let (own, generation) = (&server.options.name, server.generation());
+fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
+    let (own, generation) = (&hub.options.name, hub.generation());
     let refused = |why| Some(Reply::Refused(why));
-    let (system, members) = server.directory().unwrap_or_default();
+    let (system, members) = hub.directory().unwrap_or_default();
     // After a take-over, one site can have upgraded its database without the other.
     let mut take_overs = hello.generation.take_overs.iter().chain(&generation.take_overs);
     let is_related = system == hello.system
-        || (hello.generation.rank() != generation.rank() || server.transition().is_some())
+        || (hello.generation.rank() != generation.rank() || hub.transition().is_some())
             && take_overs.any(|it| [system, hello.system].contains(&it.system));
     let is_outdated = is_related && hello.generation.rank() < generation.rank();
-    let tls = server.tls();
+    let tls = links.tls();
     let tls = tls.as_ref();
 
     match members.get(&hello.from).filter(|_| is_related) {
         _ if hello.version != VERSION => {
             return refused(format!("{own} has version {VERSION} of the gate"));
         }
-        _ if hello.is_foreign(server) => {
+        _ if hello.is_foreign(hub) => {
             return refused(format!(
                 "{own} belongs to another cluster of this database; stop the older one's servers"
             ));
@@ -466,13 +480,13 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
         member if let Some(why) = peer.refusal(member, tls) => {
             return refused(why);
         }
-        _ if Some(hello.to) != server.keeper().id() => {
+        _ if Some(hello.to) != hub.keeper().id() => {
             return refused(format!("the address belongs to {own}"));
         }
-        _ => server.hear(&hello.generation),
+        _ => hub.hear(&hello.generation),
     }
-    let is_same = hello.generation.rank() == server.generation().rank();
-    match server.transition() {
+    let is_same = hello.generation.rank() == hub.generation().rank();
+    match hub.transition() {
         _ if matches!(hello.purpose, Purpose::Status) => None,
         // The founder can be lost, and another take-over must then follow.
         Some(_)
@@ -490,8 +504,9 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
         Some(text) => refused(format!("on {own}, {text}")),
         None if !is_same => refused(format!("{own} has left its cluster")),
         None if hello.purpose.spans_eras() => None,
-        None if server.keeper().is_outdated() => refused(format!("{own} is changing its database")),
-        None => (hello.major != server.programs.major())
-            .then(|| Reply::OtherMajor(server.programs.major())),
+        None if hub.keeper().is_outdated() => refused(format!("{own} is changing its database")),
+        None => {
+            (hello.major != hub.programs.major()).then(|| Reply::OtherMajor(hub.programs.major()))
+        }
     }
 }

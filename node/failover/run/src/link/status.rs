@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::Links;
 use super::protocol::{Purpose, Reply, dial_noting};
+use crate::hub::Hub;
 use crate::trouble::passing;
 
 /// A command that acts on the answers must not take a busy server for one that is gone.
@@ -43,7 +44,7 @@ pub(crate) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-pub(crate) async fn ask(server: &Links, id: ServerId, limit: Duration) -> Status {
+pub(crate) async fn ask(hub: &Hub, links: &Links, id: ServerId, limit: Duration) -> Status {
     let round_trip = Cell::new(None::<Duration>);
     let patience = async {
         sleep(limit).await;
@@ -52,22 +53,22 @@ pub(crate) async fn ask(server: &Links, id: ServerId, limit: Duration) -> Status
     };
     let answer = tokio::select! {
         biased;
-        answer = dial_noting(server, id, Purpose::Status, &round_trip) => answer,
+        answer = dial_noting(hub, links, id, Purpose::Status, &round_trip) => answer,
         silence = patience => silence,
     };
-    let is_gone = server.directory().is_some_and(|(_, members)| has_rejoined(&members, id));
+    let is_gone = hub.directory().is_some_and(|(_, members)| has_rejoined(&members, id));
     let note = match answer {
         Ok((_, Reply::Status(status))) => return completed(*status),
         Ok((_, other)) => format!("it has answered {other:?}"),
         Err(_) if is_gone => "its address belongs to a later member".to_owned(),
         Err(trouble) => format!("it cannot be reached: {trouble}"),
     };
-    let (name, gate) = server.member(id).map(|it| (it.name, it.gate)).unzip();
+    let (name, gate) = hub.member(id).map(|it| (it.name, it.gate)).unzip();
     let (host, listens) =
         (host_of(&gate.unwrap_or_default()).to_owned(), round_trip.get().is_some() && !is_gone);
     Status {
         id,
-        name: name.unwrap_or_else(|| server.keeper().name_of(id)),
+        name: name.unwrap_or_else(|| hub.keeper().name_of(id)),
         note,
         host,
         listens,
@@ -77,18 +78,19 @@ pub(crate) async fn ask(server: &Links, id: ServerId, limit: Duration) -> Status
 
 /// The status of all servers, ordered by id.
 pub(crate) async fn gather(
-    server: &'static Links,
+    hub: &'static Hub,
+    links: &'static Links,
     limit: Duration,
     own: impl Fn() -> Status,
 ) -> Vec<Status> {
-    let (mut asked, own_id) = (JoinSet::new(), server.keeper().id());
-    let cluster = server.last_cluster();
+    let (mut asked, own_id) = (JoinSet::new(), hub.keeper().id());
+    let cluster = hub.last_cluster();
     for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
         let is_neighbour =
             |it: &Cluster| own_id.is_some_and(|own| it.site_of(own) == it.site_of(*id));
         let is_far = cluster.as_ref().is_some_and(|it| it.is_far(*id) && !is_neighbour(it));
         let limit = if is_far { ANSWER_LIMIT } else { limit };
-        asked.spawn_local(ask(server, *id, limit));
+        asked.spawn_local(ask(hub, links, *id, limit));
     }
     let mut servers = asked.join_all().await;
     servers.push(own());
@@ -96,10 +98,10 @@ pub(crate) async fn gather(
     servers
 }
 
-pub(crate) fn overview(server: &Links, mut servers: Vec<Status>) -> Overview {
-    let keeper = server.keeper();
+pub(crate) fn overview(hub: &Hub, mut servers: Vec<Status>) -> Overview {
+    let keeper = hub.keeper();
     let Some(cluster) = keeper.cluster() else {
-        let failover_after_ms = server.options.failover_after_ms;
+        let failover_after_ms = hub.options.failover_after_ms;
         return Overview { servers, failover_after_ms, ..Overview::default() };
     };
     let primary = servers.iter().find(|it| it.id == cluster.primary);

@@ -10,6 +10,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::{Gateway, WORK};
+use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::link::protocol::PIECE_BYTES;
 use crate::postgres::timelines;
@@ -19,38 +20,44 @@ use crate::trouble::{Result, passing};
 
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
 
-fn released(server: &Gateway) -> Wal {
-    let schedule = server.store.written.borrow();
+fn released(gateway: &Gateway) -> Wal {
+    let schedule = gateway.store.written.borrow();
     schedule.as_ref().map_or_else(Wal::default, |it| it.wal().until(it.released))
 }
 
 pub(crate) async fn serve(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     instance: &Instance,
     receiver: UnixStream,
 ) -> Result<()> {
-    instance.beside(WORK, answer(server, instance, receiver)).await.unwrap_or(Ok(()))
+    instance.beside(WORK, answer(hub, gateway, instance, receiver)).await.unwrap_or(Ok(()))
 }
 
-async fn answer(server: &Gateway, instance: &Instance, mut receiver: UnixStream) -> Result<()> {
-    server.when(|keeper| released(server).end().lsn >= keeper.wal().end().lsn).await;
-    let version = format!("server_version\0{}.0\0", server.programs.major());
+async fn answer(
+    hub: &Hub,
+    gateway: &Gateway,
+    instance: &Instance,
+    mut receiver: UnixStream,
+) -> Result<()> {
+    hub.when(|keeper| released(gateway).end().lsn >= keeper.wal().end().lsn).await;
+    let version = format!("server_version\0{}.0\0", hub.programs.major());
     let ready = message(b'Z', b"I");
     let greeting = [LOGGED_IN, &message(b'S', version.as_bytes()), &ready].concat();
     receiver.write_all(&greeting).await?;
     while let (b'Q', query) = wire::read_message(&mut receiver).await? {
-        let (wal, text) = (released(server), String::from_utf8_lossy(&query));
+        let (wal, text) = (released(gateway), String::from_utf8_lossy(&query));
         let history = text.trim_end_matches('\0').strip_prefix("TIMELINE_HISTORY ");
         let mut end = ready.clone();
         let row = if let Some(request) = StreamRequest::parse(&query) {
-            let (next, fork) = stream(server, instance, &mut receiver, request.start).await?;
+            let (next, fork) = stream(hub, gateway, instance, &mut receiver, request.start).await?;
             // The row and the command each have their own end.
             end = [message(b'C', b"START_STREAMING\0"), end].concat();
             vec![next.to_string(), lsn_text(fork)]
         } else if let Some(Ok(timeline)) = history.map(str::parse::<u32>) {
             vec![format!("{timeline:08X}.history"), timelines::history_text(&wal, timeline)]
         } else {
-            let (system, end) = (server.keeper().notes().system, wal.end());
+            let (system, end) = (hub.keeper().notes().system, wal.end());
             vec![system.to_string(), end.timeline.to_string(), lsn_text(end.lsn), String::new()]
         };
         receiver.write_all(&[wire::result_messages(&row), end].concat()).await?;
@@ -60,7 +67,8 @@ async fn answer(server: &Gateway, instance: &Instance, mut receiver: UnixStream)
 
 /// Sends a timeline. Returns the next one, and its beginning.
 async fn stream(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     instance: &Instance,
     receiver: &mut UnixStream,
     start: Position,
@@ -73,20 +81,21 @@ async fn stream(
         while wire::read_message(&mut from).await?.0 != b'c' {}
         Ok(())
     };
-    let wal = send(server, &mut to, Position { lsn, ..start }, bytes);
+    let wal = send(hub, gateway, &mut to, Position { lsn, ..start }, bytes);
     tokio::try_join!(wal, reports).map(|(next, ())| next)
 }
 
 async fn send(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     to: &mut (impl AsyncWrite + Unpin),
     Position { timeline, mut lsn }: Position,
     segment_bytes: u64,
 ) -> Result<(u32, u64)> {
-    let (store, mut changes) = (server.store, server.store.written.subscribe());
+    let (store, mut changes) = (gateway.store, gateway.store.written.subscribe());
     to.write_all(&message(b'W', &[0; 3])).await?;
     loop {
-        let wal = released(server);
+        let wal = released(gateway);
         let (end, next) = match wal.0.iter().position(|it| it.timeline == timeline) {
             Some(place) => (wal.0[place].lsn, wal.0.get(place + 1)),
             None => return passing(format!("timeline {timeline} is not in the stored WAL")),
@@ -95,7 +104,7 @@ async fn send(
         if lsn < end {
             let length = usize::try_from(end - lsn).map_or(PIECE_BYTES, |it| it.min(PIECE_BYTES));
             let piece = aside(move || store.read(lsn, length, segment_bytes)).await;
-            let piece = piece.inspect_err(|why| server.tried(WORK, Err(why.clone())))?;
+            let piece = piece.inspect_err(|why| hub.tried(WORK, Err(why.clone())))?;
             to.write_all(&message(b'd', &[b"w", numbers.as_flattened(), &piece].concat())).await?;
             lsn += piece.len() as u64;
         } else if let Some(next) = next {

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{Gateway, RETRY, Store};
 use crate::directory::lost_wal;
 use crate::files::{self, megabytes};
+use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::link::protocol::{Link, Purpose, dial};
 use crate::postgres::wire;
@@ -28,38 +29,38 @@ const PAUSE: Duration = Duration::from_secs(3);
 /// The replay gets a twentieth of the disk, within these limits.
 const RESERVE_BYTES: (u64, u64) = (128 << 20, 1 << 30);
 
-pub(super) async fn run(server: &Gateway, instance: &Instance) {
+pub(super) async fn run(hub: &Hub, gateway: &Gateway, instance: &Instance) {
     let source = |keeper: &Keeper| {
-        let wants = server.store.written.borrow().as_ref().is_some_and(Schedule::wants_wal);
+        let wants = gateway.store.written.borrow().as_ref().is_some_and(Schedule::wants_wal);
         keeper.delayed_source().filter(|_| wants).map(|it| (it.0, it.1))
     };
-    let end = || server.store.schedule().map(|it| it.end());
+    let end = || gateway.store.schedule().map(|it| it.end());
     loop {
-        let (primary, epoch) = server.until(|it| it.primary_end().and(source(it))).await;
+        let (primary, epoch) = hub.until(|it| it.primary_end().and(source(it))).await;
         let before = end();
-        let Some(wal) = server.keeper().delayed_source().map(|it| it.2.clone()) else { continue };
+        let Some(wal) = hub.keeper().delayed_source().map(|it| it.2.clone()) else { continue };
         let result = tokio::select! {
             biased;
-            () = server.when(|keeper| source(keeper) != Some((primary, epoch))) => Ok(()),
-            result = stream(server, instance, (primary, epoch), wal) => result,
+            () = hub.when(|keeper| source(keeper) != Some((primary, epoch))) => Ok(()),
+            result = stream(hub, gateway, instance, (primary, epoch), wal) => result,
         };
         if let (Err(why), true) = (result, before == end()) {
             let text = format!("it stores no WAL: {why}");
-            if server.delayed.obstacle.replace(text.clone()) != text {
+            if gateway.delayed.obstacle.replace(text.clone()) != text {
                 tracing::warn!("{text}");
             }
-            server.within(PAUSE, |keeper| keeper.epoch() != epoch).await;
+            hub.within(PAUSE, |keeper| keeper.epoch() != epoch).await;
         }
         sleep(RETRY).await;
     }
 }
 
 /// Cuts off what the primary lacks, and returns the end of the stored WAL.
-async fn follow(server: &Gateway, instance: &Instance, primary: Wal) -> Result<u64> {
-    let (sizes, own) = (instance.sizes(), server.store.schedule().unwrap_or_default().end());
+async fn follow(hub: &Hub, gateway: &Gateway, instance: &Instance, primary: Wal) -> Result<u64> {
+    let (sizes, own) = (instance.sizes(), gateway.store.schedule().unwrap_or_default().end());
     let take_over =
-        server.keeper().cluster().and_then(|it| Some(replacing(it, own.timeline)?.timeline));
-    let lost = server.options.data_dir.join(lost_wal(take_over.unwrap_or(primary.end().timeline)));
+        hub.keeper().cluster().and_then(|it| Some(replacing(it, own.timeline)?.timeline));
+    let lost = hub.options.data_dir.join(lost_wal(take_over.unwrap_or(primary.end().timeline)));
     let follow = move |it: &mut Schedule, store: &Store| {
         let (old, end) = (it.wal(), it.end().lsn);
         let followed = it.follow(&primary, |lsn| store.has_record(lsn, end, sizes));
@@ -69,7 +70,7 @@ async fn follow(server: &Gateway, instance: &Instance, primary: Wal) -> Result<u
         Ok(followed.map(|()| (it.end().lsn, end)))
     };
     let lacks = |lsn| format!("the primary lacks its WAL after {}", lsn_text(lsn));
-    match server.change_schedule(follow).await? {
+    match gateway.change_schedule(follow).await? {
         Ok((end, before)) => {
             if end < before {
                 tracing::info!("the primary lacks the last {} bytes of stored WAL", before - end);
@@ -77,15 +78,15 @@ async fn follow(server: &Gateway, instance: &Instance, primary: Wal) -> Result<u
             Ok(end)
         }
         Err(Conflict::Outdated) => {
-            passing(format!("the primary has an earlier timeline; {}", server.reinit_advice()))
+            passing(format!("the primary has an earlier timeline; {}", gateway.reinit_advice()))
         }
         Err(Conflict::Replayed(lsn)) => {
-            passing(format!("{}; {}", lacks(lsn), server.reinit_advice()))
+            passing(format!("{}; {}", lacks(lsn), gateway.reinit_advice()))
         }
         Err(Conflict::Held(lsn)) => passing(format!(
             "{}; `pgraft failover replay {} --resume` gives that WAL up",
             lacks(lsn),
-            server.options.name
+            hub.options.name
         )),
     }
 }
@@ -108,26 +109,28 @@ async fn send(link: &mut Link, message: &[u8]) -> Result<()> {
 
 /// Returns at the end of a timeline.
 async fn stream(
-    server: &Gateway,
+    hub: &Hub,
+    gateway: &Gateway,
     instance: &Instance,
     (primary, epoch): (ServerId, u64),
     wal: Wal,
 ) -> Result<()> {
-    let (mut end, bytes) = (follow(server, instance, wal.clone()).await?, instance.segment_bytes);
-    let store = server.store;
+    let (mut end, bytes) =
+        (follow(hub, gateway, instance, wal.clone()).await?, instance.segment_bytes);
+    let store = gateway.store;
     aside(|| check_room(store)).await?;
-    let dialed = dial(server, primary, Purpose::Wal { epoch });
-    let (mut link, _) = in_time(server.failover_after() * 2, dialed).await?;
+    let dialed = dial(hub, gateway.links, primary, Purpose::Wal { epoch });
+    let (mut link, _) = in_time(hub.failover_after() * 2, dialed).await?;
     // If a timeline ends within a segment, only the file of the next one is sure to exist.
     let timeline = wal.until(end - end % bytes + bytes).end().timeline;
-    let slot = sql::slot(server.keeper().id().unwrap_or_default());
+    let slot = sql::slot(hub.keeper().id().unwrap_or_default());
     let start = format!("START_REPLICATION SLOT {slot} {} TIMELINE {timeline}", lsn_text(end));
     send(&mut link, &wire::query_message(&start)).await?;
     // The slot can still keep old rows from the time before the delay.
     send(&mut link, &wire::message(b'd', &[&b"h"[..], &[0; 24]].concat())).await?;
     loop {
         let mut buffer = Vec::new();
-        let goes_on = fill(server, &mut link, end, &mut buffer).await;
+        let goes_on = fill(gateway, &mut link, end, &mut buffer).await;
         let (start, wal) = (end, wal.clone());
         end += buffer.len() as u64;
         let append = move |it: &mut Schedule, store: &Store| {
@@ -139,19 +142,19 @@ async fn stream(
             Ok(())
         };
         if start < end {
-            server.change_schedule(append).await?;
+            gateway.change_schedule(append).await?;
         }
         if !goes_on? {
             return Ok(());
         }
-        server.delayed.obstacle.take();
-        let report = wire::progress_message(end, server.keeper().replayed());
+        gateway.delayed.obstacle.take();
+        let report = wire::progress_message(end, hub.keeper().replayed());
         send(&mut link, &report).await?;
     }
 }
 
 /// Collects the WAL after `start`. Returns whether the stream goes on.
-async fn fill(server: &Gateway, link: &mut Link, start: u64, wal: &mut Vec<u8>) -> Result<bool> {
+async fn fill(gateway: &Gateway, link: &mut Link, start: u64, wal: &mut Vec<u8>) -> Result<bool> {
     let due = Instant::now() + BUFFER_TIME;
     while wal.len() < BUFFER_BYTES
         && Instant::now() < due
@@ -166,7 +169,7 @@ async fn fill(server: &Gateway, link: &mut Link, start: u64, wal: &mut Vec<u8>) 
                 wal.extend_from_slice(piece);
             }
             (b'E', _) if wire::field(&body, b'C') == wire::UNDEFINED_FILE => {
-                let advice = server.reinit_advice();
+                let advice = gateway.reinit_advice();
                 return passing(format!("the primary has removed the next segment; {advice}"));
             }
             (b'E', _) => return passing(wire::field(&body, b'M')),

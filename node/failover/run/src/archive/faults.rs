@@ -5,57 +5,63 @@ use std::path::PathBuf;
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::archive::{Foreign, Loss};
 
-use super::own_timeline;
-use crate::duties::Duties;
+use super::{Archive, own_timeline};
 use crate::files;
+use crate::hub::Hub;
+use crate::options::Options;
 use crate::postgres::marks::{Marks, Name};
 use crate::scope::aside;
 use crate::trouble::Result;
 
 /// It names a file that was given up. Only the operator knows when no backup needs that any more.
-fn gap_file(server: &Duties) -> PathBuf {
-    server.options.data_dir.join(FOLDER).join("archive-gap")
+fn gap_file(options: &Options) -> PathBuf {
+    options.data_dir.join(FOLDER).join("archive-gap")
 }
 
-pub(super) async fn record(server: &Duties, name: &str, loss: Loss) -> Result<()> {
+pub(super) async fn record(
+    options: &Options,
+    archive: &Archive,
+    name: &str,
+    loss: Loss,
+) -> Result<()> {
     let why = match loss {
         Loss::Missing => "no server has",
         Loss::Refused => "the archive takes other files, but not",
     };
-    if loss == Loss::Refused && server.setting("restore_command").await?.is_empty() {
+    if loss == Loss::Refused && archive.config.setting("restore_command").await?.is_empty() {
         tracing::warn!(
             "{why} {name}; probably a former primary has archived it. If not, make a base backup"
         );
         return Ok(());
     }
-    let (file, line) = (gap_file(server), format!("{name}\n"));
+    let (file, line) = (gap_file(options), format!("{name}\n"));
     aside(move || files::write(&file, line)).await?;
     tracing::error!("{why} {name}, so the archive may lack it; make a new base backup");
-    read_gap(server).await
+    read_gap(options, archive).await
 }
 
-pub(super) async fn read_gap(server: &Duties) -> Result<()> {
-    let file = gap_file(server);
+pub(super) async fn read_gap(options: &Options, archive: &Archive) -> Result<()> {
+    let file = gap_file(options);
     let text = aside(move || files::text(&file)).await?;
-    server.archive.gap.replace(text.lines().next().map(str::to_owned));
+    archive.gap.replace(text.lines().next().map(str::to_owned));
     Ok(())
 }
 
 /// The notes for the status. There is none if the archive leads to the primary.
-pub(crate) fn all(server: &Duties) -> Vec<String> {
-    let mut all = Vec::from_iter(server.archive.gap.borrow().as_ref().map(|name| {
-        let file = gap_file(server);
+pub(crate) fn all(hub: &Hub, archive: &Archive) -> Vec<String> {
+    let mut all = Vec::from_iter(archive.gap.borrow().as_ref().map(|name| {
+        let file = gap_file(hub.options);
         format!("the archive may lack {name} (make a base backup, then remove {})", file.display())
     }));
-    let Some((own, instance)) = own_timeline(server).zip(server.instance()) else { return all };
-    let backlog = server.archive.backlog.borrow();
-    let history = server.archive.lacks_history.get().then_some(Name::History(own));
+    let Some((own, instance)) = own_timeline(hub).zip(hub.instance()) else { return all };
+    let backlog = archive.backlog.borrow();
+    let history = archive.lacks_history.get().then_some(Name::History(own));
     all.extend(backlog.pending().chain(history).next().map(|first| {
-        let first = Marks::new(&server.options.pgdata, instance.segment_bytes).text(first);
+        let first = Marks::new(&hub.options.pgdata, instance.segment_bytes).text(first);
         format!("a recovery does not reach timeline {own} until the archive has {first}")
     }));
-    all.extend(server.archive.foreign.get().map(|foreign| match foreign {
-        Foreign::Passable(last) if server.keeper().leads() => format!(
+    all.extend(archive.foreign.get().map(|foreign| match foreign {
+        Foreign::Passable(last) if hub.keeper().leads() => format!(
             "a recovery from the archive follows timeline {last} of another server (end that \
              server's archiving, then run `pgraft failover switch` or `pgraft failover restart`)"
         ),

@@ -12,17 +12,19 @@ use pgraft_membership::Command as Membership;
 use pgraft_run_types::control::Role;
 use pgraft_supervisor::keeper::{Goal, News};
 use pgraft_supervisor::take_over::{LeftOut, needs_copy, preparation};
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::{Duties, SECOND};
 use crate::directory::SCHEDULE;
 use crate::files;
 use crate::generation::{self, Keys, Record, Stage};
+use crate::hub::Hub;
 use crate::link::protocol::tell_removed;
-use crate::link::status;
+use crate::link::{Links, status};
 use crate::node::REQUEST_LIMIT;
 use crate::postgres::timelines::Timelines;
+use crate::rhythm::SECOND;
 use crate::scope::{aside, in_time, named};
 use crate::trouble::{At, Result, passing};
 
@@ -34,12 +36,19 @@ const RETRY: Duration = Duration::from_millis(800);
 /// The request that has begun a take-over gets this time for its answer.
 const LAST_ANSWER: Duration = Duration::from_millis(200);
 
+/// The state of a take-over that is not stored in a file.
+#[derive(Default)]
+pub(crate) struct Succession {
+    /// Held while this server prepares to found the cluster of a take-over.
+    founding: Mutex<()>,
+}
+
 /// Keeps the file equal to the record, and ends the driver when a new record is on disk.
-pub(super) async fn keep_record(server: &'static Duties) {
-    let (options, mut stored) = (&server.surroundings().options, server.record());
+pub(crate) async fn keep_record(hub: &'static Hub) {
+    let (options, mut stored) = (hub.options, hub.record());
     if let Some(record) = &stored {
         tracing::warn!("{}", record.text());
-        server.learn(News::Joined(record.id));
+        hub.learn(News::Joined(record.id));
         // In doubt, a server is copied, but a delayed one keeps its files.
         let newest = Timelines::of(&options.pgdata).newest().unwrap_or(u32::MAX);
         let is_delayed = files::exists(&options.pgdata.join(SCHEDULE)) != Ok(false);
@@ -47,15 +56,15 @@ pub(super) async fn keep_record(server: &'static Duties) {
             && !is_delayed
             && needs_copy(&record.former, newest, &record.generation)
         {
-            server.tried("the order of a copy", server.ask(Goal::Reinit));
+            hub.tried("the order of a copy", hub.ask(Goal::Reinit));
         }
     }
     loop {
-        server.when(|_| server.record() != stored).await;
-        let (record, copy) = (server.record(), server.record());
+        hub.when(|_| hub.record() != stored).await;
+        let (record, copy) = (hub.record(), hub.record());
         if stored.is_none()
             && record.iter().any(|it| it.stage == Stage::Joining)
-            && let Err(why) = named(WORK, save_keys(server)).await
+            && let Err(why) = named(WORK, save_keys(hub)).await
         {
             tracing::warn!(
                 "this server could not repeat the take-over, because its keys are not saved: {why}"
@@ -64,24 +73,24 @@ pub(super) async fn keep_record(server: &'static Duties) {
         let written = named(WORK, aside(move || generation::write(options, copy.as_ref()))).await;
         let pause = if written.is_ok() { LAST_ANSWER } else { SECOND };
         stored = if written.is_ok() { record } else { stored };
-        server.tried(WORK, written);
+        hub.tried(WORK, written);
         sleep(pause).await;
-        if server.must_restart() && server.record() == stored {
-            let _never_refused = server.ask(Goal::End(Vec::new()));
+        if hub.must_restart() && hub.record() == stored {
+            let _never_refused = hub.ask(Goal::End(Vec::new()));
         }
     }
 }
 
 /// Keeps the list of the servers that were left out, also across restarts.
-pub(super) async fn keep_left_out(server: &'static Duties) {
+pub(crate) async fn keep_left_out(hub: &'static Hub, links: &'static Links) {
     const WORK: &str = "the note about the replaced servers";
-    let options = &server.surroundings().options;
-    if let Some(it) = server.record().filter(|it| it.stage != Stage::Closed) {
-        server.add_left_out(&LeftOut::of(&it.members, &it.generation));
+    let options = hub.options;
+    if let Some(it) = hub.record().filter(|it| it.stage != Stage::Closed) {
+        links.add_left_out(&LeftOut::of(&it.members, &it.generation));
     }
     let mut stored = None;
     loop {
-        let mut all = server.left_out();
+        let mut all = links.left_out();
         let update = aside(move || {
             all.merge(&generation::left_out(options)?);
             if all != LeftOut::default() {
@@ -90,9 +99,9 @@ pub(super) async fn keep_left_out(server: &'static Duties) {
             Result::Ok(all)
         });
         let result = named(WORK, update).await;
-        server.tried(WORK, result.map(|all| server.add_left_out(stored.insert(all))));
+        hub.tried(WORK, result.map(|all| links.add_left_out(stored.insert(all))));
         sleep(SECOND).await;
-        while stored == Some(server.left_out()) {
+        while stored == Some(links.left_out()) {
             sleep(SECOND).await;
         }
     }
@@ -101,7 +110,7 @@ pub(super) async fn keep_left_out(server: &'static Duties) {
 /// Compares this server's generation with that of each other one. Each connection carries it, so a
 /// question for the status is enough, and the side with the earlier one closes.
 #[derive(Default)]
-pub(super) struct Herald {
+pub(crate) struct Herald {
     generation: Generation,
     left_out: LeftOut,
     members: BTreeMap<ServerId, Member>,
@@ -110,9 +119,9 @@ pub(super) struct Herald {
 }
 
 impl Herald {
-    pub(super) async fn call(&mut self, server: &'static Duties) {
-        let (generation, left_out) = (server.generation(), server.left_out());
-        let members = server.directory().unwrap_or_default().1;
+    pub(crate) async fn call(&mut self, hub: &'static Hub, links: &'static Links) {
+        let (generation, left_out) = (hub.generation(), links.left_out());
+        let members = hub.directory().unwrap_or_default().1;
         if (&generation, &left_out) != (&self.generation, &self.left_out) {
             self.due.clear();
         }
@@ -121,16 +130,16 @@ impl Herald {
         (self.generation, self.left_out, self.members) = (generation, left_out, members);
         let (mut calls, now) = (JoinSet::new(), Instant::now());
         let is_due = |it: &Member| {
-            it.gate != server.options.advertised_gate_address
+            it.gate != hub.options.advertised_gate_address
                 && self.due.get(&it.gate).is_none_or(|due| *due <= now)
         };
         for (&id, member) in self.members.iter().filter(|(_, it)| is_due(it)) {
             let gate = member.gate.clone();
-            calls.spawn_local(async move { (compare_with(server, id).await, gate) });
+            calls.spawn_local(async move { (compare_with(hub, links, id).await, gate) });
         }
         for it in self.left_out.removed(&self.members).into_iter().filter(|it| is_due(&it.member)) {
             calls.spawn_local(async move {
-                (in_time(SECOND * 2, tell_removed(server, &it)).await.is_ok(), it.member.gate)
+                (in_time(SECOND * 2, tell_removed(hub, links, &it)).await.is_ok(), it.member.gate)
             });
         }
         for (has_answered, gate) in calls.join_all().await {
@@ -141,19 +150,19 @@ impl Herald {
 }
 
 /// Returns whether the member is known to have this server's generation.
-async fn compare_with(server: &Duties, id: ServerId) -> bool {
+async fn compare_with(hub: &Hub, links: &Links, id: ServerId) -> bool {
     // Only nodes of one cluster connect. So a healthy cluster with nothing to tell needs no calls.
-    if server.generation().take_overs.is_empty() {
-        let report = in_time(SECOND, server.node.report(Op::Status)).await.unwrap_or_default();
+    if hub.generation().take_overs.is_empty() {
+        let report = in_time(SECOND, hub.node.report(Op::Status)).await.unwrap_or_default();
         if report.members.iter().any(|it| it.id == id && report.can_reach(it)) {
             return true;
         }
     }
-    status::ask(server, id, SECOND).await.role != Role::Unknown
+    status::ask(hub, links, id, SECOND).await.role != Role::Unknown
 }
 
-async fn save_keys(server: &Duties) -> Result<()> {
-    let (options, report) = (&server.surroundings().options, server.node.report(Op::Status).await);
+async fn save_keys(hub: &Hub) -> Result<()> {
+    let (options, report) = (hub.options, hub.node.report(Op::Status).await);
     aside(move || {
         let report = files::remove(&generation::keys_file(options)).and(report)?;
         let path = generation::snapshot(options);
@@ -181,63 +190,63 @@ async fn save_keys(server: &Duties) -> Result<()> {
 
 /// The take-over has begun when this returns, and goes on after a crash.
 pub(crate) async fn begin_founding(
-    server: &Duties,
+    hub: &Hub,
+    succession: &Succession,
     change: SiteChange,
     former_era: Option<u64>,
 ) -> Result<()> {
     let SiteChange::TakeOver { generation, .. } = change.clone() else {
         return passing("this is no take-over");
     };
-    let is_new =
-        || match generation.rank().0 > server.generation().rank().0 && !server.must_restart() {
-            true => Ok(()),
-            false => passing("another take-over came first"),
-        };
-    let (_turn, options) = (server.founding.lock().await, &server.surroundings().options);
-    if is_new().map(|()| server.record())?.is_none() {
-        save_keys(server).await?;
+    let is_new = || match generation.rank().0 > hub.generation().rank().0 && !hub.must_restart() {
+        true => Ok(()),
+        false => passing("another take-over came first"),
+    };
+    let (_turn, options) = (succession.founding.lock().await, hub.options);
+    if is_new().map(|()| hub.record())?.is_none() {
+        save_keys(hub).await?;
     }
     let stage = generation::keys(options)?.map(|it| Stage::Founding {
         change,
         nodes: it.nodes,
         former_era,
     });
-    let Some(record) = stage.and_then(|it| server.record_for(generation.clone(), it)) else {
+    let Some(record) = stage.and_then(|it| hub.record_for(generation.clone(), it)) else {
         return passing("this server does not know its cluster yet; try again");
     };
     let stored = is_new().map(|()| record.clone())?;
     // No other server may hear of it before it is on disk, because they would wait for this one.
     aside(move || generation::write(options, Some(&stored))).await?;
     if is_new().is_ok() {
-        server.adopt(record);
+        hub.adopt(record);
     }
     Ok(())
 }
 
 /// Adds the other nodes under their old ids, and then makes the take-over in the machine.
-pub(super) async fn found(server: &Duties) -> Result<()> {
-    let record = server.record().filter(|_| !server.must_restart());
+pub(crate) async fn found(hub: &Hub) -> Result<()> {
+    let record = hub.record().filter(|_| !hub.must_restart());
     let Some(Record { stage: Stage::Founding { change, nodes, former_era }, generation, .. }) =
         record
     else {
         return Ok(());
     };
-    let Ok(report) = server.node.report(Op::LeaderStatus).await else { return Ok(()) };
-    let cluster = server.node.connect().await?.read(false, REQUEST_LIMIT).await?.cluster;
+    let Ok(report) = hub.node.report(Op::LeaderStatus).await else { return Ok(()) };
+    let cluster = hub.node.connect().await?.read(false, REQUEST_LIMIT).await?.cluster;
     let Some(cluster) = cluster else { return passing("the node has no state of the servers") };
     for (id, (name, address)) in nodes {
         if report.name_of(id).is_none() {
-            server.node.change_members(&Membership::Add { id, name, address }).await?;
+            hub.node.change_members(&Membership::Add { id, name, address }).await?;
         }
         // The leader would otherwise give it a vote as soon as it returns. The primary gives the
         // vote back only to a node that the machine knows.
         let is_known = cluster.members.contains_key(&id) || cluster.sites.places.contains_key(&id);
         if is_known && !generation.admitted.contains(&id) {
-            server.node.change_members(&Membership::Demote { id }).await?;
+            hub.node.change_members(&Membership::Demote { id }).await?;
         }
     }
     for command in preparation(&cluster, former_era) {
-        server.node.command(&command).await?;
+        hub.node.command(&command).await?;
     }
-    server.node.command(&Command::Site(change)).await.map(drop)
+    hub.node.command(&Command::Site(change)).await.map(drop)
 }

@@ -4,25 +4,46 @@
 //! file into the next history. With other lines, the other servers would take their own WAL for
 //! that of another cluster.
 
+use std::cell::RefCell;
+
 use pgraft_failover::{Cluster, Command, FORKS_MAX, Forks, Position, Query};
 use pgraft_supervisor::history::{corrected, is_whole, unknown};
 
-use super::{Duties, SECOND, votes};
+use crate::hub::Hub;
+use crate::options::Options;
 use crate::postgres::timelines::Timelines;
+use crate::rhythm::SECOND;
 use crate::scope::{aside, in_time};
 use crate::trouble::Result;
 
 /// An era and a timeline, with its history.
-pub(super) type History = ((u64, u32), Vec<Position>);
+type TimelineForks = ((u64, u32), Vec<Position>);
+
+/// What this server has last exchanged with the state machine about the history of timelines.
+#[derive(Default)]
+pub(crate) struct History {
+    /// The last whole history that was read from the machine.
+    forks: RefCell<TimelineForks>,
+    /// The last forks that were reported to the machine.
+    claimed: RefCell<Option<Forks>>,
+}
 
 /// The last lines of a history that the own node knows; `None` if its machine records no forks.
-pub(crate) async fn known(server: &Duties, timeline: u32) -> Result<Option<Vec<Position>>> {
-    let era = server.keeper().notes().era;
-    known_in(server, era, timeline).await
+pub(crate) async fn known(
+    hub: &Hub,
+    history: &History,
+    timeline: u32,
+) -> Result<Option<Vec<Position>>> {
+    let era = hub.keeper().notes().era;
+    known_in(hub, history, era, timeline).await
 }
 
 /// The whole history of a timeline of any era, if the machine knows that it has begun.
-pub(crate) async fn whole(server: &Duties, timeline: u32) -> Result<Option<Vec<Position>>> {
+pub(crate) async fn whole(
+    hub: &Hub,
+    history: &History,
+    timeline: u32,
+) -> Result<Option<Vec<Position>>> {
     let era_of = |it: &Cluster| {
         it.discards
             .endings
@@ -30,19 +51,19 @@ pub(crate) async fn whole(server: &Duties, timeline: u32) -> Result<Option<Vec<P
             .next()
             .map_or(it.eras.current.number, |(_, it)| it.era)
     };
-    let era = server.keeper().cluster().map_or(0, era_of);
-    Ok(known_in(server, era, timeline).await?.filter(|it| is_whole(it)))
+    let era = hub.keeper().cluster().map_or(0, era_of);
+    Ok(known_in(hub, history, era, timeline).await?.filter(|it| is_whole(it)))
 }
 
 /// A timeline that this database has skipped can have commits of another one, whose restore needs
 /// the real history in the archive. A standby would follow that history, so only a primary does
 /// this.
-pub(super) async fn replace_placeholder(
-    server: &Duties,
+pub(crate) async fn replace_placeholder(
+    options: &Options,
     timeline: u32,
     lines: Vec<Position>,
 ) -> Result<()> {
-    let timelines = Timelines::of(&server.options.pgdata);
+    let timelines = Timelines::of(&options.pgdata);
     aside(move || match timelines.fork(timeline)? {
         Some(_) => Ok(()),
         None => timelines.write_history(timeline, &lines),
@@ -50,19 +71,24 @@ pub(super) async fn replace_placeholder(
     .await
 }
 
-async fn known_in(server: &Duties, era: u64, timeline: u32) -> Result<Option<Vec<Position>>> {
+async fn known_in(
+    hub: &Hub,
+    history: &History,
+    era: u64,
+    timeline: u32,
+) -> Result<Option<Vec<Position>>> {
     let mut lines = Vec::<Position>::new();
-    if server.forks.borrow().0 == (era, timeline) {
-        return Ok(Some(server.forks.borrow().1.clone()));
+    if history.forks.borrow().0 == (era, timeline) {
+        return Ok(Some(history.forks.borrow().1.clone()));
     }
     loop {
         let query = Query::Forks(era, lines.first().map_or(timeline, |it| it.timeline));
-        let older: Option<Vec<Position>> = in_time(SECOND, server.node.query(query)).await?;
+        let older: Option<Vec<Position>> = in_time(SECOND, hub.node.query(query)).await?;
         let Some(older) = older else { return Ok(None) };
         let is_all = older.len() < FORKS_MAX;
         lines.splice(..0, older);
         if is_whole(&lines) {
-            server.forks.replace(((era, timeline), lines.clone()));
+            history.forks.replace(((era, timeline), lines.clone()));
         }
         if is_all {
             return Ok(Some(lines));
@@ -71,9 +97,9 @@ async fn known_in(server: &Duties, era: u64, timeline: u32) -> Result<Option<Vec
 }
 
 /// Returns whether the file of this timeline was wrong.
-pub(crate) async fn correct(server: &Duties, timeline: u32, known: Vec<Position>) -> Result<bool> {
-    let timelines = Timelines::of(&server.options.pgdata);
-    let from_cluster = server.keeper().has_followed(timeline);
+pub(crate) async fn correct(hub: &Hub, timeline: u32, known: Vec<Position>) -> Result<bool> {
+    let timelines = Timelines::of(&hub.options.pgdata);
+    let from_cluster = hub.keeper().has_followed(timeline);
     aside(move || {
         let found = timelines.history(timeline);
         let lines = found.as_deref().unwrap_or_default();
@@ -91,39 +117,28 @@ pub(crate) async fn correct(server: &Duties, timeline: u32, known: Vec<Position>
 }
 
 /// The lines of the machine, unless the keeper has more that agree with them.
-pub(crate) fn best(server: &Duties, timeline: u32, known: Option<Vec<Position>>) -> Vec<Position> {
-    let (keeper, known) = (server.keeper(), known.unwrap_or_default());
+pub(crate) fn best(hub: &Hub, timeline: u32, known: Option<Vec<Position>>) -> Vec<Position> {
+    let (keeper, known) = (hub.keeper(), known.unwrap_or_default());
     let own = keeper.history().filter(|(of, lines)| *of == timeline && lines.ends_with(&known));
     own.map_or(known, |(_, lines)| lines.to_vec())
 }
 
 /// Runs once a second, and at once for a new timeline. No report comes from a file, because the
 /// machine would make its damage a fact for all servers.
-pub(super) async fn keep(server: &Duties, last: &mut u32) -> Result<()> {
-    server.within(SECOND, |it| it.history().is_some_and(|(timeline, _)| timeline != *last)).await;
-    let own = server.keeper().history().map(|(timeline, lines)| (timeline, lines.to_vec()));
-    let Some(((timeline, lines), from)) = own.zip(server.keeper().id()) else { return Ok(()) };
+pub(crate) async fn keep(hub: &Hub, history: &History, last: &mut u32) -> Result<()> {
+    hub.within(SECOND, |it| it.history().is_some_and(|(timeline, _)| timeline != *last)).await;
+    let own = hub.keeper().history().map(|(timeline, lines)| (timeline, lines.to_vec()));
+    let Some(((timeline, lines), from)) = own.zip(hub.keeper().id()) else { return Ok(()) };
     *last = timeline;
     // Another duty reports a node that does not answer.
-    let known = known(server, timeline).await.ok().flatten();
+    let known = known(hub, history, timeline).await.ok().flatten();
     let forks = known.as_ref().map(|it| unknown(timeline, &lines, it)).unwrap_or_default();
-    let claim = Forks { from, era: server.keeper().notes().era, forks };
+    let claim = Forks { from, era: hub.keeper().notes().era, forks };
     if !claim.forks.is_empty()
-        && server.claimed.borrow().as_ref() != Some(&claim)
-        && server.node.command(&Command::Forks(claim.clone())).await.is_ok()
+        && history.claimed.borrow().as_ref() != Some(&claim)
+        && hub.node.command(&Command::Forks(claim.clone())).await.is_ok()
     {
-        server.claimed.replace(Some(claim));
+        history.claimed.replace(Some(claim));
     }
-    correct(server, timeline, best(server, timeline, known)).await.map(drop)
-}
-
-/// On the primary: lets a machine of an earlier release record the forks.
-pub(super) async fn upgrade_machine(server: &Duties) -> Result<()> {
-    let cluster = server.keeper().cluster().filter(|_| server.keeper().leads()).cloned();
-    match cluster.filter(|it| !it.sites.is_missing) {
-        Some(cluster) if known(server, cluster.timeline).await == Ok(None) => {
-            votes::upgrade_machine(server, &cluster).await
-        }
-        _ => Ok(()),
-    }
+    correct(hub, timeline, best(hub, timeline, known)).await.map(drop)
 }

@@ -8,8 +8,10 @@ use pgraft_failover::Position;
 use pgraft_supervisor::archive::{EndSearch, Search};
 use tokio::process::Command;
 
-use crate::duties::Duties;
+use crate::archive::Archive;
 use crate::files;
+use crate::hub::Hub;
+use crate::options::Options;
 use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::pgbackrest;
@@ -52,21 +54,27 @@ pub(crate) fn command(
 
 /// pgBackRest finds the archive by the control file. If a kept database has lost it, the present
 /// one stands in. pgBackRest refuses a segment of another system or version.
-pub(crate) fn with_control_file<'a>(server: &'a Duties, pgdata: &'a Path) -> Result<&'a Path> {
+pub(crate) fn with_control_file<'a>(options: &'a Options, pgdata: &'a Path) -> Result<&'a Path> {
     let has_it = files::exists(&pgdata.join("global/pg_control"))?;
-    Ok(if has_it { pgdata } else { &server.options.pgdata })
+    Ok(if has_it { pgdata } else { &options.pgdata })
 }
 
 /// The content of a file in the archive of this data directory. `None` if it is not delivered.
-pub(crate) async fn fetch(server: &Duties, pgdata: &Path, name: &str) -> Result<Option<Vec<u8>>> {
-    let pgdata = with_control_file(server, pgdata)?;
-    let (setting, incoming) = (server.setting("restore_command").await?, pgdata.join(INCOMING));
+pub(crate) async fn fetch(
+    hub: &Hub,
+    archive: &Archive,
+    pgdata: &Path,
+    name: &str,
+) -> Result<Option<Vec<u8>>> {
+    let pgdata = with_control_file(hub.options, pgdata)?;
+    let (setting, incoming) =
+        (archive.config.setting("restore_command").await?, pgdata.join(INCOMING));
     if setting.is_empty() {
         return Ok(None);
     }
-    let (_turn, remains) = (server.fetching.lock().await, incoming.clone());
+    let (_turn, remains) = (archive.fetching.lock().await, incoming.clone());
     aside(move || files::remove(&remains)).await?;
-    let mut command = command(&server.programs, &setting, pgdata, name, INCOMING);
+    let mut command = command(hub.programs, &setting, pgdata, name, INCOMING);
     let is_fetched =
         in_time(LIMIT, run_tool("restore_command", command.stderr(Stdio::null()))).await.is_ok();
     aside(move || {
@@ -78,18 +86,24 @@ pub(crate) async fn fetch(server: &Duties, pgdata: &Path, name: &str) -> Result<
 
 /// The lines of a history file in the archive.
 pub(super) async fn history(
-    server: &Duties,
+    hub: &Hub,
+    archive: &Archive,
     pgdata: &Path,
     timeline: u32,
 ) -> Result<Option<Vec<Position>>> {
     let content =
-        fetch(server, pgdata, &Marks::new(pgdata, 0).text(Name::History(timeline))).await?;
+        fetch(hub, archive, pgdata, &Marks::new(pgdata, 0).text(Name::History(timeline))).await?;
     Ok(content.map(|it| parse_history(&String::from_utf8_lossy(&it))))
 }
 
-pub(super) async fn search(server: &Duties, pgdata: &Path, search: &mut Search) -> Result<()> {
+pub(super) async fn search(
+    hub: &Hub,
+    archive: &Archive,
+    pgdata: &Path,
+    search: &mut Search,
+) -> Result<()> {
     for _ in 0..TIMELINES_MAX {
-        match history(server, pgdata, search.wanted()).await? {
+        match history(hub, archive, pgdata, search.wanted()).await? {
             Some(lines) => search.note(&lines),
             None => return Ok(()),
         }
@@ -99,12 +113,17 @@ pub(super) async fn search(server: &Duties, pgdata: &Path, search: &mut Search) 
 
 /// The last of the timelines after `known` whose history files the archive has, or else `known`.
 /// `limit` is the time for each file.
-pub(crate) async fn last_timeline(server: &Duties, known: u32, limit: Duration) -> Result<u32> {
-    let (pgdata, mut last) = (&server.options.pgdata, known);
+pub(crate) async fn last_timeline(
+    hub: &Hub,
+    archive: &Archive,
+    known: u32,
+    limit: Duration,
+) -> Result<u32> {
+    let (pgdata, mut last) = (&hub.options.pgdata, known);
     let mut search = EndSearch::new(u64::from(known) + 1);
     while let Some(wanted) = search.wanted() {
         let timeline = u32::try_from(wanted).or(passing(ENDLESS))?;
-        let is_found = in_time(limit, history(server, pgdata, timeline)).await?.is_some();
+        let is_found = in_time(limit, history(hub, archive, pgdata, timeline)).await?.is_some();
         search.note(is_found);
         last = if is_found { timeline } else { last };
     }
@@ -115,13 +134,16 @@ pub(crate) async fn last_timeline(server: &Duties, known: u32, limit: Duration) 
 /// will do, because it only has to keep the numbers of the timelines free of gaps: that of the
 /// present timeline lists all its ancestors.
 pub(crate) async fn is_archived(
-    server: &Duties,
+    hub: &Hub,
+    archive: &Archive,
     pgdata: &Path,
     marks: &Marks,
     name: Name,
     end: u64,
 ) -> Result<bool> {
-    let Some(theirs) = fetch(server, pgdata, &marks.text(name)).await? else { return Ok(false) };
+    let Some(theirs) = fetch(hub, archive, pgdata, &marks.text(name)).await? else {
+        return Ok(false);
+    };
     let (own, is_full) = (marks.file(name), theirs.len() as u64 == marks.segment_bytes);
     let Name::Segment(start) = name else { return Ok(true) };
     let length = usize::try_from(end - start.lsn).unwrap_or(usize::MAX).min(theirs.len());

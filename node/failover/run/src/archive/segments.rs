@@ -10,14 +10,15 @@ use pgraft_failover::{Position, ServerId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
-use super::{SECOND, archive};
-use crate::duties::Duties;
-use crate::files;
+use super::Archive;
+use crate::hub::Hub;
 use crate::link::protocol::{Link, Purpose, Reply, dial};
 use crate::postgres::marks::Name;
 use crate::postgres::timelines::Timelines;
+use crate::rhythm::SECOND;
 use crate::scope::{aside, in_time};
 use crate::trouble::{At, Result, passing};
+use crate::{archive, files};
 
 const PIECE_BYTES: u64 = 1 << 20;
 const NAMES_MAX: usize = 1000;
@@ -25,43 +26,43 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// The name in `pg_wal` of the file that arrives.
 const INCOMING: &str = "pgraft.incoming";
 
-pub(super) async fn offer_if_asked(server: &Duties) -> Result<()> {
+pub(crate) async fn offer_if_asked(hub: &Hub, archive: &Archive) -> Result<()> {
     // Before a run has begun, this server does not know its WAL.
-    let can_answer = server.keeper().has_run()
-        && server.keeper().primary_end().is_some()
-        && server.asked_for_wal.get().is_some();
-    let primary = server.keeper().cluster().map(|cluster| cluster.primary);
-    match primary.filter(|primary| can_answer && Some(*primary) != server.keeper().id()) {
-        Some(primary) => offer_flushed(server, primary).await,
+    let can_answer = hub.keeper().has_run()
+        && hub.keeper().primary_end().is_some()
+        && archive.asked_for_wal.get().is_some();
+    let primary = hub.keeper().cluster().map(|cluster| cluster.primary);
+    match primary.filter(|primary| can_answer && Some(*primary) != hub.keeper().id()) {
+        Some(primary) => offer_flushed(hub, archive, primary).await,
         None => Ok(()),
     }
 }
 
 /// Whether this server must keep its old WAL, of which it may have the last copy.
-pub(super) fn must_keep(server: &Duties) -> bool {
-    let waited_ms = server.asked_for_wal.get().map(|it| it.elapsed().as_millis());
-    server.owes_wal.get() != Some(false)
-        && waited_ms.is_some_and(|ms| server.keeper().keeps_owed_wal(ms.try_into().unwrap_or(0)))
+pub(crate) fn must_keep(hub: &Hub, archive: &Archive) -> bool {
+    let waited_ms = archive.asked_for_wal.get().map(|it| it.elapsed().as_millis());
+    archive.owes_wal.get() != Some(false)
+        && waited_ms.is_some_and(|ms| hub.keeper().keeps_owed_wal(ms.try_into().unwrap_or(0)))
 }
 
 /// For the status.
-pub(crate) fn note(server: &Duties) -> Option<String> {
-    (server.owes_wal.get() == Some(true) && must_keep(server)).then(|| {
+pub(crate) fn note(hub: &Hub, archive: &Archive) -> Option<String> {
+    (archive.owes_wal.get() == Some(true) && must_keep(hub, archive)).then(|| {
         format!(
             "it keeps unarchived WAL for which the primary has no room (repair the archive, make \
              room there, or give this WAL up with `pgraft failover reinit {}`)",
-            server.options.name
+            hub.options.name
         )
     })
 }
 
 /// Before a rewind or a copy, which removes the files from `pg_wal`.
-pub(crate) async fn offer(server: &Duties, primary: ServerId) -> Result<()> {
+pub(crate) async fn offer(hub: &Hub, archive: &Archive, primary: ServerId) -> Result<()> {
     loop {
-        offer_flushed(server, primary).await?;
-        if server.owes_wal.get() != Some(true) {
+        offer_flushed(hub, archive, primary).await?;
+        if archive.owes_wal.get() != Some(true) {
             return Ok(());
-        } else if !must_keep(server) {
+        } else if !must_keep(hub, archive) {
             tracing::warn!("giving up unarchived WAL for which the primary has no room");
             return Ok(());
         }
@@ -69,25 +70,25 @@ pub(crate) async fn offer(server: &Duties, primary: ServerId) -> Result<()> {
     }
 }
 
-async fn offer_flushed(server: &Duties, primary: ServerId) -> Result<()> {
-    let end = server.keeper().flushed();
-    offer_until(server, primary, end).await
+async fn offer_flushed(hub: &Hub, archive: &Archive, primary: ServerId) -> Result<()> {
+    let end = hub.keeper().flushed();
+    offer_until(hub, archive, primary, end).await
 }
 
 /// On the stopping primary of this timeline: sends the new primary what it lacks. Returns whether
 /// files wait for the archiver here, and the new primary has all of them and will archive them.
-pub(crate) async fn bequeath(server: &Duties, timeline: u32) -> Result<bool> {
-    let Some(((epoch, lacks_wal), marks)) = server.heir.get().zip(archive::marks(server)) else {
+pub(crate) async fn bequeath(hub: &Hub, archive: &Archive, timeline: u32) -> Result<bool> {
+    let Some(((epoch, lacks_wal), marks)) = archive.heir.get().zip(archive::marks(hub)) else {
         return Ok(false);
     };
-    let Some((primary, wal)) = server.keeper().successor(epoch) else { return Ok(false) };
+    let Some((primary, wal)) = hub.keeper().successor(epoch) else { return Ok(false) };
     if lacks_wal {
         // This server has written all that any history has of its timeline.
-        offer_until(server, primary, Position { timeline, lsn: u64::MAX }).await?;
+        offer_until(hub, archive, primary, Position { timeline, lsn: u64::MAX }).await?;
         return Ok(false);
     }
     // As a standby, this server would delete the files beyond this limit.
-    let kept_mb = server.running()?.configured.get("max_slot_wal_keep_size").parse::<u64>();
+    let kept_mb = hub.running()?.configured.get("max_slot_wal_keep_size").parse::<u64>();
     let kept = kept_mb.map_or(u64::MAX, |it| (it << 20) / marks.segment_bytes);
     aside(move || {
         let waiting = marks.ready()?;
@@ -98,14 +99,15 @@ pub(crate) async fn bequeath(server: &Duties, timeline: u32) -> Result<bool> {
 }
 
 /// Answers each name with the length of the file and its content, or with nothing.
-async fn offer_until(server: &Duties, primary: ServerId, end: Position) -> Result<()> {
-    let Some(marks) = archive::marks(server) else {
+async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Position) -> Result<()> {
+    let Some(marks) = archive::marks(hub) else {
         return Ok(());
     };
-    let wal = Timelines::of(&server.options.pgdata).wal(end)?;
+    let wal = Timelines::of(&hub.options.pgdata).wal(end)?;
     let is_whole = |name: &Name| name.is_whole_in(&wal, marks.segment_bytes);
     loop {
-        let (mut link, reply) = in_time(LIMIT, dial(server, primary, Purpose::Archive)).await?;
+        let (mut link, reply) =
+            in_time(LIMIT, dial(hub, archive.links, primary, Purpose::Archive)).await?;
         let Reply::Lacking(names) = reply else {
             return passing(format!("the primary has answered {reply:?}"));
         };
@@ -128,7 +130,7 @@ async fn offer_until(server: &Duties, primary: ServerId, end: Position) -> Resul
         };
         if names.is_empty() {
             let has = |it: &Name| is_whole(it) && files::exists(&marks.file(*it)) != Ok(false);
-            server.owes_wal.set(Some(rest.iter().any(has)));
+            archive.owes_wal.set(Some(rest.iter().any(has)));
             return Ok(());
         }
     }
@@ -150,34 +152,42 @@ async fn send(link: &mut Link, mut file: File) -> Result<()> {
 }
 
 /// On the primary: asks a standby for the lacking files.
-pub(crate) async fn fetch(server: &Duties, mut link: Link, from: ServerId) -> Result<()> {
+pub(crate) async fn fetch(
+    hub: &Hub,
+    archive: &Archive,
+    mut link: Link,
+    from: ServerId,
+) -> Result<()> {
     const WORK: &str = "the fetching of WAL for the archive";
-    let Some(instance) = server.instance().filter(|_| server.keeper().leads()) else {
+    let Some(instance) = hub.instance().filter(|_| hub.keeper().leads()) else {
         return link.send(&Reply::Refused("it is not the primary now".to_owned())).await;
     };
-    server
-        .tried(WORK, instance.beside(WORK, fetch_all(server, link, from)).await.unwrap_or(Ok(())));
+    hub.tried(
+        WORK,
+        instance.beside(WORK, fetch_all(hub, archive, link, from)).await.unwrap_or(Ok(())),
+    );
     Ok(())
 }
 
-async fn fetch_all(server: &Duties, mut link: Link, from: ServerId) -> Result<()> {
-    let _turn = server.incoming.lock().await;
-    let bytes = server.running()?.segment_bytes;
-    let room = archive::change_backlog(server, bytes, |it, marks| it.room(marks)).await?;
-    let lacking = |count| Vec::from_iter(server.archive.backlog.borrow().lacking(from).take(count));
+async fn fetch_all(hub: &Hub, archive: &Archive, mut link: Link, from: ServerId) -> Result<()> {
+    let _turn = archive.incoming.lock().await;
+    let bytes = hub.running()?.segment_bytes;
+    let room =
+        archive::change_backlog(hub.options, archive, bytes, |it, marks| it.room(marks)).await?;
+    let lacking = |count| Vec::from_iter(archive.backlog.borrow().lacking(from).take(count));
     let names = lacking(room.min(NAMES_MAX));
     link.send(&Reply::Lacking(names.clone())).await?;
-    let incoming = server.options.pgdata.join("pg_wal").join(INCOMING);
+    let incoming = hub.options.pgdata.join("pg_wal").join(INCOMING);
     for name in names {
         if let Some(length) = in_time(LIMIT, link.receive()).await? {
             receive(&mut link, &incoming, length).await?;
         }
         let is_whole: bool = in_time(LIMIT, link.receive()).await?;
-        if !server.keeper().leads() {
+        if !hub.keeper().leads() {
             return Ok(());
         }
         let incoming = incoming.clone();
-        archive::change_backlog(server, bytes, move |backlog, marks| {
+        archive::change_backlog(hub.options, archive, bytes, move |backlog, marks| {
             // A lookup may have found it in the archive meanwhile.
             if is_whole && backlog.lacking(from).any(|it| it == name) {
                 files::install(&incoming, &marks.file(name))?;
@@ -186,7 +196,7 @@ async fn fetch_all(server: &Duties, mut link: Link, from: ServerId) -> Result<()
         })
         .await?;
     }
-    archive::wake_archiver(server).await?;
+    archive::wake_archiver(hub, archive).await?;
     let rest = lacking(usize::MAX);
     let sample = rest.iter().rev().step_by(rest.len() / NAMES_MAX + 1);
     link.send(&Reply::Lacking(sample.copied().collect())).await

@@ -4,8 +4,10 @@
 use pgraft_run_types::fence::DISCARDED;
 use pgraft_supervisor::Phase;
 
-use super::Duties;
-use super::replay::serves_alone;
+use crate::hub::Hub;
+use crate::options::Options;
+use crate::replay::serves_alone;
+use crate::rhythm::SECOND;
 use crate::scope::aside;
 use crate::trouble::Result;
 use crate::{files, sql};
@@ -16,8 +18,8 @@ const DISABLE: &str = "SET synchronous_commit = on;
     SELECT coalesce(string_agg(subname, ', '), '') FROM disabled";
 
 /// Before a start or a promotion: writes or removes the file that the extension looks for.
-pub(crate) async fn hold_subscriptions(server: &Duties, holds: bool) -> Result<()> {
-    let file = server.options.pgdata.join(DISCARDED);
+pub(crate) async fn hold_subscriptions(options: &Options, holds: bool) -> Result<()> {
+    let file = options.pgdata.join(DISCARDED);
     aside(move || match holds {
         true => files::write(&file, "Commits were discarded, so no subscription may run.\n"),
         false if files::exists(&file)? => files::remove(&file),
@@ -26,26 +28,26 @@ pub(crate) async fn hold_subscriptions(server: &Duties, holds: bool) -> Result<(
     .await
 }
 
-pub(crate) fn is_held_alone(server: &Duties) -> bool {
-    server.keeper().phase() == Phase::Abandoned
-        && files::exists(&server.options.pgdata.join(DISCARDED)) != Ok(false)
+pub(crate) fn is_held_alone(hub: &Hub) -> bool {
+    hub.keeper().phase() == Phase::Abandoned
+        && files::exists(&hub.options.pgdata.join(DISCARDED)) != Ok(false)
 }
 
-pub(super) async fn settle(server: &Duties) -> Result<()> {
-    let command = server.keeper().settlement();
-    if command.is_none() && !(is_held_alone(server) && serves_alone(server)) {
+pub(crate) async fn settle(hub: &Hub) -> Result<()> {
+    let command = hub.keeper().settlement();
+    if command.is_none() && !(is_held_alone(hub) && serves_alone(hub)) {
         return Ok(());
     }
-    let names = sql::row(server, DISABLE).await?.concat();
+    let names = sql::row(hub, DISABLE).await?.concat();
     if !names.is_empty() {
         tracing::warn!(
             "disabled the subscriptions {names}, which can have missed changes; create them again"
         );
     }
-    hold_subscriptions(server, false).await?;
+    hold_subscriptions(hub.options, false).await?;
     if let Some(command) = command {
-        let index = server.node.command(&command).await?;
-        server.within(super::SECOND, |keeper| keeper.index() >= index).await;
+        let index = hub.node.command(&command).await?;
+        hub.within(SECOND, |keeper| keeper.index() >= index).await;
     }
     Ok(())
 }

@@ -1,17 +1,19 @@
 //! Lists the replication slots, and keeps the duplicates of a standby.
 //! [`pgraft_supervisor::slots`] decides.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::Phase;
-use pgraft_supervisor::slots::{self, Change, Duplicates, Files, Kind, Positions, View};
+use pgraft_supervisor::slots::{self, Change, Duplicates, Files, Kind, Listing, Positions, View};
 use rustix::process::Signal;
 
-use crate::duties::Duties;
+use crate::hub::Hub;
 use crate::link::local;
+use crate::options::Options;
 use crate::postgres::{family, logical, wire};
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
@@ -26,6 +28,47 @@ const REMEDY: &str =
 const IN_MEMORY: &str = "
     SELECT coalesce(json_object_agg(slot_name, coalesce(restart_lsn - '0/0', 0)), '{}')
       FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary";
+
+/// The last known replication slots of the primary and of this server.
+pub(crate) struct Slots {
+    hub: &'static Hub,
+    /// An epoch, and the physical slots of its primary.
+    of_primary: RefCell<(u64, Option<Listing>)>,
+    /// A process of PostgreSQL, and the names of the operator's slots on its disk.
+    on_disk: RefCell<(u32, Names)>,
+}
+
+impl Slots {
+    pub(crate) fn new(hub: &'static Hub) -> Slots {
+        Slots { hub, of_primary: RefCell::default(), on_disk: RefCell::default() }
+    }
+
+    /// Remembers the physical slots of the primary of this epoch.
+    pub(crate) fn note_listing(&self, epoch: u64, listing: Option<Listing>) {
+        self.of_primary.replace((epoch, listing));
+    }
+
+    /// The epoch of the primary whose slots were noted last.
+    pub(crate) fn listed_epoch(&self) -> u64 {
+        self.of_primary.borrow().0
+    }
+
+    pub(crate) fn primary_slots(&self) -> Option<Listing> {
+        let (epoch, slots) = &*self.of_primary.borrow();
+        slots.clone().filter(|_| *epoch == self.hub.keeper().epoch())
+    }
+
+    /// `None` until they have been read during this run of PostgreSQL.
+    pub(crate) fn slot_names(&self) -> Option<Names> {
+        let (pid, names) = self.on_disk.borrow().clone();
+        self.hub.instance().is_some_and(|it| it.pid == pid).then_some(names)
+    }
+
+    /// The physical ones.
+    pub(crate) fn own_slots(&self) -> Vec<String> {
+        self.slot_names().unwrap_or_default().physical
+    }
+}
 
 /// The operator's slots on this server, by their [`Kind`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,34 +110,34 @@ pub(crate) fn read(pgdata: &Path) -> Result<(Files, Result<()>)> {
     Ok((all, damage))
 }
 
-async fn in_memory(server: &Duties) -> Result<Positions> {
-    sql::glance(server, None, IN_MEMORY).await?.or_else(|it| passing(it.text))
+async fn in_memory(hub: &Hub) -> Result<Positions> {
+    sql::glance(hub, None, IN_MEMORY).await?.or_else(|it| passing(it.text))
 }
 
-fn takes_sql(server: &Duties) -> bool {
-    server.keeper().has_caught_up() && family::is_ready(&server.options.pgdata)
+fn takes_sql(hub: &Hub) -> bool {
+    hub.keeper().has_caught_up() && family::is_ready(&hub.options.pgdata)
 }
 
 /// The names in [`list_of_copies`]. A damaged list names no slot, so none is dropped because of it.
-pub(super) fn copies_in(path: &Path) -> Result<BTreeSet<String>> {
+pub(crate) fn copies_in(path: &Path) -> Result<BTreeSet<String>> {
     let bytes = files::read(path)?.unwrap_or_default();
     let text = String::from_utf8_lossy(files::unseal(&bytes).unwrap_or_default());
     Ok(text.lines().map(str::to_owned).collect())
 }
 
 /// The file with the last [`Change::Note`].
-pub(super) fn list_of_copies(server: &Duties) -> PathBuf {
-    server.options.data_dir.join(FOLDER).join("slots")
+pub(crate) fn list_of_copies(options: &Options) -> PathBuf {
+    options.data_dir.join(FOLDER).join("slots")
 }
 
 /// On a promoted server, before its first pulse.
-pub(crate) async fn create_missing(server: &Duties) -> Result<()> {
-    let (pgdata, path) = (server.options.pgdata.clone(), list_of_copies(server));
+pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
+    let (pgdata, path) = (hub.options.pgdata.clone(), list_of_copies(hub.options));
     let (noted, own) = aside(move || (copies_in(&path), logical::folders(&pgdata))).await;
     let missing = slots::missing(&noted?, &own?);
     if !missing.is_empty() {
         let statements = Vec::from_iter(missing.iter().map(|name| sql::moving_slot(name, 1)));
-        in_time(SHORT_LIMIT, sql::run(server, &statements.join(";"))).await?;
+        in_time(SHORT_LIMIT, sql::run(hub, &statements.join(";"))).await?;
         tracing::warn!("created lost slots again, without their older WAL: {}", missing.join(", "));
     }
     Ok(())
@@ -108,49 +151,49 @@ pub(crate) struct Followed {
 }
 
 /// A damaged file is reported, but the slots still follow the primary.
-pub(crate) async fn follow(server: &Duties, followed: &mut Followed) -> Result<()> {
-    let Some(process) = server.instance() else { return Ok(()) };
+pub(crate) async fn follow(hub: &Hub, slots: &Slots, followed: &mut Followed) -> Result<()> {
+    let Some(process) = hub.instance() else { return Ok(()) };
     if followed.pid != process.pid {
         *followed = Followed { pid: process.pid, ..Followed::default() };
     }
-    let turn = || (server.keeper().epoch(), server.keeper().phase());
-    let (pgdata, (epoch, phase)) = (&server.surroundings().options.pgdata, turn());
-    let (leads, id) = (phase == Phase::Primary, server.keeper().id().unwrap_or_default());
+    let turn = || (hub.keeper().epoch(), hub.keeper().phase());
+    let (pgdata, (epoch, phase)) = (&hub.options.pgdata, turn());
+    let (leads, id) = (phase == Phase::Primary, hub.keeper().id().unwrap_or_default());
     let (files, damage) = aside(|| read(pgdata)).await?;
     let limit = if files.is_damaged() { LIMIT } else { SHORT_LIMIT };
     let memory = match files.needs_memory(leads) {
-        true => in_time(limit, in_memory(server)).await.ok(),
+        true => in_time(limit, in_memory(hub)).await.ok(),
         false => None,
     };
-    let before = server.primary_slots().filter(|_| leads).unwrap_or_default();
+    let before = slots.primary_slots().filter(|_| leads).unwrap_or_default();
     let Some(own) = files.listing(memory.as_ref(), &before) else { return damage };
     let names = Names { physical: own.users.keys().cloned().collect(), ..Names::of(&files) };
-    server.own_slots.replace((process.pid, names));
+    slots.on_disk.replace((process.pid, names));
     if leads {
         if files.needs_checkpoint(&own, &before) {
-            let _goes_on = in_time(SHORT_LIMIT, sql::run(server, "CHECKPOINT")).await;
+            let _goes_on = in_time(SHORT_LIMIT, sql::run(hub, "CHECKPOINT")).await;
         }
-        server.slots.replace((epoch, Some(own.clone())));
+        slots.note_listing(epoch, Some(own.clone()));
     } else if process.configured.moves_slots()
-        && server.keeper().cluster().is_some_and(|it| it.successor == Some(id))
+        && hub.keeper().cluster().is_some_and(|it| it.successor == Some(id))
     {
         // The primary can wait for this worker, which sleeps for up to 30 seconds.
         for pid in family::children(process.pid, "slotsync") {
             family::signal(pid, Signal::USR1);
         }
     }
-    let Some(primary) = server.primary_slots() else { return damage };
+    let Some(primary) = slots.primary_slots() else { return damage };
     let others = files.0.keys().filter(|it| !slots::is_ours(it)).count();
     let view = View {
         id,
         leads,
-        has_caught_up: server.keeper().has_caught_up(),
-        is_delayed: server.keeper().delay_ms().is_some(),
-        replayed: server.keeper().replayed(),
+        has_caught_up: hub.keeper().has_caught_up(),
+        is_delayed: hub.keeper().delay_ms().is_some(),
+        replayed: hub.keeper().replayed(),
         own,
         primary,
         used: files.0.len(),
-        needed: others + sql::reserved_slots(server, &process.configured),
+        needed: others + sql::reserved_slots(hub, &process.configured),
     };
     let is_able = || leads || (phase == Phase::Standby && family::is_ready(pgdata));
     if !followed.duplicates.are_due(&view) || !is_able() {
@@ -158,36 +201,36 @@ pub(crate) async fn follow(server: &Duties, followed: &mut Followed) -> Result<(
     }
     tokio::select! {
         biased;
-        () = server.when(|_| turn() != (epoch, phase)) => damage,
-        updated = update(server, &view, &mut followed.duplicates) => damage.and(updated),
+        () = hub.when(|_| turn() != (epoch, phase)) => damage,
+        updated = update(hub, &view, &mut followed.duplicates) => damage.and(updated),
     }
 }
 
-async fn update(server: &Duties, view: &View, duplicates: &mut Duplicates) -> Result<()> {
+async fn update(hub: &Hub, view: &View, duplicates: &mut Duplicates) -> Result<()> {
     let mut limit = usize::MAX;
     if view.needs_limit() {
-        let text = sql::row(server, "SHOW max_replication_slots").await?.concat();
+        let text = sql::row(hub, "SHOW max_replication_slots").await?.concat();
         limit = text.parse().unwrap_or(limit);
     }
-    let for_servers = apply(server, duplicates.for_servers(view, limit)).await;
-    let path = list_of_copies(server);
+    let for_servers = apply(hub, duplicates.for_servers(view, limit)).await;
+    let path = list_of_copies(hub.options);
     let noted = aside(move || copies_in(&path)).await?;
-    apply(server, view.for_users(&noted, limit)).await.and(for_servers)?;
+    apply(hub, view.for_users(&noted, limit)).await.and(for_servers)?;
     duplicates.on_done(view);
     Ok(())
 }
 
-async fn apply(server: &Duties, changes: Vec<Change>) -> Result<()> {
+async fn apply(hub: &Hub, changes: Vec<Change>) -> Result<()> {
     for change in changes {
         match change {
             Change::Drop(name) => {
-                sql::run(server, &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
+                sql::run(hub, &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
             }
             Change::Note(names) => {
-                let (path, list) = (list_of_copies(server), Vec::from_iter(names).join("\n"));
+                let (path, list) = (list_of_copies(hub.options), Vec::from_iter(names).join("\n"));
                 aside(move || files::write(&path, files::seal(list.as_bytes()))).await?;
             }
-            Change::Move { name, lsn } => sql::run(server, &sql::moving_slot(&name, lsn)).await?,
+            Change::Move { name, lsn } => sql::run(hub, &sql::moving_slot(&name, lsn)).await?,
         }
     }
     Ok(())
@@ -196,22 +239,22 @@ async fn apply(server: &Duties, changes: Vec<Change>) -> Result<()> {
 /// PostgreSQL stops copying all logical slots while one copy is ahead of its original, which
 /// happens after a change of the primary. The reader has confirmed the position of the copy, so the
 /// original may advance to it. `done` is the last epoch in which no copy was ahead.
-pub(crate) async fn advance_originals(server: &Duties, done: &mut u64) -> Result<()> {
-    let epoch = server.keeper().epoch();
-    let moves = server.running()?.configured.moves_slots();
-    if *done == epoch || !moves || !takes_sql(server) {
+pub(crate) async fn advance_originals(hub: &Hub, done: &mut u64) -> Result<()> {
+    let epoch = hub.keeper().epoch();
+    let moves = hub.running()?.configured.moves_slots();
+    if *done == epoch || !moves || !takes_sql(hub) {
         return Ok(());
     }
     let copies =
         "SELECT string_agg(format('(%L, %L::pg_lsn)', slot_name, confirmed_flush_lsn), ',')
         FROM pg_replication_slots WHERE synced AND NOT temporary AND invalidation_reason IS NULL";
-    let copies = sql::row(server, copies).await?.concat();
+    let copies = sql::row(hub, copies).await?.concat();
     let behind = format!(
         "FROM pg_replication_slots JOIN (VALUES {copies}) copies (slot_name, lsn) USING (slot_name)
          WHERE failover AND invalidation_reason IS NULL AND confirmed_flush_lsn < lsn"
     );
     let advance = async {
-        let socket = local::socket(server, local::TOOL_PORT);
+        let socket = local::socket(hub, local::TOOL_PORT);
         let parameters = wire::parameters(&[("replication", "database")]);
         let mut stream = wire::log_in(&socket, &parameters).await?.stream;
         let text = format!(

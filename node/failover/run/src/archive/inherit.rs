@@ -1,0 +1,222 @@
+//! Gives the backlog its files when a server begins a timeline: by a failover, by a take-over, or
+//! by `abandon`.
+
+use std::time::Duration;
+
+use pgraft_failover::{Position, TAKE_OVER_GAP};
+use pgraft_supervisor::Wal;
+use pgraft_supervisor::archive::Doubt;
+use pgraft_supervisor::keeper::News;
+use pgraft_supervisor::take_over::replacing;
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    Archive, LIMIT, SLOT, change_backlog, faults, lookup, marks, own_timeline, wake_archiver,
+};
+use crate::config::Configuration;
+use crate::files;
+use crate::history::{self, History};
+use crate::hub::Hub;
+use crate::options::Options;
+use crate::postgres::logical;
+use crate::postgres::marks::{Marks, Name};
+use crate::postgres::timelines::Timelines;
+use crate::trouble::{Result, passing};
+
+/// How long a take-over or `abandon` waits for the archive.
+pub(super) const BRIEF: Duration = Duration::from_secs(5);
+
+/// Prepares the archiver's marks for a promotion that begins this timeline.
+pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: u32) -> Result<()> {
+    let (instance, wal) = (hub.running()?, hub.keeper().wal().clone());
+    let (bytes, fork) = (instance.segment_bytes, wal.end());
+    let end = Position { lsn: fork.lsn - fork.lsn % bytes, ..fork };
+    archive.forget();
+    let known = hub.keeper().notes().archived.filter(|_| hub.keeper().epoch() > 1);
+    let from = match (marks(hub), known) {
+        (None, _) => None,
+        (_, Some(known)) => Some(Position { lsn: known.lsn.min(end.lsn), ..known }),
+        (Some(marks), None) if hub.keeper().notes().era == 0 => {
+            Some(reached_earlier(hub.options, archive.config, &marks, end).await?)
+        }
+        (Some(marks), None) => Some(marks.ready()?.into_iter().fold(end, Name::limit)),
+    };
+    // The next step erases what the marks say, and a power cut can follow it.
+    hub.learn(News::Archived(from));
+    if instance.configured.get("archive_mode") == "off" {
+        return Ok(());
+    } else if from.is_some()
+        && !hub.within(LIMIT, |it| it.has_stored(|notes| notes.archived == from)).await
+    {
+        return passing("the end of the archive cannot be noted");
+    }
+    instance.own_timeline.set(Some(timeline));
+    let doubted = if known.is_none() { end.timeline } else { 0 };
+    change_backlog(hub.options, archive, bytes, move |backlog, marks| {
+        if from.is_some() {
+            marks.set_all_done(end)?;
+        }
+        backlog.inherit(marks, &wal, from.unwrap_or(end), timeline, doubted)?;
+        marks.sync()
+    })
+    .await?;
+    if hub.keeper().cluster().is_some_and(|it| replacing(it, end.timeline).is_some()) {
+        mark_gap(hub, archive, bytes).await;
+    }
+    Ok(())
+}
+
+/// How far the archive is complete for a founder, which has only the files of its earlier life.
+/// The marks can lack files that were set aside, and the timeline of a restore by hand.
+async fn reached_earlier(
+    options: &Options,
+    config: &Configuration,
+    marks: &Marks,
+    end: Position,
+) -> Result<Position> {
+    let (pgdata, mut from) = (&options.pgdata, end);
+    if let Some(lsn) = logical::stored_start(pgdata, SLOT)? {
+        from.lsn = end.lsn.min(lsn - lsn % marks.segment_bytes);
+    }
+    if config.setting("restore_command").await?.is_empty() {
+        // Nothing can be looked up, so only the placeholders of the last gap are offered.
+        let parent = Timelines::of(pgdata).fork(end.timeline)?.map(|it| it.timeline);
+        from.timeline =
+            parent.filter(|it| it + TAKE_OVER_GAP <= end.timeline).unwrap_or(end.timeline);
+    } else {
+        while from.timeline > 1 && files::exists(&marks.file(Name::History(from.timeline)))? {
+            from.timeline -= 1;
+        }
+    }
+    Ok(marks.ready()?.into_iter().fold(from, Name::limit))
+}
+
+/// Before the start at which an abandoned server leaves this timeline. The end of its WAL is not
+/// known yet, so it inherits only the placeholders.
+pub(crate) async fn before_leaving(
+    hub: &Hub,
+    archive: &Archive,
+    timeline: u32,
+    bytes: u64,
+) -> Result<()> {
+    archive.forget();
+    if archive.config.setting("archive_mode").await? != "off" {
+        let from = Position { timeline, lsn: 0 };
+        let next = Timelines::of(&hub.options.pgdata).newest()? + 1;
+        let wal = Wal::default();
+        change_backlog(hub.options, archive, bytes, move |it, marks| {
+            it.inherit(marks, &wal, from, next, 0)
+        })
+        .await?;
+        mark_gap(hub, archive, bytes).await;
+    }
+    Ok(())
+}
+
+/// After each start of an abandoned server.
+pub(super) async fn after_leaving(hub: &Hub, archive: &Archive) -> Result<()> {
+    let (instance, timelines) = (hub.running()?, Timelines::of(&hub.options.pgdata));
+    let known = hub.keeper().notes().archived.filter(|_| instance.configured.archives());
+    let timeline =
+        change_backlog(hub.options, archive, instance.segment_bytes, move |backlog, marks| {
+            let timeline = timelines.newest()?;
+            let wal = Wal(timelines.history(timeline)?);
+            let Some(mut from) = wal.0.last().copied() else { return Ok(timeline) };
+            while marks.is_done(Name::History(from.timeline + 1))? {
+                from.timeline += 1;
+            }
+            backlog.inherit(marks, &wal, known.unwrap_or(from), timeline, 0)?;
+            marks.sync().map(|()| timeline)
+        });
+    instance.own_timeline.set(Some(timeline.await?));
+    Ok(())
+}
+
+/// Marks the placeholders before the archiver starts, so that it takes them before any WAL of the
+/// new timeline. [`look_up`] does what is left.
+async fn mark_gap(hub: &Hub, archive: &Archive, bytes: u64) {
+    let deadline = Instant::now() + BRIEF;
+    while let Some(doubt @ Doubt { name: Name::History(timeline), .. }) = next_doubt(archive) {
+        let Ok(is_found) = timeout_at(deadline, is_archived(hub, archive, bytes, doubt)).await
+        else {
+            return tracing::warn!("the archive is slow, so the new timeline begins without it");
+        };
+        // Only a primary may write the real history in the place of a placeholder.
+        let is_real = !is_found && real_history(hub, archive.history, timeline).await != Ok(None);
+        if is_real || note_lookup(hub.options, archive, bytes, doubt.name, is_found).await.is_err()
+        {
+            return;
+        }
+    }
+}
+
+/// Asks the archive for the files that it may have already. A new primary begins at once.
+pub(crate) async fn look_up(hub: &Hub, archive: &Archive) -> Result<()> {
+    let due = || next_doubt(archive).filter(|_| own_timeline(hub).is_some());
+    hub.when(|_| due().is_some()).await;
+    let bytes = hub.running()?.segment_bytes;
+    while let Some(doubt) = due() {
+        let is_found = is_archived(hub, archive, bytes, doubt).await;
+        if let (Name::History(timeline), false) = (doubt.name, is_found)
+            && let Some(lines) = real_history(hub, archive.history, timeline).await?
+        {
+            history::replace_placeholder(hub.options, timeline, lines).await?;
+        }
+        note_lookup(hub.options, archive, bytes, doubt.name, is_found).await?;
+    }
+    wake_archiver(hub, archive).await
+}
+
+fn next_doubt(archive: &Archive) -> Option<Doubt> {
+    archive.backlog.borrow().next_doubt()
+}
+
+/// An abandoned server does not depend on its node.
+async fn real_history(
+    hub: &Hub,
+    history: &History,
+    timeline: u32,
+) -> Result<Option<Vec<Position>>> {
+    let has_left = hub.keeper().fate().is_some();
+    if has_left { Ok(None) } else { history::whole(hub, history, timeline).await }
+}
+
+/// To offer the archive a file again is harmless, so a failure does not stop the work.
+async fn is_archived(
+    hub: &Hub,
+    archive: &Archive,
+    bytes: u64,
+    Doubt { name, needs_lookup }: Doubt,
+) -> bool {
+    let (pgdata, marks) = (&hub.options.pgdata, Marks::new(&hub.options.pgdata, bytes));
+    needs_lookup
+        && lookup::is_archived(hub, archive, pgdata, &marks, name, u64::MAX).await.unwrap_or_else(
+            |why| {
+                tracing::warn!(
+                    "the search for {} in the archive has failed: {why}",
+                    marks.text(name)
+                );
+                false
+            },
+        )
+}
+
+async fn note_lookup(
+    options: &Options,
+    archive: &Archive,
+    bytes: u64,
+    name: Name,
+    is_found: bool,
+) -> Result<()> {
+    let loss = archive.backlog.borrow().loss(name);
+    if let Some(loss) = loss.filter(|_| !is_found) {
+        faults::record(options, archive, &Marks::new(&options.pgdata, bytes).text(name), loss)
+            .await?;
+    }
+    // A file that has been given up meanwhile gets another lookup.
+    change_backlog(options, archive, bytes, move |it, marks| match it.loss(name) == loss {
+        true => it.note_lookup(marks, name, is_found),
+        false => Ok(()),
+    })
+    .await
+}

@@ -1,0 +1,64 @@
+//! Keeps what the periodic checks in `duties` have last found, so that the status can show it
+//! without waiting for a disk, for PostgreSQL or for the Raft node.
+
+use std::cell::{Cell, RefCell};
+
+use pgraft_run_types::control::Defect;
+use tokio::time::Instant;
+
+use crate::hub::Hub;
+
+/// The last results of the periodic checks. Only `duties` writes them.
+pub(crate) struct Observations {
+    hub: &'static Hub,
+    /// What this server lacks to serve all databases.
+    pub(crate) defects: RefCell<Vec<Defect>>,
+    /// Descriptions of the replication slots that keep much.
+    pub(crate) holders: RefCell<Vec<String>>,
+    /// A folder with confirmed WAL that a rewind has removed.
+    pub(crate) removed_wal: RefCell<Option<String>>,
+    /// What the node says about settings that would found a second cluster.
+    pub(crate) warning: RefCell<Option<String>>,
+    /// The process of PostgreSQL, if its program was replaced.
+    pub(crate) runs_replaced: Cell<Option<u32>>,
+    /// When the node last reached a leader.
+    pub(crate) led_at: Cell<Option<Instant>>,
+}
+
+impl Observations {
+    pub(crate) fn new(hub: &'static Hub) -> Observations {
+        Observations {
+            hub,
+            defects: RefCell::default(),
+            holders: RefCell::default(),
+            removed_wal: RefCell::default(),
+            warning: RefCell::default(),
+            runs_replaced: Cell::default(),
+            led_at: Cell::default(),
+        }
+    }
+
+    pub(crate) fn defects(&self) -> Vec<Defect> {
+        self.defects.borrow().clone()
+    }
+
+    pub(crate) fn holders(&self) -> Vec<String> {
+        self.holders.borrow().clone()
+    }
+
+    pub(crate) fn removed_wal(&self) -> Option<String> {
+        self.removed_wal.borrow().clone()
+    }
+
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.warning.borrow().clone()
+    }
+
+    pub(crate) fn runs_replaced_programs(&self) -> bool {
+        self.hub.instance().is_some_and(|it| Some(it.pid) == self.runs_replaced.get())
+    }
+
+    pub(crate) fn led_at(&self) -> Option<Instant> {
+        self.led_at.get()
+    }
+}

@@ -1,0 +1,84 @@
+//! Creates the parts of the driver. Each owns the state of one subject.
+//!
+//! Only the code that distributes work sees all of them: the start of the tasks, the dispatch of
+//! jobs, and the requests of operators and other servers. Other functions take just what they need.
+
+use pgraft_tls::Tls;
+
+use crate::archive::Archive;
+use crate::config::Configuration;
+use crate::config::kept::Kept;
+use crate::eras::Staging;
+use crate::gate::Gateway;
+use crate::history::History;
+use crate::hub::{Hub, Inputs};
+use crate::jobs::Jobs;
+use crate::link::Links;
+use crate::observations::Observations;
+use crate::replay::ReplayWatch;
+use crate::slots::Slots;
+use crate::succession::Succession;
+
+/// All parts of the driver.
+pub(crate) struct Parts {
+    /// The keeper, which decides, with the options and the running PostgreSQL.
+    pub(crate) hub: &'static Hub,
+    /// The connections between the servers.
+    pub(crate) links: &'static Links,
+    /// The settings for the whole cluster.
+    pub(crate) config: &'static Configuration,
+    /// The history of the timelines.
+    pub(crate) history: &'static History,
+    /// The replication slots.
+    pub(crate) slots: &'static Slots,
+    /// The watch over the replay.
+    pub(crate) replay: &'static ReplayWatch,
+    /// The WAL archive.
+    pub(crate) archive: &'static Archive,
+    /// The take-over by another site.
+    pub(crate) succession: &'static Succession,
+    /// The results of the periodic checks, for the status.
+    pub(crate) observations: &'static Observations,
+    /// The gate, through which all replication passes.
+    pub(crate) gateway: &'static Gateway,
+    /// The databases of restores and major upgrades.
+    pub(crate) staging: &'static Staging,
+    /// The jobs that start, promote, stop, rewind and copy PostgreSQL.
+    pub(crate) jobs: &'static Jobs,
+}
+
+impl Parts {
+    pub(crate) fn create(hub: Hub, inputs: Inputs, tls: Option<Tls>, kept: Kept) -> &'static Parts {
+        let hub = leak(hub);
+        let links = leak(Links::new(hub, tls));
+        let config = leak(Configuration::new(hub, links, kept, inputs.fresh_reads));
+        let history = leak(History::default());
+        let slots = leak(Slots::new(hub));
+        let replay = leak(ReplayWatch::default());
+        let archive = leak(Archive::new(hub, links, config, history, slots));
+        let succession = leak(Succession::default());
+        let observations = leak(Observations::new(hub));
+        let gateway = leak(Gateway::new(hub, links, slots, replay, archive));
+        let staging = leak(Staging::new(hub, links, config, history, slots, archive, gateway));
+        let jobs = leak(Jobs::new(hub, inputs.instance));
+        leak(Parts {
+            hub,
+            links,
+            config,
+            history,
+            slots,
+            replay,
+            archive,
+            succession,
+            observations,
+            gateway,
+            staging,
+            jobs,
+        })
+    }
+}
+
+/// The parts are needed until the process ends.
+fn leak<T>(part: T) -> &'static T {
+    Box::leak(Box::new(part))
+}
