@@ -45,7 +45,7 @@ macro_rules! from_headers {
             $(&[definition!($value, [$($major)?], $name)],)*
             $(
                 &[$(definition!($size, [$($size_major)?], sizeof($structure)))?],
-                $(field_definitions!($structure, $field, $field_type, $offset, [$($field_major)?]),)*
+                $(offset_and_size!($structure, $field, $field_type, $offset, [$($field_major)?]),)*
             )*
         ];
     };
@@ -59,7 +59,7 @@ macro_rules! definition {
 }
 
 /// The offset of a field, and also its size if it is an integer.
-macro_rules! field_definitions {
+macro_rules! offset_and_size {
     ($structure:ident, $field:ident, (), $offset:literal, $since:tt) => {
         &[definition!($offset, $since, offsetof($structure, $field))]
     };
@@ -123,6 +123,7 @@ from_headers! {
 
         // catalog/pg_control.h
         XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
+        XLOG_CHECKPOINT_ONLINE: u8 = 0x10;
         XLOG_SWITCH: u8 = 0x40;
         XLOG_BACKUP_END: u8 = 0x50;
         XLOG_PARAMETER_CHANGE: u8 = 0x60;

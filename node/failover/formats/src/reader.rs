@@ -141,7 +141,8 @@ impl<S: PageSource> RecordReader<S> {
 
     /// Whether the record at `lsn`, according to its length, ends after `end`, the end of a page.
     fn extends_beyond(&mut self, lsn: Lsn, end: Lsn) -> bool {
-        let boundaries = |unit_bytes: u64| end.0.div_ceil(unit_bytes) - lsn.0.div_ceil(unit_bytes);
+        let boundaries =
+            |unit_bytes: u64| end.0.div_ceil(unit_bytes).saturating_sub(lsn.0.div_ceil(unit_bytes));
         let long_header_extra = pg::SizeOfXLogLongPHD - pg::SizeOfXLogShortPHD;
         let page_header_bytes = boundaries(self.sizes.page_bytes) * pg::SizeOfXLogShortPHD
             + boundaries(self.sizes.segment_bytes) * long_header_extra;

@@ -1,4 +1,4 @@
-//! The kinds of WAL records that the failover distinguishes, and the values that it reads from them.
+//! The kinds of WAL records that the failover distinguishes, and the values that it reads in them.
 //!
 //! A record consists of the header `XLogRecord` and a body. The body has a header for each block
 //! that the record references, a header for the main data, the blocks' data, and the main data.
@@ -16,6 +16,7 @@ const POSTGRES_EPOCH_US: u64 =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordKind {
     CheckpointShutdown,
+    CheckpointOnline,
     /// The WAL continues in the next segment.
     Switch,
     BackupEnd,
@@ -51,6 +52,7 @@ impl RecordKind {
         };
         Some(match (resource_manager, XLogRecord::xl_info.read(header)? & operation_mask) {
             (pg::RM_XLOG_ID, pg::XLOG_CHECKPOINT_SHUTDOWN) => RecordKind::CheckpointShutdown,
+            (pg::RM_XLOG_ID, pg::XLOG_CHECKPOINT_ONLINE) => RecordKind::CheckpointOnline,
             (pg::RM_XLOG_ID, pg::XLOG_SWITCH) => RecordKind::Switch,
             (pg::RM_XLOG_ID, pg::XLOG_BACKUP_END) => RecordKind::BackupEnd,
             (pg::RM_XLOG_ID, pg::XLOG_PARAMETER_CHANGE) => RecordKind::ParameterChange,
@@ -134,7 +136,7 @@ impl Record {
     /// The time of a commit, in microseconds since 1970.
     pub fn commit_time_us(&self) -> Option<u64> {
         let time = pg::xl_xact_commit::xact_time.read(self.main_data())?;
-        self.kind.is_commit().then(|| time + POSTGRES_EPOCH_US)
+        self.kind.is_commit().then(|| POSTGRES_EPOCH_US.wrapping_add_signed(time.cast_signed()))
     }
 
     /// The subtransactions that end with a commit or an abort.
@@ -160,7 +162,8 @@ impl Record {
     /// The contents of a checkpoint record. The caller must show a supported version, because only
     /// those are known to have this layout.
     pub fn checkpoint(&self, _supported: Major) -> Option<Checkpoint> {
-        let data = self.main_data();
+        let online = self.main_data_if(RecordKind::CheckpointOnline);
+        let data = online.or(self.main_data_if(RecordKind::CheckpointShutdown))?;
         Some(Checkpoint {
             redo: Lsn(pg::CheckPoint::redo.read(data)?),
             // The upper half is the epoch.
