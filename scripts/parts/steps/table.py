@@ -75,6 +75,12 @@ def faults(name: str, command: str, level: Level) -> Entry:
     return Entry(f"faults/{name}", f"needs_namespaces; {command}", f"{SERVER} {CHAOS}", PROGRAMS, level)
 
 
+def headers(major: int) -> Entry:
+    command = f"PGRAFT_TEST_MAJOR={major} cargo_test pgraft-formats --test=headers each_number"
+    return Entry(f"sql-versions/headers-{major}", command, "pgrx-ext/src/ pgraft-formats+",
+                 "tools pgraft-formats:--test=headers")
+
+
 def sql_version(major: int, package: Package) -> Entry:
     programs = " ".join(f"pgraft-cluster-tests:{it.option}" for it in package.programs)
     command = f"cargo test --quiet --no-fail-fast --package pgraft-cluster-tests --test '*' -- postgresql_{major}"
@@ -109,7 +115,8 @@ def all_steps(packages: dict[str, Package]) -> list[Step]:
                     level=Level.CI, kind=Kind.ALONE)]),
         *scenarios.steps(),
         Step(f"the extension with PostgreSQL {majors.OLDEST} to {majors.NEWEST}",
-             [sql_version(major, packages["pgraft-cluster-tests"]) for major in majors.OTHERS]),
+             [sql_version(major, packages["pgraft-cluster-tests"]) for major in majors.OTHERS]
+             + [headers(major) for major in majors.OTHERS]),
         Step("every simulated scenario with a fresh seed, and random modules", [
             *(simulated(f"seeds/{name}", f"sweep {name} --seeds 3", Level.PROMISES) for name in PROMISED),
             simulated("seeds/failover-sim", "failover-sim --seeds 100", Level.PROMISES),
