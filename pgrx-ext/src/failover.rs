@@ -103,7 +103,7 @@ fn shared_fence() -> Option<&'static Fence> {
 }
 
 /// The end of the WAL that this primary has flushed.
-pub(crate) fn flush_lsn() -> u64 {
+pub(crate) fn flush_lsn() -> pg_sys::XLogRecPtr {
     // SAFETY: only reads shared memory.
     unsafe {
         #[cfg(feature = "pg14")]

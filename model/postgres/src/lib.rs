@@ -1,13 +1,13 @@
 //! The model of PostgreSQL's data directory: its WAL is a list of records. The models and the
 //! simulation of the failover share it.
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_supervisor::Wal;
 
 /// A record of the WAL. Its LSN is its place in the list, beginning with 1.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Record {
-    pub timeline: u32,
+    pub timeline: Timeline,
     /// Tells records at the same position apart.
     pub content: u64,
     /// A hash of this record and all before it.
@@ -34,28 +34,37 @@ pub struct Data {
     pub records: Vec<Record>,
 }
 
-fn place(lsn: u64) -> usize {
-    usize::try_from(lsn).expect("a place in the list")
+/// The number of records up to this LSN.
+fn place(lsn: Lsn) -> usize {
+    usize::try_from(lsn.0).expect("a place in the list")
+}
+
+/// The LSN after this number of records.
+pub fn lsn_after(records: usize) -> Lsn {
+    Lsn(records as u64)
 }
 
 impl Data {
     pub fn create(system: u64) -> Data {
-        Data { system, records: vec![Record { timeline: 1, content: system, digest: system }] }
+        Data {
+            system,
+            records: vec![Record { timeline: Timeline(1), content: system, digest: system }],
+        }
     }
 
-    pub fn append(&mut self, timeline: u32, content: u64) {
+    pub fn append(&mut self, timeline: Timeline, content: u64) {
         let digest = (self.all().digest ^ content).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.records.push(Record { timeline, content, digest: digest.rotate_left(31) });
     }
 
     /// The records up to this LSN, if it has them.
-    pub fn prefix(&self, lsn: u64) -> Option<Prefix> {
+    pub fn prefix(&self, lsn: Lsn) -> Option<Prefix> {
         let &Record { timeline, digest, .. } = self.records.get(place(lsn).checked_sub(1)?)?;
         Some(Prefix { end: Position { timeline, lsn }, digest })
     }
 
     pub fn all(&self) -> Prefix {
-        self.prefix(self.records.len() as u64).expect("it has a record")
+        self.prefix(lsn_after(self.records.len())).expect("it has a record")
     }
 
     pub fn end(&self) -> Position {
@@ -67,7 +76,7 @@ impl Data {
     }
 
     pub fn wal(&self) -> Wal {
-        let mut lsn = 0;
+        let mut lsn = Lsn::INVALID;
         let timelines = self.records.chunk_by(|a, b| a.timeline == b.timeline);
         let ends = timelines.map(|records| {
             lsn += records.len() as u64;

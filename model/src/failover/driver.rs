@@ -1,6 +1,6 @@
 //! The modelled driver of a supervisor: starts a server, and carries out effects and tasks.
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Lsn, Position, ServerId};
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::reads::INDEX_MS;
 use pgraft_supervisor::{
@@ -196,7 +196,7 @@ impl World {
         if self.server(primary).gate != (Gate::Lead { epoch }) {
             return;
         }
-        self.step(scope, id, Input::Replayed(id, replayed as u64));
+        self.step(scope, id, Input::Replayed(id, Lsn(replayed as u64)));
         // The number of acknowledged records serves as the clock.
         let at = self.acknowledged().len() as u64;
         self.step(scope, id, Input::Asking { at, declines_lease: scope.declines_lease });
@@ -252,7 +252,7 @@ impl World {
         if let (Gate::Lead { epoch }, 1..) = (gate, lease_ms) {
             // Clients can read all that the primary began with, so it must not be lost either.
             let began_with = self.epochs.get(&epoch).map_or(0, |epoch| epoch.began_with.len());
-            self.acknowledge(id, began_with as u64);
+            self.acknowledge(id, Lsn(began_with as u64));
         }
         self.note_shown(scope, id);
         if let Some(command) = command.filter(|command| !self.commands.contains(command)) {

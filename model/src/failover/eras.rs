@@ -1,6 +1,6 @@
 //! Restores and major upgrades: the seal of the primary, and the exchange of the data directories.
 
-use pgraft_failover::{Command, Era, Kind, Loss, ServerId, Stage, Step, Target};
+use pgraft_failover::{Command, Era, EraInfo, Kind, Loss, Lsn, ServerId, Stage, Step, Target};
 use pgraft_model_postgres::{Data, Record};
 use pgraft_supervisor::keeper::Broken;
 use pgraft_supervisor::{Contents, Gate, Task};
@@ -11,10 +11,11 @@ use super::world::{Scope, World};
 
 /// The number of the new era. It is also the first record of a restored database, and the system
 /// identifier of an upgraded one, which has the same records as before.
-pub(super) const NEW: u64 = 99;
+pub(super) const NEW: Era = Era(99);
 
-fn begin(known: u64, present: u64, kind: Kind, server: ServerId) -> Command {
-    let [present, era] = [present, known + NEW].map(|number| Era { number, ..Era::default() });
+fn begin(known: Era, present: Era, kind: Kind, server: ServerId) -> Command {
+    let [present, era] =
+        [present, known + NEW.0].map(|number| EraInfo { number, ..EraInfo::default() });
     Command::Era(known, Step::Begin { era, kind, server, is_alone: false, present })
 }
 
@@ -23,11 +24,14 @@ fn pass(stage: Stage) -> Command {
 }
 
 pub(super) fn upgrade() -> Vec<Command> {
-    vec![begin(0, 0, Kind::Upgrade { links: true, slots: Vec::new() }, 0), pass(Stage::Preparing)]
+    vec![
+        begin(Era(0), Era(0), Kind::Upgrade { links: true, slots: Vec::new() }, 0),
+        pass(Stage::Preparing),
+    ]
 }
 
 pub(super) fn restore() -> Vec<Command> {
-    let first = begin(0, 0, Kind::Restore { target: Target::Lsn(1), from: None }, 1);
+    let first = begin(Era(0), Era(0), Kind::Restore { target: Target::Lsn(Lsn(1)), from: None }, 1);
     vec![first, pass(Stage::Preparing), pass(Stage::Ready), pass(Stage::Accepted)]
 }
 
@@ -36,12 +40,12 @@ pub(super) fn undo() -> Command {
 }
 
 pub(super) fn take_back() -> Command {
-    begin(2 * NEW, 0, Kind::Undo(Loss::Commits), 1)
+    begin(NEW + NEW.0, Era(0), Kind::Undo(Loss::Commits), 1)
 }
 
 /// A restored database and the one before it owe each other no commits.
 pub(super) fn are_related(one: &[Record], other: &[Record]) -> bool {
-    let is_restored = |it: &[Record]| it.first().is_some_and(|first| first.content == NEW);
+    let is_restored = |it: &[Record]| it.first().is_some_and(|first| first.content == NEW.0);
     is_restored(one) == is_restored(other)
 }
 
@@ -60,7 +64,7 @@ impl World {
             return;
         };
         if let Kind::Upgrade { .. } = it.kind {
-            data.system = NEW;
+            data.system = NEW.0;
             server.shelves.insert(NEW, (Some(data.clone()), Some(Contents::Complete)));
         }
         if scope.bug != Some(PlantedBug::SealBeforeStop) {
@@ -117,7 +121,7 @@ impl World {
         }
         server.shelves.insert(std::mem::replace(&mut server.era, era), own);
         let restored = (cluster.primary == id && era == NEW)
-            .then(|| (Data { system: cluster.system, ..Data::create(NEW) }, Contents::Complete));
+            .then(|| (Data { system: cluster.system, ..Data::create(NEW.0) }, Contents::Complete));
         (server.data, server.contents) = server.shelves.remove(&era).unwrap_or(restored.unzip());
     }
 }

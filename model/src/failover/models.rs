@@ -2,7 +2,7 @@
 //! ones, and one canary for each planted bug.
 
 use pgraft_failover::Command::{Enlist, MakeCopy, MakeVoter, Pause, Prefer, Register, Switch};
-use pgraft_failover::Member;
+use pgraft_failover::{Epoch, Member};
 
 use super::eras;
 use super::planted_bug::PlantedBug::{self, *};
@@ -215,13 +215,13 @@ fn far_cut(servers: u64) -> Scope {
 }
 
 fn far_switch(servers: u64) -> Scope {
-    let orders = vec![Switch { epoch: 1, to: Some(1) }];
+    let orders = vec![Switch { epoch: Epoch(1), to: Some(1) }];
     let sites = Sites { begins_cut: true, ..Sites::default() };
     at_sites(sites, Scope { orders, ..scope(servers, 1, 0, 0, 0) })
 }
 
 fn far_walks(servers: u64) -> Scope {
-    let orders = vec![Switch { epoch: 1, to: Some(1) }];
+    let orders = vec![Switch { epoch: Epoch(1), to: Some(1) }];
     at_sites(Sites::default(), Scope { orders, ..progress(servers) })
 }
 
@@ -352,7 +352,8 @@ fn replace(servers: u64) -> Scope {
 fn switch(servers: u64) -> Scope {
     let (last, failover_after_ms) = (servers - 1, FAILOVER_AFTER_MS);
     let member = Member { name: String::new(), gate: String::new(), failover_after_ms };
-    let orders = vec![Register(last, member), Enlist(last), Switch { epoch: 1, to: Some(1) }];
+    let orders =
+        vec![Register(last, member), Enlist(last), Switch { epoch: Epoch(1), to: Some(1) }];
     Scope { voters: last, orders, ..scope(servers, 1, 0, 0, 0) }
 }
 
@@ -374,7 +375,7 @@ fn fresh_restart(servers: u64) -> Scope {
 
 /// The reader is a copy, so the others can appoint without it.
 fn fresh_switch(servers: u64) -> Scope {
-    let orders = vec![Switch { epoch: 1, to: Some(1) }];
+    let orders = vec![Switch { epoch: Epoch(1), to: Some(1) }];
     Scope { voters: servers - 1, orders, ..fresh(scope(servers, 1, 0, 0, 0)) }
 }
 

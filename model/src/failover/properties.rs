@@ -1,6 +1,6 @@
 //! The model for stateright, and what must hold in it.
 
-use pgraft_failover::{Cluster, Rule, Stage};
+use pgraft_failover::{Cluster, Epoch, Lsn, Rule, Stage};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
 use stateright::{Model, Property};
@@ -115,13 +115,13 @@ impl Model for Failover {
             Property::always(NO_VANISHING, |_, world| keeps_what_was_shown(world)),
             Property::always(NO_STALE_READ, |_, world: &World| {
                 let mut open = world.servers.iter().filter(|server| server.lease_ms > 0);
-                open.all(|server| has_acknowledged(world, server.records(), u64::MAX))
+                open.all(|server| has_acknowledged(world, server.records(), Epoch::MAX))
             }),
         ];
         if !self.scope.readers.is_empty() {
             properties.push(Property::always(FRESH, |_, world: &World| {
                 let mut fresh = world.servers.iter().filter(|server| server.fresh_ms > 0);
-                fresh.all(|it| has_acknowledged(world, &it.records()[..it.replayed], u64::MAX))
+                fresh.all(|it| has_acknowledged(world, &it.records()[..it.replayed], Epoch::MAX))
             }));
             properties.push(Property::always(COVERED, |_, world: &World| {
                 let mut readers = world.servers.iter().filter(|server| server.covered > 0);
@@ -211,7 +211,8 @@ impl Event {
             }),
             Event::Alone => Property::sometimes("a primary continues alone", |_, world: &World| {
                 let is_alone = world.cluster.as_ref().is_some_and(|it| it.rule.standbys == 0);
-                let lacks = |server: &Server| !has_acknowledged(world, server.records(), u64::MAX);
+                let lacks =
+                    |server: &Server| !has_acknowledged(world, server.records(), Epoch::MAX);
                 is_alone && world.servers.iter().any(lacks)
             }),
             Event::RuleChanged => Property::sometimes("the voters change", |model, world| {
@@ -273,7 +274,7 @@ impl Event {
 }
 
 /// Whether `records` contain all that was acknowledged up to this epoch.
-fn has_acknowledged(world: &World, records: &[Record], epoch: u64) -> bool {
+fn has_acknowledged(world: &World, records: &[Record], epoch: Epoch) -> bool {
     world.epochs.range(..=epoch).all(|(_, earlier)| continues(records, &earlier.acknowledged))
 }
 
@@ -283,7 +284,7 @@ fn continues(later: &[Record], earlier: &[Record]) -> bool {
 
 fn loses_nothing(world: &World) -> bool {
     let mut epochs = world.epochs.iter();
-    epochs.all(|(number, epoch)| has_acknowledged(world, &epoch.began_with, number - 1))
+    epochs.all(|(number, epoch)| has_acknowledged(world, &epoch.began_with, *number - 1))
         && world.servers.iter().all(|server| match server.gate {
             Gate::Lead { epoch } => has_acknowledged(world, server.records(), epoch),
             _ => true,
@@ -300,8 +301,8 @@ fn timelines_have_one_content(world: &World) -> bool {
     let agree = |a: &Server, b: &Server| {
         a.wal().0.iter().all(|mine| {
             let theirs = b.wal().0.into_iter().find(|theirs| theirs.timeline == mine.timeline);
-            let both = theirs.map_or(0, |theirs| theirs.lsn.min(mine.lsn));
-            (0..both).zip(a.records().iter().zip(b.records())).all(|(_, (a, b))| a == b)
+            let both = theirs.map_or(Lsn::INVALID, |theirs| theirs.lsn.min(mine.lsn));
+            (0..both.0).zip(a.records().iter().zip(b.records())).all(|(_, (a, b))| a == b)
         })
     };
     let mut servers = world.servers.iter().enumerate();
@@ -317,7 +318,7 @@ fn timelines_have_one_content(world: &World) -> bool {
 fn fork(scope: &Scope, world: &mut World) {
     world.act(scope, Action::Commit(0));
     let mut actions = Vec::new();
-    for (isolated, primary, epoch) in [(0, 1, 2), (1, 0, 3)] {
+    for (isolated, primary, epoch) in [(0, 1, Epoch(2)), (1, 0, Epoch(3))] {
         world.isolated = Some(isolated);
         let is_promoted = (0..ROUNDS_MAX).any(|_| {
             world.pass(scope, RESEND_MS / 2);

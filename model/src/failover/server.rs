@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Epoch, Era, Position, Timeline};
 use pgraft_model_postgres::{Data, Prefix, Record};
 use pgraft_supervisor::{Contents, Gate, Supervisor, Task, Wal};
 
@@ -25,10 +25,10 @@ pub(super) struct Server {
     /// The data on a disk that is not mounted yet.
     pub(super) unmounted: Option<Data>,
     /// The epoch in which it has stopped for its release, and whether that is complete.
-    pub(super) release: Option<(u64, bool)>,
+    pub(super) release: Option<(Epoch, bool)>,
     /// The era of its data, and the data of other eras.
-    pub(super) era: u64,
-    pub(super) shelves: BTreeMap<u64, (Option<Data>, Option<Contents>)>,
+    pub(super) era: Era,
+    pub(super) shelves: BTreeMap<Era, (Option<Data>, Option<Contents>)>,
     pub(super) run: u64,
     /// How long its PostgreSQL has failed to start.
     pub(super) broken_ms: Option<u32>,
@@ -66,7 +66,7 @@ impl Server {
         self.data.as_ref().map(Data::wal).unwrap_or_default()
     }
 
-    pub(super) fn append(&mut self, timeline: u32, content: u64) {
+    pub(super) fn append(&mut self, timeline: Timeline, content: u64) {
         let data = self.data.as_mut().expect("PostgreSQL runs");
         data.append(timeline, content);
         self.lost.take_if(|lost| data.contains(lost.tables));

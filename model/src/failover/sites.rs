@@ -6,7 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, Command, Member, Place, Rule, ServerId, SiteChange, TAKE_OVER_GAP};
+use pgraft_failover::{
+    Cluster, Command, Epoch, Member, Place, Rule, ServerId, SiteChange, TAKE_OVER_GAP,
+};
 use pgraft_supervisor::take_over::{self, Estate};
 use pgraft_supervisor::votes::{self, Change, Node};
 use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
@@ -14,7 +16,7 @@ use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
 use super::planted_bug::PlantedBug;
 use super::properties::FAIR_WEIGHT;
 use super::server::Server;
-use super::world::{Action, Epoch, FAILOVER_AFTER_MS, Line, Scope, SiteAction, World};
+use super::world::{Action, EpochInfo, FAILOVER_AFTER_MS, Line, Scope, SiteAction, World};
 
 /// Rounds of `RESEND_MS` in which a site must open after a cut.
 const ROUNDS_MAX: u32 = 40;
@@ -175,7 +177,7 @@ impl World {
         let acknowledged = furthest.expect("the plan has one").records.clone();
         let (known, mut old) = (known.clone(), self.clone());
         (self.cluster, self.commands, self.handed_over) = (Some(known), Vec::new(), None);
-        self.epochs = [(1, Epoch { acknowledged, ..Epoch::default() })].into();
+        self.epochs = [(Epoch(1), EpochInfo { acknowledged, ..EpochInfo::default() })].into();
         self.apply(scope, Command::Site(plan.change));
         let cluster = self.cluster.as_mut().expect("it is founded");
         assert_eq!(cluster.sites.generation, plan.generation, "the machine has refused the plan");

@@ -4,7 +4,7 @@ mod line;
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Command, Rule, ServerId, Stage, Statement, decide};
+use pgraft_failover::{Cluster, Command, Epoch, Lsn, Rule, ServerId, Stage, Statement, decide};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Ailments, Contents, Gate, Input, Supervisor};
 
@@ -93,7 +93,7 @@ pub(super) enum Action {
     Unmount(ServerId),
     Mount(ServerId),
     /// A standby learns that its primary has stopped, and does not wait for the silence.
-    Told(ServerId, u64),
+    Told(ServerId, Epoch),
     /// The health of a server changes.
     Ail(ServerId, Ailments),
     /// A server reads the machine, but does not act on it yet.
@@ -115,7 +115,7 @@ pub(super) enum Action {
 
 /// What the primary of an epoch began with, and what it has acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Epoch {
+pub(super) struct EpochInfo {
     pub(super) began_with: Vec<Record>,
     pub(super) acknowledged: Vec<Record>,
     /// What a standby has shown beyond that, if there are at most three voters or it is a fresh
@@ -128,13 +128,13 @@ pub(super) struct World {
     pub(super) cluster: Option<Cluster>,
     /// Commands on their way to the log.
     pub(super) commands: Vec<Command>,
-    pub(super) epochs: BTreeMap<u64, Epoch>,
+    pub(super) epochs: BTreeMap<Epoch, EpochInfo>,
     pub(super) budget: Budget,
     pub(super) orders_done: usize,
     pub(super) isolated: Option<ServerId>,
     pub(super) line: Line,
     /// The last epoch whose primary has stopped for a switchover.
-    pub(super) handed_over: Option<u64>,
+    pub(super) handed_over: Option<Epoch>,
     pub(super) servers: Vec<Server>,
 }
 
@@ -219,7 +219,9 @@ impl World {
         for (id, server) in (0..).zip(&self.servers).filter(|(id, _)| !self.line.gone.contains(id))
         {
             match server.gate {
-                Gate::Lead { epoch } => add(scope.releases && epoch == 1, 1, Action::Release(id)),
+                Gate::Lead { epoch } => {
+                    add(scope.releases && epoch == Epoch(1), 1, Action::Release(id))
+                }
                 Gate::Follow { primary, epoch } => {
                     let may_resign = self.server(primary).lent_ms == 0
                         || scope.bug == Some(PlantedBug::ResignedWithLoan);
@@ -323,10 +325,10 @@ impl World {
         self.step(scope, id, Input::Flushed(id, self.server(id).wal().end()));
     }
 
-    pub(super) fn acknowledge(&mut self, id: ServerId, lsn: u64) {
+    pub(super) fn acknowledge(&mut self, id: ServerId, lsn: Lsn) {
         let server = self.server(id);
         let Gate::Lead { epoch } = server.gate else { panic!("server {id} is not the primary") };
-        let records: Vec<Record> = (0..lsn).zip(server.records()).map(|(_, it)| *it).collect();
+        let records: Vec<Record> = (0..lsn.0).zip(server.records()).map(|(_, it)| *it).collect();
         let acknowledged = &mut self.epochs.entry(epoch).or_default().acknowledged;
         if records.len() > acknowledged.len() {
             *acknowledged = records;
@@ -345,7 +347,7 @@ impl World {
         let Gate::Follow { epoch, .. } = server.gate else { return };
         let is_voter = self.cluster.iter().any(|it| it.rule.voters.contains(&id));
         let is_new =
-            |it: &Epoch| server.records().len() > it.acknowledged.len().max(it.shown.len());
+            |it: &EpochInfo| server.records().len() > it.acknowledged.len().max(it.shown.len());
         let answers = server.fresh_ms > 0 || server.covered > 0;
         let is_fresh_copy = answers && !is_voter && scope.orders.is_empty();
         if (is_fresh_copy || (scope.servers <= 3 && is_voter))
@@ -401,7 +403,7 @@ impl World {
                     ticket.number = cluster.ticket(*from).number
                 }
                 (Some(PlantedBug::SecondBest), Statement::Leave(left)) => {
-                    left.position.lsn = u64::MAX - left.position.lsn;
+                    left.position.lsn = Lsn::MAX - left.position.lsn.0;
                 }
                 (Some(PlantedBug::TooFewLeft), Statement::Leave(_)) => extra_standbys = 1,
                 _ => {}

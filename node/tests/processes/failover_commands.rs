@@ -10,6 +10,7 @@ use std::process::Command;
 use std::ptr::{null, null_mut};
 use std::sync::mpsc::{Receiver, channel};
 
+use pgraft_failover::{Epoch, Lsn, Timeline};
 use pgraft_run_types::config;
 use pgraft_run_types::control::{self, Overview, Request, Response, Role, Server};
 use serde_json::json;
@@ -27,8 +28,8 @@ fn overview() -> Overview {
         running: true,
         open: true,
         fit: true,
-        timeline: Some(3),
-        position: Some(0x1_016B_3748),
+        timeline: Some(Timeline(3)),
+        position: Some(Lsn(0x1_016B_3748)),
         lag_bytes,
         pgraft_version: Some(pgraft_version::NUMBER.to_owned()),
         ..Server::default()
@@ -37,7 +38,7 @@ fn overview() -> Overview {
     let copy = Server { id: 10, name, role: Role::Copying, blank: true, note, ..Server::default() };
     let preferred = Server { preferred: true, ..server(2, Role::Standby, Some(20 << 20)) };
     Overview {
-        epoch: 2,
+        epoch: Epoch(2),
         primary: Some("node1".to_owned()),
         standbys_needed: 1,
         failover_after_ms: 1500,

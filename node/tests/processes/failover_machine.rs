@@ -1,7 +1,7 @@
 //! Tests how nodes treat the machine of `pgraft run`. The tests send the commands of the servers
 //! themselves.
 
-use pgraft_failover::{Command, Rule, Statement, Ticket};
+use pgraft_failover::{Command, Epoch, Rule, Statement, Ticket, Timeline};
 use pgraft_host::system::FAILOVER;
 use pgraft_membership::Command as Members;
 use pgraft_node::rpc::Op;
@@ -22,7 +22,7 @@ fn found(node: &Node, voters: &[u64]) {
         machines::ask(&node.socket(), op).unwrap();
     }
     let (wanted_voters, failover_after_ms) = (voters.iter().copied().collect(), 2000);
-    let (founder, run, system, timeline) = (1, 1, 7, 1);
+    let (founder, run, system, timeline) = (1, 1, 7, Timeline(1));
     send(
         node,
         &Command::Found { founder, run, system, timeline, wanted_voters, failover_after_ms },
@@ -31,7 +31,7 @@ fn found(node: &Node, voters: &[u64]) {
 
 fn set_voters(node: &Node, number: u64, voters: &[u64]) {
     let statement = Statement::Quorum(Rule::majority(voters.iter().copied().collect()));
-    send(node, &Command::State { from: 1, ticket: Ticket { epoch: 1, number }, statement });
+    send(node, &Command::State { from: 1, ticket: Ticket { epoch: Epoch(1), number }, statement });
 }
 
 #[test]

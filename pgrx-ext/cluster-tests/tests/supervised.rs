@@ -10,6 +10,7 @@ use std::process::Command;
 
 use pgraft_cluster_tests::{Fenced, Installation, Server, Sql, until};
 use pgraft_run_types::fence::{MARKER, VARIABLE};
+use pgraft_run_types::{Lsn, Timeline};
 use pgraft_servers::Process;
 
 test_each_major!(check);
@@ -114,7 +115,7 @@ fn a_primary_reports(fenced: &mut Fenced, sql: &mut Sql) -> u64 {
     };
     let before = position(sql);
     let report = fenced.ask(true);
-    assert!((before..=position(sql)).contains(&report.flushed), "{report:?}");
+    assert!((before..=position(sql)).contains(&report.flushed.0), "{report:?}");
     assert!(!report.in_recovery && !report.paused && report.inserted >= report.flushed);
     let is_reporter = |pid: &u32| {
         let title = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -125,7 +126,7 @@ fn a_primary_reports(fenced: &mut Fenced, sql: &mut Sql) -> u64 {
         Command::new("sh").args(["-c", &format!("kill {reporter}")]).status().unwrap().success()
     );
     until("the worker ends", || (!is_reporter(&reporter)).then_some(()));
-    assert!(fenced.ask(false).flushed >= before, "another worker answers");
+    assert!(fenced.ask(false).flushed >= Lsn(before), "another worker answers");
     before
 }
 
@@ -134,10 +135,13 @@ fn a_standby_reports(installation: &Installation, server: &Server, flushed: u64)
     server.configure(&[("hot_standby", "off")]);
     let mut fenced = Fenced::start(installation, server, true);
     let report = until("the WAL is replayed", || {
-        Some(fenced.ask(false)).filter(|report| report.replayed >= flushed)
+        Some(fenced.ask(false)).filter(|report| report.replayed >= Lsn(flushed))
     });
     assert!(report.in_recovery && server.try_connect("postgres").is_err());
-    assert_eq!((report.timeline, report.inserted, report.flushed), (1, 0, 0));
+    assert_eq!(
+        (report.timeline, report.inserted, report.flushed),
+        (Timeline(1), Lsn::INVALID, Lsn::INVALID)
+    );
     fenced.stop();
 
     server.configure(&[("hot_standby", "on")]);

@@ -10,6 +10,7 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use pgraft_run_types::Lsn;
 use pgrx::bgworkers::{
     BackgroundWorker, BackgroundWorkerBuilder, BgWorkerStartTime, SignalWakeFlags,
 };
@@ -80,9 +81,9 @@ fn report(question: Question) -> Report {
         } else {
             let flushed = super::flush_lsn();
             // The insert LSN is read second, so that it is never behind the flush LSN.
-            (report.flushed, report.inserted) = (flushed, pg_sys::GetXLogInsertRecPtr());
+            (report.flushed, report.inserted) = (Lsn(flushed), Lsn(pg_sys::GetXLogInsertRecPtr()));
         }
-        report.replayed = pg_sys::GetXLogReplayRecPtr(&raw mut report.timeline);
+        report.replayed = Lsn(pg_sys::GetXLogReplayRecPtr(&raw mut report.timeline.0));
     }
     report
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use self::endings::{DiscardChange, Discards};
 use crate::eras::{Eras, Step};
+use crate::numbers::{Epoch, Era, Lsn, Timeline};
 use crate::order::Order;
 use crate::sites::{SiteChange, Sites};
 
@@ -19,7 +20,7 @@ pub const VOTERS_MAX: usize = 7;
 /// The allowed values of [`Cluster::failover_after_ms`].
 pub const FAILOVER_AFTER_MS: RangeInclusive<u32> = 1_000..=600_000;
 /// Highest timeline of a founder. Each appointment needs one more.
-pub const FIRST_TIMELINE_MAX: u32 = 1 << 31;
+pub const FIRST_TIMELINE_MAX: Timeline = Timeline(1 << 31);
 
 /// A PostgreSQL server: the id of the node that runs beside it.
 pub type ServerId = u64;
@@ -30,9 +31,9 @@ pub type ServerId = u64;
 )]
 pub struct Position {
     /// PostgreSQL's timeline.
-    pub timeline: u32,
+    pub timeline: Timeline,
     /// PostgreSQL's log sequence number.
-    pub lsn: u64,
+    pub lsn: Lsn,
 }
 
 /// Which servers must have a commit before it is acknowledged.
@@ -64,7 +65,7 @@ impl Rule {
 )]
 pub struct Ticket {
     /// The epoch in which it is valid.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The number of statements that the server has made in this epoch.
     pub number: u64,
 }
@@ -118,13 +119,13 @@ pub struct Cluster {
     /// PostgreSQL's system identifier.
     pub system: u64,
     /// The number of appointments, including the founder's, and of skipped timelines.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The server that was appointed last.
     pub primary: ServerId,
     /// Only this run of the primary may promote it. A later run may have other data.
     pub run: u64,
     /// The timeline that the primary must begin. No number is given out twice.
-    pub timeline: u32,
+    pub timeline: Timeline,
     /// The rule that the primary obeys. It survives appointments.
     pub rule: Rule,
     /// The voters that the operator wants. The primary changes the rule when this is safe.
@@ -157,7 +158,8 @@ pub struct Cluster {
 impl Cluster {
     pub(crate) fn begin_epoch(&mut self, primary: ServerId, run: u64) {
         (self.epoch, self.primary, self.run, self.successor) = (self.epoch + 1, primary, run, None);
-        self.timeline = self.timeline.checked_add(1).expect("2^31 appointments take too long");
+        let next = self.timeline.0.checked_add(1).expect("2^31 appointments take too long");
+        self.timeline = Timeline(next);
         self.servers.clear();
     }
 
@@ -197,9 +199,9 @@ pub struct Forks {
     /// The server. It has been promoted, or follows the primary.
     pub from: ServerId,
     /// The era of its data directory.
-    pub era: u64,
+    pub era: Era,
     /// Timelines, each with the position at which its parent ends.
-    pub forks: Vec<(u32, Position)>,
+    pub forks: Vec<(Timeline, Position)>,
 }
 
 /// Commands. Servers send the first five and the last two, and operators the others.
@@ -215,7 +217,7 @@ pub enum Command {
         /// Its system identifier.
         system: u64,
         /// Its present timeline.
-        timeline: u32,
+        timeline: Timeline,
         /// See [`Cluster::wanted_voters`].
         wanted_voters: BTreeSet<ServerId>,
         /// See [`Cluster::failover_after_ms`].
@@ -239,7 +241,7 @@ pub enum Command {
     /// Sets [`Cluster::successor`].
     Switch {
         /// The epoch of the primary that is to hand over.
-        epoch: u64,
+        epoch: Epoch,
         /// Another voter, or `None` to withdraw the request.
         to: Option<ServerId>,
     },
@@ -256,7 +258,7 @@ pub enum Command {
     /// Changes the settings, the jobs or the history, but not the [`Cluster`].
     Order(Order),
     /// A step of a restore or an upgrade, after the [`Eras::last`] that the sender knows.
-    Era(u64, Step),
+    Era(Era, Step),
     /// Changes the [`Sites`].
     Site(SiteChange),
     /// Makes a server a copy that is delayed by this many milliseconds. 0 ends the delay.
@@ -282,7 +284,7 @@ pub enum Query {
     /// Returns the same as `State`, the [`Eras`] and the [`Sites`].
     All,
     /// Returns [`Fork::history`](crate::Fork::history) for an era and a timeline.
-    Forks(u64, u32),
+    Forks(Era, Timeline),
     /// Returns the same as `All`, and the [`Discards`].
     Whole,
 }

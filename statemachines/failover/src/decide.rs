@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use crate::api::*;
+use crate::numbers::{Epoch, Timeline};
 use crate::refusal::Refusal;
 use crate::{discards, moves, refound};
 
@@ -97,12 +98,12 @@ fn found(command: Command) -> Result<Cluster, Refusal> {
     };
     check_voters(&wanted_voters)?;
     check_failover_after(failover_after_ms)?;
-    if !(1..=FIRST_TIMELINE_MAX).contains(&timeline) {
+    if !(Timeline(1)..=FIRST_TIMELINE_MAX).contains(&timeline) {
         return Err(Refusal::Timeline { timeline, max: FIRST_TIMELINE_MAX });
     }
     Ok(Cluster {
         system,
-        epoch: 1,
+        epoch: Epoch(1),
         primary: founder,
         run,
         timeline: timeline + 1,
@@ -122,7 +123,7 @@ fn check_failover_after(ms: u32) -> Result<(), Refusal> {
     if FAILOVER_AFTER_MS.contains(&ms) { Ok(()) } else { Err(Refusal::FailoverAfter(ms)) }
 }
 
-fn switch(cluster: &mut Cluster, epoch: u64, to: Option<ServerId>) -> Result<(), Refusal> {
+fn switch(cluster: &mut Cluster, epoch: Epoch, to: Option<ServerId>) -> Result<(), Refusal> {
     if epoch != cluster.epoch {
         return Err(Refusal::PrimaryChanged);
     }
@@ -188,7 +189,7 @@ fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
 
 fn appoint(cluster: &mut Cluster, server: ServerId, left: Left) {
     let skips_one = cluster.discards.skips_one && cluster.successor != Some(server);
-    cluster.skip(cluster.discards.taken.saturating_sub(cluster.timeline) + u32::from(skips_one));
+    cluster.skip(cluster.discards.taken.count_since(cluster.timeline) + u32::from(skips_one));
     cluster.begin_epoch(server, left.run);
     cluster.sites.replaced = None;
     refound::on_appointment(cluster);

@@ -3,6 +3,7 @@
 
 use crate::api::endings::{DiscardChange, Discards, Ending, Tail};
 use crate::api::{Cluster, Rule, ServerId};
+use crate::numbers::{Era, Timeline};
 use crate::refusal::Refusal;
 
 /// The number of endings that are kept.
@@ -31,7 +32,7 @@ impl Ending {
 
 impl Discards {
     /// The last ending of an era, after its timeline.
-    pub fn ending_of(&self, era: u64) -> Option<(u32, &Ending)> {
+    pub fn ending_of(&self, era: Era) -> Option<(Timeline, &Ending)> {
         self.endings.iter().rfind(|(_, it)| it.era == era).map(|(timeline, it)| (*timeline, it))
     }
 }

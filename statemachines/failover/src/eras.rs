@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::numbers::{Epoch, Era, Lsn};
 use crate::{Rule, ServerId};
 
 /// One database of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Era {
+pub struct EraInfo {
     /// That of the operation which has made it; 0 for the first database.
-    pub number: u64,
+    pub number: Era,
     /// The major version of PostgreSQL.
     pub major: u32,
     /// Where its programs are, for a server that knows none of this version.
@@ -25,7 +26,7 @@ pub enum Target {
     /// Microseconds since 1970.
     Time(u64),
     /// A position in the WAL.
-    Lsn(u64),
+    Lsn(Lsn),
 }
 
 /// What an operation does.
@@ -84,7 +85,7 @@ pub enum Stage {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Operation {
     /// The database that it makes. Its number identifies the operation.
-    pub era: Era,
+    pub era: EraInfo,
     /// What it does.
     pub kind: Kind,
     /// The server that makes the database, and is its first primary.
@@ -103,7 +104,7 @@ pub struct Operation {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Former {
     /// Its database.
-    pub era: Era,
+    pub era: EraInfo,
     /// Its system identifier.
     pub system: u64,
     /// Its last primary.
@@ -118,14 +119,14 @@ pub struct Former {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Eras {
     /// The era of the primary.
-    pub current: Era,
+    pub current: EraInfo,
     /// The era to which an undo leads. Until an undo has ended, it is the era that the undo left.
     pub former: Option<Former>,
     /// The other eras that were accepted or have taken commits. Their databases stay until
     /// [`Step::Finish`].
-    pub kept: BTreeSet<u64>,
+    pub kept: BTreeSet<Era>,
     /// The number of the last operation.
-    pub last: u64,
+    pub last: Era,
     /// The operation that runs.
     pub operation: Option<Operation>,
     /// Why the last operation has failed.
@@ -147,7 +148,7 @@ impl Eras {
     }
 
     /// Whether the database of this era is never needed again. A later state gives the same answer.
-    pub fn is_over(&self, era: u64) -> bool {
+    pub fn is_over(&self, era: Era) -> bool {
         let is_past = era < self.last || (era == self.last && self.operation.is_none());
         is_past && era != self.current.number && !self.kept.contains(&era)
     }
@@ -160,7 +161,7 @@ pub enum Step {
     /// Begins an operation.
     Begin {
         /// See [`Operation::era`]. Its number must be higher than [`Eras::last`].
-        era: Era,
+        era: EraInfo,
         /// See [`Operation::kind`].
         kind: Kind,
         /// See [`Operation::server`].
@@ -168,7 +169,7 @@ pub enum Step {
         /// See [`Operation::is_alone`].
         is_alone: bool,
         /// The current era, with its programs.
-        present: Era,
+        present: EraInfo,
     },
     /// The work of a stage is done. The text is for [`Operation::report`], or names a late failure.
     Pass(Stage, String),
@@ -177,7 +178,7 @@ pub enum Step {
     /// From the primary: it has stopped for good in its epoch. The cluster is founded again.
     Seal {
         /// That epoch.
-        epoch: u64,
+        epoch: Epoch,
         /// The system identifier of the new database.
         system: u64,
     },

@@ -4,12 +4,13 @@ use pgraft_sdk::typed::Table;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{Cluster, Forks, Position, ServerId};
+use crate::numbers::{Era, Timeline};
 
 /// The most forks in one command, and in one answer.
 pub const FORKS_MAX: usize = 100;
 
 /// By era and timeline. The backup of a restore can have other timelines with the same numbers.
-const FORKS: Table<(u64, u32), Fork> = Table::new(7);
+const FORKS: Table<(Era, Timeline), Fork> = Table::new(7);
 
 /// What the cluster knows about the beginning of one timeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +30,12 @@ impl Default for Fork {
 impl Fork {
     /// Adds the word of a server. That is enough if the server has just begun the timeline, or if
     /// it is the only voter. Otherwise a second server must say the same.
-    pub fn claim(&mut self, cluster: &Cluster, from: ServerId, (timeline, end): (u32, Position)) {
+    pub fn claim(
+        &mut self,
+        cluster: &Cluster,
+        from: ServerId,
+        (timeline, end): (Timeline, Position),
+    ) {
         let Fork::Claimed(claims) = self else { return };
         claims.retain(|(id, _)| *id != from && cluster.members.contains_key(id));
         let is_source = from == cluster.primary
@@ -42,7 +48,7 @@ impl Fork {
     }
 
     /// The last lines of the history of a timeline, as far as they are known, oldest first.
-    pub fn history(timeline: u32, get: impl Fn(u32) -> Option<Fork>) -> Vec<Position> {
+    pub fn history(timeline: Timeline, get: impl Fn(Timeline) -> Option<Fork>) -> Vec<Position> {
         let parent = |timeline| match get(timeline)? {
             Fork::Known(end) => Some(end),
             Fork::Claimed(_) => None,
@@ -55,10 +61,10 @@ impl Fork {
 }
 
 pub(crate) fn note(cluster: &Cluster, Forks { from, era, forks }: &Forks) {
-    let is_possible = |(timeline, end): &(u32, Position)| {
+    let is_possible = |(timeline, end): &(Timeline, Position)| {
         *era == cluster.eras.current.number
             && *timeline <= cluster.timeline
-            && (1..*timeline).contains(&end.timeline)
+            && (Timeline(1)..*timeline).contains(&end.timeline)
     };
     for claim @ (timeline, _) in forks.iter().copied().take(FORKS_MAX).filter(is_possible) {
         let mut fork = FORKS.get((*era, timeline)).unwrap_or_default();
@@ -67,6 +73,6 @@ pub(crate) fn note(cluster: &Cluster, Forks { from, era, forks }: &Forks) {
     }
 }
 
-pub(crate) fn history(era: u64, timeline: u32) -> Vec<Position> {
+pub(crate) fn history(era: Era, timeline: Timeline) -> Vec<Position> {
     Fork::history(timeline, |timeline| FORKS.get((era, timeline)))
 }

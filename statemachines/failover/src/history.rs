@@ -4,8 +4,10 @@ use pgraft_sdk::typed::Table;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{Cluster, Command, Position, Statement};
+use crate::numbers::{Epoch, Timeline};
 use crate::order::{Order, Settings};
 use crate::plan::Plan;
+use crate::reason::AppointmentReason;
 
 /// The number of versions that are kept, besides the accepted one.
 pub const VERSIONS_MAX: u64 = 100;
@@ -13,7 +15,7 @@ pub const VERSIONS_MAX: u64 = 100;
 pub const APPOINTMENTS_MAX: u64 = 200;
 
 pub(crate) const VERSIONS: Table<u64, Version> = Table::new(3);
-pub(crate) const APPOINTMENTS: Table<u64, Appointment> = Table::new(4);
+pub(crate) const APPOINTMENTS: Table<Epoch, Appointment> = Table::new(4);
 
 /// One version of the settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,18 +34,17 @@ pub struct Version {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Appointment {
     /// The epoch that it began.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// Its time, in milliseconds since 1970.
     pub time_ms: u64,
     /// The name of the primary before it.
     pub former: String,
     /// The name of the new primary.
     pub primary: String,
-    /// `switchover`, `failover`, `restart`, `forced` or `take-over`;
-    /// for a new era `restore`, `upgrade` or `undo`.
-    pub reason: String,
+    /// Why it was made.
+    pub reason: AppointmentReason,
     /// The timeline that the new primary began.
-    pub timeline: u32,
+    pub timeline: Timeline,
     /// The end of its WAL before that.
     pub position: Position,
     /// How long no server took commits, if the new primary has opened and knows it.
@@ -53,7 +54,8 @@ pub struct Appointment {
 impl Appointment {
     /// Whether the cluster got another database. No server begins the timeline of such a row.
     pub fn begins_era(&self) -> bool {
-        ["restore", "upgrade", "undo"].contains(&self.reason.as_str())
+        use AppointmentReason::{Restore, Undo, Upgrade};
+        matches!(self.reason, Restore | Upgrade | Undo)
     }
 }
 
@@ -69,19 +71,19 @@ pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command
     };
     let (old, new) = (&before.eras.current, &after.eras.current);
     let reason = match command {
-        _ if new.number < old.number => "undo",
-        _ if new.number > old.number && new.major > old.major => "upgrade",
-        _ if new.number > old.number => "restore",
-        _ if before.sites.replaced.is_some() => "take-over",
-        Command::Force(_) => "forced",
-        _ if before.primary == id => "restart",
-        _ if before.successor == Some(id) => "switchover",
-        _ => "failover",
+        _ if new.number < old.number => AppointmentReason::Undo,
+        _ if new.number > old.number && new.major > old.major => AppointmentReason::Upgrade,
+        _ if new.number > old.number => AppointmentReason::Restore,
+        _ if before.sites.replaced.is_some() => AppointmentReason::TakeOver,
+        Command::Force(_) => AppointmentReason::Forced,
+        _ if before.primary == id => AppointmentReason::Restart,
+        _ if before.successor == Some(id) => AppointmentReason::Switchover,
+        _ => AppointmentReason::Failover,
     };
     let [former, primary] = [before.sites.replaced.unwrap_or(before.primary), id].map(|id| {
         before.members.get(&id).map_or_else(|| format!("server {id}"), |it| it.name.clone())
     });
-    let (reason, pause_ms) = (reason.to_owned(), None);
+    let pause_ms = None;
     let row = Appointment { epoch, time_ms, former, primary, reason, timeline, position, pause_ms };
     APPOINTMENTS.put(epoch, &row);
     // A restore needs these rows to find the timeline of a time.

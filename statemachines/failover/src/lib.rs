@@ -10,7 +10,7 @@
 //! | `sites`, `moves` | sites and zones, planned moves, and take-overs |
 //! | `discards` | discarded commits, and the ends of kept databases |
 //! | `forks` | where each timeline begins |
-//! | `history` | records versions and appointments |
+//! | `history`, `reason` | records versions and appointments |
 //! | `refusal` | reasons to refuse a command |
 //! | `numbers` | the types of LSNs, timelines, epochs and eras |
 
@@ -26,6 +26,7 @@ mod moves;
 mod numbers;
 mod order;
 mod plan;
+mod reason;
 mod refound;
 mod refusal;
 mod sites;
@@ -33,14 +34,15 @@ mod sites;
 pub use api::endings::{DiscardChange, Discards, Ending, Tail};
 pub use api::*;
 pub use decide::decide;
-pub use eras::{Era, Eras, Former, Kind, Loss, Operation, Stage, Step, Target};
+pub use eras::{EraInfo, Eras, Former, Kind, Loss, Operation, Stage, Step, Target};
 pub use forks::{FORKS_MAX, Fork};
 pub use history::{APPOINTMENTS_MAX, Appointment, VERSIONS_MAX, Version};
-pub use numbers::{Epoch, Lsn, Timeline};
+pub use numbers::{Epoch, Era, Lsn, Timeline};
 pub use order::{Order, SETTINGS_BYTES_MAX, Settings, Verdict};
 use pgraft_sdk::typed::{Caller, Context, Item, Machine};
 pub use pgraft_sdk::typed::{Encoding, MALFORMED};
 pub use plan::{Job, Plan};
+pub use reason::AppointmentReason;
 pub use refusal::Refusal;
 use serde::{Deserialize, Serialize};
 pub use sites::{
@@ -75,12 +77,12 @@ impl Machine for Failover {
     const VERSION: &'static str = "1.3.0";
     type Config = ();
     type Command = Command;
-    type Reply = u64;
+    type Reply = Epoch;
     type Query = Query;
     type Answer = Answer;
     type Error = Refusal;
 
-    fn apply(ctx: &Context, from: &Caller, command: Command) -> Result<u64, Refusal> {
+    fn apply(ctx: &Context, from: &Caller, command: Command) -> Result<Epoch, Refusal> {
         // The module decides this, because it is the same on nodes of all versions.
         if from.principal.starts_with("sys:machine/") {
             return Err(Refusal::FromMachine);

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::api::{Cluster, FIRST_TIMELINE_MAX, Rule, SERVERS_MAX, ServerId, VOTERS_MAX};
 use crate::discards;
+use crate::numbers::Timeline;
 use crate::refusal::Refusal;
 use crate::sites::{Generation, Move, PLACE_BYTES_MAX, Place, SiteChange, TAKE_OVER_GAP};
 
@@ -159,7 +160,7 @@ fn take_over(
     voters: &BTreeSet<ServerId>,
 ) -> Result<(), Refusal> {
     check_able(cluster, voters)?;
-    let timeline = generation.take_overs.last().map_or(0, |it| it.timeline);
+    let timeline = generation.take_overs.last().map_or(Timeline(0), |it| it.timeline);
     if !rule.is_valid_for(furthest) || !rule.voters.is_subset(voters) {
         return Err(Refusal::Rule(furthest));
     } else if timeline > FIRST_TIMELINE_MAX {
@@ -174,7 +175,7 @@ fn take_over(
     want(cluster, voters);
     // A server that had no role yet would otherwise ask for a vote when it returns.
     cluster.copies.extend(cluster.members.keys().filter(|id| !voters.contains(id)));
-    cluster.skip(timeline.saturating_sub(cluster.timeline).max(TAKE_OVER_GAP));
+    cluster.skip(timeline.count_since(cluster.timeline).max(TAKE_OVER_GAP));
     (cluster.sites.generation, cluster.sites.replaced) = (generation, Some(cluster.primary));
     // An undo would need the former voters.
     (cluster.rule, cluster.eras.former) = (rule, None);

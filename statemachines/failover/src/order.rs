@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::numbers::Epoch;
+
 /// Maximum size of the names and values of one version.
 pub const SETTINGS_BYTES_MAX: usize = 256 << 10;
 
@@ -57,7 +59,7 @@ pub enum Order {
     /// From a new primary: it takes commits.
     Opened {
         /// Its epoch.
-        epoch: u64,
+        epoch: Epoch,
         /// The time since it last knew of a primary that took commits.
         pause_ms: u64,
     },

@@ -3,11 +3,12 @@
 
 use crate::api::{Cluster, Rule, ServerId};
 use crate::eras::{Former, Kind, Loss, Operation, Stage, Step};
+use crate::numbers::Era;
 use crate::refusal::Refusal;
 use crate::{discards, moves};
 
 /// `known` is the last operation that the sender knows, so a late step has no effect.
-pub(crate) fn step(cluster: &mut Cluster, known: u64, step: Step) -> Result<(), Refusal> {
+pub(crate) fn step(cluster: &mut Cluster, known: Era, step: Step) -> Result<(), Refusal> {
     let eras = &mut *cluster.eras;
     match (step, &mut eras.operation) {
         _ if known != eras.last => return Err(Refusal::Busy),

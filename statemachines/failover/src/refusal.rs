@@ -5,6 +5,7 @@ use std::fmt;
 use pgraft_sdk::typed::Rejection;
 
 use crate::api::{FAILOVER_AFTER_MS, SERVERS_MAX, ServerId, Ticket, VOTERS_MAX};
+use crate::numbers::Timeline;
 use crate::order::SETTINGS_BYTES_MAX;
 use crate::sites::PLACE_BYTES_MAX;
 
@@ -32,9 +33,9 @@ pub enum Refusal {
     /// A server has a timeline that the machine has not given out.
     Timeline {
         /// The timeline of the server.
-        timeline: u32,
+        timeline: Timeline,
         /// The highest one that is allowed.
-        max: u32,
+        max: Timeline,
     },
     /// `failover_after_ms` is out of range.
     FailoverAfter(u32),

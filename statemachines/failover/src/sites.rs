@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::numbers::{Epoch, Lsn, Timeline};
 use crate::{Cluster, ServerId};
 
 /// Maximum length of the name of a site or a zone.
@@ -42,9 +43,9 @@ pub struct TakeOver {
     /// The system identifier of the database at that time.
     pub system: u64,
     /// No server of that site had this timeline or a later one before.
-    pub timeline: u32,
+    pub timeline: Timeline,
     /// The site has had all WAL before this position.
-    pub lsn: u64,
+    pub lsn: Lsn,
 }
 
 /// What tells one cluster of nodes from those that it has replaced.
@@ -104,7 +105,7 @@ pub enum SiteChange {
     /// Begins a planned move.
     Move {
         /// The epoch of the primary that is to hand over.
-        epoch: u64,
+        epoch: Epoch,
         /// See [`Move::successor`].
         successor: ServerId,
         /// See [`Move::voters`].

@@ -5,7 +5,7 @@
 use pgraft_failover::Fitness::{Blank, Fit, Unfit};
 use pgraft_failover::*;
 
-fn founding(timeline: u32, failover_after_ms: u32) -> Command {
+fn founding(timeline: Timeline, failover_after_ms: u32) -> Command {
     let wanted_voters = [1, 2, 3].into();
     Command::Found { founder: 1, run: 10, system: 7, timeline, wanted_voters, failover_after_ms }
 }
@@ -17,20 +17,24 @@ fn state(cluster: &Cluster, from: ServerId, statement: Statement) -> Result<Clus
 /// Server 1 is the primary, on timeline 2.
 fn cluster(voters: u64, standbys: usize) -> Cluster {
     let rule = Rule { voters: (1..=voters).collect(), standbys };
-    state(&decide(None, founding(1, 2_000)).unwrap(), 1, Statement::Quorum(rule)).unwrap()
+    state(&decide(None, founding(Timeline(1), 2_000)).unwrap(), 1, Statement::Quorum(rule)).unwrap()
 }
 
 fn leave(timeline: u32, lsn: u64, fitness: Fitness) -> Statement {
-    Statement::Leave(Left { position: Position { timeline, lsn }, fitness, run: lsn })
+    Statement::Leave(Left {
+        position: Position { timeline: Timeline(timeline), lsn: Lsn(lsn) },
+        fitness,
+        run: lsn,
+    })
 }
 
 /// The server that is appointed by the last of these statements.
 fn appointed(mut cluster: Cluster, leaves: &[(ServerId, u32, u64, Fitness)]) -> Option<ServerId> {
     for (from, timeline, lsn, fitness) in leaves {
-        assert_eq!(cluster.epoch, 1, "appointed before server {from} left");
+        assert_eq!(cluster.epoch, Epoch(1), "appointed before server {from} left");
         cluster = state(&cluster, *from, leave(*timeline, *lsn, *fitness)).unwrap();
     }
-    (cluster.epoch == 2).then_some(cluster.primary)
+    (cluster.epoch == Epoch(2)).then_some(cluster.primary)
 }
 
 #[test]
@@ -78,7 +82,10 @@ fn a_late_statement_is_refused() {
     let following = state(&before, 2, Statement::Follow).unwrap();
     assert!(matches!(decide(Some(following), late.clone()), Err(Refusal::Stale { .. })));
     let next = state(&state(&before, 1, leave(2, 5, Fit)).unwrap(), 3, leave(2, 6, Fit)).unwrap();
-    assert_eq!((next.epoch, next.timeline, next.run, &next.rule), (2, 3, 6, &before.rule));
+    assert_eq!(
+        (next.epoch, next.timeline, next.run, &next.rule),
+        (Epoch(2), Timeline(3), 6, &before.rule)
+    );
     assert!(matches!(decide(Some(next), late), Err(Refusal::Stale { .. })));
 }
 
@@ -100,13 +107,16 @@ fn impossible_commands_are_refused() {
         Statement::Quorum(Rule { voters: voters.iter().copied().collect(), standbys })
     };
     assert_eq!(decide(None, Command::Pause(true)), Err(Refusal::NotFounded));
-    assert_eq!(decide(None, founding(1, 10)), Err(Refusal::FailoverAfter(10)));
-    assert!(matches!(decide(None, founding(u32::MAX, 2_000)), Err(Refusal::Timeline { .. })));
-    let again = decide(Some(three.clone()), founding(1, 2_000));
+    assert_eq!(decide(None, founding(Timeline(1), 10)), Err(Refusal::FailoverAfter(10)));
+    assert!(matches!(decide(None, founding(Timeline::MAX, 2_000)), Err(Refusal::Timeline { .. })));
+    let again = decide(Some(three.clone()), founding(Timeline(1), 2_000));
     assert_eq!(again, Err(Refusal::Founded { system: 7 }));
     assert_eq!(decide(Some(three.clone()), Command::MakeCopy(1)), Err(Refusal::IsPrimary(1)));
     assert_eq!(state(&three, 1, Statement::Follow), Err(Refusal::IsPrimary(1)));
-    assert_eq!(state(&three, 2, leave(3, 5, Fit)), Err(Refusal::Timeline { timeline: 3, max: 2 }));
+    assert_eq!(
+        state(&three, 2, leave(3, 5, Fit)),
+        Err(Refusal::Timeline { timeline: Timeline(3), max: Timeline(2) })
+    );
     assert_eq!(state(&three, 2, quorum(&[1, 2], 1)), Err(Refusal::Rule(2)));
     assert_eq!(state(&three, 1, quorum(&[2, 3], 1)), Err(Refusal::Rule(1)));
     assert_eq!(state(&three, 1, quorum(&[1, 2], 2)), Err(Refusal::Rule(1)));
@@ -127,13 +137,17 @@ fn register(id: ServerId, failover_after_ms: u32) -> Command {
 #[test]
 fn the_successor_wins_a_tie_in_one_epoch() {
     let switch = |epoch, to| Command::Switch { epoch, to: Some(to) };
-    let wished = after(cluster(3, 1), [Command::Prefer(Some(2)), switch(1, 3), register(3, 5_000)]);
+    let wished =
+        after(cluster(3, 1), [Command::Prefer(Some(2)), switch(Epoch(1), 3), register(3, 5_000)]);
     assert_eq!(appointed(wished.clone(), &[(3, 2, 4, Fit), (2, 2, 5, Fit)]), Some(2));
     let next = state(&state(&wished, 2, leave(2, 5, Fit)).unwrap(), 3, leave(2, 5, Fit)).unwrap();
     assert_eq!((next.primary, next.successor, next.failover_after_ms), (3, None, 5_000));
-    assert_eq!(decide(Some(next), switch(1, 2)), Err(Refusal::PrimaryChanged));
+    assert_eq!(decide(Some(next), switch(Epoch(1), 2)), Err(Refusal::PrimaryChanged));
     for other in [1, 4] {
-        assert_eq!(decide(Some(cluster(3, 1)), switch(1, other)), Err(Refusal::Successor(other)));
+        assert_eq!(
+            decide(Some(cluster(3, 1)), switch(Epoch(1), other)),
+            Err(Refusal::Successor(other))
+        );
     }
 }
 
@@ -151,7 +165,7 @@ fn only_a_registered_server_that_is_no_copy_enlists() {
 fn other_machines_cannot_send_commands() {
     let mut host = pgraft_sdk::native::Host::<Failover>::new();
     host.init(b"").unwrap();
-    let found = Encoding::Compact.encode(&founding(1, 2_000));
+    let found = Encoding::Compact.encode(&founding(Timeline(1), 2_000));
     host.set_principal("sys:machine/mine");
     assert_eq!(host.apply(1, &found).unwrap_err().code, 113);
     host.set_principal("pgraft run");
@@ -169,18 +183,18 @@ fn an_undo_can_be_taken_back_only_while_it_runs() {
     let step = |it: Cluster, step| decide(Some(it.clone()), Command::Era(it.eras.last, step));
     let begin = |it: Cluster, kind| {
         let (era, present) =
-            (Era { number: it.eras.last + 2, ..Era::default() }, it.eras.current.clone());
+            (EraInfo { number: it.eras.last + 2, ..EraInfo::default() }, it.eras.current.clone());
         step(it, Step::Begin { era, kind, server: 1, is_alone: true, present })
     };
     let pass = |it, stage| step(it, Step::Pass(stage, String::new())).unwrap();
     let stop = |it: Cluster| state(&it, 1, leave(0, 0, Blank)).unwrap();
     let undo = |it| begin(it, Kind::Undo(Loss::Commits)).map(stop);
-    let restore = begin(cluster(3, 1), Kind::Restore { target: Target::Lsn(1), from: None });
+    let restore = begin(cluster(3, 1), Kind::Restore { target: Target::Lsn(Lsn(1)), from: None });
     let due = [Stage::Preparing, Stage::Ready, Stage::Accepted].into_iter();
     let restored = pass(pass(stop(due.fold(restore.unwrap(), pass)), Stage::Closed), Stage::Open);
 
     let undone = undo(restored.clone()).unwrap();
-    assert_eq!((undone.eras.current.number, undone.rule.standbys), (0, 1));
+    assert_eq!((undone.eras.current.number, undone.rule.standbys), (Era(0), 1));
     assert_eq!(undo(pass(undone.clone(), Stage::Open)), Err(Refusal::Busy));
     let back = pass(undo(undone).unwrap(), Stage::Open);
     assert_eq!(back.rule, restored.rule);
@@ -241,7 +255,7 @@ fn a_move_there_and_back_keeps_the_copies_and_the_delays() {
 fn the_wanted_voters_are_at_the_site_of_the_primary_however_a_move_ends() {
     let (east, west) = (two_sites().wanted_voters, two_sites().copies);
     let asked = obey(&move_to(&two_sites(), 4).unwrap());
-    let withdrawn = after(asked.clone(), [Command::Switch { epoch: 1, to: None }]);
+    let withdrawn = after(asked.clone(), [Command::Switch { epoch: Epoch(1), to: None }]);
     let switched = elect(asked.clone(), &[(2, 5), (4, 5)]);
     let failed = elect(switched.clone(), &[(2, 6), (3, 6)]);
     for (cluster, expected) in [
@@ -264,7 +278,7 @@ fn a_failover_to_a_voter_at_the_other_site_resumes_no_failed_move() {
     let stretched = obey(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
     for successor in [4, 5] {
         let asked = move_to(&stretched, successor).unwrap();
-        let withdrawn = obey(&after(asked, [Command::Switch { epoch: 1, to: None }]));
+        let withdrawn = obey(&after(asked, [Command::Switch { epoch: Epoch(1), to: None }]));
         let later = elect(withdrawn, &[(2, 5), (3, 5), (5, 6)]);
         assert_eq!((later.primary, &later.wanted_voters), (5, &stretched.wanted_voters));
     }
@@ -274,14 +288,21 @@ fn a_failover_to_a_voter_at_the_other_site_resumes_no_failed_move() {
 fn a_server_that_enlists_during_a_move_neither_stays_a_copy_nor_holds_the_move_up() {
     let asked = obey(&move_to(&two_sites(), 4).unwrap());
     let enlist = || [register(7, 2_000), Command::Enlist(7)];
-    let withdrawn = after(after(asked.clone(), enlist()), [Command::Switch { epoch: 1, to: None }]);
+    let withdrawn =
+        after(after(asked.clone(), enlist()), [Command::Switch { epoch: Epoch(1), to: None }]);
     assert_eq!(after(withdrawn, enlist()).wanted_voters, [1, 2, 3, 7].into());
     let west = obey(&after(elect(asked, &[(2, 5), (4, 5)]), enlist()));
     assert_eq!((west.rule.voters, west.sites.moving), ((4..=7).collect(), None));
 }
 
 fn take_over(id: u64) -> Command {
-    let take_overs = vec![TakeOver { id, site: "west".into(), system: 7, timeline: 102, lsn: 0 }];
+    let take_overs = vec![TakeOver {
+        id,
+        site: "west".into(),
+        system: 7,
+        timeline: Timeline(102),
+        lsn: Lsn::INVALID,
+    }];
     let [admitted, present, voters] = [(); 3].map(|()| (4..=6).collect());
     let generation = Generation { take_overs, admitted };
     Command::Site(SiteChange::TakeOver { generation, furthest: 5, present, voters })
@@ -295,7 +316,7 @@ fn no_primary_after_a_take_over_lacks_wal_of_the_furthest_copy() {
     assert_eq!(after(waiting.clone(), [take_over(9), take_over(8)]), waiting);
     assert_eq!(state(&waiting, 5, leave(2, 6, Unfit)).unwrap().epoch, waiting.epoch);
     let first = elect(waiting, &[(5, 6)]);
-    assert!(first.primary == 5 && first.timeline > 102 && first.sites.replaced.is_none());
+    assert!(first.primary == 5 && first.timeline > Timeline(102) && first.sites.replaced.is_none());
     assert_eq!(elect(first.clone(), &[(4, 5), (6, 5)]).epoch, first.epoch);
     assert_eq!(elect(obey(&first), &[(4, 6), (6, 6)]).primary, 4);
 }
@@ -308,7 +329,7 @@ fn an_older_fork_needs_two_servers_that_agree() {
         founder: 0,
         run: 1,
         system: 1,
-        timeline: 8,
+        timeline: Timeline(8),
         wanted_voters,
         failover_after_ms,
     };
@@ -316,7 +337,7 @@ fn an_older_fork_needs_two_servers_that_agree() {
     let (rule, members) =
         (Rule::majority([0, 1, 2].into()), [0, 1, 2].map(|id| (id, member.clone())));
     let cluster = Cluster { rule, members: members.into(), ..decide(None, found).unwrap() };
-    let at = |lsn| Position { timeline: 1, lsn };
+    let at = |lsn| Position { timeline: Timeline(1), lsn: Lsn(lsn) };
     for (timeline, claims, known) in [
         (9, &[(0, 5)][..], Some(5)),
         (9, &[(1, 5)], None),
@@ -324,8 +345,11 @@ fn an_older_fork_needs_two_servers_that_agree() {
         (8, &[(0, 5), (1, 6), (2, 6), (1, 5)], Some(6)),
     ] {
         let mut fork = Fork::default();
-        claims.iter().for_each(|(from, lsn)| fork.claim(&cluster, *from, (timeline, at(*lsn))));
-        let history = Fork::history(timeline, |it| (it == timeline).then(|| fork.clone()));
+        claims
+            .iter()
+            .for_each(|(from, lsn)| fork.claim(&cluster, *from, (Timeline(timeline), at(*lsn))));
+        let history =
+            Fork::history(Timeline(timeline), |it| (it.0 == timeline).then(|| fork.clone()));
         assert_eq!(history, Vec::from_iter(known.map(at)), "{claims:?}");
     }
 }

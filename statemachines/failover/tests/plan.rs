@@ -10,7 +10,7 @@ impl Machine {
     fn founded() -> Machine {
         let (mut machine, wanted_voters) = (Machine(Host::new()), [1].into());
         machine.0.init(b"").unwrap();
-        let (founder, run, system, timeline, failover_after_ms) = (1, 1, 7, 1, 2_000);
+        let (founder, run, system, timeline, failover_after_ms) = (1, 1, 7, Timeline(1), 2_000);
         let found =
             Command::Found { founder, run, system, timeline, wanted_voters, failover_after_ms };
         machine.send(&found).unwrap();
@@ -46,7 +46,7 @@ impl Machine {
 
     fn appoint(&mut self) {
         let (cluster, _) = self.state();
-        let position = Position { timeline: cluster.timeline, lsn: 5 };
+        let position = Position { timeline: cluster.timeline, lsn: Lsn(5) };
         let statement = Statement::Leave(Left { position, fitness: Fitness::Fit, run: 1 });
         let from = cluster.primary;
         self.send(&Command::State { from, ticket: cluster.ticket(from), statement }).unwrap();
@@ -73,15 +73,20 @@ fn one_job_runs_at_a_time_and_only_its_server_ends_it() {
 #[test]
 fn a_take_over_gets_one_row_that_names_the_replaced_primary() {
     let mut machine = Machine::founded();
-    let take_overs =
-        vec![TakeOver { id: 1, site: "west".into(), system: 7, timeline: 102, lsn: 0 }];
+    let take_overs = vec![TakeOver {
+        id: 1,
+        site: "west".into(),
+        system: 7,
+        timeline: Timeline(102),
+        lsn: Lsn::INVALID,
+    }];
     let [admitted, present, voters] = [(); 3].map(|()| [2].into());
     let generation = Generation { take_overs, admitted };
     let change = SiteChange::TakeOver { generation, furthest: 2, present, voters };
     machine.send(&Command::Site(change)).unwrap();
     machine.appoint();
     let rows: Vec<Appointment> = machine.ask(Query::History);
-    let rows = rows.into_iter().map(|it| [it.reason, it.former, it.primary]);
+    let rows = rows.into_iter().map(|it| [it.reason.to_string(), it.former, it.primary]);
     assert_eq!(Vec::from_iter(rows), [["take-over", "server 1", "server 2"]]);
 }
 
@@ -98,4 +103,17 @@ fn the_histories_have_limits_but_keep_the_accepted_version() {
     assert_eq!(machine.ask::<Version>(Query::Version(1)).settings["a"], "good");
     assert_eq!(machine.ask::<Vec<Appointment>>(Query::History).len() as u64, APPOINTMENTS_MAX);
     assert_eq!(machine.0.rows().len() as u64, 6 + VERSIONS_MAX + APPOINTMENTS_MAX);
+}
+
+#[test]
+fn the_reason_of_an_appointment_is_encoded_as_its_string() {
+    let known = "switchover failover restart forced take-over restore upgrade undo";
+    for encoding in [Encoding::Json, Encoding::Compact] {
+        for text in known.split(' ').chain(["later"]) {
+            let bytes = encoding.encode(text);
+            let reason: AppointmentReason = encoding.decode(&bytes).unwrap();
+            assert_eq!(matches!(reason, AppointmentReason::Unknown(_)), text == "later");
+            assert_eq!(encoding.encode(&reason), bytes, "{text}");
+        }
+    }
 }

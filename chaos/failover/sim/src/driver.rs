@@ -17,7 +17,7 @@ mod timed;
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Generation, Place, Position, ServerId};
+use pgraft_failover::{Cluster, Generation, Place, Position, ServerId, Timeline};
 use pgraft_supervisor::keeper::{
     Condition, DriftNews, Event, Fact, Goal, Job, JobId, Keeper, Line, News, Notes, Orders, Setup,
     Wish,
@@ -61,7 +61,7 @@ pub(crate) struct Driver {
     /// On the primary: the position that each standby has reported last.
     standbys: BTreeMap<ServerId, Position>,
     /// The last timeline whose forks the machine knew.
-    reported: u32,
+    reported: Timeline,
     patience: Patience,
     archiving: archive::Archiving,
     borrowing: reads::Borrowing,

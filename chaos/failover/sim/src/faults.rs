@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use pgraft_failover::{Command, Order, ServerId};
+use pgraft_failover::{Command, Epoch, Order, ServerId};
 use pgraft_supervisor::Gate;
 use turmoil::Sim;
 
@@ -80,7 +80,7 @@ pub(crate) struct Faults {
     /// The faults in effect, and the times at which they end.
     active: Vec<(u64, Fault)>,
     next_ms: u64,
-    epoch: u64,
+    epoch: Epoch,
     restart: Option<Restart>,
     pub(crate) has_changed_limits: bool,
 }
@@ -104,7 +104,7 @@ impl Faults {
     }
 
     fn draw(&mut self, world: &mut World) -> Option<(u64, Fault)> {
-        let (epoch, primary) = world.cluster().map_or((0, 0), |it| (it.epoch, it.primary));
+        let (epoch, primary) = world.cluster().map_or((Epoch(0), 0), |it| (it.epoch, it.primary));
         // The moments around a promotion are short, so chance alone would rarely hit them.
         if std::mem::replace(&mut self.epoch, epoch) != epoch && world.one_in(3) {
             self.next_ms = world.now_ms + world.draw(0..=150);
@@ -204,7 +204,7 @@ fn begin_job(world: &mut World, primary: ServerId, server: ServerId) {
 }
 
 /// The operator takes backups of all servers, and gives a command about one.
-fn operate(world: &mut World, epoch: u64, id: ServerId) {
+fn operate(world: &mut World, epoch: Epoch, id: ServerId) {
     for server in &mut world.servers {
         server.backup = server
             .data

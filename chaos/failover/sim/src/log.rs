@@ -3,7 +3,8 @@
 use std::rc::Rc;
 
 use pgraft_failover::{
-    Appointment, Cluster, Command, Forks, Kind, Refusal, ServerId, Statement, decide,
+    Appointment, AppointmentReason, Cluster, Command, Forks, Kind, Refusal, ServerId, Statement,
+    decide,
 };
 use pgraft_supervisor::keeper::JobId;
 
@@ -118,13 +119,13 @@ fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
         }
         let is_upgrade = after.eras.current.major > before.eras.current.major;
         let reason = if !is_new {
-            "undo"
+            AppointmentReason::Undo
         } else if is_upgrade {
-            "upgrade"
+            AppointmentReason::Upgrade
         } else {
-            "restore"
+            AppointmentReason::Restore
         };
-        world.history.push(Appointment { reason: reason.to_owned(), ..Appointment::default() });
+        world.history.push(Appointment { reason: reason, ..Appointment::default() });
     }
     if after.epoch > before.epoch {
         world.note(format_args!("server {} is appointed in epoch {}", after.primary, after.epoch));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
+use pgraft_failover::{Cluster, Command, Epoch, Lsn, Plan, Position, ServerId};
 use pgraft_model_postgres::{Data, Record};
 use pgraft_supervisor::keeper::{JobId, Progress};
 use pgraft_supervisor::pool::Moment;
@@ -26,9 +26,9 @@ pub(crate) struct State {
 /// The report of a WAL receiver.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Report {
-    pub(crate) written: u64,
+    pub(crate) written: Lsn,
     pub(crate) flushed: Position,
-    pub(crate) applied: u64,
+    pub(crate) applied: Lsn,
 }
 
 #[derive(Debug)]
@@ -62,19 +62,19 @@ pub(crate) enum Message {
         sent_ms: u64,
     },
     Wal {
-        epoch: u64,
+        epoch: Epoch,
         after: Position,
         records: Vec<Record>,
     },
     Flushed {
-        epoch: u64,
+        epoch: Epoch,
         position: Position,
     },
     /// Replaces `Flushed` on a busy day.
     Report(Report),
     /// `loan` stands for the connection.
     Ask {
-        epoch: u64,
+        epoch: Epoch,
         loan: u64,
         ask: Ask,
     },

@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::{Cluster, Command, Era, Kind, Loss, Step, Target};
+use pgraft_failover::{Cluster, Command, Era, EraInfo, Kind, Loss, Step, Target};
 use turmoil::Sim;
 
 use crate::driver::Driver;
@@ -143,10 +143,10 @@ fn restart(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
 
 /// A restore or an upgrade, and then its undoing, while jobs fail and servers crash.
 fn change_era(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
-    for number in [10, 20] {
+    for number in [Era(10), Era(20)] {
         let faults_ms = begin_operation(&mut shared.borrow_mut(), number);
         // The first may be undone before its primary opens.
-        let is_hasty = number == 10 && shared.borrow_mut().one_in(3);
+        let is_hasty = number == Era(10) && shared.borrow_mut().one_in(3);
         for ms in (0..).map(|tick| tick * TICK_MS).take_while(|ms| *ms < faults_ms || !is_hasty) {
             step(sim, shared)?;
             let world = &mut *shared.borrow_mut();
@@ -166,9 +166,9 @@ fn change_era(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
 }
 
 /// Returns how long the faults last.
-fn begin_operation(world: &mut World, number: u64) -> u64 {
+fn begin_operation(world: &mut World, number: Era) -> u64 {
     let Some(Cluster { eras, primary, .. }) = world.cluster().cloned() else { return 0 };
-    let (kind, server) = if eras.last > 0 {
+    let (kind, server) = if eras.last > Era(0) {
         (Kind::Undo(Loss::Commits), primary)
     } else if world.one_in(2) {
         (Kind::Upgrade { links: true, slots: Vec::new() }, primary)
@@ -184,9 +184,9 @@ fn begin_operation(world: &mut World, number: u64) -> u64 {
         )
     };
     if !matches!(kind, Kind::Upgrade { .. }) {
-        world.announce(number, vec![pgraft_supervisor::operator::Loss::Commits]);
+        world.announce(number.0, vec![pgraft_supervisor::operator::Loss::Commits]);
     }
-    let (era, is_alone) = (Era { number, ..Era::default() }, world.one_in(3));
+    let (era, is_alone) = (EraInfo { number, ..EraInfo::default() }, world.one_in(3));
     log::apply(
         world,
         Command::Era(eras.last, Step::Begin { era, kind, server, is_alone, present: eras.current }),

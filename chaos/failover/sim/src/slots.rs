@@ -10,7 +10,7 @@ mod postgres;
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Member, ServerId};
+use pgraft_failover::{Cluster, Lsn, Member, ServerId};
 
 use self::driver::Server;
 use crate::outcome::{Outcome, Property};
@@ -29,11 +29,11 @@ struct State<'a> {
     cluster: Cluster,
     servers: BTreeMap<ServerId, Server>,
     /// The end of the primary's WAL.
-    end: u64,
+    end: Lsn,
     /// The operator's slots, each with the position that its reader needs next.
-    readers: BTreeMap<&'static str, Option<u64>>,
+    readers: BTreeMap<&'static str, Option<Lsn>>,
     /// No older WAL is promised, because a primary has had no chance to keep it.
-    promised_from: u64,
+    promised_from: Lsn,
 }
 
 /// Simulates only the slots, which takes far less time than [`run`](crate::run).
@@ -49,7 +49,8 @@ pub(crate) fn simulate(world: &mut World) {
     let members = ids.clone().map(|id| (id, member.clone())).collect();
     let (cluster, readers) = (Cluster { members, ..Cluster::default() }, BTreeMap::new());
     let servers = ids.map(|id| (id, Server::new())).collect();
-    let mut state = State { world, cluster, servers, end: 1, readers, promised_from: 0 };
+    let mut state =
+        State { world, cluster, servers, end: Lsn(1), readers, promised_from: Lsn::INVALID };
     state.promote(0);
     state.pass(NEWS_STEPS);
     for _ in 0..ACTIONS {
@@ -106,7 +107,7 @@ impl State<'_> {
         let (needed, end) = (self.server(id).postgres.end, self.end);
         if needed < self.primary().postgres.oldest {
             if needed >= self.promised_from {
-                let how = format!("server {id} needs the WAL from {needed} on");
+                let how = format!("server {id} needs the WAL from {needed:?} on");
                 self.world.violate(Property::AbsentCatchesUp, &how);
             }
             self.reach("Copy");

@@ -17,7 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Arguments, Write as _};
 use std::ops::{Range, RangeInclusive};
 
-use pgraft_failover::{Appointment, Cluster, Fork, Generation, Position, ServerId};
+use pgraft_failover::{
+    Appointment, Cluster, Epoch, Era, Fork, Generation, Lsn, Position, ServerId, Timeline,
+};
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::directory::Marker;
 use pgraft_supervisor::keeper::{Job, Notes, Reach};
@@ -70,7 +72,7 @@ pub(crate) struct Server {
     /// What a copy has moved aside.
     pub(crate) aside: Option<(Files, Data)>,
     /// The notes and the files of other eras.
-    pub(crate) shelves: BTreeMap<u64, (Notes, Option<(Files, Data)>)>,
+    pub(crate) shelves: BTreeMap<Era, (Notes, Option<(Files, Data)>)>,
     /// What is stored outside of the data directory.
     pub(crate) notes: Notes,
     /// What outlasts the process, but no power cut.
@@ -98,10 +100,10 @@ pub(crate) struct Server {
     /// The end of the lease, on its own clock.
     pub(crate) open_until_ms: u64,
     /// With fresh reads: how far it has replayed, and the end of its read lease.
-    pub(crate) replayed: Option<u64>,
+    pub(crate) replayed: Option<Lsn>,
     pub(crate) fresh_until_ms: u64,
     /// The epoch to whose primary the pool sends its clients.
-    pub(crate) pool_leads_to: Option<u64>,
+    pub(crate) pool_leads_to: Option<Epoch>,
     /// The limits with which PostgreSQL runs, and those in its control file.
     pub(crate) limits: Limits,
     pub(crate) needs: Limits,
@@ -146,7 +148,7 @@ pub(crate) struct World {
     pub(crate) frozen: BTreeSet<ServerId>,
     /// The newest state of the machine.
     pub(crate) state: State,
-    pub(crate) forks: BTreeMap<(u64, u32), Fork>,
+    pub(crate) forks: BTreeMap<(Era, Timeline), Fork>,
     /// Whether the log holds back commands.
     pub(crate) is_log_late: bool,
     /// Clients commit on each primary in one of so many ticks.
@@ -156,9 +158,9 @@ pub(crate) struct World {
     /// The limits in the configuration of all servers.
     pub(crate) limits: Limits,
     /// By era: what a restore of the cluster has recovered.
-    pub(crate) restored: BTreeMap<u64, Data>,
+    pub(crate) restored: BTreeMap<Era, Data>,
     /// The restores that the operator has accepted, and has not given up.
-    pub(crate) accepted: BTreeSet<u64>,
+    pub(crate) accepted: BTreeSet<Era>,
     /// The appointments that have begun eras.
     pub(crate) history: Vec<Appointment>,
     pub(crate) has_operator: bool,
@@ -220,7 +222,7 @@ impl World {
             let clock_speed = if is_busy { 1_000 } else { world.pick(&CLOCK_SPEEDS) };
             let failover_after_ms =
                 if is_busy { FAILOVER_AFTER_MS } else { world.pick(&[1_000, 1_000, 2_000]) };
-            let replayed = world.one_in(4).then_some(0);
+            let replayed = world.one_in(4).then_some(Lsn::INVALID);
             let has_archive = world.one_in(3);
             let defect = (seed % 4 == 3 && !is_busy && world.one_in(2)).then_some(1);
             world.servers.push(Server {
@@ -302,7 +304,7 @@ impl World {
         let server = self.server_mut(id);
         server.pace.has_frozen_receiver = false;
         (server.gate, server.open_until_ms, server.fresh_until_ms) = (Gate::Closed, 0, 0);
-        server.replayed = server.replayed.map(|_| 0);
+        server.replayed = server.replayed.map(|_| Lsn::INVALID);
         server.status = pgraft_run_types::control::Server::default();
     }
 
@@ -354,7 +356,7 @@ impl World {
         (files.lacks_new_wal, files.may_be_copied, files.gets_no_error) = (true, true, is_silent);
     }
 
-    pub(crate) fn append(&mut self, id: ServerId, timeline: u32, content: u64) {
+    pub(crate) fn append(&mut self, id: ServerId, timeline: Timeline, content: u64) {
         self.server_mut(id).data.as_mut().expect("PostgreSQL runs").append(timeline, content);
         self.check_append(id);
         self.note_record(id, content);

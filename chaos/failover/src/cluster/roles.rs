@@ -98,7 +98,7 @@ impl RoleMonitor {
                     other => other.name(),
                 };
                 if last.replace((view.epoch, role)) != Some((view.epoch, role)) {
-                    let role = history::Role { node, term: view.epoch, role: role.to_owned() };
+                    let role = history::Role { node, term: view.epoch.0, role: role.to_owned() };
                     journal.note(EventKind::Role(role));
                 }
             }

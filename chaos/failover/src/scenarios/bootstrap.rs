@@ -6,6 +6,7 @@
 
 use std::fs;
 
+use pgraft_run_types::Epoch;
 use pgraft_servers::{Server, run};
 
 use super::refusals::{OTHER_CLUSTER, create_foreign, fingerprint, require_failed_start};
@@ -25,9 +26,9 @@ pub(super) fn from_empty_folders(cluster: &mut Cluster<'_>) -> Result<(), String
         4,
         "nobody serves before all first members have started",
         |it| {
-            [1, 2]
-                .iter()
-                .all(|node| it.overview_on(*node).epoch == 0 && it.login.connect_to(*node).is_err())
+            [1, 2].iter().all(|node| {
+                it.overview_on(*node).epoch == Epoch(0) && it.login.connect_to(*node).is_err()
+            })
         },
     )?;
     let primary = cluster.bootstrap_without_template()?;

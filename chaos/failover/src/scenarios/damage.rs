@@ -110,7 +110,7 @@ pub(super) fn wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
         it.overview_on(b).epoch > epoch || (it.has_left_primary(b) && it.has_left_primary(c))
     })?;
     require(
-        cluster.machine_state(b)["epoch"] == epoch,
+        cluster.machine_state(b)["epoch"] == epoch.0,
         "a server without the commit was appointed",
     )?;
     require_any_of(&cluster.status_of(b).note, &["is damaged: the WAL ends at"])?;

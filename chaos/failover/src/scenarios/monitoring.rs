@@ -220,7 +220,7 @@ fn cause_primary_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> R
 
     cluster.pgraft(a, "failover switch")?;
     observer.wait_for_alerts(cluster, &[("PrimaryChanged", WHOLE_CLUSTER)])?;
-    let appointments = i64::try_from(cluster.overview_on(a).epoch).unwrap_or(0);
+    let appointments = i64::try_from(cluster.overview_on(a).epoch.0).unwrap_or(0);
     observer.wait_for_panel(cluster, "New primaries in this period", appointments - 1)
 }
 

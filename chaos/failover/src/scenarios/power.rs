@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
+use pgraft_run_types::Epoch;
 use pgraft_run_types::control::Role;
 use pgraft_run_types::fence::MARKER;
 use pgraft_servers::run;
@@ -68,7 +69,7 @@ pub(super) fn during_bootstrap(cluster: &mut Cluster<'_>) -> Result<(), String> 
         ("the nodes start", |_| true),
         ("initdb runs", |it| it.members[&1].pgdata.exists()),
         ("the founder starts", |it| it.count_starts(&[1], POSTGRES) > 0),
-        ("the cluster is founded", |it| it.overview_on(1).epoch > 0),
+        ("the cluster is founded", |it| it.overview_on(1).epoch > Epoch(0)),
         ("a copy begins", |it| it.count_starts(&ALL, PG_BASEBACKUP) > 0),
         ("a standby starts", |it| it.count_starts(&[2, 3], POSTGRES) > 0),
     ];

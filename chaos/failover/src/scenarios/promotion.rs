@@ -10,6 +10,7 @@
 use std::path::PathBuf;
 
 use pgraft_run_types::control::Role;
+use pgraft_run_types::{Lsn, Timeline};
 
 use super::{bootstrap_three, primary_and_standbys, require, sql_writing_wal};
 use crate::cluster::{Cluster, GATE, PG_BASEBACKUP, links_between};
@@ -149,7 +150,10 @@ pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let after = wal_position(cluster, standby);
         let is_blank = cluster.status_of(standby).blank;
         require(after >= before && before.is_some(), &format!("{before:?} has become {after:?}"))?;
-        require(after < Some((timeline, 0)), "the standby was killed too late")?;
+        require(
+            after < Some((Timeline(timeline), Lsn::INVALID)),
+            "the standby was killed too late",
+        )?;
         require(!is_blank, "the standby has become blank")?;
         cluster.heal_and_start_all().map(drop)
     })

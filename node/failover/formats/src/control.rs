@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Lsn, Position};
+use pgraft_failover::{Lsn, Position, Timeline};
 
 use crate::record::Checkpoint;
 use crate::version::Major;
@@ -79,13 +79,16 @@ impl ControlData {
 
     /// `minRecoveryPoint`, which recovery must reach. Timeline and LSN are 0 if there is none.
     pub fn consistent_at(&self) -> Position {
-        let timeline = self.number("Min recovery ending loc's timeline").try_into().unwrap_or(0);
-        Position { timeline, lsn: self.number("Minimum recovery ending location") }
+        let timeline = self
+            .number("Min recovery ending loc's timeline")
+            .try_into()
+            .map_or(Timeline(0), Timeline);
+        Position { timeline, lsn: Lsn(self.number("Minimum recovery ending location")) }
     }
 
     /// The latest timeline that recovery must reach.
-    pub fn timeline(&self) -> u32 {
+    pub fn timeline(&self) -> Timeline {
         let checkpoint = self.number("Latest checkpoint's TimeLineID").try_into().unwrap_or(1);
-        self.consistent_at().timeline.max(checkpoint)
+        self.consistent_at().timeline.max(Timeline(checkpoint))
     }
 }

@@ -172,6 +172,8 @@ fn response(status: StatusCode, kind: &'static str, body: String) -> Response<St
 
 #[cfg(test)]
 mod tests {
+    use pgraft_failover::Epoch;
+
     use std::io::{BufRead, BufReader, Read, Write};
     use std::net::SocketAddr;
     use std::os::unix::net::UnixListener;
@@ -197,7 +199,7 @@ mod tests {
         let (role, lag_bytes) = (Role::Standby, Some(2048));
         let (name, open, fit) = ("b".to_owned(), true, true);
         let own = Server { name, role, open, fit, lag_bytes, ..Server::default() };
-        let overview = Overview { epoch: 3, servers: vec![own], ..Overview::default() };
+        let overview = Overview { epoch: Epoch(3), servers: vec![own], ..Overview::default() };
         let response = json!(control::Response::Servers(overview));
         for mut stream in socket.incoming().map(Result::unwrap) {
             let request = BufReader::new(&stream).lines().next().unwrap().unwrap();

@@ -117,7 +117,10 @@ pub(super) fn history(all: &[Appointment]) -> Value {
 #[test]
 fn a_member_has_a_lag_only_with_a_timeline() {
     let server = |timeline| Server { timeline, lag_bytes: Some(8), ..Server::default() };
-    let overview = Overview { servers: vec![server(Some(2)), server(None)], ..Overview::default() };
+    let overview = Overview {
+        servers: vec![server(Some(pgraft_failover::Timeline(2))), server(None)],
+        ..Overview::default()
+    };
     let lags = [0, 1].map(|at| cluster(&overview)["members"][at]["lag"].to_string());
     assert_eq!(lags, ["8", "\"unknown\""]);
 }

@@ -18,7 +18,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Epoch, Lsn, Position, ServerId, Timeline};
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::archive::{Archiver, Backlog, Foreign, Mark, PgWal};
 use pgraft_supervisor::keeper::News;
@@ -73,7 +73,7 @@ pub(crate) struct Archive {
     /// Whether this standby has some of these files, for which the primary has no room yet.
     owes_wal: Cell<Option<bool>>,
     /// The epoch of the last pulse if the primary's archiver works, and whether it lacked files.
-    heir: Cell<Option<(u64, bool)>>,
+    heir: Cell<Option<(Epoch, bool)>>,
 }
 
 impl Archive {
@@ -121,7 +121,7 @@ impl Archive {
 
     /// On a standby: notes what a pulse says about the archive. This must precede
     /// [`Slots::note_listing`], because it compares the epoch with that of the previous listing.
-    pub(crate) fn on_pulse(&self, epoch: u64, lacks_wal: bool, archives: bool) {
+    pub(crate) fn on_pulse(&self, epoch: Epoch, lacks_wal: bool, archives: bool) {
         let goes_on = lacks_wal && self.slots.listed_epoch() == epoch;
         let since = self.asked_for_wal.get().filter(|_| goes_on);
         self.asked_for_wal.set(since.or_else(|| lacks_wal.then(Instant::now)));
@@ -150,7 +150,7 @@ fn is_alone(hub: &Hub) -> bool {
 }
 
 /// The timeline of a primary or an abandoned server that archives, and has inherited its files.
-fn own_timeline(hub: &Hub) -> Option<u32> {
+fn own_timeline(hub: &Hub) -> Option<Timeline> {
     let writes = matches!(hub.keeper().phase(), Phase::Primary | Phase::Abandoned);
     hub.instance().filter(|_| writes)?.own_timeline.get()
 }
@@ -200,7 +200,7 @@ pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
         sql::run(hub, &dropping_slot()).await?;
         hub.learn(News::Archived(None));
     } else if hub.keeper().phase() == Phase::Primary
-        && confirmed.lsn > 0
+        && confirmed.lsn > Lsn::INVALID
         && instance.configured.archives()
     {
         hub.learn(News::Archived(Some(archived)));
@@ -270,7 +270,7 @@ pub(crate) async fn measure_delay(hub: &Hub, archive: &Archive) -> Result<()> {
 pub(crate) async fn keep_wal(
     hub: &Hub,
     archive: &Archive,
-    kept: &mut Option<(u32, Option<u64>)>,
+    kept: &mut Option<(u32, Option<Lsn>)>,
 ) -> Result<()> {
     let (Some(process), Some(marks)) = (hub.instance(), marks(hub)) else {
         return Ok(());
@@ -283,13 +283,14 @@ pub(crate) async fn keep_wal(
         keeper.notes().archived.map(|it| match keeper.replayed() {
             _ if keeper.leads() => archive.backlog.borrow().slot_position(it.lsn),
             // The slot of a standby cannot pass its replay.
-            end => it.lsn.min(end - end % marks.segment_bytes),
+            end => it.lsn.min(end.align_down(marks.segment_bytes)),
         })
     };
     if *kept == Some((process.pid, wanted)) {
         return Ok(());
     }
-    let statements = wanted.map_or_else(dropping_slot, |lsn| sql::moving_slot(SLOT, lsn.max(1)));
+    let statements =
+        wanted.map_or_else(dropping_slot, |lsn| sql::moving_slot(SLOT, lsn.max(Lsn(1))));
     sql::run(hub, &statements).await?;
     *kept = Some((process.pid, wanted));
     Ok(())

@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::SystemTime;
 
+use pgraft_failover::Timeline;
 use pgraft_run_types::control::FOLDER;
 pub(crate) use pgraft_run_types::fence::ABANDONED;
 
@@ -22,7 +23,7 @@ pub(crate) const SCHEDULE: &str = "pg_wal/pgraft.delayed/schedule";
 pub(crate) const REMOVED_WAL: &str = "removed-wal-";
 
 /// The folder in `data_dir` that keeps the WAL which a change to `timeline` has given up.
-pub(crate) fn lost_wal(timeline: u32) -> String {
+pub(crate) fn lost_wal(timeline: Timeline) -> String {
     format!("{FOLDER}/lost-wal-{timeline}")
 }
 

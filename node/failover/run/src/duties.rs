@@ -19,7 +19,7 @@ mod votes;
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Command, ServerId};
+use pgraft_failover::{Command, Epoch, Lsn, ServerId, Timeline};
 use pgraft_run_types::config::RULES;
 use pgraft_supervisor::PROBE_MS;
 use pgraft_supervisor::keeper::{DriftNews, Event, News};
@@ -100,7 +100,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
     });
 
     start_probes(&mut all, hub, replay);
-    let mut timeline = 0;
+    let mut timeline = Timeline(0);
     all.beside(TICK, "the check of the history file", async move || {
         history::keep(hub, history, &mut timeline).await
     });
@@ -127,7 +127,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
         retention::limit(hub, archive, observations, &mut asked).await
     });
 
-    let (mut followed, mut epoch) = (slots::Followed::default(), 0);
+    let (mut followed, mut epoch) = (slots::Followed::default(), Epoch(0));
     all.beside(SECOND, "the copying of physical slots", async move || {
         slots::follow(hub, slots, &mut followed).await
     });
@@ -146,7 +146,7 @@ fn start_probes(all: &mut Schedule<'_>, hub: &'static Hub, replay: &'static Repl
     all.beside(SECOND, "the probe of the disk", async move || probes::disk(hub).await);
     all.beside(SECOND, probes::TABLES, async move || probes::tables(hub).await);
     all.beside(SECOND, "the probe for a shutdown", async move || probes::shutdown(hub).await);
-    let (mut proven, mut replayed) = (None, 0);
+    let (mut proven, mut replayed) = (None, Lsn::INVALID);
     all.beside(SECOND, "the check of the server", async move || {
         probes::prove_readiness(hub, &mut proven).await
     });

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use pgraft_failover::{Kind, Operation, Stage, Step};
+use pgraft_failover::{Era, Kind, Operation, Stage, Step};
 use pgraft_supervisor::keeper::Keeper;
 use rustix::process::Signal;
 use tokio::process::Command;
@@ -66,12 +66,12 @@ pub(crate) struct Staging {
     gateway: &'static Gateway,
     /// For the status.
     doing: RefCell<String>,
-    shelves: RefCell<Vec<u64>>,
-    usable: RefCell<Vec<u64>>,
+    shelves: RefCell<Vec<Era>>,
+    usable: RefCell<Vec<Era>>,
     cannot_delete: Cell<bool>,
     tails: RefCell<tails::Tails>,
     /// An upgrade's number and its `pg_upgrade`. To make this command runs many programs.
-    prepared: Cell<Option<(u64, Command)>>,
+    prepared: Cell<Option<(Era, Command)>>,
     /// Held by the work that uses [`Staging::side`].
     turn: Mutex<()>,
 }
@@ -104,11 +104,11 @@ impl Staging {
         }
     }
 
-    pub(crate) fn shelves(&self) -> Vec<u64> {
+    pub(crate) fn shelves(&self) -> Vec<Era> {
         self.shelves.borrow().clone()
     }
 
-    pub(crate) fn usable_shelves(&self) -> Vec<u64> {
+    pub(crate) fn usable_shelves(&self) -> Vec<Era> {
         self.usable.borrow().clone()
     }
 
@@ -126,7 +126,7 @@ impl Staging {
         }
         self.cannot_delete.set(deleted.is_err());
         self.hub.tried(TIDYING, deleted);
-        let is_usable = |era: &u64| {
+        let is_usable = |era: &Era| {
             shelves::has_files(options, *era) == Ok(true)
                 && shelves::notes_of(options, *era)
                     .is_ok_and(|it| it.is_some_and(|it| it.is_usable()))
@@ -154,7 +154,7 @@ impl Staging {
     }
 
     /// Ends the programs of earlier work on a shelf, and returns its path.
-    async fn claim(&self, era: u64) -> Result<PathBuf> {
+    async fn claim(&self, era: Era) -> Result<PathBuf> {
         let (id, shelf) = (self.side_id(), layout::shelf(&self.hub.options.pgdata, era));
         aside(move || children::end_all(None, Some(&id))).await;
         family::wait_until_unused(&shelf).await?;
@@ -167,14 +167,14 @@ impl Staging {
         Ok(shelf)
     }
 
-    async fn discard(&self, era: u64) -> Result<PathBuf> {
+    async fn discard(&self, era: Era) -> Result<PathBuf> {
         let shelf = self.claim(era).await?;
         let Hub { options, programs, .. } = *self.hub;
         aside(move || shelves::discard(options, era, programs.major())).await?;
         Ok(shelf)
     }
 
-    async fn new_shelf(&self, era: u64) -> Result<PathBuf> {
+    async fn new_shelf(&self, era: Era) -> Result<PathBuf> {
         let folders = [shelves::record(self.hub.options, era), self.discard(era).await?];
         let shelf = folders[1].clone();
         aside(move || folders.iter().try_for_each(|it| files::private_folder(it))).await?;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use pgraft_client::report::Report as Status;
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position};
 use pgraft_founding::{Database, Files, Report};
 use pgraft_run_types::fence::{ALONE, MARKER, RELEASED};
 use pgraft_supervisor::keeper::{Condition, Notes};
@@ -31,7 +31,7 @@ pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
 /// Like [`files_in`], without the marker that an unfinished founding has written.
 pub(crate) fn files_before_founding(pgdata: &Path, notes: Notes) -> Result<Files> {
     let identity = found_in(pgdata, 0)?.marker.map(|it| it.identity);
-    let is_unfinished = identity == Some(notes.marker.identity) && notes.quorum == 0;
+    let is_unfinished = identity == Some(notes.marker.identity) && notes.quorum == Lsn::INVALID;
     files_in(pgdata).map(|it| Files { is_marked: it.is_marked && !is_unfinished, ..it })
 }
 
@@ -101,7 +101,7 @@ pub(crate) async fn database(programs: &Programs, options: &Options, notes: Note
         if notes.condition == Condition::Ruined || major_of(pgdata)?.is_none() {
             return Result::Ok(Database::Empty);
         }
-        let (system, end) = if notes.quorum > 0 {
+        let (system, end) = if notes.quorum > Lsn::INVALID {
             (notes.system, notes.reached)
         } else {
             let control = programs.control_data(pgdata).await?;
@@ -111,7 +111,8 @@ pub(crate) async fn database(programs: &Programs, options: &Options, notes: Note
         let is_managed = has(MARKER)? || has(ABANDONED)?;
         let forks =
             if is_managed { Vec::new() } else { Timelines::of(pgdata).history(end.timeline)? };
-        let convert = |Position { timeline, lsn }| pgraft_founding::Position { timeline, lsn };
+        let convert =
+            |it: Position| pgraft_founding::Position { timeline: it.timeline.0, lsn: it.lsn.0 };
         let forks = forks.into_iter().map(convert).collect();
         Ok(Database::Present { system, end: convert(end), is_managed, forks })
     };
@@ -121,12 +122,13 @@ pub(crate) async fn database(programs: &Programs, options: &Options, notes: Note
 /// The end of the newest timeline that has a record.
 fn end_of_wal(pgdata: &Path, control: &ControlData) -> Result<Position> {
     let (timelines, oldest) = (Timelines::of(pgdata), control.timeline());
-    let checkpoint = control.number("Latest checkpoint location");
+    let checkpoint = control.checkpoint_lsn();
     let end_of = |timeline, from| {
-        let (lsn, _) = end_of_records(timelines.reader(timeline, control.sizes())?, from, 0)?;
+        let (lsn, _) =
+            end_of_records(timelines.reader(timeline, control.sizes())?, from, Lsn::INVALID)?;
         Result::Ok(Position { timeline, lsn })
     };
-    for timeline in (oldest + 1..=timelines.newest()?).rev() {
+    for timeline in (oldest + 1).through(timelines.newest()?).rev() {
         if let Some(fork) = timelines.fork(timeline)?
             && let end = end_of(timeline, fork.lsn)?
             && end.lsn > fork.lsn

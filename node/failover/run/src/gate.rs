@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::future::ready;
 use std::time::Duration;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -60,7 +60,7 @@ pub(crate) struct Gateway {
     archive: &'static Archive,
     followers: RefCell<BTreeMap<ServerId, Follower>>,
     /// On the primary: the position that enough voters have replayed.
-    applied: watch::Sender<u64>,
+    applied: watch::Sender<Lsn>,
     /// Whether a WAL receiver is connected.
     has_receiver: Cell<bool>,
     /// The PostgreSQL server whose WAL receiver waits for the gate to open.
@@ -68,7 +68,7 @@ pub(crate) struct Gateway {
     /// The bytes that tools have fetched.
     fetched: Cell<u64>,
     /// The start of the last record that has arrived damaged.
-    refused: Cell<Option<u64>>,
+    refused: Cell<Option<Lsn>>,
     pub(crate) store: &'static delay::Store,
     delayed: delay::Progress,
 }
@@ -80,8 +80,8 @@ pub(crate) struct Follower {
     pub(crate) stream: Option<u64>,
     /// The process of its WAL sender.
     pub(crate) sender: i32,
-    flushed: u64,
-    pub(crate) applied: u64,
+    flushed: Lsn,
+    pub(crate) applied: Lsn,
     pub(crate) has_pool: bool,
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use pgraft_failover::{Cluster, Eras, Generation, Member, ServerId, SiteChange, Sites};
+use pgraft_failover::{Cluster, Era, Eras, Generation, Member, ServerId, SiteChange, Sites};
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::take_over::LeftOut;
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ pub(crate) enum Stage {
         nodes: BTreeMap<ServerId, (String, String)>,
         /// The era to which the cluster returns first.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        former_era: Option<u64>,
+        former_era: Option<Era>,
     },
 }
 

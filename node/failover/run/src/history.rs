@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 
-use pgraft_failover::{Cluster, Command, FORKS_MAX, Forks, Position, Query};
+use pgraft_failover::{Cluster, Command, Era, FORKS_MAX, Forks, Position, Query, Timeline};
 use pgraft_supervisor::history::{corrected, is_whole, unknown};
 
 use crate::hub::Hub;
@@ -17,7 +17,7 @@ use crate::scope::{aside, in_time};
 use crate::trouble::Result;
 
 /// An era and a timeline, with its history.
-type TimelineForks = ((u64, u32), Vec<Position>);
+type TimelineForks = ((Era, Timeline), Vec<Position>);
 
 /// What this server has last exchanged with the state machine about the history of timelines.
 #[derive(Default)]
@@ -32,7 +32,7 @@ pub(crate) struct History {
 pub(crate) async fn known(
     hub: &Hub,
     history: &History,
-    timeline: u32,
+    timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
     let era = hub.keeper().notes().era;
     known_in(hub, history, era, timeline).await
@@ -42,7 +42,7 @@ pub(crate) async fn known(
 pub(crate) async fn whole(
     hub: &Hub,
     history: &History,
-    timeline: u32,
+    timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
     let era_of = |it: &Cluster| {
         it.discards
@@ -51,7 +51,7 @@ pub(crate) async fn whole(
             .next()
             .map_or(it.eras.current.number, |(_, it)| it.era)
     };
-    let era = hub.keeper().cluster().map_or(0, era_of);
+    let era = hub.keeper().cluster().map_or(Era(0), era_of);
     Ok(known_in(hub, history, era, timeline).await?.filter(|it| is_whole(it)))
 }
 
@@ -60,7 +60,7 @@ pub(crate) async fn whole(
 /// this.
 pub(crate) async fn replace_placeholder(
     options: &Options,
-    timeline: u32,
+    timeline: Timeline,
     lines: Vec<Position>,
 ) -> Result<()> {
     let timelines = Timelines::of(&options.pgdata);
@@ -74,8 +74,8 @@ pub(crate) async fn replace_placeholder(
 async fn known_in(
     hub: &Hub,
     history: &History,
-    era: u64,
-    timeline: u32,
+    era: Era,
+    timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
     let mut lines = Vec::<Position>::new();
     if history.forks.borrow().0 == (era, timeline) {
@@ -97,7 +97,7 @@ async fn known_in(
 }
 
 /// Returns whether the file of this timeline was wrong.
-pub(crate) async fn correct(hub: &Hub, timeline: u32, known: Vec<Position>) -> Result<bool> {
+pub(crate) async fn correct(hub: &Hub, timeline: Timeline, known: Vec<Position>) -> Result<bool> {
     let timelines = Timelines::of(&hub.options.pgdata);
     let from_cluster = hub.keeper().has_followed(timeline);
     aside(move || {
@@ -117,7 +117,7 @@ pub(crate) async fn correct(hub: &Hub, timeline: u32, known: Vec<Position>) -> R
 }
 
 /// The lines of the machine, unless the keeper has more that agree with them.
-pub(crate) fn best(hub: &Hub, timeline: u32, known: Option<Vec<Position>>) -> Vec<Position> {
+pub(crate) fn best(hub: &Hub, timeline: Timeline, known: Option<Vec<Position>>) -> Vec<Position> {
     let (keeper, known) = (hub.keeper(), known.unwrap_or_default());
     let own = keeper.history().filter(|(of, lines)| *of == timeline && lines.ends_with(&known));
     own.map_or(known, |(_, lines)| lines.to_vec())
@@ -125,7 +125,7 @@ pub(crate) fn best(hub: &Hub, timeline: u32, known: Option<Vec<Position>>) -> Ve
 
 /// Runs once a second, and at once for a new timeline. No report comes from a file, because the
 /// machine would make its damage a fact for all servers.
-pub(crate) async fn keep(hub: &Hub, history: &History, last: &mut u32) -> Result<()> {
+pub(crate) async fn keep(hub: &Hub, history: &History, last: &mut Timeline) -> Result<()> {
     hub.within(SECOND, |it| it.history().is_some_and(|(timeline, _)| timeline != *last)).await;
     let own = hub.keeper().history().map(|(timeline, lines)| (timeline, lines.to_vec()));
     let Some(((timeline, lines), from)) = own.zip(hub.keeper().id()) else { return Ok(()) };

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::Command;
+use pgraft_failover::{Command, Lsn};
 use pgraft_run_types::control::FOLDER;
 use pgraft_run_types::fence::{Fence, now_ns};
 use pgraft_supervisor::keeper::{Event, Fact, Goal, Job, JobId, Keeper, Line, News, Notes, Orders};
@@ -75,9 +75,9 @@ pub(crate) struct Hub {
     /// The last job that it has ordered, and whether it has canceled that job.
     job: Cell<Option<(JobId, Job, bool)>>,
     /// The commits up to this position may be acknowledged.
-    released: watch::Sender<u64>,
+    released: watch::Sender<Lsn>,
     /// How far the WAL is flushed: on the primary by the quorum, and otherwise by this server.
-    durable: watch::Sender<u64>,
+    durable: watch::Sender<Lsn>,
     delay: Cell<Delay>,
     record: RefCell<Option<Record>>,
     reach: RefCell<notes::ReachFile>,

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::SystemTime;
 
+use pgraft_failover::Timeline;
 use pgraft_supervisor::keeper::JobId;
 use rustix::process::Signal;
 use tokio::net::UnixStream;
@@ -42,7 +43,7 @@ pub(crate) struct Instance {
     /// When the postmaster has last taken a connection of a check.
     pub(crate) connected_at: Cell<Option<Instant>>,
     /// The timeline of its promotion, if it archives as the primary.
-    pub(crate) own_timeline: Cell<Option<u32>>,
+    pub(crate) own_timeline: Cell<Option<Timeline>>,
     reloads: Cell<u64>,
     work: Scope,
     is_over: watch::Sender<bool>,

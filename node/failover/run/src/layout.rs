@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use pgraft_failover::Era;
 use pgraft_run_types::control::FOLDER;
 use serde::{Deserialize, Serialize};
 
@@ -63,7 +64,7 @@ impl Layout {
     }
 
     /// Where the database of another era has the content of a linked folder.
-    pub(crate) fn place(&self, folder: &Path, era: u64) -> PathBuf {
+    pub(crate) fn place(&self, folder: &Path, era: Era) -> PathBuf {
         let inside = folder.strip_prefix(&self.pgdata).map(|it| shelf(&self.pgdata, era).join(it));
         inside.unwrap_or_else(|_| shelf(folder, era))
     }
@@ -246,7 +247,7 @@ pub(crate) fn old_folder(folder: &Path) -> PathBuf {
 }
 
 /// Where the content of a folder lies while it belongs to another era.
-pub(crate) fn shelf(folder: &Path, era: u64) -> PathBuf {
+pub(crate) fn shelf(folder: &Path, era: Era) -> PathBuf {
     match old_folder(folder) {
         inside if inside.starts_with(folder) => files::with_suffix(&inside, &format!(".{era}")),
         _ => files::with_suffix(folder, &format!(".pgraft-{era}")),
@@ -254,7 +255,7 @@ pub(crate) fn shelf(folder: &Path, era: u64) -> PathBuf {
 }
 
 /// The folder whose [`shelf`] this is.
-pub(crate) fn home(shelf: &Path, era: u64) -> Option<PathBuf> {
+pub(crate) fn home(shelf: &Path, era: Era) -> Option<PathBuf> {
     without_end(shelf, [format!("/{OLD}/pgsql_tmp.{era}"), format!(".pgraft-{era}")])
 }
 
@@ -263,7 +264,7 @@ fn without_end(path: &Path, ends: [String; 2]) -> Option<PathBuf> {
 }
 
 /// Moves the database of an era into the empty folders of the server. It can be repeated.
-pub(crate) fn unshelve(pgdata: &Path, era: u64) -> Result<()> {
+pub(crate) fn unshelve(pgdata: &Path, era: Era) -> Result<()> {
     bring_back(pgdata, shelf(pgdata, era), |folder| home(folder, era))
 }
 

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Era, Lsn, Position, Timeline};
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::Contents;
 use pgraft_supervisor::directory::{Found, Marker};
@@ -45,11 +45,11 @@ struct File {
     #[serde(default)]
     usual_defects: u64,
     #[serde(default)]
-    era: (u64, Option<u64>),
+    era: (Era, Option<Era>),
     // Release c743ec1 ends here.
     /// `quorum`, `old_files` and `discarded`. The sector has no room for their names.
     #[serde(default)]
-    more: (u64, usize, u32),
+    more: (Lsn, usize, Timeline),
 }
 
 /// The values of `old_files` and `are_old_files_damaged`. The file has the index.
@@ -128,7 +128,8 @@ pub(crate) fn write_for(folder: &Path, notes: Notes, is_delayed: bool) -> Result
     let kept = (notes.old_files, notes.keeps_damaged_files());
     let old_files = OLD_FILES.iter().position(|it| *it == kept).unwrap_or(0);
     let file = File {
-        version: VERSIONS[usize::from(notes.era > 0 || notes.next_era.is_some() || is_delayed)],
+        version: VERSIONS
+            [usize::from(notes.era > Era(0) || notes.next_era.is_some() || is_delayed)],
         identity: notes.marker.identity,
         starts: notes.marker.starts,
         system: notes.system,
@@ -156,7 +157,7 @@ pub(crate) struct ReachFile {
 }
 
 fn progress(notes: Notes) -> [u64; 3] {
-    [notes.marker.starts, notes.reached.timeline.into(), notes.reached.lsn]
+    [notes.marker.starts, notes.reached.timeline.0.into(), notes.reached.lsn.0]
 }
 
 impl ReachFile {
@@ -177,13 +178,14 @@ impl ReachFile {
 
     pub(crate) fn get(&self) -> Option<Reach> {
         let [identity, starts, timeline, lsn, quorum, ..] = self.file.get()?;
-        let reached = Position { timeline: timeline.try_into().ok()?, lsn };
-        Some(Reach { marker: Marker { identity, starts }, reached, quorum })
+        let reached = Position { timeline: Timeline(timeline.try_into().ok()?), lsn: Lsn(lsn) };
+        Some(Reach { marker: Marker { identity, starts }, reached, quorum: Lsn(quorum) })
     }
 
     pub(crate) fn set(&mut self, Reach { marker, reached, quorum }: Reach) {
         let (Marker { identity, starts }, [a, b, c]) = (marker, self.stored);
-        self.file.set([identity, starts, reached.timeline.into(), reached.lsn, quorum, a, b, c]);
+        let Position { timeline, lsn } = reached;
+        self.file.set([identity, starts, timeline.0.into(), lsn.0, quorum.0, a, b, c]);
     }
 
     /// These notes are on the disk now.
@@ -234,7 +236,7 @@ mod tests {
     #[test]
     fn the_largest_notes_fit_and_damaged_ones_are_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let reached = Position { timeline: u32::MAX, lsn: 1 << 56 };
+        let reached = Position { timeline: Timeline::MAX, lsn: Lsn(1 << 56) };
         let largest = Notes {
             marker: Marker { identity: u64::MAX, starts: u32::MAX.into() },
             system: u64::MAX,
@@ -249,9 +251,9 @@ mod tests {
             quorum: reached.lsn,
             old_files: OldFiles::Returning,
             are_old_files_damaged: true,
-            era: 99_991_231_235_959,
-            next_era: Some(99_991_231_235_959),
-            discarded: u32::MAX,
+            era: Era(99_991_231_235_959),
+            next_era: Some(Era(99_991_231_235_959)),
+            discarded: Timeline::MAX,
         };
         write(folder.path(), largest).unwrap();
         assert_eq!(fs::read(folder.path().join(NAME)).unwrap().len(), FILE_BYTES);

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position};
 use pgraft_run_types::fence::Report;
 use pgraft_supervisor::keeper::Fact;
 use pgraft_supervisor::{Gate, Phase};
@@ -49,7 +49,7 @@ pub(crate) fn serves_alone(hub: &Hub) -> bool {
 
 /// Reports a position that every later replay must reach, and a replay that has paused or ended.
 /// `before` is its position at the last call.
-pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut u64) -> Result<()> {
+pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> Result<()> {
     let instance = hub.running()?;
     if hub.keeper().phase() == Phase::Abandoned {
         if serves_alone(hub) {
@@ -115,7 +115,7 @@ pub(crate) async fn report_if_starved(
     if hub.keeper().uses_archive() && aside(move || runs_restore_command(pid)).await {
         hub.see(instance, Fact::Starved(report.replayed));
         return Ok(());
-    } else if report.paused || !report.in_recovery || report.replayed == 0 {
+    } else if report.paused || !report.in_recovery || report.replayed == Lsn::INVALID {
         return Ok(());
     }
     let (end, flushed, sizes) = (replayed(report), hub.keeper().flushed(), instance.sizes());

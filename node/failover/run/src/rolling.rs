@@ -153,6 +153,8 @@ fn result(overview: &Overview) -> String {
 
 #[cfg(test)]
 mod tests {
+    use pgraft_failover::Timeline;
+
     use super::*;
 
     /// The primary a and the standbys b and c work, until `change` is applied to c.
@@ -161,7 +163,7 @@ mod tests {
         let mut servers = all.map(|(id, name, role)| {
             let mut it = Server { id, name: name.to_owned(), role, ..Server::default() };
             (it.voter, it.open, it.fit, it.postgres.version) = (true, true, true, 170_000);
-            it.timeline = Some(2);
+            it.timeline = Some(Timeline(2));
             it
         });
         change(&mut servers[2]);
@@ -191,7 +193,7 @@ mod tests {
         let late = [6, 900].map(|seconds| at(rolling, seconds, |c| c.fit = false));
         assert_eq!(late, ["waiting for c (standby)", ""]);
         assert_eq!(at(rolling, 900, |_| {}), "restarting the primary a with a switchover");
-        assert_eq!(at(rolling, 6, |c| c.timeline = Some(1)), "waiting for c (standby)");
+        assert_eq!(at(rolling, 6, |c| c.timeline = Some(Timeline(1))), "waiting for c (standby)");
         assert_eq!(at(rolling, 0, |_| {}), "all servers work, and no restart is pending");
         assert_eq!(rolling.restarted(), ["b", "c", "a"]);
     }
@@ -212,7 +214,10 @@ mod tests {
         let closed: fn(&mut Server) = |c| (c.copy, c.open) = (true, false);
         assert_eq!([first(4, closed), first(4, |c| c.fresh = Some(false))], ["", ""]);
         assert!(first(6, closed).contains("may still need a restart: c\n"));
-        assert_eq!(first(6, |c| (c.copy, c.timeline) = (true, Some(1))), first(6, closed));
+        assert_eq!(
+            first(6, |c| (c.copy, c.timeline) = (true, Some(Timeline(1)))),
+            first(6, closed)
+        );
         assert!(first(6, |c| c.fresh = Some(false)).starts_with("all servers work"));
         let silent = first(0, |c| (c.copy, c.open, c.role) = (true, false, Role::Unknown));
         assert_eq!(silent, first(6, closed));

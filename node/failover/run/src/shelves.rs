@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use pgraft_failover::Era;
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::keeper::{Condition, Notes};
 
@@ -15,28 +16,28 @@ use crate::trouble::{Result, refuse};
 use crate::{files, notes};
 
 /// For each era: the major version, and the folder of its programs.
-pub(crate) type Installations = BTreeMap<u64, (u32, PathBuf)>;
+pub(crate) type Installations = BTreeMap<Era, (u32, PathBuf)>;
 
 fn records(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("eras")
 }
 
 /// The folder for the facts about a shelf. It exists before the shelf, and is removed after it.
-pub(crate) fn record(options: &Options, era: u64) -> PathBuf {
+pub(crate) fn record(options: &Options, era: Era) -> PathBuf {
     records(options).join(era.to_string())
 }
 
-pub(crate) fn all(options: &Options) -> Result<Vec<u64>> {
+pub(crate) fn all(options: &Options) -> Result<Vec<Era>> {
     Ok(files::names(&records(options))?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
 /// `None` until the database on the shelf is complete.
-pub(crate) fn notes_of(options: &Options, era: u64) -> Result<Option<Notes>> {
+pub(crate) fn notes_of(options: &Options, era: Era) -> Result<Option<Notes>> {
     Ok(Some(notes::read(&record(options, era))?).filter(|it| it.marker.starts > 0))
 }
 
 /// Whether a shelf still has its data directory, its WAL and its tablespaces.
-pub(crate) fn has_files(options: &Options, era: u64) -> Result<bool> {
+pub(crate) fn has_files(options: &Options, era: Era) -> Result<bool> {
     let shelf = layout::shelf(&options.pgdata, era);
     let Some(major) = major_of(&shelf)? else { return Ok(false) };
     Ok(Layout::of(&shelf, major)?.check_complete().is_ok())
@@ -61,7 +62,7 @@ pub(crate) fn complete(options: &Options, notes: Notes) -> Result<()> {
 }
 
 /// Deletes a shelf. `major` is the version of the data directory.
-pub(crate) fn discard(options: &Options, era: u64, major: u32) -> Result<()> {
+pub(crate) fn discard(options: &Options, era: Era, major: u32) -> Result<()> {
     let shelf = layout::shelf(&options.pgdata, era);
     let its_major = major_of(&shelf)?.unwrap_or(major);
     let its = Layout::of(&shelf, its_major)?;

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pgraft_failover::{Epoch, Lsn};
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::slots::{self, Change, Duplicates, Files, Kind, Listing, Positions, View};
@@ -33,7 +34,7 @@ const IN_MEMORY: &str = "
 pub(crate) struct Slots {
     hub: &'static Hub,
     /// An epoch, and the physical slots of its primary.
-    of_primary: RefCell<(u64, Option<Listing>)>,
+    of_primary: RefCell<(Epoch, Option<Listing>)>,
     /// A process of PostgreSQL, and the names of the operator's slots on its disk.
     on_disk: RefCell<(u32, Names)>,
 }
@@ -44,12 +45,12 @@ impl Slots {
     }
 
     /// Remembers the physical slots of the primary of this epoch.
-    pub(crate) fn note_listing(&self, epoch: u64, listing: Option<Listing>) {
+    pub(crate) fn note_listing(&self, epoch: Epoch, listing: Option<Listing>) {
         self.of_primary.replace((epoch, listing));
     }
 
     /// The epoch of the primary whose slots were noted last.
-    pub(crate) fn listed_epoch(&self) -> u64 {
+    pub(crate) fn listed_epoch(&self) -> Epoch {
         self.of_primary.borrow().0
     }
 
@@ -136,7 +137,7 @@ pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
     let (noted, own) = aside(move || (copies_in(&path), logical::folders(&pgdata))).await;
     let missing = slots::missing(&noted?, &own?);
     if !missing.is_empty() {
-        let statements = Vec::from_iter(missing.iter().map(|name| sql::moving_slot(name, 1)));
+        let statements = Vec::from_iter(missing.iter().map(|name| sql::moving_slot(name, Lsn(1))));
         in_time(SHORT_LIMIT, sql::run(hub, &statements.join(";"))).await?;
         tracing::warn!("created lost slots again, without their older WAL: {}", missing.join(", "));
     }
@@ -239,7 +240,7 @@ async fn apply(hub: &Hub, changes: Vec<Change>) -> Result<()> {
 /// PostgreSQL stops copying all logical slots while one copy is ahead of its original, which
 /// happens after a change of the primary. The reader has confirmed the position of the copy, so the
 /// original may advance to it. `done` is the last epoch in which no copy was ahead.
-pub(crate) async fn advance_originals(hub: &Hub, done: &mut u64) -> Result<()> {
+pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()> {
     let epoch = hub.keeper().epoch();
     let moves = hub.running()?.configured.moves_slots();
     if *done == epoch || !moves || !takes_sql(hub) {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::Fact;
 use pgraft_supervisor::slots;
@@ -342,9 +342,10 @@ pub(crate) async fn prepare_slot(hub: &Hub, id: ServerId) {
 /// The statements that make a physical slot keep the WAL from a position on, or none for 0. A slot
 /// that has passed `max_slot_wal_keep_size` begins anew. So does one that was in use on a former
 /// primary, and would keep old rows for ever.
-pub(crate) fn moving_slot(name: &str, lsn: u64) -> String {
+pub(crate) fn moving_slot(name: &str, lsn: Lsn) -> String {
     let it = format!("FROM pg_replication_slots WHERE slot_name = '{name}'");
-    let (keeps, lsn, idle) = (lsn > 0, lsn_text(lsn), "AND NOT active AND slot_type = 'physical'");
+    let (keeps, lsn, idle) =
+        (lsn > Lsn::INVALID, lsn_text(lsn), "AND NOT active AND slot_type = 'physical'");
     format!(
         "SELECT pg_drop_replication_slot(slot_name) {it} {idle}
             AND (wal_status = 'lost' OR age(xmin) IS NOT NULL OR (restart_lsn IS NULL) = {keeps});

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pgraft_client::rpc::{Answer, Op};
 use pgraft_client::{Client, socket};
-use pgraft_failover::{Command, Generation, Member, ServerId, SiteChange};
+use pgraft_failover::{Command, Era, Generation, Member, ServerId, SiteChange, Timeline};
 use pgraft_membership::Command as Membership;
 use pgraft_run_types::control::Role;
 use pgraft_supervisor::keeper::{Goal, News};
@@ -50,7 +50,7 @@ pub(crate) async fn keep_record(hub: &'static Hub) {
         tracing::warn!("{}", record.text());
         hub.learn(News::Joined(record.id));
         // In doubt, a server is copied, but a delayed one keeps its files.
-        let newest = Timelines::of(&options.pgdata).newest().unwrap_or(u32::MAX);
+        let newest = Timelines::of(&options.pgdata).newest().unwrap_or(Timeline::MAX);
         let is_delayed = files::exists(&options.pgdata.join(SCHEDULE)) != Ok(false);
         if record.stage == Stage::Joining
             && !is_delayed
@@ -193,7 +193,7 @@ pub(crate) async fn begin_founding(
     hub: &Hub,
     succession: &Succession,
     change: SiteChange,
-    former_era: Option<u64>,
+    former_era: Option<Era>,
 ) -> Result<()> {
     let SiteChange::TakeOver { generation, .. } = change.clone() else {
         return passing("this is no take-over");

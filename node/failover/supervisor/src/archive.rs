@@ -12,7 +12,7 @@ mod backlog;
 mod end;
 mod search;
 
-use pgraft_failover::{Cluster, Position};
+use pgraft_failover::{Cluster, Lsn, Position, Timeline};
 use serde::{Deserialize, Serialize};
 
 pub use self::backlog::{Archiver, Backlog, Doubt, Loss};
@@ -25,7 +25,7 @@ use crate::wal::Wal;
 #[serde(rename_all = "snake_case")]
 pub enum Name {
     /// The history file of this timeline.
-    History(u32),
+    History(Timeline),
     /// The segment that begins here.
     Segment(Position),
 }
@@ -46,25 +46,25 @@ impl Name {
     }
 
     /// Where a segment begins.
-    pub fn lsn(self) -> Option<u64> {
+    pub fn lsn(self) -> Option<Lsn> {
         if let Name::Segment(start) = self { Some(start.lsn) } else { None }
     }
 }
 
 /// The whole segments of this WAL from a position on. If a timeline ends within a segment, only the
 /// file of the next timeline is whole.
-pub fn segments(wal: &Wal, from: u64, bytes: u64) -> impl Iterator<Item = Name> {
-    (from / bytes..wal.end().lsn / bytes).filter_map(move |number| {
-        let timeline = wal.0.iter().find(|end| end.lsn / bytes > number)?.timeline;
-        Some(Name::Segment(Position { timeline, lsn: number * bytes }))
+pub fn segments(wal: &Wal, from: Lsn, bytes: u64) -> impl Iterator<Item = Name> {
+    (from.segment_number(bytes)..wal.end().lsn.segment_number(bytes)).filter_map(move |number| {
+        let timeline = wal.0.iter().find(|end| end.lsn.segment_number(bytes) > number)?.timeline;
+        Some(Name::Segment(Position { timeline, lsn: Lsn::of_segment(number, bytes) }))
     })
 }
 
 /// The last timeline that this cluster, the one that has replaced it, or another server is known to
 /// have used.
-pub fn last_known_timeline(cluster: &Cluster) -> u32 {
+pub fn last_known_timeline(cluster: &Cluster) -> Timeline {
     let take_overs = cluster.sites.generation.take_overs.iter().map(|it| it.timeline);
-    take_overs.fold(cluster.timeline.max(cluster.discards.taken), u32::max)
+    take_overs.fold(cluster.timeline.max(cluster.discards.taken), Timeline::max)
 }
 
 /// What `pg_wal/archive_status` says about a file. A checkpoint that wants to remove a file without
@@ -89,7 +89,7 @@ pub trait PgWal {
     /// Whether the file exists.
     fn has(&self, name: Name) -> Result<bool, Self::Error>;
     /// Whether the history file of this timeline exists, and has no parent.
-    fn has_placeholder(&self, timeline: u32) -> Result<bool, Self::Error>;
+    fn has_placeholder(&self, timeline: Timeline) -> Result<bool, Self::Error>;
     /// Whether no file waits for the archiver.
     fn is_idle(&self) -> Result<bool, Self::Error>;
     /// The mark of a file.

@@ -5,7 +5,7 @@
 //! That is never more than its true age, whatever happens to the time of day. The driver writes
 //! each new [`Schedule`] to disk before it acts on it.
 
-use pgraft_failover::{Position, Target};
+use pgraft_failover::{Lsn, Position, Target};
 
 use crate::wal::Wal;
 
@@ -22,18 +22,18 @@ pub struct Schedule {
     /// The delay. With 0, the server replays all stored WAL, and then becomes an ordinary copy.
     pub delay_ms: u64,
     /// The position at which the operator wants the replay to stay. It overrules the delay.
-    pub hold: Option<u64>,
+    pub hold: Option<Lsn>,
     /// How long the server has run since its delay began.
     pub clock_ms: u64,
     /// The stored WAL, as the ends of its timelines. It is empty until the first replay has ended.
     pub stored: Vec<Position>,
     /// PostgreSQL may have the WAL up to this position, which is the end of a record.
-    pub released: u64,
+    pub released: Lsn,
     /// The time of the last released commit, in microseconds since 1970. At first, it is the time
     /// at which the delay has begun.
     pub commit_us: u64,
     /// Positions, each with a time on the clock at which all WAL before it had arrived.
-    pub arrivals: Vec<(u64, u64)>,
+    pub arrivals: Vec<(Lsn, u64)>,
 }
 
 /// Why a delayed standby cannot store the WAL of a primary.
@@ -42,9 +42,9 @@ pub enum Conflict {
     /// That primary has been replaced.
     Outdated,
     /// The primary lacks the WAL after this position, and PostgreSQL may have replayed it.
-    Replayed(u64),
+    Replayed(Lsn),
     /// The primary lacks the records after this position, and a hold keeps them.
-    Held(u64),
+    Held(Lsn),
 }
 
 impl Schedule {
@@ -80,9 +80,9 @@ impl Schedule {
     pub fn follow(
         &mut self,
         primary: &Wal,
-        has_record: impl FnOnce(u64) -> bool,
+        has_record: impl FnOnce(Lsn) -> bool,
     ) -> Result<(), Conflict> {
-        let endless = primary.until(u64::MAX);
+        let endless = primary.until(Lsn::MAX);
         // Two sites can have given one number to different timelines.
         let same = self.stored.iter().zip(&endless.0).take_while(|(one, other)| one == other);
         let own = Wal(self.stored.iter().copied().take(same.count() + 1).collect());
@@ -101,7 +101,7 @@ impl Schedule {
     }
 
     /// The WAL of the followed primary is now on disk up to `lsn`.
-    pub fn on_stored(&mut self, primary: &Wal, lsn: u64) {
+    pub fn on_stored(&mut self, primary: &Wal, lsn: Lsn) {
         let (now_ms, period_ms) = (self.clock_ms, (self.delay_ms / PERIODS).max(1));
         self.stored = primary.until(lsn).0;
         self.arrivals.pop_if(|(_, at_ms)| *at_ms / period_ms == now_ms / period_ms);
@@ -115,7 +115,7 @@ impl Schedule {
 
     /// How far the WAL may be released now, and the target that selects a record before that. The
     /// usual release ends with a commit, so that no `DROP` is half done.
-    pub fn due(&self) -> Option<(u64, Target)> {
+    pub fn due(&self) -> Option<(Lsn, Target)> {
         let (lsn, target) = match self.hold.or((self.delay_ms == 0).then_some(self.end().lsn)) {
             Some(lsn) => (lsn.min(self.end().lsn), Target::Lsn(lsn)),
             None => (self.arrivals[..self.old_arrivals()].last()?.0, Target::Time(u64::MAX)),

@@ -1,15 +1,15 @@
 //! Compares a history file with the forks that the state machine knows. A *history* has the end of
 //! each earlier timeline, oldest first.
 
-use pgraft_failover::{FORKS_MAX, Position};
+use pgraft_failover::{FORKS_MAX, Position, Timeline};
 
 /// Whether a history has all its lines.
 pub fn is_whole(history: &[Position]) -> bool {
-    history.first().is_some_and(|first| first.timeline == 1)
+    history.first().is_some_and(|first| first.timeline == Timeline(1))
 }
 
 /// Whether these lines could be the history of the timeline.
-pub fn is_valid(history: &[Position], timeline: u32) -> bool {
+pub fn is_valid(history: &[Position], timeline: Timeline) -> bool {
     history.last().is_some_and(|parent| parent.timeline < timeline)
         && history.is_sorted_by(|one, next| one.timeline < next.timeline)
 }
@@ -17,7 +17,7 @@ pub fn is_valid(history: &[Position], timeline: u32) -> bool {
 /// The history that must replace the `found` one, if any. `known` has its last lines. Unless the
 /// server got the timeline `from_cluster`, a valid file can be that of another branch, and stays.
 pub fn corrected(
-    timeline: u32,
+    timeline: Timeline,
     found: &[Position],
     known: &[Position],
     from_cluster: bool,
@@ -31,7 +31,11 @@ pub fn corrected(
 }
 
 /// The newest forks of a history that the machine does not know yet.
-pub fn unknown(timeline: u32, found: &[Position], known: &[Position]) -> Vec<(u32, Position)> {
+pub fn unknown(
+    timeline: Timeline,
+    found: &[Position],
+    known: &[Position],
+) -> Vec<(Timeline, Position)> {
     let children = found.iter().skip(1).map(|end| end.timeline).chain([timeline]);
     let forks = Vec::from_iter(children.zip(found.iter().copied()));
     let agrees = found.ends_with(known) && is_valid(found, timeline);
@@ -40,10 +44,15 @@ pub fn unknown(timeline: u32, found: &[Position], known: &[Position]) -> Vec<(u3
 
 #[cfg(test)]
 mod tests {
+    use pgraft_failover::Lsn;
+
     use super::*;
 
     fn ends(pairs: &[(u32, u64)]) -> Vec<Position> {
-        pairs.iter().map(|&(timeline, lsn)| Position { timeline, lsn }).collect()
+        pairs
+            .iter()
+            .map(|&(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
+            .collect()
     }
 
     #[test]
@@ -59,15 +68,22 @@ mod tests {
             (&[], &right[1..], true, false),
         ] {
             let expected = is_replaced.then(|| right.clone());
-            assert_eq!(corrected(4, found, known, from_cluster), expected, "{found:?}, {known:?}");
+            assert_eq!(
+                corrected(Timeline(4), found, known, from_cluster),
+                expected,
+                "{found:?}, {known:?}"
+            );
         }
     }
 
     #[test]
     fn a_server_reports_only_what_continues_the_known_forks() {
         let found = ends(&[(1, 5), (3, 8)]);
-        assert_eq!(unknown(4, &found, &[]), [(4, found[1]), (3, found[0])]);
-        assert_eq!(unknown(4, &found, &found[1..]), [(3, found[0])]);
-        assert_eq!(unknown(4, &found, &ends(&[(3, 9)])), []);
+        assert_eq!(
+            unknown(Timeline(4), &found, &[]),
+            [(Timeline(4), found[1]), (Timeline(3), found[0])]
+        );
+        assert_eq!(unknown(Timeline(4), &found, &found[1..]), [(Timeline(3), found[0])]);
+        assert_eq!(unknown(Timeline(4), &found, &ends(&[(3, 9)])), []);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, Command, Position, ServerId};
+use pgraft_failover::{Cluster, Command, Epoch, Lsn, Position, ServerId, Timeline};
 
 use crate::health::Ailments;
 use crate::reads::{Ask, Borrower, Offer};
@@ -66,7 +66,7 @@ pub struct Start {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Pulse {
     /// The epoch of the primary.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// Its flushed WAL.
     pub wal: Wal,
     /// Whether it has made a checkpoint since its promotion. Before that, `pg_rewind` of PostgreSQL
@@ -81,7 +81,7 @@ pub struct Pulse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Answer {
     /// The epoch of the pulse.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// Whether the standby has the WAL that the primary had when the gate opened, and stores more.
     pub caught_up: bool,
 }
@@ -112,7 +112,7 @@ pub enum Input {
     /// A server has flushed its WAL up to a position: this one, or a standby at its gate.
     Flushed(ServerId, Position),
     /// A standby with fresh reads has replayed this far: this one, or one at its gate.
-    Replayed(ServerId, u64),
+    Replayed(ServerId, Lsn),
     /// This standby is about to ask the primary. The next `Offered` answers this question.
     Asking {
         /// The time on any clock of the driver, for [`Effects::covered`].
@@ -130,9 +130,9 @@ pub enum Input {
     Pulse(Pulse),
     /// The primary of this epoch is being promoted. If that were silence, a slow promotion would be
     /// ended again and again.
-    Promoting(u64),
+    Promoting(Epoch),
     /// The primary of this epoch has closed for good, so nobody need wait for the end of its lease.
-    Resigned(u64),
+    Resigned(Epoch),
     /// What [`Health`](crate::Health) says now.
     Ailing(Ailments),
     /// A standby has answered a pulse.
@@ -157,12 +157,12 @@ pub enum Gate {
         /// The primary.
         primary: ServerId,
         /// Its epoch.
-        epoch: u64,
+        epoch: Epoch,
     },
     /// To all standbys that follow in this epoch.
     Lead {
         /// The epoch.
-        epoch: u64,
+        epoch: Epoch,
     },
 }
 
@@ -173,7 +173,7 @@ pub enum Task {
     /// Replay all WAL, and report it.
     ReadWal,
     /// Promote the server. It fails unless PostgreSQL begins this timeline.
-    Promote(u32),
+    Promote(Timeline),
     /// Make a checkpoint.
     Checkpoint,
     /// Make the coming shutdown short.

@@ -57,7 +57,7 @@ mod turn;
 mod view;
 mod way_back;
 
-use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
+use pgraft_failover::{Cluster, Command, Epoch, Plan, Position, ServerId};
 
 use self::agenda::Agenda;
 use self::drift::Drift;
@@ -107,7 +107,7 @@ pub struct Keeper {
     /// The end of the primary's WAL in its last pulse, and the time of that pulse.
     last_pulse: Option<(Position, u64)>,
     /// The epoch and the WAL in that pulse.
-    source: (u64, Wal),
+    source: (Epoch, Wal),
     served: Option<(Served, u64)>,
     trail: Trail,
     is_replaced: bool,

@@ -7,6 +7,8 @@
 //! A closed primary gives the leadership away. Standbys that cannot reach it need another leader to
 //! take over, and get none by an election while witnesses or copies give the primary a majority.
 
+use pgraft_failover::Epoch;
+
 /// The primary first takes commits for this number of looks, which are a second apart.
 const LOOKS_MIN: u32 = 2;
 /// A transfer is refused while the node is behind, or does not vote.
@@ -17,7 +19,7 @@ const TURN_LOOKS: [usize; 2] = [4, 60];
 /// What a primary has seen of the leader in its epoch.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Claim {
-    epoch: u64,
+    epoch: Epoch,
     /// The Raft term at the first look, and the number of looks.
     term: u64,
     looks: u32,
@@ -32,7 +34,7 @@ impl Claim {
     }
 
     /// Whether the primary of this epoch still looks at the leader.
-    pub fn is_open(&self, epoch: u64) -> bool {
+    pub fn is_open(&self, epoch: Epoch) -> bool {
         self.epoch != epoch || self.looks < LOOKS_MAX
     }
 
@@ -53,7 +55,7 @@ impl Claim {
     }
 
     /// Notes a look at a term that has a leader. Returns whether to ask for a transfer.
-    pub fn look(&mut self, epoch: u64, term: u64, is_leader: bool) -> bool {
+    pub fn look(&mut self, epoch: Epoch, term: u64, is_leader: bool) -> bool {
         if self.epoch != epoch || self.looks < LOOKS_MIN {
             let looks = if self.epoch == epoch { self.looks } else { 0 };
             // A former primary that stops hands its leadership over in these first moments.
@@ -72,10 +74,14 @@ mod tests {
     #[test]
     fn a_primary_asks_until_the_leader_has_moved_once() {
         let mut claim = Claim::default();
-        let asks = [4, 5, 5, 6, 6].map(|term| claim.look(1, term, false));
+        let asks = [4, 5, 5, 6, 6].map(|term| claim.look(Epoch(1), term, false));
         assert_eq!(asks, [false, true, true, false, false]);
-        assert!(!claim.is_open(1) && claim.is_open(2));
-        assert!(!claim.look(2, 6, true) && !claim.look(2, 7, false) && !claim.is_open(2));
+        assert!(!claim.is_open(Epoch(1)) && claim.is_open(Epoch(2)));
+        assert!(
+            !claim.look(Epoch(2), 6, true)
+                && !claim.look(Epoch(2), 7, false)
+                && !claim.is_open(Epoch(2))
+        );
         assert!(Claim::is_harmless(1_000, 2_000) && !Claim::is_harmless(1_000, 1_999));
     }
 

@@ -1,6 +1,8 @@
 //! When a server runs the operator's command for a pool of connections. The primary asks for the
 //! pause, but each server ends it by itself. So no failure elsewhere leaves a pool paused.
 
+use pgraft_failover::Epoch;
+
 /// After this time without a primary, the clients get their errors.
 pub const PAUSE_MS_MAX: u32 = 30_000;
 /// The same without a pause. The clients should then try the pool of another server.
@@ -11,7 +13,7 @@ const PULSE_MS_MAX: u32 = 500;
 const RETRY_MS: u32 = 1_000;
 
 /// An epoch, and a time on the clock of its primary.
-pub type Moment = (u64, u64);
+pub type Moment = (Epoch, u64);
 
 /// A run of the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +21,7 @@ pub enum Call {
     /// Hold new transactions back. It is ended as soon as another call is due.
     Pause(Moment),
     /// Point to the primary of this epoch, and go on. `None`: this server cannot name a primary.
-    Resume(Option<u64>),
+    Resume(Option<Epoch>),
 }
 
 /// The state of one pool. At the start, an earlier process may have left it paused.
@@ -84,12 +86,12 @@ impl Pool {
 
     /// The call that is due.
     pub fn next(&self) -> Option<Call> {
-        let is_asked = self.asked.0 > 0 && self.asked >= self.served;
+        let is_asked = self.asked.0 > Epoch(0) && self.asked >= self.served;
         let wanted = match self.served {
             _ if self.is_ending => Call::Resume(None),
             _ if is_asked && self.age_ms < PAUSE_MS_MAX => Call::Pause(self.asked),
             _ if self.silent_ms >= SILENCE_MS_MAX => Call::Resume(None),
-            (0, _) => return None,
+            (Epoch(0), _) => return None,
             (epoch, _) => Call::Resume(Some(epoch)),
         };
         Some(wanted).filter(|wanted| Some(*wanted) != self.done && self.retry_ms == 0)
@@ -130,9 +132,9 @@ mod tests {
             for now in 1..=8 {
                 let event = if now > 6 { now - 3 } else { u64::from(events % 6) };
                 match (event, pool.next()) {
-                    (0, _) => pool.ask((1, now)),
-                    (1, _) => pool.on_served((1, now)),
-                    (2, _) => pool.on_served((2, now)),
+                    (0, _) => pool.ask((Epoch(1), now)),
+                    (1, _) => pool.on_served((Epoch(1), now)),
+                    (2, _) => pool.on_served((Epoch(2), now)),
                     (3 | 5, Some(call)) => {
                         pool.begin();
                         is_paused = matches!(call, Call::Pause(_)) || (is_paused && event == 3);
@@ -150,12 +152,12 @@ mod tests {
     #[test]
     fn a_pool_has_a_primary_only_while_its_server_hears_of_one() {
         let mut pool = Pool::default();
-        pool.on_served((3, 50));
+        pool.on_served((Epoch(3), 50));
         pool.pass(SILENCE_MS_MAX);
-        pool.on_served((2, 60));
+        pool.on_served((Epoch(2), 60));
         assert_eq!(pool.next(), Some(Call::Resume(None)));
-        pool.on_served((3, 0));
-        assert_eq!(pool.next(), Some(Call::Resume(Some(3))));
+        pool.on_served((Epoch(3), 0));
+        assert_eq!(pool.next(), Some(Call::Resume(Some(Epoch(3)))));
         pool.on_ending();
         assert_eq!(pool.next(), Some(Call::Resume(None)));
     }
@@ -163,21 +165,21 @@ mod tests {
     #[test]
     fn a_pause_that_is_killed_has_failed() {
         let mut pool = Pool::default();
-        pool.ask((3, 50));
-        pool.end(Call::Resume(Some(4)), true);
+        pool.ask((Epoch(3), 50));
+        pool.end(Call::Resume(Some(Epoch(4))), true);
         assert_eq!(pool.failure(), Some("pause"));
-        pool.ask((4, 50));
-        pool.end(Call::Pause((4, 50)), true);
+        pool.ask((Epoch(4), 50));
+        pool.end(Call::Pause((Epoch(4), 50)), true);
         assert_eq!(pool.failure(), None);
     }
 
     #[test]
     fn only_a_later_pulse_ends_the_pause() {
         let mut pool = Pool::default();
-        pool.ask((3, 50));
-        pool.on_served((3, 49));
-        assert_eq!(pool.next(), Some(Call::Pause((3, 50))));
-        pool.on_served((4, 1));
-        assert_eq!(pool.next(), Some(Call::Resume(Some(4))));
+        pool.ask((Epoch(3), 50));
+        pool.on_served((Epoch(3), 49));
+        assert_eq!(pool.next(), Some(Call::Pause((Epoch(3), 50))));
+        pool.on_served((Epoch(4), 1));
+        assert_eq!(pool.next(), Some(Call::Resume(Some(Epoch(4)))));
     }
 }

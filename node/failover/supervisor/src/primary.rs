@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Position, Rule, ServerId, Stage};
+use pgraft_failover::{Cluster, Lsn, Position, Rule, ServerId, Stage};
 
 use crate::interface::Pulse;
 use crate::reads::{Ask, Borrower, Loans, Offer};
@@ -112,7 +112,7 @@ impl Primary {
 
     /// A copy with fresh reads must show no commit that can vanish, and no copy should need a
     /// rewind after a failover. A server without a role gets all WAL: the quorum may need it.
-    pub(crate) fn may_send(&self, cluster: &Cluster, to: ServerId, lsn: u64) -> bool {
+    pub(crate) fn may_send(&self, cluster: &Cluster, to: ServerId, lsn: Lsn) -> bool {
         let reads = self.standbys.get(&to).is_some_and(|it| it.early.is_some());
         let waits = (reads && is_copy(cluster, to)) || cluster.is_copy(to);
         !waits || self.confirmed.is_some_and(|it| it.lsn >= lsn)

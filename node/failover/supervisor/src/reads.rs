@@ -17,7 +17,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Epoch, Lsn, ServerId};
 
 /// The longest loan, and so the longest pause of the commits for a standby that is gone.
 pub const LOAN_MS: u32 = 750;
@@ -39,20 +39,20 @@ pub struct Ask {
     /// Whether it wants a lease. Otherwise it has none, and gives the loan back.
     pub wants: bool,
     /// It has replayed each record that ends here or earlier.
-    pub replayed: u64,
+    pub replayed: Lsn,
 }
 
 /// From the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offer {
     /// Its epoch.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// The length of the lease, or [`INDEX_MS`]. With 0, the offer promises nothing.
     pub ms: u32,
     /// What it has released. The lease begins when this is replayed.
-    pub released: u64,
+    pub released: Lsn,
     /// What it would release without loans. `None` if it lends nothing, and wants the loan back.
-    pub waiting: Option<u64>,
+    pub waiting: Option<Lsn>,
 }
 
 /// A standby, and a number for one sequence of its questions. A late message of an earlier
@@ -63,8 +63,8 @@ pub type Borrower = (ServerId, u64);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Loans {
     /// The remaining time, and the replayed position.
-    all: BTreeMap<Borrower, (u32, u64)>,
-    pub(crate) released: u64,
+    all: BTreeMap<Borrower, (u32, Lsn)>,
+    pub(crate) released: Lsn,
 }
 
 impl Loans {
@@ -75,7 +75,7 @@ impl Loans {
         });
     }
 
-    pub(crate) fn on_replayed(&mut self, id: ServerId, lsn: u64) {
+    pub(crate) fn on_replayed(&mut self, id: ServerId, lsn: Lsn) {
         for (_, (_, replayed)) in self.all.range_mut((id, 0)..=(id, u64::MAX)) {
             *replayed = lsn.max(*replayed);
         }
@@ -92,9 +92,9 @@ impl Loans {
         (ms / 5 * 4).saturating_sub(2)
     }
 
-    pub(crate) fn release(&mut self, flushed: u64) {
+    pub(crate) fn release(&mut self, flushed: Lsn) {
         let replayed = self.all.values().map(|(_, replayed)| *replayed);
-        self.released = self.released.max(replayed.fold(flushed, u64::min));
+        self.released = self.released.max(replayed.fold(flushed, Lsn::min));
     }
 
     pub(crate) fn longest_ms(&self) -> u32 {
@@ -107,10 +107,10 @@ impl Loans {
 pub(crate) struct Reader {
     lease_ms: u32,
     /// The lease begins when this is replayed.
-    released: u64,
-    replayed: u64,
+    released: Lsn,
+    replayed: Lsn,
     /// The positions for which commits would wait, with their ages.
-    waiting: BTreeMap<u64, u32>,
+    waiting: BTreeMap<Lsn, u32>,
     /// Whether it has reached the last of these in time.
     keeps_up: bool,
     silence_ms: u32,
@@ -121,7 +121,7 @@ pub(crate) struct Reader {
     /// The driver's time of the unanswered question.
     asked_at: Option<u64>,
     /// The read indexes that are not replayed yet, with the times of their questions.
-    indexes: BTreeMap<u64, u64>,
+    indexes: BTreeMap<Lsn, u64>,
     pub(crate) covered: u64,
 }
 
@@ -155,7 +155,7 @@ impl Reader {
         self.waiting.clear();
     }
 
-    pub(crate) fn on_replayed(&mut self, lsn: u64) {
+    pub(crate) fn on_replayed(&mut self, lsn: Lsn) {
         self.replayed = self.replayed.max(lsn);
         self.keeps_up |= self.waiting.extract_if(..=self.replayed, |_, _| true).count() > 0;
         let reached = self.indexes.extract_if(..=self.replayed, |_, _| true);
@@ -205,14 +205,15 @@ mod tests {
             let was_fresh = reader.fresh_ms() > 0;
             loans.on_elapsed(1);
             reader.on_elapsed(1);
-            reader.on_replayed(if replays(now) { now } else { 0 });
+            reader.on_replayed(if replays(now) { Lsn(now) } else { Lsn::INVALID });
             if now % u64::from(ASK_MS) == 0 && is_reached(now) {
                 let (ms, released) = (loans.lend((1, 0), reader.ask(), 1_600), loans.released);
-                reader.on_offer(Offer { epoch: 1, ms, released, waiting: Some(now) }, 0);
+                reader
+                    .on_offer(Offer { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) }, 0);
             }
-            loans.release(now);
+            loans.release(Lsn(now));
             assert!(reader.fresh_ms() == 0 || reader.replayed >= loans.released);
-            longest = longest.max(now - loans.released);
+            longest = longest.max(now - loans.released.0);
             openings += u32::from(!was_fresh && reader.fresh_ms() > 0);
         }
         (longest, openings)
@@ -222,15 +223,15 @@ mod tests {
     fn a_distant_standby_answers_late_and_delays_no_commit() {
         let (mut loans, mut reader) = (Loans::default(), Reader::default());
         for now in 301..2_000 {
-            loans.release(now);
+            loans.release(Lsn(now));
             reader.on_elapsed(1);
-            reader.on_replayed(now - 300);
+            reader.on_replayed(Lsn(now - 300));
             reader.on_asking(now, false);
             // Then the primary loses its own lease.
             let ms = loans.lend((1, 0), reader.ask(), if now <= 1_000 { 1_600 } else { 0 });
             let released = loans.released;
-            reader.on_offer(Offer { epoch: 1, ms, released, waiting: Some(now) }, 0);
-            assert_eq!((released, reader.fresh_ms()), (now, 0));
+            reader.on_offer(Offer { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) }, 0);
+            assert_eq!((released, reader.fresh_ms()), (Lsn(now), 0));
             assert_eq!(reader.covered, if now > 600 { (now - 300).min(1_000) } else { 0 });
         }
     }

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, Command, Position, Rule, Statement};
+use pgraft_failover::{Cluster, Command, Epoch, Position, Rule, Statement};
 
 /// The command after which the stopped primary of `epoch` is released; `None` if it is too late.
 ///
 /// It makes this server the only voter, so no other one can be appointed, not even with `force`.
 /// A pause would not do, because a standby may not have seen it yet.
-pub fn last_command(cluster: &Cluster, epoch: u64) -> Option<Command> {
+pub fn last_command(cluster: &Cluster, epoch: Epoch) -> Option<Command> {
     let (from, ticket) = (cluster.primary, cluster.ticket(cluster.primary));
     let statement = Statement::Quorum(Rule::majority(BTreeSet::from([from])));
     (cluster.epoch == epoch).then_some(Command::State { from, ticket, statement })

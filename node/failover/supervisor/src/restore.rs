@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
-use pgraft_failover::{Appointment, Position, Target};
+use pgraft_failover::{Appointment, AppointmentReason, Lsn, Position, Target, Timeline};
 
 use crate::Wal;
 
@@ -19,7 +19,7 @@ pub struct Restore {
     /// Oldest first.
     pub appointments: Vec<Appointment>,
     /// The last timeline that the machine has given out.
-    pub timeline: u32,
+    pub timeline: Timeline,
 }
 
 /// Which side of `force` or of a take-over after the target a restore follows.
@@ -48,9 +48,9 @@ pub struct Backup {
 #[derive(Clone, Copy, Debug)]
 pub struct Shortfall {
     /// The end of the last record.
-    pub end_lsn: u64,
+    pub end_lsn: Lsn,
     /// The last place at which the database could end.
-    pub cut_lsn: u64,
+    pub cut_lsn: Lsn,
     /// Whether the WAL has the end of the backup.
     pub is_consistent: bool,
 }
@@ -67,7 +67,7 @@ pub enum Fallback {
 }
 
 fn discards(it: &Appointment) -> bool {
-    ["forced", "take-over"].contains(&&*it.reason)
+    matches!(it.reason, AppointmentReason::Forced | AppointmentReason::TakeOver)
 }
 
 impl Restore {
@@ -78,7 +78,7 @@ impl Restore {
     }
 
     /// The last timeline of the target's era, if that era is over.
-    pub fn last_of_era(&self) -> Option<u32> {
+    pub fn last_of_era(&self) -> Option<Timeline> {
         self.later().find(|it| it.begins_era()).map(|it| it.timeline - 1)
     }
 
@@ -87,7 +87,7 @@ impl Restore {
         let next = self.later().find(|it| it.begins_era() || discards(it));
         let next = next.filter(|it| discards(it) && branch == Branch::Discarded)?;
         let before = self.appointments.iter().rfind(|it| it.epoch < next.epoch && !it.begins_era());
-        let timeline = before.map_or(0, |it| it.timeline).max(next.position.timeline);
+        let timeline = before.map_or(Timeline(0), |it| it.timeline).max(next.position.timeline);
         Some(Position { timeline, ..next.position })
     }
 
@@ -95,7 +95,7 @@ impl Restore {
     /// undo, they need not lead to the present.
     pub fn path(&self, branch: Branch) -> PathSearch<'_> {
         let last = self.discarded(branch).map(|it| it.timeline).or(self.last_of_era());
-        let end = Position { timeline: last.unwrap_or(self.timeline), lsn: u64::MAX };
+        let end = Position { timeline: last.unwrap_or(self.timeline), lsn: Lsn::MAX };
         PathSearch { appointments: &self.appointments, ends: vec![end] }
     }
 
@@ -151,21 +151,24 @@ pub enum PathStep {
 
 impl PathSearch<'_> {
     /// The timeline whose history the driver must look for.
-    pub fn wanted(&self) -> u32 {
+    pub fn wanted(&self) -> Timeline {
         self.ends[0].timeline
     }
 
     /// Takes the lines of that history, or none if it was not found.
     pub fn answer(&mut self, history: &[Position]) -> PathStep {
         let timeline = self.wanted();
-        if !history.is_empty() || (timeline == 1 && self.ends.len() > 1) {
+        if !history.is_empty() || (timeline == Timeline(1) && self.ends.len() > 1) {
             return PathStep::Found(Wal([history, &self.ends].concat()));
         }
         let given = self.appointments.iter().find(|it| it.timeline == timeline && !it.begins_era());
-        match given.map(|it| it.position).filter(|it| (1..timeline).contains(&it.timeline)) {
+        match given
+            .map(|it| it.position)
+            .filter(|it| (Timeline(1)..timeline).contains(&it.timeline))
+        {
             Some(fork) => self.ends.insert(0, fork),
             // No server has got this number.
-            None if self.ends.len() == 1 && timeline > 2 => self.ends[0].timeline -= 1,
+            None if self.ends.len() == 1 && timeline > Timeline(2) => self.ends[0].timeline -= 1,
             None => return PathStep::Missing,
         }
         PathStep::Next
@@ -174,36 +177,39 @@ impl PathSearch<'_> {
 
 /// The timelines of a path that end within a segment, newest first. Their files have the first part
 /// of that segment, too. What they have after their end belongs to another history.
-pub fn forks_within(path: &Wal, segment: Range<u64>) -> impl Iterator<Item = Position> {
+pub fn forks_within(path: &Wal, segment: Range<Lsn>) -> impl Iterator<Item = Position> {
     path.0.iter().rev().copied().filter(move |it| segment.start < it.lsn && it.lsn < segment.end)
 }
 
 #[cfg(test)]
 mod tests {
+    use pgraft_failover::Epoch;
+
     use super::*;
 
     const fn at(timeline: u32, lsn: u64) -> Position {
-        Position { timeline, lsn }
+        Position { timeline: Timeline(timeline), lsn: Lsn(lsn) }
     }
 
     /// The promotions to the timelines 6 and 8 have left no file.
     fn after_failed_promotions(target: Target, reason: &str) -> Restore {
-        let row = |timeline: u32, reason: &str, position| Appointment {
-            epoch: timeline.into(),
-            time_ms: timeline.into(),
-            reason: reason.to_owned(),
+        let row = |timeline: Timeline, reason: &str, position| Appointment {
+            epoch: Epoch(timeline.0.into()),
+            time_ms: timeline.0.into(),
+            reason: reason.into(),
             timeline,
             position,
             ..Appointment::default()
         };
-        let appointments = vec![row(6, "failover", at(4, 80)), row(8, reason, at(4, 70))];
-        Restore { target, appointments, timeline: 9 }
+        let appointments =
+            vec![row(Timeline(6), "failover", at(4, 80)), row(Timeline(8), reason, at(4, 70))];
+        Restore { target, appointments, timeline: Timeline(9) }
     }
 
     fn path(restore: &Restore, history_of_4: &[Position]) -> PathStep {
         let mut search = restore.path(Branch::Discarded);
         loop {
-            match search.answer(if search.wanted() == 4 { history_of_4 } else { &[] }) {
+            match search.answer(if search.wanted() == Timeline(4) { history_of_4 } else { &[] }) {
                 PathStep::Next => {}
                 end => return end,
             }
@@ -215,7 +221,7 @@ mod tests {
         for (reason, target, fork, last) in [
             ("failover", Target::Time(0), 70, 8),
             ("failover", Target::Time(9_000), 70, 8),
-            ("forced", Target::Lsn(75), 70, 8),
+            ("forced", Target::Lsn(Lsn(75)), 70, 8),
             ("forced", Target::Time(0), 80, 6),
             ("take-over", Target::Time(7_999), 80, 6),
             ("take-over", Target::Time(8_000), 70, 8),
@@ -233,13 +239,13 @@ mod tests {
         let all = [at(1, 2), at(1, 6), at(4, 10), at(4, 20), at(4, 30)].map(|start| Backup {
             name: String::new(),
             start,
-            start_us: start.lsn,
-            has_errors: start.lsn == 20,
+            start_us: start.lsn.0,
+            has_errors: start.lsn == Lsn(20),
         });
-        for target in [Target::Lsn(30), Target::Time(29)] {
+        for target in [Target::Lsn(Lsn(30)), Target::Time(29)] {
             let restore = after_failed_promotions(target, "failover");
             let found = restore.backups(&Wal(vec![at(1, 5), at(4, u64::MAX)]), &all);
-            assert_eq!(Vec::from_iter(found.iter().map(|it| it.start.lsn)), [10, 2, 20]);
+            assert_eq!(Vec::from_iter(found.iter().map(|it| it.start.lsn.0)), [10, 2, 20]);
         }
     }
 }

@@ -15,7 +15,7 @@ mod hand_over;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Cluster, ServerId};
+use pgraft_failover::{Cluster, Lsn, ServerId};
 use serde::{Deserialize, Serialize};
 
 pub use self::duplicates::{Change, Duplicates, View};
@@ -28,7 +28,7 @@ pub const ARCHIVE: &str = "pgraft_archive";
 pub const CONFIRMED: &str = "pgraft_confirmed";
 
 /// The name of each slot, and the position from which it keeps the WAL, or 0.
-pub type Positions = BTreeMap<String, u64>;
+pub type Positions = BTreeMap<String, Lsn>;
 
 /// The slot that keeps the WAL for a server.
 pub fn name_for(id: ServerId) -> String {
@@ -69,7 +69,7 @@ pub struct Stored {
     /// Its kind.
     pub kind: Kind,
     /// `restart_lsn`, or 0.
-    pub start: u64,
+    pub start: Lsn,
 }
 
 /// The slots of a server. `None` stands for a damaged file.
@@ -107,7 +107,8 @@ impl Files {
     /// Whether PostgreSQL must be asked for the listing. A slot can get its first position from its
     /// reader, and its file has none until the next checkpoint.
     pub fn needs_memory(&self, leads: bool) -> bool {
-        self.is_damaged() || (leads && self.positions(Kind::Physical).values().any(|it| *it == 0))
+        self.is_damaged()
+            || (leads && self.positions(Kind::Physical).values().any(|it| *it == Lsn::INVALID))
     }
 
     /// `memory` is PostgreSQL's answer, and `before` the last result. There is no listing if it
@@ -116,12 +117,12 @@ impl Files {
         let mut users =
             if self.is_damaged() { memory?.clone() } else { self.positions(Kind::Physical) };
         users.retain(|name, _| is_users(name));
-        for (name, lsn) in users.iter_mut().filter(|(_, lsn)| **lsn == 0) {
-            *lsn = memory.unwrap_or(&before.users).get(name).copied().unwrap_or(0);
+        for (name, lsn) in users.iter_mut().filter(|(_, lsn)| **lsn == Lsn::INVALID) {
+            *lsn = memory.unwrap_or(&before.users).get(name).copied().unwrap_or(Lsn::INVALID);
         }
         let servers = self.0.iter().filter(|(name, _)| server_of(name).is_some());
         let servers = servers.map(|(name, stored)| {
-            let last = before.servers.get(name).copied().unwrap_or(1);
+            let last = before.servers.get(name).copied().unwrap_or(Lsn(1));
             (name.clone(), stored.map_or(last, |it| it.start))
         });
         Some(Listing { users, servers: servers.collect() })
@@ -130,9 +131,11 @@ impl Files {
     /// Whether the primary lists a first position that a crash would lose. This is true only once,
     /// because each request occupies a connection until its checkpoint ends.
     pub fn needs_checkpoint(&self, now: &Listing, before: &Listing) -> bool {
-        let keeps = |all: &Listing, name| all.users.get(name).is_some_and(|it| *it > 0);
+        let keeps = |all: &Listing, name| all.users.get(name).is_some_and(|it| *it > Lsn::INVALID);
         let stored = self.positions(Kind::Physical);
-        stored.iter().any(|(name, lsn)| *lsn == 0 && keeps(now, name) && !keeps(before, name))
+        stored
+            .iter()
+            .any(|(name, lsn)| *lsn == Lsn::INVALID && keeps(now, name) && !keeps(before, name))
     }
 }
 
@@ -149,7 +152,7 @@ impl Launch {
     /// Whether a slot stays. A new slot could not keep the older WAL that an absent server needs.
     pub fn keeps(self, name: &str, stored: Option<Stored>) -> bool {
         match server_of(name) {
-            Some(_) => self.follows && stored.is_some_and(|it| it.start > 0),
+            Some(_) => self.follows && stored.is_some_and(|it| it.start > Lsn::INVALID),
             None => name != ARCHIVE || self.archives,
         }
     }

@@ -1,7 +1,8 @@
 //! The roles of a server during one run of PostgreSQL, and the changes between them.
 
 use pgraft_failover::{
-    Cluster, Command, Fitness, Left, Position, ServerId, Stage, Statement, Ticket,
+    Cluster, Command, Epoch, Era, Fitness, Left, Lsn, Position, ServerId, Stage, Statement, Ticket,
+    Timeline,
 };
 
 use crate::health::Ailments;
@@ -190,14 +191,14 @@ impl Supervisor {
 
     /// On the primary: whether a standby may get the WAL up to this position now. One that hangs
     /// sends none, because WAL is a sign of life, and a running statement can go on writing it.
-    pub fn may_send(&self, to: ServerId, lsn: u64) -> bool {
+    pub fn may_send(&self, to: ServerId, lsn: Lsn) -> bool {
         let Role::Primary(primary) = &self.role else { return false };
         !self.ailments.hangs && self.cluster.iter().any(|it| primary.may_send(it, to, lsn))
     }
 
     /// On the primary: how far enough voters have flushed its WAL.
-    pub fn durable(&self) -> u64 {
-        let Role::Primary(primary) = &self.role else { return 0 };
+    pub fn durable(&self) -> Lsn {
+        let Role::Primary(primary) = &self.role else { return Lsn::INVALID };
         primary.confirmed().unwrap_or_default().lsn
     }
 
@@ -257,7 +258,7 @@ impl Supervisor {
         self.damage.is_some()
     }
 
-    fn epoch(&self) -> Option<u64> {
+    fn epoch(&self) -> Option<Epoch> {
         self.cluster.as_ref().map(|cluster| cluster.epoch)
     }
 
@@ -281,7 +282,7 @@ impl Supervisor {
         assert!(self.epoch() <= Some(cluster.epoch), "the epoch went back to {}", cluster.epoch);
         if self.epoch() != Some(cluster.epoch) {
             (self.pulse, self.silence_ms, self.sent, self.is_told) = (None, 0, None, false);
-            let era = self.cluster.as_ref().map_or(0, |it| it.eras.current.number);
+            let era = self.cluster.as_ref().map_or(Era(0), |it| it.eras.current.number);
             match self.role {
                 _ if era != cluster.eras.current.number => self.end(Task::Restart, effects),
                 Role::Following(_) => self.close(effects),
@@ -379,7 +380,7 @@ impl Supervisor {
         let Some(pulse) = &self.pulse else { return };
         let (shared, end) = (wal.shared_with(&pulse.wal), pulse.wal.end());
         let needed = Some(self.consistent_at).filter(|needed| needed.lsn > wal.end().lsn);
-        let first_timeline = crate::take_over::first_timeline(cluster).unwrap_or(0);
+        let first_timeline = crate::take_over::first_timeline(cluster).unwrap_or(Timeline(0));
         let is_other_timeline = wal.end().timeline != end.timeline;
         let is_from_outside = wal.is_from_outside(&pulse.wal, first_timeline);
         if self.damage.is_some() && (is_other_timeline || is_from_outside) {

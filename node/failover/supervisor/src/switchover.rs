@@ -1,7 +1,7 @@
 //! A planned change of the primary. The primary stops with a fast shutdown, which sends all its WAL
 //! to the standbys. They then leave at once, the successor first, which wins the tie.
 
-use pgraft_failover::{Cluster, Position, ServerId};
+use pgraft_failover::{Cluster, Epoch, Position, ServerId};
 
 use crate::interface::Task;
 use crate::primary::Primary;
@@ -69,7 +69,7 @@ impl Switchover {
 /// A primary that has stopped for a switchover. If it started again at once, it could win.
 #[derive(Clone, Copy, Debug)]
 pub struct HandedOver {
-    epoch: u64,
+    epoch: Epoch,
     to: ServerId,
     /// When the successor was seen to have left.
     left_ms: Option<u32>,
@@ -77,7 +77,7 @@ pub struct HandedOver {
 
 impl HandedOver {
     /// [`Task::HandOver`] has stopped PostgreSQL.
-    pub fn new(epoch: u64, to: ServerId) -> HandedOver {
+    pub fn new(epoch: Epoch, to: ServerId) -> HandedOver {
         HandedOver { epoch, to, left_ms: None }
     }
 

@@ -6,8 +6,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{
-    Cluster, Command, Era, Eras, Former, Generation, Kind, Loss, Member, Position, SERVERS_MAX,
-    ServerId, SiteChange, Stage, Step, TAKE_OVER_GAP, TakeOver, VOTERS_MAX,
+    Cluster, Command, Era, EraInfo, Eras, Former, Generation, Kind, Loss, Lsn, Member, Position,
+    SERVERS_MAX, ServerId, SiteChange, Stage, Step, TAKE_OVER_GAP, TakeOver, Timeline, VOTERS_MAX,
 };
 use serde::{Deserialize, Serialize};
 
@@ -108,9 +108,10 @@ pub fn plan(
     let present = BTreeSet::from_iter(voters.iter().copied().filter(has_data));
 
     let timelines = estates.values().filter_map(|it| Some(it.end?.timeline));
-    let timeline = timelines.fold(last_known_timeline(cluster), u32::max) + TAKE_OVER_GAP;
+    let timeline = timelines.fold(last_known_timeline(cluster), Timeline::max) + TAKE_OVER_GAP;
     let mut take_overs = cluster.sites.generation.take_overs.clone();
-    let lsn = present.iter().filter_map(|id| Some(estates[id].end?.lsn)).min().unwrap_or(0);
+    let lsn =
+        present.iter().filter_map(|id| Some(estates[id].end?.lsn)).min().unwrap_or(Lsn::INVALID);
     take_overs.push(TakeOver { id, site: site.to_owned(), system: cluster.system, timeline, lsn });
     let generation = Generation { take_overs, admitted };
     let change = SiteChange::TakeOver { generation: generation.clone(), furthest, present, voters };
@@ -119,7 +120,7 @@ pub fn plan(
 
 /// The commands that the founder sends before the take-over, and again after a crash. They return
 /// to the database of `former_era`, if there is one. No server acts on the states in between.
-pub fn preparation(cluster: &Cluster, former_era: Option<u64>) -> Vec<Command> {
+pub fn preparation(cluster: &Cluster, former_era: Option<Era>) -> Vec<Command> {
     let eras = &cluster.eras;
     // A restore can have been accepted without these servers, so the others must keep its database.
     let restore = eras.operation.as_ref().filter(|it| matches!(it.kind, Kind::Restore { .. }));
@@ -140,7 +141,7 @@ fn return_to(eras: &Eras, former: &Former) -> Vec<Step> {
     });
     let undo = Step::Begin {
         // The plans leave this number out, so the replaced servers cannot have used it.
-        era: Era { number: eras.last + 1, ..former.era.clone() },
+        era: EraInfo { number: eras.last + 1, ..former.era.clone() },
         kind: Kind::Undo(Loss::Primary),
         server: former.primary,
         is_alone: false,
@@ -210,13 +211,14 @@ pub enum Reaction {
 
 /// The timeline of the founder. No take-over changes it, and a cluster that is founded from this
 /// one's data has a later one.
-pub fn first_timeline(cluster: &Cluster) -> Option<u64> {
-    u64::from(cluster.timeline).checked_sub(cluster.epoch.checked_sub(1)?)
+pub fn first_timeline(cluster: &Cluster) -> Option<Timeline> {
+    let later_epochs = u32::try_from(cluster.epoch.0.checked_sub(1)?).ok()?;
+    cluster.timeline.0.checked_sub(later_epochs).map(Timeline)
 }
 
 /// Whether a server with this [`first_timeline`] comes from another founding of the same database.
 /// The take-overs of one cluster do not concern the other.
-pub fn is_founded_apart(theirs: Option<u64>, cluster: &Cluster) -> bool {
+pub fn is_founded_apart(theirs: Option<Timeline>, cluster: &Cluster) -> bool {
     theirs.zip(first_timeline(cluster)).is_some_and(|(theirs, own)| theirs != own)
 }
 
@@ -241,12 +243,12 @@ pub fn react(
 
 /// Whether a server of the generation `own` with this newest timeline must be copied instead of
 /// rewound. Both sites may have given that number to a timeline, which no program would notice.
-pub fn needs_copy(own: &Generation, newest: u32, new: &Generation) -> bool {
+pub fn needs_copy(own: &Generation, newest: Timeline, new: &Generation) -> bool {
     new.first_after(own).is_some_and(|it| newest >= it.timeline)
 }
 
 /// The take-over that has given up the WAL of a server with this newest timeline. That WAL can
 /// contain acknowledged commits, and so is saved before a rewind.
-pub fn replacing(cluster: &Cluster, newest: u32) -> Option<&TakeOver> {
+pub fn replacing(cluster: &Cluster, newest: Timeline) -> Option<&TakeOver> {
     cluster.sites.generation.take_overs.iter().find(|it| newest < it.timeline)
 }

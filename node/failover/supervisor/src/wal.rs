@@ -1,6 +1,6 @@
 //! Compares the WAL of two servers by their timelines.
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 
 /// The end of each timeline in a server's WAL, oldest first: the lines of its history file, and
 /// then its present position. It is empty if the server has no data.
@@ -14,16 +14,16 @@ impl Wal {
     }
 
     /// The part before a position. The last timeline counts as endless.
-    pub fn until(&self, lsn: u64) -> Wal {
+    pub fn until(&self, lsn: Lsn) -> Wal {
         let place = self.0.partition_point(|end| end.lsn < lsn).min(self.0.len().saturating_sub(1));
         let last = self.0.get(place).map(|end| Position { lsn, ..*end });
         Wal(self.0[..place].iter().copied().chain(last).collect())
     }
 
     /// The timeline of the WAL that ends at a position.
-    pub(crate) fn timeline_at(&self, lsn: u64) -> u32 {
+    pub(crate) fn timeline_at(&self, lsn: Lsn) -> Timeline {
         let place = self.0.partition_point(|end| end.lsn < lsn);
-        self.0.get(place).or(self.0.last()).map_or(u32::MAX, |end| end.timeline)
+        self.0.get(place).or(self.0.last()).map_or(Timeline::MAX, |end| end.timeline)
     }
 
     /// The last position that both contain. This relies on each timeline having one content.
@@ -35,13 +35,13 @@ impl Wal {
 
     /// Whether it has commits that exist nowhere else. A rewind would remove them, or would take
     /// their timeline for ours. `first` is the first timeline of the cluster.
-    pub(crate) fn is_from_outside(&self, primary: &Wal, first: u64) -> bool {
+    pub(crate) fn is_from_outside(&self, primary: &Wal, first: Timeline) -> bool {
         let Some((end, history)) = self.0.split_last() else { return false };
         let same = primary.0.iter().position(|it| it.timeline == end.timeline);
         let shared = self.shared_with(primary);
         end.timeline > primary.end().timeline
             || same.is_some_and(|place| primary.0[..place] != *history)
-            || (u64::from(shared.timeline) < first && shared != *end)
+            || (shared.timeline < first && shared != *end)
     }
 
     /// Whether the WAL of a primary has this position, or will have it.
@@ -56,7 +56,10 @@ mod tests {
     use super::*;
 
     fn wal(ends: &[(u32, u64)]) -> Wal {
-        Wal(ends.iter().map(|&(timeline, lsn)| Position { timeline, lsn }).collect())
+        Wal(ends
+            .iter()
+            .map(|&(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
+            .collect())
     }
 
     #[test]
@@ -73,7 +76,7 @@ mod tests {
             (wal(&[(1, 5), (12, 7), (14, 8)]), true),
             (wal(&[(1, 5), (12, 8), (15, 9)]), true),
         ] {
-            assert_eq!(own.is_from_outside(&primary, 12), expected, "{own:?}");
+            assert_eq!(own.is_from_outside(&primary, Timeline(12)), expected, "{own:?}");
         }
     }
 
@@ -95,7 +98,7 @@ mod tests {
             (wal(&[]), (0, 0)),
         ] {
             let Position { timeline, lsn } = standby.shared_with(&primary);
-            assert_eq!((timeline, lsn), shared, "{standby:?}");
+            assert_eq!((timeline.0, lsn.0), shared, "{standby:?}");
         }
     }
 }

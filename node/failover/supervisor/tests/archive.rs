@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::archive::{
     Archiver, Backlog, EndSearch, Foreign, Loss, Mark, Name, PgWal, Search,
@@ -30,7 +30,7 @@ impl PgWal for Folder {
         Ok(self.files.contains_key(&name))
     }
 
-    fn has_placeholder(&self, timeline: u32) -> Result<bool, Infallible> {
+    fn has_placeholder(&self, timeline: Timeline) -> Result<bool, Infallible> {
         self.has(Name::History(timeline))
     }
 
@@ -54,7 +54,7 @@ impl PgWal for Folder {
 }
 
 fn at(timeline: u32, lsn: u64) -> Position {
-    Position { timeline, lsn }
+    Position { timeline: Timeline(timeline), lsn: Lsn(lsn) }
 }
 
 fn old(lsn: u64) -> Name {
@@ -65,16 +65,19 @@ fn old(lsn: u64) -> Name {
 struct Primary {
     folder: Folder,
     backlog: Backlog,
-    timeline: u32,
+    timeline: Timeline,
 }
 
 impl Primary {
-    fn new(count: u64, has_them: bool, timeline: u32) -> Primary {
-        let names =
-            (0..count).filter(|_| has_them).map(old).chain((3..timeline).map(Name::History));
+    fn new(count: u64, has_them: bool, timeline: Timeline) -> Primary {
+        let names = (0..count)
+            .filter(|_| has_them)
+            .map(old)
+            .chain(Timeline(3).until(timeline).map(Name::History));
         let mut folder = Folder { files: names.map(|it| (it, None)).collect(), size: 40 };
         let mut backlog = Backlog::default();
-        let Ok(()) = backlog.inherit(&mut folder, &Wal(vec![at(2, count)]), at(2, 0), timeline, 0);
+        let Ok(()) =
+            backlog.inherit(&mut folder, &Wal(vec![at(2, count)]), at(2, 0), timeline, Timeline(0));
         Primary { folder, backlog, timeline }
     }
 
@@ -112,34 +115,34 @@ impl Primary {
     }
 
     fn archived(&mut self) -> Position {
-        let Ok(end) = self.backlog.advance(&self.folder, at(self.timeline, 500));
+        let Ok(end) = self.backlog.advance(&self.folder, at(self.timeline.0, 500));
         end
     }
 }
 
 #[test]
 fn a_file_is_given_up_only_if_the_archive_takes_others() {
-    let mut it = Primary::new(1, true, 3);
+    let mut it = Primary::new(1, true, Timeline(3));
     let attempts: usize = (1..200).map(|failures| it.review(0, failures, 0).len()).sum();
     assert_eq!((attempts, it.backlog.loss(old(0))), (6, None), "the archive is down");
     assert_eq!(it.folder.files[&old(0)], None, "a checkpoint would remove it");
     let counts = [(1, 199), (1, 199), (1, 200), (2, 202), (2, 203)];
     assert_eq!(counts.map(|(good, bad)| it.review(good, bad, 0).len()), [1, 1, 0, 1, 0]);
-    assert_eq!((it.backlog.loss(old(0)), it.archived().lsn), (Some(Loss::Refused), 0));
-    assert_eq!((it.look_up(&[]), it.archived().lsn), (1, 500));
+    assert_eq!((it.backlog.loss(old(0)), it.archived().lsn), (Some(Loss::Refused), Lsn(0)));
+    assert_eq!((it.look_up(&[]), it.archived().lsn), (1, Lsn(500)));
 }
 
 #[test]
 fn one_failure_settles_all_files_that_the_archive_has() {
-    let mut it = Primary::new(4, true, 3);
+    let mut it = Primary::new(4, true, Timeline(3));
     it.review(0, 1, 0);
     assert_eq!(it.look_up(&[old(0), old(1)]), 3);
-    assert_eq!((it.ready(), it.archived().lsn), (vec![old(2), old(3)], 2));
+    assert_eq!((it.ready(), it.archived().lsn), (vec![old(2), old(3)], Lsn(2)));
 }
 
 #[test]
 fn failed_files_wait_for_newer_ones_and_are_tried_singly_until_one_succeeds() {
-    let (mut it, own) = (Primary::new(3, true, 3), Name::Segment(at(3, 6)));
+    let (mut it, own) = (Primary::new(3, true, Timeline(3)), Name::Segment(at(3, 6)));
     (0..3).for_each(|lsn| drop(it.review(0, lsn + 1, lsn)));
     it.folder.files.insert(own, Some(Mark::Ready));
     assert_eq!(it.review(1, 3, 2), [own]);
@@ -150,52 +153,55 @@ fn failed_files_wait_for_newer_ones_and_are_tried_singly_until_one_succeeds() {
 
 #[test]
 fn a_gap_needs_few_lookups_and_replaces_no_history_in_the_archive() {
-    let mut it = Primary::new(0, true, 104);
-    assert_eq!((it.ready(), it.archived().timeline), (vec![], 2));
-    assert_eq!(it.look_up(&[3, 5].map(Name::History)), 5);
-    assert_eq!(it.ready(), Vec::from_iter([4].into_iter().chain(6..104).map(Name::History)));
+    let mut it = Primary::new(0, true, Timeline(104));
+    assert_eq!((it.ready(), it.archived().timeline), (vec![], Timeline(2)));
+    assert_eq!(it.look_up(&[3, 5].map(Timeline).map(Name::History)), 5);
+    assert_eq!(
+        it.ready(),
+        Vec::from_iter([4].into_iter().chain(6..104).map(Timeline).map(Name::History))
+    );
 }
 
 #[test]
 fn a_lacking_file_is_given_up_only_if_no_server_has_it() {
-    let mut it = Primary::new(1, false, 3);
+    let mut it = Primary::new(1, false, Timeline(3));
     let Ok(()) = it.backlog.note_answer(&mut it.folder, old(0), 2);
     assert_eq!([2, 3].map(|id| it.backlog.lacking(id).count()), [0, 1]);
     assert_eq!(it.backlog.give_up(&BTreeSet::from([2, 3])), 1);
     assert_eq!(it.backlog.give_up(&BTreeSet::from([2])), 0);
-    assert_eq!((it.backlog.loss(old(0)), it.archived().lsn), (Some(Loss::Missing), 0));
-    assert_eq!((it.look_up(&[]), it.archived().lsn), (1, 500));
+    assert_eq!((it.backlog.loss(old(0)), it.archived().lsn), (Some(Loss::Missing), Lsn(0)));
+    assert_eq!((it.look_up(&[]), it.archived().lsn), (1, Lsn(500)));
 }
 
 #[test]
 fn an_absent_server_holds_up_neither_files_that_it_has_archived_nor_the_slot() {
-    let mut it = Primary::new(3, false, 3);
+    let mut it = Primary::new(3, false, Timeline(3));
     it.review(0, 0, 0);
     it.look_up(&[old(0), old(1)]);
-    assert_eq!(it.archived().lsn, 2);
+    assert_eq!(it.archived().lsn, Lsn(2));
     for (size, position) in [(1_000, 2), (900, 500)] {
         it.folder.size = size;
         assert_eq!(it.backlog.make_room(&mut it.folder), Ok(0));
-        assert_eq!(it.backlog.slot_position(2), position);
+        assert_eq!(it.backlog.slot_position(Lsn(2)), Lsn(position));
     }
 }
 
 #[test]
 fn more_wal_than_the_disk_holds_passes_through_it() {
-    let mut it = Primary::new(100, false, 3);
+    let mut it = Primary::new(100, false, Timeline(3));
     for round in 0..20 {
         assert_eq!([it.fetch(), it.fetch(), it.folder.files.len()], [5, 0, 5]);
         it.folder.files.values_mut().for_each(|mark| *mark = Some(Mark::Done));
         it.review(round, 0, 0);
         assert_eq!(it.backlog.make_room(&mut it.folder), Ok(0));
     }
-    assert_eq!(it.archived().lsn, 500);
+    assert_eq!(it.archived().lsn, Lsn(500));
 }
 
 #[test]
 fn a_full_disk_removes_only_fetched_files_and_they_stay_owed() {
     for (has_them, removed, kept) in [(false, 5, 0), (true, 0, 5)] {
-        let mut it = Primary::new(5, has_them, 3);
+        let mut it = Primary::new(5, has_them, Timeline(3));
         it.fetch();
         it.folder.size = 7;
         assert_eq!(it.backlog.make_room(&mut it.folder), Ok(removed));
@@ -205,8 +211,8 @@ fn a_full_disk_removes_only_fetched_files_and_they_stay_owed() {
 
 #[test]
 fn the_archive_ends_before_the_first_marked_file() {
-    let mut it = Primary::new(0, true, 3);
-    let names = [Name::History(3), Name::Segment(at(3, 6))];
+    let mut it = Primary::new(0, true, Timeline(3));
+    let names = [Name::History(Timeline(3)), Name::Segment(at(3, 6))];
     it.folder.files.extend(names.map(|name| (name, Some(Mark::Ready))));
     assert_eq!(it.archived(), at(2, 6));
 }
@@ -217,20 +223,20 @@ fn the_next_primary_passes_all_timelines_but_those_of_a_take_over() {
     // The real timelines after 200 with their parents, and the last history file.
     for (real, last, taken, foreign) in [
         (&[][..], 200, 200, None),
-        (&[(201, 200)], 201, 201, Some(Passable(201))),
-        (&[(201, 2)], 201, 201, Some(Passable(201))),
-        (&[(201, 2), (211, 201)], 211, 211, Some(Passable(211))),
-        (&[], 205, 200, Some(Replacing(205))),
-        (&[(300, 200)], 300, 200, Some(Replacing(300))),
-        (&[(201, 200), (290, 188), (292, 290)], 292, 201, Some(Replacing(292))),
+        (&[(201, 200)], 201, 201, Some(Passable(Timeline(201)))),
+        (&[(201, 2)], 201, 201, Some(Passable(Timeline(201)))),
+        (&[(201, 2), (211, 201)], 211, 211, Some(Passable(Timeline(211)))),
+        (&[], 205, 200, Some(Replacing(Timeline(205)))),
+        (&[(300, 200)], 300, 200, Some(Replacing(Timeline(300)))),
+        (&[(201, 200), (290, 188), (292, 290)], 292, 201, Some(Replacing(Timeline(292)))),
     ] {
         for known in [200, taken] {
-            let mut search = Search::new(200, known);
-            while search.wanted() <= last {
-                let parent = real.iter().find(|it| it.0 == search.wanted());
+            let mut search = Search::new(Timeline(200), Timeline(known));
+            while search.wanted() <= Timeline(last) {
+                let parent = real.iter().find(|it| Timeline(it.0) == search.wanted());
                 search.note(parent.map(|it| at(it.1, 1)).as_slice());
             }
-            assert_eq!((search.taken(), search.foreign()), (taken, foreign), "{real:?}");
+            assert_eq!((search.taken(), search.foreign()), (Timeline(taken), foreign), "{real:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the schedule of a delayed standby through random crashes, forks and commands. Each position
 //! of the WAL is one record.
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_random::Rng;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::delay::{Conflict, Schedule};
@@ -17,7 +17,7 @@ enum PlantedBug {
 }
 
 /// Its timeline, and the true time at which the primary has written it.
-type Record = (u32, u64);
+type Record = (Timeline, u64);
 
 #[derive(Default)]
 struct World {
@@ -34,8 +34,9 @@ struct World {
 
 impl World {
     fn wal(&self) -> Wal {
-        let timeline = self.history.last().map_or(1, |it| it.timeline + 100);
-        Wal([&self.history[..], &[Position { timeline, lsn: self.primary.len() as u64 }]].concat())
+        let timeline = self.history.last().map_or(Timeline(1), |it| it.timeline + 100);
+        Wal([&self.history[..], &[Position { timeline, lsn: Lsn(self.primary.len() as u64) }]]
+            .concat())
     }
 
     fn write(&mut self) {
@@ -52,7 +53,7 @@ impl World {
         if self.bug == Some(PlantedBug::OldArrivals) {
             self.memory.arrivals = arrivals;
         }
-        self.stored.truncate(self.memory.end().lsn as usize);
+        self.stored.truncate(self.memory.end().lsn.0 as usize);
         self.stored.extend(&self.primary[self.stored.len()..]);
         self.memory.on_stored(&wal, wal.end().lsn);
         Ok(())
@@ -64,7 +65,7 @@ impl World {
             self.disk = self.memory.clone();
             self.disk.hold.take_if(|_| self.bug == Some(PlantedBug::HoldNotStored));
         }
-        let released = self.stored.get(..self.disk.released as usize).ok_or("WAL is missing")?;
+        let released = self.stored.get(..self.disk.released.0 as usize).ok_or("WAL is missing")?;
         let new = released.strip_prefix(&self.replayed[..]).ok_or("replayed WAL is replaced")?;
         if new.iter().any(|(_, at_ms)| self.now_ms < at_ms + self.disk.delay_ms) {
             return Err("young WAL is replayed");
@@ -83,10 +84,11 @@ impl World {
             18 => (self.memory, self.now_ms) = (self.disk.clone(), self.now_ms + size * 100),
             19 => {
                 // A fork before the replay ends the work of the server, so it is rare.
-                let (wal, least) = (self.wal(), if size < 900 { self.memory.released } else { 1 });
+                let (wal, least) =
+                    (self.wal(), if size < 900 { self.memory.released } else { Lsn(1) });
                 let lsn = wal.end().lsn.saturating_sub(size % 4).max(least).min(wal.end().lsn);
-                if lsn > self.history.last().map_or(0, |it| it.lsn) {
-                    self.primary.truncate(lsn as usize);
+                if lsn > self.history.last().map_or(Lsn::INVALID, |it| it.lsn) {
+                    self.primary.truncate(lsn.0 as usize);
                     self.history = wal.until(lsn).0;
                     self.write();
                 }
@@ -146,13 +148,16 @@ fn canary_each_planted_bug_is_found() {
 #[test]
 fn neither_a_former_primary_nor_a_fork_takes_records_from_a_held_server() {
     let wal = |ends: &[(u32, u64)]| {
-        Wal(ends.iter().map(|&(timeline, lsn)| Position { timeline, lsn }).collect())
+        Wal(ends
+            .iter()
+            .map(|&(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
+            .collect())
     };
-    let mut schedule = Schedule { delay_ms: 1, hold: Some(0), ..Schedule::default() };
+    let mut schedule = Schedule { delay_ms: 1, hold: Some(Lsn::INVALID), ..Schedule::default() };
     schedule.begin(wal(&[(1, 5)]), 0);
-    schedule.on_stored(&wal(&[(1, 7), (2, 9)]), 9);
+    schedule.on_stored(&wal(&[(1, 7), (2, 9)]), Lsn(9));
     assert_eq!(schedule.follow(&wal(&[(1, 8)]), |_| false), Err(Conflict::Outdated));
     let forked = wal(&[(1, 7), (2, 8), (3, 20)]);
-    assert_eq!(schedule.follow(&forked, |_| true), Err(Conflict::Held(8)));
-    assert_eq!(schedule.follow(&forked, |_| false).map(|()| schedule.end().lsn), Ok(8));
+    assert_eq!(schedule.follow(&forked, |_| true), Err(Conflict::Held(Lsn(8))));
+    assert_eq!(schedule.follow(&forked, |_| false).map(|()| schedule.end().lsn), Ok(Lsn(8)));
 }

@@ -2,7 +2,9 @@
 
 use std::cell::Cell;
 
-use pgraft_failover::{Cluster, Command, Member, Position, Rule, Statement, decide};
+use pgraft_failover::{
+    Cluster, Command, Epoch, Era, Lsn, Member, Position, Rule, Statement, Timeline, decide,
+};
 use pgraft_run_types::control::Server;
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{
@@ -11,7 +13,7 @@ use pgraft_supervisor::keeper::{
 };
 use pgraft_supervisor::{Contents, Input, Probe, Pulse, Wal};
 
-const START: Position = Position { timeline: 1, lsn: 5 };
+const START: Position = Position { timeline: Timeline(1), lsn: Lsn(5) };
 
 thread_local! {
     /// The job that has last started PostgreSQL in this test.
@@ -49,7 +51,9 @@ fn begin(keeper: &mut Keeper, event: Event, is_last: fn(Job) -> bool) -> Option<
             Job::ReadWal => {
                 Outcome::Replayed(Replay { wal: Wal(vec![START]), ..Replay::default() })
             }
-            Job::Promote(timeline) => Outcome::Wal(Wal(vec![START, Position { timeline, lsn: 6 }])),
+            Job::Promote(timeline) => {
+                Outcome::Wal(Wal(vec![START, Position { timeline, lsn: Lsn(6) }]))
+            }
             Job::Survey(_) => Outcome::Surveyed(Folders {
                 has_data: true,
                 has_files: true,
@@ -70,7 +74,7 @@ fn first() -> Cluster {
         founder: 0,
         run: 0,
         system: 0,
-        timeline: 1,
+        timeline: Timeline(1),
         wanted_voters: [0, 1].into(),
         failover_after_ms: 1_000,
     };
@@ -78,7 +82,7 @@ fn first() -> Cluster {
 }
 
 fn machine(cluster: Cluster) -> Event {
-    Event::Learned(News::Machine(cluster.epoch, Some(cluster), None))
+    Event::Learned(News::Machine(cluster.epoch.0, Some(cluster), None))
 }
 
 fn start(notes: Notes, is_appointed: bool) -> Keeper {
@@ -88,13 +92,13 @@ fn start(notes: Notes, is_appointed: bool) -> Keeper {
     tell(&mut keeper, Event::Learned(News::Joined(1)));
     // A run has the number of the job after which it began.
     for run in (0..10).filter(|_| is_appointed) {
-        tell(&mut keeper, machine(Cluster { epoch: 2, primary: 1, run, ..first() }));
+        tell(&mut keeper, machine(Cluster { epoch: Epoch(2), primary: 1, run, ..first() }));
     }
     assert_eq!(keeper.leads(), is_appointed);
     keeper
 }
 
-fn pulse(lsn: u64) -> Event {
+fn pulse(lsn: Lsn) -> Event {
     let wal = Wal(vec![Position { lsn, ..START }]);
     let pulse = Pulse { epoch: first().epoch, wal, checkpointed: true, is_established: true };
     Event::Protocol(Input::Pulse(pulse))
@@ -129,10 +133,10 @@ fn a_new_copy_is_deleted_only_if_it_was_never_the_primary() {
     for (is_forced, expected) in [(false, Clearing::Remove), (true, Clearing::MoveAside)] {
         let notes = Notes { is_new_copy: true, ..Notes::default() };
         let keeper = &mut start(notes, is_forced);
-        tell(keeper, machine(Cluster { epoch: 3, ..first() }));
+        tell(keeper, machine(Cluster { epoch: Epoch(3), ..first() }));
         // The primary is ahead, because a copy that has caught up is no longer new.
-        let wal = Wal(vec![Position { lsn: 9, ..START }]);
-        let pulse = Pulse { epoch: 3, wal, checkpointed: true, is_established: true };
+        let wal = Wal(vec![Position { lsn: Lsn(9), ..START }]);
+        let pulse = Pulse { epoch: Epoch(3), wal, checkpointed: true, is_established: true };
         tell(keeper, Event::Protocol(Input::Pulse(pulse)));
         assert_eq!(tell(keeper, Event::Asked(Goal::Reinit)), Some(expected));
     }
@@ -161,13 +165,13 @@ fn a_standby_stops_counting_as_soon_as_it_accepts_a_reinit() {
 
 #[test]
 fn no_backup_fills_a_server_while_a_former_database_is_kept() {
-    for (kept, expected) in [(None, Job::Restore), (Some(7_u64), Job::Copy(0))] {
+    for (kept, expected) in [(None, Job::Restore), (Some(Era(7)), Job::Copy(0))] {
         let keeper = &mut start(Notes::default(), false);
-        let mut cluster = Cluster { epoch: 3, ..first() };
+        let mut cluster = Cluster { epoch: Epoch(3), ..first() };
         cluster.eras.kept.extend(kept);
         tell(keeper, machine(cluster));
-        let wal = Wal(vec![Position { lsn: 9, ..START }]);
-        let pulse = Pulse { epoch: 3, wal, checkpointed: true, is_established: true };
+        let wal = Wal(vec![Position { lsn: Lsn(9), ..START }]);
+        let pulse = Pulse { epoch: Epoch(3), wal, checkpointed: true, is_established: true };
         tell(keeper, Event::Protocol(Input::Pulse(pulse)));
         let fills = |job: Job| matches!(job, Job::Copy(_) | Job::Restore);
         assert_eq!(tell_until(keeper, Event::Asked(Goal::Reinit), fills), Some(expected));
@@ -192,9 +196,12 @@ fn only_a_command_replaces_a_delayed_standby_whatever_the_machine_says() {
     for (delay_ms, expected) in [(None, Some(Job::Rewind(0))), (Some(9), None)] {
         let keeper = &mut start(Notes::default(), false);
         tell(keeper, Event::Learned(News::Delayed(delay_ms)));
-        tell(keeper, machine(Cluster { epoch: 3, ..first() }));
-        let wal = Wal(vec![Position { lsn: 4, ..START }, Position { timeline: 2, lsn: 9 }]);
-        let pulse = Pulse { epoch: 3, wal, checkpointed: true, is_established: true };
+        tell(keeper, machine(Cluster { epoch: Epoch(3), ..first() }));
+        let wal = Wal(vec![
+            Position { lsn: Lsn(4), ..START },
+            Position { timeline: Timeline(2), lsn: Lsn(9) },
+        ]);
+        let pulse = Pulse { epoch: Epoch(3), wal, checkpointed: true, is_established: true };
         let refills = |job: Job| matches!(job, Job::Rewind(_) | Job::Copy(_) | Job::Restore);
         assert_eq!(tell_until(keeper, Event::Protocol(Input::Pulse(pulse)), refills), expected);
         if delay_ms.is_some() {
@@ -212,7 +219,7 @@ fn a_refused_release_does_not_advise_to_wait_for_a_delayed_standby() {
         let (name, gate) = ("late".to_owned(), String::new());
         cluster.members.insert(2, Member { name, gate, failover_after_ms: 1_000 });
         cluster.sites.delays.extend(delay_ms.map(|ms| (2, ms)));
-        tell(keeper, Event::Learned(News::Machine(cluster.epoch + 1, Some(cluster), None)));
+        tell(keeper, Event::Learned(News::Machine(cluster.epoch.0 + 1, Some(cluster), None)));
         let refusal = keeper.step(0, Event::Asked(Goal::ReleasePrimary(Vec::new()))).refusal;
         assert!(refusal.as_ref().is_some_and(|why| why.contains(advice)), "{refusal:?}");
     }
@@ -221,8 +228,8 @@ fn a_refused_release_does_not_advise_to_wait_for_a_delayed_standby() {
 #[test]
 fn the_primary_believes_no_position_that_it_has_not_sent() {
     let keeper = &mut start(Notes::default(), true);
-    for (lsn, durable) in [(7, 0), (6, 6)] {
-        tell(keeper, Event::Protocol(Input::Flushed(0, Position { timeline: 2, lsn })));
+    for (lsn, durable) in [(Lsn(7), Lsn(0)), (Lsn(6), Lsn(6))] {
+        tell(keeper, Event::Protocol(Input::Flushed(0, Position { timeline: Timeline(2), lsn })));
         assert_eq!(keeper.durable(), durable);
     }
 }

@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a wrong request fails the test")]
 
 use pgraft_failover::{
-    Appointment, Era, Fitness, Former, Kind, Left, Member, Operation, Place, Position, Rule, Stage,
-    Tail, Target,
+    Appointment, Epoch, Era, EraInfo, Fitness, Former, Kind, Left, Lsn, Member, Operation, Place,
+    Position, Rule, Stage, Tail, Target, Timeline,
 };
 use pgraft_run_types::control::{Request, Role, Server as Status};
 use pgraft_supervisor::operator::{
@@ -13,7 +13,7 @@ use pgraft_supervisor::operator::{
 };
 use pgraft_supervisor::votes::Node;
 
-const END: Position = Position { timeline: 2, lsn: 0x80 };
+const END: Position = Position { timeline: Timeline(2), lsn: Lsn(0x80) };
 const UNDO: &str =
     r#"{"era": {"undo": {"of_upgrade": true, "lose_commits": false, "check": false}}}"#;
 const ACCEPT: &str = r#"{"era": {"accept": {"alone": false, "check": false}}}"#;
@@ -26,10 +26,10 @@ fn facts() -> Facts {
     let mut facts = Facts { own: 1, has_leader: true, ..Facts::default() };
     let (it, rule) = (&mut facts.cluster, Rule::majority([0, 1, 2].into()));
     (it.epoch, it.timeline, it.copies, it.wanted_voters, it.rule) =
-        (1, 2, [3].into(), rule.voters.clone(), rule.clone());
-    (it.eras.current.number, it.eras.last, it.eras.kept) = (9, 9, [0].into());
+        (Epoch(1), Timeline(2), [3].into(), rule.voters.clone(), rule.clone());
+    (it.eras.current.number, it.eras.last, it.eras.kept) = (Era(9), Era(9), [Era(0)].into());
     it.eras.former =
-        Some(Former { era: Era::default(), system: 0, primary: 0, rule, is_linked: true });
+        Some(Former { era: EraInfo::default(), system: 0, primary: 0, rule, is_linked: true });
     facts.history.push(Appointment { reason: "upgrade".into(), ..Appointment::default() });
     for (id, site) in (0..).zip(["east", "east", "east", "west"]) {
         let name = format!("n{id}");
@@ -54,7 +54,7 @@ fn without(mut facts: Facts, lost: &[usize]) -> Facts {
 }
 
 fn ready() -> Facts {
-    let (mut facts, kind) = (facts(), Kind::Restore { target: Target::Lsn(1), from: None });
+    let (mut facts, kind) = (facts(), Kind::Restore { target: Target::Lsn(Lsn(1)), from: None });
     let ((era, is_alone, report, objectors), stage) = (Default::default(), Stage::Ready);
     facts.cluster.eras.operation =
         Some(Operation { era, kind, server: 1, is_alone, stage, report, objectors });
@@ -136,7 +136,7 @@ fn a_restore_needs_only_enough_servers() {
 fn only_the_furthest_server_archives_an_unfinished_file() {
     let answer = |id, inquiry: &Inquiry, it: &mut Findings| {
         let end = Position { lsn: END.lsn - id, ..END };
-        it.tails.insert(0, Tail { end, archived: Some(0x40), is_whole: true });
+        it.tails.insert(Era(0), Tail { end, archived: Some(Lsn(0x40)), is_whole: true });
         if let Inquiry::ArchiveRest { with_last, .. } = inquiry {
             assert_eq!(*with_last, id == 0);
         }
@@ -152,7 +152,8 @@ fn only_the_furthest_server_archives_an_unfinished_file() {
 
 #[test]
 fn an_upgrade_ends_when_the_standbys_have_the_slots() {
-    let (mut facts, mut watch) = (facts(), Watch::new(Goal::Era { operation: 9, era: 9 }));
+    let (mut facts, mut watch) =
+        (facts(), Watch::new(Goal::Era { operation: Era(9), era: Era(9) }));
     for at in 0..4 {
         facts.servers[at].slots.push("barman".into());
         assert_eq!(watch.look(&facts, 0).is_running, at < 3);
@@ -182,7 +183,8 @@ fn the_messages_fit_a_cluster_that_has_lost_all_its_databases() {
     assert!(text.contains("all servers run") && text.contains("restore --to"), "{text}");
     let text = advice(&without(facts.clone(), &[2])).unwrap().text;
     assert!(text.contains("start the missing servers"), "{text}");
-    let answer = |_, _: &Inquiry, it: &mut Findings| it.target = Some((Target::Lsn(1), "T".into()));
+    let answer =
+        |_, _: &Inquiry, it: &mut Findings| it.target = Some((Target::Lsn(Lsn(1)), "T".into()));
     says(facts, r#"{"era": {"restore": {"to": "T"}}}"#, answer, &["restoring to T on n1 planned"]);
 }
 
@@ -218,11 +220,12 @@ fn rare_states_are_refused_with_their_remedy() {
 #[test]
 fn each_server_that_archives_as_a_standby_must_get_rid_of_its_backlog() {
     let answer = |id, inquiry: &Inquiry, it: &mut Findings| {
-        let archived = Some(if id == 2 { 0x40 } else { END.lsn });
+        let archived = Some(if id == 2 { Lsn(0x40) } else { END.lsn });
         (it.archives_always, it.tails) =
-            (true, [(0, Tail { end: END, archived, is_whole: true })].into());
+            (true, [(Era(0), Tail { end: END, archived, is_whole: true })].into());
         it.problems.extend(
-            matches!(inquiry, Inquiry::ArchiveRest { from: 0x40, .. }).then(|| "it is full".into()),
+            matches!(inquiry, Inquiry::ArchiveRest { from: Lsn(0x40), .. })
+                .then(|| "it is full".into()),
         );
     };
     says(facts(), FINISH, answer, &["refused", "on n2: it is full"]);
@@ -238,7 +241,7 @@ fn a_take_over_uses_the_archive_but_does_not_need_it() {
         (Some(0), Some(150), "timeline: 250"),
     ] {
         let answer = |_, inquiry: &Inquiry, it: &mut Findings| {
-            (it.legacy.applied, it.end, it.later_timeline) = (1, end, later);
+            (it.legacy.applied, it.end, it.later_timeline) = (1, end.map(Lsn), later.map(Timeline));
             it.problems.extend(
                 (*inquiry == Inquiry::ArchiveEnd && end.is_none()).then(|| "silence".into()),
             );
@@ -286,7 +289,7 @@ fn a_restore_whose_database_is_lost_can_be_repeated_with_the_same_target() {
         let mut facts = emptied(ready());
         facts.cluster.eras.operation.as_mut().unwrap().stage = stage;
         while let Err(Halt::Ask(ids, inquiry)) = plan(&request, None, &facts) {
-            let target = Some((Target::Lsn(1), String::new()));
+            let target = Some((Target::Lsn(Lsn(1)), String::new()));
             facts.answers.push((ids[0], inquiry, Findings { target, ..Findings::default() }));
         }
         assert_eq!(plan(&request, None, &facts).unwrap().steps.is_empty(), !begins, "{stage:?}");
@@ -312,7 +315,8 @@ fn survivors(own: u64, lost: &[usize]) -> Facts {
 }
 
 fn with_keys(_: u64, _: &Inquiry, it: &mut Findings) {
-    (it.legacy.applied, it.end, it.has_former, it.former_end) = (1, Some(0x100), true, Some(END));
+    (it.legacy.applied, it.end, it.has_former, it.former_end) =
+        (1, Some(Lsn(0x100)), true, Some(END));
 }
 
 #[test]
@@ -350,11 +354,11 @@ fn a_survivor_that_was_changing_its_database_uses_the_latest_whole_one() {
         let mut facts = survivors(1, &[0, 2, 3]);
         let it = &mut facts.servers[1];
         (it.running, it.complete, it.consistent, it.position) = Default::default();
-        (it.era, it.kept) = (Some(era), kept);
+        (it.era, it.kept) = (Some(Era(era)), kept.into_iter().map(Era).collect());
         assert!(advice(&facts).unwrap().text.contains("take-over` on n1"));
         says(facts.clone(), TAKE_OVER, with_keys, &["planned", words]);
         // This server has the present database, and is about to start it.
-        (facts.servers[1].era, facts.servers[1].complete) = (Some(9), true);
+        (facts.servers[1].era, facts.servers[1].complete) = (Some(Era(9)), true);
         says(facts, TAKE_OVER, with_keys, &["refused", "a running PostgreSQL"]);
     }
 }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{
-    Cluster, Command, Era, Former, Kind, Member, Operation, Place, Position, Rule, ServerId,
-    SiteChange, Stage, Step, TAKE_OVER_GAP, Target, decide,
+    Cluster, Command, Epoch, Era, EraInfo, Former, Kind, Lsn, Member, Operation, Place, Position,
+    Rule, ServerId, SiteChange, Stage, Step, TAKE_OVER_GAP, Target, Timeline, decide,
 };
 use pgraft_supervisor::losses;
 use pgraft_supervisor::take_over::{
@@ -17,7 +17,7 @@ use pgraft_supervisor::votes::{self, Change, Node};
 /// Each word is a node: `v` for a voter, `c` for a copy or `w` for a witness, then a letter for its
 /// site and one for its zone, if it has them. Node 0 is the primary, on timeline 2.
 fn cluster(layout: &str) -> Cluster {
-    let (founder, run, system, timeline, failover_after_ms) = (0, 1, 7, 1, 1_000);
+    let (founder, run, system, timeline, failover_after_ms) = (0, 1, 7, Timeline(1), 1_000);
     let wanted_voters = BTreeSet::new();
     let found = Command::Found { founder, run, system, timeline, wanted_voters, failover_after_ms };
     let mut commands = vec![found];
@@ -129,7 +129,7 @@ fn the_status_names_the_losses_that_are_not_survived() {
 /// For each server that answers: the end of its WAL or 0, and the index of its node.
 fn estates(all: &[(ServerId, u64, u64)]) -> BTreeMap<ServerId, Estate> {
     let estate = |&(id, lsn, applied)| {
-        let end = (lsn > 0).then_some(Position { timeline: 2, lsn });
+        let end = (lsn > 0).then_some(Position { timeline: Timeline(2), lsn: Lsn(lsn) });
         (id, Estate { end, applied, is_fit: true, is_complete: true, ..Estate::default() })
     };
     all.iter().map(estate).collect()
@@ -143,7 +143,7 @@ fn a_take_over_uses_the_most_wal_and_the_newest_keys_of_its_site() {
     let it = plan(&cluster, 5, &estates, 77).unwrap();
     let (generation, present, voters) = (it.generation, [3, 4].into(), [3, 4, 5, 7].into());
     assert_eq!((it.founder, &generation.admitted), (3, &(3..=7).collect()));
-    assert_eq!(generation.take_overs[0].timeline, 2 + TAKE_OVER_GAP);
+    assert_eq!(generation.take_overs[0].timeline, Timeline(2) + TAKE_OVER_GAP);
     assert_eq!(it.change, SiteChange::TakeOver { generation, furthest: 4, present, voters });
     // The silent servers of the primary's site may still commit.
     assert_eq!(plan(&cluster, 2, &estates, 77).unwrap().generation.admitted, [2].into());
@@ -183,10 +183,10 @@ fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
 
     // Only a cluster that was founded after a take-over ignores it, however old another one is.
     let timeline = later.take_overs[0].timeline + 11;
-    assert!(predates(&later, &Cluster { timeline, epoch: 1, ..Cluster::default() }));
-    let epoch = u64::from(timeline) - 1;
+    assert!(predates(&later, &Cluster { timeline, epoch: Epoch(1), ..Cluster::default() }));
+    let epoch = Epoch(timeline.0.into()) - 1;
     assert!(!predates(&later, &Cluster { timeline, epoch, ..Cluster::default() }));
-    let timeline = 2 + TAKE_OVER_GAP;
+    let timeline = Timeline(2) + TAKE_OVER_GAP;
     assert!(!needs_copy(first, timeline - 1, &later) && needs_copy(first, timeline, &later));
     assert!(needs_copy(&earlier, timeline + 2, &later) && !needs_copy(&later, timeline, &later));
 }
@@ -208,11 +208,14 @@ fn a_wait_for_all_ends_when_each_server_has_its_role() {
 #[test]
 fn a_cluster_from_an_older_backup_is_told_from_the_one_that_has_taken_over() {
     let at = |timeline, epoch| Cluster { timeline, epoch, ..Cluster::default() };
-    let taken_over = first_timeline(&at(104, 103));
-    assert!(is_founded_apart(taken_over, &at(12, 1)));
-    assert!(!is_founded_apart(taken_over, &at(12, 11)));
+    let taken_over = first_timeline(&at(Timeline(104), Epoch(103)));
+    assert!(is_founded_apart(taken_over, &at(Timeline(12), Epoch(1))));
+    assert!(!is_founded_apart(taken_over, &at(Timeline(12), Epoch(11))));
     // In doubt a server closes, so that there are never two writers.
-    assert!(!is_founded_apart(None, &at(12, 1)) && !is_founded_apart(taken_over, &at(0, 0)));
+    assert!(
+        !is_founded_apart(None, &at(Timeline(12), Epoch(1)))
+            && !is_founded_apart(taken_over, &at(Timeline(0), Epoch(0)))
+    );
 }
 
 #[test]
@@ -232,14 +235,15 @@ fn a_take_over_returns_to_the_former_database_from_each_stage_and_keeps_the_othe
     use Stage::{Accepted, Closed, Due, Open, Preparing, Ready};
     for stage in [Preparing, Ready, Accepted, Due, Closed, Open].map(Some).into_iter().chain([None])
     {
-        let (mut it, era) = (cluster("ve cw"), |number| Era { number, ..Era::default() });
-        let (rule, kind) = (it.rule.clone(), Kind::Restore { target: Target::Lsn(1), from: None });
+        let (mut it, era) = (cluster("ve cw"), |number| EraInfo { number, ..EraInfo::default() });
+        let (rule, kind) =
+            (it.rule.clone(), Kind::Restore { target: Target::Lsn(Lsn(1)), from: None });
         let (server, is_alone, report, objectors) = Default::default();
         it.eras.former =
-            Some(Former { era: era(0), system: 3, primary: 0, rule, is_linked: false });
-        (it.eras.current, it.eras.last) = (era(9), 9);
+            Some(Former { era: era(Era(0)), system: 3, primary: 0, rule, is_linked: false });
+        (it.eras.current, it.eras.last) = (era(Era(9)), Era(9));
         it.eras.operation = stage.map(|stage| Operation {
-            era: era(9),
+            era: era(Era(9)),
             kind,
             server,
             is_alone,
@@ -249,24 +253,27 @@ fn a_take_over_returns_to_the_former_database_from_each_stage_and_keeps_the_othe
         });
         // The founder crashes after each command.
         for _ in 0..5 {
-            if let Some(command) = preparation(&it, Some(0)).into_iter().next() {
+            if let Some(command) = preparation(&it, Some(Era(0))).into_iter().next() {
                 it = decide(Some(it), command).unwrap();
             }
         }
-        assert_eq!((it.eras.current.number, it.system), (0, 3), "{stage:?}");
-        assert!(!it.eras.is_over(9) && preparation(&it, Some(0)).is_empty(), "{stage:?}");
+        assert_eq!((it.eras.current.number, it.system), (Era(0), 3), "{stage:?}");
+        assert!(!it.eras.is_over(Era(9)) && preparation(&it, Some(Era(0))).is_empty(), "{stage:?}");
     }
 }
 
 #[test]
 fn a_take_over_keeps_a_restore_that_the_others_can_have_accepted() {
-    let (it, era) = (cluster("ve cw"), Era { number: 9, ..Era::default() });
-    let kind = Kind::Restore { target: Target::Lsn(1), from: None };
-    let begin = Step::Begin { era, kind, server: 0, is_alone: false, present: Era::default() };
-    let mut it = decide(Some(it), Command::Era(0, begin)).unwrap();
+    let (it, era) = (cluster("ve cw"), EraInfo { number: Era(9), ..EraInfo::default() });
+    let kind = Kind::Restore { target: Target::Lsn(Lsn(1)), from: None };
+    let begin = Step::Begin { era, kind, server: 0, is_alone: false, present: EraInfo::default() };
+    let mut it = decide(Some(it), Command::Era(Era(0), begin)).unwrap();
     let change = plan(&it, 1, &estates(&[(1, 5, 1)]), 1).unwrap().change;
     for command in preparation(&it, None).into_iter().chain([Command::Site(change)]) {
         it = decide(Some(it), command).unwrap();
     }
-    assert_eq!((it.eras.current.number, it.eras.stage(), it.eras.is_over(9)), (0, None, false));
+    assert_eq!(
+        (it.eras.current.number, it.eras.stage(), it.eras.is_over(Era(9))),
+        (Era(0), None, false)
+    );
 }

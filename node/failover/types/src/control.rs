@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pgraft_failover::{Epoch, Era, Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
 /// The folder of `pgraft run` in the data directory of its node.
@@ -162,7 +163,7 @@ pub struct Begun {
 #[serde(default)]
 pub struct Overview {
     /// The number of appointments; 0 before the cluster is founded.
-    pub epoch: u64,
+    pub epoch: Epoch,
     /// PostgreSQL's system identifier. Empty before the cluster is founded.
     pub system: String,
     /// The server that was appointed last.
@@ -226,9 +227,9 @@ pub struct Server {
     /// Whether it serves clients.
     pub open: bool,
     /// The timeline of `position`.
-    pub timeline: Option<u32>,
+    pub timeline: Option<Timeline>,
     /// The end of its flushed WAL.
-    pub position: Option<u64>,
+    pub position: Option<Lsn>,
     /// The bytes of the primary's WAL that it has not replayed. `None` without a primary.
     pub lag_bytes: Option<u64>,
     /// The age of the oldest WAL that it has not replayed. On a standby that hears no primary, it
@@ -268,7 +269,7 @@ pub struct Server {
     /// The port of its health checks.
     pub http_port: Option<u16>,
     /// On a standby: the end of its replayed WAL.
-    pub replayed: Option<u64>,
+    pub replayed: Option<Lsn>,
     /// The version of the cluster's settings in its files. `None` for release 486c60c.
     pub settings_version: Option<u64>,
     /// Whether the accepted version has failed on it. The reason can contain secrets.
@@ -288,7 +289,7 @@ pub struct Server {
     /// certificates, and up to release 3509273.
     pub certificate_expires: Option<i64>,
     /// The eras of which it has a record. `None` up to release 3509273.
-    pub shelves: Option<Vec<u64>>,
+    pub shelves: Option<Vec<Era>>,
     /// `None` unless it is a delayed standby. Such a server is `fit` while it can store WAL.
     pub delay: Option<crate::delay::Delay>,
     /// The version of its `pgraft run`. `None` if it does not answer, and up to release 3509273.
@@ -300,7 +301,7 @@ pub struct Server {
     /// Whether it keeps WAL that a quorum had confirmed, and that a rewind has removed.
     pub has_removed_wal: bool,
     /// The era of its data directory. `None` up to release 1.1.0.
-    pub era: Option<u64>,
+    pub era: Option<Era>,
     /// Whether it is a delayed standby that has kept the database of a former era.
     pub left_behind: bool,
     /// Whether it is a primary that is closed only because too few standbys answer.
@@ -312,7 +313,7 @@ pub struct Server {
     /// Whether it founds the cluster of a take-over.
     pub founds: bool,
     /// The other eras of which it has a usable database.
-    pub kept: Vec<u64>,
+    pub kept: Vec<Era>,
     /// Whether the deletion of such a database has failed.
     pub cannot_delete: bool,
     /// The operator's physical slots that are on its disk.
@@ -447,8 +448,8 @@ impl Role {
 }
 
 /// A position in the WAL as PostgreSQL writes it, for example `0/16B3748`.
-pub fn lsn_text(lsn: u64) -> String {
-    format!("{:X}/{:X}", lsn >> 32, lsn & 0xffff_ffff)
+pub fn lsn_text(lsn: Lsn) -> String {
+    format!("{:X}/{:X}", lsn.0 >> 32, lsn.0 & 0xffff_ffff)
 }
 
 /// Milliseconds since 1970 as in RFC 3339, for example `2026-01-31T09:30:00+00:00`.

@@ -1,6 +1,7 @@
 //! The requests for a restore to a time, and for a major upgrade. Those that begin work return at
 //! once; [`Request::Progress`] follows it.
 
+use pgraft_failover::Era;
 use serde::{Deserialize, Serialize};
 
 /// What an operator can ask for. With `check`, the answer only says what would happen.
@@ -57,7 +58,7 @@ pub const STEPS: u8 = 5;
 #[serde(default)]
 pub struct Progress {
     /// The number of the last operation.
-    pub number: u64,
+    pub number: Era,
     /// What the cluster and its servers do, or the result.
     pub lines: Vec<String>,
     /// Which of the [`STEPS`] the first line describes, while the cluster changes its database.

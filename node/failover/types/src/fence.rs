@@ -6,6 +6,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use pgraft_failover::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
 /// The environment variable that contains [`Inherited`], as JSON.
@@ -231,11 +232,11 @@ pub struct Report {
     /// Whether a pause of the replay has been requested.
     pub paused: bool,
     /// The timeline of `replayed`.
-    pub timeline: u32,
+    pub timeline: Timeline,
     /// `GetXLogReplayRecPtr()`: the end of the last replayed record.
-    pub replayed: u64,
+    pub replayed: Lsn,
     /// `GetXLogInsertRecPtr()`, or 0 in recovery.
-    pub inserted: u64,
+    pub inserted: Lsn,
     /// `GetFlushRecPtr()`, or 0 in recovery.
-    pub flushed: u64,
+    pub flushed: Lsn,
 }

@@ -13,3 +13,5 @@ pub mod delay;
 pub mod eras;
 pub mod fence;
 pub mod versions;
+
+pub use pgraft_failover::{Epoch, Era, Lsn, Timeline};

@@ -1,5 +1,6 @@
 //! The metrics of `pgraft run`.
 
+use pgraft_run_types::Lsn;
 use pgraft_run_types::control::{Defect, Lag, Overview, Role, Server};
 
 use super::{Metric, Number, gauge, number};
@@ -37,7 +38,7 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
             "1 if a rewind has removed confirmed WAL, which this server still keeps",
             server.has_removed_wal,
         ),
-        gauge("pgraft_failover_epoch", "Number of appointments of a primary", own.epoch),
+        gauge("pgraft_failover_epoch", "Number of appointments of a primary", own.epoch.0),
         gauge(
             "pgraft_failover_standbys_needed",
             "Voters besides the primary that must have a commit",
@@ -102,10 +103,10 @@ pub(super) fn of_patroni(own: &Overview) -> Vec<Metric> {
     let (postgres, leads) =
         (&server.postgres, matches!(server.role, Role::Primary | Role::Abandoned));
     let (serves, follows) = (leads && server.open, !leads && server.running);
-    let position = |counts: bool| server.position.filter(|_| counts).unwrap_or(0);
+    let position = |counts: bool| server.position.filter(|_| counts).unwrap_or(Lsn::INVALID);
     let streams = server.role == Role::Standby && server.open;
     let (timeline, is_pending) =
-        (u64::from(server.timeline.unwrap_or(0)), !postgres.pending_restart.is_empty());
+        (u64::from(server.timeline.unwrap_or_default().0), !postgres.pending_restart.is_empty());
     let mut all = vec![
         gauge("patroni_version", "The version whose metrics these are", 40_000),
         gauge("patroni_postgres_running", "1 while PostgreSQL runs", server.running),
@@ -123,12 +124,12 @@ pub(super) fn of_patroni(own: &Overview) -> Vec<Metric> {
         gauge("patroni_standby_leader", "Always 0", false),
         gauge("patroni_postgres_streaming", "1 while it follows a primary", streams),
         gauge("patroni_postgres_timeline", "The timeline of its WAL", timeline),
-        gauge("patroni_xlog_location", "The end of the primary's WAL", position(leads)),
-        gauge("patroni_xlog_received_location", "The end of a standby's WAL", position(follows)),
+        gauge("patroni_xlog_location", "The end of the primary's WAL", position(leads).0),
+        gauge("patroni_xlog_received_location", "The end of a standby's WAL", position(follows).0),
         gauge(
             "patroni_xlog_replayed_location",
             "How far it is replayed",
-            server.replayed.unwrap_or(0),
+            server.replayed.unwrap_or(Lsn::INVALID).0,
         ),
         gauge("patroni_cluster_unlocked", "1 without a primary", server.lag_bytes.is_none()),
         gauge("patroni_pending_restart", "1 if a restart would change a setting", is_pending),

@@ -8,6 +8,7 @@ use axum::response::Html;
 use axum::routing::get;
 use pgraft_client::report::Report;
 use pgraft_monitor::{Measurements, Node, Question, RequestKind, routes};
+use pgraft_run_types::Epoch;
 use pgraft_run_types::control::{self, Overview, Request, Response, Role};
 use serde_json::{Value, json};
 
@@ -112,7 +113,7 @@ pub(crate) fn sample_servers() -> Overview {
         ..control::Server::default()
     };
     Overview {
-        epoch: 4,
+        epoch: Epoch(4),
         primary: Some("node2".to_owned()),
         standbys_needed: 1,
         failover_after_ms: 2000,

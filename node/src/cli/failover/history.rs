@@ -19,7 +19,7 @@ pub(super) fn run(connection: &Connection) -> Result<(), Error> {
             time_text(it.time_ms),
             it.former,
             it.primary,
-            it.reason,
+            it.reason.to_string(),
             it.timeline.to_string(),
             lsn_text(it.position.lsn),
             pause.unwrap_or_else(|| "-".to_owned()),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{Position, Rule, ServerId};
+use crate::numbers::{Epoch, Era, Lsn, Timeline};
 
 /// A subscriber or a publisher can have seen discarded commits. Logical replication would go on
 /// behind them without an error, so it is stopped.
@@ -12,15 +13,15 @@ use super::{Position, Rule, ServerId};
 pub struct Discards {
     /// The first timeline after the last discard. Each server drops the logical slots that it has
     /// had before.
-    pub timeline: u32,
+    pub timeline: Timeline,
     /// The eras whose primary has yet to disable its subscriptions.
-    pub unsettled: BTreeSet<u64>,
+    pub unsettled: BTreeSet<Era>,
     /// The restore for which the operator vouches that the primary does not run.
-    pub deposing: u64,
+    pub deposing: Era,
     /// The databases that the cluster has left, by their last timeline.
-    pub endings: BTreeMap<u32, Ending>,
+    pub endings: BTreeMap<Timeline, Ending>,
     /// The last timeline that another program has begun in the archive.
-    pub taken: u32,
+    pub taken: Timeline,
     /// Whether an unplanned appointment skips a number. Another program can have taken the next
     /// one since the last look at the archive, and no failover waits for a new look.
     pub skips_one: bool,
@@ -35,7 +36,7 @@ pub struct Tail {
     /// No commit lies after this position.
     pub end: Position,
     /// The archive has the WAL before this position. `None` if there is none, or this is unknown.
-    pub archived: Option<u64>,
+    pub archived: Option<Lsn>,
     /// Whether no acknowledged commit is missing: on one server none that it has confirmed, and in
     /// an [`Ending`] none at all.
     pub is_whole: bool,
@@ -45,7 +46,7 @@ pub struct Tail {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ending {
     /// The era.
-    pub era: u64,
+    pub era: Era,
     /// Its last primary.
     pub primary: ServerId,
     /// The rule that all its commits satisfy.
@@ -61,11 +62,11 @@ pub struct Ending {
 #[serde(rename_all = "snake_case")]
 pub enum DiscardChange {
     /// From the primary of this epoch: a quorum has the commit that disables its subscriptions.
-    Settled(u64),
+    Settled(Epoch),
     /// Sets [`Discards::deposing`] to the running operation, which has this number.
-    Depose(u64),
+    Depose(Era),
     /// From a server: what it keeps of the ending with this timeline.
-    Kept(ServerId, u32, Tail),
+    Kept(ServerId, Timeline, Tail),
     /// Raises [`Discards::taken`], and sets [`Discards::skips_one`].
-    Archive(u32, bool),
+    Archive(Timeline, bool),
 }

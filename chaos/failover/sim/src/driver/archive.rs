@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Position, ServerId, TAKE_OVER_GAP};
+use pgraft_failover::{Lsn, Position, ServerId, TAKE_OVER_GAP, Timeline};
 use pgraft_supervisor::Gate;
 use pgraft_supervisor::archive::{Archiver, Backlog, Doubt, Mark, Name, PgWal, segments};
 use pgraft_supervisor::keeper::{Event, News};
@@ -23,12 +23,12 @@ const REVIEWS_MAX: u32 = 100;
 /// What a primary has in its memory and in `pg_wal`.
 #[derive(Default)]
 pub(super) struct Archiving {
-    timeline: u32,
+    timeline: Timeline,
     backlog: Backlog,
     folder: Folder,
     archiver: Archiver,
     /// PostgreSQL has marked its own segments up to here.
-    marked: u64,
+    marked: Lsn,
     /// Whether `archive_command` fails for an equal file, too.
     is_strict: bool,
     /// Whether it hangs at the first own segment, so that the next primary inherits much.
@@ -58,9 +58,9 @@ impl Driver {
     }
 
     /// A part of the promotion.
-    pub(super) fn inherit(&mut self, world: &mut World, timeline: u32) {
+    pub(super) fn inherit(&mut self, world: &mut World, timeline: Timeline) {
         let (wal, notes) = (self.keeper.wal().clone(), self.keeper.notes());
-        let end = Position { lsn: wal.end().lsn / SEGMENT * SEGMENT, ..wal.end() };
+        let end = Position { lsn: wal.end().lsn.align_down(SEGMENT), ..wal.end() };
         let mut from = notes.archived.map_or(end, |it| Position { lsn: it.lsn.min(end.lsn), ..it });
         if notes.archived.is_none() || !world.archive.backups.contains_key(&notes.era) {
             world.archive.backups.insert(notes.era, from);
@@ -77,7 +77,7 @@ impl Driver {
         };
         world.archive.removed.insert(self.id, folder.first);
         let (mut backlog, is_strict) = (Backlog::default(), world.one_in(2));
-        let Ok(()) = backlog.inherit(&mut folder, &wal, from, timeline, 0);
+        let Ok(()) = backlog.inherit(&mut folder, &wal, from, timeline, Timeline(0));
         self.archiving = Archiving {
             timeline,
             backlog,
@@ -106,9 +106,10 @@ impl Driver {
             world.fail_over_at_old_site(first - TAKE_OVER_GAP);
         } else if is_complete && world.one_in(50) {
             // Somebody has tested a backup.
-            world.begin_elsewhere(timeline, world.search_archive(timeline, 0).last() + 1);
+            world.begin_elsewhere(timeline, world.search_archive(timeline, Timeline(0)).last() + 1);
         }
-        let search = world.search_archive(timeline, self.keeper.last_taken_timeline().unwrap_or(0));
+        let search = world
+            .search_archive(timeline, self.keeper.last_taken_timeline().unwrap_or(Timeline(0)));
         if is_complete {
             world.check_recovery(self.id, archived, search.foreign().is_some());
         }

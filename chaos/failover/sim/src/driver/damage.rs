@@ -1,6 +1,6 @@
 //! The duties that notice a replay without progress, and a wrong history file.
 
-use pgraft_failover::{Command, Fork, Forks, Position};
+use pgraft_failover::{Command, Fork, Forks, Position, Timeline};
 use pgraft_supervisor::history;
 use pgraft_supervisor::keeper::{Fact, Job, Outcome, Replay};
 
@@ -25,7 +25,7 @@ impl Driver {
     }
 
     /// The timeline, and its history in the file and in the machine.
-    fn histories(&self, world: &World) -> (u32, Vec<Position>, Vec<Position>) {
+    fn histories(&self, world: &World) -> (Timeline, Vec<Position>, Vec<Position>) {
         let (mut found, era) = (world.wal(self.id).0, self.keeper.notes().era);
         let timeline = found.pop().unwrap_or_default().timeline;
         (timeline, found, Fork::history(timeline, |it| world.forks.get(&(era, it)).cloned()))
@@ -36,7 +36,7 @@ impl Driver {
         let Some((timeline, lines)) = own else { return };
         let (.., known) = self.histories(world);
         let (era, forks) = (self.keeper.notes().era, history::unknown(timeline, lines, &known));
-        self.reported = if forks.is_empty() { timeline } else { 0 };
+        self.reported = if forks.is_empty() { timeline } else { Timeline(0) };
         let command = Command::Forks(Forks { from: self.id, era, forks });
         world.mail.send(self.id, LOG, Message::Command(command));
     }

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use pgraft_failover::{Command, decide};
+use pgraft_failover::{Command, Lsn, Timeline, decide};
 use pgraft_run_types::control::Server as Status;
 use pgraft_run_types::delay::Delay;
 use pgraft_supervisor::Phase;
@@ -29,8 +29,8 @@ impl Driver {
         };
         server.files.has_slot &= part == Transition::Closed;
         let former = node.cluster.map(|it| it.sites.generation.clone()).unwrap_or_default();
-        let is_copied =
-            server.files.schedule.is_none() && needs_copy(&former, newest.unwrap_or(0), &new);
+        let is_copied = server.files.schedule.is_none()
+            && needs_copy(&former, newest.unwrap_or(Timeline(0)), &new);
         self.transition = server.transition.clone();
         self.tell(world, Event::Learned(News::Joined(self.id)));
         if part == Transition::Joining && is_copied {
@@ -109,7 +109,7 @@ impl Driver {
             world.server_mut(self.id).statement = Some(world::Change::Unsubscribe);
             return None;
         }
-        let is_safe = last(data, world::Change::Unsubscribe, u64::MAX)
+        let is_safe = last(data, world::Change::Unsubscribe, Lsn::MAX)
             .is_none_or(|it| it.end.lsn <= self.keeper.durable());
         world.server_mut(self.id).files.holds_subscriptions &= !is_safe;
         is_safe.then_some(command)

@@ -1,6 +1,6 @@
 //! What a restore or a major upgrade does to the files, and the work beside the jobs.
 
-use pgraft_failover::{Command, Kind, Loss, Stage, Step, Target};
+use pgraft_failover::{Command, Era, Kind, Loss, Lsn, Stage, Step, Target};
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::keeper::{Job, Outcome};
 
@@ -45,11 +45,11 @@ impl Driver {
     }
 
     /// A delayed standby restores from its own WAL.
-    fn recover(&self, world: &World, lsn: u64) -> Option<Data> {
+    fn recover(&self, world: &World, lsn: Lsn) -> Option<Data> {
         let cluster = self.keeper.cluster()?;
         if world.server(self.id).files.schedule.is_some() {
             let own = world.backup_for(self.id, cluster.eras.current.number)?;
-            let records = own.records.get(..usize::try_from(lsn).ok()?)?.to_vec();
+            let records = own.records.get(..usize::try_from(lsn.0).ok()?)?.to_vec();
             return Some(Data { system: own.system, records });
         }
         // In a rescue, the operator repeats the command with the last target that the error names.
@@ -57,17 +57,17 @@ impl Driver {
         (found.is_at_target || !world.has_faults).then_some(found.data)
     }
 
-    fn convert(&self, world: &mut World, number: u64) -> Outcome {
+    fn convert(&self, world: &mut World, number: Era) -> Outcome {
         match self.keeper.operation().map(|it| &it.kind) {
             Some(&Kind::Upgrade { links, .. }) => {
-                self.make(world, number, Data { system: number, ..world.data(self.id).clone() });
+                self.make(world, number, Data { system: number.0, ..world.data(self.id).clone() });
                 world.note_upgrade(self.id, number);
                 let server = world.server_mut(self.id);
                 if let Some((_, Some((files, _)))) = server.shelves.get_mut(&number) {
                     (files.has_slot, files.linked) =
                         (server.files.has_slot, links.then_some(server.notes.era));
                 }
-                Outcome::Marked(number)
+                Outcome::Marked(number.0)
             }
             Some(Kind::Undo(Loss::None))
                 if !world.is_unchanged(self.id) && world.bug != Some(PlantedBug::UndoUnchecked) =>
@@ -78,7 +78,7 @@ impl Driver {
         }
     }
 
-    fn make(&self, world: &mut World, era: u64, data: Data) {
+    fn make(&self, world: &mut World, era: Era, data: Data) {
         let notes = self.keeper.notes_for_founder(era, data.system, data.end());
         let files = Files { marker: Some(notes.marker), ..Files::default() };
         world.server_mut(self.id).shelves.entry(era).or_insert((notes, Some((files, data))));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Epoch, Position, ServerId};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::Gate;
 use pgraft_supervisor::keeper::{Fact, Progress};
@@ -31,7 +31,7 @@ fn millis(duration: Duration) -> u64 {
 /// The wish for a connection to a primary.
 #[derive(Default)]
 pub(super) struct Dial {
-    epoch: u64,
+    epoch: Epoch,
     /// When the first dial and the present one begin, and the next attempt.
     first_ms: u64,
     since_ms: u64,
@@ -40,7 +40,7 @@ pub(super) struct Dial {
 }
 
 impl Dial {
-    fn at(since_ms: u64, epoch: u64) -> Dial {
+    fn at(since_ms: u64, epoch: Epoch) -> Dial {
         Dial { epoch, first_ms: since_ms, since_ms, next_ms: since_ms, attempts: Vec::new() }
     }
 

@@ -1,6 +1,6 @@
 //! Pulses, WAL, and the other messages between the hosts.
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Epoch, Lsn, Position, ServerId};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::keeper::{DriftNews, Event, Fact, JobId, News, Served};
 use pgraft_supervisor::{Gate, Input, Phase, Pulse, Supervisor};
@@ -96,14 +96,14 @@ impl Driver {
         }
     }
 
-    pub(super) fn note_applied(&mut self, world: &mut World, from: ServerId, lsn: u64) {
+    pub(super) fn note_applied(&mut self, world: &mut World, from: ServerId, lsn: Lsn) {
         if self.keeper.plans_hand_over() {
             self.tell(world, Event::Learned(News::Applied(from, lsn)));
         }
     }
 
     /// A fresh copy may have waited for the flush of a voter.
-    fn feed_others(&self, world: &mut World, epoch: u64, from: ServerId) {
+    fn feed_others(&self, world: &mut World, epoch: Epoch, from: ServerId) {
         for (to, position) in &self.standbys {
             if world.server(*to).replayed.is_some()
                 && self.keeper.is_voter(from)
@@ -192,12 +192,13 @@ impl Driver {
         after: Position,
         count_max: usize,
     ) -> Vec<Record> {
-        let may_send = |lsn: &u64| self.keeper.supervisor().iter().all(|it| it.may_send(to, *lsn));
-        let allowed = (after.lsn + 1..).take(count_max).take_while(may_send).count();
+        let may_send = |lsn: &Lsn| self.keeper.supervisor().iter().all(|it| it.may_send(to, *lsn));
+        let allowed =
+            (1..).map(|count| after.lsn + count).take(count_max).take_while(may_send).count();
         world.data(self.id).after(after).iter().take(allowed).copied().collect()
     }
 
-    fn send_wal(&self, world: &mut World, epoch: u64, to: ServerId, after: Position) {
+    fn send_wal(&self, world: &mut World, epoch: Epoch, to: ServerId, after: Position) {
         let records = self.sendable(world, to, after, RECORDS_MAX);
         let is_barren = world.server(self.id).lasting == Some(Lasting::Barren);
         if !records.is_empty() && self.postgres.is_some() && !is_barren {

@@ -1,6 +1,6 @@
 //! The jobs. Each takes time, and can fail, hang, be canceled, or be cut short by a crash.
 
-use pgraft_failover::{Position, Stage};
+use pgraft_failover::{Epoch, Lsn, Position, Stage, Timeline};
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{Directory, Event, Fact, Job, JobId, Mode, News, Outcome, Stop};
@@ -245,12 +245,12 @@ impl Driver {
         server.files.lacks_new_wal &= !is_cured;
         (server.lacks_receiver, self.postgres) = (false, Some(id));
         if world.has_operator && mode == Mode::Alone {
-            world.replicate(self.id, 0);
+            world.replicate(self.id, Lsn::INVALID);
         }
         Outcome::Started(0)
     }
 
-    fn promote(&mut self, world: &mut World, timeline: u32, is_rare: bool) -> Outcome {
+    fn promote(&mut self, world: &mut World, timeline: Timeline, is_rare: bool) -> Outcome {
         if is_rare && self.keeper.job().is_some() && !world.needs_an_operator(Some(self.id)) {
             world.count(outcome::Event::Restore);
             world.server_mut(self.id).files.may_be_copied = true;
@@ -280,10 +280,10 @@ impl Driver {
         (self.postgres, self.is_checkpointed, self.standbys, self.borrowing) = Default::default();
         let server = world.server_mut(self.id);
         (self.timed, server.pace.has_frozen_receiver) = Default::default();
-        (server.replayed, server.open_until_ms) = (server.replayed.and(Some(0)), 0);
+        (server.replayed, server.open_until_ms) = (server.replayed.and(Some(Lsn::INVALID)), 0);
     }
 
-    fn seal(&self, world: &mut World, epoch: u64) -> Outcome {
+    fn seal(&self, world: &mut World, epoch: Epoch) -> Outcome {
         let command = world.cluster().and_then(|cluster| release::last_command(cluster, epoch));
         let Some(command) = command.filter(|_| world.server(self.id).files.is_shut_down) else {
             return Outcome::Failed("it is too late".to_owned());

@@ -1,6 +1,6 @@
 //! Read leases and read indexes.
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Epoch, ServerId};
 use pgraft_supervisor::keeper::Event::Protocol;
 use pgraft_supervisor::reads::{ASK_MS, Ask, LOAN_MS, Offer};
 use pgraft_supervisor::{Effects, Gate, Input};
@@ -52,7 +52,7 @@ impl Driver {
     }
 
     /// The operator turns fresh reads off for a moment.
-    fn give_back(&mut self, world: &mut World, primary: ServerId, epoch: u64) {
+    fn give_back(&mut self, world: &mut World, primary: ServerId, epoch: Epoch) {
         if world.bug != Some(PlantedBug::ReturnedLeaseKept) {
             self.step(world, Input::Returned);
         }

@@ -1,5 +1,6 @@
 //! On a busy day: a PostgreSQL whose replay and disk take time, and what the duties see of it.
 
+use pgraft_failover::{Epoch, Lsn};
 use pgraft_supervisor::keeper::{Event, Fact, Job, News, Stop};
 use pgraft_supervisor::{Gate, PROBE_MS, Probe};
 
@@ -26,7 +27,7 @@ const SIGKILL_MS: u64 = 5_000;
 pub(super) struct Timed {
     pub(super) receiver: Receiver,
     /// The epoch in which it was promoted.
-    pub(super) promoted_in: Option<u64>,
+    pub(super) promoted_in: Option<Epoch>,
     /// Since when a commit and the probe wait for the disk, and the replay works on its record.
     pub(super) commit_ms: Option<u64>,
     probe_ms: Option<u64>,
@@ -34,8 +35,8 @@ pub(super) struct Timed {
     /// How long this primary has kept its idle sessions while another one was open.
     pub(super) overlap_ms: u64,
     /// Where the duty and `ReadWal` have last seen the replay.
-    watched: u64,
-    polled: u64,
+    watched: Lsn,
+    polled: Lsn,
     /// Whether a connection has failed since that look.
     pub(super) is_excused: bool,
 }
@@ -186,7 +187,8 @@ impl Driver {
         match job {
             Job::Start(_) => {
                 let restartpoint = world.pace(self.id).replayed.min(world.data(self.id).end().lsn);
-                world.server_mut(self.id).pace.replayed = world.segment_start(restartpoint.max(1));
+                world.server_mut(self.id).pace.replayed =
+                    world.segment_start(restartpoint.max(Lsn(1)));
             }
             Job::Promote(_) => self.timed.promoted_in = Some(self.keeper.epoch()),
             Job::Prepare => self.switch_wal(world),

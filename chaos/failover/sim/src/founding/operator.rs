@@ -1,5 +1,6 @@
 //! The faults, and an operator who changes settings only where the manual says so.
 
+use pgraft_failover::Timeline;
 use pgraft_founding::{Files, Origin};
 
 use super::state::{Genesis, Pgdata, Process, SERVERS, State};
@@ -108,7 +109,8 @@ impl State<'_> {
         let mut backup = self.backup.clone();
         if let Some(it) = backup.as_mut().filter(|_| self.world.one_in(2)) {
             let timelines = self.clusters.iter().map(|it| it.timeline);
-            it.data.append(timelines.fold(it.data.end().timeline, u32::max) + 1, self.random());
+            it.data
+                .append(timelines.fold(it.data.end().timeline, Timeline::max) + 1, self.random());
             it.files = Files::default();
         }
         self.lose_both(id);

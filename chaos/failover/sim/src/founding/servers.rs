@@ -150,7 +150,7 @@ impl State<'_> {
             return Database::Empty;
         };
         let ends =
-            data.wal().0.into_iter().map(|it| Position { timeline: it.timeline, lsn: it.lsn });
+            data.wal().0.into_iter().map(|it| Position { timeline: it.timeline.0, lsn: it.lsn.0 });
         let mut forks = Vec::from_iter(ends);
         let (end, is_managed) =
             (forks.pop().unwrap_or_default(), files.is_marked || files.is_released);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pgraft_failover::Timeline;
 use pgraft_founding::{Call, Files, Origin};
 use pgraft_model_postgres::{Data, Prefix};
 
@@ -64,7 +65,7 @@ pub(super) struct Cluster {
     /// With their incarnations; 0 for a member that has never run.
     pub(super) members: BTreeMap<usize, u64>,
     pub(super) primary: Option<usize>,
-    pub(super) timeline: u32,
+    pub(super) timeline: Timeline,
     pub(super) acknowledged: Option<Prefix>,
     /// For the checker: whether a command has announced it.
     pub(super) is_announced: bool,

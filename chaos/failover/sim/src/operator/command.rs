@@ -1,10 +1,10 @@
 //! One command: the model of how `pgraft run` carries it out, and the checks of what its plan has
 //! promised.
 
-use pgraft_failover::{self as machine, ServerId, SiteChange};
+use pgraft_failover::{self as machine, Epoch, Era, ServerId, SiteChange};
 use pgraft_run_types::control::Request;
 use pgraft_run_types::delay::Order;
-use pgraft_run_types::eras::Request as Era;
+use pgraft_run_types::eras::Request as EraRequest;
 use pgraft_supervisor::operator::{self, Consent, Goal, Halt, Loss, Plan, Step, Watch};
 
 use super::facts::{answer, gather};
@@ -20,7 +20,7 @@ pub(super) struct Command {
     /// The plan that the operator has seen. Its steps are those that are left.
     plan: Plan,
     /// While the operator thinks: the consent, and the last operation at the question.
-    question: Option<(Consent, u64)>,
+    question: Option<(Consent, Era)>,
     watch: Option<(Watch, u64)>,
     due_ms: u64,
 }
@@ -38,7 +38,7 @@ fn plan(
     consent: Option<&Consent>,
 ) -> Option<(Plan, Consent)> {
     let mut facts = gather(world, on);
-    if operator::needs_majority(request) && !(facts.has_leader && facts.cluster.epoch > 0) {
+    if operator::needs_majority(request) && !(facts.has_leader && facts.cluster.epoch > Epoch(0)) {
         return None;
     }
     loop {
@@ -65,15 +65,16 @@ fn plan(
     }
 }
 
-fn last_operation(world: &World) -> u64 {
-    world.cluster().map_or(0, |it| it.eras.last)
+fn last_operation(world: &World) -> Era {
+    world.cluster().map_or(Era(0), |it| it.eras.last)
 }
 
 impl Command {
     pub(super) fn begin(world: &mut World, on: ServerId, request: Request) -> Option<Command> {
         world.count(crate::Event::Command);
         let (plan, consent) = plan(world, on, &request, None)?;
-        let asks = matches!(request, Request::Era(Era::Accept { .. } | Era::Undo { .. }));
+        let asks =
+            matches!(request, Request::Era(EraRequest::Accept { .. } | EraRequest::Undo { .. }));
         let question = asks.then(|| (consent, last_operation(world)));
         let longest_ms = if asks && world.one_in(3) { 15_000 } else { 200 };
         let due_ms = world.now_ms + world.draw(0..=longest_ms);
@@ -193,13 +194,14 @@ impl Command {
                 world.check_finish(&before.eras.kept, self.plan.loses(Loss::UnarchivedWal));
             }
             machine::Command::Era(..) | machine::Command::Discard(_) => {
-                world.announce(after.eras.last, losses.clone())
+                world.announce(after.eras.last.0, losses.clone())
             }
             _ => {}
         }
         world.accepted.retain(|era| !after.eras.is_over(*era));
         world.accepted.extend(
-            matches!(self.request, Request::Era(Era::Accept { .. })).then_some(after.eras.last),
+            matches!(self.request, Request::Era(EraRequest::Accept { .. }))
+                .then_some(after.eras.last),
         );
         log::apply(world, command.clone());
         if let machine::Command::Force(_) = command {
@@ -226,7 +228,7 @@ impl Command {
                 primary.site == site
                     && ((serves && are_there) || said.contains("the other site still has"))
             }
-            (Request::Era(Era::Finish { .. }), _) => {
+            (Request::Era(EraRequest::Finish { .. }), _) => {
                 let reached = cluster.members.keys().filter(|id| world.reaches(self.on, **id));
                 let mut servers =
                     reached.map(|id| world.server(*id)).filter(|it| it.transition.is_none());

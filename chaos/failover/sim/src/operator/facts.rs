@@ -1,6 +1,6 @@
 //! What the simulated servers answer.
 
-use pgraft_failover::{ServerId, Target};
+use pgraft_failover::{Lsn, ServerId, Target};
 use pgraft_run_types::control::Server as Status;
 
 use pgraft_supervisor::operator::{Facts, Findings, Inquiry, Legacy};
@@ -100,7 +100,8 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
             found.legacy = Legacy { last_pulse, applied, has_leader, ..Legacy::default() };
         }
         Inquiry::Target(to) => {
-            found.target = Some((to.parse().map_or(Target::Time(0), Target::Lsn), to.clone()))
+            found.target =
+                Some((to.parse().map(Lsn).map_or(Target::Time(0), Target::Lsn), to.clone()))
         }
         Inquiry::Programs(bindir) => {
             found.major = bindir.parse().expect("a folder has the name of its version")

@@ -1,9 +1,9 @@
 //! The random commands of the operator, and the faults that only these runs have.
 
-use pgraft_failover::{Cluster, Stage};
+use pgraft_failover::{AppointmentReason, Cluster, Stage};
 use pgraft_run_types::control::Request;
 use pgraft_run_types::delay::Order;
-use pgraft_run_types::eras::Request as Era;
+use pgraft_run_types::eras::Request as EraRequest;
 
 use super::facts::{FIRST_MAJOR, name};
 use crate::world::{Change, Transition, WITNESS, World, subscription};
@@ -39,30 +39,32 @@ pub(super) fn draw(world: &mut World) -> Request {
     }
 }
 
-fn draw_era(world: &mut World, cluster: &Cluster, name: String, lose_commits: bool) -> Era {
+fn draw_era(world: &mut World, cluster: &Cluster, name: String, lose_commits: bool) -> EraRequest {
     let (eras, alone, check) = (&cluster.eras, world.one_in(3), false);
     let was_upgrade = world
         .history
         .iter()
-        .rfind(|it| it.reason != "undo")
-        .is_some_and(|it| it.reason == "upgrade");
+        .rfind(|it| it.reason != AppointmentReason::Undo)
+        .is_some_and(|it| it.reason == AppointmentReason::Upgrade);
     let of_upgrade = was_upgrade != world.one_in(6);
     match world.draw(0..=11) {
-        0..=4 if eras.stage() == Some(Stage::Ready) => Era::Accept { alone, check, lose_commits },
+        0..=4 if eras.stage() == Some(Stage::Ready) => {
+            EraRequest::Accept { alone, check, lose_commits }
+        }
         0..=2 => {
             let end =
-                world.followers.backups.get(&eras.current.number).map_or(1, |it| it.end().lsn);
+                world.followers.backups.get(&eras.current.number).map_or(1, |it| it.end().lsn.0);
             let to = world.draw(end.div_ceil(2)..=end + end / 8).to_string();
-            Era::Restore { to, on: Some(name), from: None }
+            EraRequest::Restore { to, on: Some(name), from: None }
         }
         3..=4 => {
             let major = eras.current.major.max(FIRST_MAJOR) + u32::from(!world.one_in(8));
-            Era::Upgrade { bindir: major.to_string(), alone, check, rehearsal: true }
+            EraRequest::Upgrade { bindir: major.to_string(), alone, check, rehearsal: true }
         }
-        5 => Era::Accept { alone, check, lose_commits },
-        6..=7 => Era::Undo { of_upgrade, lose_commits, check },
-        8..=9 => Era::Cancel { of_upgrade },
-        _ => Era::Finish { of_upgrade, lose_commits },
+        5 => EraRequest::Accept { alone, check, lose_commits },
+        6..=7 => EraRequest::Undo { of_upgrade, lose_commits, check },
+        8..=9 => EraRequest::Cancel { of_upgrade },
+        _ => EraRequest::Finish { of_upgrade, lose_commits },
     }
 }
 

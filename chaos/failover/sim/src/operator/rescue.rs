@@ -3,7 +3,7 @@
 use pgraft_failover::{Command, ServerId, Stage};
 use pgraft_model_postgres::Prefix;
 use pgraft_run_types::control::Request;
-use pgraft_run_types::eras::Request as Era;
+use pgraft_run_types::eras::Request as EraRequest;
 use pgraft_supervisor::operator::{advice, advice_for_nodes, id_of};
 
 use super::facts::gather;
@@ -68,7 +68,11 @@ impl Rescue {
                 // The waiting command says so.
                 let running = world.cluster().and_then(|it| it.eras.operation.clone());
                 if running.is_some_and(|it| !world.runs(it.server) && it.stage < Stage::Due) {
-                    self.operator.send(world, id, Request::Era(Era::Cancel { of_upgrade: false }));
+                    self.operator.send(
+                        world,
+                        id,
+                        Request::Era(EraRequest::Cancel { of_upgrade: false }),
+                    );
                 }
             }
             (None, _) if age_ms > RESCUE_MS_MAX => world.violate(Property::AdviceWorks, &self.last),
@@ -105,12 +109,12 @@ impl Rescue {
                 Request::Role { name, .. } => {
                     return log::apply(world, Command::MakeCopy(id(name)));
                 }
-                Request::Era(Era::Restore { to, on: Some(name), .. }) => {
+                Request::Era(EraRequest::Restore { to, on: Some(name), .. }) => {
                     let backup = world.backup_for(id(name), facts.cluster.eras.current.number);
                     let Some(backup) = backup.filter(|it| Some(it.end().lsn) >= closed_end) else {
                         continue;
                     };
-                    *to = backup.end().lsn.to_string();
+                    *to = backup.end().lsn.0.to_string();
                 }
                 // The refusal on a delayed standby asks for this.
                 Request::Abandon => {

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use pgraft_failover::Command;
+use pgraft_failover::{Command, Lsn};
 use turmoil::Sim;
 
 use super::{RECOVERY_MS_MAX, step};
@@ -154,7 +154,8 @@ impl Run<'_, '_> {
             world.rest_ms = if is_on { u64::MAX } else { world.now_ms + 1_000 };
         }
         let ends = world.servers.iter().filter_map(|it| Some(it.data.as_ref()?.end().lsn));
-        let (next_lsn, slow_ms) = (ends.max().unwrap_or(0) + 1, world.pick(&[100, 400, 800]));
+        let (next_lsn, slow_ms) =
+            (ends.max().unwrap_or(Lsn::INVALID) + 1, world.pick(&[100, 400, 800]));
         let while_on = |ms| if is_on { ms } else { 0 };
         for &id in &episode.hit {
             let streams = world.served(primary, id, Purpose::Wal).is_some();

@@ -1,6 +1,6 @@
 //! What the operator, the readers and the faults do.
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 use pgraft_supervisor::slots::{HandOver, Kind, Motive, PATIENCE_MS, Sight, Verdict, name_for};
 
 use super::{FEED, NEWS_STEPS, STEP_MS, State};
@@ -36,7 +36,7 @@ impl State<'_> {
         let (action, name) = (self.world.pick(choices), self.world.pick(&NAMES));
         let (running, absent) = (self.standbys(true), self.standbys(false));
         let id = self.world.pick(&running);
-        self.world.note(format_args!("at {}: {action:?} (server {id}, {name})", self.end));
+        self.world.note(format_args!("at {:?}: {action:?} (server {id}, {name})", self.end));
         match action {
             Create => self.create(name),
             Read => {
@@ -69,7 +69,7 @@ impl State<'_> {
                 self.start(id);
             }
             PassLimit if !absent.is_empty() && !self.server(id).is_old => {
-                self.server(id).postgres.move_slot(&name_for(absent[0]), 0);
+                self.server(id).postgres.move_slot(&name_for(absent[0]), Lsn::INVALID);
                 self.server(id).is_tight = true;
             }
             Failover => self.fail_over(id),
@@ -133,7 +133,7 @@ impl State<'_> {
             }
             let (own, successor) = (&self.status(self.cluster.primary), &self.status(to));
             let others = &Vec::from_iter(self.standbys(true).into_iter().map(|id| self.status(id)));
-            let read = self.primary().postgres.slots.get(FEED).map_or(0, |it| it.start);
+            let read = self.primary().postgres.slots.get(FEED).map_or(Lsn::INVALID, |it| it.start);
             let verdict = wait.judge(Sight { motive, own, successor, others, read }, age_ms);
             self.reach(format!("{verdict:?}").split('(').next().unwrap_or_default());
             let has_other = others.iter().any(|it| it.failover_slots == own.failover_slots);

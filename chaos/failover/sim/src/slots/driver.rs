@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 use pgraft_run_types::control::Server as Status;
 use pgraft_supervisor::slots::{self, Change, Duplicates, Kind, Launch, Listing, View};
 
@@ -21,7 +21,7 @@ pub(super) struct Server {
     /// Whether the slot for a server has passed its limit here.
     pub(super) is_tight: bool,
     /// It could not keep older WAL.
-    pub(super) answers_from: u64,
+    pub(super) answers_from: Lsn,
     noted: BTreeSet<String>,
     duplicates: Duplicates,
     /// On the primary: what its pulses say.
@@ -32,11 +32,11 @@ pub(super) struct Server {
 impl Server {
     pub(super) fn new() -> Server {
         Server {
-            postgres: Postgres::at(1),
+            postgres: Postgres::at(Lsn(1)),
             runs: true,
             is_old: false,
             is_tight: false,
-            answers_from: 0,
+            answers_from: Lsn::INVALID,
             noted: BTreeSet::new(),
             duplicates: Duplicates::default(),
             listing: None,
@@ -70,7 +70,7 @@ impl State<'_> {
     }
 
     pub(super) fn promote(&mut self, id: ServerId) {
-        self.world.note(format_args!("server {id} is promoted at {}", self.end));
+        self.world.note(format_args!("server {id} is promoted at {:?}", self.end));
         self.cluster.primary = id;
         self.promised_from = self.promised_from.max(self.primary().answers_from);
         let mut wanted = slots::for_standbys(&self.cluster, id);
@@ -133,7 +133,7 @@ impl State<'_> {
             leads,
             has_caught_up: knows_replay || is_early,
             is_delayed: false,
-            replayed: if knows_replay { postgres.end } else { 0 },
+            replayed: if knows_replay { postgres.end } else { Lsn::INVALID },
             own,
             primary,
             used: postgres.slots.len(),

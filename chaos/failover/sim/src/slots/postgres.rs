@@ -2,29 +2,30 @@
 
 use std::collections::BTreeMap;
 
+use pgraft_failover::Lsn;
 use pgraft_supervisor::slots::{Files, Kind, Positions, Stored};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     kind: Kind,
     /// The position in memory, and that in the file.
-    pub(super) start: u64,
-    stored: u64,
+    pub(super) start: Lsn,
+    stored: Lsn,
     is_damaged: bool,
 }
 
 pub(super) struct Postgres {
     pub(super) slots: BTreeMap<String, Slot>,
     /// Its WAL lies between these positions.
-    pub(super) oldest: u64,
-    pub(super) end: u64,
+    pub(super) oldest: Lsn,
+    pub(super) end: Lsn,
     /// The last checkpoint. A new slot keeps no older WAL.
-    redo: u64,
+    redo: Lsn,
 }
 
 impl Postgres {
     /// A new, rewound or copied server.
-    pub(super) fn at(end: u64) -> Postgres {
+    pub(super) fn at(end: Lsn) -> Postgres {
         Postgres { slots: BTreeMap::new(), oldest: end, end, redo: end }
     }
 
@@ -43,16 +44,17 @@ impl Postgres {
     pub(super) fn create(&mut self, name: &str, kind: Kind, keeps_wal: bool) -> &mut Slot {
         let start = match kind {
             Kind::Physical if keeps_wal => self.redo,
-            Kind::Physical => 0,
+            Kind::Physical => Lsn::INVALID,
             _ => self.end,
         };
         let new = Slot { kind, start, stored: start, is_damaged: false };
         self.slots.entry(name.to_owned()).or_insert(new)
     }
 
-    pub(super) fn move_slot(&mut self, name: &str, lsn: u64) {
-        self.slots.retain(|other, it| other != name || (it.start > 0) == (lsn > 0));
-        let slot = self.create(name, Kind::Physical, lsn > 0);
+    pub(super) fn move_slot(&mut self, name: &str, lsn: Lsn) {
+        self.slots
+            .retain(|other, it| other != name || (it.start > Lsn::INVALID) == (lsn > Lsn::INVALID));
+        let slot = self.create(name, Kind::Physical, lsn > Lsn::INVALID);
         slot.start = slot.start.max(lsn);
     }
 
@@ -64,12 +66,12 @@ impl Postgres {
 
     pub(super) fn damage(&mut self, name: &str) {
         if let Some(slot) = self.slots.get_mut(name) {
-            slot.is_damaged = slot.stored > 0;
+            slot.is_damaged = slot.stored > Lsn::INVALID;
         }
     }
 
     /// The copy of a logical slot is temporary until the original has reached its position.
-    pub(super) fn synchronize(&mut self, name: &str, original: Option<u64>) {
+    pub(super) fn synchronize(&mut self, name: &str, original: Option<Lsn>) {
         let Some(lsn) = original else {
             self.slots.remove(name);
             return;
@@ -87,8 +89,8 @@ impl Postgres {
     pub(super) fn checkpoint(&mut self) {
         self.redo = self.end;
         self.slots.values_mut().for_each(|it| (it.stored, it.is_damaged) = (it.start, false));
-        let kept = self.slots.values().map(|it| it.start).filter(|it| *it > 0);
-        self.oldest = self.oldest.max(kept.fold(self.redo, u64::min));
+        let kept = self.slots.values().map(|it| it.start).filter(|it| *it > Lsn::INVALID);
+        self.oldest = self.oldest.max(kept.fold(self.redo, Lsn::min));
     }
 
     /// The operator repairs damaged files before the next start.

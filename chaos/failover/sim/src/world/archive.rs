@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Era, Lsn, Position, ServerId, Timeline};
 use pgraft_model_postgres::Prefix;
 use pgraft_supervisor::archive::{Mark, Name, PgWal, Search, segments};
 
@@ -28,11 +28,11 @@ pub(crate) enum Content {
 pub(crate) struct Archive {
     pub(crate) files: BTreeMap<Name, Content>,
     /// By era: where its backup begins. The operator makes a new one when a primary reports a gap.
-    pub(crate) backups: BTreeMap<u64, Position>,
+    pub(crate) backups: BTreeMap<Era, Position>,
     /// By server: the position before which it has removed its WAL.
-    pub(crate) removed: BTreeMap<ServerId, u64>,
+    pub(crate) removed: BTreeMap<ServerId, Lsn>,
     /// The timelines that a replaced site has begun.
-    of_old_sites: BTreeSet<u32>,
+    of_old_sites: BTreeSet<Timeline>,
 }
 
 /// The `pg_wal` of a primary.
@@ -41,8 +41,8 @@ pub(crate) struct Folder {
     pub(crate) marks: BTreeMap<Name, Mark>,
     pub(crate) fetched: BTreeSet<Name>,
     /// It has the segments from here on, and the real history files of these timelines.
-    pub(crate) first: u64,
-    pub(crate) timelines: BTreeSet<u32>,
+    pub(crate) first: Lsn,
+    pub(crate) timelines: BTreeSet<Timeline>,
 }
 
 impl Folder {
@@ -66,7 +66,7 @@ impl PgWal for Folder {
         Ok(name.lsn().is_none_or(|lsn| lsn >= self.first) || self.fetched.contains(&name))
     }
 
-    fn has_placeholder(&self, timeline: u32) -> Result<bool, Infallible> {
+    fn has_placeholder(&self, timeline: Timeline) -> Result<bool, Infallible> {
         Ok(!self.timelines.contains(&timeline))
     }
 
@@ -106,11 +106,11 @@ impl World {
         }
     }
 
-    pub(crate) fn first_kept(&self, id: ServerId) -> u64 {
-        self.archive.removed.get(&id).map_or(0, |lsn| lsn / SEGMENT * SEGMENT)
+    pub(crate) fn first_kept(&self, id: ServerId) -> Lsn {
+        self.archive.removed.get(&id).map_or(Lsn::INVALID, |lsn| lsn.align_down(SEGMENT))
     }
 
-    pub(crate) fn search_archive(&self, own: u32, known: u32) -> Search {
+    pub(crate) fn search_archive(&self, own: Timeline, known: Timeline) -> Search {
         let mut search = Search::new(own, known);
         while let Some(Content::History(lines)) =
             self.archive.files.get(&Name::History(search.wanted()))
@@ -121,25 +121,25 @@ impl World {
     }
 
     /// The timeline that PostgreSQL takes for `latest`.
-    fn latest(&self, from: u32) -> u32 {
-        (from..u32::MAX)
-            .find(|it| !self.archive.files.contains_key(&Name::History(it + 1)))
+    fn latest(&self, from: Timeline) -> Timeline {
+        from.until(Timeline::MAX)
+            .find(|it| !self.archive.files.contains_key(&Name::History(*it + 1)))
             .unwrap_or(from)
     }
 
     /// A server outside of the cluster begins a timeline, and archives its history file.
-    pub(crate) fn begin_elsewhere(&mut self, parent: u32, timeline: u32) {
+    pub(crate) fn begin_elsewhere(&mut self, parent: Timeline, timeline: Timeline) {
         self.note(format_args!("another server begins timeline {timeline}"));
-        let history = Content::History(vec![Position { timeline: parent, lsn: 0 }]);
+        let history = Content::History(vec![Position { timeline: parent, lsn: Lsn::INVALID }]);
         self.archive.files.entry(Name::History(timeline)).or_insert(history);
     }
 
     /// The site that a take-over has replaced on this timeline appoints another primary.
-    pub(crate) fn fail_over_at_old_site(&mut self, replaced: u32) {
+    pub(crate) fn fail_over_at_old_site(&mut self, replaced: Timeline) {
         let own = self.archive.of_old_sites.last().map_or(replaced, |it| replaced.max(*it));
         let (search, passes) =
             (self.search_archive(own, own), self.bug == Some(PlantedBug::OldSitePasses));
-        let timeline = 1 + if passes { search.last() } else { search.taken() };
+        let timeline = if passes { search.last() } else { search.taken() } + 1;
         self.archive.of_old_sites.insert(timeline);
         self.begin_elsewhere(own, timeline);
     }

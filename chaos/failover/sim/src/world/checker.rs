@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Position, Rule, ServerId};
+use pgraft_failover::{Epoch, Era, Lsn, Position, Rule, ServerId};
 use pgraft_model_postgres::{Data, Prefix};
 use pgraft_supervisor::{Contents, Gate};
 
@@ -13,9 +13,9 @@ use crate::outcome::{Event, Property};
 #[derive(Debug, Default)]
 pub(super) struct Checker {
     /// By epoch: the data directory of its primary at the promotion.
-    began_with: BTreeMap<u64, Data>,
+    began_with: BTreeMap<Epoch, Data>,
     /// By epoch: all that its primary has acknowledged.
-    acknowledged: BTreeMap<u64, Prefix>,
+    acknowledged: BTreeMap<Epoch, Prefix>,
 
     /// After each acknowledgement: all that the latest primary has acknowledged.
     history: Vec<Prefix>,
@@ -44,27 +44,27 @@ impl World {
     }
 
     /// From now on, each primary must have these commits instead of all acknowledged ones.
-    pub(super) fn owe(&mut self, commits: BTreeMap<u64, Prefix>) {
+    pub(super) fn owe(&mut self, commits: BTreeMap<Epoch, Prefix>) {
         let Checker { acknowledged, history, began_with, .. } = &mut self.checker;
         *acknowledged = commits;
-        let first = std::mem::take(began_with).into_values().find_map(|data| data.prefix(1));
+        let first = std::mem::take(began_with).into_values().find_map(|data| data.prefix(Lsn(1)));
         first.into_iter().for_each(|first| history.fill(first));
     }
 
-    pub(crate) fn check_promotion(&mut self, id: ServerId, epoch: u64) {
+    pub(crate) fn check_promotion(&mut self, id: ServerId, epoch: Epoch) {
         // A promotion can end after the cluster has given its database up.
-        let era = self.cluster().map_or(0, |it| it.eras.current.number);
+        let era = self.cluster().map_or(Era(0), |it| it.eras.current.number);
         if epoch < self.discards.first_epoch || self.server(id).notes.era != era {
             return;
         }
         self.checker.began_with.insert(epoch, self.data(id).clone());
-        for earlier in 1..epoch {
+        for earlier in (1..epoch.0).map(Epoch) {
             self.check_succession(earlier, epoch);
         }
     }
 
     /// The primary of this epoch tells its clients that all commits up to `lsn` have succeeded.
-    pub(crate) fn acknowledge(&mut self, id: ServerId, epoch: u64, lsn: u64) {
+    pub(crate) fn acknowledge(&mut self, id: ServerId, epoch: Epoch, lsn: Lsn) {
         let prefix = self.data(id).prefix(lsn).expect("a primary confirms only its own WAL");
         if epoch < self.discards.era_epoch && !self.is_deposed(id) {
             // A quorum has had these commits before the era ended.
@@ -77,7 +77,8 @@ impl World {
         self.count(Event::Acknowledgement);
         self.note_commit(id, epoch, lsn);
         self.checker.history.extend(self.checker.acknowledged.values().next_back());
-        for later in epoch + 1..=self.cluster().map_or(0, |cluster| cluster.epoch) {
+        let present = self.cluster().map_or(Epoch(0), |cluster| cluster.epoch);
+        for later in (epoch.0 + 1..=present.0).map(Epoch) {
             self.check_succession(epoch, later);
         }
         for reader in self.ids() {
@@ -125,7 +126,7 @@ impl World {
         self.check_read(id);
     }
 
-    fn check_succession(&mut self, earlier: u64, later: u64) {
+    fn check_succession(&mut self, earlier: Epoch, later: Epoch) {
         if let Some(&prefix) = self.checker.acknowledged.get(&earlier)
             && self.checker.began_with.get(&later).is_some_and(|data| !data.contains(prefix))
         {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Epoch, Position, ServerId};
 
 use super::World;
 use crate::network::Message;
@@ -33,7 +33,7 @@ pub(crate) enum Stage {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) primary: ServerId,
-    pub(crate) epoch: u64,
+    pub(crate) epoch: Epoch,
     pub(crate) since_ms: u64,
     pub(crate) stage: Stage,
     pub(crate) to_standby: Queue,
@@ -122,7 +122,7 @@ impl World {
         of: ServerId,
         purpose: Purpose,
         primary: ServerId,
-        epoch: u64,
+        epoch: Epoch,
     ) {
         let (since_ms, stage) = (self.now_ms, Stage::Asked);
         let (to_standby, to_primary, sent, free_ms) = Default::default();

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use pgraft_failover::Lsn;
+
 use super::connections::Connections;
 use super::disturbance::Disturbance;
 use super::promise::Promise;
@@ -14,6 +16,6 @@ pub(crate) struct Day {
     pub(crate) has_old_kernel: bool,
     pub(crate) connections: Connections,
     /// The positions at which a switch of the WAL has begun a segment.
-    pub(crate) switches: BTreeSet<u64>,
+    pub(crate) switches: BTreeSet<Lsn>,
     pub(crate) promise: Promise,
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Cluster, Kind, ServerId};
+use pgraft_failover::{Cluster, Epoch, Era, Kind, Lsn, ServerId};
 use pgraft_model_postgres::Prefix;
 use pgraft_supervisor::Gate;
 use pgraft_supervisor::operator::Loss;
@@ -16,13 +16,13 @@ pub(super) struct Discards {
     /// By operation: the losses that the operator has accepted.
     announced: BTreeMap<u64, Vec<Loss>>,
     /// By era and epoch: the last acknowledged commit of a client that has not been given up.
-    commits: BTreeMap<u64, BTreeMap<u64, Prefix>>,
+    commits: BTreeMap<Era, BTreeMap<Epoch, Prefix>>,
     /// By era: the last commit that an upgrade has carried over.
-    pub(super) upgraded: BTreeMap<u64, Option<Prefix>>,
+    pub(super) upgraded: BTreeMap<Era, Option<Prefix>>,
     /// The operator has given up what the primaries of earlier epochs still acknowledge.
-    pub(super) first_epoch: u64,
+    pub(super) first_epoch: Epoch,
     /// The first epoch after the last era whose commits the operator has given up.
-    pub(super) era_epoch: u64,
+    pub(super) era_epoch: Epoch,
 }
 
 impl World {
@@ -30,7 +30,7 @@ impl World {
         self.discards.announced.entry(operation).or_default().extend(losses);
     }
 
-    pub(super) fn note_commit(&mut self, id: ServerId, epoch: u64, lsn: u64) {
+    pub(super) fn note_commit(&mut self, id: ServerId, epoch: Epoch, lsn: Lsn) {
         let (era, commit) = (self.server(id).notes.era, last(self.data(id), Change::Commit, lsn));
         self.discards.commits.entry(era).or_default().extend(commit.map(|it| (epoch, it)));
         commit.into_iter().for_each(|it| self.note_restorable(id, epoch, it));
@@ -41,7 +41,7 @@ impl World {
     }
 
     /// Returns whether commits may be lost.
-    fn permit(&mut self, operation: u64, epoch: u64) -> bool {
+    fn permit(&mut self, operation: u64, epoch: Epoch) -> bool {
         let losses = self.discards.announced.remove(&operation).unwrap_or_default();
         if losses.contains(&Loss::FutureCommits) {
             self.discards.first_epoch = epoch;
@@ -61,7 +61,7 @@ impl World {
 
     /// A database that returns must have its own commits. A restored one is no such return.
     pub(crate) fn change_era(&mut self, before: &Cluster, after: &Cluster) {
-        let may_lose = self.permit(after.eras.last, after.epoch);
+        let may_lose = self.permit(after.eras.last.0, after.epoch);
         if may_lose {
             self.discards.era_epoch = after.epoch;
         }
@@ -77,18 +77,18 @@ impl World {
         }
     }
 
-    pub(crate) fn note_upgrade(&mut self, id: ServerId, era: u64) {
-        self.discards.upgraded.insert(era, last(self.data(id), Change::Commit, u64::MAX));
+    pub(crate) fn note_upgrade(&mut self, id: ServerId, era: Era) {
+        self.discards.upgraded.insert(era, last(self.data(id), Change::Commit, Lsn::MAX));
     }
 
     /// Whether no client has changed the database since its upgrade.
     pub(crate) fn is_unchanged(&self, id: ServerId) -> bool {
         let then = self.discards.upgraded.get(&self.server(id).notes.era);
-        then == Some(&last(self.data(id), Change::Commit, u64::MAX))
+        then == Some(&last(self.data(id), Change::Commit, Lsn::MAX))
     }
 
     /// The last acknowledged commit of an era that these data have.
-    fn last_owed(&self, era: u64, data: &pgraft_model_postgres::Data) -> Option<Prefix> {
+    fn last_owed(&self, era: Era, data: &pgraft_model_postgres::Data) -> Option<Prefix> {
         let end = data.end().lsn;
         let owed = self.discards.commits.get(&era)?.values().map(|it| it.end);
         let shared = owed.filter_map(|it| {
@@ -113,12 +113,12 @@ impl World {
     }
 
     /// The servers are about to delete the databases of these eras.
-    pub(crate) fn check_finish(&mut self, eras: &BTreeSet<u64>, is_announced: bool) {
+    pub(crate) fn check_finish(&mut self, eras: &BTreeSet<Era>, is_announced: bool) {
         let shelves = self.servers.iter().filter(|it| !it.is_off).flat_map(|it| &it.shelves);
         let lacks = shelves.filter(|it| eras.contains(it.0)).find_map(|(era, (_, kept))| {
             let (_, data) = kept.as_ref()?;
             let lsn = self.last_owed(*era, data)?.end.lsn;
-            let record = data.records[usize::try_from(lsn).ok()? - 1];
+            let record = data.records[usize::try_from(lsn.0).ok()? - 1];
             (!self.followers.archived.contains(&record.content)).then_some((*era, lsn))
         });
         if let Some(it) = lacks.filter(|_| !is_announced) {

@@ -1,6 +1,6 @@
 //! What happens on a busy day, and what the cluster may do about it.
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Epoch, ServerId};
 
 use super::World;
 use super::pace::STALLED;
@@ -70,7 +70,7 @@ pub(crate) struct Backlog {
 pub(crate) struct Episode {
     pub(crate) kind: Disturbance,
     pub(crate) primary: ServerId,
-    pub(crate) epoch: u64,
+    pub(crate) epoch: Epoch,
     pub(crate) hit: Vec<ServerId>,
     pub(crate) lasts_ms: u64,
     pub(crate) backlog: Option<Backlog>,
@@ -81,7 +81,7 @@ pub(crate) struct Episode {
 impl Episode {
     pub(crate) fn draw(world: &mut World) -> Episode {
         use Disturbance::*;
-        let (primary, epoch) = world.cluster().map_or((0, 0), |it| (it.primary, it.epoch));
+        let (primary, epoch) = world.cluster().map_or((0, Epoch(0)), |it| (it.primary, it.epoch));
         let kinds = if world.one_in(2) { &[Gap, Pause, Stall][..] } else { &Disturbance::ALL };
         let kind = world.pick(kinds);
         let standbys = Vec::from_iter(world.ids().filter(|id| *id != primary));
@@ -120,7 +120,7 @@ impl Episode {
     /// A case of this kind in which a failover manager most easily does harm.
     pub(crate) fn hardest(world: &mut World, kind: Disturbance) -> Episode {
         use Disturbance::*;
-        let (primary, epoch) = world.cluster().map_or((0, 0), |it| (it.primary, it.epoch));
+        let (primary, epoch) = world.cluster().map_or((0, Epoch(0)), |it| (it.primary, it.epoch));
         let standbys = Vec::from_iter(world.ids().filter(|id| *id != primary));
         let (hit, lasts_ms) = match kind {
             Gap => (vec![primary], world.pick(&[SHORT_MS, SHORT_MS, 10_000])),

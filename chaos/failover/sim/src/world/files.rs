@@ -1,6 +1,6 @@
 //! What matters about the files of a server, besides its WAL.
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Era, Position, ServerId};
 use pgraft_model_postgres::Prefix;
 use pgraft_supervisor::directory::Marker;
 
@@ -20,7 +20,7 @@ pub(crate) struct Files {
     /// Whether a rewind or a move is half done.
     pub(crate) is_mixed: bool,
     /// The era whose files an upgrade has linked, until the new version uses them.
-    pub(crate) linked: Option<u64>,
+    pub(crate) linked: Option<Era>,
     /// The server whose configuration the data directory has.
     pub(crate) own_files_of: Option<ServerId>,
     /// Whether WAL is missing: for a rewind, for a start, or on the primary.

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Position, ServerId, Tail};
-use pgraft_model_postgres::{Data, Prefix};
+use pgraft_failover::{Era, Lsn, Position, ServerId, Tail, Timeline};
+use pgraft_model_postgres::{Data, Prefix, lsn_after};
 use pgraft_supervisor::Gate;
 
 use super::World;
@@ -26,15 +26,15 @@ pub(crate) enum Change {
 }
 
 /// The WAL up to the last such change at or before `lsn`.
-pub(crate) fn last(data: &Data, change: Change, lsn: u64) -> Option<Prefix> {
-    let records = data.records.iter().take(usize::try_from(lsn).unwrap_or(usize::MAX));
+pub(crate) fn last(data: &Data, change: Change, lsn: Lsn) -> Option<Prefix> {
+    let records = data.records.iter().take(usize::try_from(lsn.0).unwrap_or(usize::MAX));
     let place = records.enumerate().skip(1).rfind(|(_, it)| it.content % 4 == change as u64)?.0;
-    data.prefix(place as u64 + 1)
+    data.prefix(lsn_after(place + 1))
 }
 
 /// The beginning of the subscription, if it is enabled.
-pub(crate) fn subscription(data: &Data) -> Option<u64> {
-    let lsn = |change| last(data, change, u64::MAX).map(|it| it.end.lsn);
+pub(crate) fn subscription(data: &Data) -> Option<Lsn> {
+    let lsn = |change| last(data, change, Lsn::MAX).map(|it| it.end.lsn);
     lsn(Change::Subscribe).filter(|it| Some(*it) > lsn(Change::Unsubscribe))
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct Followers {
     /// The contents of the archived records.
     pub(crate) archived: BTreeSet<u64>,
     /// By era: what its backup and the archive can restore.
-    pub(crate) backups: BTreeMap<u64, Data>,
+    pub(crate) backups: BTreeMap<Era, Data>,
     /// Until then, the archive takes no files.
     pub(crate) outage_ms: u64,
     /// The last commit that the subscriber has got, and that the publisher has been told of.
@@ -52,15 +52,15 @@ pub(crate) struct Followers {
 }
 
 impl World {
-    pub(crate) fn write(&mut self, id: ServerId, timeline: u32, change: Change) {
+    pub(crate) fn write(&mut self, id: ServerId, timeline: Timeline, change: Change) {
         let content = self.draw(0..=u64::MAX) / 4 * 4 + change as u64;
         self.append(id, timeline, content);
     }
 
     /// Archives the whole files of a primary. Returns how far the archive is complete.
-    pub(crate) fn archive(&mut self, id: ServerId, confirmed: u64) -> Position {
+    pub(crate) fn archive(&mut self, id: ServerId, confirmed: Lsn) -> Position {
         let (era, data) = (self.server(id).notes.era, self.data(id));
-        let end = usize::try_from(confirmed).expect("a run is short") / SEGMENT * SEGMENT;
+        let end = usize::try_from(confirmed.0).expect("a run is short") / SEGMENT * SEGMENT;
         let is_new =
             end > 0 && self.followers.backups.get(&era).is_none_or(|it| it.records.len() != end);
         if is_new && self.followers.outage_ms <= self.now_ms {
@@ -70,11 +70,11 @@ impl World {
         }
         let data = self.data(id);
         let lsn = data.records.partition_point(|it| self.followers.archived.contains(&it.content));
-        Position { lsn: (lsn / SEGMENT * SEGMENT) as u64, ..data.end() }
+        Position { lsn: lsn_after(lsn / SEGMENT * SEGMENT), ..data.end() }
     }
 
     /// What a restore on this server can recover.
-    pub(crate) fn backup_for(&self, id: ServerId, era: u64) -> Option<&Data> {
+    pub(crate) fn backup_for(&self, id: ServerId, era: Era) -> Option<&Data> {
         let server = self.server(id);
         let own = server
             .data
@@ -92,25 +92,25 @@ impl World {
             .then_some(all)
     }
 
-    pub(crate) fn catch_up(&mut self, id: ServerId, end: u64) {
+    pub(crate) fn catch_up(&mut self, id: ServerId, end: Lsn) {
         let Some(all) = self.archived_sequel(id).cloned() else { return };
-        for (record, _) in all.records.iter().zip(0..end).skip(self.data(id).records.len()) {
+        for (record, _) in all.records.iter().zip(0..end.0).skip(self.data(id).records.len()) {
             self.append(id, all.end().timeline, record.content);
         }
     }
 
     /// The ends of the databases that a server keeps.
-    pub(crate) fn tails(&self, id: ServerId) -> BTreeMap<u64, Tail> {
+    pub(crate) fn tails(&self, id: ServerId) -> BTreeMap<Era, Tail> {
         let all = self.server(id).shelves.iter().filter_map(|(era, (notes, kept))| {
             let (end, archived) =
-                (kept.as_ref()?.1.end(), Some(notes.archived.map_or(0, |it| it.lsn)));
+                (kept.as_ref()?.1.end(), Some(notes.archived.map_or(Lsn::INVALID, |it| it.lsn)));
             Some((*era, Tail { end, archived, is_whole: notes.is_usable() }))
         });
         all.collect()
     }
 
     /// Archives a kept database, and returns how far.
-    pub(crate) fn archive_rest(&mut self, id: ServerId, era: u64, with_last: bool) -> Option<u64> {
+    pub(crate) fn archive_rest(&mut self, id: ServerId, era: Era, with_last: bool) -> Option<Lsn> {
         let (_, mut data) = self.server(id).shelves.get(&era)?.1.clone()?;
         data.records.truncate(if with_last {
             usize::MAX
@@ -122,7 +122,7 @@ impl World {
         } else if self.bug != Some(PlantedBug::ArchiveBelieved) {
             return None;
         }
-        Some(data.records.len() as u64)
+        Some(lsn_after(data.records.len()))
     }
 
     fn store_in_archive(&mut self, data: &Data) {
@@ -130,13 +130,13 @@ impl World {
     }
 
     /// The subscriber and the subscription go on behind their positions, whatever the server has.
-    pub(crate) fn replicate(&mut self, id: ServerId, confirmed: u64) {
+    pub(crate) fn replicate(&mut self, id: ServerId, confirmed: Lsn) {
         let (data, files) = (self.data(id), self.server(id).files);
         let (end, skips) =
             (last(data, Change::Commit, confirmed), |it: &Prefix| !data.contains(*it));
         let begun = subscription(data).filter(|_| !files.holds_subscriptions);
         let name = begun
-            .map(|lsn| data.records[usize::try_from(lsn).expect("it was a place") - 1].content);
+            .map(|lsn| data.records[usize::try_from(lsn.0).expect("it was a place") - 1].content);
         let misses = name.and_then(|it| self.followers.publisher.get(&it)).is_some_and(skips);
         if files.has_slot && self.followers.subscriber.as_ref().is_some_and(skips) {
             self.violate(

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Generation, Member, ServerId, SiteChange};
+use pgraft_failover::{Era, Generation, Member, ServerId, SiteChange};
 use pgraft_supervisor::take_over::LeftOut;
 use pgraft_supervisor::votes::Node;
 
@@ -36,7 +36,7 @@ pub(crate) struct Nodes {
 pub(crate) enum Transition {
     Closed,
     Joining,
-    Founding { change: SiteChange, former_era: Option<u64> },
+    Founding { change: SiteChange, former_era: Option<Era> },
 }
 
 impl World {

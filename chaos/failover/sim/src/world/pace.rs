@@ -1,6 +1,6 @@
 //! On a busy day: how fast the parts of each server work.
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 
 use super::World;
 use crate::network::LOG;
@@ -23,9 +23,9 @@ pub(crate) struct Pace {
     /// Whether its WAL receiver does nothing, and ignores all signals but SIGKILL.
     pub(crate) has_frozen_receiver: bool,
     /// The record that creates a tablespace whose folder it lacks.
-    pub(crate) lacks_folder_at: Option<u64>,
+    pub(crate) lacks_folder_at: Option<Lsn>,
     /// How far the replay has come.
-    pub(crate) replayed: u64,
+    pub(crate) replayed: Lsn,
 }
 
 impl World {
@@ -43,9 +43,9 @@ impl World {
     }
 
     /// The position before the segment that gets the record after `lsn`.
-    pub(crate) fn segment_start(&self, lsn: u64) -> u64 {
-        let switch = self.day.switches.range(..=lsn).next_back().unwrap_or(&1);
-        lsn - (lsn - switch) % SEGMENT_RECORDS
+    pub(crate) fn segment_start(&self, lsn: Lsn) -> Lsn {
+        let switch = self.day.switches.range(..=lsn).next_back().unwrap_or(&Lsn(1));
+        lsn - lsn.bytes_since(*switch) % SEGMENT_RECORDS
     }
 
     /// A node shares the computer, the network and the disk of its server. Two have a witness.

@@ -1,6 +1,6 @@
 //! Checks that the cluster is no worse than plain replication during one disturbance.
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Epoch, ServerId};
 use pgraft_supervisor::keeper::{Job, Stop};
 
 use super::World;
@@ -33,10 +33,10 @@ impl World {
     }
 
     /// A job begins. `promoted_in` is the epoch in which its PostgreSQL became the primary.
-    pub(crate) fn check_remedy(&mut self, id: ServerId, job: Job, promoted_in: Option<u64>) {
+    pub(crate) fn check_remedy(&mut self, id: ServerId, job: Job, promoted_in: Option<Epoch>) {
         use Disturbance::{FrozenReceiver, MissingFolder};
         let Some(episode) = &self.day.promise.episode else { return };
-        let epoch = self.cluster().map_or(0, |it| it.epoch);
+        let epoch = self.cluster().map_or(Epoch(0), |it| it.epoch);
         let is_allowed = match (job, promoted_in) {
             (Job::Clear(_), _) => false,
             (Job::Stop(_) | Job::ReadWal, _) if episode.is_short() => false,

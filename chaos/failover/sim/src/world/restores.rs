@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Appointment, Cluster, Command, Position, ServerId, Statement, Target};
+use pgraft_failover::{
+    Appointment, AppointmentReason, Cluster, Command, Epoch, Lsn, Position, ServerId, Statement,
+    Target, Timeline,
+};
 use pgraft_model_postgres::{Data, Prefix, Record};
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::restore::{
@@ -32,7 +35,7 @@ pub(super) struct Restores {
     times_us: BTreeMap<u64, u64>,
     clock_ms: u64,
     /// By epoch.
-    last_commits: BTreeMap<u64, Commit>,
+    last_commits: BTreeMap<Epoch, Commit>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -53,21 +56,22 @@ pub(crate) struct Recovered {
     pub(crate) is_at_target: bool,
 }
 
-fn place(lsn: u64) -> usize {
-    usize::try_from(lsn).unwrap_or(usize::MAX)
+fn place(lsn: Lsn) -> usize {
+    usize::try_from(lsn.0).unwrap_or(usize::MAX)
 }
 
 impl Source<'_> {
     /// The lines of a history file. Only a timeline with a record has one.
-    fn history(&self, timeline: u32) -> Option<&[Position]> {
+    fn history(&self, timeline: Timeline) -> Option<&[Position]> {
         Some(&self.wal.0[..self.wal.0.iter().position(|it| it.timeline == timeline)?])
     }
 
     /// The record after `lsn`, in a segment with the name of this timeline.
-    fn record(&self, timeline: u32, lsn: u64) -> Option<Record> {
-        let fork = self.history(timeline)?.last().map_or(0, |it| it.lsn);
+    fn record(&self, timeline: Timeline, lsn: Lsn) -> Option<Record> {
+        let fork = self.history(timeline)?.last().map_or(Lsn::INVALID, |it| it.lsn);
         let record = *self.data.records.get(place(lsn))?;
-        (fork / SEGMENT <= lsn / SEGMENT && record.timeline <= timeline).then_some(record)
+        (fork.segment_number(SEGMENT) <= lsn.segment_number(SEGMENT) && record.timeline <= timeline)
+            .then_some(record)
     }
 }
 
@@ -93,12 +97,12 @@ fn appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluste
         _ => before.left(primary).map(|it| it.position).unwrap_or_default(),
     };
     let reason = match command {
-        _ if before.eras.current.number != after.eras.current.number => "restore",
-        _ if before.sites.replaced.is_some() => "take-over",
-        Command::Force(_) => "forced",
-        _ => "failover",
+        _ if before.eras.current.number != after.eras.current.number => AppointmentReason::Restore,
+        _ if before.sites.replaced.is_some() => AppointmentReason::TakeOver,
+        Command::Force(_) => AppointmentReason::Forced,
+        _ => AppointmentReason::Failover,
     };
-    let reason = reason.to_owned();
+
     Appointment { epoch, time_ms, reason, timeline, position, ..Appointment::default() }
 }
 
@@ -111,9 +115,10 @@ impl World {
         self.restores.clock_ms += 1;
         self.restores.times_us.insert(content, self.restores.clock_ms * 1_000);
         let lsn = self.data(id).end().lsn;
-        if lsn == 2 || lsn.is_multiple_of(BACKUP_INTERVAL) {
+        if lsn == Lsn(2) || lsn.is_multiple_of(BACKUP_INTERVAL) {
             let (data, name) = (self.data(id).clone(), content.to_string());
-            let start = data.prefix(lsn.saturating_sub(BACKUP_LENGTH).max(1)).expect("it is early");
+            let start =
+                data.prefix(lsn.saturating_sub(BACKUP_LENGTH).max(Lsn(1))).expect("it is early");
             let first = data.records[place(start.end.lsn)];
             let (start, start_us) = (start.end, self.time_us(first));
             self.restores.contents.insert(name.clone(), data);
@@ -126,7 +131,7 @@ impl World {
     }
 
     /// A primary has acknowledged this commit.
-    pub(super) fn note_restorable(&mut self, id: ServerId, epoch: u64, wal: Prefix) {
+    pub(super) fn note_restorable(&mut self, id: ServerId, epoch: Epoch, wal: Prefix) {
         let is_present = |it: &Cluster| it.epoch == epoch && it.timeline == wal.end.timeline;
         if self.has_operator && self.cluster().is_some_and(is_present) {
             let time_us = self.time_us(self.data(id).records[place(wal.end.lsn - 1)]);
@@ -139,7 +144,7 @@ impl World {
     pub(crate) fn note_appointment(&mut self, command: &Command, after: &Cluster) {
         let before = self.state.cluster.clone();
         // A new Raft cluster begins with an older state, or with none.
-        let known = before.as_ref().map_or(0, |it| it.epoch);
+        let known = before.as_ref().map_or(Epoch(0), |it| it.epoch);
         self.restores.appointments.retain(|it| it.epoch <= known);
         self.restores.last_commits.retain(|epoch, _| *epoch <= known);
         let is_new = self.has_operator && known != after.epoch && after.sites.replaced.is_none();
@@ -222,8 +227,8 @@ impl World {
         false
     }
 
-    fn next_record(&self, path: &Wal, lsn: u64, sources: &[Source<'_>]) -> Option<Record> {
-        let start = lsn - lsn % SEGMENT;
+    fn next_record(&self, path: &Wal, lsn: Lsn, sources: &[Source<'_>]) -> Option<Record> {
+        let start = lsn.align_down(SEGMENT);
         let owner = path.0.iter().copied().find(|it| it.lsn >= start + SEGMENT);
         let parents = forks_within(path, start..start + SEGMENT)
             .filter(|it| lsn < it.lsn && self.bug != Some(PlantedBug::ParentSegmentUnread));

@@ -8,6 +8,7 @@
 //! A *mark* is a row of the table `marks`; the marks show which commits a database has. A *fault
 //! point* is a named I/O step of `pgraft run` at which a development build can inject a fault.
 
+use pgraft_run_types::Epoch;
 use pgraft_run_types::control::lsn_text;
 use pgraft_servers::network::host;
 
@@ -87,7 +88,7 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     (1..=3).try_for_each(|node| cluster.shell(node, "echo > global/pg_control").map(drop))?;
     cluster.start_all()?;
     cluster.wait_until("all servers answer", |it| {
-        (1..=3).all(|node| it.overview_on(node).epoch > 0)
+        (1..=3).all(|node| it.overview_on(node).epoch > Epoch(0))
     })?;
     // The restore needs no history file, because Raft stores the history of the timelines, too.
     let histories = format!("{}/archive/*.history pg_wal/*.history", cluster.folder.display());
@@ -194,7 +195,7 @@ pub(crate) fn after_failed_promotion(cluster: &mut Cluster<'_>) -> Result<(), St
     cluster.wait_until("the promotion begins", |it| it.fault_hits(1) > 0)?;
 
     // PostgreSQL writes the history file before the first record.
-    let timeline = u64::from(parent) + cluster.overview_on(1).epoch - epoch;
+    let timeline = u64::from(parent) + cluster.overview_on(1).epoch.0 - epoch.0;
     let history = format!("pg_wal/{timeline:08X}.history");
     let fork = lsn_text(cluster.status_of(1).position.ok_or("n1 has no position")?);
     let lines = format!("cat pg_wal/{parent:08X}.history; echo {parent} {fork}");

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::{Position, TAKE_OVER_GAP};
+use pgraft_failover::{Epoch, Era, Lsn, Position, TAKE_OVER_GAP, Timeline};
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::archive::Doubt;
 use pgraft_supervisor::keeper::News;
@@ -27,16 +27,16 @@ use crate::trouble::{Result, passing};
 pub(super) const BRIEF: Duration = Duration::from_secs(5);
 
 /// Prepares the archiver's marks for a promotion that begins this timeline.
-pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: u32) -> Result<()> {
+pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) -> Result<()> {
     let (instance, wal) = (hub.running()?, hub.keeper().wal().clone());
     let (bytes, fork) = (instance.segment_bytes, wal.end());
-    let end = Position { lsn: fork.lsn - fork.lsn % bytes, ..fork };
+    let end = Position { lsn: fork.lsn.align_down(bytes), ..fork };
     archive.forget();
-    let known = hub.keeper().notes().archived.filter(|_| hub.keeper().epoch() > 1);
+    let known = hub.keeper().notes().archived.filter(|_| hub.keeper().epoch() > Epoch(1));
     let from = match (marks(hub), known) {
         (None, _) => None,
         (_, Some(known)) => Some(Position { lsn: known.lsn.min(end.lsn), ..known }),
-        (Some(marks), None) if hub.keeper().notes().era == 0 => {
+        (Some(marks), None) if hub.keeper().notes().era == Era(0) => {
             Some(reached_earlier(hub.options, archive.config, &marks, end).await?)
         }
         (Some(marks), None) => Some(marks.ready()?.into_iter().fold(end, Name::limit)),
@@ -51,7 +51,7 @@ pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: u32) -> Resu
         return passing("the end of the archive cannot be noted");
     }
     instance.own_timeline.set(Some(timeline));
-    let doubted = if known.is_none() { end.timeline } else { 0 };
+    let doubted = if known.is_none() { end.timeline } else { Timeline(0) };
     change_backlog(hub.options, archive, bytes, move |backlog, marks| {
         if from.is_some() {
             marks.set_all_done(end)?;
@@ -76,15 +76,17 @@ async fn reached_earlier(
 ) -> Result<Position> {
     let (pgdata, mut from) = (&options.pgdata, end);
     if let Some(lsn) = logical::stored_start(pgdata, SLOT)? {
-        from.lsn = end.lsn.min(lsn - lsn % marks.segment_bytes);
+        from.lsn = end.lsn.min(lsn.align_down(marks.segment_bytes));
     }
     if config.setting("restore_command").await?.is_empty() {
         // Nothing can be looked up, so only the placeholders of the last gap are offered.
         let parent = Timelines::of(pgdata).fork(end.timeline)?.map(|it| it.timeline);
         from.timeline =
-            parent.filter(|it| it + TAKE_OVER_GAP <= end.timeline).unwrap_or(end.timeline);
+            parent.filter(|it| *it + TAKE_OVER_GAP <= end.timeline).unwrap_or(end.timeline);
     } else {
-        while from.timeline > 1 && files::exists(&marks.file(Name::History(from.timeline)))? {
+        while from.timeline > Timeline(1)
+            && files::exists(&marks.file(Name::History(from.timeline)))?
+        {
             from.timeline -= 1;
         }
     }
@@ -96,16 +98,16 @@ async fn reached_earlier(
 pub(crate) async fn before_leaving(
     hub: &Hub,
     archive: &Archive,
-    timeline: u32,
+    timeline: Timeline,
     bytes: u64,
 ) -> Result<()> {
     archive.forget();
     if archive.config.setting("archive_mode").await? != "off" {
-        let from = Position { timeline, lsn: 0 };
+        let from = Position { timeline, lsn: Lsn::INVALID };
         let next = Timelines::of(&hub.options.pgdata).newest()? + 1;
         let wal = Wal::default();
         change_backlog(hub.options, archive, bytes, move |it, marks| {
-            it.inherit(marks, &wal, from, next, 0)
+            it.inherit(marks, &wal, from, next, Timeline(0))
         })
         .await?;
         mark_gap(hub, archive, bytes).await;
@@ -125,7 +127,7 @@ pub(super) async fn after_leaving(hub: &Hub, archive: &Archive) -> Result<()> {
             while marks.is_done(Name::History(from.timeline + 1))? {
                 from.timeline += 1;
             }
-            backlog.inherit(marks, &wal, known.unwrap_or(from), timeline, 0)?;
+            backlog.inherit(marks, &wal, known.unwrap_or(from), timeline, Timeline(0))?;
             marks.sync().map(|()| timeline)
         });
     instance.own_timeline.set(Some(timeline.await?));
@@ -175,7 +177,7 @@ fn next_doubt(archive: &Archive) -> Option<Doubt> {
 async fn real_history(
     hub: &Hub,
     history: &History,
-    timeline: u32,
+    timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
     let has_left = hub.keeper().fate().is_some();
     if has_left { Ok(None) } else { history::whole(hub, history, timeline).await }
@@ -190,7 +192,7 @@ async fn is_archived(
 ) -> bool {
     let (pgdata, marks) = (&hub.options.pgdata, Marks::new(&hub.options.pgdata, bytes));
     needs_lookup
-        && lookup::is_archived(hub, archive, pgdata, &marks, name, u64::MAX).await.unwrap_or_else(
+        && lookup::is_archived(hub, archive, pgdata, &marks, name, Lsn::MAX).await.unwrap_or_else(
             |why| {
                 tracing::warn!(
                     "the search for {} in the archive has failed: {why}",

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_supervisor::archive::{EndSearch, Search};
 use tokio::process::Command;
 
@@ -89,7 +89,7 @@ pub(super) async fn history(
     hub: &Hub,
     archive: &Archive,
     pgdata: &Path,
-    timeline: u32,
+    timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
     let content =
         fetch(hub, archive, pgdata, &Marks::new(pgdata, 0).text(Name::History(timeline))).await?;
@@ -116,13 +116,13 @@ pub(super) async fn search(
 pub(crate) async fn last_timeline(
     hub: &Hub,
     archive: &Archive,
-    known: u32,
+    known: Timeline,
     limit: Duration,
-) -> Result<u32> {
+) -> Result<Timeline> {
     let (pgdata, mut last) = (&hub.options.pgdata, known);
-    let mut search = EndSearch::new(u64::from(known) + 1);
+    let mut search = EndSearch::new(u64::from(known.0) + 1);
     while let Some(wanted) = search.wanted() {
-        let timeline = u32::try_from(wanted).or(passing(ENDLESS))?;
+        let timeline = u32::try_from(wanted).map(Timeline).or(passing(ENDLESS))?;
         let is_found = in_time(limit, history(hub, archive, pgdata, timeline)).await?.is_some();
         search.note(is_found);
         last = if is_found { timeline } else { last };
@@ -139,7 +139,7 @@ pub(crate) async fn is_archived(
     pgdata: &Path,
     marks: &Marks,
     name: Name,
-    end: u64,
+    end: Lsn,
 ) -> Result<bool> {
     let Some(theirs) = fetch(hub, archive, pgdata, &marks.text(name)).await? else {
         return Ok(false);

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_failover::TAKE_OVER_GAP;
+use pgraft_failover::{TAKE_OVER_GAP, Timeline};
 use pgraft_supervisor::archive::{Foreign, Search, last_known_timeline};
 use tokio::time::Instant;
 
@@ -20,7 +20,12 @@ const PAUSE: Duration = Duration::from_secs(30);
 const BRIEF: Duration = Duration::from_secs(3);
 
 /// `pgdata` is any data directory of the cluster's database. `None` if there is no archive to ask.
-async fn search(hub: &Hub, archive: &Archive, pgdata: &Path, own: u32) -> Result<Option<Search>> {
+async fn search(
+    hub: &Hub,
+    archive: &Archive,
+    pgdata: &Path,
+    own: Timeline,
+) -> Result<Option<Search>> {
     let is_off = hub.last_instance().is_some_and(|it| it.configured.get("archive_mode") == "off");
     if is_off || archive.config.setting("restore_command").await?.is_empty() {
         return Ok(None);
@@ -32,7 +37,8 @@ async fn search(hub: &Hub, archive: &Archive, pgdata: &Path, own: u32) -> Result
 async fn report(hub: &Hub, slots: &Slots, search: Option<&Search>) -> Result<()> {
     // A program that streams the WAL gets no placeholders.
     let skips_one = search.is_some() && super::marks(hub).is_some() && slots.own_slots().is_empty();
-    let command = hub.keeper().report_of_archive(search.map_or(0, Search::taken), skips_one);
+    let command =
+        hub.keeper().report_of_archive(search.map_or(Timeline(0), Search::taken), skips_one);
     match command {
         Some(command) => hub.node.command(&command).await.map(drop),
         None => Ok(()),
@@ -50,9 +56,9 @@ pub(crate) async fn ask_briefly(hub: &Hub, archive: &Archive, pgdata: &Path) {
 }
 
 /// The timeline for `abandon`. It leaves the gap of a take-over, in which the others can go on.
-pub(crate) async fn after_gap(hub: &Hub, archive: &Archive) -> Result<u32> {
+pub(crate) async fn after_gap(hub: &Hub, archive: &Archive) -> Result<Timeline> {
     let pgdata = &hub.options.pgdata;
-    let known = hub.last_cluster().as_ref().map_or(0, last_known_timeline);
+    let known = hub.last_cluster().as_ref().map_or(Timeline(0), last_known_timeline);
     let known = aside(|| Timelines::of(pgdata).newest()).await?.max(known);
     let last =
         lookup::last_timeline(hub, archive, known, inherit::BRIEF).await.unwrap_or_else(|why| {
@@ -63,7 +69,7 @@ pub(crate) async fn after_gap(hub: &Hub, archive: &Archive) -> Result<u32> {
 }
 
 /// Whether the archive has another history file for the own timeline.
-async fn is_used_twice(hub: &Hub, archive: &Archive, own: u32) -> Result<bool> {
+async fn is_used_twice(hub: &Hub, archive: &Archive, own: Timeline) -> Result<bool> {
     let pgdata = &hub.options.pgdata;
     let Some(theirs) = lookup::history(hub, archive, pgdata, own).await? else { return Ok(false) };
     Ok(aside(move || Timelines::of(pgdata).fork(own)).await? != theirs.last().copied())
@@ -73,7 +79,7 @@ async fn is_used_twice(hub: &Hub, archive: &Archive, own: u32) -> Result<bool> {
 pub(crate) async fn watch(
     hub: &Hub,
     archive: &Archive,
-    last: &mut Option<((u32, usize), Instant)>,
+    last: &mut Option<((Timeline, usize), Instant)>,
 ) -> Result<()> {
     let is_member = hub.keeper().fate().is_none();
     let own = match hub.keeper() {

@@ -6,7 +6,7 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Lsn, Position, ServerId, Timeline};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
@@ -77,14 +77,14 @@ async fn offer_flushed(hub: &Hub, archive: &Archive, primary: ServerId) -> Resul
 
 /// On the stopping primary of this timeline: sends the new primary what it lacks. Returns whether
 /// files wait for the archiver here, and the new primary has all of them and will archive them.
-pub(crate) async fn bequeath(hub: &Hub, archive: &Archive, timeline: u32) -> Result<bool> {
+pub(crate) async fn bequeath(hub: &Hub, archive: &Archive, timeline: Timeline) -> Result<bool> {
     let Some(((epoch, lacks_wal), marks)) = archive.heir.get().zip(archive::marks(hub)) else {
         return Ok(false);
     };
     let Some((primary, wal)) = hub.keeper().successor(epoch) else { return Ok(false) };
     if lacks_wal {
         // This server has written all that any history has of its timeline.
-        offer_until(hub, archive, primary, Position { timeline, lsn: u64::MAX }).await?;
+        offer_until(hub, archive, primary, Position { timeline, lsn: Lsn::MAX }).await?;
         return Ok(false);
     }
     // As a standby, this server would delete the files beyond this limit.

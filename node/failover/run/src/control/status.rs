@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Member, Place, Query, ServerId};
+use pgraft_failover::{Era, Lsn, Member, Place, Query, ServerId};
 use pgraft_run_types::control::{Lag, Overview, Postgres, Role, Server as Status};
 use pgraft_run_types::versions;
 use pgraft_supervisor::keeper::{Condition, Keeper, Wish};
@@ -37,7 +37,8 @@ pub(crate) fn own(parts: &Parts) -> Status {
     let hub = parts.hub;
     let own = as_ordinary(parts);
     let Some(delay) = parts.gateway.delay() else { return own };
-    let stored = parts.gateway.store.schedule().map(|it| it.end()).filter(|it| it.lsn > 0);
+    let stored =
+        parts.gateway.store.schedule().map(|it| it.end()).filter(|it| it.lsn > Lsn::INVALID);
     let mut remarks = parts.gateway.delay_note();
     remarks.extend(Some(own.note).filter(|it| !it.is_empty()));
     let replays = hub.keeper().replays_late() && delay.replayed_us > 0;
@@ -120,7 +121,7 @@ fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool
         _ if let Some(why) = keeper.damage() => why,
         _ if !jobs.progress().is_empty() => "",
         _ if keeper.waits_to_leave() && keeper.has_backlog() => {
-            let rest = megabytes(keeper.flushed().lsn.saturating_sub(keeper.replayed()));
+            let rest = megabytes(keeper.flushed().lsn.bytes_since(keeper.replayed()));
             return format!(
                 "PostgreSQL replays its WAL, with up to {rest} to go; if a query holds it up, \
                  cancel that query"
@@ -176,7 +177,7 @@ fn details(parts: &Parts, keeper: &Keeper) -> Status {
         replaced: hub.transition().is_some(),
         lag_seconds: lag_ms(keeper).map(|ms| ms / 1_000),
         standbys: if keeper.leads() { standbys(parts.gateway, keeper) } else { Vec::new() },
-        replayed: Some(keeper.replayed()).filter(|lsn| *lsn > 0 && !keeper.leads()),
+        replayed: Some(keeper.replayed()).filter(|lsn| *lsn > Lsn::INVALID && !keeper.leads()),
         settings_version: Some(rollout.stored.good.min(rollout.written)),
         settings_failed: rollout.failure(keeper.plan().accepted).is_some(),
         fresh: is_reader.then(|| {
@@ -202,7 +203,7 @@ fn lag_ms(keeper: &Keeper) -> Option<u64> {
         return Some(0);
     }
     let silence_ms = keeper.silence_ms()?;
-    let behind_ms = keeper.lag_ms(Some(keeper.replayed()).filter(|lsn| *lsn > 0)?);
+    let behind_ms = keeper.lag_ms(Some(keeper.replayed()).filter(|lsn| *lsn > Lsn::INVALID)?);
     Some(if keeper.primary_end().is_some() { behind_ms } else { behind_ms.max(silence_ms) })
 }
 
@@ -210,10 +211,9 @@ fn standbys(gateway: &Gateway, keeper: &Keeper) -> Vec<Lag> {
     let Some(cluster) = keeper.cluster() else { return Vec::new() };
     let others = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
     let lag = |(id, member): (&ServerId, &Member)| {
-        let reported = gateway.followers().get(id).map_or(0, |it| it.applied);
+        let reported = gateway.followers().get(id).map_or(Lsn::INVALID, |it| it.applied);
         let lsn = reported.max(keeper.wal().end().lsn);
-        let (bytes, seconds) =
-            (keeper.flushed().lsn.saturating_sub(lsn), keeper.lag_ms(lsn) / 1_000);
+        let (bytes, seconds) = (keeper.flushed().lsn.bytes_since(lsn), keeper.lag_ms(lsn) / 1_000);
         let (name, site) = (member.name.clone(), cluster.site_of(*id).to_owned());
         Lag { id: *id, name, site, bytes, seconds }
     };
@@ -235,7 +235,7 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
     let hub = parts.hub;
     let ask_node = async || {
         let report = hub.node.report(Op::Status).await?;
-        let has_eras = hub.keeper().eras().is_some_and(|it| it.last > 0);
+        let has_eras = hub.keeper().eras().is_some_and(|it| it.last > Era(0));
         let history = if has_eras { hub.node.query(Query::History).await? } else { None };
         Ok((report, history.unwrap_or_default()))
     };

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use pgraft_failover::Era;
 use pgraft_run_types::control::{Defect, FOLDER};
 use pgraft_supervisor::keeper::{DriftNews, Fact, JobId, News};
 use tokio::time::Instant;
@@ -51,7 +52,7 @@ struct Database {
 /// The results so far. They outlast a start of PostgreSQL, until they are replaced.
 #[derive(Default)]
 pub(super) struct Survey {
-    era: u64,
+    era: Era,
     generation: Option<(JobId, u64)>,
     due: Option<Instant>,
     sample_due: Option<Instant>,

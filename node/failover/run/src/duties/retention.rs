@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 use pgraft_supervisor::retention::{Held, Room, Verdict};
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ const QUERY: &str = "SELECT json_build_array(pg_size_bytes(current_setting('wal_
 #[derive(Deserialize)]
 struct Slot {
     name: String,
-    start: Option<u64>,
+    start: Option<Lsn>,
     active: bool,
     age: u64,
 }
@@ -93,7 +93,7 @@ pub(super) async fn limit(
             }
             keeper => (keeper.replayed(), is_copy),
         };
-        let bytes = slot.start.map(|start| end.saturating_sub(start));
+        let bytes = slot.start.map(|start| end.bytes_since(start));
         let is_duplicate = is_copy && !hub.keeper().leads();
         let held = Held { bytes, age: slot.age, is_active: slot.active, is_ours, is_duplicate };
         match room.judge(held) {

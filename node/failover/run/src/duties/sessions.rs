@@ -1,5 +1,6 @@
 //! Lets a closed primary find out whether it can have been replaced.
 
+use pgraft_failover::Timeline;
 use pgraft_run_types::control::Role;
 use pgraft_supervisor::keeper::News;
 use tokio::task::spawn_local;
@@ -13,7 +14,7 @@ pub(super) fn ask_voters(hub: &'static Hub, links: &'static Links) {
         spawn_local(async move {
             let status = status::ask(hub, links, id, status::COMMAND_LIMIT).await;
             if status.role != Role::Unknown {
-                let timeline = status.timeline.unwrap_or(0);
+                let timeline = status.timeline.unwrap_or(Timeline(0));
                 hub.learn(News::OnTimeline { server: id, timeline });
             }
         });

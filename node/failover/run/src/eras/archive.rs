@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_failover::{Ending, Position, ServerId, Target};
+use pgraft_failover::{Ending, Lsn, Position, ServerId, Target, Timeline};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::keeper::Keeper;
@@ -81,7 +81,7 @@ impl Archive<'_> {
         .await
     }
 
-    fn ending(&self, last: Option<u32>) -> Option<Ending> {
+    fn ending(&self, last: Option<Timeline>) -> Option<Ending> {
         self.hub.keeper().cluster()?.discards.endings.get(&last?).cloned()
     }
 
@@ -107,12 +107,12 @@ impl Archive<'_> {
     }
 
     /// Asks the machine, the own data directory, and the archive. The inner error is the archive's.
-    async fn history(&self, timeline: u32) -> Result<Result<Vec<Position>>> {
+    async fn history(&self, timeline: Timeline) -> Result<Result<Vec<Position>>> {
         if let Some(forks) = history::whole(self.hub, self.staging.history, timeline).await? {
             return Ok(Ok(forks));
         }
         let own = Timelines::of(&self.hub.options.pgdata).history(timeline)?;
-        if !own.is_empty() || timeline == 1 {
+        if !own.is_empty() || timeline == Timeline(1) {
             return Ok(Ok(own));
         }
         let fetched = self.fetch(&Marks::new(self.shelf, 0), Name::History(timeline), None).await;
@@ -126,7 +126,7 @@ impl Archive<'_> {
         branch: Branch,
         path: &Wal,
         origin: &Backup,
-    ) -> Result<Option<(u32, Cut)>> {
+    ) -> Result<Option<(Timeline, Cut)>> {
         let (start, target) = (origin.start.lsn, self.restore.target);
         let control = self.hub.programs.control_data(self.shelf).await?;
         let (label, marks) = (self.shelf.join(LABEL), Marks::new(self.shelf, control.sizes().0));
@@ -196,7 +196,7 @@ impl Archive<'_> {
         }
     }
 
-    async fn cut(&self, marks: Marks, path: &Wal, cut: Cut) -> Result<Option<(u32, Cut)>> {
+    async fn cut(&self, marks: Marks, path: &Wal, cut: Cut) -> Result<Option<(Timeline, Cut)>> {
         let (path, shelf) = (path.clone(), self.shelf.to_owned());
         aside(move || trim(&shelf, &marks, &path, cut.lsn).map(|it| Some((it, cut)))).await
     }
@@ -230,7 +230,7 @@ impl Archive<'_> {
         let of_servers = |end| ids.iter().map(move |id| Place { server: Some(*id), end });
         let of_parents = forks_within(path, start.lsn..start.lsn + bytes)
             .flat_map(|end| of_servers(end).chain([Place { server: None, end }]));
-        of_servers(Position { lsn: u64::MAX, ..start }).chain(of_parents).collect()
+        of_servers(Position { lsn: Lsn::MAX, ..start }).chain(of_parents).collect()
     }
 
     /// The copies of a segment at one place, up to the end of their timeline.
@@ -284,7 +284,7 @@ impl Archive<'_> {
             let (mut places, mut copies) = (places.iter(), Vec::new());
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
-                    let good = if search.at > search.backup.0 { search.at } else { 0 };
+                    let good = if search.at > search.backup.0 { search.at } else { Lsn::INVALID };
                     sources::extend(marks.file(name), start, good, content).await?;
                     (search, finding) =
                         sources::advance(self.hub, self.staging.links, search, marks, segments)
@@ -321,10 +321,9 @@ impl Archive<'_> {
 }
 
 /// Leaves exactly the WAL before a position, and returns its timeline.
-pub(super) fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: u64) -> Result<u32> {
+pub(super) fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: Lsn) -> Result<Timeline> {
     let place = path.0.partition_point(|end| end.lsn < lsn);
-    let (timeline, start) =
-        (path.0[place].timeline, (lsn - 1) / marks.segment_bytes * marks.segment_bytes);
+    let (timeline, start) = (path.0[place].timeline, (lsn - 1).align_down(marks.segment_bytes));
     let last = Position { timeline, lsn: start };
     let kept = marks.file(Name::Segment(last));
     // The last segment of a timeline is archived only as the first one of the next.
@@ -338,6 +337,6 @@ pub(super) fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: u64) -> Result<
     for &Position { timeline, .. } in &path.0[1..=place] {
         files::write(&marks.file(Name::History(timeline)), history_text(path, timeline))?;
     }
-    Timelines::of(shelf).skip(1, timeline)?;
+    Timelines::of(shelf).skip(Timeline(1), timeline)?;
     marks.set_all_done(last).map(|()| timeline)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use pgraft_client::socket::resolved;
-use pgraft_failover::Position;
+use pgraft_failover::{Era, Lsn, Position, Timeline};
 use pgraft_run_types::eras::is_label;
 use pgraft_supervisor::restore::Backup;
 use serde_json::Value;
@@ -18,7 +18,7 @@ use crate::layout::{self, Layout};
 use crate::options::Options;
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::pgbackrest;
-use crate::postgres::programs::{Programs, parse_lsn};
+use crate::postgres::programs::Programs;
 use crate::scope::aside;
 use crate::trouble::{Result, Trouble, passing};
 use crate::{files, sql};
@@ -161,9 +161,10 @@ pub(super) async fn list(
         }
     } else {
         all.extend(info(programs, config, shelf, None).await?.iter().filter_map(|it| {
-            let timeline =
-                u32::from_str_radix(it["archive"]["start"].as_str()?.get(..8)?, 16).ok()?;
-            let start = Position { timeline, lsn: parse_lsn(it["lsn"]["start"].as_str()?)? };
+            let timeline = u32::from_str_radix(it["archive"]["start"].as_str()?.get(..8)?, 16)
+                .map(Timeline)
+                .ok()?;
+            let start = Position { timeline, lsn: Lsn::parse(it["lsn"]["start"].as_str()?)? };
             let start_us = it["timestamp"]["start"].as_u64()? * 1_000_000;
             Some(Backup {
                 name: it["label"].as_str()?.to_owned(),
@@ -185,12 +186,12 @@ pub(super) async fn list(
 }
 
 pub(super) fn start_of(label: &str) -> Option<Position> {
-    let lsn = parse_lsn(field(label, "START WAL LOCATION")?.split(' ').next()?)?;
+    let lsn = Lsn::parse(field(label, "START WAL LOCATION")?.split(' ').next()?)?;
     Some(Position { timeline: field(label, "START TIMELINE")?.parse().ok()?, lsn })
 }
 
 /// Fills an empty shelf. Its WAL and its tablespaces lie beside those of the running server.
-pub(super) async fn fill(hub: &Hub, staging: &Staging, era: u64, source: Source<'_>) -> Result<()> {
+pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<'_>) -> Result<()> {
     let (pgdata, own) = (&hub.options.pgdata, Layout::recall(hub.options, hub.programs.major())?);
     let shelf = layout::shelf(pgdata, era);
     let place = |oid: &str, former: Option<&str>| {

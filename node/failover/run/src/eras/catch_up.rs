@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::archive::EndSearch;
@@ -40,12 +40,12 @@ impl Sequel<'_> {
     async fn of<'a>(hub: &'a Hub, staging: &'a Staging) -> Result<Sequel<'a>> {
         let (pgdata, own) =
             (&hub.options.pgdata, replay::replayed(&hub.running()?.report(false).await?));
-        let timeline = hub.last_cluster().map_or(0, |it| it.timeline);
+        let timeline = hub.last_cluster().map_or(Timeline(0), |it| it.timeline);
         let forks = history::whole(hub, staging.history, timeline).await.ok().flatten();
-        let path = forks.map(|it| Wal([it, vec![Position { timeline, lsn: u64::MAX }]].concat()));
+        let path = forks.map(|it| Wal([it, vec![Position { timeline, lsn: Lsn::MAX }]].concat()));
         let path = path
             .filter(|it| it.leads_to(own))
-            .unwrap_or(Timelines::of(pgdata).wal(own)?.until(u64::MAX));
+            .unwrap_or(Timelines::of(pgdata).wal(own)?.until(Lsn::MAX));
         Ok(Sequel {
             hub,
             staging,
@@ -57,7 +57,9 @@ impl Sequel<'_> {
 
     async fn fetch(&self, number: u64) -> Result<Option<(Position, Vec<u8>)>> {
         let (Sequel { path, marks, .. }, bytes) = (self, self.marks.segment_bytes);
-        let Some(name @ Name::Segment(start)) = marks.segments(path, number * bytes).next() else {
+        let Some(name @ Name::Segment(start)) =
+            marks.segments(path, Lsn::of_segment(number, bytes)).next()
+        else {
             return Ok(None);
         };
         let wanted = Segment { system: self.hub.keeper().notes().system, start, bytes };
@@ -83,17 +85,18 @@ pub(super) async fn survey(hub: &Hub, staging: &Staging, found: &mut Findings) -
     }
     let sequel = Sequel::of(hub, staging).await?;
     let bytes = sequel.marks.segment_bytes;
-    let mut search = EndSearch::new(sequel.own.lsn / bytes);
-    found.end = Some(0);
+    let mut search = EndSearch::new(sequel.own.lsn.segment_number(bytes));
+    found.end = Some(Lsn::INVALID);
     while let Some(number) = search.wanted() {
         let is_found = in_time(ANSWER_LIMIT, sequel.fetch(number)).await?.is_some();
         search.note(is_found);
         if is_found {
-            found.end = Some(search.end() * bytes);
+            found.end = Some(Lsn::of_segment(search.end(), bytes));
         }
     }
-    let known =
-        hub.last_cluster().map_or(0, |it| it.discards.taken.max(sequel.path.end().timeline));
+    let known = hub
+        .last_cluster()
+        .map_or(Timeline(0), |it| it.discards.taken.max(sequel.path.end().timeline));
     let last = lookup::last_timeline(hub, staging.archive, known, ANSWER_LIMIT).await?;
     found.later_timeline = (last > known).then_some(last);
     Ok(())
@@ -103,12 +106,12 @@ pub(super) async fn survey(hub: &Hub, staging: &Staging, found: &mut Findings) -
 pub(super) async fn fetch(
     hub: &Hub,
     staging: &Staging,
-    end: u64,
+    end: Lsn,
     found: &mut Findings,
 ) -> Result<()> {
     let sequel @ Sequel { own, path, marks, .. } = &Sequel::of(hub, staging).await?;
     let (pgdata, sizes, mut at) = (&hub.options.pgdata, hub.running()?.sizes(), own.lsn);
-    for number in own.lsn / sizes.0..end / sizes.0 {
+    for number in own.lsn.segment_number(sizes.0)..end.segment_number(sizes.0) {
         found.end = Some(at);
         let Some((start, content)) = sequel.fetch(number).await? else {
             return passing("restore_command does not deliver the next file");
@@ -119,7 +122,7 @@ pub(super) async fn fetch(
             return passing("the primary answers again");
         }
         let (path, is_own) = (path.until(start.lsn + sizes.0), start.timeline == own.timeline);
-        let good = if is_own { own.lsn.max(hub.keeper().flushed().lsn) } else { 0 };
+        let good = if is_own { own.lsn.max(hub.keeper().flushed().lsn) } else { Lsn::INVALID };
         sources::extend(marks.file(Name::Segment(start)), start, good, content).await?;
         let is_whole;
         (at, is_whole) = aside(move || {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::Target;
+use pgraft_failover::{Era, Lsn, Target, Timeline};
 use pgraft_run_types::control::{Role, lsn_text};
 use pgraft_supervisor::delay::Schedule;
 use pgraft_supervisor::keeper::Keeper;
@@ -35,7 +35,7 @@ pub(crate) async fn hold(
     config: &Configuration,
     gateway: &Gateway,
     target: Option<Target>,
-) -> Result<u64> {
+) -> Result<Lsn> {
     let hold = move |it: &mut Schedule, _: &Store| match target {
         _ if it.delay_ms == 0 => passing("its delay ends; set a new one with --delay"),
         Some(target) if it.has_passed(target) => Ok(Err((it.released, it.commit_us))),
@@ -59,7 +59,7 @@ async fn find(hub: &Hub, staging: &Staging, target: Target) -> Result<(Cut, bool
         return passing(format!("the target lies in the future; the last one is {last}"));
     }
     hold(staging.config, staging.gateway, Some(target)).await?;
-    let mut known: Option<(u32, Cut)> = None;
+    let mut known: Option<(Timeline, Cut)> = None;
     let mut search = async || {
         let mut it = store.schedule().unwrap_or_default();
         let end = it.end();
@@ -148,9 +148,9 @@ async fn commit_on_primary(hub: &Hub, links: &Links) -> bool {
 pub(super) async fn build(
     hub: &Hub,
     staging: &Staging,
-    era: u64,
+    era: Era,
     target: Target,
-) -> Result<(u32, Cut)> {
+) -> Result<(Timeline, Cut)> {
     hub.when(|keeper| keeper.replays_late() || keeper.is_stranded()).await;
     let (cut, is_sure) = find(hub, staging, target).await?;
     if !is_sure {
@@ -165,10 +165,10 @@ pub(super) async fn build(
         .unwrap_or_default()
         .lsn;
     let (sizes, path) =
-        (control.sizes(), store.schedule().unwrap_or_default().wal().until(u64::MAX));
+        (control.sizes(), store.schedule().unwrap_or_default().wal().until(Lsn::MAX));
     let [own, marks] = [&hub.options.pgdata, &shelf].map(|it| Marks::new(it, sizes.0));
     aside(move || {
-        let starts = (start / sizes.0..cut.lsn.div_ceil(sizes.0)).map(|number| number * sizes.0);
+        let starts = start.starts_until(cut.lsn, sizes.0);
         for (name, lsn) in marks.segments(&path, start).zip(starts) {
             let from =
                 Some(store.segment(lsn, sizes.0)).filter(|it| files::exists(it) != Ok(false));

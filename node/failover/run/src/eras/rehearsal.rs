@@ -3,7 +3,7 @@
 
 use pgraft_client::report::Report;
 use pgraft_client::rpc::Op;
-use pgraft_failover::Era;
+use pgraft_failover::{Era, EraInfo, Lsn};
 
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
 
@@ -17,7 +17,7 @@ use crate::node::reaches_leader;
 use crate::observations::Observations;
 use crate::options::Options;
 use crate::postgres::children::{WRITER, run_reading, run_tool};
-use crate::postgres::programs::{Programs, parse_lsn};
+use crate::postgres::programs::Programs;
 use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
 use crate::postgres::timelines::Timelines;
 use crate::postgres::{logical, scan};
@@ -26,7 +26,7 @@ use crate::trouble::{Result, passing};
 use crate::{config, generation, shelves, sql};
 
 /// The shelf of a rehearsal. No era has this number.
-const SCRATCH: u64 = 1;
+const SCRATCH: Era = Era(1);
 /// Room for the catalogs of the new version, and for WAL.
 const SPARE_BYTES: u64 = 128 << 20;
 const SLOTS: &str = "SELECT json_build_object(
@@ -88,7 +88,7 @@ async fn inquire(
         // The commit shows that the archive has all earlier ones.
         Inquiry::Archive => {
             let switch = format!("BEGIN; {}; COMMIT; SELECT pg_switch_wal()", sql::FLUSH);
-            sql::row(hub, &switch).await.map(|row| found.end = parse_lsn(&row.concat()))
+            sql::row(hub, &switch).await.map(|row| found.end = Lsn::parse(&row.concat()))
         }
         Inquiry::Tails => {
             found.archives_always = staging.config.setting("archive_mode").await? == "always";
@@ -128,7 +128,7 @@ async fn inquire(
             .await
         }
         Inquiry::Upgrade { era, links, rehearses } => {
-            let (era, _turn) = (Era { number: SCRATCH, ..era }, staging.turn.lock().await);
+            let (era, _turn) = (EraInfo { number: SCRATCH, ..era }, staging.turn.lock().await);
             let room = check_room(hub.options, !(leads && links)).await;
             found.problems.extend(
                 [check_shelf(hub), room].into_iter().filter_map(|it| Some(it.err()?.to_string())),
@@ -170,10 +170,8 @@ async fn check_own_settings(options: &Options, other: &Programs) -> Result<()> {
 pub(crate) async fn is_unchanged(options: &Options, programs: &Programs) -> Result<bool> {
     let control = programs.control_data(&options.pgdata).await?;
     let timelines = Timelines::of(&options.pgdata);
-    let end = pgraft_failover::Position {
-        timeline: timelines.newest()?,
-        lsn: control.number("Latest checkpoint location"),
-    };
+    let end =
+        pgraft_failover::Position { timeline: timelines.newest()?, lsn: control.checkpoint_lsn() };
     let (reader, start) =
         (timelines.reader(end.timeline, control.sizes())?, timelines.wal(end)?.0[0].lsn);
     aside(move || scan::is_unchanged(reader, start, end.lsn)).await
@@ -251,7 +249,7 @@ async fn can_check(
 async fn rehearse(
     hub: &Hub,
     staging: &Staging,
-    era: &Era,
+    era: &EraInfo,
     (links, loads): (bool, bool),
     found: &mut Findings,
 ) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use pgraft_failover::{Operation, Position, Query, Stage, Step, Target};
+use pgraft_failover::{Era, Operation, Position, Query, Stage, Step, Target, Timeline};
 use pgraft_run_types::control::lsn_text;
 use pgraft_run_types::eras::is_label;
 use pgraft_supervisor::restore::{Backup, Branch, Restore};
@@ -114,10 +114,10 @@ async fn watch_disks(options: &'static Options) -> Result<()> {
 async fn build(
     hub: &Hub,
     staging: &Staging,
-    era: u64,
+    era: Era,
     target: Target,
     from: Option<&str>,
-) -> Result<(u32, Cut)> {
+) -> Result<(Timeline, Cut)> {
     let (shelf, line) =
         (&staging.new_shelf(era).await?, staging.config.setting("restore_command").await?);
     if line.is_empty() {
@@ -127,7 +127,7 @@ async fn build(
         );
     }
     // First, so that the appointments include that of this timeline.
-    let timeline = hub.keeper().cluster().map_or(1, |cluster| cluster.timeline);
+    let timeline = hub.keeper().cluster().map_or(Timeline(1), |cluster| cluster.timeline);
     let appointments = hub.node.query(Query::History).await?.unwrap_or_default();
     let restore = &Restore { target, appointments, timeline };
     let archive =
@@ -177,7 +177,7 @@ async fn build(
     passing(format!("the target is too early: {range}"))
 }
 
-async fn warn(options: &Options, era: u64, text: String) -> Result<()> {
+async fn warn(options: &Options, era: Era, text: String) -> Result<()> {
     let file = shelves::record(options, era).join(WARNINGS);
     aside(move || files::write(&file, format!("{}; {text}", files::text(&file)?))).await
 }
@@ -186,7 +186,7 @@ async fn warn(options: &Options, era: u64, text: String) -> Result<()> {
 async fn take(
     hub: &Hub,
     staging: &Staging,
-    era: u64,
+    era: Era,
     backup: &Backup,
     is_folder: bool,
 ) -> Result<()> {

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Lsn, Position, ServerId};
 use pgraft_run_types::control::FOLDER;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -25,7 +25,7 @@ const PIECE_LIMIT: Duration = Duration::from_secs(30);
 /// Whether this is the wanted file by its size and its header. PostgreSQL renames old files.
 pub(super) fn fits(wanted: Segment, content: &[u8]) -> bool {
     content.len() as u64 == wanted.bytes
-        && content.get(8..16) == Some(&wanted.start.lsn.to_ne_bytes())
+        && content.get(8..16) == Some(&wanted.start.lsn.0.to_ne_bytes())
         && content.get(24..32) == Some(&wanted.system.to_ne_bytes())
 }
 
@@ -94,10 +94,10 @@ pub(crate) async fn send(options: &'static Options, mut link: Link, wanted: Segm
 pub(super) async fn extend(
     file: PathBuf,
     start: Position,
-    from: u64,
+    from: Lsn,
     content: Vec<u8>,
 ) -> Result<()> {
-    let offset = from.saturating_sub(start.lsn);
+    let offset = from.bytes_since(start.lsn);
     aside(move || {
         let rest = usize::try_from(offset).ok().and_then(|it| content.get(it..));
         files::write_at(&file, content.len() as u64, offset, rest.unwrap_or_default())
@@ -110,7 +110,7 @@ async fn step(
     mut search: Search,
     file: PathBuf,
     bytes: u64,
-    end: u64,
+    end: Lsn,
 ) -> Result<(Search, Option<Finding>)> {
     aside(move || {
         let is_full = files::metadata(&file)?.is_some_and(|it| it.len() == bytes);

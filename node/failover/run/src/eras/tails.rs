@@ -5,7 +5,7 @@ use std::path::Path;
 
 use std::time::Duration;
 
-use pgraft_failover::{Position, Tail};
+use pgraft_failover::{Era, Lsn, Position, Tail};
 use pgraft_supervisor::keeper::Notes;
 
 use crate::archive::{Archive, lookup};
@@ -26,10 +26,10 @@ use crate::{files, layout, shelves};
 const FILE_LIMIT: Duration = Duration::from_secs(120);
 
 /// By era: the notes of a shelf, and its tail. A database that has run again has other notes.
-pub(super) type Tails = BTreeMap<u64, (Notes, Tail)>;
+pub(super) type Tails = BTreeMap<Era, (Notes, Tail)>;
 
 /// The tails of the databases that this server keeps until `--finish`.
-pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<u64, Tail>> {
+pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<Era, Tail>> {
     let (options, mut all) = (hub.options, BTreeMap::new());
     let kept = hub.keeper().eras().map(|it| it.kept.clone()).unwrap_or_default();
     if hub.keeper().changes_database() {
@@ -61,7 +61,7 @@ pub(super) async fn report(hub: &Hub, staging: &Staging) -> Result<()> {
     Ok(())
 }
 
-async fn control(options: &Options, era: u64) -> Result<ControlData> {
+async fn control(options: &Options, era: Era) -> Result<ControlData> {
     let known = shelves::installations(options)?.remove(&era);
     let programs = shelves::programs(options, known.as_ref()).await?;
     programs.control_data(&layout::shelf(&options.pgdata, era)).await
@@ -88,15 +88,15 @@ async fn read(options: &Options, config: &Configuration, notes: Notes) -> Result
         let page_bytes = control.as_ref().map_or(8192, |it| it.sizes().1);
         let mut reader =
             Timelines::of(&shelf).reader(end.timeline, (marks.segment_bytes, page_bytes))?;
-        let segment = end.lsn - end.lsn % marks.segment_bytes;
+        let segment = end.lsn.align_down(marks.segment_bytes);
         if scan::is_only_shutdown(&mut reader, segment, end.lsn)? {
             (end.lsn, is_whole) = (segment, true);
         }
-        if let Some(start) = control.map(|it| it.number("Latest checkpoint location")) {
+        if let Some(start) = control.map(|it| it.checkpoint_lsn()) {
             // After a power cut, the notes can lack the last second.
             let (commit, has_all) = scan::last_commit(reader, start, notes.reached.lsn)?;
             let before = if has_all { start.min(end.lsn) } else { end.lsn };
-            (end.lsn, is_whole) = (commit.unwrap_or(0).max(before), has_all);
+            (end.lsn, is_whole) = (commit.unwrap_or(Lsn::INVALID).max(before), has_all);
         }
         // Usually, only the marks of a primary are true. It archives during its shutdown, too.
         let was_primary = !files::exists(&shelf.join("standby.signal"))?;
@@ -107,7 +107,8 @@ async fn read(options: &Options, config: &Configuration, notes: Notes) -> Result
             );
         }
         let fork = Timelines::of(&shelf).fork(end.timeline)?.unwrap_or_default().lsn;
-        while let Some(lsn) = archived.filter(|lsn| was_primary && lsn + marks.segment_bytes > fork)
+        while let Some(lsn) =
+            archived.filter(|lsn| was_primary && *lsn + marks.segment_bytes > fork)
             && marks.is_done(Name::Segment(Position { lsn, ..end }))?
         {
             archived = Some(lsn + marks.segment_bytes);
@@ -125,8 +126,8 @@ async fn read(options: &Options, config: &Configuration, notes: Notes) -> Result
 pub(super) async fn archive(
     hub: &Hub,
     staging: &Staging,
-    era: u64,
-    from: u64,
+    era: Era,
+    from: Lsn,
     with_last: bool,
 ) -> Result<()> {
     let (_turn, shelf) = (staging.turn.lock().await, layout::shelf(&hub.options.pgdata, era));
@@ -135,16 +136,18 @@ pub(super) async fn archive(
     else {
         return Ok(());
     };
-    let lsn = if with_last { end.lsn.next_multiple_of(marks.segment_bytes) } else { end.lsn };
+    let lsn = if with_last { end.lsn.align_up(marks.segment_bytes) } else { end.lsn };
     let wal = Timelines::of(&shelf).wal(Position { lsn, ..end })?;
-    for (name, number) in marks.segments(&wal, from).zip(from / marks.segment_bytes + 1..) {
+    for (name, number) in
+        marks.segments(&wal, from).zip(from.segment_number(marks.segment_bytes) + 1..)
+    {
         let stored = in_time(
             FILE_LIMIT,
             store(hub, staging.config, staging.archive, &shelf, &marks, name, end.lsn),
         )
         .await;
         stored.or_else(|why| passing(format!("{} is not archived: {why}", marks.text(name))))?;
-        let archived = Some(number * marks.segment_bytes);
+        let archived = Some(Lsn::of_segment(number, marks.segment_bytes));
         staging.tails.borrow_mut().entry(era).and_modify(|it| it.1.archived = archived);
     }
     report(hub, staging).await
@@ -158,7 +161,7 @@ async fn store(
     shelf: &Path,
     marks: &Marks,
     name: Name,
-    end: u64,
+    end: Lsn,
 ) -> Result<()> {
     let (text, line) = (marks.text(name), config.setting("archive_command").await?);
     if lookup::is_archived(hub, archive, shelf, marks, name, end).await? {

@@ -3,13 +3,12 @@
 
 use std::path::Path;
 
-use pgraft_failover::Target;
+use pgraft_failover::{Lsn, Target};
 use pgraft_run_types::control::lsn_text;
 use tokio::process::Command;
 
 use crate::config::Configuration;
 use crate::postgres::children::output;
-use crate::postgres::programs::parse_lsn;
 use crate::trouble::{Result, passing};
 
 async fn date(zone: &str, text: &str, format: &str) -> Result<String> {
@@ -23,7 +22,7 @@ pub(crate) async fn parse(config: &Configuration, text: &str) -> Result<u64> {
 
 /// The value of `--to`, and its text for messages.
 pub(crate) async fn target(config: &Configuration, to: &str) -> Result<(Target, String)> {
-    if let Some(lsn) = parse_lsn(to.trim()) {
+    if let Some(lsn) = Lsn::parse(to.trim()) {
         return Ok((Target::Lsn(lsn), lsn_text(lsn)));
     }
     let us = parse(config, to).await?;

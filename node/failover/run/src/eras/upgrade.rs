@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pgraft_failover::Era;
+use pgraft_failover::{EraInfo, Lsn};
 use tokio::process::Command;
 use tokio::time::sleep;
 
@@ -73,7 +73,7 @@ pub(super) async fn psql(
 }
 
 /// Runs `initdb` with the options of the running database. Returns the superuser.
-pub(super) async fn create(hub: &Hub, staging: &Staging, era: &Era) -> Result<String> {
+pub(super) async fn create(hub: &Hub, staging: &Staging, era: &EraInfo) -> Result<String> {
     const FACTS: &str = "SELECT pg_get_userbyid(10), pg_encoding_to_char(encoding), datcollate,
         datctype, pg_size_bytes(current_setting('wal_segment_size')) >> 20,
         current_setting('data_checksums'), current_setting('data_directory_mode')
@@ -142,7 +142,12 @@ fn quoted(options: &[String]) -> String {
 }
 
 /// Does all that needs no stop of the primary.
-pub(super) async fn prepare(hub: &Hub, staging: &Staging, era: &Era, links: bool) -> Result<()> {
+pub(super) async fn prepare(
+    hub: &Hub,
+    staging: &Staging,
+    era: &EraInfo,
+    links: bool,
+) -> Result<()> {
     create(hub, staging, era).await?;
     staging.prepared.set(Some((era.number, command(hub, staging, era, links, None).await?)));
     Ok(())
@@ -152,7 +157,7 @@ pub(super) async fn prepare(hub: &Hub, staging: &Staging, era: &Era, links: bool
 pub(crate) async fn prepared(
     hub: &Hub,
     staging: &Staging,
-    era: &Era,
+    era: &EraInfo,
     links: bool,
 ) -> Result<Command> {
     match staging.prepared.take() {
@@ -165,7 +170,7 @@ pub(crate) async fn prepared(
 pub(super) async fn command(
     hub: &Hub,
     staging: &Staging,
-    era: &Era,
+    era: &EraInfo,
     links: bool,
     live_port: Option<u16>,
 ) -> Result<Command> {
@@ -256,7 +261,7 @@ async fn until_idle(shelf: PathBuf) {
 pub(super) async fn complete(hub: &Hub, staging: &Staging, slots: &[String]) -> Result<()> {
     sql::run(hub, "SELECT").await?;
     for name in slots {
-        sql::run(hub, &sql::moving_slot(name, 1)).await?;
+        sql::run(hub, &sql::moving_slot(name, Lsn(1))).await?;
     }
     // The command waits until the standbys have the slots that the status lists.
     hub.within(LISTING_LIMIT, |_| slots.iter().all(|it| staging.slots.own_slots().contains(it)))

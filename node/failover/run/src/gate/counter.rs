@@ -5,7 +5,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::Fact;
 use pgraft_supervisor::{Phase, Probe};
@@ -16,7 +16,6 @@ use super::{Gateway, PIECE_BYTES, RETRY, socket};
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::postgres::logical::CONFIRMED_SLOT;
-use crate::postgres::programs::parse_lsn;
 use crate::postgres::wire::{self, Scanner};
 use crate::trouble::{Result, passing};
 use crate::{rhythm, sql};
@@ -42,7 +41,7 @@ pub(super) async fn count(hub: &'static Hub, gateway: &'static Gateway) {
         }
         hub.when(|keeper| !keeper.leads()).await;
         gateway.followers.take();
-        gateway.applied.send_replace(0);
+        gateway.applied.send_replace(Lsn::INVALID);
     }
 }
 
@@ -54,7 +53,7 @@ async fn report(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()>
     ];
     let mut stream = sql::log_in(hub, wire::parameters(&pairs)).await?.stream;
     let identity = wire::query(&mut stream, "IDENTIFY_SYSTEM").await?;
-    let Some(end) = identity.get(2).and_then(|text| parse_lsn(text)) else {
+    let Some(end) = identity.get(2).and_then(|text| Lsn::parse(text)) else {
         return passing(format!("IDENTIFY_SYSTEM has answered {identity:?}"));
     };
     note_own(hub, gateway, instance, end);
@@ -73,7 +72,7 @@ async fn report(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()>
     let (mut times, mut is_new) = (interval_at(first, REPEAT_EVERY), true);
     times.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
-        let mut message: fn(u64, u64) -> Vec<u8> = wire::progress_message;
+        let mut message: fn(Lsn, Lsn) -> Vec<u8> = wire::progress_message;
         tokio::select! {
             biased;
             _ = confirmed.changed() => {}
@@ -112,9 +111,9 @@ fn scan(
     }
     let (mut flushed, mut result) = (None, Ok(false));
     scanner.scan(piece, |kind, body| match (kind, body) {
-        (b'd', [b'w', ..]) => flushed = wire::number_at(body, 9),
+        (b'd', [b'w', ..]) => flushed = wire::lsn_at(body, 9),
         (b'd', [b'k', .., asks]) => {
-            flushed = flushed.max(wire::number_at(body, 1));
+            flushed = flushed.max(wire::lsn_at(body, 1));
             result.iter_mut().for_each(|it| *it |= *asks == 1);
         }
         (b'E', _) => result = passing(wire::field(body, b'M')),
@@ -126,7 +125,7 @@ fn scan(
 }
 
 /// The primary has flushed its WAL at least up to this position.
-pub(super) fn note_own(hub: &Hub, gateway: &Gateway, instance: &Instance, lsn: u64) {
+pub(super) fn note_own(hub: &Hub, gateway: &Gateway, instance: &Instance, lsn: Lsn) {
     let before = hub.keeper().flushed();
     if lsn > before.lsn && hub.keeper().leads() {
         hub.see(instance, Fact::Flushed(Position { lsn, ..before }));
@@ -142,8 +141,8 @@ pub(super) fn note_applied(hub: &Hub, gateway: &Gateway) {
     };
     let voters = rule.voters.iter().filter_map(|id| followers.get(id));
     let applied = voters.map(|voter| voter.applied);
-    let is_enough = |at: &u64| applied.clone().filter(|other| other >= at).count() >= rule.standbys;
-    let reached = applied.clone().chain([u64::MAX]).filter(is_enough).max().unwrap_or(0);
+    let is_enough = |at: &Lsn| applied.clone().filter(|other| other >= at).count() >= rule.standbys;
+    let reached = applied.clone().chain([Lsn::MAX]).filter(is_enough).max().unwrap_or(Lsn::INVALID);
     // Under load, the next confirmation carries it.
     let flushed = *hub.released().borrow();
     gateway.applied.send_if_modified(|applied| {

@@ -15,7 +15,7 @@ mod store;
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use pgraft_failover::Target;
+use pgraft_failover::{Lsn, Target};
 use pgraft_run_types::control::time_text;
 use pgraft_run_types::delay::{Delay, text};
 use pgraft_supervisor::delay::{BATCH_BYTES, Schedule};
@@ -156,7 +156,7 @@ async fn release_next(
     hub: &Hub,
     gateway: &Gateway,
     instance: &Instance,
-    searched: &mut Option<(u64, Option<(u64, Target)>)>,
+    searched: &mut Option<(Lsn, Option<(Lsn, Target)>)>,
 ) -> Result<()> {
     let (at, sizes, known) =
         (replayed(&instance.report(false).await?), instance.sizes(), *searched);

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Epoch, Position, ServerId};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::{self, DriftNews, Fact, Keeper, News, Served};
 use pgraft_supervisor::redial::{Redial, replaces_stream};
@@ -39,7 +39,7 @@ const TOOL_WAITS: Duration = Duration::from_secs(30);
 const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
 
 /// The primary and its epoch, if it is another server and both have registered.
-fn other_primary(keeper: &Keeper) -> Option<(ServerId, u64)> {
+fn other_primary(keeper: &Keeper) -> Option<(ServerId, Epoch)> {
     let (cluster, id) = (keeper.cluster()?, keeper.id()?);
     let are_registered = [id, cluster.primary].iter().all(|it| cluster.members.contains_key(it));
     (cluster.primary != id && are_registered).then_some((cluster.primary, cluster.epoch))
@@ -95,7 +95,7 @@ async fn hear(
     hub: &Hub,
     gateway: &Gateway,
     from: ServerId,
-    epoch: u64,
+    epoch: Epoch,
     failures: &mut Repeated,
 ) -> Result<()> {
     let redial = || Redial::new(hub.failover_after(), is_copy(&hub.keeper()));

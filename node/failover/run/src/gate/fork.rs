@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Lsn, Position, ServerId};
 
 use crate::hub::Hub;
 use crate::link::Links;
@@ -25,7 +25,7 @@ pub(crate) async fn corrected(
     links: &Links,
     primary: ServerId,
     request: &StreamRequest<'_>,
-) -> Result<Option<u64>> {
+) -> Result<Option<Lsn>> {
     let Position { timeline, lsn } = request.start;
     let fork = Timelines::of(&hub.options.pgdata).fork(timeline)?;
     let fork = fork.filter(|it| it.lsn < lsn && hub.keeper().wal().end() <= *it);
@@ -37,7 +37,7 @@ pub(crate) async fn corrected(
     // The replay gives up the record when it sees the first page of that segment.
     let segment_bytes = process.segment_bytes;
     let switches = async {
-        for _ in fork.lsn / segment_bytes..lsn / segment_bytes {
+        for _ in fork.lsn.segment_number(segment_bytes)..lsn.segment_number(segment_bytes) {
             dial(hub, links, primary, Purpose::Approach(lsn)).await?;
         }
         Ok(())
@@ -45,5 +45,5 @@ pub(crate) async fn corrected(
     if let Err(trouble) = in_time(SWITCHING_LIMIT, switches).await {
         tracing::warn!("the primary has not begun a new segment: {trouble}");
     }
-    Ok(Some(fork.lsn - fork.lsn % segment_bytes))
+    Ok(Some(fork.lsn.align_down(segment_bytes)))
 }

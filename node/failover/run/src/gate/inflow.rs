@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position};
 
 use super::Gateway;
 use crate::files;
@@ -15,7 +15,7 @@ use crate::hub::Hub;
 use crate::postgres::arriving::{Arriving, Pages};
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::timelines::Timelines;
-use crate::postgres::wire::{WAL_HEADER_BYTES, number_at};
+use crate::postgres::wire::{WAL_HEADER_BYTES, lsn_at};
 use crate::replay::replayed;
 use crate::scope::aside;
 use crate::trouble::Result;
@@ -28,14 +28,14 @@ const FRAME_BYTES: usize = 5;
 pub(super) struct Inflow {
     file: PathBuf,
     /// The positions that the file has, up to the end of the replay.
-    own: Range<u64>,
+    own: Range<Lsn>,
     page_bytes: u64,
     /// The beginning of the present message, and how many of its bytes have passed.
     head: Vec<u8>,
     passed: usize,
     records: Arriving,
     /// The start of a record that has arrived damaged.
-    pub(super) damaged: Option<u64>,
+    pub(super) damaged: Option<Lsn>,
 }
 
 impl Inflow {
@@ -45,7 +45,7 @@ impl Inflow {
         hub: &Hub,
         gateway: &Gateway,
         asked: Position,
-    ) -> Result<(Inflow, Option<u64>)> {
+    ) -> Result<(Inflow, Option<Lsn>)> {
         let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
         let (end, (segment_bytes, page_bytes)) =
             (replayed(&instance.report(false).await?), instance.sizes());
@@ -54,18 +54,20 @@ impl Inflow {
         aside(move || {
             let timelines = Timelines::of(pgdata);
             let mut stored = timelines.reader(end.timeline, (segment_bytes, page_bytes))?;
-            let begin =
-                Position { lsn: timelines.fork(asked.timeline)?.map_or(0, |it| it.lsn), ..asked };
+            let begin = Position {
+                lsn: timelines.fork(asked.timeline)?.map_or(Lsn::INVALID, |it| it.lsn),
+                ..asked
+            };
             let magic =
                 stored.page_at(end.lsn.saturating_sub(1)).and_then(|it| it.first_chunk().copied());
             let new = || {
                 Arriving::new(end.lsn, Pages { system, segment_bytes, page_bytes, begin, magic })
             };
-            let (mut records, start) = (new(), end.lsn - end.lsn % segment_bytes);
-            let mut tops = (end.lsn - end.lsn % page_bytes..asked.lsn).step_by(page_bytes as usize);
+            let (mut records, start) = (new(), end.lsn.align_down(segment_bytes));
+            let mut tops = end.lsn.starts_until(asked.lsn, page_bytes);
             let mut is_good =
                 |top| !is_suspect && stored.page_at(top).is_some_and(|it| records.take(top, it));
-            let instead = (end.lsn > 0 && !tops.all(&mut is_good)).then_some(start);
+            let instead = (end.lsn > Lsn::INVALID && !tops.all(&mut is_good)).then_some(start);
             let records = if instead.is_some() { new() } else { records };
             let file = Marks::new(pgdata, segment_bytes).file(Name::Segment(end));
             Ok((
@@ -76,7 +78,7 @@ impl Inflow {
         .await
     }
 
-    fn check(&mut self, lsn: u64, bytes: &[u8], ends_message: bool) {
+    fn check(&mut self, lsn: Lsn, bytes: &[u8], ends_message: bool) {
         let is_valid = self.damaged.is_none()
             && self.records.take(lsn, bytes)
             && (!ends_message || self.records.may_end_at(lsn + bytes.len() as u64));
@@ -84,7 +86,7 @@ impl Inflow {
     }
 
     /// Checks a piece. Returns its places with WAL that the standby has, each after its position.
-    fn find(&mut self, piece: &[u8]) -> Vec<(u64, Range<usize>)> {
+    fn find(&mut self, piece: &[u8]) -> Vec<(Lsn, Range<usize>)> {
         const HEAD_BYTES: usize = FRAME_BYTES + WAL_HEADER_BYTES;
         let length = |head: &[u8]| match *head {
             [_, a, b, c, d, ..] => (u32::from_be_bytes([a, b, c, d]) as usize + 1).max(FRAME_BYTES),
@@ -97,8 +99,9 @@ impl Inflow {
                 count = count.min(HEAD_BYTES - self.passed);
                 self.head.extend(&piece[at..at + count]);
             } else if let [b'd', _, _, _, _, b'w', rest @ ..] = &self.head[..] {
-                let lsn = number_at(rest, 0).unwrap_or(0) + (self.passed - HEAD_BYTES) as u64;
-                let left = usize::try_from(self.own.end.saturating_sub(lsn)).unwrap_or(count);
+                let lsn =
+                    lsn_at(rest, 0).unwrap_or(Lsn::INVALID) + (self.passed - HEAD_BYTES) as u64;
+                let left = usize::try_from(self.own.end.bytes_since(lsn)).unwrap_or(count);
                 found.extend(self.own.contains(&lsn).then(|| (lsn, at..at + count.min(left))));
                 self.check(lsn, &piece[at..at + count], self.passed + count == length(&self.head));
             }
@@ -116,8 +119,8 @@ impl Inflow {
     pub(super) async fn keep(&mut self, piece: &[u8]) -> Option<Vec<u8>> {
         let found = self.find(piece);
         let ((first, _), (last, place)) = (found.first()?, found.last()?);
-        let (start, page) = (first - first % self.page_bytes, self.page_bytes as usize);
-        let mut own = vec![0; ((last - start) as usize + place.len()).next_multiple_of(page)];
+        let (start, page) = (first.align_down(self.page_bytes), self.page_bytes as usize);
+        let mut own = vec![0; ((*last - start) as usize + place.len()).next_multiple_of(page)];
         let (path, offset) = (self.file.clone(), start - self.own.start);
         let read =
             move || files::open(&path).ok()??.read_exact_at(&mut own, offset).ok().map(|()| own);
@@ -129,7 +132,7 @@ impl Inflow {
             }
             for (from, to) in (from..).zip(place) {
                 let top = from - from % page;
-                if own[top + 8..top + 16] == (start + top as u64).to_ne_bytes() {
+                if own[top + 8..top + 16] == (start + top as u64).0.to_ne_bytes() {
                     kept.get_or_insert_with(|| piece.to_vec())[to] = own[from];
                 }
             }
@@ -165,8 +168,13 @@ mod tests {
         for size in [1, 7, 30, 100, 1000] {
             let (file, mut passed) = (folder.path().join("wal"), Vec::new());
             std::fs::write(&file, own).unwrap();
-            let mut inflow =
-                Inflow { file, own: 0..216, damaged: Some(0), page_bytes: 64, ..Inflow::default() };
+            let mut inflow = Inflow {
+                file,
+                own: Lsn::INVALID..Lsn(216),
+                damaged: Some(Lsn::INVALID),
+                page_bytes: 64,
+                ..Inflow::default()
+            };
             for piece in stream(&[2; 256]).chunks(size) {
                 passed.extend(inflow.keep(piece).await.unwrap_or(piece.to_vec()));
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Epoch, Position, ServerId};
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::keeper::{DriftNews, Keeper, News};
 use pgraft_supervisor::{Answer, Gate, Input};
@@ -29,7 +29,7 @@ pub(crate) async fn serve(
     gateway: &Gateway,
     mut link: Link,
     from: ServerId,
-    epoch: u64,
+    epoch: Epoch,
     purpose: Purpose,
 ) -> Result<()> {
     // A standby can learn of the appointment before the promotion.
@@ -108,7 +108,7 @@ async fn send_wal(
     let outward = async |piece: &[u8]| {
         let mut end = None;
         sender.scan(piece, |kind, body| {
-            end = end.max(wire::number_at(body, 9).filter(|_| kind == b'd' && body[0] == b'w'));
+            end = end.max(wire::lsn_at(body, 9).filter(|_| kind == b'd' && body[0] == b'w'));
         });
         if let Some(end) = end {
             counter::note_own(hub, gateway, &instance, end);
@@ -167,7 +167,7 @@ fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: Progres
 }
 
 /// Repeats what the keeper says instead of pulses. Returns whether the pulses begin.
-async fn send_signs(hub: &Hub, link: &mut Link, epoch: u64) -> Result<bool> {
+async fn send_signs(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<bool> {
     let is_over = |it: &Keeper| it.epoch() != epoch || it.sign() == Some(Input::Resigned(epoch));
     while !hub.within(PULSE_EVERY, |it| it.leads() || is_over(it)).await {
         if hub.keeper().sign() == Some(Input::Promoting(epoch)) {
@@ -185,7 +185,7 @@ async fn send_pulses(
     gateway: &Gateway,
     mut link: Link,
     to: ServerId,
-    epoch: u64,
+    epoch: Epoch,
 ) -> Result<()> {
     link.send(&Reply::Accepted).await?;
     if !send_signs(hub, &mut link, epoch).await? {
@@ -239,7 +239,7 @@ fn pulse(hub: &Hub, slots: &Slots, archive: &Archive, to: ServerId) -> Option<Fr
     })
 }
 
-fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: u64, answered: &Answered) {
+fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: Epoch, answered: &Answered) {
     let Answered { sent_ns, caught_up, has_pool, is_intact, is_blank, progress } = *answered;
     hub.learn(News::Progress(from, progress));
     hub.learn(News::Blank(from, is_blank));

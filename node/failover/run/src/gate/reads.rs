@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Epoch, Lsn, ServerId};
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::keeper::Keeper;
 use pgraft_supervisor::reads::{ASK_MS, Ask, LOAN_MS, Offer};
@@ -40,7 +40,7 @@ pub(super) async fn lend(hub: &Hub, mut link: Link, to: ServerId, gate: Gate) ->
 }
 
 /// On the primary: waits until a standby may get the WAL up to this position.
-pub(super) async fn until_sendable(hub: &Hub, to: ServerId, lsn: u64) {
+pub(super) async fn until_sendable(hub: &Hub, to: ServerId, lsn: Lsn) {
     let may_send = || hub.keeper().supervisor().iter().any(|it| it.may_send(to, lsn));
     while !may_send() {
         let _checked_again = timeout(RETRY, hub.durable().changed()).await;
@@ -82,7 +82,7 @@ pub(super) async fn borrow(hub: &'static Hub, links: &'static Links) {
     }
 }
 
-async fn ask(hub: &Hub, link: &mut Link, epoch: u64) -> Result<()> {
+async fn ask(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<()> {
     let (mut wanted, mut flushed) = (false, hub.durable());
     loop {
         note_replay(hub).await;
@@ -137,7 +137,7 @@ async fn until_wanted(hub: &Hub, sent_ns: u64) {
 
 async fn note_replay(hub: &Hub) {
     let found = timeout(ASK_EVERY, replayed(hub)).await.ok().flatten();
-    let lsn = hub.keeper().replayed().max(found.unwrap_or(0));
+    let lsn = hub.keeper().replayed().max(found.unwrap_or(Lsn::INVALID));
     let id = hub.keeper().id().unwrap_or_default();
     hub.step(Input::Replayed(id, lsn));
 }
@@ -148,7 +148,7 @@ fn next_question(keeper: &Keeper) -> Ask {
 
 /// A position up to which all whole records are replayed. The flushed WAL can end inside of a
 /// record, whose rest comes only with the next commit.
-async fn replayed(hub: &Hub) -> Option<u64> {
+async fn replayed(hub: &Hub) -> Option<Lsn> {
     let (flushed, known) = (hub.keeper().flushed(), next_question(&hub.keeper()).replayed);
     let instance = hub.instance().filter(|_| known < flushed.lsn)?;
     let sizes @ (_, page_bytes) = (instance.segment_bytes, instance.page_bytes);

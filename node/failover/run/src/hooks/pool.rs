@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Epoch, ServerId};
 use pgraft_run_types::control::Role;
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::{Keeper, News};
@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 
 /// An epoch, its primary, and the port of that server.
-type Target = Option<(u64, ServerId, u16)>;
+type Target = Option<(Epoch, ServerId, u16)>;
 
 pub(crate) fn ask(hub: &Hub, at: Moment) {
     hub.learn(News::PauseAsked(at));
@@ -68,10 +68,10 @@ async fn search(hub: &Hub, links: &Links, found: &Cell<Target>) {
 async fn find_primary(hub: &Hub, links: &Links, last: Target) -> Target {
     let own = hub.keeper().id()?;
     // An abandoned server is its own primary, after all epochs.
-    if let Some((u64::MAX, ..)) = last {
+    if let Some((Epoch::MAX, ..)) = last {
         return last;
     } else if hub.keeper().phase() == Phase::Abandoned {
-        return Some((u64::MAX, own, hub.instance()?.port()));
+        return Some((Epoch::MAX, own, hub.instance()?.port()));
     }
     let appointed = hub.keeper().cluster().map(|it| (it.epoch, it.primary));
     let (epoch, id) = appointed.filter(|(_, id)| *id != own)?;

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use pgraft_failover::Lsn;
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::Effects;
 use tokio::sync::watch;
@@ -13,16 +14,16 @@ use crate::generation::Stage;
 #[derive(Clone, Copy, Default)]
 pub(super) struct Delay {
     /// A position that waits only for that, and since when.
-    waiting: Option<(u64, u64)>,
+    waiting: Option<(Lsn, u64)>,
     mean_ns: u64,
 }
 
 impl Hub {
-    pub(crate) fn released(&self) -> watch::Receiver<u64> {
+    pub(crate) fn released(&self) -> watch::Receiver<Lsn> {
         self.released.subscribe()
     }
 
-    pub(crate) fn durable(&self) -> watch::Receiver<u64> {
+    pub(crate) fn durable(&self) -> watch::Receiver<Lsn> {
         self.durable.subscribe()
     }
 
@@ -73,7 +74,7 @@ impl Hub {
 
     /// Lets the commits up to this position be acknowledged, and measures their wait for the
     /// replay.
-    pub(super) fn release(&self, lsn: u64) {
+    pub(super) fn release(&self, lsn: Lsn) {
         self.released.send_if_modified(|flushed| std::mem::replace(flushed, lsn) != lsn);
         let keeper = self.keeper();
         let durable = if keeper.leads() { keeper.durable() } else { keeper.flushed().lsn };

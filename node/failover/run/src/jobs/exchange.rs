@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_failover::{Command, Kind, Loss, Position, Step};
+use pgraft_failover::{Command, Epoch, Era, Kind, Loss, Position, Step};
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::keeper::{Condition, Notes};
 use tokio::time::{Instant, sleep};
@@ -72,10 +72,7 @@ pub(crate) async fn convert(hub: &Hub, staging: &Staging, jobs: &Jobs) -> Result
     new.sync(&shelf).await?;
     tracing::info!("pg_upgrade has taken {:.2?}", began.elapsed());
     let control = new.control_data(&shelf).await?;
-    let end = Position {
-        timeline: control.timeline(),
-        lsn: control.number("Latest checkpoint location"),
-    };
+    let end = Position { timeline: control.timeline(), lsn: control.checkpoint_lsn() };
     let notes = hub.keeper().notes_for_founder(it.era.number, control.system(), end);
     aside(move || {
         // The server gets its own settings, which may lie in another folder.
@@ -105,7 +102,7 @@ pub(super) fn enable_again(options: &Options) -> Result<()> {
 }
 
 /// The state of the machine shows whether the seal has counted.
-pub(crate) async fn refound(hub: &Hub, number: u64, epoch: u64, system: u64) -> Result<()> {
+pub(crate) async fn refound(hub: &Hub, number: Era, epoch: Epoch, system: u64) -> Result<()> {
     let sealed = hub.node.command(&Command::Era(number, Step::Seal { epoch, system })).await;
     read_linearizably(hub, REQUEST_LIMIT).await.and(sealed.map(drop))
 }

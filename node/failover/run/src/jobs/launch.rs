@@ -1,5 +1,6 @@
 //! Puts together the command line of every start of PostgreSQL on the data directory.
 
+use pgraft_failover::Timeline;
 use tokio::process::Command;
 
 use crate::hub::Hub;
@@ -18,7 +19,7 @@ pub(super) enum Purpose {
     /// A standby of the cluster. If it `restores`, it gets WAL without the gate.
     Standby { restores: bool },
     /// A former standby replays this timeline to its end, and becomes an ordinary server.
-    Leave(u32),
+    Leave(Timeline),
     /// An ordinary server.
     Alone,
     /// A stopped primary runs without clients.

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Epoch, Position, Timeline};
 use pgraft_run_types::control::FOLDER;
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::release;
@@ -40,12 +40,12 @@ pub(super) fn released_at(options: &Options) -> Result<Option<Position>> {
 }
 
 /// Returns the start of the last record of the stopped primary. All its commits lie before it.
-pub(crate) async fn seal(hub: &Hub, epoch: u64) -> Result<Position> {
+pub(crate) async fn seal(hub: &Hub, epoch: Epoch) -> Result<Position> {
     let control = hub.programs.control_data(&hub.options.pgdata).await?;
     if !control.is_shut_down() {
         return passing("PostgreSQL has not shut down cleanly; see its log, and try again");
     }
-    let (began, lsn) = (Instant::now(), control.number("Latest checkpoint location"));
+    let (began, lsn) = (Instant::now(), control.checkpoint_lsn());
     loop {
         let _the_command_fails_too = read_linearizably(hub, REQUEST_LIMIT).await;
         let command = hub.keeper().cluster().and_then(|it| release::last_command(it, epoch));
@@ -84,7 +84,7 @@ pub(crate) async fn unmark(options: &'static Options) -> Result<()> {
 }
 
 /// The numbers in the file of an abandoned server: its identity, and the timeline to begin.
-pub(super) fn abandoned(pgdata: &Path) -> Result<Option<(u64, u32)>> {
+pub(super) fn abandoned(pgdata: &Path) -> Result<Option<(u64, Timeline)>> {
     let text = files::text(&pgdata.join(ABANDONED))?;
     let mut words = text.split_whitespace();
     Ok(words.next().and_then(|identity| identity.parse().ok().zip(words.next()?.parse().ok())))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Contents;
 use pgraft_supervisor::keeper::{Outcome, Replay};
@@ -38,7 +38,7 @@ pub(crate) async fn read_wal(
     jobs: &Jobs,
 ) -> Result<Outcome> {
     let (pgdata, timelines) = (&hub.options.pgdata, Timelines::of(&hub.options.pgdata));
-    let (instance, mut progress) = (hub.running()?, (0, Instant::now()));
+    let (instance, mut progress) = (hub.running()?, (Lsn::INVALID, Instant::now()));
     jobs.progress.replace("PostgreSQL replays its WAL".to_owned());
     loop {
         let is_at_end =
@@ -113,16 +113,16 @@ async fn examine_end(hub: &Hub, end: Position) -> Result<Replay> {
 }
 
 /// `progress` is the last position, and since when the replay is there.
-fn show_replay(hub: &Hub, jobs: &Jobs, lsn: u64, progress: &mut (u64, Instant)) {
+fn show_replay(hub: &Hub, jobs: &Jobs, lsn: Lsn, progress: &mut (Lsn, Instant)) {
     if progress.0 != lsn {
         *progress = (lsn, Instant::now());
     }
     let mut text = format!("PostgreSQL replays its WAL, at {}", lsn_text(lsn));
     let end = hub.keeper().flushed().max(hub.keeper().notes().reached);
-    if lsn > 0 && end.lsn > lsn {
+    if lsn > Lsn::INVALID && end.lsn > lsn {
         text += &format!(", with up to {} to go", files::megabytes(end.lsn - lsn));
     }
-    if lsn > 0 && progress.1.elapsed() > Duration::from_secs(2) {
+    if lsn > Lsn::INVALID && progress.1.elapsed() > Duration::from_secs(2) {
         return jobs.tell(text + "; if a query holds it up, cancel that query");
     }
     jobs.progress.replace(text);
@@ -132,11 +132,11 @@ pub(crate) async fn promote(
     hub: &Hub,
     archive: &Archive,
     jobs: &Jobs,
-    timeline: u32,
+    timeline: Timeline,
 ) -> Result<Outcome> {
     let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
     let (timelines, from) = (Timelines::of(pgdata), hub.keeper().wal().end());
-    tracing::info!(timeline, at = %lsn_text(from.lsn), "promoting PostgreSQL");
+    tracing::info!(timeline = timeline.0, at = %lsn_text(from.lsn), "promoting PostgreSQL");
     aside(move || Timelines::of(pgdata).skip(from.timeline, timeline)).await?;
     if timelines.newest()? >= timeline {
         return passing(format!("pg_wal has files of timeline {timeline} or a later one"));

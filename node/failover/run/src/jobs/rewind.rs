@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::{Position, ServerId, TakeOver};
+use pgraft_failover::{Lsn, Position, ServerId, TakeOver, Timeline};
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::directory::Rewind;
 use pgraft_supervisor::keeper::Outcome;
@@ -85,7 +85,7 @@ pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> Outcome {
 
 /// Where the confirmed records begin that the rewind removes. A quorum also confirms the first
 /// pages of a record, which every failover drops, and which contain no acknowledged commit.
-async fn removed_records(hub: &Hub, timeline: u32) -> Result<Option<u64>> {
+async fn removed_records(hub: &Hub, timeline: Timeline) -> Result<Option<Lsn>> {
     let Some(ends) = hub.keeper().removes_confirmed() else { return Ok(None) };
     let [fork, quorum] = ends.map(|lsn| Position { timeline, lsn });
     let pgdata = &hub.options.pgdata;

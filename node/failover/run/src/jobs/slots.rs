@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::{Command, ServerId};
+use pgraft_failover::{Command, Lsn, ServerId};
 use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_supervisor::operator::Inquiry;
 use pgraft_supervisor::slots::{HandOver, Lack, Motive, Sight, Verdict};
@@ -69,7 +69,7 @@ async fn clear(
     mut wait: HandOver,
 ) -> Result<()> {
     let (pgdata, name) = (&hub.options.pgdata, hub.keeper().name_of(id));
-    let (epoch, began, mut read) = (hub.keeper().epoch(), Instant::now(), 0);
+    let (epoch, began, mut read) = (hub.keeper().epoch(), Instant::now(), Lsn::INVALID);
     let (cleared, damage) = loop {
         let Some(motive) = hub.keeper().motive() else { return Ok(()) };
         // A switchover is a remedy for damaged files, so they are only reported.
@@ -138,9 +138,9 @@ async fn ask(hub: &Hub, links: &Links, id: ServerId) -> Status {
 
 /// A copy becomes permanent when the reader has passed a later list of the running transactions,
 /// which PostgreSQL writes rarely. Returns the position of the slowest reader.
-async fn hasten(hub: &Hub, lack: &Lack) -> Result<u64> {
+async fn hasten(hub: &Hub, lack: &Lack) -> Result<Lsn> {
     if !lack.needs_reader() {
-        return Ok(0);
+        return Ok(Lsn::INVALID);
     }
     let statements = format!(
         "SELECT pg_log_standby_snapshot();
@@ -148,5 +148,5 @@ async fn hasten(hub: &Hub, lack: &Lack) -> Result<u64> {
           WHERE slot_name IN ('{}')",
         lack.logical.join("', '")
     );
-    Ok(sql::row(hub, &statements).await?.concat().parse().unwrap_or(0))
+    Ok(sql::row(hub, &statements).await?.concat().parse().map_or(Lsn::INVALID, Lsn))
 }

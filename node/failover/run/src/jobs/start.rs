@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
 use pgraft_supervisor::slots;
@@ -125,7 +125,7 @@ pub(crate) async fn configure(
 async fn correct_histories(hub: &Hub, history: &History, control: &ControlData) -> Result<()> {
     let newest = Timelines::of(&hub.options.pgdata).newest()?;
     let reached = hub.keeper().notes().reached.timeline;
-    for timeline in BTreeSet::from([control.timeline(), reached, newest]).split_off(&2) {
+    for timeline in BTreeSet::from([control.timeline(), reached, newest]).split_off(&Timeline(2)) {
         let Ok(Some(known)) = history::known(hub, history, timeline).await else { break };
         history::correct(hub, timeline, known).await?;
     }
@@ -138,7 +138,7 @@ fn lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option<Str
         return Ok(None);
     }
     for label in ["Latest checkpoint location", "Latest checkpoint's REDO location"] {
-        let at = Position { timeline: control.timeline(), lsn: control.number(label) };
+        let at = Position { timeline: control.timeline(), lsn: Lsn(control.number(label)) };
         if !Timelines::of(pgdata).has_record_after(at, control.sizes())? {
             let file = Marks::new(pgdata, control.sizes().0).file(Name::Segment(at));
             return Ok(Some(file.display().to_string()));
@@ -240,7 +240,8 @@ fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<Purpose> {
     timelines.clean(control)?;
     two_phase::remove_early_files(pgdata, control)?;
     let last = timelines.newest()?;
-    timelines.skip(last, leaving::abandoned(pgdata)?.map_or(0, |(_, timeline)| timeline))?;
+    timelines
+        .skip(last, leaving::abandoned(pgdata)?.map_or(Timeline(0), |(_, timeline)| timeline))?;
     Ok(Purpose::Leave(last))
 }
 

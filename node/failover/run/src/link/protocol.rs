@@ -8,7 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Generation, Member, Position, ServerId, SiteChange};
+use pgraft_failover::{
+    Epoch, Era, Generation, Lsn, Member, Position, ServerId, SiteChange, Timeline,
+};
 use pgraft_run_types::control;
 use pgraft_supervisor::keeper::Progress;
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
@@ -55,7 +57,7 @@ struct Hello {
     left_out: LeftOut,
     /// That of the sender's cluster. Those releases do not send it either.
     #[serde(default)]
-    first_timeline: Option<u64>,
+    first_timeline: Option<Timeline>,
 }
 
 impl Hello {
@@ -90,13 +92,13 @@ impl Hello {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Purpose {
     /// The primary sends each [`FromPrimary`], and the standby each [`Answered`].
-    Pulses { epoch: u64 },
+    Pulses { epoch: Epoch },
     /// PostgreSQL's protocol after the login, for the WAL receiver. Its reports count.
-    Wal { epoch: u64 },
+    Wal { epoch: Epoch },
     /// PostgreSQL's protocol after the login, for a tool.
-    Tool { epoch: u64, parameters: Parameters },
+    Tool { epoch: Epoch, parameters: Parameters },
     /// The standby sends `[wants, replayed]`, and the primary answers `[ms, released, waiting]`.
-    Reads { epoch: u64 },
+    Reads { epoch: Epoch },
     /// Asks for [`Reply::Size`].
     Size,
     /// Asks for the turn to copy the primary. [`Reply::Wait`] refuses it.
@@ -104,7 +106,7 @@ pub(crate) enum Purpose {
     /// Asks the primary to flush its WAL.
     Flush,
     /// The same, after a switch to the next segment if the WAL ends before this position.
-    Approach(u64),
+    Approach(Lsn),
     /// Asks for [`Reply::Status`].
     Status,
     /// Asks for [`Reply::Lacking`], and sends these files.
@@ -124,7 +126,7 @@ pub(crate) enum Purpose {
     /// Asks a server to found the cluster of this take-over.
     Found(SiteChange),
     /// The same, with the database of this former era. Releases up to 1.2.0 refuse it.
-    FoundInEra { change: SiteChange, era: u64 },
+    FoundInEra { change: SiteChange, era: Era },
     /// Asks for each copy of a segment. `true` precedes a content, and `false` follows the last.
     Segment(Segment),
 }
@@ -207,7 +209,7 @@ pub(crate) enum FromPrimary {
         defects: Option<BTreeSet<u32>>,
         /// How far a quorum has its WAL.
         #[serde(default)]
-        confirmed: u64,
+        confirmed: Lsn,
         /// Releases up to 1.2.0 do not send it.
         #[serde(default)]
         progress: Progress,

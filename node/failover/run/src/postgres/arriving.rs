@@ -1,6 +1,6 @@
 //! Adapts [`StreamValidator`], which checks streamed WAL, to the types of the gate.
 
-use pgraft_failover::{Lsn, Position, Timeline};
+use pgraft_failover::{Lsn, Position};
 use pgraft_formats::page::WalSizes;
 use pgraft_formats::stream::{ExpectedPages, StreamValidator};
 
@@ -17,28 +17,28 @@ pub(crate) struct Pages {
 pub(crate) struct Arriving {
     validator: StreamValidator,
     /// Where the present record begins.
-    pub(crate) start: u64,
+    pub(crate) start: Lsn,
 }
 
 impl Arriving {
-    pub(crate) fn new(start: u64, pages: Pages) -> Arriving {
+    pub(crate) fn new(start: Lsn, pages: Pages) -> Arriving {
         let expected = ExpectedPages {
             system_identifier: pages.system,
             sizes: WalSizes { segment_bytes: pages.segment_bytes, page_bytes: pages.page_bytes },
-            timeline: Timeline(pages.begin.timeline),
-            timeline_start: Lsn(pages.begin.lsn),
+            timeline: pages.begin.timeline,
+            timeline_start: pages.begin.lsn,
             magic: pages.magic.map(u16::from_ne_bytes),
         };
-        Arriving { validator: StreamValidator::new(Lsn(start), expected), start }
+        Arriving { validator: StreamValidator::new(start, expected), start }
     }
 
-    pub(crate) fn may_end_at(&self, lsn: u64) -> bool {
-        self.validator.may_end_at(Lsn(lsn))
+    pub(crate) fn may_end_at(&self, lsn: Lsn) -> bool {
+        self.validator.may_end_at(lsn)
     }
 
-    pub(crate) fn take(&mut self, lsn: u64, bytes: &[u8]) -> bool {
-        let is_valid = self.validator.feed(Lsn(lsn), bytes);
-        self.start = self.validator.record_start().0;
+    pub(crate) fn take(&mut self, lsn: Lsn, bytes: &[u8]) -> bool {
+        let is_valid = self.validator.feed(lsn, bytes);
+        self.start = self.validator.record_start();
         is_valid
     }
 }

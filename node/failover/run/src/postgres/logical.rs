@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use pgraft_failover::Lsn;
 use pgraft_formats::slot::SlotFile;
 use pgraft_supervisor::slots::{self, Kind, Launch, Stored};
 
@@ -53,12 +54,12 @@ pub(crate) fn stored(pgdata: &Path, slot: &str) -> Result<Option<Stored>> {
 }
 
 fn parse(state: &SlotFile) -> Option<Stored> {
-    let start = state.restart_lsn()?.0;
+    let start = state.restart_lsn()?;
     let kind = if !state.is_persistent() {
         Kind::Useless
     } else if !state.is_logical() {
         Kind::Physical
-    } else if start == 0 || state.is_invalidated() {
+    } else if start == Lsn::INVALID || state.is_invalidated() {
         Kind::Useless
     } else if state.has_failover() {
         Kind::Failover
@@ -90,10 +91,10 @@ pub(crate) fn prune(pgdata: &Path, launch: Launch) -> Result<()> {
 }
 
 /// The position from which a slot keeps WAL, as of the last checkpoint.
-pub(crate) fn stored_start(pgdata: &Path, slot: &str) -> Result<Option<u64>> {
+pub(crate) fn stored_start(pgdata: &Path, slot: &str) -> Result<Option<Lsn>> {
     let state = files::read(&pgdata.join("pg_replslot").join(slot).join("state"))?;
-    let lsn = state.and_then(|bytes| Some(SlotFile(bytes).restart_lsn()?.0));
-    Ok(lsn.filter(|it| *it > 0))
+    let lsn = state.and_then(|bytes| SlotFile(bytes).restart_lsn());
+    Ok(lsn.filter(|it| *it > Lsn::INVALID))
 }
 
 /// Marks the failover slots that were created on this server as copies. A standby stops copying all

@@ -27,19 +27,19 @@ impl Marks {
 
     pub(crate) fn text(&self, name: Name) -> String {
         match name {
-            Name::History(timeline) => file_names::history_name(Timeline(timeline)),
+            Name::History(timeline) => file_names::history_name(timeline),
             Name::Segment(Position { timeline, lsn }) => {
-                file_names::segment_name(Timeline(timeline), Lsn(lsn), self.segment_bytes)
+                file_names::segment_name(timeline, lsn, self.segment_bytes)
             }
         }
     }
 
     pub(crate) fn parse(&self, text: &str) -> Option<Name> {
-        let timeline = file_names::timeline_of(text)?.0;
+        let timeline = file_names::timeline_of(text)?;
         let name = if text.ends_with(".history") {
-            (timeline > 1).then_some(Name::History(timeline))?
+            (timeline > Timeline(1)).then_some(Name::History(timeline))?
         } else {
-            let lsn = file_names::segment_start(text, self.segment_bytes)?.0;
+            let lsn = file_names::segment_start(text, self.segment_bytes)?;
             Name::Segment(Position { timeline, lsn })
         };
         (self.text(name) == text).then_some(name)
@@ -54,11 +54,11 @@ impl Marks {
         let file = File::open(self.file(Name::Segment(start)));
         let mut header = [0; page::ADDRESS_END];
         let read = file.and_then(|file| file.read_exact_at(&mut header, 0));
-        read.is_err() || page::address(&header) == Some(Lsn(start.lsn))
+        read.is_err() || page::address(&header) == Some(start.lsn)
     }
 
     /// The whole segments of this WAL from a position on.
-    pub(crate) fn segments<'a>(&self, wal: &'a Wal, from: u64) -> impl Iterator<Item = Name> + 'a {
+    pub(crate) fn segments<'a>(&self, wal: &'a Wal, from: Lsn) -> impl Iterator<Item = Name> + 'a {
         archive::segments(wal, from, self.segment_bytes)
     }
 
@@ -124,7 +124,7 @@ impl PgWal for Marks {
         files::exists(&self.file(name))
     }
 
-    fn has_placeholder(&self, timeline: u32) -> Result<bool> {
+    fn has_placeholder(&self, timeline: Timeline) -> Result<bool> {
         let content = files::read(&self.file(Name::History(timeline)))?;
         Ok(content.is_some_and(|it| matches!(it.first(), Some(b'0' | b'#'))))
     }
@@ -165,9 +165,11 @@ mod tests {
     fn a_segment_belongs_to_the_timeline_in_which_it_ends() {
         let marks = Marks::new(Path::new(""), SEGMENT);
         let ends = [(1, 255 * SEGMENT + 9), (3, 255 * SEGMENT + 99), (4, 257 * SEGMENT), (9, 0)];
-        let mut wal = Wal(ends.map(|(timeline, lsn)| Position { timeline, lsn }).to_vec());
-        wal.0[3].lsn = 258 * SEGMENT + 9;
-        let names: Vec<Name> = marks.segments(&wal, 254 * SEGMENT).collect();
+        let mut wal = Wal(ends
+            .map(|(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
+            .to_vec());
+        wal.0[3].lsn = Lsn(258 * SEGMENT + 9);
+        let names: Vec<Name> = marks.segments(&wal, Lsn(254 * SEGMENT)).collect();
         let texts: Vec<String> = names.iter().map(|name| marks.text(*name)).collect();
         let expected = [
             "0000000100000000000000FE",

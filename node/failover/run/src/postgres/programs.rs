@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use pgraft_failover::Lsn;
 pub(crate) use pgraft_formats::control::ControlData;
 use pgraft_formats::control::WalLevelMinimal;
 use pgraft_formats::version::Major;
@@ -159,8 +158,4 @@ impl From<WalLevelMinimal> for Trouble {
                 .to_owned(),
         )
     }
-}
-
-pub(crate) fn parse_lsn(text: &str) -> Option<u64> {
-    Lsn::parse(text).map(|lsn| lsn.0)
 }

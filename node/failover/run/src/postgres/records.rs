@@ -35,20 +35,20 @@ impl Reader {
         }
     }
 
-    pub(crate) fn page_at(&mut self, lsn: u64) -> Option<&[u8]> {
-        self.records.page_at(Lsn(lsn))
+    pub(crate) fn page_at(&mut self, lsn: Lsn) -> Option<&[u8]> {
+        self.records.page_at(lsn)
     }
 
-    pub(super) fn record_at(&mut self, lsn: u64) -> Result<Option<Record>> {
-        self.records.record_at(Lsn(lsn))
+    pub(super) fn record_at(&mut self, lsn: Lsn) -> Result<Option<Record>> {
+        self.records.record_at(lsn)
     }
 
-    pub(crate) fn may_continue(&mut self, lsn: u64, end: u64) -> bool {
-        self.records.may_continue(Lsn(lsn), Lsn(end))
+    pub(crate) fn may_continue(&mut self, lsn: Lsn, end: Lsn) -> bool {
+        self.records.may_continue(lsn, end)
     }
 
-    pub(crate) fn is_incomplete(&mut self, lsn: u64, end: u64) -> bool {
-        self.records.is_incomplete(Lsn(lsn), Lsn(end))
+    pub(crate) fn is_incomplete(&mut self, lsn: Lsn, end: Lsn) -> bool {
+        self.records.is_incomplete(lsn, end)
     }
 }
 
@@ -72,8 +72,8 @@ impl PageSource for SegmentFiles {
     /// The first segment of a timeline repeats the beginning of its ancestor's last one, which may
     /// be missing or incomplete. So the newest file that has this position is used.
     fn page(&mut self, lsn: Lsn, start: Lsn) -> Result<Option<&[u8]>> {
-        let later_ends = &self.wal.0[self.wal.0.partition_point(|end| end.lsn <= lsn.0)..];
-        let timelines = later_ends.iter().map(|end| Timeline(end.timeline));
+        let later_ends = &self.wal.0[self.wal.0.partition_point(|end| end.lsn <= lsn)..];
+        let timelines = later_ends.iter().map(|end| end.timeline);
         let Some(timeline) = timelines.clone().next() else { return Ok(None) };
         if self.cached.as_ref().is_none_or(|page| page.timeline != timeline || page.start != start)
         {
@@ -93,7 +93,7 @@ impl SegmentFiles {
     /// The start of the last page after `lsn` in one segment that the newest timeline has written.
     pub(super) fn last_written_page(&self, segment_start: Lsn, lsn: Lsn) -> Result<Option<Lsn>> {
         let WalSizes { segment_bytes, page_bytes } = self.sizes;
-        let timeline = Timeline(self.wal.end().timeline);
+        let timeline = self.wal.end().timeline;
         let first = segment_start.max((lsn + 1).align_up(page_bytes));
         let mut start = first;
         let mut last = None;

@@ -13,14 +13,14 @@ use crate::trouble::{Result, passing};
 /// A place at which a restored database can end.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Cut {
-    pub(crate) lsn: u64,
+    pub(crate) lsn: Lsn,
     /// The time of the last commit before it, in microseconds since 1970.
     pub(crate) commit_us: Option<u64>,
     /// The highest `max_connections` and similar values in the WAL.
     pub(crate) limits: [u32; 5],
     /// If a table or a database is locked there: the last position at which none was.
     #[serde(default)]
-    pub(crate) before_lock: Option<u64>,
+    pub(crate) before_lock: Option<Lsn>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -39,8 +39,8 @@ pub(crate) struct Search {
     pub(crate) reader: Reader,
     pub(crate) target: Target,
     /// Where the backup begins, and where it ends if that is known.
-    pub(crate) backup: (u64, Option<u64>),
-    pub(crate) at: u64,
+    pub(crate) backup: (Lsn, Option<Lsn>),
+    pub(crate) at: Lsn,
     pub(crate) cut: Cut,
     locks: LockTracker,
     /// The last record before the cut that may have begun a `DROP DATABASE`.
@@ -52,7 +52,7 @@ fn judge(record: &Record, target: Target) -> (Option<u64>, bool, bool) {
     let commit_us = record.commit_time_us();
     match target {
         Target::Time(us) => (commit_us, commit_us > Some(us), commit_us.is_some()),
-        Target::Lsn(lsn) => (commit_us, record.next.0 > lsn, true),
+        Target::Lsn(lsn) => (commit_us, record.next > lsn, true),
     }
 }
 
@@ -61,10 +61,10 @@ fn judge(record: &Record, target: Target) -> (Option<u64>, bool, bool) {
 /// After `bytes_max` without a commit, the cut follows any record.
 pub(crate) fn cut_after(
     mut reader: Reader,
-    start: u64,
-    (end, target): (u64, Target),
+    start: Lsn,
+    (end, target): (Lsn, Target),
     bytes_max: u64,
-    damaged: impl Fn(u64) -> String,
+    damaged: impl Fn(Lsn) -> String,
 ) -> Result<(Cut, bool)> {
     let (mut at, mut cut) = (start, Cut { lsn: start, ..Cut::default() });
     // A batch ends before a damaged or unreadable record, which the next batch reports.
@@ -72,7 +72,7 @@ pub(crate) fn cut_after(
     let (mut possible_drop, mut is_reached) = (None, false);
     while at < end && at - start < bytes_max && target != Target::Lsn(at) {
         let record = match reader.record_at(at) {
-            Ok(Some(record)) if record.next.0 <= end => record,
+            Ok(Some(record)) if record.next <= end => record,
             _ if is_batch && cut.lsn != start => break,
             Err(why) => return Err(why),
             Ok(None) if !reader.may_continue(at, end) => return passing(damaged(at)),
@@ -83,11 +83,11 @@ pub(crate) fn cut_after(
             is_reached = true;
             break;
         }
-        locks.apply(&record, Lsn(at));
-        (at, cut.commit_us) = (record.next.0, commit_us.or(cut.commit_us));
+        locks.apply(&record, at);
+        (at, cut.commit_us) = (record.next, commit_us.or(cut.commit_us));
         if may_end || (cut.lsn == start && at - start >= bytes_max) {
             cut.lsn = at;
-            cut.before_lock = locks.locked_since().map(|lsn| lsn.0);
+            cut.before_lock = locks.locked_since();
             possible_drop = locks.possible_drop();
         }
     }
@@ -98,7 +98,7 @@ pub(crate) fn cut_after(
 }
 
 impl Search {
-    pub(crate) fn new(reader: Reader, target: Target, backup: (u64, Option<u64>)) -> Search {
+    pub(crate) fn new(reader: Reader, target: Target, backup: (Lsn, Option<Lsn>)) -> Search {
         Search {
             reader,
             target,
@@ -119,8 +119,8 @@ impl Search {
                 return Ok(self.end());
             }
             match record.kind {
-                RecordKind::BackupEnd if record.backup_start() == Some(Lsn(self.backup.0)) => {
-                    self.backup.1.get_or_insert(record.next.0);
+                RecordKind::BackupEnd if record.backup_start() == Some(self.backup.0) => {
+                    self.backup.1.get_or_insert(record.next);
                 }
                 RecordKind::TablespaceCreate => return Ok(Finding::NewTablespace),
                 RecordKind::ParameterChange => {
@@ -129,13 +129,13 @@ impl Search {
                 }
                 _ => {}
             }
-            self.locks.apply(&record, Lsn(self.at));
+            self.locks.apply(&record, self.at);
             if may_end || !self.is_consistent() {
-                self.cut.lsn = record.next.0;
-                self.cut.before_lock = self.locks.locked_since().map(|lsn| lsn.0);
+                self.cut.lsn = record.next;
+                self.cut.before_lock = self.locks.locked_since();
                 self.possible_drop = self.locks.possible_drop();
             }
-            (self.at, self.cut.commit_us) = (record.next.0, commit_us.or(self.cut.commit_us));
+            (self.at, self.cut.commit_us) = (record.next, commit_us.or(self.cut.commit_us));
             if self.target == Target::Lsn(self.at) {
                 return Ok(self.end());
             }
@@ -144,7 +144,7 @@ impl Search {
     }
 
     /// Whether the search has stopped at a bad record, although the files reach up to `end`.
-    pub(crate) fn is_stuck_before(&mut self, end: u64) -> bool {
+    pub(crate) fn is_stuck_before(&mut self, end: Lsn) -> bool {
         self.at < end && !self.reader.may_continue(self.at, end)
     }
 
@@ -161,16 +161,16 @@ impl Search {
 
 /// Whether the WAL between two positions is the checkpoint of a shutdown. With an archive, that
 /// record begins a segment, which is never archived.
-pub(crate) fn is_only_shutdown(reader: &mut Reader, start: u64, end: u64) -> Result<bool> {
+pub(crate) fn is_only_shutdown(reader: &mut Reader, start: Lsn, end: Lsn) -> Result<bool> {
     Ok(reader
         .record_at(start)?
-        .is_some_and(|it| it.kind == RecordKind::CheckpointShutdown && end <= it.next.0))
+        .is_some_and(|it| it.kind == RecordKind::CheckpointShutdown && end <= it.next))
 }
 
 /// The end of the good records, and whether only a record that goes on after `end` follows them.
-pub(crate) fn end_of_records(mut reader: Reader, mut at: u64, end: u64) -> Result<(u64, bool)> {
+pub(crate) fn end_of_records(mut reader: Reader, mut at: Lsn, end: Lsn) -> Result<(Lsn, bool)> {
     while let Some(record) = reader.record_at(at)? {
-        at = record.next.0;
+        at = record.next;
     }
     Ok((at, end <= at || reader.may_continue(at, end)))
 }
@@ -178,12 +178,12 @@ pub(crate) fn end_of_records(mut reader: Reader, mut at: u64, end: u64) -> Resul
 /// The end of the last commit after a position, and whether the WAL is whole up to `flushed`.
 pub(crate) fn last_commit(
     mut reader: Reader,
-    mut at: u64,
-    flushed: u64,
-) -> Result<(Option<u64>, bool)> {
+    mut at: Lsn,
+    flushed: Lsn,
+) -> Result<(Option<Lsn>, bool)> {
     let mut last = None;
     while let Some(record) = reader.record_at(at)? {
-        at = record.next.0;
+        at = record.next;
         last = record.kind.is_commit().then_some(at).or(last);
     }
     Ok((last, flushed <= at || reader.is_incomplete(at, flushed)))
@@ -191,11 +191,11 @@ pub(crate) fn last_commit(
 
 /// Whether all WAL between two positions is there, and changes no rows but those of the statistics.
 /// A logical message of a client is a change. The WAL must be of PostgreSQL 15 or later.
-pub(crate) fn is_unchanged(mut reader: Reader, at: u64, until: u64) -> Result<bool> {
-    changes::is_unchanged(&mut reader.records, Lsn(at), Lsn(until))
+pub(crate) fn is_unchanged(mut reader: Reader, at: Lsn, until: Lsn) -> Result<bool> {
+    changes::is_unchanged(&mut reader.records, at, until)
 }
 
 /// If a `DROP DATABASE` is unfinished at `cut`: the last position at which nothing was locked.
-fn before_drop(reader: &mut Reader, cut: u64, possible_drop: Option<PossibleDrop>) -> Option<u64> {
-    Some(possible_drop?.confirm(&mut reader.records, Lsn(cut))?.0)
+fn before_drop(reader: &mut Reader, cut: Lsn, possible_drop: Option<PossibleDrop>) -> Option<Lsn> {
+    possible_drop?.confirm(&mut reader.records, cut)
 }

@@ -10,7 +10,7 @@ use pgraft_supervisor::Wal;
 use pgraft_supervisor::history::is_valid;
 
 use super::marks::{Marks, Name};
-use super::programs::{ControlData, parse_lsn};
+use super::programs::ControlData;
 use super::records::Reader;
 use crate::files;
 use crate::trouble::Result;
@@ -24,7 +24,7 @@ const COMPLETED_MAX: u32 = 250;
 const FIRST_RECORD_BYTES: u64 = 160;
 
 /// The history file of a timeline of this WAL, as PostgreSQL writes it.
-pub(crate) fn history_text(wal: &Wal, timeline: u32) -> String {
+pub(crate) fn history_text(wal: &Wal, timeline: Timeline) -> String {
     let line = |end: &Position| {
         format!("{}\t{}\tno recovery target specified\n", end.timeline, lsn_text(end.lsn))
     };
@@ -38,11 +38,11 @@ pub(crate) fn history_text(wal: &Wal, timeline: u32) -> String {
 pub(crate) fn parse_history(text: &str) -> Vec<Position> {
     let ancestor = |line: &str| {
         let mut words = line.split_whitespace();
-        Some(Position { timeline: words.next()?.parse().ok()?, lsn: parse_lsn(words.next()?)? })
+        Some(Position { timeline: words.next()?.parse().ok()?, lsn: Lsn::parse(words.next()?)? })
     };
     let lines = text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with('#'));
     let ends: Option<Vec<Position>> = lines.map(ancestor).collect();
-    ends.into_iter().flatten().filter(|it| it.timeline > 0).collect()
+    ends.into_iter().flatten().filter(|it| it.timeline > Timeline(0)).collect()
 }
 
 /// The folder `pg_wal` of a data directory.
@@ -53,17 +53,17 @@ impl Timelines {
         Timelines(pgdata.join("pg_wal"))
     }
 
-    pub(crate) fn history_file(&self, timeline: u32) -> PathBuf {
-        self.0.join(file_names::history_name(Timeline(timeline)))
+    pub(crate) fn history_file(&self, timeline: Timeline) -> PathBuf {
+        self.0.join(file_names::history_name(timeline))
     }
 
     /// Where each ancestor of a timeline ends.
-    pub(crate) fn history(&self, timeline: u32) -> Result<Vec<Position>> {
+    pub(crate) fn history(&self, timeline: Timeline) -> Result<Vec<Position>> {
         Ok(parse_history(&files::text(&self.history_file(timeline))?))
     }
 
-    pub(crate) fn write_history(&self, timeline: u32, ends: &[Position]) -> Result<()> {
-        let wal = Wal([ends, &[Position { timeline, lsn: 0 }]].concat());
+    pub(crate) fn write_history(&self, timeline: Timeline, ends: &[Position]) -> Result<()> {
+        let wal = Wal([ends, &[Position { timeline, lsn: Lsn::INVALID }]].concat());
         files::write(&self.history_file(timeline), history_text(&wal, timeline))
     }
 
@@ -119,15 +119,14 @@ impl Timelines {
             if let Some(Name::Segment(start)) = marks.parse(&name)
                 && start.timeline == end.timeline
             {
-                last = last
-                    .max(reader.records.source.last_written_page(Lsn(start.lsn), Lsn(end.lsn))?);
+                last = last.max(reader.records.source.last_written_page(start.lsn, end.lsn)?);
             }
         }
-        Ok(last.map(|Lsn(lsn)| Position { lsn, ..end }))
+        Ok(last.map(|lsn| Position { lsn, ..end }))
     }
 
     /// Where the parent of a timeline ends.
-    pub(crate) fn fork(&self, timeline: u32) -> Result<Option<Position>> {
+    pub(crate) fn fork(&self, timeline: Timeline) -> Result<Option<Position>> {
         Ok(self.history(timeline)?.pop())
     }
 
@@ -143,13 +142,17 @@ impl Timelines {
     }
 
     /// The highest timeline that has a file.
-    pub(crate) fn newest(&self) -> Result<u32> {
-        Ok(files::names(&self.0)?.iter().filter_map(|it| timeline_of(it)).max().unwrap_or(1))
+    pub(crate) fn newest(&self) -> Result<Timeline> {
+        Ok(files::names(&self.0)?
+            .iter()
+            .filter_map(|it| file_names::timeline_of(it))
+            .max()
+            .unwrap_or(Timeline(1)))
     }
 
     /// The newest timeline, if it has no record here. Its files would keep a standby from starting,
     /// from following another timeline, or from reaching the end of its WAL.
-    pub(crate) fn unused(&self, control: &ControlData) -> Result<Option<u32>> {
+    pub(crate) fn unused(&self, control: &ControlData) -> Result<Option<Timeline>> {
         let (newest, sizes) = (self.newest()?, control.sizes());
         Ok((newest > control.timeline() && !self.has_record(newest, sizes)?).then_some(newest))
     }
@@ -160,7 +163,8 @@ impl Timelines {
             tracing::info!("removing the files of timeline {unused}, which has no record here");
             for folder in [self.0.join("archive_status"), self.0.clone()] {
                 let names = files::names(&folder)?;
-                let names = names.iter().filter(|name| timeline_of(name) == Some(unused));
+                let names =
+                    names.iter().filter(|name| file_names::timeline_of(name) == Some(unused));
                 names.into_iter().try_for_each(|name| files::remove(&folder.join(name)))?;
             }
         }
@@ -169,29 +173,24 @@ impl Timelines {
 
     /// Makes a promotion from timeline `from` begin timeline `to`. PostgreSQL takes the first
     /// number that has no history file.
-    pub(crate) fn skip(&self, from: u32, to: u32) -> Result<()> {
-        let mut all = (from + 1..to).map(|it| self.history_file(it));
+    pub(crate) fn skip(&self, from: Timeline, to: Timeline) -> Result<()> {
+        let mut all = (from + 1).until(to).map(|it| self.history_file(it));
         all.try_for_each(|it| if files::exists(&it)? { Ok(()) } else { files::write(&it, SKIPPED) })
     }
 
     /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.
-    fn has_record(&self, timeline: u32, sizes: (u64, u64)) -> Result<bool> {
+    fn has_record(&self, timeline: Timeline, sizes: (u64, u64)) -> Result<bool> {
         self.fork(timeline)?.map_or(Ok(false), |fork| self.has_record_at(timeline, fork.lsn, sizes))
     }
 
-    fn has_record_at(&self, timeline: u32, lsn: u64, sizes: (u64, u64)) -> Result<bool> {
+    fn has_record_at(&self, timeline: Timeline, lsn: Lsn, sizes: (u64, u64)) -> Result<bool> {
         Ok(self.reader(timeline, sizes)?.record_at(lsn)?.is_some())
     }
 
     /// Reads the WAL of a timeline and of its ancestors.
-    pub(crate) fn reader(&self, timeline: u32, sizes: (u64, u64)) -> Result<Reader> {
-        Ok(Reader::new(self.0.clone(), self.wal(Position { timeline, lsn: u64::MAX })?, sizes))
+    pub(crate) fn reader(&self, timeline: Timeline, sizes: (u64, u64)) -> Result<Reader> {
+        Ok(Reader::new(self.0.clone(), self.wal(Position { timeline, lsn: Lsn::MAX })?, sizes))
     }
-}
-
-/// The timeline in the name of a segment or history file, or of their marks for the archiver.
-fn timeline_of(name: &str) -> Option<u32> {
-    file_names::timeline_of(name).map(|timeline| timeline.0)
 }
 
 #[cfg(test)]
@@ -209,8 +208,11 @@ mod tests {
     fn has_record(start: u64, written: usize) -> bool {
         let folder = tempfile::tempdir().unwrap();
         let timelines = Timelines(folder.path().to_owned());
-        fs::write(timelines.history_file(3), format!("1\t0/40\twhy\n\n2\t0/{start:X}\t\n"))
-            .unwrap();
+        fs::write(
+            timelines.history_file(Timeline(3)),
+            format!("1\t0/40\twhy\n\n2\t0/{start:X}\t\n"),
+        )
+        .unwrap();
         let mut record = [7; 50];
         XLogRecord::xl_tot_len.write(&mut record, 50);
         let covered =
@@ -229,8 +231,8 @@ mod tests {
         for (number, segment) in wal.chunks(1 << 20).enumerate() {
             fs::write(folder.path().join(format!("00000003{number:016X}")), segment).unwrap();
         }
-        assert_eq!(timelines.newest(), Ok(3));
-        timelines.has_record(3, SIZES).unwrap()
+        assert_eq!(timelines.newest(), Ok(Timeline(3)));
+        timelines.has_record(Timeline(3), SIZES).unwrap()
     }
 
     #[test]
@@ -252,16 +254,19 @@ mod tests {
         for name in ["00000003.history", "000000030000000000000000"] {
             let folder = tempfile::tempdir().unwrap();
             let (timelines, file) = (Timelines(folder.path().to_owned()), folder.path().join(name));
-            fs::write(timelines.history_file(3), "1\t0/60\t\n").unwrap();
+            fs::write(timelines.history_file(Timeline(3)), "1\t0/60\t\n").unwrap();
             // Not even root can read a link to itself.
             files::remove(&file).unwrap();
             std::os::unix::fs::symlink(name, &file).unwrap();
             let error = timelines.unused(&control).unwrap_err();
             assert!(error.to_string().contains(name), "{error}");
-            assert_eq!((timelines.clean(&control), timelines.newest()), (Err(error), Ok(3)));
+            assert_eq!(
+                (timelines.clean(&control), timelines.newest()),
+                (Err(error), Ok(Timeline(3)))
+            );
             // An empty file can be read, and has no record.
             fs::remove_file(&file).and_then(|()| fs::write(&file, "")).unwrap();
-            assert_eq!((timelines.clean(&control), timelines.newest()), (Ok(()), Ok(1)));
+            assert_eq!((timelines.clean(&control), timelines.newest()), (Ok(()), Ok(Timeline(1))));
         }
     }
 
@@ -269,10 +274,16 @@ mod tests {
     fn skipped_timelines_have_no_history_and_replace_no_file() {
         let folder = tempfile::tempdir().unwrap();
         let timelines = Timelines(folder.path().to_owned());
-        fs::write(timelines.history_file(3), "1\tA/10\t\n").unwrap();
-        timelines.skip(1, 5).unwrap();
-        assert_eq!(timelines.newest(), Ok(4));
-        assert_eq!(timelines.history(3).unwrap(), [Position { timeline: 1, lsn: 0xA_0000_0010 }]);
-        assert_eq!((timelines.history(4), timelines.has_record(4, SIZES)), (Ok(vec![]), Ok(false)));
+        fs::write(timelines.history_file(Timeline(3)), "1\tA/10\t\n").unwrap();
+        timelines.skip(Timeline(1), Timeline(5)).unwrap();
+        assert_eq!(timelines.newest(), Ok(Timeline(4)));
+        assert_eq!(
+            timelines.history(Timeline(3)).unwrap(),
+            [Position { timeline: Timeline(1), lsn: Lsn(0xA_0000_0010) }]
+        );
+        assert_eq!(
+            (timelines.history(Timeline(4)), timelines.has_record(Timeline(4), SIZES)),
+            (Ok(vec![]), Ok(false))
+        );
     }
 }

@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_run_types::control::lsn_text;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::programs::parse_lsn;
 use crate::steps::Step;
 use crate::trouble::{At, Result, passing, refuse};
 
@@ -224,18 +223,18 @@ pub(crate) fn field(error: &[u8], kind: u8) -> String {
 }
 
 /// The number at this place of a message.
-pub(crate) fn number_at(body: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_be_bytes(*body.get(at..)?.first_chunk()?))
+pub(crate) fn lsn_at(body: &[u8], at: usize) -> Option<Lsn> {
+    Some(Lsn(u64::from_be_bytes(*body.get(at..)?.first_chunk()?)))
 }
 
 /// The message with which a standby reports its progress.
-pub(crate) fn progress_message(flushed: u64, applied: u64) -> Vec<u8> {
-    let numbers = [flushed, flushed, applied, 0].map(u64::to_be_bytes);
+pub(crate) fn progress_message(flushed: Lsn, applied: Lsn) -> Vec<u8> {
+    let numbers = [flushed.0, flushed.0, applied.0, 0].map(u64::to_be_bytes);
     message(b'd', &[b"r", numbers.as_flattened(), &[0]].concat())
 }
 
 /// The same, asking for an answer.
-pub(crate) fn progress_question(flushed: u64, applied: u64) -> Vec<u8> {
+pub(crate) fn progress_question(flushed: Lsn, applied: Lsn) -> Vec<u8> {
     let mut message = progress_message(flushed, applied);
     message.pop();
     message.push(1);
@@ -292,11 +291,11 @@ impl<'a> StreamRequest<'a> {
         let text = str::from_utf8(body.strip_suffix(b"\0")?).ok()?;
         let (rest, timeline) = text.rsplit_once(" TIMELINE ")?;
         let (command, lsn) = rest.rsplit_once(' ')?;
-        let start = Position { timeline: timeline.parse().ok()?, lsn: parse_lsn(lsn)? };
+        let start = Position { timeline: timeline.parse().ok()?, lsn: Lsn::parse(lsn)? };
         Some(StreamRequest { command, start })
     }
 
-    pub(crate) fn starting_at(&self, lsn: u64) -> Vec<u8> {
+    pub(crate) fn starting_at(&self, lsn: Lsn) -> Vec<u8> {
         let text = format!("{} {} TIMELINE {}\0", self.command, lsn_text(lsn), self.start.timeline);
         message(b'Q', text.as_bytes())
     }
@@ -305,9 +304,9 @@ impl<'a> StreamRequest<'a> {
 /// What a standby reports about the timeline that it has asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
-    pub(crate) timeline: u32,
-    pub(crate) flushed: u64,
-    pub(crate) applied: u64,
+    pub(crate) timeline: Timeline,
+    pub(crate) flushed: Lsn,
+    pub(crate) applied: Lsn,
     /// Whether it has written more. It then reports again when that is flushed.
     pub(crate) has_more: bool,
     /// Whether the piece consists of whole reports that ask for no reply.
@@ -318,7 +317,7 @@ pub(crate) struct Progress {
 #[derive(Default)]
 pub(crate) struct Receiver {
     scanner: Scanner,
-    timeline: u32,
+    timeline: Timeline,
 }
 
 impl Receiver {
@@ -335,14 +334,15 @@ impl Receiver {
         let mut last = None;
         self.scanner.scan(piece, |kind, body| match (kind, body) {
             (b'Q', text) => {
-                self.timeline = StreamRequest::parse(text).map_or(0, |it| it.start.timeline);
+                self.timeline =
+                    StreamRequest::parse(text).map_or(Timeline(0), |it| it.start.timeline);
             }
             (b'd', [b'r', ..]) => {
                 if let (Some(flushed), Some(applied)) =
-                    (number_at(body, FLUSH_LSN_AT), number_at(body, APPLY_LSN_AT))
+                    (lsn_at(body, FLUSH_LSN_AT), lsn_at(body, APPLY_LSN_AT))
                 {
                     let (timeline, has_more) =
-                        (self.timeline, number_at(body, WRITE_LSN_AT) > Some(flushed));
+                        (self.timeline, lsn_at(body, WRITE_LSN_AT) > Some(flushed));
                     last = Some(Progress { timeline, flushed, applied, has_more, is_alone });
                 }
             }
@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn only_whole_reports_are_alone() {
-        let (report, mut receiver) = (progress_message(5, 4), Receiver::default());
+        let (report, mut receiver) = (progress_message(Lsn(5), Lsn(4)), Receiver::default());
         let mut is_alone = |piece: &[u8]| receiver.scan(piece).map(|it| it.is_alone);
         assert_eq!(is_alone(&report.repeat(2)), Some(true));
         assert_eq!(is_alone(&[report.clone(), message(b'c', b"")].concat()), Some(false));
@@ -370,14 +370,23 @@ mod tests {
     fn reports_have_the_timeline_of_their_stream_however_the_bytes_are_cut() {
         let start = |n| message(b'Q', format!("START_REPLICATION 0/0 TIMELINE {n}\0").as_bytes());
         // The long message contains the bytes of a report, which must not count.
-        let long = message(b'd', &[b"h".to_vec(), progress_message(9, 9).repeat(20)].concat());
+        let long =
+            message(b'd', &[b"h".to_vec(), progress_message(Lsn(9), Lsn(9)).repeat(20)].concat());
         let end = message(b'c', b"");
-        let parts = [start(2), progress_message(5, 4), long, end, start(3), progress_message(8, 5)];
+        let parts = [
+            start(2),
+            progress_message(Lsn(5), Lsn(4)),
+            long,
+            end,
+            start(3),
+            progress_message(Lsn(8), Lsn(5)),
+        ];
         let expected = [(2, 5, 4), (3, 8, 5)];
         for size in 1..60 {
             let (mut receiver, bytes) = (Receiver::default(), parts.concat());
             let found = bytes.chunks(size).filter_map(|piece| receiver.scan(piece));
-            let found: Vec<_> = found.map(|it| (it.timeline, it.flushed, it.applied)).collect();
+            let found: Vec<_> =
+                found.map(|it| (it.timeline.0, it.flushed.0, it.applied.0)).collect();
             assert_eq!(found, expected, "pieces of {size} bytes");
         }
     }

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Lsn, Position, ServerId, Timeline};
 
 use super::{Mark, Name, PgWal, segments};
 use crate::wal::Wal;
@@ -33,11 +33,11 @@ pub struct Backlog {
     /// The inherited files that the archive may have already.
     doubts: BTreeSet<Name>,
     /// The skipped timelines for which the archive had no history file.
-    absent: BTreeSet<u32>,
+    absent: BTreeSet<Timeline>,
     /// The segments from other servers that are on this disk. PostgreSQL does not need them.
     fetched: BTreeSet<Name>,
     /// The beginning of the first segment of its own timeline that may not be archived.
-    own: u64,
+    own: Lsn,
     /// Whether the disk cannot keep all WAL after the first file that the archive lacks.
     is_tight: bool,
     /// The last `failed_count` of `pg_stat_archiver`.
@@ -107,12 +107,12 @@ impl Backlog {
         folder: &mut W,
         wal: &Wal,
         from: Position,
-        timeline: u32,
-        doubted: u32,
+        timeline: Timeline,
+        doubted: Timeline,
     ) -> Result<(), W::Error> {
         let bytes = folder.segment_bytes();
-        self.own = wal.end().lsn - wal.end().lsn % bytes;
-        let histories = (from.timeline + 1..timeline).map(Name::History);
+        self.own = wal.end().lsn.align_down(bytes);
+        let histories = (from.timeline + 1).until(timeline).map(Name::History);
         for name in histories.chain(segments(wal, from.lsn, bytes)) {
             match name {
                 _ if self.inherited.contains_key(&name) => {}
@@ -217,7 +217,7 @@ impl Backlog {
     pub fn make_room<W: PgWal>(&mut self, folder: &mut W) -> Result<usize, W::Error> {
         let free_bytes = folder.free_bytes()?;
         let first = self.pending().find_map(Name::lsn).unwrap_or(self.own);
-        self.is_tight |= self.own.saturating_sub(first) > free_bytes / 2;
+        self.is_tight |= self.own.bytes_since(first) > free_bytes / 2;
         let is_full =
             free_bytes / folder.segment_bytes() < SPARE_SEGMENTS.max(self.fetched.len() as u64);
         let (needs_more, mut count) = (self.all_lacking().next().is_some(), 0);
@@ -235,7 +235,7 @@ impl Backlog {
 
     /// Where the primary's slot stands if the archive is complete up to `archived`. A file that
     /// only an absent server has must not make it fill its disk with archived WAL.
-    pub fn slot_position(&self, archived: u64) -> u64 {
+    pub fn slot_position(&self, archived: Lsn) -> Lsn {
         let here = self.names(|stage| !matches!(stage, Stage::Lacking(_)));
         let first = here.filter(|it| !self.fetched.contains(it)).find_map(Name::lsn);
         if self.is_tight { first.unwrap_or(self.own) } else { archived }

@@ -4,39 +4,39 @@
 //! never passes those of a take-over or of `abandon`. They have replaced this cluster, and their
 //! gap exists to keep it below them.
 
-use pgraft_failover::{Position, TAKE_OVER_GAP};
+use pgraft_failover::{Position, TAKE_OVER_GAP, Timeline};
 
 /// A history file of another server, at which a recovery to `latest` would end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Foreign {
     /// The next primary begins a timeline above this one.
-    Passable(u32),
+    Passable(Timeline),
     /// A take-over or `abandon` has archived history files up to this one.
-    Replacing(u32),
+    Replacing(Timeline),
 }
 
 /// The driver fetches the history file that is [wanted](Search::wanted), until the archive lacks
 /// one.
 #[derive(Clone, Debug)]
 pub struct Search {
-    own: u32,
-    known: u32,
+    own: Timeline,
+    known: Timeline,
     /// The last history file that was found, and whether it is a placeholder.
-    last: u32,
+    last: Timeline,
     is_placeholder: bool,
     /// The last real timeline before any take-over.
-    taken: u32,
+    taken: Timeline,
     is_replaced: bool,
 }
 
 impl Search {
     /// Begins after the `own` timeline. The cluster already leaves out all numbers up to `known`.
-    pub fn new(own: u32, known: u32) -> Search {
+    pub fn new(own: Timeline, known: Timeline) -> Search {
         Search { own, known, last: own, is_placeholder: false, taken: own, is_replaced: false }
     }
 
     /// The timeline to ask for.
-    pub fn wanted(&self) -> u32 {
+    pub fn wanted(&self) -> Timeline {
         if self.last == self.own { self.own + 1 } else { self.known.max(self.last + 1) }
     }
 
@@ -45,7 +45,7 @@ impl Search {
         self.last = self.wanted();
         if let Some(parent) = history.last() {
             // A recovery to an early target has a distant parent, too, but skips no number.
-            let is_distant = self.last.saturating_sub(parent.timeline) >= TAKE_OVER_GAP;
+            let is_distant = self.last.count_since(parent.timeline) >= TAKE_OVER_GAP;
             self.is_replaced |= self.is_placeholder && is_distant && self.last > self.known;
             self.taken = if self.is_replaced { self.taken } else { self.last };
         }
@@ -53,13 +53,13 @@ impl Search {
     }
 
     /// The last timeline that has a history file, or else the own one.
-    pub fn last(&self) -> u32 {
+    pub fn last(&self) -> Timeline {
         self.last
     }
 
     /// The timeline that the next primary must pass. Placeholders at the end do not count, because
     /// a take-over may be archiving them right now.
-    pub fn taken(&self) -> u32 {
+    pub fn taken(&self) -> Timeline {
         self.taken
     }
 

@@ -5,7 +5,7 @@
 //! The machine only begins a delay. From then on, the [`Schedule`](crate::delay::Schedule) in the
 //! data directory decides, so neither an old state of the machine nor a new id can end the delay.
 
-use pgraft_failover::{Command, ServerId};
+use pgraft_failover::{Command, Epoch, ServerId};
 
 use super::Keeper;
 use super::job::Stop;
@@ -44,7 +44,7 @@ impl Keeper {
     }
 
     /// The primary whose WAL a delayed standby can store now, with its epoch and its timelines.
-    pub fn delayed_source(&self) -> Option<(ServerId, u64, &Wal)> {
+    pub fn delayed_source(&self) -> Option<(ServerId, Epoch, &Wal)> {
         let (cluster, (epoch, wal)) = (self.cluster.as_ref()?, &self.source);
         let is_same = cluster.system == self.notes.wanted.system && !self.is_outdated();
         (is_same && *epoch == cluster.epoch && self.replays_late()).then_some((

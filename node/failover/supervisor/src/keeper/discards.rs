@@ -1,7 +1,7 @@
 //! A server's part when commits are discarded, whatever the command. A data directory loses its
 //! logical slots before it serves or follows, and the primary disables its subscriptions.
 
-use pgraft_failover::{Command, DiscardChange, Tail};
+use pgraft_failover::{Command, DiscardChange, Era, Tail, Timeline};
 
 use super::Keeper;
 use super::job::{Job, Mode, Stop};
@@ -10,14 +10,14 @@ use super::notes::Wish;
 #[derive(Debug, Default)]
 pub(super) struct Discard {
     /// The last discard that the running job knows.
-    timeline: u32,
+    timeline: Timeline,
     /// Whether this server took commits until it abandoned its cluster, and so lacks none.
     pub(super) has_all: bool,
 }
 
 impl Keeper {
-    fn last_discard(&self) -> u32 {
-        self.cluster.as_ref().map_or(0, |it| it.discards.timeline)
+    fn last_discard(&self) -> Timeline {
+        self.cluster.as_ref().map_or(Timeline(0), |it| it.discards.timeline)
     }
 
     /// Whether the running `Configure`, `Promote` or `Abandon` must drop all logical slots.
@@ -41,7 +41,7 @@ impl Keeper {
     }
 
     /// The command that tells the machine of a kept database, unless the machine knows as much.
-    pub fn report_of(&self, era: u64, tail: Tail) -> Option<Command> {
+    pub fn report_of(&self, era: Era, tail: Tail) -> Option<Command> {
         let (timeline, known) = self.cluster.as_ref()?.discards.ending_of(era)?;
         let (id, mut new) = (self.id?, known.clone());
         new.add(id, tail);
@@ -49,15 +49,15 @@ impl Keeper {
     }
 
     /// The last timeline of the cluster or of another program, if the machine can record that.
-    pub fn last_taken_timeline(&self) -> Option<u32> {
+    pub fn last_taken_timeline(&self) -> Option<Timeline> {
         let cluster = self.cluster.as_ref().filter(|it| !it.discards.is_missing)?;
         Some(cluster.timeline.max(cluster.discards.taken))
     }
 
     /// The command that tells the machine of the archive's timelines, unless it knows as much.
-    pub fn report_of_archive(&self, last: u32, skips_one: bool) -> Option<Command> {
-        let taken = if last > self.last_taken_timeline()? { last } else { 0 };
-        (taken > 0 || skips_one != self.cluster.as_ref()?.discards.skips_one)
+    pub fn report_of_archive(&self, last: Timeline, skips_one: bool) -> Option<Command> {
+        let taken = if last > self.last_taken_timeline()? { last } else { Timeline(0) };
+        (taken > Timeline(0) || skips_one != self.cluster.as_ref()?.discards.skips_one)
             .then_some(Command::Discard(DiscardChange::Archive(taken, skips_one)))
     }
 
@@ -76,7 +76,7 @@ impl Keeper {
     pub(super) fn begin_discard(&mut self, job: Job) {
         let can_drop =
             matches!(job, Job::Configure(Mode::Standby | Mode::Archive) | Job::Promote(_));
-        self.discard.timeline = if can_drop { self.last_discard() } else { 0 };
+        self.discard.timeline = if can_drop { self.last_discard() } else { Timeline(0) };
     }
 
     /// The running job has succeeded.

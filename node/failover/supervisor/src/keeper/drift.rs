@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Command, ServerId};
+use pgraft_failover::{Command, Epoch, Lsn, ServerId};
 
 use super::Keeper;
 use super::events::DriftNews;
@@ -34,7 +34,7 @@ pub(super) struct Drift {
     /// For each standby: whether it is intact, and when it has said so.
     standbys: BTreeMap<ServerId, (bool, u64)>,
     /// The epoch that a switchover to this server, or its planned restart, is about to end.
-    chosen_in: Option<u64>,
+    chosen_in: Option<Epoch>,
     /// While it passes its appointment on: how long it has waited.
     detour_ms: Option<u32>,
     /// The number of such appointments since a server has taken commits.
@@ -128,7 +128,10 @@ impl Keeper {
 
     /// A new primary that can send no WAL starts again, also if no other server could replace it.
     pub(super) fn on_lack_of_slots(&mut self) {
-        if self.leads() && self.durable() == 0 && self.turn_ms() > self.failover_after_ms().into() {
+        if self.leads()
+            && self.durable() == Lsn::INVALID
+            && self.turn_ms() > self.failover_after_ms().into()
+        {
             self.warn("PostgreSQL must start again, with more replication slots");
             self.start_again(Stop::Immediate);
         }

@@ -3,8 +3,8 @@
 //! notes. It then takes the database of that era from its shelf, or else copies the primary.
 
 use pgraft_failover::{
-    Cluster, Command, Eras, Fitness, Kind, Left, Loss, Operation, Position, ServerId, Stage,
-    Statement, Step,
+    Cluster, Command, Era, Eras, Fitness, Kind, Left, Loss, Operation, Position, ServerId, Stage,
+    Statement, Step, Timeline,
 };
 
 use super::Keeper;
@@ -97,7 +97,7 @@ impl Keeper {
     }
 
     /// Whether the shelf of this era is to be deleted now.
-    pub fn discards(&self, era: u64) -> bool {
+    pub fn discards(&self, era: Era) -> bool {
         let is_served = self.served().is_some_and(|it| it.at.0 == self.epoch());
         let stays = !self.changes_database() && era != self.notes.wanted.era;
         let is_safe = if self.is_outdated() { stays } else { is_served };
@@ -105,7 +105,7 @@ impl Keeper {
     }
 
     /// The number of the operation for which the primary must stop.
-    pub(super) fn due_operation(&self) -> Option<u64> {
+    pub(super) fn due_operation(&self) -> Option<Era> {
         self.operation().filter(|it| it.stage == Stage::Due).map(|it| it.era.number)
     }
 
@@ -246,8 +246,8 @@ impl Keeper {
 
     /// The notes for a database that this server has made. The archive needs none of its WAL, but
     /// may still lack history files of the present era.
-    pub fn notes_for_founder(&self, era: u64, system: u64, reached: Position) -> Notes {
-        let known = self.notes.wanted.archived.map_or(u32::MAX, |it| it.timeline);
+    pub fn notes_for_founder(&self, era: Era, system: u64, reached: Position) -> Notes {
+        let known = self.notes.wanted.archived.map_or(Timeline::MAX, |it| it.timeline);
         let timeline = self.cluster.as_ref().map(|it| it.timeline.min(known));
         let archived = timeline.map(|timeline| Position { timeline, ..reached });
         let (contents, discarded) = (Contents::Complete, self.notes.wanted.discarded);
@@ -255,8 +255,8 @@ impl Keeper {
     }
 
     /// With its own identity, a data directory of another era is never taken for this one.
-    fn new_notes(&self, era: u64) -> Notes {
-        let identity = self.setup.first_run ^ era;
+    fn new_notes(&self, era: Era) -> Notes {
+        let identity = self.setup.first_run ^ era.0;
         Notes { marker: Marker { identity, starts: 1 }, era, ..Notes::default() }
     }
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, Command, Place, Plan, Position, ServerId, Verdict};
+use pgraft_failover::{
+    Cluster, Command, Epoch, Lsn, Place, Plan, Position, ServerId, Timeline, Verdict,
+};
 
 use super::job::{Job, JobId, Outcome};
 use super::notes::Notes;
@@ -85,12 +87,12 @@ pub enum Fact {
     /// It has flushed its WAL up to here.
     Flushed(Position),
     /// It has replayed its WAL up to here.
-    Replayed(u64),
+    Replayed(Lsn),
     /// Every later replay of its data directory reaches this position.
     Reached(Position),
     /// Its replay stands here, has no valid record to go on with, and gets no WAL. It is not
     /// paused, and its disk is not full. This is repeated at least each second.
-    Starved(u64),
+    Starved(Lsn),
     /// It has ended with an error in its replay, and no disk is full. `Ended` follows.
     ReplayFailed,
     /// An error keeps it from getting WAL.
@@ -133,7 +135,7 @@ pub enum News {
     /// From a pulse.
     Served(Served),
     /// From a pulse: how far a quorum has the WAL.
-    Confirmed(u64),
+    Confirmed(Lsn),
     /// How far the WAL archive is complete.
     Archived(Option<Position>),
     /// The delay in the schedule of the data directory, if it has one.
@@ -147,7 +149,7 @@ pub enum News {
     /// The command for the pool has ended, with success or not.
     PoolAnswered(Call, bool),
     /// Without a pulse: the primary of this epoch says that it serves.
-    PrimaryFound(u64),
+    PrimaryFound(Epoch),
     /// The program ends, so nothing will tell the pool of the next primary.
     PoolUnattended,
     /// Progress with the settings of the cluster.
@@ -159,7 +161,7 @@ pub enum News {
     /// From a pulse or an answer of this server.
     Progress(ServerId, Progress),
     /// On the primary: how far a standby has replayed.
-    Applied(ServerId, u64),
+    Applied(ServerId, Lsn),
     /// The node reaches neither a leader nor a majority. It is repeated.
     CutOff,
     /// The last result of the named work, which is no job.
@@ -173,7 +175,7 @@ pub enum News {
         /// The voter.
         server: ServerId,
         /// The timeline of its flushed WAL, or 0 if it has none.
-        timeline: u32,
+        timeline: Timeline,
     },
     /// A take-over has replaced the cluster that this process knows. Nothing is started any more.
     Replaced,

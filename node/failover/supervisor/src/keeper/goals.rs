@@ -1,6 +1,6 @@
 //! The commands of the operator, and the end of the program.
 
-use pgraft_failover::{Command, Position, ServerId};
+use pgraft_failover::{Command, Epoch, Position, ServerId};
 
 use super::Keeper;
 use super::events::Goal;
@@ -23,7 +23,7 @@ const SEE_STATUS: &str = "see `pgraft failover status`";
 #[derive(Clone, Debug)]
 pub(super) enum Ending {
     /// The primary of this epoch hands over first. It gives up at the time, which progress moves.
-    HandingOver { epoch: u64, until_ms: u64 },
+    HandingOver { epoch: Epoch, until_ms: u64 },
     /// No job begins but the stop.
     Now { result: Result<(), String>, until_ms: u64 },
 }
@@ -150,7 +150,7 @@ impl Keeper {
         let end = self.run.flushed;
         if !has_all(end, last_record) || self.notes.wanted.wish.is_some() || self.damage().is_some()
         {
-            let (high, low) = (last_record.lsn >> 32, last_record.lsn & 0xffff_ffff);
+            let (high, low) = (last_record.lsn.0 >> 32, last_record.lsn.0 & 0xffff_ffff);
             return Err(format!(
                 "it may lack commits, because it has not read the primary's WAL beyond \
                  {high:X}/{low:X}; if it is starting, try again, and otherwise replace its data \

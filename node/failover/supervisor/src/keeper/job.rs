@@ -1,6 +1,6 @@
 //! The work that a keeper orders, and how it can end.
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Epoch, Era, Position, ServerId, Timeline};
 
 use super::notes::Notes;
 use crate::directory::{Found, Marker, Rewind};
@@ -63,7 +63,7 @@ pub enum Job {
     /// Find out whether the server has a `restore_command`.
     FindArchive,
     /// Promote the server to this timeline.
-    Promote(u32),
+    Promote(Timeline),
     /// Create the slots of the standbys, and make a checkpoint.
     Checkpoint,
     /// Make the coming shutdown short.
@@ -101,7 +101,7 @@ pub enum Job {
     /// Ask this server to flush the WAL that a rewound server needs to become consistent.
     Flush(ServerId),
     /// Check the shutdown of the primary of this epoch, and make it the only voter.
-    Seal(u64),
+    Seal(Epoch),
     /// Record the release, at this position.
     Release(Position),
     /// Remove our files from a released data directory.
@@ -109,20 +109,20 @@ pub enum Job {
     /// Record that the server has left its cluster.
     Abandon,
     /// Do what this operation needs from the stopped primary, for example run `pg_upgrade`.
-    Convert(u64),
+    Convert(Era),
     /// Tell the machine that the primary has stopped, and read the result.
     Refound {
         /// The operation.
-        number: u64,
+        number: Era,
         /// The epoch of the primary.
-        epoch: u64,
+        epoch: Epoch,
         /// The system identifier of the new database.
         system: u64,
     },
     /// Read the machine linearizably.
     Consult,
     /// Store the notes and the own files of the data directory, and find the programs for this era.
-    Pack(u64),
+    Pack(Era),
     /// Move the data directory to the shelf of its era.
     Shelve,
     /// Fill it from the shelf of the era in the notes, if that exists.

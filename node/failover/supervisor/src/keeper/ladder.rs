@@ -4,7 +4,7 @@
 //! Only the time counts in which the replay is [starved](super::Fact::Starved). Without a primary
 //! that has more WAL, PostgreSQL at most starts again.
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 
 use super::Keeper;
 use super::job::{Job, Mode, Stop};
@@ -25,9 +25,9 @@ const COPY_TURN_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct Ladder {
     /// The furthest replay since the last rewind or copy. To repeat a replay is no progress.
-    replayed: u64,
+    replayed: Lsn,
     /// Where the replay was last seen, and for how long.
-    seen: u64,
+    seen: Lsn,
     stalled_ms: u32,
     starved_until_ms: u64,
     failing_until_ms: u64,
@@ -72,19 +72,19 @@ impl Ladder {
         (self.stalled_ms, self.starved_until_ms) = (0, 0);
     }
 
-    pub(super) fn on_end_of_replay(&mut self, lsn: u64) {
+    pub(super) fn on_end_of_replay(&mut self, lsn: Lsn) {
         (self.starts, self.failed_replays, self.replayed) = (0, 0, self.replayed.max(lsn));
     }
 
     /// Old files that return have had their start.
     pub(super) fn on_other_files(&mut self, are_old: bool) {
         self.copies += u32::from(std::mem::take(&mut self.failed_replays) > 0);
-        (self.replayed, self.has_restarted) = (0, are_old);
+        (self.replayed, self.has_restarted) = (Lsn::INVALID, are_old);
     }
 }
 
 impl Keeper {
-    pub(super) fn note_replay(&mut self, lsn: u64) {
+    pub(super) fn note_replay(&mut self, lsn: Lsn) {
         if std::mem::replace(&mut self.ladder.seen, lsn) != lsn {
             self.run.unended_ms = 0;
             self.ladder.wait_again();

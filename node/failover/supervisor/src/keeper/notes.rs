@@ -1,6 +1,6 @@
 //! What a server stores outside of its data directory, and how much of it is on disk.
 
-use pgraft_failover::Position;
+use pgraft_failover::{Era, Lsn, Position, Timeline};
 
 use crate::directory::{Marker, Remembered};
 use crate::interface::Contents;
@@ -58,7 +58,7 @@ pub struct Notes {
     /// Its WAL was flushed up to this position, which can lie inside of a record.
     pub reached: Position,
     /// A quorum has had its WAL up to here.
-    pub quorum: u64,
+    pub quorum: Lsn,
     /// The files that it has replaced.
     pub old_files: OldFiles,
     /// Whether a `reinit` has replaced those files. If they return, it is due again.
@@ -76,11 +76,11 @@ pub struct Notes {
     /// One bit for each defect of the last primary that has served.
     pub usual_defects: u64,
     /// The era of the data directory.
-    pub era: u64,
+    pub era: Era,
     /// While its files are moved: the era that it gets. The old files are gone if that is `era`.
-    pub next_era: Option<u64>,
+    pub next_era: Option<Era>,
     /// The last [discard](pgraft_failover::Discards::timeline) for which it has lost its slots.
-    pub discarded: u32,
+    pub discarded: Timeline,
 }
 
 impl Notes {
@@ -206,21 +206,22 @@ mod tests {
 
     #[test]
     fn a_slow_write_cannot_replace_a_later_note() {
-        let (mut ledger, at) = (Ledger::default(), |lsn| Some(Position { timeline: 1, lsn }));
-        ledger.wanted.archived = at(9);
+        let (mut ledger, at) =
+            (Ledger::default(), |lsn| Some(Position { timeline: Timeline(1), lsn }));
+        ledger.wanted.archived = at(Lsn(9));
         assert!(ledger.begin_write(0).is_some());
-        ledger.wanted.archived = at(5);
+        ledger.wanted.archived = at(Lsn(5));
         assert_eq!(ledger.begin_write(0), None);
         ledger.end_write(0, true);
-        assert_eq!(ledger.begin_write(0).unwrap().archived, at(5));
-        assert!(!ledger.is_on_disk(|it| it.archived == at(5)));
+        assert_eq!(ledger.begin_write(0).unwrap().archived, at(Lsn(5)));
+        assert!(!ledger.is_on_disk(|it| it.archived == at(Lsn(5))));
         ledger.end_write(0, true);
-        assert!(ledger.is_on_disk(|it| it.archived == at(5)));
+        assert!(ledger.is_on_disk(|it| it.archived == at(Lsn(5))));
     }
 
     #[test]
     fn a_confirmation_ends_with_its_timeline() {
-        let at = |timeline, lsn| Position { timeline, lsn };
+        let at = |timeline, lsn| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) };
         let history = Wal(vec![at(1, 50), at(2, 55), at(3, 70)]);
         for (reached, quorum, end, expected) in [
             (at(1, 90), 90, at(2, 52), 50),
@@ -230,9 +231,9 @@ mod tests {
             (at(1, 90), 90, at(1, 95), 90),
             (Position::default(), 50, at(1, 20), 50),
         ] {
-            let mut notes = Notes { reached, quorum, ..Notes::default() };
+            let mut notes = Notes { reached, quorum: Lsn(quorum), ..Notes::default() };
             notes.reach(end, &history);
-            assert_eq!((notes.reached, notes.quorum), (end, expected), "from {reached:?}");
+            assert_eq!((notes.reached, notes.quorum), (end, Lsn(expected)), "from {reached:?}");
         }
     }
 

@@ -1,6 +1,6 @@
 //! What the primary knows about its standbys before a planned change.
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 
 use super::Keeper;
 use crate::operator::BACKLOG_BYTES;
@@ -27,8 +27,8 @@ impl Keeper {
 
     /// The WAL that a standby has yet to replay.
     pub(super) fn backlog_of(&self, id: ServerId) -> u64 {
-        let applied = self.run.successor.applied.get(&id).copied().unwrap_or(0);
-        self.run.flushed.lsn.saturating_sub(applied)
+        let applied = self.run.successor.applied.get(&id).copied().unwrap_or(Lsn::INVALID);
+        self.run.flushed.lsn.bytes_since(applied)
     }
 
     /// The preferred server, unless another one could take over much sooner.

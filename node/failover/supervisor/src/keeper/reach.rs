@@ -4,7 +4,7 @@
 //! The position is in the notes within a second, and in a [`Reach`] before any other server or
 //! client hears of it. A power cut loses the `Reach`, so the position is then only a lower bound.
 
-use pgraft_failover::{Cluster, Command, Fitness, Left, Position, Statement};
+use pgraft_failover::{Cluster, Command, Fitness, Left, Lsn, Position, Statement, Timeline};
 
 use super::Keeper;
 use super::job::Replay;
@@ -20,7 +20,7 @@ pub struct Reach {
     /// See [`Notes::reached`](super::Notes::reached).
     pub reached: Position,
     /// See [`Notes::quorum`](super::Notes::quorum).
-    pub quorum: u64,
+    pub quorum: Lsn,
 }
 
 impl Keeper {
@@ -45,12 +45,12 @@ impl Keeper {
     }
 
     /// The running rewind removes WAL that a quorum has confirmed, between these positions.
-    pub fn removes_confirmed(&self) -> Option<[u64; 2]> {
+    pub fn removes_confirmed(&self) -> Option<[Lsn; 2]> {
         Some([self.refill.fork, self.notes.wanted.quorum]).filter(|[fork, quorum]| fork < quorum)
     }
 
     /// Whether the data directory got this timeline in the cluster, if it has the timeline.
-    pub fn has_followed(&self, timeline: u32) -> bool {
+    pub fn has_followed(&self, timeline: Timeline) -> bool {
         let notes = self.notes.wanted;
         (notes.contents != Contents::Blank || notes.is_new_copy)
             && timeline <= notes.reached.timeline
@@ -109,9 +109,9 @@ impl Keeper {
 
     fn find_damage(&self, Replay { wal, file, is_cut, .. }: &Replay) -> Option<String> {
         let (end, reached) = (wal.end(), self.notes.wanted.reached);
-        let text = |it: Position| format!("{:X}/{:X}", it.lsn >> 32, it.lsn & 0xffff_ffff);
+        let text = |it: Position| format!("{:X}/{:X}", it.lsn.0 >> 32, it.lsn.0 & 0xffff_ffff);
         // Only the timelines from before the founding can be without a parent.
-        let is_ours = |it: &Cluster| u64::from(end.timeline) + it.epoch > it.timeline.into();
+        let is_ours = |it: &Cluster| u64::from(end.timeline.0) + it.epoch.0 > it.timeline.0.into();
         if end < reached && !is_cut {
             let (end, reached) = (text(end), text(reached));
             Some(format!("{file} is damaged: the WAL ends at {end}, but had reached {reached}"))
@@ -140,7 +140,7 @@ impl Keeper {
     }
 
     /// The primary has said how far a quorum has its WAL.
-    pub(super) fn note_quorum(&mut self, lsn: u64) {
+    pub(super) fn note_quorum(&mut self, lsn: Lsn) {
         if self.followed().is_some() && self.run.flushed.timeline == self.source.1.end().timeline {
             let quorum = &mut self.notes.wanted.quorum;
             *quorum = lsn.min(self.run.flushed.lsn).max(*quorum);

@@ -1,7 +1,7 @@
 //! The rows of the table for rewinds and copies. Nothing is changed before PostgreSQL has stopped,
 //! the primary has answered after that, and the server's own files are saved.
 
-use pgraft_failover::{Command, Fitness, Left, Position, ServerId, Statement};
+use pgraft_failover::{Command, Fitness, Left, Lsn, Position, ServerId, Statement, Timeline};
 
 use super::Keeper;
 use super::job::{Clearing, Folders, Job, Outcome, Stop};
@@ -25,7 +25,7 @@ pub(super) struct Refill {
     pub(super) was_hurried: bool,
     folders: Folders,
     /// Where the WAL begins that the rewind removes.
-    pub(super) fork: u64,
+    pub(super) fork: Lsn,
     /// How long an unfinished copy has heard no primary.
     pub(super) silent_ms: u32,
     /// Whether a wish for a copy may interrupt other jobs, and when it is tried again.
@@ -169,7 +169,7 @@ impl Keeper {
             }
             (Job::Withdraw | Job::Return, outcome) => {
                 // The old files can have missed a discard.
-                self.notes.wanted.discarded = 0;
+                self.notes.wanted.discarded = Timeline(0);
                 self.after_step_back(outcome)
             }
             (Job::Clear(_), Outcome::Done) => {
@@ -201,7 +201,7 @@ impl Keeper {
         self.ladder.on_other_files(false);
         let notes = &mut self.notes.wanted;
         (notes.condition, notes.reached) = (Condition::Usable, Position::default());
-        notes.quorum = if rewinds { notes.quorum.min(self.refill.fork) } else { 0 };
+        notes.quorum = if rewinds { notes.quorum.min(self.refill.fork) } else { Lsn::INVALID };
         notes.is_new_copy |= !rewinds;
         // Even damaged files can have commits that the copy lacks, so they can still return.
         notes.are_old_files_damaged |= notes.wish.take_if(|_| !rewinds).is_some();

@@ -1,6 +1,6 @@
 //! One run of PostgreSQL: gives its supervisor the inputs, and turns its tasks into jobs.
 
-use pgraft_failover::{Command, Position, ServerId};
+use pgraft_failover::{Command, Lsn, Position, ServerId, Timeline};
 
 use super::events::Fact;
 use super::failures::START;
@@ -48,11 +48,11 @@ pub(super) struct Run {
     pub(super) wal: Wal,
     /// The end of the flushed WAL. No confirmation in this run was for a later position.
     pub(super) flushed: Position,
-    pub(super) replayed: u64,
+    pub(super) replayed: Lsn,
     /// Whether this standby's last answer said that it has caught up.
     pub(super) caught_up: bool,
     /// The timeline of the last primary whose pulse it has answered.
-    pub(super) followed_timeline: u32,
+    pub(super) followed_timeline: Timeline,
     /// What the last replay has found wrong.
     pub(super) damage: Option<String>,
     /// How long the replay has stood at the end of its WAL without saying so.

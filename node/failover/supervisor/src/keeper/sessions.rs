@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{ServerId, Timeline};
 
 use super::progress::SEEN_MS;
 use super::{Keeper, short};
@@ -43,7 +43,7 @@ impl Keeper {
         self.run.effects.lease_ms == 0 && self.phase() == Phase::Primary
     }
 
-    pub(super) fn on_timeline(&mut self, server: ServerId, timeline: u32) {
+    pub(super) fn on_timeline(&mut self, server: ServerId, timeline: Timeline) {
         self.seen.running.insert(server, self.now_ms + SEEN_MS);
         if self.cluster.as_ref().is_some_and(|it| it.timeline == timeline) {
             self.sessions.seen_ms.insert(server, self.sessions.closed_ms);

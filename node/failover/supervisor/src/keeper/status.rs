@@ -1,6 +1,6 @@
 //! The part of a server's status on which the plans of commands depend.
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position};
 use pgraft_run_types::control::{Role, Server as Status};
 
 use super::Keeper;
@@ -57,7 +57,7 @@ impl Keeper {
         let complete = contents == Contents::Complete && self.damage().is_none() && is_member;
         let is_able =
             complete && !self.ailments().cannot_lead && !self.is_stuck() && !self.awaits_reinit();
-        let lag = |end: Position| end.lsn.saturating_sub(self.replayed());
+        let lag = |end: Position| end.lsn.bytes_since(self.replayed());
         let failing = self.failures().next().is_some();
         let is_well =
             !failing && self.obstacle().or(self.sickness()).is_none() && !self.passes_on();
@@ -79,7 +79,7 @@ impl Keeper {
             drifted: is_able && self.has_drifted(),
             complete,
             consistent: seen.running
-                && self.run.wal.end().lsn > 0
+                && self.run.wal.end().lsn > Lsn::INVALID
                 && !self.changes_database()
                 && (seen.consistent || complete || self.run.is_consistent),
             era: Some(self.notes.wanted.era),

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Command, ServerId};
+use pgraft_failover::{Cluster, Command, Lsn, ServerId};
 
 use super::Keeper;
 use super::job::Job;
@@ -21,7 +21,7 @@ const NO_CLOSER_MS: u64 = 30_000;
 #[derive(Debug, Default)]
 pub(super) struct Successor {
     /// How far each standby has replayed.
-    pub(super) applied: BTreeMap<ServerId, u64>,
+    pub(super) applied: BTreeMap<ServerId, Lsn>,
     wait: Option<Wait>,
     has_prepared_twice: bool,
 }
@@ -29,7 +29,7 @@ pub(super) struct Successor {
 #[derive(Clone, Copy, Debug)]
 struct Wait {
     /// The end of the WAL after the checkpoint, and the time.
-    checkpoint: u64,
+    checkpoint: Lsn,
     since_ms: u64,
     /// The least WAL that was left to replay, and when.
     least_bytes: u64,
@@ -75,8 +75,8 @@ impl Keeper {
 
     /// How far the successor has replayed, and the voters that its appointment and its first commit
     /// need. This server is one of them after its restart. Nobody waits for a silent one.
-    fn replayed_for(&self, cluster: &Cluster, to: ServerId) -> u64 {
-        let applied = |id| self.run.successor.applied.get(&id).copied().unwrap_or(0);
+    fn replayed_for(&self, cluster: &Cluster, to: ServerId) -> Lsn {
+        let applied = |id| self.run.successor.applied.get(&id).copied().unwrap_or(Lsn::INVALID);
         let others = cluster.rule.voters.iter().filter(|id| **id != to && self.is_near(**id));
         let mut others = Vec::from_iter(others.map(|id| applied(*id)));
         others.sort_unstable();
@@ -86,7 +86,7 @@ impl Keeper {
                 (cluster.rule.standbys.saturating_sub(self.ending.is_none().into()), applied(to))
             }
         };
-        others.into_iter().rev().take(needed).fold(own, u64::min)
+        others.into_iter().rev().take(needed).fold(own, Lsn::min)
     }
 
     pub(super) fn await_successor(&mut self) {
@@ -99,7 +99,7 @@ impl Keeper {
         };
         let (now_ms, failover_ms) = (self.now_ms, u64::from(cluster.failover_after_ms));
         let (lsn, waited_ms) = (self.replayed_for(cluster, to), now_ms - wait.since_ms);
-        let bytes = self.run.flushed.lsn.saturating_sub(lsn);
+        let bytes = self.run.flushed.lsn.bytes_since(lsn);
         if bytes < wait.least_bytes {
             (wait.least_bytes, wait.closer_ms) = (bytes, now_ms);
         }

@@ -1,7 +1,7 @@
 //! The job that follows each job and outcome. docs/INTERNALS.md has a diagram of this table, and a
 //! test compares the diagram with the rows that the simulation has reached.
 
-use pgraft_failover::{Command, Position, Step};
+use pgraft_failover::{Command, Era, Position, Step, Timeline};
 
 use super::Keeper;
 use super::failures::START;
@@ -179,7 +179,7 @@ impl Keeper {
 
     fn on_admitted(&mut self) -> Option<Job> {
         if self.cluster.is_none() {
-            self.notes.wanted.era = 0;
+            self.notes.wanted.era = Era(0);
         }
         self.delay.is_admitted = true;
         if self.changes_database() {
@@ -262,7 +262,7 @@ impl Keeper {
             ));
         }
         self.notes.wanted.forget_wal();
-        self.notes.wanted.discarded = 0;
+        self.notes.wanted.discarded = Timeline(0);
     }
 
     /// Ends the program if this is not the system identifier of the cluster.

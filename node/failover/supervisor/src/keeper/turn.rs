@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Epoch, Position, ServerId};
 
 use super::Keeper;
 use super::job::{Job, Stop};
@@ -31,7 +31,7 @@ const STEP: &str = "the work as the primary";
 #[derive(Debug, Default)]
 pub(super) struct Turn {
     /// The last epoch in which this process was appointed, and the time.
-    pub(super) epoch: u64,
+    pub(super) epoch: Epoch,
     pub(super) since_ms: u64,
     /// Whether the standbys are to wait although PostgreSQL stops.
     pub(super) returns: bool,
@@ -45,7 +45,7 @@ pub(super) struct Turn {
     was_open: bool,
     stuck: Option<(String, u64)>,
     /// An epoch, and how long this server has let the others try in it.
-    yielded: (u64, u32),
+    yielded: (Epoch, u32),
     pub(super) hurried_stops: u32,
     /// When a stop was last seen to be only slow.
     slow_stop_ms: u64,
@@ -74,7 +74,7 @@ impl Keeper {
     /// [`Input::Promoting`], [`Input::Resigned`] or nothing.
     pub fn sign(&self) -> Option<Input> {
         let epoch = self.turn.epoch;
-        if epoch == 0 || self.leads() {
+        if epoch == Epoch(0) || self.leads() {
             None
         } else if self.is_awaited() {
             (!self.ailments().hangs && self.stuck().is_none()).then_some(Input::Promoting(epoch))

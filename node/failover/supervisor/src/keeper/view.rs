@@ -1,6 +1,6 @@
 //! What the driver can read. All answers are for the time of the last step.
 
-use pgraft_failover::{Cluster, Plan, Position, ServerId};
+use pgraft_failover::{Cluster, Epoch, Lsn, Plan, Position, ServerId, Timeline};
 
 use super::events::Served;
 use super::job::Job;
@@ -50,8 +50,8 @@ impl Keeper {
     }
 
     /// The present epoch; 0 before the cluster is founded.
-    pub fn epoch(&self) -> u64 {
-        self.cluster.as_ref().map_or(0, |cluster| cluster.epoch)
+    pub fn epoch(&self) -> Epoch {
+        self.cluster.as_ref().map_or(Epoch(0), |cluster| cluster.epoch)
     }
 
     /// How long a standby waits for a silent primary.
@@ -205,7 +205,7 @@ impl Keeper {
     }
 
     /// How long ago the primary's WAL went beyond this position, as far as this process has seen.
-    pub fn lag_ms(&self, lsn: u64) -> u64 {
+    pub fn lag_ms(&self, lsn: Lsn) -> u64 {
         self.trail.age_ms(lsn, self.now_ms)
     }
 
@@ -215,8 +215,8 @@ impl Keeper {
     }
 
     /// On the primary: how far enough voters have flushed its WAL.
-    pub fn durable(&self) -> u64 {
-        self.supervisor().map_or(0, Supervisor::durable)
+    pub fn durable(&self) -> Lsn {
+        self.supervisor().map_or(Lsn::INVALID, Supervisor::durable)
     }
 
     /// How long a standby may still rely on a read lease of this server.
@@ -231,7 +231,7 @@ impl Keeper {
 
     /// The timeline on which this server leads or has last followed, with the history that the
     /// primary had at its promotion. No later damage to a file changes it.
-    pub fn history(&self) -> Option<(u32, &[Position])> {
+    pub fn history(&self) -> Option<(Timeline, &[Position])> {
         let timeline = self.run.flushed.timeline;
         if self.leads() {
             return Some((timeline, &self.run.wal.0));
@@ -247,7 +247,7 @@ impl Keeper {
     }
 
     /// On a standby: the end of the replayed WAL.
-    pub fn replayed(&self) -> u64 {
+    pub fn replayed(&self) -> Lsn {
         self.run.replayed
     }
 
@@ -268,7 +268,7 @@ impl Keeper {
     }
 
     /// Another server that takes commits in this epoch with this server's database, and its WAL.
-    pub fn successor(&self, epoch: u64) -> Option<(ServerId, Wal)> {
+    pub fn successor(&self, epoch: Epoch) -> Option<(ServerId, Wal)> {
         let served = self.served().filter(|it| it.at.0 == epoch && Some(it.primary) != self.id)?;
         let is_heard = [self.source.0, self.epoch()] == [epoch; 2] && self.primary_end().is_some();
         (is_heard && !self.is_outdated()).then(|| (served.primary, self.source.1.clone()))

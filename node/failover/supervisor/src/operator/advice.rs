@@ -1,7 +1,7 @@
 //! Says why no server takes commits. A command that can lose commits is named only if the servers
 //! that are alive cannot continue. One that refuses or is slow is alive.
 
-use pgraft_failover::{Fitness, ServerId, Stage};
+use pgraft_failover::{Epoch, Fitness, ServerId, Stage};
 use pgraft_run_types::control::{Request, Role, Server as Status};
 
 use super::facts::Facts;
@@ -22,8 +22,8 @@ pub fn advice(facts: &Facts) -> Option<Advice> {
         _ if own.replaced && !serves(&own) => in_transition(facts, &own),
         _ if facts.servers.iter().any(serves) => return None,
         _ if !facts.has_leader => without_majority(facts),
-        0 if own.note.is_empty() => Advice::wait("the cluster is not founded yet"),
-        0 => Advice::wait(format!("the cluster is not founded yet; {}", own.note)),
+        Epoch(0) if own.note.is_empty() => Advice::wait("the cluster is not founded yet"),
+        Epoch(0) => Advice::wait(format!("the cluster is not founded yet; {}", own.note)),
         _ => with_majority(facts),
     })
 }
@@ -123,7 +123,7 @@ fn without_majority(facts: &Facts) -> Advice {
         None if answering * 2 > nodes.len().max(voting.count()) => {
             "enough servers run, so see `pgraft status` and their logs".to_owned()
         }
-        None if facts.cluster.epoch == 0 => "start the other servers".to_owned(),
+        None if facts.cluster.epoch == Epoch(0) => "start the other servers".to_owned(),
         None if facts.cluster.sites.moving.is_some() => {
             return rescue(&format!("{NO_MAJORITY}; {}", moving(facts)));
         }

@@ -1,6 +1,6 @@
 //! When a restore, an upgrade or `--finish` has reached its goal. No time limits this wait.
 
-use pgraft_failover::{Ending, Stage};
+use pgraft_failover::{Ending, Era, Stage};
 use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_run_types::eras::{Progress, STEPS};
 
@@ -48,7 +48,7 @@ fn old_version(facts: &Facts) -> Option<String> {
 }
 
 /// `era` is the database that the cluster must have in the end.
-pub(super) fn of(facts: &Facts, era: u64) -> Progress {
+pub(super) fn of(facts: &Facts, era: Era) -> Progress {
     let (eras, stage) = (&facts.cluster.eras, facts.cluster.eras.stage());
     let primary = settled(facts).filter(|_| stage.is_none());
     let has_arrived =
@@ -77,7 +77,7 @@ pub(super) fn of(facts: &Facts, era: u64) -> Progress {
     Progress { number: eras.last, lines, step: None, is_running, failure, name: None }
 }
 
-pub(super) fn with_step(facts: &Facts, era: u64) -> Progress {
+pub(super) fn with_step(facts: &Facts, era: Era) -> Progress {
     let step = match facts.cluster.eras.stage() {
         Some(Stage::Preparing | Stage::Ready | Stage::Accepted) => Some(1),
         Some(Stage::Due) => Some(2),

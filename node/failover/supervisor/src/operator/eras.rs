@@ -1,6 +1,6 @@
 //! What the plans for restores and major upgrades share.
 
-use pgraft_failover::{self as machine, Command, Era, Kind, ServerId};
+use pgraft_failover::{self as machine, Command, Era, EraInfo, Kind, ServerId};
 use pgraft_run_types::control::{Role, Server as Status, lsn_text, time_text};
 
 use super::facts::{Facts, reason};
@@ -14,26 +14,26 @@ impl Facts {
     }
 
     /// The last operation ends with this database.
-    pub(super) fn era_goal(&self, era: u64) -> Goal {
+    pub(super) fn era_goal(&self, era: Era) -> Goal {
         Goal::Era { operation: self.cluster.eras.last, era }
     }
 
-    pub(super) fn present(&self) -> Era {
+    pub(super) fn present(&self) -> EraInfo {
         let (current, (major, bindir)) = (self.cluster.eras.current.clone(), self.programs.clone());
-        if current.major > 0 { current } else { Era { major, bindir, ..current } }
+        if current.major > 0 { current } else { EraInfo { major, bindir, ..current } }
     }
 
     /// The number of an operation is its time, so that people can tell the shelves apart.
-    pub(super) fn begin(&self, era: Era, kind: Kind, server: ServerId, is_alone: bool) -> Plan {
+    pub(super) fn begin(&self, era: EraInfo, kind: Kind, server: ServerId, is_alone: bool) -> Plan {
         let time = time_text(self.now_us / 1_000);
         let digits = String::from_iter(time.chars().filter(char::is_ascii_digit).take(14));
-        let number = digits.parse().unwrap_or(0).max(self.cluster.eras.last + 2);
+        let number = digits.parse().unwrap_or(Era(0)).max(self.cluster.eras.last + 2);
         let goal = match kind {
             Kind::Restore { .. } => Goal::Restored(number),
             Kind::Upgrade { .. } => Goal::Era { operation: number, era: number },
             Kind::Undo(_) => Goal::Era { operation: number, era: era.number },
         };
-        let (era, present) = (Era { number, ..era }, self.present());
+        let (era, present) = (EraInfo { number, ..era }, self.present());
         let mut steps =
             Vec::from_iter(self.cluster.sites.is_missing.then_some(Step::UpgradeMachine));
         steps.push(self.era_step(machine::Step::Begin { era, kind, server, is_alone, present }));

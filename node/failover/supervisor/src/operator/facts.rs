@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Appointment, Cluster, Era, Position, ServerId, Tail, Target};
+use pgraft_failover::{
+    Appointment, Cluster, Era, EraInfo, Lsn, Position, ServerId, Tail, Target, Timeline,
+};
 use pgraft_run_types::control::{Role, Server as Status};
 use serde::{Deserialize, Serialize};
 
@@ -50,20 +52,20 @@ pub enum Inquiry {
     /// Whether it could be upgraded.
     Upgrade {
         /// The new version.
-        era: Era,
+        era: EraInfo,
         /// Whether the files are linked.
         links: bool,
         /// Whether the schema is loaded.
         rehearses: bool,
     },
     /// Whether it could return to this era.
-    Undo(Era),
+    Undo(EraInfo),
     /// What it could contribute to a take-over.
     Legacy,
     /// How far the archive continues its WAL.
     ArchiveEnd,
     /// Lets it fetch that WAL, up to this position.
-    CatchUp(u64),
+    CatchUp(Lsn),
     /// What this value of `--to` means.
     Target(String),
     /// The version of the programs in this folder.
@@ -73,9 +75,9 @@ pub enum Inquiry {
     /// Lets it archive the WAL of a kept database.
     ArchiveRest {
         /// That database.
-        era: u64,
+        era: Era,
         /// The archive has the WAL before this position.
-        from: u64,
+        from: Lsn,
         /// Whether the last file is archived although it is not full.
         with_last: bool,
     },
@@ -86,9 +88,9 @@ pub enum Inquiry {
 #[serde(default)]
 pub struct Findings {
     /// The end of the WAL that is in the archive, is on its way there, or has come from there.
-    pub end: Option<u64>,
+    pub end: Option<Lsn>,
     /// A timeline in the archive that the server does not know.
-    pub later_timeline: Option<u32>,
+    pub later_timeline: Option<Timeline>,
     /// What else the operator must know before an upgrade.
     pub remarks: Vec<String>,
     /// The replication origins of other programs, each with its position.
@@ -116,7 +118,7 @@ pub struct Findings {
     /// For a take-over.
     pub legacy: Legacy,
     /// By era: the ends of the kept databases.
-    pub tails: BTreeMap<u64, Tail>,
+    pub tails: BTreeMap<Era, Tail>,
 }
 
 /// What a server could contribute to a take-over.
@@ -213,7 +215,7 @@ impl Facts {
     }
 
     /// The servers that have the database of an era, but need a majority to start it.
-    pub(super) fn keeping(&self, era: &Era) -> impl Iterator<Item = &Status> {
+    pub(super) fn keeping(&self, era: &EraInfo) -> impl Iterator<Item = &Status> {
         let keeps = move |it: &&Status| match it.era == Some(era.number) {
             true => !self.is_current(it) && !it.blank,
             false => it.kept.contains(&era.number),
@@ -222,7 +224,7 @@ impl Facts {
     }
 
     /// The best database that is left, if the majority was lost while the servers changed theirs.
-    pub(super) fn kept_era(&self) -> Option<&Era> {
+    pub(super) fn kept_era(&self) -> Option<&EraInfo> {
         let starts = |it: &Status| {
             it.complete && !it.failing && self.is_current(it) && self.may_be_promoted(it)
         };

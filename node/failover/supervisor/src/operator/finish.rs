@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use pgraft_failover::{ServerId, Step, Tail};
+use pgraft_failover::{Era, ServerId, Step, Tail};
 use pgraft_run_types::control::lsn_text;
 
 use super::ending::check_command;
@@ -37,7 +37,7 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
 }
 
 /// Lets the servers archive the last WAL of an era, which harms nothing. Returns what is left.
-fn archive_rest(facts: &Facts, era: u64, all: &Answers<'_>) -> Planned<Option<String>> {
+fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<String>> {
     let mut ending =
         facts.cluster.discards.ending_of(era).map(|it| it.1.clone()).unwrap_or_default();
     let holders = all.iter().filter_map(|(id, it)| Some((*id, *it.tails.get(&era)?)));

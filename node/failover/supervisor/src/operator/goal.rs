@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Era, ServerId};
 use serde::{Deserialize, Serialize};
 
 /// How long a command waits for its result while no server is busy with it.
@@ -18,12 +18,12 @@ pub enum Goal {
     #[default]
     Steps,
     /// The restored database of this operation can be read.
-    Restored(u64),
+    Restored(Era),
     /// An operation has ended, and the servers work with the database of this era.
     #[expect(missing_docs, reason = "both are numbers of operations")]
-    Era { operation: u64, era: u64 },
+    Era { operation: Era, era: Era },
     /// After this operation, the servers have only one database.
-    Finished(u64),
+    Finished(Era),
     /// The last operation has ended or waits for the operator, with any database.
     Rest,
     /// This server takes commits.

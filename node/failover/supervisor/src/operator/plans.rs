@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::panic::Location;
 
-use pgraft_failover::{Command, ServerId, SiteChange};
+use pgraft_failover::{Command, Era, Lsn, ServerId, SiteChange};
 use pgraft_run_types::delay::Order;
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub enum Step {
     /// Give this order to a delayed standby. It answers when it shows the effect.
     Delay(ServerId, Order),
     /// Let this server fetch the archived WAL before this position. A failure is only reported.
-    CatchUp(ServerId, u64),
+    CatchUp(ServerId, Lsn),
     /// Let a server found the cluster of a take-over.
     Found {
         /// That server.
@@ -47,7 +47,7 @@ pub enum Step {
         /// The take-over.
         change: SiteChange,
         /// The era to which the cluster returns first.
-        former_era: Option<u64>,
+        former_era: Option<Era>,
     },
     /// Let the own server leave its cluster, and wait until it serves.
     Abandon,
@@ -85,7 +85,7 @@ pub enum Loss {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Consent {
     /// The number of the last operation, which determines its target.
-    pub(super) operation: u64,
+    pub(super) operation: Era,
 
     pub(super) losses: BTreeSet<Loss>,
 }

@@ -1,6 +1,6 @@
 //! Describes a restore or an upgrade, for the status and for its commands.
 
-use pgraft_failover::{Eras, Kind, Stage};
+use pgraft_failover::{AppointmentReason, Eras, Kind, Stage};
 
 use super::facts::Facts;
 
@@ -10,7 +10,11 @@ pub(super) fn command(of_upgrade: bool) -> &'static str {
 
 /// Whether the running or last operation is an upgrade, if there was one.
 pub(super) fn is_of_upgrade(facts: &Facts) -> Option<bool> {
-    let kind = |reason: &str| [false, true].into_iter().find(|it| command(*it) == reason);
+    let kind = |reason: &AppointmentReason| match reason {
+        AppointmentReason::Restore => Some(false),
+        AppointmentReason::Upgrade => Some(true),
+        _ => None,
+    };
     match facts.cluster.eras.operation.as_ref().map(|it| &it.kind) {
         Some(Kind::Restore { .. }) => Some(false),
         Some(Kind::Upgrade { .. }) => Some(true),

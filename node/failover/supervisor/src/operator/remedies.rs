@@ -3,7 +3,7 @@
 
 use pgraft_failover::{Kind, Operation, ServerId, Stage};
 use pgraft_run_types::control::{Request, Server as Status, lsn_text};
-use pgraft_run_types::eras::Request as Era;
+use pgraft_run_types::eras::Request as EraRequest;
 
 use super::discard::can_stop_primary;
 use super::facts::Facts;
@@ -112,7 +112,7 @@ fn kept_database(facts: &Facts) -> Option<Advice> {
     })
 }
 
-fn of_era(facts: &Facts, flag: &str, request: impl Fn(bool) -> Era) -> Advice {
+fn of_era(facts: &Facts, flag: &str, request: impl Fn(bool) -> EraRequest) -> Advice {
     let of_upgrade = is_of_upgrade(facts) == Some(true);
     Advice::run(
         &format!("{} {flag}", command(of_upgrade)),
@@ -122,7 +122,7 @@ fn of_era(facts: &Facts, flag: &str, request: impl Fn(bool) -> Era) -> Advice {
 }
 
 fn cancel(facts: &Facts) -> Advice {
-    of_era(facts, "--cancel", |of_upgrade| Era::Cancel { of_upgrade })
+    of_era(facts, "--cancel", |of_upgrade| EraRequest::Cancel { of_upgrade })
 }
 
 /// The way back to the former database, if a server has kept it.
@@ -130,7 +130,7 @@ fn way_back(facts: &Facts) -> Option<Advice> {
     let (eras, former) = (&facts.cluster.eras, facts.cluster.eras.former.as_ref()?);
     facts.answering().find(|it| it.kept.contains(&former.era.number))?;
     Some(match former.era.number < eras.current.number {
-        true => of_era(facts, "--undo", |of_upgrade| Era::Undo {
+        true => of_era(facts, "--undo", |of_upgrade| EraRequest::Undo {
             of_upgrade,
             lose_commits: true,
             check: false,
@@ -143,12 +143,13 @@ fn way_back(facts: &Facts) -> Option<Advice> {
 pub(super) fn go_on(facts: &Facts, it: &Operation) -> Advice {
     let (alone, check, bindir) = (!facts.has_standbys_for(it.server), false, it.era.bindir.clone());
     let (flag, request) = match it.kind {
-        Kind::Upgrade { .. } => {
-            (format!("--bindir {bindir}"), Era::Upgrade { bindir, alone, check, rehearsal: false })
-        }
+        Kind::Upgrade { .. } => (
+            format!("--bindir {bindir}"),
+            EraRequest::Upgrade { bindir, alone, check, rehearsal: false },
+        ),
         _ => (
             "--accept".to_owned(),
-            Era::Accept { alone, check, lose_commits: !can_stop_primary(facts) },
+            EraRequest::Accept { alone, check, lose_commits: !can_stop_primary(facts) },
         ),
     };
     of_era(facts, &(flag + if alone { " --alone" } else { "" }), |_| request.clone())
@@ -178,7 +179,7 @@ pub(super) fn with_majority(facts: &Facts) -> Advice {
             let on = able.max_by_key(|it| (it.consistent, !cluster.copies.contains(&it.id)));
             let name = facts.name(on.map_or(facts.own, |it| it.id));
             let words = format!("restore --to TIME --on {name}");
-            let request = Era::Restore { to: String::new(), on: Some(name), from: None };
+            let request = EraRequest::Restore { to: String::new(), on: Some(name), from: None };
             let restore = Advice::run(&words, facts.own, Request::Era(request));
             match closed_database(facts) {
                 None => restore.or(way_back(facts)).or(last_database(facts)),

@@ -32,7 +32,7 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
     let own = left.or_else(|why| refuse(format!("{name} cannot be forced: {why}")))?.position;
     let stated = cluster.servers.values().filter_map(|it| Some(it.left?.position));
     let furthest = stated.chain(facts.last_pulse.map(|it| it.0)).max().unwrap_or_default();
-    let known = match furthest.lsn.saturating_sub(own.lsn) {
+    let known = match furthest.lsn.bytes_since(own.lsn) {
         0 if own.timeline == furthest.timeline => "the absent servers can be further".to_owned(),
         bytes => format!("it lacks at least {bytes} bytes, up to {}", text_of(furthest)),
     };

@@ -1,6 +1,6 @@
 //! The commands for one server: `remove`, `reinit`, `replay`, and `role` with a delay.
 
-use pgraft_failover::{Command, ServerId};
+use pgraft_failover::{Command, Epoch, ServerId};
 use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_run_types::delay::{Order, text};
 
@@ -77,7 +77,7 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
 pub(super) fn delay(facts: &Facts, name: &str, order: &Order) -> Planned {
     let id = match facts.cluster.epoch {
         _ if name == facts.status(facts.own).name => facts.own,
-        0 => return refuse(format!("this server knows no cluster; run this on {name}")),
+        Epoch(0) => return refuse(format!("this server knows no cluster; run this on {name}")),
         _ => facts.id(name)?,
     };
     let found = facts.status(id);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Epoch, Era, Lsn, Position, ServerId, Timeline};
 use pgraft_run_types::control::{Role, Server as Status, lsn_text};
 
 use super::advice::advice;
@@ -40,7 +40,7 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     let (furthest, mut known) = (choose(cluster)?.furthest, cluster.clone());
     if kept.is_none() {
         let later = facts.ask([furthest], Inquiry::ArchiveEnd)?[&furthest].later_timeline;
-        known.discards.taken = known.discards.taken.max(later.unwrap_or(0));
+        known.discards.taken = known.discards.taken.max(later.unwrap_or(Timeline(0)));
     }
     let chosen = choose(&known)?;
     let former_era = kept.map(|it| it.number).filter(|it| *it != cluster.eras.current.number);
@@ -71,7 +71,7 @@ fn check(facts: &Facts) -> Planned<()> {
     let is_admitted = cluster.sites.generation.admitted.contains(&own.id);
     if own.replaced && !(is_admitted && advice(facts).is_some_and(|it| !it.remedies.is_empty())) {
         return refuse(own.note);
-    } else if cluster.epoch == 0 {
+    } else if cluster.epoch == Epoch(0) {
         return refuse(
             "this server does not know its cluster yet; try again, or use another server. If its \
              node is excluded and no other is left, see `pgraft failover abandon`",
@@ -162,8 +162,8 @@ fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
 }
 
 /// Returns how far the archive takes the WAL of this server.
-fn use_archive(facts: &Facts, best: &Status, plan: &mut Plan) -> Planned<u64> {
-    let (id, own) = (best.id, best.position.unwrap_or(0));
+fn use_archive(facts: &Facts, best: &Status, plan: &mut Plan) -> Planned<Lsn> {
+    let (id, own) = (best.id, best.position.unwrap_or(Lsn::INVALID));
     let found = facts.ask([id], Inquiry::ArchiveEnd)?[&id];
     // A primary has all of its timeline, and nothing else may write into its WAL.
     let end = found.end.filter(|end| *end > own && best.role != Role::Primary);
@@ -186,7 +186,7 @@ fn use_archive(facts: &Facts, best: &Status, plan: &mut Plan) -> Planned<u64> {
 }
 
 /// Says which database is used, and returns what it lacks.
-fn describe_kept(facts: &Facts, era: u64, plan: &mut Plan) -> String {
+fn describe_kept(facts: &Facts, era: Era, plan: &mut Plan) -> String {
     let (database, lost) = match era.cmp(&facts.cluster.eras.current.number) {
         std::cmp::Ordering::Less => (
             "the previous one, from before the last restore or upgrade",
@@ -229,7 +229,7 @@ fn describe_running(
     });
     let reached = use_archive(facts, best, plan)?;
     let ends = facts.answering().filter_map(end_of).chain(pulses().map(|it| it.0));
-    let missing = ends.max().unwrap_or_default().lsn.saturating_sub(reached);
+    let missing = ends.max().unwrap_or_default().lsn.bytes_since(reached);
     let last = match pulses().next() {
         _ if Some(reached) > best.position => "the archive's end",
         Some(_) => "the last pulse",

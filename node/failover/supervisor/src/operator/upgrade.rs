@@ -1,6 +1,6 @@
 //! `upgrade --bindir`: the checks, and what the operator must know beforehand.
 
-use pgraft_failover::{Cluster, Era, Kind, Operation, Step};
+use pgraft_failover::{Cluster, Era, EraInfo, Kind, Operation, Step};
 
 use super::facts::{Facts, Findings, Inquiry};
 use super::plans::{Loss, Plan, Planned, listed, refuse};
@@ -32,7 +32,8 @@ pub(super) fn begin(
     }
     facts.check_working()?;
     // Without a standby that has all commits, the primary's own files are the way back.
-    let (era, links) = (Era { number: 0, major, bindir: bindir.to_owned() }, rule.standbys > 0);
+    let (era, links) =
+        (EraInfo { number: Era(0), major, bindir: bindir.to_owned() }, rule.standbys > 0);
     let all = facts.ask_all(Inquiry::Upgrade { era: era.clone(), links, rehearses })?;
     let (found, mut problems) = (all.get(primary), facts.problems(&all));
     problems.extend(found.is_none().then(|| "there is no primary; try again".to_owned()));

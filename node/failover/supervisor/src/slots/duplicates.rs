@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 
 use super::{Listing, Positions, is_users, name_for, server_of};
 
@@ -18,7 +18,7 @@ pub struct View {
     /// Whether it is a delayed standby, which never becomes the primary.
     pub is_delayed: bool,
     /// The end of its replay, or 0 if that is not known yet.
-    pub replayed: u64,
+    pub replayed: Lsn,
     /// Its own slots.
     pub own: Listing,
     /// Those of the present primary.
@@ -42,7 +42,7 @@ pub enum Change {
         /// The slot.
         name: String,
         /// It keeps the WAL from here on, or none for 0.
-        lsn: u64,
+        lsn: Lsn,
     },
 }
 
@@ -68,17 +68,17 @@ pub struct Duplicates {
 impl View {
     /// The slot of a standby cannot pass its replay.
     fn reachable(&self, all: &Positions) -> Positions {
-        let end = if self.leads { 1 } else { self.replayed.max(1) };
+        let end = if self.leads { Lsn(1) } else { self.replayed.max(Lsn(1)) };
         all.iter().map(|(name, lsn)| (name.clone(), end.min(*lsn))).collect()
     }
 
     fn cause(&self) -> Cause {
         let (mut servers, own) = (self.reachable(&self.primary.servers), name_for(self.id));
         servers.retain(|name, lsn| {
-            server_of(name).is_some() && *name != own && *lsn > 0 && !self.is_delayed
+            server_of(name).is_some() && *name != own && *lsn > Lsn::INVALID && !self.is_delayed
         });
         let users = (self.leads || self.has_caught_up).then(|| self.reachable(&self.primary.users));
-        let emptied = self.own.servers.iter().filter(|(_, lsn)| **lsn == 0);
+        let emptied = self.own.servers.iter().filter(|(_, lsn)| **lsn == Lsn::INVALID);
         let emptied = emptied.map(|(name, _)| name.clone()).collect();
         Cause { users, servers, emptied, used: self.used, needed: self.needed }
     }

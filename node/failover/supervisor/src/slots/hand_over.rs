@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Lsn, ServerId};
 use pgraft_run_types::control::{Role, Server as Status};
 
 /// How long the primary waits without progress. If it must stop, progress does not count.
@@ -79,7 +79,7 @@ pub struct Sight<'a> {
     /// That of the other voters which could take over.
     pub others: &'a [Status],
     /// The position that the slowest reader of the lacking logical slots has confirmed, or 0.
-    pub read: u64,
+    pub read: Lsn,
 }
 
 /// What the primary does next.
@@ -102,24 +102,30 @@ pub enum Verdict {
 pub struct HandOver {
     patience_ms: u64,
     /// The end of the WAL at the first look. Progress beyond it brings no copy closer.
-    end: Option<u64>,
-    read: u64,
-    replayed: u64,
+    end: Option<Lsn>,
+    read: Lsn,
+    replayed: Lsn,
     progress_ms: u64,
 }
 
 impl HandOver {
     /// Begins a wait that ends after this time without progress.
     pub fn new(patience_ms: u64) -> HandOver {
-        HandOver { patience_ms, end: None, read: 0, replayed: 0, progress_ms: 0 }
+        HandOver {
+            patience_ms,
+            end: None,
+            read: Lsn::INVALID,
+            replayed: Lsn::INVALID,
+            progress_ms: 0,
+        }
     }
 
     /// Judges what the primary sees at this age of the wait.
     pub fn judge(&mut self, sight: Sight<'_>, age_ms: u64) -> Verdict {
         let Sight { motive, own, successor, others, read } = sight;
         let Some(lack) = Lack::between(own, successor) else { return Verdict::Go };
-        let end = *self.end.get_or_insert(own.position.unwrap_or(0));
-        let replayed = successor.replayed.unwrap_or(0);
+        let end = *self.end.get_or_insert(own.position.unwrap_or(Lsn::INVALID));
+        let replayed = successor.replayed.unwrap_or(Lsn::INVALID);
         for (best, now) in [(&mut self.read, read), (&mut self.replayed, replayed)] {
             if now.min(end) > *best && motive != Motive::Stop {
                 (*best, self.progress_ms) = (now, age_ms);

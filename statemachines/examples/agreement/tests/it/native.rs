@@ -229,15 +229,17 @@ fn canary_another_state_machine_is_detected() {
 /// The models of the failover run the native code of this machine.
 #[test]
 fn failover() {
-    use pgraft_failover::{Command, Failover, Fitness, Left, Position, Rule, Statement, decide};
+    use pgraft_failover::{
+        Command, Epoch, Failover, Fitness, Left, Lsn, Position, Rule, Statement, Timeline, decide,
+    };
 
     let mut cluster: Option<pgraft_failover::Cluster> = None;
     let command = |random: &mut Random| {
-        let (from, run, timeline) = (random.below(4), random.below(9), 1);
+        let (from, run, timeline) = (random.below(4), random.below(9), Timeline(1));
         let ticket = cluster.as_ref().map(|it| it.ticket(from)).unwrap_or_default();
         let state = |statement| Command::State { from, ticket, statement };
         let fitness = [Fitness::Fit, Fitness::Unfit, Fitness::Blank][random.below(3) as usize];
-        let position = Position { timeline, lsn: random.below(3) };
+        let position = Position { timeline, lsn: Lsn(random.below(3)) };
         let command = match random.below(12) {
             0 => {
                 let (founder, wanted_voters, failover_after_ms) = (from, [0, 1, 2].into(), 2_000);
@@ -255,5 +257,5 @@ fn failover() {
     };
     let specification = module("../failover", "failover");
     agree_with::<Failover>(specification, "failover", command, |_| r#""cluster""#.to_owned());
-    assert!(cluster.is_some_and(|cluster| cluster.epoch > 5), "too few appointments");
+    assert!(cluster.is_some_and(|cluster| cluster.epoch > Epoch(5)), "too few appointments");
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::Position;
+use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -54,7 +54,7 @@ async fn answer(
             // The row and the command each have their own end.
             end = [message(b'C', b"START_STREAMING\0"), end].concat();
             vec![next.to_string(), lsn_text(fork)]
-        } else if let Some(Ok(timeline)) = history.map(str::parse::<u32>) {
+        } else if let Some(Ok(timeline)) = history.map(str::parse::<Timeline>) {
             vec![format!("{timeline:08X}.history"), timelines::history_text(&wal, timeline)]
         } else {
             let (system, end) = (hub.keeper().notes().system, wal.end());
@@ -72,10 +72,10 @@ async fn stream(
     instance: &Instance,
     receiver: &mut UnixStream,
     start: Position,
-) -> Result<(u32, u64)> {
+) -> Result<(Timeline, Lsn)> {
     // PostgreSQL can wait for the rest of a record that a new timeline has left out.
     let (replayed, bytes) = (instance.report(false).await?.replayed, instance.segment_bytes);
-    let lsn = start.lsn.min(replayed - replayed % bytes);
+    let lsn = start.lsn.min(replayed.align_down(bytes));
     let (mut from, mut to) = receiver.split();
     let reports = async {
         while wire::read_message(&mut from).await?.0 != b'c' {}
@@ -91,7 +91,7 @@ async fn send(
     to: &mut (impl AsyncWrite + Unpin),
     Position { timeline, mut lsn }: Position,
     segment_bytes: u64,
-) -> Result<(u32, u64)> {
+) -> Result<(Timeline, Lsn)> {
     let (store, mut changes) = (gateway.store, gateway.store.written.subscribe());
     to.write_all(&message(b'W', &[0; 3])).await?;
     loop {
@@ -100,7 +100,7 @@ async fn send(
             Some(place) => (wal.0[place].lsn, wal.0.get(place + 1)),
             None => return passing(format!("timeline {timeline} is not in the stored WAL")),
         };
-        let numbers = [lsn, end, 0].map(u64::to_be_bytes);
+        let numbers = [lsn.0, end.0, 0].map(u64::to_be_bytes);
         if lsn < end {
             let length = usize::try_from(end - lsn).map_or(PIECE_BYTES, |it| it.min(PIECE_BYTES));
             let piece = aside(move || store.read(lsn, length, segment_bytes)).await;

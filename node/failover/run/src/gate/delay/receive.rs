@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Epoch, Lsn, ServerId};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::delay::{Conflict, Schedule};
@@ -56,7 +56,7 @@ pub(super) async fn run(hub: &Hub, gateway: &Gateway, instance: &Instance) {
 }
 
 /// Cuts off what the primary lacks, and returns the end of the stored WAL.
-async fn follow(hub: &Hub, gateway: &Gateway, instance: &Instance, primary: Wal) -> Result<u64> {
+async fn follow(hub: &Hub, gateway: &Gateway, instance: &Instance, primary: Wal) -> Result<Lsn> {
     let (sizes, own) = (instance.sizes(), gateway.store.schedule().unwrap_or_default().end());
     let take_over =
         hub.keeper().cluster().and_then(|it| Some(replacing(it, own.timeline)?.timeline));
@@ -112,7 +112,7 @@ async fn stream(
     hub: &Hub,
     gateway: &Gateway,
     instance: &Instance,
-    (primary, epoch): (ServerId, u64),
+    (primary, epoch): (ServerId, Epoch),
     wal: Wal,
 ) -> Result<()> {
     let (mut end, bytes) =
@@ -122,7 +122,7 @@ async fn stream(
     let dialed = dial(hub, gateway.links, primary, Purpose::Wal { epoch });
     let (mut link, _) = in_time(hub.failover_after() * 2, dialed).await?;
     // If a timeline ends within a segment, only the file of the next one is sure to exist.
-    let timeline = wal.until(end - end % bytes + bytes).end().timeline;
+    let timeline = wal.until(end.align_down(bytes) + bytes).end().timeline;
     let slot = sql::slot(hub.keeper().id().unwrap_or_default());
     let start = format!("START_REPLICATION SLOT {slot} {} TIMELINE {timeline}", lsn_text(end));
     send(&mut link, &wire::query_message(&start)).await?;
@@ -154,7 +154,7 @@ async fn stream(
 }
 
 /// Collects the WAL after `start`. Returns whether the stream goes on.
-async fn fill(gateway: &Gateway, link: &mut Link, start: u64, wal: &mut Vec<u8>) -> Result<bool> {
+async fn fill(gateway: &Gateway, link: &mut Link, start: Lsn, wal: &mut Vec<u8>) -> Result<bool> {
     let due = Instant::now() + BUFFER_TIME;
     while wal.len() < BUFFER_BYTES
         && Instant::now() < due
@@ -163,7 +163,7 @@ async fn fill(gateway: &Gateway, link: &mut Link, start: u64, wal: &mut Vec<u8>)
         let (kind, body) = wire::read_message(&mut link.0).await?;
         match (kind, body.split_at_checked(wire::WAL_HEADER_BYTES)) {
             (b'd', Some(([b'w', ..], piece))) => {
-                if wire::number_at(&body, 1) != Some(start + wal.len() as u64) {
+                if wire::lsn_at(&body, 1) != Some(start + wal.len() as u64) {
                     return passing("the primary has sent WAL of another position");
                 }
                 wal.extend_from_slice(piece);

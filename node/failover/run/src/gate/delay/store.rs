@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
-use pgraft_failover::{Position, Target};
+use pgraft_failover::{Lsn, Position, Target, Timeline};
 use pgraft_run_types::control::lsn_text;
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::Wal;
@@ -29,12 +29,12 @@ use crate::trouble::{At, Result, never_final, passing};
 #[serde(remote = "Schedule")]
 struct StoredSchedule {
     delay_ms: u64,
-    hold: Option<u64>,
+    hold: Option<Lsn>,
     clock_ms: u64,
     stored: Vec<Position>,
-    released: u64,
+    released: Lsn,
     commit_us: u64,
-    arrivals: Vec<(u64, u64)>,
+    arrivals: Vec<(Lsn, u64)>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -100,7 +100,7 @@ impl Store {
     }
 
     /// Removes all files, unless a command has changed the schedule since the last release.
-    pub(super) fn end_at(&self, released: u64) -> Result<()> {
+    pub(super) fn end_at(&self, released: Lsn) -> Result<()> {
         let _turn = self.lock();
         if self.schedule().is_some_and(|it| (it.delay_ms, it.released) == (0, released)) {
             files::discard(&self.folder)?;
@@ -110,14 +110,14 @@ impl Store {
     }
 
     /// The file that has a position.
-    pub(crate) fn segment(&self, lsn: u64, segment_bytes: u64) -> PathBuf {
-        let name = Name::Segment(Position { timeline: 0, lsn });
+    pub(crate) fn segment(&self, lsn: Lsn, segment_bytes: u64) -> PathBuf {
+        let name = Name::Segment(Position { timeline: Timeline(0), lsn });
         self.folder.join(Marks::new(&self.pgdata, segment_bytes).text(name))
     }
 
     /// Copies the stored WAL after `fork` into a new folder, because it can be the last copy of
     /// acknowledged commits.
-    pub(super) fn save(&self, wal: &Wal, fork: u64, bytes: u64, folder: &Path) -> Result<()> {
+    pub(super) fn save(&self, wal: &Wal, fork: Lsn, bytes: u64, folder: &Path) -> Result<()> {
         let (marks, end) = (Marks::new(&self.pgdata, bytes), wal.end().lsn);
         if files::exists(folder)? {
             return Ok(());
@@ -126,7 +126,7 @@ impl Store {
         }
         files::replace(folder, |new| {
             files::private_folder(new)?;
-            (fork / bytes..end.div_ceil(bytes)).map(|it| it * bytes).try_for_each(|lsn| {
+            fork.starts_until(end, bytes).try_for_each(|lsn| {
                 let timeline = wal.until(end.min(lsn + bytes)).end().timeline;
                 let name = marks.text(Name::Segment(Position { timeline, lsn }));
                 files::copy_tree(&self.segment(lsn, bytes), &new.join(name))
@@ -145,10 +145,10 @@ impl Store {
         files::replace(&self.segment(end.lsn, segment_bytes), |it| files::copy_tree(&own, it))
     }
 
-    pub(super) fn append(&self, mut lsn: u64, mut wal: &[u8], segment_bytes: u64) -> Result<()> {
+    pub(super) fn append(&self, mut lsn: Lsn, mut wal: &[u8], segment_bytes: u64) -> Result<()> {
         while !wal.is_empty() {
             let (offset, piece) =
-                (lsn % segment_bytes, &wal[..within(lsn, segment_bytes, wal.len())]);
+                (lsn.offset_in(segment_bytes), &wal[..within(lsn, segment_bytes, wal.len())]);
             files::write_at(&self.segment(lsn, segment_bytes), segment_bytes, offset, piece)?;
             (lsn, wal) = (lsn + piece.len() as u64, &wal[piece.len()..]);
         }
@@ -156,18 +156,20 @@ impl Store {
     }
 
     /// Reads at most `length` bytes, up to the end of the segment.
-    pub(super) fn read(&self, lsn: u64, length: usize, segment_bytes: u64) -> Result<Vec<u8>> {
+    pub(super) fn read(&self, lsn: Lsn, length: usize, segment_bytes: u64) -> Result<Vec<u8>> {
         let path = self.segment(lsn, segment_bytes);
         let mut wal = vec![0; within(lsn, segment_bytes, length)];
         File::open(&path)
-            .and_then(|it| it.read_exact_at(&mut wal, lsn % segment_bytes))
+            .and_then(|it| it.read_exact_at(&mut wal, lsn.offset_in(segment_bytes)))
             .at(&path)?;
         Ok(wal)
     }
 
     /// PostgreSQL asks for a segment from its beginning, so that of `lsn` stays.
-    pub(super) fn remove_before(&self, lsn: u64, segment_bytes: u64) -> Result<()> {
-        let starts = (0..lsn / segment_bytes).rev().map(|number| number * segment_bytes);
+    pub(super) fn remove_before(&self, lsn: Lsn, segment_bytes: u64) -> Result<()> {
+        let starts = (0..lsn.segment_number(segment_bytes))
+            .rev()
+            .map(|number| Lsn::of_segment(number, segment_bytes));
         let old = starts
             .map(|it| self.segment(it, segment_bytes))
             .take_while(|it| files::exists(it) != Ok(false));
@@ -175,12 +177,16 @@ impl Store {
     }
 
     fn reader(&self, sizes: (u64, u64)) -> Reader {
-        Reader::new(self.folder.clone(), Wal(vec![Position { timeline: 0, lsn: u64::MAX }]), sizes)
+        Reader::new(
+            self.folder.clone(),
+            Wal(vec![Position { timeline: Timeline(0), lsn: Lsn::MAX }]),
+            sizes,
+        )
     }
 
     /// Whether the record that begins here can be whole before `end`. PostgreSQL ends a message
     /// inside of a record only at the end of a page.
-    pub(super) fn has_record(&self, lsn: u64, end: u64, sizes: (u64, u64)) -> bool {
+    pub(super) fn has_record(&self, lsn: Lsn, end: Lsn, sizes: (u64, u64)) -> bool {
         !(end.is_multiple_of(sizes.1) && self.reader(sizes).may_continue(lsn, end))
     }
 
@@ -189,7 +195,7 @@ impl Store {
         &self,
         schedule: &Schedule,
         sizes: (u64, u64),
-        bounds: (u64, Target),
+        bounds: (Lsn, Target),
         bytes_max: u64,
     ) -> Result<(Cut, bool)> {
         scan::cut_after(self.reader(sizes), schedule.released, bounds, bytes_max, |lsn| {
@@ -200,8 +206,9 @@ impl Store {
 }
 
 /// How many of `length` bytes from a position on lie in its segment.
-fn within(lsn: u64, segment_bytes: u64, length: usize) -> usize {
-    usize::try_from(segment_bytes - lsn % segment_bytes).map_or(length, |rest| rest.min(length))
+fn within(lsn: Lsn, segment_bytes: u64, length: usize) -> usize {
+    usize::try_from(segment_bytes - lsn.offset_in(segment_bytes))
+        .map_or(length, |rest| rest.min(length))
 }
 
 #[cfg(test)]
@@ -213,14 +220,18 @@ mod tests {
     #[test]
     fn an_unreadable_segment_is_neither_damage_nor_the_end_of_the_wal() {
         let pgdata = tempfile::tempdir().unwrap();
-        let (store, sizes, target) = (Store::of(pgdata.path()), (4096, 1024), Target::Lsn(2048));
+        let (store, sizes, target) =
+            (Store::of(pgdata.path()), (4096, 1024), Target::Lsn(Lsn(2048)));
         // Not even root can read a folder as a file.
-        fs::create_dir_all(store.segment(0, sizes.0)).unwrap();
+        fs::create_dir_all(store.segment(Lsn::INVALID, sizes.0)).unwrap();
 
         let results = [
-            format!("{:?}", store.cut(&Schedule::default(), sizes, (2048, target), u64::MAX)),
-            format!("{:?}", scan::is_unchanged(store.reader(sizes), 0, 0)),
-            format!("{:?}", scan::Search::new(store.reader(sizes), target, (0, None)).advance()),
+            format!("{:?}", store.cut(&Schedule::default(), sizes, (Lsn(2048), target), u64::MAX)),
+            format!("{:?}", scan::is_unchanged(store.reader(sizes), Lsn::INVALID, Lsn::INVALID)),
+            format!(
+                "{:?}",
+                scan::Search::new(store.reader(sizes), target, (Lsn::INVALID, None)).advance()
+            ),
         ];
         assert!(results.iter().all(|it| it.contains("0000: Is a directory")), "{results:#?}");
     }
@@ -231,11 +242,11 @@ mod tests {
         let store = Store::of(pgdata.path());
         fs::create_dir_all(&store.folder).unwrap();
         // The second page says that 5,000 bytes of a record remain.
-        store.append(1024 + 8, &1024_u64.to_ne_bytes(), 4096).unwrap();
-        store.append(1024 + 16, &5000_u32.to_ne_bytes(), 4096).unwrap();
+        store.append(Lsn(1024 + 8), &1024_u64.to_ne_bytes(), 4096).unwrap();
+        store.append(Lsn(1024 + 16), &5000_u32.to_ne_bytes(), 4096).unwrap();
         let has_record = |(length, end): (u32, u64)| {
-            store.append(512, &length.to_ne_bytes(), 4096).unwrap();
-            store.has_record(512, end, (4096, 1024))
+            store.append(Lsn(512), &length.to_ne_bytes(), 4096).unwrap();
+            store.has_record(Lsn(512), Lsn(end), (4096, 1024))
         };
         assert_eq!([(5512, 1024), (5512, 2048)].map(has_record), [false; 2]);
         assert_eq!([(64, 1024), (9000, 2048), (9000, 800)].map(has_record), [true; 3]);
