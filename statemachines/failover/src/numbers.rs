@@ -137,6 +137,13 @@ impl Lsn {
     }
 }
 
+/// PostgreSQL's notation, for example `0/16B3748`.
+impl fmt::Display for Lsn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:X}/{:X}", self.0 >> 32, self.0 & 0xffff_ffff)
+    }
+}
+
 /// The bytes between two LSNs, as in SQL. See also [`Lsn::bytes_since`].
 impl Sub for Lsn {
     type Output = u64;

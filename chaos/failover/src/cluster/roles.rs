@@ -66,7 +66,7 @@ impl Cluster<'_> {
             let (view, own) = ask_status(&self.members[&node].data_dir);
             let flags = [("open", own.open), ("voter", own.voter), ("blank", own.blank)];
             let flags: Vec<&str> = flags.iter().filter(|it| it.1).map(|it| it.0).collect();
-            let place = own.timeline.zip(own.position.map(control::lsn_text));
+            let place = own.timeline.zip(own.position.map(|lsn| lsn.to_string()));
             let Overview { epoch, primary, standbys_needed: needed, .. } = view;
             let cluster = format!("epoch {epoch}, primary {primary:?}, {needed} needed");
             format!("n{node}: {} {flags:?} at {place:?}; {cluster}; {}", own.role.name(), own.note)

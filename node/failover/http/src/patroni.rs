@@ -2,7 +2,7 @@
 
 use pgraft_failover::Appointment;
 use pgraft_run_types::config::{Accepted, RULES};
-use pgraft_run_types::control::{Overview, Role, Server, lsn_text, time_text};
+use pgraft_run_types::control::{Overview, Role, Server, time_text};
 use serde_json::{Map, Value, json};
 
 /// Programs choose the fields that they expect by this version.
@@ -80,7 +80,7 @@ pub(super) fn cluster(overview: &Overview) -> Value {
             "host": it.host,
             "port": Some(it.postgres.port).filter(|port| *port > 0),
             "lag": (!leads).then_some(lag),
-            "lsn": it.position.map(lsn_text),
+            "lsn": it.position.map(|lsn| lsn.to_string()),
             "pending_restart": !it.postgres.pending_restart.is_empty(),
         }));
         // check_patroni reads it also for a server that is down.

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, ServerId};
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::Fact;
 use pgraft_supervisor::slots;
 pub(crate) use pgraft_supervisor::slots::{ARCHIVE as ARCHIVE_SLOT, name_for as slot};
@@ -344,8 +343,8 @@ pub(crate) async fn prepare_slot(hub: &Hub, id: ServerId) {
 /// primary, and would keep old rows for ever.
 pub(crate) fn moving_slot(name: &str, lsn: Lsn) -> String {
     let it = format!("FROM pg_replication_slots WHERE slot_name = '{name}'");
-    let (keeps, lsn, idle) =
-        (lsn > Lsn::INVALID, lsn_text(lsn), "AND NOT active AND slot_type = 'physical'");
+    let keeps = lsn > Lsn::INVALID;
+    let idle = "AND NOT active AND slot_type = 'physical'";
     format!(
         "SELECT pg_drop_replication_slot(slot_name) {it} {idle}
             AND (wal_status = 'lost' OR age(xmin) IS NOT NULL OR (restart_lsn IS NULL) = {keeps});

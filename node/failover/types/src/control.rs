@@ -447,11 +447,6 @@ impl Role {
     }
 }
 
-/// A position in the WAL as PostgreSQL writes it, for example `0/16B3748`.
-pub fn lsn_text(lsn: Lsn) -> String {
-    format!("{:X}/{:X}", lsn.0 >> 32, lsn.0 & 0xffff_ffff)
-}
-
 /// Milliseconds since 1970 as in RFC 3339, for example `2026-01-31T09:30:00+00:00`.
 pub fn time_text(ms: u64) -> String {
     let at = time::OffsetDateTime::from_unix_timestamp((ms / 1000).cast_signed());

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgraft_failover::Appointment;
-use pgraft_run_types::control::{Request, lsn_text, time_text};
+use pgraft_run_types::control::{Request, time_text};
 use serde_json::json;
 
 use super::{data, table};
@@ -21,7 +21,7 @@ pub(super) fn run(connection: &Connection) -> Result<(), Error> {
             it.primary,
             it.reason.to_string(),
             it.timeline.to_string(),
-            lsn_text(it.position.lsn),
+            it.position.lsn.to_string(),
             pause.unwrap_or_else(|| "-".to_owned()),
         ]
     });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_run_types::control::{Overview, Postgres, Role, Server, lsn_text};
+use pgraft_run_types::control::{Overview, Postgres, Role, Server};
 use pgraft_run_types::versions::UNREPORTED;
 
 use super::table;
@@ -121,7 +121,7 @@ fn row(server: &Server) -> [String; 9] {
         yes(server.open),
         yes(server.voter),
         or_dash(server.timeline.map(|timeline| timeline.to_string())),
-        or_dash(server.position.map(lsn_text)),
+        or_dash(server.position.map(|lsn| lsn.to_string())),
         or_dash((!lag.is_empty()).then(|| lag.join(", "))),
         notes.join("; "),
     ]

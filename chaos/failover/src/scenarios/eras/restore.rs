@@ -9,7 +9,6 @@
 //! point* is a named I/O step of `pgraft run` at which a development build can inject a fault.
 
 use pgraft_run_types::Epoch;
-use pgraft_run_types::control::lsn_text;
 use pgraft_servers::network::host;
 
 use super::super::backups::BackupTool;
@@ -197,7 +196,7 @@ pub(crate) fn after_failed_promotion(cluster: &mut Cluster<'_>) -> Result<(), St
     // PostgreSQL writes the history file before the first record.
     let timeline = u64::from(parent) + cluster.overview_on(1).epoch.0 - epoch.0;
     let history = format!("pg_wal/{timeline:08X}.history");
-    let fork = lsn_text(cluster.status_of(1).position.ok_or("n1 has no position")?);
+    let fork = cluster.status_of(1).position.ok_or("n1 has no position")?;
     let lines = format!("cat pg_wal/{parent:08X}.history; echo {parent} {fork}");
     cluster.shell(1, &format!("({lines}) > {history}"))?;
     preview_restore(cluster, &format!("{time} {from}"), "a")?;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use pgraft_run_types::control::lsn_text;
 use pgraft_run_types::delay::{Order, text};
 use pgraft_supervisor::delay::Schedule;
 use pgraft_supervisor::keeper::Keeper;
@@ -57,13 +56,13 @@ pub(super) async fn carry_out(parts: &Parts, order: Order) -> Result<String> {
             && parts.gateway.delay().map(|it| it.replayed_us) == commit_us
     };
     let waited = await_replay(parts, shows).await;
-    waited.or_else(|why| passing(format!("the hold at {} is stored, but {why}", lsn_text(lsn))))?;
+    waited.or_else(|why| passing(format!("the hold at {lsn} is stored, but {why}")))?;
     let (Some(lsn), Some(delay)) = (hold(), parts.gateway.delay()) else {
         return passing("another command has ended the hold");
     };
     let time = times::text(parts.config, delay.replayed_us).await?;
     let doubt = if is_sure { "" } else { "; it has stored no later commit, and can lack some" };
-    Ok(format!("{name} is held at {}, and has replayed up to {time}{doubt}", lsn_text(lsn)))
+    Ok(format!("{name} is held at {lsn}, and has replayed up to {time}{doubt}"))
 }
 
 fn own_trouble(parts: &Parts) -> String {

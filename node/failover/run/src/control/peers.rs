@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::Goal;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
@@ -68,7 +67,7 @@ async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
         Purpose::Segment(wanted) => return sources::send(hub.options, link, wanted).await,
         Purpose::Flush => reply_to(sql::run(hub, FLUSH).await),
         Purpose::Approach(lsn) => {
-            let is_before = format!("pg_current_wal_insert_lsn() < '{}'", lsn_text(lsn));
+            let is_before = format!("pg_current_wal_insert_lsn() < '{lsn}'");
             let switch = format!("SELECT pg_switch_wal() WHERE {is_before}; {FLUSH}");
             reply_to(sql::run(hub, &switch).await)
         }

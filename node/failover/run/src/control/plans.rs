@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgraft_failover::{Query, ServerId};
-use pgraft_run_types::control::{Begun, Request, Response, lsn_text};
+use pgraft_run_types::control::{Begun, Request, Response};
 use pgraft_run_types::eras::Progress;
 use pgraft_supervisor::operator::{
     self, Consent, Facts, Findings, Goal, Halt, Inquiry, Plan, Step, Watch,
@@ -187,7 +187,7 @@ async fn take(parts: &'static Parts, step: Step) -> Result<Option<String>> {
         Step::CatchUp(id, end) => {
             let (.., Findings { end, problems, .. }) =
                 inquire(parts, id, Inquiry::CatchUp(end)).await;
-            let end = end.map_or("an unknown position".to_owned(), lsn_text);
+            let end = end.map_or("an unknown position".to_owned(), |lsn| lsn.to_string());
             let short = |why| format!("; the rest is lost, because {why}");
             return Ok(Some(format!(
                 "fetched          up to {end}{}",

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use pgraft_failover::{Ending, Lsn, Position, ServerId, Target, Timeline};
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::keeper::Keeper;
 use pgraft_supervisor::restore::{
@@ -203,7 +202,7 @@ impl Archive<'_> {
 
     /// A position would refer to the present database, so a former one gets only a time.
     async fn last_target(&self, search: &Search, is_former: bool) -> Result<String> {
-        let lsn = lsn_text(search.cut.lsn);
+        let lsn = search.cut.lsn.to_string();
         let last = match search.cut.commit_us {
             _ if !search.is_consistent() => {
                 return Ok("the WAL does not reach the end of the backup".to_owned());
@@ -295,7 +294,7 @@ impl Archive<'_> {
                     break;
                 }
             }
-            let (file, lsn) = (marks.text(name), lsn_text(search.at));
+            let (file, lsn) = (marks.text(name), search.at);
             if !is_archived && (!may_come || fetched.is_ok()) {
                 self.lacking.set(self.lacking.take().or(Some(file.clone())));
             }

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, Timeline};
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::archive::EndSearch;
 use pgraft_supervisor::operator::Findings;
@@ -138,7 +137,7 @@ pub(super) async fn fetch(
         .await?;
         found.end = Some(at);
         if !is_whole {
-            return passing(format!("the archived WAL is damaged at {}", lsn_text(at)));
+            return passing(format!("the archived WAL is damaged at {at}"));
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgraft_failover::{Era, Lsn, Target, Timeline};
-use pgraft_run_types::control::{Role, lsn_text};
+use pgraft_run_types::control::Role;
 use pgraft_supervisor::delay::Schedule;
 use pgraft_supervisor::keeper::Keeper;
 use tokio::time::{Instant, sleep};
@@ -46,7 +46,7 @@ pub(crate) async fn hold(
         Err((lsn, us)) => passing(format!(
             "the replay has passed the target, and stands at {} ({}); restore a backup instead",
             times::text(config, us).await?,
-            lsn_text(lsn)
+            lsn
         )),
     }
 }
@@ -93,7 +93,7 @@ pub(crate) async fn find_readable(
 ) -> Result<(Cut, bool)> {
     let (found @ (cut, _), store, sizes) =
         (find(hub, staging, target).await?, staging.gateway.store, hub.running()?.sizes());
-    let Some(free) = cut.before_lock.map(lsn_text) else { return Ok(found) };
+    let Some(free) = cut.before_lock else { return Ok(found) };
     let rest = Schedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
     // Each commit lies after this time.
     let later =
@@ -101,7 +101,7 @@ pub(crate) async fn find_readable(
     let way = match (later, target) {
         (Ok((_, true)), _) => String::new(),
         (_, Target::Lsn(_)) => return Ok(found),
-        _ => format!("For all stored commits with the lock, name {} instead. ", lsn_text(cut.lsn)),
+        _ => format!("For all stored commits with the lock, name {} instead. ", cut.lsn),
     };
     passing(format!(
         "at this target, a transaction has locked a table or a database, so it could not be read. \
@@ -126,7 +126,7 @@ async fn last_before(hub: &Hub, staging: &Staging, target: Target) -> Result<Opt
             if lsn > last() && commit_on_primary(hub, staging.links).await {
                 hub.within(PULSE_LIMIT, |keeper| lsn <= end(keeper)).await;
             }
-            Ok(Some(last()).filter(|last| lsn > *last).map(lsn_text))
+            Ok(Some(last()).filter(|last| lsn > *last).map(|lsn| lsn.to_string()))
         }
     }
 }
@@ -154,7 +154,7 @@ pub(super) async fn build(
     hub.when(|keeper| keeper.replays_late() || keeper.is_stranded()).await;
     let (cut, is_sure) = find(hub, staging, target).await?;
     if !is_sure {
-        let lsn = lsn_text(cut.lsn);
+        let lsn = cut.lsn;
         return passing(format!("the stored WAL ends before the target; the last one is {lsn}"));
     }
     let (shelf, store) = (staging.new_shelf(era).await?, staging.gateway.store);

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use pgraft_failover::{Era, Operation, Position, Query, Stage, Step, Target, Timeline};
-use pgraft_run_types::control::lsn_text;
 use pgraft_run_types::eras::is_label;
 use pgraft_supervisor::restore::{Backup, Branch, Restore};
 use tokio::time::sleep;
@@ -143,8 +142,7 @@ async fn build(
             "{place} has no full base backup of the database that ran at the target{skipped}"
         ));
     };
-    let (time, lsn) =
-        (times::text(staging.config, oldest.start_us).await?, lsn_text(oldest.start.lsn));
+    let (time, lsn) = (times::text(staging.config, oldest.start_us).await?, oldest.start.lsn);
     let range = format!(
         "the first target is the end of the backup {}, which began {time} at {lsn}{skipped}",
         oldest.name
@@ -237,17 +235,17 @@ async fn show(hub: &Hub, staging: &Staging, it: &Operation, shelf: &Path, cut: C
         command.arg(format!("--{name}={}", control.number(label).max(limit.into())));
     }
     command.arg("--wal_retrieve_retry_interval=1h");
-    let (end, side) = (lsn_text(cut.lsn), staging.side());
+    let (end, side) = (cut.lsn, staging.side());
     staging.doing.replace(format!("replaying the WAL of the restore, up to {end}"));
     let work = async {
-        let (user, row) = await_replay(hub.programs, staging, &end).await?;
+        let (user, row) = await_replay(hub.programs, staging, &end.to_string()).await?;
         let mut report = format!("the restored database ends at {end}");
         if let Some(us) = cut.commit_us {
             report += &format!(", after the commit of {}", times::text(staging.config, us).await?);
         }
         if !row[1].is_empty() {
             report += &format!("; {}, so you may need an earlier target", row[1]);
-            report.extend(cut.before_lock.map(|lsn| format!(", such as {}", lsn_text(lsn))));
+            report.extend(cut.before_lock.map(|lsn| format!(", such as {lsn}")));
         }
         report += &files::text(&shelves::record(hub.options, it.era.number).join(WARNINGS))?;
         let login = format!("psql -h {} -p {PORT} -U {user}", side.display());

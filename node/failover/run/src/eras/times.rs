@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use pgraft_failover::{Lsn, Target};
-use pgraft_run_types::control::lsn_text;
 use tokio::process::Command;
 
 use crate::config::Configuration;
@@ -23,7 +22,7 @@ pub(crate) async fn parse(config: &Configuration, text: &str) -> Result<u64> {
 /// The value of `--to`, and its text for messages.
 pub(crate) async fn target(config: &Configuration, to: &str) -> Result<(Target, String)> {
     if let Some(lsn) = Lsn::parse(to.trim()) {
-        return Ok((Target::Lsn(lsn), lsn_text(lsn)));
+        return Ok((Target::Lsn(lsn), lsn.to_string()));
     }
     let us = parse(config, to).await?;
     Ok((Target::Time(us), text(config, us).await?))

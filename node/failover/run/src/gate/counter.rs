@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position};
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::Fact;
 use pgraft_supervisor::{Phase, Probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -63,7 +62,7 @@ async fn report(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()>
         wire::query(&mut stream, &creation).await?;
         slot = format!("SLOT {CONFIRMED_SLOT} ");
     }
-    let start = format!("START_REPLICATION {slot}PHYSICAL {}", lsn_text(end));
+    let start = format!("START_REPLICATION {slot}PHYSICAL {end}");
     wire::send_query(&mut stream, &start).await?;
     let (mut reader, mut writer) = socket::split(stream)?;
     let (mut buffer, mut scanner) = (vec![0; PIECE_BYTES], Scanner::default());

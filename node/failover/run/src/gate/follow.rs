@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Epoch, Position, ServerId};
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::{self, DriftNews, Fact, Keeper, News, Served};
 use pgraft_supervisor::redial::{Redial, replaces_stream};
 use pgraft_supervisor::{Answer, Gate, Input, Phase, Pulse, Wal};
@@ -329,7 +328,7 @@ async fn receive_wal(
         if let Some(lsn) = own.damaged {
             gateway.refused.set(Some(lsn));
             hub.see(&instance, Fact::StreamFailed);
-            let why = format!("its record at {} is damaged; check its disk", lsn_text(lsn));
+            let why = format!("its record at {lsn} is damaged; check its disk");
             hub.tried(WORK, passing(why));
             sleep(RETRY * 10).await;
             return Passage::End;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, Timeline};
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Contents;
 use pgraft_supervisor::keeper::{Outcome, Replay};
 use rustix::process::Signal;
@@ -117,7 +116,7 @@ fn show_replay(hub: &Hub, jobs: &Jobs, lsn: Lsn, progress: &mut (Lsn, Instant)) 
     if progress.0 != lsn {
         *progress = (lsn, Instant::now());
     }
-    let mut text = format!("PostgreSQL replays its WAL, at {}", lsn_text(lsn));
+    let mut text = format!("PostgreSQL replays its WAL, at {lsn}");
     let end = hub.keeper().flushed().max(hub.keeper().notes().reached);
     if lsn > Lsn::INVALID && end.lsn > lsn {
         text += &format!(", with up to {} to go", files::megabytes(end.lsn - lsn));
@@ -136,7 +135,7 @@ pub(crate) async fn promote(
 ) -> Result<Outcome> {
     let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
     let (timelines, from) = (Timelines::of(pgdata), hub.keeper().wal().end());
-    tracing::info!(timeline = timeline.0, at = %lsn_text(from.lsn), "promoting PostgreSQL");
+    tracing::info!(timeline = timeline.0, at = %from.lsn, "promoting PostgreSQL");
     aside(move || Timelines::of(pgdata).skip(from.timeline, timeline)).await?;
     if timelines.newest()? >= timeline {
         return passing(format!("pg_wal has files of timeline {timeline} or a later one"));

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_formats::file_names;
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::history::is_valid;
 
@@ -25,9 +24,8 @@ const FIRST_RECORD_BYTES: u64 = 160;
 
 /// The history file of a timeline of this WAL, as PostgreSQL writes it.
 pub(crate) fn history_text(wal: &Wal, timeline: Timeline) -> String {
-    let line = |end: &Position| {
-        format!("{}\t{}\tno recovery target specified\n", end.timeline, lsn_text(end.lsn))
-    };
+    let line =
+        |end: &Position| format!("{}\t{}\tno recovery target specified\n", end.timeline, end.lsn);
     match wal.0.iter().position(|end| end.timeline == timeline) {
         Some(place) => Vec::from_iter(wal.0[..place].iter().map(line)).join("\n"),
         None => SKIPPED.to_owned(),

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use pgraft_failover::{Lsn, Position, Timeline};
-use pgraft_run_types::control::lsn_text;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -296,7 +295,7 @@ impl<'a> StreamRequest<'a> {
     }
 
     pub(crate) fn starting_at(&self, lsn: Lsn) -> Vec<u8> {
-        let text = format!("{} {} TIMELINE {}\0", self.command, lsn_text(lsn), self.start.timeline);
+        let text = format!("{} {} TIMELINE {}\0", self.command, lsn, self.start.timeline);
         message(b'Q', text.as_bytes())
     }
 }

@@ -150,10 +150,10 @@ impl Keeper {
         let end = self.run.flushed;
         if !has_all(end, last_record) || self.notes.wanted.wish.is_some() || self.damage().is_some()
         {
-            let (high, low) = (last_record.lsn.0 >> 32, last_record.lsn.0 & 0xffff_ffff);
+            let lsn = last_record.lsn;
             return Err(format!(
                 "it may lack commits, because it has not read the primary's WAL beyond \
-                 {high:X}/{low:X}; if it is starting, try again, and otherwise replace its data \
+                 {lsn}; if it is starting, try again, and otherwise replace its data \
                  directory by a copy"
             ));
         }

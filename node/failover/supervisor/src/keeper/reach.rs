@@ -109,11 +109,10 @@ impl Keeper {
 
     fn find_damage(&self, Replay { wal, file, is_cut, .. }: &Replay) -> Option<String> {
         let (end, reached) = (wal.end(), self.notes.wanted.reached);
-        let text = |it: Position| format!("{:X}/{:X}", it.lsn.0 >> 32, it.lsn.0 & 0xffff_ffff);
         // Only the timelines from before the founding can be without a parent.
         let is_ours = |it: &Cluster| u64::from(end.timeline.0) + it.epoch.0 > it.timeline.0.into();
         if end < reached && !is_cut {
-            let (end, reached) = (text(end), text(reached));
+            let (end, reached) = (end.lsn, reached.lsn);
             Some(format!("{file} is damaged: the WAL ends at {end}, but had reached {reached}"))
         } else if wal.0.len() == 1
             && self.has_followed(end.timeline)

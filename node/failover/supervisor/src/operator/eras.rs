@@ -1,7 +1,7 @@
 //! What the plans for restores and major upgrades share.
 
 use pgraft_failover::{self as machine, Command, Era, EraInfo, Kind, ServerId};
-use pgraft_run_types::control::{Role, Server as Status, lsn_text, time_text};
+use pgraft_run_types::control::{Role, Server as Status, time_text};
 
 use super::facts::{Facts, reason};
 use super::goal::Goal;
@@ -81,6 +81,6 @@ impl Facts {
 
     pub(super) fn end_of_wal(&self) -> String {
         let end = self.primary().and_then(|it| it.position);
-        end.map(|lsn| format!(", at present up to {}", lsn_text(lsn))).unwrap_or_default()
+        end.map(|lsn| format!(", at present up to {lsn}")).unwrap_or_default()
     }
 }

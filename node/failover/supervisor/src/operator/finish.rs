@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 
 use pgraft_failover::{Era, ServerId, Step, Tail};
-use pgraft_run_types::control::lsn_text;
 
 use super::ending::check_command;
 use super::facts::{Facts, Inquiry};
@@ -71,7 +70,7 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
     }
     let lack = match ending.tail.archived {
         Some(from) if from < end.lsn => {
-            format!("lacks the WAL from {} to {}", lsn_text(from), lsn_text(end.lsn))
+            format!("lacks the WAL from {} to {}", from, end.lsn)
         }
         _ if is_known || all.values().all(|it| it.archiver.is_none()) => return Ok(None),
         _ => "can lack the last WAL".to_owned(),

@@ -2,7 +2,7 @@
 //! with the most WAL comes first, then the backup, and then an older database.
 
 use pgraft_failover::{Kind, Operation, ServerId, Stage};
-use pgraft_run_types::control::{Request, Server as Status, lsn_text};
+use pgraft_run_types::control::{Request, Server as Status};
 use pgraft_run_types::eras::Request as EraRequest;
 
 use super::discard::can_stop_primary;
@@ -70,7 +70,7 @@ fn last_database(facts: &Facts) -> Option<Advice> {
 /// status does not read the archive, so the operator must compare them.
 fn closed_database(facts: &Facts) -> Option<Advice> {
     let closed = facts.further_than(&Status::default())?;
-    let (mut advice, end) = (abandon(closed), lsn_text(closed.position?));
+    let (mut advice, end) = (abandon(closed), closed.position?);
     advice.text += &format!(", which loses less if the archive ends before {end}");
     Some(advice)
 }

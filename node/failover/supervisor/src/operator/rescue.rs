@@ -1,7 +1,7 @@
 //! The commands that continue without the primary, although it can have had more commits.
 
 use pgraft_failover::{Command, Position, ServerId};
-use pgraft_run_types::control::{Role, Server as Status, lsn_text};
+use pgraft_run_types::control::{Role, Server as Status};
 
 use super::advice::advice;
 use super::discard::{self, Way};
@@ -58,7 +58,7 @@ fn name_further(facts: &Facts, chosen: ServerId, plan: &mut Plan) {
 }
 
 pub(super) fn text_of(Position { timeline, lsn }: Position) -> String {
-    format!("{} on timeline {timeline}", lsn_text(lsn))
+    format!("{lsn} on timeline {timeline}")
 }
 
 pub(super) fn abandon(facts: &Facts, is_check: bool) -> Planned {

@@ -1,7 +1,6 @@
 //! `restore --to` and `restore --accept`.
 
 use pgraft_failover::{Command, DiscardChange, Kind, ServerId, Stage, Step, Target};
-use pgraft_run_types::control::lsn_text;
 
 use super::advice::advice;
 use super::discard::{self, Way};
@@ -40,7 +39,7 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
     let end = facts.ask_primary(Inquiry::Archive)?.and_then(|it| it.end);
     let last = match (wanted, target(facts, "now")?) {
         (Target::Time(us), (Target::Time(now_us), now)) if us > now_us => Some(now),
-        (Target::Lsn(lsn), _) => end.filter(|end| lsn > *end).map(lsn_text),
+        (Target::Lsn(lsn), _) => end.filter(|end| lsn > *end).map(|lsn| lsn.to_string()),
         _ => None,
     };
     if let Some(last) = last {

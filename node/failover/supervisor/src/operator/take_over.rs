@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pgraft_failover::{Epoch, Era, Lsn, Position, ServerId, Timeline};
-use pgraft_run_types::control::{Role, Server as Status, lsn_text};
+use pgraft_run_types::control::{Role, Server as Status};
 
 use super::advice::advice;
 use super::discard::{self, Way};
@@ -169,7 +169,7 @@ fn use_archive(facts: &Facts, best: &Status, plan: &mut Plan) -> Planned<Lsn> {
     let end = found.end.filter(|end| *end > own && best.role != Role::Primary);
     plan.steps.splice(..0, end.map(|end| Step::CatchUp(id, end)));
     let state = match (end, found.problems.first()) {
-        (Some(end), _) => Some(format!("has WAL up to {}, which is replayed first", lsn_text(end))),
+        (Some(end), _) => Some(format!("has WAL up to {end}, which is replayed first")),
         (None, Some(why)) => Some(format!("is not used: {why}")),
         (None, None) => found.end.map(|_| "delivers no later WAL".to_owned()),
     };

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, Timeline};
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -53,12 +52,12 @@ async fn answer(
             let (next, fork) = stream(hub, gateway, instance, &mut receiver, request.start).await?;
             // The row and the command each have their own end.
             end = [message(b'C', b"START_STREAMING\0"), end].concat();
-            vec![next.to_string(), lsn_text(fork)]
+            vec![next.to_string(), fork.to_string()]
         } else if let Some(Ok(timeline)) = history.map(str::parse::<Timeline>) {
             vec![format!("{timeline:08X}.history"), timelines::history_text(&wal, timeline)]
         } else {
             let (system, end) = (hub.keeper().notes().system, wal.end());
-            vec![system.to_string(), end.timeline.to_string(), lsn_text(end.lsn), String::new()]
+            vec![system.to_string(), end.timeline.to_string(), end.lsn.to_string(), String::new()]
         };
         receiver.write_all(&[wire::result_messages(&row), end].concat()).await?;
     }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use pgraft_failover::{Epoch, Lsn, ServerId};
-use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::delay::{Conflict, Schedule};
 use pgraft_supervisor::keeper::Keeper;
@@ -69,7 +68,7 @@ async fn follow(hub: &Hub, gateway: &Gateway, instance: &Instance, primary: Wal)
         }
         Ok(followed.map(|()| (it.end().lsn, end)))
     };
-    let lacks = |lsn| format!("the primary lacks its WAL after {}", lsn_text(lsn));
+    let lacks = |lsn| format!("the primary lacks its WAL after {lsn}");
     match gateway.change_schedule(follow).await? {
         Ok((end, before)) => {
             if end < before {
@@ -124,7 +123,7 @@ async fn stream(
     // If a timeline ends within a segment, only the file of the next one is sure to exist.
     let timeline = wal.until(end.align_down(bytes) + bytes).end().timeline;
     let slot = sql::slot(hub.keeper().id().unwrap_or_default());
-    let start = format!("START_REPLICATION SLOT {slot} {} TIMELINE {timeline}", lsn_text(end));
+    let start = format!("START_REPLICATION SLOT {slot} {end} TIMELINE {timeline}");
     send(&mut link, &wire::query_message(&start)).await?;
     // The slot can still keep old rows from the time before the delay.
     send(&mut link, &wire::message(b'd', &[&b"h"[..], &[0; 24]].concat())).await?;

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
 use pgraft_failover::{Lsn, Position, Target, Timeline};
-use pgraft_run_types::control::lsn_text;
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::delay::Schedule;
@@ -199,7 +198,7 @@ impl Store {
         bytes_max: u64,
     ) -> Result<(Cut, bool)> {
         scan::cut_after(self.reader(sizes), schedule.released, bounds, bytes_max, |lsn| {
-            let (file, lsn) = (self.segment(lsn, sizes.0), lsn_text(lsn));
+            let file = self.segment(lsn, sizes.0);
             format!("{} is damaged at {lsn}; only `reinit` gets past it", file.display())
         })
     }
