@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use pgrx::bgworkers::BackgroundWorkerBuilder;
 use pgrx::prelude::*;
 
-use pgraft_run_types::fence::{Fence, Inherited, VARIABLE, VERSION};
+use pgraft_run_types::fence::{Fence, InheritedFds, VARIABLE, VERSION};
 
 pub(crate) use self::postmaster::has_postmaster;
 use crate::sql_error::SqlError;
@@ -162,7 +162,7 @@ fn inherit(value: &str) -> Result<Inheritance, SqlError> {
         let hint = "Install the program and the extension of one release, and restart pgraft run.";
         return Err(SqlError::new(code, message).hint(hint));
     }
-    let inherited: Inherited = serde_json::from_value(fields).map_err(|why| invalid(&why))?;
+    let inherited: InheritedFds = serde_json::from_value(fields).map_err(|why| invalid(&why))?;
     let memory = take_descriptor(inherited.memory).map_err(|why| invalid(&why))?;
     let fence = Fence::map(memory.as_fd()).map_err(|why| invalid(&why))?;
     drop(memory);

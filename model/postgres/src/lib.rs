@@ -2,7 +2,7 @@
 //! simulation of the failover share it.
 
 use pgraft_failover::{Lsn, Position, Timeline};
-use pgraft_supervisor::Wal;
+use pgraft_supervisor::WalHistory;
 
 /// A record of the WAL. Its LSN is its place in the list, beginning with 1.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -75,14 +75,14 @@ impl Data {
         self.prefix(prefix.end.lsn) == Some(prefix)
     }
 
-    pub fn wal(&self) -> Wal {
+    pub fn wal(&self) -> WalHistory {
         let mut lsn = Lsn::INVALID;
         let timelines = self.records.chunk_by(|a, b| a.timeline == b.timeline);
         let ends = timelines.map(|records| {
             lsn += records.len() as u64;
             Position { timeline: records[0].timeline, lsn }
         });
-        Wal(ends.collect())
+        WalHistory(ends.collect())
     }
 
     /// The records that follow a position. Like PostgreSQL, it compares timelines, not contents.

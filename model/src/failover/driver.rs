@@ -4,7 +4,7 @@ use pgraft_failover::{Lsn, Position, ServerId};
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::reads::INDEX_MS;
 use pgraft_supervisor::{
-    Config, Contents, Damage, Effects, Gate, Input, Start, Supervisor, Task, release,
+    Config, Contents, Effects, Gate, Input, RunStart, Supervisor, Task, WalDamage, release,
 };
 
 use super::planted_bug::PlantedBug;
@@ -23,9 +23,9 @@ impl World {
                     Some(lost)
                         if lost.is_exact || scope.bug == Some(PlantedBug::OldNoteTrusted) =>
                     {
-                        Input::WalDamaged(wal, Damage::Before(lost.noted))
+                        Input::WalDamaged(wal, WalDamage::Before(lost.noted))
                     }
-                    Some(_) => Input::WalDamaged(wal, Damage::Unbounded),
+                    Some(_) => Input::WalDamaged(wal, WalDamage::Unbounded),
                     None => Input::WalRead(wal),
                 };
                 return self.step(scope, id, input);
@@ -45,7 +45,7 @@ impl World {
                 return self.step(scope, id, Input::Checkpointed);
             }
             Task::Refuse | Task::RefuseWal => return,
-            Task::Prepare => return self.step(scope, id, Input::Prepared),
+            Task::PrepareShutdown => return self.step(scope, id, Input::Prepared),
             Task::Drain => return self.step(scope, id, Input::Drained),
             Task::HandOver(to) if to == id => {}
             Task::HandOver(_) => {
@@ -53,8 +53,8 @@ impl World {
                 self.handed_over = Some(epoch);
             }
             Task::Restart => {}
-            Task::Create => server.data = Some(Data::create(server.run)),
-            Task::Copy(from) | Task::Rewind(from) => {
+            Task::InitDb => server.data = Some(Data::create(server.run)),
+            Task::BaseBackup(from) | Task::Rewind(from) => {
                 let kept = server.lost.filter(|_| scope.bug == Some(PlantedBug::TablesKept));
                 self.fetch_data(id, from, task);
                 let server = self.server_mut(id);
@@ -74,7 +74,7 @@ impl World {
         if server.unmounted.take().is_some() {
             server.contents = None;
         }
-        if let Some(lost) = server.lost.take_if(|_| matches!(task, Task::Copy(_))) {
+        if let Some(lost) = server.lost.take_if(|_| matches!(task, Task::BaseBackup(_))) {
             server.contents =
                 server.contents.filter(|_| lost.is_exact).map(|it| it.given_up(lost.noted));
         }
@@ -158,10 +158,10 @@ impl World {
         let voters = (0..scope.voters).collect();
         let config = Config { id, founder: 0, voters, failover_after_ms: FAILOVER_AFTER_MS };
         let lent_ms = if scope.bug == Some(PlantedBug::LoanForgotten) { 0 } else { server.lent_ms };
-        let start = Start {
-            lent_ms,
+        let start = RunStart {
+            read_lease_ms: lent_ms,
             run,
-            system,
+            system_id: system,
             contents: contents.filter(|_| unmounted.is_none()).unwrap_or(Contents::Blank),
             is_created: system == Some(server.run),
             consistent_at: Position::default(),
@@ -199,15 +199,16 @@ impl World {
         self.step(scope, id, Input::Replayed(id, Lsn(replayed as u64)));
         // The number of acknowledged records serves as the clock.
         let at = self.acknowledged().len() as u64;
-        self.step(scope, id, Input::Asking { at, declines_lease: scope.declines_lease });
-        let ask = self.server(id).supervisor.as_ref().map(Supervisor::ask).unwrap_or_default();
-        let effects = self.effects(primary, Input::Asked((id, run), ask));
-        let mut offer = effects.offer.expect("a primary answers");
+        self.step(scope, id, Input::RequestingLease { at, declines_lease: scope.declines_lease });
+        let ask =
+            self.server(id).supervisor.as_ref().map(Supervisor::lease_request).unwrap_or_default();
+        let effects = self.effects(primary, Input::LeaseRequested((id, run), ask));
+        let mut offer = effects.lease_grant.expect("a primary answers");
         if scope.bug == Some(PlantedBug::IndexWithoutLease) {
             offer.ms = offer.ms.max(INDEX_MS);
         }
         self.carry_out(scope, primary, effects);
-        self.step(scope, id, Input::Offered(offer, 0));
+        self.step(scope, id, Input::LeaseGranted(offer, 0));
     }
 
     pub(super) fn effects(&mut self, id: ServerId, input: Input) -> Effects {
@@ -235,7 +236,7 @@ impl World {
         };
         server.is_readable = is_readable || scope.bug == Some(PlantedBug::OpenWhenFollowing);
         (server.fresh_ms, server.lent_ms) =
-            (effects.fresh_ms, effects.lent_ms.unwrap_or(server.lent_ms));
+            (effects.fresh_ms, effects.read_lease_ms.unwrap_or(server.lent_ms));
         server.covered = usize::try_from(effects.covered).expect("it was a length");
         server.contents = contents.or(server.contents);
         server.task = task.or(server.task);
@@ -243,7 +244,11 @@ impl World {
             && matches!(
                 task,
                 Some(
-                    Task::ReadWal | Task::Checkpoint | Task::Prepare | Task::Drain | Task::Restart
+                    Task::ReadWal
+                        | Task::Checkpoint
+                        | Task::PrepareShutdown
+                        | Task::Drain
+                        | Task::Restart
                 )
             );
         if let Some(confirmed) = confirmed {

@@ -1,8 +1,11 @@
 //! Restores and major upgrades: the seal of the primary, and the exchange of the data directories.
 
-use pgraft_failover::{Command, Era, EraInfo, Kind, Loss, Lsn, ServerId, Stage, Step, Target};
+use pgraft_failover::{
+    Command, Era, EraChange, EraInfo, Lsn, OperationKind, OperationStage, RecoveryTarget, ServerId,
+    UndoLoss,
+};
 use pgraft_model_postgres::{Data, Record};
-use pgraft_supervisor::keeper::Broken;
+use pgraft_supervisor::keeper::UnstartableServer;
 use pgraft_supervisor::{Contents, Gate, Task};
 
 use super::planted_bug::PlantedBug;
@@ -13,34 +16,44 @@ use super::world::{Scope, World};
 /// identifier of an upgraded one, which has the same records as before.
 pub(super) const NEW: Era = Era(99);
 
-fn begin(known: Era, present: Era, kind: Kind, server: ServerId) -> Command {
+fn begin(known: Era, present: Era, kind: OperationKind, server: ServerId) -> Command {
     let [present, era] =
         [present, known + NEW.0].map(|number| EraInfo { number, ..EraInfo::default() });
-    Command::Era(known, Step::Begin { era, kind, server, is_alone: false, present })
+    Command::Era(known, EraChange::Begin { era, kind, server, is_alone: false, present })
 }
 
-fn pass(stage: Stage) -> Command {
-    Command::Era(NEW, Step::Pass(stage, String::new()))
+fn pass(stage: OperationStage) -> Command {
+    Command::Era(NEW, EraChange::StageDone(stage, String::new()))
 }
 
 pub(super) fn upgrade() -> Vec<Command> {
     vec![
-        begin(Era(0), Era(0), Kind::Upgrade { links: true, slots: Vec::new() }, 0),
-        pass(Stage::Preparing),
+        begin(Era(0), Era(0), OperationKind::Upgrade { links: true, slots: Vec::new() }, 0),
+        pass(OperationStage::Preparing),
     ]
 }
 
 pub(super) fn restore() -> Vec<Command> {
-    let first = begin(Era(0), Era(0), Kind::Restore { target: Target::Lsn(Lsn(1)), from: None }, 1);
-    vec![first, pass(Stage::Preparing), pass(Stage::Ready), pass(Stage::Accepted)]
+    let first = begin(
+        Era(0),
+        Era(0),
+        OperationKind::Restore { target: RecoveryTarget::Lsn(Lsn(1)), from: None },
+        1,
+    );
+    vec![
+        first,
+        pass(OperationStage::Preparing),
+        pass(OperationStage::Ready),
+        pass(OperationStage::Accepted),
+    ]
 }
 
 pub(super) fn undo() -> Command {
-    begin(NEW, NEW, Kind::Undo(Loss::Commits), 0)
+    begin(NEW, NEW, OperationKind::Undo(UndoLoss::Commits), 0)
 }
 
 pub(super) fn take_back() -> Command {
-    begin(NEW + NEW.0, Era(0), Kind::Undo(Loss::Commits), 1)
+    begin(NEW + NEW.0, Era(0), OperationKind::Undo(UndoLoss::Commits), 1)
 }
 
 /// A restored database and the one before it owe each other no commits.
@@ -50,7 +63,7 @@ pub(super) fn are_related(one: &[Record], other: &[Record]) -> bool {
 }
 
 impl World {
-    pub(super) fn stage(&self) -> Option<Stage> {
+    pub(super) fn stage(&self) -> Option<OperationStage> {
         self.cluster.as_ref()?.eras.stage()
     }
 
@@ -63,7 +76,7 @@ impl World {
         else {
             return;
         };
-        if let Kind::Upgrade { .. } = it.kind {
+        if let OperationKind::Upgrade { .. } = it.kind {
             data.system = NEW.0;
             server.shelves.insert(NEW, (Some(data.clone()), Some(Contents::Complete)));
         }
@@ -71,7 +84,8 @@ impl World {
             (server.supervisor, server.gate, server.lease_ms) = Default::default();
             server.task = Some(Task::Restart);
         }
-        let command = Command::Era(it.era.number, Step::Seal { epoch, system: data.system });
+        let command =
+            Command::Era(it.era.number, EraChange::PrimaryStopped { epoch, system: data.system });
         if !self.commands.contains(&command) {
             self.commands.push(command);
         }
@@ -80,12 +94,12 @@ impl World {
     /// The founder gives the new database up.
     pub(super) fn object(&mut self, scope: &Scope) {
         let founder = self.cluster.as_ref().map_or(0, |it| it.primary);
-        self.apply(scope, Command::Era(NEW, Step::Object(founder, String::new())));
+        self.apply(scope, Command::Era(NEW, EraChange::GiveUpWaiting(founder, String::new())));
     }
 
     pub(super) fn can_break(&self, scope: &Scope, id: ServerId) -> bool {
         let runs = self.server(id).supervisor.is_some() && self.server(id).task.is_none();
-        scope.breaks && runs && self.stage() == Some(Stage::Due)
+        scope.breaks && runs && self.stage() == Some(OperationStage::StopPrimary)
     }
 
     pub(super) fn break_down(&mut self, id: ServerId) {
@@ -97,12 +111,13 @@ impl World {
 
     pub(super) fn retry(&mut self, scope: &Scope, id: ServerId) {
         let &Server { broken_ms: Some(ms), run, lent_ms, .. } = self.server(id) else { return };
-        let Some(cluster) = self.cluster.as_ref().filter(|_| self.stage() == Some(Stage::Due))
+        let Some(cluster) =
+            self.cluster.as_ref().filter(|_| self.stage() == Some(OperationStage::StopPrimary))
         else {
             return self.start(scope, id);
         };
         let absent_ms = if scope.bug == Some(PlantedBug::BrokenLeavesAtOnce) { !0 } else { ms };
-        let command = Broken { id, run, absent_ms, lent_ms }.command(cluster);
+        let command = UnstartableServer { id, run, absent_ms, lent_ms }.command(cluster);
         let new = command.filter(|it| !self.commands.contains(it));
         self.commands.extend(new);
     }
@@ -120,8 +135,9 @@ impl World {
             own = if scope.bug == Some(PlantedBug::LinkedFilesCount) { own } else { (None, None) };
         }
         server.shelves.insert(std::mem::replace(&mut server.era, era), own);
-        let restored = (cluster.primary == id && era == NEW)
-            .then(|| (Data { system: cluster.system, ..Data::create(NEW.0) }, Contents::Complete));
+        let restored = (cluster.primary == id && era == NEW).then(|| {
+            (Data { system: cluster.system_id, ..Data::create(NEW.0) }, Contents::Complete)
+        });
         (server.data, server.contents) = server.shelves.remove(&era).unwrap_or(restored.unzip());
     }
 }

@@ -1,8 +1,8 @@
 //! The model for stateright, and what must hold in it.
 
-use pgraft_failover::{Cluster, Epoch, Lsn, Rule, Stage};
+use pgraft_failover::{Cluster, Epoch, Lsn, OperationStage, QuorumRule};
 use pgraft_model_postgres::Record;
-use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
+use pgraft_supervisor::{Contents, Gate, HealthProblems, RESEND_MS, Task};
 use stateright::{Model, Property};
 
 use super::eras::{self, NEW, are_related};
@@ -261,7 +261,7 @@ impl Event {
                     old.any(|it| {
                         matches!(
                             world.server(it.primary).task,
-                            Some(Task::Rewind(_) | Task::Copy(_))
+                            Some(Task::Rewind(_) | Task::BaseBackup(_))
                         )
                     })
                 })
@@ -345,7 +345,7 @@ fn undo(scope: &Scope, world: &mut World) {
 fn recover(scope: &Scope, world: &mut World) -> bool {
     world.isolated = None;
     world.reunite(scope);
-    (0..scope.servers).for_each(|id| world.act(scope, Action::Ail(id, Ailments::default())));
+    (0..scope.servers).for_each(|id| world.act(scope, Action::Ail(id, HealthProblems::default())));
     let mut actions = Vec::new();
     // A standby gets one record in a round.
     let records: usize = world.servers.iter().map(|server| server.records().len()).sum();
@@ -375,11 +375,11 @@ fn is_healthy(world: &World) -> bool {
         && primary.gate == Gate::Lead { epoch: cluster.epoch }
         && world.epochs[&cluster.epoch].acknowledged == primary.records()
         && world.servers.iter().filter(|server| follows(server)).count() == world.servers.len() - 1
-        && cluster.rule == Rule::majority(voters)
+        && cluster.rule == QuorumRule::majority(voters)
         && world.commands.is_empty()
         && cluster.sites.moving.is_none()
         && world.next_vote().is_none()
-        && world.stage() != Some(Stage::Due)
+        && world.stage() != Some(OperationStage::StopPrimary)
 }
 
 /// After the loss of a disk, an acknowledged commit may exist on no usable server: if the primary
@@ -388,7 +388,7 @@ fn needs_an_operator(scope: &Scope, world: &World) -> bool {
     let Some(cluster) = &world.cluster else { return false };
     let is_unusable = |id: u64| {
         let server = world.server(id);
-        server.contents != Some(Contents::Complete) || server.system() != Some(cluster.system)
+        server.contents != Some(Contents::Complete) || server.system() != Some(cluster.system_id)
     };
     let unusable = cluster.rule.voters.iter().filter(|id| is_unusable(**id)).count();
     !scope.damages

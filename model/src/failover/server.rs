@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Epoch, Era, Position, Timeline};
 use pgraft_model_postgres::{Data, Prefix, Record};
-use pgraft_supervisor::{Contents, Gate, Supervisor, Task, Wal};
+use pgraft_supervisor::{Contents, Gate, Supervisor, Task, WalHistory};
 
 /// What remains of the WAL after a damaged record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -46,7 +46,7 @@ pub(super) struct Server {
     pub(super) is_checkpointed: bool,
     pub(super) task: Option<Task>,
     /// The WAL as it was read too early, with a planted bug.
-    pub(super) read_early: Option<Wal>,
+    pub(super) read_early: Option<WalHistory>,
     /// A state of the machine that is on its way to the supervisor.
     pub(super) fetched: Option<pgraft_failover::Cluster>,
     /// `None` before the first start, and during and after a release.
@@ -62,7 +62,7 @@ impl Server {
         self.data.as_ref().map(|data| data.system)
     }
 
-    pub(super) fn wal(&self) -> Wal {
+    pub(super) fn wal(&self) -> WalHistory {
         self.data.as_ref().map(Data::wal).unwrap_or_default()
     }
 

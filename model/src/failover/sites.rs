@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use pgraft_failover::{
-    Cluster, Command, Epoch, Member, Place, Rule, ServerId, SiteChange, TAKE_OVER_GAP,
+    Cluster, Command, Epoch, Member, Place, QuorumRule, ServerId, SiteChange, TAKE_OVER_GAP,
 };
-use pgraft_supervisor::take_over::{self, Estate};
-use pgraft_supervisor::votes::{self, Change, Node};
-use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
+use pgraft_supervisor::take_over::{self, Candidate};
+use pgraft_supervisor::votes::{self, RaftMember, VoteChange};
+use pgraft_supervisor::{Contents, Gate, HealthProblems, RESEND_MS, Task};
 
 use super::planted_bug::PlantedBug;
 use super::properties::FAIR_WEIGHT;
@@ -57,11 +57,11 @@ impl World {
         }
     }
 
-    pub(super) fn next_vote(&self) -> Option<Change> {
+    pub(super) fn next_vote(&self) -> Option<VoteChange> {
         let cluster = self.cluster.as_ref().filter(|_| self.line.first_far > 0)?;
         let node = |id| {
             let is_reached = self.line.joins(cluster.primary, id) && self.isolated != Some(id);
-            Node { id, votes: self.line.votes.contains(&id), is_reached }
+            RaftMember { id, votes: self.line.votes.contains(&id), is_reached }
         };
         let is_open = self.server(cluster.primary).lease_ms > 0;
         votes::next(cluster, &Vec::from_iter(self.ids().map(node)))
@@ -100,7 +100,7 @@ impl World {
             && self.next_vote().is_none();
         for id in self.ids() {
             let follows = matches!(self.server(id).gate, Gate::Follow { .. });
-            let may_move = sites.moves && is_settled && follows && cluster.is_elsewhere(id);
+            let may_move = sites.moves && is_settled && follows && cluster.is_at_other_site(id);
             add(may_move, 30, SiteAction::Move(id));
             let is_apart = line.cut.is_some() && self.isolated.is_none();
             add(may_take_over && is_apart, 20, SiteAction::TakeOver(id));
@@ -120,8 +120,8 @@ impl World {
             SiteAction::Line if self.line.cut.is_some() => self.line.cut = None,
             SiteAction::Line => self.line.cut = self.cluster.clone().map(Box::new),
             SiteAction::Vote => match self.next_vote() {
-                Some(Change::Promote(id)) => self.line.votes.extend([id]),
-                Some(Change::Demote(id)) => self.line.votes.retain(|it| *it != id),
+                Some(VoteChange::Promote(id)) => self.line.votes.extend([id]),
+                Some(VoteChange::Demote(id)) => self.line.votes.retain(|it| *it != id),
                 None => {}
             },
             SiteAction::Move(successor) => self.begin_move(scope, successor),
@@ -158,7 +158,7 @@ impl World {
             let end = complete(id).map(|data| data.end());
             (
                 *id,
-                Estate {
+                Candidate {
                     is_complete: true,
                     is_joining: false,
                     is_primary: false,
@@ -187,7 +187,7 @@ impl World {
                 cluster.epoch -= u64::from(TAKE_OVER_GAP + 1);
             }
             Some(PlantedBug::FurthestNotAwaited) => {
-                cluster.rule = Rule::majority(cluster.rule.voters.clone());
+                cluster.rule = QuorumRule::majority(cluster.rule.voters.clone());
                 cluster.sites.replaced = None;
             }
             _ => {}
@@ -257,7 +257,7 @@ impl World {
     pub(super) fn survives_cut(mut self, scope: &Scope, is_informed: bool) -> bool {
         self.isolated = None;
         for id in self.ids() {
-            self.act(scope, Action::Ail(id, Ailments::default()));
+            self.act(scope, Action::Ail(id, HealthProblems::default()));
             self.server_mut(id).fetched = None;
             if is_informed {
                 self.act(scope, Action::Observe(id));
@@ -292,7 +292,7 @@ impl World {
 
     /// Rewinds that lose their source are further faults, as they are at a single site.
     fn has_lost_too_many(&self) -> bool {
-        let Rule { voters, standbys } = &self.machine().rule;
+        let QuorumRule { voters, standbys } = &self.machine().rule;
         let is_unusable = |id| self.server(id).contents != Some(Contents::Complete);
         let lost = voters.iter().filter(|id| !self.line.has_log(**id) || is_unusable(**id));
         voters.iter().any(|id| self.line.has_log(*id) && is_unusable(*id))

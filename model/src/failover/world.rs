@@ -4,9 +4,11 @@ mod line;
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Command, Epoch, Lsn, Rule, ServerId, Stage, Statement, decide};
+use pgraft_failover::{
+    Cluster, Command, Epoch, Lsn, OperationStage, QuorumRule, ServerId, Statement, decide,
+};
 use pgraft_model_postgres::Record;
-use pgraft_supervisor::{Ailments, Contents, Gate, Input, Supervisor};
+use pgraft_supervisor::{Contents, Gate, HealthProblems, Input, Supervisor};
 
 pub(super) use self::line::{Line, SiteAction, Sites};
 use super::planted_bug::PlantedBug;
@@ -95,7 +97,7 @@ pub(super) enum Action {
     /// A standby learns that its primary has stopped, and does not wait for the silence.
     Told(ServerId, Epoch),
     /// The health of a server changes.
-    Ail(ServerId, Ailments),
+    Ail(ServerId, HealthProblems),
     /// A server reads the machine, but does not act on it yet.
     Fetch(ServerId),
     Observe(ServerId),
@@ -188,7 +190,10 @@ impl World {
                     actions.push(Action::Stream(id));
                 }
                 Gate::Lead { .. } => {
-                    actions.extend((self.stage() == Some(Stage::Due)).then_some(Action::Seal(id)));
+                    actions.extend(
+                        (self.stage() == Some(OperationStage::StopPrimary))
+                            .then_some(Action::Seal(id)),
+                    );
                     let others = (0..self.servers.len() as u64).filter(|to| *to != id);
                     let others = others.filter(|to| is_connected(*to) && self.line.joins(id, *to));
                     actions.extend(others.map(|to| Action::Pulse(id, to)));
@@ -208,7 +213,7 @@ impl World {
         };
         add(silences > 0, 12, Action::Silence);
         add(self.orders_done < scope.orders.len() && self.cluster.is_some(), 2, Action::Order);
-        add(self.stage() == Some(Stage::Closed), 4, Action::Object);
+        add(self.stage() == Some(OperationStage::AwaitingQuorum), 4, Action::Object);
         add(self.isolated.is_some(), 2, Action::Isolate(None));
         // One lost disk is repaired before the next one is lost.
         let is_blank = |server: &Server| server.contents.is_none() || server.unmounted.is_some();
@@ -245,11 +250,11 @@ impl World {
             add(leads && scope.bug == Some(PlantedBug::CancelAllowed), 1, Action::Cancel(id));
             add(scope.is_walk && server.fetched.is_none(), 4, Action::Fetch(id));
             add(scope.is_walk, 3, Action::Isolate(Some(id)));
-            let well = Ailments::default();
-            let ill = Ailments { hangs: leads, stores_nothing: !leads, ..well };
+            let well = HealthProblems::default();
+            let ill = HealthProblems { hangs: leads, stores_nothing: !leads, ..well };
             add(scope.is_walk, 1, Action::Ail(id, ill));
-            add(scope.is_walk, 1, Action::Ail(id, Ailments { cannot_lead: true, ..well }));
-            add(scope.is_walk, 1, Action::Ail(id, Ailments { cannot_leave: true, ..well }));
+            add(scope.is_walk, 1, Action::Ail(id, HealthProblems { cannot_lead: true, ..well }));
+            add(scope.is_walk, 1, Action::Ail(id, HealthProblems { cannot_leave: true, ..well }));
             add(scope.is_walk, 6, Action::Ail(id, well));
             add(restarts > 0, 2, Action::Restart(id));
             add(restarts > 0 && self.can_break(scope, id), 40, Action::Break(id));
@@ -286,7 +291,7 @@ impl World {
             Action::Mount(id) if self.server(id).unmounted.is_none() => {}
             Action::Mount(id) => self.remount(scope, id),
             Action::Told(id, epoch) => self.step(scope, id, Input::Resigned(epoch)),
-            Action::Ail(id, ailments) => self.step(scope, id, Input::Ailing(ailments)),
+            Action::Ail(id, ailments) => self.step(scope, id, Input::Health(ailments)),
             Action::Fetch(id) => self.server_mut(id).fetched = self.cluster.clone(),
             Action::Observe(id) => self.observe(scope, id),
             Action::Finish(id) => self.finish(scope, id),
@@ -384,10 +389,10 @@ impl World {
         };
         let pulse = Input::Pulse(pulse.clone());
         let effects = self.effects(to, pulse);
-        let answer = effects.answer;
+        let answer = effects.pulse_reply;
         self.carry_out(scope, to, effects);
         if let Some(answer) = answer {
-            self.step(scope, from, Input::Answered { from: to, age_ms: 0, answer });
+            self.step(scope, from, Input::PulseAnswered { from: to, age_ms: 0, answer });
         }
     }
 
@@ -416,7 +421,7 @@ impl World {
         self.commands.retain(|other| match other {
             Command::State { .. } if scope.bug == Some(PlantedBug::TicketIgnored) => true,
             Command::State { from, ticket, .. } => *ticket == after.ticket(*from),
-            Command::Era(..) => after.eras.stage() == Some(Stage::Due),
+            Command::Era(..) => after.eras.stage() == Some(OperationStage::StopPrimary),
             _ => false,
         });
         self.cluster = Some(after);
@@ -427,7 +432,7 @@ impl World {
         self.apply(scope, scope.orders[self.orders_done - 1].clone());
         if let (Some(PlantedBug::RuleChangedAtOnce), Some(cluster)) = (scope.bug, &mut self.cluster)
         {
-            cluster.rule = Rule::majority(cluster.wanted_voters.clone());
+            cluster.rule = QuorumRule::majority(cluster.wanted_voters.clone());
         }
     }
 

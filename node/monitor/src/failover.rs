@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_run_types::control::{self, Overview, Request, Response, Role};
+use pgraft_run_types::control::{self, Request, Response};
+use pgraft_run_types::status::{Overview, Role};
 
 use crate::problems::{Problem, listed};
 
@@ -39,8 +40,8 @@ pub(crate) fn outage(overview: &Overview) -> Option<Problem> {
 /// The problems that can prevent the next failover.
 pub(crate) fn warnings(overview: &Overview) -> Vec<Problem> {
     let warning = |what, action: &str| Problem { critical: false, what, action: action.to_owned() };
-    let voters = overview.servers.iter().filter(|server| server.voter);
-    let unfit = voters.filter(|it| it.role != Role::Primary && (it.blank || !it.fit));
+    let voters = overview.servers.iter().filter(|server| server.membership.voter);
+    let unfit = voters.filter(|it| it.role != Role::Primary && (it.health.blank || !it.health.fit));
     let unfit: Vec<&str> = unfit.map(|server| server.name.as_str()).collect();
     let mut found = Vec::new();
     if !unfit.is_empty() {

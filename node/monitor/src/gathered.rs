@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use pgraft_run_types::control::{Overview, Request};
+use pgraft_run_types::control::Request;
+use pgraft_run_types::status::Overview;
 use tokio::time::timeout;
 
 use crate::calls::Calls;

@@ -7,7 +7,7 @@ mod servers;
 
 use std::fmt;
 
-use pgraft_run_types::control::Overview;
+use pgraft_run_types::status::Overview;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
@@ -158,7 +158,7 @@ fn of_space(report: &Report) -> Vec<Metric> {
 }
 
 fn of_certificate(report: Option<&Report>, own: Option<&Overview>) -> Option<Metric> {
-    let of_server = own.and_then(|it| it.servers.first()?.certificate_expires);
+    let of_server = own.and_then(|it| it.servers.first()?.process.certificate_expires);
     let expires =
         report.and_then(Report::certificate_expires).into_iter().chain(of_server).min()?;
     Some(Metric {

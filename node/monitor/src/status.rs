@@ -1,7 +1,7 @@
 //! The content of the status page as JSON. The texts about the state of the cluster are made here,
 //! where tests can compare them.
 
-use pgraft_run_types::control::Overview;
+use pgraft_run_types::status::Overview;
 use serde::Serialize;
 
 use crate::failover;

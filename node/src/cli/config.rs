@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use pgraft_run_types::config::{
-    self, Accepted, Changes, Comparison, Difference, Entry, RULES, Request,
+    self, AcceptedSettings, Changes, Comparison, ConfigRequest, Difference, HistoryEntry, RULES,
 };
 use pgraft_run_types::control::Request::Config;
 use serde_json::json;
@@ -85,11 +85,11 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         Command::Show { name, diff: false } => return show(connection, name),
         Command::Show { name: Some(name), diff: true } => return compare(connection, &name),
         Command::Show { name: None, diff: true } => {
-            let all: Vec<Difference> = data(connection, &Config(Request::Differences))?;
+            let all: Vec<Difference> = data(connection, &Config(ConfigRequest::Differences))?;
             connection.print(&json!(all), &text::differences(&all));
         }
         Command::History => {
-            let all: Vec<Entry> = data(connection, &Config(Request::History))?;
+            let all: Vec<HistoryEntry> = data(connection, &Config(ConfigRequest::History))?;
             connection.print(&json!(all), &text::history(&all));
         }
         Command::Set { mut values, hba, ident } => {
@@ -109,7 +109,7 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         }
         Command::Edit { rules } => edit(connection, rules)?,
         Command::Rollback { to } => {
-            propose(connection, Request::Rollback { to, author: author() })?
+            propose(connection, ConfigRequest::Rollback { to, author: author() })?
         }
         Command::Import { file, rules } => {
             let found = patroni::read(&read(&file)?, rules).map_err(at(&file))?;
@@ -151,10 +151,10 @@ fn change(
     base: Option<u64>,
     is_import: bool,
 ) -> Result<(), Error> {
-    propose(to, Request::Change { changes, base, is_import, author: author() })
+    propose(to, ConfigRequest::Change { changes, base, is_import, author: author() })
 }
 
-fn propose(connection: &Connection, request: Request) -> Result<(), Error> {
+fn propose(connection: &Connection, request: ConfigRequest) -> Result<(), Error> {
     if !connection.json && std::io::stderr().is_terminal() {
         eprintln!("checking the settings, and trying them on one server");
     }
@@ -162,7 +162,7 @@ fn propose(connection: &Connection, request: Request) -> Result<(), Error> {
 }
 
 fn show(connection: &Connection, name: Option<String>) -> Result<(), Error> {
-    let accepted: Accepted = data(connection, &Config(Request::Show))?;
+    let accepted: AcceptedSettings = data(connection, &Config(ConfigRequest::Show))?;
     match name.map(|name| (accepted.settings.get(&name.to_lowercase()), name)) {
         None => connection.print(&json!(accepted), text::accepted(&accepted).trim_end()),
         Some((Some(it), _)) => connection.print(&json!(it), it.strip_suffix('\n').unwrap_or(it)),
@@ -178,10 +178,11 @@ fn show(connection: &Connection, name: Option<String>) -> Result<(), Error> {
 /// The JSON is an empty list only if all servers have answered and agree, so that scripts can test
 /// for it.
 fn compare(connection: &Connection, name: &str) -> Result<(), Error> {
-    let (values, mut all) = match data(connection, &Config(Request::Values(name.to_owned()))) {
+    let (values, mut all) = match data(connection, &Config(ConfigRequest::Values(name.to_owned())))
+    {
         Ok(Comparison { values, differences }) => (Some(values), differences),
         Err(Error::Other(why)) if why == OLDER_RUN => {
-            (None, data(connection, &Config(Request::Differences))?)
+            (None, data(connection, &Config(ConfigRequest::Differences))?)
         }
         Err(other) => return Err(other),
     };
@@ -198,7 +199,7 @@ fn compare(connection: &Connection, name: &str) -> Result<(), Error> {
 }
 
 fn edit(connection: &Connection, rules: Option<String>) -> Result<(), Error> {
-    let accepted: Accepted = data(connection, &Config(Request::Show))?;
+    let accepted: AcceptedSettings = data(connection, &Config(ConfigRequest::Show))?;
     let before = match &rules {
         Some(name) => accepted.settings.get(name).cloned().unwrap_or_default(),
         None => text::accepted(&accepted),

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use pgraft_run_types::control::{self, Begun, Request, Response};
-use pgraft_run_types::delay::Order;
+use pgraft_run_types::delay::DelayRequest;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -191,7 +191,7 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             return Err(Error::Other("only a copy can have a delay; write `copy`".to_owned()));
         }
         Command::Role { name, delay: Some(ms), apply, .. } => {
-            (Request::Delay { name, order: Order::Delay { ms, apply } }, JOB_TIME)
+            (Request::Delay { name, order: DelayRequest::Delay { ms, apply } }, JOB_TIME)
         }
         Command::Replay(arguments) => (arguments.request(), JOB_TIME),
         Command::Role { name, role, .. } => {

@@ -12,7 +12,10 @@ use std::sync::mpsc::{Receiver, channel};
 
 use pgraft_failover::{Epoch, Lsn, Timeline};
 use pgraft_run_types::config;
-use pgraft_run_types::control::{self, Overview, Request, Response, Role, Server};
+use pgraft_run_types::control::{self, Request, Response};
+use pgraft_run_types::status::{
+    HealthStatus, MembershipStatus, Overview, ProcessStatus, Role, ServerStatus, WalStatus,
+};
 use serde_json::json;
 
 use crate::cluster::{Cluster, Node, free_ports};
@@ -20,23 +23,42 @@ use crate::commands::{as_json, assert_fails, command, output};
 use crate::snapshots::pgraft;
 
 fn overview() -> Overview {
-    let server = |id: u64, role, lag_bytes: Option<u64>| Server {
+    let server = |id: u64, role, lag_bytes: Option<u64>| ServerStatus {
         id,
         name: format!("node{id}"),
         role,
-        voter: true,
         running: true,
         open: true,
-        fit: true,
-        timeline: Some(Timeline(3)),
-        position: Some(Lsn(0x1_016B_3748)),
-        lag_bytes,
-        pgraft_version: Some(pgraft_version::NUMBER.to_owned()),
-        ..Server::default()
+        membership: MembershipStatus { voter: true, ..MembershipStatus::default() },
+        health: HealthStatus { fit: true, ..HealthStatus::default() },
+        wal: WalStatus {
+            timeline: Some(Timeline(3)),
+            flush_lsn: Some(Lsn(0x1_016B_3748)),
+            lag_bytes,
+            ..WalStatus::default()
+        },
+        process: ProcessStatus {
+            pgraft_version: Some(pgraft_version::NUMBER.to_owned()),
+            ..ProcessStatus::default()
+        },
+        ..ServerStatus::default()
     };
     let (name, note) = ("a-longer-name".to_owned(), "40 % copied".to_owned());
-    let copy = Server { id: 10, name, role: Role::Copying, blank: true, note, ..Server::default() };
-    let preferred = Server { preferred: true, ..server(2, Role::Standby, Some(20 << 20)) };
+    let copy = ServerStatus {
+        id: 10,
+        name,
+        role: Role::Copying,
+        note,
+        health: HealthStatus { blank: true, ..HealthStatus::default() },
+        ..ServerStatus::default()
+    };
+    let preferred = ServerStatus {
+        membership: MembershipStatus {
+            preferred: true,
+            ..server(2, Role::Standby, Some(20 << 20)).membership
+        },
+        ..server(2, Role::Standby, Some(20 << 20))
+    };
     Overview {
         epoch: Epoch(2),
         primary: Some("node1".to_owned()),
@@ -48,7 +70,7 @@ fn overview() -> Overview {
 }
 
 /// Only `port` differs, node3 is silent, and node2 would not start again.
-fn settings(request: &config::Request) -> Response {
+fn settings(request: &config::ConfigRequest) -> Response {
     let row = |name: &str, server: &str, value: &str, source: &str| {
         let [name, server, value, source] = [name, server, value, source].map(str::to_owned);
         config::Difference { name, server, value, source, pending_restart: false }
@@ -57,7 +79,9 @@ fn settings(request: &config::Request) -> Response {
     let mut differences = rows("port", "1", "2");
     differences.push(row("restart", "node2", "would fail", "a library is missing"));
     differences.push(row("version", "node3", "", "it is silent"));
-    let config::Request::Values(name) = request else { return Response::Data(json!(differences)) };
+    let config::ConfigRequest::Values(name) = request else {
+        return Response::Data(json!(differences));
+    };
     let values = match name.as_str() {
         "work_mem" => rows("work_mem", "16MB", "16MB"),
         "port" => rows("port", "1", "2"),
@@ -197,7 +221,7 @@ node3: it is silent"
 fn the_status_notes_versions_that_differ() {
     let mixed_versions = Some("1.0.0 on node2; 1.1.0 on node1".to_owned());
     let mut of_old_release = overview();
-    of_old_release.servers.iter_mut().for_each(|it| it.pgraft_version = None);
+    of_old_release.servers.iter_mut().for_each(|it| it.process.pgraft_version = None);
     for (overview, words) in [
         (Overview { mixed_versions, ..overview() }, "differ: 1.0.0 on node2; 1.1.0 on node1"),
         (of_old_release, "its server runs 1.0.0"),
@@ -213,8 +237,8 @@ fn the_status_notes_versions_that_differ() {
 fn the_status_notes_a_late_archiver_and_a_standby_that_catches_up() {
     for (seconds, catches_up) in [(2, false), (67, true)] {
         let (cluster, mut overview) = (Cluster::assemble(1, &[]), overview());
-        overview.servers[0].archive_delay_seconds = seconds;
-        overview.servers[1].catches_up = catches_up;
+        overview.servers[0].archiver.delay_seconds = seconds;
+        overview.servers[1].wal.catches_up = catches_up;
         let _requests = control_socket(&cluster.nodes[0], overview);
         let text = output(&cluster.nodes[0], "failover status");
         for note in [&format!("WAL has waited {seconds} s for the archiver"), "it catches up"] {

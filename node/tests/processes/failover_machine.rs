@@ -1,7 +1,7 @@
 //! Tests how nodes treat the machine of `pgraft run`. The tests send the commands of the servers
 //! themselves.
 
-use pgraft_failover::{Command, Epoch, Rule, Statement, Ticket, Timeline};
+use pgraft_failover::{Command, Epoch, QuorumRule, Statement, Ticket, Timeline};
 use pgraft_host::system::FAILOVER;
 use pgraft_membership::Command as Members;
 use pgraft_node::rpc::Op;
@@ -30,7 +30,7 @@ fn found(node: &Node, voters: &[u64]) {
 }
 
 fn set_voters(node: &Node, number: u64, voters: &[u64]) {
-    let statement = Statement::Quorum(Rule::majority(voters.iter().copied().collect()));
+    let statement = Statement::Quorum(QuorumRule::majority(voters.iter().copied().collect()));
     send(node, &Command::State { from: 1, ticket: Ticket { epoch: Epoch(1), number }, statement });
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
 use pgraft_run_types::fence::{
-    DATAGRAM_BYTES_MAX, Fence, Inherited, Question, Report, VARIABLE, VERSION,
+    DATAGRAM_BYTES_MAX, Fence, InheritedFds, VARIABLE, VERSION, WalQuestion, WalReport,
 };
 use pgraft_servers::Process;
 
@@ -44,7 +44,7 @@ impl Fenced {
                 // SAFETY: takes no pointers. Both are closed here when the server has started.
                 unsafe { libc::fcntl(descriptor, libc::F_SETFD, 0) };
             }
-            let inherited = Inherited { version: VERSION, memory, socket };
+            let inherited = InheritedFds { version: VERSION, memory, socket };
             command.env(VARIABLE, serde_json::to_string(&inherited).expect("only numbers"));
         }
         let process = Process::start(&mut command, &server.log_path());
@@ -66,15 +66,15 @@ impl Fenced {
     ///
     /// # Panics
     /// If it never does.
-    pub fn ask(&mut self, resume: bool) -> Report {
+    pub fn ask(&mut self, resume: bool) -> WalReport {
         self.questions += 1;
-        let question = Question { number: self.questions, resume };
+        let question = WalQuestion { number: self.questions, resume };
         let datagram = serde_json::to_vec(&question).expect("only numbers");
         self.socket.send(&datagram).expect("the server runs");
         until("the worker reports", || {
             let mut datagram = [0; DATAGRAM_BYTES_MAX];
             let length = self.socket.recv(&mut datagram).ok()?;
-            let report: Report = serde_json::from_slice(&datagram[..length]).expect("a report");
+            let report: WalReport = serde_json::from_slice(&datagram[..length]).expect("a report");
             (report.number == question.number).then_some(report)
         })
     }

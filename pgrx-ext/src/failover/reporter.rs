@@ -16,7 +16,7 @@ use pgrx::bgworkers::{
 };
 use pgrx::prelude::*;
 
-use pgraft_run_types::fence::{DATAGRAM_BYTES_MAX, Question, Report};
+use pgraft_run_types::fence::{DATAGRAM_BYTES_MAX, WalQuestion, WalReport};
 
 pub(super) fn description() -> BackgroundWorkerBuilder {
     BackgroundWorkerBuilder::new("pgraft reporter")
@@ -67,8 +67,8 @@ fn answer(socket: &UnixDatagram) -> std::io::Result<usize> {
     socket.send(&serde_json::to_vec(&report(question))?)
 }
 
-fn report(question: Question) -> Report {
-    let mut report = Report { number: question.number, ..Report::default() };
+fn report(question: WalQuestion) -> WalReport {
+    let mut report = WalReport { number: question.number, ..WalReport::default() };
     // SAFETY: these functions only use shared memory, which exists before any worker starts.
     unsafe {
         report.in_recovery = pg_sys::RecoveryInProgress();

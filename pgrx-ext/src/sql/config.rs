@@ -4,7 +4,7 @@
 use pgrx::prelude::*;
 use serde_json::{Map, Value};
 
-use pgraft_run_types::config::Request;
+use pgraft_run_types::config::ConfigRequest;
 use pgraft_run_types::control::{self, Response};
 
 use crate::role::{is_superuser, principal};
@@ -25,9 +25,9 @@ fn pgraft_config_get(part: Text) -> Option<Json> {
     require_superuser();
     let Text(part) = part;
     data(&control::Request::Config(match part.as_str() {
-        "values" => Request::Show,
-        "diff" => Request::Differences,
-        "history" => Request::History,
+        "values" => ConfigRequest::Show,
+        "diff" => ConfigRequest::Differences,
+        "history" => ConfigRequest::History,
         _ => SqlError::invalid(format!(
             "part \"{part}\" is unknown: it must be values, diff or history"
         ))
@@ -49,7 +49,7 @@ fn pgraft_config_set(settings: Option<Json>) -> Text {
         other => (name, Some(other.to_string())),
     });
     let (changes, author) = (changes.collect(), principal());
-    propose(Request::Change { changes, base: None, is_import: false, author })
+    propose(ConfigRequest::Change { changes, base: None, is_import: false, author })
 }
 
 /// Makes a new version with the settings of an earlier one.
@@ -57,10 +57,10 @@ fn pgraft_config_set(settings: Option<Json>) -> Text {
 fn pgraft_config_rollback(version: default!(Option<i64>, NULL)) -> Text {
     let wrong = |it| SqlError::invalid(format!("version must not be negative, but is {it}"));
     let to = version.map(|it| u64::try_from(it).unwrap_or_else(|_| wrong(it).raise()));
-    propose(Request::Rollback { to, author: principal() })
+    propose(ConfigRequest::Rollback { to, author: principal() })
 }
 
-fn propose(request: Request) -> Text {
+fn propose(request: ConfigRequest) -> Text {
     require_superuser();
     match accepted(&control::Request::Config(request)).unwrap_or_else(|error| error.raise()) {
         Response::Done { message, .. } => Text(message),

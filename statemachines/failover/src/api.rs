@@ -6,9 +6,9 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use self::endings::{DiscardChange, Discards};
-use crate::eras::{Eras, Step};
+use crate::eras::{EraChange, Eras};
 use crate::numbers::{Epoch, Era, Lsn, Timeline};
-use crate::order::Order;
+use crate::settings_command::SettingsCommand;
 use crate::sites::{SiteChange, Sites};
 
 pub(crate) mod endings;
@@ -38,17 +38,17 @@ pub struct Position {
 
 /// Which servers must have a commit before it is acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Rule {
+pub struct QuorumRule {
     /// The servers that count, including the primary. The other servers are *copies*.
     pub voters: BTreeSet<ServerId>,
     /// How many voters besides the primary must have a commit.
     pub standbys: usize,
 }
 
-impl Rule {
+impl QuorumRule {
     /// The usual rule: the primary and its standbys are a majority of the voters.
-    pub fn majority(voters: BTreeSet<ServerId>) -> Rule {
-        Rule { standbys: voters.len() / 2, voters }
+    pub fn majority(voters: BTreeSet<ServerId>) -> QuorumRule {
+        QuorumRule { standbys: voters.len() / 2, voters }
     }
 
     /// Whether this primary can obey the rule.
@@ -84,7 +84,7 @@ pub enum Fitness {
 
 /// What a server states when it has closed its gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Left {
+pub struct LeaveReport {
     /// The end of its WAL.
     pub position: Position,
     /// What this position is worth.
@@ -95,11 +95,11 @@ pub struct Left {
 
 /// What a server has stated in the present epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Server {
+pub struct ServerStatements {
     /// The number of its statements.
     pub statements: u64,
     /// Its last `leave`, unless a `follow` came after it.
-    pub left: Option<Left>,
+    pub left: Option<LeaveReport>,
 }
 
 /// What a server tells the others about itself.
@@ -117,7 +117,8 @@ pub struct Member {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cluster {
     /// PostgreSQL's system identifier.
-    pub system: u64,
+    #[serde(rename = "system")]
+    pub system_id: u64,
     /// The number of appointments, including the founder's, and of skipped timelines.
     pub epoch: Epoch,
     /// The server that was appointed last.
@@ -127,7 +128,7 @@ pub struct Cluster {
     /// The timeline that the primary must begin. No number is given out twice.
     pub timeline: Timeline,
     /// The rule that the primary obeys. It survives appointments.
-    pub rule: Rule,
+    pub rule: QuorumRule,
     /// The voters that the operator wants. The primary changes the rule when this is safe.
     pub wanted_voters: BTreeSet<ServerId>,
     /// How long a standby waits for a silent primary. The lease needs one value on all servers.
@@ -143,7 +144,7 @@ pub struct Cluster {
     /// The servers that an operator has made copies.
     pub copies: BTreeSet<ServerId>,
     /// The servers that have made statements in this epoch.
-    pub servers: BTreeMap<ServerId, Server>,
+    pub servers: BTreeMap<ServerId, ServerStatements>,
     /// Version 1.1 lacks them, so they are stored and sent apart.
     #[serde(skip)]
     pub eras: Box<Eras>,
@@ -164,7 +165,7 @@ impl Cluster {
     }
 
     /// The first timeline of the cluster is computed from the difference, so both numbers rise.
-    pub(crate) fn skip(&mut self, count: u32) {
+    pub(crate) fn skip_timelines(&mut self, count: u32) {
         (self.epoch, self.timeline) = (self.epoch + u64::from(count), self.timeline + count);
     }
 
@@ -175,7 +176,7 @@ impl Cluster {
     }
 
     /// The `leave` of a server that is in effect.
-    pub fn left(&self, id: ServerId) -> Option<Left> {
+    pub fn leave_report(&self, id: ServerId) -> Option<LeaveReport> {
         self.servers.get(&id)?.left
     }
 }
@@ -187,15 +188,15 @@ pub enum Statement {
     /// It wants to follow the primary. Its earlier `leave` is void.
     Follow,
     /// Its gate is closed, and stays closed in this epoch unless a `follow` takes effect.
-    Leave(Left),
+    Leave(LeaveReport),
     /// From the primary: it obeys this rule, and every acknowledged commit satisfies it.
-    Quorum(Rule),
+    Quorum(QuorumRule),
 }
 
 /// What a server knows about the history of its timeline.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Forks {
+pub struct ForkReport {
     /// The server. It has been promoted, or follows the primary.
     pub from: ServerId,
     /// The era of its data directory.
@@ -256,15 +257,15 @@ pub enum Command {
     /// Appoints a voter that has left, although acknowledged commits can be lost.
     Force(ServerId),
     /// Changes the settings, the jobs or the history, but not the [`Cluster`].
-    Order(Order),
-    /// A step of a restore or an upgrade, after the [`Eras::last`] that the sender knows.
-    Era(Era, Step),
+    Order(SettingsCommand),
+    /// A step of a restore or an upgrade, after the [`Eras::last_operation`] that the sender knows.
+    Era(Era, EraChange),
     /// Changes the [`Sites`].
     Site(SiteChange),
     /// Makes a server a copy that is delayed by this many milliseconds. 0 ends the delay.
     Delay(ServerId, u64),
     /// Reports where timelines begin.
-    Forks(Forks),
+    Forks(ForkReport),
     /// Changes the [`Discards`].
     Discard(DiscardChange),
 }

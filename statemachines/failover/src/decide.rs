@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::api::*;
 use crate::numbers::{Epoch, Timeline};
 use crate::refusal::Refusal;
-use crate::{discards, moves, refound};
+use crate::{discards, era_changes, moves};
 
 /// The state after a command. It is `None` before the cluster is founded.
 ///
@@ -18,7 +18,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
         moves::make_way(&mut cluster)?;
     }
     match command {
-        Command::Found { .. } => return Err(Refusal::Founded { system: cluster.system }),
+        Command::Found { .. } => return Err(Refusal::Founded { system: cluster.system_id }),
         Command::State { from, ticket, statement } => state(&mut cluster, from, ticket, statement)?,
         Command::Register(server, member) => {
             check_failover_after(member.failover_after_ms)?;
@@ -49,7 +49,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
         }
         Command::Switch { epoch, to } => switch(&mut cluster, epoch, to)?,
         Command::Order(_) | Command::Forks(_) => {}
-        Command::Era(known, step) => refound::step(&mut cluster, known, step)?,
+        Command::Era(known, step) => era_changes::step(&mut cluster, known, step)?,
         Command::Site(change) => moves::change(&mut cluster, change)?,
         Command::Discard(change) => discards::change(&mut cluster, &change)?,
         Command::Pause(paused) => cluster.paused = paused,
@@ -70,14 +70,14 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
             cluster.sites.delays.retain(|id, ms| *ms > 0 && cluster.copies.contains(id));
         }
         Command::Force(server) => {
-            let has_data = |left: &Left| left.position != Position::default();
-            let left = cluster.left(server).filter(has_data);
+            let has_data = |left: &LeaveReport| left.position != Position::default();
+            let left = cluster.leave_report(server).filter(has_data);
             let left = left.filter(|_| cluster.rule.voters.contains(&server));
             appoint(&mut cluster, server, left.ok_or(Refusal::CannotBeForced(server))?);
             discards::note_loss(&mut cluster);
         }
     }
-    refound::advance(&mut cluster);
+    era_changes::advance(&mut cluster);
     if let Some((server, left)) = successor(&cluster) {
         appoint(&mut cluster, server, left);
     }
@@ -102,13 +102,13 @@ fn found(command: Command) -> Result<Cluster, Refusal> {
         return Err(Refusal::Timeline { timeline, max: FIRST_TIMELINE_MAX });
     }
     Ok(Cluster {
-        system,
+        system_id: system,
         epoch: Epoch(1),
         primary: founder,
         run,
         timeline: timeline + 1,
         // The others have no data yet. As voters, they would be needed to appoint it again.
-        rule: Rule::majority(BTreeSet::from([founder])),
+        rule: QuorumRule::majority(BTreeSet::from([founder])),
         wanted_voters,
         failover_after_ms,
         ..Cluster::default()
@@ -143,7 +143,7 @@ fn state(
     if ticket != cluster.ticket(from) {
         return Err(Refusal::Stale { ticket, current: cluster.ticket(from) });
     }
-    let leads = from == cluster.primary && cluster.left(from).is_none();
+    let leads = from == cluster.primary && cluster.leave_report(from).is_none();
     let left = match statement {
         Statement::Follow if from == cluster.primary => return Err(Refusal::IsPrimary(from)),
         Statement::Follow => None,
@@ -158,7 +158,7 @@ fn state(
         }
         Statement::Quorum(_) => return Err(Refusal::Rule(from)),
     };
-    cluster.servers.insert(from, Server { statements: ticket.number + 1, left });
+    cluster.servers.insert(from, ServerStatements { statements: ticket.number + 1, left });
     if cluster.servers.len() > SERVERS_MAX { Err(Refusal::TooManyServers) } else { Ok(()) }
 }
 
@@ -166,9 +166,9 @@ fn state(
 ///
 /// Such a commit is on `standbys + 1` voters. So it is on one of any `voters - standbys` voters,
 /// and on every server that is as far as all of these. Without standbys, it is on the primary.
-fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
-    let Rule { voters, standbys } = &cluster.rule;
-    let left = voters.iter().filter_map(|id| Some((*id, cluster.left(*id)?)));
+fn successor(cluster: &Cluster) -> Option<(ServerId, LeaveReport)> {
+    let QuorumRule { voters, standbys } = &cluster.rule;
+    let left = voters.iter().filter_map(|id| Some((*id, cluster.leave_report(*id)?)));
     let fit = left.clone().filter(|(_, left)| left.fitness == Fitness::Fit);
     let best = fit.max_by_key(|(id, left)| {
         let wishes = [cluster.successor, cluster.preferred, Some(cluster.primary)];
@@ -187,12 +187,14 @@ fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
     is_safe.then_some(best)
 }
 
-fn appoint(cluster: &mut Cluster, server: ServerId, left: Left) {
+fn appoint(cluster: &mut Cluster, server: ServerId, left: LeaveReport) {
     let skips_one = cluster.discards.skips_one && cluster.successor != Some(server);
-    cluster.skip(cluster.discards.taken.count_since(cluster.timeline) + u32::from(skips_one));
+    cluster.skip_timelines(
+        cluster.discards.last_foreign_timeline.count_since(cluster.timeline) + u32::from(skips_one),
+    );
     cluster.begin_epoch(server, left.run);
     cluster.sites.replaced = None;
-    refound::on_appointment(cluster);
+    era_changes::on_appointment(cluster);
     // No lease outlives its epoch, so this is the moment at which the value can change.
     if let Some(member) = cluster.members.get(&server) {
         cluster.failover_after_ms = member.failover_after_ms;

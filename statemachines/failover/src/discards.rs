@@ -1,8 +1,8 @@
 //! What the machine records when an operator gives up commits, or a whole database, and the
 //! numbers of timelines that it must leave out.
 
-use crate::api::endings::{DiscardChange, Discards, Ending, Tail};
-use crate::api::{Cluster, Rule, ServerId};
+use crate::api::endings::{DiscardChange, Discards, EraEnd, WalTail};
+use crate::api::{Cluster, QuorumRule, ServerId};
 use crate::numbers::{Era, Timeline};
 use crate::refusal::Refusal;
 
@@ -11,10 +11,10 @@ const ENDINGS_MAX: usize = 32;
 /// The most timelines of other programs that one appointment skips. Each needs a file.
 const GAP_MAX: u32 = 200;
 
-impl Ending {
+impl EraEnd {
     /// Adds the report of a server.
-    pub fn add(&mut self, from: ServerId, new: Tail) {
-        let (Rule { voters, standbys }, old) = (&self.rule, self.tail);
+    pub fn add(&mut self, from: ServerId, new: WalTail) {
+        let (QuorumRule { voters, standbys }, old) = (&self.rule, self.tail);
         self.reporters.extend((new.is_whole && voters.contains(&from)).then_some(from));
         let [near, far] = if old.end < new.end { [old, new] } else { [new, old] };
         // On another timeline, the same position has other WAL.
@@ -26,14 +26,14 @@ impl Ending {
             0 => self.reporters.contains(&self.primary),
             _ => self.reporters.len() + standbys >= voters.len(),
         };
-        self.tail = Tail { end: far.end, archived, is_whole };
+        self.tail = WalTail { end: far.end, archived, is_whole };
     }
 }
 
 impl Discards {
     /// The last ending of an era, after its timeline.
-    pub fn ending_of(&self, era: Era) -> Option<(Timeline, &Ending)> {
-        self.endings.iter().rfind(|(_, it)| it.era == era).map(|(timeline, it)| (*timeline, it))
+    pub fn ending_of(&self, era: Era) -> Option<(Timeline, &EraEnd)> {
+        self.era_ends.iter().rfind(|(_, it)| it.era == era).map(|(timeline, it)| (*timeline, it))
     }
 }
 
@@ -55,10 +55,10 @@ pub(crate) fn note_ending(cluster: &mut Cluster) {
     let Cluster { eras, discards, primary, rule, timeline, .. } = cluster;
     let (era, primary, rule) = (eras.current.number, *primary, rule.clone());
     eras.kept.insert(era);
-    discards.unsettled.retain(|era| !eras.is_over(*era));
-    discards.endings.insert(*timeline, Ending { era, primary, rule, ..Ending::default() });
-    if discards.endings.len() > ENDINGS_MAX {
-        discards.endings.pop_first();
+    discards.unsettled.retain(|era| !eras.is_obsolete(*era));
+    discards.era_ends.insert(*timeline, EraEnd { era, primary, rule, ..EraEnd::default() });
+    if discards.era_ends.len() > ENDINGS_MAX {
+        discards.era_ends.pop_first();
     }
 }
 
@@ -67,14 +67,17 @@ pub(crate) fn change(cluster: &mut Cluster, change: &DiscardChange) -> Result<()
     match *change {
         DiscardChange::Settled(of) if of != *epoch => return Err(Refusal::PrimaryChanged),
         DiscardChange::Settled(_) => _ = discards.unsettled.remove(&eras.current.number),
-        DiscardChange::Depose(number) if number != eras.last => return Err(Refusal::Busy),
+        DiscardChange::Depose(number) if number != eras.last_operation => {
+            return Err(Refusal::Busy);
+        }
         DiscardChange::Depose(number) => discards.deposing = number,
         DiscardChange::Archive(taken, skips_one) => {
-            discards.taken = taken.min(timeline.saturating_add(GAP_MAX)).max(discards.taken);
+            discards.last_foreign_timeline =
+                taken.min(timeline.saturating_add(GAP_MAX)).max(discards.last_foreign_timeline);
             discards.skips_one = skips_one;
         }
         DiscardChange::Kept(from, timeline, tail) => {
-            discards.endings.entry(timeline).and_modify(|it| it.add(from, tail));
+            discards.era_ends.entry(timeline).and_modify(|it| it.add(from, tail));
         }
     }
     Ok(())

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::numbers::{Epoch, Era, Lsn};
-use crate::{Rule, ServerId};
+use crate::{QuorumRule, ServerId};
 
 /// One database of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub struct EraInfo {
 /// The last moment that a restored database contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Target {
+pub enum RecoveryTarget {
     /// Microseconds since 1970.
     Time(u64),
     /// A position in the WAL.
@@ -32,11 +32,11 @@ pub enum Target {
 /// What an operation does.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum OperationKind {
     /// Recovers a backup.
     Restore {
         /// How far.
-        target: Target,
+        target: RecoveryTarget,
         /// The folder of the backups, unless pgBackRest has them.
         from: Option<String>,
     },
@@ -48,13 +48,13 @@ pub enum Kind {
         slots: Vec<String>,
     },
     /// Returns to the former era.
-    Undo(Loss),
+    Undo(UndoLoss),
 }
 
 /// What an undo may lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Loss {
+pub enum UndoLoss {
     /// Nothing. The stopped primary must find no change in its WAL.
     None,
     /// The commits of the present era.
@@ -66,7 +66,7 @@ pub enum Loss {
 /// How far an operation has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stage {
+pub enum OperationStage {
     /// Its server makes the new database beside the running one.
     Preparing,
     /// The operator can look at the restored database.
@@ -74,9 +74,11 @@ pub enum Stage {
     /// Its server stops the restored database.
     Accepted,
     /// The primary must stop.
-    Due,
+    #[serde(rename = "due")]
+    StopPrimary,
     /// The new era has begun, and its primary takes no commits yet.
-    Closed,
+    #[serde(rename = "closed")]
+    AwaitingQuorum,
     /// It may take commits, and does the last work.
     Open,
 }
@@ -87,13 +89,13 @@ pub struct Operation {
     /// The database that it makes. Its number identifies the operation.
     pub era: EraInfo,
     /// What it does.
-    pub kind: Kind,
+    pub kind: OperationKind,
     /// The server that makes the database, and is its first primary.
     pub server: ServerId,
     /// Whether this primary takes commits before a standby has its copy.
     pub is_alone: bool,
     /// How far it has come.
-    pub stage: Stage,
+    pub stage: OperationStage,
     /// For the operator: what the restored database contains.
     pub report: String,
     /// The servers that have given up waiting for the closed primary.
@@ -102,7 +104,7 @@ pub struct Operation {
 
 /// The era before the present one, with what an appointment in it needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Former {
+pub struct FormerEra {
     /// Its database.
     pub era: EraInfo,
     /// Its system identifier.
@@ -110,7 +112,7 @@ pub struct Former {
     /// Its last primary.
     pub primary: ServerId,
     /// The rule that all its commits satisfy.
-    pub rule: Rule,
+    pub rule: QuorumRule,
     /// Whether the files of that primary have become those of the new database.
     pub is_linked: bool,
 }
@@ -121,12 +123,13 @@ pub struct Eras {
     /// The era of the primary.
     pub current: EraInfo,
     /// The era to which an undo leads. Until an undo has ended, it is the era that the undo left.
-    pub former: Option<Former>,
+    pub former: Option<FormerEra>,
     /// The other eras that were accepted or have taken commits. Their databases stay until
-    /// [`Step::Finish`].
+    /// [`EraChange::Finish`].
     pub kept: BTreeSet<Era>,
     /// The number of the last operation.
-    pub last: Era,
+    #[serde(rename = "last")]
+    pub last_operation: Era,
     /// The operation that runs.
     pub operation: Option<Operation>,
     /// Why the last operation has failed.
@@ -135,21 +138,23 @@ pub struct Eras {
 
 impl Eras {
     /// The stage of the operation that runs.
-    pub fn stage(&self) -> Option<Stage> {
+    pub fn stage(&self) -> Option<OperationStage> {
         self.operation.as_ref().map(|it| it.stage)
     }
 
     /// Ends the operation for this reason. Only an operator deletes a database that was accepted.
     pub(crate) fn give_up(&mut self, why: String) {
         let Some(it) = self.operation.take() else { return };
-        let is_accepted = matches!(it.kind, Kind::Restore { .. }) && it.stage > Stage::Ready;
+        let is_accepted =
+            matches!(it.kind, OperationKind::Restore { .. }) && it.stage > OperationStage::Ready;
         self.kept.extend((is_accepted && it.era != self.current).then_some(it.era.number));
         self.failure = Some(why);
     }
 
     /// Whether the database of this era is never needed again. A later state gives the same answer.
-    pub fn is_over(&self, era: Era) -> bool {
-        let is_past = era < self.last || (era == self.last && self.operation.is_none());
+    pub fn is_obsolete(&self, era: Era) -> bool {
+        let is_past =
+            era < self.last_operation || (era == self.last_operation && self.operation.is_none());
         is_past && era != self.current.number && !self.kept.contains(&era)
     }
 }
@@ -157,13 +162,13 @@ impl Eras {
 /// A change of the [`Eras`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Step {
+pub enum EraChange {
     /// Begins an operation.
     Begin {
-        /// See [`Operation::era`]. Its number must be higher than [`Eras::last`].
+        /// See [`Operation::era`]. Its number must be higher than [`Eras::last_operation`].
         era: EraInfo,
         /// See [`Operation::kind`].
-        kind: Kind,
+        kind: OperationKind,
         /// See [`Operation::server`].
         server: ServerId,
         /// See [`Operation::is_alone`].
@@ -172,11 +177,14 @@ pub enum Step {
         present: EraInfo,
     },
     /// The work of a stage is done. The text is for [`Operation::report`], or names a late failure.
-    Pass(Stage, String),
+    #[serde(rename = "pass")]
+    StageDone(OperationStage, String),
     /// Sets [`Operation::is_alone`].
-    Alone,
+    #[serde(rename = "alone")]
+    AllowAlone,
     /// From the primary: it has stopped for good in its epoch. The cluster is founded again.
-    Seal {
+    #[serde(rename = "seal")]
+    PrimaryStopped {
         /// That epoch.
         epoch: Epoch,
         /// The system identifier of the new database.
@@ -185,7 +193,8 @@ pub enum Step {
     /// Ends an operation that has changed nothing, for this reason.
     Cancel(String),
     /// A server gives up waiting for the closed primary, for this reason.
-    Object(ServerId, String),
+    #[serde(rename = "object")]
+    GiveUpWaiting(ServerId, String),
     /// Gives up all other databases.
     Finish,
 }

@@ -3,7 +3,7 @@
 use pgraft_sdk::typed::Table;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Cluster, Forks, Position, ServerId};
+use crate::api::{Cluster, ForkReport, Position, ServerId};
 use crate::numbers::{Era, Timeline};
 
 /// The most forks in one command, and in one answer.
@@ -60,7 +60,7 @@ impl Fork {
     }
 }
 
-pub(crate) fn note(cluster: &Cluster, Forks { from, era, forks }: &Forks) {
+pub(crate) fn note(cluster: &Cluster, ForkReport { from, era, forks }: &ForkReport) {
     let is_possible = |(timeline, end): &(Timeline, Position)| {
         *era == cluster.eras.current.number
             && *timeline <= cluster.timeline

@@ -5,21 +5,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{Cluster, Command, Position, Statement};
 use crate::numbers::{Epoch, Timeline};
-use crate::order::{Order, Settings};
-use crate::plan::Plan;
 use crate::reason::AppointmentReason;
+use crate::settings::SettingsState;
+use crate::settings_command::{Settings, SettingsCommand};
 
 /// The number of versions that are kept, besides the accepted one.
 pub const VERSIONS_MAX: u64 = 100;
 /// The number of appointments that are kept.
 pub const APPOINTMENTS_MAX: u64 = 200;
 
-pub(crate) const VERSIONS: Table<u64, Version> = Table::new(3);
+pub(crate) const VERSIONS: Table<u64, SettingsVersion> = Table::new(3);
 pub(crate) const APPOINTMENTS: Table<Epoch, Appointment> = Table::new(4);
 
 /// One version of the settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Version {
+pub struct SettingsVersion {
     /// When it was proposed, in milliseconds since 1970.
     pub time_ms: u64,
     /// Who has proposed it.
@@ -67,7 +67,7 @@ pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command
     let Cluster { epoch, primary: id, timeline, .. } = *after;
     let position = match command {
         Command::State { from, statement: Statement::Leave(it), .. } if *from == id => it.position,
-        _ => before.left(id).map(|left| left.position).unwrap_or_default(),
+        _ => before.leave_report(id).map(|left| left.position).unwrap_or_default(),
     };
     let (old, new) = (&before.eras.current, &after.eras.current);
     let reason = match command {
@@ -96,36 +96,37 @@ pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command
 }
 
 /// `plan` is that after the order.
-pub(crate) fn note_order(time_ms: u64, order: Order, plan: &Plan) {
+pub(crate) fn note_order(time_ms: u64, order: SettingsCommand, plan: &SettingsState) {
     match order {
-        Order::Propose { settings, author, .. } => {
-            VERSIONS.put(plan.newest, &Version { time_ms, author, settings, rejection: None });
+        SettingsCommand::Propose { settings, author, .. } => {
+            VERSIONS
+                .put(plan.newest, &SettingsVersion { time_ms, author, settings, rejection: None });
             let old = Vec::from_iter(VERSIONS.keys(..=plan.newest.saturating_sub(VERSIONS_MAX)));
             for number in old.into_iter().filter(|number| *number != plan.accepted) {
                 VERSIONS.delete(number);
             }
         }
-        Order::Opened { epoch, pause_ms } => {
+        SettingsCommand::Opened { epoch, pause_ms } => {
             if let Some(row) = APPOINTMENTS.get(epoch).filter(|row| row.pause_ms.is_none()) {
                 APPOINTMENTS.put(epoch, &Appointment { pause_ms: Some(pause_ms), ..row });
             }
         }
-        Order::Restart { .. } | Order::Finish { .. } => {}
+        SettingsCommand::Restart { .. } | SettingsCommand::Finish { .. } => {}
     }
 }
 
-pub(crate) fn note_end_of_trial(plan: &Plan) {
+pub(crate) fn note_end_of_trial(plan: &SettingsState) {
     if let Some(version) = plan.failure.as_ref().and_then(|_| VERSIONS.get(plan.newest)) {
-        VERSIONS.put(plan.newest, &Version { rejection: plan.failure.clone(), ..version });
+        VERSIONS.put(plan.newest, &SettingsVersion { rejection: plan.failure.clone(), ..version });
     }
 }
 
 /// A site that a take-over has replaced can accept other settings under the next numbers. So the
 /// accepted settings get a number beyond these, and its servers see them as new when they return.
-pub(crate) fn skip_versions(time_ms: u64, plan: &mut Plan) {
+pub(crate) fn skip_versions(time_ms: u64, plan: &mut SettingsState) {
     let settings = VERSIONS.get(plan.accepted).unwrap_or_default().settings;
     plan.newest += VERSIONS_MAX / 2;
     (plan.accepted, plan.failure) = (plan.newest, None);
     let author = "a take-over".to_owned();
-    VERSIONS.put(plan.newest, &Version { time_ms, author, settings, rejection: None });
+    VERSIONS.put(plan.newest, &SettingsVersion { time_ms, author, settings, rejection: None });
 }

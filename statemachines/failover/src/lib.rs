@@ -5,8 +5,8 @@
 //! |---|---|
 //! | `api` | commands, and the state that a query returns |
 //! | `decide` | carries out the commands, and appoints primaries |
-//! | `order`, `plan` | the settings of the cluster, and restarts |
-//! | `eras`, `refound` | restores and major upgrades |
+//! | `settings_command`, `settings` | the settings of the cluster, and restarts |
+//! | `eras`, `era_changes` | restores and major upgrades |
 //! | `sites`, `moves` | sites and zones, planned moves, and take-overs |
 //! | `discards` | discarded commits, and the ends of kept databases |
 //! | `forks` | where each timeline begins |
@@ -19,38 +19,41 @@
 mod api;
 mod decide;
 mod discards;
+mod era_changes;
 mod eras;
 mod forks;
 mod history;
 mod moves;
 mod numbers;
-mod order;
-mod plan;
 mod reason;
-mod refound;
 mod refusal;
+mod settings;
+mod settings_command;
 mod sites;
 
-pub use api::endings::{DiscardChange, Discards, Ending, Tail};
+pub use api::endings::{DiscardChange, Discards, EraEnd, WalTail};
 pub use api::*;
 pub use decide::decide;
-pub use eras::{EraInfo, Eras, Former, Kind, Loss, Operation, Stage, Step, Target};
+pub use eras::{
+    EraChange, EraInfo, Eras, FormerEra, Operation, OperationKind, OperationStage, RecoveryTarget,
+    UndoLoss,
+};
 pub use forks::{FORKS_MAX, Fork};
-pub use history::{APPOINTMENTS_MAX, Appointment, VERSIONS_MAX, Version};
+pub use history::{APPOINTMENTS_MAX, Appointment, SettingsVersion, VERSIONS_MAX};
 pub use numbers::{Epoch, Era, Lsn, Timeline};
-pub use order::{Order, SETTINGS_BYTES_MAX, Settings, Verdict};
 use pgraft_sdk::typed::{Caller, Context, Item, Machine};
 pub use pgraft_sdk::typed::{Encoding, MALFORMED};
-pub use plan::{Job, Plan};
 pub use reason::AppointmentReason;
 pub use refusal::Refusal;
 use serde::{Deserialize, Serialize};
+pub use settings::{SettingsState, SettingsTask};
+pub use settings_command::{SETTINGS_BYTES_MAX, Settings, SettingsCommand, TaskResult};
 pub use sites::{
-    Generation, Move, PLACE_BYTES_MAX, Place, SiteChange, Sites, TAKE_OVER_GAP, TakeOver,
+    Generation, PLACE_BYTES_MAX, Place, SiteChange, SiteMove, Sites, TAKE_OVER_GAP, TakeOver,
 };
 
 const CLUSTER: Item<Cluster> = Item::new(1);
-const PLAN: Item<Plan> = Item::new(2);
+const PLAN: Item<SettingsState> = Item::new(2);
 const ERAS: Item<Box<Eras>> = Item::new(5);
 const SITES: Item<Box<Sites>> = Item::new(6);
 const DISCARDS: Item<Box<Discards>> = Item::new(8);
@@ -59,14 +62,14 @@ const DISCARDS: Item<Box<Discards>> = Item::new(8);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 #[expect(missing_docs, reason = "the queries describe them")]
-pub enum Answer {
+pub enum QueryAnswer {
     Cluster(Option<Cluster>),
-    State(Option<Cluster>, Plan),
-    Version(Option<Version>),
+    State(Option<Cluster>, SettingsState),
+    Version(Option<SettingsVersion>),
     History(Vec<Appointment>),
-    All(Option<Cluster>, Plan, Box<Eras>, Box<Sites>),
+    All(Option<Cluster>, SettingsState, Box<Eras>, Box<Sites>),
     Forks(Vec<Position>),
-    Whole(Option<Cluster>, Plan, Box<Eras>, Box<Sites>, Box<Discards>),
+    Whole(Option<Cluster>, SettingsState, Box<Eras>, Box<Sites>, Box<Discards>),
 }
 
 /// The state machine. The reply to a command is the epoch after it.
@@ -79,7 +82,7 @@ impl Machine for Failover {
     type Command = Command;
     type Reply = Epoch;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = QueryAnswer;
     type Error = Refusal;
 
     fn apply(ctx: &Context, from: &Caller, command: Command) -> Result<Epoch, Refusal> {
@@ -120,23 +123,23 @@ impl Machine for Failover {
         Ok(cluster.epoch)
     }
 
-    fn query(_ctx: &Context, query: Query) -> Result<Answer, Refusal> {
+    fn query(_ctx: &Context, query: Query) -> Result<QueryAnswer, Refusal> {
         Ok(match query {
-            Query::Cluster => Answer::Cluster(CLUSTER.get()),
-            Query::State => Answer::State(CLUSTER.get(), PLAN.get().unwrap_or_default()),
+            Query::Cluster => QueryAnswer::Cluster(CLUSTER.get()),
+            Query::State => QueryAnswer::State(CLUSTER.get(), PLAN.get().unwrap_or_default()),
             Query::All => {
                 let (plan, eras) = (PLAN.get().unwrap_or_default(), ERAS.get().unwrap_or_default());
-                Answer::All(CLUSTER.get(), plan, eras, SITES.get().unwrap_or_default())
+                QueryAnswer::All(CLUSTER.get(), plan, eras, SITES.get().unwrap_or_default())
             }
             Query::Whole => {
                 let (plan, eras) = (PLAN.get().unwrap_or_default(), ERAS.get().unwrap_or_default());
                 let (sites, discards) = (SITES.get().unwrap_or_default(), DISCARDS.get());
-                Answer::Whole(CLUSTER.get(), plan, eras, sites, discards.unwrap_or_default())
+                QueryAnswer::Whole(CLUSTER.get(), plan, eras, sites, discards.unwrap_or_default())
             }
-            Query::Version(number) => Answer::Version(history::VERSIONS.get(number)),
-            Query::Forks(era, timeline) => Answer::Forks(forks::history(era, timeline)),
+            Query::Version(number) => QueryAnswer::Version(history::VERSIONS.get(number)),
+            Query::Forks(era, timeline) => QueryAnswer::Forks(forks::history(era, timeline)),
             Query::History => {
-                Answer::History(history::APPOINTMENTS.iter().map(|(_, row)| row).collect())
+                QueryAnswer::History(history::APPOINTMENTS.iter().map(|(_, row)| row).collect())
             }
         })
     }

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use crate::api::{Cluster, FIRST_TIMELINE_MAX, Rule, SERVERS_MAX, ServerId, VOTERS_MAX};
+use crate::api::{Cluster, FIRST_TIMELINE_MAX, QuorumRule, SERVERS_MAX, ServerId, VOTERS_MAX};
 use crate::discards;
 use crate::numbers::Timeline;
 use crate::refusal::Refusal;
-use crate::sites::{Generation, Move, PLACE_BYTES_MAX, Place, SiteChange, TAKE_OVER_GAP};
+use crate::sites::{Generation, PLACE_BYTES_MAX, Place, SiteChange, SiteMove, TAKE_OVER_GAP};
 
 pub(crate) fn change(cluster: &mut Cluster, change: SiteChange) -> Result<(), Refusal> {
     match change {
@@ -38,7 +38,7 @@ pub(crate) fn change(cluster: &mut Cluster, change: SiteChange) -> Result<(), Re
             if generation.rank() <= cluster.sites.generation.rank() => {}
         SiteChange::TakeOver { generation, furthest, present, voters } => {
             // Only the furthest copy is known to have all commits that are left.
-            let rule = Rule { voters: present, standbys: 0 };
+            let rule = QuorumRule { voters: present, standbys: 0 };
             take_over(cluster, generation, furthest, rule, &voters)?;
         }
         SiteChange::Admit(servers) => {
@@ -67,7 +67,7 @@ fn begin_move(
     note_lasting_copies(cluster);
     want(cluster, &meanwhile);
     cluster.successor = Some(successor);
-    cluster.sites.moving = Some(Move { successor, voters, former });
+    cluster.sites.moving = Some(SiteMove { successor, voters, former });
     Ok(())
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn make_way(cluster: &mut Cluster) -> Result<(), Refusal> {
 
 /// Another database begins with this primary and this rule. If the cluster has moved since it last
 /// had that database, each commit would otherwise cross the line.
-pub(crate) fn follow_database(cluster: &mut Cluster, primary: ServerId, rule: &Rule) {
+pub(crate) fn follow_database(cluster: &mut Cluster, primary: ServerId, rule: &QuorumRule) {
     if let Some(it) = cluster.sites.moving.take().filter(|it| !it.voters.contains(&cluster.primary))
     {
         want(cluster, &it.former);
@@ -131,9 +131,9 @@ pub(crate) fn awaits_switchover(cluster: &Cluster) -> bool {
 /// The wanted voters are always those at the site of the primary. So whichever site is left with a
 /// quorum when the line fails, the move ends there.
 pub(crate) fn advance(cluster: &mut Cluster) {
-    let has_arrived = |it: &mut Move| (&it.voters - &it.former).contains(&cluster.primary);
+    let has_arrived = |it: &mut SiteMove| (&it.voters - &it.former).contains(&cluster.primary);
     if let Some(it) = cluster.sites.given_up.take_if(has_arrived) {
-        cluster.sites.moving = Some(Move { former: cluster.wanted_voters.clone(), ..it });
+        cluster.sites.moving = Some(SiteMove { former: cluster.wanted_voters.clone(), ..it });
     }
     let Some(it) = cluster.sites.moving.take() else { return };
     let is_running = if it.voters.contains(&cluster.primary) {
@@ -156,7 +156,7 @@ fn take_over(
     cluster: &mut Cluster,
     generation: Generation,
     furthest: ServerId,
-    rule: Rule,
+    rule: QuorumRule,
     voters: &BTreeSet<ServerId>,
 ) -> Result<(), Refusal> {
     check_able(cluster, voters)?;
@@ -175,7 +175,7 @@ fn take_over(
     want(cluster, voters);
     // A server that had no role yet would otherwise ask for a vote when it returns.
     cluster.copies.extend(cluster.members.keys().filter(|id| !voters.contains(id)));
-    cluster.skip(timeline.count_since(cluster.timeline).max(TAKE_OVER_GAP));
+    cluster.skip_timelines(timeline.count_since(cluster.timeline).max(TAKE_OVER_GAP));
     (cluster.sites.generation, cluster.sites.replaced) = (generation, Some(cluster.primary));
     // An undo would need the former voters.
     (cluster.rule, cluster.eras.former) = (rule, None);

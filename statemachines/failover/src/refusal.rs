@@ -6,7 +6,7 @@ use pgraft_sdk::typed::Rejection;
 
 use crate::api::{FAILOVER_AFTER_MS, SERVERS_MAX, ServerId, Ticket, VOTERS_MAX};
 use crate::numbers::Timeline;
-use crate::order::SETTINGS_BYTES_MAX;
+use crate::settings_command::SETTINGS_BYTES_MAX;
 use crate::sites::PLACE_BYTES_MAX;
 
 /// Why a command was refused.

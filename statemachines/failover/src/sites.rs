@@ -24,7 +24,7 @@ pub struct Place {
 /// A planned move. Only its successor becomes a voter beforehand, so that the old site has a quorum
 /// of its own until the new site has one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Move {
+pub struct SiteMove {
     /// The first primary at the new site.
     pub successor: ServerId,
     /// The voters afterwards.
@@ -81,17 +81,17 @@ pub struct Sites {
     /// For each delayed standby: its delay in milliseconds.
     pub delays: BTreeMap<ServerId, u64>,
     /// The planned move that runs.
-    pub moving: Option<Move>,
+    pub moving: Option<SiteMove>,
     /// The last move, if it has failed and no role has been changed since. Its successor is a voter
     /// until the rule changes, and the move goes on if a failover appoints that server.
-    pub given_up: Option<Move>,
+    pub given_up: Option<SiteMove>,
     /// The take-overs.
     pub generation: Generation,
     /// From a take-over until its first appointment: the primary that it has replaced.
     pub replaced: Option<ServerId>,
     /// Set by a reader if the machine is older than version 1.2, and cannot store any of this.
     #[serde(skip)]
-    pub is_missing: bool,
+    pub is_unsupported: bool,
 }
 
 /// A change of the [`Sites`].
@@ -106,9 +106,9 @@ pub enum SiteChange {
     Move {
         /// The epoch of the primary that is to hand over.
         epoch: Epoch,
-        /// See [`Move::successor`].
+        /// See [`SiteMove::successor`].
         successor: ServerId,
-        /// See [`Move::voters`].
+        /// See [`SiteMove::voters`].
         voters: BTreeSet<ServerId>,
     },
     /// The first command in the new cluster of nodes. A repetition has no effect.
@@ -138,7 +138,7 @@ impl Cluster {
     }
 
     /// Whether a server or a witness is known to be at another site than the primary.
-    pub fn is_elsewhere(&self, id: ServerId) -> bool {
+    pub fn is_at_other_site(&self, id: ServerId) -> bool {
         let (own, home) = (self.site_of(id), self.site_of(self.primary));
         !own.is_empty() && !home.is_empty() && own != home
     }
@@ -149,8 +149,8 @@ impl Cluster {
     }
 
     /// Whether a server is a copy at another site than the primary.
-    pub fn is_far(&self, id: ServerId) -> bool {
-        self.is_copy(id) && self.is_elsewhere(id)
+    pub fn is_remote_standby(&self, id: ServerId) -> bool {
+        self.is_copy(id) && self.is_at_other_site(id)
     }
 
     /// The servers of a site that become voters when it gets the primary.

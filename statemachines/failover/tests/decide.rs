@@ -16,12 +16,12 @@ fn state(cluster: &Cluster, from: ServerId, statement: Statement) -> Result<Clus
 
 /// Server 1 is the primary, on timeline 2.
 fn cluster(voters: u64, standbys: usize) -> Cluster {
-    let rule = Rule { voters: (1..=voters).collect(), standbys };
+    let rule = QuorumRule { voters: (1..=voters).collect(), standbys };
     state(&decide(None, founding(Timeline(1), 2_000)).unwrap(), 1, Statement::Quorum(rule)).unwrap()
 }
 
 fn leave(timeline: u32, lsn: u64, fitness: Fitness) -> Statement {
-    Statement::Leave(Left {
+    Statement::Leave(LeaveReport {
         position: Position { timeline: Timeline(timeline), lsn: Lsn(lsn) },
         fitness,
         run: lsn,
@@ -104,7 +104,7 @@ fn only_a_voter_that_has_left_with_data_can_be_forced() {
 fn impossible_commands_are_refused() {
     let three = cluster(3, 1);
     let quorum = |voters: &[u64], standbys| {
-        Statement::Quorum(Rule { voters: voters.iter().copied().collect(), standbys })
+        Statement::Quorum(QuorumRule { voters: voters.iter().copied().collect(), standbys })
     };
     assert_eq!(decide(None, Command::Pause(true)), Err(Refusal::NotFounded));
     assert_eq!(decide(None, founding(Timeline(1), 10)), Err(Refusal::FailoverAfter(10)));
@@ -180,25 +180,35 @@ fn a_server_whose_promotion_has_failed_loses_the_tie() {
 
 #[test]
 fn an_undo_can_be_taken_back_only_while_it_runs() {
-    let step = |it: Cluster, step| decide(Some(it.clone()), Command::Era(it.eras.last, step));
+    let step =
+        |it: Cluster, step| decide(Some(it.clone()), Command::Era(it.eras.last_operation, step));
     let begin = |it: Cluster, kind| {
-        let (era, present) =
-            (EraInfo { number: it.eras.last + 2, ..EraInfo::default() }, it.eras.current.clone());
-        step(it, Step::Begin { era, kind, server: 1, is_alone: true, present })
+        let (era, present) = (
+            EraInfo { number: it.eras.last_operation + 2, ..EraInfo::default() },
+            it.eras.current.clone(),
+        );
+        step(it, EraChange::Begin { era, kind, server: 1, is_alone: true, present })
     };
-    let pass = |it, stage| step(it, Step::Pass(stage, String::new())).unwrap();
+    let pass = |it, stage| step(it, EraChange::StageDone(stage, String::new())).unwrap();
     let stop = |it: Cluster| state(&it, 1, leave(0, 0, Blank)).unwrap();
-    let undo = |it| begin(it, Kind::Undo(Loss::Commits)).map(stop);
-    let restore = begin(cluster(3, 1), Kind::Restore { target: Target::Lsn(Lsn(1)), from: None });
-    let due = [Stage::Preparing, Stage::Ready, Stage::Accepted].into_iter();
-    let restored = pass(pass(stop(due.fold(restore.unwrap(), pass)), Stage::Closed), Stage::Open);
+    let undo = |it| begin(it, OperationKind::Undo(UndoLoss::Commits)).map(stop);
+    let restore = begin(
+        cluster(3, 1),
+        OperationKind::Restore { target: RecoveryTarget::Lsn(Lsn(1)), from: None },
+    );
+    let due =
+        [OperationStage::Preparing, OperationStage::Ready, OperationStage::Accepted].into_iter();
+    let restored = pass(
+        pass(stop(due.fold(restore.unwrap(), pass)), OperationStage::AwaitingQuorum),
+        OperationStage::Open,
+    );
 
     let undone = undo(restored.clone()).unwrap();
     assert_eq!((undone.eras.current.number, undone.rule.standbys), (Era(0), 1));
-    assert_eq!(undo(pass(undone.clone(), Stage::Open)), Err(Refusal::Busy));
-    let back = pass(undo(undone).unwrap(), Stage::Open);
+    assert_eq!(undo(pass(undone.clone(), OperationStage::Open)), Err(Refusal::Busy));
+    let back = pass(undo(undone).unwrap(), OperationStage::Open);
     assert_eq!(back.rule, restored.rule);
-    assert_eq!(Eras { last: restored.eras.last, ..*back.eras }, *restored.eras);
+    assert_eq!(Eras { last_operation: restored.eras.last_operation, ..*back.eras }, *restored.eras);
 }
 
 /// The servers 1 to 3 are the voters in the east, and 4 to 6 are copies in the west.
@@ -218,7 +228,7 @@ fn move_to(cluster: &Cluster, successor: ServerId) -> Result<Cluster, Refusal> {
 
 /// The primary states the rule of the wanted voters.
 fn obey(cluster: &Cluster) -> Cluster {
-    let rule = Rule::majority(cluster.wanted_voters.clone());
+    let rule = QuorumRule::majority(cluster.wanted_voters.clone());
     state(cluster, cluster.primary, Statement::Quorum(rule)).unwrap()
 }
 
@@ -335,7 +345,7 @@ fn an_older_fork_needs_two_servers_that_agree() {
     };
     let member = Member { name: String::new(), gate: String::new(), failover_after_ms };
     let (rule, members) =
-        (Rule::majority([0, 1, 2].into()), [0, 1, 2].map(|id| (id, member.clone())));
+        (QuorumRule::majority([0, 1, 2].into()), [0, 1, 2].map(|id| (id, member.clone())));
     let cluster = Cluster { rule, members: members.into(), ..decide(None, found).unwrap() };
     let at = |lsn| Position { timeline: Timeline(1), lsn: Lsn(lsn) };
     for (timeline, claims, known) in [

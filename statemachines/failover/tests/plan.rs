@@ -25,13 +25,13 @@ impl Machine {
         Encoding::Json.decode(&self.0.query(&Encoding::Json.encode(&query)).unwrap()).unwrap()
     }
 
-    fn state(&mut self) -> (Cluster, Plan) {
+    fn state(&mut self) -> (Cluster, SettingsState) {
         self.ask(Query::State)
     }
 
     fn propose(&mut self, after: u64, value: &str) -> Result<(), u32> {
         let (settings, testers) = ([("a".to_owned(), value.to_owned())].into(), vec![2, 3]);
-        self.send(&Command::Order(Order::Propose {
+        self.send(&Command::Order(SettingsCommand::Propose {
             after,
             settings,
             testers,
@@ -39,15 +39,15 @@ impl Machine {
         }))
     }
 
-    fn finish(&mut self, job: u64, server: u64, verdict: Verdict) -> [u64; 3] {
-        self.send(&Command::Order(Order::Finish { job, server, verdict })).unwrap();
+    fn finish(&mut self, job: u64, server: u64, verdict: TaskResult) -> [u64; 3] {
+        self.send(&Command::Order(SettingsCommand::Finish { job, server, verdict })).unwrap();
         [1, 2, 3].map(|id| self.state().1.version_for(id))
     }
 
     fn appoint(&mut self) {
         let (cluster, _) = self.state();
         let position = Position { timeline: cluster.timeline, lsn: Lsn(5) };
-        let statement = Statement::Leave(Left { position, fitness: Fitness::Fit, run: 1 });
+        let statement = Statement::Leave(LeaveReport { position, fitness: Fitness::Fit, run: 1 });
         let from = cluster.primary;
         self.send(&Command::State { from, ticket: cluster.ticket(from), statement }).unwrap();
     }
@@ -58,16 +58,21 @@ fn one_job_runs_at_a_time_and_only_its_server_ends_it() {
     let mut machine = Machine::founded();
     assert_eq!(machine.propose(0, &"x".repeat(SETTINGS_BYTES_MAX)), Err(115));
     machine.propose(0, "first").unwrap();
-    assert_eq!(machine.send(&Command::Order(Order::Restart { after: 1, server: 3 })), Err(114));
-    assert_eq!(machine.finish(1, 3, Verdict::Good), [0, 1, 0]);
-    assert_eq!(machine.finish(1, 2, Verdict::Overruled), [0, 1, 1]);
-    assert_eq!(machine.finish(1, 3, Verdict::Good), [1, 1, 1]);
+    assert_eq!(
+        machine.send(&Command::Order(SettingsCommand::Restart { after: 1, server: 3 })),
+        Err(114)
+    );
+    assert_eq!(machine.finish(1, 3, TaskResult::Good), [0, 1, 0]);
+    assert_eq!(machine.finish(1, 2, TaskResult::Overruled), [0, 1, 1]);
+    assert_eq!(machine.finish(1, 3, TaskResult::Good), [1, 1, 1]);
     assert_eq!(machine.propose(0, "made without knowing the first"), Err(114));
     machine.propose(1, "second").unwrap();
-    assert_eq!(machine.finish(1, 2, Verdict::Good), [1, 2, 1]);
+    assert_eq!(machine.finish(1, 2, TaskResult::Good), [1, 2, 1]);
     machine.appoint();
-    assert_eq!(machine.finish(2, 2, Verdict::Good), [1, 1, 1]);
-    assert!(machine.ask::<Version>(Query::Version(2)).rejection.unwrap().contains("primary"));
+    assert_eq!(machine.finish(2, 2, TaskResult::Good), [1, 1, 1]);
+    assert!(
+        machine.ask::<SettingsVersion>(Query::Version(2)).rejection.unwrap().contains("primary")
+    );
 }
 
 #[test]
@@ -94,13 +99,13 @@ fn a_take_over_gets_one_row_that_names_the_replaced_primary() {
 fn the_histories_have_limits_but_keep_the_accepted_version() {
     let mut machine = Machine::founded();
     machine.propose(0, "good").unwrap();
-    machine.finish(1, 2, Verdict::Good);
+    machine.finish(1, 2, TaskResult::Good);
     for _ in 0..2 * APPOINTMENTS_MAX {
-        let after = machine.state().1.jobs;
+        let after = machine.state().1.task_number;
         machine.propose(after, "taken back").unwrap();
         machine.appoint();
     }
-    assert_eq!(machine.ask::<Version>(Query::Version(1)).settings["a"], "good");
+    assert_eq!(machine.ask::<SettingsVersion>(Query::Version(1)).settings["a"], "good");
     assert_eq!(machine.ask::<Vec<Appointment>>(Query::History).len() as u64, APPOINTMENTS_MAX);
     assert_eq!(machine.0.rows().len() as u64, 6 + VERSIONS_MAX + APPOINTMENTS_MAX);
 }

@@ -19,11 +19,11 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Generation, Place, Position, ServerId, Timeline};
 use pgraft_supervisor::keeper::{
-    Condition, DriftNews, Event, Fact, Goal, Job, JobId, Keeper, Line, News, Notes, Orders, Setup,
-    Wish,
+    DriftEvent, Event, Job, JobId, Keeper, KeeperRequest, LogLine, Observation, Orders,
+    PendingRequest, PersistentState, PgdataCondition, PostgresEvent, Setup,
 };
-use pgraft_supervisor::pool::Call;
-use pgraft_supervisor::rollout::Patience;
+use pgraft_supervisor::pool::PoolCall;
+use pgraft_supervisor::rollout::TaskWatchdog;
 use pgraft_supervisor::{Contents, Effects, Gate, Input, Probe, STEP_MS_MAX};
 
 use self::jobs::Work;
@@ -52,21 +52,21 @@ pub(crate) struct Driver {
     /// The jobs that run. Without a planted bug, there is at most one.
     work: Vec<Work>,
     /// The notes that are being written, and when that ends.
-    storing: Option<(Notes, u64)>,
+    storing: Option<(PersistentState, u64)>,
     /// The start of the PostgreSQL that runs.
     postgres: Option<JobId>,
     /// What a slow duty has seen, and when it reports that.
-    late: Option<(JobId, Fact, u64)>,
+    late: Option<(JobId, PostgresEvent, u64)>,
     is_checkpointed: bool,
     /// On the primary: the position that each standby has reported last.
     standbys: BTreeMap<ServerId, Position>,
     /// The last timeline whose forks the machine knew.
     reported: Timeline,
-    patience: Patience,
+    patience: TaskWatchdog,
     archiving: archive::Archiving,
     borrowing: reads::Borrowing,
     /// The running command for the pool, and its end.
-    call: Option<(Call, u64)>,
+    call: Option<(PoolCall, u64)>,
     /// The last message instead of a pulse.
     sign: Option<Input>,
     /// After the news of a take-over: when the note about it is on disk.
@@ -87,7 +87,7 @@ impl Process for Driver {
             world.restore(self.id, true);
             *self = Driver::new(world, self.id);
         }
-        if world.bug == Some(PlantedBug::SleepUnnoticed) && !self.keeper.leads() {
+        if world.bug == Some(PlantedBug::SleepUnnoticed) && !self.keeper.gate_leads() {
             self.slept_ms += u64::from(self.age_ms(world, self.now_ms).saturating_sub(STEP_MS_MAX));
         }
         self.now_ms = world.clock_ms(self.id);
@@ -102,7 +102,7 @@ impl Process for Driver {
             self.on_request(world, request);
         }
         if self.replaced_until_ms.is_some_and(|it| it <= self.now_ms) {
-            self.tell(world, Event::Asked(Goal::End(Vec::new())));
+            self.tell(world, Event::Requested(KeeperRequest::ShutDown(Vec::new())));
         }
         self.advance_storing(world);
         self.advance_work(world);
@@ -118,7 +118,7 @@ impl Process for Driver {
         if is_due {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
             let defects = world.server(self.id).defect.into_iter().collect();
-            self.compare(world, DriftNews::Own(defects, true));
+            self.compare(world, DriftEvent::Own(defects, true));
             if !world.is_busy {
                 self.probe(world);
                 self.watch_replay(world);
@@ -134,7 +134,7 @@ impl Process for Driver {
         if world.has_operator && world.now_ms.is_multiple_of(crate::operator::POLL_MS) {
             self.publish(world);
         }
-        if let Some(result) = self.keeper.result() {
+        if let Some(result) = self.keeper.exit_result() {
             world.note(format_args!("server {} ends with {result:?}", self.id));
             world.check_end(self.id, result.is_ok(), self.postgres.is_some());
             *self = Driver::new(world, self.id);
@@ -156,7 +156,7 @@ impl Driver {
         let joins_as_voter = world.bug == Some(PlantedBug::FarServersVote);
         let gate = format!("server{}:7002", world.address_of(id));
         let server = world.server_mut(id);
-        server.files.may_be_copied |= server.notes.condition == Condition::Ruined;
+        server.files.may_be_copied |= server.notes.condition == PgdataCondition::Ruined;
         server.is_down = false;
         let name = format!("server{id}");
         let setup = Setup {
@@ -171,7 +171,7 @@ impl Driver {
         };
         let mut keeper = Keeper::new(setup, server.notes, server.stored_settings, now_ms);
         if let Some(reach) = server.reach.filter(|_| world.bug != Some(PlantedBug::OnlyNotes)) {
-            keeper.recall(reach);
+            keeper.restore_watermark(reach);
         }
         Driver { id, keeper, now_ms, ..Driver::default() }
     }
@@ -183,26 +183,25 @@ impl Driver {
         let goal = match request {
             Request::Crash => return *self = Driver::new(world, self.id),
             Request::CrashOfPostgres => {
-                self.see(world, Fact::Ended("it has crashed".to_owned()));
+                self.see(world, PostgresEvent::Exited("it has crashed".to_owned()));
                 return self.end_postgres(world);
             }
-            Request::Replaced if self.keeper.fate().is_some() => return,
+            Request::Replaced if self.keeper.final_phase().is_some() => return,
             Request::Replaced => {
                 self.replaced_until_ms = Some(self.now_ms + 3_000);
                 if world.bug != Some(PlantedBug::ReplacedEndsCleanly) {
-                    return self.tell(world, Event::Learned(News::Replaced));
+                    return self.tell(world, Event::Observed(Observation::Replaced));
                 }
-                Goal::End(Vec::new())
+                KeeperRequest::ShutDown(Vec::new())
             }
-            Request::Restart => Goal::Restart,
-            Request::Reinit => Goal::Reinit,
-            Request::Release => {
-                released.map_or(Goal::ReleasePrimary(standbys), Goal::ReleaseStandby)
-            }
-            Request::Abandon => Goal::Abandon,
-            Request::End => Goal::End(standbys),
+            Request::Restart => KeeperRequest::Restart,
+            Request::Reinit => KeeperRequest::Reinit,
+            Request::Release => released
+                .map_or(KeeperRequest::ReleasePrimary(standbys), KeeperRequest::ReleaseStandby),
+            Request::Abandon => KeeperRequest::Abandon,
+            Request::End => KeeperRequest::ShutDown(standbys),
         };
-        self.tell(world, Event::Asked(goal));
+        self.tell(world, Event::Requested(goal));
     }
 
     fn probe(&mut self, world: &mut World) {
@@ -211,15 +210,15 @@ impl Driver {
         } else {
             &Probe::ALL
         };
-        probes.iter().for_each(|probe| self.see(world, Fact::Answered(*probe)));
+        probes.iter().for_each(|probe| self.see(world, PostgresEvent::ProbeSucceeded(*probe)));
         if let Some((start, fact, _)) = self.late.take_if(|(.., due_ms)| *due_ms <= self.now_ms) {
             let relabeled = self.postgres.filter(|_| world.bug == Some(PlantedBug::OldFactsKept));
-            self.tell(world, Event::Seen(relabeled.unwrap_or(start), fact));
+            self.tell(world, Event::Postgres(relabeled.unwrap_or(start), fact));
         }
         if let (None, Some(start)) = (&self.late, self.postgres) {
-            let fact = match self.keeper.leads() && world.one_in(2) {
-                true => Fact::Promoted,
-                false => Fact::Reached(world.data(self.id).end()),
+            let fact = match self.keeper.gate_leads() && world.one_in(2) {
+                true => PostgresEvent::Promoted,
+                false => PostgresEvent::Reached(world.data(self.id).end()),
             };
             self.late = Some((start, fact, self.now_ms + world.draw(0..=1_500)));
         }
@@ -238,10 +237,10 @@ impl Driver {
         cluster
     }
 
-    fn see(&mut self, world: &mut World, fact: Fact) {
+    fn see(&mut self, world: &mut World, fact: PostgresEvent) {
         if let Some(start) = self.postgres.filter(|_| !world.bug.is_some_and(|it| it.hides(&fact)))
         {
-            self.tell(world, Event::Seen(start, fact));
+            self.tell(world, Event::Postgres(start, fact));
         }
     }
 
@@ -254,8 +253,17 @@ impl Driver {
     }
 
     fn answer(&mut self, world: &mut World, event: Event) -> Effects {
-        let Orders { reach, effects, store, cancel, begin, commands, log, refusal, row } =
-            self.keeper.step(self.now_ms - self.slept_ms, event);
+        let Orders {
+            watermark: reach,
+            effects,
+            store,
+            cancel,
+            begin,
+            commands,
+            log,
+            refusal,
+            transition: row,
+        } = self.keeper.step(self.now_ms - self.slept_ms, event);
         if reach.is_some() {
             world.server_mut(self.id).reach = reach;
         }
@@ -267,7 +275,7 @@ impl Driver {
             let how = format!("server {} has {effects:?}, and begins {job:?}", self.id);
             world.violate(Property::ReplacedCloses, &how);
         }
-        let lines = log.into_iter().map(|(Line::Info(text) | Line::Warning(text))| text);
+        let lines = log.into_iter().map(|(LogLine::Info(text) | LogLine::Warning(text))| text);
         for line in lines.chain(refusal) {
             world.server_mut(self.id).owes_copy &= !line.starts_with("reinit has failed");
             world.note(format_args!("server {}: {line}", self.id));
@@ -282,7 +290,7 @@ impl Driver {
                 if is_early || (world.one_in(40) && !world.is_busy) { 1_000 } else { 0 };
             self.storing = Some((notes, self.now_ms + world.draw(0..=longest_ms)));
             if is_early {
-                self.tell(world, Event::Stored(Ok(())));
+                self.tell(world, Event::StateStored(Ok(())));
             }
         }
         effects
@@ -295,27 +303,33 @@ impl Driver {
         else {
             return;
         };
-        notes.wish.take_if(|_| world.bug == Some(PlantedBug::WishNotStored));
-        let (fails, had_wish) =
-            (world.has_faults && world.one_in(100), self.keeper.wishes(Wish::Reinit));
+        notes.pending_request.take_if(|_| world.bug == Some(PlantedBug::WishNotStored));
+        let (fails, had_wish) = (
+            world.has_faults && world.one_in(100),
+            self.keeper.has_stored_request(PendingRequest::Reinit),
+        );
         if !fails || world.one_in(2) {
             let server = world.server_mut(self.id);
             server.notes = notes;
             server.is_restored &= notes.contents == Contents::Complete;
-            server.files.may_be_copied |=
-                notes.wish.is_some() || (fails && notes.condition != Condition::Usable);
-            server.files.is_copy &= self.keeper.notes().contents != Contents::Complete;
+            server.files.may_be_copied |= notes.pending_request.is_some()
+                || (fails && notes.condition != PgdataCondition::Usable);
+            server.files.is_copy &= self.keeper.persistent_state().contents != Contents::Complete;
         }
         if world.bug != Some(PlantedBug::JobBeforeNotes) {
-            self.tell(world, Event::Stored(if fails { Err("I/O error".into()) } else { Ok(()) }));
+            self.tell(
+                world,
+                Event::StateStored(if fails { Err("I/O error".into()) } else { Ok(()) }),
+            );
         }
-        world.server_mut(self.id).owes_copy |= !had_wish && self.keeper.wishes(Wish::Reinit);
+        world.server_mut(self.id).owes_copy |=
+            !had_wish && self.keeper.has_stored_request(PendingRequest::Reinit);
     }
 
     fn apply(&mut self, world: &mut World, effects: &Effects) {
         // The clients of the simulation read only with a lease. The models check all standbys.
         self.apply_leases(world, effects);
-        let Effects { gate, lease_ms, confirmed, answer, .. } = *effects;
+        let Effects { gate, lease_ms, confirmed, pulse_reply: answer, .. } = *effects;
         let (id, had_lease, bug) = (self.id, world.has_lease(self.id), world.bug);
         if world.server(id).gate != gate {
             world.note(format_args!("the gate of server {id} is {gate:?}"));
@@ -336,7 +350,8 @@ impl Driver {
         (server.gate, self.is_readable) = (gate, effects.is_readable);
         if answer.is_some_and(|it| it.caught_up) || lease_ms > 0 {
             server.files.has_worked = true;
-            server.files.may_be_copied &= server.notes.wish.is_some() || server.files.lacks_new_wal;
+            server.files.may_be_copied &=
+                server.notes.pending_request.is_some() || server.files.lacks_new_wal;
         }
         if lease_ms > 0 && !had_lease {
             world.note(format_args!("server {id} opens"));

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use pgraft_failover::{Command, Epoch, Order, ServerId};
+use pgraft_failover::{Command, Epoch, ServerId, SettingsCommand};
 use pgraft_supervisor::Gate;
 use turmoil::Sim;
 
@@ -193,14 +193,17 @@ fn draw_restore(world: &mut World, id: ServerId) -> Fault {
 /// A restart, or new settings. The next fault begins at the same time.
 fn begin_job(world: &mut World, primary: ServerId, server: ServerId) {
     use Version::{Harmless, NeedsStart, ShutsOut, Unstartable};
-    let (after, number) = (world.state.plan.jobs, world.state.plan.newest + 1);
+    let (after, number) = (world.state.plan.task_number, world.state.plan.newest + 1);
     if server == primary || world.one_in(5) {
-        return log::apply(world, Command::Order(Order::Restart { after, server }));
+        return log::apply(world, Command::Order(SettingsCommand::Restart { after, server }));
     }
     let version = world.pick(&[Harmless, NeedsStart, ShutsOut, Unstartable]);
     world.versions.insert(number, (version, server));
     let (settings, testers, author) = ([].into(), vec![server], format!("{version:?}"));
-    log::apply(world, Command::Order(Order::Propose { after, settings, testers, author }));
+    log::apply(
+        world,
+        Command::Order(SettingsCommand::Propose { after, settings, testers, author }),
+    );
 }
 
 /// The operator takes backups of all servers, and gives a command about one.

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use pgraft_failover::{
-    Appointment, AppointmentReason, Cluster, Command, Forks, Kind, Refusal, ServerId, Statement,
-    decide,
+    Appointment, AppointmentReason, Cluster, Command, ForkReport, OperationKind, Refusal, ServerId,
+    Statement, decide,
 };
 use pgraft_supervisor::keeper::JobId;
 
@@ -69,7 +69,7 @@ pub(crate) fn apply(world: &mut World, command: Command) {
     if let Command::Order(order) = &command {
         let _refused = plan.apply(order);
     }
-    if let (Command::Forks(Forks { from, era, forks }), Some(cluster)) = (&command, &before) {
+    if let (Command::Forks(ForkReport { from, era, forks }), Some(cluster)) = (&command, &before) {
         for claim @ (timeline, _) in forks {
             world.forks.entry((*era, *timeline)).or_default().claim(cluster, *from, *claim);
         }
@@ -105,10 +105,15 @@ fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
         world.change_era(before, after);
         let is_new = after.eras.current.number > before.eras.current.number;
         world.count(if is_new { Event::NewEra } else { Event::Undo });
-        let founder =
-            before.eras.operation.as_ref().filter(|it| matches!(it.kind, Kind::Restore { .. }));
+        let founder = before
+            .eras
+            .operation
+            .as_ref()
+            .filter(|it| matches!(it.kind, OperationKind::Restore { .. }));
         let is_well = |id| {
-            world.runs(id) && world.server(id).status.running && !world.server(id).status.failing
+            world.runs(id)
+                && world.server(id).status.running
+                && !world.server(id).status.health.failing
         };
         if after.eras.operation.is_none()
             && founder.is_some_and(|it| {
@@ -125,7 +130,7 @@ fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
         } else {
             AppointmentReason::Restore
         };
-        world.history.push(Appointment { reason: reason, ..Appointment::default() });
+        world.history.push(Appointment { reason, ..Appointment::default() });
     }
     if after.epoch > before.epoch {
         world.note(format_args!("server {} is appointed in epoch {}", after.primary, after.epoch));

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use pgraft_failover::{Cluster, Command, Epoch, Lsn, Plan, Position, ServerId};
+use pgraft_failover::{Cluster, Command, Epoch, Lsn, Position, ServerId, SettingsState};
 use pgraft_model_postgres::{Data, Record};
-use pgraft_supervisor::keeper::{JobId, Progress};
-use pgraft_supervisor::pool::Moment;
-use pgraft_supervisor::reads::{Ask, Offer};
-use pgraft_supervisor::{Answer, Input, Pulse};
+use pgraft_supervisor::keeper::{Activity, JobId};
+use pgraft_supervisor::pool::PrimaryTime;
+use pgraft_supervisor::reads::{LeaseGrant, LeaseRequest};
+use pgraft_supervisor::{Input, Pulse, PulseReply};
 
 use crate::limits::Limits;
 
@@ -20,7 +20,7 @@ pub(crate) const LOG: ServerId = 9;
 pub(crate) struct State {
     pub(crate) index: u64,
     pub(crate) cluster: Option<Rc<Cluster>>,
-    pub(crate) plan: Plan,
+    pub(crate) plan: SettingsState,
 }
 
 /// The report of a WAL receiver.
@@ -48,17 +48,17 @@ pub(crate) enum Message {
         sent_ms: u64,
         serves: bool,
         limits: Limits,
-        progress: Progress,
+        progress: Activity,
     },
     /// What a primary says instead of pulses.
     Sign(Input),
     /// Asks a server to pause its pool.
-    Pause(Moment),
+    Pause(PrimaryTime),
     Answer {
-        answer: Answer,
+        answer: PulseReply,
         is_intact: bool,
         is_blank: bool,
-        progress: Progress,
+        progress: Activity,
         sent_ms: u64,
     },
     Wal {
@@ -76,11 +76,11 @@ pub(crate) enum Message {
     Ask {
         epoch: Epoch,
         loan: u64,
-        ask: Ask,
+        ask: LeaseRequest,
     },
     Offer {
         loan: u64,
-        offer: Offer,
+        offer: LeaseGrant,
     },
     /// Asks the primary for its data directory, for this job.
     Fetch(JobId),

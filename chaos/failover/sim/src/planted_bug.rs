@@ -1,7 +1,7 @@
 //! Planted bugs in what surrounds the keeper and the machine, which are always the shipped
 //! ones.
 
-use pgraft_supervisor::keeper::Fact;
+use pgraft_supervisor::keeper::PostgresEvent;
 
 /// A bug that the simulation must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,12 +152,15 @@ pub enum PlantedBug {
 
 impl PlantedBug {
     /// Whether the driver fails to report this.
-    pub(crate) fn hides(self, fact: &Fact) -> bool {
+    pub(crate) fn hides(self, fact: &PostgresEvent) -> bool {
         matches!(
             (self, fact),
-            (PlantedBug::BacklogUnseen, Fact::Backlog(_))
-                | (PlantedBug::DiskWaitUnseen, Fact::AwaitsDisk(_) | Fact::HeldUp)
-                | (PlantedBug::ArrivalUnseen, Fact::Advancing)
+            (PlantedBug::BacklogUnseen, PostgresEvent::HasUnreplayedWal(_))
+                | (
+                    PlantedBug::DiskWaitUnseen,
+                    PostgresEvent::AwaitsDisk(_) | PostgresEvent::Blocked
+                )
+                | (PlantedBug::ArrivalUnseen, PostgresEvent::Advancing)
         )
     }
 }

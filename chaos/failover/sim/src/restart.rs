@@ -1,15 +1,15 @@
 //! The model of `pgraft failover restart`, after a change of two limits like `max_connections`.
 
-use pgraft_failover::{Command, Order, ServerId};
+use pgraft_failover::{Command, ServerId, SettingsCommand};
 use pgraft_supervisor::Gate;
-use pgraft_supervisor::restart::{Round, Seen, Step};
+use pgraft_supervisor::restart::{RestartAction, RestartRound, RestartStatus};
 
 use crate::log;
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
 
 /// What the servers report.
-pub(crate) fn seen(world: &World) -> Vec<Seen> {
+pub(crate) fn seen(world: &World) -> Vec<RestartStatus> {
     let Some(cluster) = world.cluster() else { return Vec::new() };
     let (primary, epoch) = (cluster.primary, cluster.epoch);
     let seen = |id: ServerId| {
@@ -17,12 +17,12 @@ pub(crate) fn seen(world: &World) -> Vec<Seen> {
         let next = if is_primary { world.limits } else { world.limits.at_least(server.needs) };
         let follows = server.gate == Gate::Follow { primary, epoch }
             && server.needs == world.server(primary).limits;
-        Seen {
+        RestartStatus {
             id,
             is_primary,
             is_voter: cluster.rule.voters.contains(&id),
             is_copy: cluster.is_copy(id),
-            is_far: cluster.is_far(id),
+            is_far: cluster.is_remote_standby(id),
             has_drifted: false,
             works: world.is_usable(id) && if is_primary { world.has_lease(id) } else { follows },
             is_pending: next != server.limits,
@@ -33,28 +33,29 @@ pub(crate) fn seen(world: &World) -> Vec<Seen> {
 }
 
 /// One run of the command.
-pub(crate) struct Restart(Round);
+pub(crate) struct Restart(RestartRound);
 
 impl Restart {
     pub(crate) fn begin(world: &mut World) -> Restart {
         let (limits, only_pending) = (world.limits, world.one_in(2));
         world.note(format_args!("a rolling restart begins, for {limits:?}"));
-        Restart(Round::new(world.ids().filter(|_| !only_pending).collect()))
+        Restart(RestartRound::new(world.ids().filter(|_| !only_pending).collect()))
     }
 
     /// Takes the next step if all servers work. At the end, returns whether nothing is pending.
     pub(crate) fn advance(&mut self, world: &mut World) -> Option<bool> {
         let (cluster, plan, servers) = (world.cluster()?, &world.state.plan, seen(world));
-        if cluster.successor.is_some() || plan.job.is_some() || servers.iter().any(|it| !it.works) {
+        if cluster.successor.is_some() || plan.task.is_some() || servers.iter().any(|it| !it.works)
+        {
             return None;
         }
         let command = match self.0.next(&servers) {
             None => return Some(true),
-            Some((_, Step::GiveUp)) => return Some(false),
-            Some((server, Step::Restart)) => {
-                Command::Order(Order::Restart { after: plan.jobs, server })
+            Some((_, RestartAction::GiveUp)) => return Some(false),
+            Some((server, RestartAction::Restart)) => {
+                Command::Order(SettingsCommand::Restart { after: plan.task_number, server })
             }
-            Some((server, Step::Switch)) => {
+            Some((server, RestartAction::Switch)) => {
                 let to = cluster.rule.voters.iter().copied().find(|id| *id != server);
                 Command::Switch { epoch: cluster.epoch, to }
             }

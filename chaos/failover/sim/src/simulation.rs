@@ -10,7 +10,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::{Cluster, Command, Era, EraInfo, Kind, Loss, Step, Target};
+use pgraft_failover::{
+    Cluster, Command, Era, EraChange, EraInfo, OperationKind, RecoveryTarget, UndoLoss,
+};
 use turmoil::Sim;
 
 use crate::driver::Driver;
@@ -168,10 +170,10 @@ fn change_era(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
 /// Returns how long the faults last.
 fn begin_operation(world: &mut World, number: Era) -> u64 {
     let Some(Cluster { eras, primary, .. }) = world.cluster().cloned() else { return 0 };
-    let (kind, server) = if eras.last > Era(0) {
-        (Kind::Undo(Loss::Commits), primary)
+    let (kind, server) = if eras.last_operation > Era(0) {
+        (OperationKind::Undo(UndoLoss::Commits), primary)
     } else if world.one_in(2) {
-        (Kind::Upgrade { links: true, slots: Vec::new() }, primary)
+        (OperationKind::Upgrade { links: true, slots: Vec::new() }, primary)
     } else {
         let backup = {
             let data = world.data(primary).clone();
@@ -179,17 +181,20 @@ fn begin_operation(world: &mut World, number: Era) -> u64 {
         };
         backup.records.truncate(backup.records.len().div_ceil(2));
         (
-            Kind::Restore { target: Target::Lsn(backup.end().lsn), from: None },
+            OperationKind::Restore { target: RecoveryTarget::Lsn(backup.end().lsn), from: None },
             world.draw(0..=world.ids().end - 1),
         )
     };
-    if !matches!(kind, Kind::Upgrade { .. }) {
+    if !matches!(kind, OperationKind::Upgrade { .. }) {
         world.announce(number.0, vec![pgraft_supervisor::operator::Loss::Commits]);
     }
     let (era, is_alone) = (EraInfo { number, ..EraInfo::default() }, world.one_in(3));
     log::apply(
         world,
-        Command::Era(eras.last, Step::Begin { era, kind, server, is_alone, present: eras.current }),
+        Command::Era(
+            eras.last_operation,
+            EraChange::Begin { era, kind, server, is_alone, present: eras.current },
+        ),
     );
     world.draw(0..=5_000)
 }

@@ -24,7 +24,7 @@ pub(crate) fn sides(world: &World) -> (Vec<ServerId>, Vec<ServerId>) {
 pub(crate) fn begin_move(world: &mut World) -> Option<ServerId> {
     let has_roles = |it: &&Cluster| (&it.wanted_voters | &it.copies).len() == world.servers.len();
     let cluster = world.cluster().filter(has_roles)?;
-    let far = world.ids().find(|id| cluster.is_elsewhere(*id))?;
+    let far = world.ids().find(|id| cluster.is_at_other_site(*id))?;
     let (epoch, voters) = (cluster.epoch, cluster.voters_at(cluster.site_of(far)));
     let successor = world.pick(&Vec::from_iter(voters.iter().copied()));
     log::apply(world, Command::Site(SiteChange::Move { epoch, successor, voters }));

@@ -22,9 +22,9 @@ use pgraft_failover::{
 };
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::directory::Marker;
-use pgraft_supervisor::keeper::{Job, Notes, Reach};
-use pgraft_supervisor::rollout::Stored;
-use pgraft_supervisor::{Gate, Wal};
+use pgraft_supervisor::keeper::{FlushWatermark, Job, PersistentState};
+use pgraft_supervisor::rollout::StoredVersions;
+use pgraft_supervisor::{Gate, WalHistory};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -72,12 +72,12 @@ pub(crate) struct Server {
     /// What a copy has moved aside.
     pub(crate) aside: Option<(Files, Data)>,
     /// The notes and the files of other eras.
-    pub(crate) shelves: BTreeMap<Era, (Notes, Option<(Files, Data)>)>,
+    pub(crate) shelves: BTreeMap<Era, (PersistentState, Option<(Files, Data)>)>,
     /// What is stored outside of the data directory.
-    pub(crate) notes: Notes,
+    pub(crate) notes: PersistentState,
     /// What outlasts the process, but no power cut.
-    pub(crate) reach: Option<Reach>,
-    pub(crate) stored_settings: Stored,
+    pub(crate) reach: Option<FlushWatermark>,
+    pub(crate) stored_settings: StoredVersions,
     pub(crate) written_settings: u64,
     /// Whether it has `restore_command` and `copy_command`.
     pub(crate) has_archive: bool,
@@ -122,7 +122,7 @@ pub(crate) struct Server {
     pub(crate) node: State,
     pub(crate) transition: Option<(Generation, Transition)>,
     /// What it answers.
-    pub(crate) status: pgraft_run_types::control::Server,
+    pub(crate) status: pgraft_run_types::status::ServerStatus,
     pub(crate) last_pulse: Option<(Position, u64)>,
     /// What it commits next, instead of a client's transaction.
     pub(crate) statement: Option<Change>,
@@ -228,7 +228,10 @@ impl World {
             world.servers.push(Server {
                 has_archive,
                 defect,
-                notes: Notes { marker: Marker { identity: id, starts: 0 }, ..Notes::default() },
+                notes: PersistentState {
+                    marker: Marker { identity: id, starts: 0 },
+                    ..PersistentState::default()
+                },
                 replayed,
                 clock_speed,
                 failover_after_ms,
@@ -275,7 +278,7 @@ impl World {
     }
 
     /// The WAL of a running server, as its history file describes it.
-    pub(crate) fn wal(&self, id: ServerId) -> Wal {
+    pub(crate) fn wal(&self, id: ServerId) -> WalHistory {
         let mut wal = self.data(id).wal();
         if let ([first, _, ..], true) = (&mut wal.0[..], self.server(id).files.has_wrong_history) {
             first.lsn -= 1;
@@ -305,7 +308,7 @@ impl World {
         server.pace.has_frozen_receiver = false;
         (server.gate, server.open_until_ms, server.fresh_until_ms) = (Gate::Closed, 0, 0);
         server.replayed = server.replayed.map(|_| Lsn::INVALID);
-        server.status = pgraft_run_types::control::Server::default();
+        server.status = pgraft_run_types::status::ServerStatus::default();
     }
 
     /// A job begins.
@@ -323,15 +326,15 @@ impl World {
         let server = self.server_mut(id);
         let (files, data) = server.backup.clone().filter(|_| !is_empty).unzip();
         // A backup of the present run is older than the last note of the position.
-        server.notes.reached =
-            server.notes.reached.max(server.data.as_ref().map(Data::end).unwrap_or_default());
+        server.notes.flushed =
+            server.notes.flushed.max(server.data.as_ref().map(Data::end).unwrap_or_default());
         server.is_restored |= data != server.data;
         let marker = files.and_then(|it| it.marker);
         server.files = Files { marker, has_label, may_be_copied: true, ..server.files.outside() };
         (server.data, server.expected_files, server.aside) = (data, None, None);
         if is_unnoticed {
             (server.files.marker, server.files.has_label) = (Some(server.notes.marker), false);
-            (server.notes.reached, server.reach) = (Position::default(), None);
+            (server.notes.flushed, server.reach) = (Position::default(), None);
         }
     }
 
@@ -347,7 +350,7 @@ impl World {
         server.files.may_be_copied = true;
         data.records.truncate(data.records.len().saturating_sub(lost).max(1));
         // The promise excepts a power cut together with damage to the WAL of its last second.
-        server.reach.take_if(|_| loses_power && data.end() < server.notes.reached);
+        server.reach.take_if(|_| loses_power && data.end() < server.notes.flushed);
     }
 
     /// The primary cannot give this standby its next WAL.

@@ -13,7 +13,8 @@ use std::thread;
 use std::time::Duration;
 
 use pgraft_judge::history::{self, EventKind};
-use pgraft_run_types::control::{self, Overview, Request, Response, Role, Server};
+use pgraft_run_types::control::{self, Request, Response};
+use pgraft_run_types::status::{Overview, Role, ServerStatus};
 use serde_json::Value;
 
 use super::Cluster;
@@ -23,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
 /// What a server says about the cluster and about itself. Without an answer, the role is unknown.
-fn ask_status(data_dir: &Path) -> (Overview, Server) {
+fn ask_status(data_dir: &Path) -> (Overview, ServerStatus) {
     match control::ask(data_dir, &Request::Own, ANSWER_LIMIT) {
         Ok(Response::Servers(mut overview)) => {
             let own = overview.servers.pop().unwrap_or_default();
@@ -35,7 +36,7 @@ fn ask_status(data_dir: &Path) -> (Overview, Server) {
 
 impl Cluster<'_> {
     /// What a server says about itself.
-    pub(crate) fn status_of(&self, node: u64) -> Server {
+    pub(crate) fn status_of(&self, node: u64) -> ServerStatus {
         ask_status(&self.members[&node].data_dir).1
     }
 
@@ -64,9 +65,10 @@ impl Cluster<'_> {
     pub(crate) fn describe_servers(&self) -> String {
         let lines = self.servers().into_iter().map(|node| {
             let (view, own) = ask_status(&self.members[&node].data_dir);
-            let flags = [("open", own.open), ("voter", own.voter), ("blank", own.blank)];
+            let flags =
+                [("open", own.open), ("voter", own.membership.voter), ("blank", own.health.blank)];
             let flags: Vec<&str> = flags.iter().filter(|it| it.1).map(|it| it.0).collect();
-            let place = own.timeline.zip(own.position.map(|lsn| lsn.to_string()));
+            let place = own.wal.timeline.zip(own.wal.flush_lsn.map(|lsn| lsn.to_string()));
             let Overview { epoch, primary, standbys_needed: needed, .. } = view;
             let cluster = format!("epoch {epoch}, primary {primary:?}, {needed} needed");
             format!("n{node}: {} {flags:?} at {place:?}; {cluster}; {}", own.role.name(), own.note)

@@ -9,7 +9,7 @@
 use std::thread;
 use std::time::Duration;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::{PATIENCE, poll};
 
 use super::Cluster;
@@ -183,12 +183,14 @@ impl Cluster<'_> {
             let view = cluster.overview_on(*primary);
             // The goal is the primary's position at the first look, because the clients keep
             // writing.
-            let goal = *goal.get_or_insert((own.timeline?, own.position?));
+            let goal = *goal.get_or_insert((own.wal.timeline?, own.wal.flush_lsn?));
             let is_ready = all.iter().all(|(node, status)| {
                 let has_role = node == primary || status.role == Role::Standby;
-                let serves = status.open && !status.blank && status.timeline == own.timeline;
-                let votes_as_expected = status.voter != cluster.members[node].is_async_standby;
-                let has_caught_up = status.timeline.zip(status.position) >= Some(goal);
+                let serves =
+                    status.open && !status.health.blank && status.wal.timeline == own.wal.timeline;
+                let votes_as_expected =
+                    status.membership.voter != cluster.members[node].is_async_standby;
+                let has_caught_up = status.wal.timeline.zip(status.wal.flush_lsn) >= Some(goal);
                 has_role
                     && serves
                     && votes_as_expected

@@ -43,7 +43,7 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let change = "CREATE EXTENSION amcheck; UPDATE pg_extension SET extversion = '99'";
     cluster.login.connect(&format!("host={host} dbname=d7"))?.ask(change)?;
     cluster.wait_until("the defect is found", |it| {
-        [a, b].iter().all(|n| !it.status_of(*n).defects.is_empty())
+        [a, b].iter().all(|n| !it.status_of(*n).health.defects.is_empty())
     })?;
     cluster.sql(a, "DROP DATABASE d7")?;
 

@@ -13,7 +13,7 @@ pub(super) mod latest;
 use std::fs;
 use std::path::Path;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::{network, run};
 
 use super::promotion::{KillMoment, kill_the_successor};

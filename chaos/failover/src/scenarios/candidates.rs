@@ -36,7 +36,8 @@ fn join_as_async_standby(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), 
         cluster.pgraft(primary, &words)?;
         cluster.start_clients(&cluster.servers());
         cluster.heal_and_start_all()?;
-        cluster.require_for_seconds(2, "the copy is no voter", |it| !it.status_of(D).voter)
+        cluster
+            .require_for_seconds(2, "the copy is no voter", |it| !it.status_of(D).membership.voter)
     })?;
     require(statements(cluster) == before, "the voters have changed while the copy joined")
 }
@@ -77,9 +78,9 @@ pub(super) fn async_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // The primary gives up the leadership of Raft. Voters that cannot reach it at all would need
     // another leader for a failover.
     cluster.wait_for_sql(D, &leads, "f")?;
-    let furthest = cluster.status_of(b).position.max(cluster.status_of(c).position);
-    require(cluster.status_of(a).position > furthest, "the primary has no unconfirmed WAL")?;
-    require(cluster.status_of(D).position <= furthest, "the copy is ahead of the voters")?;
+    let furthest = cluster.status_of(b).wal.flush_lsn.max(cluster.status_of(c).wal.flush_lsn);
+    require(cluster.status_of(a).wal.flush_lsn > furthest, "the primary has no unconfirmed WAL")?;
+    require(cluster.status_of(D).wal.flush_lsn <= furthest, "the copy is ahead of the voters")?;
 
     cluster.kill(&[a]);
     require(session.receive(PATIENCE).is_err(), "the copy has acknowledged a commit")?;
@@ -127,11 +128,12 @@ pub(super) fn preferred(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.make_primary(1)?;
     cluster.stop_clients();
     cluster.wait_until("the standbys are equal", |it| {
-        it.status_of(2).position == it.status_of(3).position
+        it.status_of(2).wal.flush_lsn == it.status_of(3).wal.flush_lsn
     })?;
     cluster.freeze(1);
     // An idle primary still writes a record now and then.
-    let is_level = |it: &Cluster<'_>| it.status_of(2).position <= it.status_of(3).position;
+    let is_level =
+        |it: &Cluster<'_>| it.status_of(2).wal.flush_lsn <= it.status_of(3).wal.flush_lsn;
     let is_tie = cluster.require_for_seconds(1, "n2 is not ahead", is_level).is_ok();
     cluster.kill(&[1]);
     let next =

@@ -17,7 +17,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::disks::{self, Blockage, Disk};
 use pgraft_servers::run;
 
@@ -238,7 +238,7 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.shell(b, "cp -a ../late ../wal/pgraft.new; mv ../wal/pgraft.new ../wal/pgraft.old")?;
     cluster.wait_for_new_primary(since_us, a)?;
     require_any_of(&cluster.log_since(b, 0), &["the old files are in use again"])?;
-    cluster.wait_until("the copy is repeated", |it| it.status_of(b).fit)?;
+    cluster.wait_until("the copy is repeated", |it| it.status_of(b).health.fit)?;
     cluster.shell(b, "test pg_wal -ef ../wal; test ! -e half")?;
 
     cluster.heal_and_start_all()?;
@@ -252,7 +252,9 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
         it.status_of(c).note.contains("is copied first")
     })?;
     cluster.heal(cut)?;
-    cluster.wait_until("both are copied", |it| it.status_of(a).fit && it.status_of(c).fit)?;
+    cluster.wait_until("both are copied", |it| {
+        it.status_of(a).health.fit && it.status_of(c).health.fit
+    })?;
     cluster.make_primary(a)?;
     // An unreadable file on the source blocks a rewind. Both servers must name it.
     require_rewind(cluster, a, |cluster| {
@@ -329,7 +331,7 @@ pub(super) fn older_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
         "the damaged files have taken commits",
     )?;
     require_any_of(&cluster.log_since(b, 0), &["the old files are in use again"])?;
-    cluster.wait_until("the copy is repeated", |it| begun.exists() && it.status_of(b).fit)
+    cluster.wait_until("the copy is repeated", |it| begun.exists() && it.status_of(b).health.fit)
 }
 
 /// n1 has its `data_dir`, a tablespace and its tables on three disks, and its WAL on none of them.
@@ -417,7 +419,7 @@ pub(super) fn replaced_programs(cluster: &mut Cluster<'_>) -> Result<(), String>
     let all = primary_and_standbys(cluster, a);
     let from = cluster.sql(a, "SHOW server_version_num")?;
     let all_report_replaced = |it: &Cluster<'_>, is_replaced| {
-        all.iter().all(|n| it.status_of(*n).programs_replaced == Some(is_replaced))
+        all.iter().all(|n| it.status_of(*n).process.programs_replaced == Some(is_replaced))
     };
     require(
         all_report_replaced(cluster, false),

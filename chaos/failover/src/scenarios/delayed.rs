@@ -7,7 +7,7 @@
 //! A *mark* is a row of the table `marks`; the marks show which commits a database has. The role
 //! `copy` is an asynchronous standby; a *voter* counts for commits and can be promoted.
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::network::host;
 
 use super::eras::{MARKS, REFUSED, commit_mark, run_failover_expecting, sql_on_primary};

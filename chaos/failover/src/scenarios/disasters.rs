@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::Process;
 use pgraft_servers::network::{Line, host};
 
@@ -144,7 +144,7 @@ pub(super) fn lost_home(cluster: &mut Cluster<'_>) -> Result<(), String> {
     };
     cluster.cut_between_sites().and_then(|_| archive_orders(cluster))?;
     cluster.heal_all()?;
-    cluster.wait_until("n4 hears the primary", |it| it.status_of(4).lag_bytes.is_some())?;
+    cluster.wait_until("n4 hears the primary", |it| it.status_of(4).wal.lag_bytes.is_some())?;
     cluster.change_line(&Line { kbit_per_second: Some(2_000), ..cluster.line.clone() })?;
     cluster.wait_until("n4 accepts the order", |it| it.pgraft(4, "failover reinit n4").is_ok())?;
     cluster.wait_for_role(4, Role::Copying)?;

@@ -7,7 +7,7 @@
 
 use std::path::Path;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::disks::Disk;
 
 use super::rewind::{fail_over_with_diverged_wal, require_rewind};
@@ -119,7 +119,10 @@ pub(super) fn late_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     all.iter().try_for_each(|node| mount(cluster, &cluster.members[node].pgdata.clone()))?;
     cluster.start_all()?;
     cluster.wait_until("all have left", |it| all.iter().all(|node| it.has_left_primary(*node)))?;
-    require(all.iter().all(|node| cluster.status_of(*node).blank), "a server without data counts")?;
+    require(
+        all.iter().all(|node| cluster.status_of(*node).health.blank),
+        "a server without data counts",
+    )?;
     cluster.kill(&all[..1]);
     cluster.disks.clear();
     cluster.forbid_starts(&[PG_BASEBACKUP], &all, Cluster::heal_and_start_all).map(drop)

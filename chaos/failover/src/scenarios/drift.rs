@@ -41,9 +41,9 @@ pub(super) fn wait_for_defects(
     cluster.process(node).signal(libc::SIGHUP);
     cluster.wait_until(&format!("n{node} has the defects {kinds:?}, and fit is {fit}"), |cluster| {
         let own = cluster.status_of(node);
-        let mut found = Vec::from_iter(own.defects.iter().map(|it| it.kind.as_str()));
+        let mut found = Vec::from_iter(own.health.defects.iter().map(|it| it.kind.as_str()));
         found.sort_unstable();
-        found == kinds && own.fit == fit && own.works()
+        found == kinds && own.health.fit == fit && own.works()
     })
 }
 

@@ -25,7 +25,7 @@ const WRITE_AND_READ_SCRIPT: &str = "chaos/failover/tests/write_and_read.py";
 /// Whether a standby holds a read lease. The status says only that it is fresh, so the log decides.
 pub(super) fn has_lease(cluster: &Cluster<'_>, standby: u64) -> bool {
     let log = cluster.log_since(standby, 0);
-    cluster.status_of(standby).fresh == Some(true)
+    cluster.status_of(standby).wal.fresh == Some(true)
         && log.rfind("takes a read lease") >= log.rfind("fresh reads now ask the primary")
 }
 
@@ -174,7 +174,7 @@ pub(super) fn async_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.demand_fresh_reads(&[4]);
     let a = cluster.bootstrap()?;
     cluster.read_on_standbys(1, 10);
-    cluster.wait_until("the copy is fresh", |it| it.status_of(4).fresh == Some(true))?;
+    cluster.wait_until("the copy is fresh", |it| it.status_of(4).wal.fresh == Some(true))?;
     let mut writer = cluster.login.connect_to(a)?;
     // A standby counts as fresh for five more seconds, in which it could reach the next primary.
     cluster.cut_links(links_between(&[4], &[2, 3]), GATE)?;
@@ -183,12 +183,12 @@ pub(super) fn async_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     writer.send("CREATE TABLE vanishing ()");
     let mut reader =
         cluster.login.connect(&format!("host={} options=-cpgraft.old_reads=allow", host(4)))?;
-    cluster.wait_until("the lease ends", |it| it.status_of(4).fresh == Some(false))?;
+    cluster.wait_until("the lease ends", |it| it.status_of(4).wal.fresh == Some(false))?;
     require_any_of(&require_refusal(reader.ask("TABLE vanishing"))?, &["does not exist"])?;
     cluster.wait_for_new_primary(since_us, a)?;
     cluster.heal_and_start_all()?;
     require(writer.receive(PATIENCE).is_err(), "the commit was acknowledged")?;
-    cluster.wait_until("the copy is fresh", |it| it.status_of(4).fresh == Some(true))?;
+    cluster.wait_until("the copy is fresh", |it| it.status_of(4).wal.fresh == Some(true))?;
     allow_old_reads_again(cluster)
 }
 

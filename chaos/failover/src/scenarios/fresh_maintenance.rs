@@ -135,12 +135,12 @@ pub(super) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(level == "on", &format!("a failed COMMIT PREPARED has left {level}"))?;
     cluster.pgraft(b, "config set pgraft.read_lease=off")?;
     cluster.wait_until("no commit waits for the replay", |it| {
-        it.status_of(b).fresh_delay_us.is_none()
+        it.status_of(b).wal.fresh_delay_us.is_none()
     })?;
     cluster.wait_until_stable()?;
     read_during_maintenance(cluster, primary_and_standbys(cluster, b))?;
     require(
-        all.iter().all(|it| cluster.status_of(*it).fresh_delay_us.is_none()),
+        all.iter().all(|it| cluster.status_of(*it).wal.fresh_delay_us.is_none()),
         "there is a read lease",
     )
 }

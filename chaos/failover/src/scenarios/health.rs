@@ -87,7 +87,7 @@ pub(super) fn unfit_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.make_primary(1)?;
     cluster.pgraft(1, "failover prefer n2")?;
     cluster.shell(2, "sed -i '1i local all all scram-sha-256' ../hba && pg_ctl reload")?;
-    cluster.wait_until("n2 is not fit", |it| !it.status_of(2).fit)?;
+    cluster.wait_until("n2 is not fit", |it| !it.status_of(2).health.fit)?;
     require_any_of(&cluster.status_of(2).note, &["asks for a password"])?;
     let epoch = cluster.overview_on(1).epoch;
     let since_us = cluster.kill(&[1]);

@@ -11,7 +11,7 @@
 
 use std::fs;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::disks::Disk;
 
 use super::rewind::fail_over_with_diverged_wal;
@@ -79,17 +79,17 @@ pub(super) fn failed_starts(cluster: &mut Cluster<'_>) -> Result<(), String> {
             "mv hidden pg_twophase",
         ),
     ] {
-        let before = cluster.status_of(3).failures;
+        let before = cluster.status_of(3).health.failures;
         cluster.shell(3, damage)?;
         cluster.process(3).signal_titled(POSTMASTER, libc::SIGQUIT);
         cluster.wait_until("the start fails again and again", |it| {
-            it.status_of(3).failures > before + 3
+            it.status_of(3).health.failures > before + 3
         })?;
         require_any_of(&cluster.status_of(3).note, &[words])?;
-        require(!cluster.status_of(3).settings_failed, "a harmless setting is blamed")?;
+        require(!cluster.status_of(3).settings.failed, "a harmless setting is blamed")?;
         cluster.shell(3, repair)?;
         cluster.wait_until_stable()?;
-        require(!cluster.status_of(3).settings_failed, "a harmless setting is blamed afterwards")?;
+        require(!cluster.status_of(3).settings.failed, "a harmless setting is blamed afterwards")?;
     }
     cluster.stop(3)?;
     cluster.shell(3, "printf damage | dd of=global/pg_control conv=notrunc")?;
@@ -116,7 +116,7 @@ pub(super) fn waiting_reinit(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster
         .wait_until("n3 waits for room", |it| it.status_of(3).note.contains("too little room"))?;
     cluster.make_primary(2)?;
-    require(!cluster.status_of(3).fit, "the damaged standby can be appointed")?;
+    require(!cluster.status_of(3).health.fit, "the damaged standby can be appointed")?;
     let waited = cluster.pgraft(2, "failover status --wait=all --timeout 3s");
     require(waited.is_err_and(|it| it.contains("n3")), "n3 counts as ready before its copy")?;
     // It has the most WAL when the primary fails, so it must take part.
@@ -250,7 +250,7 @@ pub(super) fn behind(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.inject_fault(3, &point, "fail", 1..=usize::MAX)?;
     cluster.pgraft(1, "failover switch n1")?;
     cluster.wait_until("n2 follows", |it| {
-        it.status_of(2).works() && it.status_of(2).timeline == it.status_of(1).timeline
+        it.status_of(2).works() && it.status_of(2).wal.timeline == it.status_of(1).wal.timeline
     })?;
     check_n3_counts_only_with_wal(cluster)?;
 

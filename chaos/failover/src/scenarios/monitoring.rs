@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::network::host;
 use pgraft_servers::{Process, run};
 use serde_json::Value;
@@ -246,7 +246,7 @@ fn cause_standby_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> R
 fn cause_quorum_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> Result<(), String> {
     let [a, b, c] = observer.heal_and_expect_no_alert(cluster)?;
     cluster.pgraft(a, &format!("failover role n{c} copy"))?;
-    cluster.wait_until("there are two voters", |it| !it.status_of(c).voter)?;
+    cluster.wait_until("there are two voters", |it| !it.status_of(c).membership.voter)?;
     cluster.kill(&[b]);
     observer.wait_for_alerts(cluster, &[("NodeDown", b), ("CommitsOnOneDisk", a)])?;
     observer.wait_for_panel(cluster, "Servers that do not answer", 1)?;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use pgraft_run_types::Epoch;
-use pgraft_run_types::control::Role;
 use pgraft_run_types::fence::MARKER;
+use pgraft_run_types::status::Role;
 use pgraft_servers::run;
 use rand::RngExt as _;
 

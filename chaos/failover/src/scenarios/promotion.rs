@@ -9,7 +9,7 @@
 
 use std::path::PathBuf;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_run_types::{Lsn, Timeline};
 
 use super::{bootstrap_three, primary_and_standbys, require, sql_writing_wal};
@@ -122,7 +122,7 @@ pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stall_gate_after(&[c], b, 300_000)?;
     let wal_position = |cluster: &Cluster<'_>, node| {
         let own = cluster.status_of(node);
-        own.timeline.zip(own.position).filter(|_| own.running)
+        own.wal.timeline.zip(own.wal.flush_lsn).filter(|_| own.running)
     };
     let positions = [wal_position(cluster, b), wal_position(cluster, c)];
     cluster.kill(&[a]);
@@ -148,7 +148,7 @@ pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster
             .wait_until("the standby has started and left", |it| it.has_left_primary(standby))?;
         let after = wal_position(cluster, standby);
-        let is_blank = cluster.status_of(standby).blank;
+        let is_blank = cluster.status_of(standby).health.blank;
         require(after >= before && before.is_some(), &format!("{before:?} has become {after:?}"))?;
         require(
             after < Some((Timeline(timeline), Lsn::INVALID)),

@@ -13,7 +13,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::disks::Disk;
 use pgraft_servers::network::{Packets, host, within};
 use pgraft_servers::{Process, run};
@@ -155,7 +155,7 @@ fn check_special_standbys(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.require_for_seconds(3, "only the complete standby gets reads", |it| {
         servers_behind_read_port(it) == [b].into()
     })?;
-    require(cluster.status_of(c).blank, "the blank standby has caught up too early")?;
+    require(cluster.status_of(c).health.blank, "the blank standby has caught up too early")?;
     require(cluster.heal_and_start_all()? == a, "there was a takeover")?;
     expect_roles(cluster, a, &[b, c])?;
 

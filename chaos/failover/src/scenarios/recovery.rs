@@ -8,7 +8,7 @@
 
 use std::fs;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::{network, page, run};
 
 use super::{bootstrap_three, config, require, require_any_of, require_refusal, tools};
@@ -51,7 +51,7 @@ pub(super) fn lost_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.shell(b, "cd ..; rm -r node/* pgdata; cp -a backup/* .; rm node/run/notes")?;
     cluster.start(b)?;
     cluster.heal_all()?;
-    cluster.wait_until("the restored server is blank", |it| it.status_of(b).blank)?;
+    cluster.wait_until("the restored server is blank", |it| it.status_of(b).health.blank)?;
     cluster.require_for_seconds(cluster.failover_wait_seconds(), "nobody takes over", |it| {
         [b, c].iter().all(|node| it.status_of(*node).role != Role::Primary)
     })?;
@@ -89,7 +89,8 @@ pub(super) fn forced(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.start_clients(&[a, b, c]);
     cluster.wait_for_commits(10)?;
     cluster.heal_and_start_all()?;
-    cluster.wait_until("the lost commits are reported", |it| it.status_of(a).has_removed_wal)?;
+    cluster
+        .wait_until("the lost commits are reported", |it| it.status_of(a).wal.has_removed_wal)?;
     cluster
         .shell(a, "grep -q lost ../node/run/removed-wal-*/0*; rm -r ../node/run/removed-wal-*")?;
     cluster.wait_for_sql(a, "SELECT to_regclass('lost') IS NULL", "t")

@@ -10,7 +10,7 @@
 use std::fs;
 use std::path::Path;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::{network, run};
 
 use super::{bootstrap_three, require, require_any_of};

@@ -5,7 +5,7 @@
 //! The *gate* is the proxy in `pgraft run` that carries all replication. A server is *open* while
 //! it accepts clients.
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 
 use super::{bootstrap_three, require, sql_writing_wal};
 use crate::cluster::{Cluster, GATE, PG_BASEBACKUP, PG_REWIND, RAFT, links_between};

@@ -5,7 +5,7 @@
 //! its files are in `data_dir`, the folder `node`. `failover abandon` makes one server a primary on
 //! its own, outside of the cluster.
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::Identity;
 
 use super::backups::{BackupTool, require_complete_archive};

@@ -174,7 +174,7 @@ pub(super) fn idle_reader(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_status_text(a, LACKS)?;
     cluster.sql(a, &format!("{create}('plain', 'test_decoding')"))?;
     cluster
-        .wait_until("the status has both slots", |it| !it.status_of(a).local_slots.is_empty())?;
+        .wait_until("the status has both slots", |it| !it.status_of(a).slots.local.is_empty())?;
     let why = require_refusal(cluster.pgraft(c, &format!("failover switch n{b}")))?;
     require_any_of(&why, &[&format!("stay on n{a}: plain"), "serves on", LACKS, "drop the slot"])?;
     cluster.sql(a, "SELECT pg_drop_replication_slot('plain')")?;

@@ -7,7 +7,7 @@
 
 use std::cell::RefCell;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::disks::Blockage;
 
 use super::{bootstrap_three, require, require_any_of, require_refusal, sql_writing_wal};

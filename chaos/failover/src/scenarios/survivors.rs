@@ -4,7 +4,7 @@
 //! which can lose commits. A *witness* is a Raft member without PostgreSQL. A *node* is the Raft
 //! member of a server; its files are in `data_dir`, the folder `node`.
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::network::{self, Line};
 
 use super::backups::BackupTool;
@@ -37,7 +37,7 @@ fn require_old_members_closed(cluster: &mut Cluster<'_>, old: [Member; 2]) -> Re
     [2, 3].into_iter().try_for_each(|node| cluster.start(node))?;
     let servers = Vec::from_iter(cluster.servers().into_iter().filter(|it| [2, 3].contains(it)));
     cluster.wait_until("the old servers know of the take-over", |it| {
-        servers.iter().all(|node| it.status_of(*node).replaced)
+        servers.iter().all(|node| it.status_of(*node).membership.replaced)
     })?;
     cluster.require_for_seconds(
         cluster.failover_wait_seconds(),

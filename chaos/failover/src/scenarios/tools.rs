@@ -127,6 +127,6 @@ pub(super) fn make_blank(cluster: &mut Cluster<'_>, standby: u64) -> Result<(), 
     cluster.start(standby)?;
     cluster.wait_until("the blank standby is open", |cluster| {
         let own = cluster.status_of(standby);
-        own.blank && own.open
+        own.health.blank && own.open
     })
 }

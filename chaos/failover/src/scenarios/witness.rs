@@ -6,7 +6,7 @@
 //! it has stopped following the primary and has reported the end of its WAL, so that a successor
 //! can be chosen. The *epoch* grows each time that a primary is appointed.
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_servers::network::Packets;
 
 use super::{require, require_any_of, require_refusal};

@@ -2,7 +2,7 @@
 //! the configuration of a load balancer can stay.
 
 use pgraft_core::settings::units;
-use pgraft_run_types::control::{Role, Server};
+use pgraft_run_types::status::{Role, ServerStatus};
 
 /// The lag that `/readiness` allows by default, as in Patroni.
 const READY_LAG_BYTES: u64 = 1 << 20;
@@ -31,12 +31,12 @@ pub(super) struct Standbys {
 impl Standbys {
     /// A standby goes on serving reads while it waits for the next primary. One that is not fit
     /// has not caught up since it was created, restored or rewound, so its data can have any age.
-    fn include(self, server: &Server) -> bool {
-        let is_near = |max| server.lag_bytes.is_some_and(|lag| lag <= max);
+    fn include(self, server: &ServerStatus) -> bool {
+        let is_near = |max| server.wal.lag_bytes.is_some_and(|lag| lag <= max);
         matches!(server.role, Role::Standby | Role::Waiting)
-            && (server.works() && server.fresh != Some(false) && server.delay.is_none())
+            && (server.works() && server.wal.fresh != Some(false) && server.delay.is_none())
             && self.lag_max.is_none_or(is_near)
-            && self.voter.is_none_or(|voter| voter == server.voter)
+            && self.voter.is_none_or(|voter| voter == server.membership.voter)
     }
 }
 
@@ -67,7 +67,7 @@ impl Check {
         }))
     }
 
-    pub(super) fn passes(self, server: &Server) -> bool {
+    pub(super) fn passes(self, server: &ServerStatus) -> bool {
         match self {
             Check::Primary => server.open && matches!(server.role, Role::Primary | Role::Abandoned),
             Check::Replica(standbys) => standbys.include(server),
@@ -97,11 +97,19 @@ fn lag_max(query: &str) -> Result<Option<u64>, String> {
 
 #[cfg(test)]
 mod tests {
+    use pgraft_run_types::status::{HealthStatus, MembershipStatus, WalStatus};
+
     use super::*;
 
     /// The paths at which a fit server passes.
     fn passed(role: Role, open: bool, lag_bytes: Option<u64>) -> String {
-        let server = Server { role, open, lag_bytes, fit: true, ..Server::default() };
+        let server = ServerStatus {
+            role,
+            open,
+            wal: WalStatus { lag_bytes, ..WalStatus::default() },
+            health: HealthStatus { fit: true, ..HealthStatus::default() },
+            ..ServerStatus::default()
+        };
         let paths = ["/primary", "/replica", "/replica?lag=1+kB", "/read-only", "/readiness"];
         let passes = |path: &&str| {
             let (path, query) = path.split_once('?').unwrap_or((path, ""));
@@ -129,7 +137,13 @@ mod tests {
     #[test]
     fn standbys_are_selected_by_their_vote_and_only_if_they_are_fit() {
         let passed = |role, voter, fit| {
-            let server = Server { role, voter, fit, open: true, ..Server::default() };
+            let server = ServerStatus {
+                role,
+                open: true,
+                membership: MembershipStatus { voter, ..MembershipStatus::default() },
+                health: HealthStatus { fit, ..HealthStatus::default() },
+                ..ServerStatus::default()
+            };
             let paths = ["/replica", "/sync", "/async", "/read-only-sync", "/standby-leader"];
             let passes = |path: &&str| Check::parse(path, "").unwrap().unwrap().passes(&server);
             paths.into_iter().filter(passes).collect::<Vec<_>>().join(" ")
@@ -142,10 +156,10 @@ mod tests {
 
     #[test]
     fn a_server_that_copies_is_alive_but_not_healthy() {
-        let copying = Server { role: Role::Copying, ..Server::default() };
+        let copying = ServerStatus { role: Role::Copying, ..ServerStatus::default() };
         let passes = |path, server| Check::parse(path, "").unwrap().unwrap().passes(server);
         assert!(passes("/liveness", &copying) && !passes("/health", &copying));
-        assert!(passes("/health", &Server { running: true, ..Server::default() }));
+        assert!(passes("/health", &ServerStatus { running: true, ..ServerStatus::default() }));
     }
 
     #[test]

@@ -141,7 +141,7 @@ async fn about_cluster(path: &str, data_dir: &Path) -> Option<Value> {
     static TURNS: Semaphore = Semaphore::const_new(THREADS_MAX / 2);
     let request = match path {
         "/cluster" => control::Request::Servers,
-        "/config" => control::Request::Config(config::Request::Show),
+        "/config" => control::Request::Config(config::ConfigRequest::Show),
         _ => control::Request::History,
     };
     let (turn, data_dir) = (TURNS.acquire().await, data_dir.to_owned());
@@ -172,13 +172,15 @@ fn response(status: StatusCode, kind: &'static str, body: String) -> Response<St
 
 #[cfg(test)]
 mod tests {
+    use pgraft_run_types::status::{HealthStatus, WalStatus};
+
     use pgraft_failover::Epoch;
 
     use std::io::{BufRead, BufReader, Read, Write};
     use std::net::SocketAddr;
     use std::os::unix::net::UnixListener;
 
-    use pgraft_run_types::control::{Overview, Role, Server};
+    use pgraft_run_types::status::{Overview, Role, ServerStatus};
 
     use super::*;
 
@@ -198,7 +200,14 @@ mod tests {
     fn answer_as_standby(socket: &UnixListener) {
         let (role, lag_bytes) = (Role::Standby, Some(2048));
         let (name, open, fit) = ("b".to_owned(), true, true);
-        let own = Server { name, role, open, fit, lag_bytes, ..Server::default() };
+        let own = ServerStatus {
+            name,
+            role,
+            open,
+            health: HealthStatus { fit, ..HealthStatus::default() },
+            wal: WalStatus { lag_bytes, ..WalStatus::default() },
+            ..ServerStatus::default()
+        };
         let overview = Overview { epoch: Epoch(3), servers: vec![own], ..Overview::default() };
         let response = json!(control::Response::Servers(overview));
         for mut stream in socket.incoming().map(Result::unwrap) {

@@ -1,18 +1,19 @@
 //! The answers of Patroni's paths for reading. Everybody can read them, so they have no secret.
 
 use pgraft_failover::Appointment;
-use pgraft_run_types::config::{Accepted, RULES};
-use pgraft_run_types::control::{Overview, Role, Server, time_text};
+use pgraft_run_types::config::{AcceptedSettings, RULES};
+use pgraft_run_types::control::time_text;
+use pgraft_run_types::status::{Overview, Role, ServerStatus};
 use serde_json::{Map, Value, json};
 
 /// Programs choose the fields that they expect by this version.
 const API_VERSION: &str = "4.0.0";
 
-fn is_primary(server: &Server) -> bool {
+fn is_primary(server: &ServerStatus) -> bool {
     matches!(server.role, Role::Primary | Role::Abandoned)
 }
 
-fn state(server: &Server) -> &'static str {
+fn state(server: &ServerStatus) -> &'static str {
     match server.role {
         _ if server.open => "running",
         Role::Copying | Role::Rewinding => "creating replica",
@@ -22,7 +23,7 @@ fn state(server: &Server) -> &'static str {
     }
 }
 
-fn is_streaming(server: &Server) -> bool {
+fn is_streaming(server: &ServerStatus) -> bool {
     server.role == Role::Standby && server.open
 }
 
@@ -35,11 +36,13 @@ fn compact(mut object: Value) -> Value {
 }
 
 /// For `/patroni`.
-pub(super) fn server(overview: &Overview, own: &Server) -> Value {
+pub(super) fn server(overview: &Overview, own: &ServerStatus) -> Value {
     let (postgres, leads) = (&own.postgres, is_primary(own));
     let xlog = match leads {
-        true => json!({ "location": own.position }),
-        false => json!({ "received_location": own.position, "replayed_location": own.replayed }),
+        true => json!({ "location": own.wal.flush_lsn }),
+        false => {
+            json!({ "received_location": own.wal.flush_lsn, "replayed_location": own.wal.replay_lsn })
+        }
     };
     let known = Some(postgres).filter(|it| it.version > 0);
     compact(json!({
@@ -48,10 +51,10 @@ pub(super) fn server(overview: &Overview, own: &Server) -> Value {
         "postmaster_start_time": known.map(|it| time_text(it.started_ms).replace('T', " ")),
         "server_version": known.map(|it| it.version),
         "xlog": xlog,
-        "timeline": own.timeline,
+        "timeline": own.wal.timeline,
         "replication_state": is_streaming(own).then_some("streaming"),
-        "quorum_standby": own.voter && !leads,
-        "cluster_unlocked": own.lag_bytes.is_none(),
+        "quorum_standby": own.membership.voter && !leads,
+        "cluster_unlocked": own.wal.lag_bytes.is_none(),
         "pause": overview.paused,
         "pending_restart": !postgres.pending_restart.is_empty(),
         "database_system_identifier": overview.system,
@@ -60,31 +63,36 @@ pub(super) fn server(overview: &Overview, own: &Server) -> Value {
 }
 
 /// The body of a health check. Where both have a field, ours counts.
-pub(super) fn health(overview: &Overview, own: &Server) -> Value {
+pub(super) fn health(overview: &Overview, own: &ServerStatus) -> Value {
     let both = [server(overview, own), json!(own)];
     Value::Object(both.iter().filter_map(Value::as_object).flat_map(Map::clone).collect())
 }
 
 /// For `/cluster`.
 pub(super) fn cluster(overview: &Overview) -> Value {
-    let member = |it: &Server| {
-        let host = if it.host.contains(':') { format!("[{}]", it.host) } else { it.host.clone() };
+    let member = |it: &ServerStatus| {
+        let host = if it.process.host.contains(':') {
+            format!("[{}]", it.process.host)
+        } else {
+            it.process.host.clone()
+        };
         let leads = is_primary(it) && (it.open || overview.primary.as_ref() == Some(&it.name));
         // The primary knows the lag of a dead server, but check_patroni then needs its timeline.
-        let lag = it.timeline.and(it.lag_bytes).map_or(json!("unknown"), |bytes| json!(bytes));
+        let lag =
+            it.wal.timeline.and(it.wal.lag_bytes).map_or(json!("unknown"), |bytes| json!(bytes));
         let mut fields = compact(json!({
             "name": it.name,
-            "role": if leads { "leader" } else if it.voter { "quorum_standby" } else { "replica" },
+            "role": if leads { "leader" } else if it.membership.voter { "quorum_standby" } else { "replica" },
             "state": if is_streaming(it) { "streaming" } else { state(it) },
-            "api_url": it.http_port.map(|port| format!("http://{host}:{port}/patroni")),
-            "host": it.host,
+            "api_url": it.process.http_port.map(|port| format!("http://{host}:{port}/patroni")),
+            "host": it.process.host,
             "port": Some(it.postgres.port).filter(|port| *port > 0),
             "lag": (!leads).then_some(lag),
-            "lsn": it.position.map(|lsn| lsn.to_string()),
+            "lsn": it.wal.flush_lsn.map(|lsn| lsn.to_string()),
             "pending_restart": !it.postgres.pending_restart.is_empty(),
         }));
         // check_patroni reads it also for a server that is down.
-        fields["timeline"] = json!(it.timeline);
+        fields["timeline"] = json!(it.wal.timeline);
         fields
     };
     let named = overview.servers.iter().find(|it| it.running);
@@ -96,7 +104,7 @@ pub(super) fn cluster(overview: &Overview) -> Value {
 }
 
 /// For `/config`. The version makes the text change with a hidden value, too.
-pub(super) fn config(Accepted { version, settings }: &Accepted) -> Value {
+pub(super) fn config(AcceptedSettings { version, settings }: &AcceptedSettings) -> Value {
     let values = settings.iter().filter(|(name, _)| !RULES.contains(&name.as_str()));
     let values = values.map(|(name, value)| {
         let is_secret = name.contains('.') || name.ends_with("command");
@@ -116,7 +124,12 @@ pub(super) fn history(all: &[Appointment]) -> Value {
 
 #[test]
 fn a_member_has_a_lag_only_with_a_timeline() {
-    let server = |timeline| Server { timeline, lag_bytes: Some(8), ..Server::default() };
+    use pgraft_run_types::status::WalStatus;
+
+    let server = |timeline| ServerStatus {
+        wal: WalStatus { timeline, lag_bytes: Some(8), ..WalStatus::default() },
+        ..ServerStatus::default()
+    };
     let overview = Overview {
         servers: vec![server(Some(pgraft_failover::Timeline(2))), server(None)],
         ..Overview::default()

@@ -20,26 +20,28 @@ use std::time::Duration;
 
 use pgraft_failover::{Epoch, Lsn, Position, ServerId, Timeline};
 use pgraft_supervisor::Phase;
-use pgraft_supervisor::archive::{Archiver, Backlog, Foreign, Mark, PgWal};
-use pgraft_supervisor::keeper::News;
+use pgraft_supervisor::archive::{
+    ArchiveBacklog, ArchiveStatus, ArchiverStats, ForeignTimeline, PgWal,
+};
+use pgraft_supervisor::keeper::Observation;
 use rustix::process::Signal;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::inherit::{before_leaving, inherit, look_up};
 use crate::config::Configuration;
+use crate::error::{Result, retryable};
 use crate::files;
 use crate::history::History;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::options::Options;
-use crate::postgres::family;
-use crate::postgres::marks::{Marks, Name};
+use crate::postgres::process_tree;
+use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::replay::serves_alone;
-use crate::scope::{aside, in_time};
+use crate::scope::{run_blocking, with_timeout};
 use crate::slots::Slots;
 use crate::sql::{self, ARCHIVE_SLOT as SLOT};
-use crate::trouble::{Result, passing};
 
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -54,14 +56,14 @@ pub(crate) struct Archive {
     config: &'static Configuration,
     history: &'static History,
     slots: &'static Slots,
-    backlog: RefCell<Backlog>,
+    backlog: RefCell<ArchiveBacklog>,
     /// Held while the backlog is changed.
     marking: Mutex<()>,
     /// How long the oldest file has waited for the archiver.
     delay: Cell<Duration>,
     /// Whether the history file of its own timeline waits.
     lacks_history: Cell<bool>,
-    foreign: Cell<Option<Foreign>>,
+    foreign: Cell<Option<ForeignTimeline>>,
     /// In any role: a file that this server has given up.
     gap: RefCell<Option<String>>,
     /// Held while a standby sends files for the archive.
@@ -105,7 +107,8 @@ impl Archive {
     }
 
     pub(crate) fn archive_delay(&self) -> Duration {
-        let writes = self.hub.keeper().leads() || self.hub.keeper().phase() == Phase::Abandoned;
+        let writes =
+            self.hub.keeper().gate_leads() || self.hub.keeper().phase() == Phase::Abandoned;
         if writes { self.delay.get() } else { Duration::ZERO }
     }
 
@@ -116,7 +119,7 @@ impl Archive {
 
     /// On the primary: whether a former primary may leave its waiting files to this one.
     pub(crate) fn archives(&self) -> bool {
-        marks(self.hub).is_some() && self.backlog.borrow().works()
+        marks(self.hub).is_some() && self.backlog.borrow().archiver_works()
     }
 
     /// On a standby: notes what a pulse says about the archive. This must precede
@@ -140,9 +143,9 @@ impl Archive {
 
 /// The marks of this server, if it runs with `archive_mode = on`. With `always`, each standby
 /// archives all WAL by itself.
-pub(crate) fn marks(hub: &Hub) -> Option<Marks> {
+pub(crate) fn marks(hub: &Hub) -> Option<WalFolder> {
     let instance = hub.last_instance().filter(|it| it.configured.archives())?;
-    Some(Marks::new(&hub.options.pgdata, instance.segment_bytes))
+    Some(WalFolder::new(&hub.options.pgdata, instance.segment_bytes))
 }
 
 fn is_alone(hub: &Hub) -> bool {
@@ -160,28 +163,28 @@ async fn change_backlog<T: Send + 'static>(
     options: &Options,
     archive: &Archive,
     segment_bytes: u64,
-    change: impl FnOnce(&mut Backlog, &mut Marks) -> Result<T> + Send + 'static,
+    change: impl FnOnce(&mut ArchiveBacklog, &mut WalFolder) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let _turn = archive.marking.lock().await;
     let mut backlog = archive.backlog.borrow().clone();
-    let mut marks = Marks::new(&options.pgdata, segment_bytes);
-    let (result, backlog) = aside(move || (change(&mut backlog, &mut marks), backlog)).await;
+    let mut marks = WalFolder::new(&options.pgdata, segment_bytes);
+    let (result, backlog) = run_blocking(move || (change(&mut backlog, &mut marks), backlog)).await;
     archive.backlog.replace(backlog);
     result
 }
 
 async fn wake_archiver(hub: &Hub, archive: &Archive) -> Result<()> {
-    let (_turn, postmaster) = (archive.marking.lock().await, hub.running()?.pid);
+    let (_turn, postmaster) = (archive.marking.lock().await, hub.running_instance()?.pid);
     if archive.backlog.borrow_mut().take_wake_up() {
-        let archivers = aside(move || family::children(postmaster, "archiver")).await;
-        archivers.into_iter().for_each(|pid| family::signal(pid, Signal::USR1));
+        let archivers = run_blocking(move || process_tree::children(postmaster, "archiver")).await;
+        archivers.into_iter().for_each(|pid| process_tree::signal(pid, Signal::USR1));
     }
     Ok(())
 }
 
 /// On the primary, and after `abandon`: follows the archiver.
 pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
-    let (instance, is_alone) = (hub.running()?, is_alone(hub));
+    let (instance, is_alone) = (hub.running_instance()?, is_alone(hub));
     if is_alone && own_timeline(hub).is_none() && instance.configured.get("archive_mode") != "off" {
         inherit::after_leaving(hub, archive).await?;
     }
@@ -189,37 +192,39 @@ pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
     let has_inherited = archive.backlog.borrow().has_inherited();
     let reviewed = if has_inherited { review(hub, archive, is_alone).await } else { Ok(()) };
     let confirmed = Position { timeline, lsn: *hub.released().borrow() };
-    let advance = move |backlog: &mut Backlog, marks: &mut Marks| {
-        Ok((backlog.advance(marks, confirmed)?, marks.mark(Name::History(timeline))?))
+    let advance = move |backlog: &mut ArchiveBacklog, marks: &mut WalFolder| {
+        Ok((backlog.advance(marks, confirmed)?, marks.mark(WalFile::History(timeline))?))
     };
     let (archived, history) =
         change_backlog(hub.options, archive, instance.segment_bytes, advance).await?;
-    archive.lacks_history.set(history == Some(Mark::Ready));
+    archive.lacks_history.set(history == Some(ArchiveStatus::Ready));
     // An abandoned server keeps its slot only for the inherited files.
-    if is_alone && !has_inherited && hub.keeper().notes().archived.is_some() {
+    if is_alone && !has_inherited && hub.keeper().persistent_state().archived.is_some() {
         sql::run(hub, &dropping_slot()).await?;
-        hub.learn(News::Archived(None));
+        hub.observe(Observation::Archived(None));
     } else if hub.keeper().phase() == Phase::Primary
         && confirmed.lsn > Lsn::INVALID
         && instance.configured.archives()
     {
-        hub.learn(News::Archived(Some(archived)));
+        hub.observe(Observation::Archived(Some(archived)));
     }
     reviewed
 }
 
 async fn review(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<()> {
-    let row = in_time(LIMIT, sql::read_as(hub, "database", ARCHIVER)).await?;
+    let row = with_timeout(LIMIT, sql::read_as(hub, "database", ARCHIVER)).await?;
     let members = hub.keeper().cluster().filter(|_| !is_alone).map(|it| it.members.clone());
     let mut others = BTreeSet::from_iter(members.unwrap_or_default().into_keys());
     others.retain(|id| Some(*id) != hub.keeper().id());
-    let review = move |backlog: &mut Backlog, marks: &mut Marks| {
+    let review = move |backlog: &mut ArchiveBacklog, marks: &mut WalFolder| {
         if let [archived, failed, name, has_command] = &row[..] {
             let [archived_count, failed_count] =
                 [archived, failed].map(|it| it.parse().unwrap_or(0));
             let (last_failed, is_off) = (marks.parse(name), has_command != "t");
-            backlog
-                .review(marks, Archiver { archived_count, failed_count, last_failed, is_off })?;
+            backlog.on_archiver_stats(
+                marks,
+                ArchiverStats { archived_count, failed_count, last_failed, is_off },
+            )?;
         }
         let has_room = backlog.room(marks)? > 0;
         if let count @ 1.. = backlog.make_room(marks)? {
@@ -231,10 +236,10 @@ async fn review(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<()> {
         Ok((backlog.give_up(&others), has_room))
     };
     let lacking =
-        change_backlog(hub.options, archive, hub.running()?.segment_bytes, review).await?;
+        change_backlog(hub.options, archive, hub.running_instance()?.segment_bytes, review).await?;
     wake_archiver(hub, archive).await?;
     match lacking {
-        (count @ 1.., true) => passing(format!(
+        (count @ 1.., true) => retryable(format!(
             "the archive waits for absent servers, which may have {count} of its files"
         )),
         _ => Ok(()),
@@ -251,7 +256,7 @@ fn dropping_slot() -> String {
 /// PostgreSQL marks each file that waits for the archiver. A standby can have old marks.
 pub(crate) async fn measure_delay(hub: &Hub, archive: &Archive) -> Result<()> {
     faults::read_gap(hub.options, archive).await?;
-    if !hub.keeper().leads() && !is_alone(hub) {
+    if !hub.keeper().gate_leads() && !is_alone(hub) {
         return Ok(());
     }
     let folder = hub.options.pgdata.join("pg_wal/archive_status");
@@ -261,7 +266,7 @@ pub(crate) async fn measure_delay(hub: &Hub, archive: &Archive) -> Result<()> {
         let age = |name: String| folder.join(name).metadata().ok()?.modified().ok()?.elapsed().ok();
         marks.filter_map(age).max().unwrap_or_default()
     };
-    archive.delay.set(aside(longest).await);
+    archive.delay.set(run_blocking(longest).await);
     Ok(())
 }
 
@@ -277,11 +282,11 @@ pub(crate) async fn keep_wal(
     };
     let wanted = {
         let keeper = hub.keeper();
-        if !keeper.phase().is_steady() || !(keeper.has_caught_up() || keeper.leads()) {
+        if !keeper.phase().is_steady() || !(keeper.has_caught_up() || keeper.gate_leads()) {
             return Ok(());
         }
-        keeper.notes().archived.map(|it| match keeper.replayed() {
-            _ if keeper.leads() => archive.backlog.borrow().slot_position(it.lsn),
+        keeper.persistent_state().archived.map(|it| match keeper.replayed() {
+            _ if keeper.gate_leads() => archive.backlog.borrow().slot_position(it.lsn),
             // The slot of a standby cannot pass its replay.
             end => it.lsn.min(end.align_down(marks.segment_bytes)),
         })

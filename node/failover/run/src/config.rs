@@ -1,45 +1,45 @@
 //! The settings for the whole cluster, and restarts: does what the
 //! [`Rollout`](pgraft_supervisor::rollout::Rollout) of this server decides.
 //!
-//! * `kept`: the versions that this server knows and stores
+//! * `versions`: the versions that this server knows and stores
 //! * `writing`: checks a version, and writes it into PostgreSQL's files
 //! * `rules`: writes the shared rules for clients
-//! * `checks`, `rehearsal`: ask PostgreSQL whether a reload has worked, and a start would
+//! * `checks`, `trial_start`: ask PostgreSQL whether a reload has worked, and a start would
 //! * `inspection`: asks PostgreSQL what is in effect
 //! * `rollout`: proves versions, and restarts
 
 mod checks;
 pub(crate) mod inspection;
-pub(crate) mod kept;
-mod rehearsal;
 pub(crate) mod rollout;
 mod rules;
 mod rules_in_force;
+mod trial_start;
+pub(crate) mod versions;
 pub(crate) mod writing;
 
 use std::cell::RefCell;
 
-use pgraft_failover::{Query, Settings, Version};
+use pgraft_failover::{Query, Settings, SettingsVersion};
 use pgraft_run_types::config::RULES;
-use pgraft_run_types::control::Postgres;
-use pgraft_supervisor::keeper::{Event, News, SettingsNews};
-use pgraft_supervisor::rollout::Stored;
+use pgraft_run_types::status::PostgresStatus;
+use pgraft_supervisor::keeper::{Event, Observation, SettingsEvent};
+use pgraft_supervisor::rollout::StoredVersions;
 use tokio::sync::{Mutex, watch};
 
-use self::kept::Kept;
+use self::versions::KnownVersions;
 use crate::directory::major_of;
+use crate::error::{Result, retryable};
 use crate::files;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::options::Options;
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
+use crate::scope::run_blocking;
 
 /// The versions of the cluster's settings on this server.
 pub(crate) struct Configuration {
     hub: &'static Hub,
     links: &'static Links,
-    kept: RefCell<Kept>,
+    kept: RefCell<KnownVersions>,
     /// Held while the files of a running PostgreSQL are written.
     writing: Mutex<()>,
     fresh_reads: watch::Sender<Option<bool>>,
@@ -49,7 +49,7 @@ impl Configuration {
     pub(crate) fn new(
         hub: &'static Hub,
         links: &'static Links,
-        kept: Kept,
+        kept: KnownVersions,
         fresh_reads: watch::Sender<Option<bool>>,
     ) -> Configuration {
         fresh_reads.send_replace(kept.fresh_reads(hub.keeper().rollout()));
@@ -81,18 +81,18 @@ impl Configuration {
         if !own.is_empty() {
             return Ok(own);
         }
-        let accepted = self.hub.keeper().plan().accepted;
+        let accepted = self.hub.keeper().settings_state().accepted;
         Ok(settings(self.hub, self, accepted).await?.remove(name).unwrap_or_default())
     }
 
     /// What PostgreSQL has said since its last start or reload.
-    pub(crate) fn inspected(&self) -> Option<Postgres> {
+    pub(crate) fn inspected(&self) -> Option<PostgresStatus> {
         let (generation, facts) = self.kept.borrow().inspected.clone()?;
-        (self.hub.instance()?.generation() == generation).then_some(facts)
+        (self.hub.instance()?.config_generation() == generation).then_some(facts)
     }
 
     /// For the status. The settings that have failed are known without an inspection.
-    pub(crate) fn facts(&self) -> Postgres {
+    pub(crate) fn facts(&self) -> PostgresStatus {
         let mut facts = self.inspected().unwrap_or_default();
         let failed = self.kept.borrow().failed(&self.hub.keeper()).unwrap_or_default();
         facts.not_in_force.extend(failed.into_keys());
@@ -101,8 +101,8 @@ impl Configuration {
         facts
     }
 
-    fn note(&self, news: SettingsNews) {
-        self.hub.learn(News::Settings(news));
+    fn note(&self, news: SettingsEvent) {
+        self.hub.observe(Observation::Settings(news));
         self.update_fence();
     }
 
@@ -113,9 +113,9 @@ impl Configuration {
 }
 
 /// A version as the node of this server has it.
-pub(crate) async fn version(hub: &Hub, number: u64) -> Result<Option<Version>> {
+pub(crate) async fn version(hub: &Hub, number: u64) -> Result<Option<SettingsVersion>> {
     match number {
-        0 => Ok(Some(Version::default())),
+        0 => Ok(Some(SettingsVersion::default())),
         _ => hub.node.query(Query::Version(number)).await,
     }
 }
@@ -124,8 +124,8 @@ pub(crate) async fn settings(hub: &Hub, config: &Configuration, number: u64) -> 
     if let Some(known) = config.kept.borrow().versions.get(&number) {
         return Ok(known.clone());
     }
-    let Some(Version { settings, .. }) = version(hub, number).await? else {
-        return passing(format!("there is no version {number}; see `pgraft config history`"));
+    let Some(SettingsVersion { settings, .. }) = version(hub, number).await? else {
+        return retryable(format!("there is no version {number}; see `pgraft config history`"));
     };
     config.kept.borrow_mut().learn(&hub.keeper(), number, settings.clone());
     Ok(settings)
@@ -138,7 +138,7 @@ async fn write(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let (kept, rollout) = (config.kept.borrow().clone(), hub.keeper().rollout().clone());
     let good = kept.versions[&rollout.stored.good].clone();
     if RULES.iter().any(|name| settings.get(*name) != good.get(*name)) {
-        config.note(SettingsNews::NewRules(number));
+        config.note(SettingsEvent::NewRules(number));
     }
     if !kept.is_used && number == 0 {
         return Ok(());
@@ -158,18 +158,18 @@ async fn write(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let main = writing::write(hub.programs, hub.options, &settings, sharing).await?;
     config.kept.borrow_mut().main_file = Some(main.clone());
     config.kept.borrow_mut().in_files = settings;
-    match aside(move || (!is_empty).then(|| writing::include(&main, &pgdata))).await {
+    match run_blocking(move || (!is_empty).then(|| writing::include(&main, &pgdata))).await {
         Some(Err(trouble)) if number > rollout.stored.good => Err(trouble),
         // A read-only file must not keep the server from starting. A duty reports it.
         _ => Ok(()),
     }
 }
 
-async fn store(options: &Options, config: &Configuration, stored: Stored) -> Result<()> {
-    let (path, text) = (kept::path(options), config.kept.borrow().text(stored));
-    aside(move || files::write(&path, files::seal(text.as_bytes()))).await?;
+async fn store(options: &Options, config: &Configuration, stored: StoredVersions) -> Result<()> {
+    let (path, text) = (versions::path(options), config.kept.borrow().text(stored));
+    run_blocking(move || files::write(&path, files::seal(text.as_bytes()))).await?;
     config.kept.borrow_mut().is_used = true;
-    config.note(SettingsNews::Stored(stored));
+    config.note(SettingsEvent::Stored(stored));
     Ok(())
 }
 
@@ -183,12 +183,12 @@ pub(crate) async fn before_start(hub: &Hub, config: &Configuration) -> Result<()
 /// After a linearizable read: deletes the stored versions if the cluster was founded anew, so that
 /// their numbers mean nothing. Returns whether it was.
 pub(crate) async fn forget_earlier_cluster(hub: &Hub, config: &Configuration) -> Result<bool> {
-    if hub.keeper().plan().accepted >= hub.keeper().rollout().stored.good {
+    if hub.keeper().settings_state().accepted >= hub.keeper().rollout().stored.good {
         return Ok(false);
     }
-    let path = kept::path(hub.options);
-    aside(move || files::remove(&path)).await?;
-    config.kept.replace(Kept::read(hub.options).0);
-    config.note(SettingsNews::Forgotten);
+    let path = versions::path(hub.options);
+    run_blocking(move || files::remove(&path)).await?;
+    config.kept.replace(KnownVersions::read(hub.options).0);
+    config.note(SettingsEvent::Forgotten);
     Ok(true)
 }

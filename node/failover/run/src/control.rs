@@ -20,14 +20,14 @@ mod status;
 use std::time::Duration;
 
 use pgraft_run_types::control::{Request, Response};
-use pgraft_run_types::eras::Request::{Progress, Upgrade};
+use pgraft_run_types::eras::EraRequest::{Progress, Upgrade};
 use pgraft_supervisor::operator::Goal;
 use tokio::net::UnixListener;
 use tokio::task::spawn_local;
 
+use crate::error::{Result, retryable};
 use crate::link::protocol::Link;
 use crate::parts::Parts;
-use crate::trouble::{Result, passing};
 
 pub(crate) async fn serve(parts: &'static Parts, listener: UnixListener) {
     loop {
@@ -52,7 +52,7 @@ async fn attend(parts: &'static Parts, link: &mut Link) -> Result<Response> {
     let needs_client = matches!(inner, Request::Era(Upgrade { .. }));
     tokio::select! {
         biased;
-        () = link.readable(), if needs_client => passing("the command has ended"),
+        () = link.readable(), if needs_client => retryable("the command has ended"),
         response = respond(parts, request) => response,
     }
 }

@@ -8,8 +8,8 @@ use pgraft_failover::Timeline;
 use pgraft_run_types::control::FOLDER;
 pub(crate) use pgraft_run_types::fence::ABANDONED;
 
+use crate::error::{AtPath, Result, fatal};
 use crate::files::{self, LOST};
-use crate::trouble::{At, Result, refuse};
 
 /// The folder that is being filled, and its name when it is complete.
 pub(crate) const NEW: &str = "pgraft.new";
@@ -72,11 +72,11 @@ pub(crate) fn finish(pgdata: &Path) -> Result<()> {
 pub(crate) fn check_contents(pgdata: &Path) -> Result<()> {
     match contents(pgdata)?.first() {
         _ if major_of(pgdata)?.is_some() || files::exists(&pgdata.join(READY))? => Ok(()),
-        Some(_) if files::exists(&pgdata.join("global/pg_control"))? => refuse(format!(
+        Some(_) if files::exists(&pgdata.join("global/pg_control"))? => fatal(format!(
             "{}/PG_VERSION is missing or damaged; copy that file from another server",
             pgdata.display()
         )),
-        Some(name) => refuse(format!(
+        Some(name) => fatal(format!(
             "--pgdata {} is no data directory of PostgreSQL, but it contains {name}; name a \
                  data directory or an empty folder",
             pgdata.display()
@@ -89,7 +89,7 @@ pub(crate) fn check_not_abandoned(pgdata: &Path) -> Result<()> {
     if !files::exists(&pgdata.join(ABANDONED))? || files::exists(&pgdata.join("backup_label"))? {
         return Ok(());
     }
-    refuse(format!(
+    fatal(format!(
         "{} has abandoned its cluster, and may have commits of its own; found a new cluster from \
          it, or name an empty folder to have it copied",
         pgdata.display()

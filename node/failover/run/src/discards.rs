@@ -4,12 +4,12 @@
 use pgraft_run_types::fence::DISCARDED;
 use pgraft_supervisor::Phase;
 
+use crate::error::Result;
 use crate::hub::Hub;
 use crate::options::Options;
 use crate::replay::serves_alone;
 use crate::rhythm::SECOND;
-use crate::scope::aside;
-use crate::trouble::Result;
+use crate::scope::run_blocking;
 use crate::{files, sql};
 
 /// The catalog is shared, whereas `ALTER SUBSCRIPTION` would need a login to each database.
@@ -20,7 +20,7 @@ const DISABLE: &str = "SET synchronous_commit = on;
 /// Before a start or a promotion: writes or removes the file that the extension looks for.
 pub(crate) async fn hold_subscriptions(options: &Options, holds: bool) -> Result<()> {
     let file = options.pgdata.join(DISCARDED);
-    aside(move || match holds {
+    run_blocking(move || match holds {
         true => files::write(&file, "Commits were discarded, so no subscription may run.\n"),
         false if files::exists(&file)? => files::remove(&file),
         false => Ok(()),
@@ -34,7 +34,7 @@ pub(crate) fn is_held_alone(hub: &Hub) -> bool {
 }
 
 pub(crate) async fn settle(hub: &Hub) -> Result<()> {
-    let command = hub.keeper().settlement();
+    let command = hub.keeper().subscriptions_disabled_command();
     if command.is_none() && !(is_held_alone(hub) && serves_alone(hub)) {
         return Ok(());
     }
@@ -47,7 +47,7 @@ pub(crate) async fn settle(hub: &Hub) -> Result<()> {
     hold_subscriptions(hub.options, false).await?;
     if let Some(command) = command {
         let index = hub.node.command(&command).await?;
-        hub.within(SECOND, |keeper| keeper.index() >= index).await;
+        hub.wait_at_most(SECOND, |keeper| keeper.raft_index() >= index).await;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! What is done again and again, whatever the role. A duty that touches PostgreSQL or its files
-//! runs only [beside](crate::instance::Instance::beside) a running server. This file
+//! runs only [beside](crate::instance::Instance::while_running) a running server. This file
 //! schedules all duties, also those of other modules.
 //!
 //! * `probes`: whether the server works, and could be the primary
@@ -22,26 +22,26 @@ use pgraft_client::rpc::Op;
 use pgraft_failover::{Command, Epoch, Lsn, ServerId, Timeline};
 use pgraft_run_types::config::RULES;
 use pgraft_supervisor::PROBE_MS;
-use pgraft_supervisor::keeper::{DriftNews, Event, News};
-use pgraft_supervisor::leadership::Claim;
-use pgraft_supervisor::rollout::Patience;
+use pgraft_supervisor::keeper::{DriftEvent, Event, Observation};
+use pgraft_supervisor::leadership::LeadershipTransfer;
+use pgraft_supervisor::rollout::TaskWatchdog;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::archive::{self, Archive, segments};
+use crate::check_results::CheckResults;
 use crate::config::{Configuration, inspection, rollout};
+use crate::error::{RepeatedWarning, Result};
 use crate::history::{self, History};
 use crate::hub::Hub;
 use crate::link::{Links, status};
 use crate::node::reaches_leader;
-use crate::observations::Observations;
 use crate::options::Options;
 use crate::parts::Parts;
 use crate::postgres::spare_files::{self, Copied};
 use crate::replay::{self, ReplayWatch};
 use crate::rhythm::{self, SECOND};
-use crate::scope::aside;
-use crate::trouble::{Repeated, Result};
+use crate::scope::run_blocking;
 use crate::{discards, founding, machine, slots, sql, steps, succession};
 
 const TICK: Duration = Duration::from_millis(50);
@@ -70,31 +70,41 @@ impl Schedule<'_> {
     ) {
         let hub = self.hub;
         self.always(pause, async move || {
-            let instance = hub.until(|_| hub.instance()).await;
-            let result = instance.beside(name, duty()).await;
+            let instance = hub.wait_for(|_| hub.instance()).await;
+            let result = instance.while_running(name, duty()).await;
             if let Some(result) = result.filter(|_| !hub.keeper().is_stopping()) {
-                hub.tried(name, result);
+                hub.report_result(name, result);
             }
         });
     }
 }
 
 pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
-    let Parts { hub, links, config, history, slots, replay, archive, observations, .. } = *parts;
+    let Parts {
+        hub,
+        links,
+        config,
+        history,
+        slots,
+        replay,
+        archive,
+        check_results: observations,
+        ..
+    } = *parts;
     let mut all = Schedule { tasks, hub };
     all.always(TICK, async move || hub.notify(Event::Tick));
     all.always(SECOND, async move || {
-        steps::stuck().into_iter().for_each(|it| hub.learn(News::Stuck(it)))
+        steps::stuck().into_iter().for_each(|it| hub.observe(Observation::Stuck(it)))
     });
     all.always(SECOND, async move || links.check_peers());
     all.always(SECOND, async move || sessions::ask_voters(hub, links));
     all.always(SECOND * 3, async move || links.look_up_gates().await);
     all.always(SECOND * 5, async move || {
-        hub.tried("the reload of the certificates", links.reload_certificates().await);
+        hub.report_result("the reload of the certificates", links.reload_certificates().await);
         links.ask_node_for_expiry().await;
     });
     all.always(TICK, async move || probes::await_disk(hub).await);
-    let mut claim = Claim::default();
+    let mut claim = LeadershipTransfer::default();
     all.always(SECOND, async move || {
         let _is_repeated = machine::move_leadership(hub, &mut claim).await;
     });
@@ -184,7 +194,7 @@ fn start_settings(
     links: &'static Links,
     config: &'static Configuration,
 ) {
-    let (mut patience, mut seen) = (Patience::default(), (Vec::new(), Instant::now()));
+    let (mut patience, mut seen) = (TaskWatchdog::default(), (Vec::new(), Instant::now()));
     all.beside(TICK, "the change of settings or restart", async move || {
         rollout::follow_plan(hub, config).await
     });
@@ -198,11 +208,11 @@ fn start_settings(
     all.beside(SECOND, "the copy of the configuration files", async move || {
         let (options, before) = (hub.options, copied.clone());
         let are_moved = are_files_moved(hub.options, config).await?;
-        aside(move || before.refresh(options, are_moved)).await.map(|now| copied = now)
+        run_blocking(move || before.refresh(options, are_moved)).await.map(|now| copied = now)
     });
     all.always(SECOND, async move || {
         let are_old = config.facts().not_in_force.iter().any(|it| RULES.contains(&it.as_str()));
-        hub.learn(News::Drift(DriftNews::OldRules(are_old)));
+        hub.observe(Observation::Drift(DriftEvent::OldRules(are_old)));
     });
     all.beside(SECOND, "the search for pending restarts", async move || {
         inspection::refresh(hub, config, &mut seen).await
@@ -211,7 +221,8 @@ fn start_settings(
 
 /// Whether configuration files have left the data directory because the settings name other ones.
 async fn are_files_moved(options: &'static Options, config: &Configuration) -> Result<bool> {
-    let mut are_moved = aside(move || Result::Ok(spare_files::has_lost_files(options))).await?;
+    let mut are_moved =
+        run_blocking(move || Result::Ok(spare_files::has_lost_files(options))).await?;
     for name in ["config_file", "hba_file", "ident_file"] {
         are_moved = are_moved && crate::files::exists(config.setting(name).await?.as_ref())?;
     }
@@ -222,16 +233,16 @@ fn start_sites(
     all: &mut Schedule<'_>,
     hub: &'static Hub,
     links: &'static Links,
-    observations: &'static Observations,
+    observations: &'static CheckResults,
 ) {
-    let mut herald = succession::Herald::default();
+    let mut herald = succession::TakeOverNotifier::default();
     all.tasks.spawn_local(succession::keep_left_out(hub, links));
     all.tasks.spawn_local(succession::keep_record(hub));
     all.always(SECOND / 4, async move || herald.call(hub, links).await);
     all.always(SECOND / 4, async move || {
-        hub.tried("the founding of the new cluster", succession::found(hub).await);
+        hub.report_result("the founding of the new cluster", succession::found(hub).await);
     });
-    let mut failures = Repeated::default();
+    let mut failures = RepeatedWarning::default();
     all.always(SECOND, async move || {
         failures
             .warn("changing the votes of the nodes", votes::adjust(hub, links, observations).await);
@@ -243,37 +254,39 @@ async fn ask_founder(hub: &Hub, links: &Links) {
     if let Some(id) = founder
         && status::ask(hub, links, id, status::COMMAND_LIMIT).await.running
     {
-        hub.learn(News::FounderAnswers);
+        hub.observe(Observation::FounderAnswers);
     }
 }
 
 /// The primary forgets the servers whose nodes have been removed, drops their slots, and records
 /// whether it is the only member.
-async fn follow_members(hub: &Hub, observations: &Observations) -> Result<()> {
+async fn follow_members(hub: &Hub, observations: &CheckResults) -> Result<()> {
     let Ok(report) = hub.node.report(Op::Status).await else { return Ok(()) };
     let warning = report.other.get(pgraft_founding::Report::WARNING);
     observations.warning.replace(warning.and_then(|it| it.as_str()).map(str::to_owned));
-    let cluster = hub.keeper().cluster().cloned().filter(|_| hub.keeper().leads());
+    let cluster = hub.keeper().cluster().cloned().filter(|_| hub.keeper().gate_leads());
     let Some(cluster) = cluster else { return Ok(()) };
     // The cluster of a take-over has never had the nodes that were removed before.
-    let is_current = reaches_leader(&report) && report.applied_index >= hub.keeper().index();
+    let is_current = reaches_leader(&report) && report.applied_index >= hub.keeper().raft_index();
     let node = |id: ServerId| report.members.iter().find(|it| it.id == id);
     let witnesses = cluster.sites.places.keys().filter(|id| !cluster.members.contains_key(id));
     let known = cluster.members.keys().chain(witnesses).copied();
     for id in known.filter(|id| node(*id).map_or(is_current, |it| it.role == "gone")) {
         let index = hub.node.command(&Command::Forget(id)).await?;
-        hub.within(SECOND, |keeper| keeper.index() >= index).await;
+        hub.wait_at_most(SECOND, |keeper| keeper.raft_index() >= index).await;
         sql::keep_slots(hub).await;
     }
-    let (pgdata, marker) = (&hub.options.pgdata, hub.keeper().notes().marker);
-    aside(move || founding::note_members(pgdata, marker.identity, &report, cluster.members.len()))
-        .await
+    let (pgdata, marker) = (&hub.options.pgdata, hub.keeper().persistent_state().marker);
+    run_blocking(move || {
+        founding::note_members(pgdata, marker.identity, &report, cluster.members.len())
+    })
+    .await
 }
 
 /// On the primary: lets a machine of an earlier release record the forks.
 async fn upgrade_machine(hub: &Hub, links: &Links, history: &History) -> Result<()> {
-    let cluster = hub.keeper().cluster().filter(|_| hub.keeper().leads()).cloned();
-    match cluster.filter(|it| !it.sites.is_missing) {
+    let cluster = hub.keeper().cluster().filter(|_| hub.keeper().gate_leads()).cloned();
+    match cluster.filter(|it| !it.sites.is_unsupported) {
         Some(cluster) if history::known(hub, history, cluster.timeline).await == Ok(None) => {
             votes::upgrade_machine(hub, links, &cluster).await
         }

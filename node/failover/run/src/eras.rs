@@ -6,7 +6,7 @@
 //! * `catch_up`: the archived WAL for a take-over
 //! * `tails`: the last WAL of the kept databases
 //! * `times`: reads and writes times in the zone of the server's log
-//! * `upgrade`, `rehearsal`: run `pg_upgrade`, and find out beforehand whether it would work
+//! * `upgrade`, `preflight`: run `pg_upgrade`, and find out beforehand whether it would work
 
 mod archive;
 mod backups;
@@ -15,7 +15,7 @@ pub(crate) mod delayed;
 mod manifest;
 pub(crate) mod sources;
 
-pub(crate) mod rehearsal;
+pub(crate) mod preflight;
 mod restore;
 mod tails;
 pub(crate) mod times;
@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use pgraft_failover::{Era, Kind, Operation, Stage, Step};
+use pgraft_failover::{Era, EraChange, Operation, OperationKind, OperationStage};
 use pgraft_supervisor::keeper::Keeper;
 use rustix::process::Signal;
 use tokio::process::Command;
@@ -35,6 +35,7 @@ use tokio::time::sleep;
 
 use crate::archive::Archive;
 use crate::config::Configuration;
+use crate::error::{Result, retryable};
 use crate::gate::Gateway;
 use crate::history::History;
 use crate::hub::Hub;
@@ -42,11 +43,10 @@ use crate::link::Links;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::postgres::children::{self, WRITER, run_server};
-use crate::postgres::family;
-use crate::scope::{self, Scope, aside};
+use crate::postgres::process_tree;
+use crate::scope::{self, Scope, run_blocking};
 use crate::slots::Slots;
-use crate::trouble::{Result, passing};
-use crate::{files, layout, shelves};
+use crate::{era_folders, files, layout};
 
 const POLL: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ pub(crate) struct Staging {
     shelves: RefCell<Vec<Era>>,
     usable: RefCell<Vec<Era>>,
     cannot_delete: Cell<bool>,
-    tails: RefCell<tails::Tails>,
+    tails: RefCell<tails::WalTails>,
     /// An upgrade's number and its `pg_upgrade`. To make this command runs many programs.
     prepared: Cell<Option<(Era, Command)>>,
     /// Held by the work that uses [`Staging::side`].
@@ -119,19 +119,20 @@ impl Staging {
     /// Deletes the shelves that are over, and tells the status and the machine of the others.
     async fn tend_shelves(&self) -> Result<()> {
         let (options, mut deleted) = (self.hub.options, Ok(()));
-        let all = aside(|| shelves::all(options)).await?;
+        let all = run_blocking(|| era_folders::all(options)).await?;
         self.shelves.replace(all.clone());
-        for era in all.iter().filter(|era| self.hub.keeper().discards(**era)) {
+        for era in all.iter().filter(|era| self.hub.keeper().must_delete_era(**era)) {
             deleted = deleted.and(scope::named(TIDYING, self.discard(*era)).await.map(drop));
         }
         self.cannot_delete.set(deleted.is_err());
-        self.hub.tried(TIDYING, deleted);
+        self.hub.report_result(TIDYING, deleted);
         let is_usable = |era: &Era| {
-            shelves::has_files(options, *era) == Ok(true)
-                && shelves::notes_of(options, *era)
+            era_folders::has_files(options, *era) == Ok(true)
+                && era_folders::stored_state(options, *era)
                     .is_ok_and(|it| it.is_some_and(|it| it.is_usable()))
         };
-        self.usable.replace(aside(move || all.into_iter().filter(is_usable).collect()).await);
+        self.usable
+            .replace(run_blocking(move || all.into_iter().filter(is_usable).collect()).await);
         tails::report(self.hub, self).await
     }
 
@@ -155,11 +156,11 @@ impl Staging {
 
     /// Ends the programs of earlier work on a shelf, and returns its path.
     async fn claim(&self, era: Era) -> Result<PathBuf> {
-        let (id, shelf) = (self.side_id(), layout::shelf(&self.hub.options.pgdata, era));
-        aside(move || children::end_all(None, Some(&id))).await;
-        family::wait_until_unused(&shelf).await?;
+        let (id, shelf) = (self.side_id(), layout::era_folder(&self.hub.options.pgdata, era));
+        run_blocking(move || children::end_all(None, Some(&id))).await;
+        process_tree::wait_until_unused(&shelf).await?;
         let side = self.side();
-        aside(move || {
+        run_blocking(move || {
             files::remove(&side).and_then(|()| files::private_folder(&side))?;
             files::write(&side.join("hba"), "local all all trust\n")
         })
@@ -170,14 +171,15 @@ impl Staging {
     async fn discard(&self, era: Era) -> Result<PathBuf> {
         let shelf = self.claim(era).await?;
         let Hub { options, programs, .. } = *self.hub;
-        aside(move || shelves::discard(options, era, programs.major())).await?;
+        run_blocking(move || era_folders::delete(options, era, programs.major())).await?;
         Ok(shelf)
     }
 
     async fn new_shelf(&self, era: Era) -> Result<PathBuf> {
-        let folders = [shelves::record(self.hub.options, era), self.discard(era).await?];
+        let folders =
+            [era_folders::metadata_folder(self.hub.options, era), self.discard(era).await?];
         let shelf = folders[1].clone();
-        aside(move || folders.iter().try_for_each(|it| files::private_folder(it))).await?;
+        run_blocking(move || folders.iter().try_for_each(|it| files::private_folder(it))).await?;
         Ok(shelf)
     }
 
@@ -205,9 +207,9 @@ impl Staging {
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let lock = shelf.join("postmaster.pid");
-        aside(move || files::remove(&lock)).await?;
+        run_blocking(move || files::remove(&lock)).await?;
         command.args(["--log_line_prefix=[beside] ", "--dynamic_shared_memory_type=mmap", "-D"]);
-        let is_ready = || family::is_ready(shelf);
+        let is_ready = || process_tree::is_ready(shelf);
         let mut runs = Box::pin(run_server("postgres", self.as_side(command.arg(shelf)), is_ready));
         let work = async {
             while !is_ready() {
@@ -216,49 +218,52 @@ impl Staging {
             work.await
         };
         let result = tokio::select! {
-            ended = &mut runs => return ended.and(passing("the second server has been stopped")),
+            ended = &mut runs => return ended.and(retryable("the second server has been stopped")),
             result = work => result,
         };
-        family::running_in(shelf).inspect(|pid| family::signal(pid.cast_signed(), Signal::INT));
+        process_tree::running_in(shelf)
+            .inspect(|pid| process_tree::signal(pid.cast_signed(), Signal::INT));
         runs.await.and(result)
     }
 
     /// Repeats a step until the operation has left this stage.
-    async fn leave(&self, it: &Operation, stage: Stage, step: Step) {
+    async fn leave(&self, it: &Operation, stage: OperationStage, step: EraChange) {
         let command = pgraft_failover::Command::Era(it.era.number, step);
         let is_same = |now: &Operation| now.era == it.era && now.stage == stage;
         let has_left = |keeper: &Keeper| !keeper.operation().is_some_and(is_same);
         while !has_left(&self.hub.keeper()) {
             let _is_repeated = self.hub.node.command(&command).await;
-            self.hub.within(RETRY, has_left).await;
+            self.hub.wait_at_most(RETRY, has_left).await;
         }
     }
 }
 
 pub(crate) async fn serve(hub: &'static Hub, staging: &'static Staging) {
     loop {
-        hub.within(RETRY, |keeper| keeper.side_work().is_some()).await;
+        hub.wait_at_most(RETRY, |keeper| keeper.staging_operation().is_some()).await;
         let _turn = staging.turn.lock().await;
-        hub.tried(LISTING, scope::named(LISTING, staging.tend_shelves()).await);
+        hub.report_result(LISTING, scope::named(LISTING, staging.tend_shelves()).await);
         // After a start, the own copy of the machine can show a stage that is over.
-        let has_work = hub.keeper().side_work().is_some();
+        let has_work = hub.keeper().staging_operation().is_some();
         if has_work && read_linearizably(hub, REQUEST_LIMIT).await.is_err() {
             sleep(POLL).await;
             continue;
         }
-        let Some(it) = hub.keeper().side_work().cloned() else { continue };
+        let Some(it) = hub.keeper().staging_operation().cloned() else { continue };
         let is_same = |now: &Operation| {
-            now.era == it.era && now.stage.max(Stage::Due) == it.stage.max(Stage::Due)
+            now.era == it.era
+                && now.stage.max(OperationStage::StopPrimary)
+                    == it.stage.max(OperationStage::StopPrimary)
         };
         let name = match it.kind {
-            Kind::Restore { .. } => "the restore",
-            Kind::Upgrade { .. } => "the upgrade",
-            Kind::Undo(_) => "the undo",
+            OperationKind::Restore { .. } => "the restore",
+            OperationKind::Upgrade { .. } => "the upgrade",
+            OperationKind::Undo(_) => "the undo",
         };
         let scope = Scope::default();
         tokio::select! {
             biased;
-            () = hub.when(|keeper| !keeper.side_work().is_some_and(is_same)) => {}
+            () = hub.wait_until(|keeper| !keeper.staging_operation().is_some_and(is_same)) => {}
             () = scope.run(name, Box::pin(work(hub, staging, &it))) => {}
         }
         scope.ended().await;
@@ -268,17 +273,21 @@ pub(crate) async fn serve(hub: &'static Hub, staging: &'static Staging) {
 
 async fn work(hub: &Hub, staging: &Staging, it: &Operation) {
     let result = match (&it.kind, it.stage) {
-        (Kind::Upgrade { slots, .. }, Stage::Open) => upgrade::complete(hub, staging, slots).await,
-        (Kind::Undo(_), _) | (_, Stage::Open) => Ok(()),
-        (Kind::Upgrade { links, .. }, _) => upgrade::prepare(hub, staging, &it.era, *links).await,
-        (Kind::Restore { target, from }, _) => {
+        (OperationKind::Upgrade { slots, .. }, OperationStage::Open) => {
+            upgrade::complete(hub, staging, slots).await
+        }
+        (OperationKind::Undo(_), _) | (_, OperationStage::Open) => Ok(()),
+        (OperationKind::Upgrade { links, .. }, _) => {
+            upgrade::prepare(hub, staging, &it.era, *links).await
+        }
+        (OperationKind::Restore { target, from }, _) => {
             restore::run(hub, staging, it, *target, from.as_deref()).await
         }
     };
     let stage = hub.keeper().operation().map_or(it.stage, |now| now.stage);
     let step = match result.map_err(|why| format!("on {}, {why}", hub.options.name)) {
-        Err(why) if stage < Stage::Closed => Step::Cancel(why),
-        result => Step::Pass(stage, result.err().unwrap_or_default()),
+        Err(why) if stage < OperationStage::AwaitingQuorum => EraChange::Cancel(why),
+        result => EraChange::StageDone(stage, result.err().unwrap_or_default()),
     };
     staging.leave(it, stage, step).await;
 }

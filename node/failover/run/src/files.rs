@@ -18,7 +18,7 @@ pub(crate) use self::reading::{
     check_readable, check_writable, exists, link_text, metadata, names, open, read, required, text,
 };
 pub(crate) use self::sealed::{SEAL_BYTES, load, seal, store, unseal};
-use crate::trouble::{At, Result};
+use crate::error::{AtPath, Result};
 use crate::{scope, steps};
 
 /// The folder that a file system has at its top.
@@ -369,15 +369,15 @@ pub(crate) fn is_full(path: &Path, bytes: u64) -> Result<bool> {
 }
 
 /// A file or a folder that is removed when this is dropped, also if its work is canceled.
-pub(crate) struct Scratch(PathBuf, scope::Part);
+pub(crate) struct TempPath(PathBuf, scope::Part);
 
-impl Scratch {
-    pub(crate) fn at(path: &Path) -> Scratch {
-        Scratch(path.to_owned(), scope::current())
+impl TempPath {
+    pub(crate) fn at(path: &Path) -> TempPath {
+        TempPath(path.to_owned(), scope::current())
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TempPath {
     fn drop(&mut self) {
         let path = std::mem::take(&mut self.0);
         scope::clean_up(self.1.clone(), move || {
@@ -409,7 +409,7 @@ mod tests {
         symlink("file", &link).unwrap();
         write(&link, "new").unwrap();
         assert!(link.is_symlink() && fs::metadata(&file).unwrap().mode() & 0o777 == 0o604);
-        let fails = |fresh: &Path| write(fresh, "half").and(crate::trouble::passing("full"));
+        let fails = |fresh: &Path| write(fresh, "half").and(crate::error::retryable("full"));
         assert!(replace(&file, fails).is_err());
         assert_eq!(fs::read(&file).unwrap(), b"new");
         assert_eq!(names(folder.path()).unwrap().len(), 2);

@@ -6,22 +6,22 @@ use pgraft_client::report::Report as Status;
 use pgraft_failover::{Lsn, Position};
 use pgraft_founding::{Database, Files, Report};
 use pgraft_run_types::fence::{ALONE, MARKER, RELEASED};
-use pgraft_supervisor::keeper::{Condition, Notes};
+use pgraft_supervisor::keeper::{PersistentState, PgdataCondition};
 
 use crate::directory::{ABANDONED, major_of};
+use crate::error::{Result, fatal};
 use crate::files;
-use crate::notes::found_in;
 use crate::options::Options;
 use crate::postgres::programs::{ControlData, Programs};
 use crate::postgres::scan::end_of_records;
-use crate::postgres::timelines::Timelines;
-use crate::trouble::{Result, refuse};
+use crate::postgres::timelines::TimelineFiles;
+use crate::state_files::found_in;
 
 pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
     let (found, has) = (found_in(pgdata, 0)?, |name| files::exists(&pgdata.join(name)));
     let alone = files::text(&pgdata.join(ALONE))?;
     Ok(Files {
-        is_backup: found.has_label,
+        is_backup: found.has_backup_label,
         is_marked: found.marker.is_some(),
         was_alone: found.marker.is_some_and(|it| is_of(&alone, it.identity)),
         is_released: has(ABANDONED)? || (has(RELEASED)? && found.marker.is_none()),
@@ -29,9 +29,9 @@ pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
 }
 
 /// Like [`files_in`], without the marker that an unfinished founding has written.
-pub(crate) fn files_before_founding(pgdata: &Path, notes: Notes) -> Result<Files> {
+pub(crate) fn files_before_founding(pgdata: &Path, notes: PersistentState) -> Result<Files> {
     let identity = found_in(pgdata, 0)?.marker.map(|it| it.identity);
-    let is_unfinished = identity == Some(notes.marker.identity) && notes.quorum == Lsn::INVALID;
+    let is_unfinished = identity == Some(notes.marker.identity) && notes.commit_lsn == Lsn::INVALID;
     files_in(pgdata).map(|it| Files { is_marked: it.is_marked && !is_unfinished, ..it })
 }
 
@@ -86,7 +86,7 @@ pub(crate) fn check_same_cluster(options: &Options, identity: u64, node: &Status
     if !is_other || files_in(&options.pgdata)?.is_backup {
         return Ok(());
     }
-    refuse(format!(
+    fatal(format!(
         "{} has served as a cluster of its own, and may have commits that this cluster lacks; move \
          it and the folder {}/run away, and start again to have the database copied",
         options.pgdata.display(),
@@ -95,22 +95,29 @@ pub(crate) fn check_same_cluster(options: &Options, identity: u64, node: &Status
 }
 
 /// What the stopped server has. Only a server that its notes do not describe reads its WAL.
-pub(crate) async fn database(programs: &Programs, options: &Options, notes: Notes) -> Database {
+pub(crate) async fn database(
+    programs: &Programs,
+    options: &Options,
+    notes: PersistentState,
+) -> Database {
     let pgdata = &options.pgdata;
     let read = async {
-        if notes.condition == Condition::Ruined || major_of(pgdata)?.is_none() {
+        if notes.condition == PgdataCondition::Ruined || major_of(pgdata)?.is_none() {
             return Result::Ok(Database::Empty);
         }
-        let (system, end) = if notes.quorum > Lsn::INVALID {
-            (notes.system, notes.reached)
+        let (system, end) = if notes.commit_lsn > Lsn::INVALID {
+            (notes.system_id, notes.flushed)
         } else {
             let control = programs.control_data(pgdata).await?;
             (control.system(), end_of_wal(pgdata, &control)?)
         };
         let has = |name| files::exists(&pgdata.join(name));
         let is_managed = has(MARKER)? || has(ABANDONED)?;
-        let forks =
-            if is_managed { Vec::new() } else { Timelines::of(pgdata).history(end.timeline)? };
+        let forks = if is_managed {
+            Vec::new()
+        } else {
+            TimelineFiles::of(pgdata).history(end.timeline)?
+        };
         let convert =
             |it: Position| pgraft_founding::Position { timeline: it.timeline.0, lsn: it.lsn.0 };
         let forks = forks.into_iter().map(convert).collect();
@@ -121,7 +128,7 @@ pub(crate) async fn database(programs: &Programs, options: &Options, notes: Note
 
 /// The end of the newest timeline that has a record.
 fn end_of_wal(pgdata: &Path, control: &ControlData) -> Result<Position> {
-    let (timelines, oldest) = (Timelines::of(pgdata), control.timeline());
+    let (timelines, oldest) = (TimelineFiles::of(pgdata), control.timeline());
     let checkpoint = control.checkpoint_lsn();
     let end_of = |timeline, from| {
         let (lsn, _) =

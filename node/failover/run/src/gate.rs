@@ -12,7 +12,7 @@
 //! * `reads`: the read leases of standbys
 //! * `delay`: stores the WAL of a delayed standby, and releases it later
 //! * `fork`: gets a standby from a record that was cut off to the next timeline
-//! * `inflow`: keeps the primary's damaged WAL away from a standby
+//! * `incoming_wal`: keeps the primary's damaged WAL away from a standby
 //! * `traffic`: whether WAL arrives, and whether the receiver works
 //! * `socket`: the connections to PostgreSQL, with few wake-ups
 
@@ -20,7 +20,7 @@ mod counter;
 pub(crate) mod delay;
 mod follow;
 mod fork;
-mod inflow;
+mod incoming_wal;
 pub(crate) mod lead;
 mod reads;
 mod socket;
@@ -39,12 +39,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::archive::Archive;
+use crate::error::Result;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::protocol::{self, PIECE_BYTES};
 use crate::replay::ReplayWatch;
 use crate::slots::Slots;
-use crate::trouble::Result;
 
 /// After a shorter read, nothing more has arrived.
 const LONG_READ_BYTES: usize = 8 << 10;
@@ -70,7 +70,7 @@ pub(crate) struct Gateway {
     /// The start of the last record that has arrived damaged.
     refused: Cell<Option<Lsn>>,
     pub(crate) store: &'static delay::Store,
-    delayed: delay::Progress,
+    delayed: delay::DelayProgress,
 }
 
 /// What the primary knows about a standby.
@@ -106,7 +106,7 @@ impl Gateway {
             fetched: Cell::default(),
             refused: Cell::default(),
             store: Box::leak(Box::new(delay::Store::of(&hub.options.pgdata))),
-            delayed: delay::Progress::default(),
+            delayed: delay::DelayProgress::default(),
         }
     }
 
@@ -127,7 +127,7 @@ impl Gateway {
     }
 }
 
-pub(crate) struct Entrances {
+pub(crate) struct GateListeners {
     pub(crate) receiver: UnixListener,
     pub(crate) tools: UnixListener,
 }
@@ -136,7 +136,7 @@ pub(crate) fn start(
     tasks: &mut JoinSet<()>,
     hub: &'static Hub,
     gateway: &'static Gateway,
-    entrances: Entrances,
+    entrances: GateListeners,
 ) {
     tasks.spawn_local(follow::hurry_replay(hub, gateway));
     tasks.spawn_local(counter::count(hub, gateway));

@@ -9,14 +9,14 @@ use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::take_over::LeftOut;
 use serde::{Deserialize, Serialize};
 
+use crate::error::Result;
 use crate::files;
 use crate::options::Options;
-use crate::trouble::Result;
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
-pub(crate) struct Record {
+pub(crate) struct TakeOverRecord {
     pub(crate) generation: Generation,
-    pub(crate) stage: Stage,
+    pub(crate) stage: TakeOverStage,
     /// What this server knew before. It has no node meanwhile that it could ask.
     pub(crate) former: Generation,
     pub(crate) id: ServerId,
@@ -30,14 +30,14 @@ pub(crate) struct Record {
 /// Describes the [`snapshot`] of the node. Each server of the site makes one, so that it can begin
 /// another take-over if the founder is lost.
 #[derive(Deserialize, Serialize)]
-pub(crate) struct Keys {
+pub(crate) struct SnapshotInfo {
     pub(crate) applied: u64,
     pub(crate) nodes: BTreeMap<ServerId, (String, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Stage {
+pub(crate) enum TakeOverStage {
     /// It waits for `pgraft failover rejoin`.
     Closed,
     Joining,
@@ -64,13 +64,13 @@ pub enum NodeStart {
     Found(u64, (ServerId, String), PathBuf),
 }
 
-impl Record {
+impl TakeOverRecord {
     pub(crate) fn node_start(&self, options: &Options) -> NodeStart {
         let (_, take_over) = self.generation.rank();
         match &self.stage {
-            Stage::Closed => NodeStart::Never,
-            Stage::Joining => NodeStart::Join(take_over),
-            Stage::Founding { nodes, .. } => {
+            TakeOverStage::Closed => NodeStart::Never,
+            TakeOverStage::Joining => NodeStart::Join(take_over),
+            TakeOverStage::Founding { nodes, .. } => {
                 let (_, address) = nodes.get(&self.id).cloned().unwrap_or_default();
                 NodeStart::Found(take_over, (self.id, address), snapshot(options))
             }
@@ -81,7 +81,8 @@ impl Record {
     pub(crate) fn cluster(&self) -> Cluster {
         let (cluster, eras, sites, is_old) = self.machine.clone().unwrap_or_default();
         let mut cluster = Cluster { eras, sites, members: self.members.clone(), ..cluster };
-        (cluster.sites.generation, cluster.discards.is_missing) = (self.generation.clone(), is_old);
+        (cluster.sites.generation, cluster.discards.is_unsupported) =
+            (self.generation.clone(), is_old);
         cluster
     }
 
@@ -91,12 +92,16 @@ impl Record {
         let who =
             if site.is_empty() { "another server".to_owned() } else { format!("site {site}") };
         match self.stage {
-            Stage::Closed => format!(
+            TakeOverStage::Closed => format!(
                 "{who} has taken over, so this server is closed; to bring it back, run `pgraft \
                  failover rejoin` there. If it was removed, add it as a new server"
             ),
-            Stage::Joining => format!("{who} has taken over, and this node joins its cluster"),
-            Stage::Founding { .. } => "this node founds the cluster of a take-over".to_owned(),
+            TakeOverStage::Joining => {
+                format!("{who} has taken over, and this node joins its cluster")
+            }
+            TakeOverStage::Founding { .. } => {
+                "this node founds the cluster of a take-over".to_owned()
+            }
         }
     }
 }
@@ -113,7 +118,7 @@ pub(crate) fn keys_file(options: &Options) -> PathBuf {
     files::with_suffix(&file(options), ".keys")
 }
 
-pub(crate) fn keys(options: &Options) -> Result<Option<Keys>> {
+pub(crate) fn keys(options: &Options) -> Result<Option<SnapshotInfo>> {
     files::load(&keys_file(options), "remove it")
 }
 
@@ -125,11 +130,11 @@ pub(crate) fn left_out(options: &Options) -> Result<LeftOut> {
     Ok(files::load(&left_out_file(options), "remove it")?.unwrap_or_default())
 }
 
-pub(crate) fn read(options: &Options) -> Result<Option<Record>> {
+pub(crate) fn read(options: &Options) -> Result<Option<TakeOverRecord>> {
     files::load(&file(options), "remove it while this server reaches the site that has taken over")
 }
 
-pub(crate) fn write(options: &Options, record: Option<&Record>) -> Result<()> {
+pub(crate) fn write(options: &Options, record: Option<&TakeOverRecord>) -> Result<()> {
     match record {
         Some(record) => files::store(&file(options), record),
         None => [file, keys_file, snapshot].iter().try_for_each(|it| files::remove(&it(options))),

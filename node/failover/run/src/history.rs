@@ -6,15 +6,15 @@
 
 use std::cell::RefCell;
 
-use pgraft_failover::{Cluster, Command, Era, FORKS_MAX, Forks, Position, Query, Timeline};
+use pgraft_failover::{Cluster, Command, Era, FORKS_MAX, ForkReport, Position, Query, Timeline};
 use pgraft_supervisor::history::{corrected, is_whole, unknown};
 
+use crate::error::Result;
 use crate::hub::Hub;
 use crate::options::Options;
-use crate::postgres::timelines::Timelines;
+use crate::postgres::timelines::TimelineFiles;
 use crate::rhythm::SECOND;
-use crate::scope::{aside, in_time};
-use crate::trouble::Result;
+use crate::scope::{run_blocking, with_timeout};
 
 /// An era and a timeline, with its history.
 type TimelineForks = ((Era, Timeline), Vec<Position>);
@@ -25,7 +25,7 @@ pub(crate) struct History {
     /// The last whole history that was read from the machine.
     forks: RefCell<TimelineForks>,
     /// The last forks that were reported to the machine.
-    claimed: RefCell<Option<Forks>>,
+    claimed: RefCell<Option<ForkReport>>,
 }
 
 /// The last lines of a history that the own node knows; `None` if its machine records no forks.
@@ -34,7 +34,7 @@ pub(crate) async fn known(
     history: &History,
     timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
-    let era = hub.keeper().notes().era;
+    let era = hub.keeper().persistent_state().era;
     known_in(hub, history, era, timeline).await
 }
 
@@ -46,7 +46,7 @@ pub(crate) async fn whole(
 ) -> Result<Option<Vec<Position>>> {
     let era_of = |it: &Cluster| {
         it.discards
-            .endings
+            .era_ends
             .range(timeline..)
             .next()
             .map_or(it.eras.current.number, |(_, it)| it.era)
@@ -63,8 +63,8 @@ pub(crate) async fn replace_placeholder(
     timeline: Timeline,
     lines: Vec<Position>,
 ) -> Result<()> {
-    let timelines = Timelines::of(&options.pgdata);
-    aside(move || match timelines.fork(timeline)? {
+    let timelines = TimelineFiles::of(&options.pgdata);
+    run_blocking(move || match timelines.fork(timeline)? {
         Some(_) => Ok(()),
         None => timelines.write_history(timeline, &lines),
     })
@@ -83,7 +83,7 @@ async fn known_in(
     }
     loop {
         let query = Query::Forks(era, lines.first().map_or(timeline, |it| it.timeline));
-        let older: Option<Vec<Position>> = in_time(SECOND, hub.node.query(query)).await?;
+        let older: Option<Vec<Position>> = with_timeout(SECOND, hub.node.query(query)).await?;
         let Some(older) = older else { return Ok(None) };
         let is_all = older.len() < FORKS_MAX;
         lines.splice(..0, older);
@@ -98,9 +98,9 @@ async fn known_in(
 
 /// Returns whether the file of this timeline was wrong.
 pub(crate) async fn correct(hub: &Hub, timeline: Timeline, known: Vec<Position>) -> Result<bool> {
-    let timelines = Timelines::of(&hub.options.pgdata);
+    let timelines = TimelineFiles::of(&hub.options.pgdata);
     let from_cluster = hub.keeper().has_followed(timeline);
-    aside(move || {
+    run_blocking(move || {
         let found = timelines.history(timeline);
         let lines = found.as_deref().unwrap_or_default();
         let Some(right) = corrected(timeline, lines, &known, from_cluster) else {
@@ -126,14 +126,15 @@ pub(crate) fn best(hub: &Hub, timeline: Timeline, known: Option<Vec<Position>>) 
 /// Runs once a second, and at once for a new timeline. No report comes from a file, because the
 /// machine would make its damage a fact for all servers.
 pub(crate) async fn keep(hub: &Hub, history: &History, last: &mut Timeline) -> Result<()> {
-    hub.within(SECOND, |it| it.history().is_some_and(|(timeline, _)| timeline != *last)).await;
+    hub.wait_at_most(SECOND, |it| it.history().is_some_and(|(timeline, _)| timeline != *last))
+        .await;
     let own = hub.keeper().history().map(|(timeline, lines)| (timeline, lines.to_vec()));
     let Some(((timeline, lines), from)) = own.zip(hub.keeper().id()) else { return Ok(()) };
     *last = timeline;
     // Another duty reports a node that does not answer.
     let known = known(hub, history, timeline).await.ok().flatten();
     let forks = known.as_ref().map(|it| unknown(timeline, &lines, it)).unwrap_or_default();
-    let claim = Forks { from, era: hub.keeper().notes().era, forks };
+    let claim = ForkReport { from, era: hub.keeper().persistent_state().era, forks };
     if !claim.forks.is_empty()
         && history.claimed.borrow().as_ref() != Some(&claim)
         && hub.node.command(&Command::Forks(claim.clone())).await.is_ok()

@@ -1,4 +1,4 @@
-//! Holds the [`Keeper`]. Each event reaches it through [`Hub::tell`], which changes gate and fence
+//! Holds the [`Keeper`]. Each event reaches it through [`Hub::handle`], which changes gate and fence
 //! before anything else can happen. All other code can only read the keeper.
 
 mod leases;
@@ -13,20 +13,23 @@ use std::time::Duration;
 use pgraft_failover::{Command, Lsn};
 use pgraft_run_types::control::FOLDER;
 use pgraft_run_types::fence::{Fence, now_ns};
-use pgraft_supervisor::keeper::{Event, Fact, Goal, Job, JobId, Keeper, Line, News, Notes, Orders};
+use pgraft_supervisor::keeper::{
+    Event, Job, JobId, Keeper, KeeperRequest, LogLine, Observation, Orders, PersistentState,
+    PostgresEvent,
+};
 use pgraft_supervisor::{Effects, Input};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::spawn_local;
 
-use self::leases::Delay;
-use crate::generation::Record;
+use self::leases::ReplayDelay;
+use crate::error::{Result, retryable};
+use crate::generation::TakeOverRecord;
 use crate::instance::Instance;
-use crate::node::Node;
+use crate::node::NodeClient;
 use crate::options::Options;
 use crate::postgres::programs::Programs;
-use crate::trouble::{Result, passing};
-use crate::{files, notes, scope};
+use crate::{files, scope, state_files};
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
 
@@ -42,7 +45,7 @@ pub(crate) struct Surroundings {
 
 /// The orders that take time, apart from jobs.
 enum Errand {
-    Store(Notes),
+    Store(PersistentState),
     Submit(Command),
 }
 
@@ -64,7 +67,7 @@ pub(crate) struct Hub {
     pub(crate) fence: &'static Fence,
     /// The shared memory that contains the fence.
     pub(crate) memory: OwnedFd,
-    pub(crate) node: Node,
+    pub(crate) node: NodeClient,
     /// The name of the connection that is PostgreSQL's only synchronous standby.
     pub(crate) counter_name: String,
     keeper: RefCell<Keeper>,
@@ -78,9 +81,9 @@ pub(crate) struct Hub {
     released: watch::Sender<Lsn>,
     /// How far the WAL is flushed: on the primary by the quorum, and otherwise by this server.
     durable: watch::Sender<Lsn>,
-    delay: Cell<Delay>,
-    record: RefCell<Option<Record>>,
-    reach: RefCell<notes::ReachFile>,
+    delay: Cell<ReplayDelay>,
+    record: RefCell<Option<TakeOverRecord>>,
+    watermark_file: RefCell<state_files::WatermarkFile>,
     must_restart: Cell<bool>,
     instance: watch::Receiver<Option<Rc<Instance>>>,
     fresh_reads: watch::Receiver<Option<bool>>,
@@ -90,14 +93,14 @@ impl Hub {
     pub(crate) fn new(
         surroundings: Surroundings,
         keeper: Keeper,
-        record: Option<Record>,
-        reach: notes::ReachFile,
+        record: Option<TakeOverRecord>,
+        reach: state_files::WatermarkFile,
     ) -> (Hub, Inputs, Errands) {
         let (instance, fresh_reads) = (watch::Sender::default(), watch::Sender::default());
         let (errands, receiver) = unbounded_channel();
         let Surroundings { options, programs, sockets, fence, memory } = surroundings;
         let hub = Hub {
-            node: Node::in_folder(&options.data_dir),
+            node: NodeClient::in_folder(&options.data_dir),
             options: Box::leak(Box::new(options)),
             programs: Box::leak(Box::new(programs)),
             sockets: Box::leak(sockets.into_boxed_path()),
@@ -113,7 +116,7 @@ impl Hub {
             durable: watch::Sender::default(),
             delay: Cell::default(),
             record: RefCell::new(record),
-            reach: RefCell::new(reach),
+            watermark_file: RefCell::new(reach),
             must_restart: Cell::default(),
             instance: instance.subscribe(),
             fresh_reads: fresh_reads.subscribe(),
@@ -132,16 +135,16 @@ impl Hub {
     }
 
     pub(crate) fn instance(&self) -> Option<Rc<Instance>> {
-        self.last_instance().filter(|instance| !instance.is_over())
+        self.last_instance().filter(|instance| !instance.has_exited())
     }
 
-    pub(crate) fn running(&self) -> Result<Rc<Instance>> {
-        self.instance().map_or_else(|| passing("PostgreSQL does not run"), Ok)
+    pub(crate) fn running_instance(&self) -> Result<Rc<Instance>> {
+        self.instance().map_or_else(|| retryable("PostgreSQL does not run"), Ok)
     }
 
     /// Repairs the file in memory. Fails if only the notes have the position of the WAL.
-    pub(crate) fn check_reach(&self) -> Result<()> {
-        self.reach.borrow_mut().renew()
+    pub(crate) fn check_watermark_file(&self) -> Result<()> {
+        self.watermark_file.borrow_mut().renew()
     }
 
     pub(crate) fn ordered_job(&self) -> Option<(JobId, Job, bool)> {
@@ -152,13 +155,13 @@ impl Hub {
         Duration::from_millis(self.keeper().failover_after_ms().into())
     }
 
-    /// Makes all that wait in [`Hub::until`] check their conditions.
+    /// Makes all that wait in [`Hub::wait_for`] check their conditions.
     pub(crate) fn wake(&self) {
         self.changed.send_replace(());
     }
 
     /// Waits for a result of `check`, which is called after each change and each tick.
-    pub(crate) async fn until<T>(&self, check: impl Fn(&Keeper) -> Option<T>) -> T {
+    pub(crate) async fn wait_for<T>(&self, check: impl Fn(&Keeper) -> Option<T>) -> T {
         let mut changed = self.changed.subscribe();
         loop {
             if let Some(result) = check(&self.keeper()) {
@@ -168,79 +171,93 @@ impl Hub {
         }
     }
 
-    pub(crate) async fn when(&self, check: impl Fn(&Keeper) -> bool) {
-        self.until(|keeper| check(keeper).then_some(())).await;
+    pub(crate) async fn wait_until(&self, check: impl Fn(&Keeper) -> bool) {
+        self.wait_for(|keeper| check(keeper).then_some(())).await;
     }
 
     /// Whether the condition came true within the limit.
-    pub(crate) async fn within(&self, limit: Duration, check: impl Fn(&Keeper) -> bool) -> bool {
-        tokio::time::timeout(limit, self.when(check)).await.is_ok()
+    pub(crate) async fn wait_at_most(
+        &self,
+        limit: Duration,
+        check: impl Fn(&Keeper) -> bool,
+    ) -> bool {
+        tokio::time::timeout(limit, self.wait_until(check)).await.is_ok()
     }
 
-    pub(crate) fn step(&self, input: Input) {
+    pub(crate) fn on_input(&self, input: Input) {
         self.notify(Event::Protocol(input));
     }
 
     /// For an input that gets an answer.
-    pub(crate) fn answer(&self, input: Input) -> Effects {
-        self.tell(Event::Protocol(input)).0
+    pub(crate) fn answer_input(&self, input: Input) -> Effects {
+        self.handle(Event::Protocol(input)).0
     }
 
     /// For the answer to a message that was sent at this time. `input` gets its age. The clock is
     /// read only once, because otherwise a pause of this process could make a lease longer.
-    pub(crate) fn step_aged(&self, sent_ns: u64, input: impl FnOnce(u32) -> Input) {
+    pub(crate) fn on_aged_input(&self, sent_ns: u64, input: impl FnOnce(u32) -> Input) {
         let now_ns = now_ns();
         let age_ms = now_ns.saturating_sub(sent_ns).div_ceil(NS_PER_MS);
         let _applied =
-            self.tell_at(now_ns, Event::Protocol(input(age_ms.try_into().unwrap_or(u32::MAX))));
+            self.handle_at(now_ns, Event::Protocol(input(age_ms.try_into().unwrap_or(u32::MAX))));
     }
 
-    pub(crate) fn see(&self, instance: &Instance, fact: Fact) {
-        self.notify(Event::Seen(instance.id, fact));
+    pub(crate) fn on_postgres_event(&self, instance: &Instance, fact: PostgresEvent) {
+        self.notify(Event::Postgres(instance.id, fact));
     }
 
-    pub(crate) fn learn(&self, news: News) {
-        self.notify(Event::Learned(news));
+    pub(crate) fn observe(&self, news: Observation) {
+        self.notify(Event::Observed(news));
     }
 
     /// Shows a failure in the log and in the status, until the same work succeeds.
-    pub(crate) fn tried(&self, work: &'static str, result: Result<()>) {
-        self.learn(News::Tried(work, result.map_err(|trouble| trouble.to_string())));
+    pub(crate) fn report_result(&self, work: &'static str, result: Result<()>) {
+        self.observe(Observation::WorkResult(work, result.map_err(|trouble| trouble.to_string())));
     }
 
-    pub(crate) fn ask(&self, goal: Goal) -> Result<()> {
-        self.tell(Event::Asked(goal)).1.map_or(Ok(()), passing)
+    pub(crate) fn request(&self, goal: KeeperRequest) -> Result<()> {
+        self.handle(Event::Requested(goal)).1.map_or(Ok(()), retryable)
     }
 
     pub(crate) fn notify(&self, event: Event) {
-        let _applied = self.tell(event);
+        let _applied = self.handle(event);
     }
 
     /// Returns the effects, and why a goal is refused.
-    fn tell(&self, event: Event) -> (Effects, Option<String>) {
-        self.tell_at(now_ns(), event)
+    fn handle(&self, event: Event) -> (Effects, Option<String>) {
+        self.handle_at(now_ns(), event)
     }
 
-    fn tell_at(&self, now_ns: u64, event: Event) -> (Effects, Option<String>) {
+    fn handle_at(&self, now_ns: u64, event: Event) -> (Effects, Option<String>) {
         // The others notice these at the next tick, unless they change something important.
         let is_quiet = event.is_frequent()
             || matches!(
                 event,
-                Event::Learned(
-                    News::Tried(..)
-                        | News::Confirmed(_)
-                        | News::Archived(_)
-                        | News::Served(_)
-                        | News::Drift(_)
+                Event::Observed(
+                    Observation::WorkResult(..)
+                        | Observation::CommitLsn(_)
+                        | Observation::Archived(_)
+                        | Observation::PrimaryServes(_)
+                        | Observation::Drift(_)
                 )
             );
-        let important = |it: &Keeper| (it.gate(), it.serves_at(), it.pool().next(), self.job.get());
+        let important =
+            |it: &Keeper| (it.gate(), it.serving_port(), it.pool().next(), self.job.get());
         let before = important(&self.keeper());
         self.time_ms.set(now_ns / NS_PER_MS);
-        let Orders { reach, effects, store, cancel, begin, commands, log, refusal, row: _ } =
-            self.keeper.borrow_mut().step(self.time_ms.get(), event);
+        let Orders {
+            watermark: reach,
+            effects,
+            store,
+            cancel,
+            begin,
+            commands,
+            log,
+            refusal,
+            transition: _,
+        } = self.keeper.borrow_mut().step(self.time_ms.get(), event);
         if let Some(reach) = reach {
-            self.reach.borrow_mut().set(reach);
+            self.watermark_file.borrow_mut().set(reach);
         }
         self.set_fence(&effects);
         self.release(effects.confirmed.unwrap_or_default().lsn);
@@ -253,8 +270,8 @@ impl Hub {
         }
         for line in log {
             match line {
-                Line::Info(text) => tracing::info!("{text}"),
-                Line::Warning(text) => tracing::warn!("{text}"),
+                LogLine::Info(text) => tracing::info!("{text}"),
+                LogLine::Warning(text) => tracing::warn!("{text}"),
             }
         }
         if !is_quiet || important(&self.keeper()) != before {
@@ -273,15 +290,15 @@ impl Hub {
         }
     }
 
-    async fn store(&self, notes: Notes) {
+    async fn store(&self, notes: PersistentState) {
         let folder = self.options.data_dir.join(FOLDER);
         let is_delayed = self.keeper().delay_ms().is_some();
-        let write = scope::aside(move || notes::write_for(&folder, notes, is_delayed));
-        let result = scope::named(Notes::DESCRIPTION, write).await;
+        let write = scope::run_blocking(move || state_files::write_for(&folder, notes, is_delayed));
+        let result = scope::named(PersistentState::DESCRIPTION, write).await;
         if result.is_ok() {
-            self.reach.borrow_mut().note_stored(notes);
+            self.watermark_file.borrow_mut().note_stored(notes);
         }
-        self.notify(Event::Stored(result.map_err(|trouble| trouble.to_string())));
+        self.notify(Event::StateStored(result.map_err(|trouble| trouble.to_string())));
     }
 
     /// The outcome shows in the state of the machine. It is usual that a statement is refused.
@@ -293,7 +310,7 @@ impl Hub {
         | Command::MakeCopy(_)
         | Command::Site(_) = command
         {
-            self.tried("the registration", result);
+            self.report_result("the registration", result);
         }
     }
 }

@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use crate::postgres::process::Process;
 use crate::postgres::programs::ControlData;
-use crate::postgres::settings::Configured;
+use crate::postgres::settings::ConfiguredSettings;
 use crate::scope::Scope;
 
 /// A session that stays open for a moment, because other checks are about to need it.
-pub(crate) struct Lingering {
+pub(crate) struct CachedSession {
     pub(crate) stream: UnixStream,
     pub(crate) until: Instant,
 }
@@ -26,7 +26,7 @@ pub(crate) struct Instance {
     pub(crate) id: JobId,
     process: Process,
     /// The operator's settings at its start, and those that were raised.
-    pub(crate) configured: Configured,
+    pub(crate) configured: ConfiguredSettings,
     pub(crate) raised: Vec<(&'static str, String)>,
     pub(crate) segment_bytes: u64,
     pub(crate) page_bytes: u64,
@@ -39,7 +39,7 @@ pub(crate) struct Instance {
     pub(crate) login: RefCell<Option<(String, String)>>,
     pub(crate) slots: Mutex<()>,
     /// Also for `sql`: the session of the present round of checks.
-    pub(crate) checks: Mutex<Option<Lingering>>,
+    pub(crate) checks: Mutex<Option<CachedSession>>,
     /// When the postmaster has last taken a connection of a check.
     pub(crate) connected_at: Cell<Option<Instant>>,
     /// The timeline of its promotion, if it archives as the primary.
@@ -61,7 +61,7 @@ impl Instance {
     pub(crate) fn new(
         id: JobId,
         process: Process,
-        (configured, control): (Configured, ControlData),
+        (configured, control): (ConfiguredSettings, ControlData),
         control_written: Option<SystemTime>,
         last: Option<&Instance>,
     ) -> Instance {
@@ -93,7 +93,7 @@ impl Instance {
         self.configured.get("port").parse().unwrap_or(0)
     }
 
-    pub(crate) fn sizes(&self) -> (u64, u64) {
+    pub(crate) fn wal_sizes(&self) -> (u64, u64) {
         (self.segment_bytes, self.page_bytes)
     }
 
@@ -103,12 +103,12 @@ impl Instance {
     }
 
     /// Changes with each start and each reload.
-    pub(crate) fn generation(&self) -> (JobId, u64) {
+    pub(crate) fn config_generation(&self) -> (JobId, u64) {
         (self.id, self.reloads.get())
     }
 
     /// Runs work that touches this server or its files. It is canceled when the server has ended.
-    pub(crate) async fn beside<T>(
+    pub(crate) async fn while_running<T>(
         &self,
         name: &'static str,
         work: impl Future<Output = T>,
@@ -121,7 +121,7 @@ impl Instance {
         }
     }
 
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn has_exited(&self) -> bool {
         *self.is_over.borrow()
     }
 

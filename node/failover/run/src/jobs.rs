@@ -5,16 +5,16 @@
 //! * `promotion`: reads the WAL to its end, and promotes
 //! * `slots`: waits until a successor has the replication slots
 //! * `stop`: prepares a shutdown, and stops PostgreSQL
-//! * `refill`, `rewind`: create, copy and rewind the data directory
-//! * `exchange`: replaces it by the database of another era
+//! * `resync`, `rewind`: create, copy and rewind the data directory
+//! * `era_switch`: replaces it by the database of another era
 //! * `leaving`: releases it, or abandons the cluster
 
 pub(crate) mod admission;
-pub(crate) mod exchange;
+pub(crate) mod era_switch;
 mod launch;
 pub(crate) mod leaving;
 pub(crate) mod promotion;
-pub(crate) mod refill;
+pub(crate) mod resync;
 pub(crate) mod rewind;
 mod slots;
 pub(crate) mod start;
@@ -29,15 +29,15 @@ use tokio::process::Command;
 use tokio::sync::watch;
 
 use crate::archive::Archive;
+use crate::error::Result;
 use crate::gate::Gateway;
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::layout;
 use crate::link::Links;
 use crate::postgres::children::{self, WRITER};
-use crate::postgres::family;
-use crate::scope::aside;
-use crate::trouble::Result;
+use crate::postgres::process_tree;
+use crate::scope::run_blocking;
 
 /// What the jobs leave for each other and for the status.
 pub(crate) struct Jobs {
@@ -47,7 +47,7 @@ pub(crate) struct Jobs {
     progress: RefCell<String>,
     /// What `Configure` leaves for `Start`, and `Survey` for the jobs of a copy.
     launch: Cell<Option<launch::Launch>>,
-    plan: RefCell<refill::Plan>,
+    plan: RefCell<resync::CopyTarget>,
     /// What `Prepare` leaves for `Drain`.
     cleared: Cell<Option<slots::Cleared>>,
 }
@@ -92,8 +92,8 @@ impl Jobs {
     /// Waits until no program uses the data directory, not even one of a killed `pgraft run`.
     async fn claim_directory(&self) -> Result<()> {
         let id = self.writer_id();
-        aside(move || children::end_all(None, Some(&id))).await;
-        family::wait_until_unused(&self.hub.options.pgdata).await
+        run_blocking(move || children::end_all(None, Some(&id))).await;
+        process_tree::wait_until_unused(&self.hub.options.pgdata).await
     }
 }
 
@@ -116,6 +116,6 @@ pub(crate) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway, jobs: &Jo
         Ok(false) => Ok(()),
         checked => checked
             .and(stop::drain(hub, links, gateway).await)
-            .and(exchange::await_subscribers(hub).await),
+            .and(era_switch::await_subscribers(hub).await),
     }
 }

@@ -10,9 +10,9 @@ use pgraft_run_types::control::FOLDER;
 use serde::{Deserialize, Serialize};
 
 use crate::directory::{NEW, OLD, WAL, contents, is_fixed};
+use crate::error::{Result, never_fatal, retryable};
 use crate::files::{self, LOST};
 use crate::options::Options;
-use crate::trouble::{Result, never_final, passing};
 
 /// The remedy for a failure of [`Layout::check_readable`].
 pub(crate) const MAKE_READABLE: &str = "make it readable, or move it away";
@@ -56,7 +56,7 @@ impl Layout {
 
     pub(crate) fn stored(options: &Options) -> Result<Layout> {
         let remedy = "remove it, and make sure that pgdata has its links to other disks";
-        never_final(files::load(&Layout::file(options), remedy)).map(Option::unwrap_or_default)
+        never_fatal(files::load(&Layout::file(options), remedy)).map(Option::unwrap_or_default)
     }
 
     pub(crate) fn with_major(self, major: u32) -> Layout {
@@ -65,8 +65,9 @@ impl Layout {
 
     /// Where the database of another era has the content of a linked folder.
     pub(crate) fn place(&self, folder: &Path, era: Era) -> PathBuf {
-        let inside = folder.strip_prefix(&self.pgdata).map(|it| shelf(&self.pgdata, era).join(it));
-        inside.unwrap_or_else(|_| shelf(folder, era))
+        let inside =
+            folder.strip_prefix(&self.pgdata).map(|it| era_folder(&self.pgdata, era).join(it));
+        inside.unwrap_or_else(|_| era_folder(folder, era))
     }
 
     /// Like [`Layout::of`], with the links that an emptied or half moved data directory had.
@@ -100,9 +101,9 @@ impl Layout {
                 Result::Ok(!is_backup && self.own_names(link, folder)?.is_empty())
             };
             if is_empty()
-                .or_else(|why| passing(format!("the check of {link} has failed: {why}")))?
+                .or_else(|why| retryable(format!("the check of {link} has failed: {why}")))?
             {
-                return passing(format!(
+                return retryable(format!(
                     "{link} leads to {}, which has no files of this server; mount its disk, or \
                      run `pgraft failover reinit` if they are lost",
                     folder.display()
@@ -247,15 +248,15 @@ pub(crate) fn old_folder(folder: &Path) -> PathBuf {
 }
 
 /// Where the content of a folder lies while it belongs to another era.
-pub(crate) fn shelf(folder: &Path, era: Era) -> PathBuf {
+pub(crate) fn era_folder(folder: &Path, era: Era) -> PathBuf {
     match old_folder(folder) {
         inside if inside.starts_with(folder) => files::with_suffix(&inside, &format!(".{era}")),
         _ => files::with_suffix(folder, &format!(".pgraft-{era}")),
     }
 }
 
-/// The folder whose [`shelf`] this is.
-pub(crate) fn home(shelf: &Path, era: Era) -> Option<PathBuf> {
+/// The folder whose [`era_folder`] this is.
+pub(crate) fn live_folder(shelf: &Path, era: Era) -> Option<PathBuf> {
     without_end(shelf, [format!("/{OLD}/pgsql_tmp.{era}"), format!(".pgraft-{era}")])
 }
 
@@ -264,8 +265,8 @@ fn without_end(path: &Path, ends: [String; 2]) -> Option<PathBuf> {
 }
 
 /// Moves the database of an era into the empty folders of the server. It can be repeated.
-pub(crate) fn unshelve(pgdata: &Path, era: Era) -> Result<()> {
-    bring_back(pgdata, shelf(pgdata, era), |folder| home(folder, era))
+pub(crate) fn move_era_in(pgdata: &Path, era: Era) -> Result<()> {
+    bring_back(pgdata, era_folder(pgdata, era), |folder| live_folder(folder, era))
 }
 
 /// The same for the files that a copy has moved aside.
@@ -276,7 +277,7 @@ pub(crate) fn bring_back_old(pgdata: &Path) -> Result<()> {
     for folder in Layout::of(&old, 0)?.links.into_values().filter(|it| !it.starts_with(&old)) {
         let home = without_end(&folder, ends());
         if !files::exists(&folder)? && home.is_some_and(|it| contents(&it) == Ok(Vec::new())) {
-            return passing(format!("{} is missing; mount its disk", folder.display()));
+            return retryable(format!("{} is missing; mount its disk", folder.display()));
         }
     }
     bring_back(pgdata, old, |folder| without_end(folder, ends()))

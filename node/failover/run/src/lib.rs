@@ -28,31 +28,34 @@
 //! | `succession` | `Succession` | take-overs |
 //! | `discards` | | the subscriptions after a loss of commits |
 //! | `replay` | `ReplayWatch` | how far the replay has come |
-//! | `observations` | `Observations` | the results of the periodic checks, for the status |
+//! | `check_results` | `Observations` | the results of the periodic checks, for the status |
 //! | `hooks` | | the operator's commands for roles and pools |
 //! | **Core** | | **reaches the keeper, PostgreSQL and the other servers** |
 //! | `link` | `Links` | the connections between the servers |
 //! | `machine`, `transactions`, `sql` | | read the state machine, and ask PostgreSQL |
 //! | `hub` | `Hub` | gives the events to the keeper, and applies its orders |
 //! | **Base** | | **knows no part** |
-//! | `shelves` | | the databases of other eras |
+//! | `era_folders` | | the databases of other eras |
 //! | `generation`, `founding` | | what a server remembers of take-overs and earlier clusters |
-//! | `instance`, `node`, `notes` | | a running PostgreSQL, the node's socket, the keeper's file |
+//! | `instance`, `node`, `state_files` | | a running PostgreSQL, the node's socket, the keeper's file |
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
 //! | `rhythm` | | the common clock of repeated work |
 //! | `files`, `steps`, `scope` | | changes of files, and what each work is doing |
-//! | `options`, `trouble` | | settings and errors |
+//! | `options`, `error` | | settings and errors |
 #![warn(missing_docs)]
 
 mod archive;
+mod check_results;
 mod config;
 mod control;
 mod directory;
 mod discards;
 mod dispatch;
 mod duties;
+mod era_folders;
 mod eras;
+mod error;
 mod files;
 mod founding;
 mod gate;
@@ -66,8 +69,6 @@ mod layout;
 mod link;
 mod machine;
 mod node;
-mod notes;
-mod observations;
 mod options;
 mod parts;
 mod postgres;
@@ -76,13 +77,12 @@ mod replay;
 mod rhythm;
 pub mod rolling;
 mod scope;
-mod shelves;
 mod slots;
 mod sql;
+mod state_files;
 mod steps;
 mod succession;
 mod transactions;
-mod trouble;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -90,7 +90,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::JoinHandle;
 
 use pgraft_founding::{Database, Past};
-use pgraft_supervisor::keeper::{Goal, Keeper, News, SettingsNews};
+use pgraft_supervisor::keeper::{Keeper, KeeperRequest, Observation, SettingsEvent};
 use pgraft_tls::{Files, Tls};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
@@ -212,7 +212,7 @@ fn drive(
     let result = LocalSet::new().block_on(&runtime, async {
         let (parts, listeners) = scope::named(PREPARATION, preparation::prepare(options)).await?;
         let Parts { hub, links, gateway, staging, .. } = *parts;
-        let notes = hub.keeper().notes();
+        let notes = hub.keeper().persistent_state();
         let _waits = started.send(founding::database(hub.programs, hub.options, notes).await);
         spawn_local(obey_signals(hub, links, gateway, reloads));
         // A panic in one of these must end all. PostgreSQL ends with this thread.
@@ -227,14 +227,14 @@ fn drive(
         gate::start(&mut tasks, hub, gateway, listeners.gate);
         duties::start(&mut tasks, parts);
         let end = async {
-            let result = hub.until(Keeper::result).await;
+            let result = hub.wait_for(Keeper::exit_result).await;
             pool::finish(hub).await;
-            result.map(|()| hub.must_restart().then_some(Ended::Replaced)).or_else(trouble::refuse)
+            result.map(|()| hub.must_restart().then_some(Ended::Replaced)).or_else(error::fatal)
         };
         let life = async { tokio::join!(end, announcement::announce(hub)).0 };
         tokio::select! {
             result = life => result,
-            _ = tasks.join_next() => trouble::refuse("a task of the driver has panicked"),
+            _ = tasks.join_next() => error::fatal("a task of the driver has panicked"),
         }
     });
     // A probe can hang on a broken disk.
@@ -254,12 +254,12 @@ async fn obey_signals(
         }
         if let Some(instance) = hub.instance() {
             instance.reload();
-            hub.learn(News::Settings(SettingsNews::Reloaded));
+            hub.observe(Observation::Settings(SettingsEvent::Reloaded));
         }
     }
     let mut standbys = Vec::from_iter(gateway.followers().keys().copied());
-    let is_elsewhere = |id| hub.keeper().cluster().is_some_and(|it| it.is_elsewhere(id));
+    let is_elsewhere = |id| hub.keeper().cluster().is_some_and(|it| it.is_at_other_site(id));
     standbys
         .sort_by_key(|id| (is_elsewhere(*id), std::cmp::Reverse(gateway.followers()[id].applied)));
-    let _never_refused = hub.ask(Goal::End(standbys));
+    let _never_refused = hub.request(KeeperRequest::ShutDown(standbys));
 }

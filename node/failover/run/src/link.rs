@@ -19,9 +19,9 @@ use pgraft_supervisor::take_over::LeftOut;
 use pgraft_tls::{Audience, Tls};
 
 use self::peers::Peers;
+use crate::error::{Error, Result};
 use crate::hub::Hub;
-use crate::scope::aside;
-use crate::trouble::{Result, Trouble};
+use crate::scope::run_blocking;
 
 /// The certificates, addresses and open connections for the traffic between the servers.
 pub(crate) struct Links {
@@ -69,11 +69,11 @@ impl Links {
 
     pub(crate) async fn reload_certificates(&self) -> Result<()> {
         let Some(old) = self.tls() else { return Ok(()) };
-        let kept = |why| Trouble::Passing(format!("{why}; the gate keeps its certificates"));
+        let kept = |why| Error::Retryable(format!("{why}; the gate keeps its certificates"));
         let read = move || old.is_outdated()?.then(|| Tls::load(old.files().clone())).transpose();
         // A reload of the settings can have chosen other files meanwhile.
         let is_wanted = |new: &Tls| self.tls().is_some_and(|it| it.files() == new.files());
-        let new = aside(read).await.map_err(kept)?.filter(is_wanted);
+        let new = run_blocking(read).await.map_err(kept)?.filter(is_wanted);
         new.map_or(Ok(()), |new| self.use_certificates(new)).map_err(kept)
     }
 
@@ -91,7 +91,7 @@ impl Links {
     }
 
     pub(crate) fn check_peers(&self) {
-        self.peers.check(&self.hub.directory().unwrap_or_default().1, self.tls().as_ref());
+        self.peers.check(&self.hub.known_members().unwrap_or_default().1, self.tls().as_ref());
     }
 
     /// Looks up the names of all gates in advance, because DNS may fail together with the primary.

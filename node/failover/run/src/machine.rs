@@ -5,13 +5,13 @@ use std::time::Duration;
 use pgraft_client::rpc::Op;
 use pgraft_client::status::State;
 use pgraft_supervisor::Phase;
-use pgraft_supervisor::keeper::News;
-use pgraft_supervisor::leadership::Claim;
+use pgraft_supervisor::keeper::Observation;
+use pgraft_supervisor::leadership::LeadershipTransfer;
 use tokio::time::{Instant, sleep};
 
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
-use crate::node::{REQUEST_LIMIT, Reading};
-use crate::trouble::{Result, passing};
+use crate::node::{ClusterReading, REQUEST_LIMIT};
 
 /// How soon a node that does not answer is asked again.
 const RETRY: Duration = Duration::from_millis(50);
@@ -27,11 +27,11 @@ const QUERY_PAUSE_MAX: Duration = Duration::from_millis(50);
 pub(crate) async fn read_linearizably(hub: &Hub, limit: Duration) -> Result<()> {
     let reading = async { hub.node.connect().await?.read(false, limit).await }.await;
     let shown = reading.map(|reading| _ = show(hub, reading));
-    hub.transition().map_or(shown, passing)
+    hub.take_over_state().map_or(shown, retryable)
 }
 
 /// Brings the leadership to a new primary, and away from a closed one.
-pub(crate) async fn move_leadership(hub: &Hub, claim: &mut Claim) -> Result<()> {
+pub(crate) async fn move_leadership(hub: &Hub, claim: &mut LeadershipTransfer) -> Result<()> {
     let is_closed = hub.keeper().phase() == Phase::Primary && !hub.keeper().takes_commits();
     if !claim.gives_way(is_closed) {
         return take_leadership(hub, claim).await;
@@ -41,7 +41,7 @@ pub(crate) async fn move_leadership(hub: &Hub, claim: &mut Claim) -> Result<()> 
     let others = Vec::from_iter(report.voters().map(|it| it.id).filter(|id| *id != report.node_id));
     if report.state == State::Leader {
         // If it opens again, it asks like a new primary.
-        *claim = Claim::default();
+        *claim = LeadershipTransfer::default();
         connection.ask(Op::Transfer { to: 0 }, REQUEST_LIMIT).await?;
         tracing::info!("this primary is closed, so it has handed over the leadership of the nodes");
     } else if let Some(to) = claim.next_leader(&others).filter(|to| *to != report.leader_id) {
@@ -50,10 +50,10 @@ pub(crate) async fn move_leadership(hub: &Hub, claim: &mut Claim) -> Result<()> 
     Ok(())
 }
 
-async fn take_leadership(hub: &Hub, claim: &mut Claim) -> Result<()> {
+async fn take_leadership(hub: &Hub, claim: &mut LeadershipTransfer) -> Result<()> {
     let (epoch, after_ms) = (hub.keeper().epoch(), hub.keeper().failover_after_ms());
-    let is_harmless = Claim::is_harmless(hub.options.election_timeout_ms, after_ms);
-    if !(is_harmless && hub.keeper().serves_at().is_some() && claim.is_open(epoch)) {
+    let is_harmless = LeadershipTransfer::is_harmless(hub.options.election_timeout_ms, after_ms);
+    if !(is_harmless && hub.keeper().serving_port().is_some() && claim.is_open(epoch)) {
         return Ok(());
     }
     let mut connection = hub.node.connect().await?;
@@ -70,8 +70,8 @@ pub(crate) async fn observe(hub: &'static Hub) {
     let mut answered = Instant::now();
     loop {
         let result = follow(hub, &mut answered).await;
-        if answered.elapsed() > PATIENCE && hub.transition().is_none() {
-            hub.tried(WORK, result);
+        if answered.elapsed() > PATIENCE && hub.take_over_state().is_none() {
+            hub.report_result(WORK, result);
         }
         sleep(RETRY).await;
     }
@@ -80,16 +80,16 @@ pub(crate) async fn observe(hub: &'static Hub) {
 async fn follow(hub: &Hub, answered: &mut Instant) -> Result<()> {
     let mut connection = hub.node.connect().await?;
     let report = connection.report(Op::Status).await?;
-    hub.learn(News::Excluded(report.state == State::Excluded));
+    hub.observe(Observation::Excluded(report.state == State::Excluded));
     if !matches!(report.state, State::Follower | State::Candidate | State::Leader) {
         return Ok(());
     }
-    hub.learn(News::Joined(report.node_id));
+    hub.observe(Observation::Joined(report.node_id));
     let mut pause = QUERY_PAUSE;
     loop {
-        let reading @ Reading { index, .. } = connection.read(true, REQUEST_LIMIT).await?;
+        let reading @ ClusterReading { index, .. } = connection.read(true, REQUEST_LIMIT).await?;
         if std::mem::replace(answered, Instant::now()).elapsed() > PATIENCE {
-            hub.tried(WORK, Ok(()));
+            hub.report_result(WORK, Ok(()));
         }
         let is_new = show(hub, reading);
         if !is_new {
@@ -104,11 +104,11 @@ async fn follow(hub: &Hub, answered: &mut Instant) -> Result<()> {
 }
 
 /// Returns whether the state is new.
-fn show(hub: &Hub, Reading { index, cluster, plan }: Reading) -> bool {
+fn show(hub: &Hub, ClusterReading { index, cluster, settings: plan }: ClusterReading) -> bool {
     if !hub.accepts(cluster.as_ref()) {
         return false;
     }
     let is_new = hub.keeper().cluster() != cluster.as_ref();
-    hub.learn(News::Machine(index, cluster, plan));
+    hub.observe(Observation::ClusterState(index, cluster, plan));
     is_new
 }

@@ -7,12 +7,12 @@ use pgraft_client::report::Report;
 use pgraft_client::rpc::{self, Answer, Op, Request};
 use pgraft_client::system::{FAILOVER, MEMBERSHIP};
 use pgraft_client::{ClientError, HostCode, exchange, socket};
-use pgraft_failover::{Cluster, Command, MALFORMED, Plan, Query};
+use pgraft_failover::{Cluster, Command, MALFORMED, Query, SettingsState};
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::trouble::{Result, Trouble, passing};
+use crate::error::{Error, Result, retryable};
 
 pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 /// Every node compiles the module first.
@@ -26,31 +26,31 @@ pub(crate) fn reaches_leader(report: &Report) -> bool {
 
 /// The node beside this server.
 #[derive(Clone)]
-pub(crate) struct Node(PathBuf);
+pub(crate) struct NodeClient(PathBuf);
 
-pub(crate) struct Connection(UnixStream);
+pub(crate) struct NodeConnection(UnixStream);
 
-pub(crate) struct Reading {
+pub(crate) struct ClusterReading {
     pub(crate) index: u64,
     pub(crate) cluster: Option<Cluster>,
     /// Version 1.0 of the machine has none.
-    pub(crate) plan: Option<Plan>,
+    pub(crate) settings: Option<SettingsState>,
 }
 
-impl From<ClientError> for Trouble {
-    fn from(error: ClientError) -> Trouble {
-        Trouble::Passing(error.to_string())
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Error {
+        Error::Retryable(error.to_string())
     }
 }
 
-impl Connection {
+impl NodeConnection {
     pub(crate) async fn ask(&mut self, op: Op, limit: Duration) -> Result<Answer> {
         let deadline_ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);
         let request = Request { id: 1, deadline_ms, principal: "pgraft run".to_owned(), op };
         match timeout(limit + Duration::from_secs(1), exchange::call(&mut self.0, &request)).await {
-            Ok(Ok(Answer::Failed(failure))) => passing(failure.to_string()),
+            Ok(Ok(Answer::Failed(failure))) => retryable(failure.to_string()),
             Ok(answer) => Ok(answer?),
-            Err(_) => passing("the node does not answer"),
+            Err(_) => retryable("the node does not answer"),
         }
     }
 
@@ -67,39 +67,43 @@ impl Connection {
         match self.ask(op, limit).await? {
             Answer::Outcome { index, outcome: Ok(json) } => match serde_json::from_slice(&json) {
                 Ok(answer) => Ok((index, answer)),
-                Err(error) => passing(format!("the machine {FAILOVER} is not ours: {error}")),
+                Err(error) => retryable(format!("the machine {FAILOVER} is not ours: {error}")),
             },
             Answer::Outcome { index, outcome: Err(rejection) } => match rejection.host_code() {
                 Some(HostCode::UnknownMachine) => Ok((index, None)),
                 None if rejection.code == MALFORMED && !matches!(query, Query::Cluster) => {
                     Ok((index, None))
                 }
-                _ => passing(rejection.message),
+                _ => retryable(rejection.message),
             },
-            other => passing(format!("the node answered {other:?}")),
+            other => retryable(format!("the node answered {other:?}")),
         }
     }
 
     /// The state of the machine.
-    pub(crate) async fn read(&mut self, stale: bool, limit: Duration) -> Result<Reading> {
+    pub(crate) async fn read(&mut self, stale: bool, limit: Duration) -> Result<ClusterReading> {
         let (index, whole) = self.query(Query::Whole, stale, limit).await?;
         if let Some((cluster, plan, eras, sites, discards)) = whole {
             let cluster = Option::map(cluster, |it| Cluster { eras, sites, discards, ..it });
-            return Ok(Reading { index, cluster, plan });
+            return Ok(ClusterReading { index, cluster, settings: plan });
         }
         let mut older = self.read_without_discards(stale, limit).await?;
-        older.cluster.iter_mut().for_each(|it| it.discards.is_missing = true);
+        older.cluster.iter_mut().for_each(|it| it.discards.is_unsupported = true);
         Ok(older)
     }
 
-    async fn read_without_discards(&mut self, stale: bool, limit: Duration) -> Result<Reading> {
+    async fn read_without_discards(
+        &mut self,
+        stale: bool,
+        limit: Duration,
+    ) -> Result<ClusterReading> {
         let (index, all) = self.query(Query::All, stale, limit).await?;
         if let Some((cluster, plan, eras, sites)) = all {
             let cluster = Option::map(cluster, |it| Cluster { eras, sites, ..it });
-            return Ok(Reading { index, cluster, plan });
+            return Ok(ClusterReading { index, cluster, settings: plan });
         }
         let mut older = self.read_older(stale, limit).await?;
-        older.cluster.iter_mut().for_each(|it| it.sites.is_missing = true);
+        older.cluster.iter_mut().for_each(|it| it.sites.is_unsupported = true);
         // A machine that was upgraded between the queries could be in another era.
         let all = match older.index == index {
             true => None::<serde::de::IgnoredAny>,
@@ -108,12 +112,12 @@ impl Connection {
         if all.is_none() { Ok(older) } else { Box::pin(self.read(stale, limit)).await }
     }
 
-    async fn read_older(&mut self, stale: bool, limit: Duration) -> Result<Reading> {
+    async fn read_older(&mut self, stale: bool, limit: Duration) -> Result<ClusterReading> {
         if let (index, Some((cluster, plan))) = self.query(Query::State, stale, limit).await? {
-            return Ok(Reading { index, cluster, plan });
+            return Ok(ClusterReading { index, cluster, settings: plan });
         }
         let (index, cluster) = self.query(Query::Cluster, stale, limit).await?;
-        Ok(Reading { index, cluster, plan: None })
+        Ok(ClusterReading { index, cluster, settings: None })
     }
 
     pub(crate) async fn report(&mut self, op: Op) -> Result<Report> {
@@ -121,14 +125,14 @@ impl Connection {
     }
 }
 
-impl Node {
-    pub(crate) fn in_folder(data_dir: &Path) -> Node {
-        Node(data_dir.join(socket::NAME))
+impl NodeClient {
+    pub(crate) fn in_folder(data_dir: &Path) -> NodeClient {
+        NodeClient(data_dir.join(socket::NAME))
     }
 
-    pub(crate) async fn connect(&self) -> Result<Connection> {
+    pub(crate) async fn connect(&self) -> Result<NodeConnection> {
         let stream = socket::connect_async(&self.0).await;
-        let mut connection = Connection(stream.or(passing("the node does not run"))?);
+        let mut connection = NodeConnection(stream.or(retryable("the node does not run"))?);
         let hello = Op::Hello { version: rpc::VERSION, own_consistency: true };
         connection.ask(hello, REQUEST_LIMIT).await?;
         Ok(connection)
@@ -140,8 +144,8 @@ impl Node {
         let op = Op::Command { machine: FAILOVER.to_owned(), payload };
         match self.connect().await?.ask(op, REQUEST_LIMIT).await? {
             Answer::Outcome { index, outcome: Ok(_) } => Ok(index),
-            Answer::Outcome { outcome: Err(rejection), .. } => passing(rejection.message),
-            other => passing(format!("the node answered {other:?}")),
+            Answer::Outcome { outcome: Err(rejection), .. } => retryable(rejection.message),
+            other => retryable(format!("the node answered {other:?}")),
         }
     }
 
@@ -156,8 +160,8 @@ impl Node {
             Answer::Outcome { outcome: Err(why), .. } if why.code == UNKNOWN_TO_MEMBERSHIP => {
                 Ok(false)
             }
-            Answer::Outcome { outcome: Err(why), .. } => passing(why.message),
-            other => passing(format!("the node answered {other:?}")),
+            Answer::Outcome { outcome: Err(why), .. } => retryable(why.message),
+            other => retryable(format!("the node answered {other:?}")),
         }
     }
 
@@ -166,7 +170,7 @@ impl Node {
         let payload = pgraft_membership::Command::Remove { id }.encode();
         let op = Op::Command { machine: MEMBERSHIP.to_owned(), payload };
         match self.connect().await?.ask(op, limit).await? {
-            Answer::Outcome { outcome: Err(why), .. } => passing(why.message),
+            Answer::Outcome { outcome: Err(why), .. } => retryable(why.message),
             _ => Ok(()),
         }
     }
@@ -189,7 +193,7 @@ impl Node {
             if let Answer::Outcome { outcome: Err(rejection), .. } = answer
                 && rejection.host_code() != Some(HostCode::Conflict)
             {
-                return passing(rejection.message);
+                return retryable(rejection.message);
             }
         }
         Ok(())

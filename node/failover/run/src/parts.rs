@@ -6,18 +6,18 @@
 use pgraft_tls::Tls;
 
 use crate::archive::Archive;
+use crate::check_results::CheckResults;
 use crate::config::Configuration;
-use crate::config::kept::Kept;
+use crate::config::versions::KnownVersions;
 use crate::eras::Staging;
 use crate::gate::Gateway;
 use crate::history::History;
 use crate::hub::{Hub, Inputs};
 use crate::jobs::Jobs;
 use crate::link::Links;
-use crate::observations::Observations;
 use crate::replay::ReplayWatch;
 use crate::slots::Slots;
-use crate::succession::Succession;
+use crate::succession::TakeOverState;
 
 /// All parts of the driver.
 pub(crate) struct Parts {
@@ -36,9 +36,9 @@ pub(crate) struct Parts {
     /// The WAL archive.
     pub(crate) archive: &'static Archive,
     /// The take-over by another site.
-    pub(crate) succession: &'static Succession,
+    pub(crate) take_over: &'static TakeOverState,
     /// The results of the periodic checks, for the status.
-    pub(crate) observations: &'static Observations,
+    pub(crate) check_results: &'static CheckResults,
     /// The gate, through which all replication passes.
     pub(crate) gateway: &'static Gateway,
     /// The databases of restores and major upgrades.
@@ -48,7 +48,12 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
-    pub(crate) fn create(hub: Hub, inputs: Inputs, tls: Option<Tls>, kept: Kept) -> &'static Parts {
+    pub(crate) fn create(
+        hub: Hub,
+        inputs: Inputs,
+        tls: Option<Tls>,
+        kept: KnownVersions,
+    ) -> &'static Parts {
         let hub = leak(hub);
         let links = leak(Links::new(hub, tls));
         let config = leak(Configuration::new(hub, links, kept, inputs.fresh_reads));
@@ -56,8 +61,8 @@ impl Parts {
         let slots = leak(Slots::new(hub));
         let replay = leak(ReplayWatch::default());
         let archive = leak(Archive::new(hub, links, config, history, slots));
-        let succession = leak(Succession::default());
-        let observations = leak(Observations::new(hub));
+        let succession = leak(TakeOverState::default());
+        let observations = leak(CheckResults::new(hub));
         let gateway = leak(Gateway::new(hub, links, slots, replay, archive));
         let staging = leak(Staging::new(hub, links, config, history, slots, archive, gateway));
         let jobs = leak(Jobs::new(hub, inputs.instance));
@@ -69,8 +74,8 @@ impl Parts {
             slots,
             replay,
             archive,
-            succession,
-            observations,
+            take_over: succession,
+            check_results: observations,
             gateway,
             staging,
             jobs,

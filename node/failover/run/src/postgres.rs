@@ -6,15 +6,15 @@
 //! * `settings`: the command line of the server
 //! * `defaults`: tells a default from the same value of the operator
 //! * `process`: the running server
-//! * `complaint`: the message with which it has ended
-//! * `family`: its processes
+//! * `exit_reason`: the message with which it has ended
+//! * `process_tree`: its processes
 //! * `preload`: our line in its configuration
 //! * `needs`: what the databases need from the computer
 //! * `recovery`: a recovery that the operator has not finished
 //! * `own_files`: the files that belong to one server
 //! * `spare_files`: a copy of them, for the loss of the data directory
 //! * `timelines`: history files, and the files of unused timelines
-//! * `marks`: the marks for the archiver
+//! * `wal_folder`: the marks for the archiver
 //! * `pgbackrest`: calls that program
 //! * `records`: reads the records of the WAL
 //! * `scan`: searches them for the target of a restore, and for changes
@@ -24,16 +24,15 @@
 
 pub(crate) mod arriving;
 pub(crate) mod children;
-mod complaint;
 mod defaults;
-pub(crate) mod family;
+mod exit_reason;
 pub(crate) mod logical;
-pub(crate) mod marks;
 pub(crate) mod needs;
 pub(crate) mod own_files;
 pub(crate) mod pgbackrest;
 pub(crate) mod preload;
 pub(crate) mod process;
+pub(crate) mod process_tree;
 pub(crate) mod programs;
 pub(crate) mod records;
 pub(crate) mod recovery;
@@ -42,4 +41,5 @@ pub(crate) mod settings;
 pub(crate) mod spare_files;
 pub(crate) mod timelines;
 pub(crate) mod two_phase;
+pub(crate) mod wal_folder;
 pub(crate) mod wire;

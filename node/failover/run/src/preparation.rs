@@ -8,23 +8,23 @@ use std::path::{Path, PathBuf};
 use pgraft_client::socket::resolved;
 use pgraft_run_types::control::{self, FOLDER};
 use pgraft_run_types::fence::{Fence, now_ns};
-use pgraft_supervisor::keeper::{Condition, Keeper, Notes, Setup};
+use pgraft_supervisor::keeper::{Keeper, PersistentState, PgdataCondition, Setup};
 use pgraft_tls::Tls;
 use rustix::fs::MemfdFlags;
 use tokio::net::{TcpListener, UnixListener, lookup_host};
 
-use crate::config::kept::Kept;
+use crate::config::versions::KnownVersions;
 use crate::config::writing;
-use crate::gate::Entrances;
-use crate::generation::{self, Stage};
+use crate::error::{AtPath, Error, Result, fatal};
+use crate::gate::GateListeners;
+use crate::generation::{self, TakeOverStage};
 use crate::hub::{Errands, Hub, NS_PER_MS, Surroundings};
 use crate::link::local;
 use crate::options::Options;
 use crate::parts::Parts;
 use crate::postgres::programs::Programs;
-use crate::postgres::{children, family, logical, recovery};
-use crate::trouble::{At, Result, Trouble, refuse};
-use crate::{directory, files, layout, notes, shelves};
+use crate::postgres::{children, logical, process_tree, recovery};
+use crate::{directory, era_folders, files, layout, state_files};
 
 /// The longest path of a folder whose sockets fit into an address.
 const FOLDER_BYTES_MAX: usize = 80;
@@ -32,28 +32,31 @@ const FOLDER_BYTES_MAX: usize = 80;
 pub(crate) struct Listeners {
     pub(crate) errands: Errands,
     pub(crate) network: TcpListener,
-    pub(crate) gate: Entrances,
+    pub(crate) gate: GateListeners,
     pub(crate) control: UnixListener,
 }
 
 /// The checks that also pass while the servers run.
-pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Programs, Notes)> {
+pub(crate) async fn check(
+    options: &mut Options,
+) -> Result<(Option<Tls>, Programs, PersistentState)> {
     options.pgdata = resolved(&options.pgdata);
     check_folders(options)?;
     let tls = options.certificates.clone().map(Tls::load).transpose();
-    let tls = tls.map_err(|error| Trouble::Final(error.to_string()))?;
+    let tls = tls.map_err(|error| Error::Fatal(error.to_string()))?;
     if tls.is_none() {
         check_loopback(&options.gate_address).await?;
         check_loopback(&options.advertised_gate_address).await?;
     }
-    let notes = notes::read(&options.data_dir.join(FOLDER))?;
+    let notes = state_files::read(&options.data_dir.join(FOLDER))?;
     let programs =
-        shelves::programs(options, shelves::installations(options)?.get(&notes.era)).await?;
+        era_folders::programs(options, era_folders::installations(options)?.get(&notes.era))
+            .await?;
     if files::exists(&options.pgdata.join(directory::READY))? {
         // Only a part of the new files is in place. The first job moves the rest.
         return Ok((tls, programs, notes));
     }
-    if notes.condition != Condition::Ruined {
+    if notes.condition != PgdataCondition::Ruined {
         directory::check_contents(&options.pgdata)?;
         writing::check_own_files(&programs, options).await?;
     }
@@ -63,7 +66,7 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
     {
         control.check_wal_level()?;
         // A copy that was interrupted is replaced anyway.
-        if notes.condition == Condition::Usable {
+        if notes.condition == PgdataCondition::Usable {
             recovery::check_finished(&programs, options).await?;
         }
     }
@@ -72,26 +75,26 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
 
 pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Listeners)> {
     let (tls, programs, notes) = check(&mut options).await?;
-    let (folder, (kept, stored)) = (options.data_dir.join(FOLDER), Kept::read(&options));
+    let (folder, (kept, stored)) = (options.data_dir.join(FOLDER), KnownVersions::read(&options));
     let (address, record) = (&options.gate_address, generation::read(&options)?);
     let network = TcpListener::bind(address).await;
     if network.is_ok() {
         // The server that `pg_upgrade` has started can outlive `pgraft run`.
         children::end_all(None, layout::identity(&options.data_dir).as_deref());
     }
-    family::wait_until_unused(&options.pgdata).await?;
+    process_tree::wait_until_unused(&options.pgdata).await?;
     let network = network.or_else(|error| {
-        refuse(format!("the gate cannot listen at {address}: {error}; set --gate-address"))
+        fatal(format!("the gate cannot listen at {address}: {error}; set --gate-address"))
     })?;
 
-    if record.as_ref().is_some_and(|it| it.stage != Stage::Closed) {
+    if record.as_ref().is_some_and(|it| it.stage != TakeOverStage::Closed) {
         // A machine before version 1.3 records no discard.
         logical::drop_all(&options.pgdata)?;
     }
     files::private_folder(&folder.join(local::FOLDER))?;
     if notes.marker.starts == 0 {
         // The identity is stored before any file in the data directory gets it.
-        let _repeated_by_the_keeper = notes::create(&folder, notes);
+        let _repeated_by_the_keeper = state_files::create(&folder, notes);
     }
     let sockets = plain_path(&folder)?;
     let control = control::socket_in(&options.data_dir);
@@ -103,12 +106,12 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
     memory.set_len(size_of::<Fence>() as u64)?;
     let (fence, memory) = (Fence::map(memory.as_fd())?, memory.into());
     let mut keeper = Keeper::new(setup(&options), notes, stored, now_ns() / NS_PER_MS);
-    let reach = notes::ReachFile::open(&options, notes);
-    reach.get().into_iter().for_each(|it| keeper.recall(it));
+    let reach = state_files::WatermarkFile::open(&options, notes);
+    reach.get().into_iter().for_each(|it| keeper.restore_watermark(it));
     let (hub, inputs, errands) =
         Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper, record, reach);
     let parts = Parts::create(hub, inputs, tls, kept);
-    let gate = Entrances { receiver, tools };
+    let gate = GateListeners { receiver, tools };
     Ok((parts, Listeners { errands, network, gate, control }))
 }
 
@@ -129,10 +132,10 @@ fn setup(options: &Options) -> Setup {
 fn check_folders(Options { data_dir, pgdata, .. }: &Options) -> Result<()> {
     let user = rustix::process::geteuid();
     if user.is_root() {
-        return refuse("PostgreSQL does not run as root; start pgraft run as the user postgres");
+        return fatal("PostgreSQL does not run as root; start pgraft run as the user postgres");
     }
     if resolved(data_dir).starts_with(pgdata) {
-        return refuse(format!(
+        return fatal(format!(
             "--data-dir {} lies inside --pgdata {}, where a rewind or a copy would replace it; \
              choose a folder outside",
             data_dir.display(),
@@ -140,7 +143,7 @@ fn check_folders(Options { data_dir, pgdata, .. }: &Options) -> Result<()> {
         ));
     }
     match files::metadata(pgdata)? {
-        Some(found) if !found.is_dir() || found.uid() != user.as_raw() => refuse(format!(
+        Some(found) if !found.is_dir() || found.uid() != user.as_raw() => fatal(format!(
             "--pgdata {} is no folder of the user who starts pgraft run; start it as the owner",
             pgdata.display()
         )),
@@ -152,7 +155,7 @@ async fn check_loopback(address: &str) -> Result<()> {
     if lookup_host(address).await.is_ok_and(|mut all| all.all(|it| it.ip().is_loopback())) {
         return Ok(());
     }
-    refuse(format!(
+    fatal(format!(
         "the gate at {address} gives access to the whole database, so it needs certificates \
          unless all addresses are loopback; make them with `pgraft cert`, and set cert_file, \
          key_file and trusted_ca_file"

@@ -1,11 +1,12 @@
 //! The decisions of `pgraft failover restart`: when to wait, when to restart the next server, and
-//! when to stop. [`Round`] has the order. The caller does all I/O, and reads the clock.
+//! when to stop. [`RestartRound`] has the order. The caller does all I/O, and reads the clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pgraft_run_types::control::{Overview, Request, Role, Server};
-use pgraft_supervisor::restart::{Round, Step};
+use pgraft_run_types::control::Request;
+use pgraft_run_types::status::{Overview, Role, ServerStatus, SettingsStatus, WalStatus};
+use pgraft_supervisor::restart::{RestartAction, RestartRound};
 
 use crate::link::status::seen;
 
@@ -17,7 +18,7 @@ const RETURN_TIME: Duration = Duration::from_mins(15);
 
 /// What the caller does before it asks again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum RollingAction {
     /// Nothing.
     Ask,
     /// It pauses, and shows the text, if any.
@@ -33,7 +34,7 @@ pub enum Action {
 pub struct RollingRestart {
     only_pending: bool,
     /// `None` until all servers have worked.
-    round: Option<Round>,
+    round: Option<RestartRound>,
     /// The ids and the names.
     restarted: Vec<(u64, String)>,
     wait: Wait,
@@ -69,25 +70,29 @@ impl RollingRestart {
     ///
     /// # Errors
     /// The reason why no further server may restart.
-    pub fn advance(&mut self, overview: &Overview, now: Duration) -> Result<Action, String> {
+    pub fn advance(&mut self, overview: &Overview, now: Duration) -> Result<RollingAction, String> {
         let limit = if self.round.is_none() { FIRST_TIME } else { RETURN_TIME };
         if let Some(action) = self.wait.advance(overview, now, limit)? {
             return Ok(action);
         }
         let find = |id| overview.servers.iter().find(|it| it.id == id);
         let last = self.restarted.last().and_then(|(id, _)| find(*id));
-        if let Some(Server { name, settings_failed: true, .. }) = last {
+        if let Some(ServerStatus { name, settings: SettingsStatus { failed: true, .. }, .. }) = last
+        {
             return Err(format!("{name} has older settings; see `pgraft config show --diff`"));
         }
-        let due = overview.servers.iter().filter(|it| !self.only_pending || it.settings_failed);
-        let round = self.round.get_or_insert_with(|| Round::new(due.map(|it| it.id).collect()));
+        let due = overview.servers.iter().filter(|it| !self.only_pending || it.settings.failed);
+        let round =
+            self.round.get_or_insert_with(|| RestartRound::new(due.map(|it| it.id).collect()));
         let next = round.next(&seen(overview)).and_then(|(id, step)| Some((find(id)?, step)));
-        let Some((server, step)) = next else { return Ok(Action::Finish(result(overview))) };
+        let Some((server, step)) = next else { return Ok(RollingAction::Finish(result(overview))) };
         let (name, pending) = (&server.name, server.postgres.pending_restart.join(", "));
         let (request, how) = match step {
-            Step::Restart => (Request::Restart(name.clone()), ""),
-            Step::Switch => (Request::Switch { to: None, wait: true }, " with a switchover"),
-            Step::GiveUp => {
+            RestartAction::Restart => (Request::Restart(name.clone()), ""),
+            RestartAction::Switch => {
+                (Request::Switch { to: None, wait: true }, " with a switchover")
+            }
+            RestartAction::GiveUp => {
                 return Err(format!("a restart of {name} has not changed {pending}; see its log"));
             }
         };
@@ -95,7 +100,7 @@ impl RollingRestart {
         self.wait = Wait::default();
         let why = if pending.is_empty() { pending } else { format!(", for {pending}") };
         let text = format!("restarting the {} {name}{how}{why}", server.role.name());
-        Ok(Action::Restart(request, text))
+        Ok(RollingAction::Restart(request, text))
     }
 }
 
@@ -106,21 +111,23 @@ impl Wait {
         overview: &Overview,
         now: Duration,
         limit: Duration,
-    ) -> Result<Option<Action>, String> {
+    ) -> Result<Option<RollingAction>, String> {
         let answering = overview.servers.iter().filter(|it| it.role != Role::Unknown);
         self.heard.extend(answering.map(|it| (it.id, now)));
         let (has_asked, is_late) = (self.asks_pending, now > SILENCE_TIME);
         let absent = overview.servers.iter().zip(seen(overview)).filter(|(it, seen)| {
             // Readers should find one standby. But one that cannot keep up must not stop the round.
-            let is_closed = it.fresh == Some(false) && !is_late;
-            let is_given_up = it.copy && (it.role == Role::Unknown || is_late);
+            let is_closed = it.wal.fresh == Some(false) && !is_late;
+            let is_given_up = it.membership.copy && (it.role == Role::Unknown || is_late);
             (!seen.works || is_closed || (has_asked && it.postgres.version == 0)) && !is_given_up
         });
         // A server can be unable to catch up because another one does not work.
-        let absent = absent.min_by_key(|(it, _)| it.catches_up);
+        let absent = absent.min_by_key(|(it, _)| it.wal.catches_up);
         self.asks_pending = absent.is_none();
-        let Some((Server { id, name, role, note, catches_up, .. }, _)) = absent else {
-            return Ok((!has_asked).then_some(Action::Ask));
+        let Some((ServerStatus { id, name, role, note, wal: WalStatus { catches_up, .. }, .. }, _)) =
+            absent
+        else {
+            return Ok((!has_asked).then_some(RollingAction::Ask));
         };
         let is_only_behind = *catches_up && note.is_empty();
         let state = match note.as_str() {
@@ -135,13 +142,16 @@ impl Wait {
             return Err(format!("{name} does not work ({state}); repair or remove it first"));
         }
         let is_news = is_late && self.told.replace(*id) != Some(*id);
-        Ok(Some(Action::Wait(is_news.then(|| format!("waiting for {name} ({state})")))))
+        Ok(Some(RollingAction::Wait(is_news.then(|| format!("waiting for {name} ({state})")))))
     }
 }
 
 fn result(overview: &Overview) -> String {
-    let absent =
-        overview.servers.iter().zip(seen(overview)).filter(|(it, seen)| it.copy && !seen.works);
+    let absent = overview
+        .servers
+        .iter()
+        .zip(seen(overview))
+        .filter(|(it, seen)| it.membership.copy && !seen.works);
     match Vec::from_iter(absent.map(|(it, _)| it.name.as_str())).join(", ").as_str() {
         "" => "all servers work, and no restart is pending".to_owned(),
         names => format!(
@@ -158,12 +168,14 @@ mod tests {
     use super::*;
 
     /// The primary a and the standbys b and c work, until `change` is applied to c.
-    fn servers(change: fn(&mut Server)) -> Overview {
+    fn servers(change: fn(&mut ServerStatus)) -> Overview {
         let all = [(1, "a", Role::Primary), (2, "b", Role::Standby), (3, "c", Role::Standby)];
         let mut servers = all.map(|(id, name, role)| {
-            let mut it = Server { id, name: name.to_owned(), role, ..Server::default() };
-            (it.voter, it.open, it.fit, it.postgres.version) = (true, true, true, 170_000);
-            it.timeline = Some(Timeline(2));
+            let mut it =
+                ServerStatus { id, name: name.to_owned(), role, ..ServerStatus::default() };
+            (it.membership.voter, it.open, it.health.fit, it.postgres.version) =
+                (true, true, true, 170_000);
+            it.wal.timeline = Some(Timeline(2));
             it
         });
         change(&mut servers[2]);
@@ -171,12 +183,12 @@ mod tests {
     }
 
     /// The text of the first action that is not a question.
-    fn at(rolling: &mut RollingRestart, seconds: u64, change: fn(&mut Server)) -> String {
+    fn at(rolling: &mut RollingRestart, seconds: u64, change: fn(&mut ServerStatus)) -> String {
         let question = rolling.question();
         match rolling.advance(&servers(change), Duration::from_secs(seconds)) {
-            Ok(Action::Ask) => at(rolling, seconds, change),
-            Ok(Action::Wait(text)) => text.unwrap_or_default(),
-            Ok(Action::Restart(_, text) | Action::Finish(text)) => {
+            Ok(RollingAction::Ask) => at(rolling, seconds, change),
+            Ok(RollingAction::Wait(text)) => text.unwrap_or_default(),
+            Ok(RollingAction::Restart(_, text) | RollingAction::Finish(text)) => {
                 assert_eq!(question, Request::Pending);
                 text
             }
@@ -190,10 +202,13 @@ mod tests {
         assert_eq!(at(rolling, 0, |_| {}), "restarting the standby b");
         assert_eq!(at(rolling, 0, |_| {}), "restarting the standby c");
         assert_eq!(at(rolling, 1, |c| c.postgres.version = 0), "");
-        let late = [6, 900].map(|seconds| at(rolling, seconds, |c| c.fit = false));
+        let late = [6, 900].map(|seconds| at(rolling, seconds, |c| c.health.fit = false));
         assert_eq!(late, ["waiting for c (standby)", ""]);
         assert_eq!(at(rolling, 900, |_| {}), "restarting the primary a with a switchover");
-        assert_eq!(at(rolling, 6, |c| c.timeline = Some(Timeline(1))), "waiting for c (standby)");
+        assert_eq!(
+            at(rolling, 6, |c| c.wal.timeline = Some(Timeline(1))),
+            "waiting for c (standby)"
+        );
         assert_eq!(at(rolling, 0, |_| {}), "all servers work, and no restart is pending");
         assert_eq!(rolling.restarted(), ["b", "c", "a"]);
     }
@@ -205,31 +220,34 @@ mod tests {
         assert!(at(rolling, 9, |c| c.role = Role::Unknown).starts_with("waiting for c"));
         assert!(at(rolling, 10, |c| c.role = Role::Unknown).starts_with("stop: c does not work"));
         assert!(at(rolling, 31, |c| c.open = false).starts_with("stop: c does not work"));
-        assert!(at(rolling, 31, |c| c.catches_up = true).starts_with("stop: c has not caught up"));
+        assert!(
+            at(rolling, 31, |c| c.wal.catches_up = true).starts_with("stop: c has not caught up")
+        );
     }
 
     #[test]
     fn a_copy_and_a_stale_standby_get_only_a_short_time() {
         let first = |seconds, change| at(&mut RollingRestart::new(true), seconds, change);
-        let closed: fn(&mut Server) = |c| (c.copy, c.open) = (true, false);
-        assert_eq!([first(4, closed), first(4, |c| c.fresh = Some(false))], ["", ""]);
+        let closed: fn(&mut ServerStatus) = |c| (c.membership.copy, c.open) = (true, false);
+        assert_eq!([first(4, closed), first(4, |c| c.wal.fresh = Some(false))], ["", ""]);
         assert!(first(6, closed).contains("may still need a restart: c\n"));
         assert_eq!(
-            first(6, |c| (c.copy, c.timeline) = (true, Some(Timeline(1)))),
+            first(6, |c| (c.membership.copy, c.wal.timeline) = (true, Some(Timeline(1)))),
             first(6, closed)
         );
-        assert!(first(6, |c| c.fresh = Some(false)).starts_with("all servers work"));
-        let silent = first(0, |c| (c.copy, c.open, c.role) = (true, false, Role::Unknown));
+        assert!(first(6, |c| c.wal.fresh = Some(false)).starts_with("all servers work"));
+        let silent =
+            first(0, |c| (c.membership.copy, c.open, c.role) = (true, false, Role::Unknown));
         assert_eq!(silent, first(6, closed));
     }
 
     #[test]
     fn a_restart_without_its_effect_stops_the_round() {
-        let twice = |change: fn(&mut Server)| {
+        let twice = |change: fn(&mut ServerStatus)| {
             let rolling = &mut RollingRestart::new(true);
             [(); 2].map(|()| at(rolling, 0, change)).join("; ")
         };
-        let failed = twice(|c| c.settings_failed = true);
+        let failed = twice(|c| c.settings.failed = true);
         assert!(failed.starts_with("restarting the standby c; stop: c has older"), "{failed}");
         let pending = twice(|c| c.postgres.pending_restart = vec!["port".to_owned()]);
         assert!(pending.contains("c, for port; stop: a restart of c has not changed port"));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::trouble::{Result, passing};
+use crate::error::{Result, retryable};
 
 /// Keeps a scope from ending.
 #[derive(Clone)]
@@ -48,24 +48,26 @@ pub(crate) fn inherit<T>(future: impl Future<Output = T>) -> impl Future<Output 
 }
 
 /// Does work that can wait for a disk on another thread, so that pulses and the status go on.
-pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
     let part = current();
     let thread = tokio::task::spawn_blocking(move || CURRENT.sync_scope(part, work));
     thread.await.expect("the work does not panic")
 }
 
-/// Like [`aside`], in a destructor.
+/// Like [`run_blocking`], in a destructor.
 pub(crate) fn clean_up(part: Part, work: impl FnOnce() + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn_blocking(move || CURRENT.sync_scope(part, work));
     }
 }
 
-pub(crate) async fn in_time<T>(
+pub(crate) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| passing("no answer in time"))
+    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| retryable("no answer in time"))
 }
 
 #[cfg(test)]
@@ -79,7 +81,7 @@ mod tests {
         let (scope, (release, released)) = (Scope::default(), std::sync::mpsc::channel::<()>());
         tokio::select! {
             biased;
-            _ = scope.run("work", aside(move || released.recv())) => unreachable!(),
+            _ = scope.run("work", run_blocking(move || released.recv())) => unreachable!(),
             () = ready(()) => {}
         }
         assert!(tokio::select! { biased; () = scope.ended() => false, () = ready(()) => true });

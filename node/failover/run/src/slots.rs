@@ -9,15 +9,17 @@ use std::time::Duration;
 use pgraft_failover::{Epoch, Lsn};
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::Phase;
-use pgraft_supervisor::slots::{self, Change, Duplicates, Files, Kind, Listing, Positions, View};
+use pgraft_supervisor::slots::{
+    self, Duplicates, SlotChange, SlotFiles, SlotKind, SlotListing, SlotPositions, SlotView,
+};
 use rustix::process::Signal;
 
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::link::local;
 use crate::options::Options;
-use crate::postgres::{family, logical, wire};
-use crate::scope::{aside, in_time};
-use crate::trouble::{Result, passing};
+use crate::postgres::{logical, process_tree, wire};
+use crate::scope::{run_blocking, with_timeout};
 use crate::{files, sql};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -34,7 +36,7 @@ const IN_MEMORY: &str = "
 pub(crate) struct Slots {
     hub: &'static Hub,
     /// An epoch, and the physical slots of its primary.
-    of_primary: RefCell<(Epoch, Option<Listing>)>,
+    of_primary: RefCell<(Epoch, Option<SlotListing>)>,
     /// A process of PostgreSQL, and the names of the operator's slots on its disk.
     on_disk: RefCell<(u32, Names)>,
 }
@@ -45,7 +47,7 @@ impl Slots {
     }
 
     /// Remembers the physical slots of the primary of this epoch.
-    pub(crate) fn note_listing(&self, epoch: Epoch, listing: Option<Listing>) {
+    pub(crate) fn note_listing(&self, epoch: Epoch, listing: Option<SlotListing>) {
         self.of_primary.replace((epoch, listing));
     }
 
@@ -54,7 +56,7 @@ impl Slots {
         self.of_primary.borrow().0
     }
 
-    pub(crate) fn primary_slots(&self) -> Option<Listing> {
+    pub(crate) fn primary_slots(&self) -> Option<SlotListing> {
         let (epoch, slots) = &*self.of_primary.borrow();
         slots.clone().filter(|_| *epoch == self.hub.keeper().epoch())
     }
@@ -71,7 +73,7 @@ impl Slots {
     }
 }
 
-/// The operator's slots on this server, by their [`Kind`].
+/// The operator's slots on this server, by their [`SlotKind`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Names {
     pub(crate) physical: Vec<String>,
@@ -80,16 +82,16 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    pub(crate) fn of(files: &Files) -> Names {
+    pub(crate) fn of(files: &SlotFiles) -> Names {
         let [physical, failover, local] =
-            [Kind::Physical, Kind::Failover, Kind::Local].map(|it| files.names(it));
+            [SlotKind::Physical, SlotKind::Failover, SlotKind::Local].map(|it| files.names(it));
         Names { physical, failover, local }
     }
 }
 
 /// Also returns the error of the first damaged file. Our other slots are only counted.
-pub(crate) fn read(pgdata: &Path) -> Result<(Files, Result<()>)> {
-    let (mut all, mut damage) = (Files::default(), Ok(()));
+pub(crate) fn read(pgdata: &Path) -> Result<(SlotFiles, Result<()>)> {
+    let (mut all, mut damage) = (SlotFiles::default(), Ok(()));
     for name in logical::folders(pgdata)? {
         let remedy = match slots::server_of(&name) {
             Some(_) => "the next start replaces it",
@@ -103,7 +105,7 @@ pub(crate) fn read(pgdata: &Path) -> Result<(Files, Result<()>)> {
             Ok(None) => {}
             Ok(stored) => _ = all.0.insert(name, stored),
             Err(why) => {
-                damage = damage.and(passing(format!("{why}; {remedy}")));
+                damage = damage.and(retryable(format!("{why}; {remedy}")));
                 all.0.insert(name, None);
             }
         }
@@ -111,12 +113,12 @@ pub(crate) fn read(pgdata: &Path) -> Result<(Files, Result<()>)> {
     Ok((all, damage))
 }
 
-async fn in_memory(hub: &Hub) -> Result<Positions> {
-    sql::glance(hub, None, IN_MEMORY).await?.or_else(|it| passing(it.text))
+async fn in_memory(hub: &Hub) -> Result<SlotPositions> {
+    sql::query_json(hub, None, IN_MEMORY).await?.or_else(|it| retryable(it.text))
 }
 
 fn takes_sql(hub: &Hub) -> bool {
-    hub.keeper().has_caught_up() && family::is_ready(&hub.options.pgdata)
+    hub.keeper().has_caught_up() && process_tree::is_ready(&hub.options.pgdata)
 }
 
 /// The names in [`list_of_copies`]. A damaged list names no slot, so none is dropped because of it.
@@ -126,7 +128,7 @@ pub(crate) fn copies_in(path: &Path) -> Result<BTreeSet<String>> {
     Ok(text.lines().map(str::to_owned).collect())
 }
 
-/// The file with the last [`Change::Note`].
+/// The file with the last [`SlotChange::Note`].
 pub(crate) fn list_of_copies(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("slots")
 }
@@ -134,11 +136,11 @@ pub(crate) fn list_of_copies(options: &Options) -> PathBuf {
 /// On a promoted server, before its first pulse.
 pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
     let (pgdata, path) = (hub.options.pgdata.clone(), list_of_copies(hub.options));
-    let (noted, own) = aside(move || (copies_in(&path), logical::folders(&pgdata))).await;
+    let (noted, own) = run_blocking(move || (copies_in(&path), logical::folders(&pgdata))).await;
     let missing = slots::missing(&noted?, &own?);
     if !missing.is_empty() {
         let statements = Vec::from_iter(missing.iter().map(|name| sql::moving_slot(name, Lsn(1))));
-        in_time(SHORT_LIMIT, sql::run(hub, &statements.join(";"))).await?;
+        with_timeout(SHORT_LIMIT, sql::run(hub, &statements.join(";"))).await?;
         tracing::warn!("created lost slots again, without their older WAL: {}", missing.join(", "));
     }
     Ok(())
@@ -160,10 +162,10 @@ pub(crate) async fn follow(hub: &Hub, slots: &Slots, followed: &mut Followed) ->
     let turn = || (hub.keeper().epoch(), hub.keeper().phase());
     let (pgdata, (epoch, phase)) = (&hub.options.pgdata, turn());
     let (leads, id) = (phase == Phase::Primary, hub.keeper().id().unwrap_or_default());
-    let (files, damage) = aside(|| read(pgdata)).await?;
+    let (files, damage) = run_blocking(|| read(pgdata)).await?;
     let limit = if files.is_damaged() { LIMIT } else { SHORT_LIMIT };
     let memory = match files.needs_memory(leads) {
-        true => in_time(limit, in_memory(hub)).await.ok(),
+        true => with_timeout(limit, in_memory(hub)).await.ok(),
         false => None,
     };
     let before = slots.primary_slots().filter(|_| leads).unwrap_or_default();
@@ -172,20 +174,20 @@ pub(crate) async fn follow(hub: &Hub, slots: &Slots, followed: &mut Followed) ->
     slots.on_disk.replace((process.pid, names));
     if leads {
         if files.needs_checkpoint(&own, &before) {
-            let _goes_on = in_time(SHORT_LIMIT, sql::run(hub, "CHECKPOINT")).await;
+            let _goes_on = with_timeout(SHORT_LIMIT, sql::run(hub, "CHECKPOINT")).await;
         }
         slots.note_listing(epoch, Some(own.clone()));
     } else if process.configured.moves_slots()
         && hub.keeper().cluster().is_some_and(|it| it.successor == Some(id))
     {
         // The primary can wait for this worker, which sleeps for up to 30 seconds.
-        for pid in family::children(process.pid, "slotsync") {
-            family::signal(pid, Signal::USR1);
+        for pid in process_tree::children(process.pid, "slotsync") {
+            process_tree::signal(pid, Signal::USR1);
         }
     }
     let Some(primary) = slots.primary_slots() else { return damage };
     let others = files.0.keys().filter(|it| !slots::is_ours(it)).count();
-    let view = View {
+    let view = SlotView {
         id,
         leads,
         has_caught_up: hub.keeper().has_caught_up(),
@@ -196,18 +198,18 @@ pub(crate) async fn follow(hub: &Hub, slots: &Slots, followed: &mut Followed) ->
         used: files.0.len(),
         needed: others + sql::reserved_slots(hub, &process.configured),
     };
-    let is_able = || leads || (phase == Phase::Standby && family::is_ready(pgdata));
+    let is_able = || leads || (phase == Phase::Standby && process_tree::is_ready(pgdata));
     if !followed.duplicates.are_due(&view) || !is_able() {
         return damage;
     }
     tokio::select! {
         biased;
-        () = hub.when(|_| turn() != (epoch, phase)) => damage,
+        () = hub.wait_until(|_| turn() != (epoch, phase)) => damage,
         updated = update(hub, &view, &mut followed.duplicates) => damage.and(updated),
     }
 }
 
-async fn update(hub: &Hub, view: &View, duplicates: &mut Duplicates) -> Result<()> {
+async fn update(hub: &Hub, view: &SlotView, duplicates: &mut Duplicates) -> Result<()> {
     let mut limit = usize::MAX;
     if view.needs_limit() {
         let text = sql::row(hub, "SHOW max_replication_slots").await?.concat();
@@ -215,23 +217,23 @@ async fn update(hub: &Hub, view: &View, duplicates: &mut Duplicates) -> Result<(
     }
     let for_servers = apply(hub, duplicates.for_servers(view, limit)).await;
     let path = list_of_copies(hub.options);
-    let noted = aside(move || copies_in(&path)).await?;
+    let noted = run_blocking(move || copies_in(&path)).await?;
     apply(hub, view.for_users(&noted, limit)).await.and(for_servers)?;
     duplicates.on_done(view);
     Ok(())
 }
 
-async fn apply(hub: &Hub, changes: Vec<Change>) -> Result<()> {
+async fn apply(hub: &Hub, changes: Vec<SlotChange>) -> Result<()> {
     for change in changes {
         match change {
-            Change::Drop(name) => {
+            SlotChange::Drop(name) => {
                 sql::run(hub, &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
             }
-            Change::Note(names) => {
+            SlotChange::Note(names) => {
                 let (path, list) = (list_of_copies(hub.options), Vec::from_iter(names).join("\n"));
-                aside(move || files::write(&path, files::seal(list.as_bytes()))).await?;
+                run_blocking(move || files::write(&path, files::seal(list.as_bytes()))).await?;
             }
-            Change::Move { name, lsn } => sql::run(hub, &sql::moving_slot(&name, lsn)).await?,
+            SlotChange::Move { name, lsn } => sql::run(hub, &sql::moving_slot(&name, lsn)).await?,
         }
     }
     Ok(())
@@ -242,7 +244,7 @@ async fn apply(hub: &Hub, changes: Vec<Change>) -> Result<()> {
 /// original may advance to it. `done` is the last epoch in which no copy was ahead.
 pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()> {
     let epoch = hub.keeper().epoch();
-    let moves = hub.running()?.configured.moves_slots();
+    let moves = hub.running_instance()?.configured.moves_slots();
     if *done == epoch || !moves || !takes_sql(hub) {
         return Ok(());
     }
@@ -266,7 +268,7 @@ pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()>
         wire::close(stream).await;
         row
     };
-    if copies.is_empty() || in_time(LIMIT, advance).await? == ["0"] {
+    if copies.is_empty() || with_timeout(LIMIT, advance).await? == ["0"] {
         *done = epoch;
     }
     Ok(())

@@ -6,22 +6,22 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, ServerId};
-use pgraft_supervisor::keeper::Fact;
+use pgraft_supervisor::keeper::PostgresEvent;
 use pgraft_supervisor::slots;
 pub(crate) use pgraft_supervisor::slots::{ARCHIVE as ARCHIVE_SLOT, name_for as slot};
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::error::{Error, Result, retryable};
 use crate::files;
 use crate::hub::Hub;
-use crate::instance::{Instance, Lingering};
+use crate::instance::{CachedSession, Instance};
 use crate::postgres::logical;
 use crate::postgres::programs::Programs;
-use crate::postgres::settings::Configured;
-use crate::postgres::wire::{self, Parameters, Said, Session};
-use crate::scope::{self, in_time};
-use crate::trouble::{Result, Trouble, passing};
+use crate::postgres::settings::ConfiguredSettings;
+use crate::postgres::wire::{self, Parameters, PgResult, Session};
+use crate::scope::{self, with_timeout};
 
 const SLOTS_WORK: &str = "the creation of the standbys' slots";
 /// A commit that changes nothing, and does not wait for the standby that asks for it.
@@ -96,7 +96,7 @@ pub(crate) fn neutral(programs: &Programs) -> Parameters {
 
 /// Logs in as the superuser. A failure that will not pass by itself makes the server unfit.
 pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<Session> {
-    let process = hub.running()?;
+    let process = hub.running_instance()?;
     parameters.extend(neutral(hub.programs));
     let mut logins = logins();
     // A tool can stay for long, and a session in template1 prevents CREATE DATABASE.
@@ -107,12 +107,12 @@ pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<Sess
     for (user, database) in logins {
         parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));
         let login = timeout(LOGIN_LIMIT, wire::log_in(&process.socket, &parameters)).await;
-        match login.unwrap_or_else(|_| passing("PostgreSQL does not answer")) {
+        match login.unwrap_or_else(|_| retryable("PostgreSQL does not answer")) {
             Ok(session) => {
                 process.login.replace(Some((user, database)));
                 return Ok(session);
             }
-            Err(Trouble::Final(why)) => _ = failures.entry(user).or_insert(why),
+            Err(Error::Fatal(why)) => _ = failures.entry(user).or_insert(why),
             busy => return busy,
         }
     }
@@ -123,8 +123,8 @@ pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<Sess
          role and database",
         failures.join("; ")
     );
-    hub.see(&process, Fact::Obstacle(Some(why.clone())));
-    passing(why)
+    hub.on_postgres_event(&process, PostgresEvent::Obstacle(Some(why.clone())));
+    retryable(why)
 }
 
 /// Runs statements on a replication connection, which `max_connections` does not limit.
@@ -159,12 +159,12 @@ async fn run_with(hub: &Hub, pairs: &[(&str, &str)], statements: &str) -> Result
 /// does not notice that its client has left, so repeated attempts would use up the WAL senders.
 ///
 /// The query must change nothing, because it is neither logged nor audited.
-pub(crate) async fn glance<T: DeserializeOwned>(
+pub(crate) async fn query_json<T: DeserializeOwned>(
     hub: &Hub,
     database: Option<&str>,
     query: &str,
-) -> Result<Said<T>> {
-    let instance = hub.running()?;
+) -> Result<PgResult<T>> {
+    let instance = hub.running_instance()?;
     if instance.login.borrow().is_none() {
         run(hub, "SELECT").await?;
     }
@@ -188,7 +188,7 @@ pub(crate) async fn glance<T: DeserializeOwned>(
         Some(session) => session,
         None => {
             let login = wire::try_log_in(&instance.socket, &parameters).await;
-            if let (None, Err(Trouble::Final(_))) = (database, &login) {
+            if let (None, Err(Error::Fatal(_))) = (database, &login) {
                 instance.login.take();
             }
             let stream = match login? {
@@ -198,7 +198,7 @@ pub(crate) async fn glance<T: DeserializeOwned>(
             instance.connected_at.set(Some(Instant::now()));
             let until = Instant::now() + LINGERING;
             spawn_local(close_at(Rc::clone(&instance), until));
-            Lingering { stream, until }
+            CachedSession { stream, until }
         }
     };
     let said = wire::try_query(&mut session.stream, query).await?;
@@ -209,7 +209,7 @@ pub(crate) async fn glance<T: DeserializeOwned>(
         _ => wire::close(session.stream).await,
     }
     match said.map(|row| serde_json::from_str(&row.concat())) {
-        Ok(parsed) => parsed.map(Ok).or_else(|error| passing(format!("unknown result: {error}"))),
+        Ok(parsed) => parsed.map(Ok).or_else(|error| retryable(format!("unknown result: {error}"))),
         Err(rejection) => Ok(Err(rejection)),
     }
 }
@@ -226,7 +226,7 @@ async fn close_at(instance: Rc<Instance>, time: Instant) {
 /// session for physical replication gets no settings of a role or a database.
 pub(crate) async fn values_of_server(hub: &Hub, names: &[String]) -> Result<Vec<String>> {
     const UNKNOWN_NAME: &str = "42704";
-    let instance = hub.running()?;
+    let instance = hub.running_instance()?;
     let (user, _) = instance.login.borrow().clone().unwrap_or_default();
     let parameters = wire::parameters(&[("user", &user), ("replication", "true")]);
     let mut stream = wire::log_in(&instance.socket, &parameters).await?.stream;
@@ -236,7 +236,7 @@ pub(crate) async fn values_of_server(hub: &Hub, names: &[String]) -> Result<Vec<
         values.push(match wire::try_query(&mut stream, &show).await? {
             Ok(row) => row.concat(),
             Err(it) if it.is_in(&[UNKNOWN_NAME]) => String::new(),
-            Err(it) => return passing(it.text),
+            Err(it) => return retryable(it.text),
         });
     }
     wire::close(stream).await;
@@ -245,7 +245,7 @@ pub(crate) async fn values_of_server(hub: &Hub, names: &[String]) -> Result<Vec<
 
 /// Fails if an ordinary login is rejected with this setting, but admitted without it.
 pub(crate) async fn try_login_with(hub: &Hub, name: &str, value: &str) -> Result<()> {
-    let instance = hub.running()?;
+    let instance = hub.running_instance()?;
     let (user, database) = instance.login.borrow().clone().unwrap_or_default();
     let mut without = neutral(hub.programs);
     without.extend(wire::parameters(&[("user", &user), ("database", &database)]));
@@ -260,7 +260,7 @@ pub(crate) async fn try_login_with(hub: &Hub, name: &str, value: &str) -> Result
             }
             Err(why) => why,
         };
-        objection = passing(format!("with this value of {name}, logins fail: {why}"));
+        objection = retryable(format!("with this value of {name}, logins fail: {why}"));
     }
     Ok(())
 }
@@ -271,13 +271,13 @@ pub(crate) fn standbys(hub: &Hub) -> usize {
 }
 
 /// The number of slots that pgraft needs on a primary.
-pub(crate) fn reserved_slots(hub: &Hub, configured: &Configured) -> usize {
+pub(crate) fn reserved_slots(hub: &Hub, configured: &ConfiguredSettings) -> usize {
     standbys(hub) + usize::from(configured.archives()) + usize::from(configured.moves_slots())
 }
 
 /// Every start has at least this number of slots. A primary without enough could send no WAL, and
 /// no other server may have all commits.
-pub(crate) fn least_slots(hub: &Hub, configured: &Configured) -> Result<u64> {
+pub(crate) fn least_slots(hub: &Hub, configured: &ConfiguredSettings) -> Result<u64> {
     let pgdata = &hub.options.pgdata;
     let needed = other_slots(pgdata)?.len() + reserved_slots(hub, configured);
     Ok(needed.max(logical::folders(pgdata)?.len()) as u64)
@@ -302,7 +302,7 @@ pub(crate) async fn keep_slots(hub: &Hub) {
     for (name, is_wanted) in drops.chain(creations) {
         result = result.and(set_slot(hub, name, is_wanted).await);
     }
-    hub.tried(SLOTS_WORK, result);
+    hub.report_result(SLOTS_WORK, result);
 }
 
 /// Each slot has a turn of its own, so that writers do not wait for the slots of many copies.
@@ -314,7 +314,9 @@ async fn set_slot(hub: &Hub, name: &String, is_wanted: bool) -> Result<()> {
         (true, false) => format!("DROP_REPLICATION_SLOT {name}"),
         _ => return Ok(()),
     };
-    in_time(LOGIN_LIMIT, scope::named(SLOTS_WORK, run_as(hub, "true", &command))).await.map(drop)
+    with_timeout(LOGIN_LIMIT, scope::named(SLOTS_WORK, run_as(hub, "true", &command)))
+        .await
+        .map(drop)
 }
 
 /// Prepares the slot of a server that connects. One that has passed its limit is renewed only now,
@@ -327,14 +329,14 @@ pub(crate) async fn prepare_slot(hub: &Hub, id: ServerId) {
         slot(id)
     );
     // At a takeover, the slots are new, and the writers wait for this standby.
-    if Duration::from_millis(hub.keeper().turn_ms()) > SLOTS_ARE_NEW {
+    if Duration::from_millis(hub.keeper().tenure_ms()) > SLOTS_ARE_NEW {
         const WORK: &str = "the renewal of a standby's slot";
         let renewal = scope::named(WORK, run(hub, &statement));
-        hub.tried(WORK, timeout(RENEWAL_LIMIT, renewal).await.unwrap_or(Ok(())));
+        hub.report_result(WORK, timeout(RENEWAL_LIMIT, renewal).await.unwrap_or(Ok(())));
         return keep_slots(hub).await;
     }
     if let failed @ Err(_) = set_slot(hub, &slot(id), true).await {
-        hub.tried(SLOTS_WORK, failed);
+        hub.report_result(SLOTS_WORK, failed);
     }
 }
 

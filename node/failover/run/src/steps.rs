@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::error::Result;
 use crate::scope;
-use crate::trouble::Result;
 
 /// The status names a step that has lasted for this time.
 const SLOW: Duration = Duration::from_secs(3);
@@ -26,7 +26,7 @@ pub(crate) const PREPARATION: &str = "the check of the settings";
 /// The verb of a step that changes nothing.
 pub(crate) const READ: &str = "read";
 
-struct Running {
+struct RunningStep {
     work: &'static str,
     what: String,
     is_quick: bool,
@@ -34,28 +34,28 @@ struct Running {
 }
 
 /// The oldest step is the first.
-fn running() -> MutexGuard<'static, BTreeMap<u64, Running>> {
-    static RUNNING: Mutex<BTreeMap<u64, Running>> = Mutex::new(BTreeMap::new());
+fn running() -> MutexGuard<'static, BTreeMap<u64, RunningStep>> {
+    static RUNNING: Mutex<BTreeMap<u64, RunningStep>> = Mutex::new(BTreeMap::new());
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A step lasts until this is dropped.
-pub(crate) struct Step(u64);
+pub(crate) struct IoStep(u64);
 
-impl Step {
-    fn new(what: &str, is_quick: bool) -> Step {
+impl IoStep {
+    fn new(what: &str, is_quick: bool) -> IoStep {
         let (mut all, work) = (running(), scope::current().work);
         let number = all.last_key_value().map_or(0, |(last, _)| last + 1);
         all.insert(
             number,
-            Running { work, what: what.to_owned(), is_quick, since: Instant::now() },
+            RunningStep { work, what: what.to_owned(), is_quick, since: Instant::now() },
         );
-        Step(number)
+        IoStep(number)
     }
 
     /// Begins to run a program, or to send a statement.
-    pub(crate) async fn begin(what: &str, is_quick: bool) -> Result<Step> {
-        let step = Step::new(what, is_quick);
+    pub(crate) async fn begin(what: &str, is_quick: bool) -> Result<IoStep> {
+        let step = IoStep::new(what, is_quick);
         #[cfg(debug_assertions)]
         if let Some(hang) = faults::strike(&faults::without_numbers(what))? {
             while hang.lasts() {
@@ -66,7 +66,7 @@ impl Step {
     }
 }
 
-impl Drop for Step {
+impl Drop for IoStep {
     fn drop(&mut self) {
         running().remove(&self.0);
     }
@@ -80,7 +80,7 @@ pub(crate) fn file<T>(verb: &str, path: &Path, work: impl FnOnce() -> Result<T>)
         return work();
     }
     let (_step, _place) =
-        (Step::new(&format!("{verb} {}", path.display()), true), Location::caller());
+        (IoStep::new(&format!("{verb} {}", path.display()), true), Location::caller());
     #[cfg(debug_assertions)]
     faults::list(verb, path);
     #[cfg(debug_assertions)]
@@ -95,9 +95,9 @@ pub(crate) fn file<T>(verb: &str, path: &Path, work: impl FnOnce() -> Result<T>)
     result
 }
 
-impl Running {
+impl RunningStep {
     fn text(&self) -> String {
-        let Running { work, what, since, .. } = self;
+        let RunningStep { work, what, since, .. } = self;
         format!("{work} has spent {} s on the step `{what}`", since.elapsed().as_secs())
     }
 }
@@ -111,5 +111,5 @@ pub(crate) fn slow() -> impl Iterator<Item = String> {
 
 /// The oldest step that should have ended long ago.
 pub(crate) fn stuck() -> Option<String> {
-    running().values().find(|it| it.is_quick && it.since.elapsed() > STUCK).map(Running::text)
+    running().values().find(|it| it.is_quick && it.since.elapsed() > STUCK).map(RunningStep::text)
 }

@@ -9,24 +9,24 @@ use pgraft_client::rpc::{Answer, Op};
 use pgraft_client::{Client, socket};
 use pgraft_failover::{Command, Era, Generation, Member, ServerId, SiteChange, Timeline};
 use pgraft_membership::Command as Membership;
-use pgraft_run_types::control::Role;
-use pgraft_supervisor::keeper::{Goal, News};
+use pgraft_run_types::status::Role;
+use pgraft_supervisor::keeper::{KeeperRequest, Observation};
 use pgraft_supervisor::take_over::{LeftOut, needs_copy, preparation};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::directory::SCHEDULE;
+use crate::error::{AtPath, Result, retryable};
 use crate::files;
-use crate::generation::{self, Keys, Record, Stage};
+use crate::generation::{self, SnapshotInfo, TakeOverRecord, TakeOverStage};
 use crate::hub::Hub;
 use crate::link::protocol::tell_removed;
 use crate::link::{Links, status};
 use crate::node::REQUEST_LIMIT;
-use crate::postgres::timelines::Timelines;
+use crate::postgres::timelines::TimelineFiles;
 use crate::rhythm::SECOND;
-use crate::scope::{aside, in_time, named};
-use crate::trouble::{At, Result, passing};
+use crate::scope::{named, run_blocking, with_timeout};
 
 const WORK: &str = "the note about the take-over";
 /// A server could have been set back to a snapshot of its disks, so each is told again and again.
@@ -38,45 +38,46 @@ const LAST_ANSWER: Duration = Duration::from_millis(200);
 
 /// The state of a take-over that is not stored in a file.
 #[derive(Default)]
-pub(crate) struct Succession {
+pub(crate) struct TakeOverState {
     /// Held while this server prepares to found the cluster of a take-over.
     founding: Mutex<()>,
 }
 
 /// Keeps the file equal to the record, and ends the driver when a new record is on disk.
 pub(crate) async fn keep_record(hub: &'static Hub) {
-    let (options, mut stored) = (hub.options, hub.record());
+    let (options, mut stored) = (hub.options, hub.take_over_record());
     if let Some(record) = &stored {
         tracing::warn!("{}", record.text());
-        hub.learn(News::Joined(record.id));
+        hub.observe(Observation::Joined(record.id));
         // In doubt, a server is copied, but a delayed one keeps its files.
-        let newest = Timelines::of(&options.pgdata).newest().unwrap_or(Timeline::MAX);
+        let newest = TimelineFiles::of(&options.pgdata).newest().unwrap_or(Timeline::MAX);
         let is_delayed = files::exists(&options.pgdata.join(SCHEDULE)) != Ok(false);
-        if record.stage == Stage::Joining
+        if record.stage == TakeOverStage::Joining
             && !is_delayed
             && needs_copy(&record.former, newest, &record.generation)
         {
-            hub.tried("the order of a copy", hub.ask(Goal::Reinit));
+            hub.report_result("the order of a copy", hub.request(KeeperRequest::Reinit));
         }
     }
     loop {
-        hub.when(|_| hub.record() != stored).await;
-        let (record, copy) = (hub.record(), hub.record());
+        hub.wait_until(|_| hub.take_over_record() != stored).await;
+        let (record, copy) = (hub.take_over_record(), hub.take_over_record());
         if stored.is_none()
-            && record.iter().any(|it| it.stage == Stage::Joining)
+            && record.iter().any(|it| it.stage == TakeOverStage::Joining)
             && let Err(why) = named(WORK, save_keys(hub)).await
         {
             tracing::warn!(
                 "this server could not repeat the take-over, because its keys are not saved: {why}"
             );
         }
-        let written = named(WORK, aside(move || generation::write(options, copy.as_ref()))).await;
+        let written =
+            named(WORK, run_blocking(move || generation::write(options, copy.as_ref()))).await;
         let pause = if written.is_ok() { LAST_ANSWER } else { SECOND };
         stored = if written.is_ok() { record } else { stored };
-        hub.tried(WORK, written);
+        hub.report_result(WORK, written);
         sleep(pause).await;
-        if hub.must_restart() && hub.record() == stored {
-            let _never_refused = hub.ask(Goal::End(Vec::new()));
+        if hub.must_restart() && hub.take_over_record() == stored {
+            let _never_refused = hub.request(KeeperRequest::ShutDown(Vec::new()));
         }
     }
 }
@@ -85,13 +86,13 @@ pub(crate) async fn keep_record(hub: &'static Hub) {
 pub(crate) async fn keep_left_out(hub: &'static Hub, links: &'static Links) {
     const WORK: &str = "the note about the replaced servers";
     let options = hub.options;
-    if let Some(it) = hub.record().filter(|it| it.stage != Stage::Closed) {
+    if let Some(it) = hub.take_over_record().filter(|it| it.stage != TakeOverStage::Closed) {
         links.add_left_out(&LeftOut::of(&it.members, &it.generation));
     }
     let mut stored = None;
     loop {
         let mut all = links.left_out();
-        let update = aside(move || {
+        let update = run_blocking(move || {
             all.merge(&generation::left_out(options)?);
             if all != LeftOut::default() {
                 files::store(&generation::left_out_file(options), &all)?;
@@ -99,7 +100,7 @@ pub(crate) async fn keep_left_out(hub: &'static Hub, links: &'static Links) {
             Result::Ok(all)
         });
         let result = named(WORK, update).await;
-        hub.tried(WORK, result.map(|all| links.add_left_out(stored.insert(all))));
+        hub.report_result(WORK, result.map(|all| links.add_left_out(stored.insert(all))));
         sleep(SECOND).await;
         while stored == Some(links.left_out()) {
             sleep(SECOND).await;
@@ -110,7 +111,7 @@ pub(crate) async fn keep_left_out(hub: &'static Hub, links: &'static Links) {
 /// Compares this server's generation with that of each other one. Each connection carries it, so a
 /// question for the status is enough, and the side with the earlier one closes.
 #[derive(Default)]
-pub(crate) struct Herald {
+pub(crate) struct TakeOverNotifier {
     generation: Generation,
     left_out: LeftOut,
     members: BTreeMap<ServerId, Member>,
@@ -118,10 +119,10 @@ pub(crate) struct Herald {
     due: BTreeMap<String, Instant>,
 }
 
-impl Herald {
+impl TakeOverNotifier {
     pub(crate) async fn call(&mut self, hub: &'static Hub, links: &'static Links) {
         let (generation, left_out) = (hub.generation(), links.left_out());
-        let members = hub.directory().unwrap_or_default().1;
+        let members = hub.known_members().unwrap_or_default().1;
         if (&generation, &left_out) != (&self.generation, &self.left_out) {
             self.due.clear();
         }
@@ -139,7 +140,10 @@ impl Herald {
         }
         for it in self.left_out.removed(&self.members).into_iter().filter(|it| is_due(&it.member)) {
             calls.spawn_local(async move {
-                (in_time(SECOND * 2, tell_removed(hub, links, &it)).await.is_ok(), it.member.gate)
+                (
+                    with_timeout(SECOND * 2, tell_removed(hub, links, &it)).await.is_ok(),
+                    it.member.gate,
+                )
             });
         }
         for (has_answered, gate) in calls.join_all().await {
@@ -153,7 +157,7 @@ impl Herald {
 async fn compare_with(hub: &Hub, links: &Links, id: ServerId) -> bool {
     // Only nodes of one cluster connect. So a healthy cluster with nothing to tell needs no calls.
     if hub.generation().take_overs.is_empty() {
-        let report = in_time(SECOND, hub.node.report(Op::Status)).await.unwrap_or_default();
+        let report = with_timeout(SECOND, hub.node.report(Op::Status)).await.unwrap_or_default();
         if report.members.iter().any(|it| it.id == id && report.can_reach(it)) {
             return true;
         }
@@ -163,7 +167,7 @@ async fn compare_with(hub: &Hub, links: &Links, id: ServerId) -> bool {
 
 async fn save_keys(hub: &Hub) -> Result<()> {
     let (options, report) = (hub.options, hub.node.report(Op::Status).await);
-    aside(move || {
+    run_blocking(move || {
         let report = files::remove(&generation::keys_file(options)).and(report)?;
         let path = generation::snapshot(options);
         let mut node = Client::connect(&options.data_dir.join(socket::NAME), REQUEST_LIMIT * 20)?;
@@ -175,14 +179,14 @@ async fn save_keys(hub: &Hub) -> Result<()> {
             }
             match answer {
                 Answer::Done => Ok(()),
-                other => passing(format!("the node has given no snapshot: {other:?}")),
+                other => retryable(format!("the node has given no snapshot: {other:?}")),
             }
         })?;
         let nodes =
             report.current_members().map(|it| (it.id, (it.name.clone(), it.address.clone())));
         files::store(
             &generation::keys_file(options),
-            &Keys { applied: report.applied_index, nodes: nodes.collect() },
+            &SnapshotInfo { applied: report.applied_index, nodes: nodes.collect() },
         )
     })
     .await
@@ -191,49 +195,52 @@ async fn save_keys(hub: &Hub) -> Result<()> {
 /// The take-over has begun when this returns, and goes on after a crash.
 pub(crate) async fn begin_founding(
     hub: &Hub,
-    succession: &Succession,
+    succession: &TakeOverState,
     change: SiteChange,
     former_era: Option<Era>,
 ) -> Result<()> {
     let SiteChange::TakeOver { generation, .. } = change.clone() else {
-        return passing("this is no take-over");
+        return retryable("this is no take-over");
     };
     let is_new = || match generation.rank().0 > hub.generation().rank().0 && !hub.must_restart() {
         true => Ok(()),
-        false => passing("another take-over came first"),
+        false => retryable("another take-over came first"),
     };
     let (_turn, options) = (succession.founding.lock().await, hub.options);
-    if is_new().map(|()| hub.record())?.is_none() {
+    if is_new().map(|()| hub.take_over_record())?.is_none() {
         save_keys(hub).await?;
     }
-    let stage = generation::keys(options)?.map(|it| Stage::Founding {
+    let stage = generation::keys(options)?.map(|it| TakeOverStage::Founding {
         change,
         nodes: it.nodes,
         former_era,
     });
-    let Some(record) = stage.and_then(|it| hub.record_for(generation.clone(), it)) else {
-        return passing("this server does not know its cluster yet; try again");
+    let Some(record) = stage.and_then(|it| hub.new_take_over_record(generation.clone(), it)) else {
+        return retryable("this server does not know its cluster yet; try again");
     };
     let stored = is_new().map(|()| record.clone())?;
     // No other server may hear of it before it is on disk, because they would wait for this one.
-    aside(move || generation::write(options, Some(&stored))).await?;
+    run_blocking(move || generation::write(options, Some(&stored))).await?;
     if is_new().is_ok() {
-        hub.adopt(record);
+        hub.set_take_over_record(record);
     }
     Ok(())
 }
 
 /// Adds the other nodes under their old ids, and then makes the take-over in the machine.
 pub(crate) async fn found(hub: &Hub) -> Result<()> {
-    let record = hub.record().filter(|_| !hub.must_restart());
-    let Some(Record { stage: Stage::Founding { change, nodes, former_era }, generation, .. }) =
-        record
+    let record = hub.take_over_record().filter(|_| !hub.must_restart());
+    let Some(TakeOverRecord {
+        stage: TakeOverStage::Founding { change, nodes, former_era },
+        generation,
+        ..
+    }) = record
     else {
         return Ok(());
     };
     let Ok(report) = hub.node.report(Op::LeaderStatus).await else { return Ok(()) };
     let cluster = hub.node.connect().await?.read(false, REQUEST_LIMIT).await?.cluster;
-    let Some(cluster) = cluster else { return passing("the node has no state of the servers") };
+    let Some(cluster) = cluster else { return retryable("the node has no state of the servers") };
     for (id, (name, address)) in nodes {
         if report.name_of(id).is_none() {
             hub.node.change_members(&Membership::Add { id, name, address }).await?;

@@ -4,10 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::{sleep, timeout};
 
+use crate::error::Result;
 use crate::hub::Hub;
 use crate::postgres::wire;
 use crate::sql;
-use crate::trouble::Result;
 
 const POLL: Duration = Duration::from_millis(5);
 

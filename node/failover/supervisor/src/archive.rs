@@ -4,8 +4,8 @@
 //! and follows the last one that it gets. So the archive needs a history file for each number up to
 //! the primary's timeline, and none for the next. A skipped number gets a *placeholder*.
 //!
-//! * [`Backlog`]: the files that a primary has inherited, and must still archive
-//! * [`Search`]: the timelines that other servers have begun in the archive
+//! * [`ArchiveBacklog`]: the files that a primary has inherited, and must still archive
+//! * [`TimelineSearch`]: the timelines that other servers have begun in the archive
 //! * [`EndSearch`]: the last of its history files or segments
 
 mod backlog;
@@ -15,48 +15,48 @@ mod search;
 use pgraft_failover::{Cluster, Lsn, Position, Timeline};
 use serde::{Deserialize, Serialize};
 
-pub use self::backlog::{Archiver, Backlog, Doubt, Loss};
+pub use self::backlog::{ArchiveBacklog, ArchiverStats, GiveUpReason, PendingLookup};
 pub use self::end::EndSearch;
-pub use self::search::{Foreign, Search};
-use crate::wal::Wal;
+pub use self::search::{ForeignTimeline, TimelineSearch};
+use crate::wal::WalHistory;
 
 /// A file that a restore needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Name {
+pub enum WalFile {
     /// The history file of this timeline.
     History(Timeline),
     /// The segment that begins here.
     Segment(Position),
 }
 
-impl Name {
+impl WalFile {
     /// Lowers the end of an archive that lacks this file. An archive that ends at a position has
     /// the history files up to its timeline, and the WAL before its `lsn`.
-    pub fn limit(end: Position, lacking: Name) -> Position {
+    pub fn limit(end: Position, lacking: WalFile) -> Position {
         match lacking {
-            Name::History(it) => Position { timeline: end.timeline.min(it - 1), ..end },
-            Name::Segment(it) => Position { lsn: end.lsn.min(it.lsn), ..end },
+            WalFile::History(it) => Position { timeline: end.timeline.min(it - 1), ..end },
+            WalFile::Segment(it) => Position { lsn: end.lsn.min(it.lsn), ..end },
         }
     }
 
     /// Whether a server with this WAL has the whole content of the file, if it has the file.
-    pub fn is_whole_in(self, wal: &Wal, segment_bytes: u64) -> bool {
+    pub fn is_whole_in(self, wal: &WalHistory, segment_bytes: u64) -> bool {
         self.lsn().is_none_or(|lsn| segments(wal, lsn, segment_bytes).next() == Some(self))
     }
 
     /// Where a segment begins.
     pub fn lsn(self) -> Option<Lsn> {
-        if let Name::Segment(start) = self { Some(start.lsn) } else { None }
+        if let WalFile::Segment(start) = self { Some(start.lsn) } else { None }
     }
 }
 
 /// The whole segments of this WAL from a position on. If a timeline ends within a segment, only the
 /// file of the next timeline is whole.
-pub fn segments(wal: &Wal, from: Lsn, bytes: u64) -> impl Iterator<Item = Name> {
+pub fn segments(wal: &WalHistory, from: Lsn, bytes: u64) -> impl Iterator<Item = WalFile> {
     (from.segment_number(bytes)..wal.end().lsn.segment_number(bytes)).filter_map(move |number| {
         let timeline = wal.0.iter().find(|end| end.lsn.segment_number(bytes) > number)?.timeline;
-        Some(Name::Segment(Position { timeline, lsn: Lsn::of_segment(number, bytes) }))
+        Some(WalFile::Segment(Position { timeline, lsn: Lsn::of_segment(number, bytes) }))
     })
 }
 
@@ -64,13 +64,13 @@ pub fn segments(wal: &Wal, from: Lsn, bytes: u64) -> impl Iterator<Item = Name> 
 /// have used.
 pub fn last_known_timeline(cluster: &Cluster) -> Timeline {
     let take_overs = cluster.sites.generation.take_overs.iter().map(|it| it.timeline);
-    take_overs.fold(cluster.timeline.max(cluster.discards.taken), Timeline::max)
+    take_overs.fold(cluster.timeline.max(cluster.discards.last_foreign_timeline), Timeline::max)
 }
 
 /// What `pg_wal/archive_status` says about a file. A checkpoint that wants to remove a file without
 /// a mark keeps it, and marks it as ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
+pub enum ArchiveStatus {
     /// It waits for the archiver, which takes history files first, and then the oldest segment.
     Ready,
     /// A checkpoint may remove it.
@@ -87,15 +87,15 @@ pub trait PgWal {
     /// The free space of its disk.
     fn free_bytes(&self) -> Result<u64, Self::Error>;
     /// Whether the file exists.
-    fn has(&self, name: Name) -> Result<bool, Self::Error>;
+    fn has(&self, name: WalFile) -> Result<bool, Self::Error>;
     /// Whether the history file of this timeline exists, and has no parent.
     fn has_placeholder(&self, timeline: Timeline) -> Result<bool, Self::Error>;
     /// Whether no file waits for the archiver.
     fn is_idle(&self) -> Result<bool, Self::Error>;
     /// The mark of a file.
-    fn mark(&self, name: Name) -> Result<Option<Mark>, Self::Error>;
+    fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Self::Error>;
     /// Replaces that mark.
-    fn set_mark(&mut self, name: Name, mark: Option<Mark>) -> Result<(), Self::Error>;
+    fn set_mark(&mut self, name: WalFile, mark: Option<ArchiveStatus>) -> Result<(), Self::Error>;
     /// Removes a file and its mark.
-    fn remove(&mut self, name: Name) -> Result<(), Self::Error>;
+    fn remove(&mut self, name: WalFile) -> Result<(), Self::Error>;
 }

@@ -3,11 +3,11 @@
 //!
 //! The age of the WAL counts from its arrival, on a clock that advances only while the server runs.
 //! That is never more than its true age, whatever happens to the time of day. The driver writes
-//! each new [`Schedule`] to disk before it acts on it.
+//! each new [`DelaySchedule`] to disk before it acts on it.
 
-use pgraft_failover::{Lsn, Position, Target};
+use pgraft_failover::{Lsn, Position, RecoveryTarget};
 
-use crate::wal::Wal;
+use crate::wal::WalHistory;
 
 /// About this much WAL is released at once, so that a hold takes effect soon.
 pub const BATCH_BYTES: u64 = 64 << 20;
@@ -18,7 +18,7 @@ const CLOCK_MS: u64 = 10_000;
 
 /// All that a delayed standby remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Schedule {
+pub struct DelaySchedule {
     /// The delay. With 0, the server replays all stored WAL, and then becomes an ordinary copy.
     pub delay_ms: u64,
     /// The position at which the operator wants the replay to stay. It overrules the delay.
@@ -38,7 +38,7 @@ pub struct Schedule {
 
 /// Why a delayed standby cannot store the WAL of a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Conflict {
+pub enum DelayConflict {
     /// That primary has been replaced.
     Outdated,
     /// The primary lacks the WAL after this position, and PostgreSQL may have replayed it.
@@ -47,10 +47,10 @@ pub enum Conflict {
     Held(Lsn),
 }
 
-impl Schedule {
+impl DelaySchedule {
     /// The stored WAL.
-    pub fn wal(&self) -> Wal {
-        Wal(self.stored.clone())
+    pub fn wal(&self) -> WalHistory {
+        WalHistory(self.stored.clone())
     }
 
     /// The end of the stored WAL.
@@ -59,14 +59,14 @@ impl Schedule {
     }
 
     /// Whether it differs enough from the schedule on disk to be written.
-    pub fn must_replace(&self, old: &Schedule) -> bool {
+    pub fn must_replace(&self, old: &DelaySchedule) -> bool {
         let waits = self.arrivals.last().is_some_and(|it| it.1 + self.delay_ms > old.clock_ms);
-        *self != Schedule { clock_ms: self.clock_ms, ..old.clone() }
+        *self != DelaySchedule { clock_ms: self.clock_ms, ..old.clone() }
             || (waits && self.clock_ms >= old.clock_ms + CLOCK_MS)
     }
 
     /// PostgreSQL has this WAL, which is more than was stored. `now_us` is the time of day.
-    pub fn begin(&mut self, replayed: Wal, now_us: u64) {
+    pub fn begin(&mut self, replayed: WalHistory, now_us: u64) {
         let end = replayed.end().lsn;
         (self.stored, self.released, self.commit_us) = (replayed.0, end, now_us);
         (self.hold, self.arrivals) = (self.hold.and(Some(end)), Vec::new());
@@ -79,20 +79,20 @@ impl Schedule {
     /// If this would undo a replay or a hold. The schedule is then unchanged.
     pub fn follow(
         &mut self,
-        primary: &Wal,
+        primary: &WalHistory,
         has_record: impl FnOnce(Lsn) -> bool,
-    ) -> Result<(), Conflict> {
+    ) -> Result<(), DelayConflict> {
         let endless = primary.until(Lsn::MAX);
         // Two sites can have given one number to different timelines.
         let same = self.stored.iter().zip(&endless.0).take_while(|(one, other)| one == other);
-        let own = Wal(self.stored.iter().copied().take(same.count() + 1).collect());
+        let own = WalHistory(self.stored.iter().copied().take(same.count() + 1).collect());
         let fork = own.shared_with(&endless).lsn;
         if primary.end().timeline < self.end().timeline {
-            return Err(Conflict::Outdated);
+            return Err(DelayConflict::Outdated);
         } else if fork < self.released {
-            return Err(Conflict::Replayed(fork));
+            return Err(DelayConflict::Replayed(fork));
         } else if self.hold.is_some() && fork < self.end().lsn && has_record(fork) {
-            return Err(Conflict::Held(fork));
+            return Err(DelayConflict::Held(fork));
         }
         self.stored = self.wal().until(fork).0;
         // Other WAL will have these positions, and must get its own time.
@@ -101,7 +101,7 @@ impl Schedule {
     }
 
     /// The WAL of the followed primary is now on disk up to `lsn`.
-    pub fn on_stored(&mut self, primary: &Wal, lsn: Lsn) {
+    pub fn on_stored(&mut self, primary: &WalHistory, lsn: Lsn) {
         let (now_ms, period_ms) = (self.clock_ms, (self.delay_ms / PERIODS).max(1));
         self.stored = primary.until(lsn).0;
         self.arrivals.pop_if(|(_, at_ms)| *at_ms / period_ms == now_ms / period_ms);
@@ -115,19 +115,21 @@ impl Schedule {
 
     /// How far the WAL may be released now, and the target that selects a record before that. The
     /// usual release ends with a commit, so that no `DROP` is half done.
-    pub fn due(&self) -> Option<(Lsn, Target)> {
+    pub fn due(&self) -> Option<(Lsn, RecoveryTarget)> {
         let (lsn, target) = match self.hold.or((self.delay_ms == 0).then_some(self.end().lsn)) {
-            Some(lsn) => (lsn.min(self.end().lsn), Target::Lsn(lsn)),
-            None => (self.arrivals[..self.old_arrivals()].last()?.0, Target::Time(u64::MAX)),
+            Some(lsn) => (lsn.min(self.end().lsn), RecoveryTarget::Lsn(lsn)),
+            None => {
+                (self.arrivals[..self.old_arrivals()].last()?.0, RecoveryTarget::Time(u64::MAX))
+            }
         };
         (lsn > self.released).then_some((lsn, target))
     }
 
     /// Whether the released WAL goes beyond a target.
-    pub fn has_passed(&self, target: Target) -> bool {
+    pub fn has_passed(&self, target: RecoveryTarget) -> bool {
         match target {
-            Target::Time(us) => us < self.commit_us,
-            Target::Lsn(lsn) => lsn < self.released,
+            RecoveryTarget::Time(us) => us < self.commit_us,
+            RecoveryTarget::Lsn(lsn) => lsn < self.released,
         }
     }
 

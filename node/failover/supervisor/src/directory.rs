@@ -18,60 +18,68 @@ pub struct Marker {
 
 /// What a server has stored outside of its data directory.
 #[derive(Clone, Copy, Debug)]
-pub struct Remembered {
+pub struct ExpectedDirectory {
     /// That of the last start.
     pub marker: Marker,
     /// The system identifier at the last start.
-    pub system: u64,
+    pub system_id: u64,
     /// What it must contain.
     pub contents: Contents,
     /// Its WAL must reach this position.
-    pub reached: Position,
+    pub flushed: Position,
 }
 
 /// What the files of a data directory show.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Found {
+pub struct FoundDirectory {
     /// `None` if there is no such file.
     pub marker: Option<Marker>,
     /// The system identifier.
-    pub system: u64,
+    pub system_id: u64,
     /// Whether it has the label of a backup.
-    pub has_label: bool,
+    pub has_backup_label: bool,
     /// Whether it was last started as a standby.
     pub is_standby: bool,
 }
 
 /// What a data directory is worth.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Worth {
+pub enum DirectoryVerdict {
     /// As much as the server remembers.
-    Same,
+    AsExpected,
     /// It may lack commits, for this reason. That must be stored before it is used.
     Blank(&'static str),
     /// The same, and it can have WAL of its own on a timeline of the cluster. Only a founder may
     /// use it.
-    Outside,
+    RanOutsideCluster,
     /// It or its WAL is not there. The server is blank in this run. Nothing is stored before a
     /// copy begins, because the disk may only be late.
     Missing,
 }
 
-impl Remembered {
+impl ExpectedDirectory {
     /// Judges the files, before PostgreSQL starts.
-    pub fn examine(&self, found: Option<Found>) -> Worth {
-        let Some(Found { marker, system, has_label, is_standby }) = found else {
-            return Worth::Missing;
+    pub fn examine(&self, found: Option<FoundDirectory>) -> DirectoryVerdict {
+        let Some(FoundDirectory {
+            marker,
+            system_id: system,
+            has_backup_label: has_label,
+            is_standby,
+        }) = found
+        else {
+            return DirectoryVerdict::Missing;
         };
         // Our own rewind or copy leaves a label, too.
-        let has_run = self.contents == Contents::Complete || self.reached != Position::default();
-        Worth::Blank(match marker.filter(|it| it.identity == self.marker.identity) {
-            None if marker.is_none() && !has_label && !is_standby => return Worth::Outside,
+        let has_run = self.contents == Contents::Complete || self.flushed != Position::default();
+        DirectoryVerdict::Blank(match marker.filter(|it| it.identity == self.marker.identity) {
+            None if marker.is_none() && !has_label && !is_standby => {
+                return DirectoryVerdict::RanOutsideCluster;
+            }
             None => "this server has not started it before",
             Some(it) if it.starts < self.marker.starts => "it is a copy from before the last start",
             Some(_) if has_run && has_label => "it was restored from a backup",
-            Some(_) if system != self.system => "it has another system identifier",
-            Some(_) => return Worth::Same,
+            Some(_) if system != self.system_id => "it has another system identifier",
+            Some(_) => return DirectoryVerdict::AsExpected,
         })
     }
 }
@@ -91,7 +99,7 @@ impl Contents {
 
 /// How far `pg_rewind` came.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rewind {
+pub enum RewindResult {
     /// It has not reached the primary.
     Unconnected,
     /// It has failed before its first change.
@@ -105,7 +113,7 @@ pub enum Rewind {
 /// Whether PostgreSQL fetches WAL with `restore_command`, which leads around the gate. So this is
 /// allowed only before a run begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Archive {
+enum ArchiveRecovery {
     #[default]
     Untried,
     AtNextStart,
@@ -114,37 +122,37 @@ enum Archive {
 
 /// What has been tried since a server last caught up. Each remedy is followed by a dearer one.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Attempts {
+pub struct RepairAttempts {
     rewinds: u32,
     has_used_command: bool,
     /// Whether the last copy was given up, and the files from before it are in use again.
     has_old_files: bool,
-    archive: Archive,
+    archive: ArchiveRecovery,
 }
 
-impl Attempts {
+impl RepairAttempts {
     /// Whether a rewind is worth trying. Otherwise the server is copied.
     pub fn may_rewind(&self) -> bool {
         self.rewinds < REWINDS_MAX
     }
 
     /// Notes the end of a rewind. Returns whether the data directory can be started.
-    pub fn after_rewind(&mut self, rewind: Rewind) -> bool {
-        self.rewinds += u32::from(rewind != Rewind::Unconnected);
-        rewind != Rewind::Broken
+    pub fn after_rewind(&mut self, rewind: RewindResult) -> bool {
+        self.rewinds += u32::from(rewind != RewindResult::Unconnected);
+        rewind != RewindResult::Broken
     }
 
     /// WAL is missing. Returns whether the next start looks for it in the archive.
     pub fn try_archive(&mut self) -> bool {
-        let is_untried = self.archive == Archive::Untried;
-        self.archive = if is_untried { Archive::AtNextStart } else { self.archive };
+        let is_untried = self.archive == ArchiveRecovery::Untried;
+        self.archive = if is_untried { ArchiveRecovery::AtNextStart } else { self.archive };
         is_untried
     }
 
     /// A start begins. Returns whether it uses the archive.
     pub fn begin_start(&mut self) -> bool {
-        let restores = self.archive == Archive::AtNextStart;
-        self.archive = if restores { Archive::Tried } else { self.archive };
+        let restores = self.archive == ArchiveRecovery::AtNextStart;
+        self.archive = if restores { ArchiveRecovery::Tried } else { self.archive };
         restores
     }
 
@@ -156,13 +164,13 @@ impl Attempts {
     }
 
     /// The old files are back. If they catch up, that does not show that the command works.
-    pub fn after_step_back(&mut self) {
+    pub fn after_rollback(&mut self) {
         self.has_old_files = true;
     }
 
     /// The standby has replayed new WAL.
     pub fn after_progress(&mut self) {
-        self.archive = Archive::Untried;
+        self.archive = ArchiveRecovery::Untried;
     }
 
     /// The server has stored all WAL. Its replay can still be stuck.
@@ -173,7 +181,7 @@ impl Attempts {
 
     /// A copy is complete.
     pub fn after_copy(&mut self) {
-        (self.rewinds, self.archive, self.has_old_files) = (0, Archive::Untried, false);
+        (self.rewinds, self.archive, self.has_old_files) = (0, ArchiveRecovery::Untried, false);
     }
 }
 
@@ -184,38 +192,51 @@ mod tests {
     #[test]
     fn an_older_or_foreign_data_directory_is_recognised() {
         let (marker, reached) = (Marker { identity: 5, starts: 2 }, Position::default());
-        let notes = Remembered { marker, system: 7, contents: Contents::Complete, reached };
-        let own = Found { marker: Some(marker), system: 7, ..Found::default() };
-        let labeled = Found { has_label: true, ..own };
+        let notes = ExpectedDirectory {
+            marker,
+            system_id: 7,
+            contents: Contents::Complete,
+            flushed: reached,
+        };
+        let own =
+            FoundDirectory { marker: Some(marker), system_id: 7, ..FoundDirectory::default() };
+        let labeled = FoundDirectory { has_backup_label: true, ..own };
         for other in [
             labeled,
-            Found { marker: Some(Marker { starts: 1, ..marker }), ..own },
-            Found { marker: Some(Marker { identity: 6, ..marker }), ..own },
-            Found { marker: None, is_standby: true, ..own },
-            Found { system: 8, ..own },
+            FoundDirectory { marker: Some(Marker { starts: 1, ..marker }), ..own },
+            FoundDirectory { marker: Some(Marker { identity: 6, ..marker }), ..own },
+            FoundDirectory { marker: None, is_standby: true, ..own },
+            FoundDirectory { system_id: 8, ..own },
         ] {
-            assert!(matches!(notes.examine(Some(other)), Worth::Blank(_)), "{other:?}");
+            assert!(matches!(notes.examine(Some(other)), DirectoryVerdict::Blank(_)), "{other:?}");
         }
-        assert_eq!(notes.examine(Some(own)), Worth::Same);
-        assert_eq!(notes.examine(Some(Found { marker: None, ..own })), Worth::Outside);
-        let copied = Remembered { contents: Contents::Blank, ..notes };
-        assert_eq!(copied.examine(Some(labeled)), Worth::Same);
+        assert_eq!(notes.examine(Some(own)), DirectoryVerdict::AsExpected);
+        assert_eq!(
+            notes.examine(Some(FoundDirectory { marker: None, ..own })),
+            DirectoryVerdict::RanOutsideCluster
+        );
+        let copied = ExpectedDirectory { contents: Contents::Blank, ..notes };
+        assert_eq!(copied.examine(Some(labeled)), DirectoryVerdict::AsExpected);
     }
 
     #[test]
     fn only_rewinds_that_reach_the_primary_lead_to_a_copy() {
-        let mut attempts = Attempts::default();
+        let mut attempts = RepairAttempts::default();
         assert!(
-            (0..9).all(|_| attempts.after_rewind(Rewind::Unconnected)) && attempts.may_rewind()
+            (0..9).all(|_| attempts.after_rewind(RewindResult::Unconnected))
+                && attempts.may_rewind()
         );
-        assert!((0..3).all(|_| attempts.after_rewind(Rewind::Unchanged)) && !attempts.may_rewind());
-        assert!(!attempts.after_rewind(Rewind::Broken));
+        assert!(
+            (0..3).all(|_| attempts.after_rewind(RewindResult::Unchanged))
+                && !attempts.may_rewind()
+        );
+        assert!(!attempts.after_rewind(RewindResult::Broken));
     }
 
     #[test]
     fn the_command_is_used_again_when_its_own_copy_has_caught_up() {
-        let mut attempts = Attempts::default();
-        attempts.after_step_back();
+        let mut attempts = RepairAttempts::default();
+        attempts.after_rollback();
         for _ in 0..2 {
             assert!(attempts.begin_copy());
             attempts.after_copy();

@@ -34,7 +34,7 @@ impl Probe {
 
 /// What keeps a server from working.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Ailments {
+pub struct HealthProblems {
     /// It lacks something that a primary needs.
     pub cannot_lead: bool,
     /// A standby is behind, and its WAL does not grow.
@@ -42,14 +42,14 @@ pub struct Ailments {
     /// PostgreSQL or the primary's disk does not answer. A restart would hang, too.
     pub hangs: bool,
     /// The primary answers, but cannot release commits.
-    pub cannot_count: bool,
+    pub cannot_release_commits: bool,
     /// A standby could not state its position yet: it has WAL to replay, or reaches no majority.
     pub cannot_leave: bool,
 }
 
 /// What a server is expected to do at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duty {
+pub enum ExpectedWork {
     /// End its recovery.
     Promote,
     /// Take commits.
@@ -73,25 +73,25 @@ pub struct Health {
 
 impl Health {
     /// Time has passed.
-    pub fn pass(&mut self, ms: u32, duty: Duty) {
+    pub fn on_elapsed(&mut self, ms: u32, duty: ExpectedWork) {
         let add = |sum: u32| sum.saturating_add(ms.min(STEP_MS_MAX));
         let [disk, postmaster, counter, tables, fork] = self.silent_ms.map(add);
         (self.silent_ms, self.behind_ms) = match duty {
-            Duty::Lead => ([disk, postmaster, counter, tables, fork], 0),
-            Duty::Stop => ([disk, postmaster, 0, 0, 0], 0),
-            Duty::Store => ([0, postmaster, 0, 0, 0], add(self.behind_ms)),
-            Duty::Promote | Duty::Wait => ([0; 5], self.behind_ms),
+            ExpectedWork::Lead => ([disk, postmaster, counter, tables, fork], 0),
+            ExpectedWork::Stop => ([disk, postmaster, 0, 0, 0], 0),
+            ExpectedWork::Store => ([0, postmaster, 0, 0, 0], add(self.behind_ms)),
+            ExpectedWork::Promote | ExpectedWork::Wait => ([0; 5], self.behind_ms),
         };
-        self.promoting_ms = if duty == Duty::Promote { add(self.promoting_ms) } else { 0 };
+        self.promoting_ms = if duty == ExpectedWork::Promote { add(self.promoting_ms) } else { 0 };
     }
 
     /// A probe has succeeded.
-    pub fn answered(&mut self, probe: Probe) {
+    pub fn on_probe_success(&mut self, probe: Probe) {
         self.silent_ms[probe as usize] = 0;
     }
 
     /// A standby has flushed more WAL, or has all.
-    pub fn stored(&mut self) {
+    pub fn on_wal_stored(&mut self) {
         self.behind_ms = 0;
     }
 
@@ -124,13 +124,13 @@ impl Health {
     }
 
     /// The input for the supervisor.
-    pub fn ailments(&self, failover_after_ms: u32, cannot_lead: bool) -> Ailments {
+    pub fn problems(&self, failover_after_ms: u32, cannot_lead: bool) -> HealthProblems {
         let failure = self.failure(failover_after_ms);
-        Ailments {
+        HealthProblems {
             cannot_lead,
             stores_nothing: self.behind_ms > STORING_MS.max(failover_after_ms),
             hangs: failure.is_some_and(|it| it != Probe::Counter),
-            cannot_count: failure == Some(Probe::Counter),
+            cannot_release_commits: failure == Some(Probe::Counter),
             cannot_leave: false,
         }
     }
@@ -141,37 +141,40 @@ mod tests {
     use super::Probe::{Counter, Disk, Postmaster};
     use super::*;
 
-    fn first_failure(duty: Duty, answering: &[Probe]) -> Option<(u32, Probe)> {
+    fn first_failure(duty: ExpectedWork, answering: &[Probe]) -> Option<(u32, Probe)> {
         let mut health = Health::default();
         (1..700).find_map(|tenths| {
-            health.pass(100, duty);
+            health.on_elapsed(100, duty);
             answering
                 .iter()
                 .chain(&[Probe::Tables, Probe::Fork])
-                .for_each(|probe| health.answered(*probe));
+                .for_each(|probe| health.on_probe_success(*probe));
             Some((tenths, health.failure(2_000)?))
         })
     }
 
     #[test]
     fn a_frozen_server_fails_sooner_than_a_busy_part() {
-        assert_eq!(first_failure(Duty::Lead, &[Disk]), Some((26, Postmaster)));
-        assert_eq!(first_failure(Duty::Lead, &[Disk, Counter]), Some((101, Postmaster)));
-        assert_eq!(first_failure(Duty::Lead, &[Disk, Postmaster]), Some((101, Counter)));
-        assert_eq!(first_failure(Duty::Lead, &[Postmaster]), Some((101, Disk)));
-        assert_eq!(first_failure(Duty::Stop, &[Disk, Postmaster]), None);
-        assert_eq!(first_failure(Duty::Promote, &Probe::ALL), Some((601, Postmaster)));
-        assert_eq!(first_failure(Duty::Store, &[]), Some((101, Postmaster)));
+        assert_eq!(first_failure(ExpectedWork::Lead, &[Disk]), Some((26, Postmaster)));
+        assert_eq!(first_failure(ExpectedWork::Lead, &[Disk, Counter]), Some((101, Postmaster)));
+        assert_eq!(first_failure(ExpectedWork::Lead, &[Disk, Postmaster]), Some((101, Counter)));
+        assert_eq!(first_failure(ExpectedWork::Lead, &[Postmaster]), Some((101, Disk)));
+        assert_eq!(first_failure(ExpectedWork::Stop, &[Disk, Postmaster]), None);
+        assert_eq!(first_failure(ExpectedWork::Promote, &Probe::ALL), Some((601, Postmaster)));
+        assert_eq!(first_failure(ExpectedWork::Store, &[]), Some((101, Postmaster)));
     }
 
     #[test]
     fn a_restart_is_no_progress_and_a_pause_of_the_driver_is_no_failure() {
         let mut health = Health::default();
-        health.pass(60_000, Duty::Lead);
-        assert_eq!(health.ailments(2_000, false), Ailments::default());
-        [Duty::Store, Duty::Wait].repeat(51).into_iter().for_each(|duty| health.pass(100, duty));
-        assert!(health.ailments(2_000, false).stores_nothing);
-        health.stored();
-        assert_eq!(health.ailments(2_000, false), Ailments::default());
+        health.on_elapsed(60_000, ExpectedWork::Lead);
+        assert_eq!(health.problems(2_000, false), HealthProblems::default());
+        [ExpectedWork::Store, ExpectedWork::Wait]
+            .repeat(51)
+            .into_iter()
+            .for_each(|duty| health.on_elapsed(100, duty));
+        assert!(health.problems(2_000, false).stores_nothing);
+        health.on_wal_stored();
+        assert_eq!(health.problems(2_000, false), HealthProblems::default());
     }
 }

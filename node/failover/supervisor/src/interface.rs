@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use pgraft_failover::{Cluster, Command, Epoch, Lsn, Position, ServerId, Timeline};
 
-use crate::health::Ailments;
-use crate::reads::{Ask, Borrower, Offer};
-use crate::wal::Wal;
+use crate::health::HealthProblems;
+use crate::reads::{LeaseGrant, LeaseHolder, LeaseRequest};
+use crate::wal::WalHistory;
 
 /// The settings of one server. All but the first matter only until the cluster is founded.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -35,7 +35,7 @@ pub enum Contents {
 
 /// What is known about WAL that ends before the position up to which it was flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Damage {
+pub enum WalDamage {
     /// The server has confirmed nothing after this position. It counts for the appointment of a
     /// server that is at least as far.
     Before(Position),
@@ -45,19 +45,19 @@ pub enum Damage {
 
 /// The facts at a start of PostgreSQL. It starts as a standby, with a closed gate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Start {
+pub struct RunStart {
     /// Differs from the number of every earlier start of this server.
     pub run: u64,
     /// The system identifier of the data directory, or `None` if there is no usable one.
-    pub system: Option<u64>,
+    pub system_id: Option<u64>,
     /// The last stored value, or `Blank` if there is none or the data directory is older than it.
     pub contents: Contents,
-    /// Whether [`Task::Create`] has just made the data directory.
+    /// Whether [`Task::InitDb`] has just made the data directory.
     pub is_created: bool,
     /// The position at which a rewound or copied data directory becomes consistent.
     pub consistent_at: Position,
-    /// What is left of the last [`Effects::lent_ms`]. A new process assumes the longest loan.
-    pub lent_ms: u32,
+    /// What is left of the last [`Effects::read_lease_ms`]. A new process assumes the longest loan.
+    pub read_lease_ms: u32,
     /// The state of the machine, from a linearizable read after the end of the previous run.
     pub cluster: Option<Cluster>,
 }
@@ -68,7 +68,7 @@ pub struct Pulse {
     /// The epoch of the primary.
     pub epoch: Epoch,
     /// Its flushed WAL.
-    pub wal: Wal,
+    pub wal: WalHistory,
     /// Whether it has made a checkpoint since its promotion. Before that, `pg_rewind` of PostgreSQL
     /// 14 and 15 does nothing and reports success.
     pub checkpointed: bool,
@@ -79,7 +79,7 @@ pub struct Pulse {
 
 /// The answer to a pulse. It promises that the standby does not leave for `failover_after_ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Answer {
+pub struct PulseReply {
     /// The epoch of the pulse.
     pub epoch: Epoch,
     /// Whether the standby has the WAL that the primary had when the gate opened, and stores more.
@@ -92,40 +92,40 @@ pub enum Input {
     /// This number of milliseconds has passed. The driver reports it before any other input.
     Elapsed(u32),
     /// More time has passed than the next `Elapsed` says, because the driver was suspended.
-    Overslept,
+    Suspended,
     /// The state of the machine. It is never older than the previous one.
     Observed(Cluster),
     /// [`Task::ReadWal`] is done.
-    WalRead(Wal),
+    WalRead(WalHistory),
     /// The same, but the server has had more WAL than it can read.
-    WalDamaged(Wal, Damage),
+    WalDamaged(WalHistory, WalDamage),
     /// [`Task::Promote`] is done. The WAL ends after the first record of the new timeline.
-    Promoted(Wal),
+    Promoted(WalHistory),
     /// [`Task::Checkpoint`] is done.
     Checkpointed,
-    /// [`Task::Prepare`] is done or has failed, and the successor has nearly replayed its WAL.
+    /// [`Task::PrepareShutdown`] is done or has failed, and the successor has nearly replayed its WAL.
     Prepared,
     /// [`Task::Drain`] is done, or its time is over.
     Drained,
     /// The operator wants this primary to restart, and to stay the primary.
-    Renew,
+    RestartAsPrimary,
     /// A server has flushed its WAL up to a position: this one, or a standby at its gate.
     Flushed(ServerId, Position),
     /// A standby with fresh reads has replayed this far: this one, or one at its gate.
     Replayed(ServerId, Lsn),
     /// This standby is about to ask the primary. The next `Offered` answers this question.
-    Asking {
+    RequestingLease {
         /// The time on any clock of the driver, for [`Effects::covered`].
         at: u64,
         /// Whether it wants only read indexes, so that no commit waits for it.
         declines_lease: bool,
     },
     /// A standby asks for a read lease.
-    Asked(Borrower, Ask),
+    LeaseRequested(LeaseHolder, LeaseRequest),
     /// The primary has answered the question that was sent this many milliseconds ago.
-    Offered(Offer, u32),
+    LeaseGranted(LeaseGrant, u32),
     /// This standby has no fresh reads any more.
-    Returned,
+    FreshReadsOff,
     /// A primary has sent a pulse.
     Pulse(Pulse),
     /// The primary of this epoch is being promoted. If that were silence, a slow promotion would be
@@ -134,15 +134,15 @@ pub enum Input {
     /// The primary of this epoch has closed for good, so nobody need wait for the end of its lease.
     Resigned(Epoch),
     /// What [`Health`](crate::Health) says now.
-    Ailing(Ailments),
+    Health(HealthProblems),
     /// A standby has answered a pulse.
-    Answered {
+    PulseAnswered {
         /// The standby.
         from: ServerId,
         /// The time since the pulse was sent.
         age_ms: u32,
         /// Its answer.
-        answer: Answer,
+        answer: PulseReply,
     },
 }
 
@@ -177,7 +177,7 @@ pub enum Task {
     /// Make a checkpoint.
     Checkpoint,
     /// Make the coming shutdown short.
-    Prepare,
+    PrepareShutdown,
     /// Pause the pools, hold new transactions back, and let the others end.
     Drain,
     /// Shut down, and wait as [`HandedOver`](crate::HandedOver) says. Inputs go on until the stop.
@@ -186,9 +186,9 @@ pub enum Task {
     /// Stop PostgreSQL.
     Restart,
     /// Create a data directory with `initdb`.
-    Create,
+    InitDb,
     /// Copy the data directory of this server.
-    Copy(ServerId),
+    BaseBackup(ServerId),
     /// Run `pg_rewind` from this server.
     Rewind(ServerId),
     /// Leave the data directory alone and end, because it belongs to another cluster.
@@ -210,19 +210,19 @@ pub struct Effects {
     /// How long after the time of the input this standby has replayed all acknowledged commits.
     pub fresh_ms: u32,
     /// This standby has replayed all commits that were acknowledged before this time, which is 0 or
-    /// from an [`Input::Asking`].
+    /// from an [`Input::RequestingLease`].
     pub covered: u64,
     /// On the primary: how long a standby may rely on a read lease. The driver sends no
     /// [`Input::Resigned`] before, even if the run ends.
-    pub lent_ms: Option<u32>,
+    pub read_lease_ms: Option<u32>,
     /// On the primary: commits up to this position may be acknowledged.
     pub confirmed: Option<Position>,
     /// Must be on disk before the following fields are carried out.
     pub contents: Option<Contents>,
     /// For the sender of the pulse.
-    pub answer: Option<Answer>,
+    pub pulse_reply: Option<PulseReply>,
     /// For the standby that has asked.
-    pub offer: Option<Offer>,
+    pub lease_grant: Option<LeaseGrant>,
     /// Work on PostgreSQL.
     pub task: Option<Task>,
     /// For the state machine. It may be lost, repeated or delayed.
@@ -238,7 +238,9 @@ impl Effects {
         let follows = matches!(self.gate, Gate::Follow { .. });
         assert!(follows || self.fresh_ms == 0, "a read lease needs a primary: {self:?}");
         let fits_gate = match self.task {
-            Some(Task::Checkpoint | Task::Prepare | Task::Drain | Task::HandOver(_)) => leads,
+            Some(Task::Checkpoint | Task::PrepareShutdown | Task::Drain | Task::HandOver(_)) => {
+                leads
+            }
             Some(_) => self.gate == Gate::Closed,
             None => true,
         };

@@ -7,9 +7,9 @@ const MARKS_MAX: usize = 1_024;
 
 /// When the primary's WAL has reached each position, by the clock of this server.
 #[derive(Debug, Default)]
-pub(crate) struct Trail(Vec<(Lsn, u64)>);
+pub(crate) struct LagTracker(Vec<(Lsn, u64)>);
 
-impl Trail {
+impl LagTracker {
     /// The WAL ends here now. After a rewind or a restore, that can be earlier than before.
     pub(crate) fn note(&mut self, lsn: Lsn, now_ms: u64) {
         let place = self.0.partition_point(|(known, _)| *known < lsn);
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn the_age_is_never_too_low_and_at_most_a_tenth_too_high() {
-        let (mut trail, now_ms) = (Trail::default(), 300_000);
+        let (mut trail, now_ms) = (LagTracker::default(), 300_000);
         (1..=now_ms / 50).for_each(|tick| trail.note(Lsn(tick * 50), tick * 50));
         assert_eq!((trail.0.len(), trail.age_ms(Lsn(now_ms), now_ms + 9)), (MARKS_MAX, 0));
         for age_ms in [50, 5_000, 60_000, 290_000] {

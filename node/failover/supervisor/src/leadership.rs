@@ -18,7 +18,7 @@ const TURN_LOOKS: [usize; 2] = [4, 60];
 
 /// What a primary has seen of the leader in its epoch.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Claim {
+pub struct LeadershipTransfer {
     epoch: Epoch,
     /// The Raft term at the first look, and the number of looks.
     term: u64,
@@ -26,7 +26,7 @@ pub struct Claim {
     closed_looks: usize,
 }
 
-impl Claim {
+impl LeadershipTransfer {
     /// Whether the nodes replace a failed leader before the standbys need one, also if the first
     /// election has no winner.
     pub fn is_harmless(election_timeout_ms: u64, failover_after_ms: u32) -> bool {
@@ -59,7 +59,7 @@ impl Claim {
         if self.epoch != epoch || self.looks < LOOKS_MIN {
             let looks = if self.epoch == epoch { self.looks } else { 0 };
             // A former primary that stops hands its leadership over in these first moments.
-            *self = Claim { epoch, term, looks, ..*self };
+            *self = LeadershipTransfer { epoch, term, looks, ..*self };
         }
         // A transfer that has begun ends the term even if it fails, and is not repeated.
         self.looks = if is_leader || term != self.term { LOOKS_MAX } else { self.looks + 1 };
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_primary_asks_until_the_leader_has_moved_once() {
-        let mut claim = Claim::default();
+        let mut claim = LeadershipTransfer::default();
         let asks = [4, 5, 5, 6, 6].map(|term| claim.look(Epoch(1), term, false));
         assert_eq!(asks, [false, true, true, false, false]);
         assert!(!claim.is_open(Epoch(1)) && claim.is_open(Epoch(2)));
@@ -82,19 +82,22 @@ mod tests {
                 && !claim.look(Epoch(2), 7, false)
                 && !claim.is_open(Epoch(2))
         );
-        assert!(Claim::is_harmless(1_000, 2_000) && !Claim::is_harmless(1_000, 1_999));
+        assert!(
+            LeadershipTransfer::is_harmless(1_000, 2_000)
+                && !LeadershipTransfer::is_harmless(1_000, 1_999)
+        );
     }
 
     #[test]
     fn only_a_primary_that_stays_closed_gives_way() {
-        let mut claim = Claim::default();
+        let mut claim = LeadershipTransfer::default();
         let answers = [true, false, true, true, true, false].map(|it| claim.gives_way(it));
         assert_eq!(answers, [false, false, false, true, true, false]);
     }
 
     #[test]
     fn each_node_gets_a_turn_while_the_primary_stays_closed() {
-        let mut claim = Claim::default();
+        let mut claim = LeadershipTransfer::default();
         let look = |_| claim.gives_way(true).then(|| claim.next_leader(&[2, 3, 4, 5])).flatten();
         assert_eq!(Vec::from_iter((0..16).filter_map(look)), [3, 4, 5, 2]);
         assert_eq!(claim.next_leader(&[2, 3]), None);

@@ -22,7 +22,7 @@
 //! - A server that may have lost commits is [blank](Contents::Blank). It does not count until it
 //!   has caught up with a primary.
 //! - A damaged record looks like the end of the WAL. So a server remembers how far it has flushed,
-//!   and one whose WAL is shorter is not appointed; see [`Damage`].
+//!   and one whose WAL is shorter is not appointed; see [`WalDamage`].
 //! - A primary could be restored from an older copy. So every start is a start as a standby, and
 //!   only the *run* whose `leave` was chosen may promote.
 //! - Two primaries could choose the same timeline. So the machine gives out the timelines.
@@ -75,9 +75,11 @@ pub mod take_over;
 pub mod votes;
 mod wal;
 
-pub use health::{Ailments, Duty, Health, PROBE_MS, Probe, STEP_MS_MAX};
-pub use interface::{Answer, Config, Contents, Damage, Effects, Gate, Input, Pulse, Start, Task};
+pub use health::{ExpectedWork, Health, HealthProblems, PROBE_MS, Probe, STEP_MS_MAX};
+pub use interface::{
+    Config, Contents, Effects, Gate, Input, Pulse, PulseReply, RunStart, Task, WalDamage,
+};
 pub use phase::Phase;
 pub use supervisor::{RESEND_MS, Supervisor};
 pub use switchover::HandedOver;
-pub use wal::Wal;
+pub use wal::WalHistory;

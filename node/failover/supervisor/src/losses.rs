@@ -3,16 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, Place, Rule, ServerId, VOTERS_MAX};
+use pgraft_failover::{Cluster, Place, QuorumRule, ServerId, VOTERS_MAX};
 
-use crate::votes::Node;
+use crate::votes::RaftMember;
 
 /// For each kind of loss: its name, and whether it is survived on top of the present failures.
 /// `working` are the servers that have caught up. A node that has not named its site or zone counts
 /// as lost with each one.
 pub fn judge(
     cluster: &Cluster,
-    nodes: &[Node],
+    nodes: &[RaftMember],
     working: &BTreeSet<ServerId>,
 ) -> Vec<(String, bool)> {
     let survives = |is_lost: &dyn Fn(ServerId) -> bool| survives(cluster, nodes, working, is_lost);
@@ -37,9 +37,13 @@ pub fn judge(
 }
 
 /// The nodes and servers that do not have their roles yet, or do not work.
-pub fn awaited(cluster: &Cluster, nodes: &[Node], working: &BTreeSet<ServerId>) -> Vec<ServerId> {
-    let Rule { voters, standbys } = &cluster.rule;
-    let is_ready = |it: &&Node| match it.id {
+pub fn awaited(
+    cluster: &Cluster,
+    nodes: &[RaftMember],
+    working: &BTreeSet<ServerId>,
+) -> Vec<ServerId> {
+    let QuorumRule { voters, standbys } = &cluster.rule;
+    let is_ready = |it: &&RaftMember| match it.id {
         // A server that has not registered looks like a witness, which a single server never needs.
         id if !cluster.members.contains_key(&id) => it.is_reached && cluster.members.len() > 1,
         id if !(it.is_reached && working.contains(&id)) => false,
@@ -51,13 +55,13 @@ pub fn awaited(cluster: &Cluster, nodes: &[Node], working: &BTreeSet<ServerId>) 
 
 fn survives(
     cluster: &Cluster,
-    nodes: &[Node],
+    nodes: &[RaftMember],
     working: &BTreeSet<ServerId>,
     is_lost: &dyn Fn(ServerId) -> bool,
 ) -> bool {
     let voting = nodes.iter().filter(|it| it.votes);
     let nodes_left = voting.clone().filter(|it| it.is_reached && !is_lost(it.id)).count();
-    let Rule { voters, standbys } = &cluster.rule;
+    let QuorumRule { voters, standbys } = &cluster.rule;
     let left = voters.iter().filter(|id| working.contains(id) && !is_lost(**id)).count();
     let has_primary = !is_lost(cluster.primary)
         || (*standbys > 0 && left >= voters.len() - standbys && !cluster.paused);

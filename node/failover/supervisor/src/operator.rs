@@ -38,25 +38,25 @@ mod upgrade;
 mod watch;
 
 use pgraft_run_types::control::Request;
-use pgraft_run_types::delay::Order;
-use pgraft_run_types::eras::Request as EraRequest;
+use pgraft_run_types::delay::DelayRequest;
+use pgraft_run_types::eras::EraRequest;
 
 pub use self::advice::{advice, advice_for_nodes};
-pub use self::facts::{Facts, Findings, Inquiry, Legacy, id_of, reason};
+pub use self::facts::{Facts, Findings, Inquiry, TakeOverReport, id_of, reason};
 pub use self::goal::Goal;
-pub use self::plans::{Consent, Halt, Loss, Plan, Refusal, Step};
+pub use self::plans::{Consent, Loss, NoPlan, Plan, PlanRefusal, Step};
 use self::plans::{Planned, refuse};
 pub use self::progress::operation;
 pub use self::remedies::Advice;
 pub use self::servers::check_delay;
 pub(crate) use self::successors::BACKLOG_BYTES;
 pub use self::successors::{hindrance, successor, switchover};
-pub use self::watch::Watch;
+pub use self::watch::GoalWatch;
 
 /// Whether the facts for a request must come from a linearizable read.
 pub fn needs_majority(request: &Request) -> bool {
     match request {
-        Request::Delay { order, .. } => matches!(order, Order::Delay { .. }),
+        Request::Delay { order, .. } => matches!(order, DelayRequest::Delay { .. }),
         Request::Abandon | Request::CheckAbandon | Request::TakeOver { .. } => false,
         _ => true,
     }
@@ -66,7 +66,7 @@ pub fn needs_majority(request: &Request) -> bool {
 ///
 /// # Errors
 /// If the request is refused, or if more facts are needed.
-pub fn plan(request: &Request, consent: Option<&Consent>, facts: &Facts) -> Result<Plan, Halt> {
+pub fn plan(request: &Request, consent: Option<&Consent>, facts: &Facts) -> Result<Plan, NoPlan> {
     let plan = match request {
         Request::Era(request) => plan_era(request, facts),
         Request::Force { name, lose_commits } => rescue::force(facts, name, *lose_commits),
@@ -90,7 +90,7 @@ pub fn plan(request: &Request, consent: Option<&Consent>, facts: &Facts) -> Resu
 }
 
 fn plan_era(request: &EraRequest, facts: &Facts) -> Planned {
-    use pgraft_run_types::eras::Request::*;
+    use pgraft_run_types::eras::EraRequest::*;
     let plan = match *request {
         Restore { ref to, ref on, ref from } => {
             restore::begin(facts, to, on.as_deref(), from.clone())

@@ -13,13 +13,13 @@ const PULSE_MS_MAX: u32 = 500;
 const RETRY_MS: u32 = 1_000;
 
 /// An epoch, and a time on the clock of its primary.
-pub type Moment = (Epoch, u64);
+pub type PrimaryTime = (Epoch, u64);
 
 /// A run of the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum PoolCall {
     /// Hold new transactions back. It is ended as soon as another call is due.
-    Pause(Moment),
+    Pause(PrimaryTime),
     /// Point to the primary of this epoch, and go on. `None`: this server cannot name a primary.
     Resume(Option<Epoch>),
 }
@@ -28,30 +28,30 @@ pub enum Call {
 #[derive(Clone, Debug, Default)]
 pub struct Pool {
     /// The last request for a pause, and its age.
-    asked: Moment,
+    asked: PrimaryTime,
     age_ms: u32,
     /// When a primary last took new transactions.
-    served: Moment,
+    served: PrimaryTime,
     silent_ms: u32,
     is_ending: bool,
     lacks_pause: bool,
     lacks_resume: bool,
-    done: Option<Call>,
+    done: Option<PoolCall>,
     retry_ms: u32,
 }
 
 impl Pool {
     /// Time has passed.
-    pub fn pass(&mut self, ms: u32) {
+    pub fn on_elapsed(&mut self, ms: u32) {
         self.age_ms = self.age_ms.saturating_add(ms);
         self.silent_ms = self.silent_ms.saturating_add(ms);
         self.retry_ms = self.retry_ms.saturating_sub(ms);
     }
 
     /// The primary asks for a pause.
-    pub fn ask(&mut self, at: Moment) {
+    pub fn ask(&mut self, at: PrimaryTime) {
         (self.asked, self.age_ms, self.retry_ms) = (self.asked.max(at), 0, 0);
-        self.lacks_pause = self.done != Some(Call::Pause(self.asked));
+        self.lacks_pause = self.done != Some(PoolCall::Pause(self.asked));
     }
 
     /// The primary is away for longer, as planned.
@@ -62,7 +62,7 @@ impl Pool {
     }
 
     /// A primary takes new transactions.
-    pub fn on_served(&mut self, at: Moment) {
+    pub fn on_served(&mut self, at: PrimaryTime) {
         self.served = self.served.max(at);
         if at.0 == self.served.0 {
             self.silent_ms = 0;
@@ -85,14 +85,14 @@ impl Pool {
     }
 
     /// The call that is due.
-    pub fn next(&self) -> Option<Call> {
+    pub fn next(&self) -> Option<PoolCall> {
         let is_asked = self.asked.0 > Epoch(0) && self.asked >= self.served;
         let wanted = match self.served {
-            _ if self.is_ending => Call::Resume(None),
-            _ if is_asked && self.age_ms < PAUSE_MS_MAX => Call::Pause(self.asked),
-            _ if self.silent_ms >= SILENCE_MS_MAX => Call::Resume(None),
+            _ if self.is_ending => PoolCall::Resume(None),
+            _ if is_asked && self.age_ms < PAUSE_MS_MAX => PoolCall::Pause(self.asked),
+            _ if self.silent_ms >= SILENCE_MS_MAX => PoolCall::Resume(None),
             (Epoch(0), _) => return None,
-            (epoch, _) => Call::Resume(Some(epoch)),
+            (epoch, _) => PoolCall::Resume(Some(epoch)),
         };
         Some(wanted).filter(|wanted| Some(*wanted) != self.done && self.retry_ms == 0)
     }
@@ -103,20 +103,20 @@ impl Pool {
     }
 
     /// A call has ended. A pause is not repeated, because the switchover goes on without it.
-    pub fn end(&mut self, call: Call, has_succeeded: bool) {
+    pub fn end(&mut self, call: PoolCall, has_succeeded: bool) {
         match call {
-            Call::Pause(_) => self.lacks_pause = !has_succeeded,
-            Call::Resume(_) => self.lacks_resume = !has_succeeded,
+            PoolCall::Pause(_) => self.lacks_pause = !has_succeeded,
+            PoolCall::Resume(_) => self.lacks_resume = !has_succeeded,
         }
         match call {
-            Call::Resume(_) if !has_succeeded => self.retry_ms = RETRY_MS,
+            PoolCall::Resume(_) if !has_succeeded => self.retry_ms = RETRY_MS,
             _ => self.done = Some(call),
         }
     }
 
     /// Whether the pool may be paused, or point to a former primary.
     pub fn is_waiting(&self) -> bool {
-        !matches!(self.done, Some(Call::Resume(_))) || self.next().is_some()
+        !matches!(self.done, Some(PoolCall::Resume(_))) || self.next().is_some()
     }
 }
 
@@ -137,10 +137,10 @@ mod tests {
                     (2, _) => pool.on_served((Epoch(2), now)),
                     (3 | 5, Some(call)) => {
                         pool.begin();
-                        is_paused = matches!(call, Call::Pause(_)) || (is_paused && event == 3);
+                        is_paused = matches!(call, PoolCall::Pause(_)) || (is_paused && event == 3);
                         pool.end(call, event == 5);
                     }
-                    (4, _) => pool.pass(PAUSE_MS_MAX),
+                    (4, _) => pool.on_elapsed(PAUSE_MS_MAX),
                     _ => {}
                 }
                 events /= 6;
@@ -153,23 +153,23 @@ mod tests {
     fn a_pool_has_a_primary_only_while_its_server_hears_of_one() {
         let mut pool = Pool::default();
         pool.on_served((Epoch(3), 50));
-        pool.pass(SILENCE_MS_MAX);
+        pool.on_elapsed(SILENCE_MS_MAX);
         pool.on_served((Epoch(2), 60));
-        assert_eq!(pool.next(), Some(Call::Resume(None)));
+        assert_eq!(pool.next(), Some(PoolCall::Resume(None)));
         pool.on_served((Epoch(3), 0));
-        assert_eq!(pool.next(), Some(Call::Resume(Some(Epoch(3)))));
+        assert_eq!(pool.next(), Some(PoolCall::Resume(Some(Epoch(3)))));
         pool.on_ending();
-        assert_eq!(pool.next(), Some(Call::Resume(None)));
+        assert_eq!(pool.next(), Some(PoolCall::Resume(None)));
     }
 
     #[test]
     fn a_pause_that_is_killed_has_failed() {
         let mut pool = Pool::default();
         pool.ask((Epoch(3), 50));
-        pool.end(Call::Resume(Some(Epoch(4))), true);
+        pool.end(PoolCall::Resume(Some(Epoch(4))), true);
         assert_eq!(pool.failure(), Some("pause"));
         pool.ask((Epoch(4), 50));
-        pool.end(Call::Pause((Epoch(4), 50)), true);
+        pool.end(PoolCall::Pause((Epoch(4), 50)), true);
         assert_eq!(pool.failure(), None);
     }
 
@@ -178,8 +178,8 @@ mod tests {
         let mut pool = Pool::default();
         pool.ask((Epoch(3), 50));
         pool.on_served((Epoch(3), 49));
-        assert_eq!(pool.next(), Some(Call::Pause((Epoch(3), 50))));
+        assert_eq!(pool.next(), Some(PoolCall::Pause((Epoch(3), 50))));
         pool.on_served((Epoch(4), 1));
-        assert_eq!(pool.next(), Some(Call::Resume(Some(Epoch(4)))));
+        assert_eq!(pool.next(), Some(PoolCall::Resume(Some(Epoch(4)))));
     }
 }

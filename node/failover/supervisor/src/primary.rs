@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Lsn, Position, Rule, ServerId, Stage};
+use pgraft_failover::{Cluster, Lsn, OperationStage, Position, QuorumRule, ServerId};
 
 use crate::interface::Pulse;
-use crate::reads::{Ask, Borrower, Loans, Offer};
-use crate::wal::Wal;
+use crate::reads::{GrantedLeases, LeaseGrant, LeaseHolder, LeaseRequest};
+use crate::wal::WalHistory;
 
 /// A successor that lacks more WAL than this would make the writers wait.
 const LAG_BYTES_MAX: u64 = 64 << 20;
@@ -16,14 +16,14 @@ const LAG_BYTES_MAX: u64 = 64 << 20;
 pub(crate) struct Primary {
     pub(crate) pulse: Pulse,
     /// Whether it is to hand over to itself.
-    pub(crate) renews: bool,
+    pub(crate) restarts_as_primary: bool,
     /// The end of the first record of its timeline.
     start: Position,
     /// The highest position on its timeline that has satisfied the rules.
     confirmed: Option<Position>,
     standbys: BTreeMap<ServerId, Standby>,
-    change: Option<Change>,
-    pub(crate) loans: Loans,
+    change: Option<RuleChange>,
+    pub(crate) read_leases: GrantedLeases,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -37,8 +37,8 @@ struct Standby {
 
 /// A rule that the primary obeys besides that of the machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Change {
-    rule: Rule,
+struct RuleChange {
+    rule: QuorumRule,
     /// Whether it can take effect at any time. The primary then cannot give it up.
     is_stated: bool,
 }
@@ -53,23 +53,23 @@ fn is_copy(cluster: &Cluster, id: ServerId) -> bool {
 }
 
 impl Primary {
-    pub(crate) fn new(cluster: &Cluster, wal: Wal) -> Primary {
+    pub(crate) fn new(cluster: &Cluster, wal: WalHistory) -> Primary {
         let start = wal.end();
         assert_eq!(start.timeline, cluster.timeline, "the driver checks the timeline");
         let pulse = Pulse { epoch: cluster.epoch, wal, checkpointed: false, is_established: false };
         Primary {
             pulse,
-            renews: false,
+            restarts_as_primary: false,
             start,
             confirmed: None,
             standbys: BTreeMap::new(),
             change: None,
-            loans: Loans::default(),
+            read_leases: GrantedLeases::default(),
         }
     }
 
     pub(crate) fn on_elapsed(&mut self, ms: u32) {
-        self.loans.on_elapsed(ms);
+        self.read_leases.on_elapsed(ms);
         for standby in self.standbys.values_mut() {
             standby.lease_ms = standby.lease_ms.saturating_sub(ms);
         }
@@ -98,16 +98,16 @@ impl Primary {
     pub(crate) fn on_ask(
         &mut self,
         cluster: &Cluster,
-        by: Borrower,
-        ask: Ask,
+        by: LeaseHolder,
+        ask: LeaseRequest,
         lends: bool,
-    ) -> Offer {
+    ) -> LeaseGrant {
         let (is_copy, standby) = (is_copy(cluster, by.0), self.standbys.entry(by.0).or_default());
         standby.early = standby.early.filter(|_| is_copy).or(Some(self.pulse.wal.end()));
         let may_have = lends && !(is_copy && standby.early > self.confirmed);
-        let ms = self.loans.lend(by, ask, if may_have { self.lease_ms(cluster) } else { 0 });
+        let ms = self.read_leases.grant(by, ask, if may_have { self.lease_ms(cluster) } else { 0 });
         let waiting = self.confirmed.filter(|_| lends).map(|it| it.lsn);
-        Offer { epoch: cluster.epoch, ms, released: self.loans.released, waiting }
+        LeaseGrant { epoch: cluster.epoch, ms, released: self.read_leases.released, waiting }
     }
 
     /// A copy with fresh reads must show no commit that can vanish, and no copy should need a
@@ -119,21 +119,21 @@ impl Primary {
     }
 
     /// Updates the rules and the confirmed position. Returns a rule that it wants to state.
-    pub(crate) fn advance(&mut self, cluster: &Cluster) -> Option<Rule> {
-        let is_on_its_way = |change: &Change| change.is_stated && change.rule != cluster.rule;
+    pub(crate) fn advance(&mut self, cluster: &Cluster) -> Option<QuorumRule> {
+        let is_on_its_way = |change: &RuleChange| change.is_stated && change.rule != cluster.rule;
         if !self.change.as_ref().is_some_and(is_on_its_way) {
             let wanted = self.wanted_rule(cluster).filter(|rule| *rule != cluster.rule);
-            self.change = wanted.map(|rule| Change { rule, is_stated: false });
+            self.change = wanted.map(|rule| RuleChange { rule, is_stated: false });
         }
         let flushed = self.rules(cluster).map(|rule| self.flushed(cluster, rule)).min();
         self.confirmed = self.confirmed.max(flushed.filter(|flushed| *flushed >= self.start));
         self.pulse.is_established = self.confirmed.is_some();
-        self.loans.release(self.confirmed.unwrap_or_default().lsn);
+        self.read_leases.release(self.confirmed.unwrap_or_default().lsn);
         // Commits of earlier epochs lie before `start`.
         let acknowledged = self.confirmed.unwrap_or(self.start);
         let rule = &self.change.as_ref()?.rule;
         let is_safe = self.flushed(cluster, rule) >= acknowledged
-            && self.lease_ms_under(cluster, rule) >= self.loans.longest_ms();
+            && self.lease_ms_under(cluster, rule) >= self.read_leases.longest_ms();
         let change = self.change.as_mut()?;
         change.is_stated |= is_safe;
         change.is_stated.then(|| change.rule.clone())
@@ -145,13 +145,15 @@ impl Primary {
         self.standbys.get(&id).is_some_and(|it| it.caught_up && it.lease_ms > least_ms)
     }
 
-    pub(crate) fn is_near(&self, cluster: &Cluster, id: ServerId) -> bool {
+    pub(crate) fn is_nearly_caught_up(&self, cluster: &Cluster, id: ServerId) -> bool {
         self.answers(cluster, id)
             && self.standbys[&id].flushed.lsn + LAG_BYTES_MAX >= self.pulse.wal.end().lsn
     }
 
     pub(crate) fn can_succeed(&self, cluster: &Cluster, id: ServerId) -> bool {
-        cluster.rule.standbys > 0 && cluster.rule.voters.contains(&id) && self.is_near(cluster, id)
+        cluster.rule.standbys > 0
+            && cluster.rule.voters.contains(&id)
+            && self.is_nearly_caught_up(cluster, id)
     }
 
     fn has(&self, id: ServerId, end: Position) -> bool {
@@ -174,8 +176,9 @@ impl Primary {
 
     /// How far commits may be acknowledged. A restored or upgraded database first needs its quorum.
     pub(crate) fn released(&self, cluster: &Cluster) -> Option<Position> {
-        let confirmed = self.confirmed.filter(|_| cluster.eras.stage() != Some(Stage::Closed));
-        confirmed.map(|it| Position { lsn: self.loans.released, ..it })
+        let confirmed =
+            self.confirmed.filter(|_| cluster.eras.stage() != Some(OperationStage::AwaitingQuorum));
+        confirmed.map(|it| Position { lsn: self.read_leases.released, ..it })
     }
 
     /// Clients must wait for the first confirmation, or they could read commits that can be lost.
@@ -186,31 +189,31 @@ impl Primary {
 
     /// The majority of the wanted voters, if enough of them are near. Of two voters, the primary
     /// continues alone while the other is silent: the machine then appoints nobody without it.
-    fn wanted_rule(&self, cluster: &Cluster) -> Option<Rule> {
+    fn wanted_rule(&self, cluster: &Cluster) -> Option<QuorumRule> {
         let mut voters = cluster.wanted_voters.clone();
         voters.insert(cluster.primary);
-        let wanted = Rule::majority(voters);
+        let wanted = QuorumRule::majority(voters);
         let is_near = |standby: &Standby| standby.caught_up && standby.lease_ms > 0;
         if wanted.is_valid_for(cluster.primary) && self.quorum(cluster, &wanted, true, is_near) {
             return Some(wanted);
         } else if cluster.rule.standbys == 0 && cluster.rule.voters.len() > 2 {
             // This is the rule of a take-over, under which a primary must not open alone.
-            return Some(Rule::majority(cluster.rule.voters.clone()));
+            return Some(QuorumRule::majority(cluster.rule.voters.clone()));
         }
         let is_alone =
             cluster.rule.voters.len() == 2 && self.lease_ms_under(cluster, &cluster.rule) == 0;
-        is_alone.then(|| Rule { standbys: 0, ..cluster.rule.clone() })
+        is_alone.then(|| QuorumRule { standbys: 0, ..cluster.rule.clone() })
     }
 
-    fn rules<'a>(&'a self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Rule> {
+    fn rules<'a>(&'a self, cluster: &'a Cluster) -> impl Iterator<Item = &'a QuorumRule> {
         self.change.iter().map(|change| &change.rule).chain([&cluster.rule])
     }
 
-    fn flushed(&self, cluster: &Cluster, rule: &Rule) -> Position {
+    fn flushed(&self, cluster: &Cluster, rule: &QuorumRule) -> Position {
         self.quorum(cluster, rule, self.pulse.wal.end(), |standby| standby.flushed)
     }
 
-    fn lease_ms_under(&self, cluster: &Cluster, rule: &Rule) -> u32 {
+    fn lease_ms_under(&self, cluster: &Cluster, rule: &QuorumRule) -> u32 {
         self.quorum(cluster, rule, full_lease_ms(cluster), |standby| standby.lease_ms)
     }
 
@@ -218,7 +221,7 @@ impl Primary {
     fn quorum<T: Ord + Copy>(
         &self,
         cluster: &Cluster,
-        rule: &Rule,
+        rule: &QuorumRule,
         own: T,
         value: impl Fn(&Standby) -> T,
     ) -> T {

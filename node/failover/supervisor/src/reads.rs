@@ -1,6 +1,6 @@
 //! Fresh reads: a standby with a *read lease* has replayed every acknowledged commit.
 //!
-//! The standby [asks](Ask), and waits for the [offer](Offer) before it asks again. It counts the
+//! The standby [asks](LeaseRequest), and waits for the [offer](LeaseGrant) before it asks again. It counts the
 //! lease from its question, and the primary counts a longer *loan* from its answer. During a loan,
 //! the primary releases no commit that the standby has not replayed.
 //!
@@ -35,16 +35,16 @@ const INDEXES_MAX: usize = 4096;
 
 /// From a standby.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ask {
+pub struct LeaseRequest {
     /// Whether it wants a lease. Otherwise it has none, and gives the loan back.
-    pub wants: bool,
+    pub wants_lease: bool,
     /// It has replayed each record that ends here or earlier.
     pub replayed: Lsn,
 }
 
 /// From the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Offer {
+pub struct LeaseGrant {
     /// Its epoch.
     pub epoch: Epoch,
     /// The length of the lease, or [`INDEX_MS`]. With 0, the offer promises nothing.
@@ -57,17 +57,17 @@ pub struct Offer {
 
 /// A standby, and a number for one sequence of its questions. A late message of an earlier
 /// connection must not end the loan of a later one.
-pub type Borrower = (ServerId, u64);
+pub type LeaseHolder = (ServerId, u64);
 
 /// The primary's part.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Loans {
+pub(crate) struct GrantedLeases {
     /// The remaining time, and the replayed position.
-    all: BTreeMap<Borrower, (u32, Lsn)>,
+    all: BTreeMap<LeaseHolder, (u32, Lsn)>,
     pub(crate) released: Lsn,
 }
 
-impl Loans {
+impl GrantedLeases {
     pub(crate) fn on_elapsed(&mut self, ms: u32) {
         self.all.retain(|_, (left_ms, _)| {
             *left_ms = left_ms.saturating_sub(ms);
@@ -82,9 +82,9 @@ impl Loans {
     }
 
     /// Lends for at most `own_ms`, and returns the length of the lease.
-    pub(crate) fn lend(&mut self, to: Borrower, ask: Ask, own_ms: u32) -> u32 {
+    pub(crate) fn grant(&mut self, to: LeaseHolder, ask: LeaseRequest, own_ms: u32) -> u32 {
         let (left_ms, replayed) = self.all.remove(&to).unwrap_or_default();
-        let ms = if ask.wants { own_ms.min(LOAN_MS) } else { return own_ms.min(INDEX_MS) };
+        let ms = if ask.wants_lease { own_ms.min(LOAN_MS) } else { return own_ms.min(INDEX_MS) };
         if left_ms.max(ms) > 0 {
             self.all.insert(to, (left_ms.max(ms), replayed.max(ask.replayed)));
         }
@@ -104,7 +104,7 @@ impl Loans {
 
 /// The standby's part, while it follows one primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Reader {
+pub(crate) struct StandbyLease {
     lease_ms: u32,
     /// The lease begins when this is replayed.
     released: Lsn,
@@ -125,8 +125,8 @@ pub(crate) struct Reader {
     pub(crate) covered: u64,
 }
 
-impl Reader {
-    pub(crate) fn on_asking(&mut self, at: u64, declines_lease: bool) {
+impl StandbyLease {
+    pub(crate) fn on_request(&mut self, at: u64, declines_lease: bool) {
         (self.asked_at, self.declines_lease) = (Some(at), declines_lease);
         if declines_lease {
             self.lease_ms = 0;
@@ -148,7 +148,7 @@ impl Reader {
     }
 
     pub(crate) fn fall_behind(&mut self) {
-        if self.ask().wants {
+        if self.request().wants_lease {
             self.probation_ms = (2 * self.probation_ms).clamp(PROBATION_MS.0, PROBATION_MS.1);
         }
         (self.lease_ms, self.keeps_up, self.steady_ms) = (0, false, 0);
@@ -162,9 +162,9 @@ impl Reader {
         self.covered = reached.map(|(_, at)| at).fold(self.covered, u64::max);
     }
 
-    pub(crate) fn on_offer(&mut self, offer: Offer, age_ms: u32) {
+    pub(crate) fn on_grant(&mut self, offer: LeaseGrant, age_ms: u32) {
         let Some(waiting) = offer.waiting else {
-            *self = Reader { replayed: self.replayed, ..Reader::default() };
+            *self = StandbyLease { replayed: self.replayed, ..StandbyLease::default() };
             return;
         };
         if let Some(at) = self.asked_at.take().filter(|_| offer.ms >= INDEX_MS) {
@@ -173,7 +173,7 @@ impl Reader {
                 self.indexes.pop_first();
             }
         }
-        if self.ask().wants && offer.ms > age_ms.max(INDEX_MS) {
+        if self.request().wants_lease && offer.ms > age_ms.max(INDEX_MS) {
             (self.lease_ms, self.released) = (offer.ms - age_ms, offer.released);
         }
         self.silence_ms = 0;
@@ -181,13 +181,16 @@ impl Reader {
         self.on_replayed(self.replayed);
     }
 
-    pub(crate) fn ask(&self) -> Ask {
+    pub(crate) fn request(&self) -> LeaseRequest {
         let is_steady = self.keeps_up && self.steady_ms >= self.probation_ms;
-        Ask { wants: is_steady && !self.declines_lease, replayed: self.replayed }
+        LeaseRequest { wants_lease: is_steady && !self.declines_lease, replayed: self.replayed }
     }
 
     pub(crate) fn fresh_ms(&self) -> u32 {
-        assert!(self.lease_ms == 0 || self.ask().wants, "it would give back a lease that it uses");
+        assert!(
+            self.lease_ms == 0 || self.request().wants_lease,
+            "it would give back a lease that it uses"
+        );
         if self.replayed >= self.released { self.lease_ms } else { 0 }
     }
 }
@@ -199,7 +202,7 @@ mod tests {
     /// A commit in each millisecond of a minute. Returns the longest wait, and how often the
     /// standby has opened.
     fn run(replays: impl Fn(u64) -> bool, is_reached: impl Fn(u64) -> bool) -> (u64, u32) {
-        let (mut loans, mut reader) = (Loans::default(), Reader::default());
+        let (mut loans, mut reader) = (GrantedLeases::default(), StandbyLease::default());
         let (mut longest, mut openings) = (0, 0);
         for now in 1..60_000 {
             let was_fresh = reader.fresh_ms() > 0;
@@ -207,9 +210,11 @@ mod tests {
             reader.on_elapsed(1);
             reader.on_replayed(if replays(now) { Lsn(now) } else { Lsn::INVALID });
             if now % u64::from(ASK_MS) == 0 && is_reached(now) {
-                let (ms, released) = (loans.lend((1, 0), reader.ask(), 1_600), loans.released);
-                reader
-                    .on_offer(Offer { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) }, 0);
+                let (ms, released) = (loans.grant((1, 0), reader.request(), 1_600), loans.released);
+                reader.on_grant(
+                    LeaseGrant { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) },
+                    0,
+                );
             }
             loans.release(Lsn(now));
             assert!(reader.fresh_ms() == 0 || reader.replayed >= loans.released);
@@ -221,16 +226,17 @@ mod tests {
 
     #[test]
     fn a_distant_standby_answers_late_and_delays_no_commit() {
-        let (mut loans, mut reader) = (Loans::default(), Reader::default());
+        let (mut loans, mut reader) = (GrantedLeases::default(), StandbyLease::default());
         for now in 301..2_000 {
             loans.release(Lsn(now));
             reader.on_elapsed(1);
             reader.on_replayed(Lsn(now - 300));
-            reader.on_asking(now, false);
+            reader.on_request(now, false);
             // Then the primary loses its own lease.
-            let ms = loans.lend((1, 0), reader.ask(), if now <= 1_000 { 1_600 } else { 0 });
+            let ms = loans.grant((1, 0), reader.request(), if now <= 1_000 { 1_600 } else { 0 });
             let released = loans.released;
-            reader.on_offer(Offer { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) }, 0);
+            reader
+                .on_grant(LeaseGrant { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) }, 0);
             assert_eq!((released, reader.fresh_ms()), (Lsn(now), 0));
             assert_eq!(reader.covered, if now > 600 { (now - 300).min(1_000) } else { 0 });
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, Command, Epoch, Position, Rule, Statement};
+use pgraft_failover::{Cluster, Command, Epoch, Position, QuorumRule, Statement};
 
 /// The command after which the stopped primary of `epoch` is released; `None` if it is too late.
 ///
@@ -11,7 +11,7 @@ use pgraft_failover::{Cluster, Command, Epoch, Position, Rule, Statement};
 /// A pause would not do, because a standby may not have seen it yet.
 pub fn last_command(cluster: &Cluster, epoch: Epoch) -> Option<Command> {
     let (from, ticket) = (cluster.primary, cluster.ticket(cluster.primary));
-    let statement = Statement::Quorum(Rule::majority(BTreeSet::from([from])));
+    let statement = Statement::Quorum(QuorumRule::majority(BTreeSet::from([from])));
     (cluster.epoch == epoch).then_some(Command::State { from, ticket, statement })
 }
 

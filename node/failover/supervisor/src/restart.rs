@@ -13,7 +13,7 @@ use pgraft_failover::{Cluster, ServerId};
 
 /// What a server reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seen {
+pub struct RestartStatus {
     /// The server.
     pub id: ServerId,
     /// Whether it is the primary.
@@ -36,7 +36,7 @@ pub struct Seen {
 
 /// Whether the cluster takes commits while this standby restarts. The primary of two voters
 /// continues alone.
-pub fn can_spare(servers: &[Seen], id: ServerId, standbys_needed: usize) -> bool {
+pub fn can_spare(servers: &[RestartStatus], id: ServerId, standbys_needed: usize) -> bool {
     let voters = servers.iter().filter(|it| it.is_voter);
     let working = voters.clone().filter(|it| it.works && it.id != id).count();
     servers.iter().any(|it| it.is_primary && it.works)
@@ -63,13 +63,13 @@ pub fn why_needed(
 }
 
 /// Whether there is a primary, and every server but the copies works.
-pub fn all_work(servers: &[Seen]) -> bool {
+pub fn all_work(servers: &[RestartStatus]) -> bool {
     servers.iter().any(|it| it.is_primary) && servers.iter().all(|it| it.works || it.is_copy)
 }
 
 /// What to do with a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum RestartAction {
     /// It restarts, and keeps its role.
     Restart,
     /// This primary hands over, and so restarts.
@@ -80,20 +80,20 @@ pub enum Step {
 
 /// One command. It stores nothing, because the servers know what is pending.
 #[derive(Clone, Debug)]
-pub struct Round {
+pub struct RestartRound {
     due: BTreeSet<ServerId>,
     /// Each restart so far, with what the servers reported before it.
-    tried: BTreeSet<(ServerId, Vec<Seen>)>,
+    tried: BTreeSet<(ServerId, Vec<RestartStatus>)>,
 }
 
-impl Round {
+impl RestartRound {
     /// These servers restart even if nothing is pending.
-    pub fn new(due: BTreeSet<ServerId>) -> Round {
-        Round { due, tried: BTreeSet::new() }
+    pub fn new(due: BTreeSet<ServerId>) -> RestartRound {
+        RestartRound { due, tried: BTreeSet::new() }
     }
 
     /// All servers but the copies must work. The caller carries the step out, or ends the round.
-    pub fn next(&mut self, servers: &[Seen]) -> Option<(ServerId, Step)> {
+    pub fn next(&mut self, servers: &[RestartStatus]) -> Option<(ServerId, RestartAction)> {
         let due = servers.iter().filter(|it| it.is_pending || self.due.contains(&it.id));
         let next = due
             .filter(|it| it.works || !it.is_copy)
@@ -103,9 +103,9 @@ impl Round {
         let has_successor =
             servers.iter().any(|it| it.is_voter && !it.is_primary && !it.has_drifted);
         let step = match next.is_primary && has_successor && !next.lowers {
-            _ if !is_new => Step::GiveUp,
-            true => Step::Switch,
-            false => Step::Restart,
+            _ if !is_new => RestartAction::GiveUp,
+            true => RestartAction::Switch,
+            false => RestartAction::Restart,
         };
         Some((next.id, step))
     }
@@ -115,24 +115,24 @@ impl Round {
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::Step::{GiveUp, Restart, Switch};
+    use super::RestartAction::{GiveUp, Restart, Switch};
     use super::*;
 
     /// Three servers run with two limits of 5, and get these values.
-    fn steps(wanted: [u32; 2], due: &[ServerId]) -> Vec<(ServerId, Step)> {
+    fn steps(wanted: [u32; 2], due: &[ServerId]) -> Vec<(ServerId, RestartAction)> {
         let (mut running, mut primary) = (BTreeMap::from([0, 1, 2].map(|id| (id, [5, 5]))), 0);
-        let (mut round, mut steps) = (Round::new(due.iter().copied().collect()), Vec::new());
+        let (mut round, mut steps) = (RestartRound::new(due.iter().copied().collect()), Vec::new());
         loop {
             let as_standby = [0, 1].map(|at| wanted[at].max(running[&primary][at]));
             let next = |id| if id == primary { wanted } else { as_standby };
-            let seen = [0, 1, 2].map(|id| Seen {
+            let seen = [0, 1, 2].map(|id| RestartStatus {
                 id,
                 is_primary: id == primary,
                 is_voter: true,
                 works: true,
                 is_pending: next(id) != running[&id],
                 lowers: (0..2).any(|at| next(id)[at] < running[&id][at]),
-                ..Seen::default()
+                ..RestartStatus::default()
             });
             let Some((id, step)) = round.next(&seen) else {
                 assert!(running.values().all(|it| *it == wanted));
@@ -156,26 +156,36 @@ mod tests {
 
     #[test]
     fn a_restart_that_has_changed_nothing_is_not_repeated() {
-        let servers = [Seen { is_primary: true, is_pending: true, ..Seen::default() }];
-        let mut round = Round::new(BTreeSet::new());
+        let servers =
+            [RestartStatus { is_primary: true, is_pending: true, ..RestartStatus::default() }];
+        let mut round = RestartRound::new(BTreeSet::new());
         assert_eq!([(); 2].map(|()| round.next(&servers)), [Some((0, Restart)), Some((0, GiveUp))]);
     }
 
     #[test]
     fn a_primary_without_an_intact_standby_restarts_in_its_place() {
-        let voter = Seen { is_voter: true, ..Seen::default() };
-        let servers =
-            [Seen { is_primary: true, ..voter }, Seen { id: 1, has_drifted: true, ..voter }];
-        assert_eq!(Round::new([0].into()).next(&servers), Some((0, Restart)));
+        let voter = RestartStatus { is_voter: true, ..RestartStatus::default() };
+        let servers = [
+            RestartStatus { is_primary: true, ..voter },
+            RestartStatus { id: 1, has_drifted: true, ..voter },
+        ];
+        assert_eq!(RestartRound::new([0].into()).next(&servers), Some((0, Restart)));
     }
 
     #[test]
     fn far_copies_come_last_and_only_if_they_work() {
-        let far = Seen { is_copy: true, is_far: true, ..Seen::default() };
-        let primary =
-            Seen { id: 2, is_primary: true, is_voter: true, works: true, ..Seen::default() };
-        let (servers, mut round) =
-            ([far, Seen { id: 1, works: true, ..far }, primary], Round::new([0, 1, 2].into()));
+        let far = RestartStatus { is_copy: true, is_far: true, ..RestartStatus::default() };
+        let primary = RestartStatus {
+            id: 2,
+            is_primary: true,
+            is_voter: true,
+            works: true,
+            ..RestartStatus::default()
+        };
+        let (servers, mut round) = (
+            [far, RestartStatus { id: 1, works: true, ..far }, primary],
+            RestartRound::new([0, 1, 2].into()),
+        );
         assert!(all_work(&servers));
         assert_eq!(
             [(); 3].map(|()| round.next(&servers)),
@@ -185,8 +195,13 @@ mod tests {
 
     #[test]
     fn the_last_working_standby_of_three_is_not_spared() {
-        let seen =
-            |id| Seen { id, is_primary: id == 0, is_voter: true, works: id < 2, ..Seen::default() };
+        let seen = |id| RestartStatus {
+            id,
+            is_primary: id == 0,
+            is_voter: true,
+            works: id < 2,
+            ..RestartStatus::default()
+        };
         let servers = [0, 1, 2].map(seen);
         assert_eq!([1, 2].map(|id| can_spare(&servers, id, 1)), [false, true]);
         assert!(can_spare(&servers[..2], 1, 1));

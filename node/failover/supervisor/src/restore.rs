@@ -7,15 +7,15 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
-use pgraft_failover::{Appointment, AppointmentReason, Lsn, Position, Target, Timeline};
+use pgraft_failover::{Appointment, AppointmentReason, Lsn, Position, RecoveryTarget, Timeline};
 
-use crate::Wal;
+use crate::WalHistory;
 
 /// A restore, and what the machine knows about the past.
 #[derive(Clone, Debug)]
 pub struct Restore {
     /// Where the restored database shall end.
-    pub target: Target,
+    pub target: RecoveryTarget,
     /// Oldest first.
     pub appointments: Vec<Appointment>,
     /// The last timeline that the machine has given out.
@@ -74,7 +74,7 @@ impl Restore {
     /// The appointments after the target. A position refers to the present database, and has none.
     fn later(&self) -> impl Iterator<Item = &Appointment> {
         let all = self.appointments.iter();
-        all.filter(|it| matches!(self.target, Target::Time(us) if us < it.time_ms * 1_000))
+        all.filter(|it| matches!(self.target, RecoveryTarget::Time(us) if us < it.time_ms * 1_000))
     }
 
     /// The last timeline of the target's era, if that era is over.
@@ -100,10 +100,10 @@ impl Restore {
     }
 
     /// The backups from which this path can lead to the target, the best one first.
-    pub fn backups<'a>(&self, path: &Wal, all: &'a [Backup]) -> Vec<&'a Backup> {
+    pub fn backups<'a>(&self, path: &WalHistory, all: &'a [Backup]) -> Vec<&'a Backup> {
         let is_early = |it: &&Backup| match self.target {
-            Target::Time(us) => it.start_us <= us,
-            Target::Lsn(lsn) => it.start.lsn < lsn,
+            RecoveryTarget::Time(us) => it.start_us <= us,
+            RecoveryTarget::Lsn(lsn) => it.start.lsn < lsn,
         };
         let mut found = Vec::from_iter(all.iter().filter(is_early));
         found.retain(|it| path.leads_to(it.start));
@@ -115,7 +115,7 @@ impl Restore {
     pub fn fallback(
         &self,
         branch: Branch,
-        path: &Wal,
+        path: &WalHistory,
         backup: &Backup,
         wal: Shortfall,
     ) -> Fallback {
@@ -142,7 +142,7 @@ pub struct PathSearch<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub enum PathStep {
     /// The last timeline of this path is endless.
-    Found(Wal),
+    Found(WalHistory),
     /// Another history is wanted.
     Next,
     /// Nothing can replace the history that was wanted last.
@@ -159,7 +159,7 @@ impl PathSearch<'_> {
     pub fn answer(&mut self, history: &[Position]) -> PathStep {
         let timeline = self.wanted();
         if !history.is_empty() || (timeline == Timeline(1) && self.ends.len() > 1) {
-            return PathStep::Found(Wal([history, &self.ends].concat()));
+            return PathStep::Found(WalHistory([history, &self.ends].concat()));
         }
         let given = self.appointments.iter().find(|it| it.timeline == timeline && !it.begins_era());
         match given
@@ -177,7 +177,7 @@ impl PathSearch<'_> {
 
 /// The timelines of a path that end within a segment, newest first. Their files have the first part
 /// of that segment, too. What they have after their end belongs to another history.
-pub fn forks_within(path: &Wal, segment: Range<Lsn>) -> impl Iterator<Item = Position> {
+pub fn forks_within(path: &WalHistory, segment: Range<Lsn>) -> impl Iterator<Item = Position> {
     path.0.iter().rev().copied().filter(move |it| segment.start < it.lsn && it.lsn < segment.end)
 }
 
@@ -192,7 +192,7 @@ mod tests {
     }
 
     /// The promotions to the timelines 6 and 8 have left no file.
-    fn after_failed_promotions(target: Target, reason: &str) -> Restore {
+    fn after_failed_promotions(target: RecoveryTarget, reason: &str) -> Restore {
         let row = |timeline: Timeline, reason: &str, position| Appointment {
             epoch: Epoch(timeline.0.into()),
             time_ms: timeline.0.into(),
@@ -219,16 +219,16 @@ mod tests {
     #[test]
     fn an_appointment_replaces_only_the_history_of_its_own_timeline() {
         for (reason, target, fork, last) in [
-            ("failover", Target::Time(0), 70, 8),
-            ("failover", Target::Time(9_000), 70, 8),
-            ("forced", Target::Lsn(Lsn(75)), 70, 8),
-            ("forced", Target::Time(0), 80, 6),
-            ("take-over", Target::Time(7_999), 80, 6),
-            ("take-over", Target::Time(8_000), 70, 8),
-            ("restore", Target::Time(0), 80, 6),
+            ("failover", RecoveryTarget::Time(0), 70, 8),
+            ("failover", RecoveryTarget::Time(9_000), 70, 8),
+            ("forced", RecoveryTarget::Lsn(Lsn(75)), 70, 8),
+            ("forced", RecoveryTarget::Time(0), 80, 6),
+            ("take-over", RecoveryTarget::Time(7_999), 80, 6),
+            ("take-over", RecoveryTarget::Time(8_000), 70, 8),
+            ("restore", RecoveryTarget::Time(0), 80, 6),
         ] {
             let restore = after_failed_promotions(target, reason);
-            let expected = Wal(vec![at(1, 5), at(4, fork), at(last, u64::MAX)]);
+            let expected = WalHistory(vec![at(1, 5), at(4, fork), at(last, u64::MAX)]);
             assert_eq!(path(&restore, &[at(1, 5)]), PathStep::Found(expected), "{restore:?}");
             assert_eq!(path(&restore, &[]), PathStep::Missing, "{restore:?}");
         }
@@ -242,9 +242,9 @@ mod tests {
             start_us: start.lsn.0,
             has_errors: start.lsn == Lsn(20),
         });
-        for target in [Target::Lsn(Lsn(30)), Target::Time(29)] {
+        for target in [RecoveryTarget::Lsn(Lsn(30)), RecoveryTarget::Time(29)] {
             let restore = after_failed_promotions(target, "failover");
-            let found = restore.backups(&Wal(vec![at(1, 5), at(4, u64::MAX)]), &all);
+            let found = restore.backups(&WalHistory(vec![at(1, 5), at(4, u64::MAX)]), &all);
             assert_eq!(Vec::from_iter(found.iter().map(|it| it.start.lsn.0)), [10, 2, 20]);
         }
     }

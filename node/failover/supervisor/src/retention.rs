@@ -6,7 +6,7 @@ const NOTABLE_BYTES: u64 = 1 << 30;
 
 /// What a slot keeps.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Held {
+pub struct SlotUsage {
     /// The WAL. On a primary, only the part that the quorum has counts, so a standby that the
     /// commits need keeps its slot. `None` if the slot is unused or invalid.
     pub bytes: Option<u64>,
@@ -22,7 +22,7 @@ pub struct Held {
 
 /// What a server can afford.
 #[derive(Clone, Copy, Debug)]
-pub struct Room {
+pub struct RetentionLimits {
     /// The free space on the disk of the WAL.
     pub free_bytes: u64,
     /// The WAL that PostgreSQL keeps without any slot.
@@ -33,7 +33,7 @@ pub struct Room {
 
 /// What to do with a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RetentionAction {
     /// Nothing.
     Keep,
     /// The status names it.
@@ -42,9 +42,9 @@ pub enum Verdict {
     Empty,
 }
 
-impl Room {
+impl RetentionLimits {
     /// A slot of ours may keep as much WAL as the disk still has free space.
-    pub fn judge(self, slot: Held) -> Verdict {
+    pub fn judge(self, slot: SlotUsage) -> RetentionAction {
         let bytes = slot.bytes.filter(|bytes| *bytes > self.kept_bytes).unwrap_or(0);
         // A standby that only restarts is not far behind.
         let is_absent = !slot.is_active && (bytes > 0 || slot.bytes.is_none());
@@ -52,39 +52,41 @@ impl Room {
         let is_notable =
             (bytes > NOTABLE_BYTES && !slot.is_duplicate) || slot.age > self.freeze_age / 200;
         if slot.is_ours && (bytes > self.free_bytes || (is_absent && is_old)) {
-            Verdict::Empty
+            RetentionAction::Empty
         } else if bytes > self.free_bytes / 2 || is_old || (is_notable && !slot.is_active) {
-            Verdict::Report
+            RetentionAction::Report
         } else {
-            Verdict::Keep
+            RetentionAction::Keep
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Empty, Keep, Report};
+    use super::RetentionAction::{Empty, Keep, Report};
     use super::*;
 
-    const ROOM: Room = Room { free_bytes: 100, kept_bytes: 10, freeze_age: 2_000 };
+    const ROOM: RetentionLimits =
+        RetentionLimits { free_bytes: 100, kept_bytes: 10, freeze_age: 2_000 };
 
-    fn ours(bytes: u64) -> Held {
-        Held { bytes: Some(bytes), is_ours: true, ..Held::default() }
+    fn ours(bytes: u64) -> SlotUsage {
+        SlotUsage { bytes: Some(bytes), is_ours: true, ..SlotUsage::default() }
     }
 
     #[test]
     fn the_limit_follows_the_free_space_and_spares_the_slots_of_users() {
         assert_eq!([50, 100, 101].map(|it| ROOM.judge(ours(it))), [Keep, Report, Empty]);
-        assert_eq!(ROOM.judge(Held { is_active: true, ..ours(101) }), Empty);
-        assert_eq!(ROOM.judge(Held { is_ours: false, age: 9_999, ..ours(999) }), Report);
-        let full = Room { free_bytes: 0, ..ROOM };
+        assert_eq!(ROOM.judge(SlotUsage { is_active: true, ..ours(101) }), Empty);
+        assert_eq!(ROOM.judge(SlotUsage { is_ours: false, age: 9_999, ..ours(999) }), Report);
+        let full = RetentionLimits { free_bytes: 0, ..ROOM };
         assert_eq!([10, 11].map(|it| full.judge(ours(it))), [Keep, Empty]);
     }
 
     #[test]
     fn a_duplicate_is_named_only_if_the_disk_is_tight() {
         let judge = |free_bytes, is_duplicate| {
-            Room { free_bytes, ..ROOM }.judge(Held { is_duplicate, ..ours(2 << 30) })
+            RetentionLimits { free_bytes, ..ROOM }
+                .judge(SlotUsage { is_duplicate, ..ours(2 << 30) })
         };
         assert_eq!([false, true].map(|it| judge(9 << 30, it)), [Report, Keep]);
         assert_eq!(judge(3 << 30, true), Report);
@@ -92,10 +94,10 @@ mod tests {
 
     #[test]
     fn only_an_absent_standby_loses_its_old_rows() {
-        let aged = |age| Held { age, ..ours(11) };
+        let aged = |age| SlotUsage { age, ..ours(11) };
         assert_eq!([10, 1_000, 1_001].map(|it| ROOM.judge(aged(it))), [Keep, Report, Empty]);
-        assert_eq!(ROOM.judge(Held { bytes: None, ..aged(1_001) }), Empty);
-        assert_eq!(ROOM.judge(Held { bytes: Some(1), ..aged(1_001) }), Report);
-        assert_eq!(ROOM.judge(Held { is_active: true, ..aged(1_001) }), Report);
+        assert_eq!(ROOM.judge(SlotUsage { bytes: None, ..aged(1_001) }), Empty);
+        assert_eq!(ROOM.judge(SlotUsage { bytes: Some(1), ..aged(1_001) }), Report);
+        assert_eq!(ROOM.judge(SlotUsage { is_active: true, ..aged(1_001) }), Report);
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Order, Plan, ServerId, Verdict};
+use pgraft_failover::{ServerId, SettingsCommand, SettingsState, TaskResult};
 
 /// One failed start can have another cause.
 const STARTS_MAX: u32 = 2;
@@ -15,7 +15,7 @@ const JOB_MS_MAX: u32 = 15 * 60_000;
 
 /// The accepted versions that the driver keeps on disk, with their settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredVersions {
     /// The last one that has worked here.
     pub good: u64,
     /// The last good one with which PostgreSQL has started.
@@ -24,31 +24,31 @@ pub struct Stored {
 
 /// What the driver does while PostgreSQL runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Write this version, reload, check the server, and call [`Rollout::on_proof`].
-    Prove(u64),
+pub enum RolloutAction {
+    /// Write this version, reload, check the server, and call [`Rollout::on_verified`].
+    Verify(u64),
     /// Write this version, and reload.
-    Return(u64),
+    RollBack(u64),
     /// Restart PostgreSQL if the cluster can spare it.
     Restart,
     /// Store this, and set [`Rollout::stored`].
-    Store(Stored),
+    Store(StoredVersions),
     /// Send this order.
-    Report(Order),
+    Report(SettingsCommand),
 }
 
 /// The state of one process `pgraft run`.
 #[derive(Clone, Debug, Default)]
 pub struct Rollout {
     /// What is on disk.
-    pub stored: Stored,
+    pub stored: StoredVersions,
     /// The version in PostgreSQL's files.
     pub written: u64,
     /// The version with which PostgreSQL has started, and the number of jobs at that time.
     running: Option<(u64, u64)>,
     is_starting: bool,
     /// The last proof: its version, its result, and whether only a start can complete it.
-    proof: Option<(u64, Verdict, bool)>,
+    proof: Option<(u64, TaskResult, bool)>,
     failed_starts: u32,
     /// The version of the last failed starts and their message, until an older version is tried.
     suspect: Option<(u64, String)>,
@@ -66,7 +66,7 @@ pub struct Rollout {
 
 impl Rollout {
     /// At the start of the process.
-    pub fn new(stored: Stored) -> Rollout {
+    pub fn new(stored: StoredVersions) -> Rollout {
         Rollout { stored, written: stored.good, ..Rollout::default() }
     }
 
@@ -87,7 +87,7 @@ impl Rollout {
     }
 
     /// After a proof or a start.
-    pub(crate) fn judge_rules(&mut self, plan: &Plan) {
+    pub(crate) fn judge_rules(&mut self, plan: &SettingsState) {
         if self.failure(plan.accepted).is_some() {
             self.missed_rules = self.with_new_rules.get(&plan.accepted).copied();
         }
@@ -95,13 +95,13 @@ impl Rollout {
 
     fn disproof(&self, version: u64) -> Option<&str> {
         match &self.proof {
-            Some((of, Verdict::Bad(why), _)) if *of == version => Some(why),
+            Some((of, TaskResult::Bad(why), _)) if *of == version => Some(why),
             _ => None,
         }
     }
 
     /// What a reload can do of an accepted version is done even if a start has failed.
-    fn wanted(&self, plan: &Plan, id: ServerId) -> u64 {
+    fn wanted(&self, plan: &SettingsState, id: ServerId) -> u64 {
         let on_trial = Some(plan.version_for(id)).filter(|it| *it != plan.accepted);
         let version = on_trial.unwrap_or(plan.accepted);
         let has_failed = self.disproof(version).or(on_trial.and_then(|it| self.failure(it)));
@@ -110,7 +110,7 @@ impl Rollout {
     }
 
     /// The version for the next start. If the older one fails, too, the newer one is tried again.
-    pub fn for_start(&self, plan: &Plan, id: ServerId) -> u64 {
+    pub fn for_start(&self, plan: &SettingsState, id: ServerId) -> u64 {
         if self.falls_back() { self.stored.started } else { self.wanted(plan, id) }
     }
 
@@ -129,7 +129,7 @@ impl Rollout {
     }
 
     /// PostgreSQL has replayed its WAL.
-    pub fn on_replayed(&mut self, plan: &Plan) {
+    pub fn on_replayed(&mut self, plan: &SettingsState) {
         if !self.is_starting {
             return;
         }
@@ -138,7 +138,7 @@ impl Rollout {
         let guilty = self.suspect.take().filter(|(_, why)| Some(why) != other_cause.as_ref());
         self.unstartable = guilty.or(self.unstartable.take()).filter(|(of, _)| *of != written);
         self.proof.take_if(|(of, ..)| *of == written);
-        (self.running, self.is_starting) = (Some((written, plan.jobs)), false);
+        (self.running, self.is_starting) = (Some((written, plan.task_number)), false);
         self.failed_starts = 0;
         self.judge_rules(plan);
     }
@@ -156,20 +156,20 @@ impl Rollout {
     }
 
     /// Whether a server that has just started should start again, for a version that it has missed.
-    pub fn is_outdated(&self, plan: &Plan) -> bool {
+    pub fn is_outdated(&self, plan: &SettingsState) -> bool {
         // Until a failed trial has ended, each start uses the last good version.
         let is_held = plan.is_trying() && self.failure(plan.newest).is_some();
         plan.accepted > self.written && self.failure(plan.accepted).is_none() && !is_held
     }
 
-    /// [`Step::Prove`] is done.
-    pub fn on_proof(&mut self, version: u64, verdict: Verdict, needs_start: bool) {
+    /// [`RolloutAction::Verify`] is done.
+    pub fn on_verified(&mut self, version: u64, verdict: TaskResult, needs_start: bool) {
         self.proof = Some((version, verdict, needs_start));
     }
 
     /// A step has failed. The job ends, so that nobody waits for this server.
-    pub fn on_obstacle(&mut self, plan: &Plan, why: &str) {
-        self.obstacle = Some((plan.jobs, why.to_owned()));
+    pub fn on_obstacle(&mut self, plan: &SettingsState, why: &str) {
+        self.obstacle = Some((plan.task_number, why.to_owned()));
     }
 
     /// The operator may have removed the cause of a failed proof.
@@ -178,27 +178,40 @@ impl Rollout {
     }
 
     /// What is to be done now.
-    pub fn next(&self, plan: &Plan, id: ServerId, is_primary: bool) -> Option<Step> {
+    pub fn next(
+        &self,
+        plan: &SettingsState,
+        id: ServerId,
+        is_primary: bool,
+    ) -> Option<RolloutAction> {
         let ((running, jobs_at_start), wanted) = (self.running?, self.wanted(plan, id));
         let proof = self.proof.as_ref().filter(|(of, ..)| *of == wanted);
-        let is_turn = plan.job.as_ref().is_some_and(|job| job.server == id);
-        let report = |verdict| Step::Report(Order::Finish { job: plan.jobs, server: id, verdict });
-        if let Some((_, why)) = self.obstacle.as_ref().filter(|it| is_turn && it.0 == plan.jobs) {
+        let is_turn = plan.task.as_ref().is_some_and(|job| job.server == id);
+        let report = |verdict| {
+            RolloutAction::Report(SettingsCommand::Finish {
+                job: plan.task_number,
+                server: id,
+                verdict,
+            })
+        };
+        if let Some((_, why)) =
+            self.obstacle.as_ref().filter(|it| is_turn && it.0 == plan.task_number)
+        {
             return Some(report(bad(self.failure(plan.version_for(id)).unwrap_or(why))));
         } else if wanted != self.stored.good && (proof.is_none() || self.written != wanted) {
-            return Some(Step::Prove(wanted));
+            return Some(RolloutAction::Verify(wanted));
         } else if self.written != wanted {
-            return Some(Step::Return(wanted));
+            return Some(RolloutAction::RollBack(wanted));
         }
         let good = if wanted == plan.accepted { wanted } else { self.stored.good };
         let started = if running == good { good } else { self.stored.started };
-        if self.stored != (Stored { good, started }) {
-            return Some(Step::Store(Stored { good, started }));
+        if self.stored != (StoredVersions { good, started }) {
+            return Some(RolloutAction::Store(StoredVersions { good, started }));
         }
         let (verdict, restarts) = match (self.failure(plan.version_for(id)), proof) {
             _ if !is_turn => return None,
             (why, _) if !plan.is_trying() => {
-                (why.map_or(Verdict::Good, bad), jobs_at_start < plan.jobs)
+                (why.map_or(TaskResult::Good, bad), jobs_at_start < plan.task_number)
             }
             (Some(why), _) => (bad(why), running == plan.newest && !is_primary),
             (None, Some((_, verdict, needs_start))) => {
@@ -206,36 +219,41 @@ impl Rollout {
             }
             (None, None) => return None,
         };
-        Some(if restarts { Step::Restart } else { report(verdict) })
+        Some(if restarts { RolloutAction::Restart } else { report(verdict) })
     }
 }
 
-fn bad(why: &str) -> Verdict {
-    Verdict::Bad(why.to_owned())
+fn bad(why: &str) -> TaskResult {
+    TaskResult::Bad(why.to_owned())
 }
 
 /// On the primary: ends a job whose server cannot end it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Patience {
+pub struct TaskWatchdog {
     turn: (u64, ServerId),
     silent_ms: u32,
     age_ms: u32,
 }
 
-impl Patience {
+impl TaskWatchdog {
     /// Time has passed, in which the server of the job has answered or not.
-    pub fn pass(&mut self, plan: &Plan, ms: u32, answers: bool) -> Option<Order> {
-        let turn @ (job, server) = (plan.jobs, plan.job.as_ref()?.server);
-        let before = if self.turn == turn { *self } else { Patience::default() };
+    pub fn on_elapsed(
+        &mut self,
+        plan: &SettingsState,
+        ms: u32,
+        answers: bool,
+    ) -> Option<SettingsCommand> {
+        let turn @ (job, server) = (plan.task_number, plan.task.as_ref()?.server);
+        let before = if self.turn == turn { *self } else { TaskWatchdog::default() };
         // The times add up, because a program that is killed at each start answers in between.
         let silent_ms = before.silent_ms.saturating_add(if answers { 0 } else { ms });
-        *self = Patience { turn, silent_ms, age_ms: before.age_ms.saturating_add(ms) };
+        *self = TaskWatchdog { turn, silent_ms, age_ms: before.age_ms.saturating_add(ms) };
         let verdict = bad(match silent_ms > SILENCE_MS_MAX {
             true => "the server does not answer; start it, and try again",
             false if self.age_ms > JOB_MS_MAX => "the server has not come back; see its log",
             false => return None,
         });
-        Some(Order::Finish { job, server, verdict })
+        Some(SettingsCommand::Finish { job, server, verdict })
     }
 }
 
@@ -248,10 +266,14 @@ mod tests {
         for (accepted, with_rules, lacks) in [(2, 2, true), (1, 2, false), (2, 1, false)] {
             let mut rollout = Rollout::default();
             rollout.on_new_rules(with_rules);
-            rollout.on_proof(2, bad("a file is missing"), false);
-            rollout.judge_rules(&Plan { accepted, newest: 2, ..Plan::default() });
+            rollout.on_verified(2, bad("a file is missing"), false);
+            rollout.judge_rules(&SettingsState { accepted, newest: 2, ..SettingsState::default() });
             rollout.retry();
-            rollout.judge_rules(&Plan { accepted: 3, newest: 3, ..Plan::default() });
+            rollout.judge_rules(&SettingsState {
+                accepted: 3,
+                newest: 3,
+                ..SettingsState::default()
+            });
             assert_eq!(rollout.lacks_rules(), lacks);
             rollout.stored.good = 3;
             assert!(!rollout.lacks_rules());
@@ -260,21 +282,21 @@ mod tests {
 
     #[test]
     fn a_tester_that_has_missed_a_version_does_not_restart_for_ever_after_a_failed_trial() {
-        let job = Some(pgraft_failover::Job { server: 1, testers: vec![1] });
-        let plan = Plan { accepted: 1, newest: 2, job, ..Plan::default() };
+        let job = Some(pgraft_failover::SettingsTask { server: 1, testers: vec![1] });
+        let plan = SettingsState { accepted: 1, newest: 2, task: job, ..SettingsState::default() };
         let mut rollout = Rollout::default();
-        rollout.on_proof(2, bad("a file is missing"), false);
+        rollout.on_verified(2, bad("a file is missing"), false);
         rollout.on_starting(rollout.for_start(&plan, 1));
         rollout.on_replayed(&plan);
         assert!(plan.is_trying() && rollout.written == 0 && !rollout.is_outdated(&plan));
-        assert!(rollout.is_outdated(&Plan { job: None, ..plan }));
+        assert!(rollout.is_outdated(&SettingsState { task: None, ..plan }));
     }
 
     #[test]
     fn a_version_is_blamed_only_if_an_older_one_starts_where_it_does_not() {
-        let plan = Plan { accepted: 1, newest: 1, ..Plan::default() };
+        let plan = SettingsState { accepted: 1, newest: 1, ..SettingsState::default() };
         for failures in 0..10 {
-            let mut rollout = Rollout::new(Stored { good: 1, started: 0 });
+            let mut rollout = Rollout::new(StoredVersions { good: 1, started: 0 });
             for _ in 0..failures {
                 rollout.on_starting(rollout.for_start(&plan, 1));
                 rollout.on_failed_run("wrong permissions");

@@ -1,6 +1,6 @@
 //! Lets replication slots survive a change of the primary.
 //!
-//! The pulses have a [`Listing`] of the primary's physical slots: those of the operator's programs,
+//! The pulses have a [`SlotListing`] of the primary's physical slots: those of the operator's programs,
 //! and those that keep WAL for the other servers. Each standby keeps duplicates of both kinds.
 //! PostgreSQL copies logical slots with the option `failover` itself, but only while they are read.
 //!
@@ -18,8 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use pgraft_failover::{Cluster, Lsn, ServerId};
 use serde::{Deserialize, Serialize};
 
-pub use self::duplicates::{Change, Duplicates, View};
-pub use self::hand_over::{HandOver, Lack, Motive, PATIENCE_MS, Sight, Verdict};
+pub use self::duplicates::{Duplicates, SlotChange, SlotView};
+pub use self::hand_over::{
+    HandOverDecision, MissingSlots, PATIENCE_MS, SlotWait, SuccessorView, SwitchoverReason,
+};
 
 const PREFIX: &str = "pgraft_";
 /// The slot that keeps the WAL which the archive may lack.
@@ -28,7 +30,7 @@ pub const ARCHIVE: &str = "pgraft_archive";
 pub const CONFIRMED: &str = "pgraft_confirmed";
 
 /// The name of each slot, and the position from which it keeps the WAL, or 0.
-pub type Positions = BTreeMap<String, Lsn>;
+pub type SlotPositions = BTreeMap<String, Lsn>;
 
 /// The slot that keeps the WAL for a server.
 pub fn name_for(id: ServerId) -> String {
@@ -52,7 +54,7 @@ pub fn is_users(name: &str) -> bool {
 
 /// How a slot reaches the next primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum SlotKind {
     /// A standby keeps a duplicate.
     Physical,
     /// PostgreSQL copies this logical slot.
@@ -65,38 +67,38 @@ pub enum Kind {
 
 /// What the file of a slot says. PostgreSQL writes it at each checkpoint, before it removes WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredSlot {
     /// Its kind.
-    pub kind: Kind,
+    pub kind: SlotKind,
     /// `restart_lsn`, or 0.
-    pub start: Lsn,
+    pub restart_lsn: Lsn,
 }
 
 /// The slots of a server. `None` stands for a damaged file.
 #[derive(Clone, Debug, Default)]
-pub struct Files(pub BTreeMap<String, Option<Stored>>);
+pub struct SlotFiles(pub BTreeMap<String, Option<StoredSlot>>);
 
 /// The physical slots of a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub struct Listing {
+pub struct SlotListing {
     /// Those of the operator's programs.
     #[serde(rename = "slots")]
-    pub users: Positions,
+    pub users: SlotPositions,
     /// Those for the other servers. Releases up to 1.2.0 neither send nor read them.
     #[serde(rename = "server_slots", default)]
-    pub servers: Positions,
+    pub servers: SlotPositions,
 }
 
-impl Files {
+impl SlotFiles {
     /// The names of the operator's slots of one kind.
-    pub fn names(&self, kind: Kind) -> Vec<String> {
+    pub fn names(&self, kind: SlotKind) -> Vec<String> {
         self.positions(kind).into_keys().collect()
     }
 
-    fn positions(&self, kind: Kind) -> Positions {
+    fn positions(&self, kind: SlotKind) -> SlotPositions {
         let intact = self.0.iter().filter_map(|(name, it)| Some((name, (*it)?)));
         let wanted = intact.filter(|(name, it)| is_users(name) && it.kind == kind);
-        wanted.map(|(name, it)| (name.clone(), it.start)).collect()
+        wanted.map(|(name, it)| (name.clone(), it.restart_lsn)).collect()
     }
 
     /// Whether a slot of the operator has a damaged file.
@@ -108,14 +110,18 @@ impl Files {
     /// reader, and its file has none until the next checkpoint.
     pub fn needs_memory(&self, leads: bool) -> bool {
         self.is_damaged()
-            || (leads && self.positions(Kind::Physical).values().any(|it| *it == Lsn::INVALID))
+            || (leads && self.positions(SlotKind::Physical).values().any(|it| *it == Lsn::INVALID))
     }
 
     /// `memory` is PostgreSQL's answer, and `before` the last result. There is no listing if it
     /// could lack a slot, because the standbys would drop their duplicates.
-    pub fn listing(&self, memory: Option<&Positions>, before: &Listing) -> Option<Listing> {
+    pub fn listing(
+        &self,
+        memory: Option<&SlotPositions>,
+        before: &SlotListing,
+    ) -> Option<SlotListing> {
         let mut users =
-            if self.is_damaged() { memory?.clone() } else { self.positions(Kind::Physical) };
+            if self.is_damaged() { memory?.clone() } else { self.positions(SlotKind::Physical) };
         users.retain(|name, _| is_users(name));
         for (name, lsn) in users.iter_mut().filter(|(_, lsn)| **lsn == Lsn::INVALID) {
             *lsn = memory.unwrap_or(&before.users).get(name).copied().unwrap_or(Lsn::INVALID);
@@ -123,16 +129,17 @@ impl Files {
         let servers = self.0.iter().filter(|(name, _)| server_of(name).is_some());
         let servers = servers.map(|(name, stored)| {
             let last = before.servers.get(name).copied().unwrap_or(Lsn(1));
-            (name.clone(), stored.map_or(last, |it| it.start))
+            (name.clone(), stored.map_or(last, |it| it.restart_lsn))
         });
-        Some(Listing { users, servers: servers.collect() })
+        Some(SlotListing { users, servers: servers.collect() })
     }
 
     /// Whether the primary lists a first position that a crash would lose. This is true only once,
     /// because each request occupies a connection until its checkpoint ends.
-    pub fn needs_checkpoint(&self, now: &Listing, before: &Listing) -> bool {
-        let keeps = |all: &Listing, name| all.users.get(name).is_some_and(|it| *it > Lsn::INVALID);
-        let stored = self.positions(Kind::Physical);
+    pub fn needs_checkpoint(&self, now: &SlotListing, before: &SlotListing) -> bool {
+        let keeps =
+            |all: &SlotListing, name| all.users.get(name).is_some_and(|it| *it > Lsn::INVALID);
+        let stored = self.positions(SlotKind::Physical);
         stored
             .iter()
             .any(|(name, lsn)| *lsn == Lsn::INVALID && keeps(now, name) && !keeps(before, name))
@@ -141,18 +148,18 @@ impl Files {
 
 /// What PostgreSQL is started for.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Launch {
+pub struct SlotPolicy {
     /// Whether it keeps WAL for the cluster's archive.
     pub archives: bool,
     /// Whether it will hear pulses and take statements, without which no duplicate advances.
     pub follows: bool,
 }
 
-impl Launch {
+impl SlotPolicy {
     /// Whether a slot stays. A new slot could not keep the older WAL that an absent server needs.
-    pub fn keeps(self, name: &str, stored: Option<Stored>) -> bool {
+    pub fn keeps(self, name: &str, stored: Option<StoredSlot>) -> bool {
         match server_of(name) {
-            Some(_) => self.follows && stored.is_some_and(|it| it.start > Lsn::INVALID),
+            Some(_) => self.follows && stored.is_some_and(|it| it.restart_lsn > Lsn::INVALID),
             None => name != ARCHIVE || self.archives,
         }
     }

@@ -1,18 +1,18 @@
 //! The roles of a server during one run of PostgreSQL, and the changes between them.
 
 use pgraft_failover::{
-    Cluster, Command, Epoch, Era, Fitness, Left, Lsn, Position, ServerId, Stage, Statement, Ticket,
-    Timeline,
+    Cluster, Command, Epoch, Era, Fitness, LeaveReport, Lsn, OperationStage, Position, ServerId,
+    Statement, Ticket, Timeline,
 };
 
-use crate::health::Ailments;
+use crate::health::HealthProblems;
 use crate::interface::{
-    Answer, Config, Contents, Damage, Effects, Gate, Input, Pulse, Start, Task,
+    Config, Contents, Effects, Gate, Input, Pulse, PulseReply, RunStart, Task, WalDamage,
 };
 use crate::primary::Primary;
-use crate::reads::{Ask, Reader};
+use crate::reads::{LeaseRequest, StandbyLease};
 use crate::switchover::Switchover;
-use crate::wal::Wal;
+use crate::wal::WalHistory;
 
 /// A command that has had no effect for this time is sent again.
 pub const RESEND_MS: u32 = 500;
@@ -21,11 +21,11 @@ pub const RESEND_MS: u32 = 500;
 const FOUNDING_GAP: u32 = 9;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Role {
+enum SupervisorRole {
     /// The gate is closed, and the driver reads the WAL.
     Reading,
     /// The gate is closed, and the WAL does not change.
-    Closed(Wal),
+    Closed(WalHistory),
     /// The gate is open. Until the server has flushed the position, it has not caught up.
     Following(Option<Position>),
     Promoting,
@@ -42,21 +42,21 @@ pub struct Supervisor {
     system: Option<u64>,
     contents: Contents,
     /// The finding of the last replay, until the server has caught up.
-    damage: Option<Damage>,
+    damage: Option<WalDamage>,
     is_created: bool,
     consistent_at: Position,
-    ailments: Ailments,
+    health: HealthProblems,
     cluster: Option<Cluster>,
-    role: Role,
+    role: SupervisorRole,
     switchover: Switchover,
     /// Whether the primary has resigned, and this server waits for its turn to leave.
     is_told: bool,
     /// Whether this standby may show all WAL that it has, and all that its gate lets in.
     is_readable: bool,
     /// On a standby with fresh reads, while its gate is open.
-    reader: Option<Reader>,
+    reader: Option<StandbyLease>,
     /// How long the loans of an earlier run can last.
-    lent_ms: u32,
+    read_lease_ms: u32,
     /// The time since the last sign of life of the primary, up to `failover_after_ms`.
     silence_ms: u32,
     /// The last pulse in this epoch, while the gate is closed and the primary is not silent.
@@ -69,12 +69,24 @@ pub struct Supervisor {
 
 impl Supervisor {
     /// Begins a run. The silence begins now, because the previous run may have answered a pulse.
-    pub fn start(config: Config, start: Start) -> (Supervisor, Effects) {
-        let Start { run, system, contents, is_created, consistent_at, lent_ms, cluster } = start;
+    pub fn start(config: Config, start: RunStart) -> (Supervisor, Effects) {
+        let RunStart {
+            run,
+            system_id: system,
+            contents,
+            is_created,
+            consistent_at,
+            read_lease_ms: lent_ms,
+            cluster,
+        } = start;
         let is_lost = system.is_none() && contents == Contents::Complete;
         let contents = if is_lost { Contents::Blank } else { contents };
         let last_ticket = cluster.as_ref().map(|it| it.ticket(config.id)).unwrap_or_default();
-        let role = if system.is_some() { Role::Reading } else { Role::Closed(Wal::default()) };
+        let role = if system.is_some() {
+            SupervisorRole::Reading
+        } else {
+            SupervisorRole::Closed(WalHistory::default())
+        };
         let effects = Effects { task: system.map(|_| Task::ReadWal), ..Effects::default() };
         let (silence_ms, pulse, sent) = (0, None, None);
         let mut supervisor = Supervisor {
@@ -85,14 +97,14 @@ impl Supervisor {
             damage: None,
             is_created,
             consistent_at,
-            ailments: Ailments::default(),
+            health: HealthProblems::default(),
             cluster,
             role,
             switchover: Switchover::Unasked,
             is_told: false,
             is_readable: false,
             reader: None,
-            lent_ms,
+            read_lease_ms: lent_ms,
             silence_ms,
             pulse,
             last_ticket,
@@ -109,33 +121,41 @@ impl Supervisor {
         match (input, &mut self.role, &self.cluster) {
             (Input::Elapsed(ms), ..) => self.on_elapsed(ms),
             (Input::Observed(cluster), ..) => self.on_observed(cluster, &mut effects),
-            (Input::WalRead(wal), Role::Reading, _) => {
-                (self.role, self.damage) = (Role::Closed(wal), None);
+            (Input::WalRead(wal), SupervisorRole::Reading, _) => {
+                (self.role, self.damage) = (SupervisorRole::Closed(wal), None);
             }
-            (Input::WalDamaged(wal, damage), Role::Reading, _) => {
-                (self.role, self.damage) = (Role::Closed(wal), Some(damage));
+            (Input::WalDamaged(wal, damage), SupervisorRole::Reading, _) => {
+                (self.role, self.damage) = (SupervisorRole::Closed(wal), Some(damage));
             }
-            (Input::Promoted(wal), Role::Promoting, Some(cluster)) => {
-                self.role = Role::Primary(Primary::new(cluster, wal));
+            (Input::Promoted(wal), SupervisorRole::Promoting, Some(cluster)) => {
+                self.role = SupervisorRole::Primary(Primary::new(cluster, wal));
                 effects.task = Some(Task::Checkpoint);
             }
-            (Input::Checkpointed, Role::Primary(primary), _) => primary.pulse.checkpointed = true,
-            (Input::Prepared, Role::Primary(primary), _) => {
+            (Input::Checkpointed, SupervisorRole::Primary(primary), _) => {
+                primary.pulse.checkpointed = true
+            }
+            (Input::Prepared, SupervisorRole::Primary(primary), _) => {
                 assert_eq!(self.switchover, Switchover::Preparing, "nothing was to be prepared");
                 self.switchover = Switchover::Sending(primary.pulse.wal.end(), 0);
             }
-            (Input::Drained, Role::Primary(_), _) => self.switchover = Switchover::Drained,
-            (Input::Renew, Role::Primary(primary), _) => primary.renews = true,
-            (Input::Flushed(server, position), Role::Primary(primary), Some(cluster)) => {
+            (Input::Drained, SupervisorRole::Primary(_), _) => {
+                self.switchover = Switchover::Drained
+            }
+            (Input::RestartAsPrimary, SupervisorRole::Primary(primary), _) => {
+                primary.restarts_as_primary = true
+            }
+            (Input::Flushed(server, position), SupervisorRole::Primary(primary), Some(cluster)) => {
                 primary.on_flushed(cluster, server, position);
             }
-            (Input::Flushed(_, position), Role::Following(missing), _) => {
+            (Input::Flushed(_, position), SupervisorRole::Following(missing), _) => {
                 *missing = missing.filter(|missing| *missing > position);
                 self.silence_ms = 0;
             }
-            (Input::Answered { from, age_ms, answer }, Role::Primary(primary), Some(cluster))
-                if answer.epoch == cluster.epoch =>
-            {
+            (
+                Input::PulseAnswered { from, age_ms, answer },
+                SupervisorRole::Primary(primary),
+                Some(cluster),
+            ) if answer.epoch == cluster.epoch => {
                 primary.on_answer(cluster, from, age_ms, answer.caught_up);
             }
             (Input::Pulse(pulse), ..) if is_pulse => {
@@ -143,16 +163,16 @@ impl Supervisor {
             }
             (Input::Promoting(epoch), _, Some(it)) if epoch == it.epoch => self.silence_ms = 0,
             (Input::Resigned(epoch), _, Some(it)) if epoch == it.epoch => self.is_told = true,
-            (Input::Ailing(ailments), ..) => self.ailments = ailments,
+            (Input::Health(ailments), ..) => self.health = ailments,
             (input, ..) => self.on_reads(&input, &mut effects),
         }
         let mut effects = self.advance(effects);
-        if let (Role::Following(missing), Some(cluster)) = (&self.role, &self.cluster) {
-            let stores = !self.ailments.stores_nothing;
+        if let (SupervisorRole::Following(missing), Some(cluster)) = (&self.role, &self.cluster) {
+            let stores = !self.health.stores_nothing;
             // Without an answer, the primary of two continues alone. A primary of more would close.
             let answers = is_pulse && (stores || cluster.rule.voters.len() != 2);
             let caught_up = missing.is_none() && stores;
-            effects.answer = answers.then_some(Answer { epoch: cluster.epoch, caught_up });
+            effects.pulse_reply = answers.then_some(PulseReply { epoch: cluster.epoch, caught_up });
             self.pulse = None;
         }
         effects
@@ -161,44 +181,46 @@ impl Supervisor {
     fn on_reads(&mut self, input: &Input, effects: &mut Effects) {
         let Some(cluster) = &self.cluster else { return };
         match (input, &mut self.role) {
-            (Input::Replayed(id, lsn), Role::Primary(it)) => it.loans.on_replayed(*id, *lsn),
-            (Input::Asked(by, ask), Role::Primary(primary)) => {
-                let lends = self.switchover != Switchover::Stopping;
-                effects.offer = Some(primary.on_ask(cluster, *by, *ask, lends));
+            (Input::Replayed(id, lsn), SupervisorRole::Primary(it)) => {
+                it.read_leases.on_replayed(*id, *lsn)
             }
-            (Input::Replayed(_, lsn), Role::Following(None)) => {
+            (Input::LeaseRequested(by, ask), SupervisorRole::Primary(primary)) => {
+                let lends = self.switchover != Switchover::Stopping;
+                effects.lease_grant = Some(primary.on_ask(cluster, *by, *ask, lends));
+            }
+            (Input::Replayed(_, lsn), SupervisorRole::Following(None)) => {
                 self.reader.get_or_insert_default().on_replayed(*lsn);
             }
-            (Input::Asking { at, declines_lease }, _) => {
+            (Input::RequestingLease { at, declines_lease }, _) => {
                 // With a lease, each commit would wait for the line.
-                let declines = *declines_lease || cluster.is_far(self.config.id);
-                self.reader.iter_mut().for_each(|reader| reader.on_asking(*at, declines));
+                let declines = *declines_lease || cluster.is_remote_standby(self.config.id);
+                self.reader.iter_mut().for_each(|reader| reader.on_request(*at, declines));
             }
-            (Input::Offered(offer, age_ms), _) if offer.epoch == cluster.epoch => {
-                self.reader.iter_mut().for_each(|reader| reader.on_offer(*offer, *age_ms));
+            (Input::LeaseGranted(offer, age_ms), _) if offer.epoch == cluster.epoch => {
+                self.reader.iter_mut().for_each(|reader| reader.on_grant(*offer, *age_ms));
             }
-            (Input::Overslept, _) => self.reader.iter_mut().for_each(Reader::fall_behind),
-            (Input::Returned, _) => self.reader = None,
+            (Input::Suspended, _) => self.reader.iter_mut().for_each(StandbyLease::fall_behind),
+            (Input::FreshReadsOff, _) => self.reader = None,
             // The input belongs to an earlier role or to another epoch.
             _ => {}
         }
     }
 
     /// On a standby with fresh reads: its next question.
-    pub fn ask(&self) -> Ask {
-        self.reader.as_ref().map(Reader::ask).unwrap_or_default()
+    pub fn lease_request(&self) -> LeaseRequest {
+        self.reader.as_ref().map(StandbyLease::request).unwrap_or_default()
     }
 
     /// On the primary: whether a standby may get the WAL up to this position now. One that hangs
     /// sends none, because WAL is a sign of life, and a running statement can go on writing it.
     pub fn may_send(&self, to: ServerId, lsn: Lsn) -> bool {
-        let Role::Primary(primary) = &self.role else { return false };
-        !self.ailments.hangs && self.cluster.iter().any(|it| primary.may_send(it, to, lsn))
+        let SupervisorRole::Primary(primary) = &self.role else { return false };
+        !self.health.hangs && self.cluster.iter().any(|it| primary.may_send(it, to, lsn))
     }
 
     /// On the primary: how far enough voters have flushed its WAL.
-    pub fn durable(&self) -> Lsn {
-        let Role::Primary(primary) = &self.role else { return Lsn::INVALID };
+    pub fn commit_lsn(&self) -> Lsn {
+        let SupervisorRole::Primary(primary) = &self.role else { return Lsn::INVALID };
         primary.confirmed().unwrap_or_default().lsn
     }
 
@@ -206,20 +228,20 @@ impl Supervisor {
     /// so that the standbys take over.
     pub fn pulse(&self) -> Option<&Pulse> {
         match &self.role {
-            Role::Primary(primary) if !self.ailments.hangs => Some(&primary.pulse),
+            SupervisorRole::Primary(primary) if !self.health.hangs => Some(&primary.pulse),
             _ => None,
         }
     }
 
     /// On the primary: whether a standby answers, and has nearly all WAL.
-    pub fn is_near(&self, id: ServerId) -> bool {
-        let Role::Primary(primary) = &self.role else { return false };
-        self.cluster.as_ref().is_some_and(|cluster| primary.is_near(cluster, id))
+    pub fn is_nearly_caught_up(&self, id: ServerId) -> bool {
+        let SupervisorRole::Primary(primary) = &self.role else { return false };
+        self.cluster.as_ref().is_some_and(|cluster| primary.is_nearly_caught_up(cluster, id))
     }
 
     /// On the primary: whether it would hand over to this server.
     pub fn can_succeed(&self, id: ServerId) -> bool {
-        let Role::Primary(primary) = &self.role else { return false };
+        let SupervisorRole::Primary(primary) = &self.role else { return false };
         self.cluster.as_ref().is_some_and(|cluster| primary.can_succeed(cluster, id))
     }
 
@@ -230,23 +252,24 @@ impl Supervisor {
 
     /// On the primary: whether a standby answers, and stores WAL.
     pub(crate) fn answers(&self, id: ServerId) -> bool {
-        let Role::Primary(primary) = &self.role else { return false };
+        let SupervisorRole::Primary(primary) = &self.role else { return false };
         self.cluster.as_ref().is_some_and(|cluster| primary.answers(cluster, id))
     }
 
-    /// Whether this primary has got [`Input::Renew`].
-    pub(crate) fn renews(&self) -> bool {
-        matches!(&self.role, Role::Primary(primary) if primary.renews)
+    /// Whether this primary has got [`Input::RestartAsPrimary`].
+    pub(crate) fn restarts_as_primary(&self) -> bool {
+        matches!(&self.role, SupervisorRole::Primary(primary) if primary.restarts_as_primary)
     }
 
-    pub(crate) fn give_up_renewal(&mut self) {
-        if let Role::Primary(primary) = &mut self.role {
-            primary.renews = false;
+    pub(crate) fn give_up_restart(&mut self) {
+        if let SupervisorRole::Primary(primary) = &mut self.role {
+            primary.restarts_as_primary = false;
         }
     }
 
     pub(crate) fn waits_to_leave(&self) -> bool {
-        matches!(self.role, Role::Following(_)) && self.cluster.iter().any(|it| self.is_silent(it))
+        matches!(self.role, SupervisorRole::Following(_))
+            && self.cluster.iter().any(|it| self.is_silent(it))
     }
 
     fn is_silent(&self, cluster: &Cluster) -> bool {
@@ -264,12 +287,12 @@ impl Supervisor {
 
     fn on_elapsed(&mut self, ms: u32) {
         self.switchover.on_elapsed(ms);
-        self.lent_ms = self.lent_ms.saturating_sub(ms);
+        self.read_lease_ms = self.read_lease_ms.saturating_sub(ms);
         self.reader.iter_mut().for_each(|reader| reader.on_elapsed(ms));
         let sent = self.sent.take().filter(|(_, wait_ms)| *wait_ms > ms);
         self.sent = sent.map(|(command, wait_ms)| (command, wait_ms - ms));
         match (&mut self.role, &self.cluster) {
-            (Role::Primary(primary), _) => primary.on_elapsed(ms),
+            (SupervisorRole::Primary(primary), _) => primary.on_elapsed(ms),
             (_, Some(Cluster { failover_after_ms, .. })) => {
                 self.silence_ms = self.silence_ms.saturating_add(ms).min(*failover_after_ms);
                 self.pulse.take_if(|_| self.silence_ms == *failover_after_ms);
@@ -285,9 +308,11 @@ impl Supervisor {
             let era = self.cluster.as_ref().map_or(Era(0), |it| it.eras.current.number);
             match self.role {
                 _ if era != cluster.eras.current.number => self.end(Task::Restart, effects),
-                Role::Following(_) => self.close(effects),
-                Role::Promoting | Role::Primary(_) => self.end(Task::Restart, effects),
-                Role::Reading | Role::Closed(_) | Role::Ending => {}
+                SupervisorRole::Following(_) => self.close(effects),
+                SupervisorRole::Promoting | SupervisorRole::Primary(_) => {
+                    self.end(Task::Restart, effects)
+                }
+                SupervisorRole::Reading | SupervisorRole::Closed(_) | SupervisorRole::Ending => {}
             }
         }
         self.cluster = Some(cluster);
@@ -300,32 +325,40 @@ impl Supervisor {
             return effects;
         };
         self.take_turn(&cluster);
-        let Ailments { cannot_lead, cannot_count, hangs, cannot_leave, .. } = self.ailments;
-        let is_foreign = self.system.is_some_and(|system| system != cluster.system);
+        let HealthProblems {
+            cannot_lead,
+            cannot_release_commits: cannot_count,
+            hangs,
+            cannot_leave,
+            ..
+        } = self.health;
+        let is_foreign = self.system.is_some_and(|system| system != cluster.system_id);
         // A primary that has left has no lease.
-        let has_left = cluster.left(cluster.primary).is_some();
+        let has_left = cluster.leave_report(cluster.primary).is_some();
         let must_leave = self.is_silent(&cluster) || has_left;
         match &mut self.role {
-            Role::Ending => {}
+            SupervisorRole::Ending => {}
             _ if is_foreign => self.end(Task::Refuse, &mut effects),
-            Role::Reading | Role::Promoting => {}
+            SupervisorRole::Reading | SupervisorRole::Promoting => {}
             // The primary may return. To open a closed gate needs the whole replay and a majority.
-            Role::Following(_) if cannot_leave && !has_left => {}
-            Role::Following(_) if must_leave => self.close(&mut effects),
-            Role::Following(_) => {}
-            Role::Closed(wal) => {
+            SupervisorRole::Following(_) if cannot_leave && !has_left => {}
+            SupervisorRole::Following(_) if must_leave => self.close(&mut effects),
+            SupervisorRole::Following(_) => {}
+            SupervisorRole::Closed(wal) => {
                 let wal = wal.clone();
                 self.advance_closed(&cluster, &wal, must_leave, &mut effects);
             }
-            Role::Primary(it) if cannot_count || (cannot_lead && !it.is_followed(&cluster)) => {
+            SupervisorRole::Primary(it)
+                if cannot_count || (cannot_lead && !it.is_followed(&cluster)) =>
+            {
                 self.end(Task::Restart, &mut effects);
             }
-            Role::Primary(primary) => {
+            SupervisorRole::Primary(primary) => {
                 // If it went on alone, no standby could take over.
                 let rule = primary.advance(&cluster).filter(|_| !hangs);
                 effects.gate = Gate::Lead { epoch: cluster.epoch };
                 effects.lease_ms = primary.lease_ms(&cluster);
-                effects.lent_ms = Some(primary.loans.longest_ms());
+                effects.read_lease_ms = Some(primary.read_leases.longest_ms());
                 effects.confirmed = primary.released(&cluster);
                 effects.task = self.switchover.advance(primary, &cluster).or(effects.task);
                 if let Some(rule) = rule {
@@ -335,7 +368,7 @@ impl Supervisor {
                 }
             }
         }
-        if let Role::Following(missing) = self.role {
+        if let SupervisorRole::Following(missing) = self.role {
             effects.gate = Gate::Follow { primary: cluster.primary, epoch: cluster.epoch };
             if missing.is_none() {
                 self.damage = None;
@@ -344,10 +377,12 @@ impl Supervisor {
             let is_established = self.pulse.as_ref().is_some_and(|pulse| pulse.is_established);
             self.is_readable |= is_established || missing.is_none();
         }
-        self.is_readable &= !matches!(self.role, Role::Promoting | Role::Ending);
+        self.is_readable &=
+            !matches!(self.role, SupervisorRole::Promoting | SupervisorRole::Ending);
         // Until a new database opens, the cluster can give it up with all that it contains.
-        effects.is_readable = self.is_readable && cluster.eras.stage() != Some(Stage::Closed);
-        effects.fresh_ms = self.reader.as_ref().map_or(0, Reader::fresh_ms);
+        effects.is_readable =
+            self.is_readable && cluster.eras.stage() != Some(OperationStage::AwaitingQuorum);
+        effects.fresh_ms = self.reader.as_ref().map_or(0, StandbyLease::fresh_ms);
         effects.covered = self.reader.as_ref().map_or(0, |reader| reader.covered);
         effects.assert_consistent();
         self.cluster = Some(cluster);
@@ -356,23 +391,32 @@ impl Supervisor {
 
     /// After a resignation, the successor leaves first. Otherwise another one could be appointed.
     fn take_turn(&mut self, cluster: &Cluster) {
-        let is_turn = |id| id == self.config.id || cluster.left(id).is_some();
+        let is_turn = |id| id == self.config.id || cluster.leave_report(id).is_some();
         if self.is_told && cluster.successor.is_none_or(is_turn) {
             (self.is_told, self.pulse, self.silence_ms) = (false, None, cluster.failover_after_ms);
         }
     }
 
-    fn advance_closed(&mut self, cluster: &Cluster, wal: &Wal, leave: bool, effects: &mut Effects) {
+    fn advance_closed(
+        &mut self,
+        cluster: &Cluster,
+        wal: &WalHistory,
+        leave: bool,
+        effects: &mut Effects,
+    ) {
         let id = self.config.id;
         if (cluster.primary, cluster.run) == (id, self.run) {
             self.damage = None;
             self.store(Contents::Complete, effects);
-            (self.role, effects.task) = (Role::Promoting, Some(Task::Promote(cluster.timeline)));
+            (self.role, effects.task) =
+                (SupervisorRole::Promoting, Some(Task::Promote(cluster.timeline)));
             return;
         }
         if leave || cluster.primary == id {
             let left = self.statement_about(wal.end());
-            if cluster.left(id) != Some(left) && (cluster.primary != id || self.lent_ms == 0) {
+            if cluster.leave_report(id) != Some(left)
+                && (cluster.primary != id || self.read_lease_ms == 0)
+            {
                 self.state(cluster, Statement::Leave(left), effects);
             }
             return;
@@ -385,43 +429,44 @@ impl Supervisor {
         let is_from_outside = wal.is_from_outside(&pulse.wal, first_timeline);
         if self.damage.is_some() && (is_other_timeline || is_from_outside) {
             // The tables can have changes of the lost WAL, which no rewind would find.
-            self.end(Task::Copy(cluster.primary), effects);
+            self.end(Task::BaseBackup(cluster.primary), effects);
         } else if is_from_outside {
             self.end(Task::RefuseWal, effects);
         } else if self.system.is_none() || needed.is_some_and(|it| !pulse.wal.leads_to(it)) {
-            self.end(Task::Copy(cluster.primary), effects);
+            self.end(Task::BaseBackup(cluster.primary), effects);
         } else if shared != wal.end() && is_other_timeline {
             if pulse.checkpointed {
                 self.begin_rewind(shared, effects);
                 self.end(Task::Rewind(cluster.primary), effects);
             }
-        } else if self.damage == Some(Damage::Unbounded) && self.contents != Contents::Blank {
+        } else if self.damage == Some(WalDamage::Unbounded) && self.contents != Contents::Blank {
             // A part of the repair would hide the damage from the next replay.
             self.store(Contents::Blank, effects);
-        } else if cluster.ticket(id) > self.last_ticket && cluster.left(id).is_none() {
+        } else if cluster.ticket(id) > self.last_ticket && cluster.leave_report(id).is_none() {
             // Records of earlier timelines would arrive first, and a later primary may lack them.
             self.is_readable &= pulse.wal.0.iter().rev().nth(1) <= Some(&wal.end());
             // To be consistent, it can need WAL that the primary has not flushed yet.
-            self.role = Role::Following(Some(end).max(needed).filter(|end| *end > wal.end()));
+            self.role =
+                SupervisorRole::Following(Some(end).max(needed).filter(|end| *end > wal.end()));
         } else {
             self.state(cluster, Statement::Follow, effects);
         }
     }
 
-    fn statement_about(&self, end: Position) -> Left {
+    fn statement_about(&self, end: Position) -> LeaveReport {
         let end = match self.damage {
-            Some(Damage::Before(flushed)) => end.max(flushed),
-            Some(Damage::Unbounded) | None => end,
+            Some(WalDamage::Before(flushed)) => end.max(flushed),
+            Some(WalDamage::Unbounded) | None => end,
         };
-        let is_able = self.damage.is_none() && !self.ailments.cannot_lead;
+        let is_able = self.damage.is_none() && !self.health.cannot_lead;
         let (position, fitness) = match self.contents {
-            _ if self.damage == Some(Damage::Unbounded) => (end, Fitness::Blank),
+            _ if self.damage == Some(WalDamage::Unbounded) => (end, Fitness::Blank),
             Contents::Complete if is_able => (end, Fitness::Fit),
             Contents::Complete => (end, Fitness::Unfit),
             Contents::Rewound(kept) => (end.max(kept), Fitness::Unfit),
             Contents::Blank => (end, Fitness::Blank),
         };
-        Left { position, fitness, run: self.run }
+        LeaveReport { position, fitness, run: self.run }
     }
 
     /// The WAL after `shared` contains no acknowledged commit, because the primary lacks it.
@@ -436,8 +481,8 @@ impl Supervisor {
     fn found(&mut self, effects: &mut Effects) {
         let Config { id, founder, ref voters, failover_after_ms } = self.config;
         match (&self.role, self.system) {
-            (Role::Closed(_), None) if id == founder => self.end(Task::Create, effects),
-            (Role::Closed(wal), Some(system)) if id == founder => {
+            (SupervisorRole::Closed(_), None) if id == founder => self.end(Task::InitDb, effects),
+            (SupervisorRole::Closed(wal), Some(system)) if id == founder => {
                 let timeline = wal.end().timeline + if self.is_created { 0 } else { FOUNDING_GAP };
                 let (run, wanted_voters) = (self.run, voters.clone());
                 self.store(Contents::Complete, effects);
@@ -456,11 +501,12 @@ impl Supervisor {
     }
 
     fn close(&mut self, effects: &mut Effects) {
-        (self.role, self.reader, effects.task) = (Role::Reading, None, Some(Task::ReadWal));
+        (self.role, self.reader, effects.task) =
+            (SupervisorRole::Reading, None, Some(Task::ReadWal));
     }
 
     fn end(&mut self, task: Task, effects: &mut Effects) {
-        (self.role, self.reader, effects.task) = (Role::Ending, None, Some(task));
+        (self.role, self.reader, effects.task) = (SupervisorRole::Ending, None, Some(task));
     }
 
     fn store(&mut self, contents: Contents, effects: &mut Effects) {

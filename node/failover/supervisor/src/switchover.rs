@@ -34,7 +34,8 @@ impl Switchover {
     pub(crate) fn advance(&mut self, primary: &Primary, cluster: &Cluster) -> Option<Task> {
         use Switchover::{Asked, Drained, Draining, Preparing, Sending, Stopping, Unasked};
         let ready = cluster.successor.filter(|id| primary.can_succeed(cluster, *id));
-        let own = Some(cluster.primary).filter(|_| primary.renews && cluster.successor.is_none());
+        let own = Some(cluster.primary)
+            .filter(|_| primary.restarts_as_primary && cluster.successor.is_none());
         let task;
         (*self, task) = match (*self, cluster.successor.or(own), ready.or(own)) {
             // The preparation may have replaced the checkpoint after the promotion.
@@ -42,7 +43,7 @@ impl Switchover {
                 (Unasked, Some(Task::Checkpoint))
             }
             (Asked(_) | Sending(..), None, _) => (Unasked, None),
-            (Unasked | Asked(_), _, Some(_)) => (Preparing, Some(Task::Prepare)),
+            (Unasked | Asked(_), _, Some(_)) => (Preparing, Some(Task::PrepareShutdown)),
             (Unasked, Some(_), None) => (Asked(0), None),
             (Sending(end, ms), _, Some(_))
                 if ms >= LAST_WAL_MS || primary.all_have(cluster, end) =>
@@ -83,7 +84,7 @@ impl HandedOver {
 
     /// Whether it may start again, this long after the stop.
     pub fn may_start(&mut self, cluster: &Cluster, age_ms: u32) -> bool {
-        self.left_ms = self.left_ms.or(cluster.left(self.to).map(|_| age_ms));
+        self.left_ms = self.left_ms.or(cluster.leave_report(self.to).map(|_| age_ms));
         let limit_ms = self.left_ms.unwrap_or(cluster.failover_after_ms) + ELECTION_MS;
         cluster.epoch != self.epoch || age_ms >= limit_ms
     }

@@ -6,8 +6,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{
-    Cluster, Command, Era, EraInfo, Eras, Former, Generation, Kind, Loss, Lsn, Member, Position,
-    SERVERS_MAX, ServerId, SiteChange, Stage, Step, TAKE_OVER_GAP, TakeOver, Timeline, VOTERS_MAX,
+    Cluster, Command, Era, EraChange, EraInfo, Eras, FormerEra, Generation, Lsn, Member,
+    OperationKind, OperationStage, Position, SERVERS_MAX, ServerId, SiteChange, TAKE_OVER_GAP,
+    TakeOver, Timeline, UndoLoss, VOTERS_MAX,
 };
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +16,7 @@ use crate::archive::last_known_timeline;
 
 /// What a server that answers has.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Estate {
+pub struct Candidate {
     /// Whether it is a primary that the take-over would not stop, or has just heard one.
     pub knows_primary: bool,
     /// Whether it is a primary, so that its WAL can still grow.
@@ -49,7 +50,7 @@ pub enum Objection {
 
 /// How a site takes over.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct TakeOverPlan {
     /// The server with the newest keys. Its node founds the new cluster of nodes.
     pub founder: ServerId,
     /// The server with the most WAL.
@@ -67,9 +68,9 @@ pub struct Plan {
 pub fn plan(
     cluster: &Cluster,
     own: ServerId,
-    estates: &BTreeMap<ServerId, Estate>,
+    estates: &BTreeMap<ServerId, Candidate>,
     id: u64,
-) -> Result<Plan, Objection> {
+) -> Result<TakeOverPlan, Objection> {
     let (site, rule) = (cluster.site_of(own), &cluster.rule);
     if let Some((id, _)) = estates.iter().find(|(_, it)| it.knows_primary) {
         return Err(Objection::Primary(*id));
@@ -112,10 +113,16 @@ pub fn plan(
     let mut take_overs = cluster.sites.generation.take_overs.clone();
     let lsn =
         present.iter().filter_map(|id| Some(estates[id].end?.lsn)).min().unwrap_or(Lsn::INVALID);
-    take_overs.push(TakeOver { id, site: site.to_owned(), system: cluster.system, timeline, lsn });
+    take_overs.push(TakeOver {
+        id,
+        site: site.to_owned(),
+        system: cluster.system_id,
+        timeline,
+        lsn,
+    });
     let generation = Generation { take_overs, admitted };
     let change = SiteChange::TakeOver { generation: generation.clone(), furthest, present, voters };
-    Ok(Plan { founder, furthest, generation, change })
+    Ok(TakeOverPlan { founder, furthest, generation, change })
 }
 
 /// The commands that the founder sends before the take-over, and again after a crash. They return
@@ -123,26 +130,29 @@ pub fn plan(
 pub fn preparation(cluster: &Cluster, former_era: Option<Era>) -> Vec<Command> {
     let eras = &cluster.eras;
     // A restore can have been accepted without these servers, so the others must keep its database.
-    let restore = eras.operation.as_ref().filter(|it| matches!(it.kind, Kind::Restore { .. }));
-    let stages = [Stage::Preparing, Stage::Ready].into_iter();
+    let restore =
+        eras.operation.as_ref().filter(|it| matches!(it.kind, OperationKind::Restore { .. }));
+    let stages = [OperationStage::Preparing, OperationStage::Ready].into_iter();
     let stages = stages.filter(|stage| restore.is_some_and(|it| it.stage <= *stage));
-    let steps = stages.map(|stage| Step::Pass(stage, String::new()));
+    let steps = stages.map(|stage| EraChange::StageDone(stage, String::new()));
     let former = eras.former.iter().filter(|it| Some(it.era.number) == former_era);
     let steps = steps.chain(former.flat_map(|it| return_to(eras, it)));
-    steps.map(|step| Command::Era(eras.last, step)).collect()
+    steps.map(|step| Command::Era(eras.last_operation, step)).collect()
 }
 
-fn return_to(eras: &Eras, former: &Former) -> Vec<Step> {
+fn return_to(eras: &Eras, former: &FormerEra) -> Vec<EraChange> {
     let first = eras.stage().and_then(|stage| match stage {
-        Stage::Preparing | Stage::Ready | Stage::Accepted => Some(Step::Cancel(String::new())),
+        OperationStage::Preparing | OperationStage::Ready | OperationStage::Accepted => {
+            Some(EraChange::Cancel(String::new()))
+        }
         // The database can have opened, and is then kept, too.
-        Stage::Closed => Some(Step::Pass(stage, String::new())),
-        Stage::Due | Stage::Open => None,
+        OperationStage::AwaitingQuorum => Some(EraChange::StageDone(stage, String::new())),
+        OperationStage::StopPrimary | OperationStage::Open => None,
     });
-    let undo = Step::Begin {
+    let undo = EraChange::Begin {
         // The plans leave this number out, so the replaced servers cannot have used it.
-        era: EraInfo { number: eras.last + 1, ..former.era.clone() },
-        kind: Kind::Undo(Loss::Primary),
+        era: EraInfo { number: eras.last_operation + 1, ..former.era.clone() },
+        kind: OperationKind::Undo(UndoLoss::Primary),
         server: former.primary,
         is_alone: false,
         present: eras.current.clone(),
@@ -158,7 +168,7 @@ pub fn has_rejoined(members: &BTreeMap<ServerId, Member>, id: ServerId) -> bool 
 
 /// A server that is told of take-overs.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub struct Callee {
+pub struct LeftOutServer {
     /// The id with which it has registered.
     pub id: ServerId,
     /// Its name and address at that time.
@@ -168,12 +178,12 @@ pub struct Callee {
 /// The servers that take-overs have left out, by the address of their gate. They can be a majority
 /// of their old cluster. The machine forgets a removed server, so the servers pass this list on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub struct LeftOut(BTreeMap<String, Callee>);
+pub struct LeftOut(BTreeMap<String, LeftOutServer>);
 
 impl LeftOut {
     /// Those of the last take-over in `generation`, which has found these members.
     pub fn of(members: &BTreeMap<ServerId, Member>, generation: &Generation) -> LeftOut {
-        let all = members.iter().map(|(&id, member)| Callee { id, member: member.clone() });
+        let all = members.iter().map(|(&id, member)| LeftOutServer { id, member: member.clone() });
         let all = all.filter(|it| !generation.admitted.contains(&it.id));
         let all = all.filter(|it| !has_rejoined(members, it.id));
         LeftOut(all.map(|it| (it.member.gate.clone(), it)).collect())
@@ -193,9 +203,9 @@ impl LeftOut {
     }
 
     /// Those that are no members any more.
-    pub fn removed(&self, members: &BTreeMap<ServerId, Member>) -> Vec<Callee> {
+    pub fn removed(&self, members: &BTreeMap<ServerId, Member>) -> Vec<LeftOutServer> {
         let is_member =
-            |it: &Callee| members.get(&it.id).is_some_and(|now| now.name == it.member.name);
+            |it: &LeftOutServer| members.get(&it.id).is_some_and(|now| now.name == it.member.name);
         self.0.values().filter(|it| !is_member(it)).cloned().collect()
     }
 }

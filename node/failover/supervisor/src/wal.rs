@@ -5,19 +5,19 @@ use pgraft_failover::{Lsn, Position, Timeline};
 /// The end of each timeline in a server's WAL, oldest first: the lines of its history file, and
 /// then its present position. It is empty if the server has no data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Wal(pub Vec<Position>);
+pub struct WalHistory(pub Vec<Position>);
 
-impl Wal {
+impl WalHistory {
     /// The position after the last record.
     pub fn end(&self) -> Position {
         self.0.last().copied().unwrap_or_default()
     }
 
     /// The part before a position. The last timeline counts as endless.
-    pub fn until(&self, lsn: Lsn) -> Wal {
+    pub fn until(&self, lsn: Lsn) -> WalHistory {
         let place = self.0.partition_point(|end| end.lsn < lsn).min(self.0.len().saturating_sub(1));
         let last = self.0.get(place).map(|end| Position { lsn, ..*end });
-        Wal(self.0[..place].iter().copied().chain(last).collect())
+        WalHistory(self.0[..place].iter().copied().chain(last).collect())
     }
 
     /// The timeline of the WAL that ends at a position.
@@ -27,7 +27,7 @@ impl Wal {
     }
 
     /// The last position that both contain. This relies on each timeline having one content.
-    pub fn shared_with(&self, other: &Wal) -> Position {
+    pub fn shared_with(&self, other: &WalHistory) -> Position {
         let pairs = self.0.iter().zip(&other.0);
         let shared = pairs.take_while(|(mine, theirs)| mine.timeline == theirs.timeline);
         shared.map(|(mine, theirs)| *mine.min(theirs)).last().unwrap_or_default()
@@ -35,7 +35,7 @@ impl Wal {
 
     /// Whether it has commits that exist nowhere else. A rewind would remove them, or would take
     /// their timeline for ours. `first` is the first timeline of the cluster.
-    pub(crate) fn is_from_outside(&self, primary: &Wal, first: Timeline) -> bool {
+    pub(crate) fn is_from_outside(&self, primary: &WalHistory, first: Timeline) -> bool {
         let Some((end, history)) = self.0.split_last() else { return false };
         let same = primary.0.iter().position(|it| it.timeline == end.timeline);
         let shared = self.shared_with(primary);
@@ -55,11 +55,12 @@ impl Wal {
 mod tests {
     use super::*;
 
-    fn wal(ends: &[(u32, u64)]) -> Wal {
-        Wal(ends
-            .iter()
-            .map(|&(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
-            .collect())
+    fn wal(ends: &[(u32, u64)]) -> WalHistory {
+        WalHistory(
+            ends.iter()
+                .map(|&(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
+                .collect(),
+        )
     }
 
     #[test]

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use pgraft_failover::{Lsn, Position, Timeline};
-use pgraft_supervisor::Wal;
+use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::archive::{
-    Archiver, Backlog, EndSearch, Foreign, Loss, Mark, Name, PgWal, Search,
+    ArchiveBacklog, ArchiveStatus, ArchiverStats, EndSearch, ForeignTimeline, GiveUpReason, PgWal,
+    TimelineSearch, WalFile,
 };
 
 /// Each file has the size 1, and each history file is a placeholder.
 struct Folder {
-    files: BTreeMap<Name, Option<Mark>>,
+    files: BTreeMap<WalFile, Option<ArchiveStatus>>,
     size: u64,
 }
 
@@ -26,28 +27,28 @@ impl PgWal for Folder {
         Ok(self.size.saturating_sub(self.files.len() as u64))
     }
 
-    fn has(&self, name: Name) -> Result<bool, Infallible> {
+    fn has(&self, name: WalFile) -> Result<bool, Infallible> {
         Ok(self.files.contains_key(&name))
     }
 
     fn has_placeholder(&self, timeline: Timeline) -> Result<bool, Infallible> {
-        self.has(Name::History(timeline))
+        self.has(WalFile::History(timeline))
     }
 
     fn is_idle(&self) -> Result<bool, Infallible> {
-        Ok(!self.files.values().any(|it| *it == Some(Mark::Ready)))
+        Ok(!self.files.values().any(|it| *it == Some(ArchiveStatus::Ready)))
     }
 
-    fn mark(&self, name: Name) -> Result<Option<Mark>, Infallible> {
+    fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Infallible> {
         Ok(self.files.get(&name).copied().flatten())
     }
 
-    fn set_mark(&mut self, name: Name, mark: Option<Mark>) -> Result<(), Infallible> {
+    fn set_mark(&mut self, name: WalFile, mark: Option<ArchiveStatus>) -> Result<(), Infallible> {
         self.files.entry(name).and_modify(|it| *it = mark);
         Ok(())
     }
 
-    fn remove(&mut self, name: Name) -> Result<(), Infallible> {
+    fn remove(&mut self, name: WalFile) -> Result<(), Infallible> {
         self.files.remove(&name);
         Ok(())
     }
@@ -57,14 +58,14 @@ fn at(timeline: u32, lsn: u64) -> Position {
     Position { timeline: Timeline(timeline), lsn: Lsn(lsn) }
 }
 
-fn old(lsn: u64) -> Name {
-    Name::Segment(at(2, lsn))
+fn old(lsn: u64) -> WalFile {
+    WalFile::Segment(at(2, lsn))
 }
 
 /// It has inherited the first segments of timeline 2, and has written up to 500.
 struct Primary {
     folder: Folder,
-    backlog: Backlog,
+    backlog: ArchiveBacklog,
     timeline: Timeline,
 }
 
@@ -73,30 +74,40 @@ impl Primary {
         let names = (0..count)
             .filter(|_| has_them)
             .map(old)
-            .chain(Timeline(3).until(timeline).map(Name::History));
+            .chain(Timeline(3).until(timeline).map(WalFile::History));
         let mut folder = Folder { files: names.map(|it| (it, None)).collect(), size: 40 };
-        let mut backlog = Backlog::default();
-        let Ok(()) =
-            backlog.inherit(&mut folder, &Wal(vec![at(2, count)]), at(2, 0), timeline, Timeline(0));
+        let mut backlog = ArchiveBacklog::default();
+        let Ok(()) = backlog.inherit(
+            &mut folder,
+            &WalHistory(vec![at(2, count)]),
+            at(2, 0),
+            timeline,
+            Timeline(0),
+        );
         Primary { folder, backlog, timeline }
     }
 
     /// Returns the files that then wait for the archiver.
-    fn review(&mut self, archived_count: u64, failed_count: u64, failed: u64) -> Vec<Name> {
+    fn review(&mut self, archived_count: u64, failed_count: u64, failed: u64) -> Vec<WalFile> {
         let last_failed = Some(old(failed));
-        let seen = Archiver { archived_count, failed_count, last_failed, is_off: false };
-        let Ok(()) = self.backlog.review(&mut self.folder, seen);
+        let seen = ArchiverStats { archived_count, failed_count, last_failed, is_off: false };
+        let Ok(()) = self.backlog.on_archiver_stats(&mut self.folder, seen);
         self.ready()
     }
 
-    fn ready(&self) -> Vec<Name> {
-        self.folder.files.iter().filter(|it| *it.1 == Some(Mark::Ready)).map(|it| *it.0).collect()
+    fn ready(&self) -> Vec<WalFile> {
+        self.folder
+            .files
+            .iter()
+            .filter(|it| *it.1 == Some(ArchiveStatus::Ready))
+            .map(|it| *it.0)
+            .collect()
     }
 
     /// Returns the number of lookups.
-    fn look_up(&mut self, archived: &[Name]) -> usize {
+    fn look_up(&mut self, archived: &[WalFile]) -> usize {
         let mut count = 0;
-        while let Some(it) = self.backlog.next_doubt() {
+        while let Some(it) = self.backlog.next_lookup() {
             let is_found = it.needs_lookup && archived.contains(&it.name);
             let Ok(()) = self.backlog.note_lookup(&mut self.folder, it.name, is_found);
             count += usize::from(it.needs_lookup);
@@ -124,11 +135,14 @@ impl Primary {
 fn a_file_is_given_up_only_if_the_archive_takes_others() {
     let mut it = Primary::new(1, true, Timeline(3));
     let attempts: usize = (1..200).map(|failures| it.review(0, failures, 0).len()).sum();
-    assert_eq!((attempts, it.backlog.loss(old(0))), (6, None), "the archive is down");
+    assert_eq!((attempts, it.backlog.give_up_reason(old(0))), (6, None), "the archive is down");
     assert_eq!(it.folder.files[&old(0)], None, "a checkpoint would remove it");
     let counts = [(1, 199), (1, 199), (1, 200), (2, 202), (2, 203)];
     assert_eq!(counts.map(|(good, bad)| it.review(good, bad, 0).len()), [1, 1, 0, 1, 0]);
-    assert_eq!((it.backlog.loss(old(0)), it.archived().lsn), (Some(Loss::Refused), Lsn(0)));
+    assert_eq!(
+        (it.backlog.give_up_reason(old(0)), it.archived().lsn),
+        (Some(GiveUpReason::Refused), Lsn(0))
+    );
     assert_eq!((it.look_up(&[]), it.archived().lsn), (1, Lsn(500)));
 }
 
@@ -142,12 +156,12 @@ fn one_failure_settles_all_files_that_the_archive_has() {
 
 #[test]
 fn failed_files_wait_for_newer_ones_and_are_tried_singly_until_one_succeeds() {
-    let (mut it, own) = (Primary::new(3, true, Timeline(3)), Name::Segment(at(3, 6)));
+    let (mut it, own) = (Primary::new(3, true, Timeline(3)), WalFile::Segment(at(3, 6)));
     (0..3).for_each(|lsn| drop(it.review(0, lsn + 1, lsn)));
-    it.folder.files.insert(own, Some(Mark::Ready));
+    it.folder.files.insert(own, Some(ArchiveStatus::Ready));
     assert_eq!(it.review(1, 3, 2), [own]);
     assert_eq!([it.review(16, 3, 2), it.review(17, 3, 2)], [[old(0), own]; 2]);
-    it.folder.files.insert(old(0), Some(Mark::Done));
+    it.folder.files.insert(old(0), Some(ArchiveStatus::Done));
     assert_eq!(it.review(18, 3, 2), [old(1), old(2), own]);
 }
 
@@ -155,10 +169,10 @@ fn failed_files_wait_for_newer_ones_and_are_tried_singly_until_one_succeeds() {
 fn a_gap_needs_few_lookups_and_replaces_no_history_in_the_archive() {
     let mut it = Primary::new(0, true, Timeline(104));
     assert_eq!((it.ready(), it.archived().timeline), (vec![], Timeline(2)));
-    assert_eq!(it.look_up(&[3, 5].map(Timeline).map(Name::History)), 5);
+    assert_eq!(it.look_up(&[3, 5].map(Timeline).map(WalFile::History)), 5);
     assert_eq!(
         it.ready(),
-        Vec::from_iter([4].into_iter().chain(6..104).map(Timeline).map(Name::History))
+        Vec::from_iter([4].into_iter().chain(6..104).map(Timeline).map(WalFile::History))
     );
 }
 
@@ -169,7 +183,10 @@ fn a_lacking_file_is_given_up_only_if_no_server_has_it() {
     assert_eq!([2, 3].map(|id| it.backlog.lacking(id).count()), [0, 1]);
     assert_eq!(it.backlog.give_up(&BTreeSet::from([2, 3])), 1);
     assert_eq!(it.backlog.give_up(&BTreeSet::from([2])), 0);
-    assert_eq!((it.backlog.loss(old(0)), it.archived().lsn), (Some(Loss::Missing), Lsn(0)));
+    assert_eq!(
+        (it.backlog.give_up_reason(old(0)), it.archived().lsn),
+        (Some(GiveUpReason::Missing), Lsn(0))
+    );
     assert_eq!((it.look_up(&[]), it.archived().lsn), (1, Lsn(500)));
 }
 
@@ -191,7 +208,7 @@ fn more_wal_than_the_disk_holds_passes_through_it() {
     let mut it = Primary::new(100, false, Timeline(3));
     for round in 0..20 {
         assert_eq!([it.fetch(), it.fetch(), it.folder.files.len()], [5, 0, 5]);
-        it.folder.files.values_mut().for_each(|mark| *mark = Some(Mark::Done));
+        it.folder.files.values_mut().for_each(|mark| *mark = Some(ArchiveStatus::Done));
         it.review(round, 0, 0);
         assert_eq!(it.backlog.make_room(&mut it.folder), Ok(0));
     }
@@ -212,14 +229,14 @@ fn a_full_disk_removes_only_fetched_files_and_they_stay_owed() {
 #[test]
 fn the_archive_ends_before_the_first_marked_file() {
     let mut it = Primary::new(0, true, Timeline(3));
-    let names = [Name::History(Timeline(3)), Name::Segment(at(3, 6))];
-    it.folder.files.extend(names.map(|name| (name, Some(Mark::Ready))));
+    let names = [WalFile::History(Timeline(3)), WalFile::Segment(at(3, 6))];
+    it.folder.files.extend(names.map(|name| (name, Some(ArchiveStatus::Ready))));
     assert_eq!(it.archived(), at(2, 6));
 }
 
 #[test]
 fn the_next_primary_passes_all_timelines_but_those_of_a_take_over() {
-    use Foreign::{Passable, Replacing};
+    use ForeignTimeline::{Passable, Replacing};
     // The real timelines after 200 with their parents, and the last history file.
     for (real, last, taken, foreign) in [
         (&[][..], 200, 200, None),
@@ -231,7 +248,7 @@ fn the_next_primary_passes_all_timelines_but_those_of_a_take_over() {
         (&[(201, 200), (290, 188), (292, 290)], 292, 201, Some(Replacing(Timeline(292)))),
     ] {
         for known in [200, taken] {
-            let mut search = Search::new(Timeline(200), Timeline(known));
+            let mut search = TimelineSearch::new(Timeline(200), Timeline(known));
             while search.wanted() <= Timeline(last) {
                 let parent = real.iter().find(|it| Timeline(it.0) == search.wanted());
                 search.note(parent.map(|it| at(it.1, 1)).as_slice());

@@ -3,8 +3,8 @@
 
 use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_random::Rng;
-use pgraft_supervisor::Wal;
-use pgraft_supervisor::delay::{Conflict, Schedule};
+use pgraft_supervisor::WalHistory;
+use pgraft_supervisor::delay::{DelayConflict, DelaySchedule};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PlantedBug {
@@ -28,15 +28,17 @@ struct World {
     stored: Vec<Record>,
     replayed: Vec<Record>,
     is_held: bool,
-    memory: Schedule,
-    disk: Schedule,
+    memory: DelaySchedule,
+    disk: DelaySchedule,
 }
 
 impl World {
-    fn wal(&self) -> Wal {
+    fn wal(&self) -> WalHistory {
         let timeline = self.history.last().map_or(Timeline(1), |it| it.timeline + 100);
-        Wal([&self.history[..], &[Position { timeline, lsn: Lsn(self.primary.len() as u64) }]]
-            .concat())
+        WalHistory(
+            [&self.history[..], &[Position { timeline, lsn: Lsn(self.primary.len() as u64) }]]
+                .concat(),
+        )
     }
 
     fn write(&mut self) {
@@ -47,7 +49,7 @@ impl World {
         (self.now_ms, self.memory.clock_ms) = (self.now_ms + ms, self.memory.clock_ms + ms);
     }
 
-    fn receive(&mut self) -> Result<(), Conflict> {
+    fn receive(&mut self) -> Result<(), DelayConflict> {
         let (wal, arrivals) = (self.wal(), self.memory.arrivals.clone());
         self.memory.follow(&wal, |_| true)?;
         if self.bug == Some(PlantedBug::OldArrivals) {
@@ -119,7 +121,7 @@ fn run(seed: u64, bug: Option<PlantedBug>) -> Result<bool, &'static str> {
     world.act(22, 999);
     if let Err(conflict) = world.receive() {
         let has_forked = !world.primary.starts_with(&world.replayed);
-        return (has_forked && matches!(conflict, Conflict::Replayed(_)))
+        return (has_forked && matches!(conflict, DelayConflict::Replayed(_)))
             .then_some(false)
             .ok_or("the primary is refused");
     }
@@ -148,16 +150,18 @@ fn canary_each_planted_bug_is_found() {
 #[test]
 fn neither_a_former_primary_nor_a_fork_takes_records_from_a_held_server() {
     let wal = |ends: &[(u32, u64)]| {
-        Wal(ends
-            .iter()
-            .map(|&(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
-            .collect())
+        WalHistory(
+            ends.iter()
+                .map(|&(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
+                .collect(),
+        )
     };
-    let mut schedule = Schedule { delay_ms: 1, hold: Some(Lsn::INVALID), ..Schedule::default() };
+    let mut schedule =
+        DelaySchedule { delay_ms: 1, hold: Some(Lsn::INVALID), ..DelaySchedule::default() };
     schedule.begin(wal(&[(1, 5)]), 0);
     schedule.on_stored(&wal(&[(1, 7), (2, 9)]), Lsn(9));
-    assert_eq!(schedule.follow(&wal(&[(1, 8)]), |_| false), Err(Conflict::Outdated));
+    assert_eq!(schedule.follow(&wal(&[(1, 8)]), |_| false), Err(DelayConflict::Outdated));
     let forked = wal(&[(1, 7), (2, 8), (3, 20)]);
-    assert_eq!(schedule.follow(&forked, |_| true), Err(Conflict::Held(Lsn(8))));
+    assert_eq!(schedule.follow(&forked, |_| true), Err(DelayConflict::Held(Lsn(8))));
     assert_eq!(schedule.follow(&forked, |_| false).map(|()| schedule.end().lsn), Ok(Lsn(8)));
 }

@@ -3,15 +3,16 @@
 #![allow(clippy::unwrap_used, reason = "a wrong request fails the test")]
 
 use pgraft_failover::{
-    Appointment, Epoch, Era, EraInfo, Fitness, Former, Kind, Left, Lsn, Member, Operation, Place,
-    Position, Rule, Stage, Tail, Target, Timeline,
+    Appointment, Epoch, Era, EraInfo, Fitness, FormerEra, LeaveReport, Lsn, Member, Operation,
+    OperationKind, OperationStage, Place, Position, QuorumRule, RecoveryTarget, Timeline, WalTail,
 };
-use pgraft_run_types::control::{Request, Role, Server as Status};
+use pgraft_run_types::control::Request;
+use pgraft_run_types::status::{EraStatus, Role, ServerStatus};
 use pgraft_supervisor::operator::{
-    Facts, Findings, Goal, Halt, Inquiry, Watch, advice, advice_for_nodes, plan, successor,
+    Facts, Findings, Goal, GoalWatch, Inquiry, NoPlan, advice, advice_for_nodes, plan, successor,
     switchover,
 };
-use pgraft_supervisor::votes::Node;
+use pgraft_supervisor::votes::RaftMember;
 
 const END: Position = Position { timeline: Timeline(2), lsn: Lsn(0x80) };
 const UNDO: &str =
@@ -24,12 +25,13 @@ const TAKE_OVER: &str = r#"{"take_over": {"lose_commits": true}}"#;
 /// After an upgrade. n0 is the primary, n1 gets the commands, and n3 is a copy at another site.
 fn facts() -> Facts {
     let mut facts = Facts { own: 1, has_leader: true, ..Facts::default() };
-    let (it, rule) = (&mut facts.cluster, Rule::majority([0, 1, 2].into()));
+    let (it, rule) = (&mut facts.cluster, QuorumRule::majority([0, 1, 2].into()));
     (it.epoch, it.timeline, it.copies, it.wanted_voters, it.rule) =
         (Epoch(1), Timeline(2), [3].into(), rule.voters.clone(), rule.clone());
-    (it.eras.current.number, it.eras.last, it.eras.kept) = (Era(9), Era(9), [Era(0)].into());
+    (it.eras.current.number, it.eras.last_operation, it.eras.kept) =
+        (Era(9), Era(9), [Era(0)].into());
     it.eras.former =
-        Some(Former { era: EraInfo::default(), system: 0, primary: 0, rule, is_linked: true });
+        Some(FormerEra { era: EraInfo::default(), system: 0, primary: 0, rule, is_linked: true });
     facts.history.push(Appointment { reason: "upgrade".into(), ..Appointment::default() });
     for (id, site) in (0..).zip(["east", "east", "east", "west"]) {
         let name = format!("n{id}");
@@ -47,15 +49,16 @@ fn facts() -> Facts {
 
 fn without(mut facts: Facts, lost: &[usize]) -> Facts {
     for at in lost {
-        let Status { id, name, .. } = facts.servers[*at].clone();
-        facts.servers[*at] = Status { id, name, ..Status::default() };
+        let ServerStatus { id, name, .. } = facts.servers[*at].clone();
+        facts.servers[*at] = ServerStatus { id, name, ..ServerStatus::default() };
     }
     facts
 }
 
 fn ready() -> Facts {
-    let (mut facts, kind) = (facts(), Kind::Restore { target: Target::Lsn(Lsn(1)), from: None });
-    let ((era, is_alone, report, objectors), stage) = (Default::default(), Stage::Ready);
+    let (mut facts, kind) =
+        (facts(), OperationKind::Restore { target: RecoveryTarget::Lsn(Lsn(1)), from: None });
+    let ((era, is_alone, report, objectors), stage) = (Default::default(), OperationStage::Ready);
     facts.cluster.eras.operation =
         Some(Operation { era, kind, server: 1, is_alone, stage, report, objectors });
     facts
@@ -73,8 +76,8 @@ fn says(
     let said = loop {
         match plan(&request, None, &facts) {
             Ok(plan) => break format!("{} planned {:?}", plan.message(), plan.steps),
-            Err(Halt::Refused(it)) => break it.text + " refused",
-            Err(Halt::Ask(ids, inquiry)) => {
+            Err(NoPlan::Refused(it)) => break it.text + " refused",
+            Err(NoPlan::Ask(ids, inquiry)) => {
                 let mut found = Findings::default();
                 answer(ids[0], &inquiry, &mut found);
                 facts.answers.push((ids[0], inquiry, found));
@@ -136,7 +139,7 @@ fn a_restore_needs_only_enough_servers() {
 fn only_the_furthest_server_archives_an_unfinished_file() {
     let answer = |id, inquiry: &Inquiry, it: &mut Findings| {
         let end = Position { lsn: END.lsn - id, ..END };
-        it.tails.insert(Era(0), Tail { end, archived: Some(Lsn(0x40)), is_whole: true });
+        it.wal_tails.insert(Era(0), WalTail { end, archived: Some(Lsn(0x40)), is_whole: true });
         if let Inquiry::ArchiveRest { with_last, .. } = inquiry {
             assert_eq!(*with_last, id == 0);
         }
@@ -153,19 +156,19 @@ fn only_the_furthest_server_archives_an_unfinished_file() {
 #[test]
 fn an_upgrade_ends_when_the_standbys_have_the_slots() {
     let (mut facts, mut watch) =
-        (facts(), Watch::new(Goal::Era { operation: Era(9), era: Era(9) }));
+        (facts(), GoalWatch::new(Goal::Era { operation: Era(9), era: Era(9) }));
     for at in 0..4 {
-        facts.servers[at].slots.push("barman".into());
-        assert_eq!(watch.look(&facts, 0).is_running, at < 3);
+        facts.servers[at].slots.physical.push("barman".into());
+        assert_eq!(watch.check(&facts, 0).is_running, at < 3);
     }
 }
 
 #[test]
 fn a_readmitted_server_has_caught_up_only_on_the_timeline_of_the_primary() {
-    let (mut facts, mut watch) = (facts(), Watch::new(Goal::Rejoined([3].into())));
+    let (mut facts, mut watch) = (facts(), GoalWatch::new(Goal::Rejoined([3].into())));
     for (timeline, words) in [(END.timeline - 1, "goes on joining"), (END.timeline, "caught up")] {
-        facts.servers[3].timeline = Some(timeline);
-        let progress = watch.look(&facts, 0);
+        facts.servers[3].wal.timeline = Some(timeline);
+        let progress = watch.check(&facts, 0);
         assert!(progress.lines[0].contains(words), "{:?}", progress.lines);
         assert_eq!(progress.is_running, timeline < END.timeline);
     }
@@ -175,28 +178,36 @@ fn a_readmitted_server_has_caught_up_only_on_the_timeline_of_the_primary() {
 fn the_messages_fit_a_cluster_that_has_lost_all_its_databases() {
     let mut facts = facts();
     for it in &mut facts.servers {
-        let Status { id, name, era, shelves, .. } = it.clone();
-        *it = Status { id, name, era, shelves, ..Status::default() };
-        (it.role, it.blank) = (Role::Waiting, true);
+        let ServerStatus {
+            id, name, eras: EraStatus { current: era, recorded: shelves, .. }, ..
+        } = it.clone();
+        *it = ServerStatus {
+            id,
+            name,
+            eras: EraStatus { current: era, recorded: shelves, ..EraStatus::default() },
+            ..ServerStatus::default()
+        };
+        (it.role, it.health.blank) = (Role::Waiting, true);
     }
     let text = advice(&facts).unwrap().text;
     assert!(text.contains("all servers run") && text.contains("restore --to"), "{text}");
     let text = advice(&without(facts.clone(), &[2])).unwrap().text;
     assert!(text.contains("start the missing servers"), "{text}");
-    let answer =
-        |_, _: &Inquiry, it: &mut Findings| it.target = Some((Target::Lsn(Lsn(1)), "T".into()));
+    let answer = |_, _: &Inquiry, it: &mut Findings| {
+        it.target = Some((RecoveryTarget::Lsn(Lsn(1)), "T".into()))
+    };
     says(facts, r#"{"era": {"restore": {"to": "T"}}}"#, answer, &["restoring to T on n1 planned"]);
 }
 
 #[test]
 fn older_releases_are_named() {
     let mut old = without(ready(), &[0]);
-    (old.servers[2].era, old.cluster.discards.is_missing) = (None, true);
+    (old.servers[2].eras.current, old.cluster.discards.is_unsupported) = (None, true);
     old.cluster.servers.entry(1).or_default().left =
-        Some(Left { position: END, fitness: Fitness::Fit, run: 1 });
+        Some(LeaveReport { position: END, fitness: Fitness::Fit, run: 1 });
     says(old.clone(), FORCE, nothing, &["drop all logical slots", "upgrade of pgraft on n0, n2"]);
     says(without(old.clone(), &[2]), ACCEPT, nothing, &["refused", "older pgraft"]);
-    (old.servers[2].shelves, old.cluster.sites.is_missing) = (None, true);
+    (old.servers[2].eras.recorded, old.cluster.sites.is_unsupported) = (None, true);
     let delay = r#"{"delay": {"name": "n3", "order": {"delay": {"ms": 9, "apply": false}}}}"#;
     for request in [ACCEPT, TAKE_OVER, delay] {
         says(old.clone(), request, nothing, &["refused", "older pgraft"]);
@@ -207,7 +218,7 @@ fn older_releases_are_named() {
 #[test]
 fn rare_states_are_refused_with_their_remedy() {
     let (mut it, to_west) = (facts(), r#"{"move": " West"}"#);
-    it.servers[3].lag_bytes = Some(40 << 20);
+    it.servers[3].wal.lag_bytes = Some(40 << 20);
     says(it.clone(), to_west, nothing, &["refused", "n3 is still 40 MB behind"]);
     it.cluster.sites.places.remove(&2);
     says(it.clone(), to_west, nothing, &["refused", "n2 has no site"]);
@@ -221,8 +232,8 @@ fn rare_states_are_refused_with_their_remedy() {
 fn each_server_that_archives_as_a_standby_must_get_rid_of_its_backlog() {
     let answer = |id, inquiry: &Inquiry, it: &mut Findings| {
         let archived = Some(if id == 2 { Lsn(0x40) } else { END.lsn });
-        (it.archives_always, it.tails) =
-            (true, [(Era(0), Tail { end: END, archived, is_whole: true })].into());
+        (it.archives_always, it.wal_tails) =
+            (true, [(Era(0), WalTail { end: END, archived, is_whole: true })].into());
         it.problems.extend(
             matches!(inquiry, Inquiry::ArchiveRest { from: Lsn(0x40), .. })
                 .then(|| "it is full".into()),
@@ -241,7 +252,8 @@ fn a_take_over_uses_the_archive_but_does_not_need_it() {
         (Some(0), Some(150), "timeline: 250"),
     ] {
         let answer = |_, inquiry: &Inquiry, it: &mut Findings| {
-            (it.legacy.applied, it.end, it.later_timeline) = (1, end.map(Lsn), later.map(Timeline));
+            (it.take_over.applied, it.end, it.later_timeline) =
+                (1, end.map(Lsn), later.map(Timeline));
             it.problems.extend(
                 (*inquiry == Inquiry::ArchiveEnd && end.is_none()).then(|| "silence".into()),
             );
@@ -258,10 +270,13 @@ fn a_take_over_uses_the_archive_but_does_not_need_it() {
 #[test]
 fn after_a_cut_in_a_move_each_site_says_where_to_continue() {
     let (mut east, mut west) = (without(facts(), &[0, 3]), without(facts(), &[0, 1, 2]));
-    (east.cluster.primary, east.cluster.rule) = (3, Rule::majority([3].into()));
+    (east.cluster.primary, east.cluster.rule) = (3, QuorumRule::majority([3].into()));
     (west.cluster.primary, west.own, west.has_leader) = (3, 3, false);
-    west.cluster.sites.moving =
-        Some(pgraft_failover::Move { successor: 3, voters: [3].into(), former: [0, 1, 2].into() });
+    west.cluster.sites.moving = Some(pgraft_failover::SiteMove {
+        successor: 3,
+        voters: [3].into(),
+        former: [0, 1, 2].into(),
+    });
     for (facts, words) in
         [(east, "only site west has all"), (west, "site east continues by itself")]
     {
@@ -273,10 +288,11 @@ fn after_a_cut_in_a_move_each_site_says_where_to_continue() {
 /// All servers run, but have lost their data directories.
 fn emptied(mut facts: Facts) -> Facts {
     for it in &mut facts.servers {
-        (it.role, it.blank) = (Role::Waiting, true);
-        (it.running, it.open, it.fit, it.complete, it.consistent) = Default::default();
+        (it.role, it.health.blank) = (Role::Waiting, true);
+        (it.running, it.open, it.health.fit, it.health.complete, it.health.consistent) =
+            Default::default();
         facts.cluster.servers.entry(it.id).or_default().left =
-            Some(Left { position: Position::default(), fitness: Fitness::Blank, run: 1 });
+            Some(LeaveReport { position: Position::default(), fitness: Fitness::Blank, run: 1 });
     }
     facts
 }
@@ -285,11 +301,15 @@ fn emptied(mut facts: Facts) -> Facts {
 fn a_restore_whose_database_is_lost_can_be_repeated_with_the_same_target() {
     let request = r#"{"era": {"restore": {"to": "0/1", "on": null, "from": null}}}"#;
     let request: Request = serde_json::from_str(request).unwrap();
-    for (stage, begins) in [(Stage::Ready, false), (Stage::Closed, true), (Stage::Open, true)] {
+    for (stage, begins) in [
+        (OperationStage::Ready, false),
+        (OperationStage::AwaitingQuorum, true),
+        (OperationStage::Open, true),
+    ] {
         let mut facts = emptied(ready());
         facts.cluster.eras.operation.as_mut().unwrap().stage = stage;
-        while let Err(Halt::Ask(ids, inquiry)) = plan(&request, None, &facts) {
-            let target = Some((Target::Lsn(Lsn(1)), String::new()));
+        while let Err(NoPlan::Ask(ids, inquiry)) = plan(&request, None, &facts) {
+            let target = Some((RecoveryTarget::Lsn(Lsn(1)), String::new()));
             facts.answers.push((ids[0], inquiry, Findings { target, ..Findings::default() }));
         }
         assert_eq!(plan(&request, None, &facts).unwrap().steps.is_empty(), !begins, "{stage:?}");
@@ -300,7 +320,7 @@ fn a_restore_whose_database_is_lost_can_be_repeated_with_the_same_target() {
 fn the_advice_says_when_a_closed_server_has_more_than_the_archive() {
     let mut facts = emptied(facts());
     assert!(!advice(&facts).unwrap().text.contains("abandon"));
-    (facts.servers[3].consistent, facts.servers[3].replaced) = (true, true);
+    (facts.servers[3].health.consistent, facts.servers[3].membership.replaced) = (true, true);
     let text = advice(&facts).unwrap().text;
     assert!(text.contains("on n3, which loses less if the archive ends before 0/80"), "{text}");
 }
@@ -309,13 +329,13 @@ fn the_advice_says_when_a_closed_server_has_more_than_the_archive() {
 fn survivors(own: u64, lost: &[usize]) -> Facts {
     let mut facts = Facts { own, has_leader: false, ..without(facts(), lost) };
     facts.cluster.sites.places.clear();
-    facts.nodes.extend((0..5).map(|id| Node { id, votes: true, is_reached: id == own }));
+    facts.nodes.extend((0..5).map(|id| RaftMember { id, votes: true, is_reached: id == own }));
     facts.node_names.insert(4, "n4".into());
     facts
 }
 
 fn with_keys(_: u64, _: &Inquiry, it: &mut Findings) {
-    (it.legacy.applied, it.end, it.has_former, it.former_end) =
+    (it.take_over.applied, it.end, it.has_former, it.former_end) =
         (1, Some(Lsn(0x100)), true, Some(END));
 }
 
@@ -326,7 +346,7 @@ fn a_single_survivor_is_told_to_take_over_unless_that_cannot_work() {
     assert!(text.contains("take-over` on n1; to leave pgraft instead"), "{text}");
     let words = ["planned", "present one of n1", "commit n0, n2, n3", "stopped", " n4; afterwards"];
     says(facts.clone(), TAKE_OVER, with_keys, &words);
-    facts.cluster.sites.is_missing = true;
+    facts.cluster.sites.is_unsupported = true;
     assert_eq!(advice(&facts).unwrap().remedies, [(1, Request::Abandon)]);
 }
 
@@ -334,7 +354,7 @@ fn a_single_survivor_is_told_to_take_over_unless_that_cannot_work() {
 fn an_open_primary_takes_over_only_without_a_majority_and_keeps_its_own_wal() {
     let mut facts = survivors(1, &[2, 3]);
     // The standby has answered later.
-    facts.servers[1].position = Some(END.lsn + 8);
+    facts.servers[1].wal.flush_lsn = Some(END.lsn + 8);
     assert!(advice_for_nodes(&facts).unwrap().text.contains("take-over` on n0"));
     let words = ["planned", "furthest server  n0", "no commit of n0", "delivers no later WAL"];
     says(facts.clone(), TAKE_OVER, with_keys, &words);
@@ -353,12 +373,13 @@ fn a_survivor_that_was_changing_its_database_uses_the_latest_whole_one() {
     ] {
         let mut facts = survivors(1, &[0, 2, 3]);
         let it = &mut facts.servers[1];
-        (it.running, it.complete, it.consistent, it.position) = Default::default();
-        (it.era, it.kept) = (Some(Era(era)), kept.into_iter().map(Era).collect());
+        (it.running, it.health.complete, it.health.consistent, it.wal.flush_lsn) =
+            Default::default();
+        (it.eras.current, it.eras.kept) = (Some(Era(era)), kept.into_iter().map(Era).collect());
         assert!(advice(&facts).unwrap().text.contains("take-over` on n1"));
         says(facts.clone(), TAKE_OVER, with_keys, &["planned", words]);
         // This server has the present database, and is about to start it.
-        (facts.servers[1].era, facts.servers[1].complete) = (Some(Era(9)), true);
+        (facts.servers[1].eras.current, facts.servers[1].health.complete) = (Some(Era(9)), true);
         says(facts, TAKE_OVER, with_keys, &["refused", "a running PostgreSQL"]);
     }
 }
@@ -370,8 +391,8 @@ fn abandon_does_no_more_than_its_check_has_shown() {
     let shown = plan(&Request::CheckAbandon, None, &facts).unwrap();
     let consent = shown.consent(&facts.cluster.eras);
     assert!(shown.steps.is_empty() && plan(&Request::Abandon, Some(&consent), &facts).is_ok());
-    facts.servers[2].position = Some(END.lsn + 8);
-    assert!(matches!(plan(&Request::Abandon, Some(&consent), &facts), Err(Halt::Refused(_))));
+    facts.servers[2].wal.flush_lsn = Some(END.lsn + 8);
+    assert!(matches!(plan(&Request::Abandon, Some(&consent), &facts), Err(NoPlan::Refused(_))));
     says(facts, r#""check_abandon""#, nothing, &["n1 will leave", "n2 has more WAL"]);
 }
 
@@ -381,10 +402,10 @@ fn a_switchover_prefers_the_standby_for_which_it_waits_least() {
         let mut facts = facts();
         facts.cluster.preferred = preferred;
         for it in &mut facts.servers {
-            it.failover_slots =
+            it.slots.failover =
                 Some(Vec::from_iter(with_slot.contains(&it.id).then(|| "feed".into())));
         }
-        [facts.servers[1].lag_bytes, facts.servers[2].lag_bytes] =
+        [facts.servers[1].wal.lag_bytes, facts.servers[2].wal.lag_bytes] =
             megabytes.map(|it| Some(it? << 20));
         successor(&facts, None).unwrap().id
     };
@@ -397,14 +418,15 @@ fn a_switchover_prefers_the_standby_for_which_it_waits_least() {
 
 #[test]
 fn a_command_waits_while_its_request_stands_and_names_the_backlog() {
-    let (mut facts, mut watch) = (facts(), Watch::new(Goal::Serves(1)));
-    (facts.servers[1].lag_bytes, facts.servers[2].lag_bytes) = (Some(100 << 20), Some(7 << 20));
+    let (mut facts, mut watch) = (facts(), GoalWatch::new(Goal::Serves(1)));
+    (facts.servers[1].wal.lag_bytes, facts.servers[2].wal.lag_bytes) =
+        (Some(100 << 20), Some(7 << 20));
     let why = "n1 has 100 MB of WAL to replay, and the voter n2 has 7 MB of WAL to replay";
     facts.cluster.successor = Some(1);
     assert_eq!(switchover(&facts), Some(format!("n0 serves on until n1 can take over: {why}")));
-    assert!(watch.look(&facts, 9_000_000).is_running);
+    assert!(watch.check(&facts, 9_000_000).is_running);
     facts.cluster.successor = None;
-    assert!(watch.look(&facts, 9_000_001).failure.unwrap().ends_with(why));
+    assert!(watch.check(&facts, 9_000_001).failure.unwrap().ends_with(why));
 }
 
 #[test]
@@ -414,7 +436,7 @@ fn the_reinit_of_the_last_working_standby_says_what_it_waits_for() {
         message.contains("commits need n1 until n2") && message.contains("role n2 copy")
     };
     let mut two = without(facts(), &[2]);
-    two.cluster.rule = Rule::majority([0, 1].into());
+    two.cluster.rule = QuorumRule::majority([0, 1].into());
     let all = [without(facts(), &[2]), facts(), without(facts(), &[1, 2]), two];
     assert_eq!(all.map(waits), [true, false, false, false]);
 }

@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{
-    Cluster, Command, Epoch, Era, EraInfo, Former, Kind, Lsn, Member, Operation, Place, Position,
-    Rule, ServerId, SiteChange, Stage, Step, TAKE_OVER_GAP, Target, Timeline, decide,
+    Cluster, Command, Epoch, Era, EraChange, EraInfo, FormerEra, Lsn, Member, Operation,
+    OperationKind, OperationStage, Place, Position, QuorumRule, RecoveryTarget, ServerId,
+    SiteChange, TAKE_OVER_GAP, Timeline, decide,
 };
 use pgraft_supervisor::losses;
 use pgraft_supervisor::take_over::{
-    Estate, LeftOut, Objection, Reaction, first_timeline, is_founded_apart, needs_copy, plan,
+    Candidate, LeftOut, Objection, Reaction, first_timeline, is_founded_apart, needs_copy, plan,
     predates, preparation, react,
 };
-use pgraft_supervisor::votes::{self, Change, Node};
+use pgraft_supervisor::votes::{self, RaftMember, VoteChange};
 
 /// Each word is a node: `v` for a voter, `c` for a copy or `w` for a witness, then a letter for its
 /// site and one for its zone, if it has them. Node 0 is the primary, on timeline 2.
@@ -31,27 +32,28 @@ fn cluster(layout: &str) -> Cluster {
         }
     }
     let it = commands.into_iter().fold(None, |it, next| Some(decide(it, next).unwrap())).unwrap();
-    Cluster { rule: Rule::majority(it.wanted_voters.clone()), ..it }
+    Cluster { rule: QuorumRule::majority(it.wanted_voters.clone()), ..it }
 }
 
 /// The arguments have one bit for each node.
-fn nodes(layout: &str, votes: u64, reached: u64) -> Vec<Node> {
-    let node = |id| Node { id, votes: votes >> id & 1 == 1, is_reached: reached >> id & 1 == 1 };
+fn nodes(layout: &str, votes: u64, reached: u64) -> Vec<RaftMember> {
+    let node =
+        |id| RaftMember { id, votes: votes >> id & 1 == 1, is_reached: reached >> id & 1 == 1 };
     (0..layout.split(' ').count() as u64).map(node).collect()
 }
 
-fn has_majority(nodes: &[Node]) -> bool {
+fn has_majority(nodes: &[RaftMember]) -> bool {
     let voting = nodes.iter().filter(|it| it.votes);
     2 * voting.clone().filter(|it| it.is_reached).count() > voting.count()
 }
 
 /// Makes all changes, and returns the nodes that vote then.
-fn settle(cluster: &Cluster, nodes: &mut [Node]) -> Vec<ServerId> {
+fn settle(cluster: &Cluster, nodes: &mut [RaftMember]) -> Vec<ServerId> {
     let before = nodes.to_vec();
     for _ in 0..=nodes.len() {
         let (id, votes) = match votes::next(cluster, nodes) {
-            Some(Change::Promote(id)) => (id, true),
-            Some(Change::Demote(id)) => (id, false),
+            Some(VoteChange::Promote(id)) => (id, true),
+            Some(VoteChange::Demote(id)) => (id, false),
             None => return nodes.iter().filter(|it| it.votes).map(|it| it.id).collect(),
         };
         nodes.iter_mut().filter(|it| it.id == id).for_each(|it| it.votes = votes);
@@ -74,7 +76,7 @@ fn the_votes_of_every_small_cluster_settle_at_home_and_keep_their_majority() {
                 continue;
             }
             let voting = settle(&cluster, &mut nodes);
-            let far = voting.iter().filter(|id| cluster.is_elsewhere(**id)).count();
+            let far = voting.iter().filter(|id| cluster.is_at_other_site(**id)).count();
             if reached == all - 1 {
                 assert!(far == 0 || (far, voting.len()) == (1, 3), "{layout}: {nodes:?}");
                 assert!(cluster.rule.voters.iter().all(|id| voting.contains(id)), "{layout}");
@@ -127,10 +129,10 @@ fn the_status_names_the_losses_that_are_not_survived() {
 }
 
 /// For each server that answers: the end of its WAL or 0, and the index of its node.
-fn estates(all: &[(ServerId, u64, u64)]) -> BTreeMap<ServerId, Estate> {
+fn estates(all: &[(ServerId, u64, u64)]) -> BTreeMap<ServerId, Candidate> {
     let estate = |&(id, lsn, applied)| {
         let end = (lsn > 0).then_some(Position { timeline: Timeline(2), lsn: Lsn(lsn) });
-        (id, Estate { end, applied, is_fit: true, is_complete: true, ..Estate::default() })
+        (id, Candidate { end, applied, is_fit: true, is_complete: true, ..Candidate::default() })
     };
     all.iter().map(estate).collect()
 }
@@ -152,7 +154,7 @@ fn a_take_over_uses_the_most_wal_and_the_newest_keys_of_its_site() {
 #[test]
 fn a_take_over_is_refused_while_it_is_needless_or_impossible() {
     let cluster = cluster("ve ve ve cw cw");
-    let objection = |all: &[_], change: fn(&mut Estate)| {
+    let objection = |all: &[_], change: fn(&mut Candidate)| {
         let mut estates = estates(all);
         estates.values_mut().take(1).for_each(change);
         plan(&cluster, 3, &estates, 1).err()
@@ -200,7 +202,7 @@ fn a_wait_for_all_ends_when_each_server_has_its_role() {
         assert_eq!(awaited(&cluster(layout), 7, &[0, 1, 2]), [0_u64; 0], "{layout}");
         assert_eq!(awaited(&cluster(layout), 3, &[0, 2]), [1, 2], "{layout}");
     }
-    let founded = Cluster { rule: Rule::majority([0].into()), ..cluster("v v w") };
+    let founded = Cluster { rule: QuorumRule::majority([0].into()), ..cluster("v v w") };
     assert_eq!(awaited(&founded, 7, &[0, 1]), [1]);
     assert_eq!(awaited(&cluster("v w w"), 7, &[0]), [1, 2]);
 }
@@ -232,16 +234,21 @@ fn a_server_that_was_left_out_is_still_known_after_its_removal() {
 
 #[test]
 fn a_take_over_returns_to_the_former_database_from_each_stage_and_keeps_the_other() {
-    use Stage::{Accepted, Closed, Due, Open, Preparing, Ready};
-    for stage in [Preparing, Ready, Accepted, Due, Closed, Open].map(Some).into_iter().chain([None])
+    use OperationStage::{Accepted, AwaitingQuorum, Open, Preparing, Ready, StopPrimary};
+    for stage in [Preparing, Ready, Accepted, StopPrimary, AwaitingQuorum, Open]
+        .map(Some)
+        .into_iter()
+        .chain([None])
     {
         let (mut it, era) = (cluster("ve cw"), |number| EraInfo { number, ..EraInfo::default() });
-        let (rule, kind) =
-            (it.rule.clone(), Kind::Restore { target: Target::Lsn(Lsn(1)), from: None });
+        let (rule, kind) = (
+            it.rule.clone(),
+            OperationKind::Restore { target: RecoveryTarget::Lsn(Lsn(1)), from: None },
+        );
         let (server, is_alone, report, objectors) = Default::default();
         it.eras.former =
-            Some(Former { era: era(Era(0)), system: 3, primary: 0, rule, is_linked: false });
-        (it.eras.current, it.eras.last) = (era(Era(9)), Era(9));
+            Some(FormerEra { era: era(Era(0)), system: 3, primary: 0, rule, is_linked: false });
+        (it.eras.current, it.eras.last_operation) = (era(Era(9)), Era(9));
         it.eras.operation = stage.map(|stage| Operation {
             era: era(Era(9)),
             kind,
@@ -257,23 +264,27 @@ fn a_take_over_returns_to_the_former_database_from_each_stage_and_keeps_the_othe
                 it = decide(Some(it), command).unwrap();
             }
         }
-        assert_eq!((it.eras.current.number, it.system), (Era(0), 3), "{stage:?}");
-        assert!(!it.eras.is_over(Era(9)) && preparation(&it, Some(Era(0))).is_empty(), "{stage:?}");
+        assert_eq!((it.eras.current.number, it.system_id), (Era(0), 3), "{stage:?}");
+        assert!(
+            !it.eras.is_obsolete(Era(9)) && preparation(&it, Some(Era(0))).is_empty(),
+            "{stage:?}"
+        );
     }
 }
 
 #[test]
 fn a_take_over_keeps_a_restore_that_the_others_can_have_accepted() {
     let (it, era) = (cluster("ve cw"), EraInfo { number: Era(9), ..EraInfo::default() });
-    let kind = Kind::Restore { target: Target::Lsn(Lsn(1)), from: None };
-    let begin = Step::Begin { era, kind, server: 0, is_alone: false, present: EraInfo::default() };
+    let kind = OperationKind::Restore { target: RecoveryTarget::Lsn(Lsn(1)), from: None };
+    let begin =
+        EraChange::Begin { era, kind, server: 0, is_alone: false, present: EraInfo::default() };
     let mut it = decide(Some(it), Command::Era(Era(0), begin)).unwrap();
     let change = plan(&it, 1, &estates(&[(1, 5, 1)]), 1).unwrap().change;
     for command in preparation(&it, None).into_iter().chain([Command::Site(change)]) {
         it = decide(Some(it), command).unwrap();
     }
     assert_eq!(
-        (it.eras.current.number, it.eras.stage(), it.eras.is_over(Era(9))),
+        (it.eras.current.number, it.eras.stage(), it.eras.is_obsolete(Era(9))),
         (Era(0), None, false)
     );
 }

@@ -23,14 +23,14 @@ pub type Changes = BTreeMap<String, Option<String>>;
 /// What an operator can ask.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Request {
-    /// Answers with [`Accepted`]. Needs no majority.
+pub enum ConfigRequest {
+    /// Answers with [`AcceptedSettings`]. Needs no majority.
     Show,
     /// Answers with each [`Difference`]. Needs no majority.
     Differences,
     /// Answers with the [`Comparison`] for the setting of this name. Needs no majority.
     Values(String),
-    /// Answers with each [`Entry`], oldest first. Needs no majority.
+    /// Answers with each [`HistoryEntry`], oldest first. Needs no majority.
     History,
     /// Makes a new version, and answers when it is accepted or taken back.
     Change {
@@ -55,7 +55,7 @@ pub enum Request {
 
 /// The version for all servers.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
-pub struct Accepted {
+pub struct AcceptedSettings {
     /// Its number.
     pub version: u64,
     /// Its settings.
@@ -83,13 +83,13 @@ pub struct Difference {
 pub struct Comparison {
     /// A row for each server that has the setting, also if all agree.
     pub values: Vec<Difference>,
-    /// The answer to [`Request::Differences`].
+    /// The answer to [`ConfigRequest::Differences`].
     pub differences: Vec<Difference>,
 }
 
 /// One version in the history.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct Entry {
+pub struct HistoryEntry {
     /// Its number.
     pub version: u64,
     /// When it was proposed.
@@ -134,7 +134,7 @@ pub fn changes(old: &Settings, new: &Settings) -> Changes {
 }
 
 /// A value that is on or off.
-pub fn switch(value: &str) -> Option<bool> {
+pub fn parse_bool(value: &str) -> Option<bool> {
     let words = ["off", "on", "false", "true", "no", "yes", "0", "1"];
     words.iter().position(|word| value.trim().eq_ignore_ascii_case(word)).map(|at| at % 2 == 1)
 }

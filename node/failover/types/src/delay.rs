@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// What an operator can ask for. The answer comes when the server shows the effect.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Order {
+pub enum DelayRequest {
     /// Begins or changes the delay.
     Delay {
         /// 0 ends it.
@@ -24,7 +24,7 @@ pub enum Order {
 /// The state of a delayed standby.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Delay {
+pub struct DelayStatus {
     /// The delay. It is 0 while the server replays the rest of its WAL.
     pub ms: u64,
     /// Whether the operator holds the replay.

@@ -1,5 +1,5 @@
 //! The requests for a restore to a time, and for a major upgrade. Those that begin work return at
-//! once; [`Request::Progress`] follows it.
+//! once; [`EraRequest::Progress`] follows it.
 
 use pgraft_failover::Era;
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the fields are the flags of the two commands")]
-pub enum Request {
+pub enum EraRequest {
     Restore {
         to: String,
         on: Option<String>,
@@ -42,10 +42,10 @@ pub enum Request {
     Progress,
 }
 
-impl Request {
+impl EraRequest {
     /// Whether it only says what would happen.
     pub fn is_check(&self) -> bool {
-        use Request::{Accept, Undo, Upgrade};
+        use EraRequest::{Accept, Undo, Upgrade};
         matches!(self, Accept { check, .. } | Upgrade { check, .. } | Undo { check, .. } if *check)
     }
 }
@@ -53,10 +53,10 @@ impl Request {
 /// The number of steps in a change of the database.
 pub const STEPS: u8 = 5;
 
-/// The answer to [`Request::Progress`].
+/// The answer to [`EraRequest::Progress`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Progress {
+pub struct CommandProgress {
     /// The number of the last operation.
     pub number: Era,
     /// What the cluster and its servers do, or the result.

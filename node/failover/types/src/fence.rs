@@ -1,5 +1,5 @@
 //! What a PostgreSQL server inherits from `pgraft run`: the memory of the [`Fence`], and a datagram
-//! socket on which a background worker answers each [`Question`] with a [`Report`].
+//! socket on which a background worker answers each [`WalQuestion`] with a [`WalReport`].
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use pgraft_failover::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
-/// The environment variable that contains [`Inherited`], as JSON.
+/// The environment variable that contains [`InheritedFds`], as JSON.
 pub const VARIABLE: &str = "PGRAFT_INHERITED";
 /// The version of everything in this file. The extension refuses to start with another one.
 pub const VERSION: u32 = 1;
@@ -33,7 +33,7 @@ const LATE_NS_MAX: u64 = 5_000_000_000;
 
 /// The file descriptors that the server inherits.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub struct Inherited {
+pub struct InheritedFds {
     /// See [`VERSION`].
     pub version: u32,
     /// A file for [`Fence::map`].
@@ -215,7 +215,7 @@ pub fn now_ns() -> u64 {
 
 /// One datagram of JSON from `pgraft run`. SQL could not answer it before recovery is consistent.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub struct Question {
+pub struct WalQuestion {
     /// The report repeats it.
     pub number: u64,
     /// End a pause of the replay first.
@@ -224,7 +224,7 @@ pub struct Question {
 
 /// One datagram of JSON from the worker. Its values are read after the question has arrived.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
-pub struct Report {
+pub struct WalReport {
     /// The number of the question.
     pub number: u64,
     /// `RecoveryInProgress()`.

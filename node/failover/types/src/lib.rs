@@ -12,6 +12,7 @@ pub mod control;
 pub mod delay;
 pub mod eras;
 pub mod fence;
+pub mod status;
 pub mod versions;
 
 pub use pgraft_failover::{Epoch, Era, Lsn, Timeline};

@@ -2,24 +2,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::control::{Role, Server};
+use crate::status::{Role, ServerStatus};
 
 /// All releases that report no version have this number.
 pub const UNREPORTED: &str = "1.0.0";
 
 /// The version of a server. `None` if it has not answered.
-fn number(server: &Server) -> Option<&str> {
-    server.pgraft_version.as_deref().or((server.role != Role::Unknown).then_some(UNREPORTED))
+fn number(server: &ServerStatus) -> Option<&str> {
+    server
+        .process
+        .pgraft_version
+        .as_deref()
+        .or((server.role != Role::Unknown).then_some(UNREPORTED))
 }
 
 /// Lists the servers by version, if those that have answered differ. Two builds with one number
 /// differ if both know their commit, and it is not the same.
-pub fn mixed(servers: &[Server]) -> Option<String> {
+pub fn mixed(servers: &[ServerStatus]) -> Option<String> {
     let mut groups = BTreeMap::<String, Vec<&str>>::new();
     for (server, version) in servers.iter().filter_map(|it| Some((it, number(it)?))) {
         let alike = servers.iter().filter(|it| number(it) == Some(version));
-        let commits = BTreeSet::from_iter(alike.filter_map(|it| it.pgraft_commit.as_deref()));
-        let build = match server.pgraft_commit.as_deref() {
+        let commits =
+            BTreeSet::from_iter(alike.filter_map(|it| it.process.pgraft_commit.as_deref()));
+        let build = match server.process.pgraft_commit.as_deref() {
             _ if commits.len() < 2 => version.to_owned(),
             commit => format!("{version} (commit {})", commit.unwrap_or("unknown")),
         };
@@ -42,7 +47,8 @@ mod tests {
 
     fn of(answers: [&str; 3]) -> Option<String> {
         let server = |(id, fields): (u8, &str)| {
-            serde_json::from_str::<Server>(&format!(r#"{{"name": "n{id}", {fields}}}"#)).unwrap()
+            serde_json::from_str::<ServerStatus>(&format!(r#"{{"name": "n{id}", {fields}}}"#))
+                .unwrap()
         };
         mixed(&Vec::from_iter((1..).zip(answers).map(server)))
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use pgraft_run_types::delay::Delay;
+use pgraft_run_types::delay::DelayStatus;
 
 use crate::sample_node::{SampleNode, Server, sample_servers};
 
@@ -18,7 +18,7 @@ fn document(path: &str) -> String {
 /// The name and the type of each exported metric.
 fn exported() -> BTreeSet<(String, String)> {
     let mut overview = sample_servers();
-    overview.servers[0].delay = Some(Delay { ms: 60_000, held: true, replayed_us: 0 });
+    overview.servers[0].delay = Some(DelayStatus { ms: 60_000, held: true, replayed_us: 0 });
     let server = Server::start(SampleNode::leader()).with_servers(overview);
     let (_, text) = server.get("/metrics");
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));

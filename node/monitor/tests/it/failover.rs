@@ -1,6 +1,6 @@
 //! Tests the pages of a node that `pgraft run` has started.
 
-use pgraft_run_types::control::{Defect, Overview, Role};
+use pgraft_run_types::status::{Defect, Overview, Role};
 use serde_json::Value;
 
 use crate::page::shown_by;
@@ -41,8 +41,9 @@ fn the_metrics_describe_this_server() {
     );
     let mut overview = Overview { paused: true, ..sample_servers() };
     let own = &mut overview.servers[0];
-    (own.role, own.lag_bytes, own.lag_seconds, own.standbys) = (Role::Copying, None, None, vec![]);
-    (own.open, own.blank, own.fit) = (false, true, false);
+    (own.role, own.wal.lag_bytes, own.wal.lag_seconds, own.wal.standbys) =
+        (Role::Copying, None, None, vec![]);
+    (own.open, own.health.blank, own.health.fit) = (false, true, false);
     assert_eq!(
         failover_metrics(&serving(overview)),
         "role{role=\"primary\"} 0, role{role=\"standby\"} 0, role{role=\"copying\"} 1, open 0, \
@@ -55,7 +56,8 @@ fn the_metrics_describe_this_server() {
 #[test]
 fn defects_are_counted_by_their_kind() {
     let mut overview = sample_servers();
-    overview.servers[0].defects = vec![Defect { kind: "slots".to_owned(), ..Defect::default() }];
+    overview.servers[0].health.defects =
+        vec![Defect { kind: "slots".to_owned(), ..Defect::default() }];
     let (_, text) = serving(overview).get("/metrics");
     for end in ["slots\"} 1", "collation\"} 0"] {
         assert!(text.contains(&format!("pgraft_failover_defects{{kind=\"{end}")), "{text}");
@@ -69,7 +71,7 @@ fn the_health_includes_the_servers() {
     assert_eq!(good["failover"], serde_json::json!(sample_servers()));
 
     let mut overview = Overview { paused: true, ..sample_servers() };
-    overview.servers[2].blank = true;
+    overview.servers[2].health.blank = true;
     let warned = status(overview.clone());
     assert_eq!(warned["health"], "warning");
     assert_eq!(warned["problems"][0]["what"], "node3 cannot become the primary now.");
@@ -101,7 +103,7 @@ fn the_page_lists_the_servers() {
 #[test]
 fn both_ports_have_the_earliest_expiry_once() {
     let mut overview = sample_servers();
-    overview.servers[0].certificate_expires = Some(1_700_000_000);
+    overview.servers[0].process.certificate_expires = Some(1_700_000_000);
     for text in [pgraft_monitor::failover_metrics(&overview), serving(overview).get("/metrics").1] {
         let lines = Vec::from_iter(text.lines().filter(|it| it.starts_with("pgraft_certificate")));
         assert_eq!(lines, ["pgraft_certificate_expiry_timestamp_seconds 1700000000"]);

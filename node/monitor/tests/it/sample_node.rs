@@ -9,7 +9,10 @@ use axum::routing::get;
 use pgraft_client::report::Report;
 use pgraft_monitor::{Measurements, Node, Question, RequestKind, routes};
 use pgraft_run_types::Epoch;
-use pgraft_run_types::control::{self, Overview, Request, Response, Role};
+use pgraft_run_types::control::{self, Request, Response};
+use pgraft_run_types::status::{
+    HealthStatus, Lag, MembershipStatus, Overview, Role, ServerStatus, WalStatus,
+};
 use serde_json::{Value, json};
 
 const PAGE: &str = include_str!("../../src/page.html");
@@ -97,20 +100,23 @@ impl SampleNode {
 
 /// Three servers of `pgraft run`. Node 2 is the primary.
 pub(crate) fn sample_servers() -> Overview {
-    let server = |id: u64| control::Server {
+    let server = |id: u64| ServerStatus {
         id,
         name: format!("node{id}"),
         role: if id == 2 { Role::Primary } else { Role::Standby },
-        voter: true,
         running: true,
         open: true,
-        fit: true,
-        fresh: Some(true),
-        fresh_delay_us: Some(500_000),
-        lag_bytes: Some(if id == 1 { 52_000 } else { 0 }),
-        lag_seconds: Some(u64::from(id == 1)),
-        standbys: vec![control::Lag { name: "node4".to_owned(), ..control::Lag::default() }],
-        ..control::Server::default()
+        membership: MembershipStatus { voter: true, ..MembershipStatus::default() },
+        health: HealthStatus { fit: true, ..HealthStatus::default() },
+        wal: WalStatus {
+            fresh: Some(true),
+            fresh_delay_us: Some(500_000),
+            lag_bytes: Some(if id == 1 { 52_000 } else { 0 }),
+            lag_seconds: Some(u64::from(id == 1)),
+            standbys: vec![Lag { name: "node4".to_owned(), ..Lag::default() }],
+            ..WalStatus::default()
+        },
+        ..ServerStatus::default()
     };
     Overview {
         epoch: Epoch(4),

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_run_types::config::{self, Accepted, Difference, Entry, RESTART, RULES, RULES_NOTE};
+use pgraft_run_types::config::{
+    self, AcceptedSettings, Difference, HistoryEntry, RESTART, RULES, RULES_NOTE,
+};
 
 use crate::failover::table;
 
-pub(super) fn accepted(Accepted { version, settings }: &Accepted) -> String {
+pub(super) fn accepted(AcceptedSettings { version, settings }: &AcceptedSettings) -> String {
     let shared = RULES.iter().filter(|name| settings.contains_key(**name));
     let shared = shared.map(|it| format!("# {it}.conf is shared; see `pgraft config show {it}`\n"));
     format!("# version {version}\n{}{}", String::from_iter(shared), config::text(settings))
@@ -79,7 +81,7 @@ pub(super) fn comparison(name: &str, values: Option<&[Difference]>, all: &[Diffe
     text
 }
 
-pub(super) fn history(all: &[Entry]) -> String {
+pub(super) fn history(all: &[HistoryEntry]) -> String {
     let rows = all.iter().map(|it| {
         let changes = it.changes.iter().map(|(name, value)| match value {
             None => format!("reset {name}"),

@@ -3,7 +3,7 @@
 use clap::{ArgGroup, Args};
 use pgraft_node::settings::units;
 use pgraft_run_types::control::Request;
-use pgraft_run_types::delay::Order;
+use pgraft_run_types::delay::DelayRequest;
 
 const DELAYS_MS: std::ops::RangeInclusive<u128> = 1_000..=366 * 86_400_000;
 
@@ -26,8 +26,8 @@ pub(crate) struct Replay {
 
 impl Replay {
     pub(super) fn request(self) -> Request {
-        let plain = if self.hold { Order::Hold } else { Order::Resume };
-        Request::Delay { name: self.name, order: self.to.map_or(plain, Order::To) }
+        let plain = if self.hold { DelayRequest::Hold } else { DelayRequest::Resume };
+        Request::Delay { name: self.name, order: self.to.map_or(plain, DelayRequest::To) }
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use pgraft_run_types::control::{self, Begun};
-use pgraft_run_types::eras::{Progress, Request, is_label};
+use pgraft_run_types::eras::{CommandProgress, EraRequest, is_label};
 use serde_json::{Value, json};
 
 use super::steps::{Shown, bar};
@@ -86,9 +86,9 @@ pub(super) fn restore(connection: &Connection, arguments: Restore) -> Result<(),
         Some(to) => {
             let label = from.as_ref().and_then(|it| it.to_str()).filter(|it| is_label(it));
             let from = label.map(str::to_owned).or(from.as_ref().map(absolute).transpose()?);
-            carry_out(connection, Request::Restore { to, on, from })
+            carry_out(connection, EraRequest::Restore { to, on, from })
         }
-        None if accept => shared.confirm(connection, |check| Request::Accept {
+        None if accept => shared.confirm(connection, |check| EraRequest::Accept {
             alone: shared.alone,
             check,
             lose_commits: shared.lose_commits,
@@ -102,14 +102,14 @@ pub(super) fn upgrade(connection: &Connection, arguments: &Upgrade) -> Result<()
     let (Shared { alone, check, .. }, bindir) = (&arguments.shared, absolute(bindir)?);
     say(connection, "each server tries the new version; the cluster goes on serving");
     let rehearsal = !arguments.no_rehearsal;
-    carry_out(connection, Request::Upgrade { bindir, alone: *alone, check: *check, rehearsal })
+    carry_out(connection, EraRequest::Upgrade { bindir, alone: *alone, check: *check, rehearsal })
 }
 
 impl Shared {
     fn run(&self, connection: &Connection, of_upgrade: bool) -> Result<(), Error> {
         if self.undo {
             let lose_commits = self.lose_commits;
-            return self.confirm(connection, |check| Request::Undo {
+            return self.confirm(connection, |check| EraRequest::Undo {
                 of_upgrade,
                 lose_commits,
                 check,
@@ -118,17 +118,17 @@ impl Shared {
         if self.finish {
             return carry_out(
                 connection,
-                Request::Finish { of_upgrade, lose_commits: self.lose_commits },
+                EraRequest::Finish { of_upgrade, lose_commits: self.lose_commits },
             );
         }
-        carry_out(connection, Request::Cancel { of_upgrade })
+        carry_out(connection, EraRequest::Cancel { of_upgrade })
     }
 
     /// First says what a request loses. A person at a terminal must then agree.
     fn confirm(
         &self,
         connection: &Connection,
-        request: impl Fn(bool) -> Request,
+        request: impl Fn(bool) -> EraRequest,
     ) -> Result<(), Error> {
         let shown = tell(connection, request(true))?;
         if self.check {
@@ -145,13 +145,13 @@ fn say(connection: &Connection, message: &str) {
     connection.print(&json!({ "message": message.trim() }), message);
 }
 
-fn tell(connection: &Connection, request: Request) -> Result<Begun, Error> {
+fn tell(connection: &Connection, request: EraRequest) -> Result<Begun, Error> {
     let begun = begin(connection, control::Request::Era(request), Value::Null)?;
     say(connection, &begun.message);
     Ok(begun)
 }
 
-fn carry_out(connection: &Connection, request: Request) -> Result<(), Error> {
+fn carry_out(connection: &Connection, request: EraRequest) -> Result<(), Error> {
     follow(connection, &tell(connection, request)?.goal)
 }
 
@@ -168,7 +168,7 @@ fn follow(connection: &Connection, goal: &Value) -> Result<(), Error> {
             |why| Error::Other(format!("{why}. The work goes on; see `pgraft failover status`"));
         let now = data(connection, &control::Request::Watch(goal.clone()));
         draw("");
-        let now: Progress = now.map_err(lost)?;
+        let now: CommandProgress = now.map_err(lost)?;
         if let Some(why) = now.failure {
             return Err(Error::Other(why));
         }

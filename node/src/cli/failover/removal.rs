@@ -19,7 +19,7 @@ pub(super) fn run(connection: &Connection, name: &str) -> Result<(), Error> {
         return result;
     }
     let mut message = format!("{name} is removed");
-    if own.iter().any(|it| !it.kept.is_empty()) {
+    if own.iter().any(|it| !it.eras.kept.is_empty()) {
         message += "\n--undo can no longer use its kept databases";
     }
     connection.print(&json!({ "message": message, "name": name }), &message);

@@ -1,7 +1,7 @@
 //! `pgraft failover restart`. The servers finish each step by themselves, so this command can end
 //! at any time.
 
-use pgraft_run::rolling::{Action, RollingRestart};
+use pgraft_run::rolling::{RollingAction, RollingRestart};
 use pgraft_run_types::control::Response;
 use serde_json::json;
 use tokio::time::Instant;
@@ -22,14 +22,14 @@ pub(super) fn run(connection: &Connection, only_pending: bool) -> Result<(), Err
             other => return Err(unexpected(&other)),
         };
         match rolling.advance(&overview, began.elapsed()).map_err(stopped)? {
-            Action::Ask => {}
-            Action::Wait(text) => {
+            RollingAction::Ask => {}
+            RollingAction::Wait(text) => {
                 if let Some(text) = text {
                     tell(&text);
                 }
                 std::thread::sleep(PAUSE);
             }
-            Action::Restart(request, text) => {
+            RollingAction::Restart(request, text) => {
                 tell(&text);
                 let response = send(connection, &request, JOB_TIME).map_err(stopped)?;
                 if let Response::Done { message, .. } = response {
@@ -37,7 +37,7 @@ pub(super) fn run(connection: &Connection, only_pending: bool) -> Result<(), Err
                 }
                 began = Instant::now();
             }
-            Action::Finish(message) => {
+            RollingAction::Finish(message) => {
                 let result = json!({ "message": message, "restarted": rolling.restarted() });
                 connection.print(&result, &message);
                 return Ok(());

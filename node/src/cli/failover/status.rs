@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_run_types::control::{Overview, Postgres, Role, Server};
+use pgraft_run_types::status::{Overview, PostgresStatus, Role, ServerStatus};
 use pgraft_run_types::versions::UNREPORTED;
 
 use super::table;
@@ -31,7 +31,7 @@ pub(super) fn text(overview: &Overview) -> String {
             ),
         );
     }
-    let expires = overview.servers.iter().filter_map(|it| it.certificate_expires).min();
+    let expires = overview.servers.iter().filter_map(|it| it.process.certificate_expires).min();
     lines.extend(expires.map(|it| format!("certificates     until {}", pgraft_tls::date(it))));
     let mut list = |title: &str, items: &[String]| {
         lines.extend((!items.is_empty()).then(|| format!("{title:17}{}", items.join(", "))));
@@ -52,22 +52,29 @@ pub(super) fn text(overview: &Overview) -> String {
     lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
     lines.push(String::new());
     let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];
-    lines.push(match overview.servers.iter().all(|it| it.site.is_empty() && it.zone.is_empty()) {
-        true => table(titles, overview.servers.iter().map(row)),
-        false => {
-            let rows = overview.servers.iter().map(|it| {
-                let names = [&it.site, &it.zone].map(|it| if it.is_empty() { "-" } else { it });
-                with_place(row(it), names.map(str::to_owned))
-            });
-            table(with_place(titles, ["site", "zone"]), rows)
-        }
-    });
+    lines.push(
+        match overview
+            .servers
+            .iter()
+            .all(|it| it.membership.site.is_empty() && it.membership.zone.is_empty())
+        {
+            true => table(titles, overview.servers.iter().map(row)),
+            false => {
+                let rows = overview.servers.iter().map(|it| {
+                    let names = [&it.membership.site, &it.membership.zone]
+                        .map(|it| if it.is_empty() { "-" } else { it });
+                    with_place(row(it), names.map(str::to_owned))
+                });
+                table(with_place(titles, ["site", "zone"]), rows)
+            }
+        },
+    );
     lines.join("\n")
 }
 
 fn versions(overview: &Overview) -> Option<String> {
     // Such a release also drops the versions from the answers of the other servers.
-    if overview.servers.iter().all(|it| it.pgraft_version.is_none()) {
+    if overview.servers.iter().all(|it| it.process.pgraft_version.is_none()) {
         let own = pgraft_version::NUMBER;
         return Some(format!("differ: this command has {own}, and its server runs {UNREPORTED}"));
     }
@@ -79,49 +86,51 @@ fn with_place<T>(row: [T; 9], [site, zone]: [T; 2]) -> [T; 11] {
     [id, name, site, zone, role, open, voter, timeline, position, lag, note]
 }
 
-fn row(server: &Server) -> [String; 9] {
+fn row(server: &ServerStatus) -> [String; 9] {
     let yes = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-    let is_unfit = !server.fit && !server.blank && server.note.is_empty();
+    let is_unfit = !server.health.fit && !server.health.blank && server.note.is_empty();
     let delay = server
+        .wal
         .fresh_delay_us
         .map(|us| format!("fresh reads add {:.1} ms to a commit", us as f64 / 1e3));
-    let Postgres { pending_restart, not_in_force, .. } = &server.postgres;
+    let PostgresStatus { pending_restart, not_in_force, .. } = &server.postgres;
     let pending = format!("restart pending for {}", pending_restart.join(", "));
     let overruled = format!("not in force: {}", not_in_force.join(", "));
-    let expiry = server.certificate_expires.and_then(crate::cert::warning);
-    let waited = server.archive_delay_seconds;
+    let expiry = server.process.certificate_expires.and_then(crate::cert::warning);
+    let waited = server.archiver.delay_seconds;
     let archive = format!("WAL has waited {waited} s for the archiver, see the log");
     // Without a primary, every standby waits to catch up.
-    let catches_up = server.catches_up && server.lag_bytes.is_some() && server.note.is_empty();
+    let catches_up =
+        server.wal.catches_up && server.wal.lag_bytes.is_some() && server.note.is_empty();
     let notes = [
-        (server.fresh == Some(true), "fresh"),
-        (server.fresh == Some(false), "not fresh"),
+        (server.wal.fresh == Some(true), "fresh"),
+        (server.wal.fresh == Some(false), "not fresh"),
         (delay.is_some(), delay.as_deref().unwrap_or_default()),
-        (server.preferred, "preferred"),
-        (server.blank && !server.note.contains("blank"), "blank"),
-        (is_unfit && server.voter && server.running, "not fit"),
+        (server.membership.preferred, "preferred"),
+        (server.health.blank && !server.note.contains("blank"), "blank"),
+        (is_unfit && server.membership.voter && server.running, "not fit"),
         (catches_up, "it catches up"),
         (waited >= ARCHIVE_SECONDS_MIN, &archive),
         (!pending_restart.is_empty(), &pending),
         (!not_in_force.is_empty(), &overruled),
-        (server.pool_failure.as_deref() == Some("resume"), "switchover_command fails, see the log"),
-        (server.settings_failed, "new settings have failed, see `pgraft config show --diff`"),
+        (server.pool.failure.as_deref() == Some("resume"), "switchover_command fails, see the log"),
+        (server.settings.failed, "new settings have failed, see `pgraft config show --diff`"),
         (expiry.is_some(), expiry.as_deref().unwrap_or_default()),
         (!server.note.is_empty(), &server.note),
     ];
     let seconds =
-        server.lag_seconds.filter(|it| *it >= LAG_SECONDS_MIN).map(|it| format!("{it} s"));
-    let lag = Vec::from_iter(server.lag_bytes.map(size).into_iter().chain(seconds));
+        server.wal.lag_seconds.filter(|it| *it >= LAG_SECONDS_MIN).map(|it| format!("{it} s"));
+    let lag = Vec::from_iter(server.wal.lag_bytes.map(size).into_iter().chain(seconds));
     let notes: Vec<&str> = notes.iter().filter(|(is_so, _)| *is_so).map(|note| note.1).collect();
     [
         server.id.to_string(),
         server.name.clone(),
         server.role.name().to_owned(),
         yes(server.open),
-        yes(server.voter),
-        or_dash(server.timeline.map(|timeline| timeline.to_string())),
-        or_dash(server.position.map(|lsn| lsn.to_string())),
+        yes(server.membership.voter),
+        or_dash(server.wal.timeline.map(|timeline| timeline.to_string())),
+        or_dash(server.wal.flush_lsn.map(|lsn| lsn.to_string())),
         or_dash((!lag.is_empty()).then(|| lag.join(", "))),
         notes.join("; "),
     ]

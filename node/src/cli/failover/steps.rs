@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_run_types::eras::{Progress, STEPS};
+use pgraft_run_types::eras::{CommandProgress, STEPS};
 
 /// The note of a server is printed when it has lasted for so many looks, and then again if its
 /// numbers have changed. Most notes pass sooner.
@@ -14,7 +14,7 @@ pub(super) struct Shown(BTreeMap<String, (u64, String)>);
 
 impl Shown {
     /// A program gets all notes, and no numbers of steps.
-    pub(super) fn new_lines(&mut self, now: &Progress, for_program: bool) -> Vec<String> {
+    pub(super) fn new_lines(&mut self, now: &CommandProgress, for_program: bool) -> Vec<String> {
         let (mut before, mut new) = (std::mem::take(&mut self.0), Vec::new());
         for (place, line) in now.lines.iter().enumerate() {
             let (name, rest) = line.split_once(':').unwrap_or((line, ""));
@@ -35,7 +35,7 @@ impl Shown {
 }
 
 /// One line for a terminal with 80 columns.
-pub(super) fn bar(now: &Progress, seconds: u64) -> String {
+pub(super) fn bar(now: &CommandProgress, seconds: u64) -> String {
     let width = 4 * usize::from(STEPS);
     let done =
         now.step.map(|it| format!("[{:width$}] ", "#".repeat(4 * usize::from(it.max(1)) - 2)));
@@ -52,13 +52,13 @@ mod tests {
     fn steps_are_numbered_and_only_lasting_notes_are_printed() {
         let at = |note: String| {
             let lines = vec!["a starts".to_owned(), note];
-            Progress { lines, step: Some(3), is_running: true, ..Progress::default() }
+            CommandProgress { lines, step: Some(3), is_running: true, ..CommandProgress::default() }
         };
         let notes = (0..15).map(|it| format!("  b: {it} % copied")).chain(["  b: waits".into()]);
         let mut shown = Shown::default();
         let printed = Vec::from_iter(notes.flat_map(|it| shown.new_lines(&at(it), false)));
         assert_eq!(printed, ["[3/5] a starts", "  b: 10 % copied"]);
-        let last = Progress { is_running: false, ..at("  b: waits".into()) };
+        let last = CommandProgress { is_running: false, ..at("  b: waits".into()) };
         assert_eq!(shown.new_lines(&last, false), ["  b: waits"]);
         assert_eq!(bar(&last, 7), "[##########          ] 7 s  b: waits");
     }

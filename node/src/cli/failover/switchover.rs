@@ -3,7 +3,8 @@
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use pgraft_run_types::control::{Overview, Request, Response, Role};
+use pgraft_run_types::control::{Request, Response};
+use pgraft_run_types::status::{Overview, Role};
 use tokio::time::Instant;
 
 use super::{QUESTION_TIME, ask};
@@ -26,12 +27,12 @@ fn announce(overview: &Overview, request: &Request) {
     for it in overview.servers.iter().filter(|it| it.role == Role::Primary) {
         let stays = match request {
             Request::Switch { to, .. } => to.as_ref() == Some(&it.name),
-            Request::Move(site) => *site == it.site,
+            Request::Move(site) => *site == it.membership.site,
             Request::Remove(name) => *name != it.name,
             _ => true,
         };
-        if !stays && !it.local_slots.is_empty() {
-            let (name, slots) = (&it.name, it.local_slots.join(", "));
+        if !stays && !it.slots.local.is_empty() {
+            let (name, slots) = (&it.name, it.slots.local.join(", "));
             eprintln!("these logical slots lack the option failover, and stay on {name}: {slots}");
         }
     }

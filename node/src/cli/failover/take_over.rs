@@ -2,7 +2,7 @@
 //! course, so this command watches the result.
 
 use pgraft_run_types::control::{Begun, Request};
-use pgraft_run_types::eras::Progress;
+use pgraft_run_types::eras::CommandProgress;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -18,14 +18,14 @@ pub(super) fn run(connection: &Connection, lose_commits: bool) -> Result<(), Err
     let began = Instant::now();
     loop {
         let state = match data(connection, &Request::Watch(goal.clone())) {
-            Ok(Progress { failure: Some(why), .. }) => return Err(Error::Other(why)),
-            Ok(Progress { is_running: false, lines, name, .. }) => {
+            Ok(CommandProgress { failure: Some(why), .. }) => return Err(Error::Other(why)),
+            Ok(CommandProgress { is_running: false, lines, name, .. }) => {
                 let message = lines.concat();
                 connection
                     .print(&json!({ "message": message, "name": name, "loss": loss }), &message);
                 return Ok(());
             }
-            Ok(Progress { lines, .. }) => lines.concat(),
+            Ok(CommandProgress { lines, .. }) => lines.concat(),
             Err(why) => why.to_string(),
         };
         if began.elapsed() > WAIT_TIME {

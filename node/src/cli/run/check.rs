@@ -54,7 +54,7 @@ pub(super) fn run(connection: &Connection, all: All) -> Result<(), Error> {
     if let Ok(Response::Servers(own)) =
         control::ask(&options.data_dir, &Request::Own, Duration::from_secs(2))
     {
-        let defects = own.servers.iter().flat_map(|it| &it.defects);
+        let defects = own.servers.iter().flat_map(|it| &it.health.defects);
         defects.for_each(|defect| eprintln!("warning: {}", defect.text));
     }
     if options.serves_etcd {

@@ -1,12 +1,14 @@
 //! PostgreSQL's archiver, `restore_command` and the transfer of segments, around the shipped
-//! [`Backlog`].
+//! [`ArchiveBacklog`].
 
 use std::collections::BTreeSet;
 
 use pgraft_failover::{Lsn, Position, ServerId, TAKE_OVER_GAP, Timeline};
 use pgraft_supervisor::Gate;
-use pgraft_supervisor::archive::{Archiver, Backlog, Doubt, Mark, Name, PgWal, segments};
-use pgraft_supervisor::keeper::{Event, News};
+use pgraft_supervisor::archive::{
+    ArchiveBacklog, ArchiveStatus, ArchiverStats, PendingLookup, PgWal, WalFile, segments,
+};
+use pgraft_supervisor::keeper::{Event, Observation};
 
 use super::Driver;
 use crate::network::{LOG, Message};
@@ -24,9 +26,9 @@ const REVIEWS_MAX: u32 = 100;
 #[derive(Default)]
 pub(super) struct Archiving {
     timeline: Timeline,
-    backlog: Backlog,
+    backlog: ArchiveBacklog,
     folder: Folder,
-    archiver: Archiver,
+    archiver: ArchiverStats,
     /// PostgreSQL has marked its own segments up to here.
     marked: Lsn,
     /// Whether `archive_command` fails for an equal file, too.
@@ -41,13 +43,13 @@ impl Driver {
         if let Gate::Follow { primary, epoch } = self.keeper.gate() {
             let theirs = world.server(primary);
             if theirs.gate == (Gate::Lead { epoch }) && world.reaches(self.id, primary) {
-                self.tell(world, Event::Learned(News::Archived(theirs.notes.archived)));
+                self.tell(world, Event::Observed(Observation::Archived(theirs.notes.archived)));
             }
             // Its slot is emptied.
             if world.one_in(30) {
                 world.archive.removed.insert(self.id, self.keeper.flushed().lsn);
             }
-        } else if self.keeper.leads() && self.postgres.is_some() {
+        } else if self.keeper.gate_leads() && self.postgres.is_some() {
             let others = self.keeper.cluster().into_iter().flat_map(|it| it.members.keys());
             let others = others.copied().filter(|id| *id != self.id).collect();
             self.archiving.work(world, self.id, &others);
@@ -59,24 +61,24 @@ impl Driver {
 
     /// A part of the promotion.
     pub(super) fn inherit(&mut self, world: &mut World, timeline: Timeline) {
-        let (wal, notes) = (self.keeper.wal().clone(), self.keeper.notes());
+        let (wal, notes) = (self.keeper.wal().clone(), self.keeper.persistent_state());
         let end = Position { lsn: wal.end().lsn.align_down(SEGMENT), ..wal.end() };
         let mut from = notes.archived.map_or(end, |it| Position { lsn: it.lsn.min(end.lsn), ..it });
         if notes.archived.is_none() || !world.archive.backups.contains_key(&notes.era) {
             world.archive.backups.insert(notes.era, from);
         }
-        self.tell(world, Event::Learned(News::Archived(Some(from))));
+        self.tell(world, Event::Observed(Observation::Archived(Some(from))));
         if world.bug == Some(PlantedBug::NoPlaceholders) {
             from.timeline = timeline;
         }
         let mut folder = Folder {
-            marks: [(Name::History(timeline), Mark::Ready)].into(),
+            marks: [(WalFile::History(timeline), ArchiveStatus::Ready)].into(),
             first: world.first_kept(self.id).min(end.lsn),
             timelines: wal.0.iter().map(|it| it.timeline).collect(),
             ..Folder::default()
         };
         world.archive.removed.insert(self.id, folder.first);
-        let (mut backlog, is_strict) = (Backlog::default(), world.one_in(2));
+        let (mut backlog, is_strict) = (ArchiveBacklog::default(), world.one_in(2));
         let Ok(()) = backlog.inherit(&mut folder, &wal, from, timeline, Timeline(0));
         self.archiving = Archiving {
             timeline,
@@ -92,11 +94,14 @@ impl Driver {
     fn report_archive(&mut self, world: &mut World) {
         let Archiving { timeline, ref mut backlog, ref folder, .. } = self.archiving;
         let Ok(archived) =
-            backlog.advance(folder, Position { timeline, lsn: self.keeper.durable() });
+            backlog.advance(folder, Position { timeline, lsn: self.keeper.commit_lsn() });
         let is_complete = !backlog.has_inherited() && archived.timeline == timeline;
         // The simulated restores read single records instead of files.
-        let lsn = world.archive(self.id, self.keeper.durable()).lsn.min(archived.lsn);
-        self.tell(world, Event::Learned(News::Archived(Some(Position { lsn, ..archived }))));
+        let lsn = world.archive(self.id, self.keeper.commit_lsn()).lsn.min(archived.lsn);
+        self.tell(
+            world,
+            Event::Observed(Observation::Archived(Some(Position { lsn, ..archived }))),
+        );
         let is_newest = world.cluster().is_some_and(|it| it.timeline == timeline);
         if !(is_newest && world.archive_works() && world.has_log(self.id) && world.one_in(5)) {
             return;
@@ -113,7 +118,7 @@ impl Driver {
         if is_complete {
             world.check_recovery(self.id, archived, search.foreign().is_some());
         }
-        if let Some(command) = self.keeper.report_of_archive(search.taken(), true) {
+        if let Some(command) = self.keeper.archive_timelines_command(search.taken(), true) {
             world.mail.send(self.id, LOG, Message::Command(command));
         }
     }
@@ -123,7 +128,7 @@ impl Archiving {
     fn work(&mut self, world: &mut World, id: ServerId, others: &BTreeSet<ServerId>) {
         let before = self.backlog.pending().len();
         self.run_archiver(world, id);
-        let Ok(()) = self.backlog.review(&mut self.folder, self.archiver);
+        let Ok(()) = self.backlog.on_archiver_stats(&mut self.folder, self.archiver);
         let Ok(_) = self.backlog.make_room(&mut self.folder);
         let answering = Vec::from_iter(others.iter().filter(|it| world.reaches(id, **it)));
         answering.iter().for_each(|from| self.fetch(world, **from));
@@ -135,7 +140,7 @@ impl Archiving {
         // The status reports a timeline whose number another server has used.
         let is_able = world.archive_works()
             && answering.len() == others.len()
-            && self.archiver.last_failed != Some(Name::History(self.timeline));
+            && self.archiver.last_failed != Some(WalFile::History(self.timeline));
         let is_idle = is_able && before > 0 && before == self.backlog.pending().len();
         self.idle_reviews = if is_idle { self.idle_reviews + 1 } else { 0 };
         if self.idle_reviews > REVIEWS_MAX {
@@ -145,7 +150,7 @@ impl Archiving {
 
     fn run_archiver(&mut self, world: &mut World, id: ServerId) {
         for name in segments(&world.data(id).wal(), self.marked, SEGMENT) {
-            self.folder.marks.insert(name, Mark::Ready);
+            self.folder.marks.insert(name, ArchiveStatus::Ready);
             self.marked += SEGMENT;
         }
         for _ in 0..BATCH {
@@ -160,7 +165,7 @@ impl Archiving {
                 return;
             }
             world.archive.files.insert(name, content);
-            self.folder.marks.insert(name, Mark::Done);
+            self.folder.marks.insert(name, ArchiveStatus::Done);
             self.archiver.archived_count += 1;
         }
     }
@@ -180,11 +185,11 @@ impl Archiving {
     }
 
     fn look_up(&mut self, world: &mut World, id: ServerId) {
-        while let Some(Doubt { name, needs_lookup }) = self.backlog.next_doubt() {
+        while let Some(PendingLookup { name, needs_lookup }) = self.backlog.next_lookup() {
             let theirs = world.archive.files.get(&name).filter(|_| world.archive_works());
             let is_found = needs_lookup
                 && theirs.is_some_and(|it| name.lsn().is_none() || *it == world.content(id, name));
-            let loss = self.backlog.loss(name).filter(|_| !is_found);
+            let loss = self.backlog.give_up_reason(name).filter(|_| !is_found);
             if loss.is_some() && world.bug != Some(PlantedBug::GapUnreported) {
                 world.note(format_args!("server {id} gives up {name:?}: {loss:?}"));
                 let (era, end) = (world.server(id).notes.era, world.data(id).end());

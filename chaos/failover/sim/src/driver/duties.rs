@@ -3,12 +3,12 @@
 use std::rc::Rc;
 
 use pgraft_failover::{Command, Lsn, Timeline, decide};
-use pgraft_run_types::control::Server as Status;
-use pgraft_run_types::delay::Delay;
+use pgraft_run_types::delay::DelayStatus;
+use pgraft_run_types::status::{EraStatus, MembershipStatus, ServerStatus};
 use pgraft_supervisor::Phase;
-use pgraft_supervisor::keeper::{Event, Goal, News};
+use pgraft_supervisor::keeper::{Event, KeeperRequest, Observation};
 use pgraft_supervisor::take_over::{Reaction, needs_copy, preparation, react};
-use pgraft_supervisor::votes::{self, Change};
+use pgraft_supervisor::votes::{self, VoteChange};
 
 use super::Driver;
 use crate::injection::Request;
@@ -32,9 +32,9 @@ impl Driver {
         let is_copied = server.files.schedule.is_none()
             && needs_copy(&former, newest.unwrap_or(Timeline(0)), &new);
         self.transition = server.transition.clone();
-        self.tell(world, Event::Learned(News::Joined(self.id)));
+        self.tell(world, Event::Observed(Observation::Joined(self.id)));
         if part == Transition::Joining && is_copied {
-            self.tell(world, Event::Asked(Goal::Reinit));
+            self.tell(world, Event::Requested(KeeperRequest::Reinit));
         }
     }
 
@@ -48,19 +48,25 @@ impl Driver {
         let kept = server.shelves.iter().filter(|(_, it)| it.0.is_usable() && it.1.is_some());
         let held = server.files.schedule.is_some_and(|it| it.1);
         let replayed_us = keeper.replays_late().into();
-        let mut status = keeper.status(Status {
+        let mut status = keeper.status(ServerStatus {
             running: self.postgres.is_some(),
-            founds: matches!(server.transition, Some((_, Transition::Founding { .. }))),
-            kept: kept.map(|it| *it.0).collect(),
             open,
-            replaced: server.transition.is_some(),
-            shelves: Some(server.shelves.keys().copied().collect()),
-            delay: keeper.delay_ms().map(|ms| Delay { ms, held, replayed_us }),
-            ..Status::default()
+            delay: keeper.delay_ms().map(|ms| DelayStatus { ms, held, replayed_us }),
+            membership: MembershipStatus {
+                founds: matches!(server.transition, Some((_, Transition::Founding { .. }))),
+                replaced: server.transition.is_some(),
+                ..MembershipStatus::default()
+            },
+            eras: EraStatus {
+                kept: kept.map(|it| *it.0).collect(),
+                recorded: Some(server.shelves.keys().copied().collect()),
+                ..EraStatus::default()
+            },
+            ..ServerStatus::default()
         });
         if status.delay.is_some() {
-            (status.blank, status.complete) = (false, true);
-            status.fit = keeper.replays_late() && !status.left_behind;
+            (status.health.blank, status.health.complete) = (false, true);
+            status.health.fit = keeper.replays_late() && !status.eras.left_behind;
         }
         let server = world.server_mut(self.id);
         (server.status, server.last_pulse) = (status, keeper.last_pulse().zip(keeper.silence_ms()));
@@ -74,11 +80,12 @@ impl Driver {
             .is_some_and(|it| world.reaches(self.id, it) && world.server(it).status.running)
             && world.bug != Some(PlantedBug::FounderNotAsked)
         {
-            self.tell(world, Event::Learned(News::FounderAnswers));
+            self.tell(world, Event::Observed(Observation::FounderAnswers));
         }
         let tails = world.tails(self.id).into_iter();
-        for command in
-            tails.filter_map(|(era, it)| self.keeper.report_of(era, it)).chain(self.settle(world))
+        for command in tails
+            .filter_map(|(era, it)| self.keeper.kept_database_command(era, it))
+            .chain(self.settle(world))
         {
             world.mail.send(self.id, LOG, Message::Command(command));
         }
@@ -89,13 +96,15 @@ impl Driver {
             self.load_schedule(world);
         }
         self.tend_archive(world);
-        if let Some(primary) = self.keeper.followed().filter(|it| world.reaches(self.id, *it)) {
+        if let Some(primary) =
+            self.keeper.followed_primary().filter(|it| world.reaches(self.id, *it))
+        {
             let has_slot = world.server(primary).files.has_slot;
             if self.keeper.has_caught_up() && world.has_lease(primary) && world.one_in(5) {
                 world.server_mut(self.id).files.has_slot = has_slot;
             }
         } else if self.keeper.takes_commits() && !world.is_deposed(self.id) {
-            world.replicate(self.id, self.keeper.durable());
+            world.replicate(self.id, self.keeper.commit_lsn());
             if world.has_log(self.id) && world.one_in(5) {
                 self.adjust_nodes(world);
             }
@@ -104,13 +113,13 @@ impl Driver {
 
     /// Disables the subscription, and waits for the quorum.
     fn settle(&self, world: &mut World) -> Option<Command> {
-        let (command, data) = (self.keeper.settlement()?, world.data(self.id));
+        let (command, data) = (self.keeper.subscriptions_disabled_command()?, world.data(self.id));
         if subscription(data).is_some() {
             world.server_mut(self.id).statement = Some(world::Change::Unsubscribe);
             return None;
         }
         let is_safe = last(data, world::Change::Unsubscribe, Lsn::MAX)
-            .is_none_or(|it| it.end.lsn <= self.keeper.durable());
+            .is_none_or(|it| it.end.lsn <= self.keeper.commit_lsn());
         world.server_mut(self.id).files.holds_subscriptions &= !is_safe;
         is_safe.then_some(command)
     }
@@ -125,7 +134,7 @@ impl Driver {
 
     pub(super) fn load_schedule(&mut self, world: &mut World) {
         let ms = world.server(self.id).files.schedule.map(|it| it.0);
-        self.tell(world, Event::Learned(News::Delayed(ms)));
+        self.tell(world, Event::Observed(Observation::Delayed(ms)));
     }
 
     fn adjust_nodes(&self, world: &mut World) {
@@ -136,13 +145,14 @@ impl Driver {
             log::apply(world, Command::Forget(*id));
         }
         let (id, votes) = match votes::next(cluster, &Vec::from_iter(world.nodes_of(self.id))) {
-            Some(Change::Promote(id)) => (id, true),
-            Some(Change::Demote(id)) => (id, false),
+            Some(VoteChange::Promote(id)) => (id, true),
+            Some(VoteChange::Demote(id)) => (id, false),
             None => return,
         };
         let suffices = |world: &World| {
             let voting = world.nodes_of(self.id).filter(|it| it.votes);
-            2 * voting.clone().filter(|it| !cluster.is_elsewhere(it.id)).count() > voting.count()
+            2 * voting.clone().filter(|it| !cluster.is_at_other_site(it.id)).count()
+                > voting.count()
         };
         let did_suffice = suffices(world);
         world.note(format_args!("node {id} has a vote: {votes}"));
@@ -154,7 +164,8 @@ impl Driver {
     }
 
     fn follow_take_overs(&mut self, world: &mut World) {
-        let can_hear = world.server(self.id).node.cluster.is_some() && self.keeper.fate().is_none();
+        let can_hear =
+            world.server(self.id).node.cluster.is_some() && self.keeper.final_phase().is_none();
         for from in world.ids().filter(|_| can_hear) {
             let is_closed =
                 matches!(world.server(self.id).transition, Some((_, Transition::Closed)));

@@ -1,8 +1,10 @@
 //! What a restore or a major upgrade does to the files, and the work beside the jobs.
 
-use pgraft_failover::{Command, Era, Kind, Loss, Lsn, Stage, Step, Target};
+use pgraft_failover::{
+    Command, Era, EraChange, Lsn, OperationKind, OperationStage, RecoveryTarget, UndoLoss,
+};
 use pgraft_model_postgres::Data;
-use pgraft_supervisor::keeper::{Job, Outcome};
+use pgraft_supervisor::keeper::{Job, JobOutcome};
 
 use super::Driver;
 use crate::log;
@@ -14,29 +16,32 @@ use crate::world::{Files, World};
 impl Driver {
     /// Without an operator, each restore is accepted.
     pub(super) fn work_beside(&self, world: &mut World) {
-        let waste =
-            world.server(self.id).shelves.keys().copied().find(|it| self.keeper.discards(*it));
+        let waste = world
+            .server(self.id)
+            .shelves
+            .keys()
+            .copied()
+            .find(|it| self.keeper.must_delete_era(*it));
         if let Some(era) = waste {
             world.server_mut(self.id).shelves.remove(&era);
             if world.accepted.contains(&era) {
                 world.violate(Property::KeptUntilFinish, &format!("the restore {era} is deleted"));
             }
         }
-        let Some(it) = self.keeper.side_work() else { return };
-        let (era, mut step) = (it.era.number, Step::Pass(it.stage, String::new()));
+        let Some(it) = self.keeper.staging_operation() else { return };
+        let (era, mut step) = (it.era.number, EraChange::StageDone(it.stage, String::new()));
         match (&it.kind, it.stage) {
-            (_, Stage::Ready) if world.has_operator => return,
-            (&Kind::Restore { target: Target::Lsn(lsn), .. }, Stage::Preparing)
-                if world.has_operator =>
-            {
-                match self.recover(world, lsn) {
-                    Some(data) => {
-                        world.restored.entry(era).or_insert(data);
-                    }
-                    None => step = Step::Cancel("the archive lacks the target".to_owned()),
+            (_, OperationStage::Ready) if world.has_operator => return,
+            (
+                &OperationKind::Restore { target: RecoveryTarget::Lsn(lsn), .. },
+                OperationStage::Preparing,
+            ) if world.has_operator => match self.recover(world, lsn) {
+                Some(data) => {
+                    world.restored.entry(era).or_insert(data);
                 }
-            }
-            (Kind::Restore { .. }, Stage::Accepted) => {
+                None => step = EraChange::Cancel("the archive lacks the target".to_owned()),
+            },
+            (OperationKind::Restore { .. }, OperationStage::Accepted) => {
                 self.make(world, era, world.restored[&era].clone())
             }
             _ => {}
@@ -53,13 +58,13 @@ impl Driver {
             return Some(Data { system: own.system, records });
         }
         // In a rescue, the operator repeats the command with the last target that the error names.
-        let found = world.recover(cluster, Target::Lsn(lsn))?;
+        let found = world.recover(cluster, RecoveryTarget::Lsn(lsn))?;
         (found.is_at_target || !world.has_faults).then_some(found.data)
     }
 
-    fn convert(&self, world: &mut World, number: Era) -> Outcome {
+    fn convert(&self, world: &mut World, number: Era) -> JobOutcome {
         match self.keeper.operation().map(|it| &it.kind) {
-            Some(&Kind::Upgrade { links, .. }) => {
+            Some(&OperationKind::Upgrade { links, .. }) => {
                 self.make(world, number, Data { system: number.0, ..world.data(self.id).clone() });
                 world.note_upgrade(self.id, number);
                 let server = world.server_mut(self.id);
@@ -67,41 +72,50 @@ impl Driver {
                     (files.has_slot, files.linked) =
                         (server.files.has_slot, links.then_some(server.notes.era));
                 }
-                Outcome::Marked(number.0)
+                JobOutcome::SystemId(number.0)
             }
-            Some(Kind::Undo(Loss::None))
+            Some(OperationKind::Undo(UndoLoss::None))
                 if !world.is_unchanged(self.id) && world.bug != Some(PlantedBug::UndoUnchecked) =>
             {
-                Outcome::Failed("it has taken commits".to_owned())
+                JobOutcome::Failed("it has taken commits".to_owned())
             }
-            _ => Outcome::Marked(world.data(self.id).system),
+            _ => JobOutcome::SystemId(world.data(self.id).system),
         }
     }
 
     fn make(&self, world: &mut World, era: Era, data: Data) {
-        let notes = self.keeper.notes_for_founder(era, data.system, data.end());
+        let notes = self.keeper.state_for_new_era(era, data.system, data.end());
         let files = Files { marker: Some(notes.marker), ..Files::default() };
         world.server_mut(self.id).shelves.entry(era).or_insert((notes, Some((files, data))));
     }
 
-    pub(super) fn exchange(&self, world: &mut World, job: Job) -> Outcome {
+    pub(super) fn exchange(&self, world: &mut World, job: Job) -> JobOutcome {
         self.claim_directory(world);
         let has_log = world.has_log(self.id);
-        let (era, bug, server) = (self.keeper.notes().era, world.bug, world.server_mut(self.id));
+        let (era, bug, server) =
+            (self.keeper.persistent_state().era, world.bug, world.server_mut(self.id));
         match job {
-            Job::Convert(number) => return self.convert(world, number),
-            Job::Refound { .. } if !has_log => return Outcome::Failed("no majority".to_owned()),
-            Job::Refound { number, epoch, system } => {
-                log::apply(world, Command::Era(number, Step::Seal { epoch, system }));
+            Job::FinishDatabase(number) => return self.convert(world, number),
+            Job::BeginEra { .. } if !has_log => {
+                return JobOutcome::Failed("no majority".to_owned());
             }
-            Job::Pack(_) => {
+            Job::BeginEra { number, epoch, system } => {
+                log::apply(
+                    world,
+                    Command::Era(number, EraChange::PrimaryStopped { epoch, system }),
+                );
+            }
+            Job::SaveEraState(_) => {
                 let is_forgotten = bug == Some(PlantedBug::LinkedFilesCount);
-                let notes =
-                    if is_forgotten { self.keeper.notes() } else { self.keeper.notes_for_shelf() };
+                let notes = if is_forgotten {
+                    self.keeper.persistent_state()
+                } else {
+                    self.keeper.state_for_era_folder()
+                };
                 server.shelves.insert(era, (notes, None));
                 server.files.saved = server.files.saved.or(server.files.own_files_of);
             }
-            Job::Shelve => {
+            Job::MoveEraOut => {
                 let files = server.files;
                 let (_, shelf) = server.shelves.get_mut(&era).expect("`Pack` comes first");
                 *shelf = server.data.take().map(|data| (files, data)).or(shelf.take());
@@ -130,9 +144,9 @@ impl Driver {
                     server.data = Some(data);
                 }
                 server.owes_copy = false;
-                return Outcome::Unshelved(notes);
+                return JobOutcome::EraMovedIn(notes);
             }
         }
-        Outcome::Done
+        JobOutcome::Done
     }
 }

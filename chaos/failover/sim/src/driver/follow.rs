@@ -5,7 +5,7 @@ use std::time::Duration;
 use pgraft_failover::{Epoch, Position, ServerId};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::Gate;
-use pgraft_supervisor::keeper::{Fact, Progress};
+use pgraft_supervisor::keeper::{Activity, PostgresEvent};
 use pgraft_supervisor::redial::{Redial, replaces_stream};
 use pgraft_transport::attempts::{OPEN_MAX, pause};
 
@@ -154,7 +154,7 @@ impl Driver {
             Duration::from_millis(stream.backoff_ms),
             keeper.has_backlog(),
             false,
-        ) && (age_ms <= TICK_MS || keeper.progress() == Progress::Idle)
+        ) && (age_ms <= TICK_MS || keeper.progress() == Activity::Idle)
         {
             world.note(format_args!("server {} replaces its stream", self.id));
             world.hang_up(self.id, Purpose::Wal);
@@ -169,9 +169,9 @@ impl Driver {
         };
         let has_wal = std::mem::take(&mut stream.has_wal);
         if stream.reported_ms.max(stream.since_ms) + SILENT_MS_MAX < self.now_ms {
-            self.see(world, Fact::HeldUp);
+            self.see(world, PostgresEvent::Blocked);
         } else if has_wal && stream.since_ms + LASTING_MS < self.now_ms {
-            self.see(world, Fact::Advancing);
+            self.see(world, PostgresEvent::Advancing);
         }
     }
 
@@ -235,10 +235,10 @@ impl Driver {
             (stream.reported, stream.reported_ms) = (report, self.now_ms);
             connection.to_primary.push(Message::Report(report));
             if applied > self.keeper.replayed() {
-                self.see(world, Fact::Replayed(applied));
+                self.see(world, PostgresEvent::Replayed(applied));
             }
             if flushed > self.keeper.flushed() {
-                self.see(world, Fact::Flushed(flushed));
+                self.see(world, PostgresEvent::Flushed(flushed));
             }
         }
         Receiver::Streaming(stream)

@@ -2,7 +2,9 @@
 
 use pgraft_failover::{Epoch, Lsn, Position, ServerId};
 use pgraft_model_postgres::Record;
-use pgraft_supervisor::keeper::{DriftNews, Event, Fact, JobId, News, Served};
+use pgraft_supervisor::keeper::{
+    DriftEvent, Event, JobId, Observation, PostgresEvent, ServingPrimary,
+};
 use pgraft_supervisor::{Gate, Input, Phase, Pulse, Supervisor};
 
 use super::{Driver, NS_PER_MS};
@@ -30,14 +32,17 @@ impl Driver {
                 self.on_state(world, state);
                 job.into_iter().for_each(|job| self.on_answer(job, None));
             }
-            Message::Pause(at) => self.tell(world, Event::Learned(News::PauseAsked(at))),
+            Message::Pause(at) => self.tell(world, Event::Observed(Observation::PauseAsked(at))),
             Message::Pulse { pulse, defects, sent_ms, serves, limits, progress } => {
-                self.tell(world, Event::Learned(News::Progress(from, progress)));
-                defects.into_iter().for_each(|it| self.compare(world, DriftNews::Primary(it)));
+                self.tell(world, Event::Observed(Observation::Progress(from, progress)));
+                defects.into_iter().for_each(|it| self.compare(world, DriftEvent::Primary(it)));
                 if serves {
-                    let served =
-                        Served { primary: from, at: (pulse.epoch, sent_ms * NS_PER_MS), port: 0 };
-                    self.tell(world, Event::Learned(News::Served(served)));
+                    let served = ServingPrimary {
+                        primary: from,
+                        at: (pulse.epoch, sent_ms * NS_PER_MS),
+                        port: 0,
+                    };
+                    self.tell(world, Event::Observed(Observation::PrimaryServes(served)));
                 }
                 if gate == (Gate::Follow { primary: from, epoch: pulse.epoch }) {
                     self.replay_limits(world, limits);
@@ -45,15 +50,15 @@ impl Driver {
                 self.on_pulse(world, from, pulse, sent_ms);
             }
             Message::Answer { answer, is_intact, is_blank, progress, sent_ms } => {
-                self.tell(world, Event::Learned(News::Progress(from, progress)));
-                self.tell(world, Event::Learned(News::Blank(from, is_blank)));
-                self.compare(world, DriftNews::Standby(from, is_intact));
+                self.tell(world, Event::Observed(Observation::Progress(from, progress)));
+                self.tell(world, Event::Observed(Observation::Blank(from, is_blank)));
+                self.compare(world, DriftEvent::Standby(from, is_intact));
                 let age_ms = self.age_ms(world, sent_ms);
-                self.step(world, Input::Answered { from, age_ms, answer });
+                self.step(world, Input::PulseAnswered { from, age_ms, answer });
             }
             Message::Wal { .. } if world.server(self.id).files.lacks_new_wal => {
-                let error =
-                    (!world.server(self.id).files.gets_no_error).then_some(Fact::StreamFailed);
+                let error = (!world.server(self.id).files.gets_no_error)
+                    .then_some(PostgresEvent::StreamFailed);
                 error.into_iter().for_each(|it| self.see(world, it));
             }
             Message::Wal { epoch, after, records }
@@ -63,7 +68,7 @@ impl Driver {
             {
                 let position = world.data(self.id).end();
                 world.mail.send(self.id, from, Message::Flushed { epoch, position });
-                self.see(world, Fact::Flushed(position));
+                self.see(world, PostgresEvent::Flushed(position));
             }
             Message::Flushed { epoch, position } if gate == (Gate::Lead { epoch }) => {
                 self.standbys.insert(from, position);
@@ -89,7 +94,7 @@ impl Driver {
 
     fn on_fetch(&self, world: &mut World, from: ServerId, job: JobId) {
         if self.keeper.phase() == Phase::Primary
-            && world.server(from).notes.era == self.keeper.notes().era
+            && world.server(from).notes.era == self.keeper.persistent_state().era
         {
             let data = world.data(self.id).clone();
             world.mail.send(self.id, from, Message::Fetched(job, data, self.is_checkpointed));
@@ -98,7 +103,7 @@ impl Driver {
 
     pub(super) fn note_applied(&mut self, world: &mut World, from: ServerId, lsn: Lsn) {
         if self.keeper.plans_hand_over() {
-            self.tell(world, Event::Learned(News::Applied(from, lsn)));
+            self.tell(world, Event::Observed(Observation::Applied(from, lsn)));
         }
     }
 
@@ -114,8 +119,8 @@ impl Driver {
         }
     }
 
-    pub(super) fn compare(&mut self, world: &mut World, news: DriftNews) {
-        self.tell(world, Event::Learned(News::Drift(news)));
+    pub(super) fn compare(&mut self, world: &mut World, news: DriftEvent) {
+        self.tell(world, Event::Observed(Observation::Drift(news)));
     }
 
     /// Stores a state on the node. The first state of a take-over's cluster ends the transition.
@@ -136,16 +141,19 @@ impl Driver {
 
     pub(super) fn on_state(&mut self, world: &mut World, state: State) {
         if self.keeper.id().is_none() {
-            self.tell(world, Event::Learned(News::Joined(self.id)));
+            self.tell(world, Event::Observed(Observation::Joined(self.id)));
         }
-        if state.index > self.keeper.index() {
+        if state.index > self.keeper.raft_index() {
             let cluster = state.cluster.as_deref().map(|it| self.observed(world, it.clone()));
-            self.tell(world, Event::Learned(News::Machine(state.index, cluster, Some(state.plan))));
+            self.tell(
+                world,
+                Event::Observed(Observation::ClusterState(state.index, cluster, Some(state.plan))),
+            );
         }
     }
 
     fn on_pulse(&mut self, world: &mut World, from: ServerId, pulse: Pulse, sent_ms: u64) {
-        if let Some(answer) = self.answer(world, Event::Protocol(Input::Pulse(pulse))).answer {
+        if let Some(answer) = self.answer(world, Event::Protocol(Input::Pulse(pulse))).pulse_reply {
             let is_intact =
                 self.keeper.is_intact() == Some(true) && world.bug != Some(PlantedBug::NeverIntact);
             let (is_blank, progress) = (self.keeper.is_blank(), self.keeper.progress());
@@ -181,7 +189,7 @@ impl Driver {
             for (to, position) in &self.standbys {
                 self.send_wal(world, epoch, *to, *position);
             }
-            self.see(world, Fact::Flushed(world.data(self.id).end()));
+            self.see(world, PostgresEvent::Flushed(world.data(self.id).end()));
         }
     }
 
@@ -225,7 +233,7 @@ impl Driver {
 
     pub(super) fn send_pulses(&self, world: &mut World) {
         let Some(pulse) = self.keeper.supervisor().and_then(Supervisor::pulse) else { return };
-        let (serves, limits) = (self.keeper.serves_at().is_some(), world.server(self.id).limits);
+        let (serves, limits) = (self.keeper.serving_port().is_some(), world.server(self.id).limits);
         for to in world.ids().filter(|to| *to != self.id) {
             let pulse = Message::Pulse {
                 pulse: pulse.clone(),
@@ -249,7 +257,7 @@ impl Driver {
 
     /// A resignation is the last message of a connection, so it is not repeated.
     pub(super) fn send_sign(&mut self, world: &mut World, is_due: bool) {
-        let sign = match (world.bug, self.keeper.sign()) {
+        let sign = match (world.bug, self.keeper.announcement()) {
             (Some(PlantedBug::HandOverEarly), _) if self.keeper.is_draining() => {
                 Some(Input::Resigned(self.keeper.epoch()))
             }

@@ -1,9 +1,12 @@
 //! The jobs. Each takes time, and can fail, hang, be canceled, or be cut short by a crash.
 
-use pgraft_failover::{Epoch, Lsn, Position, Stage, Timeline};
+use pgraft_failover::{Epoch, Lsn, OperationStage, Position, Timeline};
 use pgraft_model_postgres::Data;
-use pgraft_supervisor::directory::Found;
-use pgraft_supervisor::keeper::{Directory, Event, Fact, Job, JobId, Mode, News, Outcome, Stop};
+use pgraft_supervisor::directory::FoundDirectory;
+use pgraft_supervisor::keeper::{
+    Event, InspectedDirectory, Job, JobId, JobOutcome, Observation, PostgresEvent, StartMode,
+    StopMode,
+};
 use pgraft_supervisor::{RESEND_MS, release};
 
 use super::{Driver, FOUNDER};
@@ -42,8 +45,12 @@ impl Driver {
         world.note(format_args!("server {} begins {job:?}", self.id));
         world.check_remedy(self.id, job, self.timed.promoted_in);
         let slow_one_in = match job {
-            Job::Stop(_) if self.keeper.leads() => 2,
-            Job::Promote(_) | Job::Checkpoint | Job::Prepare | Job::Drain | Job::Rewind(_) => 8,
+            Job::Stop(_) if self.keeper.gate_leads() => 2,
+            Job::Promote(_)
+            | Job::Checkpoint
+            | Job::PrepareShutdown
+            | Job::Drain
+            | Job::Rewind(_) => 8,
             _ => 30,
         };
         let longest_ms = if world.one_in(slow_one_in) && !world.is_busy { 1_500 } else { 15 };
@@ -51,7 +58,7 @@ impl Driver {
         let founds = self
             .keeper
             .operation()
-            .is_some_and(|it| (it.server, it.stage) == (self.id, Stage::Closed));
+            .is_some_and(|it| (it.server, it.stage) == (self.id, OperationStage::AwaitingQuorum));
         world.server_mut(self.id).is_slow =
             world.has_operator && job == Job::ReadWal && founds && world.one_in(12);
         due_ms += if world.server(self.id).is_slow { SLOW_START_MS } else { 0 };
@@ -67,12 +74,15 @@ impl Driver {
             None => {}
         }
         let source = match job {
-            Job::Measure(it) | Job::Survey(it) | Job::Rewind(it) | Job::Copy(it) => Some(it),
-            Job::Restore => self.keeper.cluster().map(|cluster| cluster.primary),
+            Job::CheckSpace(it)
+            | Job::InspectFolders(it)
+            | Job::Rewind(it)
+            | Job::BaseBackup(it) => Some(it),
+            Job::RunCopyCommand => self.keeper.cluster().map(|cluster| cluster.primary),
             _ => None,
         };
         source.into_iter().for_each(|to| world.mail.send(self.id, to, Message::Fetch(id)));
-        let waits = source.is_some() || matches!(job, Job::Admit | Job::Consult);
+        let waits = source.is_some() || matches!(job, Job::AwaitCluster | Job::ReadClusterState);
         self.work.push(Work {
             id,
             job,
@@ -99,7 +109,7 @@ impl Driver {
         work.is_forgotten = world.bug == Some(PlantedBug::CanceledJobGoesOn);
         work.due_ms = self.now_ms + world.draw(0..=200);
         if work.is_forgotten {
-            self.tell(world, Event::Done(id, Outcome::Done));
+            self.tell(world, Event::JobDone(id, JobOutcome::Done));
         }
     }
 
@@ -107,7 +117,7 @@ impl Driver {
         let is_enough = self.keeper.cluster().is_some() || self.id == FOUNDER;
         if let Some(work) = self.work.iter_mut().find(|it| it.id == id && it.waits && is_enough) {
             (work.waits, work.source) = (false, source);
-            if let Job::Admit | Job::Consult = work.job {
+            if let Job::AwaitCluster | Job::ReadClusterState = work.job {
                 work.due_ms = 0;
             }
         }
@@ -124,19 +134,20 @@ impl Driver {
         let hangs =
             server.lasting.as_ref().is_some_and(|it| *it == Lasting::Hangs(work.job.name()));
         match work.job {
-            Job::Stop(how) if how == Stop::Immediate || self.keeper.job().is_none() => {}
+            Job::Stop(how) if how == StopMode::Immediate || self.keeper.job().is_none() => {}
             Job::Stop(_) if hangs || server.postgres_hangs => return,
             Job::ReadWal if server.files.fails_in_replay && self.keeper.job().is_some() => {
-                self.see(world, Fact::ReplayFailed);
+                self.see(world, PostgresEvent::ReplayFailed);
                 return self.on_request(world, Request::CrashOfPostgres);
             }
             Job::ReadWal if server.lacks_receiver && self.keeper.job().is_some() => return,
             _ if hangs && age_ms < STUCK_MS => return,
             _ if hangs => {
                 work.due_ms = self.now_ms + 1_000;
-                return self.tell(world, Event::Learned(News::Stuck("it hangs".to_owned())));
+                return self
+                    .tell(world, Event::Observed(Observation::Stuck("it hangs".to_owned())));
             }
-            Job::Admit | Job::Consult if work.waits => {
+            Job::AwaitCluster | Job::ReadClusterState if work.waits => {
                 work.due_ms = self.now_ms + u64::from(RESEND_MS);
                 return world.mail.send(self.id, LOG, Message::Read(work.id));
             }
@@ -145,44 +156,55 @@ impl Driver {
         }
         let Work { id, job, source, waits, fails, is_forgotten, .. } = self.work.remove(place);
         let outcome = match job {
-            Job::Stop(_) if self.keeper.job().is_none() => Outcome::Done,
+            Job::Stop(_) if self.keeper.job().is_none() => JobOutcome::Done,
             Job::Stop(how) => self.stop(world, how),
             Job::Rewind(_) => self.rewind(world, source.filter(|_| !fails)),
-            _ if fails || waits => Outcome::Failed("I/O error".to_owned()),
+            _ if fails || waits => JobOutcome::Failed("I/O error".to_owned()),
             _ => self.perform(world, id, job, source.map(|(data, _)| data)),
         };
         // The effect can be on disk although the keeper never hears of it.
         if world.has_faults && world.one_in(300) {
             self.on_request(world, Request::Crash);
         } else if !is_forgotten {
-            self.tell(world, Event::Done(id, outcome));
+            self.tell(world, Event::JobDone(id, outcome));
         }
     }
 
-    fn perform(&mut self, world: &mut World, id: JobId, job: Job, source: Option<Data>) -> Outcome {
+    fn perform(
+        &mut self,
+        world: &mut World,
+        id: JobId,
+        job: Job,
+        source: Option<Data>,
+    ) -> JobOutcome {
         let is_rare = world.has_faults && world.one_in(20);
         if world.is_busy {
             self.perform_in_time(world, job);
         }
-        if let Job::Configure(Mode::Standby | Mode::Archive) | Job::Promote(_) | Job::Abandon = job
+        if let Job::Configure(StartMode::Standby | StartMode::Archive)
+        | Job::Promote(_)
+        | Job::Abandon = job
         {
             self.stop_followers(world);
         }
-        if world.has_operator && matches!(job, Job::Examine | Job::Configure(_)) {
-            let new = self.keeper.delay_ms().filter(|_| job != Job::Examine).map(|ms| (ms, false));
+        if world.has_operator && matches!(job, Job::InspectPgdata | Job::Configure(_)) {
+            let new =
+                self.keeper.delay_ms().filter(|_| job != Job::InspectPgdata).map(|ms| (ms, false));
             let files = &mut world.server_mut(self.id).files;
             files.schedule = files.schedule.or(new);
             self.load_schedule(world);
         }
         let server = world.server_mut(self.id);
         match job {
-            Job::Examine => return Outcome::Examined(examine(server.data.as_ref(), &server.files)),
-            Job::Admit | Job::ReadWal if is_rare => return Outcome::NeedsStart,
-            Job::Configure(Mode::Alone) => {}
-            Job::Configure(Mode::Standby)
+            Job::InspectPgdata => {
+                return JobOutcome::Inspected(examine(server.data.as_ref(), &server.files));
+            }
+            Job::AwaitCluster | Job::ReadWal if is_rare => return JobOutcome::NeedsStart,
+            Job::Configure(StartMode::Alone) => {}
+            Job::Configure(StartMode::Standby)
                 if server.files.lacks_checkpoint && self.keeper.has_failed_to_start() =>
             {
-                return Outcome::LacksCheckpoint("a segment".to_owned());
+                return JobOutcome::LacksCheckpoint("a segment".to_owned());
             }
             Job::Configure(_) => {
                 (server.files.saved, server.files.clearing) = (None, None);
@@ -190,10 +212,10 @@ impl Driver {
             }
             Job::Start(mode) => return self.start(world, id, mode),
             Job::ReadWal | Job::Promote(_) if self.postgres.is_none() => {
-                return Outcome::Failed("PostgreSQL does not run".to_owned());
+                return JobOutcome::Failed("PostgreSQL does not run".to_owned());
             }
             Job::ReadWal => return self.read_wal(world),
-            Job::FindArchive => return Outcome::HasArchive(server.has_archive),
+            Job::FindArchive => return JobOutcome::HasArchive(server.has_archive),
             Job::Promote(timeline) => return self.promote(world, timeline, is_rare),
             Job::Checkpoint => self.is_checkpointed = world.bug != Some(PlantedBug::NoCheckpoint),
             Job::LowerLimits if server.files.is_shut_down => {
@@ -201,60 +223,65 @@ impl Driver {
                 world.server_mut(self.id).needs = world.limits;
                 world.write(self.id, world.data(self.id).end().timeline, Change::Nothing);
             }
-            Job::Seal(epoch) => return self.seal(world, epoch),
+            Job::BecomeOnlyVoter(epoch) => return self.seal(world, epoch),
             Job::Release(position) => {
                 server.files.released = Some(position);
                 world.check_read(self.id);
             }
-            Job::Unmark => (server.files.marker, server.has_left) = (None, true),
+            Job::RemoveMarkers => (server.files.marker, server.has_left) = (None, true),
             Job::Abandon if server.data.is_none() => {
-                return Outcome::Failed("it is empty".to_owned());
+                return JobOutcome::Failed("it is empty".to_owned());
             }
             Job::Abandon => server.files.is_abandoned = true,
-            Job::Convert(_) | Job::Refound { .. } | Job::Pack(_) | Job::Shelve | Job::Unshelve => {
+            Job::FinishDatabase(_)
+            | Job::BeginEra { .. }
+            | Job::SaveEraState(_)
+            | Job::MoveEraOut
+            | Job::MoveEraIn => {
                 return self.exchange(world, job);
             }
-            Job::Admit
-            | Job::Consult
-            | Job::Sync
-            | Job::Prepare
+            Job::AwaitCluster
+            | Job::ReadClusterState
+            | Job::SyncPgdata
+            | Job::PrepareShutdown
             | Job::Drain
             | Job::LowerLimits => {}
             _ => return self.refill(world, job, source),
         }
-        Outcome::Done
+        JobOutcome::Done
     }
 
-    fn start(&mut self, world: &mut World, id: JobId, mode: Mode) -> Outcome {
+    fn start(&mut self, world: &mut World, id: JobId, mode: StartMode) -> JobOutcome {
         self.claim_directory(world);
         let (version, _) = world.versions[&self.keeper.rollout().written];
-        let (limits, is_cured) = (world.limits, mode == Mode::Archive && world.one_in(2));
+        let (limits, is_cured) = (world.limits, mode == StartMode::Archive && world.one_in(2));
         let Files { is_mixed, own_files_of, .. } = world.server(self.id).files;
         if is_mixed || own_files_of != world.server(self.id).expected_files.or(own_files_of) {
             let how = format!("server {} starts with {:?}", self.id, world.server(self.id).files);
             world.violate(Property::WholeFiles, &how);
         }
-        if version == Version::Unstartable && mode != Mode::Alone {
-            return Outcome::Failed("a setting is wrong".to_owned());
+        if version == Version::Unstartable && mode != StartMode::Alone {
+            return JobOutcome::Failed("a setting is wrong".to_owned());
         }
         let server = world.server_mut(self.id);
         (server.files.own_files_of, server.expected_files) = (Some(self.id), Some(self.id));
-        (server.limits, server.has_left) = (limits.at_least(server.needs), mode == Mode::Alone);
+        (server.limits, server.has_left) =
+            (limits.at_least(server.needs), mode == StartMode::Alone);
         (server.files.has_label, server.files.is_shut_down) = (false, false);
         server.files.lacks_checkpoint &= !is_cured;
         server.files.lacks_new_wal &= !is_cured;
         (server.lacks_receiver, self.postgres) = (false, Some(id));
-        if world.has_operator && mode == Mode::Alone {
+        if world.has_operator && mode == StartMode::Alone {
             world.replicate(self.id, Lsn::INVALID);
         }
-        Outcome::Started(0)
+        JobOutcome::Started(0)
     }
 
-    fn promote(&mut self, world: &mut World, timeline: Timeline, is_rare: bool) -> Outcome {
+    fn promote(&mut self, world: &mut World, timeline: Timeline, is_rare: bool) -> JobOutcome {
         if is_rare && self.keeper.job().is_some() && !world.needs_an_operator(Some(self.id)) {
             world.count(outcome::Event::Restore);
             world.server_mut(self.id).files.may_be_copied = true;
-            return Outcome::Strayed;
+            return JobOutcome::WrongTimeline;
         }
         if world.has_operator && self.keeper.job().is_some() {
             self.inherit(world, timeline);
@@ -265,15 +292,15 @@ impl Driver {
         if self.keeper.job().is_some() {
             world.check_promotion(self.id, self.keeper.epoch());
         }
-        Outcome::Wal(world.wal(self.id))
+        JobOutcome::Promoted(world.wal(self.id))
     }
 
-    fn stop(&mut self, world: &mut World, how: Stop) -> Outcome {
-        let is_clean = how != Stop::Immediate && self.postgres.is_some();
+    fn stop(&mut self, world: &mut World, how: StopMode) -> JobOutcome {
+        let is_clean = how != StopMode::Immediate && self.postgres.is_some();
         world.server_mut(self.id).files.is_shut_down = is_clean;
-        self.see(world, Fact::SentAll);
+        self.see(world, PostgresEvent::SentAll);
         self.end_postgres(world);
-        Outcome::Done
+        JobOutcome::Done
     }
 
     pub(super) fn end_postgres(&mut self, world: &mut World) {
@@ -283,25 +310,30 @@ impl Driver {
         (server.replayed, server.open_until_ms) = (server.replayed.and(Some(Lsn::INVALID)), 0);
     }
 
-    fn seal(&self, world: &mut World, epoch: Epoch) -> Outcome {
+    fn seal(&self, world: &mut World, epoch: Epoch) -> JobOutcome {
         let command = world.cluster().and_then(|cluster| release::last_command(cluster, epoch));
         let Some(command) = command.filter(|_| world.server(self.id).files.is_shut_down) else {
-            return Outcome::Failed("it is too late".to_owned());
+            return JobOutcome::Failed("it is too late".to_owned());
         };
         log::apply(world, command);
         let end = world.data(self.id).end();
-        Outcome::Sealed(Position { lsn: end.lsn - 1, ..end })
+        JobOutcome::LastRecord(Position { lsn: end.lsn - 1, ..end })
     }
 }
 
-fn examine(data: Option<&Data>, files: &Files) -> Directory {
+fn examine(data: Option<&Data>, files: &Files) -> InspectedDirectory {
     let Files { marker, has_label, .. } = *files;
     match (files.released, data) {
-        (Some(position), _) => Directory::Released(position),
-        (None, None) => Directory::Empty,
-        _ if files.is_abandoned => Directory::Abandoned,
-        (None, Some(data)) => Directory::Found(
-            Found { marker, system: data.system, has_label, is_standby: false },
+        (Some(position), _) => InspectedDirectory::Released(position),
+        (None, None) => InspectedDirectory::Empty,
+        _ if files.is_abandoned => InspectedDirectory::Abandoned,
+        (None, Some(data)) => InspectedDirectory::Found(
+            FoundDirectory {
+                marker,
+                system_id: data.system,
+                has_backup_label: has_label,
+                is_standby: false,
+            },
             Position::default(),
         ),
     }

@@ -1,7 +1,7 @@
 //! On a busy day: the connections of the primary, and its clients. The model of `gate::lead`.
 
 use pgraft_failover::{Position, ServerId};
-use pgraft_supervisor::keeper::{Event, Fact, News};
+use pgraft_supervisor::keeper::{Event, Observation, PostgresEvent};
 use pgraft_supervisor::{Gate, Input};
 
 use super::Driver;
@@ -44,12 +44,14 @@ impl Driver {
         let leads = keeper.gate() == Gate::Lead { epoch: it.epoch };
         let (is_ready, is_over) = match purpose {
             Purpose::Pulses => (
-                leads || keeper.sign() == Some(Input::Promoting(it.epoch)),
+                leads || keeper.announcement() == Some(Input::Promoting(it.epoch)),
                 keeper.epoch() != it.epoch || self.sign == Some(Input::Resigned(it.epoch)),
             ),
             Purpose::Wal => (
                 leads && !hangs && !keeper.is_stopping(),
-                !leads || self.postgres.is_none() || (keeper.is_stopping() && !keeper.awaits(of)),
+                !leads
+                    || self.postgres.is_none()
+                    || (keeper.is_stopping() && !keeper.shutdown_awaits(of)),
             ),
         };
         let is_late = it.since_ms + u64::from(keeper.failover_after_ms() / 4) < self.now_ms;
@@ -87,7 +89,7 @@ impl Driver {
         if self.standbys.insert(from, flushed) < Some(flushed) {
             self.step(world, Input::Flushed(from, flushed));
         }
-        if self.keeper.lent_ms() > 0 {
+        if self.keeper.read_lease_ms() > 0 {
             self.step(world, Input::Replayed(from, applied));
         }
         let is_confused = world.bug == Some(PlantedBug::FlushedIsApplied);
@@ -103,8 +105,8 @@ impl Driver {
     }
 
     pub(super) fn serve_clients(&mut self, world: &mut World) {
-        if self.keeper.serves_at().is_some()
-            && self.keeper.flushed().lsn < self.keeper.durable() + CLIENTS
+        if self.keeper.serving_port().is_some()
+            && self.keeper.flushed().lsn < self.keeper.commit_lsn() + CLIENTS
             && world.rest_ms <= world.now_ms
             && world.now_ms.is_multiple_of(world.ticks_per_commit * TICK_MS)
         {
@@ -127,12 +129,12 @@ impl Driver {
             };
             if let Some(data) = source.and_then(|id| world.server(id).data.as_ref()) {
                 let timeline = data.end().timeline;
-                self.tell(world, Event::Learned(News::OnTimeline { server, timeline }));
+                self.tell(world, Event::Observed(Observation::OnTimeline { server, timeline }));
             }
         }
         if self.keeper.ends_idle_sessions() {
             world.check_end_of_sessions(self.id);
-        } else if self.keeper.leads()
+        } else if self.keeper.gate_leads()
             && !self.keeper.is_stopping()
             && world.ids().any(|id| id != self.id && world.has_lease(id))
         {
@@ -150,9 +152,9 @@ impl Driver {
     }
 
     fn flush(&mut self, world: &mut World, change: Change) {
-        if self.keeper.leads() && !self.keeper.is_stopping() {
+        if self.keeper.gate_leads() && !self.keeper.is_stopping() {
             world.write(self.id, world.data(self.id).end().timeline, change);
-            self.see(world, Fact::Flushed(world.data(self.id).end()));
+            self.see(world, PostgresEvent::Flushed(world.data(self.id).end()));
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The operator's command for a pool of connections. It takes time, and can fail.
 
-use pgraft_supervisor::keeper::Event::Learned;
-use pgraft_supervisor::keeper::News;
-use pgraft_supervisor::pool::Call;
+use pgraft_supervisor::keeper::Event::Observed;
+use pgraft_supervisor::keeper::Observation;
+use pgraft_supervisor::pool::PoolCall;
 
 use super::{Driver, NS_PER_MS};
 use crate::network::Message;
@@ -13,7 +13,7 @@ use crate::world::World;
 impl Driver {
     pub(super) fn pause_pools(&mut self, world: &mut World) {
         let at = (self.keeper.epoch(), self.now_ms * NS_PER_MS);
-        self.tell(world, Learned(News::PauseAsked(at)));
+        self.tell(world, Observed(Observation::PauseAsked(at)));
         for to in world.ids().filter(|to| *to != self.id) {
             world.mail.send(self.id, to, Message::Pause(at));
         }
@@ -21,11 +21,11 @@ impl Driver {
 
     pub(super) fn tend_pool(&mut self, world: &mut World) {
         match (self.call, self.keeper.pool().next()) {
-            (Some((call @ Call::Pause(_), _)), next) if next != Some(call) => self.call = None,
+            (Some((call @ PoolCall::Pause(_), _)), next) if next != Some(call) => self.call = None,
             (Some((call, due_ms)), _) if due_ms <= self.now_ms => self.end_call(world, call),
             (None, Some(call)) => {
-                self.tell(world, Learned(News::PoolCalled));
-                if let Call::Pause(_) = call {
+                self.tell(world, Observed(Observation::PoolCalled));
+                if let PoolCall::Pause(_) = call {
                     world.server_mut(self.id).pool_leads_to = None;
                     world.count(Event::PoolPause);
                 }
@@ -37,12 +37,12 @@ impl Driver {
         }
     }
 
-    fn end_call(&mut self, world: &mut World, call: Call) {
+    fn end_call(&mut self, world: &mut World, call: PoolCall) {
         let works = !world.one_in(8);
         let seems_to_work = works || world.bug == Some(PlantedBug::FailedResumeUnnoticed);
         self.call = None;
-        self.tell(world, Learned(News::PoolAnswered(call, seems_to_work)));
-        if let (Call::Resume(epoch @ Some(_)), true) = (call, works) {
+        self.tell(world, Observed(Observation::PoolAnswered(call, seems_to_work)));
+        if let (PoolCall::Resume(epoch @ Some(_)), true) = (call, works) {
             world.server_mut(self.id).pool_leads_to = epoch;
         }
     }

@@ -2,7 +2,7 @@
 
 use pgraft_failover::{Epoch, ServerId};
 use pgraft_supervisor::keeper::Event::Protocol;
-use pgraft_supervisor::reads::{ASK_MS, Ask, LOAN_MS, Offer};
+use pgraft_supervisor::reads::{ASK_MS, LOAN_MS, LeaseGrant, LeaseRequest};
 use pgraft_supervisor::{Effects, Gate, Input};
 
 use super::Driver;
@@ -46,35 +46,45 @@ impl Driver {
         self.borrowing.due_ms = self.now_ms + u64::from(LOAN_MS);
         self.step(world, Input::Replayed(self.id, lsn));
         let declines_lease = self.now_ms < self.borrowing.declines_until_ms;
-        self.step(world, Input::Asking { at: world.acknowledgements(), declines_lease });
-        let ask = self.keeper.supervisor().expect("it follows").ask();
+        self.step(world, Input::RequestingLease { at: world.acknowledgements(), declines_lease });
+        let ask = self.keeper.supervisor().expect("it follows").lease_request();
         world.mail.send(self.id, primary, Message::Ask { epoch, loan: self.borrowing.loan, ask });
     }
 
     /// The operator turns fresh reads off for a moment.
     fn give_back(&mut self, world: &mut World, primary: ServerId, epoch: Epoch) {
         if world.bug != Some(PlantedBug::ReturnedLeaseKept) {
-            self.step(world, Input::Returned);
+            self.step(world, Input::FreshReadsOff);
         }
         let loan = std::mem::take(&mut self.borrowing).loan;
         self.borrowing.due_ms = self.now_ms + world.draw(0..=u64::from(LOAN_MS));
-        world.mail.send(self.id, primary, Message::Ask { epoch, loan, ask: Ask::default() });
+        world.mail.send(
+            self.id,
+            primary,
+            Message::Ask { epoch, loan, ask: LeaseRequest::default() },
+        );
     }
 
-    pub(super) fn on_ask(&mut self, world: &mut World, from: ServerId, loan: u64, ask: Ask) {
-        let effects = self.answer(world, Protocol(Input::Asked((from, loan), ask)));
-        let Some(offer) = effects.offer else { return };
+    pub(super) fn on_ask(
+        &mut self,
+        world: &mut World,
+        from: ServerId,
+        loan: u64,
+        ask: LeaseRequest,
+    ) {
+        let effects = self.answer(world, Protocol(Input::LeaseRequested((from, loan), ask)));
+        let Some(offer) = effects.lease_grant else { return };
         world.mail.send(self.id, from, Message::Offer { loan, offer });
     }
 
-    pub(super) fn on_offer(&mut self, world: &mut World, loan: u64, offer: Offer) {
+    pub(super) fn on_offer(&mut self, world: &mut World, loan: u64, offer: LeaseGrant) {
         if let Some(asked_ms) = self.borrowing.asked_ms.take_if(|_| self.borrowing.loan == loan) {
             self.borrowing.due_ms = self.now_ms + u64::from(ASK_MS);
             if world.bug == Some(PlantedBug::IndexTimedAtAnswer) {
                 let at = world.acknowledgements();
-                self.step(world, Input::Asking { at, declines_lease: true });
+                self.step(world, Input::RequestingLease { at, declines_lease: true });
             }
-            self.step(world, Input::Offered(offer, self.age_ms(world, asked_ms)));
+            self.step(world, Input::LeaseGranted(offer, self.age_ms(world, asked_ms)));
         }
     }
 

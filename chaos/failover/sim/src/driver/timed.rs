@@ -1,7 +1,7 @@
 //! On a busy day: a PostgreSQL whose replay and disk take time, and what the duties see of it.
 
 use pgraft_failover::{Epoch, Lsn};
-use pgraft_supervisor::keeper::{Event, Fact, Job, News, Stop};
+use pgraft_supervisor::keeper::{Event, Job, Observation, PostgresEvent, StopMode};
 use pgraft_supervisor::{Gate, PROBE_MS, Probe};
 
 use super::Driver;
@@ -71,7 +71,7 @@ impl Driver {
         }
         let mut writes = self.timed.probe_ms.iter().chain(self.storing.iter().map(|it| &it.1));
         if self.is_every(SECOND_MS) && writes.any(|since_ms| since_ms + STUCK_MS < self.now_ms) {
-            self.tell(world, Event::Learned(News::Stuck("a write hangs".to_owned())));
+            self.tell(world, Event::Observed(Observation::Stuck("a write hangs".to_owned())));
         }
     }
 
@@ -88,7 +88,7 @@ impl Driver {
             let next = end.min(pace.replayed + if pace.replay_ms > 0 { 1 } else { REPLAY_RECORDS });
             if pace.lacks_folder_at.is_some_and(|lsn| lsn <= next) {
                 if self.keeper.has_failed_to_start() {
-                    self.see(world, Fact::ReplayFailed);
+                    self.see(world, PostgresEvent::ReplayFailed);
                 }
                 return self.on_request(world, Request::CrashOfPostgres);
             }
@@ -100,22 +100,23 @@ impl Driver {
         if self.is_every(SECOND_MS) {
             self.timed.probe_ms.get_or_insert(self.now_ms);
             // The tables have no disk of their own.
-            self.see(world, Fact::Answered(Probe::Tables));
+            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Tables));
         }
         if self.timed.probe_ms.take_if(|it| world.has_synced(self.id, *it)).is_some() {
-            self.see(world, Fact::Answered(Probe::Disk));
+            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Disk));
         } else if self.is_every(PROBE_MS.into())
             && self.timed.probe_ms.is_some_and(|it| it < self.now_ms)
         {
-            self.see(world, Fact::AwaitsDisk(Probe::Disk));
+            self.see(world, PostgresEvent::AwaitsDisk(Probe::Disk));
         }
     }
 
     fn look_at_shutdown(&mut self, world: &mut World) {
         let writes =
             world.pace(self.id).sync_ms > 0 || world.bug == Some(PlantedBug::ShutdownAlwaysWrites);
-        if writes && matches!(self.keeper.job(), Some(Job::Stop(how)) if how != Stop::Immediate) {
-            self.see(world, Fact::Advancing);
+        if writes && matches!(self.keeper.job(), Some(Job::Stop(how)) if how != StopMode::Immediate)
+        {
+            self.see(world, PostgresEvent::Advancing);
         }
     }
 
@@ -125,19 +126,19 @@ impl Driver {
             let is_behind = world.pace(self.id).replayed < self.keeper.flushed().lsn
                 || world.bug == Some(PlantedBug::EndlessBacklog);
             if !is_behind && world.is_cut_off(self.id) {
-                self.tell(world, Event::Learned(News::CutOff));
+                self.tell(world, Event::Observed(Observation::CutOff));
             }
-            self.see(world, Fact::Backlog(is_behind));
+            self.see(world, PostgresEvent::HasUnreplayedWal(is_behind));
         }
     }
 
     fn probe_postgres(&mut self, world: &mut World) {
         if self.is_every(PROBE_MS.into()) && self.keeper.gate() != Gate::Closed {
-            self.see(world, Fact::Answered(Probe::Postmaster));
-            self.see(world, Fact::Answered(Probe::Fork));
+            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Postmaster));
+            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Fork));
         }
-        if self.is_every(SECOND_MS / 10) && self.keeper.leads() {
-            self.see(world, Fact::Answered(Probe::Counter));
+        if self.is_every(SECOND_MS / 10) && self.keeper.gate_leads() {
+            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Counter));
         }
     }
 
@@ -149,13 +150,13 @@ impl Driver {
         };
         let (has_record, mut is_unexcused) = (lsn < data.end().lsn, false);
         if self.is_every(SECOND_MS) {
-            self.see(world, Fact::Reached(replayed.end));
+            self.see(world, PostgresEvent::Reached(replayed.end));
             let end = self.keeper.primary_end().unwrap_or_default();
             let awaits = std::mem::take(&mut self.timed.is_excused) || self.keeper.flushed() >= end;
             let stands = std::mem::replace(&mut self.timed.watched, lsn) == lsn;
             is_unexcused = stands
                 && lsn < end.lsn
-                && self.keeper.followed().is_some()
+                && self.keeper.followed_primary().is_some()
                 && (has_record || !awaits);
         }
         if self.is_every(REPLAY_POLL_MS) && self.keeper.job() == Some(Job::ReadWal) {
@@ -163,7 +164,10 @@ impl Driver {
             is_unexcused = stands && !matches!(self.timed.receiver, Receiver::Waiting(_));
         }
         if is_unexcused {
-            self.see(world, if has_record { Fact::HeldUp } else { Fact::Starved(lsn) });
+            self.see(
+                world,
+                if has_record { PostgresEvent::Blocked } else { PostgresEvent::LacksWal(lsn) },
+            );
         }
     }
 
@@ -171,11 +175,11 @@ impl Driver {
     pub(super) fn is_held_up(&self, world: &mut World, job: Job, since_ms: u64) -> bool {
         let is_frozen = world.pace(self.id).has_frozen_receiver;
         match job {
-            Job::Admit | Job::Consult | Job::Drain | Job::FindArchive => false,
+            Job::AwaitCluster | Job::ReadClusterState | Job::Drain | Job::FindArchive => false,
             Job::ReadWal | Job::Stop(_) if self.keeper.job().is_none() => false,
             Job::ReadWal => !matches!(self.timed.receiver, Receiver::Waiting(_)),
             _ if !world.has_synced(self.id, since_ms) => true,
-            Job::Stop(Stop::Immediate) => is_frozen && self.now_ms < since_ms + SIGKILL_MS,
+            Job::Stop(StopMode::Immediate) => is_frozen && self.now_ms < since_ms + SIGKILL_MS,
             Job::Stop(_) if is_frozen => self.now_ms < since_ms + FAST_STOP_MS + SIGKILL_MS,
             Job::Stop(_) => !self.has_sent_all(world),
             _ => false,
@@ -191,9 +195,9 @@ impl Driver {
                     world.segment_start(restartpoint.max(Lsn(1)));
             }
             Job::Promote(_) => self.timed.promoted_in = Some(self.keeper.epoch()),
-            Job::Prepare => self.switch_wal(world),
-            Job::Measure(_) if world.bug == Some(PlantedBug::FolderOnlyByCopy) => {}
-            Job::Measure(_) | Job::Clear(_) => {
+            Job::PrepareShutdown => self.switch_wal(world),
+            Job::CheckSpace(_) if world.bug == Some(PlantedBug::FolderOnlyByCopy) => {}
+            Job::CheckSpace(_) | Job::ClearFolders(_) => {
                 world.server_mut(self.id).pace.lacks_folder_at = None
             }
             _ => {}

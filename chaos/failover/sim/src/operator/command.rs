@@ -3,9 +3,9 @@
 
 use pgraft_failover::{self as machine, Epoch, Era, ServerId, SiteChange};
 use pgraft_run_types::control::Request;
-use pgraft_run_types::delay::Order;
-use pgraft_run_types::eras::Request as EraRequest;
-use pgraft_supervisor::operator::{self, Consent, Goal, Halt, Loss, Plan, Step, Watch};
+use pgraft_run_types::delay::DelayRequest;
+use pgraft_run_types::eras::EraRequest;
+use pgraft_supervisor::operator::{self, Consent, Goal, GoalWatch, Loss, NoPlan, Plan, Step};
 
 use super::facts::{answer, gather};
 use crate::injection;
@@ -21,7 +21,7 @@ pub(super) struct Command {
     plan: Plan,
     /// While the operator thinks: the consent, and the last operation at the question.
     question: Option<(Consent, Era)>,
-    watch: Option<(Watch, u64)>,
+    watch: Option<(GoalWatch, u64)>,
     due_ms: u64,
 }
 
@@ -51,12 +51,12 @@ fn plan(
                 let consent = plan.consent(&facts.cluster.eras);
                 return Some((plan, consent));
             }
-            Err(Halt::Ask(ids, it)) => {
+            Err(NoPlan::Ask(ids, it)) => {
                 facts
                     .answers
                     .extend(ids.into_iter().map(|id| (id, it.clone(), answer(world, id, &it))));
             }
-            Err(Halt::Refused(it)) => {
+            Err(NoPlan::Refused(it)) => {
                 world.note(format_args!("on server {on}, {request:?} is refused: {:?}", it.text));
                 world.outcome.refusals.insert((it.rule.file(), it.rule.line()));
                 return None;
@@ -66,7 +66,7 @@ fn plan(
 }
 
 fn last_operation(world: &World) -> Era {
-    world.cluster().map_or(Era(0), |it| it.eras.last)
+    world.cluster().map_or(Era(0), |it| it.eras.last_operation)
 }
 
 impl Command {
@@ -114,8 +114,9 @@ impl Command {
                 return self.take(world, step);
             }
         };
-        let (watch, since_ms) = self.watch.get_or_insert_with(|| (Watch::new(goal), world.now_ms));
-        let now = watch.look(&gather(world, self.on), world.now_ms - *since_ms);
+        let (watch, since_ms) =
+            self.watch.get_or_insert_with(|| (GoalWatch::new(goal), world.now_ms));
+        let now = watch.check(&gather(world, self.on), world.now_ms - *since_ms);
         if now.failure.is_some() || now.is_running {
             return now.failure.is_none();
         } else if !self.plan.steps.is_empty() {
@@ -150,8 +151,8 @@ impl Command {
             Step::Abandon => world.server_mut(self.on).request = Some(injection::Request::Abandon),
             Step::Delay(id, order) => match (order, &mut world.server_mut(id).files.schedule) {
                 (_, None) => return false,
-                (Order::Delay { ms, .. }, Some(it)) => it.0 = ms,
-                (order, Some(it)) => it.1 = order != Order::Resume,
+                (DelayRequest::Delay { ms, .. }, Some(it)) => it.0 = ms,
+                (order, Some(it)) => it.1 = order != DelayRequest::Resume,
             },
             Step::Found {
                 founder: id,
@@ -190,18 +191,18 @@ impl Command {
             return false;
         };
         match &command {
-            machine::Command::Era(_, machine::Step::Finish) => {
+            machine::Command::Era(_, machine::EraChange::Finish) => {
                 world.check_finish(&before.eras.kept, self.plan.loses(Loss::UnarchivedWal));
             }
             machine::Command::Era(..) | machine::Command::Discard(_) => {
-                world.announce(after.eras.last.0, losses.clone())
+                world.announce(after.eras.last_operation.0, losses.clone())
             }
             _ => {}
         }
-        world.accepted.retain(|era| !after.eras.is_over(*era));
+        world.accepted.retain(|era| !after.eras.is_obsolete(*era));
         world.accepted.extend(
             matches!(self.request, Request::Era(EraRequest::Accept { .. }))
-                .then_some(after.eras.last),
+                .then_some(after.eras.last_operation),
         );
         log::apply(world, command.clone());
         if let machine::Command::Force(_) = command {
@@ -233,7 +234,7 @@ impl Command {
                 let mut servers =
                     reached.map(|id| world.server(*id)).filter(|it| it.transition.is_none());
                 servers.all(|it| {
-                    it.shelves.iter().all(|(era, it)| it.1.is_none() || !eras.is_over(*era))
+                    it.shelves.iter().all(|(era, it)| it.1.is_none() || !eras.is_obsolete(*era))
                 })
             }
             (_, Goal::Era { era, .. }) => {

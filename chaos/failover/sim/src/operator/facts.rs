@@ -1,9 +1,9 @@
 //! What the simulated servers answer.
 
-use pgraft_failover::{Lsn, ServerId, Target};
-use pgraft_run_types::control::Server as Status;
+use pgraft_failover::{Lsn, RecoveryTarget, ServerId};
+use pgraft_run_types::status::ServerStatus;
 
-use pgraft_supervisor::operator::{Facts, Findings, Inquiry, Legacy};
+use pgraft_supervisor::operator::{Facts, Findings, Inquiry, TakeOverReport};
 use pgraft_supervisor::take_over::has_rejoined;
 
 use crate::planted_bug::PlantedBug;
@@ -24,26 +24,22 @@ pub(super) fn gather(world: &World, own: ServerId) -> Facts {
     if !has_node {
         cluster.sites.generation = world.generation(own).clone();
     }
-    let consistent = |id| {
-        world.server(id).status.consistent && world.bug != Some(PlantedBug::ConsistencyUnknown)
-    };
     let status = |id| match world.reaches(own, id) {
-        true => Status {
-            id,
-            name: name(id),
-            consistent: consistent(id),
-            kept: match world.bug {
-                Some(PlantedBug::ShelvesUnknown) if !has_leader => Vec::new(),
-                _ => world.server(id).status.kept.clone(),
-            },
-            ..world.server(id).status.clone()
-        },
+        true => {
+            let mut status = ServerStatus { id, name: name(id), ..world.server(id).status.clone() };
+            match world.bug {
+                Some(PlantedBug::ConsistencyUnknown) => status.health.consistent = false,
+                Some(PlantedBug::ShelvesUnknown) if !has_leader => status.eras.kept.clear(),
+                _ => {}
+            }
+            status
+        }
         false => {
             let has_address = |it| world.address_of(it) == id && world.reaches(own, it);
             let is_gone = has_rejoined(&cluster.members, id)
                 && world.bug != Some(PlantedBug::AddressIsServer);
             let listens = (world.frozen.contains(&id) || world.ids().any(has_address)) && !is_gone;
-            Status { id, name: name(id), listens, ..Status::default() }
+            ServerStatus { id, name: name(id), listens, ..ServerStatus::default() }
         }
     };
     let ids = world.ids().filter(|id| *id == own || cluster.members.contains_key(id));
@@ -74,7 +70,7 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
                 .subscriptions
                 .extend(server.data.as_ref().and_then(subscription).map(|_| "orders".into()));
         }
-        Inquiry::Archive => found.end = server.status.position,
+        Inquiry::SwitchWal => found.end = server.status.wal.flush_lsn,
         Inquiry::Restore => {}
         Inquiry::Undo(era) => {
             match server.shelves.get(&era.number) {
@@ -85,23 +81,26 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
             found.is_unchanged = world.has_lease(id)
                 && (world.is_unchanged(id) || world.bug == Some(PlantedBug::UndoUnchecked));
         }
-        Inquiry::Tails => (found.tails, found.archiver) = (world.tails(id), Some(false)),
+        Inquiry::WalTails => (found.wal_tails, found.archiver) = (world.tails(id), Some(false)),
         &Inquiry::ArchiveRest { era, with_last, .. } => {
-            found.tails = world.tails(id);
+            found.wal_tails = world.tails(id);
             let archived = world.archive_rest(id, era, with_last);
-            found.tails.entry(era).and_modify(|it| it.archived = archived.or(it.archived));
+            found.wal_tails.entry(era).and_modify(|it| it.archived = archived.or(it.archived));
         }
         Inquiry::ArchiveEnd | Inquiry::CatchUp(_) => {
             found.end = world.archived_sequel(id).map(|it| it.end().lsn)
         }
-        Inquiry::Legacy => {
+        Inquiry::TakeOverReport => {
             let (last_pulse, applied, has_leader) =
                 (server.last_pulse, server.node.index, world.has_log(id));
-            found.legacy = Legacy { last_pulse, applied, has_leader, ..Legacy::default() };
+            found.take_over =
+                TakeOverReport { last_pulse, applied, has_leader, ..TakeOverReport::default() };
         }
         Inquiry::Target(to) => {
-            found.target =
-                Some((to.parse().map(Lsn).map_or(Target::Time(0), Target::Lsn), to.clone()))
+            found.target = Some((
+                to.parse().map(Lsn).map_or(RecoveryTarget::Time(0), RecoveryTarget::Lsn),
+                to.clone(),
+            ))
         }
         Inquiry::Programs(bindir) => {
             found.major = bindir.parse().expect("a folder has the name of its version")

@@ -1,9 +1,9 @@
 //! The random commands of the operator, and the faults that only these runs have.
 
-use pgraft_failover::{AppointmentReason, Cluster, Stage};
+use pgraft_failover::{AppointmentReason, Cluster, OperationStage};
 use pgraft_run_types::control::Request;
-use pgraft_run_types::delay::Order;
-use pgraft_run_types::eras::Request as EraRequest;
+use pgraft_run_types::delay::DelayRequest;
+use pgraft_run_types::eras::EraRequest;
 
 use super::facts::{FIRST_MAJOR, name};
 use crate::world::{Change, Transition, WITNESS, World, subscription};
@@ -16,7 +16,7 @@ pub(super) fn draw(world: &mut World) -> Request {
     let site = world.pick(&["east", "east", "west", "west", "north"]).to_owned();
     match world.draw(0..=39) {
         0..=2 => Request::Force { name, lose_commits },
-        20..=27 if cluster.left(id).is_some() => Request::Force { name, lose_commits },
+        20..=27 if cluster.leave_report(id).is_some() => Request::Force { name, lose_commits },
         3..=5 => Request::TakeOver { lose_commits },
         6 if world.one_in(10) => Request::Abandon,
         7 if world.one_in(4) || cluster.members.len() < 3 => Request::Remove(name),
@@ -25,13 +25,14 @@ pub(super) fn draw(world: &mut World) -> Request {
         12 => Request::Rejoin { names: vec![name], site: None },
         13 => Request::Rejoin { names: Vec::new(), site: Some(site) },
         14..=16 => {
-            let delay = Order::Delay { ms: world.pick(&[0, 1_000, 2_000]), apply: lose_commits };
+            let delay =
+                DelayRequest::Delay { ms: world.pick(&[0, 1_000, 2_000]), apply: lose_commits };
             let order = world.pick(&[
                 delay.clone(),
                 delay,
-                Order::Hold,
-                Order::To(String::new()),
-                Order::Resume,
+                DelayRequest::Hold,
+                DelayRequest::To(String::new()),
+                DelayRequest::Resume,
             ]);
             Request::Delay { name: super::facts::name(world.ids().end - 2), order }
         }
@@ -48,7 +49,7 @@ fn draw_era(world: &mut World, cluster: &Cluster, name: String, lose_commits: bo
         .is_some_and(|it| it.reason == AppointmentReason::Upgrade);
     let of_upgrade = was_upgrade != world.one_in(6);
     match world.draw(0..=11) {
-        0..=4 if eras.stage() == Some(Stage::Ready) => {
+        0..=4 if eras.stage() == Some(OperationStage::Ready) => {
             EraRequest::Accept { alone, check, lose_commits }
         }
         0..=2 => {

@@ -1,9 +1,9 @@
 //! After the faults, the operator does only what the status advises.
 
-use pgraft_failover::{Command, ServerId, Stage};
+use pgraft_failover::{Command, OperationStage, ServerId};
 use pgraft_model_postgres::Prefix;
 use pgraft_run_types::control::Request;
-use pgraft_run_types::eras::Request as EraRequest;
+use pgraft_run_types::eras::EraRequest;
 use pgraft_supervisor::operator::{advice, advice_for_nodes, id_of};
 
 use super::facts::gather;
@@ -67,7 +67,9 @@ impl Rescue {
             (Some(id), Some(_)) => {
                 // The waiting command says so.
                 let running = world.cluster().and_then(|it| it.eras.operation.clone());
-                if running.is_some_and(|it| !world.runs(it.server) && it.stage < Stage::Due) {
+                if running.is_some_and(|it| {
+                    !world.runs(it.server) && it.stage < OperationStage::StopPrimary
+                }) {
                     self.operator.send(
                         world,
                         id,
@@ -93,7 +95,8 @@ impl Rescue {
         self.last = advice.text;
         // A closed server does not know those that were added since. The operator does.
         let is_closed = |id| matches!(world.server(id).transition, Some((_, Transition::Closed)));
-        let is_new = |id| world.runs(id) && world.server(id).status.consistent && !is_closed(id);
+        let is_new =
+            |id| world.runs(id) && world.server(id).status.health.consistent && !is_closed(id);
         if is_closed(on) && world.ids().any(is_new) {
             return;
         }
@@ -101,7 +104,7 @@ impl Rescue {
         // The advice can ask the operator to compare the archive with a closed server.
         let closed = advice.remedies.iter().find(|it| it.1 == Request::Abandon);
         let closed = closed.filter(|_| self.last.contains("if the archive ends before"));
-        let closed_end = closed.and_then(|it| world.server(it.0).status.position);
+        let closed_end = closed.and_then(|it| world.server(it.0).status.wal.flush_lsn);
         for (on, mut request) in advice.remedies {
             self.savable = self.savable.or_else(|| world.savable());
             match &mut request {

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{ServerId, Stage};
+use pgraft_failover::{OperationStage, ServerId};
 use pgraft_run_types::control::Request;
-use pgraft_supervisor::keeper::Condition;
+use pgraft_supervisor::keeper::PgdataCondition;
 
 use super::facts::name;
 use crate::injection;
@@ -30,7 +30,7 @@ impl Survivors {
         let any = world.pick(&Vec::from_iter(cluster.members.keys().copied()));
         let id = world.pick(&[cluster.primary, any]);
         // These states are short, so chance alone would rarely hit them.
-        let changes_database = cluster.eras.stage() >= Some(Stage::Closed);
+        let changes_database = cluster.eras.stage() >= Some(OperationStage::AwaitingQuorum);
         let is_alone = cluster.rule.standbys == 0 && world.has_lease(id);
         if world.one_in(if changes_database { 400 } else { 3_000 }) && world.runs(id) {
             self.lose_majority(world, id);
@@ -99,8 +99,8 @@ fn rejoin(world: &mut World, old: ServerId) {
     let others = world.nodes_of(old).filter(|it| it.votes && it.id != old);
     let is_accepted = 2 * others.clone().filter(|it| it.is_reached).count() > others.count() + 1;
     let is_free = !world.nodes.votes.contains_key(&new) && !world.nodes.removed.contains(&new);
-    let is_whole = server.status.consistent
-        && server.notes.condition == Condition::Usable
+    let is_whole = server.status.health.consistent
+        && server.notes.condition == PgdataCondition::Usable
         && world.cluster().is_some_and(|it| it.eras.current.number == server.notes.era);
     if !(is_accepted && is_free && is_whole && world.has_log(old)) {
         return;

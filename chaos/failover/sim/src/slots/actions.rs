@@ -1,7 +1,9 @@
 //! What the operator, the readers and the faults do.
 
 use pgraft_failover::{Lsn, ServerId};
-use pgraft_supervisor::slots::{HandOver, Kind, Motive, PATIENCE_MS, Sight, Verdict, name_for};
+use pgraft_supervisor::slots::{
+    HandOverDecision, PATIENCE_MS, SlotKind, SlotWait, SuccessorView, SwitchoverReason, name_for,
+};
 
 use super::{FEED, NEWS_STEPS, STEP_MS, State};
 use crate::outcome::Property;
@@ -85,7 +87,7 @@ impl State<'_> {
     }
 
     fn create(&mut self, name: &'static str) {
-        let kind = if name == FEED { Kind::Failover } else { Kind::Physical };
+        let kind = if name == FEED { SlotKind::Failover } else { SlotKind::Physical };
         let keeps_wal = self.world.one_in(3);
         self.primary().postgres.create(name, kind, keeps_wal);
         self.readers.entry(name).or_default();
@@ -123,10 +125,14 @@ impl State<'_> {
     }
 
     fn switch(&mut self, mut to: ServerId) {
-        let motive = self.world.pick(&[Motive::Command, Motive::Rules, Motive::Stop]);
+        let motive = self.world.pick(&[
+            SwitchoverReason::Command,
+            SwitchoverReason::Rules,
+            SwitchoverReason::Stop,
+        ]);
         let reads_at_ms = self.world.pick(&[Some(STEP_MS), Some(PATIENCE_MS / 2), None]);
         let patience_ms = if self.has(PlantedBug::SlotsNotAwaited) { 0 } else { PATIENCE_MS };
-        let mut wait = HandOver::new(patience_ms);
+        let mut wait = SlotWait::new(patience_ms);
         for age_ms in (0..=2 * PATIENCE_MS / STEP_MS).map(|it| it * STEP_MS) {
             if reads_at_ms == Some(age_ms) {
                 self.read(FEED);
@@ -134,17 +140,24 @@ impl State<'_> {
             let (own, successor) = (&self.status(self.cluster.primary), &self.status(to));
             let others = &Vec::from_iter(self.standbys(true).into_iter().map(|id| self.status(id)));
             let read = self.primary().postgres.slots.get(FEED).map_or(Lsn::INVALID, |it| it.start);
-            let verdict = wait.judge(Sight { motive, own, successor, others, read }, age_ms);
+            let verdict =
+                wait.judge(SuccessorView { motive, own, successor, others, read }, age_ms);
             self.reach(format!("{verdict:?}").split('(').next().unwrap_or_default());
-            let has_other = others.iter().any(|it| it.failover_slots == own.failover_slots);
+            let has_other = others.iter().any(|it| it.slots.failover == own.slots.failover);
             match verdict {
-                Verdict::Wait(_) => self.pass(1),
-                Verdict::Choose(other) => to = other,
-                Verdict::Go => return self.replace_primary(to),
-                _ if reads_at_ms.is_some() || (has_other && motive != Motive::Command) => break,
-                Verdict::Withdraw(_) => return,
-                Verdict::Lose(_) if motive == Motive::Stop => return self.fail_over(to),
-                Verdict::Lose(_) => break,
+                HandOverDecision::Wait(_) => self.pass(1),
+                HandOverDecision::Choose(other) => to = other,
+                HandOverDecision::Go => return self.replace_primary(to),
+                _ if reads_at_ms.is_some()
+                    || (has_other && motive != SwitchoverReason::Command) =>
+                {
+                    break;
+                }
+                HandOverDecision::Withdraw(_) => return,
+                HandOverDecision::Lose(_) if motive == SwitchoverReason::Stop => {
+                    return self.fail_over(to);
+                }
+                HandOverDecision::Lose(_) => break,
             }
         }
         let how = "a switchover has not ended, or has given up without need";

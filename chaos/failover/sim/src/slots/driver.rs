@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use pgraft_failover::{Lsn, ServerId};
-use pgraft_run_types::control::Server as Status;
-use pgraft_supervisor::slots::{self, Change, Duplicates, Kind, Launch, Listing, View};
+use pgraft_run_types::status::{HealthStatus, ServerStatus, SlotStatus, WalStatus};
+use pgraft_supervisor::slots::{
+    self, Duplicates, SlotChange, SlotKind, SlotListing, SlotPolicy, SlotView,
+};
 
 use super::State;
 use super::postgres::Postgres;
@@ -25,7 +27,7 @@ pub(super) struct Server {
     noted: BTreeSet<String>,
     duplicates: Duplicates,
     /// On the primary: what its pulses say.
-    listing: Option<Listing>,
+    listing: Option<SlotListing>,
     knows_replay: bool,
 }
 
@@ -55,7 +57,7 @@ impl State<'_> {
     pub(super) fn start(&mut self, id: ServerId) {
         let follows = (!self.server(id).is_old || self.has(PlantedBug::OldReleaseKeepsSlots))
             && !self.has(PlantedBug::StartDropsSlots);
-        let (launch, server) = (Launch { archives: false, follows }, self.server(id));
+        let (launch, server) = (SlotPolicy { archives: false, follows }, self.server(id));
         let files = server.postgres.files();
         server.postgres.slots.retain(|name, _| launch.keeps(name, files.0[name]));
         server.runs = true;
@@ -80,25 +82,27 @@ impl State<'_> {
         let existing = Vec::from_iter(postgres.slots.keys().cloned());
         slots::obsolete(&existing, &wanted).iter().for_each(|it| _ = postgres.slots.remove(it));
         wanted.extend(slots::missing(noted, &existing).into_iter().filter(|_| !forgets));
-        wanted.iter().for_each(|name| _ = postgres.create(name, Kind::Physical, true));
+        wanted.iter().for_each(|name| _ = postgres.create(name, SlotKind::Physical, true));
     }
 
-    pub(super) fn status(&self, id: ServerId) -> Status {
+    pub(super) fn status(&self, id: ServerId) -> ServerStatus {
         let postgres = &self.servers[&id].postgres;
         let (files, end) = (postgres.files(), Some(postgres.end));
         let hides = self.has(PlantedBug::LogicalSlotsIgnored);
-        Status {
+        ServerStatus {
             id,
-            fit: true,
-            position: end,
-            replayed: end,
-            slots: postgres.memory().into_keys().filter(|it| slots::is_users(it)).collect(),
-            failover_slots: Some(if hides { Vec::new() } else { files.names(Kind::Failover) }),
-            ..Status::default()
+            health: HealthStatus { fit: true, ..HealthStatus::default() },
+            wal: WalStatus { flush_lsn: end, replay_lsn: end, ..WalStatus::default() },
+            slots: SlotStatus {
+                physical: postgres.memory().into_keys().filter(|it| slots::is_users(it)).collect(),
+                failover: Some(if hides { Vec::new() } else { files.names(SlotKind::Failover) }),
+                ..SlotStatus::default()
+            },
+            ..ServerStatus::default()
         }
     }
 
-    fn list(&mut self, id: ServerId) -> Option<Listing> {
+    fn list(&mut self, id: ServerId) -> Option<SlotListing> {
         let (leads, bug) = (id == self.cluster.primary, self.world.bug);
         let server = self.server(id);
         let (mut files, before) =
@@ -128,7 +132,7 @@ impl State<'_> {
         let is_early = self.world.one_in(2);
         let Server { postgres, duplicates, noted, is_old, knows_replay, .. } = self.server(id);
         let knows_replay = std::mem::replace(knows_replay, true);
-        let view = View {
+        let view = SlotView {
             id,
             leads,
             has_caught_up: knows_replay || is_early,
@@ -146,9 +150,9 @@ impl State<'_> {
         changes.extend(view.for_users(noted, LIMIT));
         for change in changes {
             match change {
-                Change::Drop(name) => _ = postgres.slots.remove(&name).expect("it exists"),
-                Change::Note(names) => *noted = names,
-                Change::Move { name, lsn } => postgres.move_slot(&name, lsn),
+                SlotChange::Drop(name) => _ = postgres.slots.remove(&name).expect("it exists"),
+                SlotChange::Note(names) => *noted = names,
+                SlotChange::Move { name, lsn } => postgres.move_slot(&name, lsn),
             }
         }
         duplicates.on_done(&view);

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use pgraft_failover::Lsn;
-use pgraft_supervisor::slots::{Files, Kind, Positions, Stored};
+use pgraft_supervisor::slots::{SlotFiles, SlotKind, SlotPositions, StoredSlot};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
-    kind: Kind,
+    kind: SlotKind,
     /// The position in memory, and that in the file.
     pub(super) start: Lsn,
     stored: Lsn,
@@ -29,22 +29,23 @@ impl Postgres {
         Postgres { slots: BTreeMap::new(), oldest: end, end, redo: end }
     }
 
-    pub(super) fn files(&self) -> Files {
-        let file =
-            |it: &Slot| (!it.is_damaged).then_some(Stored { kind: it.kind, start: it.stored });
-        Files(self.slots.iter().map(|(name, it)| (name.clone(), file(it))).collect())
+    pub(super) fn files(&self) -> SlotFiles {
+        let file = |it: &Slot| {
+            (!it.is_damaged).then_some(StoredSlot { kind: it.kind, restart_lsn: it.stored })
+        };
+        SlotFiles(self.slots.iter().map(|(name, it)| (name.clone(), file(it))).collect())
     }
 
-    pub(super) fn memory(&self) -> Positions {
-        let physical = self.slots.iter().filter(|(_, it)| it.kind == Kind::Physical);
+    pub(super) fn memory(&self) -> SlotPositions {
+        let physical = self.slots.iter().filter(|(_, it)| it.kind == SlotKind::Physical);
         physical.map(|(name, it)| (name.clone(), it.start)).collect()
     }
 
     /// Does nothing if the slot exists.
-    pub(super) fn create(&mut self, name: &str, kind: Kind, keeps_wal: bool) -> &mut Slot {
+    pub(super) fn create(&mut self, name: &str, kind: SlotKind, keeps_wal: bool) -> &mut Slot {
         let start = match kind {
-            Kind::Physical if keeps_wal => self.redo,
-            Kind::Physical => Lsn::INVALID,
+            SlotKind::Physical if keeps_wal => self.redo,
+            SlotKind::Physical => Lsn::INVALID,
             _ => self.end,
         };
         let new = Slot { kind, start, stored: start, is_damaged: false };
@@ -54,7 +55,7 @@ impl Postgres {
     pub(super) fn move_slot(&mut self, name: &str, lsn: Lsn) {
         self.slots
             .retain(|other, it| other != name || (it.start > Lsn::INVALID) == (lsn > Lsn::INVALID));
-        let slot = self.create(name, Kind::Physical, lsn > Lsn::INVALID);
+        let slot = self.create(name, SlotKind::Physical, lsn > Lsn::INVALID);
         slot.start = slot.start.max(lsn);
     }
 
@@ -76,14 +77,14 @@ impl Postgres {
             self.slots.remove(name);
             return;
         };
-        let copy = self.create(name, Kind::Useless, true);
+        let copy = self.create(name, SlotKind::Useless, true);
         if copy.start <= lsn {
-            (copy.kind, copy.start, copy.stored) = (Kind::Failover, lsn, lsn);
+            (copy.kind, copy.start, copy.stored) = (SlotKind::Failover, lsn, lsn);
         }
     }
 
     pub(super) fn drop_temporary(&mut self) {
-        self.slots.retain(|_, it| it.kind != Kind::Useless);
+        self.slots.retain(|_, it| it.kind != SlotKind::Useless);
     }
 
     pub(super) fn checkpoint(&mut self) {

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 
 use pgraft_failover::{Era, Lsn, Position, ServerId, Timeline};
 use pgraft_model_postgres::Prefix;
-use pgraft_supervisor::archive::{Mark, Name, PgWal, Search, segments};
+use pgraft_supervisor::archive::{ArchiveStatus, PgWal, TimelineSearch, WalFile, segments};
 
 use super::World;
 use crate::outcome::Property;
@@ -26,7 +26,7 @@ pub(crate) enum Content {
 
 #[derive(Debug, Default)]
 pub(crate) struct Archive {
-    pub(crate) files: BTreeMap<Name, Content>,
+    pub(crate) files: BTreeMap<WalFile, Content>,
     /// By era: where its backup begins. The operator makes a new one when a primary reports a gap.
     pub(crate) backups: BTreeMap<Era, Position>,
     /// By server: the position before which it has removed its WAL.
@@ -38,16 +38,16 @@ pub(crate) struct Archive {
 /// The `pg_wal` of a primary.
 #[derive(Debug, Default)]
 pub(crate) struct Folder {
-    pub(crate) marks: BTreeMap<Name, Mark>,
-    pub(crate) fetched: BTreeSet<Name>,
+    pub(crate) marks: BTreeMap<WalFile, ArchiveStatus>,
+    pub(crate) fetched: BTreeSet<WalFile>,
     /// It has the segments from here on, and the real history files of these timelines.
     pub(crate) first: Lsn,
     pub(crate) timelines: BTreeSet<Timeline>,
 }
 
 impl Folder {
-    pub(crate) fn next_ready(&self) -> Option<Name> {
-        self.marks.iter().find(|it| *it.1 == Mark::Ready).map(|it| *it.0)
+    pub(crate) fn next_ready(&self) -> Option<WalFile> {
+        self.marks.iter().find(|it| *it.1 == ArchiveStatus::Ready).map(|it| *it.0)
     }
 }
 
@@ -62,7 +62,7 @@ impl PgWal for Folder {
         Ok(DISK_SEGMENTS.saturating_sub(self.fetched.len() as u64) * SEGMENT)
     }
 
-    fn has(&self, name: Name) -> Result<bool, Infallible> {
+    fn has(&self, name: WalFile) -> Result<bool, Infallible> {
         Ok(name.lsn().is_none_or(|lsn| lsn >= self.first) || self.fetched.contains(&name))
     }
 
@@ -74,17 +74,17 @@ impl PgWal for Folder {
         Ok(self.next_ready().is_none())
     }
 
-    fn mark(&self, name: Name) -> Result<Option<Mark>, Infallible> {
+    fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Infallible> {
         Ok(self.marks.get(&name).copied())
     }
 
-    fn set_mark(&mut self, name: Name, mark: Option<Mark>) -> Result<(), Infallible> {
+    fn set_mark(&mut self, name: WalFile, mark: Option<ArchiveStatus>) -> Result<(), Infallible> {
         self.marks.remove(&name);
         self.marks.extend(mark.map(|it| (name, it)));
         Ok(())
     }
 
-    fn remove(&mut self, name: Name) -> Result<(), Infallible> {
+    fn remove(&mut self, name: WalFile) -> Result<(), Infallible> {
         self.fetched.remove(&name);
         self.set_mark(name, None)
     }
@@ -95,10 +95,10 @@ impl World {
         self.followers.outage_ms <= self.now_ms
     }
 
-    pub(crate) fn content(&self, id: ServerId, name: Name) -> Content {
+    pub(crate) fn content(&self, id: ServerId, name: WalFile) -> Content {
         match name {
-            Name::Segment(start) => Content::Segment(self.data(id).prefix(start.lsn + SEGMENT)),
-            Name::History(timeline) => {
+            WalFile::Segment(start) => Content::Segment(self.data(id).prefix(start.lsn + SEGMENT)),
+            WalFile::History(timeline) => {
                 let mut ends = self.data(id).wal().0;
                 ends.truncate(ends.iter().position(|it| it.timeline == timeline).unwrap_or(0));
                 Content::History(ends)
@@ -110,10 +110,10 @@ impl World {
         self.archive.removed.get(&id).map_or(Lsn::INVALID, |lsn| lsn.align_down(SEGMENT))
     }
 
-    pub(crate) fn search_archive(&self, own: Timeline, known: Timeline) -> Search {
-        let mut search = Search::new(own, known);
+    pub(crate) fn search_archive(&self, own: Timeline, known: Timeline) -> TimelineSearch {
+        let mut search = TimelineSearch::new(own, known);
         while let Some(Content::History(lines)) =
-            self.archive.files.get(&Name::History(search.wanted()))
+            self.archive.files.get(&WalFile::History(search.wanted()))
         {
             search.note(lines);
         }
@@ -123,7 +123,7 @@ impl World {
     /// The timeline that PostgreSQL takes for `latest`.
     fn latest(&self, from: Timeline) -> Timeline {
         from.until(Timeline::MAX)
-            .find(|it| !self.archive.files.contains_key(&Name::History(*it + 1)))
+            .find(|it| !self.archive.files.contains_key(&WalFile::History(*it + 1)))
             .unwrap_or(from)
     }
 
@@ -131,7 +131,7 @@ impl World {
     pub(crate) fn begin_elsewhere(&mut self, parent: Timeline, timeline: Timeline) {
         self.note(format_args!("another server begins timeline {timeline}"));
         let history = Content::History(vec![Position { timeline: parent, lsn: Lsn::INVALID }]);
-        self.archive.files.entry(Name::History(timeline)).or_insert(history);
+        self.archive.files.entry(WalFile::History(timeline)).or_insert(history);
     }
 
     /// The site that a take-over has replaced on this timeline appoints another primary.
@@ -150,7 +150,7 @@ impl World {
         let backup = self.archive.backups[&self.server(id).notes.era];
         let (latest, wal) = (self.latest(backup.timeline), self.data(id).wal().until(archived.lsn));
         let mut needed =
-            segments(&wal, backup.lsn, SEGMENT).chain([Name::History(archived.timeline)]);
+            segments(&wal, backup.lsn, SEGMENT).chain([WalFile::History(archived.timeline)]);
         let lacking = needed.find(|it| self.archive.files.get(it) != Some(&self.content(id, *it)));
         let is_excused =
             warns && latest > archived.timeline && !self.archive.of_old_sites.contains(&latest);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Epoch, Era, Lsn, Position, Rule, ServerId};
+use pgraft_failover::{Epoch, Era, Lsn, Position, QuorumRule, ServerId};
 use pgraft_model_postgres::{Data, Prefix};
 use pgraft_supervisor::{Contents, Gate};
 
@@ -182,7 +182,7 @@ impl World {
                 && (id == primary
                     || server.replayed.is_none()
                     || self.is_fresh(id)
-                    || cluster.is_far(id))
+                    || cluster.is_remote_standby(id))
                 && [server.written_settings, server.stored_settings.good]
                     == [self.state.plan.accepted; 2]
                 && self.data(id).all() == acknowledged
@@ -191,10 +191,10 @@ impl World {
         let voters = self.ids().filter(|id| *id == primary || !cluster.copies.contains(id));
         self.has_lease(primary)
             && self.ids().all(takes_part)
-            && cluster.rule == Rule::majority(voters.collect())
+            && cluster.rule == QuorumRule::majority(voters.collect())
             && !cluster.paused
             && cluster.eras.operation.is_none()
-            && self.state.plan.job.is_none()
+            && self.state.plan.task.is_none()
             && cluster.successor.is_none()
             && cluster.sites.moving.is_none()
     }
@@ -214,8 +214,8 @@ impl World {
         server.notes.contents == Contents::Complete
             && server.files.tables.is_none()
             && !server.owes_copy
-            && server.notes.wish.is_none()
+            && server.notes.pending_request.is_none()
             && (!server.is_restored || server.gate != Gate::Closed)
-            && server.data.as_ref().map(|data| data.system) == self.cluster().map(|it| it.system)
+            && server.data.as_ref().map(|data| data.system) == self.cluster().map(|it| it.system_id)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Cluster, Epoch, Era, Kind, Lsn, ServerId};
+use pgraft_failover::{Cluster, Epoch, Era, Lsn, OperationKind, ServerId};
 use pgraft_model_postgres::Prefix;
 use pgraft_supervisor::Gate;
 use pgraft_supervisor::operator::Loss;
@@ -56,12 +56,12 @@ impl World {
             self.discards.commits.remove(&cluster.eras.current.number);
             self.owe(BTreeMap::new());
         }
-        self.accepted.retain(|era| *era <= cluster.eras.last);
+        self.accepted.retain(|era| *era <= cluster.eras.last_operation);
     }
 
     /// A database that returns must have its own commits. A restored one is no such return.
     pub(crate) fn change_era(&mut self, before: &Cluster, after: &Cluster) {
-        let may_lose = self.permit(after.eras.last.0, after.epoch);
+        let may_lose = self.permit(after.eras.last_operation.0, after.epoch);
         if may_lose {
             self.discards.era_epoch = after.epoch;
         }
@@ -71,9 +71,11 @@ impl World {
         owed.extend(left.into_iter().flatten());
         let owed = owed.clone();
         self.owe(owed);
-        if let Some(Kind::Restore { .. }) = after.eras.operation.as_ref().map(|it| &it.kind) {
-            let restored = self.restored.get(&after.eras.last).cloned();
-            self.followers.backups.extend(restored.map(|it| (after.eras.last, it)));
+        if let Some(OperationKind::Restore { .. }) =
+            after.eras.operation.as_ref().map(|it| &it.kind)
+        {
+            let restored = self.restored.get(&after.eras.last_operation).cloned();
+            self.followers.backups.extend(restored.map(|it| (after.eras.last_operation, it)));
         }
     }
 
@@ -102,7 +104,7 @@ impl World {
     pub(crate) fn savable(&self) -> Option<Prefix> {
         let eras = &self
             .cluster()
-            .filter(|it| it.eras.stage() < Some(pgraft_failover::Stage::Accepted))?
+            .filter(|it| it.eras.stage() < Some(pgraft_failover::OperationStage::Accepted))?
             .eras;
         let servers = self.ids().filter(|id| self.runs(*id)).map(|id| self.server(id));
         let able = servers.filter(|it| {

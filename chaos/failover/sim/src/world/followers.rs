@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Era, Lsn, Position, ServerId, Tail, Timeline};
+use pgraft_failover::{Era, Lsn, Position, ServerId, Timeline, WalTail};
 use pgraft_model_postgres::{Data, Prefix, lsn_after};
 use pgraft_supervisor::Gate;
 
@@ -100,11 +100,11 @@ impl World {
     }
 
     /// The ends of the databases that a server keeps.
-    pub(crate) fn tails(&self, id: ServerId) -> BTreeMap<Era, Tail> {
+    pub(crate) fn tails(&self, id: ServerId) -> BTreeMap<Era, WalTail> {
         let all = self.server(id).shelves.iter().filter_map(|(era, (notes, kept))| {
             let (end, archived) =
                 (kept.as_ref()?.1.end(), Some(notes.archived.map_or(Lsn::INVALID, |it| it.lsn)));
-            Some((*era, Tail { end, archived, is_whole: notes.is_usable() }))
+            Some((*era, WalTail { end, archived, is_whole: notes.is_usable() }))
         });
         all.collect()
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Era, Generation, Member, ServerId, SiteChange};
 use pgraft_supervisor::take_over::LeftOut;
-use pgraft_supervisor::votes::Node;
+use pgraft_supervisor::votes::RaftMember;
 
 use super::World;
 use crate::network::LOG;
@@ -109,8 +109,8 @@ impl World {
         self.server(id).node.index == 0 || (!is_closed && self.generation(id).rank() == self.rank())
     }
 
-    pub(crate) fn nodes_of(&self, own: ServerId) -> impl Iterator<Item = Node> + Clone {
-        self.nodes.votes.iter().map(move |(&id, &votes)| Node {
+    pub(crate) fn nodes_of(&self, own: ServerId) -> impl Iterator<Item = RaftMember> + Clone {
+        self.nodes.votes.iter().map(move |(&id, &votes)| RaftMember {
             id,
             votes,
             is_reached: self.reaches(own, id) && self.belongs(id),

@@ -1,7 +1,7 @@
 //! Checks that the cluster is no worse than plain replication during one disturbance.
 
 use pgraft_failover::{Epoch, ServerId};
-use pgraft_supervisor::keeper::{Job, Stop};
+use pgraft_supervisor::keeper::{Job, StopMode};
 
 use super::World;
 use super::connections::Purpose;
@@ -38,12 +38,12 @@ impl World {
         let Some(episode) = &self.day.promise.episode else { return };
         let epoch = self.cluster().map_or(Epoch(0), |it| it.epoch);
         let is_allowed = match (job, promoted_in) {
-            (Job::Clear(_), _) => false,
+            (Job::ClearFolders(_), _) => false,
             (Job::Stop(_) | Job::ReadWal, _) if episode.is_short() => false,
             // It precedes a rewind.
-            (Job::Stop(Stop::Patient), _) => epoch != episode.epoch,
+            (Job::Stop(StopMode::Patient), _) => epoch != episode.epoch,
             (Job::Stop(_), Some(own)) if own != epoch => true,
-            (Job::Stop(how), Some(_)) if episode.is_planned() => how == Stop::Fast,
+            (Job::Stop(how), Some(_)) if episode.is_planned() => how == StopMode::Fast,
             (Job::Stop(_), Some(own)) => own == episode.epoch && episode.calls_for_failover(self),
             (Job::Stop(_), None) => {
                 matches!(episode.kind, FrozenReceiver | MissingFolder) && episode.hit == [id]

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use pgraft_failover::{
-    Appointment, AppointmentReason, Cluster, Command, Epoch, Lsn, Position, ServerId, Statement,
-    Target, Timeline,
+    Appointment, AppointmentReason, Cluster, Command, Epoch, Lsn, Position, RecoveryTarget,
+    ServerId, Statement, Timeline,
 };
 use pgraft_model_postgres::{Data, Prefix, Record};
-use pgraft_supervisor::Wal;
+use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::restore::{
     Backup, Branch, Fallback, PathStep, Restore, Shortfall, forks_within,
 };
@@ -47,7 +47,7 @@ struct Commit {
 /// The archive of an era, or a folder of a server.
 struct Source<'a> {
     data: &'a Data,
-    wal: Wal,
+    wal: WalHistory,
 }
 
 /// A recovered database. If it does not reach the target, it ends at the last possible one.
@@ -75,7 +75,7 @@ impl Source<'_> {
     }
 }
 
-fn find_path(restore: &Restore, branch: Branch, sources: &[Source<'_>]) -> Option<Wal> {
+fn find_path(restore: &Restore, branch: Branch, sources: &[Source<'_>]) -> Option<WalHistory> {
     let mut search = restore.path(branch);
     loop {
         let history = sources.iter().find_map(|it| it.history(search.wanted()));
@@ -94,7 +94,7 @@ fn appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluste
         Command::State { from, statement: Statement::Leave(it), .. } if *from == primary => {
             it.position
         }
-        _ => before.left(primary).map(|it| it.position).unwrap_or_default(),
+        _ => before.leave_report(primary).map(|it| it.position).unwrap_or_default(),
     };
     let reason = match command {
         _ if before.eras.current.number != after.eras.current.number => AppointmentReason::Restore,
@@ -161,7 +161,7 @@ impl World {
         let commits = self.restores.last_commits.values().rev().take(CHECKED_EPOCHS);
         let mut existing = commits.filter(|it| sources.iter().any(|to| to.data.contains(it.wal)));
         let hidden = existing.find(|commit| {
-            let found = self.recover(cluster, Target::Time(commit.time_us));
+            let found = self.recover(cluster, RecoveryTarget::Time(commit.time_us));
             !found.is_some_and(|it| it.is_at_target && it.data.contains(commit.wal))
         });
         if let Some(commit) = hidden {
@@ -181,7 +181,7 @@ impl World {
     }
 
     /// What `pgraft failover restore --to` recovers.
-    pub(crate) fn recover(&self, cluster: &Cluster, target: Target) -> Option<Recovered> {
+    pub(crate) fn recover(&self, cluster: &Cluster, target: RecoveryTarget) -> Option<Recovered> {
         let (appointments, mut sources) = (self.restores.appointments.clone(), self.sources());
         let restore = Restore { target, appointments, timeline: cluster.timeline };
         let first = find_path(&restore, Branch::Discarded, &sources)?;
@@ -190,7 +190,7 @@ impl World {
             while path.leads_to(backup.start) {
                 let content = &self.restores.contents[&backup.name];
                 let records = content.records[..place(backup.start.lsn)].to_vec();
-                let mut data = Data { system: cluster.system, records };
+                let mut data = Data { system: cluster.system_id, records };
                 // A finished backup has the WAL that makes it consistent.
                 sources.push(Source { data: content, wal: content.wal() });
                 let is_at_target = self.replay(&mut data, &path, target, &sources);
@@ -212,22 +212,30 @@ impl World {
     }
 
     /// Returns whether the WAL shows that the target is reached.
-    fn replay(&self, data: &mut Data, path: &Wal, target: Target, sources: &[Source<'_>]) -> bool {
+    fn replay(
+        &self,
+        data: &mut Data,
+        path: &WalHistory,
+        target: RecoveryTarget,
+        sources: &[Source<'_>],
+    ) -> bool {
         while let Some(record) = self.next_record(path, data.end().lsn, sources) {
             let is_commit = record.content % 4 == Change::Commit as u64;
             let time_us = is_commit.then(|| self.time_us(record));
-            if matches!(target, Target::Time(us) if time_us > Some(us)) {
+            if matches!(target, RecoveryTarget::Time(us) if time_us > Some(us)) {
                 return true;
             }
             data.append(record.timeline, record.content);
-            if time_us.map(Target::Time) == Some(target) || Target::Lsn(data.end().lsn) == target {
+            if time_us.map(RecoveryTarget::Time) == Some(target)
+                || RecoveryTarget::Lsn(data.end().lsn) == target
+            {
                 return true;
             }
         }
         false
     }
 
-    fn next_record(&self, path: &Wal, lsn: Lsn, sources: &[Source<'_>]) -> Option<Record> {
+    fn next_record(&self, path: &WalHistory, lsn: Lsn, sources: &[Source<'_>]) -> Option<Record> {
         let start = lsn.align_down(SEGMENT);
         let owner = path.0.iter().copied().find(|it| it.lsn >= start + SEGMENT);
         let parents = forks_within(path, start..start + SEGMENT)

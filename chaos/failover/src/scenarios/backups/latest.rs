@@ -44,7 +44,7 @@ fn wait_for_status_note(cluster: &mut Cluster<'_>, node: u64, words: &str) -> Re
 fn wait_for_usable_archive(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     cluster.wait_until("the archive leads to the primary", |it| {
         let own = it.status_of(node);
-        own.open && !own.archive_leads_elsewhere
+        own.open && !own.archiver.leads_elsewhere
     })
 }
 

@@ -12,7 +12,7 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use pgraft_run_types::control;
+use pgraft_run_types::status::ServerStatus;
 use pgraft_servers::{PATIENCE, poll};
 use rand::RngExt as _;
 
@@ -178,7 +178,7 @@ impl Case<'_> {
                 && it.status_of(victim).works();
             // Neither a rewind nor a copy can pass a file that the primary cannot read.
             let unreadable = format!("n{victim} cannot read {}", path.display());
-            let is_well = |own: control::Server| own.works() || own.note.contains(&unreadable);
+            let is_well = |own: ServerStatus| own.works() || own.note.contains(&unreadable);
             (may_refuse_clients || !it.journal.commits_since(since_us).is_empty())
                 && it.other_servers(victim).iter().all(|node| is_well(it.status_of(*node)))
         })?;
@@ -253,8 +253,8 @@ impl Case<'_> {
         let excluded = cluster.members[&node].data_dir.join("excluded");
         let since_us = cluster.journal.now_us();
         wait_despite_exit(cluster, node, "the server works or names the file", |it| {
-            let is_lasting =
-                it.journal.now_us() > since_us + SELF_REPAIR_US || it.status_of(node).failures > 2;
+            let is_lasting = it.journal.now_us() > since_us + SELF_REPAIR_US
+                || it.status_of(node).health.failures > 2;
             let has_given_up = is_lasting || !it.is_running(node) || excluded.exists();
             it.status_of(node).works()
                 || (has_given_up && it.log_since(node, logged).contains(name))

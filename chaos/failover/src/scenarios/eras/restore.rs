@@ -196,7 +196,7 @@ pub(crate) fn after_failed_promotion(cluster: &mut Cluster<'_>) -> Result<(), St
     // PostgreSQL writes the history file before the first record.
     let timeline = u64::from(parent) + cluster.overview_on(1).epoch.0 - epoch.0;
     let history = format!("pg_wal/{timeline:08X}.history");
-    let fork = cluster.status_of(1).position.ok_or("n1 has no position")?;
+    let fork = cluster.status_of(1).wal.flush_lsn.ok_or("n1 has no position")?;
     let lines = format!("cat pg_wal/{parent:08X}.history; echo {parent} {fork}");
     cluster.shell(1, &format!("({lines}) > {history}"))?;
     preview_restore(cluster, &format!("{time} {from}"), "a")?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use pgraft_run_types::control::{self, Request, Response};
-use pgraft_run_types::eras::Request::Progress;
+use pgraft_run_types::eras::EraRequest::Progress;
 use pgraft_servers::{PATIENCE, poll};
 use rand::RngExt as _;
 

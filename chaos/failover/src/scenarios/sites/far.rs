@@ -83,14 +83,15 @@ fn check_unconfirmed_wal_stays_home(cluster: &mut Cluster<'_>) -> Result<(), Str
     let a = cluster.wait_until_stable()?;
     cluster.pgraft(a, "failover pause")?;
     let mut session = cluster.login.connect_to(a)?;
-    let before = cluster.status_of(a).position;
+    let before = cluster.status_of(a).wal.flush_lsn;
     cluster.cut_links(links_between(&[a], &EAST.servers), GATE)?;
     session.send(&sql_writing_wal(BACKLOG_BYTES));
     let goal = before.map(|it| it + BACKLOG_BYTES);
-    cluster
-        .wait_until("the primary has stored the commit", |it| it.status_of(a).position > goal)?;
+    cluster.wait_until("the primary has stored the commit", |it| {
+        it.status_of(a).wal.flush_lsn > goal
+    })?;
     cluster.require_for_seconds(2, "no far server has the commit", |it| {
-        WEST.servers.iter().all(|node| it.status_of(*node).position < goal)
+        WEST.servers.iter().all(|node| it.status_of(*node).wal.flush_lsn < goal)
     })?;
     cluster.kill(&[a]);
     let b = cluster.other_servers(a)[0];

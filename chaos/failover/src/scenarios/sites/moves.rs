@@ -163,7 +163,8 @@ fn interrupt_moves(
         cluster.wait_until("all servers follow one primary", |it| {
             (1..=6).all(|node| {
                 let own = it.status_of(node);
-                let is_level = own.timeline == it.status_of(on).timeline && own.lag_bytes.is_some();
+                let is_level = own.wal.timeline == it.status_of(on).wal.timeline
+                    && own.wal.lag_bytes.is_some();
                 own.works() && is_level && it.overview_on(node).epoch == it.overview_on(on).epoch
             })
         })?;

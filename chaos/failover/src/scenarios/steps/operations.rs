@@ -13,7 +13,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fs, thread};
 
-use pgraft_run_types::control::{self, Request, Response, Role};
+use pgraft_run_types::control::{self, Request, Response};
+use pgraft_run_types::status::{Role, ServerStatus};
 use pgraft_servers::{PATIENCE, network, poll};
 
 use super::super::rewind::fail_over_with_diverged_wal;
@@ -255,11 +256,11 @@ impl OperationRun {
     pub(super) fn is_over(&self, cluster: &Cluster<'_>) -> bool {
         let has_answer = self.answer().is_some();
         let all = ALL.map(|node| cluster.status_of(node));
-        let works = |it: &control::Server| {
+        let works = |it: &ServerStatus| {
             it.open
-                && it.fit
-                && it.voter
-                && it.timeline == all[0].timeline
+                && it.health.fit
+                && it.membership.voter
+                && it.wal.timeline == all[0].wal.timeline
                 && matches!(it.role, Role::Primary | Role::Standby)
         };
         has_answer && (all[0].role == Role::Released || all.iter().all(works))
@@ -271,7 +272,7 @@ impl OperationRun {
         let view = cluster.overview_on(others[0]);
         let is_needed =
             view.standbys_needed == 0 && cluster.appointed_primary(others[0]).unwrap_or(1) == node;
-        let is_filling = others.iter().any(|it| cluster.status_of(*it).blank);
+        let is_filling = others.iter().any(|it| cluster.status_of(*it).health.blank);
         self.operation != EmptyBootstrap && !is_needed && !is_filling
     }
 

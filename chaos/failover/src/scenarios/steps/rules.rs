@@ -11,7 +11,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 
 use super::super::require;
 use super::operations::{Operation, OperationRun, Victim};

@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 
 use pgraft_run_types::control::FOLDER;
-use pgraft_supervisor::archive::{Foreign, Loss};
+use pgraft_supervisor::archive::{ForeignTimeline, GiveUpReason};
 
 use super::{Archive, own_timeline};
+use crate::error::Result;
 use crate::files;
 use crate::hub::Hub;
 use crate::options::Options;
-use crate::postgres::marks::{Marks, Name};
-use crate::scope::aside;
-use crate::trouble::Result;
+use crate::postgres::wal_folder::{WalFile, WalFolder};
+use crate::scope::run_blocking;
 
 /// It names a file that was given up. Only the operator knows when no backup needs that any more.
 fn gap_file(options: &Options) -> PathBuf {
@@ -22,27 +22,28 @@ pub(super) async fn record(
     options: &Options,
     archive: &Archive,
     name: &str,
-    loss: Loss,
+    loss: GiveUpReason,
 ) -> Result<()> {
     let why = match loss {
-        Loss::Missing => "no server has",
-        Loss::Refused => "the archive takes other files, but not",
+        GiveUpReason::Missing => "no server has",
+        GiveUpReason::Refused => "the archive takes other files, but not",
     };
-    if loss == Loss::Refused && archive.config.setting("restore_command").await?.is_empty() {
+    if loss == GiveUpReason::Refused && archive.config.setting("restore_command").await?.is_empty()
+    {
         tracing::warn!(
             "{why} {name}; probably a former primary has archived it. If not, make a base backup"
         );
         return Ok(());
     }
     let (file, line) = (gap_file(options), format!("{name}\n"));
-    aside(move || files::write(&file, line)).await?;
+    run_blocking(move || files::write(&file, line)).await?;
     tracing::error!("{why} {name}, so the archive may lack it; make a new base backup");
     read_gap(options, archive).await
 }
 
 pub(super) async fn read_gap(options: &Options, archive: &Archive) -> Result<()> {
     let file = gap_file(options);
-    let text = aside(move || files::text(&file)).await?;
+    let text = run_blocking(move || files::text(&file)).await?;
     archive.gap.replace(text.lines().next().map(str::to_owned));
     Ok(())
 }
@@ -55,21 +56,21 @@ pub(crate) fn all(hub: &Hub, archive: &Archive) -> Vec<String> {
     }));
     let Some((own, instance)) = own_timeline(hub).zip(hub.instance()) else { return all };
     let backlog = archive.backlog.borrow();
-    let history = archive.lacks_history.get().then_some(Name::History(own));
+    let history = archive.lacks_history.get().then_some(WalFile::History(own));
     all.extend(backlog.pending().chain(history).next().map(|first| {
-        let first = Marks::new(&hub.options.pgdata, instance.segment_bytes).text(first);
+        let first = WalFolder::new(&hub.options.pgdata, instance.segment_bytes).file_name(first);
         format!("a recovery does not reach timeline {own} until the archive has {first}")
     }));
     all.extend(archive.foreign.get().map(|foreign| match foreign {
-        Foreign::Passable(last) if hub.keeper().leads() => format!(
+        ForeignTimeline::Passable(last) if hub.keeper().gate_leads() => format!(
             "a recovery from the archive follows timeline {last} of another server (end that \
              server's archiving, then run `pgraft failover switch` or `pgraft failover restart`)"
         ),
-        Foreign::Passable(last) => format!(
+        ForeignTimeline::Passable(last) => format!(
             "a recovery from the archive follows timeline {last} of another server (stop that \
              server, and move its files out of the archive)"
         ),
-        Foreign::Replacing(last) => format!(
+        ForeignTimeline::Replacing(last) => format!(
             "a recovery from the archive follows timeline {last} of a take-over or an abandoned \
              server (if that has replaced this server, stop this one; if not, move its files out \
              of the archive)"

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use pgraft_failover::{Epoch, Era, Lsn, Position, TAKE_OVER_GAP, Timeline};
-use pgraft_supervisor::Wal;
-use pgraft_supervisor::archive::Doubt;
-use pgraft_supervisor::keeper::News;
+use pgraft_supervisor::WalHistory;
+use pgraft_supervisor::archive::PendingLookup;
+use pgraft_supervisor::keeper::Observation;
 use pgraft_supervisor::take_over::replacing;
 use tokio::time::{Instant, timeout_at};
 
@@ -14,41 +14,42 @@ use super::{
     Archive, LIMIT, SLOT, change_backlog, faults, lookup, marks, own_timeline, wake_archiver,
 };
 use crate::config::Configuration;
+use crate::error::{Result, retryable};
 use crate::files;
 use crate::history::{self, History};
 use crate::hub::Hub;
 use crate::options::Options;
 use crate::postgres::logical;
-use crate::postgres::marks::{Marks, Name};
-use crate::postgres::timelines::Timelines;
-use crate::trouble::{Result, passing};
+use crate::postgres::timelines::TimelineFiles;
+use crate::postgres::wal_folder::{WalFile, WalFolder};
 
 /// How long a take-over or `abandon` waits for the archive.
 pub(super) const BRIEF: Duration = Duration::from_secs(5);
 
 /// Prepares the archiver's marks for a promotion that begins this timeline.
 pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) -> Result<()> {
-    let (instance, wal) = (hub.running()?, hub.keeper().wal().clone());
+    let (instance, wal) = (hub.running_instance()?, hub.keeper().wal().clone());
     let (bytes, fork) = (instance.segment_bytes, wal.end());
     let end = Position { lsn: fork.lsn.align_down(bytes), ..fork };
     archive.forget();
-    let known = hub.keeper().notes().archived.filter(|_| hub.keeper().epoch() > Epoch(1));
+    let known =
+        hub.keeper().persistent_state().archived.filter(|_| hub.keeper().epoch() > Epoch(1));
     let from = match (marks(hub), known) {
         (None, _) => None,
         (_, Some(known)) => Some(Position { lsn: known.lsn.min(end.lsn), ..known }),
-        (Some(marks), None) if hub.keeper().notes().era == Era(0) => {
+        (Some(marks), None) if hub.keeper().persistent_state().era == Era(0) => {
             Some(reached_earlier(hub.options, archive.config, &marks, end).await?)
         }
-        (Some(marks), None) => Some(marks.ready()?.into_iter().fold(end, Name::limit)),
+        (Some(marks), None) => Some(marks.ready()?.into_iter().fold(end, WalFile::limit)),
     };
     // The next step erases what the marks say, and a power cut can follow it.
-    hub.learn(News::Archived(from));
+    hub.observe(Observation::Archived(from));
     if instance.configured.get("archive_mode") == "off" {
         return Ok(());
     } else if from.is_some()
-        && !hub.within(LIMIT, |it| it.has_stored(|notes| notes.archived == from)).await
+        && !hub.wait_at_most(LIMIT, |it| it.has_stored(|notes| notes.archived == from)).await
     {
-        return passing("the end of the archive cannot be noted");
+        return retryable("the end of the archive cannot be noted");
     }
     instance.own_timeline.set(Some(timeline));
     let doubted = if known.is_none() { end.timeline } else { Timeline(0) };
@@ -71,7 +72,7 @@ pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) ->
 async fn reached_earlier(
     options: &Options,
     config: &Configuration,
-    marks: &Marks,
+    marks: &WalFolder,
     end: Position,
 ) -> Result<Position> {
     let (pgdata, mut from) = (&options.pgdata, end);
@@ -80,17 +81,17 @@ async fn reached_earlier(
     }
     if config.setting("restore_command").await?.is_empty() {
         // Nothing can be looked up, so only the placeholders of the last gap are offered.
-        let parent = Timelines::of(pgdata).fork(end.timeline)?.map(|it| it.timeline);
+        let parent = TimelineFiles::of(pgdata).fork(end.timeline)?.map(|it| it.timeline);
         from.timeline =
             parent.filter(|it| *it + TAKE_OVER_GAP <= end.timeline).unwrap_or(end.timeline);
     } else {
         while from.timeline > Timeline(1)
-            && files::exists(&marks.file(Name::History(from.timeline)))?
+            && files::exists(&marks.path(WalFile::History(from.timeline)))?
         {
             from.timeline -= 1;
         }
     }
-    Ok(marks.ready()?.into_iter().fold(from, Name::limit))
+    Ok(marks.ready()?.into_iter().fold(from, WalFile::limit))
 }
 
 /// Before the start at which an abandoned server leaves this timeline. The end of its WAL is not
@@ -104,8 +105,8 @@ pub(crate) async fn before_leaving(
     archive.forget();
     if archive.config.setting("archive_mode").await? != "off" {
         let from = Position { timeline, lsn: Lsn::INVALID };
-        let next = Timelines::of(&hub.options.pgdata).newest()? + 1;
-        let wal = Wal::default();
+        let next = TimelineFiles::of(&hub.options.pgdata).newest()? + 1;
+        let wal = WalHistory::default();
         change_backlog(hub.options, archive, bytes, move |it, marks| {
             it.inherit(marks, &wal, from, next, Timeline(0))
         })
@@ -117,14 +118,14 @@ pub(crate) async fn before_leaving(
 
 /// After each start of an abandoned server.
 pub(super) async fn after_leaving(hub: &Hub, archive: &Archive) -> Result<()> {
-    let (instance, timelines) = (hub.running()?, Timelines::of(&hub.options.pgdata));
-    let known = hub.keeper().notes().archived.filter(|_| instance.configured.archives());
+    let (instance, timelines) = (hub.running_instance()?, TimelineFiles::of(&hub.options.pgdata));
+    let known = hub.keeper().persistent_state().archived.filter(|_| instance.configured.archives());
     let timeline =
         change_backlog(hub.options, archive, instance.segment_bytes, move |backlog, marks| {
             let timeline = timelines.newest()?;
-            let wal = Wal(timelines.history(timeline)?);
+            let wal = WalHistory(timelines.history(timeline)?);
             let Some(mut from) = wal.0.last().copied() else { return Ok(timeline) };
-            while marks.is_done(Name::History(from.timeline + 1))? {
+            while marks.is_done(WalFile::History(from.timeline + 1))? {
                 from.timeline += 1;
             }
             backlog.inherit(marks, &wal, known.unwrap_or(from), timeline, Timeline(0))?;
@@ -138,7 +139,9 @@ pub(super) async fn after_leaving(hub: &Hub, archive: &Archive) -> Result<()> {
 /// new timeline. [`look_up`] does what is left.
 async fn mark_gap(hub: &Hub, archive: &Archive, bytes: u64) {
     let deadline = Instant::now() + BRIEF;
-    while let Some(doubt @ Doubt { name: Name::History(timeline), .. }) = next_doubt(archive) {
+    while let Some(doubt @ PendingLookup { name: WalFile::History(timeline), .. }) =
+        next_doubt(archive)
+    {
         let Ok(is_found) = timeout_at(deadline, is_archived(hub, archive, bytes, doubt)).await
         else {
             return tracing::warn!("the archive is slow, so the new timeline begins without it");
@@ -155,11 +158,11 @@ async fn mark_gap(hub: &Hub, archive: &Archive, bytes: u64) {
 /// Asks the archive for the files that it may have already. A new primary begins at once.
 pub(crate) async fn look_up(hub: &Hub, archive: &Archive) -> Result<()> {
     let due = || next_doubt(archive).filter(|_| own_timeline(hub).is_some());
-    hub.when(|_| due().is_some()).await;
-    let bytes = hub.running()?.segment_bytes;
+    hub.wait_until(|_| due().is_some()).await;
+    let bytes = hub.running_instance()?.segment_bytes;
     while let Some(doubt) = due() {
         let is_found = is_archived(hub, archive, bytes, doubt).await;
-        if let (Name::History(timeline), false) = (doubt.name, is_found)
+        if let (WalFile::History(timeline), false) = (doubt.name, is_found)
             && let Some(lines) = real_history(hub, archive.history, timeline).await?
         {
             history::replace_placeholder(hub.options, timeline, lines).await?;
@@ -169,8 +172,8 @@ pub(crate) async fn look_up(hub: &Hub, archive: &Archive) -> Result<()> {
     wake_archiver(hub, archive).await
 }
 
-fn next_doubt(archive: &Archive) -> Option<Doubt> {
-    archive.backlog.borrow().next_doubt()
+fn next_doubt(archive: &Archive) -> Option<PendingLookup> {
+    archive.backlog.borrow().next_lookup()
 }
 
 /// An abandoned server does not depend on its node.
@@ -179,7 +182,7 @@ async fn real_history(
     history: &History,
     timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
-    let has_left = hub.keeper().fate().is_some();
+    let has_left = hub.keeper().final_phase().is_some();
     if has_left { Ok(None) } else { history::whole(hub, history, timeline).await }
 }
 
@@ -188,15 +191,15 @@ async fn is_archived(
     hub: &Hub,
     archive: &Archive,
     bytes: u64,
-    Doubt { name, needs_lookup }: Doubt,
+    PendingLookup { name, needs_lookup }: PendingLookup,
 ) -> bool {
-    let (pgdata, marks) = (&hub.options.pgdata, Marks::new(&hub.options.pgdata, bytes));
+    let (pgdata, marks) = (&hub.options.pgdata, WalFolder::new(&hub.options.pgdata, bytes));
     needs_lookup
         && lookup::is_archived(hub, archive, pgdata, &marks, name, Lsn::MAX).await.unwrap_or_else(
             |why| {
                 tracing::warn!(
                     "the search for {} in the archive has failed: {why}",
-                    marks.text(name)
+                    marks.file_name(name)
                 );
                 false
             },
@@ -207,18 +210,25 @@ async fn note_lookup(
     options: &Options,
     archive: &Archive,
     bytes: u64,
-    name: Name,
+    name: WalFile,
     is_found: bool,
 ) -> Result<()> {
-    let loss = archive.backlog.borrow().loss(name);
+    let loss = archive.backlog.borrow().give_up_reason(name);
     if let Some(loss) = loss.filter(|_| !is_found) {
-        faults::record(options, archive, &Marks::new(&options.pgdata, bytes).text(name), loss)
-            .await?;
+        faults::record(
+            options,
+            archive,
+            &WalFolder::new(&options.pgdata, bytes).file_name(name),
+            loss,
+        )
+        .await?;
     }
     // A file that has been given up meanwhile gets another lookup.
-    change_backlog(options, archive, bytes, move |it, marks| match it.loss(name) == loss {
-        true => it.note_lookup(marks, name, is_found),
-        false => Ok(()),
+    change_backlog(options, archive, bytes, move |it, marks| {
+        match it.give_up_reason(name) == loss {
+            true => it.note_lookup(marks, name, is_found),
+            false => Ok(()),
+        }
     })
     .await
 }

@@ -5,20 +5,20 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, Timeline};
-use pgraft_supervisor::archive::{EndSearch, Search};
+use pgraft_supervisor::archive::{EndSearch, TimelineSearch};
 use tokio::process::Command;
 
 use crate::archive::Archive;
+use crate::error::{Result, retryable};
 use crate::files;
 use crate::hub::Hub;
 use crate::options::Options;
 use crate::postgres::children::run_tool;
-use crate::postgres::marks::{Marks, Name};
 use crate::postgres::pgbackrest;
 use crate::postgres::programs::Programs;
 use crate::postgres::timelines::parse_history;
-use crate::scope::{aside, in_time};
-use crate::trouble::{Result, passing};
+use crate::postgres::wal_folder::{WalFile, WalFolder};
+use crate::scope::{run_blocking, with_timeout};
 
 /// The name that PostgreSQL gives `restore_command`. A primary does not use it.
 pub(crate) const INCOMING: &str = "pg_wal/RECOVERYXLOG";
@@ -73,11 +73,13 @@ pub(crate) async fn fetch(
         return Ok(None);
     }
     let (_turn, remains) = (archive.fetching.lock().await, incoming.clone());
-    aside(move || files::remove(&remains)).await?;
+    run_blocking(move || files::remove(&remains)).await?;
     let mut command = command(hub.programs, &setting, pgdata, name, INCOMING);
     let is_fetched =
-        in_time(LIMIT, run_tool("restore_command", command.stderr(Stdio::null()))).await.is_ok();
-    aside(move || {
+        with_timeout(LIMIT, run_tool("restore_command", command.stderr(Stdio::null())))
+            .await
+            .is_ok();
+    run_blocking(move || {
         let theirs = files::read(&incoming)?.filter(|it| is_fetched && !it.is_empty());
         files::remove(&incoming).map(|()| theirs)
     })
@@ -91,8 +93,13 @@ pub(super) async fn history(
     pgdata: &Path,
     timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
-    let content =
-        fetch(hub, archive, pgdata, &Marks::new(pgdata, 0).text(Name::History(timeline))).await?;
+    let content = fetch(
+        hub,
+        archive,
+        pgdata,
+        &WalFolder::new(pgdata, 0).file_name(WalFile::History(timeline)),
+    )
+    .await?;
     Ok(content.map(|it| parse_history(&String::from_utf8_lossy(&it))))
 }
 
@@ -100,7 +107,7 @@ pub(super) async fn search(
     hub: &Hub,
     archive: &Archive,
     pgdata: &Path,
-    search: &mut Search,
+    search: &mut TimelineSearch,
 ) -> Result<()> {
     for _ in 0..TIMELINES_MAX {
         match history(hub, archive, pgdata, search.wanted()).await? {
@@ -108,7 +115,7 @@ pub(super) async fn search(
             None => return Ok(()),
         }
     }
-    passing(ENDLESS)
+    retryable(ENDLESS)
 }
 
 /// The last of the timelines after `known` whose history files the archive has, or else `known`.
@@ -122,8 +129,9 @@ pub(crate) async fn last_timeline(
     let (pgdata, mut last) = (&hub.options.pgdata, known);
     let mut search = EndSearch::new(u64::from(known.0) + 1);
     while let Some(wanted) = search.wanted() {
-        let timeline = u32::try_from(wanted).map(Timeline).or(passing(ENDLESS))?;
-        let is_found = in_time(limit, history(hub, archive, pgdata, timeline)).await?.is_some();
+        let timeline = u32::try_from(wanted).map(Timeline).or(retryable(ENDLESS))?;
+        let is_found =
+            with_timeout(limit, history(hub, archive, pgdata, timeline)).await?.is_some();
         search.note(is_found);
         last = if is_found { timeline } else { last };
     }
@@ -137,17 +145,17 @@ pub(crate) async fn is_archived(
     hub: &Hub,
     archive: &Archive,
     pgdata: &Path,
-    marks: &Marks,
-    name: Name,
+    marks: &WalFolder,
+    name: WalFile,
     end: Lsn,
 ) -> Result<bool> {
-    let Some(theirs) = fetch(hub, archive, pgdata, &marks.text(name)).await? else {
+    let Some(theirs) = fetch(hub, archive, pgdata, &marks.file_name(name)).await? else {
         return Ok(false);
     };
-    let (own, is_full) = (marks.file(name), theirs.len() as u64 == marks.segment_bytes);
-    let Name::Segment(start) = name else { return Ok(true) };
+    let (own, is_full) = (marks.path(name), theirs.len() as u64 == marks.segment_bytes);
+    let WalFile::Segment(start) = name else { return Ok(true) };
     let length = usize::try_from(end - start.lsn).unwrap_or(usize::MAX).min(theirs.len());
-    aside(move || {
+    run_blocking(move || {
         Ok(is_full && files::read(&own)?.is_none_or(|it| it.starts_with(&theirs[..length])))
     })
     .await

@@ -11,13 +11,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
 use super::Archive;
+use crate::error::{AtPath, Result, retryable};
 use crate::hub::Hub;
 use crate::link::protocol::{Link, Purpose, Reply, dial};
-use crate::postgres::marks::Name;
-use crate::postgres::timelines::Timelines;
+use crate::postgres::timelines::TimelineFiles;
+use crate::postgres::wal_folder::WalFile;
 use crate::rhythm::SECOND;
-use crate::scope::{aside, in_time};
-use crate::trouble::{At, Result, passing};
+use crate::scope::{run_blocking, with_timeout};
 use crate::{archive, files};
 
 const PIECE_BYTES: u64 = 1 << 20;
@@ -77,7 +77,11 @@ async fn offer_flushed(hub: &Hub, archive: &Archive, primary: ServerId) -> Resul
 
 /// On the stopping primary of this timeline: sends the new primary what it lacks. Returns whether
 /// files wait for the archiver here, and the new primary has all of them and will archive them.
-pub(crate) async fn bequeath(hub: &Hub, archive: &Archive, timeline: Timeline) -> Result<bool> {
+pub(crate) async fn send_to_successor(
+    hub: &Hub,
+    archive: &Archive,
+    timeline: Timeline,
+) -> Result<bool> {
     let Some(((epoch, lacks_wal), marks)) = archive.heir.get().zip(archive::marks(hub)) else {
         return Ok(false);
     };
@@ -88,9 +92,9 @@ pub(crate) async fn bequeath(hub: &Hub, archive: &Archive, timeline: Timeline) -
         return Ok(false);
     }
     // As a standby, this server would delete the files beyond this limit.
-    let kept_mb = hub.running()?.configured.get("max_slot_wal_keep_size").parse::<u64>();
+    let kept_mb = hub.running_instance()?.configured.get("max_slot_wal_keep_size").parse::<u64>();
     let kept = kept_mb.map_or(u64::MAX, |it| (it << 20) / marks.segment_bytes);
-    aside(move || {
+    run_blocking(move || {
         let waiting = marks.ready()?;
         Ok((1..kept).contains(&(waiting.len() as u64))
             && waiting.iter().all(|it| it.is_whole_in(&wal, marks.segment_bytes)))
@@ -103,16 +107,16 @@ async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Posit
     let Some(marks) = archive::marks(hub) else {
         return Ok(());
     };
-    let wal = Timelines::of(&hub.options.pgdata).wal(end)?;
-    let is_whole = |name: &Name| name.is_whole_in(&wal, marks.segment_bytes);
+    let wal = TimelineFiles::of(&hub.options.pgdata).wal(end)?;
+    let is_whole = |name: &WalFile| name.is_whole_in(&wal, marks.segment_bytes);
     loop {
         let (mut link, reply) =
-            in_time(LIMIT, dial(hub, archive.links, primary, Purpose::Archive)).await?;
+            with_timeout(LIMIT, dial(hub, archive.links, primary, Purpose::Archive)).await?;
         let Reply::Lacking(names) = reply else {
-            return passing(format!("the primary has answered {reply:?}"));
+            return retryable(format!("the primary has answered {reply:?}"));
         };
         for name in &names {
-            let path = marks.file(*name);
+            let path = marks.path(*name);
             let file = files::open(&path).ok().flatten().filter(|_| is_whole(name));
             let length =
                 file.as_ref().map(File::metadata).transpose().at(&path)?.map(|it| it.len());
@@ -124,12 +128,12 @@ async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Posit
             link.send(&(length.is_some() && files::exists(&path)?)).await?;
         }
         // A primary of release 1.2 takes all files, and names no rest.
-        let rest = match in_time(LIMIT, link.receive()).await? {
+        let rest = match with_timeout(LIMIT, link.receive()).await? {
             Reply::Lacking(rest) => rest,
             _ => Vec::new(),
         };
         if names.is_empty() {
-            let has = |it: &Name| is_whole(it) && files::exists(&marks.file(*it)) != Ok(false);
+            let has = |it: &WalFile| is_whole(it) && files::exists(&marks.path(*it)) != Ok(false);
             archive.owes_wal.set(Some(rest.iter().any(has)));
             return Ok(());
         }
@@ -139,7 +143,7 @@ async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Posit
 async fn send(link: &mut Link, mut file: File) -> Result<()> {
     loop {
         let (read, piece);
-        (read, file, piece) = aside(move || {
+        (read, file, piece) = run_blocking(move || {
             let mut piece = Vec::new();
             ((&file).take(PIECE_BYTES).read_to_end(&mut piece), file, piece)
         })
@@ -159,19 +163,19 @@ pub(crate) async fn fetch(
     from: ServerId,
 ) -> Result<()> {
     const WORK: &str = "the fetching of WAL for the archive";
-    let Some(instance) = hub.instance().filter(|_| hub.keeper().leads()) else {
+    let Some(instance) = hub.instance().filter(|_| hub.keeper().gate_leads()) else {
         return link.send(&Reply::Refused("it is not the primary now".to_owned())).await;
     };
-    hub.tried(
+    hub.report_result(
         WORK,
-        instance.beside(WORK, fetch_all(hub, archive, link, from)).await.unwrap_or(Ok(())),
+        instance.while_running(WORK, fetch_all(hub, archive, link, from)).await.unwrap_or(Ok(())),
     );
     Ok(())
 }
 
 async fn fetch_all(hub: &Hub, archive: &Archive, mut link: Link, from: ServerId) -> Result<()> {
     let _turn = archive.incoming.lock().await;
-    let bytes = hub.running()?.segment_bytes;
+    let bytes = hub.running_instance()?.segment_bytes;
     let room =
         archive::change_backlog(hub.options, archive, bytes, |it, marks| it.room(marks)).await?;
     let lacking = |count| Vec::from_iter(archive.backlog.borrow().lacking(from).take(count));
@@ -179,18 +183,18 @@ async fn fetch_all(hub: &Hub, archive: &Archive, mut link: Link, from: ServerId)
     link.send(&Reply::Lacking(names.clone())).await?;
     let incoming = hub.options.pgdata.join("pg_wal").join(INCOMING);
     for name in names {
-        if let Some(length) = in_time(LIMIT, link.receive()).await? {
+        if let Some(length) = with_timeout(LIMIT, link.receive()).await? {
             receive(&mut link, &incoming, length).await?;
         }
-        let is_whole: bool = in_time(LIMIT, link.receive()).await?;
-        if !hub.keeper().leads() {
+        let is_whole: bool = with_timeout(LIMIT, link.receive()).await?;
+        if !hub.keeper().gate_leads() {
             return Ok(());
         }
         let incoming = incoming.clone();
         archive::change_backlog(hub.options, archive, bytes, move |backlog, marks| {
             // A lookup may have found it in the archive meanwhile.
             if is_whole && backlog.lacking(from).any(|it| it == name) {
-                files::install(&incoming, &marks.file(name))?;
+                files::install(&incoming, &marks.path(name))?;
             }
             backlog.note_answer(marks, name, from)
         })
@@ -204,12 +208,13 @@ async fn fetch_all(hub: &Hub, archive: &Archive, mut link: Link, from: ServerId)
 
 async fn receive(link: &mut Link, path: &Path, mut length: u64) -> Result<()> {
     let file = path.to_owned();
-    aside(move || files::write(&file, "")).await?;
+    run_blocking(move || files::write(&file, "")).await?;
     while length > 0 {
         let mut piece = vec![0; usize::try_from(length.min(PIECE_BYTES)).unwrap_or_default()];
-        length -= in_time(LIMIT, async { Ok(link.0.read_exact(&mut piece).await?) }).await? as u64;
+        length -=
+            with_timeout(LIMIT, async { Ok(link.0.read_exact(&mut piece).await?) }).await? as u64;
         let file = path.to_owned();
-        aside(move || files::append(&file, &piece)).await?;
+        run_blocking(move || files::append(&file, &piece)).await?;
     }
     Ok(())
 }

@@ -7,14 +7,14 @@ use std::sync::atomic::Ordering;
 use pgraft_run_types::config::{Changes, Settings};
 use pgraft_run_types::control::FOLDER;
 
-use super::rehearsal;
+use super::trial_start;
 use super::writing::{FILE, configured};
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::layout::Layout;
 use crate::postgres::needs::library_files;
-use crate::postgres::settings::{Configured, PRELOAD, list_items, with_pgraft};
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
+use crate::postgres::settings::{ConfiguredSettings, PRELOAD, list_items, with_pgraft};
+use crate::scope::run_blocking;
 use crate::{files, sql};
 
 /// The settings with libraries that our own sessions do not load, and the folder of these.
@@ -53,7 +53,7 @@ pub(super) async fn after_reload(hub: &Hub, all: &Settings, changed: &Changes) -
     for (name, folder) in LIBRARIES {
         for library in all.get(name).into_iter().flat_map(|list| libraries(list)) {
             if library.is_empty() && changed.contains_key(name) {
-                return passing(format!("{name} has an empty item; remove the surplus comma"));
+                return retryable(format!("{name} has an empty item; remove the surplus comma"));
             } else if library.is_empty() {
                 continue;
             }
@@ -76,11 +76,11 @@ pub(super) async fn after_reload(hub: &Hub, all: &Settings, changed: &Changes) -
     queries.extend(changed.contains_key("log_directory").then(|| OLD_LOG.to_owned()));
     sql::run_as(hub, "true", "IDENTIFY_SYSTEM").await?;
     if let Some(why) = sql::row(hub, &(statements + &queries.join(" UNION ALL "))).await?.pop() {
-        return passing(why);
+        return retryable(why);
     } else if changed.contains_key("hot_standby")
         && configured(programs, options, "hot_standby").await? == "off"
     {
-        return passing("its own files have hot_standby = off; remove that line first");
+        return retryable("its own files have hot_standby = off; remove that line first");
     }
     // A login finds its libraries by other rules than LOAD.
     for name in ["session_preload_libraries", "local_preload_libraries"] {
@@ -89,17 +89,17 @@ pub(super) async fn after_reload(hub: &Hub, all: &Settings, changed: &Changes) -
         }
     }
     if changed.contains_key(WORKERS) {
-        lack_of_workers(hub, &Configured::read(programs, options).await?)
-            .map_or(Ok(()), passing)?;
+        lack_of_workers(hub, &ConfiguredSettings::read(programs, options).await?)
+            .map_or(Ok(()), retryable)?;
     }
     let with_tls = changed.keys().any(|name| name.starts_with("ssl"));
-    rehearsal::objection(programs, options, with_tls).await?.map_or(Ok(()), passing)
+    trial_start::objection(programs, options, with_tls).await?.map_or(Ok(()), retryable)
 }
 
 /// Why PostgreSQL would not come back from a restart with its present files.
 pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
     let (programs, options) = (hub.programs, hub.options);
-    let next = match Configured::read(programs, options).await {
+    let next = match ConfiguredSettings::read(programs, options).await {
         Ok(next) => next,
         Err(why) => return Some(why.to_string()),
     };
@@ -118,7 +118,7 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
     let views = VIEWS.into_iter().filter(|(.., first)| programs.major() >= *first);
     let mut queries = Vec::from_iter(views.map(|it| bad_lines(it, false)));
     queries.push(NO_RULES.to_owned());
-    for (name, limit) in next.limits(Some(&control).filter(|_| !hub.keeper().leads())) {
+    for (name, limit) in next.limits(Some(&control).filter(|_| !hub.keeper().gate_leads())) {
         let (view, remedy) = match name {
             "max_prepared_transactions" => ("pg_prepared_xacts", "commit or roll back"),
             "max_replication_slots" => ("pg_replication_slots", "drop"),
@@ -139,12 +139,12 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
     let row = or_report(hub, sql::row(hub, &queries.join(" UNION ALL ")).await);
     match row.unwrap_or_default().pop() {
         Some(why) => Some(why),
-        None => or_report(hub, rehearsal::objection(programs, options, true).await)?,
+        None => or_report(hub, trial_start::objection(programs, options, true).await)?,
     }
 }
 
 /// The start of a standby does not show this, because it keeps the higher limit of the primary.
-fn lack_of_workers(hub: &Hub, next: &Configured) -> Option<String> {
+fn lack_of_workers(hub: &Hub, next: &ConfiguredSettings) -> Option<String> {
     let (_, limit) = next.limits(None).into_iter().find(|(name, _)| *name == WORKERS)?;
     let needed = hub.fence.workers_needed.load(Ordering::Relaxed);
     let has_same_libraries = hub.instance()?.configured.get(PRELOAD) == next.get(PRELOAD);
@@ -154,7 +154,7 @@ fn lack_of_workers(hub: &Hub, next: &Configured) -> Option<String> {
 }
 
 /// The rehearsal uses none of the server's folders.
-async fn unusable_folder(hub: &Hub, next: &Configured) -> Option<String> {
+async fn unusable_folder(hub: &Hub, next: &ConfiguredSettings) -> Option<String> {
     let (programs, options) = (hub.programs, hub.options);
     let setting = async |name| or_report(hub, configured(programs, options, name).await);
     let sockets = list_items(next.get("unix_socket_directories")).map(str::trim);
@@ -172,12 +172,13 @@ async fn unusable_folder(hub: &Hub, next: &Configured) -> Option<String> {
         if let Some(log) = log {
             // PostgreSQL creates the folder of its log, but not the parent.
             let needed = if files::exists(&log)? { &log } else { log.parent().unwrap_or(&log) };
-            check_folder(needed)
-                .or_else(|why| passing(format!("log_directory is {}, but {why}", log.display())))?;
+            check_folder(needed).or_else(|why| {
+                retryable(format!("log_directory is {}, but {why}", log.display()))
+            })?;
         }
         Layout::of(&pgdata, major)?.check_writable().map(|()| mode)
     };
-    match aside(check).await {
+    match run_blocking(check).await {
         Ok(mode) if mode & FORBIDDEN_MODES == 0 => None,
         Ok(_) => Some(format!("{} is open to others; run chmod 700", options.pgdata.display())),
         Err(why) => Some(format!("{why}; check its permissions and disk")),
@@ -186,13 +187,13 @@ async fn unusable_folder(hub: &Hub, next: &Configured) -> Option<String> {
 
 fn check_folder(folder: &Path) -> Result<()> {
     if !files::metadata(folder)?.is_some_and(|it| it.is_dir()) {
-        return passing(format!("the folder {} is missing", folder.display()));
+        return retryable(format!("the folder {} is missing", folder.display()));
     }
     files::check_writable(folder, 0, |_| false)
 }
 
 /// The rehearsal loads no library, because a library could disturb the running server.
-async fn missing_library(hub: &Hub, next: &Configured) -> Result<Option<String>> {
+async fn missing_library(hub: &Hub, next: &ConfiguredSettings) -> Result<Option<String>> {
     const LIBDIR: &str = "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'";
     let libdir = sql::row(hub, LIBDIR).await?.concat();
     let path = configured(hub.programs, hub.options, "dynamic_library_path").await?;
@@ -204,7 +205,7 @@ async fn missing_library(hub: &Hub, next: &Configured) -> Result<Option<String>>
         };
         libraries(&list).find(|name| !name.is_empty() && !exists(name)).map(str::to_owned)
     };
-    Ok(aside(search).await)
+    Ok(run_blocking(search).await)
 }
 
 fn libraries(list: &str) -> impl Iterator<Item = &str> {
@@ -214,5 +215,5 @@ fn libraries(list: &str) -> impl Iterator<Item = &str> {
 
 /// A check that cannot be made is no reason against a restart.
 fn or_report<T>(hub: &Hub, result: Result<T>) -> Option<T> {
-    result.map_err(|why| hub.tried("a check before the restart", Err(why))).ok()
+    result.map_err(|why| hub.report_result("a check before the restart", Err(why))).ok()
 }

@@ -5,17 +5,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pgraft_run_types::config::{Difference, FRESH_READS, RESTART, RULES, RULES_NOTE};
-use pgraft_run_types::control::Postgres;
+use pgraft_run_types::status::PostgresStatus;
 use tokio::time::Instant;
 
 use super::writing::{self, FILE, OWN};
 use super::{Configuration, checks, rules_in_force};
+use crate::error::{Error, Result, retryable};
 use crate::hub::Hub;
 use crate::options::Options;
-use crate::postgres::family::is_ready;
-use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
-use crate::scope::in_time;
-use crate::trouble::{Result, Trouble, passing};
+use crate::postgres::process_tree::is_ready;
+use crate::postgres::settings::{ConfiguredSettings, PRELOAD, with_pgraft};
+use crate::scope::with_timeout;
 use crate::{files, rhythm, sql};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
@@ -46,9 +46,9 @@ type Hidden = Vec<String>;
 
 /// Also updates the status.
 pub(crate) async fn inspect(hub: &Hub, config: &Configuration) -> Result<(Values, Hidden)> {
-    let instance = hub.running()?;
-    let generation = instance.generation();
-    let row = in_time(LIMIT, sql::row(hub, VALUES)).await?;
+    let instance = hub.running_instance()?;
+    let generation = instance.config_generation();
+    let row = with_timeout(LIMIT, sql::row(hub, VALUES)).await?;
     let [started, reloaded, json, hidden] = <[String; 4]>::try_from(row).unwrap_or_default();
     let rows: Vec<Difference> = serde_json::from_str(&json).map_err(std::io::Error::from)?;
     let hidden = serde_json::from_str(&hidden).map_err(std::io::Error::from)?;
@@ -57,34 +57,38 @@ pub(crate) async fn inspect(hub: &Hub, config: &Configuration) -> Result<(Values
     let unchanged = Some(instance.configured.clone()).filter(|_| reloaded == "f");
     let new = match unchanged {
         Some(configured) => configured,
-        None => Configured::read(hub.programs, hub.options).await?,
+        None => ConfiguredSettings::read(hub.programs, hub.options).await?,
     };
     let lowers = compare_with_next_start(hub, &new, &mut values).await?;
     credit_cluster(hub, config, &mut values).await?;
     let not_in_force = not_in_force(hub, config, &values).await?;
     let value = |name| values.get(name).map_or("", |it: &Difference| &it.value);
     let pending = values.values().filter(|it| it.pending_restart);
-    let facts = Postgres {
+    let facts = PostgresStatus {
         version: value("server_version_num").parse().unwrap_or(0),
         started_ms: started.parse().unwrap_or(0),
         pending_restart: pending.map(|it| it.name.clone()).collect(),
         lowers,
         not_in_force,
-        ..Postgres::default()
+        ..PostgresStatus::default()
     };
-    if instance.is_over() {
-        return passing("PostgreSQL has stopped");
+    if instance.has_exited() {
+        return retryable("PostgreSQL has stopped");
     }
     config.kept.borrow_mut().inspected = Some((generation, facts));
     Ok((values, hidden))
 }
 
 /// PostgreSQL does not know its next command line. Returns whether that lowers a limit.
-async fn compare_with_next_start(hub: &Hub, new: &Configured, values: &mut Values) -> Result<bool> {
+async fn compare_with_next_start(
+    hub: &Hub,
+    new: &ConfiguredSettings,
+    values: &mut Values,
+) -> Result<bool> {
     let (options, programs) = (hub.options, hub.programs);
     let control = programs.control_data(&options.pgdata).await?;
     let keeper = hub.keeper();
-    let process = hub.running()?;
+    let process = hub.running_instance()?;
     let old = &process.configured;
     let [before, after] = [old, new].map(|it| {
         let mut all = BTreeMap::from_iter(it.for_cluster(options, process.segment_bytes)?);
@@ -92,7 +96,7 @@ async fn compare_with_next_start(hub: &Hub, new: &Configured, values: &mut Value
         Result::Ok(all)
     });
     let (before, after, mut lowers) = (before?, after?, false);
-    let mut limits = BTreeMap::from(new.limits(Some(&control).filter(|_| !keeper.leads())));
+    let mut limits = BTreeMap::from(new.limits(Some(&control).filter(|_| !keeper.gate_leads())));
     let slots = sql::least_slots(hub, new)?;
     limits.entry("max_replication_slots").and_modify(|it| *it = slots.max(*it));
     for Difference { name, value, source, pending_restart, .. } in values.values_mut() {
@@ -162,9 +166,9 @@ pub(crate) async fn everything(hub: &Hub, config: &Configuration) -> Vec<Differe
         Err(trouble) => (Vec::new(), Some(trouble.to_string())),
     };
     let keeper = hub.keeper();
-    let failure = keeper.rollout().failure(keeper.plan().accepted);
-    let failure =
-        failure.map(|why| format!("version {} has failed: {why}", keeper.plan().accepted));
+    let failure = keeper.rollout().failure(keeper.settings_state().accepted);
+    let failure = failure
+        .map(|why| format!("version {} has failed: {why}", keeper.settings_state().accepted));
     let source = failure.or(trouble).unwrap_or_default();
     [rows, vec![row("version", keeper.rollout().written.to_string(), source)]].concat()
 }
@@ -175,7 +179,7 @@ pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
 
 async fn values_and_rules(hub: &Hub, config: &Configuration) -> Result<Vec<Difference>> {
     let (mut values, hidden) = inspect(hub, config).await?;
-    let shown = in_time(LIMIT, sql::values_of_server(hub, &hidden)).await;
+    let shown = with_timeout(LIMIT, sql::values_of_server(hub, &hidden)).await;
     let shown = shown.unwrap_or_else(|why| vec![unreadable(hub.options, &why); hidden.len()]);
     for (name, value) in hidden.into_iter().zip(shown) {
         values.entry(name).and_modify(|it| it.value = value);
@@ -195,7 +199,7 @@ async fn values_and_rules(hub: &Hub, config: &Configuration) -> Result<Vec<Diffe
 }
 
 /// With the server's name, this value differs from that of every other server.
-fn unreadable(options: &Options, why: &Trouble) -> String {
+fn unreadable(options: &Options, why: &Error) -> String {
     format!("cannot be read on {}: {why}", options.name)
 }
 
@@ -239,11 +243,11 @@ pub(crate) async fn refresh(
     let last = config.inspected().map(|_| seen.1);
     let is_open = hub.fence.is_open() && is_ready(&hub.options.pgdata);
     // The probe for readiness reports a failed login.
-    if !is_open || hub.keeper().obstacle().is_some() || !last.is_none_or(rhythm::is_due) {
+    if !is_open || hub.keeper().promotion_obstacle().is_some() || !last.is_none_or(rhythm::is_due) {
         return Ok(());
     }
-    let signs = in_time(LIMIT, sql::glance::<Vec<String>>(hub, None, SIGNS)).await?;
-    let mut signs = signs.or_else(|it| passing(it.text))?;
+    let signs = with_timeout(LIMIT, sql::query_json::<Vec<String>>(hub, None, SIGNS)).await?;
+    let mut signs = signs.or_else(|it| retryable(it.text))?;
     signs.push(hub.keeper().epoch().to_string());
     if last.is_none() || signs != seen.0 {
         inspect(hub, config).await?;

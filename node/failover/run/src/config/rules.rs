@@ -5,8 +5,8 @@ use std::path::Path;
 
 use pgraft_client::socket::resolved;
 
+use crate::error::Result;
 use crate::files::{self, read};
-use crate::trouble::Result;
 
 pub(super) const HEAD: &str = "# pgraft run writes this file. Change it with `pgraft config`.\n";
 

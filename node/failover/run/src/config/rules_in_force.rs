@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use pgraft_run_types::config::{RULES, RULES_NOTE};
 
+use crate::error::{AtPath, Result};
 use crate::hub::Hub;
-use crate::trouble::{At, Result};
 use crate::{files, sql};
 
 const HBA: (&str, &str) = (

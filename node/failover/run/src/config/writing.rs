@@ -11,14 +11,14 @@ use pgraft_run_types::config::{self, FRESH_READS, RULES, Settings};
 use pgraft_run_types::control::FOLDER;
 
 use super::rules::{HEAD, Sharing, without_head};
-use crate::files::{self, Scratch};
+use crate::error::{AtPath, Result, retryable};
+use crate::files::{self, TempPath};
 use crate::options::Options;
 use crate::postgres::children::{ask, output};
 use crate::postgres::programs::Programs;
-use crate::postgres::settings::{Configured, FIXED, PRELOAD, show, with_pgraft};
+use crate::postgres::settings::{ConfiguredSettings, FIXED, PRELOAD, show, with_pgraft};
 use crate::postgres::spare_files;
-use crate::scope::aside;
-use crate::trouble::{At, Result, passing};
+use crate::scope::run_blocking;
 
 pub(super) const FILE: &str = "pgraft.cluster.conf";
 /// Begins the line of a setting that PostgreSQL must not read.
@@ -47,7 +47,7 @@ pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
         "include" | "include_dir" | "include_if_exists" => {
             format!("{name} is not a setting; give the settings in that file instead")
         }
-        FRESH_READS if config::switch(value).is_none() => {
+        FRESH_READS if config::parse_bool(value).is_none() => {
             format!("{name} is {value:?}; use on or off")
         }
         _ if OWN.contains(&name) => format!("each server has its own {name}; leave it out"),
@@ -79,7 +79,7 @@ pub(crate) async fn check_new(
 ) -> Result<()> {
     for (name, unwanted) in [("hot_standby", "off"), ("wal_level", "minimal")] {
         if normalized(programs, options, all, name).await? == unwanted {
-            return passing(format!("standbys cannot have {name} = {unwanted}"));
+            return retryable(format!("standbys cannot have {name} = {unwanted}"));
         }
     }
     Ok(())
@@ -87,11 +87,11 @@ pub(crate) async fn check_new(
 
 /// An error in our file must not prevent the start of the node, which a rollback needs.
 pub(crate) async fn check_own_files(programs: &Programs, options: &Options) -> Result<()> {
-    if Configured::read(programs, options).await.is_ok() {
+    if ConfiguredSettings::read(programs, options).await.is_ok() {
         return Ok(());
     }
     spare_files::put_back(options)?;
-    match Configured::read(programs, options).await {
+    match ConfiguredSettings::read(programs, options).await {
         Err(why) if !why.to_string().contains(FILE) => Err(why),
         _ => Ok(()),
     }
@@ -105,8 +105,8 @@ async fn normalized(
     name: &str,
 ) -> Result<String> {
     let path = options.data_dir.join(FOLDER).join(format!("check-{:x}", files::random()));
-    let (file, text, _removed) = (path.clone(), text(all), Scratch::at(&path));
-    aside(move || files::append(&file, text.as_bytes())).await?;
+    let (file, text, _removed) = (path.clone(), text(all), TempPath::at(&path));
+    run_blocking(move || files::append(&file, text.as_bytes())).await?;
     let mut command = programs.tool("postgres");
     command.args(["-C", name, "-D", "/", "--log_line_prefix="]);
     command.args(["--log_min_messages=warning", "--lc_messages=C", "--log_destination=stderr"]);
@@ -117,7 +117,7 @@ async fn normalized(
         let lines = lines.filter(|line| !line.ends_with("\"/postgresql.auto.conf\""));
         let lines = lines.map(|line| line.split_once(":  ").map_or(line, |(_, text)| text));
         let lines = lines.filter_map(|line| line.split(" in file \"").next());
-        return passing(Vec::from_iter(lines).join("; "));
+        return retryable(Vec::from_iter(lines).join("; "));
     }
     Ok(String::from_utf8_lossy(&said.stdout).trim_end().to_owned())
 }
@@ -147,7 +147,7 @@ pub(super) async fn places(programs: &Programs, options: &Options) -> Result<[Pa
 
 pub(super) async fn write_own(options: &Options, all: &Settings) -> Result<()> {
     let (ours, text) = (options.pgdata.join(FILE), text(all));
-    aside(move || files::update(&ours, text.as_bytes())).await
+    run_blocking(move || files::update(&ours, text.as_bytes())).await
 }
 
 /// Returns the main configuration file.
@@ -159,7 +159,7 @@ pub(super) async fn write(
 ) -> Result<PathBuf> {
     write_own(options, all).await?;
     let [main, rules @ ..] = places(programs, options).await?;
-    aside(move || {
+    run_blocking(move || {
         rules
             .iter()
             .zip(sharing)
@@ -185,7 +185,7 @@ pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
     let writable = fs::File::options().append(true).open(main).at(main);
     match writable.and_then(|_| files::write(main, new)) {
         Ok(()) => Ok(true),
-        Err(why) => passing(format!("{why}; make this its last line: {wanted}")),
+        Err(why) => retryable(format!("{why}; make this its last line: {wanted}")),
     }
 }
 
@@ -195,12 +195,12 @@ pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<
     if text.is_empty() {
         return Ok(Settings::new());
     }
-    let mut all = config::parse(&text.replace(NOTE, "\n")).or_else(passing)?;
+    let mut all = config::parse(&text.replace(NOTE, "\n")).or_else(retryable)?;
     let [main, rules @ ..] = places(programs, options).await?;
     // Patroni, for example, writes the main file anew.
     if !String::from_utf8_lossy(&files::required(&main)?).contains(FILE) {
         let path = options.pgdata.join(FILE);
-        return aside(move || files::remove(&path)).await.map(|()| Settings::new());
+        return run_blocking(move || files::remove(&path)).await.map(|()| Settings::new());
     }
     for (path, name) in rules.iter().zip(RULES) {
         let text = without_head(&files::read(path)?.unwrap_or_default());

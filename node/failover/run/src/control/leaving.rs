@@ -4,19 +4,20 @@
 use std::time::Duration;
 
 use pgraft_failover::{Cluster, Position};
-use pgraft_run_types::control::{Response, Role};
+use pgraft_run_types::control::Response;
+use pgraft_run_types::status::Role;
 use pgraft_supervisor::Phase;
-use pgraft_supervisor::keeper::{Goal, Keeper};
+use pgraft_supervisor::keeper::{Keeper, KeeperRequest};
 use tokio::time::{Instant, sleep};
 
 use super::operator::{HAND_OVER_MAX, current, done, pursue};
 use super::status;
 use crate::discards::is_held_alone;
+use crate::error::{Result, retryable};
 use crate::parts::Parts;
 use crate::replay::serves_alone;
-use crate::scope::{self, in_time};
+use crate::scope::{self, with_timeout};
 use crate::sql;
-use crate::trouble::{Result, passing};
 
 /// How long a standby asks a primary that does not answer. One question waits only for a moment.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
@@ -25,8 +26,8 @@ const RETRY: Duration = Duration::from_millis(100);
 pub(super) async fn release(parts: &'static Parts) -> Result<Response> {
     let hub = parts.hub;
     let (name, pgdata) = (&hub.options.name, hub.options.pgdata.display());
-    if hub.keeper().fate() == Some(Phase::Abandoned) {
-        return passing(format!("{name} has abandoned its cluster; just stop `pgraft run`"));
+    if hub.keeper().final_phase() == Some(Phase::Abandoned) {
+        return retryable(format!("{name} has abandoned its cluster; just stop `pgraft run`"));
     }
     if is_released(&hub.keeper()) {
         return done(format!("{name} is released already"), Some(name));
@@ -37,7 +38,7 @@ pub(super) async fn release(parts: &'static Parts) -> Result<Response> {
         true => ("primary", primary(parts, &cluster).await),
         false => ("standby", standby(parts, &cluster).await),
     };
-    result.or_else(|why| passing(format!("{name} is not released: {why}")))?;
+    result.or_else(|why| retryable(format!("{name} is not released: {why}")))?;
     done(format!("{name} is released: {pgdata} is a stopped {role} with all commits"), Some(name))
 }
 
@@ -50,15 +51,16 @@ async fn primary(parts: &Parts, cluster: &Cluster) -> Result<()> {
     if hub.keeper().phase() == Phase::Primary {
         // The checkpoint of the shutdown is then short.
         const WORK: &str = "the checkpoint before the release";
-        let result = in_time(HAND_OVER_MAX, scope::named(WORK, sql::run(hub, "CHECKPOINT"))).await;
-        hub.tried(WORK, result.clone());
-        result.or_else(|why| passing(format!("{WORK} has failed: {why}")))?;
+        let result =
+            with_timeout(HAND_OVER_MAX, scope::named(WORK, sql::run(hub, "CHECKPOINT"))).await;
+        hub.report_result(WORK, result.clone());
+        result.or_else(|why| retryable(format!("{WORK} has failed: {why}")))?;
     }
     let streams =
         |id: &u64| parts.gateway.followers().get(id).is_some_and(|it| it.stream.is_some());
     let streaming = cluster.members.keys().copied().filter(streams).collect();
-    pursue(parts, Goal::ReleasePrimary(streaming), HAND_OVER_MAX, is_released).await?;
-    hub.within(ANSWER_LIMIT, |keeper| keeper.cluster().is_some_and(|it| it.paused)).await;
+    pursue(parts, KeeperRequest::ReleasePrimary(streaming), HAND_OVER_MAX, is_released).await?;
+    hub.wait_at_most(ANSWER_LIMIT, |keeper| keeper.cluster().is_some_and(|it| it.paused)).await;
     Ok(())
 }
 
@@ -70,15 +72,20 @@ async fn standby(parts: &Parts, cluster: &Cluster) -> Result<()> {
     }
     let name = &primary.name;
     let (Role::Released, Some(timeline), Some(lsn)) =
-        (primary.role, primary.timeline, primary.position)
+        (primary.role, primary.wal.timeline, primary.wal.flush_lsn)
     else {
-        return passing(format!(
+        return retryable(format!(
             "it would miss later commits; release the primary {name} first, and keep its `pgraft \
              run` running"
         ));
     };
-    pursue(parts, Goal::ReleaseStandby(Position { timeline, lsn }), HAND_OVER_MAX, is_released)
-        .await
+    pursue(
+        parts,
+        KeeperRequest::ReleaseStandby(Position { timeline, lsn }),
+        HAND_OVER_MAX,
+        is_released,
+    )
+    .await
 }
 
 pub(super) async fn abandon(parts: &Parts) -> Result<()> {
@@ -86,10 +93,10 @@ pub(super) async fn abandon(parts: &Parts) -> Result<()> {
     let serves = |keeper: &Keeper| {
         keeper.phase() == Phase::Abandoned && serves_alone(hub) && !is_held_alone(hub)
     };
-    match pursue(parts, Goal::Abandon, HAND_OVER_MAX, serves).await {
-        Err(why) if hub.keeper().fate().is_some() => {
+    match pursue(parts, KeeperRequest::Abandon, HAND_OVER_MAX, serves).await {
+        Err(why) if hub.keeper().final_phase().is_some() => {
             let name = &hub.options.name;
-            passing(format!("{name} has left its cluster, but does not serve: {why}"))
+            retryable(format!("{name} has left its cluster, but does not serve: {why}"))
         }
         result => result,
     }

@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use pgraft_failover::{Cluster, Command, ServerId};
-use pgraft_run_types::control::{Response, Role, Server as Status};
+use pgraft_run_types::control::Response;
 use pgraft_run_types::delay;
-use pgraft_supervisor::keeper::{Goal, Keeper, Wish};
+use pgraft_run_types::status::{HealthStatus, PoolStatus, Role, ServerStatus};
+use pgraft_supervisor::keeper::{Keeper, KeeperRequest, PendingRequest};
 use pgraft_supervisor::operator::{self, reason};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::status;
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::parts::Parts;
 use crate::steps;
-use crate::trouble::{Result, passing};
 
 /// How long a command waits for its visible result, after it has taken effect.
 pub(super) const RESULT_LIMIT: Duration = Duration::from_secs(20);
@@ -30,49 +31,50 @@ pub(super) fn done(message: impl Into<String>, name: Option<&str>) -> Result<Res
 pub(super) async fn current(hub: &Hub) -> Result<Cluster> {
     let read = read_linearizably(hub, REQUEST_LIMIT).await;
     let refusal = |trouble| format!("this needs a majority of the nodes: {trouble}");
-    read.or_else(|trouble| passing(hub.transition().unwrap_or_else(|| refusal(trouble))))?;
+    read.or_else(|trouble| retryable(hub.take_over_state().unwrap_or_else(|| refusal(trouble))))?;
     let cluster = hub.keeper().cluster().cloned();
-    cluster.map_or_else(|| passing("the cluster is not founded yet; start its first server"), Ok)
+    cluster.map_or_else(|| retryable("the cluster is not founded yet; start its first server"), Ok)
 }
 
 pub(super) fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId> {
-    operator::id_of(cluster, name).or_else(passing)
+    operator::id_of(cluster, name).or_else(retryable)
 }
 
 /// Returns when this server sees the effect.
 pub(super) async fn send(hub: &Hub, command: &Command) -> Result<()> {
     let index = hub.node.command(command).await?;
-    hub.within(RESULT_LIMIT, |keeper| keeper.index() >= index).await;
+    hub.wait_at_most(RESULT_LIMIT, |keeper| keeper.raft_index() >= index).await;
     Ok(())
 }
 
 /// Gives the keeper a goal. Waits until it is reached, or a step on the way fails or hangs.
 pub(super) async fn pursue(
     parts: &Parts,
-    goal: Goal,
+    goal: KeeperRequest,
     limit: Duration,
     is_reached: impl Fn(&Keeper) -> bool,
 ) -> Result<()> {
     let hub = parts.hub;
     let (before, began) = (hub.keeper().last_failure().0, Instant::now());
-    hub.ask(goal)?;
+    hub.request(goal)?;
     let result = |keeper: &Keeper| match keeper.last_failure() {
         _ if is_reached(keeper) => Some(Ok(())),
-        (count, why) if count > before => Some(passing(why)),
+        (count, why) if count > before => Some(retryable(why)),
         _ if began.elapsed() > limit
             || (began.elapsed() > RESULT_LIMIT / 2 && steps::stuck().is_some()) =>
         {
-            Some(passing(format!("the work goes on; {}", reason(&status::own(parts), before))))
+            Some(retryable(format!("the work goes on; {}", reason(&status::own(parts), before))))
         }
         _ => None,
     };
-    hub.until(result).await
+    hub.wait_for(result).await
 }
 
 /// `before` is the status of the server before it was chosen.
-async fn until_it_serves(parts: &'static Parts, before: &Status) -> Result<()> {
+async fn until_it_serves(parts: &'static Parts, before: &ServerStatus) -> Result<()> {
     let hub = parts.hub;
-    let (Status { id, name, failures, .. }, began) = (before, Instant::now());
+    let (ServerStatus { id, name, health: HealthStatus { failures, .. }, .. }, began) =
+        (before, Instant::now());
     loop {
         let now = status::of(parts, *id).await;
         if now.open && matches!(now.role, Role::Primary | Role::Abandoned) {
@@ -80,15 +82,17 @@ async fn until_it_serves(parts: &'static Parts, before: &Status) -> Result<()> {
         }
         let primary = hub.keeper().cluster().map_or(0, |cluster| cluster.primary);
         let has_failed =
-            now.failures > *failures && !matches!(now.role, Role::Primary | Role::Promoting);
+            now.health.failures > *failures && !matches!(now.role, Role::Primary | Role::Promoting);
         let why = reason(&now, *failures);
         if primary != *id {
             let primary = hub.keeper().name_of(primary);
             let facts = status::facts(parts, status::COMMAND_LIMIT).await;
             let why = operator::hindrance(&facts, *id).unwrap_or(why);
-            return passing(format!("{name} has not taken over; {primary} is the primary; {why}"));
+            return retryable(format!(
+                "{name} has not taken over; {primary} is the primary; {why}"
+            ));
         } else if has_failed || began.elapsed() > RESULT_LIMIT {
-            return passing(format!("{name} is chosen, but takes no commits yet; {why}"));
+            return retryable(format!("{name} is chosen, but takes no commits yet; {why}"));
         }
         sleep(POLL.max(began.elapsed() / 10)).await;
     }
@@ -106,7 +110,8 @@ pub(super) async fn switch(
     if wished == Some(cluster.primary) && operator::advice(&facts).is_none() {
         return done(format!("{} is the primary already", to.unwrap_or_default()), to);
     }
-    let chosen @ Status { id, name, .. } = operator::successor(&facts, wished).or_else(passing)?;
+    let chosen @ ServerStatus { id, name, .. } =
+        operator::successor(&facts, wished).or_else(retryable)?;
     let epoch = cluster.epoch;
     if !wait {
         hub.node.command(&Command::Switch { epoch, to: Some(*id) }).await?;
@@ -115,10 +120,10 @@ pub(super) async fn switch(
     send(hub, &Command::Switch { epoch, to: Some(*id) }).await?;
     let is_decided = |keeper: &Keeper| keeper.cluster().is_some_and(|it| it.successor != Some(*id));
     // A primary that serves on withdraws the request itself, if the successor comes no closer.
-    while !hub.within(HAND_OVER_MAX, is_decided).await {
+    while !hub.wait_at_most(HAND_OVER_MAX, is_decided).await {
         let facts = status::facts(parts, status::COMMAND_LIMIT).await;
         if !facts.has_leader || operator::switchover(&facts).is_none() {
-            hub.within(HAND_OVER_MAX, is_decided).await;
+            hub.wait_at_most(HAND_OVER_MAX, is_decided).await;
             break;
         }
     }
@@ -126,22 +131,29 @@ pub(super) async fn switch(
     done(
         format!(
             "{name} is the primary{}",
-            until_pools_resume(parts, facts.servers.iter().filter(|it| !cluster.is_far(it.id)))
-                .await
+            until_pools_resume(
+                parts,
+                facts.servers.iter().filter(|it| !cluster.is_remote_standby(it.id))
+            )
+            .await
         ),
         Some(name),
     )
 }
 
 /// Returns a warning if one does not.
-async fn until_pools_resume(parts: &Parts, servers: impl Iterator<Item = &Status>) -> String {
+async fn until_pools_resume(parts: &Parts, servers: impl Iterator<Item = &ServerStatus>) -> String {
     let mut warning = String::new();
-    for Status { id, name, .. } in servers.filter(|it| it.role != Role::Unknown) {
+    for ServerStatus { id, name, .. } in servers.filter(|it| it.role != Role::Unknown) {
         let wait = async {
             loop {
                 match status::of(parts, *id).await {
-                    Status { pool_waits: true, .. } => sleep(POLL * 5).await,
-                    Status { pool_failure, .. } => break pool_failure,
+                    ServerStatus { pool: PoolStatus { waits: true, .. }, .. } => {
+                        sleep(POLL * 5).await
+                    }
+                    ServerStatus { pool: PoolStatus { failure: pool_failure, .. }, .. } => {
+                        break pool_failure;
+                    }
                 }
             }
         };
@@ -165,12 +177,12 @@ pub(super) async fn role(hub: &Hub, name: &str, is_voter: bool) -> Result<Respon
     let cluster = current(hub).await?;
     let id = id_of(&cluster, name)?;
     if id == cluster.primary && !is_voter {
-        return passing(format!("{name} is the primary; run `pgraft failover switch` first"));
+        return retryable(format!("{name} is the primary; run `pgraft failover switch` first"));
     }
     if let Some(ms) = cluster.sites.delays.get(&id) {
         let end = format!("`pgraft failover role {name} copy --delay 0` ends it");
         let kept = format!("{name} keeps its delay of {}; {end}", delay::text(*ms));
-        return if is_voter { passing(kept) } else { done(kept, Some(name)) };
+        return if is_voter { retryable(kept) } else { done(kept, Some(name)) };
     }
     let (command, role) = match is_voter {
         true => (Command::MakeVoter(id), "voter"),
@@ -178,7 +190,7 @@ pub(super) async fn role(hub: &Hub, name: &str, is_voter: bool) -> Result<Respon
     };
     send(hub, &command).await?;
     let has_role = |it: &Cluster| it.rule.voters.contains(&id) == is_voter;
-    match hub.within(RESULT_LIMIT / 4, |it| it.cluster().is_some_and(has_role)).await {
+    match hub.wait_at_most(RESULT_LIMIT / 4, |it| it.cluster().is_some_and(has_role)).await {
         true => done(format!("{name} is a {role}"), Some(name)),
         false => done(format!("{name} becomes a {role} when enough voters are near"), Some(name)),
     }
@@ -192,5 +204,8 @@ pub(super) async fn prefer(hub: &Hub, name: Option<String>) -> Result<Response> 
 
 /// Returns when the wish survives a crash.
 pub(super) async fn order_copy(parts: &Parts) -> Result<()> {
-    pursue(parts, Goal::Reinit, RESULT_LIMIT / 4, |keeper| keeper.wishes(Wish::Reinit)).await
+    pursue(parts, KeeperRequest::Reinit, RESULT_LIMIT / 4, |keeper| {
+        keeper.has_stored_request(PendingRequest::Reinit)
+    })
+    .await
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_supervisor::keeper::Goal;
+use pgraft_supervisor::keeper::KeeperRequest;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
@@ -12,16 +12,16 @@ use tokio::time::sleep;
 use super::{operator, status};
 use crate::archive::segments;
 use crate::config::inspection;
-use crate::eras::{rehearsal, sources};
+use crate::eras::{preflight, sources};
+use crate::error::Result;
 use crate::gate::lead;
 use crate::hooks::pool;
 use crate::hub::Hub;
 use crate::layout::{self, Layout};
-use crate::link::protocol::{Purpose, Reply, Size, greet};
+use crate::link::protocol::{CopySize, Purpose, Reply, greet};
 use crate::parts::Parts;
-use crate::scope::aside;
+use crate::scope::run_blocking;
 use crate::sql::{self, FLUSH};
-use crate::trouble::Result;
 use crate::{directory, files, succession};
 
 const RETRY: Duration = Duration::from_millis(50);
@@ -59,7 +59,7 @@ async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
             return lead::serve(hub, parts.gateway, link, from, epoch, purpose).await;
         }
         Purpose::Size => size(hub).await,
-        Purpose::CopyTurn => match hub.ask(Goal::CopyTurn(from)) {
+        Purpose::CopyTurn => match hub.request(KeeperRequest::CopyTurn(from)) {
             Ok(()) => Reply::Accepted,
             Err(why) => Reply::Wait(why.to_string()),
         },
@@ -73,14 +73,16 @@ async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
         }
         Purpose::Reinit => reply_to(operator::order_copy(parts).await),
         Purpose::Era(inquiry) => Reply::Findings(
-            rehearsal::answer(hub, parts.observations, parts.staging, inquiry).await.into(),
+            preflight::answer(hub, parts.check_results, parts.staging, inquiry).await.into(),
         ),
-        Purpose::Legacy => Reply::Legacy(rehearsal::legacy(hub, parts.observations).await),
+        Purpose::TakeOverReport => {
+            Reply::TakeOverReport(preflight::take_over_report(hub, parts.check_results).await)
+        }
         Purpose::Found(change) => {
-            reply_to(succession::begin_founding(hub, parts.succession, change, None).await)
+            reply_to(succession::begin_founding(hub, parts.take_over, change, None).await)
         }
         Purpose::FoundInEra { change, era } => {
-            reply_to(succession::begin_founding(hub, parts.succession, change, Some(era)).await)
+            reply_to(succession::begin_founding(hub, parts.take_over, change, Some(era)).await)
         }
         Purpose::Delay(order) => {
             let done = super::delay::carry_out(parts, order).await;
@@ -118,12 +120,12 @@ async fn size(hub: &Hub) -> Reply {
         let names = directory::contents(&pgdata)?.into_iter();
         let sizes = names.filter(|it| it != directory::WAL).map(|it| files::size(&pgdata.join(it)));
         let tablespaces = links.values().map(|(text, _)| text.clone()).collect();
-        Result::Ok(Size { bytes: sizes.sum(), tablespaces, links, unreadable })
+        Result::Ok(CopySize { bytes: sizes.sum(), tablespaces, links, unreadable })
     };
     let refuse = |why| Reply::Refused(format!("on {}, {why}", hub.options.name));
-    let leads = hub.keeper().leads();
+    let leads = hub.keeper().gate_leads();
     match leads {
-        true => aside(measure).await.map_or_else(refuse, Reply::Size),
+        true => run_blocking(measure).await.map_or_else(refuse, Reply::Size),
         false => Reply::Refused("it is not the primary now".to_owned()),
     }
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use pgraft_failover::{Query, ServerId};
 use pgraft_run_types::control::{Begun, Request, Response};
-use pgraft_run_types::eras::Progress;
+use pgraft_run_types::eras::CommandProgress;
 use pgraft_supervisor::operator::{
-    self, Consent, Facts, Findings, Goal, Halt, Inquiry, Plan, Step, Watch,
+    self, Consent, Facts, Findings, Goal, GoalWatch, Inquiry, NoPlan, Plan, Step,
 };
 use serde_json::{Value, json};
 use tokio::task::{JoinSet, spawn_local};
@@ -14,12 +14,12 @@ use tokio::time::{Instant, sleep};
 
 use super::operator::{RESULT_LIMIT, current, done, order_copy, send};
 use super::{delay, leaving, status};
-use crate::eras::rehearsal;
+use crate::eras::preflight;
+use crate::error::{Result, retryable};
 use crate::link::protocol::{Purpose, Reply, dial};
 use crate::parts::Parts;
-use crate::scope::in_time;
+use crate::scope::with_timeout;
 use crate::succession;
-use crate::trouble::{Result, passing};
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 const WORK_LIMIT: Duration = Duration::from_mins(60);
@@ -32,14 +32,14 @@ fn age_ms(since: Instant) -> u64 {
 }
 
 pub(super) fn parse<T: serde::de::DeserializeOwned>(value: Value) -> Result<T> {
-    serde_json::from_value(value).or_else(|error| passing(format!("unknown message: {error}")))
+    serde_json::from_value(value).or_else(|error| retryable(format!("unknown message: {error}")))
 }
 
 /// Answers when the goal is reached, unless the request is documented to return at once.
 pub(super) async fn respond(parts: &'static Parts, request: &Request) -> Result<Response> {
     let (mut plan, _) = carry_out(parts, request, None).await?;
     if !matches!(request, Request::Era(_) | Request::TakeOver { .. }) {
-        let with_losses = |why| passing(format!("{why}\n{}", plan.message()).trim_end());
+        let with_losses = |why| retryable(format!("{why}\n{}", plan.message()).trim_end());
         let end = reach(parts, plan.goal.clone()).await.or_else(with_losses)?;
         plan.report.splice(..0, end.lines);
         plan.name = end.name.or(plan.name);
@@ -59,22 +59,22 @@ pub(super) async fn begin(
 }
 
 pub(super) async fn look(parts: &'static Parts, goal: Goal) -> Response {
-    Response::Data(json!(Watch::new(goal).look(&facts(parts).await, 0)))
+    Response::Data(json!(GoalWatch::new(goal).check(&facts(parts).await, 0)))
 }
 
 async fn facts(parts: &'static Parts) -> Facts {
     status::facts(parts, status::COMMAND_LIMIT).await
 }
 
-async fn reach(parts: &'static Parts, goal: Goal) -> Result<Progress> {
-    let (mut watch, began) = (Watch::new(goal.clone()), Instant::now());
+async fn reach(parts: &'static Parts, goal: Goal) -> Result<CommandProgress> {
+    let (mut watch, began) = (GoalWatch::new(goal.clone()), Instant::now());
     if goal == Goal::Steps {
-        return Ok(Progress::default());
+        return Ok(CommandProgress::default());
     }
     loop {
-        match watch.look(&facts(parts).await, age_ms(began)) {
-            Progress { failure: Some(why), .. } => return passing(why),
-            Progress { is_running: true, .. } => sleep(POLL).await,
+        match watch.check(&facts(parts).await, age_ms(began)) {
+            CommandProgress { failure: Some(why), .. } => return retryable(why),
+            CommandProgress { is_running: true, .. } => sleep(POLL).await,
             end => return Ok(end),
         }
     }
@@ -100,15 +100,17 @@ async fn carry_out(
     let mut plan = loop {
         match operator::plan(request, consent.as_ref(), &facts) {
             Ok(plan) => break plan,
-            Err(Halt::Ask(ids, inquiry)) => {
+            Err(NoPlan::Ask(ids, inquiry)) => {
                 let mut asked = JoinSet::new();
                 for id in ids {
                     asked.spawn_local(inquire(parts, id, inquiry.clone()));
                 }
                 facts.answers.extend(asked.join_all().await);
             }
-            Err(Halt::Refused(it)) if it.patience_ms <= age_ms(began) => return passing(it.text),
-            Err(Halt::Refused(_)) => {
+            Err(NoPlan::Refused(it)) if it.patience_ms <= age_ms(began) => {
+                return retryable(it.text);
+            }
+            Err(NoPlan::Refused(_)) => {
                 sleep(POLL * 5).await;
                 facts = gather().await?;
             }
@@ -126,7 +128,7 @@ async fn inquire(
     id: ServerId,
     inquiry: Inquiry,
 ) -> (ServerId, Inquiry, Findings) {
-    let Parts { hub, links, observations, staging, .. } = *parts;
+    let Parts { hub, links, check_results: observations, staging, .. } = *parts;
     let limit = if let Inquiry::Upgrade { .. }
     | Inquiry::ArchiveRest { .. }
     | Inquiry::ArchiveEnd
@@ -140,22 +142,24 @@ async fn inquire(
         if hub.keeper().id().unwrap_or_default() == id {
             // A rehearsal must remove its files, also if nobody waits for it any more.
             let answer =
-                spawn_local(rehearsal::answer(hub, observations, staging, inquiry.clone()));
-            return answer.await.or_else(|why| passing(why.to_string()));
+                spawn_local(preflight::answer(hub, observations, staging, inquiry.clone()));
+            return answer.await.or_else(|why| retryable(why.to_string()));
         }
-        let purpose = if inquiry == Inquiry::Legacy {
-            Purpose::Legacy
+        let purpose = if inquiry == Inquiry::TakeOverReport {
+            Purpose::TakeOverReport
         } else {
             Purpose::Era(inquiry.clone())
         };
         match dial(hub, links, id, purpose).await?.1 {
             Reply::Findings(found) => Ok(*found),
-            Reply::Legacy(legacy) => Ok(Findings { legacy, ..Findings::default() }),
-            other => passing(format!("it has answered {other:?}")),
+            Reply::TakeOverReport(legacy) => {
+                Ok(Findings { take_over: legacy, ..Findings::default() })
+            }
+            other => retryable(format!("it has answered {other:?}")),
         }
     };
     let failed = |why| Findings { problems: vec![format!("{why}")], ..Findings::default() };
-    let found = in_time(limit, answer).await.unwrap_or_else(failed);
+    let found = with_timeout(limit, answer).await.unwrap_or_else(failed);
     (id, inquiry, found)
 }
 
@@ -165,8 +169,8 @@ async fn take(parts: &'static Parts, step: Step) -> Result<Option<String>> {
     let own = hub.keeper().id().unwrap_or_default();
     let order = async |id, limit, purpose| {
         let name = hub.keeper().name_of(id);
-        in_time(limit, dial(hub, parts.links, id, purpose)).await.map(drop).or_else(|why| {
-            passing(format!("{name} has not accepted: {why}; see `pgraft failover status` there"))
+        with_timeout(limit, dial(hub, parts.links, id, purpose)).await.map(drop).or_else(|why| {
+            retryable(format!("{name} has not accepted: {why}; see `pgraft failover status` there"))
         })
     };
     match step {
@@ -177,7 +181,7 @@ async fn take(parts: &'static Parts, step: Step) -> Result<Option<String>> {
         Step::Reinit(id) => order(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
         Step::Found { founder, change, former_era } => match former_era {
             _ if founder == own => {
-                succession::begin_founding(hub, parts.succession, change, former_era).await?
+                succession::begin_founding(hub, parts.take_over, change, former_era).await?
             }
             Some(era) => {
                 order(founder, SNAPSHOT_LIMIT, Purpose::FoundInEra { change, era }).await?
@@ -202,7 +206,7 @@ async fn take(parts: &'static Parts, step: Step) -> Result<Option<String>> {
         Step::Delay(id, order) => {
             match dial(hub, parts.links, id, Purpose::Delay(order)).await?.1 {
                 Reply::Done(message) => return Ok(Some(message)),
-                other => return passing(format!("the delayed standby has answered {other:?}")),
+                other => return retryable(format!("the delayed standby has answered {other:?}")),
             }
         }
     }

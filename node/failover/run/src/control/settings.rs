@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pgraft_failover::{Command, Order, Plan, Settings, VERSIONS_MAX, Verdict};
-use pgraft_run_types::config::{
-    Accepted, Changes, Comparison, Difference, Entry, RESTART, Request, changes, login_query,
-    snapshot_warning,
+use pgraft_failover::{
+    Command, Settings, SettingsCommand, SettingsState, TaskResult, VERSIONS_MAX,
 };
-use pgraft_run_types::control::{Overview, Response, Role, Server as Status, time_text};
+use pgraft_run_types::config::{
+    AcceptedSettings, Changes, Comparison, ConfigRequest, Difference, HistoryEntry, RESTART,
+    changes, login_query, snapshot_warning,
+};
+use pgraft_run_types::control::{Response, time_text};
+use pgraft_run_types::status::{Overview, Role, ServerStatus};
 use pgraft_supervisor::restart::all_work;
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -18,6 +21,7 @@ use super::operator::{current, done, id_of, send};
 use super::status;
 use crate::config::inspection::{self, CLUSTER};
 use crate::config::{self, Configuration, writing};
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::protocol::{Purpose, Reply, dial};
@@ -25,8 +29,7 @@ use crate::node::REQUEST_LIMIT;
 use crate::options::Options;
 use crate::parts::Parts;
 use crate::postgres::programs::Programs;
-use crate::scope::in_time;
-use crate::trouble::{Result, passing};
+use crate::scope::with_timeout;
 
 /// The primary ends a job before this time.
 const JOB_LIMIT: Duration = Duration::from_mins(20);
@@ -37,23 +40,23 @@ const BY_ROLLBACK: &str = " (rollback)";
 const OLD_MACHINE: &str =
     "this needs the present release on all servers; upgrade and start them, and wait a minute";
 
-pub(super) async fn respond(parts: &'static Parts, request: Request) -> Result<Response> {
+pub(super) async fn respond(parts: &'static Parts, request: ConfigRequest) -> Result<Response> {
     let hub = parts.hub;
-    let version = hub.keeper().plan().accepted.max(hub.keeper().rollout().stored.good);
+    let version = hub.keeper().settings_state().accepted.max(hub.keeper().rollout().stored.good);
     Ok(Response::Data(match request {
-        Request::Show => {
-            json!(Accepted {
+        ConfigRequest::Show => {
+            json!(AcceptedSettings {
                 version,
                 settings: config::settings(hub, parts.config, version).await?
             })
         }
-        Request::Differences => {
+        ConfigRequest::Differences => {
             json!(differences(
                 ask_all(hub, parts.links, parts.config).await,
                 &config::settings(hub, parts.config, version).await?
             ))
         }
-        Request::Values(name) => {
+        ConfigRequest::Values(name) => {
             let servers = ask_all(hub, parts.links, parts.config).await;
             let values = Vec::from_iter(servers.iter().filter_map(|(server, rows)| {
                 let row = rows.iter().find(|it| it.name.eq_ignore_ascii_case(&name))?;
@@ -63,11 +66,11 @@ pub(super) async fn respond(parts: &'static Parts, request: Request) -> Result<R
                 differences(servers, &config::settings(hub, parts.config, version).await?);
             json!(Comparison { values, differences })
         }
-        Request::History => json!(history(hub).await?),
-        Request::Change { changes, base, is_import, author } => {
+        ConfigRequest::History => json!(history(hub).await?),
+        ConfigRequest::Change { changes, base, is_import, author } => {
             let plan = plan(hub).await?;
             if base.is_some_and(|base| base != plan.accepted) {
-                return passing("somebody has changed the settings meanwhile; try again");
+                return retryable("somebody has changed the settings meanwhile; try again");
             }
             let mut settings = config::settings(hub, parts.config, plan.accepted).await?;
             let skipped =
@@ -75,10 +78,12 @@ pub(super) async fn respond(parts: &'static Parts, request: Request) -> Result<R
             let author = format!("{author} on {}", hub.options.name);
             return match propose(parts, &plan, settings, author, false).await {
                 Ok(text) => done(skipped + &text, None),
-                Err(why) => passing(format!("{skipped}{why}")),
+                Err(why) => retryable(format!("{skipped}{why}")),
             };
         }
-        Request::Rollback { to, author } => return done(rollback(parts, to, author).await?, None),
+        ConfigRequest::Rollback { to, author } => {
+            return done(rollback(parts, to, author).await?, None);
+        }
     }))
 }
 
@@ -86,18 +91,19 @@ pub(super) async fn respond(parts: &'static Parts, request: Request) -> Result<R
 async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Result<String> {
     let hub = parts.hub;
     current(hub).await?;
-    let before = hub.keeper().plan().clone();
+    let before = hub.keeper().settings_state().clone();
     // Otherwise only a primary ends the job of a server that is down.
-    if let Some(job) = &before.job
+    if let Some(job) = &before.task
         && status::all(parts, status::COMMAND_LIMIT).await.problem.is_some()
     {
-        let verdict = Verdict::Bad("a rollback has ended it".to_owned());
-        let order = Order::Finish { job: before.jobs, server: job.server, verdict };
+        let verdict = TaskResult::Bad("a rollback has ended it".to_owned());
+        let order =
+            SettingsCommand::Finish { job: before.task_number, server: job.server, verdict };
         send(hub, &Command::Order(order)).await?;
     }
     let (plan, mut entries) = (plan(hub).await?, history(hub).await?);
     let (is_guess, accepted) = (to.is_none(), plan.accepted);
-    if is_guess && before.is_trying() && plan.job.is_none() && accepted == before.accepted {
+    if is_guess && before.is_trying() && plan.task.is_none() && accepted == before.accepted {
         return Ok(format!(
             "version {} was on trial, and is taken back; the version is still {accepted}",
             before.newest
@@ -108,7 +114,7 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
     entries.retain(|it| it.version < plan.accepted && it.reason.is_none());
     let first = (plan.newest <= VERSIONS_MAX).then_some(0);
     let Some(to) = to.or(entries.last().map(|it| it.version)).or(first) else {
-        return passing("no earlier version is kept; see `pgraft config history`");
+        return retryable("no earlier version is kept; see `pgraft config history`");
     };
     let was_accepted = to == 0 || entries.iter().any(|it| it.version == to);
     let settings = config::settings(hub, parts.config, to).await?;
@@ -125,13 +131,13 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
 }
 
 /// The plan when no job runs. A command that was interrupted may have left one.
-async fn plan(hub: &Hub) -> Result<Plan> {
+async fn plan(hub: &Hub) -> Result<SettingsState> {
     current(hub).await?;
-    if !hub.within(SPREAD_LIMIT, |keeper| !keeper.is_old_machine()).await {
-        return passing(OLD_MACHINE);
+    if !hub.wait_at_most(SPREAD_LIMIT, |keeper| !keeper.is_old_machine()).await {
+        return retryable(OLD_MACHINE);
     }
-    hub.within(SPREAD_LIMIT * 6, |keeper| keeper.plan().job.is_none()).await;
-    Ok(hub.keeper().plan().clone())
+    hub.wait_at_most(SPREAD_LIMIT * 6, |keeper| keeper.settings_state().task.is_none()).await;
+    Ok(hub.keeper().settings_state().clone())
 }
 
 /// Returns a line for each setting that an import leaves out.
@@ -159,28 +165,28 @@ async fn change(
         }
         match objection {
             Some(why) if skips => skipped += &format!("skipped: {why}\n"),
-            Some(why) => return passing(why),
+            Some(why) => return retryable(why),
             None => all.extend(one),
         }
     }
     Ok(skipped)
 }
 
-async fn run_job(hub: &Hub, plan: &Plan, order: Order) -> Result<Plan> {
+async fn run_job(hub: &Hub, plan: &SettingsState, order: SettingsCommand) -> Result<SettingsState> {
     let unknown =
         "the outcome is not known yet; see `pgraft failover status` and `pgraft config history`";
     send(hub, &Command::Order(order)).await?;
-    let ended = hub.until(|keeper| {
-        let now = keeper.plan();
-        (now.jobs > plan.jobs + u64::from(now.job.is_some())).then(|| now.clone())
+    let ended = hub.wait_for(|keeper| {
+        let now = keeper.settings_state();
+        (now.task_number > plan.task_number + u64::from(now.task.is_some())).then(|| now.clone())
     });
-    tokio::time::timeout(JOB_LIMIT, ended).await.or_else(|_| passing(unknown))
+    tokio::time::timeout(JOB_LIMIT, ended).await.or_else(|_| retryable(unknown))
 }
 
 /// Settings that were accepted before get a trial only if all servers work.
 async fn propose(
     parts: &'static Parts,
-    plan: &Plan,
+    plan: &SettingsState,
     settings: Settings,
     author: String,
     was_accepted: bool,
@@ -192,54 +198,62 @@ async fn propose(
             .await
             .servers
             .iter()
-            .any(|it| it.settings_failed)
+            .any(|it| it.settings.failed)
         {
             await_spread(parts, plan.accepted, true).await?;
         }
         return Ok(format!("nothing has changed; the version is {}", plan.accepted));
     }
     let checked = writing::check_new(hub.programs, hub.options, &settings).await;
-    checked.or_else(|why| passing(format!("nothing was changed: {why}")))?;
+    checked.or_else(|why| retryable(format!("nothing was changed: {why}")))?;
     let overview = status::all(parts, status::COMMAND_LIMIT).await;
     let warning = warning(hub, &overview).await.filter(|_| !settings.is_empty());
     let is_tried = !was_accepted || all_work(&status::seen(&overview));
     let testers = if is_tried { testers(hub, overview)? } else { Vec::new() };
     let number = plan.newest + 1;
-    run_job(hub, plan, Order::Propose { after: plan.jobs, settings, testers, author }).await?;
+    run_job(
+        hub,
+        plan,
+        SettingsCommand::Propose { after: plan.task_number, settings, testers, author },
+    )
+    .await?;
     let outcome = match config::version(hub, number).await?.and_then(|it| it.rejection) {
-        Some(why) => passing(format!("version {number} was taken back: {why}")),
+        Some(why) => retryable(format!("version {number} was taken back: {why}")),
         None => await_spread(parts, number, is_tried).await,
     };
     // The history also has the versions that were taken back.
     let warning = warning.map(|text| format!("\n{text}")).unwrap_or_default();
-    outcome.map(|text| text + &warning).or_else(|why| passing(format!("{why}{warning}")))
+    outcome.map(|text| text + &warning).or_else(|why| retryable(format!("{why}{warning}")))
 }
 
 async fn warning(hub: &Hub, overview: &Overview) -> Option<String> {
-    let names = overview.servers.iter().filter(|it| it.serves_etcd).map(|it| it.name.as_str());
+    let names =
+        overview.servers.iter().filter(|it| it.process.serves_etcd).map(|it| it.name.as_str());
     let answer = async { hub.node.connect().await?.ask(login_query(), REQUEST_LIMIT).await };
     snapshot_warning(&Vec::from_iter(names), answer.await.ok())
 }
 
 fn testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
     if let Some(problem) = problem {
-        return passing(format!(
+        return retryable(format!(
             "without a primary, only `pgraft config rollback VERSION` with an accepted version \
              works; {problem}"
         ));
-    } else if servers.iter().any(|it| it.role != Role::Unknown && it.settings_version.is_none()) {
-        return passing(OLD_MACHINE);
+    } else if servers.iter().any(|it| it.role != Role::Unknown && it.settings.version.is_none()) {
+        return retryable(OLD_MACHINE);
     }
-    servers.retain(|it| !it.far && it.delay.is_none());
+    servers.retain(|it| !it.membership.remote && it.delay.is_none());
     if servers.len() > 1 {
         // The new version may be the remedy for a standby that is closed for lack of the rules.
-        let can_try = |it: &Status| it.works() || (it.settings_failed && it.drifted);
+        let can_try = |it: &ServerStatus| it.works() || (it.settings.failed && it.health.drifted);
         servers.retain(|it| it.role == Role::Standby && can_try(it));
     }
     // The session that asks should not be ended by the trial.
-    servers.sort_by_key(|it| (!it.open, Some(it.id) == hub.keeper().id(), it.voter, it.preferred));
+    servers.sort_by_key(|it| {
+        (!it.open, Some(it.id) == hub.keeper().id(), it.membership.voter, it.membership.preferred)
+    });
     if servers.is_empty() {
-        return passing("no standby can try the settings; see `pgraft failover status`");
+        return retryable("no standby can try the settings; see `pgraft failover status`");
     }
     Ok(servers.iter().map(|it| it.id).collect())
 }
@@ -247,14 +261,14 @@ fn testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) -> Result
 /// Without a trial, this also waits for the servers that the version should bring back.
 async fn await_spread(parts: &'static Parts, number: u64, is_tried: bool) -> Result<String> {
     let hub = parts.hub;
-    let has_it = |it: &Status| it.settings_version >= Some(number) && it.postgres.version > 0;
-    let is_absent = |it: &Status| if is_tried { !it.open } else { it.role == Role::Unknown };
+    let has_it = |it: &ServerStatus| it.settings.version >= Some(number) && it.postgres.version > 0;
+    let is_absent = |it: &ServerStatus| if is_tried { !it.open } else { it.role == Role::Unknown };
     let (began, limit) = (Instant::now(), SPREAD_LIMIT * if is_tried { 1 } else { 3 });
     let servers = loop {
         // Until a server has heard of this version, it reports the failure of the one before.
         sleep(POLL).await;
         let servers = status::all(parts, status::COMMAND_LIMIT).await.servers;
-        let are_done = servers.iter().all(|it| has_it(it) || it.settings_failed || is_absent(it));
+        let are_done = servers.iter().all(|it| has_it(it) || it.settings.failed || is_absent(it));
         if are_done || began.elapsed() > limit {
             break servers;
         }
@@ -262,7 +276,7 @@ async fn await_spread(parts: &'static Parts, number: u64, is_tried: bool) -> Res
     let mut text = format!("version {number} is accepted");
     text += if is_tried { "" } else { " without a trial, because not all servers worked" };
     let mut has_failed = false;
-    if servers.iter().any(|it| it.settings_failed) {
+    if servers.iter().any(|it| it.settings.failed) {
         let start = format!("version {number} has failed: ");
         for (name, rows) in ask_all(hub, parts.links, parts.config).await {
             if let Some(why) = rows.last().and_then(|it| it.source.strip_prefix(&start)) {
@@ -271,10 +285,10 @@ async fn await_spread(parts: &'static Parts, number: u64, is_tried: bool) -> Res
             }
         }
     }
-    for it in servers.iter().filter(|it| has_failed && it.settings_failed && !it.open) {
+    for it in servers.iter().filter(|it| has_failed && it.settings.failed && !it.open) {
         text += &format!("\n{} admits no clients", it.name);
     }
-    let late = servers.iter().filter(|it| !(has_it(it) || (it.settings_failed && has_failed)));
+    let late = servers.iter().filter(|it| !(has_it(it) || (it.settings.failed && has_failed)));
     let late = Vec::from_iter(late.map(|it| &*it.name)).join(", ");
     if !late.is_empty() {
         text += &format!("\nit has not yet reached {late}");
@@ -290,11 +304,14 @@ async fn await_spread(parts: &'static Parts, number: u64, is_tried: bool) -> Res
     {
         text += "\nto lower a limit, the standbys restart after the primary";
     }
-    if has_failed { passing(text) } else { Ok(text) }
+    if has_failed { retryable(text) } else { Ok(text) }
 }
 
 /// Each list of settings, with the servers that report it.
-fn grouped(servers: &[Status], list: fn(&Status) -> &Vec<String>) -> BTreeMap<String, String> {
+fn grouped(
+    servers: &[ServerStatus],
+    list: fn(&ServerStatus) -> &Vec<String>,
+) -> BTreeMap<String, String> {
     let mut groups = BTreeMap::<_, Vec<&str>>::new();
     for it in servers.iter().filter(|it| !list(it).is_empty()) {
         groups.entry(list(it).join(", ")).or_default().push(&it.name);
@@ -305,8 +322,11 @@ fn grouped(servers: &[Status], list: fn(&Status) -> &Vec<String>) -> BTreeMap<St
 pub(super) async fn restart(parts: &Parts, name: &str) -> Result<Response> {
     let hub = parts.hub;
     let (id, plan) = (id_of(&current(hub).await?, name)?, plan(hub).await?);
-    let before = status::of(parts, id).await.failures;
-    match run_job(hub, &plan, Order::Restart { after: plan.jobs, server: id }).await?.failure {
+    let before = status::of(parts, id).await.health.failures;
+    match run_job(hub, &plan, SettingsCommand::Restart { after: plan.task_number, server: id })
+        .await?
+        .failure
+    {
         Some(mut why) => {
             // An appointment ends the job without knowing the cause.
             if !why.starts_with(&format!("on {name},")) {
@@ -315,7 +335,7 @@ pub(super) async fn restart(parts: &Parts, name: &str) -> Result<Response> {
                     pgraft_supervisor::operator::reason(&status::of(parts, id).await, before)
                 );
             }
-            passing(format!("the restart of {name} has failed: {why}"))
+            retryable(format!("the restart of {name} has failed: {why}"))
         }
         None => done(format!("{name} has restarted"), Some(name)),
     }
@@ -327,18 +347,19 @@ pub(super) async fn pending(parts: &'static Parts) -> Result<Response> {
     plan(hub).await?;
     let cluster = hub.keeper().cluster().cloned();
     // A far copy restarts last, and is then checked again.
-    let is_far =
-        |name: &str| cluster.iter().any(|it| id_of(it, name).is_ok_and(|id| it.is_far(id)));
+    let is_far = |name: &str| {
+        cluster.iter().any(|it| id_of(it, name).is_ok_and(|id| it.is_remote_standby(id)))
+    };
     for (name, rows) in ask_all(hub, parts.links, parts.config).await {
         if let Some(it) = rows.iter().find(|it| it.name == RESTART && !is_far(&name)) {
-            return passing(format!("a restart of {name} would fail: {}", it.source));
+            return retryable(format!("a restart of {name} would fail: {}", it.source));
         }
     }
     Ok(Response::Servers(status::all(parts, status::COMMAND_LIMIT).await))
 }
 
-async fn history(hub: &Hub) -> Result<Vec<Entry>> {
-    let (plan, mut entries) = (hub.keeper().plan().clone(), Vec::new());
+async fn history(hub: &Hub) -> Result<Vec<HistoryEntry>> {
+    let (plan, mut entries) = (hub.keeper().settings_state().clone(), Vec::new());
     let (first, mut base) = (plan.newest.saturating_sub(VERSIONS_MAX) + 1, Settings::new());
     let older = Some(plan.accepted).filter(|accepted| (1..first).contains(accepted));
     for version in older.into_iter().chain(first..=plan.newest) {
@@ -353,7 +374,7 @@ async fn history(hub: &Hub) -> Result<Vec<Entry>> {
             }
         };
         let (author, state, reason) = (it.author, state.to_owned(), it.rejection);
-        entries.push(Entry { version, time, author, state, changes, reason });
+        entries.push(HistoryEntry { version, time, author, state, changes, reason });
     }
     Ok(entries)
 }
@@ -370,9 +391,9 @@ async fn ask_all(
             if hub.keeper().id() == Some(id) {
                 return (member.name, inspection::everything(hub, config).await);
             }
-            let is_far = hub.keeper().is_far(id);
+            let is_far = hub.keeper().is_remote_standby(id);
             let limit = if is_far { status::COMMAND_LIMIT } else { inspection::LIMIT };
-            let why = match in_time(limit, dial(hub, links, id, Purpose::Values)).await {
+            let why = match with_timeout(limit, dial(hub, links, id, Purpose::Values)).await {
                 Ok((_, Reply::Values(rows))) => return (member.name, rows),
                 Ok((_, other)) => format!("it has answered {other:?}"),
                 Err(trouble) => format!("it cannot be reached: {trouble}"),

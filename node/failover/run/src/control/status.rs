@@ -4,18 +4,21 @@ use std::time::Duration;
 
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Era, Lsn, Member, Place, Query, ServerId};
-use pgraft_run_types::control::{Lag, Overview, Postgres, Role, Server as Status};
+use pgraft_run_types::status::{
+    ArchiverStatus, EraStatus, HealthStatus, Lag, MembershipStatus, Overview, PoolStatus,
+    PostgresStatus, ProcessStatus, Role, ServerStatus, SettingsStatus, SlotStatus, WalStatus,
+};
 use pgraft_run_types::versions;
-use pgraft_supervisor::keeper::{Condition, Keeper, Wish};
+use pgraft_supervisor::keeper::{Keeper, PendingRequest, PgdataCondition};
 use pgraft_supervisor::operator::{self, Facts};
-use pgraft_supervisor::slots::Lack;
-use pgraft_supervisor::votes::Node;
+use pgraft_supervisor::slots::MissingSlots;
+use pgraft_supervisor::votes::RaftMember;
 use pgraft_supervisor::{Contents, Phase, losses};
 
 use crate::archive::{self, segments};
 use crate::files::megabytes;
 use crate::gate::Gateway;
-use crate::generation::Stage;
+use crate::generation::TakeOverStage;
 use crate::hooks::pool;
 use crate::hub::Hub;
 use crate::jobs::Jobs;
@@ -23,9 +26,9 @@ pub(super) use crate::link::status::{ANSWER_LIMIT, COMMAND_LIMIT, overview, seen
 use crate::link::status::{TOO_FEW, ask, gather, host_of};
 use crate::node::reaches_leader;
 use crate::parts::Parts;
-use crate::postgres::family::is_ready;
+use crate::postgres::process_tree::is_ready;
 use crate::replay::serves_alone;
-use crate::scope::in_time;
+use crate::scope::with_timeout;
 use crate::{steps, transactions};
 
 /// How many defects, and how many slots, a note names.
@@ -33,7 +36,7 @@ const NAMED_MAX: usize = 3;
 const REPLACED: &str =
     "PostgreSQL runs programs that were replaced (run `pgraft failover restart`)";
 
-pub(crate) fn own(parts: &Parts) -> Status {
+pub(crate) fn own(parts: &Parts) -> ServerStatus {
     let hub = parts.hub;
     let own = as_ordinary(parts);
     let Some(delay) = parts.gateway.delay() else { return own };
@@ -42,19 +45,27 @@ pub(crate) fn own(parts: &Parts) -> Status {
     let mut remarks = parts.gateway.delay_note();
     remarks.extend(Some(own.note).filter(|it| !it.is_empty()));
     let replays = hub.keeper().replays_late() && delay.replayed_us > 0;
-    Status {
+    ServerStatus {
         delay: Some(delay),
-        timeline: stored.map(|it| it.timeline),
-        position: stored.map(|it| it.lsn),
-        blank: false,
-        complete: true,
-        fit: replays && parts.gateway.delay_obstacle().is_none() && !hub.keeper().awaits_reinit(),
         note: remarks.join("; "),
+        wal: WalStatus {
+            timeline: stored.map(|it| it.timeline),
+            flush_lsn: stored.map(|it| it.lsn),
+            ..own.wal
+        },
+        health: HealthStatus {
+            blank: false,
+            complete: true,
+            fit: replays
+                && parts.gateway.delay_obstacle().is_none()
+                && !hub.keeper().awaits_reinit(),
+            ..own.health
+        },
         ..own
     }
 }
 
-fn as_ordinary(parts: &Parts) -> Status {
+fn as_ordinary(parts: &Parts) -> ServerStatus {
     let hub = parts.hub;
     let keeper = hub.keeper();
     let (role, is_stuck) = (keeper.role(), keeper.is_stuck());
@@ -67,46 +78,60 @@ fn as_ordinary(parts: &Parts) -> Status {
     let mut remarks =
         vec![condition(hub, parts.jobs, &keeper, is_stuck, open), parts.jobs.progress()];
     remarks.extend(keeper.failures().map(str::to_owned).chain(steps::slow()));
-    let defects = parts.observations.defects();
+    let defects = parts.check_results.defects();
     remarks.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
-    remarks.extend(parts.observations.holders().into_iter().take(NAMED_MAX));
+    remarks.extend(parts.check_results.holders().into_iter().take(NAMED_MAX));
     let faults = archive::faults::all(hub, parts.archive);
     remarks.extend(faults.iter().cloned().chain(segments::note(hub, parts.archive)));
-    remarks.extend(parts.observations.removed_wal().map(|folder| {
+    remarks.extend(parts.check_results.removed_wal().map(|folder| {
         format!("a rewind has removed confirmed commits (examine {folder}, then remove it)")
     }));
-    remarks.extend(parts.observations.runs_replaced_programs().then(|| REPLACED.to_owned()));
-    remarks.extend(parts.observations.warning().filter(|_| open));
+    remarks.extend(parts.check_results.runs_replaced_programs().then(|| REPLACED.to_owned()));
+    remarks.extend(parts.check_results.warning().filter(|_| open));
     // It can end with a command for the shell, so nothing may follow it.
     remarks.push(parts.staging.doing());
     remarks.retain(|part| !part.is_empty());
-    keeper.status(Status {
+    let details = details(parts, &keeper);
+    keeper.status(ServerStatus {
         running: hub.instance().is_some(),
         open,
-        defects,
-        shelves: Some(parts.staging.shelves()),
-        kept: parts.staging.usable_shelves(),
-        cannot_delete: parts.staging.cannot_delete(),
-        slots: parts.slots.own_slots(),
-        failover_slots: parts.slots.slot_names().map(|it| it.failover),
-        local_slots: parts.slots.slot_names().unwrap_or_default().local,
-        consistent: open,
-        founds: hub.record().is_some_and(|it| matches!(it.stage, Stage::Founding { .. })),
-        archive_delay_seconds: parts.archive.archive_delay().as_secs(),
-        archive_leads_elsewhere: !faults.is_empty(),
         note: remarks.join("; "),
-        ..details(parts, &keeper)
+        health: HealthStatus { defects, consistent: open, ..details.health },
+        eras: EraStatus {
+            recorded: Some(parts.staging.shelves()),
+            kept: parts.staging.usable_shelves(),
+            cannot_delete: parts.staging.cannot_delete(),
+            ..details.eras
+        },
+        slots: SlotStatus {
+            physical: parts.slots.own_slots(),
+            failover: parts.slots.slot_names().map(|it| it.failover),
+            local: parts.slots.slot_names().unwrap_or_default().local,
+        },
+        membership: MembershipStatus {
+            founds: hub
+                .take_over_record()
+                .is_some_and(|it| matches!(it.stage, TakeOverStage::Founding { .. })),
+            ..details.membership
+        },
+        archiver: ArchiverStatus {
+            delay_seconds: parts.archive.archive_delay().as_secs(),
+            leads_elsewhere: !faults.is_empty(),
+        },
+        ..details
     })
 }
 
 /// Why this server is not fit or not open, apart from the failures of steps.
 fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> String {
-    let (role, notes) = (keeper.role(), keeper.notes());
+    let (role, notes) = (keeper.role(), keeper.persistent_state());
     let why = match (notes.condition, keeper.contents()) {
-        _ if let Some(text) = hub.transition().filter(|_| role != Role::Abandoned) => {
+        _ if let Some(text) = hub.take_over_state().filter(|_| role != Role::Abandoned) => {
             return text;
         }
-        _ if let Some(why) = keeper.obstacle().filter(|_| hub.instance().is_some()) => why,
+        _ if let Some(why) = keeper.promotion_obstacle().filter(|_| hub.instance().is_some()) => {
+            why
+        }
         _ if role == Role::Abandoned
             && notes.archived.is_some()
             && archive::marks(hub).is_some() =>
@@ -118,7 +143,7 @@ fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool
         }
         _ if role == Role::Released => "its data directory is released, and only its node runs",
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
-        _ if let Some(why) = keeper.damage() => why,
+        _ if let Some(why) = keeper.wal_damage() => why,
         _ if !jobs.progress().is_empty() => "",
         _ if keeper.waits_to_leave() && keeper.has_backlog() => {
             let rest = megabytes(keeper.flushed().lsn.bytes_since(keeper.replayed()));
@@ -128,22 +153,31 @@ fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool
             );
         }
         _ if keeper.changes_database() => "it changes its database",
-        _ if notes.wish == Some(Wish::Reinit) => "it is to be replaced by a copy (reinit)",
-        _ if keeper.passes_on() => "it has a defect, and is about to hand over to an intact server",
-        _ if role == Role::Waiting && keeper.yields() && notes.failed_turns > 0 => {
+        _ if notes.pending_request == Some(PendingRequest::Reinit) => {
+            "it is to be replaced by a copy (reinit)"
+        }
+        _ if keeper.passes_appointment_on() => {
+            "it has a defect, and is about to hand over to an intact server"
+        }
+        _ if role == Role::Waiting
+            && keeper.defers_to_others()
+            && notes.failed_appointments > 0 =>
+        {
             "it took no commits after its last appointment, and lets the others try first"
         }
-        _ if let Some(why) = keeper.sickness() => why,
+        _ if let Some(why) = keeper.failed_probe() => why,
         _ if role == Role::Standby && hub.ignores_fresh_reads() => {
             "its extension is too old for fresh_reads; install this release"
         }
         _ if is_stuck && keeper.failures().next().is_some() => "it stores no WAL",
         _ if is_stuck => "it stores no WAL; see its log, and check its disk",
-        _ if keeper.is_missing() && notes.marker.starts > 0 => {
+        _ if keeper.was_pgdata_missing() && notes.marker.starts > 0 => {
             "its data directory or its WAL is missing; mount the disk, or wait for a copy"
         }
-        (Condition::Promoted, _) => "it was promoted without an appointment, and needs a copy",
-        (Condition::Ruined, _) if role == Role::Waiting => "it needs a copy of the primary",
+        (PgdataCondition::Promoted, _) => {
+            "it was promoted without an appointment, and needs a copy"
+        }
+        (PgdataCondition::Ruined, _) if role == Role::Waiting => "it needs a copy of the primary",
         (_, Contents::Blank) if keeper.delay_ms().is_none() => {
             "it is new or restored, and has not caught up with a primary"
         }
@@ -154,7 +188,7 @@ fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool
         }
         _ if keeper.has_drifted() => "it takes over only if no intact server can",
         _ if hub.options.place != Place::default()
-            && keeper.cluster().is_some_and(|it| it.sites.is_missing) =>
+            && keeper.cluster().is_some_and(|it| it.sites.is_unsupported) =>
         {
             "its site takes effect when all servers run this release"
         }
@@ -163,43 +197,61 @@ fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool
     why.to_owned()
 }
 
-fn details(parts: &Parts, keeper: &Keeper) -> Status {
+fn details(parts: &Parts, keeper: &Keeper) -> ServerStatus {
     let hub = parts.hub;
     let (options, rollout, last) = (hub.options, keeper.rollout(), hub.last_instance());
-    let is_reader = hub.has_fresh_reads() && !keeper.leads() && keeper.phase() != Phase::Abandoned;
+    let is_reader =
+        hub.has_fresh_reads() && !keeper.gate_leads() && keeper.phase() != Phase::Abandoned;
     let postgres = parts.config.facts();
     let cluster_name = last.as_ref().map_or("", |it| it.configured.get("cluster_name")).to_owned();
-    Status {
-        host: host_of(&options.advertised_gate_address).to_owned(),
-        http_port: options.http_port,
-        site: options.place.site.clone(),
-        zone: options.place.zone.clone(),
-        replaced: hub.transition().is_some(),
-        lag_seconds: lag_ms(keeper).map(|ms| ms / 1_000),
-        standbys: if keeper.leads() { standbys(parts.gateway, keeper) } else { Vec::new() },
-        replayed: Some(keeper.replayed()).filter(|lsn| *lsn > Lsn::INVALID && !keeper.leads()),
-        settings_version: Some(rollout.stored.good.min(rollout.written)),
-        settings_failed: rollout.failure(keeper.plan().accepted).is_some(),
-        fresh: is_reader.then(|| {
-            hub.fence.is_open() && hub.fence.demands_fresh_reads() && hub.fence.keeps_up()
-        }),
-        fresh_delay_us: (keeper.leads() && keeper.lent_ms() > 0)
-            .then_some(hub.fresh_delay_ns() / 1000),
-        certificate_expires: parts.links.certificate_expires(),
-        pgraft_version: Some(pgraft_version::NUMBER.to_owned()),
-        pgraft_commit: pgraft_version::recorded_commit().map(str::to_owned),
-        programs_replaced: Some(parts.observations.runs_replaced_programs()),
-        has_removed_wal: parts.observations.removed_wal().is_some(),
-        serves_etcd: options.serves_etcd,
-        pool_failure: pool::failure(hub.options, keeper),
-        pool_waits: pool::is_waiting(hub.options, keeper),
-        postgres: Postgres { port: last.map_or(0, |it| it.port()), cluster_name, ..postgres },
-        ..Status::default()
+    ServerStatus {
+        postgres: PostgresStatus { port: last.map_or(0, |it| it.port()), cluster_name, ..postgres },
+        process: ProcessStatus {
+            host: host_of(&options.advertised_gate_address).to_owned(),
+            http_port: options.http_port,
+            certificate_expires: parts.links.certificate_expires(),
+            pgraft_version: Some(pgraft_version::NUMBER.to_owned()),
+            pgraft_commit: pgraft_version::recorded_commit().map(str::to_owned),
+            programs_replaced: Some(parts.check_results.runs_replaced_programs()),
+            serves_etcd: options.serves_etcd,
+        },
+        membership: MembershipStatus {
+            site: options.place.site.clone(),
+            zone: options.place.zone.clone(),
+            replaced: hub.take_over_state().is_some(),
+            ..MembershipStatus::default()
+        },
+        wal: WalStatus {
+            lag_seconds: lag_ms(keeper).map(|ms| ms / 1_000),
+            standbys: if keeper.gate_leads() {
+                standbys(parts.gateway, keeper)
+            } else {
+                Vec::new()
+            },
+            replay_lsn: Some(keeper.replayed())
+                .filter(|lsn| *lsn > Lsn::INVALID && !keeper.gate_leads()),
+            fresh: is_reader.then(|| {
+                hub.fence.is_open() && hub.fence.demands_fresh_reads() && hub.fence.keeps_up()
+            }),
+            fresh_delay_us: (keeper.gate_leads() && keeper.read_lease_ms() > 0)
+                .then_some(hub.fresh_delay_ns() / 1000),
+            has_removed_wal: parts.check_results.removed_wal().is_some(),
+            ..WalStatus::default()
+        },
+        settings: SettingsStatus {
+            version: Some(rollout.stored.good.min(rollout.written)),
+            failed: rollout.failure(keeper.settings_state().accepted).is_some(),
+        },
+        pool: PoolStatus {
+            failure: pool::failure(hub.options, keeper),
+            waits: pool::is_waiting(hub.options, keeper),
+        },
+        ..ServerStatus::default()
     }
 }
 
 fn lag_ms(keeper: &Keeper) -> Option<u64> {
-    if keeper.leads() {
+    if keeper.gate_leads() {
         return Some(0);
     }
     let silence_ms = keeper.silence_ms()?;
@@ -221,7 +273,7 @@ fn standbys(gateway: &Gateway, keeper: &Keeper) -> Vec<Lag> {
 }
 
 /// Asks a server for its status, for a command.
-pub(crate) async fn of(parts: &Parts, id: ServerId) -> Status {
+pub(crate) async fn of(parts: &Parts, id: ServerId) -> ServerStatus {
     let hub = parts.hub;
     if hub.keeper().id() == Some(id) {
         own(parts)
@@ -235,7 +287,7 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
     let hub = parts.hub;
     let ask_node = async || {
         let report = hub.node.report(Op::Status).await?;
-        let has_eras = hub.keeper().eras().is_some_and(|it| it.last > Era(0));
+        let has_eras = hub.keeper().eras().is_some_and(|it| it.last_operation > Era(0));
         let history = if has_eras { hub.node.query(Query::History).await? } else { None };
         Ok((report, history.unwrap_or_default()))
     };
@@ -243,14 +295,14 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
         let before = hub.keeper().eras().cloned();
         let (servers, node) = tokio::join!(
             gather(hub, parts.links, limit, || own(parts)),
-            in_time(limit, ask_node())
+            with_timeout(limit, ask_node())
         );
         if before.as_ref() == hub.keeper().eras() {
             break (servers, node.unwrap_or_default());
         }
     };
     let (keeper, voters) = (hub.keeper(), Vec::from_iter(report.voters().map(|it| it.id)));
-    let nodes = report.current_members().map(|it| Node {
+    let nodes = report.current_members().map(|it| RaftMember {
         id: it.id,
         votes: voters.contains(&it.id),
         is_reached: report.can_reach(it),
@@ -274,9 +326,9 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
     let hub = parts.hub;
     let facts = facts(parts, limit).await;
     let mut problem = operator::advice(&facts).map(|it| it.text);
-    let is_cut_off = problem.is_some() && !facts.has_leader && hub.transition().is_none();
+    let is_cut_off = problem.is_some() && !facts.has_leader && hub.take_over_state().is_none();
     if is_cut_off && hub.keeper().is_excluded() {
-        let report = in_time(ANSWER_LIMIT, hub.node.report(Op::Status)).await;
+        let report = with_timeout(ANSWER_LIMIT, hub.node.report(Op::Status)).await;
         let finding = report.ok().and_then(|it| it.finding);
         let finding = finding.as_deref().unwrap_or("see `pgraft status`");
         problem = Some(format!("this node is excluded: {finding}"));
@@ -300,7 +352,7 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
     overview.awaited = Some(vec![hub.options.name.clone()]);
     if overview.problem.is_none() && !nodes.is_empty() {
         let current = servers.iter().filter(|it| !it.is_behind(servers));
-        let is_voter = |it: &Status| cluster.rule.voters.contains(&it.id);
+        let is_voter = |it: &ServerStatus| cluster.rule.voters.contains(&it.id);
         let ready = current.clone().filter(|it| it.works() || (it.open && !is_voter(it)));
         let awaited = losses::awaited(cluster, nodes, &ready.map(|it| it.id).collect());
         overview.awaited = Some(awaited.iter().map(|id| facts.node_names[id].clone()).collect());
@@ -317,9 +369,11 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
     overview
 }
 
-fn note_lacking_slots(it: &mut Status, servers: &[Status]) {
+fn note_lacking_slots(it: &mut ServerStatus, servers: &[ServerStatus]) {
     let could_lead = it.role == Role::Standby && it.delay.is_none();
-    if let Some(lack) = Lack::of(it, servers).filter(|lack| could_lead && lack.needs_reader()) {
+    if let Some(lack) =
+        MissingSlots::of(it, servers).filter(|lack| could_lead && lack.needs_reader())
+    {
         let separator = if it.note.is_empty() { "" } else { "; " };
         it.note = format!("it lacks {lack}{separator}{}", it.note);
     }

@@ -8,22 +8,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pgraft_failover::Era;
-use pgraft_run_types::control::{Defect, FOLDER};
-use pgraft_supervisor::keeper::{DriftNews, Fact, JobId, News};
+use pgraft_run_types::control::FOLDER;
+use pgraft_run_types::status::Defect;
+use pgraft_supervisor::keeper::{DriftEvent, JobId, Observation, PostgresEvent};
 use tokio::time::Instant;
 
+use crate::check_results::CheckResults;
 use crate::directory::REMOVED_WAL;
+use crate::error::{Error, Result, retryable};
 use crate::hub::Hub;
 use crate::layout::{Layout, MAKE_READABLE};
-use crate::observations::Observations;
 use crate::options::Options;
-use crate::postgres::family;
-use crate::postgres::needs::{Needs, Shared, is_older, library_files};
+use crate::postgres::needs::{DatabaseNeeds, ServerNeeds, is_older, library_files};
+use crate::postgres::process_tree;
 use crate::postgres::programs::Programs;
 use crate::rhythm::{self, ROUND, SECOND};
-use crate::scope::aside;
+use crate::scope::run_blocking;
 use crate::slots::Slots;
-use crate::trouble::{Result, Trouble, passing};
 use crate::{files, sql};
 
 /// The pause between two visits for which no reason is known.
@@ -40,11 +41,11 @@ const OWN_SENDERS: usize = 2;
 
 #[derive(Default)]
 struct Database {
-    needs: Needs,
+    needs: DatabaseNeeds,
     /// The error with which PostgreSQL has ended the last visit.
     error: Option<String>,
     is_visited: bool,
-    /// [`Shared::signs`] before the last visit, if that has succeeded.
+    /// [`ServerNeeds::signs`] before the last visit, if that has succeeded.
     signs: Option<String>,
     due: Option<Instant>,
 }
@@ -56,7 +57,7 @@ pub(super) struct Survey {
     generation: Option<(JobId, u64)>,
     due: Option<Instant>,
     sample_due: Option<Instant>,
-    shared: Option<Shared>,
+    shared: Option<ServerNeeds>,
     /// The error of a file at which each rewind and copy from this server would fail.
     unreadable: Option<String>,
     databases: BTreeMap<String, Database>,
@@ -100,23 +101,25 @@ impl Defects {
 pub(super) async fn check(
     hub: &Hub,
     slots: &Slots,
-    observations: &Observations,
+    observations: &CheckResults,
     survey: &mut Survey,
 ) -> Result<()> {
-    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
-    let era = hub.keeper().notes().era;
+    let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
+    let era = hub.keeper().persistent_state().era;
     if survey.era != era {
         *survey = Survey { era, ..Survey::default() };
     }
     // After a start of all servers, the first appointment needs the result.
     if survey.shared.is_none() {
-        hub.when(|keeper| keeper.supervisor().is_some() || keeper.fate().is_some()).await;
+        hub.wait_until(|keeper| keeper.supervisor().is_some() || keeper.final_phase().is_some())
+            .await;
     }
-    let is_ready = aside(|| family::is_ready(pgdata)).await;
-    if !is_ready || hub.keeper().is_stopping() || hub.keeper().obstacle().is_some() {
+    let is_ready = run_blocking(|| process_tree::is_ready(pgdata)).await;
+    if !is_ready || hub.keeper().is_stopping() || hub.keeper().promotion_obstacle().is_some() {
         return Ok(());
     }
-    if survey.generation.replace(instance.generation()) != Some(instance.generation()) {
+    if survey.generation.replace(instance.config_generation()) != Some(instance.config_generation())
+    {
         survey.due = None;
         survey.databases.values_mut().for_each(|it| (it.due, it.signs) = (None, None));
     }
@@ -148,17 +151,17 @@ impl Database {
     async fn visit(&mut self, hub: &Hub, name: &str, signs: Option<String>) -> Result<()> {
         self.due = Some(rhythm::next(if self.is_visited { ROUND } else { SECOND }));
         self.signs = None;
-        match sql::glance(hub, Some(name), &Needs::query(hub.programs.major())).await {
+        match sql::query_json(hub, Some(name), &DatabaseNeeds::query(hub.programs.major())).await {
             Ok(Ok(needs)) => (self.needs, self.error, self.signs) = (needs, None, signs),
             Ok(Err(why)) if why.is_in(&BUSY) && !self.is_visited => {
-                return passing(format!("in the database {name}: {}", why.text));
+                return retryable(format!("in the database {name}: {}", why.text));
             }
             Ok(Err(why)) if why.is_in(&BUSY) => {}
             Ok(Err(why)) => self.error = Some(why.text),
-            Err(Trouble::Final(why)) => {
+            Err(Error::Fatal(why)) => {
                 // A database that was dropped can soon be created again.
-                let query = Shared::query(hub.programs.major());
-                let all = sql::glance::<Shared>(hub, None, &query);
+                let query = ServerNeeds::query(hub.programs.major());
+                let all = sql::query_json::<ServerNeeds>(hub, None, &query);
                 if all.await?.is_ok_and(|all| all.databases.iter().any(|it| it == name)) {
                     tracing::warn!("the needs of the database {name} cannot be checked: {why}");
                     self.due = Some(Instant::now() + AFTER_REFUSAL);
@@ -178,13 +181,14 @@ impl Survey {
     async fn look_at_files(
         &mut self,
         options: &'static Options,
-        observations: &Observations,
+        observations: &CheckResults,
     ) -> Result<()> {
         let Options { pgdata, data_dir, .. } = options;
-        let layout = aside(|| Layout::of(pgdata, 0)).await?;
-        let readable = aside(move || layout.check_readable(2).and(layout.check_wal_readable()));
+        let layout = run_blocking(|| Layout::of(pgdata, 0)).await?;
+        let readable =
+            run_blocking(move || layout.check_readable(2).and(layout.check_wal_readable()));
         self.unreadable = readable.await.err().map(|why| why.to_string());
-        let names = aside(|| files::names(&data_dir.join(FOLDER))).await?;
+        let names = run_blocking(|| files::names(&data_dir.join(FOLDER))).await?;
         let kept =
             names.into_iter().find(|it| it.starts_with(REMOVED_WAL) && !it.ends_with(".tmp"));
         observations
@@ -194,24 +198,26 @@ impl Survey {
     }
 
     async fn read_shared(&mut self, hub: &Hub) -> Result<()> {
-        match sql::glance::<Shared>(hub, None, &Shared::query(hub.programs.major())).await? {
+        match sql::query_json::<ServerNeeds>(hub, None, &ServerNeeds::query(hub.programs.major()))
+            .await?
+        {
             Ok(shared) => {
                 let mut known = std::mem::take(&mut self.databases);
                 let keep = |name: &String| (name.clone(), known.remove(name).unwrap_or_default());
                 self.databases = shared.databases.iter().map(keep).collect();
-                self.shared = Some(aside(|| shared.with_signs_of_packages()).await);
+                self.shared = Some(run_blocking(|| shared.with_signs_of_packages()).await);
             }
             Err(why) if why.is_in(&TOO_MANY_CONNECTIONS) => {
                 self.shared.iter_mut().for_each(|it| it.senders = 0)
             }
             Err(why) if why.is_in(&BUSY) => return Ok(()),
-            Err(why) => return passing(why.text),
+            Err(why) => return retryable(why.text),
         }
         self.due = Some(rhythm::next(ROUND));
         Ok(())
     }
 
-    async fn report(&self, hub: &Hub, slots: &Slots, observations: &Observations) -> Result<()> {
+    async fn report(&self, hub: &Hub, slots: &Slots, observations: &CheckResults) -> Result<()> {
         let (Some(shared), mut defects) = (&self.shared, Defects::default()) else { return Ok(()) };
         for (database, recorded, actual) in &shared.collations {
             defects.add_collation(database, "default", recorded, actual);
@@ -228,7 +234,7 @@ impl Survey {
             tracing::warn!("{}", new.text);
         }
         let is_whole = self.databases.values().all(|it| it.is_visited);
-        hub.learn(News::Drift(DriftNews::Own(defects.0.into_keys().collect(), is_whole)));
+        hub.observe(Observation::Drift(DriftEvent::Own(defects.0.into_keys().collect(), is_whole)));
         Ok(())
     }
 
@@ -236,7 +242,7 @@ impl Survey {
         &self,
         options: &'static Options,
         programs: &Programs,
-        shared: &Shared,
+        shared: &ServerNeeds,
         defects: &mut Defects,
     ) {
         let (pgdata, major) = (&options.pgdata, programs.major());
@@ -250,7 +256,7 @@ impl Survey {
         }
         let missing =
             all.into_iter().filter(|(.., files)| !files.iter().any(|it| pgdata.join(it).is_file()));
-        for (database, name, _) in aside(|| Vec::from_iter(missing)).await {
+        for (database, name, _) in run_blocking(|| Vec::from_iter(missing)).await {
             let text = format!("the database {database} needs the library {name} (install it)");
             defects.add("extension", &name, text);
         }
@@ -261,15 +267,15 @@ impl Survey {
 async fn find_shortages(
     hub: &Hub,
     slots: &Slots,
-    shared: &Shared,
+    shared: &ServerNeeds,
     defects: &mut Defects,
 ) -> Result<()> {
-    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
-    let mut names = BTreeSet::from_iter(aside(|| sql::other_slots(pgdata)).await?);
+    let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
+    let mut names = BTreeSet::from_iter(run_blocking(|| sql::other_slots(pgdata)).await?);
     if names.len() + sql::reserved_slots(hub, &instance.configured) > shared.slots {
-        hub.see(&instance, Fact::LacksSlots);
+        hub.on_postgres_event(&instance, PostgresEvent::LacksSlots);
     }
-    if hub.keeper().leads() || hub.keeper().fate().is_some() {
+    if hub.keeper().gate_leads() || hub.keeper().final_phase().is_some() {
         return Ok(());
     }
     names.extend(slots.primary_slots().unwrap_or_default().users.into_keys());

@@ -8,20 +8,20 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
-use pgraft_supervisor::keeper::{Fact, JobId, Keeper, News};
+use pgraft_supervisor::keeper::{JobId, Keeper, Observation, PostgresEvent};
 use pgraft_supervisor::{Gate, PROBE_MS, Probe};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::TICK;
+use crate::check_results::CheckResults;
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::layout::Layout;
-use crate::observations::Observations;
 use crate::postgres::needs::SIGNS;
-use crate::postgres::{family, wire};
+use crate::postgres::{process_tree, wire};
 use crate::rhythm::{self, SECOND};
-use crate::scope::{aside, in_time};
-use crate::trouble::{Result, passing};
+use crate::scope::{run_blocking, with_timeout};
 use crate::{directory, files, sql};
 
 pub(super) const TABLES: &str = "the probe of the disks of the tables";
@@ -43,29 +43,30 @@ pub(super) struct Proof {
 }
 
 pub(super) async fn prove_readiness(hub: &Hub, proven: &mut Option<Proof>) -> Result<()> {
-    let (instance, options, major) = (hub.running()?, hub.options, hub.programs.major());
+    let (instance, options, major) = (hub.running_instance()?, hub.options, hub.programs.major());
     let look = move || {
         let layout = Layout::of(&options.pgdata, major)?;
-        Result::Ok((layout.check_complete(), family::is_ready(&options.pgdata), layout))
+        Result::Ok((layout.check_complete(), process_tree::is_ready(&options.pgdata), layout))
     };
-    let (complete, takes_connections, layout) = aside(look).await?;
+    let (complete, takes_connections, layout) = run_blocking(look).await?;
     if let Err(why) = complete {
-        hub.see(&instance, Fact::Obstacle(Some(why.to_string())));
+        hub.on_postgres_event(&instance, PostgresEvent::Obstacle(Some(why.to_string())));
         return Ok(());
     }
-    let generation = instance.generation();
+    let generation = instance.config_generation();
     let last = proven.as_ref();
-    let last = last.filter(|it| it.generation == generation && hub.keeper().obstacle().is_none());
+    let last = last
+        .filter(|it| it.generation == generation && hub.keeper().promotion_obstacle().is_none());
     let (is_new, is_due) = (last.is_none(), last.is_none_or(|it| rhythm::is_due(it.at)));
     if !takes_connections || !hub.keeper().phase().is_steady() || !is_due {
         return Ok(());
     }
     let mut signs = None;
     let answer = async {
-        if hub.keeper().obstacle().is_none() {
+        if hub.keeper().promotion_obstacle().is_none() {
             // Once an hour covers what a login depends on outside of PostgreSQL.
             let query = format!("SELECT to_json(concat({SIGNS}, date_trunc('hour', now())))");
-            match sql::glance(hub, None, &query).await {
+            match sql::query_json(hub, None, &query).await {
                 Ok(said) => signs = said.ok(),
                 Err(why) => tracing::info!("the short check of the server has failed: {why}"),
             }
@@ -75,29 +76,30 @@ pub(super) async fn prove_readiness(hub: &Hub, proven: &mut Option<Proof>) -> Re
         }
         if is_new || signs.is_none() { sql::row(hub, OVERRULED).await } else { Ok(Vec::new()) }
     };
-    let row = match in_time(ANSWER_LIMIT * 2, answer).await {
-        Err(_) if hub.keeper().obstacle().is_some() => return Ok(()),
+    let row = match with_timeout(ANSWER_LIMIT * 2, answer).await {
+        Err(_) if hub.keeper().promotion_obstacle().is_some() => return Ok(()),
         row => row?,
     };
-    hub.see(&instance, Fact::Obstacle(None));
+    hub.on_postgres_event(&instance, PostgresEvent::Obstacle(None));
     *proven = Some(Proof { generation, at: Instant::now(), signs });
     if let Some(names) = row.first().filter(|names| is_new && !names.is_empty()) {
         tracing::warn!("pgraft run or postgres_options overrule the files' value of {names}");
     }
-    aside(move || layout.store(options)).await
+    run_blocking(move || layout.store(options)).await
 }
 
 pub(super) async fn await_end(hub: &Hub) -> Result<()> {
-    let instance = hub.running()?;
-    let (why, pgdata) = (instance.complaint().await, &hub.options.pgdata);
+    let instance = hub.running_instance()?;
+    let (why, pgdata) = (instance.exit_reason().await, &hub.options.pgdata);
     let (since, bytes) = (instance.control_written, instance.segment_bytes);
     if hub.keeper().has_failed_to_start() && !why.contains("SIGKILL") {
-        let look = in_time(SECOND, aside(move || has_tried_replay(pgdata, since, bytes)));
+        let look =
+            with_timeout(SECOND, run_blocking(move || has_tried_replay(pgdata, since, bytes)));
         if look.await == Ok(true) {
-            hub.see(&instance, Fact::ReplayFailed);
+            hub.on_postgres_event(&instance, PostgresEvent::ReplayFailed);
         }
     }
-    hub.see(&instance, Fact::Ended(why));
+    hub.on_postgres_event(&instance, PostgresEvent::Exited(why));
     Ok(())
 }
 
@@ -116,16 +118,21 @@ fn has_tried_replay(pgdata: &Path, since: Option<SystemTime>, segment_bytes: u64
 
 /// After a smart shutdown, PostgreSQL answers but admits nobody until the last session has ended.
 pub(super) async fn shutdown(hub: &Hub) -> Result<()> {
-    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
-    if aside(|| family::is_stopping(pgdata)).await {
-        hub.see(&instance, Fact::Ended("another program has shut PostgreSQL down".to_owned()));
+    let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
+    if run_blocking(|| process_tree::is_stopping(pgdata)).await {
+        hub.on_postgres_event(
+            &instance,
+            PostgresEvent::Exited("another program has shut PostgreSQL down".to_owned()),
+        );
     }
     Ok(())
 }
 
-pub(super) async fn programs(hub: &Hub, observations: &Observations) -> Result<()> {
-    let pid = hub.running()?.pid;
-    observations.runs_replaced.set(aside(move || family::is_replaced(pid)).await.then_some(pid));
+pub(super) async fn programs(hub: &Hub, observations: &CheckResults) -> Result<()> {
+    let pid = hub.running_instance()?.pid;
+    observations
+        .runs_replaced
+        .set(run_blocking(move || process_tree::is_replaced(pid)).await.then_some(pid));
     Ok(())
 }
 
@@ -139,18 +146,23 @@ async fn write(
     let mut work = pin!(work);
     loop {
         match timeout(Duration::from_millis(PROBE_MS.into()), &mut work).await {
-            Err(_) => hub.see(instance, Fact::AwaitsDisk(probe)),
-            Ok(result) => return result.map(|()| hub.see(instance, Fact::Answered(probe))),
+            Err(_) => hub.on_postgres_event(instance, PostgresEvent::AwaitsDisk(probe)),
+            Ok(result) => {
+                return result.map(|()| {
+                    hub.on_postgres_event(instance, PostgresEvent::ProbeSucceeded(probe))
+                });
+            }
         }
     }
 }
 
 pub(super) async fn disk(hub: &Hub) -> Result<()> {
-    let Some(instance) = hub.instance().filter(|_| hub.keeper().fate().is_none()) else {
+    let Some(instance) = hub.instance().filter(|_| hub.keeper().final_phase().is_none()) else {
         return Ok(());
     };
     let path = hub.options.pgdata.join("pg_wal/pgraft.probe");
-    write(hub, &instance, Probe::Disk, aside(move || files::overwrite(&path, b"probe\n"))).await
+    write(hub, &instance, Probe::Disk, run_blocking(move || files::overwrite(&path, b"probe\n")))
+        .await
 }
 
 /// Writes to each other disk, once a second. Its files close with the gate.
@@ -161,10 +173,11 @@ pub(super) async fn tables(hub: &Hub) -> Result<()> {
         let work = async {
             let mut taken = std::mem::take(&mut open);
             let result;
-            (result, open) = aside(move || (write_to_disks(pgdata, &mut taken), taken)).await;
+            (result, open) =
+                run_blocking(move || (write_to_disks(pgdata, &mut taken), taken)).await;
             result
         };
-        hub.tried(TABLES, write(hub, &instance, Probe::Tables, work).await);
+        hub.report_result(TABLES, write(hub, &instance, Probe::Tables, work).await);
         sleep_until(rhythm::next(SECOND)).await;
     }
     Ok(())
@@ -197,33 +210,37 @@ pub(super) async fn postmaster(hub: &Hub) -> Result<()> {
     let Some(instance) = hub.instance().filter(|_| hub.keeper().gate() != Gate::Closed) else {
         return Ok(());
     };
-    if !family::is_listening(instance.pid) {
+    if !process_tree::is_listening(instance.pid) {
         // It may be taking the login of a check.
         sleep_until(Instant::now() + TICK).await;
     }
     let is_recent = |at: Instant| at.elapsed() < rhythm::ROUND + SECOND;
-    if !(instance.connected_at.get().is_some_and(is_recent) && family::is_listening(instance.pid)) {
+    if !(instance.connected_at.get().is_some_and(is_recent)
+        && process_tree::is_listening(instance.pid))
+    {
         instance.connected_at.take();
         let Ok(Ok(has_forked)) = timeout(ANSWER_LIMIT, wire::reacts(&instance.socket)).await else {
             return Ok(());
         };
         instance.connected_at.set(has_forked.then(Instant::now));
     }
-    hub.see(&instance, Fact::Answered(Probe::Postmaster));
+    hub.on_postgres_event(&instance, PostgresEvent::ProbeSucceeded(Probe::Postmaster));
     if instance.connected_at.get().is_none() {
-        return passing("PostgreSQL cannot start a process; check its limits and the free memory");
+        return retryable(
+            "PostgreSQL cannot start a process; check its limits and the free memory",
+        );
     }
-    hub.see(&instance, Fact::Answered(Probe::Fork));
+    hub.on_postgres_event(&instance, PostgresEvent::ProbeSucceeded(Probe::Fork));
     Ok(())
 }
 
 /// Reports a disk that is mounted while the data are missing. A restore by hand writes to the same
 /// disk, and must not be started before it is complete.
 pub(super) async fn await_disk(hub: &Hub) {
-    hub.when(Keeper::is_missing).await;
+    hub.wait_until(Keeper::was_pgdata_missing).await;
     let wal = hub.options.pgdata.join(directory::WAL);
     let disk = || wal.ancestors().find_map(|it| Some(files::metadata(it).ok()??.dev()));
     let before = disk();
-    hub.when(|keeper| !keeper.is_missing() || disk() != before).await;
-    hub.learn(News::DiskAppeared);
+    hub.wait_until(|keeper| !keeper.was_pgdata_missing() || disk() != before).await;
+    hub.observe(Observation::DiskAppeared);
 }

@@ -1,21 +1,21 @@
 //! Measures what the replication slots keep, and empties those of ours that keep too much.
-//! [`Room`] decides.
+//! [`RetentionLimits`] decides.
 
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, ServerId};
-use pgraft_supervisor::retention::{Held, Room, Verdict};
+use pgraft_supervisor::retention::{RetentionAction, RetentionLimits, SlotUsage};
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::archive::{Archive, segments};
+use crate::check_results::CheckResults;
 use crate::directory::WAL;
+use crate::error::{Result, retryable};
 use crate::files::{self, megabytes};
 use crate::hub::Hub;
-use crate::observations::Observations;
-use crate::postgres::family;
-use crate::scope::{aside, in_time};
-use crate::trouble::{Result, passing};
+use crate::postgres::process_tree;
+use crate::scope::{run_blocking, with_timeout};
 use crate::{rhythm, slots, sql};
 
 const DROP_LIMIT: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ impl Slot {
         pgraft_supervisor::slots::server_of(&self.name)
     }
 
-    fn describe(&self, hub: &Hub, held: Held, room: Room) -> String {
+    fn describe(&self, hub: &Hub, held: SlotUsage, room: RetentionLimits) -> String {
         let owner = self.standby().map(|id| format!(" of {}", hub.keeper().name_of(id)));
         let rows =
             (held.age > 0).then(|| format!(" and the old rows of {} transactions", held.age));
@@ -53,10 +53,10 @@ impl Slot {
 pub(super) async fn limit(
     hub: &Hub,
     archive: &Archive,
-    observations: &Observations,
+    observations: &CheckResults,
     asked: &mut Instant,
 ) -> Result<()> {
-    let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
+    let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
     let (wal, list) = (pgdata.join(WAL), slots::list_of_copies(hub.options));
     let look = move || {
         let copies = slots::copies_in(&list)?;
@@ -64,10 +64,10 @@ pub(super) async fn limit(
             files::space(&wal)?,
             files::names(&wal)?.len(),
             copies,
-            family::is_ready(pgdata),
+            process_tree::is_ready(pgdata),
         ))
     };
-    let ((free_bytes, disk_bytes), segments, copies, is_ready) = aside(look).await?;
+    let ((free_bytes, disk_bytes), segments, copies, is_ready) = run_blocking(look).await?;
     // Some file systems report no sizes.
     let free_bytes = if disk_bytes == 0 { u64::MAX } else { free_bytes };
     let (phase, is_tight) =
@@ -80,29 +80,34 @@ pub(super) async fn limit(
     }
     *asked = Instant::now();
     let (kept_bytes, freeze_age, all): (u64, u64, Vec<Slot>) =
-        sql::glance(hub, None, QUERY).await?.or_else(|it| passing(it.text))?;
-    let room = Room { free_bytes, kept_bytes: kept_bytes + 2 * instance.segment_bytes, freeze_age };
+        sql::query_json(hub, None, QUERY).await?.or_else(|it| retryable(it.text))?;
+    let room = RetentionLimits {
+        free_bytes,
+        kept_bytes: kept_bytes + 2 * instance.segment_bytes,
+        freeze_age,
+    };
     let (mut holders, mut has_emptied) = (Vec::new(), false);
     for slot in all.iter().take_while(|_| hub.keeper().phase() == phase) {
         let is_copy = (copies.contains(&slot.name) || slot.standby().is_some()) && !slot.active;
         // A primary keeps the WAL for its archiver with or without the slot.
         let (end, is_ours) = match hub.keeper() {
-            keeper if keeper.leads() => (keeper.durable(), slot.standby().is_some()),
+            keeper if keeper.gate_leads() => (keeper.commit_lsn(), slot.standby().is_some()),
             keeper if slot.name == sql::ARCHIVE_SLOT => {
                 (keeper.replayed(), !segments::must_keep(hub, archive))
             }
             keeper => (keeper.replayed(), is_copy),
         };
         let bytes = slot.start.map(|start| end.bytes_since(start));
-        let is_duplicate = is_copy && !hub.keeper().leads();
-        let held = Held { bytes, age: slot.age, is_active: slot.active, is_ours, is_duplicate };
+        let is_duplicate = is_copy && !hub.keeper().gate_leads();
+        let held =
+            SlotUsage { bytes, age: slot.age, is_active: slot.active, is_ours, is_duplicate };
         match room.judge(held) {
-            Verdict::Keep => {}
-            Verdict::Report => holders.push(slot.describe(hub, held, room)),
-            Verdict::Empty => {
+            RetentionAction::Keep => {}
+            RetentionAction::Report => holders.push(slot.describe(hub, held, room)),
+            RetentionAction::Empty => {
                 // The lock also keeps the standby from connecting again.
                 let _turn = instance.slots.lock().await;
-                in_time(DROP_LIMIT, empty(hub, &slot.name)).await?;
+                with_timeout(DROP_LIMIT, empty(hub, &slot.name)).await?;
                 tracing::warn!("emptied a slot, because {}", slot.describe(hub, held, room));
                 has_emptied = true;
             }

@@ -1,8 +1,8 @@
 //! Lets a closed primary find out whether it can have been replaced.
 
 use pgraft_failover::Timeline;
-use pgraft_run_types::control::Role;
-use pgraft_supervisor::keeper::News;
+use pgraft_run_types::status::Role;
+use pgraft_supervisor::keeper::Observation;
 use tokio::task::spawn_local;
 
 use crate::hub::Hub;
@@ -14,8 +14,8 @@ pub(super) fn ask_voters(hub: &'static Hub, links: &'static Links) {
         spawn_local(async move {
             let status = status::ask(hub, links, id, status::COMMAND_LIMIT).await;
             if status.role != Role::Unknown {
-                let timeline = status.timeline.unwrap_or(Timeline(0));
-                hub.learn(News::OnTimeline { server: id, timeline });
+                let timeline = status.wal.timeline.unwrap_or(Timeline(0));
+                hub.observe(Observation::OnTimeline { server: id, timeline });
             }
         });
     }

@@ -4,27 +4,28 @@ use pgraft_client::report::{Member, Report};
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Cluster, Sites};
 use pgraft_membership::Command;
-use pgraft_supervisor::votes::{self, Change, Node};
+use pgraft_supervisor::votes::{self, RaftMember, VoteChange};
 use tokio::time::{Instant, sleep};
 
+use crate::check_results::CheckResults;
+use crate::error::Result;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::status::{self, COMMAND_LIMIT};
 use crate::node::{REQUEST_LIMIT, reaches_leader};
-use crate::observations::Observations;
 use crate::rhythm::SECOND;
-use crate::trouble::Result;
 
 /// The members in a report; `None` while one of them changes its role.
-pub(crate) fn nodes(report: &Report) -> Option<Vec<Node>> {
+pub(crate) fn nodes(report: &Report) -> Option<Vec<RaftMember>> {
     let node = |it: &Member| {
-        let node = Node { id: it.id, votes: it.role == "voter", is_reached: report.can_reach(it) };
+        let node =
+            RaftMember { id: it.id, votes: it.role == "voter", is_reached: report.can_reach(it) };
         (node.votes || it.role == "learner").then_some(node)
     };
     report.current_members().map(node).collect()
 }
 
-pub(super) async fn adjust(hub: &Hub, links: &Links, observations: &Observations) -> Result<()> {
+pub(super) async fn adjust(hub: &Hub, links: &Links, observations: &CheckResults) -> Result<()> {
     let has_work = |it: &&Cluster| *it.sites != Sites::default() || !it.copies.is_empty();
     loop {
         let cluster = hub.keeper().cluster().filter(has_work).cloned();
@@ -35,13 +36,13 @@ pub(super) async fn adjust(hub: &Hub, links: &Links, observations: &Observations
         }
         if !(reaches_leader(&report) && hub.keeper().takes_commits()) {
             break;
-        } else if cluster.sites.is_missing {
+        } else if cluster.sites.is_unsupported {
             return upgrade_machine(hub, links, &cluster).await;
         }
         let Some(nodes) = nodes(&report) else { break };
         let (id, command, text) = match votes::next(&cluster, &nodes) {
-            Some(Change::Promote(id)) => (id, Command::Promote { id }, "gets a vote"),
-            Some(Change::Demote(id)) => (id, Command::Demote { id }, "loses its vote"),
+            Some(VoteChange::Promote(id)) => (id, Command::Promote { id }, "gets a vote"),
+            Some(VoteChange::Demote(id)) => (id, Command::Demote { id }, "loses its vote"),
             None => break,
         };
         // A leader that loses its vote would choose any successor, also one that is next in line.
@@ -62,7 +63,7 @@ pub(super) async fn adjust(hub: &Hub, links: &Links, observations: &Observations
 /// Until all servers have this release, each can still return to the last one.
 pub(super) async fn upgrade_machine(hub: &Hub, links: &Links, cluster: &Cluster) -> Result<()> {
     for id in cluster.members.keys().filter(|id| **id != cluster.primary) {
-        if status::ask(hub, links, *id, COMMAND_LIMIT).await.programs_replaced.is_none() {
+        if status::ask(hub, links, *id, COMMAND_LIMIT).await.process.programs_replaced.is_none() {
             return Ok(());
         }
     }

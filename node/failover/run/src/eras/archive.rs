@@ -5,8 +5,8 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_failover::{Ending, Lsn, Position, ServerId, Target, Timeline};
-use pgraft_supervisor::Wal;
+use pgraft_failover::{EraEnd, Lsn, Position, RecoveryTarget, ServerId, Timeline};
+use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::keeper::Keeper;
 use pgraft_supervisor::restore::{
     Backup, Branch, Fallback, PathStep, Restore, Shortfall, forks_within,
@@ -17,15 +17,15 @@ use super::backups::{self, LABEL};
 use super::{RETRY, Staging, sources, times};
 use crate::archive::lookup::{self, INCOMING};
 use crate::directory::WAL;
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::link::protocol::Segment;
 use crate::postgres::children::run_tool;
-use crate::postgres::marks::{Marks, Name};
 use crate::postgres::records::Reader;
-use crate::postgres::scan::{Cut, Finding, Search};
-use crate::postgres::timelines::{Timelines, history_text};
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
+use crate::postgres::scan::{Finding, RestoreEnd, Search};
+use crate::postgres::timelines::{TimelineFiles, history_text};
+use crate::postgres::wal_folder::{WalFile, WalFolder};
+use crate::scope::run_blocking;
 use crate::{files, history};
 
 /// How long a segment that the primary has written may take to reach the archive.
@@ -49,7 +49,7 @@ pub(super) struct Archive<'a> {
 
 /// Where a copy of a segment can be.
 #[derive(Clone, Copy)]
-struct Place {
+struct SegmentSource {
     /// `None` stands for the archive and the backup.
     server: Option<ServerId>,
     /// The timeline in the name of the file, and where the restore leaves that timeline.
@@ -57,9 +57,9 @@ struct Place {
 }
 
 impl Archive<'_> {
-    async fn fetch(&self, marks: &Marks, name: Name, wanted: Option<Segment>) -> Result<()> {
+    async fn fetch(&self, marks: &WalFolder, name: WalFile, wanted: Option<Segment>) -> Result<()> {
         let (text, file, incoming) =
-            (marks.text(name), marks.file(name), self.shelf.join(INCOMING));
+            (marks.file_name(name), marks.path(name), self.shelf.join(INCOMING));
         // pgBackRest needs a control file to find the archive.
         let is_filled = files::exists(&self.shelf.join("global"))?;
         let pgdata = if is_filled { self.shelf } else { &self.hub.options.pgdata };
@@ -69,10 +69,10 @@ impl Archive<'_> {
         let fetched = run_tool("restore_command", self.staging.as_side(&mut command)).await;
         let fits =
             move |it: Vec<u8>| wanted.map_or(!it.is_empty(), |wanted| sources::fits(wanted, &it));
-        aside(move || match fetched {
+        run_blocking(move || match fetched {
             // The archiver may have written only a part so far.
             Ok(()) if !files::read(&incoming)?.is_some_and(fits) => {
-                files::remove(&incoming).and(passing("its file is incomplete or damaged"))
+                files::remove(&incoming).and(retryable("its file is incomplete or damaged"))
             }
             Ok(()) => files::rename(&incoming, &file),
             failed => files::remove(&incoming).and(failed),
@@ -80,14 +80,14 @@ impl Archive<'_> {
         .await
     }
 
-    fn ending(&self, last: Option<Timeline>) -> Option<Ending> {
-        self.hub.keeper().cluster()?.discards.endings.get(&last?).cloned()
+    fn ending(&self, last: Option<Timeline>) -> Option<EraEnd> {
+        self.hub.keeper().cluster()?.discards.era_ends.get(&last?).cloned()
     }
 
     /// The timelines that lead to the target.
-    pub(super) async fn path(&self, branch: Branch) -> Result<Wal> {
+    pub(super) async fn path(&self, branch: Branch) -> Result<WalHistory> {
         let (mut search, folder) = (self.restore.path(branch), self.shelf.join(WAL));
-        aside(move || files::private_folder(&folder)).await?;
+        run_blocking(move || files::private_folder(&folder)).await?;
         loop {
             let timeline = search.wanted();
             let history = self.history(timeline).await?;
@@ -96,7 +96,7 @@ impl Archive<'_> {
                 PathStep::Next => {}
                 PathStep::Missing => {
                     let why = history.err().map_or("it has no parent".into(), |it| it.to_string());
-                    return passing(format!(
+                    return retryable(format!(
                         "the archive lacks {timeline:08X}.history ({why}); check restore_command, \
                          or copy this file from the pg_wal of a server into the archive"
                     ));
@@ -110,12 +110,13 @@ impl Archive<'_> {
         if let Some(forks) = history::whole(self.hub, self.staging.history, timeline).await? {
             return Ok(Ok(forks));
         }
-        let own = Timelines::of(&self.hub.options.pgdata).history(timeline)?;
+        let own = TimelineFiles::of(&self.hub.options.pgdata).history(timeline)?;
         if !own.is_empty() || timeline == Timeline(1) {
             return Ok(Ok(own));
         }
-        let fetched = self.fetch(&Marks::new(self.shelf, 0), Name::History(timeline), None).await;
-        let lines = Timelines::of(self.shelf).history(timeline)?;
+        let fetched =
+            self.fetch(&WalFolder::new(self.shelf, 0), WalFile::History(timeline), None).await;
+        let lines = TimelineFiles::of(self.shelf).history(timeline)?;
         Ok(if lines.is_empty() { fetched.map(|()| lines) } else { Ok(lines) })
     }
 
@@ -123,12 +124,13 @@ impl Archive<'_> {
     pub(super) async fn fetch_all(
         &self,
         branch: Branch,
-        path: &Wal,
+        path: &WalHistory,
         origin: &Backup,
-    ) -> Result<Option<(Timeline, Cut)>> {
+    ) -> Result<Option<(Timeline, RestoreEnd)>> {
         let (start, target) = (origin.start.lsn, self.restore.target);
         let control = self.hub.programs.control_data(self.shelf).await?;
-        let (label, marks) = (self.shelf.join(LABEL), Marks::new(self.shelf, control.sizes().0));
+        let (label, marks) =
+            (self.shelf.join(LABEL), WalFolder::new(self.shelf, control.sizes().0));
         let label = String::from_utf8_lossy(&files::required(&label)?).into_owned();
         let is_of_standby = backups::field(&label, "BACKUP FROM") == Some("standby");
         // The label has whole seconds, and the WAL shows no commit from before the backup.
@@ -137,7 +139,7 @@ impl Archive<'_> {
             backups::field(&label, "START TIME").unwrap_or_default(),
         );
         let sure_us = began.await.map_or(u64::MAX, |us| us + 1_000_000);
-        let needs_commit = matches!(target, Target::Time(us) if us < sure_us);
+        let needs_commit = matches!(target, RecoveryTarget::Time(us) if us < sure_us);
         let reader = Reader::new(self.shelf.join(WAL), path.clone(), control.sizes());
         let backup = (start, is_of_standby.then(|| control.consistent_at().lsn));
         let mut search = Search::new(reader, target, backup);
@@ -145,8 +147,10 @@ impl Archive<'_> {
         let mut why = String::new();
         let mut unread: Vec<Segment> = Vec::new();
         for name in marks.segments(path, start) {
-            let Name::Segment(start) = name else { continue };
-            self.staging.doing.replace(format!("fetching {} for the restore", marks.text(name)));
+            let WalFile::Segment(start) = name else { continue };
+            self.staging
+                .doing
+                .replace(format!("fetching {} for the restore", marks.file_name(name)));
             let finding;
             let wanted = Segment { system: control.system(), start, bytes: marks.segment_bytes };
             unread.retain(|it| search.at < it.start.lsn + it.bytes);
@@ -171,7 +175,8 @@ impl Archive<'_> {
             }
             break;
         }
-        if search.is_consistent() && search.cut.commit_us.map(Target::Time) == Some(target) {
+        if search.is_consistent() && search.cut.commit_us.map(RecoveryTarget::Time) == Some(target)
+        {
             return self.cut(marks, path, search.cut).await;
         }
         let wal = Shortfall {
@@ -190,14 +195,19 @@ impl Archive<'_> {
             Fallback::NextBackup => Ok(None),
             Fallback::Refuse => {
                 let last = self.last_target(&search, last.is_some() || fork.is_some()).await?;
-                passing(format!("{last}: {why}"))
+                retryable(format!("{last}: {why}"))
             }
         }
     }
 
-    async fn cut(&self, marks: Marks, path: &Wal, cut: Cut) -> Result<Option<(Timeline, Cut)>> {
+    async fn cut(
+        &self,
+        marks: WalFolder,
+        path: &WalHistory,
+        cut: RestoreEnd,
+    ) -> Result<Option<(Timeline, RestoreEnd)>> {
         let (path, shelf) = (path.clone(), self.shelf.to_owned());
-        aside(move || trim(&shelf, &marks, &path, cut.lsn).map(|it| Some((it, cut)))).await
+        run_blocking(move || trim(&shelf, &marks, &path, cut.lsn).map(|it| Some((it, cut)))).await
     }
 
     /// A position would refer to the present database, so a former one gets only a time.
@@ -223,19 +233,28 @@ impl Archive<'_> {
     }
 
     /// Where to look for a segment that the archive lacks, in this order.
-    fn places(&self, path: &Wal, Segment { start, bytes, .. }: Segment) -> Vec<Place> {
-        let mut ids = Vec::from_iter(self.hub.directory().unwrap_or_default().1.into_keys());
+    fn places(
+        &self,
+        path: &WalHistory,
+        Segment { start, bytes, .. }: Segment,
+    ) -> Vec<SegmentSource> {
+        let mut ids = Vec::from_iter(self.hub.known_members().unwrap_or_default().1.into_keys());
         ids.sort_by_key(|id| Some(*id) != self.hub.keeper().id());
-        let of_servers = |end| ids.iter().map(move |id| Place { server: Some(*id), end });
+        let of_servers = |end| ids.iter().map(move |id| SegmentSource { server: Some(*id), end });
         let of_parents = forks_within(path, start.lsn..start.lsn + bytes)
-            .flat_map(|end| of_servers(end).chain([Place { server: None, end }]));
+            .flat_map(|end| of_servers(end).chain([SegmentSource { server: None, end }]));
         of_servers(Position { lsn: Lsn::MAX, ..start }).chain(of_parents).collect()
     }
 
     /// The copies of a segment at one place, up to the end of their timeline.
-    async fn copies(&self, marks: &Marks, wanted: Segment, place: Place) -> Result<Vec<Vec<u8>>> {
+    async fn copies(
+        &self,
+        marks: &WalFolder,
+        wanted: Segment,
+        place: SegmentSource,
+    ) -> Result<Vec<Vec<u8>>> {
         let start = Position { timeline: place.end.timeline, ..wanted.start };
-        let (wanted, name) = (Segment { start, ..wanted }, Name::Segment(start));
+        let (wanted, name) = (Segment { start, ..wanted }, WalFile::Segment(start));
         let mut all = match place.server {
             Some(id) => {
                 sources::copies(self.hub, self.staging.links, id, wanted).await.unwrap_or_default()
@@ -243,8 +262,8 @@ impl Archive<'_> {
             None => {
                 let _is_often_absent =
                     timeout(ARCHIVER_LIMIT, self.fetch(marks, name, Some(wanted))).await;
-                let file = marks.file(name);
-                let content = aside(move || files::read(&file)).await?;
+                let file = marks.path(name);
+                let content = run_blocking(move || files::read(&file)).await?;
                 Vec::from_iter(content.filter(|it| sources::fits(wanted, it)))
             }
         };
@@ -258,15 +277,15 @@ impl Archive<'_> {
     async fn read(
         &self,
         mut search: Search,
-        marks: &Marks,
-        path: &Wal,
+        marks: &WalFolder,
+        path: &WalHistory,
         segments @ (_, wanted): (&[Segment], Segment),
     ) -> Result<(Search, Result<Finding>)> {
         let (start, began) = (wanted.start, Instant::now());
-        let name = Name::Segment(start);
+        let name = WalFile::Segment(start);
         let is_on_its_way = |keeper: &Keeper| {
-            let end = keeper.primary_end().or(keeper.leads().then(|| keeper.flushed()));
-            keeper.notes().archived.is_some_and(|it| it.lsn <= start.lsn)
+            let end = keeper.primary_end().or(keeper.gate_leads().then(|| keeper.flushed()));
+            keeper.persistent_state().archived.is_some_and(|it| it.lsn <= start.lsn)
                 && end.is_some_and(|end| start.lsn < end.lsn)
         };
         let places = self.places(path, wanted);
@@ -276,7 +295,7 @@ impl Archive<'_> {
             let mut finding;
             let fetched = timeout(limit, self.fetch(marks, name, Some(wanted))).await;
             self.is_slow.set(fetched.is_err());
-            let fetched = fetched.unwrap_or_else(|_| passing("restore_command does not answer"));
+            let fetched = fetched.unwrap_or_else(|_| retryable("restore_command does not answer"));
             (search, finding) =
                 sources::advance(self.hub, self.staging.links, search, marks, segments).await?;
             let is_archived = finding.is_some();
@@ -284,7 +303,7 @@ impl Archive<'_> {
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
                     let good = if search.at > search.backup.0 { search.at } else { Lsn::INVALID };
-                    sources::extend(marks.file(name), start, good, content).await?;
+                    sources::extend(marks.path(name), start, good, content).await?;
                     (search, finding) =
                         sources::advance(self.hub, self.staging.links, search, marks, segments)
                             .await?;
@@ -294,7 +313,7 @@ impl Archive<'_> {
                     break;
                 }
             }
-            let (file, lsn) = (marks.text(name), search.at);
+            let (file, lsn) = (marks.file_name(name), search.at);
             if !is_archived && (!may_come || fetched.is_ok()) {
                 self.lacking.set(self.lacking.take().or(Some(file.clone())));
             }
@@ -311,7 +330,7 @@ impl Archive<'_> {
             } else if !may_come || began.elapsed() > ARCHIVER_LIMIT {
                 return Ok((
                     search,
-                    passing(format!("{why}, and no server that answers has more")),
+                    retryable(format!("{why}, and no server that answers has more")),
                 ));
             }
             sleep(RETRY).await;
@@ -320,22 +339,27 @@ impl Archive<'_> {
 }
 
 /// Leaves exactly the WAL before a position, and returns its timeline.
-pub(super) fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: Lsn) -> Result<Timeline> {
+pub(super) fn trim(
+    shelf: &Path,
+    marks: &WalFolder,
+    path: &WalHistory,
+    lsn: Lsn,
+) -> Result<Timeline> {
     let place = path.0.partition_point(|end| end.lsn < lsn);
     let (timeline, start) = (path.0[place].timeline, (lsn - 1).align_down(marks.segment_bytes));
     let last = Position { timeline, lsn: start };
-    let kept = marks.file(Name::Segment(last));
+    let kept = marks.path(WalFile::Segment(last));
     // The last segment of a timeline is archived only as the first one of the next.
-    marks.segments(path, start).take(1).try_for_each(|it| files::rename(&marks.file(it), &kept))?;
+    marks.segments(path, start).take(1).try_for_each(|it| files::rename(&marks.path(it), &kept))?;
     files::zero_from(&kept, lsn - start)?;
     for name in files::names(&shelf.join(WAL))?.iter().filter_map(|it| marks.parse(it)) {
-        if !matches!(name, Name::Segment(it) if it == last || (it < last && it.lsn < start)) {
-            files::remove(&marks.file(name))?;
+        if !matches!(name, WalFile::Segment(it) if it == last || (it < last && it.lsn < start)) {
+            files::remove(&marks.path(name))?;
         }
     }
     for &Position { timeline, .. } in &path.0[1..=place] {
-        files::write(&marks.file(Name::History(timeline)), history_text(path, timeline))?;
+        files::write(&marks.path(WalFile::History(timeline)), history_text(path, timeline))?;
     }
-    Timelines::of(shelf).skip(Timeline(1), timeline)?;
+    TimelineFiles::of(shelf).skip(Timeline(1), timeline)?;
     marks.set_all_done(last).map(|()| timeline)
 }

@@ -13,14 +13,14 @@ use tokio::process::Command;
 use super::{Staging, times, upgrade};
 use crate::config::Configuration;
 use crate::directory::WAL;
+use crate::error::{Error, Result, retryable};
 use crate::hub::Hub;
 use crate::layout::{self, Layout};
 use crate::options::Options;
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::pgbackrest;
 use crate::postgres::programs::Programs;
-use crate::scope::aside;
-use crate::trouble::{Result, Trouble, passing};
+use crate::scope::run_blocking;
 use crate::{files, sql};
 
 pub(super) const LABEL: &str = "backup_label";
@@ -54,7 +54,7 @@ async fn pgbackrest(
 ) -> Result<Command> {
     let setting = config.setting("restore_command").await?;
     let Some(mut command) = pgbackrest::command(programs, &setting, name, shelf) else {
-        return passing(
+        return retryable(
             "restore_command is no plain call of pgbackrest, so name the folder of your base \
              backups with --from",
         );
@@ -74,7 +74,7 @@ async fn info(
     let all: Value = serde_json::from_str(&output(&mut command).await?).unwrap_or_default();
     match all[0]["backup"].as_array().filter(|backups| !backups.is_empty()) {
         Some(backups) => Ok(backups.clone()),
-        None => passing(format!("pgbackrest lists no backup: {}", all[0]["status"]["message"])),
+        None => retryable(format!("pgbackrest lists no backup: {}", all[0]["status"]["message"])),
     }
 }
 
@@ -109,7 +109,7 @@ async fn read(folder: &Path, name: &str) -> Result<String> {
         Err(why) if name == LABEL => member(&format!("./{name}")).await.or(Err(why)),
         text => text,
     };
-    text.or_else(|why| passing(format!("{}: {why}", base.display())))
+    text.or_else(|why| retryable(format!("{}: {why}", base.display())))
 }
 
 /// Empty for a folder that is no backup.
@@ -117,7 +117,7 @@ async fn label_of(folder: &Path) -> Result<String> {
     let label = read(folder, LABEL).await?;
     let is_whole = start_of(&label).is_some() && field(&label, "START TIME").is_some();
     if !is_whole && (!label.is_empty() || files::exists(&folder.join("PG_VERSION"))?) {
-        return passing(format!("{}: its {LABEL} is missing or incomplete", folder.display()));
+        return retryable(format!("{}: its {LABEL} is missing or incomplete", folder.display()));
     }
     Ok(label)
 }
@@ -129,11 +129,11 @@ pub(super) async fn list(
     config: &Configuration,
     shelf: &Path,
     from: Option<&str>,
-) -> Result<(Vec<Backup>, Option<Trouble>)> {
+) -> Result<(Vec<Backup>, Option<Error>)> {
     let (mut all, mut unreadable) = (Vec::new(), None);
     if let Some(from) = from.filter(|it| !is_label(it)).map(Path::new) {
         if from.is_file() {
-            return passing(format!(
+            return retryable(format!(
                 "{} is a file; name a folder that has it as base.tar, base.tar.gz or similar",
                 from.display()
             ));
@@ -177,7 +177,7 @@ pub(super) async fn list(
             let known = Vec::from_iter(all.iter().map(|it| it.name.as_str())).join(", ");
             all.retain(|it| it.name == label);
             if all.is_empty() {
-                return passing(format!("pgBackRest has no backup {label}; use {known}"));
+                return retryable(format!("pgBackRest has no backup {label}; use {known}"));
             }
         }
     }
@@ -193,7 +193,7 @@ pub(super) fn start_of(label: &str) -> Option<Position> {
 /// Fills an empty shelf. Its WAL and its tablespaces lie beside those of the running server.
 pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<'_>) -> Result<()> {
     let (pgdata, own) = (&hub.options.pgdata, Layout::recall(hub.options, hub.programs.major())?);
-    let shelf = layout::shelf(pgdata, era);
+    let shelf = layout::era_folder(pgdata, era);
     let place = |oid: &str, former: Option<&str>| {
         let home = own.links.get(&format!("{SPACES}/{oid}")).cloned().or(former.map(PathBuf::from));
         own.place(
@@ -218,10 +218,10 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
         copy_own(hub, staging, &shelf, |oid| place(oid, None)).await?;
     }
     let wal = own.links.get(WAL).map(|folder| own.place(folder, era));
-    aside(move || {
-        let is_apart = |it: &Path| it.starts_with(&shelf) || layout::home(it, era).is_some();
+    run_blocking(move || {
+        let is_apart = |it: &Path| it.starts_with(&shelf) || layout::live_folder(it, era).is_some();
         if let Some((link, _)) = Layout::of(&shelf, 0)?.links.iter().find(|(_, it)| !is_apart(it)) {
-            return passing(format!("{link} of the backup leads to a folder that may be in use"));
+            return retryable(format!("{link} of the backup leads to a folder that may be in use"));
         }
         [MAP, "recovery.signal", "pg_replslot"]
             .iter()
@@ -273,7 +273,7 @@ async fn copy(
     let mut copies = Vec::new();
     for (part, source) in parts {
         if own.links.values().chain([&options.pgdata]).any(|it| *it == resolved(&source)) {
-            return passing(format!(
+            return retryable(format!(
                 "{} has the files of this server, not a backup",
                 source.display()
             ));
@@ -288,7 +288,7 @@ async fn copy(
             _ => continue,
         };
         let (folder, spaces) = (to.clone(), shelf.join(SPACES));
-        aside(move || {
+        run_blocking(move || {
             files::private_folder(&spaces)?;
             link.iter().try_for_each(|link| files::link(link, &folder))?;
             files::private_folder(&folder)
@@ -314,7 +314,7 @@ async fn copy(
         run_tool(name, staging.as_side(command.arg(&to))).await?;
         copies.push(to.clone());
         let spaces = shelf.join(SPACES);
-        aside(move || refuse_links(&to, &spaces)).await?;
+        run_blocking(move || refuse_links(&to, &spaces)).await?;
     }
     // A backup may be protected against changes. `chmod` follows no link inside of the copies.
     run_tool("chmod", staging.as_side(Command::new("chmod").args(["-R", "u+w"]).args(copies))).await
@@ -325,7 +325,7 @@ fn refuse_links(folder: &Path, except: &Path) -> Result<()> {
     for name in files::names(folder)? {
         let path = folder.join(&name);
         if files::link_text(&path)?.is_some() {
-            return passing(format!("{name:?} is a link in its archive, so unpack the backup"));
+            return retryable(format!("{name:?} is a link in its archive, so unpack the backup"));
         } else if files::is_folder(&path) && path != except {
             refuse_links(&path, except)?;
         }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use pgraft_failover::{Era, Lsn, Target, Timeline};
-use pgraft_run_types::control::Role;
-use pgraft_supervisor::delay::Schedule;
+use pgraft_failover::{Era, Lsn, RecoveryTarget, Timeline};
+use pgraft_run_types::status::Role;
+use pgraft_supervisor::delay::DelaySchedule;
 use pgraft_supervisor::keeper::Keeper;
 use tokio::time::{Instant, sleep};
 
@@ -13,17 +13,17 @@ use super::backups::{self, LABEL, Source};
 use super::{POLL, Staging, times};
 use crate::config::Configuration;
 use crate::directory::WAL;
+use crate::error::{Result, retryable};
 use crate::files;
 use crate::gate::Gateway;
 use crate::gate::delay::Store;
 use crate::hub::Hub;
 use crate::link::protocol::{Purpose, dial};
 use crate::link::{Links, status};
-use crate::postgres::marks::Marks;
 use crate::postgres::records::Reader;
-use crate::postgres::scan::{Cut, Finding, Search};
-use crate::scope::{aside, in_time};
-use crate::trouble::{Result, passing};
+use crate::postgres::scan::{Finding, RestoreEnd, Search};
+use crate::postgres::wal_folder::WalFolder;
+use crate::scope::{run_blocking, with_timeout};
 
 /// How long the primary's answer, and then its last WAL, may take to arrive.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
@@ -34,16 +34,16 @@ const PULSE_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) async fn hold(
     config: &Configuration,
     gateway: &Gateway,
-    target: Option<Target>,
+    target: Option<RecoveryTarget>,
 ) -> Result<Lsn> {
-    let hold = move |it: &mut Schedule, _: &Store| match target {
-        _ if it.delay_ms == 0 => passing("its delay ends; set a new one with --delay"),
+    let hold = move |it: &mut DelaySchedule, _: &Store| match target {
+        _ if it.delay_ms == 0 => retryable("its delay ends; set a new one with --delay"),
         Some(target) if it.has_passed(target) => Ok(Err((it.released, it.commit_us))),
         _ => Ok(Ok(*it.hold.insert(it.released))),
     };
     match gateway.change_schedule(hold).await? {
         Ok(lsn) => Ok(lsn),
-        Err((lsn, us)) => passing(format!(
+        Err((lsn, us)) => retryable(format!(
             "the replay has passed the target, and stands at {} ({}); restore a backup instead",
             times::text(config, us).await?,
             lsn
@@ -53,13 +53,13 @@ pub(crate) async fn hold(
 
 /// Holds the replay, and returns where it must end for a target. The flag is false if commits
 /// before the target may not have arrived.
-async fn find(hub: &Hub, staging: &Staging, target: Target) -> Result<(Cut, bool)> {
-    let (sizes, store) = (hub.running()?.sizes(), staging.gateway.store);
+async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<(RestoreEnd, bool)> {
+    let (sizes, store) = (hub.running_instance()?.wal_sizes(), staging.gateway.store);
     if let Some(last) = last_before(hub, staging, target).await? {
-        return passing(format!("the target lies in the future; the last one is {last}"));
+        return retryable(format!("the target lies in the future; the last one is {last}"));
     }
     hold(staging.config, staging.gateway, Some(target)).await?;
-    let mut known: Option<(Timeline, Cut)> = None;
+    let mut known: Option<(Timeline, RestoreEnd)> = None;
     let mut search = async || {
         let mut it = store.schedule().unwrap_or_default();
         let end = it.end();
@@ -68,7 +68,7 @@ async fn find(hub: &Hub, staging: &Staging, target: Target) -> Result<(Cut, bool
         }
         let earlier_us = it.commit_us;
         let (mut cut, is_sure) =
-            aside(move || store.cut(&it, sizes, (end.lsn, target), u64::MAX)).await?;
+            run_blocking(move || store.cut(&it, sizes, (end.lsn, target), u64::MAX)).await?;
         cut.commit_us.get_or_insert(earlier_us);
         known = cut.before_lock.is_none().then_some((end.timeline, cut));
         Result::Ok((cut, is_sure))
@@ -89,21 +89,26 @@ async fn find(hub: &Hub, staging: &Staging, target: Target) -> Result<(Cut, bool
 pub(crate) async fn find_readable(
     hub: &Hub,
     staging: &Staging,
-    target: Target,
-) -> Result<(Cut, bool)> {
-    let (found @ (cut, _), store, sizes) =
-        (find(hub, staging, target).await?, staging.gateway.store, hub.running()?.sizes());
+    target: RecoveryTarget,
+) -> Result<(RestoreEnd, bool)> {
+    let (found @ (cut, _), store, sizes) = (
+        find(hub, staging, target).await?,
+        staging.gateway.store,
+        hub.running_instance()?.wal_sizes(),
+    );
     let Some(free) = cut.before_lock else { return Ok(found) };
-    let rest = Schedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
+    let rest = DelaySchedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
     // Each commit lies after this time.
-    let later =
-        aside(move || store.cut(&rest, sizes, (rest.end().lsn, Target::Time(0)), u64::MAX)).await;
+    let later = run_blocking(move || {
+        store.cut(&rest, sizes, (rest.end().lsn, RecoveryTarget::Time(0)), u64::MAX)
+    })
+    .await;
     let way = match (later, target) {
         (Ok((_, true)), _) => String::new(),
-        (_, Target::Lsn(_)) => return Ok(found),
+        (_, RecoveryTarget::Lsn(_)) => return Ok(found),
         _ => format!("For all stored commits with the lock, name {} instead. ", cut.lsn),
     };
-    passing(format!(
+    retryable(format!(
         "at this target, a transaction has locked a table or a database, so it could not be read. \
          The replay is held, and has not advanced. {way}To stop before the lock, \
          use --to {free}"
@@ -111,20 +116,24 @@ pub(crate) async fn find_readable(
 }
 
 /// The last possible target, if this one lies in the future.
-async fn last_before(hub: &Hub, staging: &Staging, target: Target) -> Result<Option<String>> {
+async fn last_before(
+    hub: &Hub,
+    staging: &Staging,
+    target: RecoveryTarget,
+) -> Result<Option<String>> {
     let end = |keeper: &Keeper| {
         let stored = staging.gateway.store.schedule().unwrap_or_default().end();
         stored.max(keeper.primary_end().unwrap_or_default()).lsn
     };
     let last = || end(&hub.keeper());
     match target {
-        Target::Time(us) => match times::parse(staging.config, "now").await? {
+        RecoveryTarget::Time(us) => match times::parse(staging.config, "now").await? {
             now if us > now => times::text(staging.config, now).await.map(Some),
             _ => Ok(None),
         },
-        Target::Lsn(lsn) => {
+        RecoveryTarget::Lsn(lsn) => {
             if lsn > last() && commit_on_primary(hub, staging.links).await {
-                hub.within(PULSE_LIMIT, |keeper| lsn <= end(keeper)).await;
+                hub.wait_at_most(PULSE_LIMIT, |keeper| lsn <= end(keeper)).await;
             }
             Ok(Some(last()).filter(|last| lsn > *last).map(|lsn| lsn.to_string()))
         }
@@ -141,7 +150,7 @@ async fn commit_on_primary(hub: &Hub, links: &Links) -> bool {
     let it = status::ask(hub, links, primary, ARRIVAL_LIMIT).await;
     it.role == Role::Primary
         && it.open
-        && in_time(ARRIVAL_LIMIT, dial(hub, links, primary, Purpose::Flush)).await.is_ok()
+        && with_timeout(ARRIVAL_LIMIT, dial(hub, links, primary, Purpose::Flush)).await.is_ok()
 }
 
 /// Fills a shelf with a copy of this server, and with its WAL up to the target.
@@ -149,13 +158,13 @@ pub(super) async fn build(
     hub: &Hub,
     staging: &Staging,
     era: Era,
-    target: Target,
-) -> Result<(Timeline, Cut)> {
-    hub.when(|keeper| keeper.replays_late() || keeper.is_stranded()).await;
+    target: RecoveryTarget,
+) -> Result<(Timeline, RestoreEnd)> {
+    hub.wait_until(|keeper| keeper.replays_late() || keeper.is_stranded()).await;
     let (cut, is_sure) = find(hub, staging, target).await?;
     if !is_sure {
         let lsn = cut.lsn;
-        return passing(format!("the stored WAL ends before the target; the last one is {lsn}"));
+        return retryable(format!("the stored WAL ends before the target; the last one is {lsn}"));
     }
     let (shelf, store) = (staging.new_shelf(era).await?, staging.gateway.store);
     staging.doing.replace("copying this server for the restore".to_owned());
@@ -166,29 +175,29 @@ pub(super) async fn build(
         .lsn;
     let (sizes, path) =
         (control.sizes(), store.schedule().unwrap_or_default().wal().until(Lsn::MAX));
-    let [own, marks] = [&hub.options.pgdata, &shelf].map(|it| Marks::new(it, sizes.0));
-    aside(move || {
+    let [own, marks] = [&hub.options.pgdata, &shelf].map(|it| WalFolder::new(it, sizes.0));
+    run_blocking(move || {
         let starts = start.starts_until(cut.lsn, sizes.0);
         for (name, lsn) in marks.segments(&path, start).zip(starts) {
             let from =
                 Some(store.segment(lsn, sizes.0)).filter(|it| files::exists(it) != Ok(false));
-            let from = from.unwrap_or_else(|| own.file(name));
-            files::replace(&marks.file(name), |to| files::copy_tree(&from, to))?;
+            let from = from.unwrap_or_else(|| own.path(name));
+            files::replace(&marks.path(name), |to| files::copy_tree(&from, to))?;
         }
         let (reader, target) =
-            (Reader::new(shelf.join(WAL), path.clone(), sizes), Target::Lsn(cut.lsn));
+            (Reader::new(shelf.join(WAL), path.clone(), sizes), RecoveryTarget::Lsn(cut.lsn));
         let backup = (start, Some(control.consistent_at().lsn));
         let mut search = Search::new(reader, target, backup);
         match search.advance()? {
             Finding::Reached => {
-                let cut = Cut { commit_us: cut.commit_us, ..search.cut };
+                let cut = RestoreEnd { commit_us: cut.commit_us, ..search.cut };
                 Ok((trim(&shelf, &marks, &path, cut.lsn)?, cut))
             }
-            Finding::NewTablespace => passing(
+            Finding::NewTablespace => retryable(
                 "a tablespace was created after the last checkpoint that this server has replayed; \
                  choose an earlier target, or first advance it with `pgraft failover replay`",
             ),
-            _ => passing("the replay has moved during the copy; try again"),
+            _ => retryable("the replay has moved during the copy; try again"),
         }
     })
     .await

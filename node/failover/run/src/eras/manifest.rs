@@ -10,11 +10,11 @@ use serde::de::IgnoredAny;
 
 use super::Staging;
 use super::backups::LABEL;
+use crate::error::{Result, retryable};
 use crate::files;
 use crate::postgres::children::run_tool;
 use crate::postgres::programs::Programs;
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
+use crate::scope::run_blocking;
 
 const FILE: &str = "backup_manifest";
 const TOOL: &str = "pg_verifybackup";
@@ -61,7 +61,7 @@ pub(super) async fn verify(
         return Ok(Some(format!("it has no {FILE}")));
     };
     let (path, folder) = (file.clone(), shelf.to_owned());
-    let (ignored, has_checksums) = aside(move || read(&path, &folder)).await?;
+    let (ignored, has_checksums) = run_blocking(move || read(&path, &folder)).await?;
     if !files::exists(&programs.bindir().join(TOOL))? {
         return Ok(Some(format!("{TOOL} is not installed")));
     }
@@ -78,7 +78,7 @@ pub(super) async fn verify(
 /// files have checksums.
 fn read(file: &Path, shelf: &Path) -> Result<(BTreeSet<String>, bool)> {
     let manifest: Manifest = serde_json::from_str(&files::text(file)?)
-        .or_else(|error| passing(format!("its {FILE} is damaged: {error}")))?;
+        .or_else(|error| retryable(format!("its {FILE} is damaged: {error}")))?;
     let listed = manifest.files.iter().filter_map(|it| it.path.as_ref()?.split('/').next());
     let names = listed.map(str::to_owned).chain(files::names(shelf)?);
     let others = names.filter(|it| !DATA.contains(&it.as_str())).collect();

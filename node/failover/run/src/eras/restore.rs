@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use pgraft_failover::{Era, Operation, Position, Query, Stage, Step, Target, Timeline};
+use pgraft_failover::{
+    Era, EraChange, Operation, OperationStage, Position, Query, RecoveryTarget, Timeline,
+};
 use pgraft_run_types::eras::is_label;
 use pgraft_supervisor::restore::{Backup, Branch, Restore};
 use tokio::time::sleep;
@@ -12,16 +14,16 @@ use super::backups::{self, Source};
 use super::{POLL, PORT, Staging, delayed, manifest, times};
 use crate::archive::numbers;
 use crate::directory::major_of;
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::layout::Layout;
 use crate::options::Options;
 use crate::postgres::programs::Programs;
-use crate::postgres::scan::Cut;
+use crate::postgres::scan::RestoreEnd;
 use crate::postgres::settings::{AT_LEAST, PRELOAD, without_pgraft};
 use crate::postgres::{recovery, spare_files, two_phase, wire};
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
-use crate::{files, shelves, sql};
+use crate::scope::run_blocking;
+use crate::{era_folders, files, sql};
 
 /// The restore ends before it takes this space, or a twentieth of a disk, from the running server.
 const RESERVE_BYTES: u64 = 1 << 30;
@@ -34,14 +36,15 @@ pub(super) async fn run(
     hub: &Hub,
     staging: &Staging,
     it: &Operation,
-    target: Target,
+    target: RecoveryTarget,
     from: Option<&str>,
 ) -> Result<()> {
     let (options, era) = (hub.options, it.era.number);
-    if shelves::notes_of(options, era)?.is_some() {
+    if era_folders::stored_state(options, era)?.is_some() {
         return Ok(());
     }
-    let (shelf, file) = (staging.claim(era).await?, shelves::record(options, era).join("cut"));
+    let (shelf, file) =
+        (staging.claim(era).await?, era_folders::metadata_folder(options, era).join("cut"));
     let work = async {
         let (timeline, cut) = match files::load(&file, "begin the restore again")? {
             Some(known) => known,
@@ -51,7 +54,7 @@ pub(super) async fn run(
                     _ => build(hub, staging, era, target, from).await?,
                 };
                 prepare_start(hub.programs, &shelf).await?;
-                aside(move || files::store(&file, &found)).await?;
+                run_blocking(move || files::store(&file, &found)).await?;
                 found
             }
         };
@@ -63,11 +66,11 @@ pub(super) async fn run(
     };
     numbers::ask_briefly(hub, staging.archive, &shelf).await;
     let system = hub.programs.control_data(&shelf).await?.system();
-    let notes = hub.keeper().notes_for_founder(era, system, end);
-    aside(move || {
+    let notes = hub.keeper().state_for_new_era(era, system, end);
+    run_blocking(move || {
         let [used, hidden] = SETTINGS.map(|name| shelf.join(name));
         bring_back_settings(&hidden, &used)?;
-        shelves::complete(options, notes).and_then(|()| files::remove(&hidden))
+        era_folders::mark_complete(options, notes).and_then(|()| files::remove(&hidden))
     })
     .await
 }
@@ -82,7 +85,7 @@ fn bring_back_settings(hidden: &Path, used: &Path) -> Result<()> {
 
 async fn prepare_start(programs: &Programs, shelf: &Path) -> Result<()> {
     let (folder, control) = (shelf.to_owned(), programs.control_data(shelf).await?);
-    aside(move || {
+    run_blocking(move || {
         let [used, hidden] = SETTINGS.map(|name| folder.join(name));
         files::append(&used, b"").and_then(|()| files::rename(&used, &hidden))?;
         recovery::clean_backup(&folder)?;
@@ -98,10 +101,12 @@ async fn watch_disks(options: &'static Options) -> Result<()> {
     let is_full =
         |it: &PathBuf| files::space(it).is_ok_and(|(free, all)| free < RESERVE_BYTES.min(all / 20));
     loop {
-        let folders = aside(|| Layout::of(pgdata, 0)).await?.links.into_values();
-        if let Some(folder) = aside(move || folders.chain([pgdata.clone()]).find(is_full)).await {
+        let folders = run_blocking(|| Layout::of(pgdata, 0)).await?.links.into_values();
+        if let Some(folder) =
+            run_blocking(move || folders.chain([pgdata.clone()]).find(is_full)).await
+        {
             let folder = folder.display();
-            return passing(format!(
+            return retryable(format!(
                 "the disk of {folder} is too full for a second database; make room"
             ));
         }
@@ -114,13 +119,13 @@ async fn build(
     hub: &Hub,
     staging: &Staging,
     era: Era,
-    target: Target,
+    target: RecoveryTarget,
     from: Option<&str>,
-) -> Result<(Timeline, Cut)> {
+) -> Result<(Timeline, RestoreEnd)> {
     let (shelf, line) =
         (&staging.new_shelf(era).await?, staging.config.setting("restore_command").await?);
     if line.is_empty() {
-        return passing(
+        return retryable(
             "restore_command is empty; set it with `pgraft config set`, or without a primary \
  in postgres_options of this server's run.toml",
         );
@@ -138,7 +143,7 @@ async fn build(
     let path = archive.path(Branch::Discarded).await?;
     let Some(oldest) = all.iter().rfind(|it| path.leads_to(it.start)) else {
         let place = from.unwrap_or("pgBackRest");
-        return passing(format!(
+        return retryable(format!(
             "{place} has no full base backup of the database that ran at the target{skipped}"
         ));
     };
@@ -156,10 +161,10 @@ async fn build(
         if let Err(why) =
             take(hub, staging, era, backup, from.is_some_and(|it| !is_label(it))).await
         {
-            return passing(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
+            return retryable(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
         }
         let found = archive.fetch_all(Branch::Discarded, &path, backup).await;
-        let Some(found) = found.or_else(|why| passing(format!("{why}; {range}")))? else {
+        let Some(found) = found.or_else(|why| retryable(format!("{why}; {range}")))? else {
             continue;
         };
         if let Some(file) = archive.lacking.take() {
@@ -172,12 +177,12 @@ async fn build(
         }
         return Ok(found);
     }
-    passing(format!("the target is too early: {range}"))
+    retryable(format!("the target is too early: {range}"))
 }
 
 async fn warn(options: &Options, era: Era, text: String) -> Result<()> {
-    let file = shelves::record(options, era).join(WARNINGS);
-    aside(move || files::write(&file, format!("{}; {text}", files::text(&file)?))).await
+    let file = era_folders::metadata_folder(options, era).join(WARNINGS);
+    run_blocking(move || files::write(&file, format!("{}; {text}", files::text(&file)?))).await
 }
 
 /// Copies a backup to a new shelf, and checks the copy. pgBackRest verifies the files itself.
@@ -196,9 +201,9 @@ async fn take(
         .iter()
         .find(|it| files::exists(&shelf.join(it)) == Ok(false))
     {
-        return passing(format!("it lacks {name}, so it is unfinished or damaged"));
+        return retryable(format!("it lacks {name}, so it is unfinished or damaged"));
     } else if major_of(&shelf)? != Some(major) {
-        return passing(format!("it is no backup of PostgreSQL {major}, so restore it by hand"));
+        return retryable(format!("it is no backup of PostgreSQL {major}, so restore it by hand"));
     }
     if is_folder && let Some(why) = manifest::verify(hub.programs, staging, backup, &shelf).await? {
         warn(hub.options, era, format!("the backup is not verified, because {why}")).await?;
@@ -214,18 +219,24 @@ async fn take(
         warn(hub.options, era, format!("{text} {}", shelf.display())).await?;
     }
     let system = hub.programs.control_data(&shelf).await?.system();
-    match hub.keeper().cluster().is_some_and(|it| it.system != system) {
-        true => passing("it is a backup of another cluster"),
+    match hub.keeper().cluster().is_some_and(|it| it.system_id != system) {
+        true => retryable("it is a backup of another cluster"),
         false => Ok(()),
     }
 }
 
 /// Returns when the restored database is accepted, and has stopped.
-async fn show(hub: &Hub, staging: &Staging, it: &Operation, shelf: &Path, cut: Cut) -> Result<()> {
+async fn show(
+    hub: &Hub,
+    staging: &Staging,
+    it: &Operation,
+    shelf: &Path,
+    cut: RestoreEnd,
+) -> Result<()> {
     let (control, mut command) =
         (hub.programs.control_data(shelf).await?, hub.programs.tool("postgres"));
     let used = shelf.join(SETTINGS[0]);
-    aside(move || files::remove(&used)).await?;
+    run_blocking(move || files::remove(&used)).await?;
     command.args(staging.apart(shelf)).args(["--config_file=/dev/null", "--ident_file=/dev/null"]);
     command.arg(format!("--{PRELOAD}={}", without_pgraft(&staging.config.setting(PRELOAD).await?)));
     for name in ["timezone", "max_replication_slots", "dynamic_library_path"] {
@@ -247,18 +258,28 @@ async fn show(hub: &Hub, staging: &Staging, it: &Operation, shelf: &Path, cut: C
             report += &format!("; {}, so you may need an earlier target", row[1]);
             report.extend(cut.before_lock.map(|lsn| format!(", such as {lsn}")));
         }
-        report += &files::text(&shelves::record(hub.options, it.era.number).join(WARNINGS))?;
+        report +=
+            &files::text(&era_folders::metadata_folder(hub.options, it.era.number).join(WARNINGS))?;
         let login = format!("psql -h {} -p {PORT} -U {user}", side.display());
         staging.doing.replace(format!("to read the restored database, run: {login}"));
-        staging.leave(it, Stage::Preparing, Step::Pass(Stage::Preparing, report)).await;
-        hub.when(|keeper| keeper.operation().is_some_and(|now| now.stage > Stage::Ready)).await;
+        staging
+            .leave(
+                it,
+                OperationStage::Preparing,
+                EraChange::StageDone(OperationStage::Preparing, report),
+            )
+            .await;
+        hub.wait_until(|keeper| {
+            keeper.operation().is_some_and(|now| now.stage > OperationStage::Ready)
+        })
+        .await;
         staging.doing.take();
         Ok(())
     };
     staging.with_server((command, shelf), work).await?;
     match files::exists(&shelf.join("standby.signal"))? {
         true => Ok(()),
-        false => passing("the restored database has been promoted by hand; restore it again"),
+        false => retryable("the restored database has been promoted by hand; restore it again"),
     }
 }
 
@@ -274,7 +295,7 @@ async fn await_replay(
         if row[0] == end {
             return Ok((user, row));
         } else if row[2] == "t" && row == before {
-            return passing(format!(
+            return retryable(format!(
                 "PostgreSQL rejects the WAL after {}; see the log, or use this target",
                 row[0]
             ));
@@ -294,7 +315,7 @@ async fn ask(programs: &Programs, staging: &Staging) -> Result<(String, Vec<Stri
         (SELECT 'a table was locked for a change, and cannot be read yet'
            FROM pg_locks WHERE mode = 'AccessExclusiveLock' LIMIT 1), ''),
         EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval')";
-    let (socket, mut result) = (staging.side().join(format!(".s.PGSQL.{PORT}")), passing(""));
+    let (socket, mut result) = (staging.side().join(format!(".s.PGSQL.{PORT}")), retryable(""));
     for (user, database) in sql::logins() {
         let mut parameters = sql::neutral(programs);
         parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));

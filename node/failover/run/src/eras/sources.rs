@@ -9,16 +9,16 @@ use pgraft_run_types::control::FOLDER;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::directory::WAL;
+use crate::error::Result;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::protocol::{Link, PIECE_BYTES, Purpose, Reply, Segment, dial};
 use crate::link::status::COMMAND_LIMIT;
 use crate::options::Options;
-use crate::postgres::marks::{Marks, Name};
 use crate::postgres::scan::{Finding, Search};
-use crate::scope::{aside, in_time};
-use crate::trouble::Result;
-use crate::{files, layout, shelves};
+use crate::postgres::wal_folder::{WalFile, WalFolder};
+use crate::scope::{run_blocking, with_timeout};
+use crate::{era_folders, files, layout};
 
 const PIECE_LIMIT: Duration = Duration::from_secs(30);
 
@@ -34,8 +34,11 @@ fn folders(options: &Options) -> Result<Vec<PathBuf>> {
     let (pgdata, own) = (&options.pgdata, options.data_dir.join(FOLDER));
     let mut all = vec![pgdata.join(WAL), layout::old_folder(pgdata).join(WAL)];
     all.extend(layout::Layout::stored(options)?.links.remove(WAL));
-    for era in shelves::all(options)? {
-        all.extend(shelves::notes_of(options, era)?.map(|_| layout::shelf(pgdata, era).join(WAL)));
+    for era in era_folders::all(options)? {
+        all.extend(
+            era_folders::stored_state(options, era)?
+                .map(|_| layout::era_folder(pgdata, era).join(WAL)),
+        );
     }
     all.extend(files::names(&own)?.iter().filter(|it| it.contains("-wal-")).map(|it| own.join(it)));
     Ok(all)
@@ -43,8 +46,9 @@ fn folders(options: &Options) -> Result<Vec<PathBuf>> {
 
 /// A folder that cannot be read may be the reason for the restore.
 async fn own(options: &'static Options, wanted: Segment) -> Result<Vec<Vec<u8>>> {
-    let name = Marks::new(&options.pgdata, wanted.bytes.max(1)).text(Name::Segment(wanted.start));
-    aside(move || {
+    let name = WalFolder::new(&options.pgdata, wanted.bytes.max(1))
+        .file_name(WalFile::Segment(wanted.start));
+    run_blocking(move || {
         let paths = folders(options)?
             .into_iter()
             .flat_map(|it| [it.join(&name), it.join(format!("{name}.partial"))]);
@@ -68,12 +72,12 @@ pub(super) async fn copies(
         return own(hub.options, wanted).await;
     }
     let (mut link, _) =
-        in_time(COMMAND_LIMIT * 2, dial(hub, links, id, Purpose::Segment(wanted))).await?;
+        with_timeout(COMMAND_LIMIT * 2, dial(hub, links, id, Purpose::Segment(wanted))).await?;
     let mut all = Vec::new();
-    while in_time(PIECE_LIMIT, link.receive()).await? {
+    while with_timeout(PIECE_LIMIT, link.receive()).await? {
         let mut content = vec![0; usize::try_from(wanted.bytes).unwrap_or_default()];
         for piece in content.chunks_mut(PIECE_BYTES) {
-            in_time(PIECE_LIMIT, async { Ok(link.0.read_exact(piece).await?) }).await?;
+            with_timeout(PIECE_LIMIT, async { Ok(link.0.read_exact(piece).await?) }).await?;
         }
         all.push(content);
     }
@@ -98,7 +102,7 @@ pub(super) async fn extend(
     content: Vec<u8>,
 ) -> Result<()> {
     let offset = from.bytes_since(start.lsn);
-    aside(move || {
+    run_blocking(move || {
         let rest = usize::try_from(offset).ok().and_then(|it| content.get(it..));
         files::write_at(&file, content.len() as u64, offset, rest.unwrap_or_default())
     })
@@ -112,7 +116,7 @@ async fn step(
     bytes: u64,
     end: Lsn,
 ) -> Result<(Search, Option<Finding>)> {
-    aside(move || {
+    run_blocking(move || {
         let is_full = files::metadata(&file)?.is_some_and(|it| it.len() == bytes);
         let finding = is_full.then(|| search.advance()).transpose()?;
         let finding =
@@ -128,10 +132,10 @@ pub(super) async fn advance(
     hub: &Hub,
     links: &Links,
     search: Search,
-    marks: &Marks,
+    marks: &WalFolder,
     (earlier, wanted): (&[Segment], Segment),
 ) -> Result<(Search, Option<Finding>)> {
-    let file = |it: Segment| marks.file(Name::Segment(it.start));
+    let file = |it: Segment| marks.path(WalFile::Segment(it.start));
     let again = |search| step(search, file(wanted), wanted.bytes, wanted.start.lsn + wanted.bytes);
     let (mut search, mut finding) = again(search).await?;
     let at = search.at;
@@ -140,8 +144,8 @@ pub(super) async fn advance(
     }
     for &segment in earlier {
         let path = file(segment);
-        let before = aside(move || files::required(&path)).await?;
-        for id in hub.directory().unwrap_or_default().1.into_keys() {
+        let before = run_blocking(move || files::required(&path)).await?;
+        for id in hub.known_members().unwrap_or_default().1.into_keys() {
             for content in copies(hub, links, id, segment).await.unwrap_or_default() {
                 extend(file(segment), segment.start, at, content).await?;
                 (search, finding) = again(search).await?;

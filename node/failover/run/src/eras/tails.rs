@@ -5,38 +5,41 @@ use std::path::Path;
 
 use std::time::Duration;
 
-use pgraft_failover::{Era, Lsn, Position, Tail};
-use pgraft_supervisor::keeper::Notes;
+use pgraft_failover::{Era, Lsn, Position, WalTail};
+use pgraft_supervisor::keeper::PersistentState;
 
 use crate::archive::{Archive, lookup};
 use crate::config::Configuration;
 use crate::eras::Staging;
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::options::Options;
 use crate::postgres::children::run_tool;
-use crate::postgres::marks::{Marks, Name};
 use crate::postgres::programs::ControlData;
 use crate::postgres::scan;
-use crate::postgres::timelines::Timelines;
-use crate::scope::{aside, in_time};
-use crate::trouble::{Result, passing};
-use crate::{files, layout, shelves};
+use crate::postgres::timelines::TimelineFiles;
+use crate::postgres::wal_folder::{WalFile, WalFolder};
+use crate::scope::{run_blocking, with_timeout};
+use crate::{era_folders, files, layout};
 
 /// The time for one file.
 const FILE_LIMIT: Duration = Duration::from_secs(120);
 
 /// By era: the notes of a shelf, and its tail. A database that has run again has other notes.
-pub(super) type Tails = BTreeMap<Era, (Notes, Tail)>;
+pub(super) type WalTails = BTreeMap<Era, (PersistentState, WalTail)>;
 
 /// The tails of the databases that this server keeps until `--finish`.
-pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<Era, Tail>> {
+pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<Era, WalTail>> {
     let (options, mut all) = (hub.options, BTreeMap::new());
     let kept = hub.keeper().eras().map(|it| it.kept.clone()).unwrap_or_default();
     if hub.keeper().changes_database() {
-        return passing("it changes its database");
+        return retryable("it changes its database");
     }
-    for era in kept.into_iter().filter(|era| *era != hub.keeper().notes().era) {
-        let Some(notes) = aside(move || shelves::notes_of(options, era)).await? else { continue };
+    for era in kept.into_iter().filter(|era| *era != hub.keeper().persistent_state().era) {
+        let Some(notes) = run_blocking(move || era_folders::stored_state(options, era)).await?
+        else {
+            continue;
+        };
         let known = staging.tails.borrow().get(&era).filter(|it| it.0 == notes).map(|it| it.1);
         let tail = match known {
             Some(tail) => tail,
@@ -53,7 +56,7 @@ pub(super) async fn report(hub: &Hub, staging: &Staging) -> Result<()> {
         return Ok(());
     }
     for (era, tail) in all(hub, staging).await? {
-        let command = hub.keeper().report_of(era, tail);
+        let command = hub.keeper().kept_database_command(era, tail);
         if let Some(command) = command {
             let _is_repeated = hub.node.command(&command).await;
         }
@@ -62,39 +65,43 @@ pub(super) async fn report(hub: &Hub, staging: &Staging) -> Result<()> {
 }
 
 async fn control(options: &Options, era: Era) -> Result<ControlData> {
-    let known = shelves::installations(options)?.remove(&era);
-    let programs = shelves::programs(options, known.as_ref()).await?;
-    programs.control_data(&layout::shelf(&options.pgdata, era)).await
+    let known = era_folders::installations(options)?.remove(&era);
+    let programs = era_folders::programs(options, known.as_ref()).await?;
+    programs.control_data(&layout::era_folder(&options.pgdata, era)).await
 }
 
 /// The size of a segment, from the files themselves, because the control file can be lost.
-fn marks_of(shelf: &Path) -> Result<Option<Marks>> {
+fn marks_of(shelf: &Path) -> Result<Option<WalFolder>> {
     let (folder, mut bytes) = (shelf.join("pg_wal"), 0);
     for name in files::names(&folder)?.iter().filter(|it| it.len() == 24) {
         bytes = files::metadata(&folder.join(name))?.map_or(0, |it| it.len()).max(bytes);
     }
-    Ok(bytes.is_power_of_two().then(|| Marks::new(shelf, bytes)))
+    Ok(bytes.is_power_of_two().then(|| WalFolder::new(shelf, bytes)))
 }
 
-async fn read(options: &Options, config: &Configuration, notes: Notes) -> Result<Tail> {
-    let shelf = layout::shelf(&options.pgdata, notes.era);
+async fn read(
+    options: &Options,
+    config: &Configuration,
+    notes: PersistentState,
+) -> Result<WalTail> {
+    let shelf = layout::era_folder(&options.pgdata, notes.era);
     // A restore is the remedy for a damaged database, and `pg_upgrade` hides the control file.
     let is_always = config.setting("archive_mode").await? == "always";
     let control = control(options, notes.era).await.ok().filter(|_| notes.is_usable());
-    aside(move || {
-        let Some(marks) = marks_of(&shelf)? else { return Ok(Tail::default()) };
+    run_blocking(move || {
+        let Some(marks) = marks_of(&shelf)? else { return Ok(WalTail::default()) };
         let (mut end, mut archived, mut is_whole) =
-            (notes.reached, notes.archived.map(|it| it.lsn), false);
+            (notes.flushed, notes.archived.map(|it| it.lsn), false);
         let page_bytes = control.as_ref().map_or(8192, |it| it.sizes().1);
         let mut reader =
-            Timelines::of(&shelf).reader(end.timeline, (marks.segment_bytes, page_bytes))?;
+            TimelineFiles::of(&shelf).reader(end.timeline, (marks.segment_bytes, page_bytes))?;
         let segment = end.lsn.align_down(marks.segment_bytes);
         if scan::is_only_shutdown(&mut reader, segment, end.lsn)? {
             (end.lsn, is_whole) = (segment, true);
         }
         if let Some(start) = control.map(|it| it.checkpoint_lsn()) {
             // After a power cut, the notes can lack the last second.
-            let (commit, has_all) = scan::last_commit(reader, start, notes.reached.lsn)?;
+            let (commit, has_all) = scan::last_commit(reader, start, notes.flushed.lsn)?;
             let before = if has_all { start.min(end.lsn) } else { end.lsn };
             (end.lsn, is_whole) = (commit.unwrap_or(Lsn::INVALID).max(before), has_all);
         }
@@ -103,17 +110,21 @@ async fn read(options: &Options, config: &Configuration, notes: Notes) -> Result
         // With `always`, the marks of each server are true, but only for the WAL that it has had.
         if archived.is_none() && (is_always || !marks.ready()?.is_empty()) {
             archived = Some(
-                marks.ready()?.into_iter().fold(Position { lsn: segment, ..end }, Name::limit).lsn,
+                marks
+                    .ready()?
+                    .into_iter()
+                    .fold(Position { lsn: segment, ..end }, WalFile::limit)
+                    .lsn,
             );
         }
-        let fork = Timelines::of(&shelf).fork(end.timeline)?.unwrap_or_default().lsn;
+        let fork = TimelineFiles::of(&shelf).fork(end.timeline)?.unwrap_or_default().lsn;
         while let Some(lsn) =
             archived.filter(|lsn| was_primary && *lsn + marks.segment_bytes > fork)
-            && marks.is_done(Name::Segment(Position { lsn, ..end }))?
+            && marks.is_done(WalFile::Segment(Position { lsn, ..end }))?
         {
             archived = Some(lsn + marks.segment_bytes);
         }
-        Ok(Tail {
+        Ok(WalTail {
             end,
             archived,
             is_whole: is_whole && notes.contents != pgraft_supervisor::Contents::Blank,
@@ -130,23 +141,25 @@ pub(super) async fn archive(
     from: Lsn,
     with_last: bool,
 ) -> Result<()> {
-    let (_turn, shelf) = (staging.turn.lock().await, layout::shelf(&hub.options.pgdata, era));
-    let (Some(Tail { end, .. }), Some(marks)) =
+    let (_turn, shelf) = (staging.turn.lock().await, layout::era_folder(&hub.options.pgdata, era));
+    let (Some(WalTail { end, .. }), Some(marks)) =
         (all(hub, staging).await?.remove(&era), marks_of(&shelf)?)
     else {
         return Ok(());
     };
     let lsn = if with_last { end.lsn.align_up(marks.segment_bytes) } else { end.lsn };
-    let wal = Timelines::of(&shelf).wal(Position { lsn, ..end })?;
+    let wal = TimelineFiles::of(&shelf).wal(Position { lsn, ..end })?;
     for (name, number) in
         marks.segments(&wal, from).zip(from.segment_number(marks.segment_bytes) + 1..)
     {
-        let stored = in_time(
+        let stored = with_timeout(
             FILE_LIMIT,
             store(hub, staging.config, staging.archive, &shelf, &marks, name, end.lsn),
         )
         .await;
-        stored.or_else(|why| passing(format!("{} is not archived: {why}", marks.text(name))))?;
+        stored.or_else(|why| {
+            retryable(format!("{} is not archived: {why}", marks.file_name(name)))
+        })?;
         let archived = Some(Lsn::of_segment(number, marks.segment_bytes));
         staging.tails.borrow_mut().entry(era).and_modify(|it| it.1.archived = archived);
     }
@@ -159,25 +172,25 @@ async fn store(
     config: &Configuration,
     archive: &Archive,
     shelf: &Path,
-    marks: &Marks,
-    name: Name,
+    marks: &WalFolder,
+    name: WalFile,
     end: Lsn,
 ) -> Result<()> {
-    let (text, line) = (marks.text(name), config.setting("archive_command").await?);
+    let (text, line) = (marks.file_name(name), config.setting("archive_command").await?);
     if lookup::is_archived(hub, archive, shelf, marks, name, end).await? {
         return Ok(());
-    } else if !files::exists(&marks.file(name))? {
-        return passing("this server lacks the file");
+    } else if !files::exists(&marks.path(name))? {
+        return retryable("this server lacks the file");
     } else if line.is_empty() {
-        return passing("archive_command is empty");
+        return retryable("archive_command is empty");
     }
     let pgdata = lookup::with_control_file(hub.options, shelf)?;
-    let path = if pgdata == shelf { Path::new("pg_wal").join(&text) } else { marks.file(name) };
+    let path = if pgdata == shelf { Path::new("pg_wal").join(&text) } else { marks.path(name) };
     let mut command = lookup::command(hub.programs, &line, pgdata, &text, &path.to_string_lossy());
     run_tool("archive_command", &mut command).await?;
     let can_look = !config.setting("restore_command").await?.is_empty();
     if can_look && !lookup::is_archived(hub, archive, shelf, marks, name, end).await? {
-        return passing(
+        return retryable(
             "archive_command reports a success, but restore_command does not deliver this content; \
              check both, and pgBackRest's archive-push-queue-max",
         );

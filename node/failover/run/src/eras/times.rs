@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
-use pgraft_failover::{Lsn, Target};
+use pgraft_failover::{Lsn, RecoveryTarget};
 use tokio::process::Command;
 
 use crate::config::Configuration;
+use crate::error::{Result, retryable};
 use crate::postgres::children::output;
-use crate::trouble::{Result, passing};
 
 async fn date(zone: &str, text: &str, format: &str) -> Result<String> {
     output(Command::new("date").env("TZ", zone).env("LC_ALL", "C").args(["-d", text, format])).await
@@ -20,12 +20,12 @@ pub(crate) async fn parse(config: &Configuration, text: &str) -> Result<u64> {
 }
 
 /// The value of `--to`, and its text for messages.
-pub(crate) async fn target(config: &Configuration, to: &str) -> Result<(Target, String)> {
+pub(crate) async fn target(config: &Configuration, to: &str) -> Result<(RecoveryTarget, String)> {
     if let Some(lsn) = Lsn::parse(to.trim()) {
-        return Ok((Target::Lsn(lsn), lsn.to_string()));
+        return Ok((RecoveryTarget::Lsn(lsn), lsn.to_string()));
     }
     let us = parse(config, to).await?;
-    Ok((Target::Time(us), text(config, us).await?))
+    Ok((RecoveryTarget::Time(us), text(config, us).await?))
 }
 
 async fn parse_in(own: &str, text: &str) -> Result<u64> {
@@ -46,12 +46,14 @@ async fn parse_in(own: &str, text: &str) -> Result<u64> {
         && !lower.split(|it: char| !it.is_alphabetic()).any(is_odd)
         && !["/", "- ", "+ "].iter().any(|it| time.contains(it));
     match date(zone, time, "+%s%6N").await.ok().and_then(|us| us.parse().ok()) {
-        Some(us) if is_clear && is_repeated(zone, time, us / 1_000_000).await => passing(format!(
-            "{text:?} occurs twice in {zone}, because the clocks were set back; write it with its \
+        Some(us) if is_clear && is_repeated(zone, time, us / 1_000_000).await => {
+            retryable(format!(
+                "{text:?} occurs twice in {zone}, because the clocks were set back; write it with its \
              offset from UTC, such as +02"
-        )),
+            ))
+        }
         Some(us) if is_clear => Ok(us),
-        _ => passing(format!(
+        _ => retryable(format!(
             "{text:?} is neither a time of day nor a position in the WAL; write for example \
              \"2026-01-31 09:30:00+01\", \"10 minutes ago\" or 0/3000148"
         )),

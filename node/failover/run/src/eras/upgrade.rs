@@ -9,14 +9,14 @@ use tokio::time::sleep;
 
 use super::{PORT, Staging};
 use crate::directory::WAL;
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::layout::{self, Layout};
 use crate::postgres::children::{WRITER, run_reading, run_tool};
 use crate::postgres::programs::{Programs, SHELL};
-use crate::postgres::settings::{Configured, PRELOAD, without_pgraft};
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
-use crate::{files, shelves, sql};
+use crate::postgres::settings::{ConfiguredSettings, PRELOAD, without_pgraft};
+use crate::scope::run_blocking;
+use crate::{era_folders, files, sql};
 
 /// The first version that has checksums by default, and that takes the statistics over.
 const MODERN_MAJOR: u32 = 18;
@@ -40,7 +40,7 @@ pub(super) fn client(hub: &Hub, staging: &Staging, programs: &Programs, name: &s
 
 /// Lets a client connect to the running server.
 pub(super) fn connect<'a>(hub: &Hub, command: &'a mut Command) -> Result<&'a mut Command> {
-    let instance = hub.running()?;
+    let instance = hub.running_instance()?;
     let (user, _) = instance.login.borrow().clone().unwrap_or_default();
     command.env("PGHOST", hub.sockets).env("PGPORT", instance.port().to_string());
     Ok(command.env("PGUSER", user).arg("--no-password"))
@@ -49,7 +49,7 @@ pub(super) fn connect<'a>(hub: &Hub, command: &'a mut Command) -> Result<&'a mut
 pub(super) async fn databases(hub: &Hub) -> Result<Vec<String>> {
     const ALL: &str =
         "SELECT json_agg(datname) FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
-    sql::glance(hub, None, ALL).await?.or_else(|it| passing(it.text))
+    sql::query_json(hub, None, ALL).await?.or_else(|it| retryable(it.text))
 }
 
 /// Runs a statement in an ordinary session.
@@ -79,7 +79,7 @@ pub(super) async fn create(hub: &Hub, staging: &Staging, era: &EraInfo) -> Resul
         current_setting('data_checksums'), current_setting('data_directory_mode')
         FROM pg_database WHERE datname = 'template0'";
     let (new, facts) = (Programs::at(era.bindir.as_ref()).await?, sql::row(hub, FACTS).await?);
-    let [owner, .., checksums, mode] = &facts[..] else { return passing("template0 is missing") };
+    let [owner, .., checksums, mode] = &facts[..] else { return retryable("template0 is missing") };
     let (shelf, pgdata) = (staging.new_shelf(era.number).await?, &hub.options.pgdata);
     let mut initdb = client(hub, staging, &new, "initdb");
     let names = ["username", "encoding", "lc-collate", "lc-ctype", "wal-segsize"];
@@ -88,16 +88,19 @@ pub(super) async fn create(hub: &Hub, staging: &Staging, era: &EraInfo) -> Resul
     initdb.args((checksums != "on" && era.major >= MODERN_MAJOR).then_some("--no-data-checksums"));
     initdb.args((mode != "0700").then_some("--allow-group-access"));
     if let Some(wal) = Layout::of(pgdata, 0)?.links.get(WAL).filter(|it| !it.starts_with(pgdata)) {
-        initdb.arg("--waldir").arg(layout::shelf(wal, era.number));
+        initdb.arg("--waldir").arg(layout::era_folder(wal, era.number));
     }
     run_tool(
         "initdb",
         initdb.args(["--auth=reject", "--no-instructions", "--no-sync"]).arg(&shelf),
     )
     .await?;
-    let (own, file, text) =
-        (pgdata.join(AUTO), shelves::record(hub.options, era.number).join(OWNER), owner.clone());
-    aside(move || {
+    let (own, file, text) = (
+        pgdata.join(AUTO),
+        era_folders::metadata_folder(hub.options, era.number).join(OWNER),
+        owner.clone(),
+    );
+    run_blocking(move || {
         // After a power cut, the version tells which folders in the tablespaces are to be removed.
         files::sync(&shelf.join("PG_VERSION"))?;
         files::write(&shelf.join(AUTO), files::read(&own)?.unwrap_or_default())?;
@@ -112,7 +115,7 @@ pub(super) async fn create(hub: &Hub, staging: &Staging, era: &EraInfo) -> Resul
 pub(super) async fn server_options(
     hub: &Hub,
     staging: &Staging,
-    configured: &Configured,
+    configured: &ConfiguredSettings,
     pgdata: &Path,
 ) -> Result<Vec<String>> {
     let own = hub.options.postgres_options.iter().map(|it| it.to_string_lossy().into_owned());
@@ -174,13 +177,15 @@ pub(super) async fn command(
     links: bool,
     live_port: Option<u16>,
 ) -> Result<Command> {
-    let (options, shelf) = (hub.options, layout::shelf(&hub.options.pgdata, era.number));
+    let (options, shelf) = (hub.options, layout::era_folder(&hub.options.pgdata, era.number));
     let (owner, new) = (
-        shelves::record(options, era.number).join(OWNER),
+        era_folders::metadata_folder(options, era.number).join(OWNER),
         Programs::at(era.bindir.as_ref()).await?,
     );
-    let (configured, mut command) =
-        (Configured::read(hub.programs, options).await?, client(hub, staging, &new, "pg_upgrade"));
+    let (configured, mut command) = (
+        ConfiguredSettings::read(hub.programs, options).await?,
+        client(hub, staging, &new, "pg_upgrade"),
+    );
     command.arg("-b").arg(hub.programs.bindir()).arg("-B").arg(&era.bindir);
     command.arg("-d").arg(&options.pgdata).arg("-D").arg(&shelf).arg("-s").arg(staging.side());
     command
@@ -218,7 +223,7 @@ pub(crate) async fn run(command: &mut Command, shelf: PathBuf, show: impl Fn(&st
     let ended = tokio::select! {
         ended = run_reading("pg_upgrade", command, note) => ended,
         () = until_idle(shelf) => {
-            return passing(format!("pg_upgrade has done nothing for {IDLE_LIMIT:?}"));
+            return retryable(format!("pg_upgrade has done nothing for {IDLE_LIMIT:?}"));
         }
     };
     let named = last
@@ -236,7 +241,7 @@ pub(crate) async fn run(command: &mut Command, shelf: PathBuf, show: impl Fn(&st
     ended.or_else(|why| match last.is_empty() {
         true => Err(why),
         false => {
-            passing(format!("pg_upgrade has failed: {} [{}]", last.join(" "), details.join("; ")))
+            retryable(format!("pg_upgrade has failed: {} [{}]", last.join(" "), details.join("; ")))
         }
     })
 }
@@ -249,7 +254,7 @@ async fn until_idle(shelf: PathBuf) {
             let links = Layout::of(&shelf, 0)?.links;
             Result::Ok(links.values().chain([&shelf]).map(|it| files::size(it)).sum::<u64>())
         };
-        let now = Some(aside(measure).await.ok());
+        let now = Some(run_blocking(measure).await.ok());
         if std::mem::replace(&mut before, now) == now {
             return;
         }
@@ -264,8 +269,10 @@ pub(super) async fn complete(hub: &Hub, staging: &Staging, slots: &[String]) -> 
         sql::run(hub, &sql::moving_slot(name, Lsn(1))).await?;
     }
     // The command waits until the standbys have the slots that the status lists.
-    hub.within(LISTING_LIMIT, |_| slots.iter().all(|it| staging.slots.own_slots().contains(it)))
-        .await;
+    hub.wait_at_most(LISTING_LIMIT, |_| {
+        slots.iter().all(|it| staging.slots.own_slots().contains(it))
+    })
+    .await;
     staging.doing.replace("collecting the statistics for the planner".to_owned());
     let mut vacuumdb = client(hub, staging, hub.programs, "vacuumdb");
     vacuumdb.args((hub.programs.major() >= MODERN_MAJOR).then_some("--missing-stats-only"));

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::trouble::{At, Result, passing};
+use crate::error::{AtPath, Result, retryable};
 
 pub(crate) struct InMemory<const N: usize> {
     path: PathBuf,
@@ -63,7 +63,7 @@ fn open(path: &Path) -> Result<File> {
     let file = options.open(path).at(path)?;
     let found = file.metadata().at(path)?;
     if !(found.is_file() && super::is_ours(&found) && found.nlink() == 1) {
-        return passing(format!("{} belongs to another user; remove it", path.display()));
+        return retryable(format!("{} belongs to another user; remove it", path.display()));
     }
     Ok(file)
 }

@@ -9,11 +9,11 @@ use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{Access, access};
 
+use crate::error::{AtPath, Error, Result, retryable};
 use crate::steps;
-use crate::trouble::{At, Result, Trouble, passing};
 
 /// The error of each read whose last attempt has failed, by its caller and its file.
-static FAILING: Mutex<BTreeMap<(&Location<'_>, PathBuf), Trouble>> = Mutex::new(BTreeMap::new());
+static FAILING: Mutex<BTreeMap<(&Location<'_>, PathBuf), Error>> = Mutex::new(BTreeMap::new());
 
 pub(super) fn is_absence(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
@@ -57,7 +57,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
 /// The content of a file that must exist.
 #[track_caller]
 pub(crate) fn required(path: &Path) -> Result<Vec<u8>> {
-    read(path)?.map_or_else(|| passing(format!("{} is missing", path.display())), Ok)
+    read(path)?.map_or_else(|| retryable(format!("{} is missing", path.display())), Ok)
 }
 
 /// The text of a file; empty if it does not exist.
@@ -115,7 +115,7 @@ pub(crate) fn check_writable(path: &Path, depth: u32, is_left_out: fn(&str) -> b
     if let Err(why) = access(path, Access::WRITE_OK | Access::EXEC_OK)
         && !is_absence(&why.into())
     {
-        return passing(format!("{} cannot be written: {why}", path.display()));
+        return retryable(format!("{} cannot be written: {why}", path.display()));
     }
     if depth > 0 {
         for entry in unless_absent(path, fs::read_dir(path))?.into_iter().flatten() {

@@ -9,7 +9,7 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::trouble::{Result, passing, refuse};
+use crate::error::{Result, fatal, retryable};
 
 pub(crate) const SEAL_BYTES: usize = 33;
 
@@ -38,13 +38,14 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path, remedy: &str) -> Result<Opt
         Some(Err(error)) => error.to_string(),
         None => "its checksum is wrong".to_owned(),
     };
-    refuse(format!("{} is damaged ({why}); {remedy}", path.display()))
+    fatal(format!("{} is damaged ({why}); {remedy}", path.display()))
 }
 
 /// Writes a file for [`load`], unless it has this content.
 #[track_caller]
 pub(crate) fn store(path: &Path, value: &impl Serialize) -> Result<()> {
-    let json = serde_json::to_vec(value).or_else(|it| passing(format!("{}: {it}", path.display())));
+    let json =
+        serde_json::to_vec(value).or_else(|it| retryable(format!("{}: {it}", path.display())));
     super::update(path, &seal(&json?))
 }
 

@@ -6,17 +6,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position};
-use pgraft_supervisor::keeper::Fact;
+use pgraft_supervisor::keeper::PostgresEvent;
 use pgraft_supervisor::{Phase, Probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{MissedTickBehavior, interval_at, sleep};
 
 use super::{Gateway, PIECE_BYTES, RETRY, socket};
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::postgres::logical::CONFIRMED_SLOT;
 use crate::postgres::wire::{self, Scanner};
-use crate::trouble::{Result, passing};
 use crate::{rhythm, sql};
 
 /// PostgreSQL ignores reports until it has sent all its WAL once, so they are repeated.
@@ -25,20 +25,20 @@ const WORK: &str = "the release of commits";
 
 pub(super) async fn count(hub: &'static Hub, gateway: &'static Gateway) {
     loop {
-        let instance = hub.until(|it| hub.instance().filter(|_| it.leads())).await;
+        let instance = hub.wait_for(|it| hub.instance().filter(|_| it.gate_leads())).await;
         let attempts = async {
             loop {
-                hub.tried(WORK, report(hub, gateway, &instance).await);
+                hub.report_result(WORK, report(hub, gateway, &instance).await);
                 sleep(RETRY).await;
             }
         };
         tokio::select! {
             biased;
             // A shutdown would wait until this connection has confirmed all WAL.
-            () = hub.when(|keeper| keeper.phase() != Phase::Primary) => {}
-            _ = instance.beside(WORK, attempts) => {}
+            () = hub.wait_until(|keeper| keeper.phase() != Phase::Primary) => {}
+            _ = instance.while_running(WORK, attempts) => {}
         }
-        hub.when(|keeper| !keeper.leads()).await;
+        hub.wait_until(|keeper| !keeper.gate_leads()).await;
         gateway.followers.take();
         gateway.applied.send_replace(Lsn::INVALID);
     }
@@ -53,7 +53,7 @@ async fn report(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()>
     let mut stream = sql::log_in(hub, wire::parameters(&pairs)).await?.stream;
     let identity = wire::query(&mut stream, "IDENTIFY_SYSTEM").await?;
     let Some(end) = identity.get(2).and_then(|text| Lsn::parse(text)) else {
-        return passing(format!("IDENTIFY_SYSTEM has answered {identity:?}"));
+        return retryable(format!("IDENTIFY_SYSTEM has answered {identity:?}"));
     };
     note_own(hub, gateway, instance, end);
     let mut slot = String::new();
@@ -81,8 +81,8 @@ async fn report(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()>
                 let asks = scan(hub, gateway, instance, &mut scanner, &buffer[..length?])?;
                 // The WAL sender also answers the repeated reports, so each commit need not count.
                 if std::mem::take(&mut is_new) {
-                    hub.see(instance, Fact::Answered(Probe::Counter));
-                    hub.tried(WORK, Ok(()));
+                    hub.on_postgres_event(instance, PostgresEvent::ProbeSucceeded(Probe::Counter));
+                    hub.report_result(WORK, Ok(()));
                 }
                 if !asks {
                     continue;
@@ -106,7 +106,7 @@ fn scan(
     piece: &[u8],
 ) -> Result<bool> {
     if piece.is_empty() {
-        return passing("PostgreSQL has closed the counting connection");
+        return retryable("PostgreSQL has closed the counting connection");
     }
     let (mut flushed, mut result) = (None, Ok(false));
     scanner.scan(piece, |kind, body| match (kind, body) {
@@ -115,7 +115,7 @@ fn scan(
             flushed = flushed.max(wire::lsn_at(body, 1));
             result.iter_mut().for_each(|it| *it |= *asks == 1);
         }
-        (b'E', _) => result = passing(wire::field(body, b'M')),
+        (b'E', _) => result = retryable(wire::field(body, b'M')),
         _ => {}
     });
 
@@ -126,8 +126,8 @@ fn scan(
 /// The primary has flushed its WAL at least up to this position.
 pub(super) fn note_own(hub: &Hub, gateway: &Gateway, instance: &Instance, lsn: Lsn) {
     let before = hub.keeper().flushed();
-    if lsn > before.lsn && hub.keeper().leads() {
-        hub.see(instance, Fact::Flushed(Position { lsn, ..before }));
+    if lsn > before.lsn && hub.keeper().gate_leads() {
+        hub.on_postgres_event(instance, PostgresEvent::Flushed(Position { lsn, ..before }));
         note_applied(hub, gateway);
     }
 }

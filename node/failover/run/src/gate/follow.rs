@@ -6,9 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Epoch, Position, ServerId};
-use pgraft_supervisor::keeper::{self, DriftNews, Fact, Keeper, News, Served};
+use pgraft_supervisor::keeper::{
+    self, DriftEvent, Keeper, Observation, PostgresEvent, ServingPrimary,
+};
 use pgraft_supervisor::redial::{Redial, replaces_stream};
-use pgraft_supervisor::{Answer, Gate, Input, Phase, Pulse, Wal};
+use pgraft_supervisor::{Gate, Input, Phase, Pulse, PulseReply, WalHistory};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -16,20 +18,20 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::inflow::Inflow;
+use super::incoming_wal::IncomingWal;
 use super::traffic::Traffic;
 use super::{Gateway, Passage, RETRY, carry, delay, fork};
+use crate::error::{Error, RepeatedWarning, Result, retryable};
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::link::Links;
-use crate::link::protocol::{Answered, FromPrimary, Link, Purpose, dial};
-use crate::postgres::family::{self, parent_of};
+use crate::link::protocol::{FromPrimary, Link, PulseAnswer, Purpose, dial};
+use crate::postgres::process_tree::{self, parent_of};
 use crate::postgres::wire::{
-    self, LOGGED_IN, Parameters, Progress, Receiver, Scanner, StreamRequest,
+    self, LOGGED_IN, Parameters, ReceiverScanner, Scanner, StandbyStatusUpdate, StreamRequest,
 };
 use crate::replay::ReplayWatch;
-use crate::scope::in_time;
-use crate::trouble::{Repeated, Result, Trouble, passing};
+use crate::scope::with_timeout;
 
 const WORK: &str = "the stream of WAL from the primary";
 /// The SQLSTATE of an error that a copy would get, too.
@@ -49,20 +51,20 @@ fn is_copy(keeper: &Keeper) -> bool {
 }
 
 pub(super) async fn hear_pulses(hub: &'static Hub, gateway: &'static Gateway) {
-    let mut failures = Repeated::default();
+    let mut failures = RepeatedWarning::default();
     loop {
-        let (primary, epoch) = hub.until(other_primary).await;
+        let (primary, epoch) = hub.wait_for(other_primary).await;
         let ended = tokio::select! {
             biased;
-            () = hub.when(|keeper| keeper.epoch() != epoch) => continue,
+            () = hub.wait_until(|keeper| keeper.epoch() != epoch) => continue,
             ended = hear(hub, gateway, primary, epoch, &mut failures) => ended,
         };
-        if let Err(Trouble::Final(why)) = &ended {
-            hub.learn(News::Refused(why.clone()));
+        if let Err(Error::Fatal(why)) = &ended {
+            hub.observe(Observation::Fatal(why.clone()));
         }
         let doing = format!("no pulses from {}", hub.keeper().name_of(primary));
         failures.warn(&doing, ended);
-        hub.within(RETRY, |keeper| keeper.epoch() != epoch).await;
+        hub.wait_at_most(RETRY, |keeper| keeper.epoch() != epoch).await;
     }
 }
 
@@ -77,7 +79,7 @@ async fn next_message(
             sleep(redial.after).await;
             loop {
                 match connect().await {
-                    Err(Trouble::Passing(_)) => sleep(RETRY).await,
+                    Err(Error::Retryable(_)) => sleep(RETRY).await,
                     ended => return ended,
                 }
             }
@@ -85,7 +87,7 @@ async fn next_message(
         *link = tokio::select! {
             biased;
             message = link.receive() => return message,
-            new = in_time(redial.after + redial.limit, replacement) => new?,
+            new = with_timeout(redial.after + redial.limit, replacement) => new?,
         };
     }
 }
@@ -95,11 +97,11 @@ async fn hear(
     gateway: &Gateway,
     from: ServerId,
     epoch: Epoch,
-    failures: &mut Repeated,
+    failures: &mut RepeatedWarning,
 ) -> Result<()> {
     let redial = || Redial::new(hub.failover_after(), is_copy(&hub.keeper()));
     let connect = async || Ok(dial(hub, gateway.links, from, Purpose::Pulses { epoch }).await?.0);
-    let mut link = in_time(redial().limit, connect()).await?;
+    let mut link = with_timeout(redial().limit, connect()).await?;
     let mut history = Vec::new();
     loop {
         let limit = redial().after;
@@ -120,34 +122,40 @@ async fn hear(
                 progress,
             } => {
                 if let Some(defects) = defects {
-                    hub.learn(News::Drift(DriftNews::Primary(defects)));
+                    hub.observe(Observation::Drift(DriftEvent::Primary(defects)));
                 }
                 if let Some(port) = serves_at {
-                    hub.learn(News::Served(Served { primary: from, at: (epoch, sent_ns), port }));
+                    hub.observe(Observation::PrimaryServes(ServingPrimary {
+                        primary: from,
+                        at: (epoch, sent_ns),
+                        port,
+                    }));
                 }
-                *failures = Repeated::default();
-                let wal = Wal(history.iter().copied().chain([end]).collect());
-                hub.learn(News::Archived(archived));
-                hub.learn(News::Confirmed(confirmed));
-                hub.learn(News::Progress(from, progress));
+                *failures = RepeatedWarning::default();
+                let wal = WalHistory(history.iter().copied().chain([end]).collect());
+                hub.observe(Observation::Archived(archived));
+                hub.observe(Observation::CommitLsn(confirmed));
+                hub.observe(Observation::Progress(from, progress));
                 gateway.archive.on_pulse(epoch, lacks_wal, archives);
                 gateway.slots.note_listing(epoch, slots);
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
-                if let Some(Answer { caught_up, .. }) = hub.answer(Input::Pulse(pulse)).answer {
+                if let Some(PulseReply { caught_up, .. }) =
+                    hub.answer_input(Input::Pulse(pulse)).pulse_reply
+                {
                     let has_pool = hub.options.switchover_command.is_some();
                     let is_intact = hub.keeper().is_intact();
                     let is_blank = hub.keeper().is_blank();
                     let progress = hub.keeper().progress();
                     let answered =
-                        Answered { sent_ns, caught_up, has_pool, is_intact, is_blank, progress };
+                        PulseAnswer { sent_ns, caught_up, has_pool, is_intact, is_blank, progress };
                     // A primary that has closed the connection may have resigned before.
-                    let _next_receive_fails = in_time(limit, link.send(&answered)).await;
+                    let _next_receive_fails = with_timeout(limit, link.send(&answered)).await;
                 }
             }
-            FromPrimary::Promoting => hub.step(Input::Promoting(epoch)),
+            FromPrimary::Promoting => hub.on_input(Input::Promoting(epoch)),
             FromPrimary::Resigned => {
-                hub.step(Input::Resigned(epoch));
-                hub.within(limit, |keeper| keeper.epoch() != epoch).await;
+                hub.on_input(Input::Resigned(epoch));
+                hub.wait_at_most(limit, |keeper| keeper.epoch() != epoch).await;
                 return Ok(());
             }
         }
@@ -194,7 +202,7 @@ async fn lead_receiver(
         biased;
         _ended = receiver.read_u8() => None,
         opened = open(hub, gateway.links, gateway.replay) => Some(Some(opened)),
-        () = hub.when(Keeper::replays_late) => Some(None),
+        () = hub.wait_until(Keeper::replays_late) => Some(None),
     };
     gateway.receiver_of.take();
     if let (Some(None), Some(instance)) = (&opened, hub.instance()) {
@@ -202,7 +210,7 @@ async fn lead_receiver(
     } else if let Some(Some((link, gate))) = opened {
         tokio::select! {
             biased;
-            () = hub.when(|keeper| keeper.gate() != gate) => {}
+            () = hub.wait_until(|keeper| keeper.gate() != gate) => {}
             () = until_backed_off(hub, link.backoff()) => {
                 tracing::info!("replacing {WORK}, which has lost packets for a long time");
             }
@@ -215,16 +223,16 @@ async fn lead_receiver(
 /// Returns when the primary is back after a gap, and a new stream would work sooner than this one.
 async fn until_backed_off(hub: &Hub, backoff: impl Fn() -> Duration) {
     loop {
-        hub.when(Keeper::doubts_primary).await;
+        hub.wait_until(Keeper::doubts_primary).await;
         let mut longest = Duration::ZERO;
-        while !hub.within(RETRY, |it| !it.doubts_primary()).await {
+        while !hub.wait_at_most(RETRY, |it| !it.doubts_primary()).await {
             longest = longest.max(backoff());
         }
         let is_due = |it: &Keeper| replaces_stream(longest, it.has_backlog(), is_copy(it));
         // A backlog can end before the pause does. The primary would then take itself for stuck.
-        let has_run_dry = |it: &Keeper| is_due(it) && it.progress() == keeper::Progress::Idle;
+        let has_run_dry = |it: &Keeper| is_due(it) && it.progress() == keeper::Activity::Idle;
         let is_due_now = is_due(&hub.keeper());
-        if is_due_now || hub.within(longest, has_run_dry).await {
+        if is_due_now || hub.wait_at_most(longest, has_run_dry).await {
             return;
         }
     }
@@ -239,10 +247,10 @@ async fn lead_slot_worker(
     parameters: Parameters,
 ) {
     let follows = |keeper: &Keeper| matches!(keeper.gate(), Gate::Follow { .. });
-    if hub.within(SLOT_WORKER_WAITS, |it| follows(it) || !it.phase().is_steady()).await {
+    if hub.wait_at_most(SLOT_WORKER_WAITS, |it| follows(it) || !it.phase().is_steady()).await {
         tokio::select! {
             biased;
-            () = hub.when(|keeper| !follows(keeper)) => {}
+            () = hub.wait_until(|keeper| !follows(keeper)) => {}
             _logged_by_the_worker = lead_tool(hub, gateway, worker, parameters) => {}
         }
     }
@@ -252,7 +260,7 @@ async fn lead_slot_worker(
 async fn open(hub: &Hub, links: &Links, replay: &ReplayWatch) -> (Link, Gate) {
     loop {
         let (gate, primary, epoch) = hub
-            .until(|keeper| match keeper.gate() {
+            .wait_for(|keeper| match keeper.gate() {
                 gate @ Gate::Follow { primary, epoch } => Some((gate, primary, epoch)),
                 _ => None,
             })
@@ -260,14 +268,14 @@ async fn open(hub: &Hub, links: &Links, replay: &ReplayWatch) -> (Link, Gate) {
         let limit = hub.failover_after() * 2;
         let dialed = tokio::select! {
             biased;
-            () = hub.when(|keeper| keeper.gate() != gate) => continue,
-            dialed = in_time(limit, dial(hub, links, primary, Purpose::Wal { epoch })) => dialed,
+            () = hub.wait_until(|keeper| keeper.gate() != gate) => continue,
+            dialed = with_timeout(limit, dial(hub, links, primary, Purpose::Wal { epoch })) => dialed,
         };
         match dialed {
             Ok((link, _)) => return (link, gate),
             Err(why) => {
                 replay.excuse_replay();
-                hub.tried(WORK, Err(why));
+                hub.report_result(WORK, Err(why));
             }
         }
         sleep(RETRY).await;
@@ -281,16 +289,16 @@ async fn receive_wal(
     link: Link,
     gate: Gate,
 ) -> Result<()> {
-    let (instance, mut is_new) = (hub.running()?, true);
+    let (instance, mut is_new) = (hub.running_instance()?, true);
     local.write_all(LOGGED_IN).await?;
-    let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
+    let (mut receiver, mut sender) = (ReceiverScanner::default(), Scanner::default());
     let (inflow, traffic) = (Cell::new(None), Traffic::default());
     let if_open = |passage| if hub.keeper().gate() == gate { passage } else { Passage::End };
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
             let checked = check_request(hub, gateway, gate, piece, &inflow).await;
             let failed = |why| {
-                hub.tried(WORK, Err(why));
+                hub.report_result(WORK, Err(why));
                 Passage::End
             };
             return if_open(checked.unwrap_or_else(failed));
@@ -306,14 +314,14 @@ async fn receive_wal(
             b'd' if gateway.refused.get() < Some(hub.keeper().replayed())
                 && std::mem::take(&mut is_new) =>
             {
-                hub.tried(WORK, Ok(()))
+                hub.report_result(WORK, Ok(()))
             }
             b'E' => {
                 match wire::field(body, b'C') == SLOT_IN_USE {
                     true => gateway.replay.excuse_replay(),
-                    false => hub.see(&instance, Fact::StreamFailed),
+                    false => hub.on_postgres_event(&instance, PostgresEvent::StreamFailed),
                 }
-                hub.tried(WORK, passing(wire::field(body, b'M')));
+                hub.report_result(WORK, retryable(wire::field(body, b'M')));
             }
             // At the end of a timeline, the receiver stays and waits for the replay.
             b'c' | b'W' => {
@@ -327,9 +335,9 @@ async fn receive_wal(
         let kept = own.keep(piece).await;
         if let Some(lsn) = own.damaged {
             gateway.refused.set(Some(lsn));
-            hub.see(&instance, Fact::StreamFailed);
+            hub.on_postgres_event(&instance, PostgresEvent::StreamFailed);
             let why = format!("its record at {lsn} is damaged; check its disk");
-            hub.tried(WORK, passing(why));
+            hub.report_result(WORK, retryable(why));
             sleep(RETRY * 10).await;
             return Passage::End;
         }
@@ -339,7 +347,7 @@ async fn receive_wal(
     tokio::select! {
         biased;
         ended = carry(local, link, outward, inward) => ended,
-        never = traffic.watch(|fact| hub.see(&instance, fact)) => never,
+        never = traffic.watch(|fact| hub.on_postgres_event(&instance, fact)) => never,
     }
 }
 
@@ -348,7 +356,7 @@ async fn check_request(
     gateway: &Gateway,
     gate: Gate,
     piece: &[u8],
-    inflow: &Cell<Option<Inflow>>,
+    inflow: &Cell<Option<IncomingWal>>,
 ) -> Result<Passage> {
     let (Gate::Follow { primary, .. }, Some(request)) = (gate, StreamRequest::in_piece(piece))
     else {
@@ -356,7 +364,7 @@ async fn check_request(
     };
     let corrected = fork::corrected(hub, gateway.links, primary, &request).await?;
     let lsn = corrected.unwrap_or(request.start.lsn);
-    let (new, instead) = Inflow::of(hub, gateway, Position { lsn, ..request.start }).await?;
+    let (new, instead) = IncomingWal::of(hub, gateway, Position { lsn, ..request.start }).await?;
     inflow.set(Some(new));
     Ok(instead
         .or(corrected)
@@ -364,21 +372,21 @@ async fn check_request(
 }
 
 /// Returns whether commits may wait for this report.
-fn note_progress(hub: &Hub, instance: &Instance, progress: Progress) -> bool {
+fn note_progress(hub: &Hub, instance: &Instance, progress: StandbyStatusUpdate) -> bool {
     let position = Position { timeline: progress.timeline, lsn: progress.flushed };
     let has_replayed = progress.applied > hub.keeper().replayed();
     let is_awaited = has_replayed && hub.fence.demands_fresh_reads();
     if has_replayed {
-        hub.see(instance, Fact::Replayed(progress.applied));
+        hub.on_postgres_event(instance, PostgresEvent::Replayed(progress.applied));
     }
     if is_awaited {
         let id = hub.keeper().id().unwrap_or_default();
-        hub.step(Input::Replayed(id, progress.applied));
+        hub.on_input(Input::Replayed(id, progress.applied));
     }
     // A receiver also repeats its report, which is no sign of life of the primary.
     let has_flushed = position > hub.keeper().flushed();
     if has_flushed {
-        hub.see(instance, Fact::Flushed(position));
+        hub.on_postgres_event(instance, PostgresEvent::Flushed(position));
     }
     has_flushed || is_awaited
 }
@@ -397,10 +405,10 @@ pub(super) async fn hurry_replay(hub: &'static Hub, gateway: &'static Gateway) {
         let sleeps = |it: &Keeper| {
             matches!(it.phase(), Phase::Waiting | Phase::Standby) && !gateway.has_receiver.get()
         };
-        let pid = hub.until(|it| Some(hub.instance().filter(|_| sleeps(it))?.pid)).await;
+        let pid = hub.wait_for(|it| Some(hub.instance().filter(|_| sleeps(it))?.pid)).await;
         replay = replay.filter(|known| parent_of(*known) == Some(pid));
-        replay = replay.or_else(|| family::children(pid, "startup").first().copied());
-        replay.into_iter().for_each(|pid| family::signal(pid, Signal::USR2));
+        replay = replay.or_else(|| process_tree::children(pid, "startup").first().copied());
+        replay.into_iter().for_each(|pid| process_tree::signal(pid, Signal::USR2));
         sleep(RETRY / 2).await;
     }
 }
@@ -433,17 +441,17 @@ async fn lead_tool(
 ) -> Result<()> {
     let primary = other_primary(&hub.keeper());
     let Some((primary, epoch)) = primary else {
-        return passing("there is none");
+        return retryable("there is none");
     };
     let dialed = dial(hub, gateway.links, primary, Purpose::Tool { epoch, parameters });
-    let (link, _) = in_time(TOOL_WAITS, dialed).await?;
+    let (link, _) = with_timeout(TOOL_WAITS, dialed).await?;
     tool.write_all(LOGGED_IN).await?;
     let count = async |piece: &[u8]| {
         gateway.fetched.update(|bytes| bytes + piece.len() as u64);
         Passage::Pass
     };
     tokio::select! {
-        () = hub.when(|keeper| keeper.epoch() != epoch) => passing("another one is appointed"),
+        () = hub.wait_until(|keeper| keeper.epoch() != epoch) => retryable("another one is appointed"),
         _logged_by_the_tool = carry(tool, link, async |_| Passage::Pass, count) => Ok(()),
     }
 }
@@ -471,7 +479,7 @@ mod tests {
         let accepted_later = async || {
             let [new, mut primary] = pair();
             primary.send(&FromPrimary::Resigned).await?;
-            if refuses.take() { passing("refused") } else { Ok(new) }
+            if refuses.take() { retryable("refused") } else { Ok(new) }
         };
         let message = next_message(&mut link, redial, accepted_later).await;
         assert!(matches!(message, Ok(FromPrimary::Resigned)), "{message:?}");

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, ServerId};
 
+use crate::error::Result;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::protocol::{Purpose, dial};
-use crate::postgres::timelines::Timelines;
+use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::wire::StreamRequest;
 use crate::replay::replayed;
-use crate::scope::in_time;
-use crate::trouble::Result;
+use crate::scope::with_timeout;
 
 const SWITCHING_LIMIT: Duration = Duration::from_secs(2);
 
@@ -27,10 +27,10 @@ pub(crate) async fn corrected(
     request: &StreamRequest<'_>,
 ) -> Result<Option<Lsn>> {
     let Position { timeline, lsn } = request.start;
-    let fork = Timelines::of(&hub.options.pgdata).fork(timeline)?;
+    let fork = TimelineFiles::of(&hub.options.pgdata).fork(timeline)?;
     let fork = fork.filter(|it| it.lsn < lsn && hub.keeper().wal().end() <= *it);
     let (Some(fork), Some(process)) = (fork, hub.instance()) else { return Ok(None) };
-    if replayed(&process.report(false).await?) != fork {
+    if replayed(&process.wal_report(false).await?) != fork {
         return Ok(None);
     }
     tracing::info!("timeline {} ends inside of a record, which is left out", fork.timeline);
@@ -42,7 +42,7 @@ pub(crate) async fn corrected(
         }
         Ok(())
     };
-    if let Err(trouble) = in_time(SWITCHING_LIMIT, switches).await {
+    if let Err(trouble) = with_timeout(SWITCHING_LIMIT, switches).await {
         tracing::warn!("the primary has not begun a new segment: {trouble}");
     }
     Ok(Some(fork.lsn.align_down(segment_bytes)))

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use pgraft_failover::{Epoch, Position, ServerId};
 use pgraft_run_types::fence::now_ns;
-use pgraft_supervisor::keeper::{DriftNews, Keeper, News};
-use pgraft_supervisor::{Answer, Gate, Input};
+use pgraft_supervisor::keeper::{DriftEvent, Keeper, Observation};
+use pgraft_supervisor::{Gate, Input, PulseReply};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Gateway, Passage, carry, counter, reads};
 use crate::archive::Archive;
+use crate::error::Result;
 use crate::hub::{Hub, NS_PER_MS};
-use crate::link::protocol::{Answered, FromPrimary, Link, Purpose, Reply};
-use crate::postgres::wire::{self, Parameters, Progress, Receiver, Scanner};
+use crate::link::protocol::{FromPrimary, Link, PulseAnswer, Purpose, Reply};
+use crate::postgres::wire::{self, Parameters, ReceiverScanner, Scanner, StandbyStatusUpdate};
 use crate::slots::Slots;
-use crate::trouble::Result;
 use crate::{files, rhythm, sql};
 
 const PULSE_EVERY: Duration = Duration::from_millis(100);
@@ -36,9 +36,9 @@ pub(crate) async fn serve(
     let (gate, limit) = (Gate::Lead { epoch }, hub.failover_after() / 4);
     let wants_pulses = matches!(purpose, Purpose::Pulses { .. });
     let is_ready = |it: &Keeper| {
-        it.gate() == gate || (wants_pulses && it.sign() == Some(Input::Promoting(epoch)))
+        it.gate() == gate || (wants_pulses && it.announcement() == Some(Input::Promoting(epoch)))
     };
-    if !hub.within(limit, is_ready).await {
+    if !hub.wait_at_most(limit, is_ready).await {
         return link.send(&Reply::Refused("it is not the primary now".to_owned())).await;
     }
     match purpose {
@@ -48,7 +48,7 @@ pub(crate) async fn serve(
             // Otherwise a running statement would outlive its connection.
             parameters.extend(wire::parameters(&[("client_connection_check_interval", "1s")]));
             let all = async |_: &[u8]| Passage::Pass;
-            let must_end = hub.when(|keeper| keeper.gate() != gate || keeper.is_stopping());
+            let must_end = hub.wait_until(|keeper| keeper.gate() != gate || keeper.is_stopping());
             tokio::select! {
                 biased;
                 () = must_end => Ok(()),
@@ -93,16 +93,16 @@ async fn send_wal(
 ) -> Result<()> {
     // An earlier connection of this standby would keep its slot.
     let stream = Some(files::random());
-    let instance = hub.running()?;
+    let instance = hub.running_instance()?;
     gateway.follower(from, |it| it.stream = stream);
     hub.wake();
     let is_current = || gateway.followers().get(&from).is_some_and(|it| it.stream == stream);
     // A shutdown waits until each standby that is connected has all WAL.
-    let delays = |keeper: &Keeper| keeper.is_stopping() && !keeper.awaits(from);
-    let must_end = hub.when(|it| it.gate() != gate || !is_current() || delays(it));
+    let delays = |keeper: &Keeper| keeper.is_stopping() && !keeper.shutdown_awaits(from);
+    let must_end = hub.wait_until(|it| it.gate() != gate || !is_current() || delays(it));
     let name = hub.keeper().name_of(from);
     let parameters = wire::parameters(&[("replication", "true"), ("application_name", &name)]);
-    let (mut receiver, mut passed_ns) = (Receiver::default(), 0);
+    let (mut receiver, mut passed_ns) = (ReceiverScanner::default(), 0);
     let mut sender = Scanner::default();
     // A receiver uses only whole messages, and each has the end of the primary's flushed WAL.
     let outward = async |piece: &[u8]| {
@@ -140,12 +140,12 @@ async fn send_wal(
     ended
 }
 
-fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: Progress) {
-    let Progress { timeline, flushed, applied, .. } = progress;
+fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: StandbyStatusUpdate) {
+    let StandbyStatusUpdate { timeline, flushed, applied, .. } = progress;
     let report = Input::Flushed(from, Position { timeline, lsn: flushed });
     if timeline != hub.keeper().flushed().timeline {
         // It counts for no commit, but shows that the standby gets on.
-        return hub.step(report);
+        return hub.on_input(report);
     } else if flushed > hub.keeper().flushed().lsn {
         // This gate has not sent that WAL. A standby that got it by a rewind repeats its report.
         return;
@@ -155,22 +155,23 @@ fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: Progres
         std::mem::replace(&mut follower.flushed, flushed)
     });
     if flushed > before {
-        hub.step(report);
+        hub.on_input(report);
     }
-    if hub.keeper().lent_ms() > 0 {
-        hub.step(Input::Replayed(from, applied));
+    if hub.keeper().read_lease_ms() > 0 {
+        hub.on_input(Input::Replayed(from, applied));
     }
     if hub.keeper().plans_hand_over() {
-        hub.learn(News::Applied(from, applied));
+        hub.observe(Observation::Applied(from, applied));
     }
     counter::note_applied(hub, gateway);
 }
 
 /// Repeats what the keeper says instead of pulses. Returns whether the pulses begin.
 async fn send_signs(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<bool> {
-    let is_over = |it: &Keeper| it.epoch() != epoch || it.sign() == Some(Input::Resigned(epoch));
-    while !hub.within(PULSE_EVERY, |it| it.leads() || is_over(it)).await {
-        if hub.keeper().sign() == Some(Input::Promoting(epoch)) {
+    let is_over =
+        |it: &Keeper| it.epoch() != epoch || it.announcement() == Some(Input::Resigned(epoch));
+    while !hub.wait_at_most(PULSE_EVERY, |it| it.gate_leads() || is_over(it)).await {
+        if hub.keeper().announcement() == Some(Input::Promoting(epoch)) {
             link.send(&FromPrimary::Promoting).await?;
         }
     }
@@ -199,7 +200,7 @@ async fn send_pulses(
     loop {
         tokio::select! {
             biased;
-            () = hub.when(|keeper| keeper.gate() != Gate::Lead { epoch }) => {
+            () = hub.wait_until(|keeper| keeper.gate() != Gate::Lead { epoch }) => {
                 return send_signs(hub, &mut link, epoch).await.map(drop);
             }
             () = link.readable() => {
@@ -207,10 +208,10 @@ async fn send_pulses(
                 urgent_until = None;
                 continue;
             }
-            () = hub.when(|keeper| keeper.serves_at() != served_at) => {}
+            () = hub.wait_until(|keeper| keeper.serving_port() != served_at) => {}
             () = sleep_until(due) => {}
         }
-        served_at = hub.keeper().serves_at();
+        served_at = hub.keeper().serving_port();
         // The writers wait for the first answer, which the standby gives only when it follows.
         let is_urgent = served_at.is_none() && Some(Instant::now()) < urgent_until;
         due = rhythm::next(if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY });
@@ -228,26 +229,26 @@ fn pulse(hub: &Hub, slots: &Slots, archive: &Archive, to: ServerId) -> Option<Fr
         end: pulse.wal.end(),
         checkpointed: pulse.checkpointed,
         is_established: pulse.is_established,
-        archived: keeper.notes().archived,
+        archived: keeper.persistent_state().archived,
         lacks_wal: archive.lacks_wal_of(to),
         archives: archive.archives(),
         slots: slots.primary_slots(),
-        serves_at: keeper.serves_at(),
+        serves_at: keeper.serving_port(),
         defects: keeper.served_defects(),
-        confirmed: keeper.durable(),
+        confirmed: keeper.commit_lsn(),
         progress: keeper.progress(),
     })
 }
 
-fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: Epoch, answered: &Answered) {
-    let Answered { sent_ns, caught_up, has_pool, is_intact, is_blank, progress } = *answered;
-    hub.learn(News::Progress(from, progress));
-    hub.learn(News::Blank(from, is_blank));
+fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: Epoch, answered: &PulseAnswer) {
+    let PulseAnswer { sent_ns, caught_up, has_pool, is_intact, is_blank, progress } = *answered;
+    hub.observe(Observation::Progress(from, progress));
+    hub.observe(Observation::Blank(from, is_blank));
     if let Some(is_intact) = is_intact {
-        hub.learn(News::Drift(DriftNews::Standby(from, is_intact)));
+        hub.observe(Observation::Drift(DriftEvent::Standby(from, is_intact)));
     }
     gateway.follower(from, |it| it.has_pool = has_pool);
-    hub.learn(News::Applied(from, gateway.follower(from, |it| it.applied)));
-    let answer = Answer { epoch, caught_up };
-    hub.step_aged(sent_ns, |age_ms| Input::Answered { from, age_ms, answer });
+    hub.observe(Observation::Applied(from, gateway.follower(from, |it| it.applied)));
+    let answer = PulseReply { epoch, caught_up };
+    hub.on_aged_input(sent_ns, |age_ms| Input::PulseAnswered { from, age_ms, answer });
 }

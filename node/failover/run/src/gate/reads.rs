@@ -6,18 +6,18 @@ use std::time::Duration;
 use pgraft_failover::{Epoch, Lsn, ServerId};
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::keeper::Keeper;
-use pgraft_supervisor::reads::{ASK_MS, Ask, LOAN_MS, Offer};
-use pgraft_supervisor::{Gate, Input, Supervisor, Wal};
+use pgraft_supervisor::reads::{ASK_MS, LOAN_MS, LeaseGrant, LeaseRequest};
+use pgraft_supervisor::{Gate, Input, Supervisor, WalHistory};
 use tokio::time::{sleep, timeout};
 
 use super::RETRY;
+use crate::error::{RepeatedWarning, Result};
 use crate::files;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::protocol::{Link, Purpose, Reply, dial};
 use crate::postgres::records::Reader;
-use crate::scope::{aside, in_time};
-use crate::trouble::{Repeated, Result};
+use crate::scope::{run_blocking, with_timeout};
 
 const LIMIT: Duration = Duration::from_millis(LOAN_MS as u64);
 const ASK_EVERY: Duration = Duration::from_millis(ASK_MS as u64);
@@ -31,10 +31,15 @@ pub(super) async fn lend(hub: &Hub, mut link: Link, to: ServerId, gate: Gate) ->
     let borrower = (to, files::random());
     link.send(&Reply::Accepted).await?;
     loop {
-        let (wants, replayed) = in_time(LIMIT * 4, link.receive()).await?;
+        let (wants, replayed) = with_timeout(LIMIT * 4, link.receive()).await?;
         let leads = hub.keeper().gate() == gate;
-        let asked = leads.then_some(Input::Asked(borrower, Ask { wants, replayed }));
-        let Some(offer) = asked.and_then(|asked| hub.answer(asked).offer) else { return Ok(()) };
+        let asked = leads.then_some(Input::LeaseRequested(
+            borrower,
+            LeaseRequest { wants_lease: wants, replayed },
+        ));
+        let Some(offer) = asked.and_then(|asked| hub.answer_input(asked).lease_grant) else {
+            return Ok(());
+        };
         link.send(&(offer.ms, offer.released, offer.waiting)).await?;
     }
 }
@@ -52,17 +57,17 @@ pub(super) async fn borrow(hub: &'static Hub, links: &'static Links) {
         Gate::Follow { primary, epoch } if hub.has_fresh_reads() => Some((primary, epoch)),
         _ => None,
     };
-    let mut failures = Repeated::default();
+    let mut failures = RepeatedWarning::default();
     loop {
-        let ((primary, epoch), mut link) = (hub.until(source).await, None);
+        let ((primary, epoch), mut link) = (hub.wait_for(source).await, None);
         let work = async {
             let dialed =
-                in_time(LIMIT * 4, dial(hub, links, primary, Purpose::Reads { epoch })).await;
+                with_timeout(LIMIT * 4, dial(hub, links, primary, Purpose::Reads { epoch })).await;
             ask(hub, link.insert(dialed?.0), epoch).await
         };
         let failed = tokio::select! {
             biased;
-            () = hub.when(|keeper| source(keeper) != Some((primary, epoch))) => None,
+            () = hub.wait_until(|keeper| source(keeper) != Some((primary, epoch))) => None,
             ended = work => Some(ended),
         };
         if let Some(failure) = failed {
@@ -71,7 +76,7 @@ pub(super) async fn borrow(hub: &'static Hub, links: &'static Links) {
             sleep(RETRY).await;
             continue;
         }
-        hub.step(Input::Returned);
+        hub.on_input(Input::FreshReadsOff);
         if let Some(mut link) = link {
             let _ends_by_itself = timeout(ASK_EVERY, link.send(&(false, 0))).await;
             // To close it with an unread answer could discard the message.
@@ -88,22 +93,24 @@ async fn ask(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<()> {
         note_replay(hub).await;
         let sent_ns = now_ns();
         let declines_lease = hub.fence.declines_lease.load(Ordering::Relaxed);
-        hub.step(Input::Asking { at: sent_ns, declines_lease });
-        let Ask { wants, replayed } = next_question(&hub.keeper());
+        hub.on_input(Input::RequestingLease { at: sent_ns, declines_lease });
+        let LeaseRequest { wants_lease: wants, replayed } = next_question(&hub.keeper());
         let exchange = async {
             link.send(&(wants, replayed)).await?;
             link.receive().await
         };
-        let (ms, released, waiting) = in_time(LIMIT, exchange).await?;
-        let offer = Offer { epoch, ms, released, waiting };
-        hub.step_aged(sent_ns, |age_ms| Input::Offered(offer, age_ms));
+        let (ms, released, waiting) = with_timeout(LIMIT, exchange).await?;
+        let offer = LeaseGrant { epoch, ms, released, waiting };
+        hub.on_aged_input(sent_ns, |age_ms| Input::LeaseGranted(offer, age_ms));
         match (std::mem::replace(&mut wanted, wants), wants) {
             (false, true) => tracing::info!("this standby takes a read lease"),
             (true, false) => tracing::info!("no read lease; fresh reads now ask the primary"),
             _ => {}
         }
         let unreported = async {
-            while next_question(&hub.keeper()).wants == wants && flushed.changed().await.is_ok() {
+            while next_question(&hub.keeper()).wants_lease == wants
+                && flushed.changed().await.is_ok()
+            {
                 let lsn = *flushed.borrow();
                 sleep(REPORT_WAIT).await;
                 if wants && hub.keeper().replayed() < lsn {
@@ -130,7 +137,7 @@ async fn until_wanted(hub: &Hub, sent_ns: u64) {
                 sleep(REPLAY_POLL).await;
             }
         } else {
-            aside(move || fence.wanted.wait_beyond(sent_ns - 1, ASK_EVERY)).await;
+            run_blocking(move || fence.wanted.wait_beyond(sent_ns - 1, ASK_EVERY)).await;
         }
     }
 }
@@ -139,11 +146,11 @@ async fn note_replay(hub: &Hub) {
     let found = timeout(ASK_EVERY, replayed(hub)).await.ok().flatten();
     let lsn = hub.keeper().replayed().max(found.unwrap_or(Lsn::INVALID));
     let id = hub.keeper().id().unwrap_or_default();
-    hub.step(Input::Replayed(id, lsn));
+    hub.on_input(Input::Replayed(id, lsn));
 }
 
-fn next_question(keeper: &Keeper) -> Ask {
-    keeper.supervisor().map(Supervisor::ask).unwrap_or_default()
+fn next_question(keeper: &Keeper) -> LeaseRequest {
+    keeper.supervisor().map(Supervisor::lease_request).unwrap_or_default()
 }
 
 /// A position up to which all whole records are replayed. The flushed WAL can end inside of a
@@ -152,11 +159,12 @@ async fn replayed(hub: &Hub) -> Option<Lsn> {
     let (flushed, known) = (hub.keeper().flushed(), next_question(&hub.keeper()).replayed);
     let instance = hub.instance().filter(|_| known < flushed.lsn)?;
     let sizes @ (_, page_bytes) = (instance.segment_bytes, instance.page_bytes);
-    let lsn = instance.report(false).await.ok()?.replayed;
+    let lsn = instance.wal_report(false).await.ok()?.replayed;
     if lsn >= flushed.lsn || !flushed.lsn.is_multiple_of(page_bytes) {
         return Some(lsn);
     }
-    let mut reader = Reader::new(hub.options.pgdata.join("pg_wal"), Wal(vec![flushed]), sizes);
-    let is_cut = aside(move || reader.may_continue(lsn, flushed.lsn)).await;
+    let mut reader =
+        Reader::new(hub.options.pgdata.join("pg_wal"), WalHistory(vec![flushed]), sizes);
+    let is_cut = run_blocking(move || reader.may_continue(lsn, flushed.lsn)).await;
     Some(if is_cut { flushed.lsn } else { lsn })
 }

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use pgraft_supervisor::keeper::Fact;
+use pgraft_supervisor::keeper::PostgresEvent;
 use tokio::time::sleep_until;
 
 use crate::rhythm;
@@ -38,21 +38,21 @@ impl Traffic {
     }
 
     /// This never returns.
-    pub(super) async fn watch<T>(&self, report: impl Fn(Fact)) -> T {
+    pub(super) async fn watch<T>(&self, report: impl Fn(PostgresEvent)) -> T {
         loop {
             sleep_until(rhythm::next(LOOK_EVERY)).await;
             self.look().into_iter().for_each(&report);
         }
     }
 
-    fn look(&self) -> Option<Fact> {
+    fn look(&self) -> Option<PostgresEvent> {
         self.looks.update(|looks| looks.saturating_add(1));
         self.silent_looks.update(|looks| looks.map(|it| it.saturating_add(1)));
         let advances = self.has_wal.take() && self.looks.get() > LASTING_LOOKS;
         if self.silent_looks.get() > Some(SILENT_LOOKS_MAX) {
-            return Some(Fact::HeldUp);
+            return Some(PostgresEvent::Blocked);
         }
-        advances.then_some(Fact::Advancing)
+        advances.then_some(PostgresEvent::Advancing)
     }
 }
 
@@ -62,14 +62,14 @@ mod tests {
 
     #[test]
     fn wal_is_progress_only_on_a_lasting_stream_to_a_working_receiver() {
-        use Fact::{Advancing, HeldUp};
+        use PostgresEvent::{Advancing, Blocked};
         let traffic = Traffic::default();
         traffic.set_streaming(true);
         let look = |bytes: usize| {
             traffic.on_arrival(&vec![0; bytes]);
             traffic.look()
         };
-        assert!(matches!([999; 4].map(look), [None, None, Some(Advancing), Some(HeldUp)]));
+        assert!(matches!([999; 4].map(look), [None, None, Some(Advancing), Some(Blocked)]));
         traffic.on_report();
         assert!(matches!([KEEPALIVE_BYTES, 999].map(look), [None, Some(Advancing)]));
     }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use pgraft_run_types::control::Role;
+use pgraft_run_types::status::Role;
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::Keeper;
 use tokio::time::timeout;
 
+use crate::error::retryable;
 use crate::hub::Hub;
 use crate::postgres::children::run_tool;
 use crate::scope;
-use crate::trouble::passing;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const WORK: &str = "the announcement of the role";
@@ -19,7 +19,11 @@ const WORK: &str = "the announcement of the role";
 /// killed as the primary, and still have its address.
 fn role(hub: &Hub, keeper: &Keeper) -> Role {
     let is_alone = keeper.phase() == Phase::Abandoned && hub.instance().is_some();
-    if is_alone || (keeper.leads() && hub.fence.is_open()) { Role::Primary } else { Role::Standby }
+    if is_alone || (keeper.gate_leads() && hub.fence.is_open()) {
+        Role::Primary
+    } else {
+        Role::Standby
+    }
 }
 
 /// Returns at the end of the program, when a primary has given up its virtual address, for example.
@@ -30,14 +34,14 @@ pub(crate) async fn announce(hub: &Hub) {
         let next = |it: &Keeper| Some(role(hub, it)).filter(|it| Some(*it) != announced);
         let role = tokio::select! {
             biased;
-            new = hub.until(next) => new,
-            _ = hub.until(Keeper::result) => return,
+            new = hub.wait_for(next) => new,
+            _ = hub.wait_for(Keeper::exit_result) => return,
         };
         announced = Some(role);
         let mut command = hub.programs.shell(line, &options.pgdata);
         command.env("PGRAFT_ROLE", role.name()).env("PGRAFT_NAME", &options.name);
         let result = timeout(LIMIT, scope::named(WORK, run_tool("--on-role-change", &mut command)));
-        let killed = |_| passing(format!("--on-role-change was killed after {LIMIT:?}"));
-        hub.tried(WORK, result.await.unwrap_or_else(killed));
+        let killed = |_| retryable(format!("--on-role-change was killed after {LIMIT:?}"));
+        hub.report_result(WORK, result.await.unwrap_or_else(killed));
     }
 }

@@ -8,11 +8,11 @@ use pgraft_supervisor::Effects;
 use tokio::sync::watch;
 
 use super::{Hub, NS_PER_MS};
-use crate::generation::Stage;
+use crate::generation::TakeOverStage;
 
 /// How long commits wait for the replay of fresh standbys.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Delay {
+pub(super) struct ReplayDelay {
     /// A position that waits only for that, and since when.
     waiting: Option<(Lsn, u64)>,
     mean_ns: u64,
@@ -41,7 +41,7 @@ impl Hub {
     }
 
     pub(super) fn set_fence(&self, effects: &Effects) {
-        let (time_ns, leads) = (self.time_ms.get() * NS_PER_MS, self.keeper().leads());
+        let (time_ns, leads) = (self.time_ms.get() * NS_PER_MS, self.keeper().gate_leads());
         let after = |ms: u32| if ms == 0 { 0 } else { time_ns + u64::from(ms) * NS_PER_MS };
         self.fence.covered.advance(effects.covered);
         self.fence.is_delayed.store(self.keeper().delay_ms().is_some(), Ordering::Release);
@@ -51,7 +51,8 @@ impl Hub {
             true => self.fence.demands_fresh_reads().then_some(u64::MAX),
             false => Some(after(effects.fresh_ms)),
         });
-        let is_closed = self.record.borrow().as_ref().is_some_and(|it| it.stage == Stage::Closed);
+        let is_closed =
+            self.record.borrow().as_ref().is_some_and(|it| it.stage == TakeOverStage::Closed);
         let is_barred =
             is_closed || self.ignores_fresh_reads() || self.keeper().shuts_clients_out();
         self.fence.open_until(match effects.is_readable && !is_barred {
@@ -64,7 +65,7 @@ impl Hub {
         if !self.keeper().is_draining() {
             self.fence.hold_since(0);
         }
-        if let Some(ms) = effects.lent_ms
+        if let Some(ms) = effects.read_lease_ms
             && self.fence.has_readers.swap(ms > 0, Ordering::Relaxed)
             && ms == 0
         {
@@ -77,15 +78,15 @@ impl Hub {
     pub(super) fn release(&self, lsn: Lsn) {
         self.released.send_if_modified(|flushed| std::mem::replace(flushed, lsn) != lsn);
         let keeper = self.keeper();
-        let durable = if keeper.leads() { keeper.durable() } else { keeper.flushed().lsn };
+        let durable = if keeper.gate_leads() { keeper.commit_lsn() } else { keeper.flushed().lsn };
         let is_new = self.durable.send_if_modified(|it| std::mem::replace(it, durable) != durable);
-        let Delay { mut waiting, mut mean_ns } = self.delay.take();
-        if keeper.leads() {
+        let ReplayDelay { mut waiting, mut mean_ns } = self.delay.take();
+        if keeper.gate_leads() {
             waiting = waiting.or_else(|| is_new.then(|| (durable, now_ns())));
             if let Some((_, since_ns)) = waiting.take_if(|(at, _)| *at <= lsn) {
                 mean_ns = (mean_ns * 15 + now_ns() - since_ns) / 16;
             }
-            self.delay.set(Delay { waiting, mean_ns });
+            self.delay.set(ReplayDelay { waiting, mean_ns });
         }
     }
 }

@@ -5,60 +5,64 @@ use std::time::Duration;
 use pgraft_client::report::{Member, Report};
 use pgraft_client::rpc::Op;
 use pgraft_founding::{Awaited, Database, Decision, Facts, FirstMember, Refusal, Stage, decide};
-use pgraft_supervisor::keeper::{Condition, Directory, Outcome};
+use pgraft_supervisor::keeper::{InspectedDirectory, JobOutcome, PgdataCondition};
 use tokio::time::sleep;
 
-use super::{Jobs, exchange, leaving};
+use super::{Jobs, era_switch, leaving};
 use crate::config::{self, Configuration};
 use crate::directory::{self, major_of};
+use crate::error::{Result, retryable};
 use crate::gate::Gateway;
 use crate::hub::Hub;
 use crate::node::REQUEST_LIMIT;
-use crate::notes::found_in;
 use crate::postgres::recovery;
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
+use crate::scope::run_blocking;
+use crate::state_files::found_in;
 use crate::{founding, machine};
 
 const RETRY: Duration = Duration::from_millis(100);
 
-pub(crate) async fn examine(hub: &Hub, gateway: &Gateway, jobs: &Jobs) -> Result<Directory> {
-    let (options, notes) = (hub.options, hub.keeper().notes());
-    let (pgdata, is_usable) = (&options.pgdata, notes.condition == Condition::Usable);
-    if let Some(position) = aside(|| leaving::released_at(options)).await? {
-        return Ok(Directory::Released(position));
+pub(crate) async fn examine(
+    hub: &Hub,
+    gateway: &Gateway,
+    jobs: &Jobs,
+) -> Result<InspectedDirectory> {
+    let (options, notes) = (hub.options, hub.keeper().persistent_state());
+    let (pgdata, is_usable) = (&options.pgdata, notes.condition == PgdataCondition::Usable);
+    if let Some(position) = run_blocking(|| leaving::released_at(options)).await? {
+        return Ok(InspectedDirectory::Released(position));
     }
     // With a new folder for its node, an abandoned server can found a cluster.
-    if aside(|| leaving::abandoned(pgdata))
+    if run_blocking(|| leaving::abandoned(pgdata))
         .await?
         .is_some_and(|(by, _)| by == notes.marker.identity)
     {
-        return Ok(Directory::Abandoned);
+        return Ok(InspectedDirectory::Abandoned);
     }
     if !is_usable || major_of(pgdata)?.is_none() {
         jobs.claim_directory().await?;
     }
-    aside(|| directory::finish(pgdata)).await?;
+    run_blocking(|| directory::finish(pgdata)).await?;
     gateway.load_schedule(false).await?;
     if is_usable {
-        aside(|| exchange::enable_again(options)).await?;
+        run_blocking(|| era_switch::enable_again(options)).await?;
         directory::check_contents(pgdata)?;
     }
     if major_of(pgdata)?.is_none() {
-        return Ok(Directory::Empty);
+        return Ok(InspectedDirectory::Empty);
     }
     match hub.programs.control_data(pgdata).await {
-        Ok(it) => Ok(Directory::Found(found_in(pgdata, it.system())?, it.consistent_at())),
+        Ok(it) => Ok(InspectedDirectory::Found(found_in(pgdata, it.system())?, it.consistent_at())),
         Err(why) if is_usable => Err(why),
         Err(why) => {
             tracing::info!("the data directory is unusable, as the notes say: {why}");
-            Ok(Directory::Empty)
+            Ok(InspectedDirectory::Empty)
         }
     }
 }
 
 /// Waits until a majority has shown that there is a cluster, or that this server may found it.
-pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Result<Outcome> {
+pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Result<JobOutcome> {
     // A request that went to a leader which has just failed uses up its whole time.
     let mut limit = RETRY * 2;
     loop {
@@ -76,7 +80,7 @@ pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Res
                 Err(trouble) => trouble.to_string(),
             },
         };
-        if !hub.keeper().is_excluded() && hub.transition().is_none() {
+        if !hub.keeper().is_excluded() && hub.take_over_state().is_none() {
             jobs.tell(format!("waiting for {waits_for}"));
         } else {
             jobs.progress.take();
@@ -85,24 +89,24 @@ pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Res
     }
     let is_outdated =
         hub.instance().is_some() && config::forget_earlier_cluster(hub, config).await?;
-    Ok(if is_outdated { Outcome::NeedsStart } else { Outcome::Done })
+    Ok(if is_outdated { JobOutcome::NeedsStart } else { JobOutcome::Done })
 }
 
 async fn prepare_joining(hub: &Hub, node: &Report) -> Result<()> {
     let options = hub.options;
     directory::check_not_abandoned(&options.pgdata)?;
-    founding::check_same_cluster(options, hub.keeper().notes().marker.identity, node)?;
+    founding::check_same_cluster(options, hub.keeper().persistent_state().marker.identity, node)?;
     if hub.instance().is_none() {
         return Ok(());
     }
-    aside(|| founding::use_consent(&options.pgdata)).await
+    run_blocking(|| founding::use_consent(&options.pgdata)).await
 }
 
 /// Returns the status of the node if this server may found the cluster, or else what it waits for.
 async fn prepare_founding(hub: &Hub) -> Result<Report> {
-    let (options, notes) = (hub.options, hub.keeper().notes());
-    let leader = hub.node.report(Op::LeaderStatus).await.or(passing("a leader"))?;
-    let node = hub.node.report(Op::Status).await.or(passing("its node"))?;
+    let (options, notes) = (hub.options, hub.keeper().persistent_state());
+    let leader = hub.node.report(Op::LeaderStatus).await.or(retryable("a leader"))?;
+    let node = hub.node.report(Op::Status).await.or(retryable("its node"))?;
     let known = founding::report_in(&node);
     let first_member = |member: &Member| {
         let answer = known.others.iter().find(|it| it.name == member.name);
@@ -126,9 +130,9 @@ async fn prepare_founding(hub: &Hub) -> Result<Report> {
         call: known.call,
         has_listened: known.has_listened,
     };
-    obstacle(decide(&facts), &known).map_or(Ok(()), passing)?;
+    obstacle(decide(&facts), &known).map_or(Ok(()), retryable)?;
     let installed = hub.node.install(&options.installation).await;
-    installed.or_else(|why| passing(format!("the installation of the machine: {why}")))?;
+    installed.or_else(|why| retryable(format!("the installation of the machine: {why}")))?;
     Ok(node)
 }
 
@@ -179,12 +183,12 @@ fn obstacle(decision: Decision<'_>, known: &pgraft_founding::Report) -> Option<S
 
 /// This runs before the first start of PostgreSQL, and again after it.
 async fn begin_founding(hub: &Hub, node: Report) -> Result<()> {
-    let (options, marker) = (hub.options, hub.keeper().notes().marker);
+    let (options, marker) = (hub.options, hub.keeper().persistent_state().marker);
     if hub.instance().is_none() {
         // `init_command` can have restored a backup.
         return recovery::check_finished(hub.programs, options).await;
     }
-    aside(move || {
+    run_blocking(move || {
         founding::use_consent(&options.pgdata)?;
         founding::note_members(&options.pgdata, marker.identity, &node, 1)
     })

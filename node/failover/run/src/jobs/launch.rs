@@ -3,19 +3,19 @@
 use pgraft_failover::Timeline;
 use tokio::process::Command;
 
+use crate::error::Result;
 use crate::hub::Hub;
 use crate::link::local;
 use crate::postgres::logical;
 use crate::postgres::programs::ControlData;
-use crate::postgres::settings::{Configured, PRELOAD, without_pgraft};
+use crate::postgres::settings::{ConfiguredSettings, PRELOAD, without_pgraft};
 use crate::sql;
-use crate::trouble::Result;
 
 /// An ordinary server gets only what it needs to start, and to replay all its WAL.
 const FOR_ORDINARY: [&str; 5] = [PRELOAD, "data_directory", "pgraft.", "recovery_", "wal_level"];
 
 #[derive(Clone, Copy)]
-pub(super) enum Purpose {
+pub(super) enum LaunchMode {
     /// A standby of the cluster. If it `restores`, it gets WAL without the gate.
     Standby { restores: bool },
     /// A former standby replays this timeline to its end, and becomes an ordinary server.
@@ -27,14 +27,14 @@ pub(super) enum Purpose {
 }
 
 pub(super) struct Launch {
-    pub(super) purpose: Purpose,
-    pub(super) configured: Configured,
+    pub(super) purpose: LaunchMode,
+    pub(super) configured: ConfiguredSettings,
     pub(super) control: ControlData,
 }
 
 impl Launch {
     pub(super) fn command(&self, hub: &Hub) -> Result<Command> {
-        let (options, is_single) = (hub.options, matches!(self.purpose, Purpose::Single));
+        let (options, is_single) = (hub.options, matches!(self.purpose, LaunchMode::Single));
         let settings = self.settings(hub)?;
         let mut command = hub.programs.command("postgres");
         command.args(is_single.then_some("--single")).arg("-D").arg(&options.pgdata);
@@ -48,7 +48,7 @@ impl Launch {
     fn settings(&self, hub: &Hub) -> Result<Vec<(&'static str, String)>> {
         let Launch { purpose, configured, control } = self;
         let mut all = configured.for_cluster(hub.options, control.sizes().0)?;
-        if let Purpose::Leave(_) | Purpose::Alone = purpose {
+        if let LaunchMode::Leave(_) | LaunchMode::Alone = purpose {
             all.retain(|(name, _)| FOR_ORDINARY.iter().any(|start| name.starts_with(start)));
             // An old value in a file is emptied once, but no file outranks the command line.
             let mut options = hub.options.postgres_options.iter().map(|it| it.to_string_lossy());
@@ -56,7 +56,7 @@ impl Launch {
                 all.push(("synchronous_standby_names", String::new()));
             }
         }
-        let recovers = matches!(purpose, Purpose::Standby { .. } | Purpose::Leave(_));
+        let recovers = matches!(purpose, LaunchMode::Standby { .. } | LaunchMode::Leave(_));
         all.extend(configured.raised(recovers.then_some(control)));
         let [.., (name, limit)] = configured.limits(None);
         let slots = sql::least_slots(hub, configured)?;
@@ -64,7 +64,7 @@ impl Launch {
         let folders = configured.get("unix_socket_directories");
         let folders = [folders.trim(), &hub.sockets.to_string_lossy()].join(",");
         all.push(("unix_socket_directories", folders.trim_start_matches(',').to_owned()));
-        if let Purpose::Standby { restores } = purpose {
+        if let LaunchMode::Standby { restores } = purpose {
             all.extend([
                 ("synchronous_standby_names", hub.counter_name.clone()),
                 ("primary_conninfo", local::connection_string(hub, local::RECEIVER_PORT)),
@@ -75,7 +75,7 @@ impl Launch {
             let own = hub
                 .keeper()
                 .cluster()
-                .filter(|it| *restores && it.discards.taken > it.timeline)
+                .filter(|it| *restores && it.discards.last_foreign_timeline > it.timeline)
                 .map(|it| it.timeline);
             all.extend(own.map(|it| ("recovery_target_timeline", it.to_string())));
             let is_late = hub.keeper().delay_ms().is_some();
@@ -84,17 +84,17 @@ impl Launch {
             return Ok(all);
         }
         match purpose {
-            Purpose::Leave(timeline) => all.extend([
+            LaunchMode::Leave(timeline) => all.extend([
                 ("recovery_target_timeline", timeline.to_string()),
                 ("restore_command", "false".to_owned()),
                 ("hot_standby", "off".to_owned()),
             ]),
             // The extension refuses a start without the fence.
-            Purpose::Single => all.extend([
+            LaunchMode::Single => all.extend([
                 (PRELOAD, without_pgraft(configured.get(PRELOAD))),
                 ("synchronous_standby_names", String::new()),
             ]),
-            Purpose::Standby { .. } | Purpose::Alone => {}
+            LaunchMode::Standby { .. } | LaunchMode::Alone => {}
         }
         Ok(all)
     }

@@ -15,13 +15,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::archive::{Archive, numbers};
 use crate::directory::ABANDONED;
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::options::Options;
 use crate::postgres::logical;
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
+use crate::scope::run_blocking;
 use crate::{discards, files};
 
 /// How long the stopped primary waits for a majority of the nodes.
@@ -43,19 +43,19 @@ pub(super) fn released_at(options: &Options) -> Result<Option<Position>> {
 pub(crate) async fn seal(hub: &Hub, epoch: Epoch) -> Result<Position> {
     let control = hub.programs.control_data(&hub.options.pgdata).await?;
     if !control.is_shut_down() {
-        return passing("PostgreSQL has not shut down cleanly; see its log, and try again");
+        return retryable("PostgreSQL has not shut down cleanly; see its log, and try again");
     }
     let (began, lsn) = (Instant::now(), control.checkpoint_lsn());
     loop {
         let _the_command_fails_too = read_linearizably(hub, REQUEST_LIMIT).await;
         let command = hub.keeper().cluster().and_then(|it| release::last_command(it, epoch));
         let Some(command) = command else {
-            return passing("another server has taken over; try again on that one");
+            return retryable("another server has taken over; try again on that one");
         };
         match hub.node.command(&command).await {
             Ok(_) => return Ok(Position { timeline: control.timeline(), lsn }),
             Err(trouble) if began.elapsed() > MAJORITY_LIMIT => {
-                return passing(format!("this needs a majority of the nodes: {trouble}"));
+                return retryable(format!("this needs a majority of the nodes: {trouble}"));
             }
             Err(_) => sleep(RETRY).await,
         }
@@ -64,15 +64,15 @@ pub(crate) async fn seal(hub: &Hub, epoch: Epoch) -> Result<Position> {
 
 pub(crate) async fn record_release(options: &Options, position: Position) -> Result<()> {
     let path = release_file(options);
-    aside(move || files::store(&path, &position)).await
+    run_blocking(move || files::store(&path, &position)).await
 }
 
 pub(crate) async fn unmark(options: &'static Options) -> Result<()> {
     let pgdata = &options.pgdata;
     // Without the marker, the data directory is no longer ours.
     if files::exists(&pgdata.join(MARKER))? {
-        aside(|| {
-            logical::prune(pgdata, pgraft_supervisor::slots::Launch::default())?;
+        run_blocking(|| {
+            logical::prune(pgdata, pgraft_supervisor::slots::SlotPolicy::default())?;
             files::remove(&pgdata.join("pg_wal/pgraft.probe"))?;
             crate::founding::record_release(pgdata)?;
             files::remove(&pgdata.join(MARKER))
@@ -92,13 +92,13 @@ pub(super) fn abandoned(pgdata: &Path) -> Result<Option<(u64, Timeline)>> {
 
 pub(crate) async fn abandon(hub: &Hub, archive: &Archive) -> Result<()> {
     let pgdata = &hub.options.pgdata;
-    let identity = hub.keeper().notes().marker.identity;
+    let identity = hub.keeper().persistent_state().marker.identity;
     // This cannot be undone, so a data directory that cannot start is refused first.
     hub.programs.control_data(pgdata).await?;
     let timeline = numbers::after_gap(hub, archive).await?;
     let (holds, drops) = (hub.keeper().holds_subscriptions(), hub.keeper().drops_slots());
     discards::hold_subscriptions(hub.options, holds).await?;
-    aside(move || {
+    run_blocking(move || {
         if drops {
             logical::drop_all(pgdata)?;
             // A former primary needs the new timeline, too: a successor's can be in the archive.

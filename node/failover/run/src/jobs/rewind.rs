@@ -4,36 +4,36 @@ use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, ServerId, TakeOver, Timeline};
 use pgraft_run_types::control::FOLDER;
-use pgraft_supervisor::directory::Rewind;
-use pgraft_supervisor::keeper::Outcome;
+use pgraft_supervisor::directory::RewindResult;
+use pgraft_supervisor::keeper::JobOutcome;
 use pgraft_supervisor::take_over::replacing;
 use tokio::time::timeout;
 
 use super::Jobs;
 use crate::directory::{REMOVED_WAL, lost_wal};
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::link::protocol::{Purpose, dial};
 use crate::link::{Links, local};
 use crate::postgres::children::run_reading;
-use crate::postgres::marks::{Marks, Name};
 use crate::postgres::own_files;
-use crate::postgres::timelines::Timelines;
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
-use crate::{files, shelves};
+use crate::postgres::timelines::TimelineFiles;
+use crate::postgres::wal_folder::{WalFile, WalFolder};
+use crate::scope::run_blocking;
+use crate::{era_folders, files};
 
 const FLUSH_LIMIT: Duration = Duration::from_secs(1);
 
 /// What `pg_rewind --progress` has printed. In versions 14 to 18, it announces the amount before
 /// its first change.
 #[derive(Default)]
-struct Said {
+struct RewindOutput {
     is_connected: bool,
     has_begun: bool,
     has_failed: bool,
 }
 
-impl Said {
+impl RewindOutput {
     fn read(&mut self, line: &str) {
         let has = |start| line.strip_prefix("pg_rewind: ").is_some_and(|it| it.starts_with(start));
         self.is_connected |= has("connected to server");
@@ -41,45 +41,53 @@ impl Said {
         self.has_failed |= has("error:") || has("fatal:");
     }
 
-    fn failure(&self) -> Rewind {
+    fn failure(&self) -> RewindResult {
         match self {
-            Said { has_begun: true, .. } | Said { has_failed: false, .. } => Rewind::Broken,
-            Said { is_connected: true, .. } => Rewind::Unchanged,
-            Said { .. } => Rewind::Unconnected,
+            RewindOutput { has_begun: true, .. } | RewindOutput { has_failed: false, .. } => {
+                RewindResult::Broken
+            }
+            RewindOutput { is_connected: true, .. } => RewindResult::Unchanged,
+            RewindOutput { .. } => RewindResult::Unconnected,
         }
     }
 }
 
-pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> Outcome {
+pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> JobOutcome {
     let options = hub.options;
-    let inner = match aside(|| shelves::inner_part(options)).await {
+    let inner = match run_blocking(|| era_folders::inner_part(options)).await {
         Ok(inner) => inner,
-        Err(why) => return Outcome::NotRewound(Rewind::Unconnected, why.to_string()),
+        Err(why) => return JobOutcome::NotRewound(RewindResult::Unconnected, why.to_string()),
     };
     if let Some(kept) = inner {
         let why = format!(
             "it would delete the kept database in {}, so this server needs a copy",
             kept.display()
         );
-        return Outcome::NotRewound(Rewind::Unchanged, why);
+        return JobOutcome::NotRewound(RewindResult::Unchanged, why);
     }
     if let Some(why) = jobs.plan.borrow().unreadable_wal.clone() {
-        return Outcome::NotRewound(Rewind::Unchanged, format!("the primary cannot read {why}"));
+        return JobOutcome::NotRewound(
+            RewindResult::Unchanged,
+            format!("the primary cannot read {why}"),
+        );
     }
     if let Err(why) = save_wal(hub).await {
-        return Outcome::NotRewound(Rewind::Unchanged, format!("its WAL cannot be saved: {why}"));
+        return JobOutcome::NotRewound(
+            RewindResult::Unchanged,
+            format!("its WAL cannot be saved: {why}"),
+        );
     }
-    hub.tried(
+    hub.report_result(
         "the replacement of read-only files",
-        aside(|| own_files::make_writable(options)).await,
+        run_blocking(|| own_files::make_writable(options)).await,
     );
-    let (mut command, mut said) = (hub.programs.tool("pg_rewind"), Said::default());
+    let (mut command, mut said) = (hub.programs.tool("pg_rewind"), RewindOutput::default());
     command.args(["--no-ensure-shutdown", "--progress", "--source-server"]);
     command.arg(local::connection_string(hub, local::TOOL_PORT));
     command.arg("--target-pgdata").arg(&hub.options.pgdata);
     match run_reading("pg_rewind", jobs.as_writer(&mut command), |line| said.read(line)).await {
-        Ok(()) => Outcome::Done,
-        Err(why) => Outcome::NotRewound(said.failure(), why.to_string()),
+        Ok(()) => JobOutcome::Done,
+        Err(why) => JobOutcome::NotRewound(said.failure(), why.to_string()),
     }
 }
 
@@ -90,7 +98,8 @@ async fn removed_records(hub: &Hub, timeline: Timeline) -> Result<Option<Lsn>> {
     let [fork, quorum] = ends.map(|lsn| Position { timeline, lsn });
     let pgdata = &hub.options.pgdata;
     let sizes = hub.programs.control_data(pgdata).await?.sizes();
-    let is_cut = aside(move || Timelines::of(pgdata).is_cut(fork, quorum, sizes)).await?;
+    let is_cut =
+        run_blocking(move || TimelineFiles::of(pgdata).is_cut(fork, quorum, sizes)).await?;
     Ok((!is_cut).then_some(fork.lsn))
 }
 
@@ -98,7 +107,7 @@ async fn removed_records(hub: &Hub, timeline: Timeline) -> Result<Option<Lsn>> {
 /// no room for it, the server is copied, which keeps all its old files.
 async fn save_wal(hub: &Hub) -> Result<()> {
     let options = hub.options;
-    let newest = Timelines::of(&options.pgdata).newest()?;
+    let newest = TimelineFiles::of(&options.pgdata).newest()?;
     let take_over = hub.keeper().cluster().and_then(|it| replacing(it, newest)).cloned();
     let (name, lsn) = match (take_over, removed_records(hub, newest).await?) {
         (Some(TakeOver { timeline, lsn, .. }), fork) => {
@@ -109,23 +118,24 @@ async fn save_wal(hub: &Hub) -> Result<()> {
     };
     let folder = options.data_dir.join(name);
     let (segment_bytes, _) = hub.programs.control_data(&options.pgdata).await?.sizes();
-    let marks = Marks::new(&options.pgdata, segment_bytes);
-    aside(move || {
+    let marks = WalFolder::new(&options.pgdata, segment_bytes);
+    run_blocking(move || {
         let names = files::names(&options.pgdata.join("pg_wal"))?;
         let mut names = Vec::from_iter(names.iter().filter_map(|it| marks.parse(it)));
         names.retain(|name| match name {
-            Name::History(_) => true,
-            Name::Segment(start) => start.lsn + segment_bytes > lsn && marks.is_used(*start),
+            WalFile::History(_) => true,
+            WalFile::Segment(start) => start.lsn + segment_bytes > lsn && marks.is_used(*start),
         });
-        let bytes = names.iter().map(|name| files::size(&marks.file(*name))).sum();
+        let bytes = names.iter().map(|name| files::size(&marks.path(*name))).sum();
         if files::exists(&folder)? {
             return Ok(());
         } else if files::space(&options.data_dir)?.0 / 2 < bytes {
-            return passing(format!("data_dir has no room for {}", files::megabytes(bytes)));
+            return retryable(format!("data_dir has no room for {}", files::megabytes(bytes)));
         }
         files::replace(&folder, |new| {
             files::private_folder(new)?;
-            let copy = |it: &Name| files::copy_tree(&marks.file(*it), &new.join(marks.text(*it)));
+            let copy =
+                |it: &WalFile| files::copy_tree(&marks.path(*it), &new.join(marks.file_name(*it)));
             names.iter().try_for_each(copy)
         })?;
         tracing::warn!("the rewind removes WAL with commits; it is saved in {}", folder.display());

@@ -1,22 +1,24 @@
-//! Holds a switchover back until the successor has the operator's slots. [`HandOver`] decides.
+//! Holds a switchover back until the successor has the operator's slots. [`SlotWait`] decides.
 
 use std::time::Duration;
 
 use pgraft_failover::{Command, Lsn, ServerId};
-use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::status::{Role, ServerStatus, SlotStatus, WalStatus};
 use pgraft_supervisor::operator::Inquiry;
-use pgraft_supervisor::slots::{HandOver, Lack, Motive, Sight, Verdict};
+use pgraft_supervisor::slots::{
+    HandOverDecision, MissingSlots, SlotWait, SuccessorView, SwitchoverReason,
+};
 use tokio::time::Instant;
 
 use super::Jobs;
+use crate::error::Result;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::protocol::{Purpose, Reply, dial};
 use crate::link::status::{self, COMMAND_LIMIT};
-use crate::scope::{aside, in_time};
+use crate::scope::{run_blocking, with_timeout};
 use crate::slots::{self, Names};
 use crate::sql;
-use crate::trouble::Result;
 
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -24,14 +26,14 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[derive(PartialEq, Eq)]
 pub(super) struct Cleared {
     successor: ServerId,
-    motive: Motive,
+    motive: SwitchoverReason,
     slots: Names,
 }
 
 impl Cleared {
     /// A stop waits only once, also if it is prepared twice.
     pub(super) fn is_final(&self) -> bool {
-        self.motive == Motive::Stop
+        self.motive == SwitchoverReason::Stop
     }
 }
 
@@ -50,8 +52,8 @@ pub(super) async fn await_successor(
     while let Some(id) = successor(hub) {
         tokio::select! {
             biased;
-            () = hub.when(|_| successor(hub) != Some(id)) => {}
-            result = clear(hub, links, jobs, id, HandOver::new(patience_ms)) => {
+            () = hub.wait_until(|_| successor(hub) != Some(id)) => {}
+            result = clear(hub, links, jobs, id, SlotWait::new(patience_ms)) => {
                 jobs.progress.take();
                 return result.map(|()| true);
             }
@@ -66,14 +68,14 @@ async fn clear(
     links: &Links,
     jobs: &Jobs,
     id: ServerId,
-    mut wait: HandOver,
+    mut wait: SlotWait,
 ) -> Result<()> {
     let (pgdata, name) = (&hub.options.pgdata, hub.keeper().name_of(id));
     let (epoch, began, mut read) = (hub.keeper().epoch(), Instant::now(), Lsn::INVALID);
     let (cleared, damage) = loop {
-        let Some(motive) = hub.keeper().motive() else { return Ok(()) };
+        let Some(motive) = hub.keeper().switchover_reason() else { return Ok(()) };
         // A switchover is a remedy for damaged files, so they are only reported.
-        let (files, damage) = aside(|| slots::read(pgdata)).await?;
+        let (files, damage) = run_blocking(|| slots::read(pgdata)).await?;
         let now = Cleared { successor: id, motive, slots: Names::of(&files) };
         let Names { physical, failover, .. } = now.slots.clone();
         if jobs.cleared.take().as_ref() == Some(&now) {
@@ -83,9 +85,13 @@ async fn clear(
             break (now, damage);
         }
         let (position, failover_slots) = (Some(hub.keeper().flushed().lsn), Some(failover));
-        let own = &Status { slots: physical, failover_slots, position, ..Status::default() };
+        let own = &ServerStatus {
+            slots: SlotStatus { physical, failover: failover_slots, ..SlotStatus::default() },
+            wal: WalStatus { flush_lsn: position, ..WalStatus::default() },
+            ..ServerStatus::default()
+        };
         let (successor, mut others) = (&ask(hub, links, id).await, Vec::new());
-        if motive != Motive::Command && Lack::between(own, successor).is_some() {
+        if motive != SwitchoverReason::Command && MissingSlots::between(own, successor).is_some() {
             let able = hub.keeper().able_successors();
             for other in able.into_iter().filter(|it| *it != id) {
                 others.push(ask(hub, links, other).await);
@@ -95,18 +101,18 @@ async fn clear(
         let request = async |to| {
             let _is_repeated = hub.node.command(&Command::Switch { epoch, to }).await;
         };
-        match wait.judge(Sight { motive, own, successor, others: &others, read }, age_ms) {
-            Verdict::Go => break (now, damage),
-            Verdict::Lose(lack) => {
+        match wait.judge(SuccessorView { motive, own, successor, others: &others, read }, age_ms) {
+            HandOverDecision::Go => break (now, damage),
+            HandOverDecision::Lose(lack) => {
                 tracing::warn!("this stop loses slots, because {name} still lacks {lack}");
                 break (now, damage);
             }
-            Verdict::Wait(lack) => {
+            HandOverDecision::Wait(lack) => {
                 jobs.tell(format!("the switchover waits, because {name} lacks {lack}"));
-                read = in_time(COMMAND_LIMIT, hasten(hub, &lack)).await.unwrap_or(read);
+                read = with_timeout(COMMAND_LIMIT, hasten(hub, &lack)).await.unwrap_or(read);
             }
-            Verdict::Choose(other) => request(Some(other)).await,
-            Verdict::Withdraw(lack) => {
+            HandOverDecision::Choose(other) => request(Some(other)).await,
+            HandOverDecision::Withdraw(lack) => {
                 tracing::warn!("no switchover, because {name} lacks {lack}");
                 request(None).await;
             }
@@ -123,22 +129,22 @@ async fn clear(
 
 /// A silent server has no slots. Up to release 1.2.0, the status does not list the logical ones,
 /// and a server without shelves is too old for any question about them.
-async fn ask(hub: &Hub, links: &Links, id: ServerId) -> Status {
+async fn ask(hub: &Hub, links: &Links, id: ServerId) -> ServerStatus {
     let mut it = status::ask(hub, links, id, COMMAND_LIMIT).await;
-    if it.failover_slots.is_none() && (it.shelves.is_some() || it.role == Role::Unknown) {
+    if it.slots.failover.is_none() && (it.eras.recorded.is_some() || it.role == Role::Unknown) {
         let question = dial(hub, links, id, Purpose::Era(Inquiry::Slots));
-        if let Ok((_, Reply::Findings(found))) = in_time(COMMAND_LIMIT, question).await {
-            it.slots = found.slots(false).cloned().collect();
-            it.failover_slots = Some(found.slots(true).cloned().collect());
+        if let Ok((_, Reply::Findings(found))) = with_timeout(COMMAND_LIMIT, question).await {
+            it.slots.physical = found.slots(false).cloned().collect();
+            it.slots.failover = Some(found.slots(true).cloned().collect());
         }
-        it.failover_slots.get_or_insert_default();
+        it.slots.failover.get_or_insert_default();
     }
     it
 }
 
 /// A copy becomes permanent when the reader has passed a later list of the running transactions,
 /// which PostgreSQL writes rarely. Returns the position of the slowest reader.
-async fn hasten(hub: &Hub, lack: &Lack) -> Result<Lsn> {
+async fn hasten(hub: &Hub, lack: &MissingSlots) -> Result<Lsn> {
     if !lack.needs_reader() {
         return Ok(Lsn::INVALID);
     }

@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_run_types::fence::MARKER;
-use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
+use pgraft_supervisor::keeper::{JobId, JobOutcome, StartMode};
 use pgraft_supervisor::slots;
 
-use super::launch::{Launch, Purpose};
+use super::launch::{Launch, LaunchMode};
 use super::{Jobs, leaving};
 use crate::archive::{self, Archive};
 use crate::config::{self, Configuration};
 use crate::directory::{SCHEDULE, control_written};
+use crate::error::{Result, retryable};
 use crate::gate::Gateway;
 use crate::history::{self, History};
 use crate::hub::Hub;
@@ -23,27 +24,26 @@ use crate::instance::Instance;
 use crate::layout::Layout;
 use crate::options::Options;
 use crate::postgres::children::{output, run_tool};
-use crate::postgres::marks::{Marks, Name};
 use crate::postgres::process::Process;
 use crate::postgres::programs::{ControlData, Programs};
-use crate::postgres::settings::{Configured, PRELOAD, list_items, show};
-use crate::postgres::timelines::Timelines;
+use crate::postgres::settings::{ConfiguredSettings, PRELOAD, list_items, show};
+use crate::postgres::timelines::TimelineFiles;
+use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::postgres::{logical, own_files, preload, recovery, two_phase};
-use crate::scope::{aside, in_time};
-use crate::trouble::{Result, passing};
-use crate::{discards, files, notes};
+use crate::scope::{run_blocking, with_timeout};
+use crate::{discards, files, state_files};
 
 /// No server takes commits while the limits are lowered.
 const SINGLE_LIMIT: Duration = Duration::from_secs(15);
 
-async fn read(options: &Options, programs: &Programs, purpose: Purpose) -> Result<Launch> {
-    let configured = Configured::read(programs, options).await?;
+async fn read(options: &Options, programs: &Programs, purpose: LaunchMode) -> Result<Launch> {
+    let configured = ConfiguredSettings::read(programs, options).await?;
     let control = programs.control_data(&options.pgdata).await?;
     Ok(Launch { purpose, configured, control })
 }
 
 pub(crate) async fn has_archive(options: &Options, programs: &Programs) -> Result<bool> {
-    let configured = Configured::read(programs, options).await?;
+    let configured = ConfiguredSettings::read(programs, options).await?;
     Ok(!configured.get("restore_command").is_empty())
 }
 
@@ -53,59 +53,62 @@ pub(crate) async fn configure(
     history: &History,
     gateway: &Gateway,
     jobs: &Jobs,
-    mode: Mode,
-) -> Result<Outcome> {
+    mode: StartMode,
+) -> Result<JobOutcome> {
     let (options, programs) = (hub.options, hub.programs);
     let pgdata = &options.pgdata;
     jobs.claim_directory().await?;
-    let layout = aside(|| {
+    let layout = run_blocking(|| {
         // The data directory is whole, so its own files are the newest.
         files::discard(&own_files::saved(options))?;
         let layout = Layout::of(pgdata, programs.major())?;
         layout.check_complete().map(|()| layout)
     })
     .await;
-    if mode == Mode::Alone {
+    if mode == StartMode::Alone {
         // The operator has put a backup in the place of the abandoned database.
         if files::exists(&pgdata.join("backup_label"))? && !files::exists(&pgdata.join(MARKER))? {
             recovery::check_finished(programs, options).await?;
         }
         // The last server of a cluster must start even without one of its disks.
-        hub.tried("the check of the folders", layout.map(drop));
-        aside(|| files::remove(&pgdata.join(SCHEDULE))).await?;
+        hub.report_result("the check of the folders", layout.map(drop));
+        run_blocking(|| files::remove(&pgdata.join(SCHEDULE))).await?;
         forget_standbys(hub.options, hub.programs).await?;
-        jobs.launch.set(Some(read(hub.options, hub.programs, Purpose::Alone).await?));
-        return Ok(Outcome::Done);
+        jobs.launch.set(Some(read(hub.options, hub.programs, LaunchMode::Alone).await?));
+        return Ok(JobOutcome::Done);
     }
     let layout = layout?;
-    aside(|| recovery::clean_backup(pgdata)).await?;
-    hub.tried(Layout::NOTE, aside(move || layout.store(options)).await);
+    run_blocking(|| recovery::clean_backup(pgdata)).await?;
+    hub.report_result(Layout::NOTE, run_blocking(move || layout.store(options)).await);
     gateway.load_schedule(true).await?;
     config::before_start(hub, config).await?;
     if config.shared_value(PRELOAD).is_none() {
-        hub.tried(
+        hub.report_result(
             "the update of shared_preload_libraries",
             preload::refresh(programs, pgdata).await,
         );
     }
-    let launch =
-        read(hub.options, hub.programs, Purpose::Standby { restores: mode == Mode::Archive })
-            .await?;
+    let launch = read(
+        hub.options,
+        hub.programs,
+        LaunchMode::Standby { restores: mode == StartMode::Archive },
+    )
+    .await?;
     launch.control.check_wal_level()?;
     correct_histories(hub, history, &launch.control).await?;
-    if mode == Mode::Standby && hub.keeper().has_failed_to_start() {
+    if mode == StartMode::Standby && hub.keeper().has_failed_to_start() {
         let control = launch.control.clone();
-        if let Some(file) = aside(move || lacking_checkpoint(pgdata, &control)).await? {
-            return Ok(Outcome::LacksCheckpoint(file));
+        if let Some(file) = run_blocking(move || lacking_checkpoint(pgdata, &control)).await? {
+            return Ok(JobOutcome::LacksCheckpoint(file));
         }
     }
     discards::hold_subscriptions(hub.options, false).await?;
     if hub.keeper().drops_slots() {
-        aside(|| logical::drop_all(pgdata)).await?;
+        run_blocking(|| logical::drop_all(pgdata)).await?;
     } else if hub.keeper().delay_ms().is_some() {
-        aside(|| logical::drop_following(pgdata)).await?;
+        run_blocking(|| logical::drop_following(pgdata)).await?;
     } else if launch.configured.moves_slots() {
-        aside(|| logical::mark_as_copies(pgdata)).await?;
+        run_blocking(|| logical::mark_as_copies(pgdata)).await?;
     } else if launch.configured.get("wal_level") == "logical" && hub.last_instance().is_none() {
         tracing::warn!(
             "before PostgreSQL {}, logical replication slots do not follow the primary; create \
@@ -114,17 +117,17 @@ pub(crate) async fn configure(
         );
     }
     preload::add(programs, pgdata).await?;
-    let (marker, system) = (hub.keeper().notes().next_marker(), launch.control.system());
-    aside(move || notes::mark(pgdata, marker)).await?;
+    let (marker, system) = (hub.keeper().persistent_state().next_marker(), launch.control.system());
+    run_blocking(move || state_files::write_marker(pgdata, marker)).await?;
     jobs.launch.set(Some(launch));
-    Ok(Outcome::Marked(system))
+    Ok(JobOutcome::SystemId(system))
 }
 
 /// Without its history, the WAL of a timeline would be removed as unused. A start needs no node, so
 /// the end of the replay repeats this check.
 async fn correct_histories(hub: &Hub, history: &History, control: &ControlData) -> Result<()> {
-    let newest = Timelines::of(&hub.options.pgdata).newest()?;
-    let reached = hub.keeper().notes().reached.timeline;
+    let newest = TimelineFiles::of(&hub.options.pgdata).newest()?;
+    let reached = hub.keeper().persistent_state().flushed.timeline;
     for timeline in BTreeSet::from([control.timeline(), reached, newest]).split_off(&Timeline(2)) {
         let Ok(Some(known)) = history::known(hub, history, timeline).await else { break };
         history::correct(hub, timeline, known).await?;
@@ -139,8 +142,8 @@ fn lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option<Str
     }
     for label in ["Latest checkpoint location", "Latest checkpoint's REDO location"] {
         let at = Position { timeline: control.timeline(), lsn: Lsn(control.number(label)) };
-        if !Timelines::of(pgdata).has_record_after(at, control.sizes())? {
-            let file = Marks::new(pgdata, control.sizes().0).file(Name::Segment(at));
+        if !TimelineFiles::of(pgdata).has_record_after(at, control.sizes())? {
+            let file = WalFolder::new(pgdata, control.sizes().0).path(WalFile::Segment(at));
             return Ok(Some(file.display().to_string()));
         }
     }
@@ -156,7 +159,7 @@ async fn forget_standbys(options: &Options, programs: &Programs) -> Result<()> {
         return Ok(());
     }
     tracing::warn!("{NAME} was {old:?}, and is emptied in postgresql.auto.conf");
-    aside(move || {
+    run_blocking(move || {
         let text = files::read(&file)?.unwrap_or_default();
         files::write(&file, [text.trim_ascii_end(), format!("\n{NAME} = ''\n").as_bytes()].concat())
     })
@@ -169,24 +172,25 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
     let (options, programs) = (hub.options, hub.programs);
     let pgdata = &options.pgdata;
     let sockets = hub.sockets;
-    let owes_wal = launch.configured.archives() && hub.keeper().notes().archived.is_some();
-    if matches!(launch.purpose, Purpose::Standby { .. }) {
-        let result = aside(|| recovery::forget_targets(pgdata)).await;
-        hub.tried("the removal of an old recovery target", result);
+    let owes_wal =
+        launch.configured.archives() && hub.keeper().persistent_state().archived.is_some();
+    if matches!(launch.purpose, LaunchMode::Standby { .. }) {
+        let result = run_blocking(|| recovery::forget_targets(pgdata)).await;
+        hub.report_result("the removal of an old recovery target", result);
     }
     let for_slots = match launch.purpose {
-        Purpose::Standby { restores } => slots::Launch {
+        LaunchMode::Standby { restores } => slots::SlotPolicy {
             archives: launch.configured.archives(),
             follows: !restores
                 && hub.keeper().delay_ms().is_none()
                 && launch.configured.get("hot_standby") == "on",
         },
-        _ => slots::Launch { archives: owes_wal, follows: false },
+        _ => slots::SlotPolicy { archives: owes_wal, follows: false },
     };
-    let launch = aside(move || {
+    let launch = run_blocking(move || {
         logical::prune(pgdata, for_slots)?;
         match launch.purpose {
-            Purpose::Standby { restores } => become_standby(
+            LaunchMode::Standby { restores } => become_standby(
                 pgdata,
                 &launch,
                 restores && programs.major() >= two_phase::FIRST_FAULTY_MAJOR,
@@ -196,15 +200,15 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
         remove_locks(pgdata, sockets, &launch.configured).map(|()| launch)
     })
     .await?;
-    if let Purpose::Standby { restores: true } = launch.purpose {
+    if let LaunchMode::Standby { restores: true } = launch.purpose {
         tracing::info!("PostgreSQL replays WAL from the archive");
-    } else if let Purpose::Leave(timeline) = launch.purpose {
+    } else if let LaunchMode::Leave(timeline) = launch.purpose {
         archive::before_leaving(hub, archive, timeline, launch.control.sizes().0).await?;
     }
     hub.fence.knows_fresh_reads.store(false, Ordering::Release);
-    let fence = matches!(launch.purpose, Purpose::Standby { .. }).then_some(&hub.memory);
+    let fence = matches!(launch.purpose, LaunchMode::Standby { .. }).then_some(&hub.memory);
     let socket = hub.sockets.join(socket_name(&launch.configured));
-    let written = aside(|| control_written(pgdata)).await?;
+    let written = run_blocking(|| control_written(pgdata)).await?;
     let process = Process::start(launch.command(hub)?, fence, socket, pgdata.clone()).await?;
     let last = hub.last_instance();
     let instance =
@@ -215,10 +219,10 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
 }
 
 fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> Result<()> {
-    Timelines::of(pgdata).clean(&launch.control)?;
-    Timelines::of(pgdata).complete()?;
+    TimelineFiles::of(pgdata).clean(&launch.control)?;
+    TimelineFiles::of(pgdata).complete()?;
     if !two_phase::remove_early_files(pgdata, &launch.control)? && must_check_prepared {
-        return passing(
+        return retryable(
             "a replay of the archive could lose a prepared transaction of this backup; the data \
              directory will be copied from the primary",
         );
@@ -227,30 +231,30 @@ fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> 
     files::remove(&pgdata.join("recovery.signal"))
 }
 
-fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<Purpose> {
+fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<LaunchMode> {
     let (standby, recovery) = (pgdata.join("standby.signal"), pgdata.join("recovery.signal"));
     if files::exists(&standby)? {
         files::rename(&standby, &recovery)?;
     }
     files::remove(&pgdata.join(MARKER))?;
     if !files::exists(&recovery)? {
-        return Ok(Purpose::Alone);
+        return Ok(LaunchMode::Alone);
     }
-    let timelines = Timelines::of(pgdata);
+    let timelines = TimelineFiles::of(pgdata);
     timelines.clean(control)?;
     two_phase::remove_early_files(pgdata, control)?;
     let last = timelines.newest()?;
     timelines
         .skip(last, leaving::abandoned(pgdata)?.map_or(Timeline(0), |(_, timeline)| timeline))?;
-    Ok(Purpose::Leave(last))
+    Ok(LaunchMode::Leave(last))
 }
 
-fn socket_name(configured: &Configured) -> String {
+fn socket_name(configured: &ConfiguredSettings) -> String {
     format!(".s.PGSQL.{}", configured.get("port"))
 }
 
 /// The process ids in these files can belong to other processes by now.
-fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &Configured) -> Result<()> {
+fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &ConfiguredSettings) -> Result<()> {
     let name = socket_name(configured) + ".lock";
     let folders = list_items(configured.get("unix_socket_directories"));
     let shared = folders.map(|it| Path::new(it.trim().trim_matches('"')).join(&name));
@@ -266,10 +270,10 @@ fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &Configured) -> R
 /// lower these. So PostgreSQL first runs briefly without clients, and writes them into its WAL.
 pub(crate) async fn lower_limits(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let launch @ Launch { configured, control, .. } =
-        &read(hub.options, hub.programs, Purpose::Single).await?;
+        &read(hub.options, hub.programs, LaunchMode::Single).await?;
     if !control.is_shut_down() || configured.limits(None) == configured.limits(Some(control)) {
         return Ok(());
     }
     let mut command = launch.command(hub)?;
-    in_time(SINGLE_LIMIT, run_tool("postgres --single", jobs.as_writer(&mut command))).await
+    with_timeout(SINGLE_LIMIT, run_tool("postgres --single", jobs.as_writer(&mut command))).await
 }

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use pgraft_run_types::fence::now_ns;
-use pgraft_supervisor::keeper::{Fact, Stop};
+use pgraft_supervisor::keeper::{PostgresEvent, StopMode};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use super::Jobs;
 use crate::archive::{Archive, numbers, segments};
 use crate::directory::major_of;
+use crate::error::Result;
 use crate::gate::Gateway;
 use crate::hooks::pool;
 use crate::hub::Hub;
@@ -17,9 +18,8 @@ use crate::instance::Instance;
 use crate::layout::Layout;
 use crate::link::Links;
 use crate::link::protocol::{Purpose, dial};
-use crate::postgres::family;
-use crate::scope::{aside, in_time};
-use crate::trouble::Result;
+use crate::postgres::process_tree;
+use crate::scope::{run_blocking, with_timeout};
 use crate::{sql, transactions};
 
 const CHECKPOINT_LIMIT: Duration = Duration::from_secs(300);
@@ -32,7 +32,7 @@ const LAST_READERS_LIMIT: Duration = Duration::from_secs(30);
 pub(super) async fn prepare(hub: &Hub, archive: &Archive) -> Result<()> {
     numbers::ask_briefly(hub, archive, &hub.options.pgdata).await;
     let checkpoint = sql::run(hub, "SELECT pg_switch_wal(); CHECKPOINT");
-    in_time(CHECKPOINT_LIMIT, checkpoint).await.and(transactions::await_running(hub).await)
+    with_timeout(CHECKPOINT_LIMIT, checkpoint).await.and(transactions::await_running(hub).await)
 }
 
 /// Pauses the pools, holds new transactions back, and waits for those that have not had their time.
@@ -60,7 +60,9 @@ async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
     let followers = gateway.followers().clone();
     // Only a move to another site waits for the pools there.
     let is_moving = hub.keeper().cluster().is_some_and(|it| it.sites.moving.is_some());
-    let is_near = |id| hub.keeper().is_near(id) && (is_moving || !hub.keeper().is_far(id));
+    let is_near = |id| {
+        hub.keeper().is_nearly_caught_up(id) && (is_moving || !hub.keeper().is_remote_standby(id))
+    };
     let hears = |id: &u64| followers[id].has_pool && is_near(*id);
     let mut connections = Vec::new();
     pool::ask(hub, at);
@@ -74,33 +76,39 @@ async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
     pool::until_done(hub).await;
 }
 
-pub(crate) async fn stop(hub: &Hub, archive: &Archive, gateway: &Gateway, jobs: &Jobs, how: Stop) {
+pub(crate) async fn stop(
+    hub: &Hub,
+    archive: &Archive,
+    gateway: &Gateway,
+    jobs: &Jobs,
+    how: StopMode,
+) {
     // A stop that was canceled may not have seen the end of all work.
     let Some(instance) = hub.last_instance() else { return };
-    let limit = if how == Stop::Last { LAST_READERS_LIMIT } else { READERS_LIMIT };
+    let limit = if how == StopMode::Last { LAST_READERS_LIMIT } else { READERS_LIMIT };
     tokio::select! {
-        () = instance.stop(how, || hub.see(&instance, Fact::Advancing)) => {}
+        () = instance.stop(how, || hub.on_postgres_event(&instance, PostgresEvent::Advancing)) => {}
         () = report_last_wal(hub, gateway, &instance) => {}
         () = relieve_archiver(hub, archive, &instance) => {}
         () = end_readers(gateway, jobs, instance.pid, limit) => {}
     }
-    hub.see(&instance, Fact::SentAll);
-    let was_running = !instance.is_over();
+    hub.on_postgres_event(&instance, PostgresEvent::SentAll);
+    let was_running = !instance.has_exited();
     instance.end_work().await;
     let options = hub.options;
     let store = move || {
         let major = major_of(&options.pgdata)?.filter(|_| was_running);
         major.map_or(Ok(()), |major| Layout::of(&options.pgdata, major)?.store(options))
     };
-    hub.tried(Layout::NOTE, aside(store).await);
+    hub.report_result(Layout::NOTE, run_blocking(store).await);
 }
 
 /// The standbys need not wait for the archiver, which ends last. This never returns.
 async fn report_last_wal(hub: &Hub, gateway: &Gateway, instance: &Instance) {
     let streams = || gateway.followers().values().any(|it| it.stream.is_some());
     if streams() {
-        hub.when(|_| !streams()).await;
-        hub.see(instance, Fact::SentAll);
+        hub.wait_until(|_| !streams()).await;
+        hub.on_postgres_event(instance, PostgresEvent::SentAll);
     }
     std::future::pending().await
 }
@@ -110,12 +118,12 @@ async fn report_last_wal(hub: &Hub, gateway: &Gateway, instance: &Instance) {
 /// returns.
 async fn relieve_archiver(hub: &Hub, archive: &Archive, instance: &Instance) {
     let Some(timeline) = instance.own_timeline.get() else { return std::future::pending().await };
-    while segments::bequeath(hub, archive, timeline).await != Ok(true) {
+    while segments::send_to_successor(hub, archive, timeline).await != Ok(true) {
         sleep(READERS_LIMIT).await;
     }
-    for pid in family::children(instance.pid, "archiver") {
+    for pid in process_tree::children(instance.pid, "archiver") {
         tracing::info!("the archiver ends after its present file; the new primary has the others");
-        family::signal(pid, Signal::TERM);
+        process_tree::signal(pid, Signal::TERM);
     }
     std::future::pending().await
 }
@@ -126,9 +134,9 @@ async fn end_readers(gateway: &Gateway, jobs: &Jobs, postmaster: u32, limit: Dur
     loop {
         sleep(limit).await;
         jobs.progress.replace("waiting for the end of PostgreSQL".to_owned());
-        for pid in family::children(postmaster, "walsender") {
+        for pid in process_tree::children(postmaster, "walsender") {
             if !gateway.followers().values().any(|it| it.stream.is_some() && it.sender == pid) {
-                family::signal(pid, Signal::TERM);
+                process_tree::signal(pid, Signal::TERM);
             }
         }
     }

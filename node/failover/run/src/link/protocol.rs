@@ -11,11 +11,11 @@ use pgraft_client::rpc::Op;
 use pgraft_failover::{
     Epoch, Era, Generation, Lsn, Member, Position, ServerId, SiteChange, Timeline,
 };
-use pgraft_run_types::control;
-use pgraft_supervisor::keeper::Progress;
-use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
-use pgraft_supervisor::slots::Listing;
-use pgraft_supervisor::take_over::{Callee, LeftOut, first_timeline, is_founded_apart};
+use pgraft_run_types::status::ServerStatus;
+use pgraft_supervisor::keeper::Activity;
+use pgraft_supervisor::operator::{Findings, Inquiry, TakeOverReport};
+use pgraft_supervisor::slots::SlotListing;
+use pgraft_supervisor::take_over::{LeftOut, LeftOutServer, first_timeline, is_founded_apart};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
@@ -24,11 +24,11 @@ use tokio::net::TcpStream;
 
 use super::peers::Peer;
 use super::{Links, backoff};
+use crate::error::{Result, fatal, retryable};
 use crate::hub::Hub;
-use crate::postgres::marks::Name;
+use crate::postgres::wal_folder::WalFile;
 use crate::postgres::wire::Parameters;
-use crate::scope::in_time;
-use crate::trouble::{Result, passing, refuse};
+use crate::scope::with_timeout;
 
 /// How much of a stream is read at once.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
@@ -62,8 +62,8 @@ struct Hello {
 
 impl Hello {
     fn new(hub: &Hub, links: &Links, to: ServerId, purpose: Purpose) -> Result<Hello> {
-        let Some(((system, _), from)) = hub.directory().zip(hub.keeper().id()) else {
-            return passing("this server does not know its cluster yet");
+        let Some(((system, _), from)) = hub.known_members().zip(hub.keeper().id()) else {
+            return retryable("this server does not know its cluster yet");
         };
         let (major, generation, left_out) =
             (hub.programs.major(), hub.generation(), links.left_out());
@@ -91,7 +91,7 @@ impl Hello {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Purpose {
-    /// The primary sends each [`FromPrimary`], and the standby each [`Answered`].
+    /// The primary sends each [`FromPrimary`], and the standby each [`PulseAnswer`].
     Pulses { epoch: Epoch },
     /// PostgreSQL's protocol after the login, for the WAL receiver. Its reports count.
     Wal { epoch: Epoch },
@@ -116,13 +116,14 @@ pub(crate) enum Purpose {
     /// Asks for [`Reply::Values`].
     Values,
     /// Asks a server to pause its pool. It closes the connection when that is done.
-    Pause(pgraft_supervisor::pool::Moment),
+    Pause(pgraft_supervisor::pool::PrimaryTime),
     /// Asks for [`Reply::Findings`].
     Era(Inquiry),
     /// Asks a delayed standby for [`Reply::Done`].
-    Delay(pgraft_run_types::delay::Order),
-    /// Asks for [`Reply::Legacy`].
-    Legacy,
+    Delay(pgraft_run_types::delay::DelayRequest),
+    /// Asks for [`Reply::TakeOverReport`].
+    #[serde(rename = "legacy")]
+    TakeOverReport,
     /// Asks a server to found the cluster of this take-over.
     Found(SiteChange),
     /// The same, with the database of this former era. Releases up to 1.2.0 refuse it.
@@ -149,7 +150,7 @@ impl Purpose {
                 | Purpose::Segment(_)
                 | Purpose::Delay(_)
                 | Purpose::Era(_)
-                | Purpose::Legacy
+                | Purpose::TakeOverReport
                 | Purpose::Found(_)
                 | Purpose::FoundInEra { .. }
         )
@@ -163,17 +164,18 @@ pub(crate) enum Reply {
     Refused(String),
     /// The sender of the reply has this major version.
     OtherMajor(u32),
-    Size(Size),
+    Size(CopySize),
     Wait(String),
-    Status(Box<control::Server>),
+    Status(Box<ServerStatus>),
     /// The files that the primary must archive, and does not have.
-    Lacking(Vec<Name>),
+    Lacking(Vec<WalFile>),
     /// All settings of the server.
     Values(Vec<pgraft_run_types::config::Difference>),
     Findings(Box<Findings>),
     /// A command was carried out, with this message.
     Done(String),
-    Legacy(Legacy),
+    #[serde(rename = "legacy")]
+    TakeOverReport(TakeOverReport),
     /// The sender of the reply belongs to this later generation.
     Replaced(Generation),
 }
@@ -200,7 +202,7 @@ pub(crate) enum FromPrimary {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         archives: bool,
         #[serde(flatten)]
-        slots: Option<Listing>,
+        slots: Option<SlotListing>,
         /// The port of PostgreSQL, while it takes new transactions.
         #[serde(default)]
         serves_at: Option<u16>,
@@ -212,7 +214,7 @@ pub(crate) enum FromPrimary {
         confirmed: Lsn,
         /// Releases up to 1.2.0 do not send it.
         #[serde(default)]
-        progress: Progress,
+        progress: Activity,
     },
     /// The last message: the fence is closed, and stays so in this epoch.
     Resigned,
@@ -220,7 +222,7 @@ pub(crate) enum FromPrimary {
 
 /// What a copy of the data directory needs.
 #[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct Size {
+pub(crate) struct CopySize {
     /// Without the WAL and the tablespaces.
     pub(crate) bytes: u64,
     /// The folders of the tablespaces.
@@ -234,7 +236,7 @@ pub(crate) struct Size {
 }
 
 #[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct Answered {
+pub(crate) struct PulseAnswer {
     /// That of the pulse.
     pub(crate) sent_ns: u64,
     pub(crate) caught_up: bool,
@@ -249,7 +251,7 @@ pub(crate) struct Answered {
     pub(crate) is_blank: bool,
     /// Releases up to 1.2.0 do not send it.
     #[serde(default)]
-    pub(crate) progress: Progress,
+    pub(crate) progress: Activity,
 }
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
@@ -284,16 +286,17 @@ impl Link {
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
         let mut line = Vec::new();
         if (&mut self.0).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
-            return passing("the other side has closed the connection");
+            return retryable("the other side has closed the connection");
         }
-        serde_json::from_slice(&line).or_else(|error| passing(format!("unknown message: {error}")))
+        serde_json::from_slice(&line)
+            .or_else(|error| retryable(format!("unknown message: {error}")))
     }
 }
 
 fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
     let peer = stream.peer_addr()?;
     if !is_encrypted && !peer.ip().to_canonical().is_loopback() {
-        return passing(format!("{peer} is not loopback, and this server has no certificates"));
+        return retryable(format!("{peer} is not loopback, and this server has no certificates"));
     }
     let socket = SockRef::from(stream);
     socket.set_tcp_user_timeout(Some(LOST_AFTER))?;
@@ -322,27 +325,27 @@ pub(super) async fn dial_noting(
     purpose: Purpose,
     round_trip: &Cell<Option<Duration>>,
 ) -> Result<(Link, Reply)> {
-    let Some(member) = hub.member(to) else { return passing("it has not registered yet") };
+    let Some(member) = hub.member(to) else { return retryable("it has not registered yet") };
     let (mut link, peer) = connect(links, to, &member, round_trip).await?;
     link.1 = Some(links.peers.add(peer));
-    if hub.keeper().is_outdated() && !purpose.spans_eras() {
-        return passing("this server is changing its database");
+    if hub.keeper().is_in_other_era() && !purpose.spans_eras() {
+        return retryable("this server is changing its database");
     }
     let hello @ Hello { system, major, from, .. } = Hello::new(hub, links, to, purpose)?;
     link.send(&hello).await?;
     match link.receive().await? {
-        Reply::Refused(why) => passing(why),
+        Reply::Refused(why) => retryable(why),
         Reply::Replaced(generation) => {
             // The node of a new server can still be applying the log from before the take-over.
             if hub.member(from).is_some() {
-                hub.hear(&generation);
+                hub.on_generation(&generation);
             }
-            passing("it belongs to a cluster that has taken over")
+            retryable("it belongs to a cluster that has taken over")
         }
-        Reply::OtherMajor(_) if hub.keeper().cluster().is_some_and(|it| it.system != system) => {
-            passing("the cluster has another database now")
+        Reply::OtherMajor(_) if hub.keeper().cluster().is_some_and(|it| it.system_id != system) => {
+            retryable("the cluster has another database now")
         }
-        Reply::OtherMajor(theirs) => refuse(format!(
+        Reply::OtherMajor(theirs) => fatal(format!(
             "{} runs PostgreSQL {theirs}, but this server has version {major}; name the programs \
              of version {theirs} with --bindir",
             member.name
@@ -355,13 +358,13 @@ pub(super) async fn dial_noting(
 pub(crate) async fn tell_removed(
     hub: &Hub,
     links: &Links,
-    Callee { id, member }: &Callee,
+    LeftOutServer { id, member }: &LeftOutServer,
 ) -> Result<()> {
     let (mut link, _) = connect(links, *id, member, &Cell::default()).await?;
     link.send(&Hello::new(hub, links, *id, Purpose::Status)?).await?;
     match link.receive().await? {
         Reply::Status(_) => Ok(()),
-        _ => passing("it may not have heard"),
+        _ => retryable("it may not have heard"),
     }
 }
 
@@ -376,7 +379,7 @@ async fn connect(
         let addresses = links.resolver.resolve(&member.gate).await?;
         links.resolver.reach(&member.gate, &addresses).await
     };
-    let reached = reached.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
+    let reached = reached.await.or_else(|error| retryable(format!("{}: {error}", member.gate)))?;
     round_trip.set(Some(reached.round_trip));
     let stream = reached.stream;
     tune(&stream, tls.is_some())?;
@@ -391,7 +394,7 @@ async fn connect(
     };
     let peer = Peer { id: to, certificate, is_inbound: false, socket };
     match peer.refusal(Some(member), tls.as_ref()) {
-        Some(why) => passing(format!("{}: {why}", member.gate)),
+        Some(why) => retryable(format!("{}: {why}", member.gate)),
         None => Ok((link, peer)),
     }
 }
@@ -412,10 +415,10 @@ pub(crate) async fn greet(
         };
         let hello: Hello = link.receive().await?;
         // The sender can see its registration before this server does.
-        hub.within(REGISTRATION_LIMIT, |_| hub.member(hello.from).is_some()).await;
+        hub.wait_at_most(REGISTRATION_LIMIT, |_| hub.member(hello.from).is_some()).await;
         let peer = Peer { id: hello.from, certificate, is_inbound: true, socket };
         if is_successor(hub, links, &hello, &peer).await {
-            hub.hear(&hello.generation);
+            hub.on_generation(&hello.generation);
         }
         let Some(refusal) = refusal(hub, links, &hello, &peer) else {
             link.1 = Some(links.peers.add(peer));
@@ -423,15 +426,15 @@ pub(crate) async fn greet(
             return Ok((link, hello.from, hello.purpose));
         };
         link.send(&refusal).await?;
-        passing(format!("{refusal:?}"))
+        retryable(format!("{refusal:?}"))
     };
-    in_time(HELLO_LIMIT, greeting).await
+    with_timeout(HELLO_LIMIT, greeting).await
 }
 
 /// Whether the sender has news of a take-over. The new site can have replaced all servers that this
 /// one knows, so any server of the cluster's authority is believed, except for a removed one.
 async fn is_successor(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> bool {
-    let (system, new) = (hub.directory().unwrap_or_default().0, &hello.generation);
+    let (system, new) = (hub.known_members().unwrap_or_default().0, &hello.generation);
     let is_news = *new != hub.generation()
         && hello.version == VERSION
         && Some(hello.to) == hub.keeper().id()
@@ -439,22 +442,22 @@ async fn is_successor(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> b
     if !is_news || hello.is_foreign(hub) || !peer.is_server(links.tls().as_ref()) {
         return false;
     }
-    let report = in_time(REGISTRATION_LIMIT, hub.node.report(Op::Status)).await;
+    let report = with_timeout(REGISTRATION_LIMIT, hub.node.report(Op::Status)).await;
     let members = report.iter().flat_map(|it| &it.members);
     let same = members
         .filter(|it| peer.certificate.iter().any(|by| by.is_of_member(&it.name, &it.address)));
-    (report.is_ok() || hub.transition().is_some())
+    (report.is_ok() || hub.take_over_state().is_some())
         && same.max_by_key(|it| it.id).is_none_or(|it| it.role != "gone")
 }
 
 fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
     let (own, generation) = (&hub.options.name, hub.generation());
     let refused = |why| Some(Reply::Refused(why));
-    let (system, members) = hub.directory().unwrap_or_default();
+    let (system, members) = hub.known_members().unwrap_or_default();
     // After a take-over, one site can have upgraded its database without the other.
     let mut take_overs = hello.generation.take_overs.iter().chain(&generation.take_overs);
     let is_related = system == hello.system
-        || (hello.generation.rank() != generation.rank() || hub.transition().is_some())
+        || (hello.generation.rank() != generation.rank() || hub.take_over_state().is_some())
             && take_overs.any(|it| [system, hello.system].contains(&it.system));
     let is_outdated = is_related && hello.generation.rank() < generation.rank();
     let tls = links.tls();
@@ -485,16 +488,16 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
         _ if Some(hello.to) != hub.keeper().id() => {
             return refused(format!("the address belongs to {own}"));
         }
-        _ => hub.hear(&hello.generation),
+        _ => hub.on_generation(&hello.generation),
     }
     let is_same = hello.generation.rank() == hub.generation().rank();
-    match hub.transition() {
+    match hub.take_over_state() {
         _ if matches!(hello.purpose, Purpose::Status) => None,
         // The founder can be lost, and another take-over must then follow.
         Some(_)
             if matches!(
                 hello.purpose,
-                Purpose::Legacy
+                Purpose::TakeOverReport
                     | Purpose::Found(_)
                     | Purpose::FoundInEra { .. }
                     | Purpose::Era(Inquiry::Undo(_))
@@ -506,7 +509,9 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
         Some(text) => refused(format!("on {own}, {text}")),
         None if !is_same => refused(format!("{own} has left its cluster")),
         None if hello.purpose.spans_eras() => None,
-        None if hub.keeper().is_outdated() => refused(format!("{own} is changing its database")),
+        None if hub.keeper().is_in_other_era() => {
+            refused(format!("{own} is changing its database"))
+        }
         None => {
             (hello.major != hub.programs.major()).then(|| Reply::OtherMajor(hub.programs.major()))
         }

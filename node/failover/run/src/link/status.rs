@@ -4,17 +4,17 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use pgraft_failover::{Cluster, ServerId};
-use pgraft_run_types::control::{Overview, Role, Server as Status};
-use pgraft_supervisor::restart::Seen;
-use pgraft_supervisor::slots::Lack;
+use pgraft_run_types::status::{Overview, ProcessStatus, Role, ServerStatus};
+use pgraft_supervisor::restart::RestartStatus;
+use pgraft_supervisor::slots::MissingSlots;
 use pgraft_supervisor::take_over::has_rejoined;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::Links;
 use super::protocol::{Purpose, Reply, dial_noting};
+use crate::error::retryable;
 use crate::hub::Hub;
-use crate::trouble::passing;
 
 /// A command that acts on the answers must not take a busy server for one that is gone.
 pub(crate) const COMMAND_LIMIT: Duration = Duration::from_secs(2);
@@ -28,13 +28,14 @@ pub(crate) const TOO_FEW: &str = "too few standbys answer";
 pub(crate) const OTHER_DATABASE: &str = "the cluster has another database";
 
 /// Servers up to release 1.1.0 say these things only in other fields and in their note.
-fn completed(mut it: Status) -> Status {
-    if it.era.is_none() {
-        it.consistent = it.running && it.position.is_some() && (it.complete || it.open);
-        it.kept = it.shelves.clone().unwrap_or_default();
-        it.failing = it.note.contains("has failed");
-        it.left_behind = it.note.contains(OTHER_DATABASE);
-        it.lacks_standbys = it.note.starts_with(TOO_FEW);
+fn completed(mut it: ServerStatus) -> ServerStatus {
+    if it.eras.current.is_none() {
+        it.health.consistent =
+            it.running && it.wal.flush_lsn.is_some() && (it.health.complete || it.open);
+        it.eras.kept = it.eras.recorded.clone().unwrap_or_default();
+        it.health.failing = it.note.contains("has failed");
+        it.eras.left_behind = it.note.contains(OTHER_DATABASE);
+        it.health.lacks_standbys = it.note.starts_with(TOO_FEW);
     }
     it
 }
@@ -44,19 +45,19 @@ pub(crate) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-pub(crate) async fn ask(hub: &Hub, links: &Links, id: ServerId, limit: Duration) -> Status {
+pub(crate) async fn ask(hub: &Hub, links: &Links, id: ServerId, limit: Duration) -> ServerStatus {
     let round_trip = Cell::new(None::<Duration>);
     let patience = async {
         sleep(limit).await;
         sleep((round_trip.get().unwrap_or_default() * ROUND_TRIPS.0).min(ROUND_TRIPS.1)).await;
-        passing("no answer in time")
+        retryable("no answer in time")
     };
     let answer = tokio::select! {
         biased;
         answer = dial_noting(hub, links, id, Purpose::Status, &round_trip) => answer,
         silence = patience => silence,
     };
-    let is_gone = hub.directory().is_some_and(|(_, members)| has_rejoined(&members, id));
+    let is_gone = hub.known_members().is_some_and(|(_, members)| has_rejoined(&members, id));
     let note = match answer {
         Ok((_, Reply::Status(status))) => return completed(*status),
         Ok((_, other)) => format!("it has answered {other:?}"),
@@ -66,13 +67,13 @@ pub(crate) async fn ask(hub: &Hub, links: &Links, id: ServerId, limit: Duration)
     let (name, gate) = hub.member(id).map(|it| (it.name, it.gate)).unzip();
     let (host, listens) =
         (host_of(&gate.unwrap_or_default()).to_owned(), round_trip.get().is_some() && !is_gone);
-    Status {
+    ServerStatus {
         id,
         name: name.unwrap_or_else(|| hub.keeper().name_of(id)),
         note,
-        host,
         listens,
-        ..Status::default()
+        process: ProcessStatus { host, ..ProcessStatus::default() },
+        ..ServerStatus::default()
     }
 }
 
@@ -81,14 +82,15 @@ pub(crate) async fn gather(
     hub: &'static Hub,
     links: &'static Links,
     limit: Duration,
-    own: impl Fn() -> Status,
-) -> Vec<Status> {
+    own: impl Fn() -> ServerStatus,
+) -> Vec<ServerStatus> {
     let (mut asked, own_id) = (JoinSet::new(), hub.keeper().id());
     let cluster = hub.last_cluster();
     for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
         let is_neighbour =
             |it: &Cluster| own_id.is_some_and(|own| it.site_of(own) == it.site_of(*id));
-        let is_far = cluster.as_ref().is_some_and(|it| it.is_far(*id) && !is_neighbour(it));
+        let is_far =
+            cluster.as_ref().is_some_and(|it| it.is_remote_standby(*id) && !is_neighbour(it));
         let limit = if is_far { ANSWER_LIMIT } else { limit };
         asked.spawn_local(ask(hub, links, *id, limit));
     }
@@ -98,28 +100,29 @@ pub(crate) async fn gather(
     servers
 }
 
-pub(crate) fn overview(hub: &Hub, mut servers: Vec<Status>) -> Overview {
+pub(crate) fn overview(hub: &Hub, mut servers: Vec<ServerStatus>) -> Overview {
     let keeper = hub.keeper();
     let Some(cluster) = keeper.cluster() else {
         let failover_after_ms = hub.options.failover_after_ms;
         return Overview { servers, failover_after_ms, ..Overview::default() };
     };
     let primary = servers.iter().find(|it| it.id == cluster.primary);
-    let lags = primary.map(|it| it.standbys.clone()).unwrap_or_default();
+    let lags = primary.map(|it| it.wal.standbys.clone()).unwrap_or_default();
     for status in &mut servers {
         if let Some(lag) = lags.iter().find(|it| it.id == status.id && status.role == Role::Unknown)
         {
-            (status.lag_bytes, status.lag_seconds) = (Some(lag.bytes), Some(lag.seconds));
+            (status.wal.lag_bytes, status.wal.lag_seconds) = (Some(lag.bytes), Some(lag.seconds));
         }
         let place = cluster.sites.places.get(&status.id).cloned().unwrap_or_default();
-        (status.site, status.zone) = (place.site, place.zone);
-        (status.copy, status.far) = (cluster.is_copy(status.id), cluster.is_far(status.id));
-        status.voter = cluster.rule.voters.contains(&status.id);
-        status.preferred = cluster.preferred == Some(status.id);
+        (status.membership.site, status.membership.zone) = (place.site, place.zone);
+        (status.membership.copy, status.membership.remote) =
+            (cluster.is_copy(status.id), cluster.is_remote_standby(status.id));
+        status.membership.voter = cluster.rule.voters.contains(&status.id);
+        status.membership.preferred = cluster.preferred == Some(status.id);
     }
     Overview {
         epoch: cluster.epoch,
-        system: cluster.system.to_string(),
+        system: cluster.system_id.to_string(),
         primary: Some(keeper.name_of(cluster.primary)),
         standbys_needed: cluster.rule.standbys,
         paused: cluster.paused,
@@ -131,15 +134,15 @@ pub(crate) fn overview(hub: &Hub, mut servers: Vec<Status>) -> Overview {
 }
 
 /// The servers, as the rules for restarts see them.
-pub(crate) fn seen(overview: &Overview) -> Vec<Seen> {
-    let seen = |it: &Status| Seen {
+pub(crate) fn seen(overview: &Overview) -> Vec<RestartStatus> {
+    let seen = |it: &ServerStatus| RestartStatus {
         id: it.id,
         is_primary: it.role == Role::Primary,
-        is_voter: it.voter,
-        is_copy: it.copy,
-        is_far: it.far,
-        has_drifted: it.drifted
-            || Lack::of(it, &overview.servers).is_some_and(|it| it.needs_reader()),
+        is_voter: it.membership.voter,
+        is_copy: it.membership.copy,
+        is_far: it.membership.remote,
+        has_drifted: it.health.drifted
+            || MissingSlots::of(it, &overview.servers).is_some_and(|it| it.needs_reader()),
         works: it.works()
             && matches!(it.role, Role::Primary | Role::Standby)
             && !it.is_behind(&overview.servers),

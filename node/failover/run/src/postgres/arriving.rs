@@ -14,14 +14,14 @@ pub(crate) struct Pages {
 }
 
 #[derive(Default)]
-pub(crate) struct Arriving {
+pub(crate) struct WalValidator {
     validator: StreamValidator,
     /// Where the present record begins.
     pub(crate) start: Lsn,
 }
 
-impl Arriving {
-    pub(crate) fn new(start: Lsn, pages: Pages) -> Arriving {
+impl WalValidator {
+    pub(crate) fn new(start: Lsn, pages: Pages) -> WalValidator {
         let expected = ExpectedPages {
             system_identifier: pages.system,
             sizes: WalSizes { segment_bytes: pages.segment_bytes, page_bytes: pages.page_bytes },
@@ -29,7 +29,7 @@ impl Arriving {
             timeline_start: pages.begin.lsn,
             magic: pages.magic.map(u16::from_ne_bytes),
         };
-        Arriving { validator: StreamValidator::new(start, expected), start }
+        WalValidator { validator: StreamValidator::new(start, expected), start }
     }
 
     pub(crate) fn may_end_at(&self, lsn: Lsn) -> bool {

@@ -11,10 +11,10 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use super::family;
+use super::process_tree;
+use crate::error::{AtPath, Result, retryable};
 use crate::scope::{self, Part};
-use crate::steps::Step;
-use crate::trouble::{At, Result, passing};
+use crate::steps::IoStep;
 
 /// The variable of the programs that write into a data directory. Its value identifies the server.
 /// So their children are found even in another session, and after the end of `pgraft run`.
@@ -66,7 +66,7 @@ pub(crate) fn end_all(group: Option<Pid>, writer: Option<&str>) {
     loop {
         let all = fs::read_dir("/proc").into_iter().flatten().flatten();
         let found = all.filter_map(|entry| ours(entry.path()));
-        if found.inspect(|pid| family::signal(*pid, Signal::KILL)).count() == 0 {
+        if found.inspect(|pid| process_tree::signal(*pid, Signal::KILL)).count() == 0 {
             return;
         }
         std::thread::sleep(Duration::from_millis(10));
@@ -78,19 +78,19 @@ pub(crate) async fn ask(command: &mut Command) -> Result<Output> {
     let program = PathBuf::from(command.as_std().get_program());
     let name = program.file_name().unwrap_or_default().display();
     let run = async {
-        let _step = Step::begin(&format!("ask {name}"), true).await?;
+        let _step = IoStep::begin(&format!("ask {name}"), true).await?;
         let mut command = std::mem::replace(command, Command::new(&program));
         // To start many programs on this thread would hold the pulses up on a busy computer.
         let start = move || {
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
             command.spawn().map(|child| (Group::of(&child, &command), child))
         };
-        let (mut group, child) = scope::aside(start).await.at(&program)?;
+        let (mut group, child) = scope::run_blocking(start).await.at(&program)?;
         let output = child.wait_with_output().await.at(&program)?;
         group.leader.take();
         Ok(output)
     };
-    let late = |_| passing(format!("{name} has not ended within {QUICK_LIMIT:?}"));
+    let late = |_| retryable(format!("{name} has not ended within {QUICK_LIMIT:?}"));
     timeout(QUICK_LIMIT, run).await.unwrap_or_else(late)
 }
 
@@ -102,7 +102,7 @@ pub(crate) async fn output(command: &mut Command) -> Result<String> {
 pub(super) fn printed(output: &Output, program: &Path) -> Result<String> {
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-        return passing(format!("{} failed: {why}", program.display()));
+        return retryable(format!("{} failed: {why}", program.display()));
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
@@ -143,7 +143,7 @@ pub(crate) async fn run_reading(
     command: &mut Command,
     each: impl FnMut(&str),
 ) -> Result<()> {
-    let _step = Step::begin(&format!("run {name}"), false).await?;
+    let _step = IoStep::begin(&format!("run {name}"), false).await?;
     run_to_end(name, command, each).await
 }
 
@@ -154,7 +154,7 @@ pub(crate) async fn run_server(
     command: &mut Command,
     is_ready: impl Fn() -> bool,
 ) -> Result<()> {
-    let start = Step::begin(&format!("run {name}"), false).await?;
+    let start = IoStep::begin(&format!("run {name}"), false).await?;
     let steps = async {
         while !is_ready() {
             sleep(READY_POLL).await;
@@ -163,7 +163,7 @@ pub(crate) async fn run_server(
         while is_ready() {
             sleep(READY_POLL).await;
         }
-        let _stop = Step::begin(&format!("stop {name}"), false).await?;
+        let _stop = IoStep::begin(&format!("stop {name}"), false).await?;
         std::future::pending::<Result<()>>().await
     };
     tokio::select! {
@@ -195,10 +195,10 @@ async fn run_to_end(name: &str, command: &mut Command, mut each: impl FnMut(&str
     }
     let status = child.wait().await?;
     if let (leader, Some(writer)) = (group.leader.take(), group.writer.take()) {
-        scope::aside(move || end_all(leader, Some(&writer))).await;
+        scope::run_blocking(move || end_all(leader, Some(&writer))).await;
     }
     let error = error.or(last).map(|text| format!(": {text}")).unwrap_or_default();
-    if status.success() { Ok(()) } else { passing(format!("{name} failed ({status}){error}")) }
+    if status.success() { Ok(()) } else { retryable(format!("{name} failed ({status}){error}")) }
 }
 
 /// `None` after the child has been waited for, when the id can belong to another process.
@@ -250,7 +250,7 @@ mod tests {
             };
             tokio::select! {
                 result = scope.run("work", run_tool("it", &mut command)) => {
-                    assert_eq!(result, passing("it failed (exit status: 3): ERROR: first"));
+                    assert_eq!(result, retryable("it failed (exit status: 3): ERROR: first"));
                 }
                 () = has_begun, if end.starts_with("sleep") => {}
             }

@@ -8,7 +8,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
 
 use super::children::output;
-use crate::trouble::Result;
+use crate::error::Result;
 
 /// The defaults that `pgraft run` replaces.
 pub(super) const REPLACED: [(&str, &str); 3] = [

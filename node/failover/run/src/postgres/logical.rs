@@ -6,10 +6,10 @@ use std::path::Path;
 
 use pgraft_failover::Lsn;
 use pgraft_formats::slot::SlotFile;
-use pgraft_supervisor::slots::{self, Kind, Launch, Stored};
+use pgraft_supervisor::slots::{self, SlotKind, SlotPolicy, StoredSlot};
 
+use crate::error::{Result, retryable};
 use crate::files;
-use crate::trouble::{Result, passing};
 
 /// The first version that copies slots to standbys.
 pub(crate) const FIRST_MAJOR: u32 = 17;
@@ -43,35 +43,35 @@ fn states(pgdata: &Path) -> Result<Vec<(String, SlotFile)>> {
 
 /// The file `state` of a slot, or `None` if there is no such slot. PostgreSQL creates and drops a
 /// slot by renaming its folder, so a folder without an intact file is damaged.
-pub(crate) fn stored(pgdata: &Path, slot: &str) -> Result<Option<Stored>> {
+pub(crate) fn stored(pgdata: &Path, slot: &str) -> Result<Option<StoredSlot>> {
     let folder = pgdata.join("pg_replslot").join(slot);
     let path = folder.join("state");
     match files::read(&path).map(|bytes| bytes.map(SlotFile)) {
         Ok(Some(state)) if state.is_intact() => Ok(parse(&state)),
         _ if !folder.is_dir() => Ok(None),
-        read => read.and_then(|_| passing(format!("{} is missing or damaged", path.display()))),
+        read => read.and_then(|_| retryable(format!("{} is missing or damaged", path.display()))),
     }
 }
 
-fn parse(state: &SlotFile) -> Option<Stored> {
+fn parse(state: &SlotFile) -> Option<StoredSlot> {
     let start = state.restart_lsn()?;
     let kind = if !state.is_persistent() {
-        Kind::Useless
+        SlotKind::Useless
     } else if !state.is_logical() {
-        Kind::Physical
+        SlotKind::Physical
     } else if start == Lsn::INVALID || state.is_invalidated() {
-        Kind::Useless
+        SlotKind::Useless
     } else if state.has_failover() {
-        Kind::Failover
+        SlotKind::Failover
     } else {
-        Kind::Local
+        SlotKind::Local
     };
-    state.is_intact().then_some(Stored { kind, start })
+    state.is_intact().then_some(StoredSlot { kind, restart_lsn: start })
 }
 
 /// Removes those of our slots that would hold WAL for ever. The servers' slots that stay let go of
 /// their old rows, which SQL could do only by giving up their WAL. PostgreSQL must not run.
-pub(crate) fn prune(pgdata: &Path, launch: Launch) -> Result<()> {
+pub(crate) fn prune(pgdata: &Path, launch: SlotPolicy) -> Result<()> {
     for name in folders(pgdata)? {
         let folder = pgdata.join("pg_replslot").join(&name);
         let mut state = SlotFile::default();

@@ -17,7 +17,7 @@ pub(crate) type Mismatch = (String, String, String);
 
 /// What one session can see of the whole server.
 #[derive(Default, Deserialize)]
-pub(crate) struct Shared {
+pub(crate) struct ServerNeeds {
     pub(crate) databases: Vec<String>,
     /// The databases whose collation of the C library has another version.
     pub(crate) collations: Vec<Mismatch>,
@@ -32,7 +32,7 @@ pub(crate) struct Shared {
 
 /// What a session can see of its own database.
 #[derive(Default, Deserialize)]
-pub(crate) struct Needs {
+pub(crate) struct DatabaseNeeds {
     pub(crate) libraries: Vec<String>,
     pub(crate) library_path: String,
     pub(crate) extensions: Vec<Mismatch>,
@@ -70,9 +70,9 @@ fn database_collations(major: u32, name: &str, condition: &str) -> String {
     )
 }
 
-impl Shared {
+impl ServerNeeds {
     /// Makes the signs also change when a package adds or removes an extension or a locale.
-    pub(crate) fn with_signs_of_packages(mut self) -> Shared {
+    pub(crate) fn with_signs_of_packages(mut self) -> ServerNeeds {
         let extensions = format!("{}/extension", self.sharedir);
         for path in [&extensions, "/usr/lib/locale", "/usr/lib/locale/locale-archive"] {
             let found = crate::files::metadata(path.as_ref());
@@ -98,7 +98,7 @@ impl Shared {
     }
 }
 
-impl Needs {
+impl DatabaseNeeds {
     pub(crate) fn query(major: u32) -> String {
         let mut collations = "SELECT collname, collversion, pg_collation_actual_version(oid)
               FROM pg_collation WHERE collversion IS NOT NULL AND oid IN (

@@ -12,10 +12,10 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use crate::directory::is_fixed;
+use crate::error::{AtPath, Result, never_fatal, retryable};
 use crate::files;
 use crate::layout::{Layout, SHARED};
 use crate::options::Options;
-use crate::trouble::{At, Result, never_final, passing};
 
 /// The ends of the names that are kept although no setting has them.
 const ENDS: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
@@ -24,14 +24,14 @@ const LIST: &str = "list";
 const NAMED: &str = "named";
 
 /// Any word of a setting can be a path, also in a command or in the setting of an extension.
-struct Search<'a> {
+struct PathFinder<'a> {
     pgdata: &'a Path,
     read: BTreeSet<PathBuf>,
     found: BTreeSet<PathBuf>,
     result: Result<()>,
 }
 
-impl Search<'_> {
+impl PathFinder<'_> {
     fn file(&mut self, path: &Path) {
         if !self.read.insert(resolved(path)) {
             return;
@@ -104,7 +104,7 @@ fn is_usual(name: &str) -> bool {
 /// Paths in the data directory. An included file is listed even if it does not exist.
 pub(super) fn mentioned(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> {
     let mut search =
-        Search { pgdata, read: BTreeSet::new(), found: BTreeSet::new(), result: Ok(()) };
+        PathFinder { pgdata, read: BTreeSet::new(), found: BTreeSet::new(), result: Ok(()) };
     search.file(pgdata);
     search.note(&pgdata.join("log"));
     options.iter().for_each(|option| search.line(&option.to_string_lossy(), pgdata));
@@ -179,7 +179,7 @@ fn rescue_unreadable(options: &Options, path: &Path) -> Result<()> {
     match files::private_folder(&folder).and_then(|()| files::rename(path, &to)) {
         Ok(()) => tracing::warn!("{} is unreadable, and is now {}", path.display(), to.display()),
         Err(why) if is_usual(&name.to_string_lossy()) => {
-            return passing(format!("{why}; make this file readable, or move it away"));
+            return retryable(format!("{why}; make this file readable, or move it away"));
         }
         Err(why) => tracing::warn!("an unreadable file cannot be moved: {why}"),
     }
@@ -252,7 +252,7 @@ fn copy_newest(from: &Path, to: &Path) -> Result<()> {
 
 pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
     let remedy = "remove it, and put back the files in the folder `named` beside it by hand";
-    let list: Option<Vec<PathBuf>> = never_final(files::load(&saved.join(LIST), remedy))?;
+    let list: Option<Vec<PathBuf>> = never_fatal(files::load(&saved.join(LIST), remedy))?;
     for name in list.unwrap_or_default() {
         let (copy, path) = (saved.join(NAMED).join(&name), pgdata.join(&name));
         if name.iter().take(1).any(|top| is_fixed(pgdata, &top.to_string_lossy())) {

@@ -9,9 +9,9 @@ use std::path::Path;
 use super::children::{ask, output};
 use super::programs::Programs;
 use super::settings::{PRELOAD, list_items, show, with_pgraft};
+use crate::error::{AtPath, Result};
 use crate::files;
-use crate::scope::aside;
-use crate::trouble::{At, Result};
+use crate::scope::run_blocking;
 
 const END: &str = " # added by pgraft run";
 const FROM: &str = " # from ";
@@ -37,7 +37,7 @@ async fn write(path: &Path, libraries: &str, from: &str) -> Result<()> {
     let line = format!("\n{PRELOAD} = '{wanted}'{from}{END}\n");
     let text = [rest.strip_suffix(b"\n").unwrap_or(&rest), line.as_bytes()].concat();
     let path = path.to_owned();
-    aside(move || files::write(&path, text)).await
+    run_blocking(move || files::write(&path, text)).await
 }
 
 /// The operator's `new` list, and what is in `effective` but did not come from the `old` one.
@@ -52,10 +52,10 @@ pub(crate) async fn refresh(programs: &Programs, pgdata: &Path) -> Result<()> {
     let (path, without) = (pgdata.join("postgresql.conf"), pgdata.join("pgraft.settings"));
     let (rest, Some(ours)) = split(&files::read(&path)?.unwrap_or_default()) else { return Ok(()) };
     let file = without.clone();
-    aside(move || files::remove(&file).and_then(|()| files::append(&file, &rest))).await?;
+    run_blocking(move || files::remove(&file).and_then(|()| files::append(&file, &rest))).await?;
     let option = [format!("--config_file={}", without.display()).into()];
     let new = output(&mut show(programs, pgdata, &option, PRELOAD)).await;
-    aside(move || files::remove(&without)).await?;
+    run_blocking(move || files::remove(&without)).await?;
     let (new, old) = (new?, ours.split_once(FROM).map_or("", |(_, old)| old));
     if new == old {
         return Ok(());

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use pgraft_run_types::fence::{self, Inherited, Question, Report};
-use pgraft_supervisor::keeper::Stop;
+use pgraft_run_types::fence::{self, InheritedFds, WalQuestion, WalReport};
+use pgraft_supervisor::keeper::StopMode;
 use rustix::process::Signal;
 use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
@@ -17,12 +17,12 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::children::{pid_of, spawn};
-use super::complaint::{self, TAIL_BYTES};
-use super::family;
+use super::exit_reason::{self, TAIL_BYTES};
+use super::process_tree;
+use crate::error::{Result, retryable};
 use crate::rhythm;
-use crate::scope::aside;
-use crate::steps::Step;
-use crate::trouble::{Result, passing};
+use crate::scope::run_blocking;
+use crate::steps::IoStep;
 
 /// How often the end of the process is looked for, while it is expected.
 const END_POLL: Duration = Duration::from_millis(2);
@@ -49,11 +49,11 @@ impl Process {
         socket: PathBuf,
         pgdata: PathBuf,
     ) -> Result<Process> {
-        let _step = Step::begin("run postgres", true).await?;
+        let _step = IoStep::begin("run postgres", true).await?;
         let (ours, theirs) = UnixDatagram::pair()?;
         if let Some(memory) = memory {
             let (memory, socket) = (memory.as_raw_fd(), theirs.as_raw_fd());
-            let inherited = Inherited { version: fence::VERSION, memory, socket };
+            let inherited = InheritedFds { version: fence::VERSION, memory, socket };
             command.env(fence::VARIABLE, serde_json::to_string(&inherited).expect("only numbers"));
             // SAFETY: only system calls are made between fork and exec.
             unsafe {
@@ -80,7 +80,7 @@ impl Process {
     }
 
     /// How the process has ended; `None` while it runs.
-    pub(crate) fn end(&self) -> Option<String> {
+    pub(crate) fn exit_status(&self) -> Option<String> {
         match self.child.borrow_mut().try_wait() {
             Ok(status) => status.map(|status| status.to_string()),
             Err(error) => Some(error.to_string()),
@@ -88,9 +88,9 @@ impl Process {
     }
 
     /// Waits for the end of the process, and returns its own words about the cause.
-    pub(crate) async fn complaint(&self) -> String {
+    pub(crate) async fn exit_reason(&self) -> String {
         let end = loop {
-            match self.end() {
+            match self.exit_status() {
                 Some(end) => break end,
                 None => sleep_until(rhythm::next(WATCH_POLL)).await,
             }
@@ -103,28 +103,29 @@ impl Process {
         let _a_child_has_the_pipe = timeout(WATCH_POLL, messages.wait_for(|_| false)).await.is_ok();
         let mut log = String::from_utf8_lossy(&messages.borrow()).into_owned();
         // The postmaster removes the list of the log files before it starts a collector.
-        if complaint::first_error(&log).is_none() {
+        if exit_reason::first_error(&log).is_none() {
             sleep(WATCH_POLL).await;
-            let collected = timeout(WATCH_POLL * 20, aside(move || complaint::collected(&pgdata)));
+            let collected =
+                timeout(WATCH_POLL * 20, run_blocking(move || exit_reason::collected(&pgdata)));
             log += &collected.await.ok().flatten().unwrap_or_default();
         }
         // In another language, the levels of the messages are not recognised.
         let last =
             || Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(3))).join("; ");
-        let why = complaint::first_error(&log).or_else(|| (!log.contains("LOG")).then(last));
+        let why = exit_reason::first_error(&log).or_else(|| (!log.contains("LOG")).then(last));
         format!("{} (PostgreSQL has ended, {end})", why.as_deref().unwrap_or("see the log"))
     }
 
     /// Stops the server. A way that makes no progress for too long is followed by a harder one.
-    pub(crate) async fn stop(&self, how: Stop, on_progress: impl Fn()) {
-        let first = if how == Stop::Patient { 3_600 } else { 60 };
+    pub(crate) async fn stop(&self, how: StopMode, on_progress: impl Fn()) {
+        let first = if how == StopMode::Patient { 3_600 } else { 60 };
         let ways = [(Signal::INT, first), (Signal::QUIT, 10), (Signal::KILL, u32::MAX)];
         let ended = async || {
-            while self.end().is_none() {
+            while self.exit_status().is_none() {
                 sleep(END_POLL).await;
             }
         };
-        for (signal, limit) in ways.into_iter().skip(usize::from(how == Stop::Immediate)) {
+        for (signal, limit) in ways.into_iter().skip(usize::from(how == StopMode::Immediate)) {
             self.signal(signal);
             let (mut seconds, mut written) = (0, None);
             while seconds < limit {
@@ -132,7 +133,7 @@ impl Process {
                     return;
                 }
                 seconds += 1;
-                if signal == Signal::INT && family::is_writing(self.pid, &mut written) {
+                if signal == Signal::INT && process_tree::is_writing(self.pid, &mut written) {
                     seconds = 0;
                     on_progress();
                 }
@@ -142,25 +143,27 @@ impl Process {
     }
 
     /// Asks the worker, and waits for its answer without a limit.
-    pub(crate) async fn report(&self, resume: bool) -> Result<Report> {
+    pub(crate) async fn wal_report(&self, resume: bool) -> Result<WalReport> {
         match self.ask_worker(resume).await {
-            Err(why) => timeout(WATCH_POLL * 40, self.complaint()).await.map_or(Err(why), passing),
+            Err(why) => {
+                timeout(WATCH_POLL * 40, self.exit_reason()).await.map_or(Err(why), retryable)
+            }
             report => report,
         }
     }
 
-    async fn ask_worker(&self, resume: bool) -> Result<Report> {
+    async fn ask_worker(&self, resume: bool) -> Result<WalReport> {
         let worker = self.worker.lock().await;
-        let question = Question { number: crate::files::random(), resume };
+        let question = WalQuestion { number: crate::files::random(), resume };
         let mut bytes = [0; fence::DATAGRAM_BYTES_MAX];
         loop {
             worker.send(&serde_json::to_vec(&question).expect("only numbers")).await?;
             // A worker that ends loses the question that it has read.
             while let Ok(length) = timeout(Duration::from_secs(1), worker.recv(&mut bytes)).await {
-                match serde_json::from_slice::<Report>(&bytes[..length?]) {
+                match serde_json::from_slice::<WalReport>(&bytes[..length?]) {
                     Ok(report) if report.number == question.number => return Ok(report),
                     Ok(_earlier) => {}
-                    Err(error) => return passing(format!("a report of the extension: {error}")),
+                    Err(error) => return retryable(format!("a report of the extension: {error}")),
                 }
             }
         }

@@ -14,8 +14,8 @@ use tokio::process::Command;
 
 use super::children::{ask, output, printed, run_tool};
 use crate::directory::{first_number, major_of};
+use crate::error::{AtPath, Error, Result, fatal, retryable};
 use crate::files;
-use crate::trouble::{At, Result, Trouble, passing, refuse};
 
 /// Where Debian and Ubuntu install each major version.
 const DEBIAN: &str = "/usr/lib/postgresql";
@@ -38,11 +38,11 @@ impl Programs {
     pub(crate) async fn find(bindir: Option<&Path>, pgdata: &Path) -> Result<Programs> {
         let major = major_of(pgdata)?;
         let Some(bindir) = bindir.map(Path::to_owned).or_else(|| search(major)) else {
-            return refuse("the program postgres was not found; name its folder with --bindir");
+            return fatal("the program postgres was not found; name its folder with --bindir");
         };
         let programs = Programs::at(&bindir).await?;
         match major {
-            Some(major) if major != programs.major() => refuse(format!(
+            Some(major) if major != programs.major() => fatal(format!(
                 "{} is a data directory of PostgreSQL {major}, but {} has version {}; name the \
                  programs of version {major} with --bindir, or repair its file PG_VERSION",
                 pgdata.display(),
@@ -58,13 +58,13 @@ impl Programs {
         for name in ["postgres", "pg_controldata", "pg_basebackup", "pg_rewind", "initdb"] {
             if !files::exists(&bindir.join(name))? {
                 let bindir = bindir.display();
-                return refuse(format!("{bindir} has no program {name}; correct --bindir"));
+                return fatal(format!("{bindir} has no program {name}; correct --bindir"));
             }
         }
         let version = output(Command::new(bindir.join("postgres")).arg("--version")).await?;
         match Major::new(first_number(&version).unwrap_or_default()) {
             Ok(major) => Ok(Programs(Mutex::new(Installation { bindir, major }))),
-            Err(unsupported) => refuse(format!("{}: {unsupported}", bindir.display())),
+            Err(unsupported) => fatal(format!("{}: {unsupported}", bindir.display())),
         }
     }
 
@@ -130,7 +130,7 @@ impl Programs {
         let is_warning =
             |it: &&str| it.starts_with("WARNING") || it.contains("controldata: warning");
         match all.lines().find(is_warning).or((data.system() == 0).then_some("no identifier")) {
-            Some(why) => passing(format!(
+            Some(why) => retryable(format!(
                 "{}/global/pg_control is damaged ({why}); run `pgraft failover reinit`",
                 pgdata.display()
             )),
@@ -150,9 +150,9 @@ fn search(major: Option<u32>) -> Option<PathBuf> {
     folders.chain(installed.into_iter().map(debian)).find(|it| it.join("postgres").is_file())
 }
 
-impl From<WalLevelMinimal> for Trouble {
-    fn from(_: WalLevelMinimal) -> Trouble {
-        Trouble::Final(
+impl From<WalLevelMinimal> for Error {
+    fn from(_: WalLevelMinimal) -> Error {
+        Error::Fatal(
             "the data directory has last run with wal_level = minimal; set wal_level = \
              replica, start and stop it once with pg_ctl, and then start pgraft run"
                 .to_owned(),

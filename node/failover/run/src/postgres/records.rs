@@ -10,10 +10,10 @@ use pgraft_formats::file_names::segment_name;
 use pgraft_formats::page::{self, WalSizes};
 use pgraft_formats::reader::{PageSource, RecordReader};
 use pgraft_formats::record::Record;
-use pgraft_supervisor::Wal;
+use pgraft_supervisor::WalHistory;
 
+use crate::error::{AtPath, Error, Result};
 use crate::files;
-use crate::trouble::{At, Result, Trouble};
 
 /// This many pages in a row without WAL can be damaged ones. More are the unused rest of a segment.
 const DAMAGED_PAGES_MAX: u64 = 16;
@@ -26,7 +26,7 @@ pub(crate) struct Reader {
 impl Reader {
     pub(crate) fn new(
         folder: PathBuf,
-        wal: Wal,
+        wal: WalHistory,
         (segment_bytes, page_bytes): (u64, u64),
     ) -> Reader {
         let sizes = WalSizes { segment_bytes, page_bytes };
@@ -55,7 +55,7 @@ impl Reader {
 pub(super) struct SegmentFiles {
     folder: PathBuf,
     /// Where each timeline of the history ends.
-    wal: Wal,
+    wal: WalHistory,
     sizes: WalSizes,
     cached: Option<CachedPage>,
 }
@@ -67,7 +67,7 @@ struct CachedPage {
 }
 
 impl PageSource for SegmentFiles {
-    type Error = Trouble;
+    type Error = Error;
 
     /// The first segment of a timeline repeats the beginning of its ancestor's last one, which may
     /// be missing or incomplete. So the newest file that has this position is used.

@@ -7,9 +7,9 @@ use pgraft_run_types::fence::{MARKER, STATE_FILES};
 use super::children::output;
 use super::programs::Programs;
 use super::settings::{FIXED, show};
+use crate::error::{Result, fatal};
 use crate::files;
 use crate::options::Options;
-use crate::trouble::{Result, refuse};
 
 /// Removes the files that describe the server of a backup. This must precede the first start, which
 /// renames the label. The marker is only ever replaced, because a rewind leaves a label, too.
@@ -49,7 +49,7 @@ fn without_targets(text: &[u8]) -> Vec<u8> {
 /// and no other, so it would pass a target, or stop before the end of the archive.
 pub(crate) async fn check_finished(programs: &Programs, options: &Options) -> Result<()> {
     let Some(sign) = unfinished(programs, options).await? else { return Ok(()) };
-    refuse(format!(
+    fatal(format!(
         "{} has {sign}, so its recovery is not finished, and a new cluster could get other data \
          than you have asked for; start it with pg_ctl, and when it has the right data and is \
          still in recovery, run `pg_ctl promote`; then stop it, and start pgraft run. To join a \

@@ -1,18 +1,18 @@
 //! Answers questions from the records of the WAL: where a restore must end, where the last commit
 //! is, and whether clients have changed anything.
 
-use pgraft_failover::{Lsn, Target};
+use pgraft_failover::{Lsn, RecoveryTarget};
 use pgraft_formats::changes;
 use pgraft_formats::locks::{LockTracker, PossibleDrop};
 use pgraft_formats::record::{Record, RecordKind};
 use serde::{Deserialize, Serialize};
 
 use super::records::Reader;
-use crate::trouble::{Result, passing};
+use crate::error::{Result, retryable};
 
 /// A place at which a restored database can end.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
-pub(crate) struct Cut {
+pub(crate) struct RestoreEnd {
     pub(crate) lsn: Lsn,
     /// The time of the last commit before it, in microseconds since 1970.
     pub(crate) commit_us: Option<u64>,
@@ -37,22 +37,22 @@ pub(crate) enum Finding {
 /// commit, and so replays the first steps of a `DROP DATABASE`, and the lock of a `DROP TABLE`.
 pub(crate) struct Search {
     pub(crate) reader: Reader,
-    pub(crate) target: Target,
+    pub(crate) target: RecoveryTarget,
     /// Where the backup begins, and where it ends if that is known.
     pub(crate) backup: (Lsn, Option<Lsn>),
     pub(crate) at: Lsn,
-    pub(crate) cut: Cut,
+    pub(crate) cut: RestoreEnd,
     locks: LockTracker,
     /// The last record before the cut that may have begun a `DROP DATABASE`.
     possible_drop: Option<PossibleDrop>,
 }
 
 /// The time of a commit, whether the record lies after the target, and whether a cut may follow it.
-fn judge(record: &Record, target: Target) -> (Option<u64>, bool, bool) {
+fn judge(record: &Record, target: RecoveryTarget) -> (Option<u64>, bool, bool) {
     let commit_us = record.commit_time_us();
     match target {
-        Target::Time(us) => (commit_us, commit_us > Some(us), commit_us.is_some()),
-        Target::Lsn(lsn) => (commit_us, record.next > lsn, true),
+        RecoveryTarget::Time(us) => (commit_us, commit_us > Some(us), commit_us.is_some()),
+        RecoveryTarget::Lsn(lsn) => (commit_us, record.next > lsn, true),
     }
 }
 
@@ -62,20 +62,20 @@ fn judge(record: &Record, target: Target) -> (Option<u64>, bool, bool) {
 pub(crate) fn cut_after(
     mut reader: Reader,
     start: Lsn,
-    (end, target): (Lsn, Target),
+    (end, target): (Lsn, RecoveryTarget),
     bytes_max: u64,
     damaged: impl Fn(Lsn) -> String,
-) -> Result<(Cut, bool)> {
-    let (mut at, mut cut) = (start, Cut { lsn: start, ..Cut::default() });
+) -> Result<(RestoreEnd, bool)> {
+    let (mut at, mut cut) = (start, RestoreEnd { lsn: start, ..RestoreEnd::default() });
     // A batch ends before a damaged or unreadable record, which the next batch reports.
     let (is_batch, mut locks) = (bytes_max < u64::MAX, LockTracker::default());
     let (mut possible_drop, mut is_reached) = (None, false);
-    while at < end && at - start < bytes_max && target != Target::Lsn(at) {
+    while at < end && at - start < bytes_max && target != RecoveryTarget::Lsn(at) {
         let record = match reader.record_at(at) {
             Ok(Some(record)) if record.next <= end => record,
             _ if is_batch && cut.lsn != start => break,
             Err(why) => return Err(why),
-            Ok(None) if !reader.may_continue(at, end) => return passing(damaged(at)),
+            Ok(None) if !reader.may_continue(at, end) => return retryable(damaged(at)),
             Ok(_) => break,
         };
         let (commit_us, is_late, may_end) = judge(&record, target);
@@ -94,17 +94,21 @@ pub(crate) fn cut_after(
     if !is_batch {
         cut.before_lock = before_drop(&mut reader, cut.lsn, possible_drop).or(cut.before_lock);
     }
-    Ok((cut, is_reached || target == Target::Lsn(at)))
+    Ok((cut, is_reached || target == RecoveryTarget::Lsn(at)))
 }
 
 impl Search {
-    pub(crate) fn new(reader: Reader, target: Target, backup: (Lsn, Option<Lsn>)) -> Search {
+    pub(crate) fn new(
+        reader: Reader,
+        target: RecoveryTarget,
+        backup: (Lsn, Option<Lsn>),
+    ) -> Search {
         Search {
             reader,
             target,
             backup,
             at: backup.0,
-            cut: Cut::default(),
+            cut: RestoreEnd::default(),
             locks: LockTracker::default(),
             possible_drop: None,
         }
@@ -136,7 +140,7 @@ impl Search {
                 self.possible_drop = self.locks.possible_drop();
             }
             (self.at, self.cut.commit_us) = (record.next, commit_us.or(self.cut.commit_us));
-            if self.target == Target::Lsn(self.at) {
+            if self.target == RecoveryTarget::Lsn(self.at) {
                 return Ok(self.end());
             }
         }

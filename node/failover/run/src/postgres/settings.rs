@@ -9,8 +9,8 @@ use super::children::output;
 use super::programs::{ControlData, Programs};
 use super::{defaults, logical};
 use crate::directory::major_of;
+use crate::error::{Result, fatal};
 use crate::options::Options;
-use crate::trouble::{Result, refuse};
 use crate::{files, scope};
 
 pub(crate) const PRELOAD: &str = "shared_preload_libraries";
@@ -65,16 +65,16 @@ const OTHERS: [&str; 12] = [
 
 /// The values that the operator has chosen, or PostgreSQL's defaults.
 #[derive(Clone)]
-pub(crate) struct Configured {
+pub(crate) struct ConfiguredSettings {
     values: BTreeMap<&'static str, String>,
     /// The settings to which the operator has given their default.
     chosen: Vec<&'static str>,
     major: u32,
 }
 
-impl Configured {
+impl ConfiguredSettings {
     /// Without a data directory, only the operator's options are checked.
-    pub(crate) async fn read(programs: &Programs, options: &Options) -> Result<Configured> {
+    pub(crate) async fn read(programs: &Programs, options: &Options) -> Result<ConfiguredSettings> {
         let names = AT_LEAST.map(|(name, ..)| name).into_iter().chain(DELAYS).chain(OTHERS);
         let mut asked = tokio::task::JoinSet::new();
         for name in names {
@@ -84,7 +84,7 @@ impl Configured {
         }
         let values: Result<_> = asked.join_all().await.into_iter().collect();
         let mut configured =
-            Configured { values: values?, chosen: vec![], major: programs.major() };
+            ConfiguredSettings { values: values?, chosen: vec![], major: programs.major() };
         for (name, default) in defaults::REPLACED {
             let command = show(programs, &options.pgdata, &options.postgres_options, name);
             if configured.get(name) == default
@@ -94,7 +94,7 @@ impl Configured {
             }
         }
         if configured.get("fsync") == "off" {
-            return refuse(
+            return fatal(
                 "PostgreSQL has fsync = off, so a power failure could lose acknowledged commits; \
                  remove this setting",
             );

@@ -10,9 +10,9 @@ use pgraft_run_types::control::FOLDER;
 
 use super::own_files;
 use crate::directory::major_of;
+use crate::error::Result;
 use crate::files;
 use crate::options::Options;
-use crate::trouble::Result;
 
 /// A larger file is a log or a program.
 const BYTES_MAX: u64 = 1 << 20;

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_formats::file_names;
-use pgraft_supervisor::Wal;
+use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::history::is_valid;
 
-use super::marks::{Marks, Name};
 use super::programs::ControlData;
 use super::records::Reader;
+use super::wal_folder::{WalFile, WalFolder};
+use crate::error::Result;
 use crate::files;
-use crate::trouble::Result;
 
 /// The history of a skipped timeline. An empty file would never be archived, and Barman rejects one
 /// without a parent. No server can follow timeline 0.
@@ -23,7 +23,7 @@ const COMPLETED_MAX: u32 = 250;
 const FIRST_RECORD_BYTES: u64 = 160;
 
 /// The history file of a timeline of this WAL, as PostgreSQL writes it.
-pub(crate) fn history_text(wal: &Wal, timeline: Timeline) -> String {
+pub(crate) fn history_text(wal: &WalHistory, timeline: Timeline) -> String {
     let line =
         |end: &Position| format!("{}\t{}\tno recovery target specified\n", end.timeline, end.lsn);
     match wal.0.iter().position(|end| end.timeline == timeline) {
@@ -44,11 +44,11 @@ pub(crate) fn parse_history(text: &str) -> Vec<Position> {
 }
 
 /// The folder `pg_wal` of a data directory.
-pub(crate) struct Timelines(PathBuf);
+pub(crate) struct TimelineFiles(PathBuf);
 
-impl Timelines {
-    pub(crate) fn of(pgdata: &Path) -> Timelines {
-        Timelines(pgdata.join("pg_wal"))
+impl TimelineFiles {
+    pub(crate) fn of(pgdata: &Path) -> TimelineFiles {
+        TimelineFiles(pgdata.join("pg_wal"))
     }
 
     pub(crate) fn history_file(&self, timeline: Timeline) -> PathBuf {
@@ -61,7 +61,7 @@ impl Timelines {
     }
 
     pub(crate) fn write_history(&self, timeline: Timeline, ends: &[Position]) -> Result<()> {
-        let wal = Wal([ends, &[Position { timeline, lsn: Lsn::INVALID }]].concat());
+        let wal = WalHistory([ends, &[Position { timeline, lsn: Lsn::INVALID }]].concat());
         files::write(&self.history_file(timeline), history_text(&wal, timeline))
     }
 
@@ -111,10 +111,10 @@ impl Timelines {
         end: Position,
         sizes: (u64, u64),
     ) -> Result<Option<Position>> {
-        let (reader, marks) = (self.reader(end.timeline, sizes)?, Marks::new(&self.0, sizes.0));
+        let (reader, marks) = (self.reader(end.timeline, sizes)?, WalFolder::new(&self.0, sizes.0));
         let mut last = None;
         for name in files::names(&self.0)? {
-            if let Some(Name::Segment(start)) = marks.parse(&name)
+            if let Some(WalFile::Segment(start)) = marks.parse(&name)
                 && start.timeline == end.timeline
             {
                 last = last.max(reader.records.source.last_written_page(start.lsn, end.lsn)?);
@@ -135,8 +135,8 @@ impl Timelines {
     }
 
     /// The WAL that ends at this position.
-    pub(crate) fn wal(&self, end: Position) -> Result<Wal> {
-        Ok(Wal(self.history(end.timeline)?.into_iter().chain([end]).collect()))
+    pub(crate) fn wal(&self, end: Position) -> Result<WalHistory> {
+        Ok(WalHistory(self.history(end.timeline)?.into_iter().chain([end]).collect()))
     }
 
     /// The highest timeline that has a file.
@@ -205,7 +205,7 @@ mod tests {
     /// Timeline 3 begins at `start`, with a record of 50 bytes of which `written` have arrived.
     fn has_record(start: u64, written: usize) -> bool {
         let folder = tempfile::tempdir().unwrap();
-        let timelines = Timelines(folder.path().to_owned());
+        let timelines = TimelineFiles(folder.path().to_owned());
         fs::write(
             timelines.history_file(Timeline(3)),
             format!("1\t0/40\twhy\n\n2\t0/{start:X}\t\n"),
@@ -251,7 +251,8 @@ mod tests {
         let control = ControlData::parse(Major::new(17).unwrap(), &output);
         for name in ["00000003.history", "000000030000000000000000"] {
             let folder = tempfile::tempdir().unwrap();
-            let (timelines, file) = (Timelines(folder.path().to_owned()), folder.path().join(name));
+            let (timelines, file) =
+                (TimelineFiles(folder.path().to_owned()), folder.path().join(name));
             fs::write(timelines.history_file(Timeline(3)), "1\t0/60\t\n").unwrap();
             // Not even root can read a link to itself.
             files::remove(&file).unwrap();
@@ -271,7 +272,7 @@ mod tests {
     #[test]
     fn skipped_timelines_have_no_history_and_replace_no_file() {
         let folder = tempfile::tempdir().unwrap();
-        let timelines = Timelines(folder.path().to_owned());
+        let timelines = TimelineFiles(folder.path().to_owned());
         fs::write(timelines.history_file(Timeline(3)), "1\tA/10\t\n").unwrap();
         timelines.skip(Timeline(1), Timeline(5)).unwrap();
         assert_eq!(timelines.newest(), Ok(Timeline(4)));

@@ -11,9 +11,9 @@ use std::path::Path;
 use pgraft_formats::two_phase::{TwoPhaseFiles, recovery_checkpoint};
 
 use super::programs::ControlData;
-use super::timelines::Timelines;
+use super::timelines::TimelineFiles;
+use crate::error::Result;
 use crate::files;
-use crate::trouble::Result;
 
 /// The first version that can lose a transaction.
 pub(crate) const FIRST_FAULTY_MAJOR: u32 = 17;
@@ -35,7 +35,7 @@ fn early_files(pgdata: &Path, control: &ControlData) -> Result<Option<Vec<String
     if prepared.is_empty() {
         return Ok(Some(Vec::new()));
     }
-    let timelines = Timelines::of(pgdata);
+    let timelines = TimelineFiles::of(pgdata);
     let mut reader = timelines.reader(timelines.newest()?, control.sizes())?.records;
     let label = files::text(&pgdata.join("backup_label"))?;
     let checkpoint = recovery_checkpoint(&label, control, &mut reader)?;

@@ -8,8 +8,8 @@ use pgraft_failover::{Lsn, Position, Timeline};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::steps::Step;
-use crate::trouble::{At, Result, passing, refuse};
+use crate::error::{AtPath, Result, fatal, retryable};
+use crate::steps::IoStep;
 
 /// `PG_PROTOCOL(3, 0)`.
 const PROTOCOL: u32 = 3 << 16;
@@ -82,7 +82,7 @@ pub(crate) async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> Resul
 async fn read_body(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>> {
     let length = (stream.read_u32().await? as usize).wrapping_sub(LENGTH_BYTES);
     if length > MESSAGE_BYTES_MAX {
-        return passing("a message is not in PostgreSQL's protocol");
+        return retryable("a message is not in PostgreSQL's protocol");
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
@@ -108,14 +108,14 @@ pub(crate) struct Session {
 }
 
 /// An error that PostgreSQL has reported.
-pub(crate) struct Rejection {
+pub(crate) struct PgError {
     code: String,
     pub(crate) text: String,
 }
 
-impl Rejection {
-    fn of(error: &[u8]) -> Rejection {
-        Rejection { code: field(error, b'C'), text: field(error, b'M') }
+impl PgError {
+    fn of(error: &[u8]) -> PgError {
+        PgError { code: field(error, b'C'), text: field(error, b'M') }
     }
 
     /// Whether its SQLSTATE begins with one of these.
@@ -125,16 +125,19 @@ impl Rejection {
 }
 
 /// A result of PostgreSQL, as opposed to a failure of the connection.
-pub(crate) type Said<T> = std::result::Result<T, Rejection>;
+pub(crate) type PgResult<T> = std::result::Result<T, PgError>;
 
-/// Logs in as a superuser without a password. The failure is [final](crate::trouble::Trouble)
+/// Logs in as a superuser without a password. The failure is [final](crate::error::Trouble)
 /// unless the server is only busy, starting or stopping.
 pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<Session> {
-    try_log_in(socket, parameters).await?.or_else(|it| passing(it.text))
+    try_log_in(socket, parameters).await?.or_else(|it| retryable(it.text))
 }
 
 /// Like [`log_in`], with the details of an error that is not final.
-pub(crate) async fn try_log_in(socket: &Path, parameters: &Parameters) -> Result<Said<Session>> {
+pub(crate) async fn try_log_in(
+    socket: &Path,
+    parameters: &Parameters,
+) -> Result<PgResult<Session>> {
     let mut stream = UnixStream::connect(socket).await.at(socket)?;
     let texts: String = parameters.iter().map(|(name, it)| format!("{name}\0{it}\0")).collect();
     let body = [&PROTOCOL.to_be_bytes(), texts.as_bytes(), b"\0"].concat();
@@ -144,12 +147,12 @@ pub(crate) async fn try_log_in(socket: &Path, parameters: &Parameters) -> Result
         let (kind, body) = read_message(&mut stream).await?;
         match (kind, &body[..]) {
             (b'R', [0, 0, 0, 0]) => continue,
-            (b'R', _) => return refuse("PostgreSQL asks for a password"),
-            (b'S', b"is_superuser\0off\0") => return refuse("this role is no superuser"),
-            (b'E', _) if Rejection::of(&body).is_in(&LASTING) => {
-                return refuse(field(&body, b'M'));
+            (b'R', _) => return fatal("PostgreSQL asks for a password"),
+            (b'S', b"is_superuser\0off\0") => return fatal("this role is no superuser"),
+            (b'E', _) if PgError::of(&body).is_in(&LASTING) => {
+                return fatal(field(&body, b'M'));
             }
-            (b'E', _) => return Ok(Err(Rejection::of(&body))),
+            (b'E', _) => return Ok(Err(PgError::of(&body))),
             (b'K', key) => pid = key.first_chunk().map_or(0, |it| i32::from_be_bytes(*it)),
             _ => {}
         }
@@ -169,12 +172,12 @@ pub(crate) async fn reacts(socket: &Path) -> Result<bool> {
 }
 
 /// Reads until the server is ready for a query. Returns the texts of the last row.
-async fn read_result(stream: &mut UnixStream) -> Result<Said<Vec<String>>> {
+async fn read_result(stream: &mut UnixStream) -> Result<PgResult<Vec<String>>> {
     let mut row = Vec::new();
     loop {
         match read_message(stream).await? {
             (b'Z', _) => return Ok(Ok(row)),
-            (b'E', error) => return Ok(Err(Rejection::of(&error))),
+            (b'E', error) => return Ok(Err(PgError::of(&error))),
             (b'D', body) => row = columns(body.get(2..).unwrap_or_default()),
             _ => {}
         }
@@ -182,19 +185,22 @@ async fn read_result(stream: &mut UnixStream) -> Result<Said<Vec<String>>> {
 }
 
 /// The step lasts until the result is dropped. Its name has the first words of the statement.
-pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<Step> {
+pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<IoStep> {
     let words = Vec::from_iter(text.split_whitespace().take(4)).join(" ");
-    let step = Step::begin(format!("send {words}").trim_end(), false).await?;
+    let step = IoStep::begin(format!("send {words}").trim_end(), false).await?;
     stream.write_all(&query_message(text)).await?;
     Ok(step)
 }
 
 pub(crate) async fn query(stream: &mut UnixStream, text: &str) -> Result<Vec<String>> {
-    try_query(stream, text).await?.or_else(|it| passing(it.text))
+    try_query(stream, text).await?.or_else(|it| retryable(it.text))
 }
 
 /// After an error, the connection can only be closed.
-pub(crate) async fn try_query(stream: &mut UnixStream, text: &str) -> Result<Said<Vec<String>>> {
+pub(crate) async fn try_query(
+    stream: &mut UnixStream,
+    text: &str,
+) -> Result<PgResult<Vec<String>>> {
     let _step = send_query(stream, text).await?;
     read_result(stream).await
 }
@@ -302,7 +308,7 @@ impl<'a> StreamRequest<'a> {
 
 /// What a standby reports about the timeline that it has asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct StandbyStatusUpdate {
     pub(crate) timeline: Timeline,
     pub(crate) flushed: Lsn,
     pub(crate) applied: Lsn,
@@ -314,14 +320,14 @@ pub(crate) struct Progress {
 
 /// Reads what a WAL receiver sends.
 #[derive(Default)]
-pub(crate) struct Receiver {
+pub(crate) struct ReceiverScanner {
     scanner: Scanner,
     timeline: Timeline,
 }
 
-impl Receiver {
+impl ReceiverScanner {
     /// The last report in this piece.
-    pub(crate) fn scan(&mut self, piece: &[u8]) -> Option<Progress> {
+    pub(crate) fn scan(&mut self, piece: &[u8]) -> Option<StandbyStatusUpdate> {
         let is_report = |message: &[u8]| {
             const LENGTH: u8 = STATUS_UPDATE_BYTES as u8 - 1;
             const NO_REPLY: u8 = 0;
@@ -342,7 +348,13 @@ impl Receiver {
                 {
                     let (timeline, has_more) =
                         (self.timeline, lsn_at(body, WRITE_LSN_AT) > Some(flushed));
-                    last = Some(Progress { timeline, flushed, applied, has_more, is_alone });
+                    last = Some(StandbyStatusUpdate {
+                        timeline,
+                        flushed,
+                        applied,
+                        has_more,
+                        is_alone,
+                    });
                 }
             }
             _ => {}
@@ -357,7 +369,7 @@ mod tests {
 
     #[test]
     fn only_whole_reports_are_alone() {
-        let (report, mut receiver) = (progress_message(Lsn(5), Lsn(4)), Receiver::default());
+        let (report, mut receiver) = (progress_message(Lsn(5), Lsn(4)), ReceiverScanner::default());
         let mut is_alone = |piece: &[u8]| receiver.scan(piece).map(|it| it.is_alone);
         assert_eq!(is_alone(&report.repeat(2)), Some(true));
         assert_eq!(is_alone(&[report.clone(), message(b'c', b"")].concat()), Some(false));
@@ -382,7 +394,7 @@ mod tests {
         ];
         let expected = [(2, 5, 4), (3, 8, 5)];
         for size in 1..60 {
-            let (mut receiver, bytes) = (Receiver::default(), parts.concat());
+            let (mut receiver, bytes) = (ReceiverScanner::default(), parts.concat());
             let found = bytes.chunks(size).filter_map(|piece| receiver.scan(piece));
             let found: Vec<_> =
                 found.map(|it| (it.timeline.0, it.flushed.0, it.applied.0)).collect();

@@ -17,8 +17,8 @@ use std::time::Duration;
 use rustix::process::{Signal, getpid, kill_process};
 
 use super::{PREPARATION, READ};
+use crate::error::{Result, retryable};
 use crate::scope;
-use crate::trouble::{Result, passing};
 
 pub(super) const POLL: Duration = Duration::from_millis(20);
 
@@ -75,5 +75,5 @@ pub(super) fn strike(step: &str) -> Result<Option<Hang>> {
     }
     // An error that repeats is not logged again, so each fault has a text of its own.
     let armed = fs::metadata(&path).map_or(0, |it| it.mtime_nsec());
-    passing(format!("a test has made this step fail ({armed})"))
+    retryable(format!("a test has made this step fail ({armed})"))
 }

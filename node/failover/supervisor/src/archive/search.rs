@@ -8,17 +8,17 @@ use pgraft_failover::{Position, TAKE_OVER_GAP, Timeline};
 
 /// A history file of another server, at which a recovery to `latest` would end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Foreign {
+pub enum ForeignTimeline {
     /// The next primary begins a timeline above this one.
     Passable(Timeline),
     /// A take-over or `abandon` has archived history files up to this one.
     Replacing(Timeline),
 }
 
-/// The driver fetches the history file that is [wanted](Search::wanted), until the archive lacks
+/// The driver fetches the history file that is [wanted](TimelineSearch::wanted), until the archive lacks
 /// one.
 #[derive(Clone, Debug)]
-pub struct Search {
+pub struct TimelineSearch {
     own: Timeline,
     known: Timeline,
     /// The last history file that was found, and whether it is a placeholder.
@@ -29,10 +29,17 @@ pub struct Search {
     is_replaced: bool,
 }
 
-impl Search {
+impl TimelineSearch {
     /// Begins after the `own` timeline. The cluster already leaves out all numbers up to `known`.
-    pub fn new(own: Timeline, known: Timeline) -> Search {
-        Search { own, known, last: own, is_placeholder: false, taken: own, is_replaced: false }
+    pub fn new(own: Timeline, known: Timeline) -> TimelineSearch {
+        TimelineSearch {
+            own,
+            known,
+            last: own,
+            is_placeholder: false,
+            taken: own,
+            is_replaced: false,
+        }
     }
 
     /// The timeline to ask for.
@@ -64,9 +71,9 @@ impl Search {
     }
 
     /// Where a recovery ends, unless that is the own timeline.
-    pub fn foreign(&self) -> Option<Foreign> {
+    pub fn foreign(&self) -> Option<ForeignTimeline> {
         let is_passed = self.taken.max(self.known) >= self.last;
-        let kind = if is_passed { Foreign::Passable } else { Foreign::Replacing };
+        let kind = if is_passed { ForeignTimeline::Passable } else { ForeignTimeline::Replacing };
         (self.last > self.own).then(|| kind(self.last))
     }
 }

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use pgraft_failover::{Command, Epoch, Lsn, ServerId};
 
 use super::Keeper;
-use super::events::DriftNews;
-use super::job::{Job, Stop};
-use super::notes::Wish;
+use super::events::DriftEvent;
+use super::job::{Job, StopMode};
+use super::persistent_state::PendingRequest;
 use crate::supervisor::RESEND_MS;
 
 /// How long a primary that could take commits waits for an intact voter to fetch its WAL.
@@ -59,20 +59,20 @@ impl Keeper {
     fn is_impaired(&self) -> bool {
         let has_more = match &self.drift.usual {
             Some(usual) => !self.drift.own.is_subset(usual),
-            None => summary(&self.drift.own) & !self.notes.wanted.usual_defects != 0,
+            None => summary(&self.drift.own) & !self.persistent.latest.usual_defects != 0,
         };
         has_more || self.rollout.lacks_rules()
     }
 
     /// Whether it stays closed because of outdated rules. A primary does not: all could have them.
     pub fn shuts_clients_out(&self) -> bool {
-        self.rollout.lacks_rules() && !self.leads() && self.fate.is_none()
+        self.rollout.lacks_rules() && !self.gate_leads() && self.final_phase.is_none()
     }
 
     /// For the answers of a standby: whether nothing speaks against it as the primary, if it knows.
     pub fn is_intact(&self) -> Option<bool> {
         let is_intact =
-            !self.is_impaired() && !self.awaits_reinit() && !self.ailments().cannot_lead;
+            !self.is_impaired() && !self.awaits_reinit() && !self.health_problems().cannot_lead;
         (self.drift.is_known || !is_intact).then_some(is_intact)
     }
 
@@ -82,23 +82,23 @@ impl Keeper {
     }
 
     /// Whether this server is appointed, but stays closed to hand over to an intact one.
-    pub fn passes_on(&self) -> bool {
+    pub fn passes_appointment_on(&self) -> bool {
         self.run.is_appointed && self.drift.detour_ms.is_some()
     }
 
-    pub(super) fn on_drift(&mut self, news: DriftNews) {
+    pub(super) fn on_drift(&mut self, news: DriftEvent) {
         let drift = &mut self.drift;
         match news {
-            DriftNews::Own(defects, all) => {
+            DriftEvent::Own(defects, all) => {
                 (drift.own, drift.has_checked_all) = (defects, all);
                 drift.is_known |= all;
             }
-            DriftNews::OldRules(are_old) => {
+            DriftEvent::OldRules(are_old) => {
                 drift.hand_over_ms =
                     are_old.then(|| drift.hand_over_ms.unwrap_or(self.now_ms + RULES_MS))
             }
-            DriftNews::Primary(defects) => drift.usual = Some(defects),
-            DriftNews::Standby(id, is_intact) => {
+            DriftEvent::Primary(defects) => drift.usual = Some(defects),
+            DriftEvent::Standby(id, is_intact) => {
                 drift.standbys.insert(id, (is_intact, self.now_ms));
             }
         }
@@ -111,12 +111,12 @@ impl Keeper {
 
     /// Whether the operator has called its data directory damaged.
     pub fn awaits_reinit(&self) -> bool {
-        self.notes.wanted.wish == Some(Wish::Reinit)
+        self.persistent.latest.pending_request == Some(PendingRequest::Reinit)
     }
 
     pub(super) fn note_choice(&mut self) {
         let Some(cluster) = &self.cluster else { return };
-        let is_chosen = cluster.successor == self.id || self.turn.returns;
+        let is_chosen = cluster.successor == self.id || self.tenure.returns;
         self.drift.chosen_in = is_chosen.then_some(cluster.epoch);
     }
 
@@ -128,12 +128,12 @@ impl Keeper {
 
     /// A new primary that can send no WAL starts again, also if no other server could replace it.
     pub(super) fn on_lack_of_slots(&mut self) {
-        if self.leads()
-            && self.durable() == Lsn::INVALID
-            && self.turn_ms() > self.failover_after_ms().into()
+        if self.gate_leads()
+            && self.commit_lsn() == Lsn::INVALID
+            && self.tenure_ms() > self.failover_after_ms().into()
         {
             self.warn("PostgreSQL must start again, with more replication slots");
-            self.start_again(Stop::Immediate);
+            self.start_again(StopMode::Immediate);
         }
     }
 
@@ -160,7 +160,9 @@ impl Keeper {
     fn intact_voter(&self) -> Option<ServerId> {
         let cluster = self.cluster.as_ref()?;
         let ready = cluster.rule.voters.iter().copied().filter(|id| {
-            Some(*id) != self.id && self.says_intact(*id) == Some(true) && self.is_near(*id)
+            Some(*id) != self.id
+                && self.says_intact(*id) == Some(true)
+                && self.is_nearly_caught_up(*id)
         });
         ready.min_by_key(|id| (Some(*id) != self.preferred(), self.backlog_of(*id)))
     }
@@ -169,7 +171,7 @@ impl Keeper {
         let is_due = self.drift.hand_over_ms.is_some_and(|it| it <= self.now_ms)
             && self.rollout.lacks_rules()
             && self.takes_commits();
-        let is_free = self.plan.job.is_none()
+        let is_free = self.settings.task.is_none()
             && self.cluster.iter().all(|it| !it.paused && it.successor.is_none());
         if let Some(to) = self.intact_voter().filter(|_| is_due && is_free) {
             self.warn("this primary hands over, because it lacks the accepted rules for clients");
@@ -178,13 +180,13 @@ impl Keeper {
         }
     }
 
-    pub(super) fn judge_drift(&mut self, ms: u32) {
+    pub(super) fn check_drift(&mut self, ms: u32) {
         self.hand_over_for_rules();
         if let Some(defects) = self.served_defects() {
             self.drift.usual = Some(defects);
         }
         if let Some(usual) = &self.drift.usual {
-            self.notes.wanted.usual_defects = summary(usual);
+            self.persistent.latest.usual_defects = summary(usual);
         }
         let has_reason = self.is_impaired() || self.awaits_reinit();
         self.drift.detour_ms.take_if(|_| self.drift.is_known && !has_reason);
@@ -192,7 +194,9 @@ impl Keeper {
             return;
         };
         // Without a lease it is closed anyway, and the steps of a switchover have their own limits.
-        if self.run.effects.lease_ms == 0 || self.job() == Some(Job::Prepare) || self.is_draining()
+        if self.run.effects.lease_ms == 0
+            || self.job() == Some(Job::PrepareShutdown)
+            || self.is_draining()
         {
             return;
         }

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use pgraft_failover::{
-    Cluster, Command, Epoch, Lsn, Place, Plan, Position, ServerId, Timeline, Verdict,
+    Cluster, Command, Epoch, Lsn, Place, Position, ServerId, SettingsState, TaskResult, Timeline,
 };
 
-use super::job::{Job, JobId, Outcome};
-use super::notes::Notes;
-use super::progress::Progress;
-use super::reach::Reach;
+use super::flush_watermark::FlushWatermark;
+use super::job::{Job, JobId, JobOutcome};
+use super::persistent_state::PersistentState;
+use super::progress::Activity;
 use crate::health::Probe;
 use crate::interface::{Effects, Input};
-use crate::pool::{Call, Moment};
-use crate::rollout::Stored;
+use crate::pool::{PoolCall, PrimaryTime};
+use crate::rollout::StoredVersions;
 
 /// The settings of one process.
 #[derive(Clone, Debug, Default)]
@@ -32,7 +32,7 @@ pub struct Setup {
     pub joins_as_voter: bool,
     /// Its site and zone.
     pub place: Place,
-    /// Whether it can do a [`Job::Restore`].
+    /// Whether it can do a [`Job::RunCopyCommand`].
     pub has_copy_command: bool,
     /// A random number, from which the runs are counted.
     pub first_run: u64,
@@ -46,44 +46,46 @@ pub enum Event {
     /// A message of another server.
     Protocol(Input),
     /// Something about the process of this [`Job::Start`].
-    Seen(JobId, Fact),
+    Postgres(JobId, PostgresEvent),
     /// Something that outlasts that process.
-    Learned(News),
+    Observed(Observation),
     /// A request. [`Orders::refusal`] has the answer.
-    Asked(Goal),
+    Requested(KeeperRequest),
     /// [`Orders::store`] is done, or has failed.
-    Stored(Result<(), String>),
+    StateStored(Result<(), String>),
     /// A job has ended, and so have its threads and processes.
-    Done(JobId, Outcome),
+    JobDone(JobId, JobOutcome),
 }
 
 impl Event {
     /// Whether it can come with each commit. Work that is not urgent waits for another event.
     pub fn is_frequent(&self) -> bool {
-        use Fact::{Answered, Flushed, Replayed};
+        use PostgresEvent::{Flushed, ProbeSucceeded, Replayed};
         matches!(
             self,
             Event::Protocol(_)
-                | Event::Learned(News::Blank(..) | News::Progress(..) | News::Applied(..))
-                | Event::Seen(_, Answered(_) | Flushed(_) | Replayed(_))
+                | Event::Observed(
+                    Observation::Blank(..) | Observation::Progress(..) | Observation::Applied(..)
+                )
+                | Event::Postgres(_, ProbeSucceeded(_) | Flushed(_) | Replayed(_))
         )
     }
 }
 
 /// What the driver observes while PostgreSQL runs.
 #[derive(Clone, Debug)]
-pub enum Fact {
+pub enum PostgresEvent {
     /// A probe has succeeded.
-    Answered(Probe),
+    ProbeSucceeded(Probe),
     /// The write of this probe has not returned. This and the next three facts are repeated at
     /// least each second while they hold.
     AwaitsDisk(Probe),
     /// A working receiver gets WAL on a lasting stream, or a shutdown writes.
     Advancing,
     /// Its replay stands before a valid record, its disk is full, or its receiver is frozen.
-    HeldUp,
+    Blocked,
     /// Whether it has stored a whole record that it has not replayed.
-    Backlog(bool),
+    HasUnreplayedWal(bool),
     /// It has flushed its WAL up to here.
     Flushed(Position),
     /// It has replayed its WAL up to here.
@@ -92,7 +94,7 @@ pub enum Fact {
     Reached(Position),
     /// Its replay stands here, has no valid record to go on with, and gets no WAL. It is not
     /// paused, and its disk is not full. This is repeated at least each second.
-    Starved(Lsn),
+    LacksWal(Lsn),
     /// It has ended with an error in its replay, and no disk is full. `Ended` follows.
     ReplayFailed,
     /// An error keeps it from getting WAL.
@@ -108,16 +110,16 @@ pub enum Fact {
     /// It must start again, for this reason.
     NeedsStart(&'static str),
     /// It has ended without an order, with this message.
-    Ended(String),
+    Exited(String),
 }
 
 /// A primary that takes new transactions.
 #[derive(Clone, Copy, Debug)]
-pub struct Served {
+pub struct ServingPrimary {
     /// The server.
     pub primary: ServerId,
     /// Its epoch, and its time in nanoseconds.
-    pub at: Moment,
+    pub at: PrimaryTime,
     /// The port of its PostgreSQL.
     pub port: u16,
 }
@@ -125,17 +127,17 @@ pub struct Served {
 /// What the driver observes at any time.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "an event is handled at once, and never stored")]
-pub enum News {
+pub enum Observation {
     /// The node takes part with this id.
     Joined(ServerId),
     /// Whether the node must join anew before it takes part.
     Excluded(bool),
     /// The state of the machine at this index of the log. Version 1.0 has no plan.
-    Machine(u64, Option<Cluster>, Option<Plan>),
+    ClusterState(u64, Option<Cluster>, Option<SettingsState>),
     /// From a pulse.
-    Served(Served),
+    PrimaryServes(ServingPrimary),
     /// From a pulse: how far a quorum has the WAL.
-    Confirmed(Lsn),
+    CommitLsn(Lsn),
     /// How far the WAL archive is complete.
     Archived(Option<Position>),
     /// The delay in the schedule of the data directory, if it has one.
@@ -143,29 +145,29 @@ pub enum News {
     /// A disk was mounted at the data directory, or at its WAL.
     DiskAppeared,
     /// The primary asks for a pause of the pool.
-    PauseAsked(Moment),
+    PauseAsked(PrimaryTime),
     /// The command for the pool begins.
     PoolCalled,
     /// The command for the pool has ended, with success or not.
-    PoolAnswered(Call, bool),
+    PoolAnswered(PoolCall, bool),
     /// Without a pulse: the primary of this epoch says that it serves.
     PrimaryFound(Epoch),
     /// The program ends, so nothing will tell the pool of the next primary.
     PoolUnattended,
     /// Progress with the settings of the cluster.
-    Settings(SettingsNews),
+    Settings(SettingsEvent),
     /// What this server or another one lacks.
-    Drift(DriftNews),
+    Drift(DriftEvent),
     /// On the primary: whether a standby says that it [is blank](super::Keeper::is_blank).
     Blank(ServerId, bool),
     /// From a pulse or an answer of this server.
-    Progress(ServerId, Progress),
+    Progress(ServerId, Activity),
     /// On the primary: how far a standby has replayed.
     Applied(ServerId, Lsn),
     /// The node reaches neither a leader nor a majority. It is repeated.
     CutOff,
     /// The last result of the named work, which is no job.
-    Tried(&'static str, Result<(), String>),
+    WorkResult(&'static str, Result<(), String>),
     /// A write or a program that should be quick has not ended for a long time. It is repeated.
     Stuck(String),
     /// The server that starts a new database says that its PostgreSQL runs.
@@ -180,12 +182,12 @@ pub enum News {
     /// A take-over has replaced the cluster that this process knows. Nothing is started any more.
     Replaced,
     /// Only an operator can help, so `pgraft run` ends.
-    Refused(String),
+    Fatal(String),
 }
 
 /// A defect is a number that is the same on all servers which lack the same thing.
 #[derive(Clone, Debug)]
-pub enum DriftNews {
+pub enum DriftEvent {
     /// Whether PostgreSQL has other rules for clients than the accepted ones.
     OldRules(bool),
     /// The defects of this server, and whether each database has been checked.
@@ -198,17 +200,17 @@ pub enum DriftNews {
 
 /// The results of the steps of a [`Rollout`](crate::rollout::Rollout).
 #[derive(Clone, Debug)]
-pub enum SettingsNews {
+pub enum SettingsEvent {
     /// This version has other rules for clients than the last good one.
     NewRules(u64),
     /// PostgreSQL's files get this version.
     Written(u64),
     /// A version, the result of its proof, and whether only a start can complete the proof.
-    Proved(u64, Verdict, bool),
+    Verified(u64, TaskResult, bool),
     /// These versions are on disk.
-    Stored(Stored),
+    Stored(StoredVersions),
     /// A step for this plan has failed.
-    Obstacle(Plan, String),
+    Obstacle(SettingsState, String),
     /// The operator may have removed the cause of a failed proof.
     Reloaded,
     /// The stored versions were those of an earlier cluster, and are deleted.
@@ -217,7 +219,7 @@ pub enum SettingsNews {
 
 /// What an operator or another server can ask for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Goal {
+pub enum KeeperRequest {
     /// Restart PostgreSQL in its present role.
     Restart,
     /// Replace the data directory by a copy.
@@ -231,12 +233,12 @@ pub enum Goal {
     /// Run as an ordinary server.
     Abandon,
     /// End the program. A primary first hands over to one of these standbys, the best first.
-    End(Vec<ServerId>),
+    ShutDown(Vec<ServerId>),
 }
 
 /// A message for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Line {
+pub enum LogLine {
     /// Something usual.
     Info(String),
     /// A failure.
@@ -248,21 +250,21 @@ pub enum Line {
 #[derive(Debug, Default)]
 pub struct Orders {
     /// Put this where the next process finds it, without a wait for a disk.
-    pub reach: Option<Reach>,
+    pub watermark: Option<FlushWatermark>,
     /// The state of gate and fence, and the answers. It has no contents, task or command.
     pub effects: Effects,
-    /// Write these notes, and send [`Event::Stored`].
-    pub store: Option<Notes>,
-    /// End the running job, and send [`Event::Done`].
+    /// Write these notes, and send [`Event::StateStored`].
+    pub store: Option<PersistentState>,
+    /// End the running job, and send [`Event::JobDone`].
     pub cancel: Option<JobId>,
     /// Begin this job.
     pub begin: Option<(JobId, Job)>,
     /// For the state machine. They may be lost, repeated or delayed.
     pub commands: Vec<Command>,
     /// For the log.
-    pub log: Vec<Line>,
+    pub log: Vec<LogLine>,
     /// Why the goal of this event is not accepted.
     pub refusal: Option<String>,
     /// For the tests: the job that has ended, and the one that the table has chosen.
-    pub row: Option<(Job, Job)>,
+    pub transition: Option<(Job, Job)>,
 }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Command, Order, Verdict};
+use pgraft_failover::{Command, SettingsCommand, TaskResult};
 
 use super::Keeper;
-use super::job::{Job, Stop};
-use super::notes::Wish;
+use super::job::{Job, StopMode};
+use super::persistent_state::PendingRequest;
 
 /// The pause after failures grows up to this. A run that has lasted longer is followed by none.
 const PAUSE_MS_MAX: u64 = 5_000;
@@ -72,7 +72,7 @@ impl Keeper {
         (self.failures.count, self.failures.last) = (self.failures.count + 1, text);
     }
 
-    pub(super) fn on_tried(&mut self, work: &'static str, result: Result<(), String>) {
+    pub(super) fn on_work_result(&mut self, work: &'static str, result: Result<(), String>) {
         let before = self.failures.beside.remove(work);
         let Err(why) = result else { return };
         let text = format!("{work} has failed: {why}");
@@ -86,34 +86,34 @@ impl Keeper {
     pub(super) fn fail(&mut self, step: &'static str, why: &str) -> Job {
         self.record_failure(step, why);
         self.rollout.on_failed_run(&format!("PostgreSQL does not start: {why}"));
-        self.notes.wanted.wish.take_if(|wish| *wish == Wish::Release);
-        self.turn.returns = false;
+        self.persistent.latest.pending_request.take_if(|wish| *wish == PendingRequest::Release);
+        self.tenure.returns = false;
         self.failures.since_start += 1;
         self.failures.since_work += 1;
         if self.failures.since_work >= ATTEMPTS_MAX {
             self.give_up_restart(&self.failures.last.clone());
         }
         // A server that cannot start has nothing better to do.
-        self.refill.is_urgent = self.refill.kind.is_none();
+        self.resync.is_urgent = self.resync.kind.is_none();
         self.start_later()
     }
 
     pub(super) fn start_later(&mut self) -> Job {
-        self.start_again(Stop::Fast);
+        self.start_again(StopMode::Fast);
         let Failures { in_a_row, began_ms, .. } = &mut self.failures;
         *in_a_row = if self.now_ms > *began_ms + PAUSE_MS_MAX { 0 } else { *in_a_row };
         let pause_ms = if *in_a_row == 0 { 0 } else { 125 << (*in_a_row).min(8) };
         (*in_a_row, *began_ms) = (*in_a_row + 1, self.now_ms + pause_ms.min(PAUSE_MS_MAX));
-        self.agenda.due_ms = *began_ms;
-        Job::Examine
+        self.jobs.due_ms = *began_ms;
+        Job::InspectPgdata
     }
 
     /// Ends the restart or the trial of this server, so that the command for it does not wait.
     pub(super) fn give_up_restart(&mut self, why: &str) {
-        let turn = self.plan.job.as_ref().map(|job| job.server);
+        let turn = self.settings.task.as_ref().map(|job| job.server);
         if let Some(server) = turn.filter(|server| Some(*server) == self.id) {
-            let verdict = Verdict::Bad(format!("on {}, {why}", self.setup.name));
-            let order = Order::Finish { job: self.plan.jobs, server, verdict };
+            let verdict = TaskResult::Bad(format!("on {}, {why}", self.setup.name));
+            let order = SettingsCommand::Finish { job: self.settings.task_number, server, verdict };
             self.orders.commands.push(Command::Order(order));
         }
     }

@@ -5,17 +5,17 @@ use pgraft_failover::{Lsn, ServerId};
 use super::Keeper;
 use crate::operator::BACKLOG_BYTES;
 use crate::restart::why_needed;
-use crate::slots::Motive;
+use crate::slots::SwitchoverReason;
 
 impl Keeper {
     /// Why this primary would hand over now. `None` if it stays closed for that, so that no
     /// successor can be awaited.
-    pub fn motive(&self) -> Option<Motive> {
-        match self.ending {
-            _ if self.passes_on() => None,
-            Some(_) => Some(Motive::Stop),
-            None if self.rollout.lacks_rules() => Some(Motive::Rules),
-            None => Some(Motive::Command),
+    pub fn switchover_reason(&self) -> Option<SwitchoverReason> {
+        match self.shutdown {
+            _ if self.passes_appointment_on() => None,
+            Some(_) => Some(SwitchoverReason::Stop),
+            None if self.rollout.lacks_rules() => Some(SwitchoverReason::Rules),
+            None => Some(SwitchoverReason::Command),
         }
     }
 

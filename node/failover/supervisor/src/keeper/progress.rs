@@ -9,7 +9,7 @@ use pgraft_failover::ServerId;
 use serde::{Deserialize, Serialize};
 
 use super::Keeper;
-use crate::health::{Duty, PROBE_MS, Probe};
+use crate::health::{ExpectedWork, PROBE_MS, Probe};
 use crate::supervisor::Supervisor;
 
 /// How long a standby or a shutdown may be stuck before the next remedy.
@@ -20,7 +20,7 @@ pub(super) const SEEN_MS: u64 = 1_500;
 /// What a server says about itself in each pulse or answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Progress {
+pub enum Activity {
     /// It receives or replays WAL, has finished a slow write, or its shutdown writes.
     Advancing,
     /// A write to one of its disks has not returned.
@@ -35,14 +35,14 @@ pub enum Progress {
 
 /// The times until which the observations are valid.
 #[derive(Debug, Default)]
-pub(super) struct Observations {
+pub(super) struct RecentActivity {
     pub(super) advancing: u64,
     pub(super) held_up: u64,
     pub(super) awaits_disk: [u64; Probe::ALL.len()],
     has_written: u64,
     pub(super) backlog: u64,
     pub(super) cut_off: u64,
-    others: BTreeMap<ServerId, (Progress, u64)>,
+    others: BTreeMap<ServerId, (Activity, u64)>,
     /// The standbys whose wait for their disk has ended during the present stall of this primary.
     recovered: BTreeSet<ServerId>,
     /// How long that stall has lasted.
@@ -53,55 +53,57 @@ pub(super) struct Observations {
 
 impl Keeper {
     /// What this server tells the others.
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> Activity {
         let holds = |until_ms: u64| self.now_ms < until_ms;
-        if holds(self.seen.has_written) {
-            Progress::Advancing
-        } else if self.seen.awaits_disk.into_iter().any(holds) {
-            Progress::AwaitsDisk
-        } else if holds(self.seen.advancing) {
-            Progress::Advancing
-        } else if holds(self.seen.held_up) {
-            Progress::HeldUp
+        if holds(self.observations.has_written) {
+            Activity::Advancing
+        } else if self.observations.awaits_disk.into_iter().any(holds) {
+            Activity::AwaitsDisk
+        } else if holds(self.observations.advancing) {
+            Activity::Advancing
+        } else if holds(self.observations.held_up) {
+            Activity::HeldUp
         } else {
-            Progress::Idle
+            Activity::Idle
         }
     }
 
     /// With two slow disks, a standby always waits for one. Some answers must show that it gets on.
     pub(super) fn on_probe_done(&mut self, probe: Probe) {
-        let has_waited = std::mem::take(&mut self.seen.awaits_disk[probe as usize]) > self.now_ms;
-        if has_waited && !self.leads() {
-            self.seen.has_written = self.now_ms + u64::from(PROBE_MS);
+        let has_waited =
+            std::mem::take(&mut self.observations.awaits_disk[probe as usize]) > self.now_ms;
+        if has_waited && !self.gate_leads() {
+            self.observations.has_written = self.now_ms + u64::from(PROBE_MS);
         }
     }
 
     pub(super) fn on_advance(&mut self) {
-        self.seen.advancing = self.now_ms + SEEN_MS;
+        self.observations.advancing = self.now_ms + SEEN_MS;
         self.prolong_end();
     }
 
     /// Whether a restart of this server would only repeat work, or wait for the same disk.
     pub(super) fn is_only_slow(&self) -> bool {
-        matches!(self.progress(), Progress::Advancing | Progress::AwaitsDisk)
+        matches!(self.progress(), Activity::Advancing | Activity::AwaitsDisk)
     }
 
-    pub(super) fn on_progress_of(&mut self, id: ServerId, progress: Progress) {
+    pub(super) fn on_progress_of(&mut self, id: ServerId, progress: Activity) {
         if !self.is_stalled() {
-            self.seen.recovered.clear();
-        } else if self.progress_of(id) == Progress::AwaitsDisk && progress != Progress::AwaitsDisk {
-            self.seen.recovered.insert(id);
+            self.observations.recovered.clear();
+        } else if self.progress_of(id) == Activity::AwaitsDisk && progress != Activity::AwaitsDisk {
+            self.observations.recovered.insert(id);
         }
-        self.seen.others.insert(id, (progress, self.now_ms + SEEN_MS));
+        self.observations.others.insert(id, (progress, self.now_ms + SEEN_MS));
     }
 
     /// What a server has said in a recent pulse or answer.
-    pub(super) fn said_by(&self, id: ServerId) -> Option<Progress> {
-        let said = self.seen.others.get(&id).filter(|(_, until_ms)| self.now_ms < *until_ms);
+    pub(super) fn said_by(&self, id: ServerId) -> Option<Activity> {
+        let said =
+            self.observations.others.get(&id).filter(|(_, until_ms)| self.now_ms < *until_ms);
         said.map(|(progress, _)| *progress)
     }
 
-    fn progress_of(&self, id: ServerId) -> Progress {
+    fn progress_of(&self, id: ServerId) -> Activity {
         self.said_by(id).unwrap_or_default()
     }
 
@@ -110,44 +112,50 @@ impl Keeper {
         voters.filter(|id| Some(*id) != self.id)
     }
 
-    fn voters_with(&self, progress: Progress) -> usize {
+    fn voters_with(&self, progress: Activity) -> usize {
         self.other_voters().filter(|id| self.progress_of(*id) == progress).count()
     }
 
     /// On a standby: whether the primary may be unable to read its WAL for the moment.
     pub(super) fn primary_awaits_disk(&self) -> bool {
-        self.followed().is_some_and(|id| self.progress_of(id) == Progress::AwaitsDisk)
+        self.followed_primary().is_some_and(|id| self.progress_of(id) == Activity::AwaitsDisk)
     }
 
     /// Whether this primary waits for its disk or its postmaster. Its sessions can still work.
     pub(super) fn is_stalled(&self) -> bool {
-        self.leads()
-            && (self.progress() == Progress::AwaitsDisk || self.health.lacks_only_postmaster())
+        self.gate_leads()
+            && (self.progress() == Activity::AwaitsDisk || self.health.lacks_only_postmaster())
     }
 
     /// Whether an operator should hear of that stall.
     pub(super) fn has_stalled_for_long(&self) -> bool {
-        self.seen.stalled_ms > STUCK_MS
+        self.observations.stalled_ms > STUCK_MS
     }
 
     /// The time of a stall counts only while other servers could replace the primary. Standbys with
     /// slow disks can, but the primary gives up only at a moment at which they do not wait.
-    pub(super) fn pass_health(&mut self, ms: u32, duty: Duty) {
+    pub(super) fn advance_health(&mut self, ms: u32, duty: ExpectedWork) {
         let (mut later, is_stalled) = (self.health.clone(), self.is_stalled());
-        later.pass(ms, duty);
+        later.on_elapsed(ms, duty);
         let gives_up = later.failure(self.failover_after_ms()).is_some();
-        if !is_stalled || self.has_replacement(|id| !gives_up && self.seen.recovered.contains(id)) {
+        if !is_stalled
+            || self.has_replacement(|id| !gives_up && self.observations.recovered.contains(id))
+        {
             self.health = later;
         }
-        self.seen.stalled_ms = if is_stalled { self.seen.stalled_ms.saturating_add(ms) } else { 0 };
+        self.observations.stalled_ms =
+            if is_stalled { self.observations.stalled_ms.saturating_add(ms) } else { 0 };
     }
 
     /// Whether enough voters for a failover run, and do not wait for their disks unless they may.
     fn has_replacement(&self, may_wait: impl Fn(&ServerId) -> bool) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|it| !it.paused) else { return false };
         let is_able = |id: &ServerId| match self.said_by(*id) {
-            Some(said) => said != Progress::AwaitsDisk || may_wait(id),
-            None => self.seen.running.get(id) > Some(&self.now_ms) || cluster.left(*id).is_some(),
+            Some(said) => said != Activity::AwaitsDisk || may_wait(id),
+            None => {
+                self.observations.running.get(id) > Some(&self.now_ms)
+                    || cluster.leave_report(*id).is_some()
+            }
         };
         let able = self.other_voters().filter(is_able).count();
         able + cluster.rule.standbys >= cluster.rule.voters.len()
@@ -156,14 +164,14 @@ impl Keeper {
     /// On the primary: whether commits would wait for the standbys under any other primary, too.
     pub(super) fn are_standbys_slow(&self) -> bool {
         let needed = self.cluster.as_ref().map_or(0, |it| it.rule.standbys);
-        self.voters_with(Progress::Advancing) > 0 || self.voters_with(Progress::Idle) < needed
+        self.voters_with(Activity::Advancing) > 0 || self.voters_with(Activity::Idle) < needed
     }
 
-    /// Whether the driver must look for a [backlog](super::Fact::Backlog), and whether its node is
+    /// Whether the driver must look for a [backlog](super::Fact::HasUnreplayedWal), and whether its node is
     /// [cut off](super::News::CutOff).
     pub fn doubts_primary(&self) -> bool {
         let limit_ms = self.failover_after_ms() / 2;
-        self.followed().is_some() && self.silence_ms().is_none_or(|ms| ms > limit_ms.into())
+        self.followed_primary().is_some() && self.silence_ms().is_none_or(|ms| ms > limit_ms.into())
     }
 
     /// Whether this standby has given up the primary, but cannot state its position yet.
@@ -173,10 +181,10 @@ impl Keeper {
 
     /// Whether it has been seen to have WAL to replay, since it doubts its primary.
     pub fn has_backlog(&self) -> bool {
-        self.now_ms < self.seen.backlog
+        self.now_ms < self.observations.backlog
     }
 
     pub(super) fn cannot_leave(&self) -> bool {
-        self.has_backlog() || self.now_ms < self.seen.cut_off
+        self.has_backlog() || self.now_ms < self.observations.cut_off
     }
 }

@@ -2,30 +2,30 @@
 
 use pgraft_failover::{Command, Lsn, Position, ServerId, Timeline};
 
-use super::events::Fact;
+use super::events::PostgresEvent;
 use super::failures::START;
-use super::job::{Job, Stop};
-use super::notes::{Condition, OldFiles};
+use super::job::{Job, StopMode};
+use super::persistent_state::{OldFiles, PgdataCondition};
 use super::progress::SEEN_MS;
 use super::successor::Successor;
 use super::{Keeper, short};
-use crate::directory::Worth;
-use crate::health::{Ailments, Duty, Probe, STEP_MS_MAX};
-use crate::interface::{Config, Contents, Effects, Gate, Input, Start, Task};
+use crate::directory::DirectoryVerdict;
+use crate::health::{ExpectedWork, HealthProblems, Probe, STEP_MS_MAX};
+use crate::interface::{Config, Contents, Effects, Gate, Input, RunStart, Task};
 use crate::phase::Phase;
 use crate::supervisor::Supervisor;
 use crate::switchover::HandedOver;
-use crate::wal::Wal;
+use crate::wal::WalHistory;
 
 /// How long the standbys wait for a shutdown. If they go on without its last WAL, it is rewound.
 const CLOSING_MS: u64 = 10_000;
 
 /// What is forgotten when a run ends.
 #[derive(Debug, Default)]
-pub(super) struct Run {
+pub(super) struct RunState {
     /// What the files have shown. The worth is `None` if the notes call them unusable.
-    pub(super) worth: Option<Worth>,
-    pub(super) system: Option<u64>,
+    pub(super) verdict: Option<DirectoryVerdict>,
+    pub(super) system_id: Option<u64>,
     pub(super) consistent_at: Position,
     /// What the last replay has found.
     pub(super) is_consistent: bool,
@@ -38,14 +38,14 @@ pub(super) struct Run {
     /// Its last effects, and its command while that waits for the notes.
     pub(super) effects: Effects,
     pub(super) command: Option<Command>,
-    ailments: Ailments,
+    health_problems: HealthProblems,
     /// Whether it has been appointed, and whether PostgreSQL takes the gate's confirmations.
     pub(super) is_appointed: bool,
     pub(super) is_counting: bool,
     /// On a primary that stops: the time at which its gate closes.
     pub(super) closing: Option<u64>,
     /// The WAL when it was last read with a closed gate.
-    pub(super) wal: Wal,
+    pub(super) wal: WalHistory,
     /// The end of the flushed WAL. No confirmation in this run was for a later position.
     pub(super) flushed: Position,
     pub(super) replayed: Lsn,
@@ -66,14 +66,14 @@ impl Keeper {
         // Without a cluster, only the founder is admitted.
         let founder = if self.cluster.is_none() { id } else { ServerId::MAX };
         let (voters, failover_after_ms) = ([id].into(), self.setup.failover_after_ms);
-        let runs = self.agenda.postgres.is_some();
-        let start = Start {
-            run: self.setup.first_run.wrapping_add(self.agenda.last.0),
-            system: self.run.system.filter(|_| runs),
+        let runs = self.jobs.postgres.is_some();
+        let start = RunStart {
+            run: self.setup.first_run.wrapping_add(self.jobs.last.0),
+            system_id: self.run.system_id.filter(|_| runs),
             contents: self.contents(),
             is_created: self.has_created,
             consistent_at: if runs { self.run.consistent_at } else { Position::default() },
-            lent_ms: self.lent_ms(),
+            read_lease_ms: self.read_lease_ms(),
             cluster: self.cluster.clone(),
         };
         let config = Config { id, founder, voters, failover_after_ms };
@@ -84,45 +84,46 @@ impl Keeper {
 
     /// Ends the run and the present job, and stops PostgreSQL. A primary keeps its gate open for a
     /// while, so that the standbys get its last WAL.
-    pub(super) fn halt(&mut self, how: Stop) {
-        self.agenda.replace(None);
-        self.agenda.stop(how);
-        if how == Stop::Immediate || !self.leads() {
+    pub(super) fn stop_postgres(&mut self, how: StopMode) {
+        self.jobs.replace(None);
+        self.jobs.stop(how);
+        if how == StopMode::Immediate || !self.gate_leads() {
             return self.end_run();
         }
-        let at_ms = if how == Stop::Last { u64::MAX } else { self.now_ms + CLOSING_MS };
+        let at_ms = if how == StopMode::Last { u64::MAX } else { self.now_ms + CLOSING_MS };
         self.run.closing = Some(self.run.closing.map_or(at_ms, |earlier| earlier.min(at_ms)));
     }
 
-    pub(super) fn start_again(&mut self, how: Stop) -> Job {
-        self.halt(how);
-        (self.refill.kind, self.agenda.next) = (None, Some(Job::Examine));
-        Job::Examine
+    pub(super) fn start_again(&mut self, how: StopMode) -> Job {
+        self.stop_postgres(how);
+        (self.resync.kind, self.jobs.next) = (None, Some(Job::InspectPgdata));
+        Job::InspectPgdata
     }
 
     fn end_run(&mut self) {
-        self.run = Run::default();
+        self.run = RunState::default();
     }
 
     /// Only a primary can take read leases back. Afterwards, it must wait for their end.
     pub(super) fn close_if_sent(&mut self) {
-        let is_due = |at_ms| at_ms <= self.now_ms || self.agenda.postgres.is_none();
-        if self.run.closing.is_some_and(is_due) && !(self.is_draining() && self.lent_ms() > 0) {
+        let is_due = |at_ms| at_ms <= self.now_ms || self.jobs.postgres.is_none();
+        if self.run.closing.is_some_and(is_due) && !(self.is_draining() && self.read_lease_ms() > 0)
+        {
             self.end_run();
         }
     }
 
     /// A pause of this process is little silence, so a standby that wakes up reads its pulses
     /// before it leaves.
-    pub(super) fn pass_time(&mut self, now_ms: u64) {
+    pub(super) fn advance_clock(&mut self, now_ms: u64) {
         assert!(self.now_ms <= now_ms, "the time went back from {} to {now_ms}", self.now_ms);
         let ms = short(now_ms - std::mem::replace(&mut self.now_ms, now_ms));
-        let limit = if self.leads() { u32::MAX } else { STEP_MS_MAX };
+        let limit = if self.gate_leads() { u32::MAX } else { STEP_MS_MAX };
         if ms > limit {
-            self.feed(Input::Overslept);
+            self.step_supervisor(Input::Suspended);
         }
         if ms > 0 {
-            self.feed(Input::Elapsed(ms.min(limit)));
+            self.step_supervisor(Input::Elapsed(ms.min(limit)));
         }
     }
 
@@ -130,44 +131,50 @@ impl Keeper {
         let before_ms = std::mem::replace(&mut self.ticked_ms, self.now_ms);
         let ms = short(self.now_ms - before_ms).min(STEP_MS_MAX);
         let duty = match self.gate() {
-            Gate::Lead { .. } if self.is_stopping() => Duty::Stop,
-            Gate::Lead { .. } => Duty::Lead,
-            Gate::Follow { .. } => Duty::Store,
-            Gate::Closed if matches!(self.job(), Some(Job::Convert(_))) => Duty::Wait,
-            Gate::Closed if self.is_awaited() && self.fate.is_none() => Duty::Promote,
-            Gate::Closed => Duty::Wait,
+            Gate::Lead { .. } if self.is_stopping() => ExpectedWork::Stop,
+            Gate::Lead { .. } => ExpectedWork::Lead,
+            Gate::Follow { .. } => ExpectedWork::Store,
+            Gate::Closed if matches!(self.job(), Some(Job::FinishDatabase(_))) => {
+                ExpectedWork::Wait
+            }
+            Gate::Closed if self.is_awaited() && self.final_phase.is_none() => {
+                ExpectedWork::Promote
+            }
+            Gate::Closed => ExpectedWork::Wait,
         };
-        self.pass_health(ms, duty);
-        if self.pass_gap(ms) {
+        self.advance_health(ms, duty);
+        if self.advance_era_switch(ms) {
             self.pool.prolong();
         }
-        self.pool.pass(ms);
+        self.pool.on_elapsed(ms);
         // A primary without a quorum keeps its last WAL from the copies.
         let is_copy = self.cluster.as_ref().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
         let is_withheld = self.primary_awaits_disk()
-            || (is_copy && self.served.is_none_or(|(_, at_ms)| at_ms + 1_000 < self.now_ms));
+            || (is_copy && self.last_serving.is_none_or(|(_, at_ms)| at_ms + 1_000 < self.now_ms));
         let has_all = self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end);
         if is_withheld || has_all || self.doubts_primary() {
-            self.health.stored();
+            self.health.on_wal_stored();
         }
-        if let Some(end) = if self.leads() { Some(self.run.flushed) } else { self.last_pulse() } {
-            self.trail.note(end.lsn, self.now_ms);
+        if let Some(end) =
+            if self.gate_leads() { Some(self.run.flushed) } else { self.last_pulse() }
+        {
+            self.lag_tracker.note(end.lsn, self.now_ms);
         }
-        self.judge_drift(ms);
-        self.judge_turn(ms);
-        self.judge_progress(ms, is_withheld);
+        self.check_drift(ms);
+        self.check_tenure(ms);
+        self.check_replay_progress(ms, is_withheld);
         self.give_up_silent_source();
         self.give_up_unfinished_copy(ms);
     }
 
-    pub(super) fn judge_health(&mut self) {
-        let mut ailments = self.ailments();
-        ailments.cannot_lead |= self.yields();
-        ailments.cannot_lead &= !(self.leads() && self.are_standbys_slow());
+    pub(super) fn check_health(&mut self) {
+        let mut ailments = self.health_problems();
+        ailments.cannot_lead |= self.defers_to_others();
+        ailments.cannot_lead &= !(self.gate_leads() && self.are_standbys_slow());
         ailments.cannot_leave = self.cannot_leave();
-        if self.run.supervisor.is_some() && self.run.ailments != ailments {
-            self.run.ailments = ailments;
-            self.feed(Input::Ailing(ailments));
+        if self.run.supervisor.is_some() && self.run.health_problems != ailments {
+            self.run.health_problems = ailments;
+            self.step_supervisor(Input::Health(ailments));
         }
     }
 
@@ -177,89 +184,97 @@ impl Keeper {
                 self.last_pulse = Some((pulse.wal.end(), self.now_ms));
                 self.source = (pulse.epoch, pulse.wal.clone());
             }
-            Input::Answered { from, .. } => {
-                self.turn.on_answer(*from, self.now_ms);
+            Input::PulseAnswered { from, .. } => {
+                self.tenure.on_answer(*from, self.now_ms);
                 self.on_follower(*from);
             }
             Input::Flushed(from, position) if self.is_voter(*from) => {
-                self.turn.on_flushed(*from, *position);
+                self.tenure.on_flushed(*from, *position);
             }
             _ => {}
         }
-        self.feed(input);
+        self.step_supervisor(input);
     }
 
-    pub(super) fn on_fact(&mut self, fact: Fact) {
+    pub(super) fn on_postgres_event(&mut self, fact: PostgresEvent) {
         let until_ms = self.now_ms + SEEN_MS;
         match fact {
-            Fact::AwaitsDisk(probe) => self.seen.awaits_disk[probe as usize] = until_ms,
-            Fact::Advancing => self.on_advance(),
-            Fact::HeldUp => self.seen.held_up = until_ms,
-            Fact::Backlog(exists) => self.seen.backlog = if exists { until_ms } else { 0 },
-            Fact::Answered(probe) => {
-                self.on_probe_done(probe);
-                self.health.answered(probe);
-                self.run.is_counting |= probe == Probe::Counter && self.leads();
+            PostgresEvent::AwaitsDisk(probe) => {
+                self.observations.awaits_disk[probe as usize] = until_ms
             }
-            Fact::Flushed(end) if end > self.run.flushed && self.run.supervisor.is_some() => {
+            PostgresEvent::Advancing => self.on_advance(),
+            PostgresEvent::Blocked => self.observations.held_up = until_ms,
+            PostgresEvent::HasUnreplayedWal(exists) => {
+                self.observations.backlog = if exists { until_ms } else { 0 }
+            }
+            PostgresEvent::ProbeSucceeded(probe) => {
+                self.on_probe_done(probe);
+                self.health.on_probe_success(probe);
+                self.run.is_counting |= probe == Probe::Counter && self.gate_leads();
+            }
+            PostgresEvent::Flushed(end)
+                if end > self.run.flushed && self.run.supervisor.is_some() =>
+            {
                 self.run.flushed = end;
                 self.note_flush(end);
-                self.health.stored();
-                self.feed(Input::Flushed(self.id.unwrap_or_default(), end));
+                self.health.on_wal_stored();
+                self.step_supervisor(Input::Flushed(self.id.unwrap_or_default(), end));
             }
-            Fact::SentAll => self.run.closing = self.run.closing.and(Some(0)),
+            PostgresEvent::SentAll => self.run.closing = self.run.closing.and(Some(0)),
             _ if self.is_stopping() => {}
-            Fact::Replayed(lsn) => {
+            PostgresEvent::Replayed(lsn) => {
                 self.run.replayed = lsn;
                 self.note_replay(lsn);
             }
-            Fact::Reached(position) if self.run.is_delayed => self.run.flushed = position,
-            Fact::Reached(position) if self.run.supervisor.is_some() => {
-                self.notes.wanted.reach(position, &self.source.1);
+            PostgresEvent::Reached(position) if self.run.is_delayed => self.run.flushed = position,
+            PostgresEvent::Reached(position) if self.run.supervisor.is_some() => {
+                self.persistent.latest.on_flushed(position, &self.source.1);
                 // A standby without a stream has no receiver that would report it.
                 if self.waits_to_leave() {
                     self.run.replayed = position.lsn;
                 }
                 self.note_replay(position.lsn);
             }
-            Fact::LacksSlots => self.on_lack_of_slots(),
-            Fact::Starved(lsn) => {
+            PostgresEvent::LacksSlots => self.on_lack_of_slots(),
+            PostgresEvent::LacksWal(lsn) => {
                 self.note_replay(lsn);
-                self.ladder.on_starved(self.now_ms);
+                self.escalation.on_starved(self.now_ms);
             }
-            Fact::ReplayFailed => self.ladder.on_failed_replay(),
-            Fact::StreamFailed => {
-                self.seen.advancing = 0;
-                self.ladder.on_error(self.now_ms);
+            PostgresEvent::ReplayFailed => self.escalation.on_failed_replay(),
+            PostgresEvent::StreamFailed => {
+                self.observations.advancing = 0;
+                self.escalation.on_error(self.now_ms);
             }
-            Fact::Obstacle(why) => {
-                if let (None, Some(why)) = (self.obstacle(), &why) {
+            PostgresEvent::Obstacle(why) => {
+                if let (None, Some(why)) = (self.promotion_obstacle(), &why) {
                     self.warn(format!("this server is not fit to be the primary: {why}"));
                 }
                 self.obstacle = why.map(|why| (why, self.now_ms));
             }
-            Fact::Promoted if self.fate == Some(Phase::Abandoned) => self.failures.overcome_all(),
-            Fact::Promoted if !self.run.is_appointed => {
-                self.note_unusable(Condition::Promoted, self.confirmed());
+            PostgresEvent::Promoted if self.final_phase == Some(Phase::Abandoned) => {
+                self.failures.overcome_all()
+            }
+            PostgresEvent::Promoted if !self.run.is_appointed => {
+                self.note_unusable(PgdataCondition::Promoted, self.confirmed());
                 self.warn(
                     "PostgreSQL was promoted without an appointment; this server will be copied \
                      from the primary, unless you run `pgraft failover abandon`",
                 );
                 self.start_later();
             }
-            Fact::NeedsStart(why) => {
+            PostgresEvent::NeedsStart(why) => {
                 self.warn(format!("PostgreSQL must start again, because {why}"));
                 self.start_later();
             }
-            Fact::Ended(why) => {
+            PostgresEvent::Exited(why) => {
                 self.fail(if self.has_run() { "the server" } else { START }, &why);
                 self.copy_if_replay_fails();
             }
-            Fact::Flushed(_) | Fact::Reached(_) | Fact::Promoted => {}
+            PostgresEvent::Flushed(_) | PostgresEvent::Reached(_) | PostgresEvent::Promoted => {}
         }
     }
 
-    pub(super) fn feed(&mut self, input: Input) {
+    pub(super) fn step_supervisor(&mut self, input: Input) {
         if let Some(effects) = self.run.supervisor.as_mut().map(|it| it.step(input)) {
             self.apply(effects);
         }
@@ -270,23 +285,23 @@ impl Keeper {
             self.run.caught_up = false;
             if let Gate::Follow { primary, .. } = effects.gate {
                 self.inform(format!("following {}", self.name_of(primary)));
-            } else if self.followed().is_some() {
+            } else if self.followed_primary().is_some() {
                 self.inform("no longer following: the primary is silent or has ended");
             }
         }
-        if let Some(ms) = effects.lent_ms {
-            self.lent_until_ms = self.now_ms + u64::from(ms);
+        if let Some(ms) = effects.read_lease_ms {
+            self.read_lease_until_ms = self.now_ms + u64::from(ms);
         }
         if let Some(contents) = effects.contents.take() {
-            self.notes.wanted.contents = contents;
-            self.notes.wanted.is_new_copy &= contents != Contents::Complete;
-            self.notes.wanted.old_files = OldFiles::Unneeded;
-            self.knows_reach |= contents == Contents::Complete;
+            self.persistent.latest.contents = contents;
+            self.persistent.latest.is_new_copy &= contents != Contents::Complete;
+            self.persistent.latest.old_files = OldFiles::Unneeded;
+            self.knows_flush_lsn |= contents == Contents::Complete;
         }
-        if effects.answer.is_some() {
+        if effects.pulse_reply.is_some() {
             self.run.followed_timeline = self.source.1.end().timeline;
         }
-        if let Some(answer) = effects.answer
+        if let Some(answer) = effects.pulse_reply
             && !std::mem::replace(&mut self.run.caught_up, answer.caught_up)
             && answer.caught_up
         {
@@ -299,7 +314,7 @@ impl Keeper {
         let task = effects.task.take();
         self.run.effects = effects;
         match task {
-            Some(_) if self.run.closing.is_some() && self.leads() => {}
+            Some(_) if self.run.closing.is_some() && self.gate_leads() => {}
             Some(_) if self.run.closing.is_some() => self.end_run(),
             Some(task) => self.on_task(task),
             None => {}
@@ -309,53 +324,53 @@ impl Keeper {
     /// The server has caught up, or takes commits.
     pub(super) fn on_working(&mut self) {
         self.attempts.after_catching_up();
-        self.turn.hurried_stops = 0;
+        self.tenure.hurried_stops = 0;
         self.failures.overcome_all();
     }
 
     fn on_task(&mut self, task: Task) {
-        self.refill.kind = None;
+        self.resync.kind = None;
         let job = match task {
             Task::ReadWal => {
                 self.run.unended_ms = 0;
                 Job::ReadWal
             }
             Task::Promote(timeline) => {
-                self.begin_turn();
+                self.begin_tenure();
                 self.consider_detour();
                 Job::Promote(timeline)
             }
             Task::Checkpoint => Job::Checkpoint,
-            Task::Prepare => Job::Prepare,
+            Task::PrepareShutdown => Job::PrepareShutdown,
             Task::Drain => Job::Drain,
             Task::HandOver(_) if let Some(number) = self.due_operation() => {
                 self.inform("PostgreSQL stops, because the cluster gets another database");
-                self.stop_and_be_awaited(Stop::Fast);
-                Job::Convert(number)
+                self.stop_and_be_awaited(StopMode::Fast);
+                Job::FinishDatabase(number)
             }
             Task::HandOver(to) if Some(to) == self.id => {
                 self.inform("restarting PostgreSQL; this server stays the primary");
-                self.stop_and_be_awaited(Stop::Fast);
+                self.stop_and_be_awaited(StopMode::Fast);
                 self.rollout.retry();
                 Job::LowerLimits
             }
             Task::HandOver(to) => {
                 self.inform(format!("handing over to {}", self.name_of(to)));
                 self.handed_over = Some((HandedOver::new(self.epoch(), to), self.now_ms));
-                self.notes.wanted.failed_turns = 0;
-                self.start_again(Stop::Fast)
+                self.persistent.latest.failed_appointments = 0;
+                self.start_again(StopMode::Fast)
             }
-            Task::Restart => return self.end_turn(),
-            Task::Create => {
-                self.halt(Stop::Fast);
+            Task::Restart => return self.end_tenure(),
+            Task::InitDb => {
+                self.stop_postgres(StopMode::Fast);
                 self.make_blank("it is empty");
-                Job::Create
+                Job::InitDb
             }
-            Task::Copy(source) => self.begin_copy(source, false),
+            Task::BaseBackup(source) => self.begin_copy(source, false),
             Task::Rewind(source) => self.begin_rewind(source),
-            Task::Refuse => return assert!(self.refuses_foreign(self.notes.wanted.system)),
+            Task::Refuse => return assert!(self.refuses_foreign(self.persistent.latest.system_id)),
             Task::RefuseWal => {
-                return self.end(Err(format!(
+                return self.shut_down(Err(format!(
                     "{} has WAL that was not written in this cluster, and that the primary lacks; \
                      if you do not need it, empty the folder to have it copied, and otherwise \
                      found the cluster from this server",
@@ -363,6 +378,6 @@ impl Keeper {
                 )));
             }
         };
-        self.agenda.replace(Some(job));
+        self.jobs.replace(Some(job));
     }
 }

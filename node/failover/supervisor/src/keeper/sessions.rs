@@ -44,7 +44,7 @@ impl Keeper {
     }
 
     pub(super) fn on_timeline(&mut self, server: ServerId, timeline: Timeline) {
-        self.seen.running.insert(server, self.now_ms + SEEN_MS);
+        self.observations.running.insert(server, self.now_ms + SEEN_MS);
         if self.cluster.as_ref().is_some_and(|it| it.timeline == timeline) {
             self.sessions.seen_ms.insert(server, self.sessions.closed_ms);
         }
@@ -56,7 +56,7 @@ impl Keeper {
     }
 
     /// Called before each tick.
-    pub(super) fn judge_sessions(&mut self) {
+    pub(super) fn check_idle_sessions(&mut self) {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.lacks_lease()) else {
             self.sessions = Sessions::default();
             return;

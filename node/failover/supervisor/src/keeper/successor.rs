@@ -22,12 +22,12 @@ const NO_CLOSER_MS: u64 = 30_000;
 pub(super) struct Successor {
     /// How far each standby has replayed.
     pub(super) applied: BTreeMap<ServerId, Lsn>,
-    wait: Option<Wait>,
+    wait: Option<ReplayWait>,
     has_prepared_twice: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Wait {
+struct ReplayWait {
     /// The end of the WAL after the checkpoint, and the time.
     checkpoint: Lsn,
     since_ms: u64,
@@ -49,21 +49,22 @@ impl Keeper {
     /// replay. The change of the primary would end the pause anyway.
     pub fn must_resume_replay(&self) -> bool {
         let is_voter = self.id.is_some_and(|id| self.is_voter(id));
-        let Some(primary) = self.followed().filter(|_| is_voter) else { return false };
+        let Some(primary) = self.followed_primary().filter(|_| is_voter) else { return false };
         self.cluster.iter().any(|it| it.successor.is_some())
-            || (self.plan.job.iter().any(|job| job.server == primary) && !self.plan.is_trying())
+            || (self.settings.task.iter().any(|job| job.server == primary)
+                && !self.settings.is_trying())
     }
 
     /// After a restore or an upgrade, the standbys get another database, so nobody waits for them.
     fn planned_successor(&self) -> Option<ServerId> {
-        let restarts =
-            self.supervisor().is_some_and(Supervisor::renews) && self.due_operation().is_none();
+        let restarts = self.supervisor().is_some_and(Supervisor::restarts_as_primary)
+            && self.due_operation().is_none();
         self.cluster.as_ref()?.successor.or(self.id.filter(|_| restarts))
     }
 
-    /// [`Job::Prepare`] is done.
+    /// [`Job::PrepareShutdown`] is done.
     pub(super) fn on_prepared(&mut self) {
-        self.run.successor.wait = Some(Wait {
+        self.run.successor.wait = Some(ReplayWait {
             checkpoint: self.run.flushed.lsn,
             since_ms: self.now_ms,
             least_bytes: u64::MAX,
@@ -77,13 +78,14 @@ impl Keeper {
     /// need. This server is one of them after its restart. Nobody waits for a silent one.
     fn replayed_for(&self, cluster: &Cluster, to: ServerId) -> Lsn {
         let applied = |id| self.run.successor.applied.get(&id).copied().unwrap_or(Lsn::INVALID);
-        let others = cluster.rule.voters.iter().filter(|id| **id != to && self.is_near(**id));
+        let others =
+            cluster.rule.voters.iter().filter(|id| **id != to && self.is_nearly_caught_up(**id));
         let mut others = Vec::from_iter(others.map(|id| applied(*id)));
         others.sort_unstable();
         let (needed, own) = match to == cluster.primary {
             true => (cluster.rule.standbys, self.run.flushed.lsn),
             false => {
-                (cluster.rule.standbys.saturating_sub(self.ending.is_none().into()), applied(to))
+                (cluster.rule.standbys.saturating_sub(self.shutdown.is_none().into()), applied(to))
             }
         };
         others.into_iter().rev().take(needed).fold(own, Lsn::min)
@@ -109,12 +111,12 @@ impl Keeper {
         }
         let is_silent = now_ms > wait.answered_ms + failover_ms;
         let is_near = lsn >= wait.checkpoint
-            && (stays || self.is_near(to))
+            && (stays || self.is_nearly_caught_up(to))
             && self.lag_ms(lsn) <= (LAG_MS + waited_ms / 4).min(failover_ms.max(LAG_MS));
         let is_in_vain = now_ms > wait.closer_ms + NO_CLOSER_MS;
         if stays && is_in_vain {
             return self.refuse_restart();
-        } else if is_in_vain && !is_silent && self.ending.is_some() {
+        } else if is_in_vain && !is_silent && self.shutdown.is_some() {
             // A stop cannot be refused, and a failover could choose a server without the slots.
             self.warn("handing over although the replay of the standbys does not catch up");
             return self.end_wait();
@@ -127,14 +129,14 @@ impl Keeper {
         } else if is_near && waited_ms > failover_ms && !self.run.successor.has_prepared_twice {
             // The shutdown would have to write all that has changed during the wait.
             self.run.successor.has_prepared_twice = true;
-            return self.agenda.replace(Some(Job::Prepare));
+            return self.jobs.replace(Some(Job::PrepareShutdown));
         } else if is_near {
             return self.end_wait();
         }
         self.run.successor.wait = Some(wait);
     }
 
-    fn withdraw(&mut self, wait: &mut Wait, why: &str) {
+    fn withdraw(&mut self, wait: &mut ReplayWait, why: &str) {
         if wait.withdrawn_ms.is_none() {
             self.warn(format!("no switchover, because {why}"));
         }
@@ -148,13 +150,13 @@ impl Keeper {
         let why = "its restart would stop the commits, because the replay of the standbys does not \
                    catch up; cancel any query that holds it up, and try again";
         self.warn(format!("PostgreSQL keeps running: {why}"));
-        self.rollout.on_obstacle(&self.plan, why);
-        self.run.supervisor.iter_mut().for_each(Supervisor::give_up_renewal);
+        self.rollout.on_obstacle(&self.settings, why);
+        self.run.supervisor.iter_mut().for_each(Supervisor::give_up_restart);
         self.end_wait();
     }
 
     fn end_wait(&mut self) {
         self.run.successor = Successor::default();
-        self.feed(Input::Prepared);
+        self.step_supervisor(Input::Prepared);
     }
 }

@@ -1,19 +1,19 @@
 //! What the driver can read. All answers are for the time of the last step.
 
-use pgraft_failover::{Cluster, Epoch, Lsn, Plan, Position, ServerId, Timeline};
+use pgraft_failover::{Cluster, Epoch, Lsn, Position, ServerId, SettingsState, Timeline};
 
-use super::events::Served;
+use super::events::ServingPrimary;
 use super::job::Job;
-use super::notes::Notes;
+use super::persistent_state::PersistentState;
 use super::{Keeper, short};
-use crate::directory::Worth;
-use crate::health::{Ailments, Probe};
+use crate::directory::DirectoryVerdict;
+use crate::health::{HealthProblems, Probe};
 use crate::interface::{Contents, Gate};
 use crate::phase::Phase;
 use crate::pool::Pool;
-use crate::rollout::{Rollout, Step};
+use crate::rollout::{Rollout, RolloutAction};
 use crate::supervisor::Supervisor;
-use crate::wal::Wal;
+use crate::wal::WalHistory;
 
 /// How long an obstacle is valid. A standby may stop taking the connections that would refute it.
 const OBSTACLE_MS: u64 = 15_000;
@@ -30,7 +30,7 @@ impl Keeper {
     }
 
     /// The index of the log at which the machine was read.
-    pub fn index(&self) -> u64 {
+    pub fn raft_index(&self) -> u64 {
         self.index
     }
 
@@ -40,8 +40,8 @@ impl Keeper {
     }
 
     /// The settings and jobs in the machine.
-    pub fn plan(&self) -> &Plan {
-        &self.plan
+    pub fn settings_state(&self) -> &SettingsState {
+        &self.settings
     }
 
     /// Whether the machine has version 1.0, which has no plan.
@@ -72,10 +72,10 @@ impl Keeper {
 
     /// What the server does.
     pub fn phase(&self) -> Phase {
-        match (self.fate, self.refill.kind, self.gate()) {
+        match (self.final_phase, self.resync.kind, self.gate()) {
             _ if self.is_stopping() => Phase::Stopping,
             // Our files are still in the data directory.
-            (Some(Phase::Released), ..) if self.agenda.current().is_some() => Phase::Stopping,
+            (Some(Phase::Released), ..) if self.jobs.current().is_some() => Phase::Stopping,
             (Some(fate), ..) => fate,
             (.., Gate::Lead { .. }) => Phase::Primary,
             (.., Gate::Follow { .. }) if self.waits_to_leave() => Phase::Waiting,
@@ -88,45 +88,46 @@ impl Keeper {
     }
 
     /// `Abandoned` or `Released`, if the server has left the cluster.
-    pub fn fate(&self) -> Option<Phase> {
-        self.fate
+    pub fn final_phase(&self) -> Option<Phase> {
+        self.final_phase
     }
 
     /// The job that runs, unless it is canceled.
     pub fn job(&self) -> Option<Job> {
-        self.agenda.running().map(|(job, _)| job)
+        self.jobs.running().map(|(job, _)| job)
     }
 
     /// Whether the copy that is being prepared waits while another voter is copied.
     pub fn needs_turn_to_copy(&self) -> bool {
-        (self.refill.run_can_go_on && self.followed().is_some()) || self.ladder.is_copy_due()
+        (self.resync.run_can_go_on && self.followed_primary().is_some())
+            || self.escalation.is_copy_due()
     }
 
     /// Whether PostgreSQL is being stopped.
     pub fn is_stopping(&self) -> bool {
-        self.agenda.stop.is_some() || self.run.closing.is_some()
+        self.jobs.stop.is_some() || self.run.closing.is_some()
     }
 
     /// The newest notes. They may not be on disk yet.
-    pub fn notes(&self) -> Notes {
-        self.notes.wanted
+    pub fn persistent_state(&self) -> PersistentState {
+        self.persistent.latest
     }
 
     /// Whether a condition holds for all notes that a crash could leave.
-    pub fn has_stored(&self, holds: impl Fn(&Notes) -> bool) -> bool {
-        self.notes.is_on_disk(holds)
+    pub fn has_stored(&self, holds: impl Fn(&PersistentState) -> bool) -> bool {
+        self.persistent.is_on_disk(holds)
     }
 
     /// Whether the data directory or its WAL was missing at the start of this run.
-    pub fn is_missing(&self) -> bool {
-        self.run.worth == Some(Worth::Missing)
+    pub fn was_pgdata_missing(&self) -> bool {
+        self.run.verdict == Some(DirectoryVerdict::Missing)
     }
 
     /// What the data directory contains in this run.
     pub fn contents(&self) -> Contents {
-        let contents = self.notes.wanted.contents;
-        match self.is_missing() {
-            true if self.run.system.is_some() && self.knows_reach => {
+        let contents = self.persistent.latest.contents;
+        match self.was_pgdata_missing() {
+            true if self.run.system_id.is_some() && self.knows_flush_lsn => {
                 contents.given_up(self.confirmed())
             }
             true => Contents::Blank,
@@ -150,12 +151,12 @@ impl Keeper {
     }
 
     /// Whether the gate is that of a primary.
-    pub fn leads(&self) -> bool {
+    pub fn gate_leads(&self) -> bool {
         matches!(self.gate(), Gate::Lead { .. })
     }
 
     /// The primary from which the gate lets WAL in.
-    pub fn followed(&self) -> Option<ServerId> {
+    pub fn followed_primary(&self) -> Option<ServerId> {
         if let Gate::Follow { primary, .. } = self.gate() { Some(primary) } else { None }
     }
 
@@ -164,22 +165,22 @@ impl Keeper {
         self.run.effects.lease_ms > 0
             && self.run.is_counting
             && !self.is_stopping()
-            && !self.passes_on()
+            && !self.passes_appointment_on()
     }
 
     /// The port of this server, if it takes new transactions as the primary.
-    pub fn serves_at(&self) -> Option<u16> {
+    pub fn serving_port(&self) -> Option<u16> {
         (self.takes_commits() && !self.is_draining()).then_some(self.run.port)
     }
 
     /// The last primary that took new transactions.
-    pub fn served(&self) -> Option<Served> {
-        self.served.map(|(served, _)| served)
+    pub fn last_serving_primary(&self) -> Option<ServingPrimary> {
+        self.last_serving.map(|(served, _)| served)
     }
 
     /// The time since this server was last appointed.
-    pub fn turn_ms(&self) -> u64 {
-        self.now_ms - self.turn.since_ms
+    pub fn tenure_ms(&self) -> u64 {
+        self.now_ms - self.tenure.since_ms
     }
 
     /// Whether this primary holds new transactions back, because it is about to stop.
@@ -188,25 +189,25 @@ impl Keeper {
     }
 
     /// On the primary: whether a standby answers, and has nearly all WAL.
-    pub fn is_near(&self, id: ServerId) -> bool {
-        self.supervisor().is_some_and(|supervisor| supervisor.is_near(id))
+    pub fn is_nearly_caught_up(&self, id: ServerId) -> bool {
+        self.supervisor().is_some_and(|supervisor| supervisor.is_nearly_caught_up(id))
     }
 
     /// On a primary that stops: whether its shutdown waits until this standby has all WAL. Writers
     /// never wait for a copy, which gets the rest from the next primary.
-    pub fn awaits(&self, id: ServerId) -> bool {
+    pub fn shutdown_awaits(&self, id: ServerId) -> bool {
         let is_copy = self.cluster.as_ref().is_some_and(|cluster| cluster.is_copy(id));
-        self.is_near(id) && !(is_copy && self.is_draining())
+        self.is_nearly_caught_up(id) && !(is_copy && self.is_draining())
     }
 
     /// Whether a server is a copy at another site than the primary.
-    pub fn is_far(&self, id: ServerId) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.is_far(id))
+    pub fn is_remote_standby(&self, id: ServerId) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.is_remote_standby(id))
     }
 
     /// How long ago the primary's WAL went beyond this position, as far as this process has seen.
     pub fn lag_ms(&self, lsn: Lsn) -> u64 {
-        self.trail.age_ms(lsn, self.now_ms)
+        self.lag_tracker.age_ms(lsn, self.now_ms)
     }
 
     /// The time since the last pulse.
@@ -215,17 +216,17 @@ impl Keeper {
     }
 
     /// On the primary: how far enough voters have flushed its WAL.
-    pub fn durable(&self) -> Lsn {
-        self.supervisor().map_or(Lsn::INVALID, Supervisor::durable)
+    pub fn commit_lsn(&self) -> Lsn {
+        self.supervisor().map_or(Lsn::INVALID, Supervisor::commit_lsn)
     }
 
     /// How long a standby may still rely on a read lease of this server.
-    pub fn lent_ms(&self) -> u32 {
-        short(self.lent_until_ms.saturating_sub(self.now_ms))
+    pub fn read_lease_ms(&self) -> u32 {
+        short(self.read_lease_until_ms.saturating_sub(self.now_ms))
     }
 
     /// The WAL when it was last read with a closed gate.
-    pub fn wal(&self) -> &Wal {
+    pub fn wal(&self) -> &WalHistory {
         &self.run.wal
     }
 
@@ -233,7 +234,7 @@ impl Keeper {
     /// primary had at its promotion. No later damage to a file changes it.
     pub fn history(&self) -> Option<(Timeline, &[Position])> {
         let timeline = self.run.flushed.timeline;
-        if self.leads() {
+        if self.gate_leads() {
             return Some((timeline, &self.run.wal.0));
         }
         let (end, history) = self.source.1.0.split_last()?;
@@ -253,7 +254,7 @@ impl Keeper {
 
     /// Whether this standby has told the primary that it has caught up.
     pub fn has_caught_up(&self) -> bool {
-        self.run.caught_up && !self.waits_to_leave() && self.notes.has_stored_contents()
+        self.run.caught_up && !self.waits_to_leave() && self.persistent.has_stored_contents()
     }
 
     /// The end of the primary's WAL in its last pulse.
@@ -268,25 +269,27 @@ impl Keeper {
     }
 
     /// Another server that takes commits in this epoch with this server's database, and its WAL.
-    pub fn successor(&self, epoch: Epoch) -> Option<(ServerId, Wal)> {
-        let served = self.served().filter(|it| it.at.0 == epoch && Some(it.primary) != self.id)?;
+    pub fn successor(&self, epoch: Epoch) -> Option<(ServerId, WalHistory)> {
+        let served = self
+            .last_serving_primary()
+            .filter(|it| it.at.0 == epoch && Some(it.primary) != self.id)?;
         let is_heard = [self.source.0, self.epoch()] == [epoch; 2] && self.primary_end().is_some();
-        (is_heard && !self.is_outdated()).then(|| (served.primary, self.source.1.clone()))
+        (is_heard && !self.is_in_other_era()).then(|| (served.primary, self.source.1.clone()))
     }
 
     /// What keeps this server from working.
-    pub fn ailments(&self) -> Ailments {
-        self.health.ailments(self.failover_after_ms(), self.obstacle().is_some())
+    pub fn health_problems(&self) -> HealthProblems {
+        self.health.problems(self.failover_after_ms(), self.promotion_obstacle().is_some())
     }
 
     /// Why this server could not work as the primary.
-    pub fn obstacle(&self) -> Option<&str> {
+    pub fn promotion_obstacle(&self) -> Option<&str> {
         let (why, at_ms) = self.obstacle.as_ref()?;
         (self.now_ms < at_ms + OBSTACLE_MS).then_some(why)
     }
 
     /// The part of this server that does not answer.
-    pub fn sickness(&self) -> Option<&'static str> {
+    pub fn failed_probe(&self) -> Option<&'static str> {
         let failed = self.health.failure(self.failover_after_ms()).map(|probe| match probe {
             Probe::Disk => "the disk of the WAL does not answer",
             Probe::Tables => "a disk of the tables takes no writes",
@@ -329,8 +332,8 @@ impl Keeper {
     }
 
     /// What is to be done for these settings now.
-    pub fn settings_step(&self) -> Option<Step> {
+    pub fn settings_step(&self) -> Option<RolloutAction> {
         let works = self.phase().is_steady() && self.has_run();
-        self.rollout.next(&self.plan, self.id.filter(|_| works)?, self.leads())
+        self.rollout.next(&self.settings, self.id.filter(|_| works)?, self.gate_leads())
     }
 }

@@ -1,8 +1,9 @@
 //! Says why no server takes commits. A command that can lose commits is named only if the servers
 //! that are alive cannot continue. One that refuses or is slow is alive.
 
-use pgraft_failover::{Epoch, Fitness, ServerId, Stage};
-use pgraft_run_types::control::{Request, Role, Server as Status};
+use pgraft_failover::{Epoch, Fitness, OperationStage, ServerId};
+use pgraft_run_types::control::Request;
+use pgraft_run_types::status::{Role, ServerStatus};
 
 use super::facts::Facts;
 use super::remedies::{self, Advice};
@@ -17,9 +18,9 @@ const CUT_OFF: &str = "the site of the primary does not answer; it may still ser
 /// `None` while a server takes commits.
 pub fn advice(facts: &Facts) -> Option<Advice> {
     let own = facts.status(facts.own);
-    let serves = |it: &Status| it.open && matches!(it.role, Role::Primary | Role::Abandoned);
+    let serves = |it: &ServerStatus| it.open && matches!(it.role, Role::Primary | Role::Abandoned);
     Some(match facts.cluster.epoch {
-        _ if own.replaced && !serves(&own) => in_transition(facts, &own),
+        _ if own.membership.replaced && !serves(&own) => in_transition(facts, &own),
         _ if facts.servers.iter().any(serves) => return None,
         _ if !facts.has_leader => without_majority(facts),
         Epoch(0) if own.note.is_empty() => Advice::wait("the cluster is not founded yet"),
@@ -37,12 +38,13 @@ pub fn advice_for_nodes(facts: &Facts) -> Option<Advice> {
 
 /// What speaks for a primary that this server cannot ask.
 fn sign_of_life(facts: &Facts) -> Option<String> {
-    let Status { name, note, listens, role: Role::Unknown, .. } =
+    let ServerStatus { name, note, listens, role: Role::Unknown, .. } =
         facts.status(facts.cluster.primary)
     else {
         return None;
     };
-    let hears = facts.servers.iter().find(|it| it.role == Role::Standby && it.lag_bytes.is_some());
+    let hears =
+        facts.servers.iter().find(|it| it.role == Role::Standby && it.wal.lag_bytes.is_some());
     let sign = hears.map(|it| format!("{} heard from it a moment ago", it.name));
     let sign = sign.or_else(|| listens.then(|| "its gate listens".to_owned()))?;
     Some(format!(
@@ -53,8 +55,8 @@ fn sign_of_life(facts: &Facts) -> Option<String> {
 
 /// Whether the primary is at another site, of which no server answers.
 fn is_left(facts: &Facts) -> bool {
-    facts.cluster.is_elsewhere(facts.own)
-        && facts.answering().all(|it| facts.cluster.is_elsewhere(it.id))
+    facts.cluster.is_at_other_site(facts.own)
+        && facts.answering().all(|it| facts.cluster.is_at_other_site(it.id))
 }
 
 /// Which site can continue after a cut in a planned move. Only the site with the majority of the
@@ -81,10 +83,10 @@ fn moving(facts: &Facts) -> String {
 
 /// No remedy is chosen while a server can turn out to have more WAL.
 fn remedy(facts: &Facts, choose: impl Fn(&Facts) -> Advice) -> Advice {
-    let starts = |it: &&Status| {
-        (it.running || (it.complete && facts.has_leader))
-            && it.position.is_none()
-            && !it.failing
+    let starts = |it: &&ServerStatus| {
+        (it.running || (it.health.complete && facts.has_leader))
+            && it.wal.flush_lsn.is_none()
+            && !it.health.failing
             && it.delay.is_none()
     };
     match facts.answering().find(starts) {
@@ -94,11 +96,11 @@ fn remedy(facts: &Facts, choose: impl Fn(&Facts) -> Advice) -> Advice {
 }
 
 /// For a server whose node is not in the cluster of the last take-over.
-fn in_transition(facts: &Facts, own: &Status) -> Advice {
+fn in_transition(facts: &Facts, own: &ServerStatus) -> Advice {
     let mut admitted = facts.cluster.sites.generation.admitted.iter().map(|id| facts.status(*id));
     let silent =
         facts.names(admitted.clone().filter(|it| it.role == Role::Unknown).map(|it| it.id));
-    if admitted.any(|it| it.founds || it.listens || facts.takes_part(it.id)) {
+    if admitted.any(|it| it.membership.founds || it.listens || facts.takes_part(it.id)) {
         return Advice::wait(&own.note);
     }
     let cause = match facts.cluster.sites.generation.admitted.contains(&own.id) {
@@ -111,13 +113,14 @@ fn in_transition(facts: &Facts, own: &Status) -> Advice {
 fn without_majority(facts: &Facts) -> Advice {
     let nodes = Vec::from_iter(facts.nodes.iter().filter(|it| it.votes).map(|it| it.id));
     let voting = facts.servers.iter().filter(|it| nodes.is_empty() || nodes.contains(&it.id));
-    let answering = voting.clone().filter(|it| it.role != Role::Unknown && !it.replaced).count();
+    let answering =
+        voting.clone().filter(|it| it.role != Role::Unknown && !it.membership.replaced).count();
     let rescue = |cause: &str| remedy(facts, remedies::without_majority).after(cause);
     let why = match facts.servers.iter().find(|it| it.listens) {
         _ if let Some(sign) = sign_of_life(facts) => {
             format!("{sign}. If it has lost its files, stop it, and look here again")
         }
-        Some(Status { name, note, .. }) => {
+        Some(ServerStatus { name, note, .. }) => {
             format!("{name} runs, but {note}; repair it, or stop it")
         }
         None if answering * 2 > nodes.len().max(voting.count()) => {
@@ -127,7 +130,7 @@ fn without_majority(facts: &Facts) -> Advice {
         None if facts.cluster.sites.moving.is_some() => {
             return rescue(&format!("{NO_MAJORITY}; {}", moving(facts)));
         }
-        None if facts.cluster.is_far(facts.own) => return rescue(CUT_OFF),
+        None if facts.cluster.is_remote_standby(facts.own) => return rescue(CUT_OFF),
         None => return rescue(&format!("no primary serves, and {NO_MAJORITY}; {IF_GONE}")),
     };
     Advice::wait(format!("{NO_MAJORITY}; {why}"))
@@ -135,11 +138,14 @@ fn without_majority(facts: &Facts) -> Advice {
 
 fn with_majority(facts: &Facts) -> Advice {
     let (cluster, primary) = (&facts.cluster, facts.status(facts.cluster.primary));
-    let Status { name, note, .. } = &primary;
-    let is_changing = matches!(cluster.eras.stage(), Some(Stage::Due | Stage::Closed));
-    let is_blank = cluster.left(primary.id).is_some_and(|it| it.fitness == Fitness::Blank);
+    let ServerStatus { name, note, .. } = &primary;
+    let is_changing = matches!(
+        cluster.eras.stage(),
+        Some(OperationStage::StopPrimary | OperationStage::AwaitingQuorum)
+    );
+    let is_blank = cluster.leave_report(primary.id).is_some_and(|it| it.fitness == Fitness::Blank);
     Advice::wait(match primary.role {
-        Role::Primary if primary.lacks_standbys => return closed(facts, name),
+        Role::Primary if primary.health.lacks_standbys => return closed(facts, name),
         _ if is_changing && facts.takes_part(primary.id) && !is_blank => {
             "the cluster changes its database; wait, or see `--cancel` and `--undo`".to_owned()
         }
@@ -153,7 +159,7 @@ fn with_majority(facts: &Facts) -> Advice {
         {
             format!("{name} has not answered in time, but was alive a moment ago; try again")
         }
-        _ if cluster.paused && cluster.left(primary.id).is_none() => {
+        _ if cluster.paused && cluster.leave_report(primary.id).is_none() => {
             let cause = format!("{name} does not serve, and failover is paused;");
             return Advice::run("resume", facts.own, Request::Resume).after(&cause);
         }
@@ -175,8 +181,8 @@ fn closed(facts: &Facts, name: &str) -> Advice {
         gone.filter(|_| !facts.has_standbys_for(cluster.primary)),
     ) {
         (_, None) => return Advice::wait(cause),
-        (Some(it), _) if it.stage == Stage::Closed => remedies::go_on(facts, it),
-        (_, Some(Status { name, .. })) => Advice::run(
+        (Some(it), _) if it.stage == OperationStage::AwaitingQuorum => remedies::go_on(facts, it),
+        (_, Some(ServerStatus { name, .. })) => Advice::run(
             &format!("role {name} copy"),
             facts.own,
             Request::Role { name, is_voter: false },
@@ -193,7 +199,7 @@ fn obstacle(facts: &Facts) -> Advice {
     };
     let (voters, needed) = (&cluster.rule.voters, cluster.rule.standbys);
     let describe = |id: &ServerId| {
-        let what = match cluster.left(*id).map(|left| left.fitness) {
+        let what = match cluster.leave_report(*id).map(|left| left.fitness) {
             None => "has not stated one",
             Some(Fitness::Fit) => "has stated it",
             Some(Fitness::Unfit) => "has stated it, but is not fit",
@@ -210,16 +216,18 @@ fn obstacle(facts: &Facts) -> Advice {
         0 => "its own position, because it has taken commits alone".to_owned(),
         _ => format!("the positions of {} voters", voters.len() - needed),
     };
-    let is_changing = |it: &Status| it.era.is_some_and(|era| era != cluster.eras.current.number);
-    let may_count = |id: &ServerId| reached(*id).is_some_and(|it| !it.blank || is_changing(it));
+    let is_changing =
+        |it: &ServerStatus| it.eras.current.is_some_and(|era| era != cluster.eras.current.number);
+    let may_count =
+        |id: &ServerId| reached(*id).is_some_and(|it| !it.health.blank || is_changing(it));
     let are_enough = match needed {
         0 => may_count(&cluster.primary),
         _ => voters.iter().filter(|id| may_count(id)).count() >= voters.len() - needed,
     };
     // A server with complete data is unfit only for a time, or until it is repaired.
     let can_change = |id: ServerId| {
-        let can_be_fit = reached(id).is_some_and(|it| it.complete || it.listens);
-        cluster.left(id).is_none_or(|left| left.fitness != Fitness::Fit && can_be_fit)
+        let can_be_fit = reached(id).is_some_and(|it| it.health.complete || it.listens);
+        cluster.leave_report(id).is_none_or(|left| left.fitness != Fitness::Fit && can_be_fit)
     };
     let advice = match are_enough && voters.iter().any(|id| may_count(id) && can_change(*id)) {
         true => Advice::wait("enough servers run, so wait, or see their notes"),

@@ -5,7 +5,7 @@ use super::plans::{Loss, Plan, Planned, listed};
 
 /// How a command discards commits.
 #[derive(Clone, Copy)]
-pub(super) enum Way<'a> {
+pub(super) enum DiscardKind<'a> {
     /// The cluster goes on from an earlier position.
     Appointment,
     /// The same, on one server that needs no machine for it.
@@ -15,11 +15,16 @@ pub(super) enum Way<'a> {
 }
 
 /// `commits` says which commits are lost.
-pub(super) fn add(facts: &Facts, plan: &mut Plan, way: Way<'_>, commits: String) -> Planned<()> {
+pub(super) fn add(
+    facts: &Facts,
+    plan: &mut Plan,
+    way: DiscardKind<'_>,
+    commits: String,
+) -> Planned<()> {
     plan.lose(Loss::Commits, commits);
-    let readable = facts.answering().filter(|it| it.consistent).map(|it| it.id);
+    let readable = facts.answering().filter(|it| it.health.consistent).map(|it| it.id);
     let mut all = Vec::from_iter(facts.ask(readable, Inquiry::Slots)?.into_values());
-    if let Way::Database(next) = way {
+    if let DiscardKind::Database(next) = way {
         let what = "lost physical slots, whose readers must begin anew";
         let unknown =
             facts.primary().is_none().then(|| format!("{what}: no primary can list them"));
@@ -36,13 +41,13 @@ pub(super) fn add(facts: &Facts, plan: &mut Plan, way: Way<'_>, commits: String)
     };
     let slots = all.iter().flat_map(|it| it.slots(true)).collect();
     let subscriptions = all.iter().flat_map(|it| &it.subscriptions).collect();
-    let is_old_machine = facts.cluster.discards.is_missing;
+    let is_old_machine = facts.cluster.discards.is_unsupported;
     let old = facts
         .servers
         .iter()
-        .filter(|it| it.era.is_none() && (is_old_machine || facts.answers(it.id)));
+        .filter(|it| it.eras.current.is_none() && (is_old_machine || facts.answers(it.id)));
     let old = facts.names(old.map(|it| it.id));
-    if matches!(way, Way::Alone) || (old.is_empty() && !is_old_machine) {
+    if matches!(way, DiscardKind::Alone) || (old.is_empty() && !is_old_machine) {
         lose(
             Loss::LogicalSlots,
             "all logical slots are dropped, and subscribers need a new copy",
@@ -68,7 +73,8 @@ pub(super) fn add(facts: &Facts, plan: &mut Plan, way: Way<'_>, commits: String)
 /// Whether the machine can know that the primary takes no more commits.
 pub(super) fn can_stop_primary(facts: &Facts) -> bool {
     let cluster = &facts.cluster;
-    let will_leave = |id| cluster.left(id).is_some() || (facts.takes_part(id) && !cluster.paused);
+    let will_leave =
+        |id| cluster.leave_report(id).is_some() || (facts.takes_part(id) && !cluster.paused);
     let leaving = cluster.rule.voters.iter().filter(|id| will_leave(**id)).count();
     facts.takes_part(cluster.primary)
         || will_leave(cluster.primary)

@@ -1,9 +1,11 @@
 //! `--undo` and `--cancel`, which both commands have. Each acts only on the operation of its own
 //! command.
 
-use pgraft_failover::{self as machine, Former, Kind, Rule, ServerId, Stage, Step};
+use pgraft_failover::{
+    self as machine, EraChange, FormerEra, OperationKind, OperationStage, QuorumRule, ServerId,
+};
 
-use super::discard::{self, Way};
+use super::discard::{self, DiscardKind};
 use super::facts::{Facts, Inquiry};
 use super::goal::Goal;
 use super::plans::{Loss, Plan, Planned, listed, refuse};
@@ -23,8 +25,8 @@ pub(super) fn check_command(facts: &Facts, of_upgrade: bool, flag: &str) -> Plan
 
 /// Fails unless the servers that answer could appoint a primary for this database. If the present
 /// database does not serve either, one server is enough: `force` then appoints it.
-fn check_way_to<'a>(facts: &'a Facts, former: &Former, plan: &mut Plan) -> Planned<Answers<'a>> {
-    let (all, Rule { voters, standbys }) =
+fn check_way_to<'a>(facts: &'a Facts, former: &FormerEra, plan: &mut Plan) -> Planned<Answers<'a>> {
+    let (all, QuorumRule { voters, standbys }) =
         (facts.ask_all(Inquiry::Undo(former.era.clone()))?, &former.rule);
     let has = |id: &ServerId| all.get(id).is_some_and(|it| it.has_former);
     let best = voters.iter().filter(|id| has(id)).map(|id| all[id].former_end).max().flatten();
@@ -49,31 +51,38 @@ fn check_way_to<'a>(facts: &'a Facts, former: &Former, plan: &mut Plan) -> Plann
 /// Completes the plan for a return that discards these commits.
 fn go_back(
     facts: &Facts,
-    to: &Former,
+    to: &FormerEra,
     all: &Answers<'_>,
     mut plan: Plan,
     commits: String,
 ) -> Planned {
-    discard::add(facts, &mut plan, Way::Database(&Vec::from_iter(all.values().copied())), commits)?;
-    let mut loss = machine::Loss::Commits;
-    if facts.cluster.eras.stage() != Some(Stage::Closed) && !discard::can_stop_primary(facts) {
+    discard::add(
+        facts,
+        &mut plan,
+        DiscardKind::Database(&Vec::from_iter(all.values().copied())),
+        commits,
+    )?;
+    let mut loss = machine::UndoLoss::Commits;
+    if facts.cluster.eras.stage() != Some(OperationStage::AwaitingQuorum)
+        && !discard::can_stop_primary(facts)
+    {
         discard::depose(facts, &mut plan);
-        loss = machine::Loss::Primary;
+        loss = machine::UndoLoss::Primary;
     }
     Ok(Plan {
         losses: plan.losses,
-        ..facts.begin(to.era.clone(), Kind::Undo(loss), to.primary, false)
+        ..facts.begin(to.era.clone(), OperationKind::Undo(loss), to.primary, false)
     })
 }
 
 pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Planned {
     let (eras, what) = (&facts.cluster.eras, command(of_upgrade));
     check_command(facts, of_upgrade, "--undo")?;
-    match eras.operation.as_ref().map(|it| (matches!(it.kind, Kind::Undo(_)), it.stage)) {
-        Some((false, stage)) if stage < Stage::Closed => {
+    match eras.operation.as_ref().map(|it| (matches!(it.kind, OperationKind::Undo(_)), it.stage)) {
+        Some((false, stage)) if stage < OperationStage::AwaitingQuorum => {
             return refuse("the cluster still has its database; use --cancel");
         }
-        Some((true, Stage::Open)) if !is_taking_back(eras) => {
+        Some((true, OperationStage::Open)) if !is_taking_back(eras) => {
             return Ok(Plan::saying(
                 "the undo has begun already",
                 facts.era_goal(eras.current.number),
@@ -86,12 +95,19 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
             "no {what} can be undone: only the last operation can, once, and before --finish"
         ));
     };
-    let mut plan =
-        facts.begin(former.era.clone(), Kind::Undo(machine::Loss::None), former.primary, false);
+    let mut plan = facts.begin(
+        former.era.clone(),
+        OperationKind::Undo(machine::UndoLoss::None),
+        former.primary,
+        false,
+    );
     let all = check_way_to(facts, former, &mut plan)?;
     let is_unchanged = all.get(&facts.cluster.primary).is_some_and(|it| it.is_unchanged);
     // With the flag, the undo also goes on if a client commits before the primary has stopped.
-    if of_upgrade && !lose_commits && (is_unchanged || eras.stage() == Some(Stage::Closed)) {
+    if of_upgrade
+        && !lose_commits
+        && (is_unchanged || eras.stage() == Some(OperationStage::AwaitingQuorum))
+    {
         plan.report.push("no commit has followed the upgrade, so none is lost".to_owned());
         let present = facts.ask_primary(Inquiry::Slots)?;
         let slots = all.values().copied().chain(present).flat_map(|it| it.slots(true));
@@ -113,15 +129,19 @@ pub(super) fn cancel(facts: &Facts, of_upgrade: bool) -> Planned {
         check_command(facts, of_upgrade, "--cancel")?;
     }
     match (eras.operation.as_ref().map(|it| (&it.kind, it.stage)), &eras.former) {
-        (Some((_, Stage::Due)), _) if is_taking_back(eras) => take_undo_back(facts),
-        (Some((_, stage)), _) if stage < Stage::Closed => {
-            let steps = vec![facts.era_step(Step::Cancel("it was canceled".to_owned()))];
+        (Some((_, OperationStage::StopPrimary)), _) if is_taking_back(eras) => {
+            take_undo_back(facts)
+        }
+        (Some((_, stage)), _) if stage < OperationStage::AwaitingQuorum => {
+            let steps = vec![facts.era_step(EraChange::Cancel("it was canceled".to_owned()))];
             Ok(Plan {
                 steps,
                 ..Plan::saying("canceled; the cluster keeps its database", Goal::Steps)
             })
         }
-        (Some((Kind::Undo(_), _)), _) if facts.serving().is_none() => take_undo_back(facts),
+        (Some((OperationKind::Undo(_), _)), _) if facts.serving().is_none() => {
+            take_undo_back(facts)
+        }
         _ => refuse(
             "nothing can be canceled; --undo returns from a new database, and an upgrade that \
              still checks the servers ends with its command",
@@ -133,7 +153,7 @@ pub(super) fn cancel(facts: &Facts, of_upgrade: bool) -> Planned {
 fn take_undo_back(facts: &Facts) -> Planned {
     let eras = &facts.cluster.eras;
     let Some(left) = eras.former.as_ref().filter(|it| it.era.number > eras.current.number) else {
-        let steps = vec![facts.era_step(Step::Pass(Stage::Open, String::new()))];
+        let steps = vec![facts.era_step(EraChange::StageDone(OperationStage::Open, String::new()))];
         let text = "the operation has ended; repair the servers, or restore a backup";
         return Ok(Plan { steps, ..Plan::saying(text, Goal::Steps) });
     };

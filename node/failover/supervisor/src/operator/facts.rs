@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use pgraft_failover::{
-    Appointment, Cluster, Era, EraInfo, Lsn, Position, ServerId, Tail, Target, Timeline,
+    Appointment, Cluster, Era, EraInfo, Lsn, Position, RecoveryTarget, ServerId, Timeline, WalTail,
 };
-use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::status::{Role, ServerStatus};
 use serde::{Deserialize, Serialize};
 
 use crate::interface::Contents;
-use crate::keeper::Notes;
-use crate::votes::Node;
+use crate::keeper::PersistentState;
+use crate::votes::RaftMember;
 
 /// All that a plan, a goal and the advice depend on.
 #[derive(Clone, Debug, Default)]
@@ -24,9 +24,9 @@ pub struct Facts {
     /// The appointments.
     pub history: Vec<Appointment>,
     /// The status of this server and of each member, also of one that does not answer.
-    pub servers: Vec<Status>,
+    pub servers: Vec<ServerStatus>,
     /// The nodes that have not been removed. It is empty if the own node does not answer.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<RaftMember>,
     /// The name of each node, also of a removed one.
     pub node_names: BTreeMap<ServerId, String>,
     /// Whether the own node reaches a leader.
@@ -46,7 +46,8 @@ pub enum Inquiry {
     /// Its slots and subscriptions.
     Slots,
     /// Lets the primary end its segment.
-    Archive,
+    #[serde(rename = "archive")]
+    SwitchWal,
     /// Whether it could put its database on a shelf.
     Restore,
     /// Whether it could be upgraded.
@@ -61,7 +62,8 @@ pub enum Inquiry {
     /// Whether it could return to this era.
     Undo(EraInfo),
     /// What it could contribute to a take-over.
-    Legacy,
+    #[serde(rename = "legacy")]
+    TakeOverReport,
     /// How far the archive continues its WAL.
     ArchiveEnd,
     /// Lets it fetch that WAL, up to this position.
@@ -71,7 +73,8 @@ pub enum Inquiry {
     /// The version of the programs in this folder.
     Programs(String),
     /// Where its kept databases end.
-    Tails,
+    #[serde(rename = "tails")]
+    WalTails,
     /// Lets it archive the WAL of a kept database.
     ArchiveRest {
         /// That database.
@@ -112,19 +115,21 @@ pub struct Findings {
     /// For an undo: whether it is the primary, and has no new commit.
     pub is_unchanged: bool,
     /// The target, and its text for messages.
-    pub target: Option<(Target, String)>,
+    pub target: Option<(RecoveryTarget, String)>,
     /// The major version of the programs.
     pub major: u32,
     /// For a take-over.
-    pub legacy: Legacy,
+    #[serde(rename = "legacy")]
+    pub take_over: TakeOverReport,
     /// By era: the ends of the kept databases.
-    pub tails: BTreeMap<Era, Tail>,
+    #[serde(rename = "tails")]
+    pub wal_tails: BTreeMap<Era, WalTail>,
 }
 
 /// What a server could contribute to a take-over.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Legacy {
+pub struct TakeOverReport {
     /// The time of the last commit that it has replayed. May be empty.
     pub last_commit: String,
     /// See [`Facts::last_pulse`].
@@ -139,10 +144,10 @@ pub struct Legacy {
 
 impl Findings {
     /// Adds what the notes of the former database say.
-    pub fn note_former(&mut self, notes: Notes, has_files: bool) {
+    pub fn note_former(&mut self, notes: PersistentState, has_files: bool) {
         self.has_former = has_files && notes.is_usable();
         self.former_end = match notes.contents {
-            Contents::Complete => self.has_former.then_some(notes.reached),
+            Contents::Complete => self.has_former.then_some(notes.flushed),
             Contents::Rewound(kept) => Some(kept),
             Contents::Blank => None,
         };
@@ -166,24 +171,25 @@ pub fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId, String> {
 }
 
 /// For a command that has waited in vain for this server, which had this number of failures before.
-pub fn reason(status: &Status, failures: u64) -> String {
-    match if status.failures > failures { &status.last_failure } else { &status.note } {
+pub fn reason(status: &ServerStatus, failures: u64) -> String {
+    match if status.health.failures > failures { &status.health.last_failure } else { &status.note }
+    {
         why if why.is_empty() => "see `pgraft failover status` and the logs".to_owned(),
         why => format!("on {}, {why}", status.name),
     }
 }
 
-pub(super) fn end_of(status: &Status) -> Option<Position> {
-    Some(Position { timeline: status.timeline?, lsn: status.position? })
+pub(super) fn end_of(status: &ServerStatus) -> Option<Position> {
+    Some(Position { timeline: status.wal.timeline?, lsn: status.wal.flush_lsn? })
 }
 
 impl Facts {
-    pub(super) fn status(&self, id: ServerId) -> Status {
-        let unknown = || Status { id, name: self.name(id), ..Status::default() };
+    pub(super) fn status(&self, id: ServerId) -> ServerStatus {
+        let unknown = || ServerStatus { id, name: self.name(id), ..ServerStatus::default() };
         self.servers.iter().find(|it| it.id == id).cloned().unwrap_or_else(unknown)
     }
 
-    pub(super) fn answering(&self) -> impl Iterator<Item = &Status> + Clone {
+    pub(super) fn answering(&self) -> impl Iterator<Item = &ServerStatus> + Clone {
         self.servers.iter().filter(|it| it.role != Role::Unknown)
     }
 
@@ -194,7 +200,9 @@ impl Facts {
     /// Whether a server answers, and is in the cluster of the machine.
     pub(super) fn takes_part(&self, id: ServerId) -> bool {
         self.answering().any(|it| {
-            it.id == id && !it.replaced && !matches!(it.role, Role::Abandoned | Role::Released)
+            it.id == id
+                && !it.membership.replaced
+                && !matches!(it.role, Role::Abandoned | Role::Released)
         })
     }
 
@@ -205,28 +213,32 @@ impl Facts {
     }
 
     /// Whether a server has the database of the cluster, and could be promoted with it.
-    pub(super) fn has_database(&self, it: &Status) -> bool {
-        it.consistent && self.is_current(it) && self.may_be_promoted(it)
+    pub(super) fn has_database(&self, it: &ServerStatus) -> bool {
+        it.health.consistent && self.is_current(it) && self.may_be_promoted(it)
     }
 
-    fn may_be_promoted(&self, it: &Status) -> bool {
-        let is_closed = it.replaced && !self.cluster.sites.generation.admitted.contains(&it.id);
+    fn may_be_promoted(&self, it: &ServerStatus) -> bool {
+        let is_closed =
+            it.membership.replaced && !self.cluster.sites.generation.admitted.contains(&it.id);
         !is_closed && it.delay.is_none() && !self.is_delayed(it.id)
     }
 
     /// The servers that have the database of an era, but need a majority to start it.
-    pub(super) fn keeping(&self, era: &EraInfo) -> impl Iterator<Item = &Status> {
-        let keeps = move |it: &&Status| match it.era == Some(era.number) {
-            true => !self.is_current(it) && !it.blank,
-            false => it.kept.contains(&era.number),
+    pub(super) fn keeping(&self, era: &EraInfo) -> impl Iterator<Item = &ServerStatus> {
+        let keeps = move |it: &&ServerStatus| match it.eras.current == Some(era.number) {
+            true => !self.is_current(it) && !it.health.blank,
+            false => it.eras.kept.contains(&era.number),
         };
         self.answering().filter(keeps).filter(|it| self.may_be_promoted(it))
     }
 
     /// The best database that is left, if the majority was lost while the servers changed theirs.
     pub(super) fn kept_era(&self) -> Option<&EraInfo> {
-        let starts = |it: &Status| {
-            it.complete && !it.failing && self.is_current(it) && self.may_be_promoted(it)
+        let starts = |it: &ServerStatus| {
+            it.health.complete
+                && !it.health.failing
+                && self.is_current(it)
+                && self.may_be_promoted(it)
         };
         if self.has_leader || self.furthest().is_some() || self.answering().any(starts) {
             return None;
@@ -240,44 +252,45 @@ impl Facts {
     pub(super) fn lacks_majority(&self) -> bool {
         let voting = self.nodes.iter().filter(|it| it.votes);
         let is_alive =
-            |it: &&Node| it.is_reached || self.answers(it.id) || self.status(it.id).listens;
+            |it: &&RaftMember| it.is_reached || self.answers(it.id) || self.status(it.id).listens;
         !self.has_leader
             && !self.nodes.is_empty()
             && 2 * voting.clone().filter(is_alive).count() <= voting.count()
     }
 
-    pub(super) fn is_current(&self, it: &Status) -> bool {
-        it.era.is_none_or(|era| era == self.cluster.eras.current.number)
+    pub(super) fn is_current(&self, it: &ServerStatus) -> bool {
+        it.eras.current.is_none_or(|era| era == self.cluster.eras.current.number)
     }
 
     /// The server with the most WAL, if that is more. A take-over can have closed it.
-    pub(super) fn further_than(&self, chosen: &Status) -> Option<&Status> {
+    pub(super) fn further_than(&self, chosen: &ServerStatus) -> Option<&ServerStatus> {
         let able = self
             .answering()
-            .filter(|it| it.consistent && self.is_current(it) && it.delay.is_none());
+            .filter(|it| it.health.consistent && self.is_current(it) && it.delay.is_none());
         // A primary can have written more since its answer.
-        let able = able.filter(|it| chosen.role != Role::Primary || it.timeline > chosen.timeline);
+        let able =
+            able.filter(|it| chosen.role != Role::Primary || it.wal.timeline > chosen.wal.timeline);
         able.max_by_key(|it| end_of(it)).filter(|it| end_of(it) > end_of(chosen))
     }
 
     /// Of the servers with the database, the one with the most WAL.
-    pub(super) fn furthest(&self) -> Option<&Status> {
-        let rank = |it: &&Status| {
-            let end = (it.timeline, it.role == Role::Primary, it.position);
-            (end, it.complete, self.cluster.rule.voters.contains(&it.id), it.id == self.own)
+    pub(super) fn furthest(&self) -> Option<&ServerStatus> {
+        let rank = |it: &&ServerStatus| {
+            let end = (it.wal.timeline, it.role == Role::Primary, it.wal.flush_lsn);
+            (end, it.health.complete, self.cluster.rule.voters.contains(&it.id), it.id == self.own)
         };
         self.answering().filter(|it| self.has_database(it)).max_by_key(rank)
     }
 
     /// The appointed server, if it has been promoted.
-    pub(super) fn primary(&self) -> Option<&Status> {
+    pub(super) fn primary(&self) -> Option<&ServerStatus> {
         self.servers.iter().find(|it| it.id == self.cluster.primary && it.role == Role::Primary)
     }
 
     /// The same, if it takes commits.
-    pub(super) fn serving(&self) -> Option<&Status> {
+    pub(super) fn serving(&self) -> Option<&ServerStatus> {
         self.primary().filter(|it| {
-            it.open && self.is_current(it) && it.timeline == Some(self.cluster.timeline)
+            it.open && self.is_current(it) && it.wal.timeline == Some(self.cluster.timeline)
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use pgraft_failover::{Era, ServerId, Step, Tail};
+use pgraft_failover::{Era, EraChange, ServerId, WalTail};
 
 use super::ending::check_command;
 use super::facts::{Facts, Inquiry};
@@ -11,7 +11,7 @@ use super::plans::{Loss, Plan, Planned, refuse};
 use super::questions::Answers;
 
 pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Planned {
-    let (eras, goal) = (&facts.cluster.eras, Goal::Finished(facts.cluster.eras.last));
+    let (eras, goal) = (&facts.cluster.eras, Goal::Finished(facts.cluster.eras.last_operation));
     facts.check_idle()?;
     if !eras.kept.is_empty() {
         check_command(facts, of_upgrade, "--finish")?;
@@ -24,9 +24,12 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
         return Ok(Plan::saying("the servers keep no other database", goal));
     }
     facts.check_working()?;
-    let mut plan = Plan { steps: vec![facts.era_step(Step::Finish)], goal, ..Plan::default() };
-    let able = facts.answering().filter(|it| it.era.is_some() && !it.replaced).map(|it| it.id);
-    let all = facts.ask(able, Inquiry::Tails)?;
+    let mut plan = Plan { steps: vec![facts.era_step(EraChange::Finish)], goal, ..Plan::default() };
+    let able = facts
+        .answering()
+        .filter(|it| it.eras.current.is_some() && !it.membership.replaced)
+        .map(|it| it.id);
+    let all = facts.ask(able, Inquiry::WalTails)?;
     for era in &eras.kept {
         plan.lose(Loss::UnarchivedWal, archive_rest(facts, *era, &all)?);
     }
@@ -39,8 +42,8 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
 fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<String>> {
     let mut ending =
         facts.cluster.discards.ending_of(era).map(|it| it.1.clone()).unwrap_or_default();
-    let holders = all.iter().filter_map(|(id, it)| Some((*id, *it.tails.get(&era)?)));
-    let mut holders = Vec::<(ServerId, Tail)>::from_iter(holders);
+    let holders = all.iter().filter_map(|(id, it)| Some((*id, *it.wal_tails.get(&era)?)));
+    let mut holders = Vec::<(ServerId, WalTail)>::from_iter(holders);
     holders.sort_by_key(|(_, tail)| Reverse(tail.end));
     holders.iter().for_each(|(id, tail)| ending.add(*id, *tail));
     let is_removed =
@@ -48,7 +51,7 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
     let members = facts.cluster.members.keys().copied().filter(|id| !is_removed(*id));
     let is_silent = |id: &ServerId| all.get(id).is_none_or(|it| !it.problems.is_empty());
     let silent = facts.names(members.filter(is_silent));
-    let (Tail { end, is_whole, .. }, mut why) = (ending.tail, facts.problems(all));
+    let (WalTail { end, is_whole, .. }, mut why) = (ending.tail, facts.problems(all));
     let is_known = silent.is_empty() || (is_whole && all.values().all(|it| !it.archives_always));
     for (id, tail) in holders.iter().filter(|(id, _)| all[id].archives_always) {
         let inquiry = Inquiry::ArchiveRest {
@@ -65,7 +68,7 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
         // A shorter file must never take the name of a longer one.
         let with_last = is_known && tail.end == end;
         let answer = facts.ask([*id], Inquiry::ArchiveRest { era, from, with_last })?;
-        answer[id].tails.get(&era).inspect(|tail| ending.add(*id, **tail));
+        answer[id].wal_tails.get(&era).inspect(|tail| ending.add(*id, **tail));
         why.extend(facts.problems(&answer));
     }
     let lack = match ending.tail.archived {

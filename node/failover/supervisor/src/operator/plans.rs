@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::panic::Location;
 
 use pgraft_failover::{Command, Era, Lsn, ServerId, SiteChange};
-use pgraft_run_types::delay::Order;
+use pgraft_run_types::delay::DelayRequest;
 use serde::{Deserialize, Serialize};
 
 use super::facts::Inquiry;
@@ -37,7 +37,7 @@ pub enum Step {
     /// Let this server store the wish for a new copy.
     Reinit(ServerId),
     /// Give this order to a delayed standby. It answers when it shows the effect.
-    Delay(ServerId, Order),
+    Delay(ServerId, DelayRequest),
     /// Let this server fetch the archived WAL before this position. A failure is only reported.
     CatchUp(ServerId, Lsn),
     /// Let a server found the cluster of a take-over.
@@ -92,7 +92,7 @@ pub struct Consent {
 
 /// Why a request is not carried out.
 #[derive(Clone, Debug)]
-pub struct Refusal {
+pub struct PlanRefusal {
     /// The reason and the remedy.
     pub text: String,
     /// The cause may pass, so the driver plans again until the command has this age.
@@ -103,14 +103,14 @@ pub struct Refusal {
 
 /// Why there is no plan.
 #[derive(Clone, Debug)]
-pub enum Halt {
+pub enum NoPlan {
     /// The request is refused.
-    Refused(Refusal),
+    Refused(PlanRefusal),
     /// The driver must ask these servers, add their answers to the facts, and plan again.
     Ask(Vec<ServerId>, Inquiry),
 }
 
-pub(super) type Planned<T = Plan> = Result<T, Halt>;
+pub(super) type Planned<T = Plan> = Result<T, NoPlan>;
 
 #[track_caller]
 pub(super) fn refuse<T>(text: impl Into<String>) -> Planned<T> {
@@ -119,7 +119,7 @@ pub(super) fn refuse<T>(text: impl Into<String>) -> Planned<T> {
 
 #[track_caller]
 pub(super) fn refuse_after<T>(patience_ms: u64, text: impl Into<String>) -> Planned<T> {
-    Err(Halt::Refused(Refusal { text: text.into(), patience_ms, rule: Location::caller() }))
+    Err(NoPlan::Refused(PlanRefusal { text: text.into(), patience_ms, rule: Location::caller() }))
 }
 
 /// `None` if there are no names.
@@ -155,7 +155,7 @@ impl Plan {
     /// The agreement to this plan, in a cluster with these eras.
     pub fn consent(&self, eras: &pgraft_failover::Eras) -> Consent {
         let losses = self.losses.iter().map(|(kind, _)| *kind).collect();
-        Consent { operation: eras.last, losses }
+        Consent { operation: eras.last_operation, losses }
     }
 
     /// Refuses the plan with its losses, unless the operator has accepted them with the flag.

@@ -1,6 +1,6 @@
 //! Describes a restore or an upgrade, for the status and for its commands.
 
-use pgraft_failover::{AppointmentReason, Eras, Kind, Stage};
+use pgraft_failover::{AppointmentReason, Eras, OperationKind, OperationStage};
 
 use super::facts::Facts;
 
@@ -16,16 +16,16 @@ pub(super) fn is_of_upgrade(facts: &Facts) -> Option<bool> {
         _ => None,
     };
     match facts.cluster.eras.operation.as_ref().map(|it| &it.kind) {
-        Some(Kind::Restore { .. }) => Some(false),
-        Some(Kind::Upgrade { .. }) => Some(true),
+        Some(OperationKind::Restore { .. }) => Some(false),
+        Some(OperationKind::Upgrade { .. }) => Some(true),
         _ => facts.history.iter().rev().find_map(|it| kind(&it.reason)),
     }
 }
 
 /// Whether the running undo leads to the later of two databases.
 pub(super) fn is_taking_back(eras: &Eras) -> bool {
-    let has_changed = eras.stage() == Some(Stage::Open);
-    eras.operation.iter().any(|it| matches!(it.kind, Kind::Undo(_)))
+    let has_changed = eras.stage() == Some(OperationStage::Open);
+    eras.operation.iter().any(|it| matches!(it.kind, OperationKind::Undo(_)))
         && eras.former.iter().any(|it| (it.era.number < eras.current.number) == has_changed)
 }
 
@@ -38,28 +38,30 @@ pub fn operation(facts: &Facts) -> Option<String> {
         return (!eras.kept.is_empty()).then_some(text);
     };
     let what = match it.kind {
-        Kind::Restore { .. } => "the restored database".to_owned(),
-        Kind::Upgrade { .. } => format!("PostgreSQL {}", it.era.major),
-        Kind::Undo(_) if is_taking_back(eras) => "the database from before the undo".to_owned(),
-        Kind::Undo(_) => "the former database".to_owned(),
+        OperationKind::Restore { .. } => "the restored database".to_owned(),
+        OperationKind::Upgrade { .. } => format!("PostgreSQL {}", it.era.major),
+        OperationKind::Undo(_) if is_taking_back(eras) => {
+            "the database from before the undo".to_owned()
+        }
+        OperationKind::Undo(_) => "the former database".to_owned(),
     };
     let name = facts.name(it.server);
     Some(match it.stage {
-        _ if it.stage < Stage::Due && !facts.takes_part(it.server) => {
+        _ if it.stage < OperationStage::StopPrimary && !facts.takes_part(it.server) => {
             format!("{name} prepares {what}, but does not answer; start it, or use --cancel")
         }
-        Stage::Preparing | Stage::Accepted => format!("{name} prepares {what}"),
-        Stage::Ready => {
+        OperationStage::Preparing | OperationStage::Accepted => format!("{name} prepares {what}"),
+        OperationStage::Ready => {
             format!("{}; run `pgraft failover restore --accept` or `--cancel`", it.report)
         }
-        Stage::Due => format!("the primary stops, to make way for {what}"),
-        Stage::Closed if it.is_alone => format!("{name} starts {what}"),
-        Stage::Closed => {
+        OperationStage::StopPrimary => format!("the primary stops, to make way for {what}"),
+        OperationStage::AwaitingQuorum if it.is_alone => format!("{name} starts {what}"),
+        OperationStage::AwaitingQuorum => {
             format!("{name} starts {what}, and takes commits when enough standbys have a copy")
         }
-        Stage::Open if matches!(it.kind, Kind::Undo(_)) => {
+        OperationStage::Open if matches!(it.kind, OperationKind::Undo(_)) => {
             format!("the servers start {what}; if they cannot, use --cancel")
         }
-        Stage::Open => format!("the cluster has changed to {what}"),
+        OperationStage::Open => format!("the cluster has changed to {what}"),
     })
 }

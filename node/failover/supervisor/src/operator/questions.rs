@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use pgraft_failover::ServerId;
 
 use super::facts::{Facts, Findings, Inquiry, id_of};
-use super::plans::{Halt, Planned, refuse};
+use super::plans::{NoPlan, Planned, refuse};
 
 pub(super) type Answers<'a> = BTreeMap<ServerId, &'a Findings>;
 
@@ -27,7 +27,7 @@ impl Facts {
         let known = self.answers.iter().filter(|(id, it, _)| ids.contains(id) && *it == inquiry);
         let known = Answers::from_iter(known.map(|(id, _, found)| (*id, found)));
         ids.retain(|id| !known.contains_key(id));
-        if ids.is_empty() { Ok(known) } else { Err(Halt::Ask(ids, inquiry)) }
+        if ids.is_empty() { Ok(known) } else { Err(NoPlan::Ask(ids, inquiry)) }
     }
 
     pub(super) fn ask_all(&self, inquiry: Inquiry) -> Planned<Answers<'_>> {

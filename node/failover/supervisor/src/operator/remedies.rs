@@ -1,9 +1,10 @@
 //! What an operator can do if the servers that answer cannot continue by themselves. The server
 //! with the most WAL comes first, then the backup, and then an older database.
 
-use pgraft_failover::{Kind, Operation, ServerId, Stage};
-use pgraft_run_types::control::{Request, Server as Status};
-use pgraft_run_types::eras::Request as EraRequest;
+use pgraft_failover::{Operation, OperationKind, OperationStage, ServerId};
+use pgraft_run_types::control::Request;
+use pgraft_run_types::eras::EraRequest;
+use pgraft_run_types::status::ServerStatus;
 
 use super::discard::can_stop_primary;
 use super::facts::Facts;
@@ -39,7 +40,7 @@ impl Advice {
         Advice { text: self.text + remark, ..self }
     }
 
-    fn there(self, it: &Status) -> Advice {
+    fn there(self, it: &ServerStatus) -> Advice {
         Advice { text: format!("{} on {}", self.text, it.name), ..self }
     }
 
@@ -52,25 +53,25 @@ impl Advice {
     }
 }
 
-pub(super) fn take_over(it: &Status) -> Advice {
+pub(super) fn take_over(it: &ServerStatus) -> Advice {
     Advice::run("take-over", it.id, Request::TakeOver { lose_commits: true }).there(it)
 }
 
-pub(super) fn abandon(it: &Status) -> Advice {
+pub(super) fn abandon(it: &ServerStatus) -> Advice {
     Advice::run("abandon", it.id, Request::Abandon).there(it)
 }
 
 /// The database of a delayed standby, or of a server that a take-over has closed.
 fn last_database(facts: &Facts) -> Option<Advice> {
-    let all = facts.answering().filter(|it| it.consistent);
-    all.max_by_key(|it| (it.timeline, it.position)).map(abandon)
+    let all = facts.answering().filter(|it| it.health.consistent);
+    all.max_by_key(|it| (it.wal.timeline, it.wal.flush_lsn)).map(abandon)
 }
 
 /// A server that a take-over has closed can have more commits than the archive, or far fewer. The
 /// status does not read the archive, so the operator must compare them.
 fn closed_database(facts: &Facts) -> Option<Advice> {
-    let closed = facts.further_than(&Status::default())?;
-    let (mut advice, end) = (abandon(closed), closed.position?);
+    let closed = facts.further_than(&ServerStatus::default())?;
+    let (mut advice, end) = (abandon(closed), closed.wal.flush_lsn?);
     advice.text += &format!(", which loses less if the archive ends before {end}");
     Some(advice)
 }
@@ -82,13 +83,17 @@ pub(super) fn without_take_over(facts: &Facts) -> Advice {
 pub(super) fn without_majority(facts: &Facts) -> Advice {
     let cluster = &facts.cluster;
     match facts.furthest() {
-        Some(it) if cluster.sites.is_missing => abandon(it),
+        Some(it) if cluster.sites.is_unsupported => abandon(it),
         Some(it) if let Some(closed) = facts.further_than(it) => {
             abandon(closed).or(Some(take_over(it)))
         }
         // A take-over needs the keys of a node.
-        Some(it) if it.replaced || facts.nodes.is_empty() => take_over(it).or(Some(abandon(it))),
-        Some(it) if cluster.sites.moving.is_some() || cluster.is_far(it.id) => take_over(it),
+        Some(it) if it.membership.replaced || facts.nodes.is_empty() => {
+            take_over(it).or(Some(abandon(it)))
+        }
+        Some(it) if cluster.sites.moving.is_some() || cluster.is_remote_standby(it.id) => {
+            take_over(it)
+        }
         Some(it) => {
             take_over(it).before("; to leave pgraft instead, see `pgraft failover abandon`")
         }
@@ -105,8 +110,8 @@ fn kept_database(facts: &Facts) -> Option<Advice> {
         false => advice.before(", which returns to the previous database"),
     };
     // A closed or delayed server can have the present one.
-    let present = facts.answering().filter(|it| it.consistent && facts.is_current(it));
-    Some(match present.max_by_key(|it| (it.timeline, it.position)) {
+    let present = facts.answering().filter(|it| it.health.consistent && facts.is_current(it));
+    Some(match present.max_by_key(|it| (it.wal.timeline, it.wal.flush_lsn)) {
         Some(it) => abandon(it).or(Some(advice)),
         None => advice.or(last_database(facts)),
     })
@@ -128,7 +133,7 @@ fn cancel(facts: &Facts) -> Advice {
 /// The way back to the former database, if a server has kept it.
 fn way_back(facts: &Facts) -> Option<Advice> {
     let (eras, former) = (&facts.cluster.eras, facts.cluster.eras.former.as_ref()?);
-    facts.answering().find(|it| it.kept.contains(&former.era.number))?;
+    facts.answering().find(|it| it.eras.kept.contains(&former.era.number))?;
     Some(match former.era.number < eras.current.number {
         true => of_era(facts, "--undo", |of_upgrade| EraRequest::Undo {
             of_upgrade,
@@ -143,7 +148,7 @@ fn way_back(facts: &Facts) -> Option<Advice> {
 pub(super) fn go_on(facts: &Facts, it: &Operation) -> Advice {
     let (alone, check, bindir) = (!facts.has_standbys_for(it.server), false, it.era.bindir.clone());
     let (flag, request) = match it.kind {
-        Kind::Upgrade { .. } => (
+        OperationKind::Upgrade { .. } => (
             format!("--bindir {bindir}"),
             EraRequest::Upgrade { bindir, alone, check, rehearsal: false },
         ),
@@ -157,26 +162,32 @@ pub(super) fn go_on(facts: &Facts, it: &Operation) -> Advice {
 
 pub(super) fn with_majority(facts: &Facts) -> Advice {
     let (cluster, operation) = (&facts.cluster, facts.cluster.eras.operation.as_ref());
-    let restores =
-        |it: &Operation| matches!(it.kind, Kind::Restore { .. }) && facts.takes_part(it.server);
+    let restores = |it: &Operation| {
+        matches!(it.kind, OperationKind::Restore { .. }) && facts.takes_part(it.server)
+    };
     match (operation, facts.furthest()) {
-        (Some(it), _) if it.stage == Stage::Due && restores(it) => go_on(facts, it),
+        (Some(it), _) if it.stage == OperationStage::StopPrimary && restores(it) => {
+            go_on(facts, it)
+        }
         (Some(it), _)
-            if it.stage == Stage::Closed
+            if it.stage == OperationStage::AwaitingQuorum
                 && let Some(advice) = way_back(facts) =>
         {
             advice
         }
-        (_, Some(Status { id, name, .. })) if cluster.rule.voters.contains(id) => {
+        (_, Some(ServerStatus { id, name, .. })) if cluster.rule.voters.contains(id) => {
             let request = Request::Force { name: name.clone(), lose_commits: true };
             Advice::run(&format!("force {name}"), facts.own, request)
         }
         (_, Some(it)) => take_over(it),
-        (Some(it), None) if it.stage < Stage::Closed && restores(it) => go_on(facts, it),
-        (Some(it), None) if it.stage < Stage::Closed => cancel(facts),
+        (Some(it), None) if it.stage < OperationStage::AwaitingQuorum && restores(it) => {
+            go_on(facts, it)
+        }
+        (Some(it), None) if it.stage < OperationStage::AwaitingQuorum => cancel(facts),
         (_, None) => {
-            let able = facts.answering().filter(|it| facts.takes_part(it.id) && !it.left_behind);
-            let on = able.max_by_key(|it| (it.consistent, !cluster.copies.contains(&it.id)));
+            let able =
+                facts.answering().filter(|it| facts.takes_part(it.id) && !it.eras.left_behind);
+            let on = able.max_by_key(|it| (it.health.consistent, !cluster.copies.contains(&it.id)));
             let name = facts.name(on.map_or(facts.own, |it| it.id));
             let words = format!("restore --to TIME --on {name}");
             let request = EraRequest::Restore { to: String::new(), on: Some(name), from: None };

@@ -1,10 +1,10 @@
 //! The commands that continue without the primary, although it can have had more commits.
 
 use pgraft_failover::{Command, Position, ServerId};
-use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::status::{Role, ServerStatus};
 
 use super::advice::advice;
-use super::discard::{self, Way};
+use super::discard::{self, DiscardKind};
 use super::facts::Facts;
 use super::goal::Goal;
 use super::plans::{Loss, Plan, Planned, Step, refuse};
@@ -16,7 +16,7 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
     } else if cluster.is_copy(id) {
         return refuse(format!("{name} is a copy; run `pgraft failover take-over` on it"));
     }
-    let left = match cluster.left(id) {
+    let left = match cluster.leave_report(id) {
         _ if !cluster.rule.voters.contains(&id) => {
             Err("it is not a voter; run `pgraft failover take-over` on it")
         }
@@ -40,8 +40,8 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
     let end = text_of(own);
     let text =
         format!("acknowledged commits may be lost: the WAL of {name} ends at {end}, and {known}");
-    discard::add(facts, &mut plan, Way::Appointment, text)?;
-    if cluster.left(cluster.primary).is_none() {
+    discard::add(facts, &mut plan, DiscardKind::Appointment, text)?;
+    if cluster.leave_report(cluster.primary).is_none() {
         discard::depose(facts, &mut plan);
     }
     name_further(facts, id, &mut plan);
@@ -62,7 +62,7 @@ pub(super) fn text_of(Position { timeline, lsn }: Position) -> String {
 }
 
 pub(super) fn abandon(facts: &Facts, is_check: bool) -> Planned {
-    let own @ Status { name, .. } = &facts.status(facts.own);
+    let own @ ServerStatus { name, .. } = &facts.status(facts.own);
     let is_alone = facts.servers.iter().all(|it| it.id == own.id || !it.open);
     match own.role {
         Role::Released => {
@@ -89,7 +89,7 @@ pub(super) fn abandon(facts: &Facts, is_check: bool) -> Planned {
     let text = format!("{name} {change}, and may lack acknowledged commits");
     match own.open && matches!(own.role, Role::Primary | Role::Abandoned) {
         true => plan.lose(Loss::Commits, text),
-        false => discard::add(facts, &mut plan, Way::Alone, text)?,
+        false => discard::add(facts, &mut plan, DiscardKind::Alone, text)?,
     }
     name_further(facts, own.id, &mut plan);
     let text = "if the other servers return, they can continue on their own: keep them stopped, \

@@ -1,14 +1,16 @@
 //! `restore --to` and `restore --accept`.
 
-use pgraft_failover::{Command, DiscardChange, Kind, ServerId, Stage, Step, Target};
+use pgraft_failover::{
+    Command, DiscardChange, EraChange, OperationKind, OperationStage, RecoveryTarget, ServerId,
+};
 
 use super::advice::advice;
-use super::discard::{self, Way};
+use super::discard::{self, DiscardKind};
 use super::facts::{Facts, Inquiry};
 use super::goal::Goal;
 use super::plans::{self, Loss, Plan, Planned, listed, refuse};
 
-fn target(facts: &Facts, to: &str) -> Planned<(Target, String)> {
+fn target(facts: &Facts, to: &str) -> Planned<(RecoveryTarget, String)> {
     let found = facts.read(Inquiry::Target(to.to_owned()))?;
     Ok(found.target.clone().expect("the own server answers with a target or a problem"))
 }
@@ -16,52 +18,54 @@ fn target(facts: &Facts, to: &str) -> Planned<(Target, String)> {
 pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<String>) -> Planned {
     let (id, eras) = (facts.id(on.unwrap_or(&facts.status(facts.own).name))?, &facts.cluster.eras);
     let ((wanted, text), name) = (target(facts, to)?, facts.name(id));
-    let kind = Kind::Restore { target: wanted, from };
+    let kind = OperationKind::Restore { target: wanted, from };
     let serves = if facts.serving().is_some() { "; the cluster goes on serving" } else { "" };
     let report = format!("restoring to {text} on {name}{serves}");
     // The database of an unfinished operation can be lost, too.
     let is_lost =
         facts.furthest().is_none() && advice(facts).is_some_and(|it| !it.remedies.is_empty());
-    let stuck = eras.stage().filter(|it| *it >= Stage::Closed && is_lost);
+    let stuck = eras.stage().filter(|it| *it >= OperationStage::AwaitingQuorum && is_lost);
     if stuck.is_none() {
         if eras.operation.iter().any(|it| (&it.kind, it.server) == (&kind, id)) {
-            return Ok(Plan::saying(report, Goal::Restored(eras.last)));
+            return Ok(Plan::saying(report, Goal::Restored(eras.last_operation)));
         }
         facts.check_idle()?;
     }
     facts.check_servers(|it| it == id)?;
-    if facts.status(id).left_behind {
+    if facts.status(id).eras.left_behind {
         return refuse(format!(
             "{name} has kept a former database; return to that one with `pgraft failover restore \
              --undo`, or restore on another server"
         ));
     }
-    let end = facts.ask_primary(Inquiry::Archive)?.and_then(|it| it.end);
+    let end = facts.ask_primary(Inquiry::SwitchWal)?.and_then(|it| it.end);
     let last = match (wanted, target(facts, "now")?) {
-        (Target::Time(us), (Target::Time(now_us), now)) if us > now_us => Some(now),
-        (Target::Lsn(lsn), _) => end.filter(|end| lsn > *end).map(|lsn| lsn.to_string()),
+        (RecoveryTarget::Time(us), (RecoveryTarget::Time(now_us), now)) if us > now_us => Some(now),
+        (RecoveryTarget::Lsn(lsn), _) => end.filter(|end| lsn > *end).map(|lsn| lsn.to_string()),
         _ => None,
     };
     if let Some(last) = last {
         return refuse(format!("{text} lies in the future; the last target is {last}"));
     }
     let mut plan = Plan { report: vec![report], ..facts.begin(facts.present(), kind, id, false) };
-    let rest =
-        [Stage::Closed, Stage::Open].into_iter().filter(|it| stuck.is_some_and(|now| now <= *it));
-    plan.steps.splice(..0, rest.map(|stage| facts.era_step(Step::Pass(stage, String::new()))));
+    let rest = [OperationStage::AwaitingQuorum, OperationStage::Open]
+        .into_iter()
+        .filter(|it| stuck.is_some_and(|now| now <= *it));
+    plan.steps
+        .splice(..0, rest.map(|stage| facts.era_step(EraChange::StageDone(stage, String::new()))));
     Ok(plan)
 }
 
 pub(super) fn accept(facts: &Facts, alone: bool, lose_commits: bool) -> Planned {
     let (cluster, operation) = (&facts.cluster, facts.cluster.eras.operation.as_ref());
-    let restore = operation.filter(|it| matches!(it.kind, Kind::Restore { .. }));
-    let Some(it) = restore.filter(|it| it.stage >= Stage::Ready) else {
+    let restore = operation.filter(|it| matches!(it.kind, OperationKind::Restore { .. }));
+    let Some(it) = restore.filter(|it| it.stage >= OperationStage::Ready) else {
         return refuse("no restored database is ready; run `pgraft failover restore --to TIME`");
     };
     let mut plan = Plan::saying(&it.report, facts.era_goal(it.era.number));
-    plan.steps.extend(alone.then(|| facts.era_step(Step::Alone)));
-    if it.stage < Stage::Closed && !discard::can_stop_primary(facts) {
-        if cluster.discards.is_missing {
+    plan.steps.extend(alone.then(|| facts.era_step(EraChange::AllowAlone)));
+    if it.stage < OperationStage::AwaitingQuorum && !discard::can_stop_primary(facts) {
+        if cluster.discards.is_unsupported {
             return refuse(format!(
                 "{} does not answer, and a server had an older pgraft; start the missing voters, \
                  or restore by hand",
@@ -71,7 +75,7 @@ pub(super) fn accept(facts: &Facts, alone: bool, lose_commits: bool) -> Planned 
         discard::depose(facts, &mut plan);
         plan.steps.push(plans::Step::Send(Command::Discard(DiscardChange::Depose(it.era.number))));
     }
-    if it.stage == Stage::Ready {
+    if it.stage == OperationStage::Ready {
         replace_database(facts, it.server, alone || it.is_alone, &mut plan)?;
     }
     let is_accepted = lose_commits || !plan.loses(Loss::FutureCommits);
@@ -103,10 +107,10 @@ fn replace_database(facts: &Facts, founder: ServerId, alone: bool, plan: &mut Pl
     discard::add(
         facts,
         plan,
-        Way::Database(&[]),
+        DiscardKind::Database(&[]),
         format!("lost: all later commits{}", facts.end_of_wal()),
     )?;
     facts.leave_behind(plan, founder);
-    plan.steps.push(facts.era_step(Step::Pass(Stage::Ready, String::new())));
+    plan.steps.push(facts.era_step(EraChange::StageDone(OperationStage::Ready, String::new())));
     Ok(())
 }

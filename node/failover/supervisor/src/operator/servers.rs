@@ -1,8 +1,8 @@
 //! The commands for one server: `remove`, `reinit`, `replay`, and `role` with a delay.
 
 use pgraft_failover::{Command, Epoch, ServerId};
-use pgraft_run_types::control::{Role, Server as Status};
-use pgraft_run_types::delay::{Order, text};
+use pgraft_run_types::delay::{DelayRequest, text};
+use pgraft_run_types::status::{Role, ServerStatus};
 
 use super::facts::Facts;
 use super::goal::{Goal, RESULT_MS};
@@ -59,7 +59,10 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
         .push(format!("{name} gets a new copy; `pgraft failover status` shows the progress"));
     let confirms = |other| {
         let it = facts.status(other);
-        it.role == Role::Standby && it.open && it.complete && (other == id || !it.catches_up)
+        it.role == Role::Standby
+            && it.open
+            && it.health.complete
+            && (other == id || !it.wal.catches_up)
     };
     if let Some(why) = why_needed(&facts.cluster, id, confirms) {
         plan.report.push(format!("the copy waits, because {why}"));
@@ -74,7 +77,7 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
 }
 
 /// The delayed standby carries the order out, so only a change of the delay needs a majority.
-pub(super) fn delay(facts: &Facts, name: &str, order: &Order) -> Planned {
+pub(super) fn delay(facts: &Facts, name: &str, order: &DelayRequest) -> Planned {
     let id = match facts.cluster.epoch {
         _ if name == facts.status(facts.own).name => facts.own,
         Epoch(0) => return refuse(format!("this server knows no cluster; run this on {name}")),
@@ -83,11 +86,11 @@ pub(super) fn delay(facts: &Facts, name: &str, order: &Order) -> Planned {
     let found = facts.status(id);
     match (order, found.delay) {
         _ if found.role == Role::Unknown => refuse(format!("on {name}, {}", found.note)),
-        (&Order::Delay { ms, .. }, None) => begin_delay(facts, id, ms),
+        (&DelayRequest::Delay { ms, .. }, None) => begin_delay(facts, id, ms),
         (_, None) => refuse(format!(
             "{name} has no delay; see `pgraft failover role {name} copy --delay TIME`"
         )),
-        (&Order::Delay { ms, apply }, Some(it))
+        (&DelayRequest::Delay { ms, apply }, Some(it))
             if let Err(why) = check_delay(name, (it.ms, it.held), ms, apply) =>
         {
             refuse(why)
@@ -98,9 +101,10 @@ pub(super) fn delay(facts: &Facts, name: &str, order: &Order) -> Planned {
 
 fn begin_delay(facts: &Facts, id: ServerId, ms: u64) -> Planned {
     check_standby(facts, id)?;
-    let is_old_machine = facts.cluster.sites.is_missing;
-    let may_be_old =
-        |it: &&Status| it.shelves.is_none() && (it.role != Role::Unknown || is_old_machine);
+    let is_old_machine = facts.cluster.sites.is_unsupported;
+    let may_be_old = |it: &&ServerStatus| {
+        it.eras.recorded.is_none() && (it.role != Role::Unknown || is_old_machine)
+    };
     if let Some(it) = facts.servers.iter().find(may_be_old) {
         return refuse(format!("{} is down or runs an older pgraft; upgrade it first", it.name));
     }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, Command, Rule, ServerId, SiteChange};
-use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_failover::{Cluster, Command, QuorumRule, ServerId, SiteChange};
+use pgraft_run_types::status::{Role, ServerStatus, WalStatus};
 
 use super::advice::advice;
 use super::facts::Facts;
@@ -20,7 +20,7 @@ fn site(cluster: &Cluster, typed: &str) -> Planned<String> {
     let mut known = BTreeSet::from_iter(cluster.members.keys().map(|id| cluster.site_of(*id)));
     known.remove("");
     match Vec::from_iter(known) {
-        _ if cluster.sites.is_missing => {
+        _ if cluster.sites.is_unsupported => {
             refuse("sites need the present release on all servers; upgrade and start them")
         }
         known if known.contains(&&*site) => Ok(site),
@@ -54,7 +54,7 @@ pub(super) fn move_to(facts: &Facts, typed: &str) -> Planned {
 /// The primary can have come to its site without the voters, for example in a failover.
 fn bring_voters_home(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Vec<Step> {
     let far = Vec::from_iter(
-        cluster.wanted_voters.iter().copied().filter(|id| cluster.is_elsewhere(*id)),
+        cluster.wanted_voters.iter().copied().filter(|id| cluster.is_at_other_site(*id)),
     );
     if far.is_empty() {
         return Vec::new();
@@ -68,12 +68,14 @@ fn bring_voters_home(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Vec<Step
 
 /// A server of the site that is near enough to become the primary.
 fn choose(facts: &Facts, site: &str, voters: &BTreeSet<ServerId>) -> Planned<ServerId> {
-    let needed = Rule::majority(voters.clone()).standbys + 1;
+    let needed = QuorumRule::majority(voters.clone()).standbys + 1;
     let there = facts.servers.iter().filter(|it| voters.contains(&it.id));
-    let (able, other): (Vec<&Status>, _) =
-        there.partition(|it| it.fit && it.role == Role::Standby && it.lag_bytes.is_some());
+    let (able, other): (Vec<&ServerStatus>, _) = there
+        .partition(|it| it.health.fit && it.role == Role::Standby && it.wal.lag_bytes.is_some());
     let best = successors::best(facts, &able);
-    let Some(Status { id, name, lag_bytes, .. }) = best.filter(|_| able.len() >= needed) else {
+    let Some(ServerStatus { id, name, wal: WalStatus { lag_bytes, .. }, .. }) =
+        best.filter(|_| able.len() >= needed)
+    else {
         // After the return of the line, the standbys need a moment to follow again.
         let are_alive = voters.iter().filter(|id| facts.answers(**id)).count() >= needed;
         let patience_ms = if are_alive { facts.cluster.failover_after_ms * 3 } else { 0 };

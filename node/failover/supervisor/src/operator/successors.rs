@@ -1,11 +1,11 @@
 //! Which standby a planned change makes the primary, and what that change waits for.
 
 use pgraft_failover::ServerId;
-use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::status::{Role, ServerStatus};
 
 use super::advice::advice;
 use super::facts::{Facts, reason};
-use crate::slots::Lack;
+use crate::slots::MissingSlots;
 
 /// A standby loses its preference if it has this much more WAL to replay than another one.
 pub(crate) const BACKLOG_BYTES: u64 = 64 << 20;
@@ -14,36 +14,37 @@ pub(crate) const BACKLOG_BYTES: u64 = 64 << 20;
 ///
 /// # Errors
 /// Why there is none.
-pub fn successor(facts: &Facts, wished: Option<ServerId>) -> Result<&Status, String> {
+pub fn successor(facts: &Facts, wished: Option<ServerId>) -> Result<&ServerStatus, String> {
     let cluster = &facts.cluster;
     if let Some(advice) = advice(facts) {
         return Err(format!("a switchover needs a primary, but {}", advice.text));
-    } else if let Some(id) = wished.filter(|id| cluster.is_far(*id)) {
+    } else if let Some(id) = wished.filter(|id| cluster.is_remote_standby(*id)) {
         let (name, site) = (facts.name(id), cluster.site_of(id));
         return Err(format!(
             "{name} is at another site; run `pgraft failover switch --site {site}`"
         ));
     }
     let mut asked = facts.servers.iter().filter(|it| wished.is_none_or(|id| id == it.id));
-    let is_able =
-        |it: &&Status| cluster.rule.voters.contains(&it.id) && it.fit && it.role == Role::Standby;
+    let is_able = |it: &&ServerStatus| {
+        cluster.rule.voters.contains(&it.id) && it.health.fit && it.role == Role::Standby
+    };
     best(facts, &Vec::from_iter(asked.clone().filter(is_able))).ok_or_else(|| {
         let who =
             wished.map_or("no server can".to_owned(), |id| format!("{} cannot", facts.name(id)));
-        let why = asked.find(|it| it.drifted).map(|it| reason(it, it.failures));
+        let why = asked.find(|it| it.health.drifted).map(|it| reason(it, it.health.failures));
         let why = why.unwrap_or_else(|| "see `pgraft failover status`".to_owned());
         format!("{who} take over now: this needs a standby that is a voter and fit; {why}")
     })
 }
 
 /// The standby for which the primary must wait least.
-pub(super) fn best<'a>(facts: &Facts, able: &[&'a Status]) -> Option<&'a Status> {
-    let lag = |it: &Status| it.lag_bytes.unwrap_or(u64::MAX);
+pub(super) fn best<'a>(facts: &Facts, able: &[&'a ServerStatus]) -> Option<&'a ServerStatus> {
+    let lag = |it: &ServerStatus| it.wal.lag_bytes.unwrap_or(u64::MAX);
     let (cluster, least) = (&facts.cluster, able.iter().map(|it| lag(it)).min()?);
     able.iter().copied().min_by_key(|it| {
-        let lacks_slots = Lack::of(it, &facts.servers).is_some_and(|it| it.needs_reader());
+        let lacks_slots = MissingSlots::of(it, &facts.servers).is_some_and(|it| it.needs_reader());
         let is_preferred = cluster.preferred == Some(it.id) && lag(it) - least < BACKLOG_BYTES;
-        (lacks_slots, !is_preferred, cluster.is_elsewhere(it.id), lag(it))
+        (lacks_slots, !is_preferred, cluster.is_at_other_site(it.id), lag(it))
     })
 }
 
@@ -51,17 +52,17 @@ pub(super) fn best<'a>(facts: &Facts, able: &[&'a Status]) -> Option<&'a Status>
 pub fn hindrance(facts: &Facts, id: ServerId) -> Option<String> {
     let (cluster, mut successor) = (&facts.cluster, facts.status(id));
     let primary = facts.serving().filter(|it| it.id != id && successor.role == Role::Standby)?;
-    let backlog = |it: &Status| {
-        let megabytes = it.lag_bytes.map(|bytes| bytes >> 20).filter(|it| *it > 0)?;
+    let backlog = |it: &ServerStatus| {
+        let megabytes = it.wal.lag_bytes.map(|bytes| bytes >> 20).filter(|it| *it > 0)?;
         Some(format!("{} has {megabytes} MB of WAL to replay", it.name))
     };
     let mut parts = Vec::from_iter(backlog(&successor));
     let voters = facts.answering().filter(|it| it.id != id && cluster.rule.voters.contains(&it.id));
     parts.extend(voters.filter_map(backlog).map(|text| format!("the voter {text}")));
     // Release 1.2.0 does not list its logical slots. Only the primary asks for them.
-    let verb = if successor.failover_slots.is_some() { "lacks" } else { "may lack" };
-    successor.failover_slots.get_or_insert_default();
-    let lack = Lack::between(primary, &successor);
+    let verb = if successor.slots.failover.is_some() { "lacks" } else { "may lack" };
+    successor.slots.failover.get_or_insert_default();
+    let lack = MissingSlots::between(primary, &successor);
     parts.extend(lack.map(|it| format!("{} {verb} {it}", successor.name)));
     (!parts.is_empty()).then(|| parts.join(", and "))
 }

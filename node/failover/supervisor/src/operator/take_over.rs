@@ -3,23 +3,23 @@
 use std::collections::BTreeMap;
 
 use pgraft_failover::{Epoch, Era, Lsn, Position, ServerId, Timeline};
-use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::status::{MembershipStatus, Role, ServerStatus};
 
 use super::advice::advice;
-use super::discard::{self, Way};
-use super::facts::{Facts, Inquiry, Legacy, end_of};
+use super::discard::{self, DiscardKind};
+use super::facts::{Facts, Inquiry, TakeOverReport, end_of};
 use super::goal::Goal;
 use super::plans::{Loss, Plan, Planned, Step, refuse, refuse_after};
 use super::questions::Answers;
 use super::remedies;
 use super::rescue::text_of;
-use crate::take_over::{self, Estate, Objection, has_rejoined};
+use crate::take_over::{self, Candidate, Objection, has_rejoined};
 
 pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     check(facts)?;
     let (cluster, admitted) = (&facts.cluster, &facts.cluster.sites.generation.admitted);
-    let open = facts.answering().filter(|it| !it.replaced || admitted.contains(&it.id));
-    let all = facts.ask(open.map(|it| it.id), Inquiry::Legacy)?;
+    let open = facts.answering().filter(|it| !it.membership.replaced || admitted.contains(&it.id));
+    let all = facts.ask(open.map(|it| it.id), Inquiry::TakeOverReport)?;
     if let Some(why) = facts.problems(&all).first() {
         return refuse(format!("a server has not said what it has; {why}"));
     }
@@ -40,7 +40,8 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     let (furthest, mut known) = (choose(cluster)?.furthest, cluster.clone());
     if kept.is_none() {
         let later = facts.ask([furthest], Inquiry::ArchiveEnd)?[&furthest].later_timeline;
-        known.discards.taken = known.discards.taken.max(later.unwrap_or(Timeline(0)));
+        known.discards.last_foreign_timeline =
+            known.discards.last_foreign_timeline.max(later.unwrap_or(Timeline(0)));
     }
     let chosen = choose(&known)?;
     let former_era = kept.map(|it| it.number).filter(|it| *it != cluster.eras.current.number);
@@ -53,13 +54,13 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
         Some(era) => describe_kept(facts, era.number, &mut plan),
         None => describe_running(facts, &all, &best, &mut plan)?,
     };
-    plan.report.push(match all[&chosen.founder].legacy.keys_age_ms {
+    plan.report.push(match all[&chosen.founder].take_over.keys_age_ms {
         Some(ms) => format!("keys as of       {} s ago", ms / 1_000),
         None => format!("keys as of       the last change on {}", facts.name(chosen.founder)),
     });
     describe_others(facts, &chosen, &mut plan);
-    name_further(facts, &if kept.is_some() { Status::default() } else { best }, &mut plan);
-    discard::add(facts, &mut plan, Way::Appointment, format!("lost             {lost}"))?;
+    name_further(facts, &if kept.is_some() { ServerStatus::default() } else { best }, &mut plan);
+    discard::add(facts, &mut plan, DiscardKind::Appointment, format!("lost             {lost}"))?;
     let text = "the last restore or upgrade can no longer be undone";
     let loses_way_back = cluster.eras.former.is_some() && former_era.is_none();
     plan.lose(Loss::WayBack, loses_way_back.then(|| text.to_owned()));
@@ -69,41 +70,44 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
 fn check(facts: &Facts) -> Planned<()> {
     let (cluster, own) = (&facts.cluster, facts.status(facts.own));
     let is_admitted = cluster.sites.generation.admitted.contains(&own.id);
-    if own.replaced && !(is_admitted && advice(facts).is_some_and(|it| !it.remedies.is_empty())) {
+    if own.membership.replaced
+        && !(is_admitted && advice(facts).is_some_and(|it| !it.remedies.is_empty()))
+    {
         return refuse(own.note);
     } else if cluster.epoch == Epoch(0) {
         return refuse(
             "this server does not know its cluster yet; try again, or use another server. If its \
              node is excluded and no other is left, see `pgraft failover abandon`",
         );
-    } else if cluster.sites.is_missing {
+    } else if cluster.sites.is_unsupported {
         return refuse("a server had an older pgraft; see `pgraft failover abandon`");
     }
     // Each of these could be a primary, or have the most WAL.
-    let is_unclear =
-        |it: &&Status| it.listens || (it.complete && it.running && it.position.is_none());
+    let is_unclear = |it: &&ServerStatus| {
+        it.listens || (it.health.complete && it.running && it.wal.flush_lsn.is_none())
+    };
     let mut able = facts.servers.iter().filter(|it| !facts.is_delayed(it.id));
-    let Some(Status { name, note, .. }) = able.find(is_unclear) else { return Ok(()) };
+    let Some(ServerStatus { name, note, .. }) = able.find(is_unclear) else { return Ok(()) };
     refuse(format!(
         "nothing was changed: {name} runs, but has not said how much WAL it has ({note}); try \
          again, or stop it to go on without it"
     ))
 }
 
-fn estate(facts: &Facts, all: &Answers<'_>, id: ServerId) -> Estate {
+fn estate(facts: &Facts, all: &Answers<'_>, id: ServerId) -> Candidate {
     let (cluster, status) = (&facts.cluster, facts.status(id));
-    let Legacy { last_pulse, applied, has_leader, .. } = all[&id].legacy;
-    let lacks_majority = facts.lacks_majority() && all.values().all(|it| !it.legacy.has_leader);
+    let TakeOverReport { last_pulse, applied, has_leader, .. } = all[&id].take_over;
+    let lacks_majority = facts.lacks_majority() && all.values().all(|it| !it.take_over.has_leader);
     // A primary that has lost its standbys or its nodes is one of the survivors.
-    let survives = |it: &Status| {
+    let survives = |it: &ServerStatus| {
         it.role == Role::Primary
             && (!it.open || lacks_majority)
             && cluster.site_of(it.id) == cluster.site_of(facts.own)
     };
     let is_from_survivor = |end: Position| {
-        facts.servers.iter().any(|it| survives(it) && it.timeline >= Some(end.timeline))
+        facts.servers.iter().any(|it| survives(it) && it.wal.timeline >= Some(end.timeline))
     };
-    Estate {
+    Candidate {
         knows_primary: match status.role {
             Role::Primary => !survives(&status),
             Role::Promoting | Role::Abandoned => true,
@@ -113,9 +117,9 @@ fn estate(facts: &Facts, all: &Answers<'_>, id: ServerId) -> Estate {
         },
         is_primary: status.role == Role::Primary,
         end: end_of(&status).filter(|_| facts.has_database(&status)),
-        is_complete: status.complete,
-        is_joining: status.replaced,
-        is_fit: status.fit,
+        is_complete: status.health.complete,
+        is_joining: status.membership.replaced,
+        is_fit: status.health.fit,
         applied,
         has_leader,
     }
@@ -129,7 +133,7 @@ fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
             let (name, verb) = (facts.name(id), if hears { "hears" } else { "is" });
             let remedy = match facts.primary().filter(|it| it.id != facts.own) {
                 Some(it) if facts.lacks_majority() => format!("run this command on {}", it.name),
-                _ if cluster.is_elsewhere(facts.own) => {
+                _ if cluster.is_at_other_site(facts.own) => {
                     "use `pgraft failover switch --site`".into()
                 }
                 _ => "see `pgraft failover status`".to_owned(),
@@ -148,7 +152,8 @@ fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
         Objection::NoData => refuse(format!(
             "no server at this site could become the primary: it needs a consistent data \
              directory, a running PostgreSQL and no delay; {}",
-            match facts.has_leader || facts.answering().any(|it| it.complete && it.delay.is_none())
+            match facts.has_leader
+                || facts.answering().any(|it| it.health.complete && it.delay.is_none())
             {
                 true => "see `pgraft failover status`".to_owned(),
                 false => remedies::without_take_over(facts).text,
@@ -162,8 +167,8 @@ fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
 }
 
 /// Returns how far the archive takes the WAL of this server.
-fn use_archive(facts: &Facts, best: &Status, plan: &mut Plan) -> Planned<Lsn> {
-    let (id, own) = (best.id, best.position.unwrap_or(Lsn::INVALID));
+fn use_archive(facts: &Facts, best: &ServerStatus, plan: &mut Plan) -> Planned<Lsn> {
+    let (id, own) = (best.id, best.wal.flush_lsn.unwrap_or(Lsn::INVALID));
     let found = facts.ask([id], Inquiry::ArchiveEnd)?[&id];
     // A primary has all of its timeline, and nothing else may write into its WAL.
     let end = found.end.filter(|end| *end > own && best.role != Role::Primary);
@@ -209,17 +214,18 @@ fn describe_kept(facts: &Facts, era: Era, plan: &mut Plan) -> String {
 fn describe_running(
     facts: &Facts,
     all: &Answers<'_>,
-    best @ Status { name, .. }: &Status,
+    best @ ServerStatus { name, .. }: &ServerStatus,
     plan: &mut Plan,
 ) -> Planned<String> {
-    let doubt = if best.blank { ", which is blank: pgraft does not know its past" } else { "" };
+    let doubt =
+        if best.health.blank { ", which is blank: pgraft does not know its past" } else { "" };
     plan.report.push(format!("database         the present one of {name}{doubt}"));
     if best.role == Role::Primary {
         use_archive(facts, best, plan)?;
         return Ok(format!("no commit of {name}, but all commits of a later primary"));
     }
-    let pulses = || all.values().filter_map(|it| it.legacy.last_pulse);
-    plan.report.push(match all[&best.id].legacy.last_commit.as_str() {
+    let pulses = || all.values().filter_map(|it| it.take_over.last_pulse);
+    plan.report.push(match all[&best.id].take_over.last_commit.as_str() {
         "" => "its last commit  none since its start".to_owned(),
         time => format!("its last commit  {time}"),
     });
@@ -231,7 +237,7 @@ fn describe_running(
     let ends = facts.answering().filter_map(end_of).chain(pulses().map(|it| it.0));
     let missing = ends.max().unwrap_or_default().lsn.bytes_since(reached);
     let last = match pulses().next() {
-        _ if Some(reached) > best.position => "the archive's end",
+        _ if Some(reached) > best.wal.flush_lsn => "the archive's end",
         Some(_) => "the last pulse",
         None => "this position",
     };
@@ -239,7 +245,7 @@ fn describe_running(
 }
 
 /// Names the servers and witnesses that do not take part.
-fn describe_others(facts: &Facts, it: &take_over::Plan, plan: &mut Plan) {
+fn describe_others(facts: &Facts, it: &take_over::TakeOverPlan, plan: &mut Plan) {
     let (members, admitted) = (&facts.cluster.members, &it.generation.admitted);
     let line = |title: &str, ids: Vec<ServerId>, advice: &str| {
         (!ids.is_empty()).then(|| format!("{title:16} {}{advice}", facts.names(ids)))
@@ -264,8 +270,10 @@ fn describe_others(facts: &Facts, it: &take_over::Plan, plan: &mut Plan) {
     );
 }
 
-fn name_further(facts: &Facts, best: &Status, plan: &mut Plan) {
-    if let Some(Status { name, replaced, .. }) = facts.further_than(best) {
+fn name_further(facts: &Facts, best: &ServerStatus, plan: &mut Plan) {
+    if let Some(ServerStatus { name, membership: MembershipStatus { replaced, .. }, .. }) =
+        facts.further_than(best)
+    {
         let command = if *replaced { "`pgraft failover abandon`" } else { "the command" };
         let text = format!("more WAL         on {name}; to keep it, run {command} there instead");
         plan.lose(Loss::SavableCommits, text);

@@ -1,6 +1,6 @@
 //! `upgrade --bindir`: the checks, and what the operator must know beforehand.
 
-use pgraft_failover::{Cluster, Era, EraInfo, Kind, Operation, Step};
+use pgraft_failover::{Cluster, Era, EraChange, EraInfo, Operation, OperationKind};
 
 use super::facts::{Facts, Findings, Inquiry};
 use super::plans::{Loss, Plan, Planned, listed, refuse};
@@ -18,11 +18,12 @@ pub(super) fn begin(
 ) -> Planned {
     let (Cluster { eras, rule, primary, .. }, old) = (&facts.cluster, facts.present().major);
     let major = facts.read(Inquiry::Programs(bindir.to_owned()))?.major;
-    let is_same = |it: &Operation| matches!(it.kind, Kind::Upgrade { .. }) && it.era.major == major;
+    let is_same =
+        |it: &Operation| matches!(it.kind, OperationKind::Upgrade { .. }) && it.era.major == major;
     if !check && eras.operation.iter().any(is_same) {
         let text = format!("the upgrade to PostgreSQL {major} has begun already");
-        let steps = Vec::from_iter(alone.then(|| facts.era_step(Step::Alone)));
-        return Ok(Plan { steps, ..Plan::saying(text, facts.era_goal(eras.last)) });
+        let steps = Vec::from_iter(alone.then(|| facts.era_step(EraChange::AllowAlone)));
+        return Ok(Plan { steps, ..Plan::saying(text, facts.era_goal(eras.last_operation)) });
     }
     facts.check_idle().and_then(|()| facts.check_servers(|_| true))?;
     if major <= old {
@@ -47,7 +48,7 @@ pub(super) fn begin(
         let problems = problems.join("\n");
         return refuse(format!("the upgrade would fail, so nothing was changed\n{problems}"));
     };
-    let kind = Kind::Upgrade { links, slots: found.slots(false).cloned().collect() };
+    let kind = OperationKind::Upgrade { links, slots: found.slots(false).cloned().collect() };
     let mut plan = facts.begin(era, kind, *primary, alone);
     plan.report.push(format!("all servers can go from PostgreSQL {old} to {major}"));
     if !links {

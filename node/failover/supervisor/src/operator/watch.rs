@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use pgraft_failover::ServerId;
-use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_run_types::delay;
-use pgraft_run_types::eras::Progress;
+use pgraft_run_types::eras::CommandProgress;
+use pgraft_run_types::status::{Role, ServerStatus};
 
 use super::advice::advice;
 use super::arrival;
@@ -14,7 +14,7 @@ use super::goal::{Goal, RESULT_MS, SITE_MS};
 use super::successors::{hindrance, successor};
 use crate::votes;
 
-enum State {
+enum GoalState {
     Reached(String),
     /// The text is the error if the time runs out.
     Pending(String),
@@ -25,7 +25,7 @@ enum State {
 
 /// The wait for one goal.
 #[derive(Clone, Debug)]
-pub struct Watch {
+pub struct GoalWatch {
     goal: Goal,
     /// When a server was last busy.
     busy_ms: u64,
@@ -33,16 +33,18 @@ pub struct Watch {
     heard: BTreeSet<ServerId>,
 }
 
-impl Watch {
+impl GoalWatch {
     /// Begins the wait.
-    pub fn new(goal: Goal) -> Watch {
-        Watch { goal, busy_ms: 0, heard: BTreeSet::new() }
+    pub fn new(goal: Goal) -> GoalWatch {
+        GoalWatch { goal, busy_ms: 0, heard: BTreeSet::new() }
     }
 
     /// Judges the facts at this age of the wait. They must be newer than the last step.
-    pub fn look(&mut self, facts: &Facts, age_ms: u64) -> Progress {
+    pub fn check(&mut self, facts: &Facts, age_ms: u64) -> CommandProgress {
         let cluster = &facts.cluster;
-        let fills = |it: &Status| matches!(it.role, Role::Copying | Role::Rewinding) && !it.failing;
+        let fills = |it: &ServerStatus| {
+            matches!(it.role, Role::Copying | Role::Rewinding) && !it.health.failing
+        };
         if facts.primary().is_some()
             && (cluster.successor.is_some() || facts.servers.iter().any(fills))
         {
@@ -51,13 +53,15 @@ impl Watch {
         let alive = facts.servers.iter().filter(|it| it.role != Role::Unknown || it.listens);
         self.heard.extend(alive.map(|it| it.id));
         let state = match self.goal {
-            Goal::Steps => return Progress::default(),
+            Goal::Steps => return CommandProgress::default(),
             Goal::TakenOver(id) => taken_over(facts, id),
-            _ if facts.status(facts.own).replaced => State::Failed(facts.status(facts.own).note),
+            _ if facts.status(facts.own).membership.replaced => {
+                GoalState::Failed(facts.status(facts.own).note)
+            }
             Goal::Restored(operation) | Goal::Finished(operation) | Goal::Era { operation, .. }
-                if operation != cluster.eras.last =>
+                if operation != cluster.eras.last_operation =>
             {
-                State::Failed("another command has replaced this operation".to_owned())
+                GoalState::Failed("another command has replaced this operation".to_owned())
             }
             Goal::Restored(era) => return arrival::of(facts, era),
             Goal::Era { era, .. } => return arrival::with_step(facts, era),
@@ -67,33 +71,33 @@ impl Watch {
             Goal::Replaced(id) if id == cluster.primary => {
                 let why = successor(facts, None).ok().and_then(|it| hindrance(facts, it.id));
                 let why = why.unwrap_or_else(|| "try again".to_owned());
-                State::Pending(format!("{} has not handed over; {why}", facts.name(id)))
+                GoalState::Pending(format!("{} has not handed over; {why}", facts.name(id)))
             }
             Goal::Replaced(_) => serves(facts),
             Goal::Site(ref site) => at_site(facts, site),
             Goal::Rejoined(ref ids) => self.rejoined(facts, ids, age_ms),
             Goal::NoVoter(id) => no_voter(facts, id),
             Goal::Removed(id) if !facts.has_leader || facts.nodes.iter().any(|it| it.id == id) => {
-                State::Pending(format!(
+                GoalState::Pending(format!(
                     "the node of {} is still a member; keep it running, and see \
                      `pgraft member list`",
                     facts.name(id)
                 ))
             }
-            Goal::Removed(id) => State::Reached(format!("{} is removed", facts.name(id))),
+            Goal::Removed(id) => GoalState::Reached(format!("{} is removed", facts.name(id))),
             Goal::Delayed(id, ms) => delayed(facts, id, ms),
         };
         let (text, is_running, has_failed) = match state {
-            State::Reached(text) => (text, false, false),
-            State::Incomplete(text) => (text, age_ms < SITE_MS, false),
-            State::Pending(text) if age_ms < self.busy_ms + RESULT_MS => (text, true, false),
-            State::Pending(text) | State::Failed(text) => (text, false, true),
+            GoalState::Reached(text) => (text, false, false),
+            GoalState::Incomplete(text) => (text, age_ms < SITE_MS, false),
+            GoalState::Pending(text) if age_ms < self.busy_ms + RESULT_MS => (text, true, false),
+            GoalState::Pending(text) | GoalState::Failed(text) => (text, false, true),
         };
         let is_about_primary = matches!(self.goal, Goal::TakenOver(_) | Goal::Site(_));
         let name = is_about_primary.then(|| facts.name(cluster.primary));
         let failure = has_failed.then(|| text.clone());
-        Progress {
-            number: cluster.eras.last,
+        CommandProgress {
+            number: cluster.eras.last_operation,
             lines: vec![text],
             step: None,
             is_running,
@@ -102,10 +106,10 @@ impl Watch {
         }
     }
 
-    fn rejoined(&self, facts: &Facts, ids: &BTreeSet<ServerId>, age_ms: u64) -> State {
+    fn rejoined(&self, facts: &Facts, ids: &BTreeSet<ServerId>, age_ms: u64) -> GoalState {
         let mut servers = facts.servers.iter().filter(|it| ids.contains(&it.id));
-        let is_back = |it: &Status| it.works() && !it.is_behind(&facts.servers);
-        let line = |it: &Status| match it.role {
+        let is_back = |it: &ServerStatus| it.works() && !it.is_behind(&facts.servers);
+        let line = |it: &ServerStatus| match it.role {
             _ if is_back(it) => format!("{} is back, and has caught up", it.name),
             Role::Unknown => format!("{} joins as soon as it is reached", it.name),
             _ if it.note.is_empty() => format!("{} is admitted, and goes on joining", it.name),
@@ -113,99 +117,106 @@ impl Watch {
         };
         let text = Vec::from_iter(servers.clone().map(line)).join("\n");
         // A server does not answer while it starts again.
-        let is_gone = |it: &Status| !self.heard.contains(&it.id) && age_ms > SITE_MS / 10;
+        let is_gone = |it: &ServerStatus| !self.heard.contains(&it.id) && age_ms > SITE_MS / 10;
         match servers.all(|it| is_back(it) || is_gone(it)) {
-            true => State::Reached(text),
-            false => State::Incomplete(text),
+            true => GoalState::Reached(text),
+            false => GoalState::Incomplete(text),
         }
     }
 }
 
-fn serves(facts: &Facts) -> State {
+fn serves(facts: &Facts) -> GoalState {
     let name = facts.name(facts.cluster.primary);
     if arrival::settled(facts).is_some() {
-        return State::Reached(format!("{name} is the primary"));
+        return GoalState::Reached(format!("{name} is the primary"));
     }
     let why = advice(facts)
         .map_or_else(|| reason(&facts.status(facts.cluster.primary), u64::MAX), |it| it.text);
-    State::Pending(format!("{name} is chosen, but takes no commits yet; {why}"))
+    GoalState::Pending(format!("{name} is chosen, but takes no commits yet; {why}"))
 }
 
-fn chosen(facts: &Facts, id: ServerId) -> State {
+fn chosen(facts: &Facts, id: ServerId) -> GoalState {
     let (cluster, it) = (&facts.cluster, facts.status(id));
     let (name, primary) = (&it.name, facts.name(cluster.primary));
-    let why = hindrance(facts, id).unwrap_or_else(|| reason(&it, it.failures));
+    let why = hindrance(facts, id).unwrap_or_else(|| reason(&it, it.health.failures));
     match cluster.successor {
         _ if cluster.primary == id => serves(facts),
         Some(successor) if successor == id => {
-            State::Pending(format!("{name} has not taken over yet; {why}"))
+            GoalState::Pending(format!("{name} has not taken over yet; {why}"))
         }
-        _ => State::Failed(format!("{name} has not taken over; {primary} is the primary; {why}")),
+        _ => {
+            GoalState::Failed(format!("{name} has not taken over; {primary} is the primary; {why}"))
+        }
     }
 }
 
-fn taken_over(facts: &Facts, id: u64) -> State {
+fn taken_over(facts: &Facts, id: u64) -> GoalState {
     let own = facts.status(facts.own);
     match facts.cluster.sites.generation.take_overs.iter().any(|it| it.id == id) {
-        true if !own.replaced => serves(facts),
-        _ => State::Pending(advice(facts).map_or(own.note, |it| it.text)),
+        true if !own.membership.replaced => serves(facts),
+        _ => GoalState::Pending(advice(facts).map_or(own.note, |it| it.text)),
     }
 }
 
-fn at_site(facts: &Facts, site: &str) -> State {
+fn at_site(facts: &Facts, site: &str) -> GoalState {
     let (cluster, name) = (&facts.cluster, facts.name(facts.cluster.primary));
     if cluster.site_of(cluster.primary) != site {
-        return State::Failed(format!("a failover has ended the move; {name} is the primary"));
+        return GoalState::Failed(format!("a failover has ended the move; {name} is the primary"));
     } else if facts.serving().is_none() {
         return serves(facts);
     }
     let voters = facts.names(cluster.rule.voters.iter().copied());
     let mut text = format!("{name} at site {site} is the primary\nvoters: {voters}");
-    let failed = facts.answering().filter(|it| it.pool_waits || it.pool_failure.is_some());
+    let failed = facts.answering().filter(|it| it.pool.waits || it.pool.failure.is_some());
     let failed = facts.names(failed.map(|it| it.id));
     if !failed.is_empty() {
         text += &format!("\nswitchover_command has not succeeded on {failed}; see the logs");
     }
     let voting = BTreeSet::from_iter(facts.nodes.iter().filter(|it| it.votes).map(|it| it.id));
     let has_votes = !voting.is_empty() && voting == votes::wanted(cluster, &facts.nodes);
-    if cluster.rule.voters.iter().chain(&cluster.wanted_voters).any(|id| cluster.is_elsewhere(*id))
+    if cluster
+        .rule
+        .voters
+        .iter()
+        .chain(&cluster.wanted_voters)
+        .any(|id| cluster.is_at_other_site(*id))
         || !has_votes
     {
-        return State::Incomplete(format!(
+        return GoalState::Incomplete(format!(
             "{text}\nthe other site still has votes; they move when all servers at site {site} run"
         ));
     }
-    if facts.answering().any(|it| it.pool_waits) {
-        State::Incomplete(text)
+    if facts.answering().any(|it| it.pool.waits) {
+        GoalState::Incomplete(text)
     } else {
-        State::Reached(text)
+        GoalState::Reached(text)
     }
 }
 
-fn no_voter(facts: &Facts, id: ServerId) -> State {
+fn no_voter(facts: &Facts, id: ServerId) -> GoalState {
     let name = facts.name(id);
     if facts.cluster.primary == id {
-        return State::Failed(format!("{name} has become the primary; run this command again"));
+        return GoalState::Failed(format!("{name} has become the primary; run this command again"));
     } else if !facts.cluster.rule.voters.contains(&id) {
-        return State::Reached(format!("{name} is a copy"));
+        return GoalState::Reached(format!("{name} is a copy"));
     }
-    State::Pending(format!(
+    GoalState::Pending(format!(
         "{name} is not removed: it counts for commits until a majority of the other voters has \
          all of them; start these and run this command again, or keep it with `pgraft failover \
          role {name} voter`"
     ))
 }
 
-fn delayed(facts: &Facts, id: ServerId, ms: u64) -> State {
-    let now @ Status { name, .. } = &facts.status(id);
+fn delayed(facts: &Facts, id: ServerId, ms: u64) -> GoalState {
+    let now @ ServerStatus { name, .. } = &facts.status(id);
     if ms == 0 && now.delay.is_none() {
-        return State::Reached(format!("{name} is a copy without a delay"));
+        return GoalState::Reached(format!("{name} is a copy without a delay"));
     } else if now.open && now.delay.is_some_and(|it| it.ms == ms && it.replayed_us > 0) {
-        return State::Reached(format!("{name} is a copy with a delay of {}", delay::text(ms)));
+        return GoalState::Reached(format!("{name} is a copy with a delay of {}", delay::text(ms)));
     }
     let why = match facts.cluster.rule.voters.contains(&id) {
         true => "it stays a voter until enough other voters are near".to_owned(),
-        false => reason(now, now.failures),
+        false => reason(now, now.health.failures),
     };
-    State::Pending(format!("the delay is registered, but {name} is not ready: {why}"))
+    GoalState::Pending(format!("the delay is registered, but {name} is not ready: {why}"))
 }

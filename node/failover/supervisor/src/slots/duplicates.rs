@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use pgraft_failover::{Lsn, ServerId};
 
-use super::{Listing, Positions, is_users, name_for, server_of};
+use super::{SlotListing, SlotPositions, is_users, name_for, server_of};
 
 /// What a server with a running PostgreSQL knows.
 #[derive(Clone, Debug, Default)]
-pub struct View {
+pub struct SlotView {
     /// This server.
     pub id: ServerId,
     /// Whether it is the primary, which only notes its slots.
@@ -20,9 +20,9 @@ pub struct View {
     /// The end of its replay, or 0 if that is not known yet.
     pub replayed: Lsn,
     /// Its own slots.
-    pub own: Listing,
+    pub own: SlotListing,
     /// Those of the present primary.
-    pub primary: Listing,
+    pub primary: SlotListing,
     /// The number of all its slots.
     pub used: usize,
     /// The number of slots that it would have as the primary.
@@ -31,7 +31,7 @@ pub struct View {
 
 /// One action of the driver. A failure ends the actions of its list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum SlotChange {
     /// Drop this slot.
     Drop(String),
     /// Store which of the operator's slots follow the primary. The others were created on this
@@ -49,8 +49,8 @@ pub enum Change {
 /// All that can make a change necessary.
 #[derive(Debug, PartialEq, Eq)]
 struct Cause {
-    users: Option<Positions>,
-    servers: Positions,
+    users: Option<SlotPositions>,
+    servers: SlotPositions,
     emptied: Vec<String>,
     used: usize,
     needed: usize,
@@ -62,12 +62,12 @@ pub struct Duplicates {
     done: Option<Cause>,
     /// The servers' slots that have passed a limit here, with the primary's position at that time.
     /// Later WAL is of no use to such a server until it has moved on.
-    given_up: Positions,
+    given_up: SlotPositions,
 }
 
-impl View {
+impl SlotView {
     /// The slot of a standby cannot pass its replay.
-    fn reachable(&self, all: &Positions) -> Positions {
+    fn reachable(&self, all: &SlotPositions) -> SlotPositions {
         let end = if self.leads { Lsn(1) } else { self.replayed.max(Lsn(1)) };
         all.iter().map(|(name, lsn)| (name.clone(), end.min(*lsn))).collect()
     }
@@ -89,9 +89,9 @@ impl View {
         !self.leads && (!servers.is_empty() || users.is_some_and(|it| !it.is_empty()))
     }
 
-    /// The changes of the operator's slots. `noted` is the last [`Change::Note`]. They leave room
+    /// The changes of the operator's slots. `noted` is the last [`SlotChange::Note`]. They leave room
     /// for the slots of a primary, and existing duplicates are preferred.
-    pub fn for_users(&self, noted: &BTreeSet<String>, limit: usize) -> Vec<Change> {
+    pub fn for_users(&self, noted: &BTreeSet<String>, limit: usize) -> Vec<SlotChange> {
         let Some(wanted) = self.cause().users else { return Vec::new() };
         let exists = |name: &String| self.own.users.contains_key(name);
         let known = BTreeSet::from_iter(noted.iter().filter(|it| exists(it)).cloned());
@@ -102,9 +102,9 @@ impl View {
             wanted.truncate(limit.saturating_sub(self.needed.saturating_sub(known.len())));
         }
         let names = BTreeSet::from_iter(wanted.iter().map(|(name, _)| name.clone()));
-        let mut changes = Vec::from_iter(known.difference(&names).cloned().map(Change::Drop));
-        changes.extend((names != *noted).then_some(Change::Note(names)));
-        let moves = wanted.into_iter().map(|(name, lsn)| Change::Move { name, lsn });
+        let mut changes = Vec::from_iter(known.difference(&names).cloned().map(SlotChange::Drop));
+        changes.extend((names != *noted).then_some(SlotChange::Note(names)));
+        let moves = wanted.into_iter().map(|(name, lsn)| SlotChange::Move { name, lsn });
         changes.extend(moves.filter(|_| !self.leads));
         changes
     }
@@ -112,18 +112,18 @@ impl View {
 
 impl Duplicates {
     /// Whether there can be changes.
-    pub fn are_due(&self, view: &View) -> bool {
+    pub fn are_due(&self, view: &SlotView) -> bool {
         self.done != Some(view.cause())
     }
 
     /// All changes for this view have succeeded.
-    pub fn on_done(&mut self, view: &View) {
+    pub fn on_done(&mut self, view: &SlotView) {
         self.done = Some(view.cause());
     }
 
     /// The changes of the slots for the other servers. These also advance while the standby catches
     /// up, because they would otherwise keep all WAL that it fetches.
-    pub fn for_servers(&mut self, view: &View, limit: usize) -> Vec<Change> {
+    pub fn for_servers(&mut self, view: &SlotView, limit: usize) -> Vec<SlotChange> {
         if view.leads {
             return Vec::new();
         }
@@ -134,9 +134,9 @@ impl Duplicates {
         // A new primary without room restarts with more slots, but only if no standby has one.
         wanted.retain(|name, _| !self.given_up.contains_key(name) && view.needed <= limit);
         let unwanted = view.own.servers.keys().filter(|it| !wanted.contains_key(*it));
-        let mut changes = Vec::from_iter(unwanted.cloned().map(Change::Drop));
+        let mut changes = Vec::from_iter(unwanted.cloned().map(SlotChange::Drop));
         wanted.retain(|name, lsn| view.own.servers.get(name).is_none_or(|own| *own < *lsn));
-        changes.extend(wanted.into_iter().map(|(name, lsn)| Change::Move { name, lsn }));
+        changes.extend(wanted.into_iter().map(|(name, lsn)| SlotChange::Move { name, lsn }));
         changes
     }
 }

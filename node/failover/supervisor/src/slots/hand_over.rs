@@ -4,7 +4,7 @@
 use std::fmt;
 
 use pgraft_failover::{Lsn, ServerId};
-use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::status::{Role, ServerStatus};
 
 /// How long the primary waits without progress. If it must stop, progress does not count.
 pub const PATIENCE_MS: u64 = 30_000;
@@ -13,29 +13,29 @@ const DUPLICATE_MS: u64 = 3_000;
 
 /// The slots of the primary that a standby does not have.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lack {
+pub struct MissingSlots {
     /// The physical ones.
     pub physical: Vec<String>,
     /// The logical ones with the option `failover`.
     pub logical: Vec<String>,
 }
 
-impl Lack {
+impl MissingSlots {
     /// `None` if the standby has all, or does not say which it has.
-    pub fn between(primary: &Status, standby: &Status) -> Option<Lack> {
+    pub fn between(primary: &ServerStatus, standby: &ServerStatus) -> Option<MissingSlots> {
         let rest = |all: &[String], own: &[String]| {
             Vec::from_iter(all.iter().filter(|it| !own.contains(it)).cloned())
         };
-        let originals = primary.failover_slots.as_deref().unwrap_or_default();
-        let logical = rest(originals, standby.failover_slots.as_ref()?);
-        let physical = rest(&primary.slots, &standby.slots);
-        (physical.len() + logical.len() > 0).then_some(Lack { physical, logical })
+        let originals = primary.slots.failover.as_deref().unwrap_or_default();
+        let logical = rest(originals, standby.slots.failover.as_ref()?);
+        let physical = rest(&primary.slots.physical, &standby.slots.physical);
+        (physical.len() + logical.len() > 0).then_some(MissingSlots { physical, logical })
     }
 
     /// The same for the primary among `servers`.
-    pub fn of(standby: &Status, servers: &[Status]) -> Option<Lack> {
+    pub fn of(standby: &ServerStatus, servers: &[ServerStatus]) -> Option<MissingSlots> {
         let primaries = servers.iter().filter(|it| it.role == Role::Primary);
-        Lack::between(primaries.max_by_key(|it| it.timeline)?, standby)
+        MissingSlots::between(primaries.max_by_key(|it| it.wal.timeline)?, standby)
     }
 
     /// Whether it can last on a standby that works.
@@ -45,7 +45,7 @@ impl Lack {
 }
 
 /// The names and the remedy, to follow the word "lacks".
-impl fmt::Display for Lack {
+impl fmt::Display for MissingSlots {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, names, remedy) = match self.needs_reader() {
             true => ("logical", &self.logical, "let the reader consume its changes"),
@@ -58,7 +58,7 @@ impl fmt::Display for Lack {
 
 /// Why a primary hands over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Motive {
+pub enum SwitchoverReason {
     /// A command has chosen the successor.
     Command,
     /// It lacks the accepted rules for clients, and any intact voter will do.
@@ -69,37 +69,37 @@ pub enum Motive {
 
 /// What the primary has just seen.
 #[derive(Clone, Copy, Debug)]
-pub struct Sight<'a> {
+pub struct SuccessorView<'a> {
     /// Why it hands over.
-    pub motive: Motive,
+    pub motive: SwitchoverReason,
     /// Its own slots and position.
-    pub own: &'a Status,
+    pub own: &'a ServerStatus,
     /// The status of the successor.
-    pub successor: &'a Status,
+    pub successor: &'a ServerStatus,
     /// That of the other voters which could take over.
-    pub others: &'a [Status],
+    pub others: &'a [ServerStatus],
     /// The position that the slowest reader of the lacking logical slots has confirmed, or 0.
     pub read: Lsn,
 }
 
 /// What the primary does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum HandOverDecision {
     /// It hands over.
     Go,
     /// It serves on, and looks again.
-    Wait(Lack),
+    Wait(MissingSlots),
     /// It asks for a switchover to this server instead.
     Choose(ServerId),
     /// It withdraws the request.
-    Withdraw(Lack),
+    Withdraw(MissingSlots),
     /// It warns, and hands over.
-    Lose(Lack),
+    Lose(MissingSlots),
 }
 
 /// The wait for one successor.
 #[derive(Debug)]
-pub struct HandOver {
+pub struct SlotWait {
     patience_ms: u64,
     /// The end of the WAL at the first look. Progress beyond it brings no copy closer.
     end: Option<Lsn>,
@@ -108,10 +108,10 @@ pub struct HandOver {
     progress_ms: u64,
 }
 
-impl HandOver {
+impl SlotWait {
     /// Begins a wait that ends after this time without progress.
-    pub fn new(patience_ms: u64) -> HandOver {
-        HandOver {
+    pub fn new(patience_ms: u64) -> SlotWait {
+        SlotWait {
             patience_ms,
             end: None,
             read: Lsn::INVALID,
@@ -121,23 +121,24 @@ impl HandOver {
     }
 
     /// Judges what the primary sees at this age of the wait.
-    pub fn judge(&mut self, sight: Sight<'_>, age_ms: u64) -> Verdict {
-        let Sight { motive, own, successor, others, read } = sight;
-        let Some(lack) = Lack::between(own, successor) else { return Verdict::Go };
-        let end = *self.end.get_or_insert(own.position.unwrap_or(Lsn::INVALID));
-        let replayed = successor.replayed.unwrap_or(Lsn::INVALID);
+    pub fn judge(&mut self, sight: SuccessorView<'_>, age_ms: u64) -> HandOverDecision {
+        let SuccessorView { motive, own, successor, others, read } = sight;
+        let Some(lack) = MissingSlots::between(own, successor) else { return HandOverDecision::Go };
+        let end = *self.end.get_or_insert(own.wal.flush_lsn.unwrap_or(Lsn::INVALID));
+        let replayed = successor.wal.replay_lsn.unwrap_or(Lsn::INVALID);
         for (best, now) in [(&mut self.read, read), (&mut self.replayed, replayed)] {
-            if now.min(end) > *best && motive != Motive::Stop {
+            if now.min(end) > *best && motive != SwitchoverReason::Stop {
                 (*best, self.progress_ms) = (now, age_ms);
             }
         }
-        let may_choose = motive != Motive::Command && age_ms >= DUPLICATE_MS;
-        let able = others.iter().filter(|it| it.fit && Lack::between(own, it).is_none());
-        match able.max_by_key(|it| it.replayed) {
-            Some(other) if may_choose => Verdict::Choose(other.id),
-            _ if age_ms < self.progress_ms + self.patience_ms => Verdict::Wait(lack),
-            _ if motive == Motive::Stop => Verdict::Lose(lack),
-            _ => Verdict::Withdraw(lack),
+        let may_choose = motive != SwitchoverReason::Command && age_ms >= DUPLICATE_MS;
+        let able =
+            others.iter().filter(|it| it.health.fit && MissingSlots::between(own, it).is_none());
+        match able.max_by_key(|it| it.wal.replay_lsn) {
+            Some(other) if may_choose => HandOverDecision::Choose(other.id),
+            _ if age_ms < self.progress_ms + self.patience_ms => HandOverDecision::Wait(lack),
+            _ if motive == SwitchoverReason::Stop => HandOverDecision::Lose(lack),
+            _ => HandOverDecision::Withdraw(lack),
         }
     }
 }

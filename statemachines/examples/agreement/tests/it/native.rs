@@ -230,7 +230,8 @@ fn canary_another_state_machine_is_detected() {
 #[test]
 fn failover() {
     use pgraft_failover::{
-        Command, Epoch, Failover, Fitness, Left, Lsn, Position, Rule, Statement, Timeline, decide,
+        Command, Epoch, Failover, Fitness, LeaveReport, Lsn, Position, QuorumRule, Statement,
+        Timeline, decide,
     };
 
     let mut cluster: Option<pgraft_failover::Cluster> = None;
@@ -248,9 +249,11 @@ fn failover() {
             }
             1 => Command::Prefer(Some(from)),
             2 => Command::Force(from),
-            3 | 4 => state(Statement::Quorum(Rule::majority((0..=random.below(4)).collect()))),
+            3 | 4 => {
+                state(Statement::Quorum(QuorumRule::majority((0..=random.below(4)).collect())))
+            }
             5 | 6 => state(Statement::Follow),
-            _ => state(Statement::Leave(Left { position, fitness, run })),
+            _ => state(Statement::Leave(LeaveReport { position, fitness, run })),
         };
         cluster = decide(cluster.clone(), command.clone()).ok().or(cluster.take());
         serde_json::to_string(&command).expect("a command has a form in JSON")

@@ -3,25 +3,25 @@
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, Timeline};
-use pgraft_supervisor::Wal;
+use pgraft_supervisor::WalHistory;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::{Gateway, WORK};
+use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::link::protocol::PIECE_BYTES;
 use crate::postgres::timelines;
 use crate::postgres::wire::{self, LOGGED_IN, StreamRequest, message};
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
+use crate::scope::run_blocking;
 
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
 
-fn released(gateway: &Gateway) -> Wal {
+fn released(gateway: &Gateway) -> WalHistory {
     let schedule = gateway.store.written.borrow();
-    schedule.as_ref().map_or_else(Wal::default, |it| it.wal().until(it.released))
+    schedule.as_ref().map_or_else(WalHistory::default, |it| it.wal().until(it.released))
 }
 
 pub(crate) async fn serve(
@@ -30,7 +30,7 @@ pub(crate) async fn serve(
     instance: &Instance,
     receiver: UnixStream,
 ) -> Result<()> {
-    instance.beside(WORK, answer(hub, gateway, instance, receiver)).await.unwrap_or(Ok(()))
+    instance.while_running(WORK, answer(hub, gateway, instance, receiver)).await.unwrap_or(Ok(()))
 }
 
 async fn answer(
@@ -39,7 +39,7 @@ async fn answer(
     instance: &Instance,
     mut receiver: UnixStream,
 ) -> Result<()> {
-    hub.when(|keeper| released(gateway).end().lsn >= keeper.wal().end().lsn).await;
+    hub.wait_until(|keeper| released(gateway).end().lsn >= keeper.wal().end().lsn).await;
     let version = format!("server_version\0{}.0\0", hub.programs.major());
     let ready = message(b'Z', b"I");
     let greeting = [LOGGED_IN, &message(b'S', version.as_bytes()), &ready].concat();
@@ -56,7 +56,7 @@ async fn answer(
         } else if let Some(Ok(timeline)) = history.map(str::parse::<Timeline>) {
             vec![format!("{timeline:08X}.history"), timelines::history_text(&wal, timeline)]
         } else {
-            let (system, end) = (hub.keeper().notes().system, wal.end());
+            let (system, end) = (hub.keeper().persistent_state().system_id, wal.end());
             vec![system.to_string(), end.timeline.to_string(), end.lsn.to_string(), String::new()]
         };
         receiver.write_all(&[wire::result_messages(&row), end].concat()).await?;
@@ -73,7 +73,7 @@ async fn stream(
     start: Position,
 ) -> Result<(Timeline, Lsn)> {
     // PostgreSQL can wait for the rest of a record that a new timeline has left out.
-    let (replayed, bytes) = (instance.report(false).await?.replayed, instance.segment_bytes);
+    let (replayed, bytes) = (instance.wal_report(false).await?.replayed, instance.segment_bytes);
     let lsn = start.lsn.min(replayed.align_down(bytes));
     let (mut from, mut to) = receiver.split();
     let reports = async {
@@ -97,13 +97,13 @@ async fn send(
         let wal = released(gateway);
         let (end, next) = match wal.0.iter().position(|it| it.timeline == timeline) {
             Some(place) => (wal.0[place].lsn, wal.0.get(place + 1)),
-            None => return passing(format!("timeline {timeline} is not in the stored WAL")),
+            None => return retryable(format!("timeline {timeline} is not in the stored WAL")),
         };
         let numbers = [lsn.0, end.0, 0].map(u64::to_be_bytes);
         if lsn < end {
             let length = usize::try_from(end - lsn).map_or(PIECE_BYTES, |it| it.min(PIECE_BYTES));
-            let piece = aside(move || store.read(lsn, length, segment_bytes)).await;
-            let piece = piece.inspect_err(|why| hub.tried(WORK, Err(why.clone())))?;
+            let piece = run_blocking(move || store.read(lsn, length, segment_bytes)).await;
+            let piece = piece.inspect_err(|why| hub.report_result(WORK, Err(why.clone())))?;
             to.write_all(&message(b'd', &[b"w", numbers.as_flattened(), &piece].concat())).await?;
             lsn += piece.len() as u64;
         } else if let Some(next) = next {

@@ -9,23 +9,23 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
-use pgraft_failover::{Lsn, Position, Target, Timeline};
+use pgraft_failover::{Lsn, Position, RecoveryTarget, Timeline};
 use pgraft_run_types::fence::now_ns;
-use pgraft_supervisor::Wal;
-use pgraft_supervisor::delay::Schedule;
+use pgraft_supervisor::WalHistory;
+use pgraft_supervisor::delay::DelaySchedule;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::directory::SCHEDULE;
+use crate::error::{AtPath, Result, never_fatal, retryable};
 use crate::files;
 use crate::hub::NS_PER_MS;
-use crate::postgres::marks::{Marks, Name};
 use crate::postgres::records::Reader;
-use crate::postgres::scan::{self, Cut};
-use crate::trouble::{At, Result, never_final, passing};
+use crate::postgres::scan::{self, RestoreEnd};
+use crate::postgres::wal_folder::{WalFile, WalFolder};
 
 #[derive(Deserialize, Serialize)]
-#[serde(remote = "Schedule")]
+#[serde(remote = "DelaySchedule")]
 struct StoredSchedule {
     delay_ms: u64,
     hold: Option<Lsn>,
@@ -37,13 +37,13 @@ struct StoredSchedule {
 }
 
 #[derive(Deserialize, Serialize)]
-struct Content(#[serde(with = "StoredSchedule")] Schedule);
+struct Content(#[serde(with = "StoredSchedule")] DelaySchedule);
 
 pub(crate) struct Store {
     pgdata: PathBuf,
     pub(super) folder: PathBuf,
     /// The schedule on disk.
-    pub(super) written: watch::Sender<Option<Schedule>>,
+    pub(super) written: watch::Sender<Option<DelaySchedule>>,
     /// Held during each change. It has the time up to which the clock of the schedule has counted.
     counted_ms: Mutex<u64>,
 }
@@ -55,7 +55,7 @@ impl Store {
         Store { pgdata: pgdata.to_owned(), folder, written, counted_ms }
     }
 
-    pub(crate) fn schedule(&self) -> Option<Schedule> {
+    pub(crate) fn schedule(&self) -> Option<DelaySchedule> {
         self.written.borrow().clone()
     }
 
@@ -67,7 +67,7 @@ impl Store {
         self.counted_ms.lock().expect("a panic ends the driver")
     }
 
-    fn write(&self, schedule: Schedule) -> Result<()> {
+    fn write(&self, schedule: DelaySchedule) -> Result<()> {
         let content = Content(schedule);
         files::store(&self.pgdata.join(SCHEDULE), &content)?;
         self.written.send_replace(Some(content.0));
@@ -78,18 +78,22 @@ impl Store {
     pub(super) fn load(&self, new_ms: Option<u64>) -> Result<()> {
         let (mut counted_ms, file) = (self.lock(), self.pgdata.join(SCHEDULE));
         *counted_ms = now_ns() / NS_PER_MS;
-        let found: Option<Content> = never_final(files::load(&file, "remove it"))?;
+        let found: Option<Content> = never_fatal(files::load(&file, "remove it"))?;
         self.written.send_replace(found.map(|it| it.0));
         let Some(delay_ms) = new_ms.filter(|_| self.delay_ms().is_none()) else { return Ok(()) };
         files::remove(&self.folder).and_then(|()| files::private_folder(&self.folder))?;
-        self.write(Schedule { delay_ms, ..Schedule::default() })
+        self.write(DelaySchedule { delay_ms, ..DelaySchedule::default() })
     }
 
     /// A change takes effect when it is on disk.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Schedule) -> Result<T>) -> Result<T> {
+    pub(super) fn change<T>(
+        &self,
+        change: impl FnOnce(&mut DelaySchedule) -> Result<T>,
+    ) -> Result<T> {
         let (mut counted_ms, now_ms) = (self.lock(), now_ns() / NS_PER_MS);
-        let Some(old) = self.schedule() else { return passing("its delay has not begun") };
-        let mut new = Schedule { clock_ms: old.clock_ms + (now_ms - *counted_ms), ..old.clone() };
+        let Some(old) = self.schedule() else { return retryable("its delay has not begun") };
+        let mut new =
+            DelaySchedule { clock_ms: old.clock_ms + (now_ms - *counted_ms), ..old.clone() };
         let result = change(&mut new)?;
         if new.must_replace(&old) {
             self.write(new)?;
@@ -110,24 +114,34 @@ impl Store {
 
     /// The file that has a position.
     pub(crate) fn segment(&self, lsn: Lsn, segment_bytes: u64) -> PathBuf {
-        let name = Name::Segment(Position { timeline: Timeline(0), lsn });
-        self.folder.join(Marks::new(&self.pgdata, segment_bytes).text(name))
+        let name = WalFile::Segment(Position { timeline: Timeline(0), lsn });
+        self.folder.join(WalFolder::new(&self.pgdata, segment_bytes).file_name(name))
     }
 
     /// Copies the stored WAL after `fork` into a new folder, because it can be the last copy of
     /// acknowledged commits.
-    pub(super) fn save(&self, wal: &Wal, fork: Lsn, bytes: u64, folder: &Path) -> Result<()> {
-        let (marks, end) = (Marks::new(&self.pgdata, bytes), wal.end().lsn);
+    pub(super) fn save(
+        &self,
+        wal: &WalHistory,
+        fork: Lsn,
+        bytes: u64,
+        folder: &Path,
+    ) -> Result<()> {
+        let (marks, end) = (WalFolder::new(&self.pgdata, bytes), wal.end().lsn);
         if files::exists(folder)? {
             return Ok(());
         } else if files::space(folder.parent().unwrap_or(folder))?.0 / 2 < end - fork {
-            return passing(format!("{} needs {}", folder.display(), files::megabytes(end - fork)));
+            return retryable(format!(
+                "{} needs {}",
+                folder.display(),
+                files::megabytes(end - fork)
+            ));
         }
         files::replace(folder, |new| {
             files::private_folder(new)?;
             fork.starts_until(end, bytes).try_for_each(|lsn| {
                 let timeline = wal.until(end.min(lsn + bytes)).end().timeline;
-                let name = marks.text(Name::Segment(Position { timeline, lsn }));
+                let name = marks.file_name(WalFile::Segment(Position { timeline, lsn }));
                 files::copy_tree(&self.segment(lsn, bytes), &new.join(name))
             })
         })?;
@@ -140,7 +154,7 @@ impl Store {
         if end.lsn.is_multiple_of(segment_bytes) {
             return Ok(());
         }
-        let own = Marks::new(&self.pgdata, segment_bytes).file(Name::Segment(end));
+        let own = WalFolder::new(&self.pgdata, segment_bytes).path(WalFile::Segment(end));
         files::replace(&self.segment(end.lsn, segment_bytes), |it| files::copy_tree(&own, it))
     }
 
@@ -178,7 +192,7 @@ impl Store {
     fn reader(&self, sizes: (u64, u64)) -> Reader {
         Reader::new(
             self.folder.clone(),
-            Wal(vec![Position { timeline: Timeline(0), lsn: Lsn::MAX }]),
+            WalHistory(vec![Position { timeline: Timeline(0), lsn: Lsn::MAX }]),
             sizes,
         )
     }
@@ -192,11 +206,11 @@ impl Store {
     /// Calls [`scan::cut_after`] for the WAL that is not released.
     pub(crate) fn cut(
         &self,
-        schedule: &Schedule,
+        schedule: &DelaySchedule,
         sizes: (u64, u64),
-        bounds: (Lsn, Target),
+        bounds: (Lsn, RecoveryTarget),
         bytes_max: u64,
-    ) -> Result<(Cut, bool)> {
+    ) -> Result<(RestoreEnd, bool)> {
         scan::cut_after(self.reader(sizes), schedule.released, bounds, bytes_max, |lsn| {
             let file = self.segment(lsn, sizes.0);
             format!("{} is damaged at {lsn}; only `reinit` gets past it", file.display())
@@ -220,12 +234,15 @@ mod tests {
     fn an_unreadable_segment_is_neither_damage_nor_the_end_of_the_wal() {
         let pgdata = tempfile::tempdir().unwrap();
         let (store, sizes, target) =
-            (Store::of(pgdata.path()), (4096, 1024), Target::Lsn(Lsn(2048)));
+            (Store::of(pgdata.path()), (4096, 1024), RecoveryTarget::Lsn(Lsn(2048)));
         // Not even root can read a folder as a file.
         fs::create_dir_all(store.segment(Lsn::INVALID, sizes.0)).unwrap();
 
         let results = [
-            format!("{:?}", store.cut(&Schedule::default(), sizes, (Lsn(2048), target), u64::MAX)),
+            format!(
+                "{:?}",
+                store.cut(&DelaySchedule::default(), sizes, (Lsn(2048), target), u64::MAX)
+            ),
             format!("{:?}", scan::is_unchanged(store.reader(sizes), Lsn::INVALID, Lsn::INVALID)),
             format!(
                 "{:?}",

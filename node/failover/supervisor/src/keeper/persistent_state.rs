@@ -2,9 +2,9 @@
 
 use pgraft_failover::{Era, Lsn, Position, Timeline};
 
-use crate::directory::{Marker, Remembered};
+use crate::directory::{ExpectedDirectory, Marker};
 use crate::interface::Contents;
-use crate::wal::Wal;
+use crate::wal::WalHistory;
 
 /// The time until a failed write is repeated.
 const RETRY_MS: u64 = 500;
@@ -13,7 +13,7 @@ const POSITION_MS: u64 = 800;
 
 /// Whether the data directory can be started in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Condition {
+pub enum PgdataCondition {
     /// It can.
     #[default]
     Usable,
@@ -25,7 +25,7 @@ pub enum Condition {
 
 /// An accepted command that is not yet carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum PendingRequest {
     /// `pgraft failover reinit`.
     Reinit,
     /// `pgraft failover release`.
@@ -48,31 +48,31 @@ pub enum OldFiles {
 
 /// What survives the end of `pgraft run`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Notes {
+pub struct PersistentState {
     /// The marker of the last start.
     pub marker: Marker,
     /// The system identifier at the last start.
-    pub system: u64,
+    pub system_id: u64,
     /// What the data directory is known to contain.
     pub contents: Contents,
     /// Its WAL was flushed up to this position, which can lie inside of a record.
-    pub reached: Position,
+    pub flushed: Position,
     /// A quorum has had its WAL up to here.
-    pub quorum: Lsn,
+    pub commit_lsn: Lsn,
     /// The files that it has replaced.
     pub old_files: OldFiles,
     /// Whether a `reinit` has replaced those files. If they return, it is due again.
     pub are_old_files_damaged: bool,
     /// Whether it can be started.
-    pub condition: Condition,
+    pub condition: PgdataCondition,
     /// Whether it is a copy that has neither caught up nor been promoted.
     pub is_new_copy: bool,
     /// How far the WAL archive is complete.
     pub archived: Option<Position>,
     /// What the operator has asked for.
-    pub wish: Option<Wish>,
+    pub pending_request: Option<PendingRequest>,
     /// How often this server was appointed since it last knew of a primary that took commits.
-    pub failed_turns: u8,
+    pub failed_appointments: u8,
     /// One bit for each defect of the last primary that has served.
     pub usual_defects: u64,
     /// The era of the data directory.
@@ -83,7 +83,7 @@ pub struct Notes {
     pub discarded: Timeline,
 }
 
-impl Notes {
+impl PersistentState {
     /// The name of their writing in the status.
     pub const DESCRIPTION: &str = "the note about the data directory";
 
@@ -94,7 +94,7 @@ impl Notes {
 
     /// Whether the data directory can become the primary.
     pub fn is_usable(&self) -> bool {
-        (self.contents, self.condition) == (Contents::Complete, Condition::Usable)
+        (self.contents, self.condition) == (Contents::Complete, PgdataCondition::Usable)
     }
 
     /// Whether files that a `reinit` has replaced can still return.
@@ -102,73 +102,89 @@ impl Notes {
         self.are_old_files_damaged && self.old_files != OldFiles::Unneeded
     }
 
-    pub(super) fn remembered(&self) -> Remembered {
-        let Notes { marker, system, contents, reached, .. } = *self;
-        Remembered { marker, system, contents, reached }
+    pub(super) fn expected_directory(&self) -> ExpectedDirectory {
+        let PersistentState { marker, system_id: system, contents, flushed: reached, .. } = *self;
+        ExpectedDirectory { marker, system_id: system, contents, flushed: reached }
     }
 
     /// Whether a crash that leaves these notes instead of the `wanted` ones does no harm.
-    fn can_stand_for(&self, wanted: &Notes) -> bool {
-        let Notes { reached, quorum, archived, wish, failed_turns, usual_defects, .. } = *wanted;
-        let later = Notes { reached, quorum, archived, wish, failed_turns, usual_defects, ..*self };
+    fn can_stand_for(&self, wanted: &PersistentState) -> bool {
+        let PersistentState {
+            flushed: reached,
+            commit_lsn: quorum,
+            archived,
+            pending_request: wish,
+            failed_appointments: failed_turns,
+            usual_defects,
+            ..
+        } = *wanted;
+        let later = PersistentState {
+            flushed: reached,
+            commit_lsn: quorum,
+            archived,
+            pending_request: wish,
+            failed_appointments: failed_turns,
+            usual_defects,
+            ..*self
+        };
         // Without a position, the notes say that a copy has confirmed nothing.
-        let is_first = self.old_files == OldFiles::Aside && self.reached == Position::default();
-        (self.reached == reached || (self.reached < reached && !is_first)) && *wanted == later
+        let is_first = self.old_files == OldFiles::Aside && self.flushed == Position::default();
+        (self.flushed == reached || (self.flushed < reached && !is_first)) && *wanted == later
     }
 
     /// The WAL is flushed up to `end`. A later timeline of the `history` replaces a cut record, so
     /// the confirmation of that record no longer counts.
-    pub(super) fn reach(&mut self, end: Position, history: &Wal) {
-        if end.timeline > self.reached.timeline
-            && let Some(fork) = history.0.iter().find(|it| it.timeline == self.reached.timeline)
+    pub(super) fn on_flushed(&mut self, end: Position, history: &WalHistory) {
+        if end.timeline > self.flushed.timeline
+            && let Some(fork) = history.0.iter().find(|it| it.timeline == self.flushed.timeline)
         {
-            self.quorum = self.quorum.min(fork.lsn);
+            self.commit_lsn = self.commit_lsn.min(fork.lsn);
         }
-        self.reached = self.reached.max(end);
-        if !matches!(self.contents, Contents::Rewound(kept) if self.reached <= kept) {
+        self.flushed = self.flushed.max(end);
+        if !matches!(self.contents, Contents::Rewound(kept) if self.flushed <= kept) {
             self.old_files = OldFiles::Unneeded;
         }
     }
 
     /// The data directory may have any WAL.
     pub(super) fn forget_wal(&mut self) {
-        (self.contents, self.reached, self.quorum, self.old_files) = Default::default();
+        (self.contents, self.flushed, self.commit_lsn, self.old_files) = Default::default();
     }
 }
 
 /// One write runs at a time, and has the newest notes. So an older note never replaces a newer one.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
-    pub(super) wanted: Notes,
-    pub(super) stored: Notes,
+pub(super) struct StateWriter {
+    pub(super) latest: PersistentState,
+    pub(super) stored: PersistentState,
     /// Those of a write that runs or has failed. They may be on disk instead.
-    uncertain: Option<Notes>,
+    uncertain: Option<PersistentState>,
     is_writing: bool,
     retry_ms: u64,
     /// When the notes first differed from those of the last write.
     changed_ms: Option<u64>,
 }
 
-impl Ledger {
-    pub(super) fn new(stored: Notes) -> Ledger {
-        Ledger { wanted: stored, stored, ..Ledger::default() }
+impl StateWriter {
+    pub(super) fn new(stored: PersistentState) -> StateWriter {
+        StateWriter { latest: stored, stored, ..StateWriter::default() }
     }
 
     /// Whether only the positions have grown, and only a moment ago.
     pub(super) fn can_wait(&mut self, now_ms: u64) -> bool {
-        let (last, Notes { reached, quorum, .. }) =
-            (self.uncertain.unwrap_or(self.stored), self.wanted);
-        last != self.wanted
+        let (last, PersistentState { flushed: reached, commit_lsn: quorum, .. }) =
+            (self.uncertain.unwrap_or(self.stored), self.latest);
+        last != self.latest
             && now_ms < *self.changed_ms.get_or_insert(now_ms) + POSITION_MS
-            && self.wanted == Notes { reached, quorum, ..last }
+            && self.latest == PersistentState { flushed: reached, commit_lsn: quorum, ..last }
             && self.is_settled()
     }
 
-    pub(super) fn begin_write(&mut self, now_ms: u64) -> Option<Notes> {
-        if self.is_writing || now_ms < self.retry_ms || self.is_on_disk(|it| *it == self.wanted) {
+    pub(super) fn begin_write(&mut self, now_ms: u64) -> Option<PersistentState> {
+        if self.is_writing || now_ms < self.retry_ms || self.is_on_disk(|it| *it == self.latest) {
             return None;
         }
-        (self.is_writing, self.uncertain, self.changed_ms) = (true, Some(self.wanted), None);
+        (self.is_writing, self.uncertain, self.changed_ms) = (true, Some(self.latest), None);
         self.uncertain
     }
 
@@ -185,18 +201,18 @@ impl Ledger {
     }
 
     /// Whether a condition holds for all notes that a crash could leave.
-    pub(super) fn is_on_disk(&self, holds: impl Fn(&Notes) -> bool) -> bool {
+    pub(super) fn is_on_disk(&self, holds: impl Fn(&PersistentState) -> bool) -> bool {
         holds(&self.stored) && self.uncertain.iter().all(holds)
     }
 
     /// Whether a job may rely on the notes.
     pub(super) fn is_settled(&self) -> bool {
-        self.is_on_disk(|it| it.can_stand_for(&self.wanted))
+        self.is_on_disk(|it| it.can_stand_for(&self.latest))
     }
 
     /// Whether other servers may rely on them.
     pub(super) fn has_stored_contents(&self) -> bool {
-        self.is_on_disk(|it| it.contents == self.wanted.contents)
+        self.is_on_disk(|it| it.contents == self.latest.contents)
     }
 }
 
@@ -207,10 +223,10 @@ mod tests {
     #[test]
     fn a_slow_write_cannot_replace_a_later_note() {
         let (mut ledger, at) =
-            (Ledger::default(), |lsn| Some(Position { timeline: Timeline(1), lsn }));
-        ledger.wanted.archived = at(Lsn(9));
+            (StateWriter::default(), |lsn| Some(Position { timeline: Timeline(1), lsn }));
+        ledger.latest.archived = at(Lsn(9));
         assert!(ledger.begin_write(0).is_some());
-        ledger.wanted.archived = at(Lsn(5));
+        ledger.latest.archived = at(Lsn(5));
         assert_eq!(ledger.begin_write(0), None);
         ledger.end_write(0, true);
         assert_eq!(ledger.begin_write(0).unwrap().archived, at(Lsn(5)));
@@ -222,7 +238,7 @@ mod tests {
     #[test]
     fn a_confirmation_ends_with_its_timeline() {
         let at = |timeline, lsn| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) };
-        let history = Wal(vec![at(1, 50), at(2, 55), at(3, 70)]);
+        let history = WalHistory(vec![at(1, 50), at(2, 55), at(3, 70)]);
         for (reached, quorum, end, expected) in [
             (at(1, 90), 90, at(2, 52), 50),
             (at(1, 90), 90, at(3, 60), 50),
@@ -231,20 +247,24 @@ mod tests {
             (at(1, 90), 90, at(1, 95), 90),
             (Position::default(), 50, at(1, 20), 50),
         ] {
-            let mut notes = Notes { reached, quorum: Lsn(quorum), ..Notes::default() };
-            notes.reach(end, &history);
-            assert_eq!((notes.reached, notes.quorum), (end, Lsn(expected)), "from {reached:?}");
+            let mut notes = PersistentState {
+                flushed: reached,
+                commit_lsn: Lsn(quorum),
+                ..PersistentState::default()
+            };
+            notes.on_flushed(end, &history);
+            assert_eq!((notes.flushed, notes.commit_lsn), (end, Lsn(expected)), "from {reached:?}");
         }
     }
 
     #[test]
     fn a_failed_write_may_have_reached_the_disk() {
-        let mut ledger = Ledger::default();
-        ledger.wanted.contents = Contents::Complete;
+        let mut ledger = StateWriter::default();
+        ledger.latest.contents = Contents::Complete;
         assert!(ledger.begin_write(0).is_some());
         ledger.end_write(0, false);
-        ledger.wanted.contents = Contents::Blank;
+        ledger.latest.contents = Contents::Blank;
         assert!(!ledger.is_settled() && ledger.begin_write(1).is_none());
-        assert_eq!(ledger.begin_write(RETRY_MS), Some(Notes::default()));
+        assert_eq!(ledger.begin_write(RETRY_MS), Some(PersistentState::default()));
     }
 }

@@ -3,9 +3,9 @@
 use pgraft_failover::{Command, Epoch, Position, ServerId};
 
 use super::Keeper;
-use super::events::Goal;
-use super::job::{Job, Stop};
-use super::notes::{Condition, Notes, Wish};
+use super::events::KeeperRequest;
+use super::job::{Job, StopMode};
+use super::persistent_state::{PendingRequest, PersistentState, PgdataCondition};
 use crate::interface::Input;
 use crate::phase::Phase;
 use crate::release::has_all;
@@ -17,11 +17,11 @@ const REQUEST_MS: u64 = 4_000;
 const ELECTION_MS: u64 = 10_000;
 /// How long the end waits for a stop without progress, and for work that hangs.
 const END_MS: u64 = 80_000;
-const NOTES: &str = Notes::DESCRIPTION;
+const NOTES: &str = PersistentState::DESCRIPTION;
 const SEE_STATUS: &str = "see `pgraft failover status`";
 
 #[derive(Clone, Debug)]
-pub(super) enum Ending {
+pub(super) enum Shutdown {
     /// The primary of this epoch hands over first. It gives up at the time, which progress moves.
     HandingOver { epoch: Epoch, until_ms: u64 },
     /// No job begins but the stop.
@@ -30,86 +30,90 @@ pub(super) enum Ending {
 
 impl Keeper {
     /// The result of the program, when nothing is left to do.
-    pub fn result(&self) -> Option<Result<(), String>> {
-        let Some(Ending::Now { result, until_ms }) = &self.ending else { return None };
-        let is_busy = self.agenda.is_busy() || self.notes.is_writing() || self.leads();
+    pub fn exit_result(&self) -> Option<Result<(), String>> {
+        let Some(Shutdown::Now { result, until_ms }) = &self.shutdown else { return None };
+        let is_busy = self.jobs.is_busy() || self.persistent.is_writing() || self.gate_leads();
         (!is_busy || *until_ms <= self.now_ms).then(|| result.clone())
     }
 
-    pub(super) fn is_ending(&self) -> bool {
-        matches!(self.ending, Some(Ending::Now { .. }))
+    pub(super) fn is_shutting_down(&self) -> bool {
+        matches!(self.shutdown, Some(Shutdown::Now { .. }))
     }
 
     /// Whether it has left the cluster, or is about to.
     pub(super) fn is_leaving(&self) -> bool {
-        self.fate.is_some()
-            || self.notes.wanted.wish == Some(Wish::Release)
-            || self.agenda.current() == Some(Job::Abandon)
+        self.final_phase.is_some()
+            || self.persistent.latest.pending_request == Some(PendingRequest::Release)
+            || self.jobs.current() == Some(Job::Abandon)
     }
 
     /// Whether this wish survives a crash.
-    pub fn wishes(&self, wish: Wish) -> bool {
-        self.notes.wanted.wish == Some(wish) && self.notes.is_on_disk(|it| it.wish == Some(wish))
+    pub fn has_stored_request(&self, wish: PendingRequest) -> bool {
+        self.persistent.latest.pending_request == Some(wish)
+            && self.persistent.is_on_disk(|it| it.pending_request == Some(wish))
     }
 
-    pub(super) fn on_goal(&mut self, goal: Goal) -> Result<(), String> {
+    pub(super) fn on_request(&mut self, goal: KeeperRequest) -> Result<(), String> {
         let name = self.setup.name.clone();
         match goal {
-            Goal::CopyTurn(to) => self.grant_copy(to)?,
-            Goal::End(_) if self.ending.is_some() => {}
-            Goal::End(standbys) => self.hand_over_and_end(&standbys),
-            _ if self.ending.is_some() => return Err(format!("{name} is ending; start it again")),
-            Goal::Abandon if self.fate == Some(Phase::Abandoned) => {}
+            KeeperRequest::CopyTurn(to) => self.grant_copy(to)?,
+            KeeperRequest::ShutDown(_) if self.shutdown.is_some() => {}
+            KeeperRequest::ShutDown(standbys) => self.hand_over_and_end(&standbys),
+            _ if self.shutdown.is_some() => {
+                return Err(format!("{name} is ending; start it again"));
+            }
+            KeeperRequest::Abandon if self.final_phase == Some(Phase::Abandoned) => {}
             _ if self.is_leaving() => {
                 return Err(format!("{name} has left its cluster, or is leaving it; {SEE_STATUS}"));
             }
-            Goal::ReleasePrimary(_) | Goal::ReleaseStandby(_)
-                if self.operation().is_some() || self.is_outdated() =>
+            KeeperRequest::ReleasePrimary(_) | KeeperRequest::ReleaseStandby(_)
+                if self.operation().is_some() || self.is_in_other_era() =>
             {
                 return Err(format!("a restore or an upgrade has not ended; {SEE_STATUS}"));
             }
-            Goal::Reinit if self.changes_database() => {
+            KeeperRequest::Reinit if self.changes_database() => {
                 return Err(format!("{name} is changing its database; {SEE_STATUS}"));
             }
-            Goal::Restart => self.restart(),
-            Goal::Reinit if self.cluster.as_ref().map(|it| it.primary) == self.id => {
+            KeeperRequest::Restart => self.restart(),
+            KeeperRequest::Reinit if self.cluster.as_ref().map(|it| it.primary) == self.id => {
                 return Err(format!("{name} is no standby; {SEE_STATUS}"));
             }
-            Goal::Reinit => {
+            KeeperRequest::Reinit => {
                 self.inform("the operator has asked for a new copy");
-                self.notes.wanted.wish = Some(Wish::Reinit);
+                self.persistent.latest.pending_request = Some(PendingRequest::Reinit);
                 // The first look at the files may show that the server has left the cluster.
-                self.refill.is_urgent = self.agenda.current() != Some(Job::Examine);
+                self.resync.is_urgent = self.jobs.current() != Some(Job::InspectPgdata);
             }
-            Goal::ReleasePrimary(streaming) => self.release_primary(&streaming)?,
-            Goal::ReleaseStandby(last_record) => self.release_standby(last_record)?,
-            Goal::Abandon => {
-                let notes = self.notes.wanted;
-                let is_whole = notes.condition != Condition::Ruined && !self.is_missing();
+            KeeperRequest::ReleasePrimary(streaming) => self.release_primary(&streaming)?,
+            KeeperRequest::ReleaseStandby(last_record) => self.release_standby(last_record)?,
+            KeeperRequest::Abandon => {
+                let notes = self.persistent.latest;
+                let is_whole =
+                    notes.condition != PgdataCondition::Ruined && !self.was_pgdata_missing();
                 // A server that has lost its notes can still have the last database.
                 let is_known = notes.marker.starts > 0
-                    || (self.cluster.is_none() && self.run.system.is_some());
+                    || (self.cluster.is_none() && self.run.system_id.is_some());
                 if !is_whole || !is_known || self.phase() == Phase::Copying {
                     return Err(format!("{name} has no usable data; run this on another server"));
                 }
                 self.warn("this server abandons its cluster");
                 self.discard.has_all = self.takes_commits();
-                self.start_again(Stop::Fast);
-                (self.notes.wanted.wish, self.turn.returns) = (None, false);
-                self.agenda.next = Some(Job::Abandon);
+                self.start_again(StopMode::Fast);
+                (self.persistent.latest.pending_request, self.tenure.returns) = (None, false);
+                self.jobs.next = Some(Job::Abandon);
             }
         }
         Ok(())
     }
 
     fn restart(&mut self) {
-        let is_trial = self.plan.is_trying();
+        let is_trial = self.settings.is_trying();
         match self.phase() {
-            Phase::Primary => self.feed(Input::Renew),
+            Phase::Primary => self.step_supervisor(Input::RestartAsPrimary),
             Phase::Standby => {
                 let purpose = if is_trial { " for a trial" } else { "" };
                 self.inform(format!("restarting PostgreSQL{purpose}"));
-                self.start_again(Stop::Fast);
+                self.start_again(StopMode::Fast);
                 if !is_trial {
                     self.rollout.retry();
                 }
@@ -125,7 +129,8 @@ impl Keeper {
             return Err(format!("it takes no commits now; {SEE_STATUS}"));
         };
         let standbys = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
-        let far = standbys.filter(|(id, _)| !(self.is_near(**id) && streaming.contains(id)));
+        let far =
+            standbys.filter(|(id, _)| !(self.is_nearly_caught_up(**id) && streaming.contains(id)));
         if let Some((_, member)) = far.clone().find(|it| cluster.sites.delays.contains_key(it.0)) {
             let name = &member.name;
             return Err(format!(
@@ -141,14 +146,16 @@ impl Keeper {
                  up, or remove them from the cluster"
             ));
         }
-        self.stop_and_be_awaited(Stop::Last);
-        self.begin_release(Job::Seal(self.epoch()));
+        self.stop_and_be_awaited(StopMode::Last);
+        self.begin_release(Job::BecomeOnlyVoter(self.epoch()));
         Ok(())
     }
 
     fn release_standby(&mut self, last_record: Position) -> Result<(), String> {
         let end = self.run.flushed;
-        if !has_all(end, last_record) || self.notes.wanted.wish.is_some() || self.damage().is_some()
+        if !has_all(end, last_record)
+            || self.persistent.latest.pending_request.is_some()
+            || self.wal_damage().is_some()
         {
             let lsn = last_record.lsn;
             return Err(format!(
@@ -157,29 +164,31 @@ impl Keeper {
                  directory by a copy"
             ));
         }
-        self.start_again(Stop::Last);
+        self.start_again(StopMode::Last);
         self.begin_release(Job::Release(end));
         Ok(())
     }
 
     fn begin_release(&mut self, job: Job) {
         self.inform("PostgreSQL stops for its release");
-        (self.notes.wanted.wish, self.agenda.next) = (Some(Wish::Release), Some(job));
+        (self.persistent.latest.pending_request, self.jobs.next) =
+            (Some(PendingRequest::Release), Some(job));
     }
 
     pub(super) fn on_stored(&mut self, result: Result<(), String>) {
-        self.notes.end_write(self.now_ms, result.is_ok());
+        self.persistent.end_write(self.now_ms, result.is_ok());
         if let Err(why) = &result {
-            let stored = self.notes.stored;
-            let is_accepted = stored.wish.is_some() || stored.keeps_damaged_files();
-            let is_new = |wish: &mut Wish| *wish == Wish::Reinit && !is_accepted;
-            if self.notes.wanted.wish.take_if(is_new).is_some() {
+            let stored = self.persistent.stored;
+            let is_accepted = stored.pending_request.is_some() || stored.keeps_damaged_files();
+            let is_new =
+                |wish: &mut PendingRequest| *wish == PendingRequest::Reinit && !is_accepted;
+            if self.persistent.latest.pending_request.take_if(is_new).is_some() {
                 self.record_failure("reinit", why);
-            } else if self.agenda.next.is_some() && !self.notes.is_settled() {
+            } else if self.jobs.next.is_some() && !self.persistent.is_settled() {
                 self.on_stuck(format!("{NOTES} has failed: {why}"));
             }
         }
-        self.on_tried(NOTES, result);
+        self.on_work_result(NOTES, result);
     }
 
     fn hand_over_and_end(&mut self, standbys: &[ServerId]) {
@@ -190,48 +199,52 @@ impl Keeper {
         // A successor opens at once. After a plain stop, it would wait for the intact voter.
         let to = to.filter(|id| !self.is_second_best(*id));
         if to.is_none() || self.is_leaving() {
-            return self.end(Ok(()));
+            return self.shut_down(Ok(()));
         }
         let epoch = self.epoch();
         self.orders.commands.push(Command::Switch { epoch, to });
-        self.ending = Some(Ending::HandingOver { epoch, until_ms: self.now_ms + REQUEST_MS });
+        self.shutdown = Some(Shutdown::HandingOver { epoch, until_ms: self.now_ms + REQUEST_MS });
     }
 
-    pub(super) fn end(&mut self, result: Result<(), String>) {
-        if !self.is_ending() {
-            self.halt(Stop::Fast);
-            (self.refill.kind, self.turn.returns) = (None, false);
-            self.ending = Some(Ending::Now { result, until_ms: self.now_ms + END_MS });
+    pub(super) fn shut_down(&mut self, result: Result<(), String>) {
+        if !self.is_shutting_down() {
+            self.stop_postgres(StopMode::Fast);
+            (self.resync.kind, self.tenure.returns) = (None, false);
+            self.shutdown = Some(Shutdown::Now { result, until_ms: self.now_ms + END_MS });
         }
     }
 
     /// The end of the program would kill a shutdown that still writes.
     pub(super) fn prolong_end(&mut self) {
-        if let Some(Ending::Now { until_ms, .. }) = &mut self.ending {
+        if let Some(Shutdown::Now { until_ms, .. }) = &mut self.shutdown {
             *until_ms = self.now_ms + END_MS;
         }
     }
 
-    pub(super) fn pursue_goals(&mut self) {
-        let (epoch, until_ms) = match self.ending {
-            None if !self.is_leaving() && !self.is_outdated() => return self.pursue_copy(),
-            Some(Ending::HandingOver { epoch, until_ms }) => (epoch, until_ms),
+    pub(super) fn advance_requests(&mut self) {
+        let (epoch, until_ms) = match self.shutdown {
+            None if !self.is_leaving() && !self.is_in_other_era() => {
+                return self.begin_copy_if_due();
+            }
+            Some(Shutdown::HandingOver { epoch, until_ms }) => (epoch, until_ms),
             _ => return,
         };
         let successor = self.cluster.as_ref().and_then(|cluster| cluster.successor);
-        let until_ms = match self.agenda.running() {
+        let until_ms = match self.jobs.running() {
             Some((Job::Stop(_), since_ms)) if self.handed_over.is_some() => {
                 self.now_ms.min(since_ms + END_MS) + ELECTION_MS
             }
-            _ if successor.is_some_and(|id| self.is_near(id)) => self.now_ms + REQUEST_MS,
+            _ if successor.is_some_and(|id| self.is_nearly_caught_up(id)) => {
+                self.now_ms + REQUEST_MS
+            }
             _ => until_ms,
         };
-        self.ending = Some(Ending::HandingOver { epoch, until_ms });
+        self.shutdown = Some(Shutdown::HandingOver { epoch, until_ms });
         if epoch != self.epoch() || until_ms <= self.now_ms {
-            if self.leads() {
+            if self.gate_leads() {
                 self.warn("stopping without a switchover, which needs a majority and a standby");
             }
-            self.end(Ok(()));
+            self.shut_down(Ok(()));
         }
     }
 }

@@ -3,13 +3,13 @@
 
 use std::cell::{Cell, RefCell};
 
-use pgraft_run_types::control::Defect;
+use pgraft_run_types::status::Defect;
 use tokio::time::Instant;
 
 use crate::hub::Hub;
 
 /// The last results of the periodic checks. Only `duties` writes them.
-pub(crate) struct Observations {
+pub(crate) struct CheckResults {
     hub: &'static Hub,
     /// What this server lacks to serve all databases.
     pub(crate) defects: RefCell<Vec<Defect>>,
@@ -25,9 +25,9 @@ pub(crate) struct Observations {
     pub(crate) led_at: Cell<Option<Instant>>,
 }
 
-impl Observations {
-    pub(crate) fn new(hub: &'static Hub) -> Observations {
-        Observations {
+impl CheckResults {
+    pub(crate) fn new(hub: &'static Hub) -> CheckResults {
+        CheckResults {
             hub,
             defects: RefCell::default(),
             holders: RefCell::default(),

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pgraft_failover::{Epoch, Position, ServerId};
 
 use super::Keeper;
-use super::job::{Job, Stop};
+use super::job::{Job, StopMode};
 use super::progress::STUCK_MS;
 use crate::health::Probe;
 use crate::interface::Input;
@@ -29,7 +29,7 @@ const STEP_REPORT_MS: u64 = 3_000;
 const STEP: &str = "the work as the primary";
 
 #[derive(Debug, Default)]
-pub(super) struct Turn {
+pub(super) struct Tenure {
     /// The last epoch in which this process was appointed, and the time.
     pub(super) epoch: Epoch,
     pub(super) since_ms: u64,
@@ -51,7 +51,7 @@ pub(super) struct Turn {
     slow_stop_ms: u64,
 }
 
-impl Turn {
+impl Tenure {
     pub(super) fn on_answer(&mut self, from: ServerId, now_ms: u64) {
         self.standbys.entry(from).or_default().1 = now_ms;
     }
@@ -72,60 +72,64 @@ impl Turn {
 impl Keeper {
     /// What a server that sends no pulses tells the standbys of its last epoch as the primary:
     /// [`Input::Promoting`], [`Input::Resigned`] or nothing.
-    pub fn sign(&self) -> Option<Input> {
-        let epoch = self.turn.epoch;
-        if epoch == Epoch(0) || self.leads() {
+    pub fn announcement(&self) -> Option<Input> {
+        let epoch = self.tenure.epoch;
+        if epoch == Epoch(0) || self.gate_leads() {
             None
         } else if self.is_awaited() {
-            (!self.ailments().hangs && self.stuck().is_none()).then_some(Input::Promoting(epoch))
+            (!self.health_problems().hangs && self.stuck().is_none())
+                .then_some(Input::Promoting(epoch))
         } else {
-            (self.lent_ms() == 0 || epoch != self.epoch()).then_some(Input::Resigned(epoch))
+            (self.read_lease_ms() == 0 || epoch != self.epoch()).then_some(Input::Resigned(epoch))
         }
     }
 
     pub(super) fn is_awaited(&self) -> bool {
-        self.turn.epoch == self.epoch() && (self.run.is_appointed || self.turn.returns)
+        self.tenure.epoch == self.epoch() && (self.run.is_appointed || self.tenure.returns)
     }
 
     fn stuck(&self) -> Option<&str> {
-        let (what, at_ms) = self.turn.stuck.as_ref()?;
-        (self.turn.since_ms + STEP_REPORT_MS..at_ms + STEP_REPORT_MS)
+        let (what, at_ms) = self.tenure.stuck.as_ref()?;
+        (self.tenure.since_ms + STEP_REPORT_MS..at_ms + STEP_REPORT_MS)
             .contains(&self.now_ms)
             .then_some(what)
     }
 
     pub(super) fn on_stuck(&mut self, what: String) {
-        use Job::{Configure, Examine, LowerLimits, ReadWal, Start};
-        if let Some(Examine | Configure(_) | Start(_) | ReadWal | LowerLimits) =
-            self.agenda.current()
+        use Job::{Configure, InspectPgdata, LowerLimits, ReadWal, Start};
+        if let Some(InspectPgdata | Configure(_) | Start(_) | ReadWal | LowerLimits) =
+            self.jobs.current()
         {
             self.give_up_restart(&what);
         }
-        self.turn.stuck = Some((what, self.now_ms));
+        self.tenure.stuck = Some((what, self.now_ms));
     }
 
-    pub(super) fn begin_turn(&mut self) {
-        let stalls = self.turn.stalls;
-        self.turn = Turn { epoch: self.epoch(), since_ms: self.now_ms, stalls, ..Turn::default() };
-        (self.run.is_appointed, self.ladder.has_restarted) = (true, false);
+    pub(super) fn begin_tenure(&mut self) {
+        let stalls = self.tenure.stalls;
+        self.tenure =
+            Tenure { epoch: self.epoch(), since_ms: self.now_ms, stalls, ..Tenure::default() };
+        (self.run.is_appointed, self.escalation.has_restarted) = (true, false);
         self.failures.forget_other_work();
         // It is counted in advance, because the turn can end with a crash.
-        self.notes.wanted.failed_turns = self.notes.wanted.failed_turns.saturating_add(1);
+        self.persistent.latest.failed_appointments =
+            self.persistent.latest.failed_appointments.saturating_add(1);
     }
 
     /// Stops a primary that no standby is to replace. A crash or a failure ends their wait.
-    pub(super) fn stop_and_be_awaited(&mut self, how: Stop) {
-        self.halt(how);
-        (self.turn.returns, self.notes.wanted.failed_turns) = (true, 0);
+    pub(super) fn stop_and_be_awaited(&mut self, how: StopMode) {
+        self.stop_postgres(how);
+        (self.tenure.returns, self.persistent.latest.failed_appointments) = (true, 0);
     }
 
     /// The supervisor has ended the role.
-    pub(super) fn end_turn(&mut self) {
-        match self.obstacle().or(self.sickness()).or(self.stuck()).map(str::to_owned) {
+    pub(super) fn end_tenure(&mut self) {
+        match self.promotion_obstacle().or(self.failed_probe()).or(self.stuck()).map(str::to_owned)
+        {
             Some(why) => self.step_back(&why),
             None => {
                 self.warn("another appointment has ended this server's time as the primary");
-                self.start_again(Stop::Immediate);
+                self.start_again(StopMode::Immediate);
             }
         }
     }
@@ -134,50 +138,52 @@ impl Keeper {
         self.failures.overcome(STEP);
         let causes = Vec::from_iter([why].into_iter().chain(self.failures()));
         self.record_failure(STEP, &format!("it resigns, because {}", causes.join("; ")));
-        self.notes.wanted.failed_turns = self.notes.wanted.failed_turns.max(1);
+        self.persistent.latest.failed_appointments =
+            self.persistent.latest.failed_appointments.max(1);
         // A checkpoint could remove WAL that the rewind needs.
-        self.start_again(Stop::Immediate);
+        self.start_again(StopMode::Immediate);
     }
 
     /// Whether it states its position as unfit, so that another server is appointed if one can be.
-    pub fn yields(&self) -> bool {
-        let turns = self.notes.wanted.failed_turns.max(self.stands_back().into());
+    pub fn defers_to_others(&self) -> bool {
+        let turns = self.persistent.latest.failed_appointments.max(self.stands_back().into());
         let (Some(cluster), 1..) = (&self.cluster, turns) else {
             return false;
         };
         let limit_ms = YIELD_MS << (turns - 1).min(4);
         let has_choice = cluster.rule.standbys > 0 && !cluster.paused;
-        has_choice && !self.run.is_appointed && self.turn.yielded < (cluster.epoch, limit_ms)
+        has_choice && !self.run.is_appointed && self.tenure.yielded < (cluster.epoch, limit_ms)
     }
 
-    pub(super) fn judge_turn(&mut self, ms: u32) {
+    pub(super) fn check_tenure(&mut self, ms: u32) {
         self.judge_service(ms);
         self.hurry_stop();
         let (Some(cluster), Some(id)) = (&self.cluster, self.id) else { return };
-        if cluster.left(id).is_some() {
-            let (epoch, so_far_ms) = self.turn.yielded.max((cluster.epoch, 0));
-            let all_have_left = cluster.rule.voters.iter().all(|id| cluster.left(*id).is_some());
+        if cluster.leave_report(id).is_some() {
+            let (epoch, so_far_ms) = self.tenure.yielded.max((cluster.epoch, 0));
+            let all_have_left =
+                cluster.rule.voters.iter().all(|id| cluster.leave_report(*id).is_some());
             let ms = if all_have_left { u32::MAX } else { ms };
-            self.turn.yielded = (epoch, so_far_ms.saturating_add(ms));
+            self.tenure.yielded = (epoch, so_far_ms.saturating_add(ms));
         }
         // A primary with a failed disk gets no answers while its standbys wait to take over.
         if !self.can_be_replaced(cluster.failover_after_ms + STALL_MS / 2) {
-            self.health.answered(Probe::Tables);
-            self.health.answered(Probe::Fork);
+            self.health.on_probe_success(Probe::Tables);
+            self.health.on_probe_success(Probe::Fork);
         }
-        if self.phase() != Phase::Primary || self.durable() >= self.run.flushed.lsn {
-            self.turn.stalled_ms = 0;
+        if self.phase() != Phase::Primary || self.commit_lsn() >= self.run.flushed.lsn {
+            self.tenure.stalled_ms = 0;
         } else if self.can_be_replaced(cluster.failover_after_ms) && !self.are_standbys_slow() {
-            self.turn.stalled_ms += ms;
+            self.tenure.stalled_ms += ms;
         }
         // The primary of two voters must first get the time to continue alone.
         let factor = if cluster.rule.voters.len() == 2 { 3 } else { 1 };
-        if self.notes.wanted.failed_turns == 0 {
-            self.turn.stalls = 0;
+        if self.persistent.latest.failed_appointments == 0 {
+            self.tenure.stalls = 0;
         }
-        let limit_ms = STALL_MS << self.turn.stalls.min(DOUBLINGS_MAX);
-        if self.turn.stalled_ms > limit_ms.max(factor * cluster.failover_after_ms) {
-            self.turn.stalls += 1;
+        let limit_ms = STALL_MS << self.tenure.stalls.min(DOUBLINGS_MAX);
+        if self.tenure.stalled_ms > limit_ms.max(factor * cluster.failover_after_ms) {
+            self.tenure.stalls += 1;
             self.step_back("it gets no commit acknowledged although its standbys answer");
         }
     }
@@ -186,52 +192,54 @@ impl Keeper {
     /// blank one does not count for an appointment, so too many of them would leave no primary.
     fn can_be_replaced(&self, within_ms: u32) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|it| !it.paused) else { return false };
-        let standbys = cluster.rule.voters.iter().filter_map(|id| self.turn.standbys.get(id));
+        let standbys = cluster.rule.voters.iter().filter_map(|id| self.tenure.standbys.get(id));
         let answering = standbys.filter(|(_, at_ms)| self.now_ms < at_ms + u64::from(within_ms));
         answering.count() + cluster.rule.standbys >= cluster.rule.voters.len()
-            && cluster.rule.voters.intersection(&self.turn.blank).count() <= cluster.rule.standbys
+            && cluster.rule.voters.intersection(&self.tenure.blank).count() <= cluster.rule.standbys
     }
 
     fn judge_service(&mut self, ms: u32) {
         let is_open = self.takes_commits();
-        match (std::mem::replace(&mut self.turn.was_open, is_open), is_open) {
+        match (std::mem::replace(&mut self.tenure.was_open, is_open), is_open) {
             (false, true) => {
                 self.inform("this server is the primary, and takes commits");
                 self.on_working();
             }
-            (true, true) => self.turn.served_ms = self.turn.served_ms.saturating_add(ms),
+            (true, true) => self.tenure.served_ms = self.tenure.served_ms.saturating_add(ms),
             (true, false) if self.phase() == Phase::Primary => {
-                let why = self.sickness().unwrap_or("too few standbys answer");
+                let why = self.failed_probe().unwrap_or("too few standbys answer");
                 self.warn(format!("the primary is closed, because {why}"));
             }
             (_, false) => {}
         }
-        if is_open && self.turn.served_ms >= PROOF_MS {
-            self.notes.wanted.failed_turns = 0;
+        if is_open && self.tenure.served_ms >= PROOF_MS {
+            self.persistent.latest.failed_appointments = 0;
         }
     }
 
     /// The limit doubles each time, because a rewind needs one clean shutdown.
     fn hurry_stop(&mut self) {
-        let Some((Job::Stop(Stop::Fast | Stop::Patient), since_ms)) = self.agenda.running() else {
+        let Some((Job::Stop(StopMode::Fast | StopMode::Patient), since_ms)) = self.jobs.running()
+        else {
             return;
         };
         if self.is_only_slow() {
-            self.turn.slow_stop_ms = self.now_ms;
+            self.tenure.slow_stop_ms = self.now_ms;
         }
         // The process that has held up a standby also holds up its shutdown.
-        let is_remedy = self.ladder.has_restarted && self.agenda.next == Some(Job::Examine);
-        let served_ms = self.served.filter(|_| !is_remedy).map_or(0, |(_, at_ms)| at_ms);
+        let is_remedy = self.escalation.has_restarted && self.jobs.next == Some(Job::InspectPgdata);
+        let served_ms = self.last_serving.filter(|_| !is_remedy).map_or(0, |(_, at_ms)| at_ms);
         let is_needed = (is_remedy || self.id.is_some_and(|id| self.is_voter(id)))
-            && self.agenda.next.is_some_and(|it| !matches!(it, Job::Release(_)))
-            && self.fate.is_none();
-        let limit_ms = u64::from(STUCK_MS) << self.turn.hurried_stops.min(DOUBLINGS_MAX);
-        if is_needed && self.now_ms > since_ms.max(served_ms).max(self.turn.slow_stop_ms) + limit_ms
+            && self.jobs.next.is_some_and(|it| !matches!(it, Job::Release(_)))
+            && self.final_phase.is_none();
+        let limit_ms = u64::from(STUCK_MS) << self.tenure.hurried_stops.min(DOUBLINGS_MAX);
+        if is_needed
+            && self.now_ms > since_ms.max(served_ms).max(self.tenure.slow_stop_ms) + limit_ms
         {
             self.warn("PostgreSQL is slow to stop, and makes no progress; ending it at once");
-            self.turn.hurried_stops += 1;
-            self.refill.was_hurried = self.turn.hurried_stops <= DOUBLINGS_MAX;
-            self.agenda.stop(Stop::Immediate);
+            self.tenure.hurried_stops += 1;
+            self.resync.was_hurried = self.tenure.hurried_stops <= DOUBLINGS_MAX;
+            self.jobs.stop(StopMode::Immediate);
         }
     }
 }

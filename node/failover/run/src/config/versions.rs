@@ -5,9 +5,10 @@ use std::path::PathBuf;
 
 use pgraft_failover::Settings;
 use pgraft_run_types::config;
-use pgraft_run_types::control::{FOLDER, Postgres};
+use pgraft_run_types::control::FOLDER;
+use pgraft_run_types::status::PostgresStatus;
 use pgraft_supervisor::keeper::{JobId, Keeper};
-use pgraft_supervisor::rollout::{Rollout, Stored};
+use pgraft_supervisor::rollout::{Rollout, StoredVersions};
 use serde::{Deserialize, Serialize};
 
 use super::rules::Sharing;
@@ -17,13 +18,13 @@ use crate::options::Options;
 pub(super) const HBA: &str = config::RULES[0];
 
 #[derive(Deserialize, Serialize)]
-struct File {
+struct VersionsFile {
     good: (u64, Settings),
     started: (u64, Settings),
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct Kept {
+pub(crate) struct KnownVersions {
     /// The stored versions, the written and the accepted one, and the one that was read last.
     pub(super) versions: BTreeMap<u64, Settings>,
     /// Whether the file exists. Until then, none of PostgreSQL's files is touched.
@@ -35,35 +36,47 @@ pub(crate) struct Kept {
     /// A version that has failed, and its `pg_hba`, which is used until PostgreSQL stops.
     pub(super) rescued: Option<(u64, String)>,
     /// With the start and the reload after which it was read.
-    pub(super) inspected: Option<((JobId, u64), Postgres)>,
+    pub(super) inspected: Option<((JobId, u64), PostgresStatus)>,
 }
 
 pub(super) fn path(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("settings")
 }
 
-impl Kept {
+impl KnownVersions {
     /// A file that cannot be used counts as missing, because the machine has the same settings.
-    pub(crate) fn read(options: &Options) -> (Kept, Stored) {
+    pub(crate) fn read(options: &Options) -> (KnownVersions, StoredVersions) {
         let loaded = files::load(&path(options), "the settings are fetched again");
-        let Ok(Some(File { good, started })) = loaded.inspect_err(|why| tracing::warn!("{why}"))
+        let Ok(Some(VersionsFile { good, started })) =
+            loaded.inspect_err(|why| tracing::warn!("{why}"))
         else {
             let versions = BTreeMap::from([Default::default()]);
-            return (Kept { versions, ..Kept::default() }, Stored::default());
+            return (
+                KnownVersions { versions, ..KnownVersions::default() },
+                StoredVersions::default(),
+            );
         };
-        let stored = Stored { good: good.0, started: started.0 };
-        (Kept { versions: [good, started].into(), is_used: true, ..Kept::default() }, stored)
+        let stored = StoredVersions { good: good.0, started: started.0 };
+        (
+            KnownVersions {
+                versions: [good, started].into(),
+                is_used: true,
+                ..KnownVersions::default()
+            },
+            stored,
+        )
     }
 
-    pub(super) fn text(&self, Stored { good, started }: Stored) -> String {
+    pub(super) fn text(&self, StoredVersions { good, started }: StoredVersions) -> String {
         let [good, started] = [good, started].map(|it| (it, self.versions[&it].clone()));
-        serde_json::to_string(&File { good, started }).expect("JSON has all its types")
+        serde_json::to_string(&VersionsFile { good, started }).expect("JSON has all its types")
     }
 
     pub(super) fn learn(&mut self, keeper: &Keeper, number: u64, settings: Settings) {
-        let Rollout { stored: Stored { good, started }, written, .. } = *keeper.rollout();
-        self.versions
-            .retain(|known, _| [good, started, written, keeper.plan().accepted].contains(known));
+        let Rollout { stored: StoredVersions { good, started }, written, .. } = *keeper.rollout();
+        self.versions.retain(|known, _| {
+            [good, started, written, keeper.settings_state().accepted].contains(known)
+        });
         self.versions.insert(number, settings);
     }
 
@@ -76,7 +89,7 @@ impl Kept {
 
     /// What the accepted version would change, if it has failed here.
     pub(super) fn failed(&self, keeper: &Keeper) -> Option<config::Changes> {
-        let (rollout, accepted) = (keeper.rollout(), keeper.plan().accepted);
+        let (rollout, accepted) = (keeper.rollout(), keeper.settings_state().accepted);
         let wanted = rollout.failure(accepted).and(self.versions.get(&accepted))?;
         let used = rollout.stored.good.min(rollout.written);
         Some(config::changes(&self.with_rescued(used, self.versions.get(&used)?.clone()), wanted))
@@ -102,8 +115,8 @@ impl Kept {
 
     /// The cluster's `fresh_reads`. A start with older settings does not change it.
     pub(super) fn fresh_reads(&self, rollout: &Rollout) -> Option<bool> {
-        let Rollout { stored: Stored { good, .. }, written, .. } = *rollout;
+        let Rollout { stored: StoredVersions { good, .. }, written, .. } = *rollout;
         let settings = self.versions.get(&written.max(good)).or(self.versions.get(&good))?;
-        config::switch(settings.get(config::FRESH_READS)?)
+        config::parse_bool(settings.get(config::FRESH_READS)?)
     }
 }

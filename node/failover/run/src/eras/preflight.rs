@@ -5,25 +5,25 @@ use pgraft_client::report::Report;
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Era, EraInfo, Lsn};
 
-use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
+use pgraft_supervisor::operator::{Findings, Inquiry, TakeOverReport};
 
 use super::{PORT, Staging, catch_up, tails, times, upgrade};
+use crate::check_results::CheckResults;
 use crate::directory::{WAL, contents};
+use crate::error::{Result, retryable};
 use crate::files::{self, megabytes};
 use crate::hub::Hub;
 use crate::layout::{self, Layout};
 use crate::link::status;
 use crate::node::reaches_leader;
-use crate::observations::Observations;
 use crate::options::Options;
 use crate::postgres::children::{WRITER, run_reading, run_tool};
 use crate::postgres::programs::Programs;
-use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
-use crate::postgres::timelines::Timelines;
+use crate::postgres::settings::{ConfiguredSettings, PRELOAD, with_pgraft};
+use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::{logical, scan};
-use crate::scope::{self, aside, in_time};
-use crate::trouble::{Result, passing};
-use crate::{config, generation, shelves, sql};
+use crate::scope::{self, run_blocking, with_timeout};
+use crate::{config, era_folders, generation, sql};
 
 /// The shelf of a rehearsal. No era has this number.
 const SCRATCH: Era = Era(1);
@@ -46,7 +46,7 @@ const SLOTS: &str = "SELECT json_build_object(
 
 pub(crate) async fn answer(
     hub: &Hub,
-    observations: &Observations,
+    observations: &CheckResults,
     staging: &Staging,
     inquiry: Inquiry,
 ) -> Findings {
@@ -62,16 +62,17 @@ pub(crate) async fn answer(
 
 async fn inquire(
     hub: &Hub,
-    observations: &Observations,
+    observations: &CheckResults,
     staging: &Staging,
     inquiry: Inquiry,
     found: &mut Findings,
 ) -> Result<()> {
-    let (options, leads, own) = (hub.options, hub.keeper().leads(), hub.keeper().notes());
+    let (options, leads, own) =
+        (hub.options, hub.keeper().gate_leads(), hub.keeper().persistent_state());
     if matches!(inquiry, Inquiry::Slots | Inquiry::Upgrade { .. })
-        || (leads && inquiry == Inquiry::Tails)
+        || (leads && inquiry == Inquiry::WalTails)
     {
-        *found = sql::glance(hub, None, SLOTS).await?.or_else(|it| passing(it.text))?;
+        *found = sql::query_json(hub, None, SLOTS).await?.or_else(|it| retryable(it.text))?;
     }
     match inquiry {
         Inquiry::Slots => Ok(()),
@@ -81,37 +82,39 @@ async fn inquire(
         Inquiry::Programs(bindir) => {
             Programs::at(bindir.as_ref()).await.map(|it| found.major = it.major())
         }
-        Inquiry::Legacy => {
-            found.legacy = legacy(hub, observations).await;
+        Inquiry::TakeOverReport => {
+            found.take_over = take_over_report(hub, observations).await;
             Ok(())
         }
         // The commit shows that the archive has all earlier ones.
-        Inquiry::Archive => {
+        Inquiry::SwitchWal => {
             let switch = format!("BEGIN; {}; COMMIT; SELECT pg_switch_wal()", sql::FLUSH);
             sql::row(hub, &switch).await.map(|row| found.end = Lsn::parse(&row.concat()))
         }
-        Inquiry::Tails => {
+        Inquiry::WalTails => {
             found.archives_always = staging.config.setting("archive_mode").await? == "always";
-            tails::all(hub, staging).await.map(|all| found.tails = all)
+            tails::all(hub, staging).await.map(|all| found.wal_tails = all)
         }
         Inquiry::ArchiveRest { era, from, with_last } => {
             let result = tails::archive(hub, staging, era, from, with_last).await;
-            tails::all(hub, staging).await.map(|all| found.tails = all).and(result)
+            tails::all(hub, staging).await.map(|all| found.wal_tails = all).and(result)
         }
         Inquiry::ArchiveEnd => catch_up::survey(hub, staging, found).await,
         Inquiry::CatchUp(end) => catch_up::fetch(hub, staging, end, found).await,
         Inquiry::Restore => check_shelf(hub),
         Inquiry::Undo(era) => {
-            let known = shelves::installations(options)?.remove(&era.number);
-            let old =
-                shelves::programs(options, Some(&known.unwrap_or((era.major, era.bindir.into()))))
-                    .await?;
-            let shelf = layout::shelf(&options.pgdata, era.number);
+            let known = era_folders::installations(options)?.remove(&era.number);
+            let old = era_folders::programs(
+                options,
+                Some(&known.unwrap_or((era.major, era.bindir.into()))),
+            )
+            .await?;
+            let shelf = layout::era_folder(&options.pgdata, era.number);
             found.slots.extend(logical::names(&shelf)?.into_iter().map(|name| (name, true, false)));
             if own.era == era.number {
                 found.note_former(own, true);
-            } else if let Some(notes) = shelves::notes_of(options, era.number)? {
-                found.note_former(notes, shelves::has_files(options, era.number)?);
+            } else if let Some(notes) = era_folders::stored_state(options, era.number)? {
+                found.note_former(notes, era_folders::has_files(options, era.number)?);
             }
             found.is_unchanged = leads
                 && era.major < hub.programs.major()
@@ -119,7 +122,7 @@ async fn inquire(
             if old.major() != hub.programs.major() {
                 check_own_settings(hub.options, &old).await?;
             }
-            let accepted = hub.keeper().plan().accepted;
+            let accepted = hub.keeper().settings_state().accepted;
             config::writing::check(
                 &old,
                 options,
@@ -140,17 +143,17 @@ async fn inquire(
 }
 
 /// What this server could contribute to a take-over.
-pub(crate) async fn legacy(hub: &Hub, observations: &Observations) -> Legacy {
+pub(crate) async fn take_over_report(hub: &Hub, observations: &CheckResults) -> TakeOverReport {
     const LAST_COMMIT: &str = "SELECT coalesce(pg_last_xact_replay_timestamp()::text, '')";
-    let commit = in_time(status::COMMAND_LIMIT, sql::row(hub, LAST_COMMIT)).await;
+    let commit = with_timeout(status::COMMAND_LIMIT, sql::row(hub, LAST_COMMIT)).await;
     let mut report = Report::default();
-    if hub.transition().is_none() {
+    if hub.take_over_state().is_none() {
         report = hub.node.report(Op::Status).await.unwrap_or_default();
     } else if let Ok(Some(keys)) = generation::keys(hub.options) {
         report.applied_index = keys.applied;
     }
     let keeper = hub.keeper();
-    Legacy {
+    TakeOverReport {
         last_commit: commit.unwrap_or_default().concat(),
         last_pulse: keeper.last_pulse().zip(keeper.silence_ms()),
         applied: report.applied_index,
@@ -161,28 +164,33 @@ pub(crate) async fn legacy(hub: &Hub, observations: &Observations) -> Legacy {
 
 /// The server keeps its configuration files when it returns to another version.
 async fn check_own_settings(options: &Options, other: &Programs) -> Result<()> {
-    let Err(why) = Configured::read(other, options).await else { return Ok(()) };
+    let Err(why) = ConfiguredSettings::read(other, options).await else { return Ok(()) };
     let major = other.major();
-    passing(format!("PostgreSQL {major} rejects the settings of this server; correct them: {why}"))
+    retryable(format!(
+        "PostgreSQL {major} rejects the settings of this server; correct them: {why}"
+    ))
 }
 
 /// Whether no client has changed the database since its upgrade.
 pub(crate) async fn is_unchanged(options: &Options, programs: &Programs) -> Result<bool> {
     let control = programs.control_data(&options.pgdata).await?;
-    let timelines = Timelines::of(&options.pgdata);
+    let timelines = TimelineFiles::of(&options.pgdata);
     let end =
         pgraft_failover::Position { timeline: timelines.newest()?, lsn: control.checkpoint_lsn() };
     let (reader, start) =
         (timelines.reader(end.timeline, control.sizes())?, timelines.wal(end)?.0[0].lsn);
-    aside(move || scan::is_unchanged(reader, start, end.lsn)).await
+    run_blocking(move || scan::is_unchanged(reader, start, end.lsn)).await
 }
 
 /// Fails if the data directory would be mixed with other files on its shelf.
 pub(crate) fn check_shelf(hub: &Hub) -> Result<()> {
-    let (own, era) = (Layout::recall(hub.options, hub.programs.major())?, hub.keeper().notes().era);
-    for folder in own.links.values().chain([&hub.options.pgdata]).map(|it| layout::shelf(it, era)) {
+    let (own, era) =
+        (Layout::recall(hub.options, hub.programs.major())?, hub.keeper().persistent_state().era);
+    for folder in
+        own.links.values().chain([&hub.options.pgdata]).map(|it| layout::era_folder(it, era))
+    {
         if !files::names(&folder)?.is_empty() {
-            return passing(format!(
+            return retryable(format!(
                 "{} is needed for the present database; move it away",
                 folder.display()
             ));
@@ -193,12 +201,12 @@ pub(crate) fn check_shelf(hub: &Hub) -> Result<()> {
 
 async fn check_room(options: &'static Options, copies: bool) -> Result<()> {
     let pgdata = &options.pgdata;
-    aside(move || {
+    run_blocking(move || {
         let (mut links, mut disks) =
             (Layout::of(pgdata, 0)?.links, std::collections::BTreeMap::new());
         links.remove(WAL);
         if let Some(inner) = links.values().find(|it| it.starts_with(pgdata)) {
-            return passing(format!(
+            return retryable(format!(
                 "the tablespace {} lies in the data directory; move it out",
                 inner.display()
             ));
@@ -211,7 +219,7 @@ async fn check_room(options: &'static Options, copies: bool) -> Result<()> {
             *needed += names.map(|name| files::size(&folder.join(name))).sum::<u64>();
             if *needed > free {
                 let (needed, free) = (megabytes(*needed), megabytes(free));
-                return passing(format!(
+                return retryable(format!(
                     "the new version needs {needed}, but {} has {free}; make room",
                     folder.display()
                 ));
@@ -230,7 +238,9 @@ async fn can_check(
     found: &mut Findings,
 ) -> Result<bool> {
     if sql::row(hub, "SELECT rolcanlogin FROM pg_roles WHERE oid = 10").await? != ["t"] {
-        return passing(format!("pg_upgrade must log in as {owner}; run ALTER ROLE {owner} LOGIN"));
+        return retryable(format!(
+            "pg_upgrade must log in as {owner}; run ALTER ROLE {owner} LOGIN"
+        ));
     }
     for database in upgrade::databases(hub).await? {
         if let Err(why) = upgrade::psql(hub, staging, Some(owner), &database, "SELECT").await {
@@ -255,7 +265,7 @@ async fn rehearse(
 ) -> Result<()> {
     let (new, options) = (Programs::at(era.bindir.as_ref()).await?, hub.options);
     if new.major() != era.major {
-        return passing(format!(
+        return retryable(format!(
             "{} has PostgreSQL {}, not {}",
             era.bindir,
             new.major(),
@@ -263,12 +273,13 @@ async fn rehearse(
         ));
     }
     let (configured, owner) =
-        (Configured::read(&new, options).await?, upgrade::create(hub, staging, era).await?);
+        (ConfiguredSettings::read(&new, options).await?, upgrade::create(hub, staging, era).await?);
     let (shelf, schema) =
-        (layout::shelf(&options.pgdata, SCRATCH), staging.side().join("schema.sql"));
-    if hub.keeper().leads() && can_check(hub, staging, &owner, found).await? {
+        (layout::era_folder(&options.pgdata, SCRATCH), staging.side().join("schema.sql"));
+    if hub.keeper().gate_leads() && can_check(hub, staging, &owner, found).await? {
         let mut check =
-            upgrade::command(hub, staging, era, links, Some(hub.running()?.port())).await?;
+            upgrade::command(hub, staging, era, links, Some(hub.running_instance()?.port()))
+                .await?;
         found.problems.extend(
             upgrade::run(&mut check, shelf.clone(), |_| {}).await.err().map(|why| why.to_string()),
         );

@@ -7,12 +7,12 @@ use pgraft_run_types::control::FOLDER;
 use tokio::process::Command;
 
 use super::writing::configured;
-use crate::files::{self, Scratch};
+use crate::error::{Result, retryable};
+use crate::files::{self, TempPath};
 use crate::options::Options;
 use crate::postgres::children::ask;
 use crate::postgres::programs::Programs;
-use crate::scope::aside;
-use crate::trouble::{Result, passing};
+use crate::scope::run_blocking;
 
 const COPIED: [&str; 3] = ["PG_VERSION", "global/pg_control", "postgresql.auto.conf"];
 /// These paths are relative to the data directory.
@@ -68,7 +68,7 @@ pub(super) async fn objection(
         command.arg("--ssl=off");
     }
     let folder = options.data_dir.join(FOLDER).join(format!("check-{:x}", files::random()));
-    let _removed = Scratch::at(&folder);
+    let _removed = TempPath::at(&folder);
     run(command, &options.pgdata, &folder).await
 }
 
@@ -83,7 +83,7 @@ async fn run(mut command: Command, pgdata: &Path, folder: &Path) -> Result<Optio
         names
             .try_for_each(|it| files::append(&folder.join(it), &files::required(&pgdata.join(it))?))
     };
-    aside(fill).await?;
+    run_blocking(fill).await?;
     let said = ask(&mut command).await?;
     let text = String::from_utf8_lossy(&said.stderr);
     let why =
@@ -92,6 +92,6 @@ async fn run(mut command: Command, pgdata: &Path, folder: &Path) -> Result<Optio
         Some(PASSED) => Ok(None),
         // The server may have written `pg_control` during the copy.
         Some(why) if !why.contains("control file") => Ok(Some(why.to_owned())),
-        _ => passing(format!("a check with PostgreSQL has failed ({}): {text}", said.status)),
+        _ => retryable(format!("a check with PostgreSQL has failed ({}): {text}", said.status)),
     }
 }

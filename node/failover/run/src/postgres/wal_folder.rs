@@ -6,59 +6,63 @@ use std::path::{Path, PathBuf};
 
 use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_formats::{file_names, page};
-use pgraft_supervisor::Wal;
-pub(crate) use pgraft_supervisor::archive::Name;
-use pgraft_supervisor::archive::{self, Mark, PgWal};
+use pgraft_supervisor::WalHistory;
+pub(crate) use pgraft_supervisor::archive::WalFile;
+use pgraft_supervisor::archive::{self, ArchiveStatus, PgWal};
 
+use crate::error::{Error, Result};
 use crate::files;
-use crate::trouble::{Result, Trouble};
 
 /// The folder `pg_wal` of a data directory. The marks are not synced, because each promotion sets
 /// them anew.
-pub(crate) struct Marks {
+pub(crate) struct WalFolder {
     folder: PathBuf,
     pub(crate) segment_bytes: u64,
 }
 
-impl Marks {
-    pub(crate) fn new(pgdata: &Path, segment_bytes: u64) -> Marks {
-        Marks { folder: pgdata.join("pg_wal"), segment_bytes }
+impl WalFolder {
+    pub(crate) fn new(pgdata: &Path, segment_bytes: u64) -> WalFolder {
+        WalFolder { folder: pgdata.join("pg_wal"), segment_bytes }
     }
 
-    pub(crate) fn text(&self, name: Name) -> String {
+    pub(crate) fn file_name(&self, name: WalFile) -> String {
         match name {
-            Name::History(timeline) => file_names::history_name(timeline),
-            Name::Segment(Position { timeline, lsn }) => {
+            WalFile::History(timeline) => file_names::history_name(timeline),
+            WalFile::Segment(Position { timeline, lsn }) => {
                 file_names::segment_name(timeline, lsn, self.segment_bytes)
             }
         }
     }
 
-    pub(crate) fn parse(&self, text: &str) -> Option<Name> {
+    pub(crate) fn parse(&self, text: &str) -> Option<WalFile> {
         let timeline = file_names::timeline_of(text)?;
         let name = if text.ends_with(".history") {
-            (timeline > Timeline(1)).then_some(Name::History(timeline))?
+            (timeline > Timeline(1)).then_some(WalFile::History(timeline))?
         } else {
             let lsn = file_names::segment_start(text, self.segment_bytes)?;
-            Name::Segment(Position { timeline, lsn })
+            WalFile::Segment(Position { timeline, lsn })
         };
-        (self.text(name) == text).then_some(name)
+        (self.file_name(name) == text).then_some(name)
     }
 
-    pub(crate) fn file(&self, name: Name) -> PathBuf {
-        self.folder.join(self.text(name))
+    pub(crate) fn path(&self, name: WalFile) -> PathBuf {
+        self.folder.join(self.file_name(name))
     }
 
     /// Whether a segment has WAL for its name. PostgreSQL renames old files for later use.
     pub(crate) fn is_used(&self, start: Position) -> bool {
-        let file = File::open(self.file(Name::Segment(start)));
+        let file = File::open(self.path(WalFile::Segment(start)));
         let mut header = [0; page::ADDRESS_END];
         let read = file.and_then(|file| file.read_exact_at(&mut header, 0));
         read.is_err() || page::address(&header) == Some(start.lsn)
     }
 
     /// The whole segments of this WAL from a position on.
-    pub(crate) fn segments<'a>(&self, wal: &'a Wal, from: Lsn) -> impl Iterator<Item = Name> + 'a {
+    pub(crate) fn segments<'a>(
+        &self,
+        wal: &'a WalHistory,
+        from: Lsn,
+    ) -> impl Iterator<Item = WalFile> + 'a {
         archive::segments(wal, from, self.segment_bytes)
     }
 
@@ -79,8 +83,8 @@ impl Marks {
         self.set(text, "ready", "done")
     }
 
-    pub(crate) fn is_done(&self, name: Name) -> Result<bool> {
-        files::exists(&self.mark_file(&self.text(name), "done"))
+    pub(crate) fn is_done(&self, name: WalFile) -> Result<bool> {
+        files::exists(&self.mark_file(&self.file_name(name), "done"))
     }
 
     fn ready_texts(&self) -> Result<Vec<String>> {
@@ -88,7 +92,7 @@ impl Marks {
         Ok(marks.iter().filter_map(|it| it.strip_suffix(".ready")).map(str::to_owned).collect())
     }
 
-    pub(crate) fn ready(&self) -> Result<Vec<Name>> {
+    pub(crate) fn ready(&self) -> Result<Vec<WalFile>> {
         Ok(self.ready_texts()?.iter().filter_map(|text| self.parse(text)).collect())
     }
 
@@ -98,8 +102,10 @@ impl Marks {
     /// restore needs it.
     pub(crate) fn set_all_done(&self, last: Position) -> Result<()> {
         let is_old = |text: &String| match self.parse(text) {
-            Some(Name::Segment(start)) => start.lsn <= last.lsn || start.timeline < last.timeline,
-            Some(Name::History(_)) => true,
+            Some(WalFile::Segment(start)) => {
+                start.lsn <= last.lsn || start.timeline < last.timeline
+            }
+            Some(WalFile::History(_)) => true,
             None => text.ends_with(".partial"),
         };
         let old = files::names(&self.folder)?.into_iter().filter(is_old);
@@ -108,8 +114,8 @@ impl Marks {
     }
 }
 
-impl PgWal for Marks {
-    type Error = Trouble;
+impl PgWal for WalFolder {
+    type Error = Error;
 
     fn segment_bytes(&self) -> u64 {
         self.segment_bytes
@@ -120,12 +126,12 @@ impl PgWal for Marks {
         files::space(&self.folder).map(|(free, all)| if all == 0 { u64::MAX } else { free })
     }
 
-    fn has(&self, name: Name) -> Result<bool> {
-        files::exists(&self.file(name))
+    fn has(&self, name: WalFile) -> Result<bool> {
+        files::exists(&self.path(name))
     }
 
     fn has_placeholder(&self, timeline: Timeline) -> Result<bool> {
-        let content = files::read(&self.file(Name::History(timeline)))?;
+        let content = files::read(&self.path(WalFile::History(timeline)))?;
         Ok(content.is_some_and(|it| matches!(it.first(), Some(b'0' | b'#'))))
     }
 
@@ -133,24 +139,28 @@ impl PgWal for Marks {
         Ok(self.ready()?.is_empty())
     }
 
-    fn mark(&self, name: Name) -> Result<Option<Mark>> {
-        let has = |kind| files::exists(&self.mark_file(&self.text(name), kind));
-        Ok(if has("ready")? { Some(Mark::Ready) } else { has("done")?.then_some(Mark::Done) })
+    fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>> {
+        let has = |kind| files::exists(&self.mark_file(&self.file_name(name), kind));
+        Ok(if has("ready")? {
+            Some(ArchiveStatus::Ready)
+        } else {
+            has("done")?.then_some(ArchiveStatus::Done)
+        })
     }
 
-    fn set_mark(&mut self, name: Name, mark: Option<Mark>) -> Result<()> {
-        let text = self.text(name);
+    fn set_mark(&mut self, name: WalFile, mark: Option<ArchiveStatus>) -> Result<()> {
+        let text = self.file_name(name);
         match mark {
-            Some(Mark::Ready) => self.set(&text, "done", "ready"),
-            Some(Mark::Done) => self.set_done(&text),
+            Some(ArchiveStatus::Ready) => self.set(&text, "done", "ready"),
+            Some(ArchiveStatus::Done) => self.set_done(&text),
             None => ["ready", "done"]
                 .iter()
                 .try_for_each(|it| files::remove(&self.mark_file(&text, it))),
         }
     }
 
-    fn remove(&mut self, name: Name) -> Result<()> {
-        files::remove(&self.file(name))?;
+    fn remove(&mut self, name: WalFile) -> Result<()> {
+        files::remove(&self.path(name))?;
         self.set_mark(name, None)
     }
 }
@@ -163,14 +173,15 @@ mod tests {
 
     #[test]
     fn a_segment_belongs_to_the_timeline_in_which_it_ends() {
-        let marks = Marks::new(Path::new(""), SEGMENT);
+        let marks = WalFolder::new(Path::new(""), SEGMENT);
         let ends = [(1, 255 * SEGMENT + 9), (3, 255 * SEGMENT + 99), (4, 257 * SEGMENT), (9, 0)];
-        let mut wal = Wal(ends
-            .map(|(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
-            .to_vec());
+        let mut wal = WalHistory(
+            ends.map(|(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
+                .to_vec(),
+        );
         wal.0[3].lsn = Lsn(258 * SEGMENT + 9);
-        let names: Vec<Name> = marks.segments(&wal, Lsn(254 * SEGMENT)).collect();
-        let texts: Vec<String> = names.iter().map(|name| marks.text(*name)).collect();
+        let names: Vec<WalFile> = marks.segments(&wal, Lsn(254 * SEGMENT)).collect();
+        let texts: Vec<String> = names.iter().map(|name| marks.file_name(*name)).collect();
         let expected = [
             "0000000100000000000000FE",
             "0000000400000000000000FF",

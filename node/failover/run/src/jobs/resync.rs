@@ -10,25 +10,25 @@ use std::time::Duration;
 
 use pgraft_failover::ServerId;
 use pgraft_supervisor::Phase;
-use pgraft_supervisor::keeper::{Clearing, Folders, OldFiles, Outcome};
+use pgraft_supervisor::keeper::{Clearing, FolderContents, JobOutcome, OldFiles};
 use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::Jobs;
 use crate::directory::{NEW, READY, WAL, contents, finish, major_of};
+use crate::error::{Error, Result, fatal, retryable};
 use crate::files::{self, megabytes};
 use crate::gate::Gateway;
 use crate::hub::Hub;
 use crate::layout::{self, Layout, MAKE_READABLE, old_folder};
-use crate::link::protocol::{Purpose, Reply, Size, dial};
+use crate::link::protocol::{CopySize, Purpose, Reply, dial};
 use crate::link::{Links, local};
 use crate::options::Options;
 use crate::postgres::children::run_tool;
 use crate::postgres::own_files;
 use crate::postgres::programs::{Programs, SHELL};
-use crate::scope::{aside, in_time};
-use crate::trouble::{Result, Trouble, passing, refuse};
-use crate::{notes, sql};
+use crate::scope::{run_blocking, with_timeout};
+use crate::{sql, state_files};
 
 /// The files that exist while the old content is moved aside, and afterwards until a copy is whole.
 const MOVING: &str = "moving";
@@ -40,7 +40,7 @@ const TURN_EVERY: Duration = Duration::from_secs(2);
 
 /// Where a copy goes.
 #[derive(Clone, Default)]
-pub(super) struct Plan {
+pub(super) struct CopyTarget {
     layout: Layout,
     /// For `pg_basebackup`.
     options: Vec<OsString>,
@@ -59,10 +59,10 @@ async fn fill(
 ) -> Result<()> {
     let (pgdata, new) = (&hub.options.pgdata, hub.options.pgdata.join(NEW));
     let unfinished = new.clone();
-    aside(move || files::remove(&unfinished)).await?;
+    run_blocking(move || files::remove(&unfinished)).await?;
     fill_in_place(hub.programs, jobs, name, command(&new), &new).await?;
     let (pgdata, layout) = (pgdata.clone(), layout.clone());
-    aside(move || {
+    run_blocking(move || {
         layout.publish(&new)?;
         files::rename(&new, &pgdata.join(READY))?;
         finish(&pgdata)
@@ -78,11 +78,13 @@ async fn fill_in_place(
     at: &Path,
 ) -> Result<()> {
     let folder = at.to_owned();
-    aside(move || files::private_folder(&folder)).await?;
+    run_blocking(move || files::private_folder(&folder)).await?;
     run_tool(name, jobs.as_writer(&mut command)).await?;
     if major_of(at)? != Some(programs.major()) {
         let major = programs.major();
-        return passing(format!("{name} has made no data directory of version {major} in $PGDATA"));
+        return retryable(format!(
+            "{name} has made no data directory of version {major} in $PGDATA"
+        ));
     }
     // The command of an operator need not sync.
     if command.as_std().get_program() == SHELL {
@@ -107,7 +109,7 @@ pub(crate) async fn restore(
         filled = fill_in_place(hub.programs, jobs, "--copy-command", command, pgdata) => filled,
         never = keep_turn(hub, links, gateway, false) => never,
     };
-    aside(move || match filled {
+    run_blocking(move || match filled {
         Ok(()) => layout.link_wal(),
         failed => failed.and(layout.remove_files()),
     })
@@ -118,7 +120,7 @@ pub(crate) async fn create(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let pgdata = &hub.options.pgdata;
     if !contents(pgdata)?.is_empty() {
         let pgdata = pgdata.display();
-        return refuse(format!("{pgdata} is unusable; found the cluster from another server"));
+        return fatal(format!("{pgdata} is unusable; found the cluster from another server"));
     }
     jobs.tell("creating the data directory");
     let filled = match &hub.options.init_command {
@@ -139,23 +141,23 @@ pub(crate) async fn create(hub: &Hub, jobs: &Jobs) -> Result<()> {
         }
     };
     filled.map_err(|trouble| {
-        Trouble::Final(format!("the creation of the data directory has failed: {trouble}"))
+        Error::Fatal(format!("the creation of the data directory has failed: {trouble}"))
     })
 }
 
 /// This fails unless the server is the primary, and can read the files that are needed.
-async fn size_of(hub: &Hub, links: &Links, primary: ServerId) -> Result<Size> {
+async fn size_of(hub: &Hub, links: &Links, primary: ServerId) -> Result<CopySize> {
     let is_source = hub.options.copy_command.is_none() || hub.keeper().phase() == Phase::Rewinding;
     let epoch = hub.keeper().epoch();
     tokio::select! {
-        () = hub.when(|keeper| keeper.epoch() != epoch) => passing("the primary has changed"),
-        dialed = in_time(SIZE_LIMIT, dial(hub, links, primary, Purpose::Size)) => match dialed?.1 {
-            Reply::Size(Size { unreadable: (Some(why), _), .. }) if is_source => {
+        () = hub.wait_until(|keeper| keeper.epoch() != epoch) => retryable("the primary has changed"),
+        dialed = with_timeout(SIZE_LIMIT, dial(hub, links, primary, Purpose::Size)) => match dialed?.1 {
+            Reply::Size(CopySize { unreadable: (Some(why), _), .. }) if is_source => {
                 let name = hub.keeper().name_of(primary);
-                passing(format!("{name} cannot read {why}; {MAKE_READABLE}"))
+                retryable(format!("{name} cannot read {why}; {MAKE_READABLE}"))
             }
             Reply::Size(size) => Ok(size),
-            other => passing(format!("the primary has answered {other:?}")),
+            other => retryable(format!("the primary has answered {other:?}")),
         },
     }
 }
@@ -163,7 +165,7 @@ async fn size_of(hub: &Hub, links: &Links, primary: ServerId) -> Result<Size> {
 pub(crate) async fn measure(hub: &Hub, links: &Links, primary: ServerId) -> Result<()> {
     let (options, major) = (hub.options, hub.programs.major());
     let (size, pgdata) = (size_of(hub, links, primary).await?, &options.pgdata);
-    aside(move || {
+    run_blocking(move || {
         // These are removed first.
         let replaced = contents(pgdata)?
             .first()
@@ -176,13 +178,13 @@ pub(crate) async fn measure(hub: &Hub, links: &Links, primary: ServerId) -> Resu
         }
         let (needed, room) = (megabytes(size.bytes + SPARE_BYTES), megabytes(room));
         let pgdata = pgdata.display();
-        passing(format!(
+        retryable(format!(
             "too little room for a copy: it needs {needed}, but {pgdata} has {room}; make room"
         ))
     })
     .await?;
     match ask_for_turn(hub, links).await.filter(|_| hub.keeper().needs_turn_to_copy()) {
-        Some(why) => passing(why),
+        Some(why) => retryable(why),
         None => Ok(()),
     }
 }
@@ -190,7 +192,7 @@ pub(crate) async fn measure(hub: &Hub, links: &Links, primary: ServerId) -> Resu
 /// Returns why this server must wait. A primary of an earlier release gives no answer.
 async fn ask_for_turn(hub: &Hub, links: &Links) -> Option<String> {
     let primary = hub.keeper().cluster()?.primary;
-    match in_time(TURN_EVERY, dial(hub, links, primary, Purpose::CopyTurn)).await {
+    match with_timeout(TURN_EVERY, dial(hub, links, primary, Purpose::CopyTurn)).await {
         Ok((_, Reply::Wait(why))) => Some(why),
         _ => None,
     }
@@ -212,26 +214,26 @@ pub(crate) async fn survey(
     links: &Links,
     jobs: &Jobs,
     primary: ServerId,
-) -> Result<Folders> {
+) -> Result<FolderContents> {
     let (options, major) = (hub.options, hub.programs.major());
     let (pgdata, saved) = (&options.pgdata, own_files::saved(options));
     let is_copy = hub.keeper().phase() == Phase::Copying;
     jobs.claim_directory().await?;
     let size = size_of(hub, links, primary).await?;
-    let (folders, plan) = aside(move || {
+    let (folders, plan) = run_blocking(move || {
         finish(pgdata)?;
         let layout = Layout::recall(options, major)?;
         let plan = if is_copy {
             plan(layout, &size)?
         } else {
-            Plan { layout, unreadable_wal: size.unreadable.1, ..Plan::default() }
+            CopyTarget { layout, unreadable_wal: size.unreadable.1, ..CopyTarget::default() }
         };
         plan.layout.remove_lost_and_found();
         let has_inner_link = plan.layout.links.values().any(|it| it.starts_with(pgdata));
-        let folders = Folders {
+        let folders = FolderContents {
             has_data: !contents(pgdata)?.is_empty() || has_inner_link,
             has_files: plan.layout.has_files()?,
-            marker: notes::found_in(pgdata, 0).unwrap_or_default().marker,
+            marker: state_files::found_in(pgdata, 0).unwrap_or_default().marker,
             is_saved: files::exists(&saved)?,
             is_moving: files::exists(&saved.join(MOVING))?,
             is_moved: files::exists(&saved.join(RESTORING))? && files::exists(&old_folder(pgdata))?,
@@ -245,7 +247,7 @@ pub(crate) async fn survey(
 
 /// Adds the primary's tablespaces to the folders of this server. The options lead
 /// `pg_basebackup` to their subfolders, because it accepts only empty ones.
-fn plan(mut layout: Layout, size: &Size) -> Result<Plan> {
+fn plan(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
     let mut options = Vec::new();
     for (link, (theirs, identity)) in &size.links {
         let folder = layout.links.get(link).cloned();
@@ -253,9 +255,11 @@ fn plan(mut layout: Layout, size: &Size) -> Result<Plan> {
         let is_ours = layout.links.values().any(|known| *known == folder);
         let path = folder.display();
         if identity.is_some() && *identity == layout::identity(&folder) {
-            return passing(format!("the primary uses {path}, too; each server needs its own"));
+            return retryable(format!("the primary uses {path}, too; each server needs its own"));
         } else if !is_ours && !layout.own_names(link, &folder)?.is_empty() {
-            return passing(format!("a copy needs {path} for a tablespace; move its content away"));
+            return retryable(format!(
+                "a copy needs {path} for a tablespace; move its content away"
+            ));
         }
         files::private_folder(&folder)?;
         let [from, to] =
@@ -269,12 +273,12 @@ fn plan(mut layout: Layout, size: &Size) -> Result<Plan> {
         files::private_folder(folder)?;
         options.extend(["--waldir".into(), folder.join(NEW).into()]);
     }
-    Ok(Plan { layout, options, bytes: size.bytes, unreadable_wal: None })
+    Ok(CopyTarget { layout, options, bytes: size.bytes, unreadable_wal: None })
 }
 
 pub(crate) async fn clear(options: &'static Options, jobs: &Jobs, how: Clearing) -> Result<()> {
     let layout = jobs.plan.borrow().layout.clone();
-    aside(move || {
+    run_blocking(move || {
         let saved = own_files::saved(options);
         let (moving, restoring) = (saved.join(MOVING), saved.join(RESTORING));
         layout.store(options)?;
@@ -303,7 +307,7 @@ pub(crate) async fn copy(
     jobs: &Jobs,
     primary: ServerId,
 ) -> Result<()> {
-    let Plan { layout, options, bytes, .. } = jobs.plan.borrow().clone();
+    let CopyTarget { layout, options, bytes, .. } = jobs.plan.borrow().clone();
     let (slot, name) =
         (sql::slot(hub.keeper().id().unwrap_or_default()), hub.keeper().name_of(primary));
     tracing::info!("copying {} from {name}", megabytes(bytes));
@@ -336,41 +340,42 @@ async fn show_progress(gateway: &Gateway, jobs: &Jobs, name: &str, bytes: u64) {
 }
 
 pub(crate) async fn save(options: &'static Options) -> Result<()> {
-    aside(|| own_files::save(options, &own_files::saved(options))).await
+    run_blocking(|| own_files::save(options, &own_files::saved(options))).await
 }
 
 /// Makes a rewound or copied data directory this server's own. Returns its system identifier.
 pub(crate) async fn adopt(hub: &Hub) -> Result<u64> {
-    let (options, marker) = (hub.options, hub.keeper().notes().next_marker());
-    aside(|| own_files::put_back(&own_files::saved(options), &options.pgdata)).await?;
+    let (options, marker) = (hub.options, hub.keeper().persistent_state().next_marker());
+    run_blocking(|| own_files::put_back(&own_files::saved(options), &options.pgdata)).await?;
     let system = hub.programs.control_data(&options.pgdata).await?.system();
-    aside(move || notes::mark(&options.pgdata, marker)).await.map(|()| system)
+    run_blocking(move || state_files::write_marker(&options.pgdata, marker)).await.map(|()| system)
 }
 
-pub(crate) async fn withdraw(hub: &Hub, jobs: &Jobs) -> Result<Outcome> {
+pub(crate) async fn withdraw(hub: &Hub, jobs: &Jobs) -> Result<JobOutcome> {
     let (options, major) = (hub.options, hub.programs.major());
-    let (pgdata, has_left) = (&options.pgdata, hub.keeper().notes().old_files == OldFiles::Aside);
+    let (pgdata, has_left) =
+        (&options.pgdata, hub.keeper().persistent_state().old_files == OldFiles::Aside);
     jobs.claim_directory().await?;
-    let names = aside(|| files::names(&own_files::saved(options))).await?;
+    let names = run_blocking(|| files::names(&own_files::saved(options))).await?;
     let how = match [MOVING, RESTORING].map(|name| names.iter().any(|it| it == name)) {
         [true, _] if files::exists(&old_folder(pgdata))? || major_of(pgdata)?.is_some() => {
             Clearing::Resume
         }
         [false, false] if !has_left => return mark_old(hub).await,
-        _ => match aside(|| check_present(&old_folder(pgdata))).await {
+        _ => match run_blocking(|| check_present(&old_folder(pgdata))).await {
             Ok(()) => Clearing::Remove,
             Err(why) => return without_old_files(hub, why),
         },
     };
     let layout =
-        aside(move || finish(pgdata).and_then(|()| Layout::recall(options, major))).await?;
-    jobs.plan.replace(Plan { layout, ..Plan::default() });
-    clear(hub.options, jobs, how).await.map(|()| Outcome::HasOldFiles(true))
+        run_blocking(move || finish(pgdata).and_then(|()| Layout::recall(options, major))).await?;
+    jobs.plan.replace(CopyTarget { layout, ..CopyTarget::default() });
+    clear(hub.options, jobs, how).await.map(|()| JobOutcome::HasOldFiles(true))
 }
 
-pub(crate) async fn bring_back(hub: &Hub) -> Result<Outcome> {
+pub(crate) async fn bring_back(hub: &Hub) -> Result<JobOutcome> {
     let pgdata = &hub.options.pgdata;
-    match aside(|| layout::bring_back_old(pgdata)).await {
+    match run_blocking(|| layout::bring_back_old(pgdata)).await {
         Ok(()) => mark_old(hub).await,
         Err(why) => without_old_files(hub, why),
     }
@@ -379,22 +384,22 @@ pub(crate) async fn bring_back(hub: &Hub) -> Result<Outcome> {
 fn check_present(pgdata: &Path) -> Result<()> {
     match major_of(pgdata)? {
         Some(major) => Layout::of(pgdata, major)?.check_complete(),
-        None => passing(format!("{} has no database; mount its disk", pgdata.display())),
+        None => retryable(format!("{} has no database; mount its disk", pgdata.display())),
     }
 }
 
 /// A disk can be late. So the old files are given up only while a primary can replace them.
-fn without_old_files(hub: &Hub, why: Trouble) -> Result<Outcome> {
+fn without_old_files(hub: &Hub, why: Error) -> Result<JobOutcome> {
     hub.keeper().primary_end().ok_or(why.clone())?;
     tracing::warn!("the old files cannot return, so this server needs another copy: {why}");
-    Ok(Outcome::HasOldFiles(false))
+    Ok(JobOutcome::HasOldFiles(false))
 }
 
-async fn mark_old(hub: &Hub) -> Result<Outcome> {
-    let (pgdata, notes) = (&hub.options.pgdata, hub.keeper().notes());
-    if let Err(why) = aside(|| check_present(pgdata)).await {
+async fn mark_old(hub: &Hub) -> Result<JobOutcome> {
+    let (pgdata, notes) = (&hub.options.pgdata, hub.keeper().persistent_state());
+    if let Err(why) = run_blocking(|| check_present(pgdata)).await {
         return without_old_files(hub, why);
     }
-    aside(move || notes::mark(pgdata, notes.next_marker())).await?;
-    Ok(Outcome::Marked(notes.system))
+    run_blocking(move || state_files::write_marker(pgdata, notes.next_marker())).await?;
+    Ok(JobOutcome::SystemId(notes.system_id))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
 
-use crate::trouble::{Result, refuse};
+use crate::error::{Result, fatal};
 
 /// How long the server of a killed `pgraft run` may take to end.
 const END_OF_EARLIER: Duration = Duration::from_secs(3);
@@ -132,7 +132,7 @@ pub(crate) async fn wait_until_unused(pgdata: &Path) -> Result<()> {
     while let Some(pid) = running_in(pgdata) {
         if began.elapsed() > END_OF_EARLIER {
             let pgdata = pgdata.display();
-            return refuse(format!("PostgreSQL runs in {pgdata} as process {pid}; stop it first"));
+            return fatal(format!("PostgreSQL runs in {pgdata} as process {pid}; stop it first"));
         }
         sleep(END_OF_EARLIER / 60).await;
     }

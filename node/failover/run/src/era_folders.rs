@@ -1,19 +1,19 @@
 //! What a server remembers about the databases of its eras: their notes, and their programs. The
-//! files themselves lie beside the data directory ([`layout::shelf`]).
+//! files themselves lie beside the data directory ([`layout::era_folder`]).
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use pgraft_failover::Era;
 use pgraft_run_types::control::FOLDER;
-use pgraft_supervisor::keeper::{Condition, Notes};
+use pgraft_supervisor::keeper::{PersistentState, PgdataCondition};
 
 use crate::directory::major_of;
+use crate::error::{Result, fatal};
 use crate::layout::{self, Layout};
 use crate::options::Options;
 use crate::postgres::programs::Programs;
-use crate::trouble::{Result, refuse};
-use crate::{files, notes};
+use crate::{files, state_files};
 
 /// For each era: the major version, and the folder of its programs.
 pub(crate) type Installations = BTreeMap<Era, (u32, PathBuf)>;
@@ -23,7 +23,7 @@ fn records(options: &Options) -> PathBuf {
 }
 
 /// The folder for the facts about a shelf. It exists before the shelf, and is removed after it.
-pub(crate) fn record(options: &Options, era: Era) -> PathBuf {
+pub(crate) fn metadata_folder(options: &Options, era: Era) -> PathBuf {
     records(options).join(era.to_string())
 }
 
@@ -32,42 +32,42 @@ pub(crate) fn all(options: &Options) -> Result<Vec<Era>> {
 }
 
 /// `None` until the database on the shelf is complete.
-pub(crate) fn notes_of(options: &Options, era: Era) -> Result<Option<Notes>> {
-    Ok(Some(notes::read(&record(options, era))?).filter(|it| it.marker.starts > 0))
+pub(crate) fn stored_state(options: &Options, era: Era) -> Result<Option<PersistentState>> {
+    Ok(Some(state_files::read(&metadata_folder(options, era))?).filter(|it| it.marker.starts > 0))
 }
 
 /// Whether a shelf still has its data directory, its WAL and its tablespaces.
 pub(crate) fn has_files(options: &Options, era: Era) -> Result<bool> {
-    let shelf = layout::shelf(&options.pgdata, era);
+    let shelf = layout::era_folder(&options.pgdata, era);
     let Some(major) = major_of(&shelf)? else { return Ok(false) };
     Ok(Layout::of(&shelf, major)?.check_complete().is_ok())
 }
 
 /// A part of a usable shelf that lies inside a folder of the running database.
 pub(crate) fn inner_part(options: &Options) -> Result<Option<PathBuf>> {
-    let is_ruined = |it: Notes| it.condition == Condition::Ruined;
+    let is_ruined = |it: PersistentState| it.condition == PgdataCondition::Ruined;
     let mut eras = all(options)?;
-    eras.retain(|era| !notes_of(options, *era).ok().flatten().is_some_and(is_ruined));
+    eras.retain(|era| !stored_state(options, *era).ok().flatten().is_some_and(is_ruined));
     let folders = Layout::of(&options.pgdata, 0)?.links.into_values();
     Ok(folders.chain([options.pgdata.clone()]).find_map(|folder| {
-        let mut parts = eras.iter().map(|era| layout::shelf(&folder, *era));
+        let mut parts = eras.iter().map(|era| layout::era_folder(&folder, *era));
         parts.find(|it| it.starts_with(&folder) && files::exists(it) != Ok(false))
     }))
 }
 
 /// Declares a database complete that this server has made.
-pub(crate) fn complete(options: &Options, notes: Notes) -> Result<()> {
-    notes::mark(&layout::shelf(&options.pgdata, notes.era), notes.marker)?;
-    notes::write(&record(options, notes.era), notes)
+pub(crate) fn mark_complete(options: &Options, notes: PersistentState) -> Result<()> {
+    state_files::write_marker(&layout::era_folder(&options.pgdata, notes.era), notes.marker)?;
+    state_files::write(&metadata_folder(options, notes.era), notes)
 }
 
 /// Deletes a shelf. `major` is the version of the data directory.
-pub(crate) fn discard(options: &Options, era: Era, major: u32) -> Result<()> {
-    let shelf = layout::shelf(&options.pgdata, era);
+pub(crate) fn delete(options: &Options, era: Era, major: u32) -> Result<()> {
+    let shelf = layout::era_folder(&options.pgdata, era);
     let its_major = major_of(&shelf)?.unwrap_or(major);
     let its = Layout::of(&shelf, its_major)?;
     for (link, folder) in &its.links {
-        if layout::home(folder, era).is_some() {
+        if layout::live_folder(folder, era).is_some() {
             files::remove(folder)?;
         } else if its_major > major && link.starts_with("pg_tblspc") {
             // `pg_upgrade` writes into the folders of the running tablespaces.
@@ -77,7 +77,9 @@ pub(crate) fn discard(options: &Options, era: Era, major: u32) -> Result<()> {
         }
     }
     let folders = Layout::recall(options, major)?.links.into_values();
-    let rest = folders.map(|it| layout::shelf(&it, era)).chain([shelf, record(options, era)]);
+    let rest = folders
+        .map(|it| layout::era_folder(&it, era))
+        .chain([shelf, metadata_folder(options, era)]);
     rest.into_iter().try_for_each(|it| files::remove(&it))
 }
 
@@ -100,7 +102,7 @@ pub(crate) async fn programs(
 ) -> Result<Programs> {
     let bindir = options.bindir.as_deref();
     let Some((major, noted)) = known else { return Programs::find(bindir, &options.pgdata).await };
-    let mut found = refuse("");
+    let mut found = fatal("");
     for folder in bindir.into_iter().chain([&**noted]) {
         found = Programs::at(folder).await;
         if found.as_ref().is_ok_and(|it| it.major() == *major) {
@@ -108,8 +110,5 @@ pub(crate) async fn programs(
         }
     }
     let why = found.map_or_else(|why| why.to_string(), |_| "set bindir".to_owned());
-    refuse(format!(
-        "the database needs PostgreSQL {major}, which was in {}: {why}",
-        noted.display()
-    ))
+    fatal(format!("the database needs PostgreSQL {major}, which was in {}: {why}", noted.display()))
 }

@@ -15,7 +15,7 @@ pub type Settings = BTreeMap<String, String>;
 /// How a job has ended on a server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
+pub enum TaskResult {
     /// The server works.
     Good,
     /// It works, but has a value of its own for a changed setting. So another one should try.
@@ -24,14 +24,14 @@ pub enum Verdict {
     Bad(String),
 }
 
-/// `after` is the [number of jobs](crate::Plan::jobs) that the sender knows. So a repeated order
+/// `after` is the [number of jobs](crate::Plan::task_number) that the sender knows. So a repeated order
 /// has no effect, and no proposal overwrites another one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Order {
+pub enum SettingsCommand {
     /// Makes a new version of the settings.
     Propose {
-        /// See [`Order`].
+        /// See [`SettingsCommand`].
         after: u64,
         /// All settings.
         settings: Settings,
@@ -42,7 +42,7 @@ pub enum Order {
     },
     /// Asks a server to restart PostgreSQL.
     Restart {
-        /// See [`Order`].
+        /// See [`SettingsCommand`].
         after: u64,
         /// The server.
         server: u64,
@@ -54,7 +54,7 @@ pub enum Order {
         /// The server.
         server: u64,
         /// The result.
-        verdict: Verdict,
+        verdict: TaskResult,
     },
     /// From a new primary: it takes commits.
     Opened {

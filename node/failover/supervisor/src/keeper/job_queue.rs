@@ -1,32 +1,32 @@
 //! The running job and the next one. A stop of PostgreSQL goes before every other job.
 
-use super::job::{Job, JobId, Stop};
+use super::job::{Job, JobId, StopMode};
 
 #[derive(Clone, Copy, Debug)]
-struct Running {
+struct RunningJob {
     job: Job,
     since_ms: u64,
     is_canceled: bool,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Agenda {
+pub(super) struct JobQueue {
     /// That of the last job that has begun.
     pub(super) last: JobId,
-    running: Option<Running>,
+    running: Option<RunningJob>,
     must_cancel: bool,
     /// The start whose process may exist.
     pub(super) postgres: Option<JobId>,
     /// How that process is to be stopped.
-    pub(super) stop: Option<Stop>,
+    pub(super) stop: Option<StopMode>,
     pub(super) next: Option<Job>,
     /// The next job waits until this time.
     pub(super) due_ms: u64,
 }
 
-impl Agenda {
-    pub(super) fn beginning_with(job: Job) -> Agenda {
-        Agenda { next: Some(job), ..Agenda::default() }
+impl JobQueue {
+    pub(super) fn beginning_with(job: Job) -> JobQueue {
+        JobQueue { next: Some(job), ..JobQueue::default() }
     }
 
     /// The job that runs and is not canceled, and the time of its beginning.
@@ -50,7 +50,7 @@ impl Agenda {
     }
 
     /// Stops PostgreSQL in this way, or in a harder one that was ordered before.
-    pub(super) fn stop(&mut self, how: Stop) {
+    pub(super) fn stop(&mut self, how: StopMode) {
         self.stop = self.postgres.and(self.stop.max(Some(how)));
         let wanted = self.stop.map(Job::Stop);
         self.cancel_unless(|job| Some(job) == wanted);
@@ -74,7 +74,7 @@ impl Agenda {
             None => self.next.take_if(|_| may_begin_next && self.due_ms <= now_ms)?,
         };
         self.last.0 += 1;
-        self.running = Some(Running { job, since_ms: now_ms, is_canceled: false });
+        self.running = Some(RunningJob { job, since_ms: now_ms, is_canceled: false });
         if let Job::Start(_) = job {
             assert_eq!(self.postgres.replace(self.last), None, "PostgreSQL may still run");
         }

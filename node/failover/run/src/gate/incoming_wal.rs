@@ -10,22 +10,22 @@ use std::path::PathBuf;
 use pgraft_failover::{Lsn, Position};
 
 use super::Gateway;
+use crate::error::Result;
 use crate::files;
 use crate::hub::Hub;
-use crate::postgres::arriving::{Arriving, Pages};
-use crate::postgres::marks::{Marks, Name};
-use crate::postgres::timelines::Timelines;
+use crate::postgres::arriving::{Pages, WalValidator};
+use crate::postgres::timelines::TimelineFiles;
+use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::postgres::wire::{WAL_HEADER_BYTES, lsn_at};
 use crate::replay::replayed;
-use crate::scope::aside;
-use crate::trouble::Result;
+use crate::scope::run_blocking;
 
 /// The type and the length of a message.
 const FRAME_BYTES: usize = 5;
 
 /// One stream of WAL.
 #[derive(Default)]
-pub(super) struct Inflow {
+pub(super) struct IncomingWal {
     file: PathBuf,
     /// The positions that the file has, up to the end of the replay.
     own: Range<Lsn>,
@@ -33,26 +33,26 @@ pub(super) struct Inflow {
     /// The beginning of the present message, and how many of its bytes have passed.
     head: Vec<u8>,
     passed: usize,
-    records: Arriving,
+    records: WalValidator,
     /// The start of a record that has arrived damaged.
     pub(super) damaged: Option<Lsn>,
 }
 
-impl Inflow {
+impl IncomingWal {
     /// For a stream that is about to begin. Also returns where it must begin instead, if it would
     /// continue a record whose stored part may be damaged.
     pub(super) async fn of(
         hub: &Hub,
         gateway: &Gateway,
         asked: Position,
-    ) -> Result<(Inflow, Option<Lsn>)> {
-        let (instance, pgdata) = (hub.running()?, &hub.options.pgdata);
+    ) -> Result<(IncomingWal, Option<Lsn>)> {
+        let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
         let (end, (segment_bytes, page_bytes)) =
-            (replayed(&instance.report(false).await?), instance.sizes());
+            (replayed(&instance.wal_report(false).await?), instance.wal_sizes());
         let (system, is_suspect) =
-            (hub.keeper().notes().system, gateway.refused.get() == Some(end.lsn));
-        aside(move || {
-            let timelines = Timelines::of(pgdata);
+            (hub.keeper().persistent_state().system_id, gateway.refused.get() == Some(end.lsn));
+        run_blocking(move || {
+            let timelines = TimelineFiles::of(pgdata);
             let mut stored = timelines.reader(end.timeline, (segment_bytes, page_bytes))?;
             let begin = Position {
                 lsn: timelines.fork(asked.timeline)?.map_or(Lsn::INVALID, |it| it.lsn),
@@ -61,7 +61,10 @@ impl Inflow {
             let magic =
                 stored.page_at(end.lsn.saturating_sub(1)).and_then(|it| it.first_chunk().copied());
             let new = || {
-                Arriving::new(end.lsn, Pages { system, segment_bytes, page_bytes, begin, magic })
+                WalValidator::new(
+                    end.lsn,
+                    Pages { system, segment_bytes, page_bytes, begin, magic },
+                )
             };
             let (mut records, start) = (new(), end.lsn.align_down(segment_bytes));
             let mut tops = end.lsn.starts_until(asked.lsn, page_bytes);
@@ -69,9 +72,15 @@ impl Inflow {
                 |top| !is_suspect && stored.page_at(top).is_some_and(|it| records.take(top, it));
             let instead = (end.lsn > Lsn::INVALID && !tops.all(&mut is_good)).then_some(start);
             let records = if instead.is_some() { new() } else { records };
-            let file = Marks::new(pgdata, segment_bytes).file(Name::Segment(end));
+            let file = WalFolder::new(pgdata, segment_bytes).path(WalFile::Segment(end));
             Ok((
-                Inflow { file, own: start..end.lsn, page_bytes, records, ..Inflow::default() },
+                IncomingWal {
+                    file,
+                    own: start..end.lsn,
+                    page_bytes,
+                    records,
+                    ..IncomingWal::default()
+                },
                 instead,
             ))
         })
@@ -124,7 +133,7 @@ impl Inflow {
         let (path, offset) = (self.file.clone(), start - self.own.start);
         let read =
             move || files::open(&path).ok()??.read_exact_at(&mut own, offset).ok().map(|()| own);
-        let (own, mut kept) = (aside(read).await?, None);
+        let (own, mut kept) = (run_blocking(read).await?, None);
         for (lsn, place) in found {
             let from = (lsn - start) as usize;
             if own[from..from + place.len()] == piece[place.clone()] {
@@ -168,12 +177,12 @@ mod tests {
         for size in [1, 7, 30, 100, 1000] {
             let (file, mut passed) = (folder.path().join("wal"), Vec::new());
             std::fs::write(&file, own).unwrap();
-            let mut inflow = Inflow {
+            let mut inflow = IncomingWal {
                 file,
                 own: Lsn::INVALID..Lsn(216),
                 damaged: Some(Lsn::INVALID),
                 page_bytes: 64,
-                ..Inflow::default()
+                ..IncomingWal::default()
             };
             for piece in stream(&[2; 256]).chunks(size) {
                 passed.extend(inflow.keep(piece).await.unwrap_or(piece.to_vec()));

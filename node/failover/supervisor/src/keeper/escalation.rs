@@ -1,13 +1,13 @@
 //! What a standby does that gets no further, whatever the error is. PostgreSQL repeats its attempt;
 //! then it starts again; then it uses the archive; then the server is copied.
 //!
-//! Only the time counts in which the replay is [starved](super::Fact::Starved). Without a primary
+//! Only the time counts in which the replay is [starved](super::Fact::LacksWal). Without a primary
 //! that has more WAL, PostgreSQL at most starts again.
 
 use pgraft_failover::{Lsn, ServerId};
 
 use super::Keeper;
-use super::job::{Job, Mode, Stop};
+use super::job::{Job, StartMode, StopMode};
 use super::progress::{SEEN_MS, STUCK_MS};
 
 /// How long a replay that has used up its WAL may take to say so, and the same with the archive.
@@ -23,7 +23,7 @@ const DOUBLINGS_MAX: u32 = 4;
 const COPY_TURN_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Ladder {
+pub(super) struct Escalation {
     /// The furthest replay since the last rewind or copy. To repeat a replay is no progress.
     replayed: Lsn,
     /// Where the replay was last seen, and for how long.
@@ -43,7 +43,7 @@ pub(super) struct Ladder {
     copier: Option<(ServerId, u64)>,
 }
 
-impl Ladder {
+impl Escalation {
     pub(super) fn on_starved(&mut self, now_ms: u64) {
         self.starved_until_ms = now_ms + SEEN_MS;
     }
@@ -85,34 +85,36 @@ impl Ladder {
 
 impl Keeper {
     pub(super) fn note_replay(&mut self, lsn: Lsn) {
-        if std::mem::replace(&mut self.ladder.seen, lsn) != lsn {
+        if std::mem::replace(&mut self.escalation.seen, lsn) != lsn {
             self.run.unended_ms = 0;
-            self.ladder.wait_again();
+            self.escalation.wait_again();
         }
-        if lsn > self.ladder.replayed && self.followed().is_some() {
-            self.ladder = Ladder { replayed: lsn, seen: lsn, ..Ladder::default() };
+        if lsn > self.escalation.replayed && self.followed_primary().is_some() {
+            self.escalation = Escalation { replayed: lsn, seen: lsn, ..Escalation::default() };
             self.attempts.after_progress();
             self.on_advance();
         }
     }
 
     /// `is_withheld` says that the primary keeps its last WAL from this server.
-    pub(super) fn judge_progress(&mut self, ms: u32, is_withheld: bool) {
-        let is_stuck = self.now_ms < self.ladder.starved_until_ms && !self.is_only_slow();
-        if !is_stuck || self.is_ending() || self.is_leaving() {
+    pub(super) fn check_replay_progress(&mut self, ms: u32, is_withheld: bool) {
+        let is_stuck = self.now_ms < self.escalation.starved_until_ms && !self.is_only_slow();
+        if !is_stuck || self.is_shutting_down() || self.is_leaving() {
             return;
         }
         // If the fault is the primary's, it must get the time to step back before any copy begins.
-        let is_restart_next = !self.ladder.has_restarted || self.followed().is_none();
-        let ms = if is_restart_next && self.now_ms < self.ladder.failing_until_ms {
+        let is_restart_next = !self.escalation.has_restarted || self.followed_primary().is_none();
+        let ms = if is_restart_next && self.now_ms < self.escalation.failing_until_ms {
             ms * ERROR_FACTOR
         } else {
             ms
         };
-        let is_behind = self.primary_end().is_some_and(|end| end.lsn > self.ladder.seen);
-        match self.agenda.current() {
+        let is_behind = self.primary_end().is_some_and(|end| end.lsn > self.escalation.seen);
+        match self.jobs.current() {
             Some(Job::ReadWal) => self.await_end_of_replay(ms),
-            None if is_behind && !is_withheld && self.followed().is_some() => self.climb(ms),
+            None if is_behind && !is_withheld && self.followed_primary().is_some() => {
+                self.climb(ms)
+            }
             _ => {}
         }
     }
@@ -121,62 +123,63 @@ impl Keeper {
     fn await_end_of_replay(&mut self, ms: u32) {
         let limit_ms = if self.run.restores { ARCHIVE_MS } else { END_OF_REPLAY_MS };
         self.run.unended_ms += ms;
-        if self.run.unended_ms > limit_ms << self.ladder.starts.min(DOUBLINGS_MAX) {
+        if self.run.unended_ms > limit_ms << self.escalation.starts.min(DOUBLINGS_MAX) {
             self.warn("PostgreSQL must start again, because it asks the gate for no more WAL");
-            (self.run.unended_ms, self.ladder.starts) = (0, self.ladder.starts + 1);
-            self.ladder.wait_again();
-            self.agenda.stop(Stop::Immediate);
-            self.agenda.replace(Some(Job::Configure(Mode::Standby)));
+            (self.run.unended_ms, self.escalation.starts) = (0, self.escalation.starts + 1);
+            self.escalation.wait_again();
+            self.jobs.stop(StopMode::Immediate);
+            self.jobs.replace(Some(Job::Configure(StartMode::Standby)));
         }
     }
 
     fn climb(&mut self, ms: u32) {
-        self.ladder.stalled_ms += ms;
-        if self.ladder.stalled_ms <= STUCK_MS << (self.ladder.copies / 2).min(DOUBLINGS_MAX) {
+        self.escalation.stalled_ms += ms;
+        if self.escalation.stalled_ms <= STUCK_MS << (self.escalation.copies / 2).min(DOUBLINGS_MAX)
+        {
             return;
         }
-        self.ladder.wait_again();
-        if std::mem::replace(&mut self.ladder.has_restarted, true) {
-            return self.agenda.replace(Some(Job::FindArchive));
+        self.escalation.wait_again();
+        if std::mem::replace(&mut self.escalation.has_restarted, true) {
+            return self.jobs.replace(Some(Job::FindArchive));
         }
         self.warn("this standby gets no further in the primary's WAL; PostgreSQL starts again");
-        self.start_again(Stop::Fast);
+        self.start_again(StopMode::Fast);
     }
 
     /// Chooses one of the last two remedies. A start that finds no WAL needs them, too.
     pub(super) fn on_lack_of_wal(&mut self, has_archive: bool) -> Option<Job> {
         if has_archive && self.attempts.try_archive() {
-            return Some(self.start_again(Stop::Fast));
+            return Some(self.start_again(StopMode::Fast));
         }
-        let primary = self.followed()?;
+        let primary = self.followed_primary()?;
         self.warn("this standby gets no further in the primary's WAL, and needs a copy");
-        self.ladder.copies += 1;
+        self.escalation.copies += 1;
         Some(self.begin_copy(primary, true))
     }
 
     /// Called when a start has failed.
     pub(super) fn copy_if_replay_fails(&mut self) {
         let primary = self.cluster.as_ref().map(|it| it.primary).filter(|it| Some(*it) != self.id);
-        let is_due = self.ladder.is_copy_due()
+        let is_due = self.escalation.is_copy_due()
             && self.primary_end().is_some()
             && self.delay_ms().is_none()
-            && !(self.is_leaving() || self.is_outdated());
+            && !(self.is_leaving() || self.is_in_other_era());
         if let Some(primary) = primary.filter(|_| is_due) {
-            self.warn(match self.ladder.has_had_last_start {
+            self.warn(match self.escalation.has_had_last_start {
                 true => "the replay of this standby fails again and again, so it needs a copy",
                 false => "the replay fails; creating any folder that a tablespace lacks",
             });
-            self.agenda.next = Some(self.begin_copy(primary, false));
+            self.jobs.next = Some(self.begin_copy(primary, false));
         }
     }
 
     /// A fault of the primary must not take all voters away at once.
     pub(super) fn grant_copy(&mut self, to: ServerId) -> Result<(), String> {
-        match self.ladder.copier.filter(|(id, until_ms)| *id != to && self.now_ms < *until_ms) {
+        match self.escalation.copier.filter(|(id, until_ms)| *id != to && self.now_ms < *until_ms) {
             _ if !self.is_voter(to) => {}
             Some((other, _)) => return Err(format!("{} is copied first", self.name_of(other))),
             None if let Some(why) = self.why_needed(to) => return Err(why),
-            None => self.ladder.copier = Some((to, self.now_ms + COPY_TURN_MS)),
+            None => self.escalation.copier = Some((to, self.now_ms + COPY_TURN_MS)),
         }
         Ok(())
     }

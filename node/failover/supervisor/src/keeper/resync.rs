@@ -1,12 +1,14 @@
 //! The rows of the table for rewinds and copies. Nothing is changed before PostgreSQL has stopped,
 //! the primary has answered after that, and the server's own files are saved.
 
-use pgraft_failover::{Command, Fitness, Left, Lsn, Position, ServerId, Statement, Timeline};
+use pgraft_failover::{
+    Command, Fitness, LeaveReport, Lsn, Position, ServerId, Statement, Timeline,
+};
 
 use super::Keeper;
-use super::job::{Clearing, Folders, Job, Outcome, Stop};
-use super::notes::{Condition, OldFiles, Wish};
-use crate::directory::Rewind;
+use super::job::{Clearing, FolderContents, Job, JobOutcome, StopMode};
+use super::persistent_state::{OldFiles, PendingRequest, PgdataCondition};
+use crate::directory::RewindResult;
 use crate::interface::Contents;
 use crate::phase::Phase;
 
@@ -14,7 +16,7 @@ use crate::phase::Phase;
 const RETRY_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Refill {
+pub(super) struct Resync {
     /// `Rewinding` or `Copying`, from the decision until the last job.
     pub(super) kind: Option<Phase>,
     source: ServerId,
@@ -23,7 +25,7 @@ pub(super) struct Refill {
     was_missing: bool,
     /// Whether the stop was cut short. The next one gets more time, so this rewind does not count.
     pub(super) was_hurried: bool,
-    folders: Folders,
+    folders: FolderContents,
     /// Where the WAL begins that the rewind removes.
     pub(super) fork: Lsn,
     /// How long an unfinished copy has heard no primary.
@@ -37,10 +39,10 @@ pub(super) struct Refill {
 
 impl Keeper {
     pub(super) fn begin_copy(&mut self, source: ServerId, run_can_go_on: bool) -> Job {
-        self.refill.was_missing = self.is_missing();
-        (self.refill.kind, self.refill.source) = (Some(Phase::Copying), source);
-        (self.refill.run_can_go_on, self.refill.is_urgent) = (run_can_go_on, false);
-        Job::Measure(source)
+        self.resync.was_missing = self.was_pgdata_missing();
+        (self.resync.kind, self.resync.source) = (Some(Phase::Copying), source);
+        (self.resync.run_can_go_on, self.resync.is_urgent) = (run_can_go_on, false);
+        Job::CheckSpace(source)
     }
 
     pub(super) fn begin_rewind(&mut self, source: ServerId) -> Job {
@@ -49,42 +51,47 @@ impl Keeper {
         }
         let name = self.name_of(source);
         self.inform(format!("rewinding, because this server has WAL that {name} does not have"));
-        (self.refill.kind, self.refill.source) = (Some(Phase::Rewinding), source);
-        self.refill.was_hurried = false;
-        self.refill.fork = self.run.wal.shared_with(&self.source.1).lsn;
-        Job::Offer(source)
+        (self.resync.kind, self.resync.source) = (Some(Phase::Rewinding), source);
+        self.resync.was_hurried = false;
+        self.resync.fork = self.run.wal.shared_with(&self.source.1).lsn;
+        Job::SendUnarchivedWal(source)
     }
 
     pub(super) fn postpone(&mut self, job: Job, why: &str) {
         self.record_failure(job.description(), why);
-        (self.refill.kind, self.refill.due_ms) = (None, self.now_ms + RETRY_MS);
+        (self.resync.kind, self.resync.due_ms) = (None, self.now_ms + RETRY_MS);
     }
 
     /// No other server could take over, so this one has the only data that could be copied.
     pub(super) fn give_up_reinit_if_appointed(&mut self) {
         if self.takes_commits()
-            && self.notes.wanted.wish.take_if(|it| *it == Wish::Reinit).is_some()
+            && self
+                .persistent
+                .latest
+                .pending_request
+                .take_if(|it| *it == PendingRequest::Reinit)
+                .is_some()
         {
             self.record_failure("reinit", "this server has been appointed as the primary");
         }
     }
 
     /// Begins a copy that the supervisor does not ask for.
-    pub(super) fn pursue_copy(&mut self) {
+    pub(super) fn begin_copy_if_due(&mut self) {
         let primary = self.cluster.as_ref().map(|cluster| cluster.primary);
         let source = primary.filter(|it| Some(*it) != self.id && self.primary_end().is_some());
-        let Some(source) = source.filter(|_| self.refill.kind != Some(Phase::Copying)) else {
+        let Some(source) = source.filter(|_| self.resync.kind != Some(Phase::Copying)) else {
             return;
         };
-        let is_idle = self.agenda.current().is_none() && self.has_run();
-        let is_due = is_idle && self.refill.due_ms <= self.now_ms;
-        let may_interrupt = self.refill.is_urgent && self.step_back_to_old_files().is_none();
-        if self.wishes(Wish::Reinit) && (is_due || may_interrupt) {
+        let is_idle = self.jobs.current().is_none() && self.has_run();
+        let is_due = is_idle && self.resync.due_ms <= self.now_ms;
+        let may_interrupt = self.resync.is_urgent && self.rollback_job().is_none();
+        if self.has_stored_request(PendingRequest::Reinit) && (is_due || may_interrupt) {
             let job = self.begin_copy(source, is_idle);
             if !is_idle {
-                self.halt(Stop::Fast);
+                self.stop_postgres(StopMode::Fast);
             }
-            self.agenda.replace(Some(job));
+            self.jobs.replace(Some(job));
         }
     }
 
@@ -95,13 +102,14 @@ impl Keeper {
         };
         let mut others = cluster.rule.voters.iter().filter(|id| Some(**id) != self.id);
         self.primary_end().is_none()
-            && (!cluster.paused || cluster.left(cluster.primary).is_some())
-            && others.any(|id| cluster.left(*id).is_some())
+            && (!cluster.paused || cluster.leave_report(cluster.primary).is_some())
+            && others.any(|id| cluster.leave_report(*id).is_some())
     }
 
     /// A server whose files are untouched takes part in that appointment with a new run.
     pub(super) fn give_up_silent_source(&mut self) {
-        if let Some(job @ (Job::Measure(_) | Job::Offer(_) | Job::Survey(_))) = self.job()
+        if let Some(job @ (Job::CheckSpace(_) | Job::SendUnarchivedWal(_) | Job::InspectFolders(_))) =
+            self.job()
             && self.is_appointment_due()
         {
             self.fail(job.description(), "the primary is silent");
@@ -110,87 +118,91 @@ impl Keeper {
 
     /// A rewind or a copy can take hours. So the server states at once what the supervisor would
     /// state after a crash at this moment. The next run takes it back, as that of any earlier run.
-    pub(super) fn leave_while_refilling(&self) -> Option<Command> {
+    pub(super) fn leave_during_resync(&self) -> Option<Command> {
         let (from, cluster) = (self.id?, self.cluster.as_ref()?);
-        let Contents::Rewound(position) = self.notes.wanted.contents else { return None };
+        let Contents::Rewound(position) = self.persistent.latest.contents else { return None };
         let is_due = matches!(self.phase(), Phase::Rewinding | Phase::Copying)
-            && self.notes.is_settled()
-            && cluster.left(from).is_none()
+            && self.persistent.is_settled()
+            && cluster.leave_report(from).is_none()
             && self.is_appointment_due();
         // No run has this number.
-        let left = Left { position, fitness: Fitness::Unfit, run: self.setup.first_run };
+        let left = LeaveReport { position, fitness: Fitness::Unfit, run: self.setup.first_run };
         let (ticket, statement) = (cluster.ticket(from), Statement::Leave(left));
-        (is_due && self.notes.wanted.condition == Condition::Ruined).then_some(Command::State {
-            from,
-            ticket,
-            statement,
-        })
+        (is_due && self.persistent.latest.condition == PgdataCondition::Ruined)
+            .then_some(Command::State { from, ticket, statement })
     }
 
-    pub(super) fn after_refilling(&mut self, job: Job, outcome: Outcome) -> Option<Job> {
-        let (source, rewinds) = (self.refill.source, self.refill.kind == Some(Phase::Rewinding));
+    pub(super) fn after_resync_job(&mut self, job: Job, outcome: JobOutcome) -> Option<Job> {
+        let (source, rewinds) = (self.resync.source, self.resync.kind == Some(Phase::Rewinding));
         Some(match (job, outcome) {
-            (Job::Measure(_), Outcome::Done)
-                if !self.awaits_reinit() && self.ladder.take_last_start() =>
+            (Job::CheckSpace(_), JobOutcome::Done)
+                if !self.awaits_reinit() && self.escalation.take_last_start() =>
             {
-                self.start_again(Stop::Fast)
+                self.start_again(StopMode::Fast)
             }
-            (Job::Measure(_), Outcome::Done) => Job::Offer(source),
-            (Job::Offer(_), Outcome::Done) => {
-                self.halt(if rewinds { Stop::Patient } else { Stop::Fast });
-                Job::Survey(source)
+            (Job::CheckSpace(_), JobOutcome::Done) => Job::SendUnarchivedWal(source),
+            (Job::SendUnarchivedWal(_), JobOutcome::Done) => {
+                self.stop_postgres(if rewinds { StopMode::Patient } else { StopMode::Fast });
+                Job::InspectFolders(source)
             }
-            (Job::Survey(_), Outcome::Surveyed(folders)) => {
-                self.refill.folders = folders;
+            (Job::InspectFolders(_), JobOutcome::Folders(folders)) => {
+                self.resync.folders = folders;
                 // After a failed rewind, the files in the data directory are not this server's own.
-                let is_saved = folders.is_saved && self.notes.wanted.condition == Condition::Ruined;
-                if rewinds || (folders.has_data && !is_saved) { Job::Save } else { self.clear() }
+                let is_saved =
+                    folders.is_saved && self.persistent.latest.condition == PgdataCondition::Ruined;
+                if rewinds || (folders.has_data && !is_saved) {
+                    Job::SaveConfig
+                } else {
+                    self.clear()
+                }
             }
-            (Job::Save, Outcome::Done) if rewinds => {
-                self.notes.wanted.condition = Condition::Ruined;
+            (Job::SaveConfig, JobOutcome::Done) if rewinds => {
+                self.persistent.latest.condition = PgdataCondition::Ruined;
                 Job::Rewind(source)
             }
-            (Job::Save, Outcome::Done) => {
-                (self.refill.folders.is_moving, self.refill.folders.is_moved) = (false, false);
+            (Job::SaveConfig, JobOutcome::Done) => {
+                (self.resync.folders.is_moving, self.resync.folders.is_moved) = (false, false);
                 self.clear()
             }
-            (Job::Rewind(_), Outcome::Done) => {
-                self.attempts.after_rewind(Rewind::Done);
-                Job::Adopt
+            (Job::Rewind(_), JobOutcome::Done) => {
+                self.attempts.after_rewind(RewindResult::Done);
+                Job::RestoreConfig
             }
-            (Job::Rewind(_), Outcome::NotRewound(how_far, why)) => {
+            (Job::Rewind(_), JobOutcome::NotRewound(how_far, why)) => {
                 let mut result = "the data directory will be copied";
-                let is_excused = self.refill.was_hurried && how_far == Rewind::Unchanged;
+                let is_excused = self.resync.was_hurried && how_far == RewindResult::Unchanged;
                 if is_excused || self.attempts.after_rewind(how_far) {
-                    self.notes.wanted.condition = Condition::Usable;
+                    self.persistent.latest.condition = PgdataCondition::Usable;
                     result = "nothing was changed";
                 }
                 self.fail(job.description(), &format!("{why}; {result}"))
             }
-            (Job::Withdraw | Job::Return, outcome) => {
+            (Job::RemoveFailedCopy | Job::RestoreOldFiles, outcome) => {
                 // The old files can have missed a discard.
-                self.notes.wanted.discarded = Timeline(0);
-                self.after_step_back(outcome)
+                self.persistent.latest.discarded = Timeline(0);
+                self.after_rollback(outcome)
             }
-            (Job::Clear(_), Outcome::Done) => {
-                if self.notes.wanted.old_files == OldFiles::Leaving {
-                    self.notes.wanted.old_files = OldFiles::Aside;
+            (Job::ClearFolders(_), JobOutcome::Done) => {
+                if self.persistent.latest.old_files == OldFiles::Leaving {
+                    self.persistent.latest.old_files = OldFiles::Aside;
                 }
                 if !(self.may_use_copy_command() && self.attempts.begin_copy()) {
-                    return Some(Job::Copy(source));
+                    return Some(Job::BaseBackup(source));
                 }
                 // The command fills the data directory itself, and its remains must not be started.
-                self.note_unusable(Condition::Ruined, Position::default());
-                Job::Restore
+                self.note_unusable(PgdataCondition::Ruined, Position::default());
+                Job::RunCopyCommand
             }
-            (Job::Copy(_) | Job::Restore, Outcome::Done) => {
+            (Job::BaseBackup(_) | Job::RunCopyCommand, JobOutcome::Done) => {
                 self.attempts.after_copy();
-                Job::Adopt
+                Job::RestoreConfig
             }
-            (Job::Adopt, Outcome::Marked(system)) if self.refuses_foreign(system) => return None,
-            (Job::Adopt, Outcome::Marked(system)) => {
+            (Job::RestoreConfig, JobOutcome::SystemId(system)) if self.refuses_foreign(system) => {
+                return None;
+            }
+            (Job::RestoreConfig, JobOutcome::SystemId(system)) => {
                 self.on_adopted(system, rewinds);
-                if rewinds { Job::Flush(source) } else { Job::Examine }
+                if rewinds { Job::RequestFlush(source) } else { Job::InspectPgdata }
             }
             (_, outcome) => unreachable!("{job:?} cannot end with {outcome:?}"),
         })
@@ -198,14 +210,15 @@ impl Keeper {
 
     fn on_adopted(&mut self, system: u64, rewinds: bool) {
         self.note_marked(system);
-        self.ladder.on_other_files(false);
-        let notes = &mut self.notes.wanted;
-        (notes.condition, notes.reached) = (Condition::Usable, Position::default());
-        notes.quorum = if rewinds { notes.quorum.min(self.refill.fork) } else { Lsn::INVALID };
+        self.escalation.on_other_files(false);
+        let notes = &mut self.persistent.latest;
+        (notes.condition, notes.flushed) = (PgdataCondition::Usable, Position::default());
+        notes.commit_lsn =
+            if rewinds { notes.commit_lsn.min(self.resync.fork) } else { Lsn::INVALID };
         notes.is_new_copy |= !rewinds;
         // Even damaged files can have commits that the copy lacks, so they can still return.
-        notes.are_old_files_damaged |= notes.wish.take_if(|_| !rewinds).is_some();
-        (self.refill.kind, self.knows_reach) = (None, true);
+        notes.are_old_files_damaged |= notes.pending_request.take_if(|_| !rewinds).is_some();
+        (self.resync.kind, self.knows_flush_lsn) = (None, true);
     }
 
     /// After a restore or an upgrade, the newest backup can be that of a former database. The
@@ -219,36 +232,38 @@ impl Keeper {
     /// Gives the data directory up. Only the files of a copy that never worked are deleted, so that
     /// they do not replace the server's old data.
     fn clear(&mut self) -> Job {
-        let (folders, notes) = (self.refill.folders, self.notes.wanted);
+        let (folders, notes) = (self.resync.folders, self.persistent.latest);
         // A copy without WAL has confirmed nothing.
-        let has_lost_wal = self.refill.was_missing
-            && (notes.old_files, notes.reached) != (OldFiles::Aside, Position::default());
-        if has_lost_wal || (!folders.has_data && notes.condition == Condition::Usable) {
+        let has_lost_wal = self.resync.was_missing
+            && (notes.old_files, notes.flushed) != (OldFiles::Aside, Position::default());
+        if has_lost_wal || (!folders.has_data && notes.condition == PgdataCondition::Usable) {
             self.make_blank("it or its WAL is missing");
         }
-        let is_usable = notes.condition == Condition::Usable;
+        let is_usable = notes.condition == PgdataCondition::Usable;
         if folders.has_data {
-            if is_usable && !self.knows_reach && notes.reached != Position::default() {
+            if is_usable && !self.knows_flush_lsn && notes.flushed != Position::default() {
                 self.make_blank("the end of its WAL is not known");
             }
             let confirmed = if is_usable { self.confirmed() } else { Position::default() };
-            self.note_unusable(Condition::Ruined, confirmed);
+            self.note_unusable(PgdataCondition::Ruined, confirmed);
         }
         // A `Configure` that was cut short may have written the next marker.
         let is_ours = [notes.marker, notes.next_marker()].map(Some).contains(&folders.marker);
         let is_useless = notes.is_new_copy && is_ours;
         let how = match folders {
-            Folders { is_moving: true, .. } => Clearing::Resume,
-            Folders { is_moved: false, has_files: true, .. } if !is_useless => Clearing::MoveAside,
-            Folders { .. } => Clearing::Remove,
+            FolderContents { is_moving: true, .. } => Clearing::Resume,
+            FolderContents { is_moved: false, has_files: true, .. } if !is_useless => {
+                Clearing::MoveAside
+            }
+            FolderContents { .. } => Clearing::Remove,
         };
         if how == Clearing::MoveAside {
-            let wanted = &mut self.notes.wanted;
+            let wanted = &mut self.persistent.latest;
             let counts = notes.contents == Contents::Complete && wanted.contents != Contents::Blank;
             let can_return = is_usable && is_ours && counts;
             wanted.old_files = if can_return { OldFiles::Leaving } else { OldFiles::Unneeded };
             wanted.are_old_files_damaged = false;
         }
-        Job::Clear(how)
+        Job::ClearFolders(how)
     }
 }

@@ -1,91 +1,95 @@
 //! How far the WAL of this server must reach. PostgreSQL takes a damaged record for the end of its
 //! WAL, so only this knowledge tells the two apart.
 //!
-//! The position is in the notes within a second, and in a [`Reach`] before any other server or
+//! The position is in the notes within a second, and in a [`FlushWatermark`] before any other server or
 //! client hears of it. A power cut loses the `Reach`, so the position is then only a lower bound.
 
-use pgraft_failover::{Cluster, Command, Fitness, Left, Lsn, Position, Statement, Timeline};
+use pgraft_failover::{Cluster, Command, Fitness, LeaveReport, Lsn, Position, Statement, Timeline};
 
 use super::Keeper;
-use super::job::Replay;
-use super::notes::{Condition, OldFiles};
+use super::job::EndOfWal;
+use super::persistent_state::{OldFiles, PgdataCondition};
 use crate::directory::Marker;
-use crate::interface::{Contents, Damage, Input};
+use crate::interface::{Contents, Input, WalDamage};
 
 /// The part of the notes that changes with each commit. It outlasts the process without a sync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reach {
+pub struct FlushWatermark {
     /// The marker in the notes. A rewind, a copy and a new era change it.
     pub marker: Marker,
-    /// See [`Notes::reached`](super::Notes::reached).
-    pub reached: Position,
-    /// See [`Notes::quorum`](super::Notes::quorum).
-    pub quorum: Lsn,
+    /// See [`Notes::flushed`](super::Notes::flushed).
+    pub flushed: Position,
+    /// See [`Notes::commit_lsn`](super::Notes::commit_lsn).
+    pub commit_lsn: Lsn,
 }
 
 impl Keeper {
-    /// Before the first event: adds the last [`Orders::reach`](super::Orders::reach).
-    pub fn recall(&mut self, Reach { marker, reached, quorum }: Reach) {
-        let notes = &mut self.notes.wanted;
+    /// Before the first event: adds the last [`Orders::watermark`](super::Orders::watermark).
+    pub fn restore_watermark(
+        &mut self,
+        FlushWatermark { marker, flushed: reached, commit_lsn: quorum }: FlushWatermark,
+    ) {
+        let notes = &mut self.persistent.latest;
         if [notes.marker, notes.next_marker()].contains(&marker) {
-            let later = (notes.reached.timeline, notes.quorum).max((reached.timeline, quorum));
-            (notes.reached, notes.quorum) = (notes.reached.max(reached), later.1);
-            self.knows_reach = true;
+            let later = (notes.flushed.timeline, notes.commit_lsn).max((reached.timeline, quorum));
+            (notes.flushed, notes.commit_lsn) = (notes.flushed.max(reached), later.1);
+            self.knows_flush_lsn = true;
         }
     }
 
     /// Whether this server has confirmed nothing after the position in its notes.
-    pub fn knows_reach(&self) -> bool {
-        self.knows_reach
+    pub fn knows_flush_lsn(&self) -> bool {
+        self.knows_flush_lsn
     }
 
     /// What is wrong with the WAL, until it is repaired.
-    pub fn damage(&self) -> Option<&str> {
+    pub fn wal_damage(&self) -> Option<&str> {
         self.run.damage.as_deref().filter(|_| self.supervisor().is_none_or(|it| it.is_damaged()))
     }
 
     /// The running rewind removes WAL that a quorum has confirmed, between these positions.
     pub fn removes_confirmed(&self) -> Option<[Lsn; 2]> {
-        Some([self.refill.fork, self.notes.wanted.quorum]).filter(|[fork, quorum]| fork < quorum)
+        Some([self.resync.fork, self.persistent.latest.commit_lsn])
+            .filter(|[fork, quorum]| fork < quorum)
     }
 
     /// Whether the data directory got this timeline in the cluster, if it has the timeline.
     pub fn has_followed(&self, timeline: Timeline) -> bool {
-        let notes = self.notes.wanted;
+        let notes = self.persistent.latest;
         (notes.contents != Contents::Blank || notes.is_new_copy)
-            && timeline <= notes.reached.timeline
+            && timeline <= notes.flushed.timeline
             && !self.awaits_reinit()
     }
 
     /// The position after which this server has confirmed nothing; the default if it is not known.
     pub(super) fn confirmed(&self) -> Position {
-        if self.knows_reach { self.notes.wanted.reached } else { Position::default() }
+        if self.knows_flush_lsn { self.persistent.latest.flushed } else { Position::default() }
     }
 
     /// A server that cannot finish its replay still counts for an appointment that others wait for,
     /// when its leases and promises are over. The next run takes the statement back.
     pub(super) fn leave_without_replay(&self) -> Option<Command> {
-        let (from, cluster, notes) = (self.id?, self.cluster.as_ref()?, self.notes.wanted);
+        let (from, cluster, notes) = (self.id?, self.cluster.as_ref()?, self.persistent.latest);
         let is_due = (self.has_failed_to_start() || self.uses_archive())
-            && self.gap.absent_ms > cluster.failover_after_ms
-            && (self.lent_ms() == 0 && self.primary_end().is_none())
-            && (self.step_back_to_old_files().is_some()
-                || (self.knows_reach && notes.condition == Condition::Usable))
-            && !(self.is_leaving() || self.is_outdated() || self.is_replaced)
-            && cluster.left(from).is_none()
-            && cluster.rule.voters.iter().any(|id| cluster.left(*id).is_some());
-        let Contents::Rewound(position) = notes.contents.given_up(notes.reached) else {
+            && self.era_switch.absent_ms > cluster.failover_after_ms
+            && (self.read_lease_ms() == 0 && self.primary_end().is_none())
+            && (self.rollback_job().is_some()
+                || (self.knows_flush_lsn && notes.condition == PgdataCondition::Usable))
+            && !(self.is_leaving() || self.is_in_other_era() || self.is_replaced)
+            && cluster.leave_report(from).is_none()
+            && cluster.rule.voters.iter().any(|id| cluster.leave_report(*id).is_some());
+        let Contents::Rewound(position) = notes.contents.given_up(notes.flushed) else {
             return None;
         };
-        let left = Left { position, fitness: Fitness::Unfit, run: self.setup.first_run };
+        let left = LeaveReport { position, fitness: Fitness::Unfit, run: self.setup.first_run };
         let (ticket, statement) = (cluster.ticket(from), Statement::Leave(left));
         is_due.then_some(Command::State { from, ticket, statement })
     }
 
     /// Returns the input for the supervisor.
-    pub(super) fn judge_replay(&mut self, replay: Replay) -> Input {
+    pub(super) fn check_end_of_wal(&mut self, replay: EndOfWal) -> Input {
         let end = replay.wal.end();
-        self.notes.wanted.reach(end.max(replay.written), &replay.wal);
+        self.persistent.latest.on_flushed(end.max(replay.written), &replay.wal);
         let found = self.find_damage(&replay);
         if let Some(why) = found.clone().filter(|_| found != self.run.damage) {
             self.warn(why);
@@ -93,11 +97,11 @@ impl Keeper {
         self.run.damage = found;
         if self.run.damage.is_some() {
             self.run.flushed = end;
-            let bound = self.knows_reach.then(|| Damage::Before(self.confirmed()));
-            return Input::WalDamaged(replay.wal, bound.unwrap_or(Damage::Unbounded));
+            let bound = self.knows_flush_lsn.then(|| WalDamage::Before(self.confirmed()));
+            return Input::WalDamaged(replay.wal, bound.unwrap_or(WalDamage::Unbounded));
         }
-        (self.run.flushed, self.knows_reach) = (self.run.flushed.max(end), true);
-        let notes = &mut self.notes.wanted;
+        (self.run.flushed, self.knows_flush_lsn) = (self.run.flushed.max(end), true);
+        let notes = &mut self.persistent.latest;
         let has_all = matches!(notes.contents, Contents::Rewound(kept) if kept <= end);
         if notes.is_new_copy && replay.is_consistent && has_all && self.run.supervisor.is_none() {
             // The copy can take the place of the old files before it has caught up.
@@ -107,8 +111,8 @@ impl Keeper {
         Input::WalRead(replay.wal)
     }
 
-    fn find_damage(&self, Replay { wal, file, is_cut, .. }: &Replay) -> Option<String> {
-        let (end, reached) = (wal.end(), self.notes.wanted.reached);
+    fn find_damage(&self, EndOfWal { wal, file, is_cut, .. }: &EndOfWal) -> Option<String> {
+        let (end, reached) = (wal.end(), self.persistent.latest.flushed);
         // Only the timelines from before the founding can be without a parent.
         let is_ours = |it: &Cluster| u64::from(end.timeline.0) + it.epoch.0 > it.timeline.0.into();
         if end < reached && !is_cut {
@@ -127,29 +131,37 @@ impl Keeper {
     /// This server has flushed more WAL.
     pub(super) fn note_flush(&mut self, mut end: Position) {
         let mut is_enough = false;
-        if let (Some(cluster), Some(_)) = (&self.cluster, self.followed()) {
+        if let (Some(cluster), Some(_)) = (&self.cluster, self.followed_primary()) {
             // A WAL receiver names a new timeline before it has a record of that timeline.
             end.timeline = end.timeline.min(self.source.1.timeline_at(end.lsn));
             is_enough = cluster.rule.standbys == 1 && end.timeline == cluster.timeline;
         }
-        self.notes.wanted.reach(end, &self.source.1);
+        self.persistent.latest.on_flushed(end, &self.source.1);
         if is_enough && self.id.is_some_and(|id| self.is_voter(id)) {
-            self.notes.wanted.quorum = self.notes.wanted.quorum.max(end.lsn);
+            self.persistent.latest.commit_lsn = self.persistent.latest.commit_lsn.max(end.lsn);
         }
     }
 
     /// The primary has said how far a quorum has its WAL.
-    pub(super) fn note_quorum(&mut self, lsn: Lsn) {
-        if self.followed().is_some() && self.run.flushed.timeline == self.source.1.end().timeline {
-            let quorum = &mut self.notes.wanted.quorum;
+    pub(super) fn on_commit_lsn(&mut self, lsn: Lsn) {
+        if self.followed_primary().is_some()
+            && self.run.flushed.timeline == self.source.1.end().timeline
+        {
+            let quorum = &mut self.persistent.latest.commit_lsn;
             *quorum = lsn.min(self.run.flushed.lsn).max(*quorum);
         }
     }
 
-    pub(super) fn changed_reach(&mut self) -> Option<Reach> {
-        self.notes.wanted.quorum = self.notes.wanted.quorum.max(self.durable());
-        let notes = &self.notes.wanted;
-        let reach = Reach { marker: notes.marker, reached: notes.reached, quorum: notes.quorum };
-        (self.knows_reach && std::mem::replace(&mut self.reach, reach) != reach).then_some(reach)
+    pub(super) fn changed_watermark(&mut self) -> Option<FlushWatermark> {
+        self.persistent.latest.commit_lsn =
+            self.persistent.latest.commit_lsn.max(self.commit_lsn());
+        let notes = &self.persistent.latest;
+        let reach = FlushWatermark {
+            marker: notes.marker,
+            flushed: notes.flushed,
+            commit_lsn: notes.commit_lsn,
+        };
+        (self.knows_flush_lsn && std::mem::replace(&mut self.watermark, reach) != reach)
+            .then_some(reach)
     }
 }
