@@ -29,11 +29,11 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 pub(crate) use self::inherit::{before_leaving, inherit, look_up};
-use crate::config::Configuration;
 use crate::error::{Result, retryable};
 use crate::files;
 use crate::history::History;
 use crate::hub::Hub;
+use crate::interfaces::{ArchiveInPulses, ReadSettings};
 use crate::link::Links;
 use crate::options::Options;
 use crate::postgres::process_tree;
@@ -53,7 +53,7 @@ const ARCHIVER: &str = "SELECT archived_count, failed_count, last_failed_wal,
 pub(crate) struct Archive {
     hub: &'static Hub,
     links: &'static Links,
-    config: &'static Configuration,
+    config: &'static dyn ReadSettings,
     history: &'static History,
     slots: &'static Slots,
     backlog: RefCell<ArchiveBacklog>,
@@ -82,7 +82,7 @@ impl Archive {
     pub(crate) fn new(
         hub: &'static Hub,
         links: &'static Links,
-        config: &'static Configuration,
+        config: &'static dyn ReadSettings,
         history: &'static History,
         slots: &'static Slots,
     ) -> Archive {
@@ -112,32 +112,32 @@ impl Archive {
         if writes { self.delay.get() } else { Duration::ZERO }
     }
 
-    /// Whether this standby may have files that the primary must archive.
-    pub(crate) fn lacks_wal_of(&self, id: ServerId) -> bool {
-        self.backlog.borrow().lacking(id).next().is_some()
-    }
-
-    /// On the primary: whether a former primary may leave its waiting files to this one.
-    pub(crate) fn archives(&self) -> bool {
-        marks(self.hub).is_some() && self.backlog.borrow().archiver_works()
-    }
-
-    /// On a standby: notes what a pulse says about the archive. This must precede
-    /// [`Slots::note_listing`], because it compares the epoch with that of the previous listing.
-    pub(crate) fn on_pulse(&self, epoch: Epoch, lacks_wal: bool, archives: bool) {
-        let goes_on = lacks_wal && self.slots.listed_epoch() == epoch;
-        let since = self.asked_for_wal.get().filter(|_| goes_on);
-        self.asked_for_wal.set(since.or_else(|| lacks_wal.then(Instant::now)));
-        self.owes_wal.set(self.owes_wal.get().filter(|_| goes_on));
-        self.heir.set(archives.then_some((epoch, lacks_wal)));
-    }
-
     /// A new timeline begins.
     fn forget(&self) {
         self.backlog.take();
         self.delay.take();
         self.foreign.take();
         self.lacks_history.set(true);
+    }
+}
+
+impl ArchiveInPulses for Archive {
+    fn lacks_wal_of(&self, id: ServerId) -> bool {
+        self.backlog.borrow().lacking(id).next().is_some()
+    }
+
+    fn archives(&self) -> bool {
+        marks(self.hub).is_some() && self.backlog.borrow().archiver_works()
+    }
+
+    /// This must precede [`Slots::note_listing`], because it compares the epoch with that of the
+    /// previous listing.
+    fn on_pulse(&self, epoch: Epoch, lacks_wal: bool, archives: bool) {
+        let goes_on = lacks_wal && self.slots.listed_epoch() == epoch;
+        let since = self.asked_for_wal.get().filter(|_| goes_on);
+        self.asked_for_wal.set(since.or_else(|| lacks_wal.then(Instant::now)));
+        self.owes_wal.set(self.owes_wal.get().filter(|_| goes_on));
+        self.heir.set(archives.then_some((epoch, lacks_wal)));
     }
 }
 

@@ -31,6 +31,7 @@ use crate::directory::major_of;
 use crate::error::{Result, retryable};
 use crate::files;
 use crate::hub::Hub;
+use crate::interfaces::{PendingValue, ReadSettings};
 use crate::link::Links;
 use crate::options::Options;
 use crate::scope::run_blocking;
@@ -43,6 +44,12 @@ pub(crate) struct Configuration {
     /// Held while the files of a running PostgreSQL are written.
     writing: Mutex<()>,
     fresh_reads: watch::Sender<Option<bool>>,
+}
+
+impl ReadSettings for Configuration {
+    fn setting<'a>(&'a self, name: &'a str) -> PendingValue<'a> {
+        Box::pin(Configuration::setting(self, name))
+    }
 }
 
 impl Configuration {

@@ -38,9 +38,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::archive::Archive;
 use crate::error::Result;
 use crate::hub::Hub;
+use crate::interfaces::ArchiveInPulses;
 use crate::link::Links;
 use crate::link::protocol::{self, PIECE_BYTES};
 use crate::replay::ReplayWatch;
@@ -57,7 +57,7 @@ pub(crate) struct Gateway {
     links: &'static Links,
     slots: &'static Slots,
     replay: &'static ReplayWatch,
-    archive: &'static Archive,
+    archive: &'static dyn ArchiveInPulses,
     followers: RefCell<BTreeMap<ServerId, Follower>>,
     /// On the primary: the position that enough voters have replayed.
     applied: watch::Sender<Lsn>,
@@ -91,7 +91,7 @@ impl Gateway {
         links: &'static Links,
         slots: &'static Slots,
         replay: &'static ReplayWatch,
-        archive: &'static Archive,
+        archive: &'static dyn ArchiveInPulses,
     ) -> Gateway {
         Gateway {
             hub,

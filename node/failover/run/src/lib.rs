@@ -40,6 +40,7 @@
 //! | `instance`, `node`, `state_files` | | a running PostgreSQL, the node's socket, the keeper's file |
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
+//! | `interfaces` | | what the gate, the archive and the settings need from each other |
 //! | `rhythm` | | the common clock of repeated work |
 //! | `files`, `steps`, `scope` | | changes of files, and what each work is doing |
 //! | `options`, `error` | | settings and errors |
@@ -64,6 +65,7 @@ mod history;
 mod hooks;
 mod hub;
 mod instance;
+mod interfaces;
 mod jobs;
 mod layout;
 mod link;

@@ -13,11 +13,11 @@ use tokio::time::{Instant, timeout_at};
 use super::{
     Archive, LIMIT, SLOT, change_backlog, faults, lookup, marks, own_timeline, wake_archiver,
 };
-use crate::config::Configuration;
 use crate::error::{Result, retryable};
 use crate::files;
 use crate::history::{self, History};
 use crate::hub::Hub;
+use crate::interfaces::ReadSettings;
 use crate::options::Options;
 use crate::postgres::logical;
 use crate::postgres::timelines::TimelineFiles;
@@ -71,7 +71,7 @@ pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) ->
 /// The marks can lack files that were set aside, and the timeline of a restore by hand.
 async fn reached_earlier(
     options: &Options,
-    config: &Configuration,
+    config: &dyn ReadSettings,
     marks: &WalFolder,
     end: Position,
 ) -> Result<Position> {

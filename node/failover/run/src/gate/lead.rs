@@ -10,9 +10,9 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Gateway, Passage, carry, counter, reads};
-use crate::archive::Archive;
 use crate::error::Result;
 use crate::hub::{Hub, NS_PER_MS};
+use crate::interfaces::ArchiveInPulses;
 use crate::link::protocol::{FromPrimary, Link, PulseAnswer, Purpose, Reply};
 use crate::postgres::wire::{self, Parameters, ReceiverScanner, Scanner, StandbyStatusUpdate};
 use crate::slots::Slots;
@@ -221,7 +221,12 @@ async fn send_pulses(
     }
 }
 
-fn pulse(hub: &Hub, slots: &Slots, archive: &Archive, to: ServerId) -> Option<FromPrimary> {
+fn pulse(
+    hub: &Hub,
+    slots: &Slots,
+    archive: &dyn ArchiveInPulses,
+    to: ServerId,
+) -> Option<FromPrimary> {
     let keeper = hub.keeper();
     let pulse = keeper.supervisor()?.pulse()?;
     Some(FromPrimary::Pulse {
