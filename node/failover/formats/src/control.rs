@@ -44,7 +44,7 @@ impl ControlData {
         text.parse().ok().or_else(|| Some(Lsn::parse(text)?.0))
     }
 
-    /// pgraft starts every server as a standby first.
+    /// Fails if the server could not start as a standby, which is how pgraft starts every server.
     pub fn check_wal_level(&self) -> Result<(), WalLevelMinimal> {
         if self.text("wal_level setting") == "minimal" { Err(WalLevelMinimal) } else { Ok(()) }
     }

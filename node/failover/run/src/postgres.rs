@@ -22,7 +22,6 @@
 //! * `logical`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
 
-pub(crate) mod arriving;
 pub(crate) mod children;
 mod defaults;
 mod exit_reason;

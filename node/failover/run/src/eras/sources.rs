@@ -1,10 +1,13 @@
-//! Finds a segment that the archive lacks in the folders of the servers. Its name has the timeline,
-//! so only WAL of the wanted history is found.
+//! Fetches a WAL segment from the servers of the cluster, when a point-in-time restore finds that
+//! the archive lacks it or has it damaged. This file has both sides: the server that restores asks,
+//! and each server searches its folders. A segment's name contains its timeline, so only WAL of the
+//! wanted history is found.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, ServerId};
+use pgraft_formats::page;
 use pgraft_run_types::control::FOLDER;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -20,18 +23,22 @@ use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{era_folders, files, layout};
 
-const PIECE_LIMIT: Duration = Duration::from_secs(30);
+const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether this is the wanted file by its size and its header. PostgreSQL renames old files.
+/// Whether the size and the first page header are those of the wanted segment. The name proves
+/// nothing, because PostgreSQL recycles old segments under new names.
 pub(super) fn fits(wanted: Segment, content: &[u8]) -> bool {
     content.len() as u64 == wanted.bytes
-        && content.get(8..16) == Some(&wanted.start.lsn.0.to_ne_bytes())
-        && content.get(24..32) == Some(&wanted.system.to_ne_bytes())
+        && page::address(content) == Some(wanted.start.lsn)
+        && page::system_identifier(content) == Some(wanted.system)
 }
 
-/// The WAL of the data directory, of the kept databases, and from before a copy or a rewind.
-fn folders(options: &Options) -> Result<Vec<PathBuf>> {
-    let (pgdata, own) = (&options.pgdata, options.data_dir.join(FOLDER));
+/// The folders of this server that can have WAL: that of the data directory, those of the databases
+/// that are kept from before a restore or upgrade (the eras), and those that were saved before a
+/// base backup or a rewind replaced the data.
+fn wal_folders(options: &Options) -> Result<Vec<PathBuf>> {
+    let pgdata = &options.pgdata;
+    let run_folder = options.data_dir.join(FOLDER);
     let mut all = vec![pgdata.join(WAL), layout::old_folder(pgdata).join(WAL)];
     all.extend(layout::Layout::stored(options)?.links.remove(WAL));
     for era in era_folders::all(options)? {
@@ -40,16 +47,18 @@ fn folders(options: &Options) -> Result<Vec<PathBuf>> {
                 .map(|_| layout::era_folder(pgdata, era).join(WAL)),
         );
     }
-    all.extend(files::names(&own)?.iter().filter(|it| it.contains("-wal-")).map(|it| own.join(it)));
+    let saved = files::names(&run_folder)?.into_iter().filter(|name| name.contains("-wal-"));
+    all.extend(saved.map(|name| run_folder.join(name)));
     Ok(all)
 }
 
-/// A folder that cannot be read may be the reason for the restore.
-async fn own(options: &'static Options, wanted: Segment) -> Result<Vec<Vec<u8>>> {
+/// The contents of this server's copies of a segment. An unreadable file is skipped, because a
+/// failed disk may be the reason for the restore.
+async fn local_copies(options: &'static Options, wanted: Segment) -> Result<Vec<Vec<u8>>> {
     let name = WalFolder::new(&options.pgdata, wanted.bytes.max(1))
         .file_name(WalFile::Segment(wanted.start));
     run_blocking(move || {
-        let paths = folders(options)?
+        let paths = wal_folders(options)?
             .into_iter()
             .flat_map(|it| [it.join(&name), it.join(format!("{name}.partial"))]);
         let mut all = Vec::from_iter(
@@ -61,7 +70,8 @@ async fn own(options: &'static Options, wanted: Segment) -> Result<Vec<Vec<u8>>>
     .await
 }
 
-/// Each copy that a server has. A copy can end early, or be damaged.
+/// The contents of each copy of a segment that the server `id` has. A copy can end early, or be
+/// damaged.
 pub(super) async fn copies(
     hub: &Hub,
     links: &Links,
@@ -69,32 +79,33 @@ pub(super) async fn copies(
     wanted: Segment,
 ) -> Result<Vec<Vec<u8>>> {
     if hub.keeper().id() == Some(id) {
-        return own(hub.options, wanted).await;
+        return local_copies(hub.options, wanted).await;
     }
     let (mut link, _) =
         with_timeout(COMMAND_LIMIT * 2, dial(hub, links, id, Purpose::Segment(wanted))).await?;
     let mut all = Vec::new();
-    while with_timeout(PIECE_LIMIT, link.receive()).await? {
+    while with_timeout(PIECE_TIMEOUT, link.receive()).await? {
         let mut content = vec![0; usize::try_from(wanted.bytes).unwrap_or_default()];
         for piece in content.chunks_mut(PIECE_BYTES) {
-            with_timeout(PIECE_LIMIT, async { Ok(link.0.read_exact(piece).await?) }).await?;
+            with_timeout(PIECE_TIMEOUT, async { Ok(link.0.read_exact(piece).await?) }).await?;
         }
         all.push(content);
     }
     Ok(all)
 }
 
-/// Answers [`copies`] of another server.
+/// Answers [`copies`] of another server. `true` announces a copy, and `false` ends the list.
 pub(crate) async fn send(options: &'static Options, mut link: Link, wanted: Segment) -> Result<()> {
     link.send(&Reply::Accepted).await?;
-    for content in own(options, wanted).await? {
+    for content in local_copies(options, wanted).await? {
         link.send(&true).await?;
         link.0.write_all(&content).await?;
     }
     link.send(&false).await
 }
 
-/// Writes the part of a segment after a position. The WAL before it is known to be good, and stays.
+/// Writes the part of `content` from the LSN `from` on into the segment that begins at `start`. The
+/// WAL before that LSN is known to be good, and stays.
 pub(super) async fn extend(
     file: PathBuf,
     start: Position,
@@ -109,8 +120,9 @@ pub(super) async fn extend(
     .await
 }
 
-/// Gives no finding if the segment that ends at `end` is missing, incomplete or damaged.
-async fn step(
+/// Continues the search on a blocking thread. Gives no finding if the segment in `file`, which has
+/// the size `bytes` and ends at `end`, is missing, incomplete or damaged.
+async fn search_segment(
     mut search: Search,
     file: PathBuf,
     bytes: u64,
@@ -126,35 +138,44 @@ async fn step(
     .await
 }
 
-/// Searches the wanted segment. If its first record is bad, the damage can lie in an earlier
-/// segment of that record, so the servers' copies of those are tried.
+/// Continues the search for the restore's target through the `wanted` segment. Gives no finding if
+/// the caller must try another copy of that segment.
+///
+/// If the search is stuck at a record that begins in one of the `earlier` segments, the damage can
+/// lie there. So the servers' copies of those are tried, and the original is put back if none
+/// helps.
 pub(super) async fn advance(
     hub: &Hub,
     links: &Links,
     search: Search,
-    marks: &WalFolder,
+    pg_wal: &WalFolder,
     (earlier, wanted): (&[Segment], Segment),
 ) -> Result<(Search, Option<Finding>)> {
-    let file = |it: Segment| marks.path(WalFile::Segment(it.start));
-    let again = |search| step(search, file(wanted), wanted.bytes, wanted.start.lsn + wanted.bytes);
-    let (mut search, mut finding) = again(search).await?;
-    let at = search.at;
-    if finding.is_some() || at >= wanted.start.lsn || !files::exists(&file(wanted))? {
+    let file = |it: Segment| pg_wal.path(WalFile::Segment(it.start));
+    let resume = |search| {
+        search_segment(search, file(wanted), wanted.bytes, wanted.start.lsn + wanted.bytes)
+    };
+    let (mut search, mut finding) = resume(search).await?;
+    let stuck_at = search.at;
+    if finding.is_some() || stuck_at >= wanted.start.lsn || !files::exists(&file(wanted))? {
         return Ok((search, finding));
     }
     for &segment in earlier {
         let path = file(segment);
-        let before = run_blocking(move || files::required(&path)).await?;
-        for id in hub.known_members().unwrap_or_default().1.into_keys() {
+        let original = run_blocking(move || files::required(&path)).await?;
+        let (_, members) = hub.known_members().unwrap_or_default();
+        for id in members.into_keys() {
             for content in copies(hub, links, id, segment).await.unwrap_or_default() {
-                extend(file(segment), segment.start, at, content).await?;
-                (search, finding) = again(search).await?;
-                if search.at > at || finding.as_ref().is_some_and(|it| *it != Finding::NeedsMore) {
+                extend(file(segment), segment.start, stuck_at, content).await?;
+                (search, finding) = resume(search).await?;
+                if search.at > stuck_at
+                    || finding.as_ref().is_some_and(|it| *it != Finding::NeedsMore)
+                {
                     return Ok((search, finding));
                 }
             }
         }
-        extend(file(segment), segment.start, at, before).await?;
+        extend(file(segment), segment.start, stuck_at, original).await?;
     }
     Ok((search, None))
 }

@@ -1,11 +1,16 @@
-//! Finds the end of the WAL of each kept database, and archives the files that the archive lacks.
+//! Finds the end of the WAL of each former database, and archives the segments that the archive
+//! still lacks.
+//!
+//! A restore or a major upgrade begins a new *era* with a new database. Each server keeps the
+//! former one, stopped, until the operator runs `--finish`. The *tail* of that database says where
+//! its commits end and how far they are archived, which shows whether deleting it would lose WAL.
 
 use std::collections::BTreeMap;
 use std::path::Path;
-
 use std::time::Duration;
 
 use pgraft_failover::{Era, Lsn, Position, WalTail};
+use pgraft_formats::pg::{XLOG_BLCKSZ, XLOG_FNAME_LEN};
 use pgraft_supervisor::keeper::PersistentState;
 
 use crate::archive::{Archive, lookup};
@@ -22,35 +27,44 @@ use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{era_folders, files, layout};
 
-/// The time for one file.
-const FILE_LIMIT: Duration = Duration::from_secs(120);
+const ARCHIVE_FILE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// By era: the notes of a shelf, and its tail. A database that has run again has other notes.
-pub(super) type WalTails = BTreeMap<Era, (PersistentState, WalTail)>;
+/// Caches the tails, because finding one reads the WAL since the last checkpoint.
+pub(super) type WalTails = BTreeMap<Era, CachedTail>;
+
+pub(super) struct CachedTail {
+    /// The stored state of the database when the tail was read. It changes if the database runs.
+    state: PersistentState,
+    tail: WalTail,
+}
 
 /// The tails of the databases that this server keeps until `--finish`.
 pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<Era, WalTail>> {
-    let (options, mut all) = (hub.options, BTreeMap::new());
+    let options = hub.options;
+    let mut all = BTreeMap::new();
     let kept = hub.keeper().eras().map(|it| it.kept.clone()).unwrap_or_default();
     if hub.keeper().changes_database() {
         return retryable("it changes its database");
     }
     for era in kept.into_iter().filter(|era| *era != hub.keeper().persistent_state().era) {
-        let Some(notes) = run_blocking(move || era_folders::stored_state(options, era)).await?
+        let Some(state) = run_blocking(move || era_folders::stored_state(options, era)).await?
         else {
             continue;
         };
-        let known = staging.tails.borrow().get(&era).filter(|it| it.0 == notes).map(|it| it.1);
+        let known =
+            staging.tails.borrow().get(&era).filter(|it| it.state == state).map(|it| it.tail);
         let tail = match known {
             Some(tail) => tail,
-            None => read(hub.options, staging.config, notes).await?,
+            None => read_tail(hub.options, staging.config, state).await?,
         };
-        staging.tails.borrow_mut().insert(era, (notes, tail));
+        staging.tails.borrow_mut().insert(era, CachedTail { state, tail });
         all.insert(era, tail);
     }
     Ok(all)
 }
 
+/// Sends the tails to the failover state machine, as far as the keeper, which makes this server's
+/// decisions, finds that necessary.
 pub(super) async fn report(hub: &Hub, staging: &Staging) -> Result<()> {
     if hub.keeper().changes_database() {
         return Ok(());
@@ -58,82 +72,86 @@ pub(super) async fn report(hub: &Hub, staging: &Staging) -> Result<()> {
     for (era, tail) in all(hub, staging).await? {
         let command = hub.keeper().kept_database_command(era, tail);
         if let Some(command) = command {
-            let _is_repeated = hub.node.command(&command).await;
+            let _retried_by_the_next_call = hub.node.command(&command).await;
         }
     }
     Ok(())
 }
 
-async fn control(options: &Options, era: Era) -> Result<ControlData> {
+async fn control_data(options: &Options, era: Era) -> Result<ControlData> {
     let known = era_folders::installations(options)?.remove(&era);
     let programs = era_folders::programs(options, known.as_ref()).await?;
     programs.control_data(&layout::era_folder(&options.pgdata, era)).await
 }
 
-/// The size of a segment, from the files themselves, because the control file can be lost.
-fn marks_of(shelf: &Path) -> Result<Option<WalFolder>> {
-    let (folder, mut bytes) = (shelf.join("pg_wal"), 0);
-    for name in files::names(&folder)?.iter().filter(|it| it.len() == 24) {
+/// Takes the size of a segment from the files themselves, because the control file can be lost.
+/// Returns `None` if there is no whole segment.
+fn wal_folder_of(era_folder: &Path) -> Result<Option<WalFolder>> {
+    let folder = era_folder.join("pg_wal");
+    let mut bytes = 0;
+    for name in files::names(&folder)?.iter().filter(|it| it.len() == XLOG_FNAME_LEN) {
         bytes = files::metadata(&folder.join(name))?.map_or(0, |it| it.len()).max(bytes);
     }
-    Ok(bytes.is_power_of_two().then(|| WalFolder::new(shelf, bytes)))
+    Ok(bytes.is_power_of_two().then(|| WalFolder::new(era_folder, bytes)))
 }
 
-async fn read(
+async fn read_tail(
     options: &Options,
     config: &Configuration,
-    notes: PersistentState,
+    state: PersistentState,
 ) -> Result<WalTail> {
-    let shelf = layout::era_folder(&options.pgdata, notes.era);
-    // A restore is the remedy for a damaged database, and `pg_upgrade` hides the control file.
-    let is_always = config.setting("archive_mode").await? == "always";
-    let control = control(options, notes.era).await.ok().filter(|_| notes.is_usable());
+    let era_folder = layout::era_folder(&options.pgdata, state.era);
+    let archives_always = config.setting("archive_mode").await? == "always";
+    // The control file is optional: the database may be damaged, and `pg_upgrade` renames it.
+    let control = control_data(options, state.era).await.ok().filter(|_| state.is_usable());
     run_blocking(move || {
-        let Some(marks) = marks_of(&shelf)? else { return Ok(WalTail::default()) };
-        let (mut end, mut archived, mut is_whole) =
-            (notes.flushed, notes.archived.map(|it| it.lsn), false);
-        let page_bytes = control.as_ref().map_or(8192, |it| it.sizes().1);
-        let mut reader =
-            TimelineFiles::of(&shelf).reader(end.timeline, (marks.segment_bytes, page_bytes))?;
-        let segment = end.lsn.align_down(marks.segment_bytes);
-        if scan::is_only_shutdown(&mut reader, segment, end.lsn)? {
-            (end.lsn, is_whole) = (segment, true);
+        let Some(pg_wal) = wal_folder_of(&era_folder)? else { return Ok(WalTail::default()) };
+        let mut end = state.flushed;
+        let mut is_whole = false;
+        let page_bytes = control.as_ref().map_or(XLOG_BLCKSZ, |it| it.sizes().1);
+        let mut reader = TimelineFiles::of(&era_folder)
+            .reader(end.timeline, (pg_wal.segment_bytes, page_bytes))?;
+        let segment_start = end.lsn.align_down(pg_wal.segment_bytes);
+        if scan::is_only_shutdown(&mut reader, segment_start, end.lsn)? {
+            end.lsn = segment_start;
+            is_whole = true;
         }
-        if let Some(start) = control.map(|it| it.checkpoint_lsn()) {
-            // After a power cut, the notes can lack the last second.
-            let (commit, has_all) = scan::last_commit(reader, start, notes.flushed.lsn)?;
-            let before = if has_all { start.min(end.lsn) } else { end.lsn };
-            (end.lsn, is_whole) = (commit.unwrap_or(Lsn::INVALID).max(before), has_all);
+        if let Some(checkpoint) = control.map(|it| it.checkpoint_lsn()) {
+            // After a power cut, the WAL can have commits after the stored flush position.
+            let last_commit = scan::last_commit(reader, checkpoint, state.flushed.lsn)?;
+            is_whole = last_commit.is_wal_complete;
+            let earliest_end = if is_whole { checkpoint.min(end.lsn) } else { end.lsn };
+            end.lsn = last_commit.end.unwrap_or(Lsn::INVALID).max(earliest_end);
         }
-        // Usually, only the marks of a primary are true. It archives during its shutdown, too.
-        let was_primary = !files::exists(&shelf.join("standby.signal"))?;
-        // With `always`, the marks of each server are true, but only for the WAL that it has had.
-        if archived.is_none() && (is_always || !marks.ready()?.is_empty()) {
-            archived = Some(
-                marks
-                    .ready()?
-                    .into_iter()
-                    .fold(Position { lsn: segment, ..end }, WalFile::limit)
-                    .lsn,
-            );
+        let was_primary = !files::exists(&era_folder.join("standby.signal"))?;
+        // If no archived position is stored, the oldest file with the status `.ready` gives one.
+        // With `archive_mode = always`, a server without such files has archived its full segments.
+        let mut archived = state.archived.map(|it| it.lsn);
+        if archived.is_none() && (archives_always || !pg_wal.ready()?.is_empty()) {
+            let last_segment = Position { lsn: segment_start, ..end };
+            archived = Some(pg_wal.ready()?.into_iter().fold(last_segment, WalFile::limit).lsn);
         }
-        let fork = TimelineFiles::of(&shelf).fork(end.timeline)?.unwrap_or_default().lsn;
+        // A primary goes on archiving during its shutdown. The status `.done` proves this only for
+        // the segments of its own timeline.
+        let fork = TimelineFiles::of(&era_folder).fork(end.timeline)?.unwrap_or_default().lsn;
         while let Some(lsn) =
-            archived.filter(|lsn| was_primary && *lsn + marks.segment_bytes > fork)
-            && marks.is_done(WalFile::Segment(Position { lsn, ..end }))?
+            archived.filter(|lsn| was_primary && *lsn + pg_wal.segment_bytes > fork)
+            && pg_wal.is_done(WalFile::Segment(Position { lsn, ..end }))?
         {
-            archived = Some(lsn + marks.segment_bytes);
+            archived = Some(lsn + pg_wal.segment_bytes);
         }
+        // A blank server has a new or restored folder, and may lack commits that it has confirmed.
         Ok(WalTail {
             end,
             archived,
-            is_whole: is_whole && notes.contents != pgraft_supervisor::Contents::Blank,
+            is_whole: is_whole && state.contents != pgraft_supervisor::Contents::Blank,
         })
     })
     .await
 }
 
-/// Runs `archive_command` for the files from a position on. [`all`] shows how far it has come.
+/// Runs `archive_command` for the segments of a former database from the LSN `from` on. `with_last`
+/// includes the partly filled last segment. [`all`] shows how far it has come.
 pub(super) async fn archive(
     hub: &Hub,
     staging: &Staging,
@@ -141,55 +159,65 @@ pub(super) async fn archive(
     from: Lsn,
     with_last: bool,
 ) -> Result<()> {
-    let (_turn, shelf) = (staging.turn.lock().await, layout::era_folder(&hub.options.pgdata, era));
-    let (Some(WalTail { end, .. }), Some(marks)) =
-        (all(hub, staging).await?.remove(&era), marks_of(&shelf)?)
+    let _exclusive = staging.turn.lock().await;
+    let era_folder = layout::era_folder(&hub.options.pgdata, era);
+    let (Some(WalTail { end, .. }), Some(pg_wal)) =
+        (all(hub, staging).await?.remove(&era), wal_folder_of(&era_folder)?)
     else {
         return Ok(());
     };
-    let lsn = if with_last { end.lsn.align_up(marks.segment_bytes) } else { end.lsn };
-    let wal = TimelineFiles::of(&shelf).wal(Position { lsn, ..end })?;
-    for (name, number) in
-        marks.segments(&wal, from).zip(from.segment_number(marks.segment_bytes) + 1..)
+    let lsn = if with_last { end.lsn.align_up(pg_wal.segment_bytes) } else { end.lsn };
+    let wal = TimelineFiles::of(&era_folder).wal(Position { lsn, ..end })?;
+    for (name, next_number) in
+        pg_wal.segments(&wal, from).zip(from.segment_number(pg_wal.segment_bytes) + 1..)
     {
         let stored = with_timeout(
-            FILE_LIMIT,
-            store(hub, staging.config, staging.archive, &shelf, &marks, name, end.lsn),
+            ARCHIVE_FILE_TIMEOUT,
+            archive_file(hub, staging.config, staging.archive, &era_folder, &pg_wal, name, end.lsn),
         )
         .await;
         stored.or_else(|why| {
-            retryable(format!("{} is not archived: {why}", marks.file_name(name)))
+            retryable(format!("{} is not archived: {why}", pg_wal.file_name(name)))
         })?;
-        let archived = Some(Lsn::of_segment(number, marks.segment_bytes));
-        staging.tails.borrow_mut().entry(era).and_modify(|it| it.1.archived = archived);
+        let archived = Some(Lsn::of_segment(next_number, pg_wal.segment_bytes));
+        staging.tails.borrow_mut().entry(era).and_modify(|it| it.tail.archived = archived);
     }
     report(hub, staging).await
 }
 
-/// The former primary can have archived the file after its last pulse, and with more WAL.
-async fn store(
+/// Archives one file, unless the archive has its WAL up to `end`. The former primary can have
+/// archived the file after its last heartbeat, and with more WAL than this server has.
+async fn archive_file(
     hub: &Hub,
     config: &Configuration,
     archive: &Archive,
-    shelf: &Path,
-    marks: &WalFolder,
+    era_folder: &Path,
+    pg_wal: &WalFolder,
     name: WalFile,
     end: Lsn,
 ) -> Result<()> {
-    let (text, line) = (marks.file_name(name), config.setting("archive_command").await?);
-    if lookup::is_archived(hub, archive, shelf, marks, name, end).await? {
+    let file_name = pg_wal.file_name(name);
+    let archive_command = config.setting("archive_command").await?;
+    if lookup::is_archived(hub, archive, era_folder, pg_wal, name, end).await? {
         return Ok(());
-    } else if !files::exists(&marks.path(name))? {
+    } else if !files::exists(&pg_wal.path(name))? {
         return retryable("this server lacks the file");
-    } else if line.is_empty() {
+    } else if archive_command.is_empty() {
         return retryable("archive_command is empty");
     }
-    let pgdata = lookup::with_control_file(hub.options, shelf)?;
-    let path = if pgdata == shelf { Path::new("pg_wal").join(&text) } else { marks.path(name) };
-    let mut command = lookup::command(hub.programs, &line, pgdata, &text, &path.to_string_lossy());
+    let pgdata = lookup::with_control_file(hub.options, era_folder)?;
+    let path =
+        if pgdata == era_folder { Path::new("pg_wal").join(&file_name) } else { pg_wal.path(name) };
+    let mut command = lookup::command(
+        hub.programs,
+        &archive_command,
+        pgdata,
+        &file_name,
+        &path.to_string_lossy(),
+    );
     run_tool("archive_command", &mut command).await?;
-    let can_look = !config.setting("restore_command").await?.is_empty();
-    if can_look && !lookup::is_archived(hub, archive, shelf, marks, name, end).await? {
+    let can_verify = !config.setting("restore_command").await?.is_empty();
+    if can_verify && !lookup::is_archived(hub, archive, era_folder, pg_wal, name, end).await? {
         return retryable(
             "archive_command reports a success, but restore_command does not deliver this content; \
              check both, and pgBackRest's archive-push-queue-max",

@@ -1,160 +1,188 @@
-//! Keeps the primary's damaged WAL away from a standby. New records are checked.
+//! Protects a standby from damaged WAL of its primary. The gate, pgraft's replication proxy, passes
+//! each piece of the replication stream through this module before the standby's WAL receiver gets
+//! it. A piece can begin and end anywhere in a message.
 //!
-//! The standby keeps the older ones that it has. Each stream begins at the start of a segment, and
-//! the WAL receiver overwrites its file from there, so one damaged record would replace a good one.
+//! New records are validated. For WAL that the standby has already replayed, its own bytes replace
+//! the primary's: a stream begins at the start of a segment, and the receiver overwrites its file
+//! from there, so a damaged record would replace a good one.
 
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use pgraft_failover::{Lsn, Position};
+use pgraft_formats::page::{self, WalSizes};
+use pgraft_formats::stream::{ExpectedPages, StreamValidator};
 
 use super::Gateway;
 use crate::error::Result;
 use crate::files;
 use crate::hub::Hub;
-use crate::postgres::arriving::{Pages, WalValidator};
 use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::wal_folder::{WalFile, WalFolder};
-use crate::postgres::wire::{WAL_HEADER_BYTES, lsn_at};
+use crate::postgres::wire::{FRAME_BYTES, WAL_HEADER_BYTES, lsn_at};
 use crate::replay::replayed;
 use crate::scope::run_blocking;
 
-/// The type and the length of a message.
-const FRAME_BYTES: usize = 5;
+/// The bytes that precede the WAL in a `CopyData` message with `XLogData`.
+const HEAD_BYTES: usize = FRAME_BYTES + WAL_HEADER_BYTES;
 
-/// One stream of WAL.
+/// A part of a piece with WAL that the standby has already replayed.
+struct Overlap {
+    lsn: Lsn,
+    in_piece: Range<usize>,
+}
+
+/// The state of one replication stream.
 #[derive(Default)]
 pub(super) struct IncomingWal {
+    /// The segment in which the standby's replay stood when the stream began.
     file: PathBuf,
-    /// The positions that the file has, up to the end of the replay.
-    own: Range<Lsn>,
+    /// The part of that segment that was replayed.
+    replayed: Range<Lsn>,
     page_bytes: u64,
-    /// The beginning of the present message, and how many of its bytes have passed.
+    /// The first bytes of the current message, at most [`HEAD_BYTES`].
     head: Vec<u8>,
+    /// How many bytes of the current message have passed.
     passed: usize,
-    records: WalValidator,
+    validator: StreamValidator,
     /// The start of a record that has arrived damaged.
     pub(super) damaged: Option<Lsn>,
 }
 
 impl IncomingWal {
-    /// For a stream that is about to begin. Also returns where it must begin instead, if it would
-    /// continue a record whose stored part may be damaged.
+    /// Prepares for a stream that the WAL receiver has asked to begin at `asked`. Also returns
+    /// where it must begin instead, if it would continue a record whose stored part may be damaged.
     pub(super) async fn of(
         hub: &Hub,
         gateway: &Gateway,
         asked: Position,
     ) -> Result<(IncomingWal, Option<Lsn>)> {
-        let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
-        let (end, (segment_bytes, page_bytes)) =
-            (replayed(&instance.wal_report(false).await?), instance.wal_sizes());
-        let (system, is_suspect) =
-            (hub.keeper().persistent_state().system_id, gateway.refused.get() == Some(end.lsn));
+        let instance = hub.running_instance()?;
+        let pgdata = &hub.options.pgdata;
+        let end = replayed(&instance.wal_report(false).await?);
+        let (segment_bytes, page_bytes) = instance.wal_sizes();
+        let system_identifier = hub.keeper().persistent_state().system_id;
+        // An earlier stream may have stored the beginning of a record that then proved damaged.
+        let was_refused = gateway.refused.get() == Some(end.lsn);
         run_blocking(move || {
             let timelines = TimelineFiles::of(pgdata);
             let mut stored = timelines.reader(end.timeline, (segment_bytes, page_bytes))?;
-            let begin = Position {
-                lsn: timelines.fork(asked.timeline)?.map_or(Lsn::INVALID, |it| it.lsn),
-                ..asked
+            let expected = ExpectedPages {
+                system_identifier,
+                sizes: WalSizes { segment_bytes, page_bytes },
+                timeline: asked.timeline,
+                timeline_start: timelines.fork(asked.timeline)?.map_or(Lsn::INVALID, |it| it.lsn),
+                magic: stored.page_at(end.lsn.saturating_sub(1)).and_then(page::magic),
             };
-            let magic =
-                stored.page_at(end.lsn.saturating_sub(1)).and_then(|it| it.first_chunk().copied());
-            let new = || {
-                WalValidator::new(
-                    end.lsn,
-                    Pages { system, segment_bytes, page_bytes, begin, magic },
-                )
+            // The validator first gets the stored pages between the replay and the stream.
+            let mut validator = StreamValidator::new(end.lsn, expected);
+            let mut page_starts = end.lsn.starts_until(asked.lsn, page_bytes);
+            let is_valid = |start| {
+                !was_refused
+                    && stored.page_at(start).is_some_and(|page| validator.feed(start, page))
             };
-            let (mut records, start) = (new(), end.lsn.align_down(segment_bytes));
-            let mut tops = end.lsn.starts_until(asked.lsn, page_bytes);
-            let mut is_good =
-                |top| !is_suspect && stored.page_at(top).is_some_and(|it| records.take(top, it));
-            let instead = (end.lsn > Lsn::INVALID && !tops.all(&mut is_good)).then_some(start);
-            let records = if instead.is_some() { new() } else { records };
-            let file = WalFolder::new(pgdata, segment_bytes).path(WalFile::Segment(end));
-            Ok((
-                IncomingWal {
-                    file,
-                    own: start..end.lsn,
-                    page_bytes,
-                    records,
-                    ..IncomingWal::default()
-                },
-                instead,
-            ))
+            let must_fetch_again = end.lsn > Lsn::INVALID && !page_starts.all(is_valid);
+            if must_fetch_again {
+                validator = StreamValidator::new(end.lsn, expected);
+            }
+            let segment_start = end.lsn.align_down(segment_bytes);
+            let incoming = IncomingWal {
+                file: WalFolder::new(pgdata, segment_bytes).path(WalFile::Segment(end)),
+                replayed: segment_start..end.lsn,
+                page_bytes,
+                validator,
+                ..IncomingWal::default()
+            };
+            Ok((incoming, must_fetch_again.then_some(segment_start)))
         })
         .await
     }
 
-    fn check(&mut self, lsn: Lsn, bytes: &[u8], ends_message: bool) {
+    fn validate(&mut self, lsn: Lsn, bytes: &[u8], ends_message: bool) {
         let is_valid = self.damaged.is_none()
-            && self.records.take(lsn, bytes)
-            && (!ends_message || self.records.may_end_at(lsn + bytes.len() as u64));
-        self.damaged = (!is_valid).then_some(self.records.start);
+            && self.validator.feed(lsn, bytes)
+            && (!ends_message || self.validator.may_end_at(lsn + bytes.len() as u64));
+        self.damaged = (!is_valid).then_some(self.validator.record_start());
     }
 
-    /// Checks a piece. Returns its places with WAL that the standby has, each after its position.
-    fn find(&mut self, piece: &[u8]) -> Vec<(Lsn, Range<usize>)> {
-        const HEAD_BYTES: usize = FRAME_BYTES + WAL_HEADER_BYTES;
-        let length = |head: &[u8]| match *head {
-            [_, a, b, c, d, ..] => (u32::from_be_bytes([a, b, c, d]) as usize + 1).max(FRAME_BYTES),
-            _ => FRAME_BYTES,
+    /// The length of the current message with its type; that of a frame until this is known.
+    fn message_bytes(&self) -> usize {
+        let Some([_kind, length @ ..]) = self.head.first_chunk::<FRAME_BYTES>() else {
+            return FRAME_BYTES;
         };
-        let (mut at, mut found) = (0, Vec::new());
+        (1 + u32::from_be_bytes(*length) as usize).max(FRAME_BYTES)
+    }
+
+    /// Follows the messages in a piece, validates their WAL, and returns its replayed parts.
+    fn scan(&mut self, piece: &[u8]) -> Vec<Overlap> {
+        let mut overlaps = Vec::new();
+        let mut at = 0;
         while at < piece.len() {
-            let mut count = (length(&self.head) - self.passed).min(piece.len() - at);
+            let mut count = (self.message_bytes() - self.passed).min(piece.len() - at);
             if self.passed < HEAD_BYTES {
                 count = count.min(HEAD_BYTES - self.passed);
                 self.head.extend(&piece[at..at + count]);
             } else if let [b'd', _, _, _, _, b'w', rest @ ..] = &self.head[..] {
                 let lsn =
                     lsn_at(rest, 0).unwrap_or(Lsn::INVALID) + (self.passed - HEAD_BYTES) as u64;
-                let left = usize::try_from(self.own.end.bytes_since(lsn)).unwrap_or(count);
-                found.extend(self.own.contains(&lsn).then(|| (lsn, at..at + count.min(left))));
-                self.check(lsn, &piece[at..at + count], self.passed + count == length(&self.head));
+                let left = usize::try_from(self.replayed.end.bytes_since(lsn)).unwrap_or(count);
+                if self.replayed.contains(&lsn) {
+                    overlaps.push(Overlap { lsn, in_piece: at..at + count.min(left) });
+                }
+                let ends_message = self.passed + count == self.message_bytes();
+                self.validate(lsn, &piece[at..at + count], ends_message);
             }
-            (at, self.passed) = (at + count, self.passed + count);
-            if self.passed == length(&self.head) {
+            at += count;
+            self.passed += count;
+            if self.passed == self.message_bytes() {
                 self.head.clear();
                 self.passed = 0;
             }
         }
-        found
+        overlaps
     }
 
-    /// The piece with the standby's own bytes, if they differ. Pages that its file does not have
-    /// come from the primary.
+    /// Validates the next piece, which can set `damaged`. If its replayed WAL differs from the
+    /// standby's, returns the piece with the standby's bytes. Pages that the standby's file does
+    /// not have stay as the primary has sent them.
     pub(super) async fn keep(&mut self, piece: &[u8]) -> Option<Vec<u8>> {
-        let found = self.find(piece);
-        let ((first, _), (last, place)) = (found.first()?, found.last()?);
-        let (start, page) = (first.align_down(self.page_bytes), self.page_bytes as usize);
-        let mut own = vec![0; ((*last - start) as usize + place.len()).next_multiple_of(page)];
-        let (path, offset) = (self.file.clone(), start - self.own.start);
+        let overlaps = self.scan(piece);
+        let (first, last) = (overlaps.first()?, overlaps.last()?);
+        let page_bytes = self.page_bytes as usize;
+        // `own` gets the standby's whole pages from `start` on.
+        let start = first.lsn.align_down(self.page_bytes);
+        let length = (last.lsn - start) as usize + last.in_piece.len();
+        let mut own = vec![0; length.next_multiple_of(page_bytes)];
+        let path = self.file.clone();
+        let offset = start - self.replayed.start;
         let read =
             move || files::open(&path).ok()??.read_exact_at(&mut own, offset).ok().map(|()| own);
-        let (own, mut kept) = (run_blocking(read).await?, None);
-        for (lsn, place) in found {
+        let own = run_blocking(read).await?;
+        let mut corrected = None;
+        for Overlap { lsn, in_piece } in overlaps {
             let from = (lsn - start) as usize;
-            if own[from..from + place.len()] == piece[place.clone()] {
+            if own[from..from + in_piece.len()] == piece[in_piece.clone()] {
                 continue;
             }
-            for (from, to) in (from..).zip(place) {
-                let top = from - from % page;
-                if own[top + 8..top + 16] == (start + top as u64).0.to_ne_bytes() {
-                    kept.get_or_insert_with(|| piece.to_vec())[to] = own[from];
+            for (from, to) in (from..).zip(in_piece) {
+                let page_offset = from - from % page_bytes;
+                if page::address(&own[page_offset..]) == Some(start + page_offset as u64) {
+                    corrected.get_or_insert_with(|| piece.to_vec())[to] = own[from];
                 }
             }
         }
-        let kept = kept.filter(|it| it != piece)?;
+        let corrected = corrected.filter(|it| it != piece)?;
         let file = self.file.display();
         tracing::warn!("{file} differs from the primary's WAL, and is kept; check both disks");
-        Some(kept)
+        Some(corrected)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use pgraft_formats::pg::XLogPageHeaderData;
+
     use super::*;
     use crate::postgres::wire::message;
 
@@ -170,22 +198,22 @@ mod tests {
     async fn own_pages_are_kept_up_to_the_end_of_the_replay_however_the_stream_is_cut() {
         let (folder, mut own) = (tempfile::tempdir().unwrap(), [1; 256]);
         // The second page is from a recycled file.
-        for top in [0, 128, 192] {
-            own[top + 8..top + 16].copy_from_slice(&(top as u64).to_ne_bytes());
+        for page_offset in [0, 128, 192] {
+            XLogPageHeaderData::xlp_pageaddr.write(&mut own[page_offset..], page_offset as u64);
         }
         let expected = stream(&[&own[..64], &[2; 64], &own[128..216], &[2; 40]].concat());
         for size in [1, 7, 30, 100, 1000] {
             let (file, mut passed) = (folder.path().join("wal"), Vec::new());
             std::fs::write(&file, own).unwrap();
-            let mut inflow = IncomingWal {
+            let mut incoming = IncomingWal {
                 file,
-                own: Lsn::INVALID..Lsn(216),
+                replayed: Lsn::INVALID..Lsn(216),
                 damaged: Some(Lsn::INVALID),
                 page_bytes: 64,
                 ..IncomingWal::default()
             };
             for piece in stream(&[2; 256]).chunks(size) {
-                passed.extend(inflow.keep(piece).await.unwrap_or(piece.to_vec()));
+                passed.extend(incoming.keep(piece).await.unwrap_or(piece.to_vec()));
             }
             assert_eq!(passed, expected, "pieces of {size} bytes");
         }

@@ -1,6 +1,9 @@
-//! Lets logical replication slots with the option `failover` follow the primary. PostgreSQL can do
-//! this from version 17 on: each standby keeps a copy of them, and the primary sends subscribers
-//! only the WAL that the slot of the counting connection has reached.
+//! Reads the files of replication slots in `pg_replslot`, and edits or removes them before a start
+//! of PostgreSQL.
+//!
+//! This file also has the settings that let logical slots with the option `failover` survive a
+//! change of the primary, from PostgreSQL 17 on: each standby synchronizes these slots, and the
+//! primary sends subscribers only WAL that a quorum of the servers has.
 
 use std::path::Path;
 
@@ -13,7 +16,7 @@ use crate::files;
 
 /// The first version that copies slots to standbys.
 pub(crate) const FIRST_MAJOR: u32 = 17;
-/// The temporary slot of the counting connection.
+/// The temporary slot on the primary that pgraft advances to the WAL that the quorum has.
 pub(crate) const CONFIRMED_SLOT: &str = slots::CONFIRMED;
 
 pub(crate) const SETTINGS: [(&str, &str); 3] = [
@@ -31,8 +34,9 @@ pub(crate) fn folders(pgdata: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// The name and the file `state` of each slot that can be a logical one.
-fn states(pgdata: &Path) -> Result<Vec<(String, SlotFile)>> {
+/// The name and the file `state` of each slot, except the physical slots that pgraft keeps for the
+/// cluster's servers.
+fn state_files(pgdata: &Path) -> Result<Vec<(String, SlotFile)>> {
     let mut all = Vec::new();
     for name in folders(pgdata)?.into_iter().filter(|it| slots::server_of(it).is_none()) {
         let path = pgdata.join("pg_replslot").join(&name).join("state");
@@ -54,34 +58,35 @@ pub(crate) fn stored(pgdata: &Path, slot: &str) -> Result<Option<StoredSlot>> {
 }
 
 fn parse(state: &SlotFile) -> Option<StoredSlot> {
-    let start = state.restart_lsn()?;
+    let restart_lsn = state.restart_lsn()?;
     let kind = if !state.is_persistent() {
         SlotKind::Useless
     } else if !state.is_logical() {
         SlotKind::Physical
-    } else if start == Lsn::INVALID || state.is_invalidated() {
+    } else if restart_lsn == Lsn::INVALID || state.is_invalidated() {
         SlotKind::Useless
     } else if state.has_failover() {
         SlotKind::Failover
     } else {
         SlotKind::Local
     };
-    state.is_intact().then_some(StoredSlot { kind, restart_lsn: start })
+    state.is_intact().then_some(StoredSlot { kind, restart_lsn })
 }
 
-/// Removes those of our slots that would hold WAL for ever. The servers' slots that stay let go of
-/// their old rows, which SQL could do only by giving up their WAL. PostgreSQL must not run.
-pub(crate) fn prune(pgdata: &Path, launch: SlotPolicy) -> Result<()> {
+/// Removes the slots of pgraft that the policy does not keep, because they would hold WAL for ever.
+/// Clears `xmin` in the remaining slots for other servers, so that they do not hold back `VACUUM`;
+/// SQL could do that only by dropping them. PostgreSQL must not run.
+pub(crate) fn prune(pgdata: &Path, policy: SlotPolicy) -> Result<()> {
     for name in folders(pgdata)? {
         let folder = pgdata.join("pg_replslot").join(&name);
         let mut state = SlotFile::default();
-        if launch.follows && slots::server_of(&name).is_some() {
-            // An unreadable file fails only one start.
+        if policy.follows && slots::server_of(&name).is_some() {
+            // A slot with an unreadable file is removed, so that the next start succeeds.
             let read = files::read(&folder.join("state"));
             let bytes = read.or_else(|why| files::remove(&folder).and(Err(why)))?;
             state = SlotFile(bytes.unwrap_or_default());
         }
-        if !launch.keeps(&name, parse(&state)) {
+        if !policy.keeps(&name, parse(&state)) {
             files::remove(&folder)?;
         } else if let Some(SlotFile(bytes)) = state.without_xmins() {
             files::write(&folder.join("state"), bytes)?;
@@ -97,11 +102,12 @@ pub(crate) fn stored_start(pgdata: &Path, slot: &str) -> Result<Option<Lsn>> {
     Ok(lsn.filter(|it| *it > Lsn::INVALID))
 }
 
-/// Marks the failover slots that were created on this server as copies. A standby stops copying all
-/// slots if it has an original of the same name. To drop that would leave the server without the
-/// slot for a while, and SQL cannot change the flag. PostgreSQL must not run.
+/// Sets `synced` in the failover slots that were created on this server. A standby stops
+/// synchronizing all slots if it has an unsynced one of the same name. To drop that slot would
+/// leave the server without it for a while, and SQL cannot change the flag. PostgreSQL must not
+/// run.
 pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
-    for (name, state) in states(pgdata)? {
+    for (name, state) in state_files(pgdata)? {
         if let Some(SlotFile(bytes)) = state.marked_as_synced() {
             files::write(&pgdata.join("pg_replslot").join(name).join("state"), bytes)?;
         }
@@ -109,9 +115,9 @@ pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The names of the slots that follow the primary.
-fn following(pgdata: &Path) -> Result<Vec<String>> {
-    Ok(states(pgdata)?
+/// The names of the slots with the option `failover`.
+fn failover_slots(pgdata: &Path) -> Result<Vec<String>> {
+    Ok(state_files(pgdata)?
         .into_iter()
         .filter(|(_, state)| state.has_failover())
         .map(|it| it.0)
@@ -120,16 +126,21 @@ fn following(pgdata: &Path) -> Result<Vec<String>> {
 
 /// The names of all logical slots.
 pub(crate) fn names(pgdata: &Path) -> Result<Vec<String>> {
-    Ok(states(pgdata)?.into_iter().filter(|(_, state)| state.is_logical()).map(|it| it.0).collect())
+    Ok(state_files(pgdata)?
+        .into_iter()
+        .filter(|(_, state)| state.is_logical())
+        .map(|it| it.0)
+        .collect())
 }
 
-/// A delayed standby cannot keep these slots up to date. PostgreSQL must not run.
+/// Drops the failover slots, which a delayed standby cannot keep up to date. PostgreSQL must not
+/// run.
 pub(crate) fn drop_following(pgdata: &Path) -> Result<()> {
-    drop_named(pgdata, &following(pgdata)?)
+    drop_named(pgdata, &failover_slots(pgdata)?)
 }
 
-/// After a loss of commits, a subscriber can have a later position than the new primary, and would
-/// skip its commits up to there without an error. PostgreSQL must not run.
+/// Drops all logical slots. After a loss of commits, a subscriber can be ahead of the new primary,
+/// and would skip its commits up to there without an error. PostgreSQL must not run.
 pub(crate) fn drop_all(pgdata: &Path) -> Result<()> {
     drop_named(pgdata, &names(pgdata)?)
 }
@@ -157,7 +168,7 @@ mod tests {
         fs::create_dir_all(folder.join("unfinished")).unwrap();
         fs::create_dir_all(folder.join("dropped.tmp/state")).unwrap();
         fs::write(folder.join("README"), "").unwrap();
-        assert_eq!(following(pgdata.path()), Ok(Vec::new()));
+        assert_eq!(failover_slots(pgdata.path()), Ok(Vec::new()));
         fs::create_dir_all(folder.join("orders/state")).unwrap();
         for result in [drop_following(pgdata.path()), mark_as_copies(pgdata.path())] {
             assert!(result.unwrap_err().to_string().contains("orders/state"));

@@ -23,8 +23,7 @@ const DEBIAN: &str = "/usr/lib/postgresql";
 /// The program that runs the commands of the operator.
 pub(crate) const SHELL: &str = "/bin/sh";
 
-/// One installation of PostgreSQL: its folder, and its major version. Only the job that exchanges
-/// the data directory changes that of the server.
+/// One installation of PostgreSQL. A major upgrade, or its undoing, changes it while pgraft runs.
 #[derive(Debug)]
 pub(crate) struct Programs(Mutex<Installation>);
 
@@ -35,6 +34,8 @@ struct Installation {
 }
 
 impl Programs {
+    /// The programs in `bindir`, or else in the usual folders. They must have the major version of
+    /// the data directory, if that exists.
     pub(crate) async fn find(bindir: Option<&Path>, pgdata: &Path) -> Result<Programs> {
         let major = major_of(pgdata)?;
         let Some(bindir) = bindir.map(Path::to_owned).or_else(|| search(major)) else {
@@ -90,8 +91,8 @@ impl Programs {
         command
     }
 
-    /// A program that connects to the gate. No variable of libpq may lead it elsewhere, and its
-    /// messages are in English.
+    /// A client such as `pg_basebackup` that connects to the gate, pgraft's replication proxy. No
+    /// variable of libpq may lead it elsewhere, and its messages are in English.
     pub(crate) fn tool(&self, program: &str) -> Command {
         let mut command = self.command(program);
         for (name, _) in std::env::vars_os() {
@@ -139,6 +140,8 @@ impl Programs {
     }
 }
 
+/// Looks for `postgres` beside this program, in Debian's folder for `major`, in `PATH`, and then in
+/// Debian's other folders, the newest first.
 fn search(major: Option<u32>) -> Option<PathBuf> {
     let debian = |major: u32| Path::new(DEBIAN).join(major.to_string()).join("bin");
     let installed = files::names(Path::new(DEBIAN)).unwrap_or_default();
@@ -157,5 +160,36 @@ impl From<WalLevelMinimal> for Error {
              replica, start and stop it once with pg_ctl, and then start pgraft run"
                 .to_owned(),
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pgraft_formats::version::SUPPORTED_MAJORS;
+
+    use super::*;
+
+    /// Finds programs that only print this version, for a data directory of the same version.
+    async fn find_with_version(major: u32) -> Result<u32> {
+        let folder = tempfile::tempdir().unwrap();
+        // A file that this process had open for writing could still be busy when it is run.
+        let script = format!(
+            "printf '#!/bin/sh\necho PostgreSQL {major}.1' > postgres; chmod +x postgres; \
+             touch pg_controldata pg_basebackup pg_rewind initdb; echo {major} > PG_VERSION"
+        );
+        output(Command::new(SHELL).args(["-c", &script]).current_dir(&folder)).await.unwrap();
+        Ok(Programs::find(Some(folder.path()), folder.path()).await?.major())
+    }
+
+    #[tokio::test]
+    async fn an_unknown_major_version_is_refused() {
+        let (oldest, newest) = SUPPORTED_MAJORS.into_inner();
+        assert_eq!(find_with_version(newest).await, Ok(newest));
+        for major in [oldest - 1, newest + 1] {
+            let result = find_with_version(major).await;
+            let Err(Error::Fatal(why)) = result else { panic!("{result:?}") };
+            assert!(why.contains(&format!("files of PostgreSQL {major};")), "{why}");
+            assert!(why.contains(&format!("{oldest} to {newest} with --bindir")), "{why}");
+        }
     }
 }

@@ -1,5 +1,11 @@
-//! Answers questions from the records of the WAL: where a restore must end, where the last commit
-//! is, and whether clients have changed anything.
+//! Scans WAL records to find where a replay must stop, where the valid WAL or its last commit ends,
+//! and whether clients have changed anything.
+//!
+//! For a point-in-time restore and for a delayed standby, pgraft chooses the end of the replay
+//! itself, and gives PostgreSQL only the WAL up to there. That LSN is called the *cut*. For a
+//! target time, it follows the last commit up to that time. PostgreSQL's `recovery_target_time`
+//! would go on to the next commit, and so replay the first steps of a `DROP DATABASE`, or the lock
+//! of a `DROP TABLE`.
 
 use pgraft_failover::{Lsn, RecoveryTarget};
 use pgraft_formats::changes;
@@ -10,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::records::Reader;
 use crate::error::{Result, retryable};
 
-/// A place at which a restored database can end.
+/// A cut, and what the WAL before it contains.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct RestoreEnd {
     pub(crate) lsn: Lsn,
@@ -23,69 +29,84 @@ pub(crate) struct RestoreEnd {
     pub(crate) before_lock: Option<Lsn>,
 }
 
+/// Why a [`Search`] has stopped.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Finding {
+    /// The cut for the target is found.
     Reached,
+    /// The readable WAL ends before the target.
     NeedsMore,
     /// The backup has ended after the target.
     TooNew,
-    /// The replay would write into the folder of the running server.
+    /// The WAL creates a tablespace, so the replay would write into the running server's folder.
     NewTablespace,
 }
 
-/// For a time, the cut follows the last commit until then. PostgreSQL itself goes on to the next
-/// commit, and so replays the first steps of a `DROP DATABASE`, and the lock of a `DROP TABLE`.
+/// Searches the WAL that follows a base backup for the cut, while its segments are being fetched.
 pub(crate) struct Search {
     pub(crate) reader: Reader,
     pub(crate) target: RecoveryTarget,
     /// Where the backup begins, and where it ends if that is known.
     pub(crate) backup: (Lsn, Option<Lsn>),
+    /// Where the next record to read begins.
     pub(crate) at: Lsn,
+    /// The best cut so far.
     pub(crate) cut: RestoreEnd,
     locks: LockTracker,
     /// The last record before the cut that may have begun a `DROP DATABASE`.
     possible_drop: Option<PossibleDrop>,
 }
 
-/// The time of a commit, whether the record lies after the target, and whether a cut may follow it.
-fn judge(record: &Record, target: RecoveryTarget) -> (Option<u64>, bool, bool) {
-    let commit_us = record.commit_time_us();
+fn is_after_target(record: &Record, target: RecoveryTarget) -> bool {
     match target {
-        RecoveryTarget::Time(us) => (commit_us, commit_us > Some(us), commit_us.is_some()),
-        RecoveryTarget::Lsn(lsn) => (commit_us, record.next > lsn, true),
+        RecoveryTarget::Time(us) => record.commit_time_us() > Some(us),
+        RecoveryTarget::Lsn(lsn) => record.next > lsn,
     }
 }
 
-/// Like a [`Search`], for a running server that has the WAL before `start`. The WAL is valid before
-/// `end`. Also returns whether the target is reached. `damaged` describes a damaged record.
-/// After `bytes_max` without a commit, the cut follows any record.
+fn may_cut_after(record: &Record, target: RecoveryTarget) -> bool {
+    match target {
+        RecoveryTarget::Time(_) => record.commit_time_us().is_some(),
+        RecoveryTarget::Lsn(_) => true,
+    }
+}
+
+/// Finds the next cut for a delayed standby, which has the WAL before `start`, in the stored WAL
+/// before `end`. Also returns whether the target is reached.
+///
+/// Unless `bytes_max` is `u64::MAX`, this reads only a batch of about that size. In a full batch
+/// without a commit, the cut follows the last record.
 pub(crate) fn cut_after(
     mut reader: Reader,
     start: Lsn,
     (end, target): (Lsn, RecoveryTarget),
     bytes_max: u64,
-    damaged: impl Fn(Lsn) -> String,
+    describe_damage: impl Fn(Lsn) -> String,
 ) -> Result<(RestoreEnd, bool)> {
-    let (mut at, mut cut) = (start, RestoreEnd { lsn: start, ..RestoreEnd::default() });
-    // A batch ends before a damaged or unreadable record, which the next batch reports.
-    let (is_batch, mut locks) = (bytes_max < u64::MAX, LockTracker::default());
-    let (mut possible_drop, mut is_reached) = (None, false);
+    let is_batch = bytes_max < u64::MAX;
+    let mut at = start;
+    let mut cut = RestoreEnd { lsn: start, ..RestoreEnd::default() };
+    let mut locks = LockTracker::default();
+    let mut possible_drop = None;
+    let mut is_reached = false;
     while at < end && at - start < bytes_max && target != RecoveryTarget::Lsn(at) {
         let record = match reader.record_at(at) {
             Ok(Some(record)) if record.next <= end => record,
+            // A batch ends before a damaged or unreadable record, which the next batch reports.
             _ if is_batch && cut.lsn != start => break,
             Err(why) => return Err(why),
-            Ok(None) if !reader.may_continue(at, end) => return retryable(damaged(at)),
+            Ok(None) if !reader.may_continue(at, end) => return retryable(describe_damage(at)),
             Ok(_) => break,
         };
-        let (commit_us, is_late, may_end) = judge(&record, target);
-        if is_late {
+        if is_after_target(&record, target) {
             is_reached = true;
             break;
         }
         locks.apply(&record, at);
-        (at, cut.commit_us) = (record.next, commit_us.or(cut.commit_us));
-        if may_end || (cut.lsn == start && at - start >= bytes_max) {
+        at = record.next;
+        cut.commit_us = record.commit_time_us().or(cut.commit_us);
+        let is_full_without_cut = cut.lsn == start && at - start >= bytes_max;
+        if may_cut_after(&record, target) || is_full_without_cut {
             cut.lsn = at;
             cut.before_lock = locks.locked_since();
             possible_drop = locks.possible_drop();
@@ -118,8 +139,7 @@ impl Search {
     pub(crate) fn advance(&mut self) -> Result<Finding> {
         self.reader.records.source.clear_cache();
         while let Some(record) = self.reader.record_at(self.at)? {
-            let (commit_us, is_late, may_end) = judge(&record, self.target);
-            if is_late {
+            if is_after_target(&record, self.target) {
                 return Ok(self.end());
             }
             match record.kind {
@@ -134,12 +154,14 @@ impl Search {
                 _ => {}
             }
             self.locks.apply(&record, self.at);
-            if may_end || !self.is_consistent() {
+            // The replay must reach the end of the backup, even if no commit follows it.
+            if may_cut_after(&record, self.target) || !self.is_consistent() {
                 self.cut.lsn = record.next;
                 self.cut.before_lock = self.locks.locked_since();
                 self.possible_drop = self.locks.possible_drop();
             }
-            (self.at, self.cut.commit_us) = (record.next, commit_us.or(self.cut.commit_us));
+            self.at = record.next;
+            self.cut.commit_us = record.commit_time_us().or(self.cut.commit_us);
             if self.target == RecoveryTarget::Lsn(self.at) {
                 return Ok(self.end());
             }
@@ -152,10 +174,12 @@ impl Search {
         self.at < end && !self.reader.may_continue(self.at, end)
     }
 
+    /// Whether a replay up to the cut would reach the end of the backup.
     pub(crate) fn is_consistent(&self) -> bool {
         self.backup.1.is_some_and(|end| end <= self.cut.lsn)
     }
 
+    /// Ends the search at the present cut.
     pub(crate) fn end(&mut self) -> Finding {
         let before = before_drop(&mut self.reader, self.cut.lsn, self.possible_drop);
         self.cut.before_lock = before.or(self.cut.before_lock);
@@ -171,7 +195,8 @@ pub(crate) fn is_only_shutdown(reader: &mut Reader, start: Lsn, end: Lsn) -> Res
         .is_some_and(|it| it.kind == RecordKind::CheckpointShutdown && end <= it.next))
 }
 
-/// The end of the good records, and whether only a record that goes on after `end` follows them.
+/// Returns the end of the valid records from `at` on, and whether the WAL is undamaged up to `end`.
+/// A last record that continues after `end` is no damage.
 pub(crate) fn end_of_records(mut reader: Reader, mut at: Lsn, end: Lsn) -> Result<(Lsn, bool)> {
     while let Some(record) = reader.record_at(at)? {
         at = record.next;
@@ -179,18 +204,22 @@ pub(crate) fn end_of_records(mut reader: Reader, mut at: Lsn, end: Lsn) -> Resul
     Ok((at, end <= at || reader.may_continue(at, end)))
 }
 
-/// The end of the last commit after a position, and whether the WAL is whole up to `flushed`.
-pub(crate) fn last_commit(
-    mut reader: Reader,
-    mut at: Lsn,
-    flushed: Lsn,
-) -> Result<(Option<Lsn>, bool)> {
+pub(crate) struct LastCommit {
+    /// Where the record ends; `None` if there is no commit.
+    pub(crate) end: Option<Lsn>,
+    /// Whether all records that were flushed completely could be read.
+    pub(crate) is_wal_complete: bool,
+}
+
+/// Finds the last commit from `at` on, in WAL that was flushed at least up to `flushed`.
+pub(crate) fn last_commit(mut reader: Reader, mut at: Lsn, flushed: Lsn) -> Result<LastCommit> {
     let mut last = None;
     while let Some(record) = reader.record_at(at)? {
         at = record.next;
         last = record.kind.is_commit().then_some(at).or(last);
     }
-    Ok((last, flushed <= at || reader.is_incomplete(at, flushed)))
+    let is_wal_complete = flushed <= at || reader.is_incomplete(at, flushed);
+    Ok(LastCommit { end: last, is_wal_complete })
 }
 
 /// Whether all WAL between two positions is there, and changes no rows but those of the statistics.

@@ -1,5 +1,9 @@
-//! The timelines in `pg_wal`: reads their history, removes unused ones, and makes PostgreSQL choose
-//! the number that the state machine has given out.
+//! The timelines in `pg_wal`: reads and writes their history files, removes unused ones, and tells
+//! whether the stored WAL lets a replay continue.
+//!
+//! The failover state machine assigns the number of each new timeline, so that no two servers begin
+//! the same one. PostgreSQL takes the first number that has no history file, so the numbers to skip
+//! get a *placeholder* file.
 
 use std::path::{Path, PathBuf};
 
@@ -16,23 +20,24 @@ use crate::files;
 
 /// The history of a skipped timeline. An empty file would never be archived, and Barman rejects one
 /// without a parent. No server can follow timeline 0.
-const SKIPPED: &str = "0\t0/0\tthis timeline was given to another server\n";
+const PLACEHOLDER: &str = "0\t0/0\tthis timeline was given to another server\n";
 /// The number of timelines before the newest one that get a history file at a start.
-const COMPLETED_MAX: u32 = 250;
-/// The record that begins a timeline is no longer.
-const FIRST_RECORD_BYTES: u64 = 160;
+const RECREATED_HISTORIES_MAX: u32 = 250;
+/// An upper bound for the length of the record that begins a timeline, with a page header.
+const FIRST_RECORD_BYTES_MAX: u64 = 160;
 
 /// The history file of a timeline of this WAL, as PostgreSQL writes it.
 pub(crate) fn history_text(wal: &WalHistory, timeline: Timeline) -> String {
     let line =
         |end: &Position| format!("{}\t{}\tno recovery target specified\n", end.timeline, end.lsn);
     match wal.0.iter().position(|end| end.timeline == timeline) {
-        Some(place) => Vec::from_iter(wal.0[..place].iter().map(line)).join("\n"),
-        None => SKIPPED.to_owned(),
+        Some(index) => Vec::from_iter(wal.0[..index].iter().map(line)).join("\n"),
+        None => PLACEHOLDER.to_owned(),
     }
 }
 
-/// A placeholder has no lines, and neither has a file that PostgreSQL could not parse.
+/// Where each ancestor ends. The result is empty for a placeholder, and for a file that PostgreSQL
+/// could not parse.
 pub(crate) fn parse_history(text: &str) -> Vec<Position> {
     let ancestor = |line: &str| {
         let mut words = line.split_whitespace();
@@ -65,28 +70,31 @@ impl TimelineFiles {
         files::write(&self.history_file(timeline), history_text(&wal, timeline))
     }
 
-    /// Writes the missing history files before the newest one. A copy lacks them, and a rewind from
-    /// a copy removes them. But a standby that is behind asks its primary for each one.
+    /// Writes the missing history files before the newest one. A base backup lacks them, and a
+    /// rewind from a server without them removes them. But a standby that is behind asks its
+    /// primary for each one.
     pub(crate) fn complete(&self) -> Result<()> {
         let newest = self.newest()?;
         let ends = self.history(newest)?;
         let Some(root) = ends.first().filter(|_| is_valid(&ends, newest)) else { return Ok(()) };
-        let from = root.timeline.max(newest.saturating_sub(COMPLETED_MAX));
-        for (place, end) in ends.iter().enumerate().filter(|(_, end)| end.timeline > from) {
+        let from = root.timeline.max(newest.saturating_sub(RECREATED_HISTORIES_MAX));
+        for (index, end) in ends.iter().enumerate().filter(|(_, end)| end.timeline > from) {
             if !self.history(end.timeline).is_ok_and(|found| is_valid(&found, end.timeline)) {
-                self.write_history(end.timeline, &ends[..place])?;
+                self.write_history(end.timeline, &ends[..index])?;
             }
         }
         self.skip(from, newest)
     }
 
-    /// Whether a replay that stands here could go on.
+    /// Whether a valid record begins at the `end` of a replay, on its timeline or on the newest
+    /// one.
     pub(crate) fn has_record_after(&self, end: Position, sizes: (u64, u64)) -> Result<bool> {
         Ok(self.has_record_at(end.timeline, end.lsn, sizes)?
             || self.has_record_at(self.newest()?, end.lsn, sizes)?)
     }
 
-    /// Whether a replay that stands at `end` is only busy, or waits for a query.
+    /// Whether a replay that stands at `end` has its next record, and need not change the timeline
+    /// for it. Such a replay is only busy, or waits for a query.
     pub(crate) fn can_replay_after(&self, end: Position, sizes: (u64, u64)) -> Result<bool> {
         Ok(self.has_record_after(end, sizes)? && !self.continues_at(end, sizes)?)
     }
@@ -101,8 +109,8 @@ impl TimelineFiles {
         if end.timeline == flushed.timeline {
             return Ok(self.reader(end.timeline, sizes)?.is_incomplete(end.lsn, flushed.lsn));
         }
-        let is_in_first = (end.lsn..end.lsn + FIRST_RECORD_BYTES).contains(&flushed.lsn);
-        Ok(is_in_first && flushed.lsn.is_multiple_of(sizes.1))
+        let is_in_first_record = (end.lsn..end.lsn + FIRST_RECORD_BYTES_MAX).contains(&flushed.lsn);
+        Ok(is_in_first_record && flushed.lsn.is_multiple_of(sizes.1))
     }
 
     /// The start of the last page after the `end` of a replay that was written on its timeline.
@@ -111,13 +119,14 @@ impl TimelineFiles {
         end: Position,
         sizes: (u64, u64),
     ) -> Result<Option<Position>> {
-        let (reader, marks) = (self.reader(end.timeline, sizes)?, WalFolder::new(&self.0, sizes.0));
+        let segments = self.reader(end.timeline, sizes)?.records.source;
+        let pg_wal = WalFolder::new(&self.0, sizes.0);
         let mut last = None;
         for name in files::names(&self.0)? {
-            if let Some(WalFile::Segment(start)) = marks.parse(&name)
+            if let Some(WalFile::Segment(start)) = pg_wal.parse(&name)
                 && start.timeline == end.timeline
             {
-                last = last.max(reader.records.source.last_written_page(start.lsn, end.lsn)?);
+                last = last.max(segments.last_written_page(start.lsn, end.lsn)?);
             }
         }
         Ok(last.map(|lsn| Position { lsn, ..end }))
@@ -151,7 +160,8 @@ impl TimelineFiles {
     /// The newest timeline, if it has no record here. Its files would keep a standby from starting,
     /// from following another timeline, or from reaching the end of its WAL.
     pub(crate) fn unused(&self, control: &ControlData) -> Result<Option<Timeline>> {
-        let (newest, sizes) = (self.newest()?, control.sizes());
+        let newest = self.newest()?;
+        let sizes = control.sizes();
         Ok((newest > control.timeline() && !self.has_record(newest, sizes)?).then_some(newest))
     }
 
@@ -173,7 +183,9 @@ impl TimelineFiles {
     /// number that has no history file.
     pub(crate) fn skip(&self, from: Timeline, to: Timeline) -> Result<()> {
         let mut all = (from + 1).until(to).map(|it| self.history_file(it));
-        all.try_for_each(|it| if files::exists(&it)? { Ok(()) } else { files::write(&it, SKIPPED) })
+        all.try_for_each(
+            |it| if files::exists(&it)? { Ok(()) } else { files::write(&it, PLACEHOLDER) },
+        )
     }
 
     /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.

@@ -1,6 +1,6 @@
 //! Removes the files in `pg_twophase` that are newer than the checkpoint at which recovery begins.
-//! The replay finds their transactions in the WAL. Such files come from a rewind, from a copy, and
-//! from a checkpoint that a crash has interrupted.
+//! The replay finds their transactions in the WAL. Such files come from a rewind, a base backup, or
+//! a checkpoint that a crash has interrupted.
 //!
 //! PostgreSQL reads them before the replay. No version starts if one is incomplete. Versions 17 and
 //! 18 ignore a file whose transaction began after the checkpoint, fail to remove it, and then skip

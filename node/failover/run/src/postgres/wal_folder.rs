@@ -1,4 +1,7 @@
-//! The names of the files in `pg_wal`, and their marks for PostgreSQL's archiver.
+//! Names the segments and history files in `pg_wal`, and reads and sets their archive status: the
+//! empty files `NAME.ready` and `NAME.done` in `archive_status`. PostgreSQL's archiver takes the
+//! files that are `.ready`. pgraft sets the status itself, so that a new primary archives the WAL
+//! that the former one has not archived.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -13,8 +16,8 @@ use pgraft_supervisor::archive::{self, ArchiveStatus, PgWal};
 use crate::error::{Error, Result};
 use crate::files;
 
-/// The folder `pg_wal` of a data directory. The marks are not synced, because each promotion sets
-/// them anew.
+/// The folder `pg_wal` of a data directory. A changed archive status is not synced by default,
+/// because each promotion sets all of them anew.
 pub(crate) struct WalFolder {
     folder: PathBuf,
     pub(crate) segment_bytes: u64,
@@ -25,8 +28,8 @@ impl WalFolder {
         WalFolder { folder: pgdata.join("pg_wal"), segment_bytes }
     }
 
-    pub(crate) fn file_name(&self, name: WalFile) -> String {
-        match name {
+    pub(crate) fn file_name(&self, wal_file: WalFile) -> String {
+        match wal_file {
             WalFile::History(timeline) => file_names::history_name(timeline),
             WalFile::Segment(Position { timeline, lsn }) => {
                 file_names::segment_name(timeline, lsn, self.segment_bytes)
@@ -34,22 +37,24 @@ impl WalFolder {
         }
     }
 
+    /// The inverse of [`Self::file_name`]. Returns `None` for other files, such as `.partial` ones.
     pub(crate) fn parse(&self, text: &str) -> Option<WalFile> {
         let timeline = file_names::timeline_of(text)?;
-        let name = if text.ends_with(".history") {
+        let wal_file = if text.ends_with(".history") {
             (timeline > Timeline(1)).then_some(WalFile::History(timeline))?
         } else {
             let lsn = file_names::segment_start(text, self.segment_bytes)?;
             WalFile::Segment(Position { timeline, lsn })
         };
-        (self.file_name(name) == text).then_some(name)
+        (self.file_name(wal_file) == text).then_some(wal_file)
     }
 
-    pub(crate) fn path(&self, name: WalFile) -> PathBuf {
-        self.folder.join(self.file_name(name))
+    pub(crate) fn path(&self, wal_file: WalFile) -> PathBuf {
+        self.folder.join(self.file_name(wal_file))
     }
 
-    /// Whether a segment has WAL for its name. PostgreSQL renames old files for later use.
+    /// False for a recycled segment, which has no WAL for its new name yet. An unreadable file
+    /// counts as used.
     pub(crate) fn is_used(&self, start: Position) -> bool {
         let file = File::open(self.path(WalFile::Segment(start)));
         let mut header = [0; page::ADDRESS_END];
@@ -66,40 +71,44 @@ impl WalFolder {
         archive::segments(wal, from, self.segment_bytes)
     }
 
-    fn mark_file(&self, text: &str, kind: &str) -> PathBuf {
+    fn status_file(&self, text: &str, kind: &str) -> PathBuf {
         self.folder.join(format!("archive_status/{text}.{kind}"))
     }
 
-    fn set(&self, text: &str, old: &str, new: &str) -> Result<()> {
-        files::move_mark(&self.mark_file(text, old), &self.mark_file(text, new))
+    fn change_status(&self, text: &str, old: &str, new: &str) -> Result<()> {
+        files::move_mark(&self.status_file(text, old), &self.status_file(text, new))
     }
 
-    /// Brings the changed marks to the disk. A mark is empty, so it is always whole.
+    /// Makes the changes of the archive status durable.
     pub(crate) fn sync(&self) -> Result<()> {
         files::sync(&self.folder.join("archive_status"))
     }
 
     pub(crate) fn set_done(&self, text: &str) -> Result<()> {
-        self.set(text, "ready", "done")
+        self.change_status(text, "ready", "done")
     }
 
-    pub(crate) fn is_done(&self, name: WalFile) -> Result<bool> {
-        files::exists(&self.mark_file(&self.file_name(name), "done"))
+    pub(crate) fn is_done(&self, wal_file: WalFile) -> Result<bool> {
+        files::exists(&self.status_file(&self.file_name(wal_file), "done"))
     }
 
-    fn ready_texts(&self) -> Result<Vec<String>> {
-        let marks = files::names(&self.folder.join("archive_status"))?;
-        Ok(marks.iter().filter_map(|it| it.strip_suffix(".ready")).map(str::to_owned).collect())
+    fn ready_names(&self) -> Result<Vec<String>> {
+        let status_files = files::names(&self.folder.join("archive_status"))?;
+        Ok(status_files
+            .iter()
+            .filter_map(|it| it.strip_suffix(".ready"))
+            .map(str::to_owned)
+            .collect())
     }
 
     pub(crate) fn ready(&self) -> Result<Vec<WalFile>> {
-        Ok(self.ready_texts()?.iter().filter_map(|text| self.parse(text)).collect())
+        Ok(self.ready_names()?.iter().filter_map(|text| self.parse(text)).collect())
     }
 
-    /// Keeps PostgreSQL from archiving a file that exists before a promotion. Its mark can come
-    /// from an earlier time as the primary, or from a rewind. The segment that begins at `last`
-    /// would be archived as `.partial`; two servers can do that with different contents, and no
-    /// restore needs it.
+    /// Keeps PostgreSQL from archiving any file that exists before a promotion. A status `.ready`
+    /// can come from an earlier time as the primary, or from a rewind. The segment that begins at
+    /// `last` would be archived as `.partial`; two servers can do that with different contents, and
+    /// no restore needs it.
     pub(crate) fn set_all_done(&self, last: Position) -> Result<()> {
         let is_old = |text: &String| match self.parse(text) {
             Some(WalFile::Segment(start)) => {
@@ -109,8 +118,9 @@ impl WalFolder {
             None => text.ends_with(".partial"),
         };
         let old = files::names(&self.folder)?.into_iter().filter(is_old);
-        let unmarked = old.filter(|text| files::exists(&self.mark_file(text, "done")) != Ok(true));
-        self.ready_texts()?.into_iter().chain(unmarked).try_for_each(|text| self.set_done(&text))
+        let not_done =
+            old.filter(|text| files::exists(&self.status_file(text, "done")) != Ok(true));
+        self.ready_names()?.into_iter().chain(not_done).try_for_each(|text| self.set_done(&text))
     }
 }
 
@@ -126,10 +136,12 @@ impl PgWal for WalFolder {
         files::space(&self.folder).map(|(free, all)| if all == 0 { u64::MAX } else { free })
     }
 
-    fn has(&self, name: WalFile) -> Result<bool> {
-        files::exists(&self.path(name))
+    fn has(&self, wal_file: WalFile) -> Result<bool> {
+        files::exists(&self.path(wal_file))
     }
 
+    /// Whether the history file only makes a promotion skip this timeline's number. Such a file
+    /// names timeline 0 as the parent, or begins with a comment.
     fn has_placeholder(&self, timeline: Timeline) -> Result<bool> {
         let content = files::read(&self.path(WalFile::History(timeline)))?;
         Ok(content.is_some_and(|it| matches!(it.first(), Some(b'0' | b'#'))))
@@ -139,8 +151,8 @@ impl PgWal for WalFolder {
         Ok(self.ready()?.is_empty())
     }
 
-    fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>> {
-        let has = |kind| files::exists(&self.mark_file(&self.file_name(name), kind));
+    fn mark(&self, wal_file: WalFile) -> Result<Option<ArchiveStatus>> {
+        let has = |kind| files::exists(&self.status_file(&self.file_name(wal_file), kind));
         Ok(if has("ready")? {
             Some(ArchiveStatus::Ready)
         } else {
@@ -148,20 +160,20 @@ impl PgWal for WalFolder {
         })
     }
 
-    fn set_mark(&mut self, name: WalFile, mark: Option<ArchiveStatus>) -> Result<()> {
-        let text = self.file_name(name);
+    fn set_mark(&mut self, wal_file: WalFile, mark: Option<ArchiveStatus>) -> Result<()> {
+        let text = self.file_name(wal_file);
         match mark {
-            Some(ArchiveStatus::Ready) => self.set(&text, "done", "ready"),
+            Some(ArchiveStatus::Ready) => self.change_status(&text, "done", "ready"),
             Some(ArchiveStatus::Done) => self.set_done(&text),
             None => ["ready", "done"]
                 .iter()
-                .try_for_each(|it| files::remove(&self.mark_file(&text, it))),
+                .try_for_each(|it| files::remove(&self.status_file(&text, it))),
         }
     }
 
-    fn remove(&mut self, name: WalFile) -> Result<()> {
-        files::remove(&self.path(name))?;
-        self.set_mark(name, None)
+    fn remove(&mut self, wal_file: WalFile) -> Result<()> {
+        files::remove(&self.path(wal_file))?;
+        self.set_mark(wal_file, None)
     }
 }
 
@@ -173,15 +185,16 @@ mod tests {
 
     #[test]
     fn a_segment_belongs_to_the_timeline_in_which_it_ends() {
-        let marks = WalFolder::new(Path::new(""), SEGMENT);
+        let status_files = WalFolder::new(Path::new(""), SEGMENT);
         let ends = [(1, 255 * SEGMENT + 9), (3, 255 * SEGMENT + 99), (4, 257 * SEGMENT), (9, 0)];
         let mut wal = WalHistory(
             ends.map(|(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
                 .to_vec(),
         );
         wal.0[3].lsn = Lsn(258 * SEGMENT + 9);
-        let names: Vec<WalFile> = marks.segments(&wal, Lsn(254 * SEGMENT)).collect();
-        let texts: Vec<String> = names.iter().map(|name| marks.file_name(*name)).collect();
+        let names: Vec<WalFile> = status_files.segments(&wal, Lsn(254 * SEGMENT)).collect();
+        let texts: Vec<String> =
+            names.iter().map(|wal_file| status_files.file_name(*wal_file)).collect();
         let expected = [
             "0000000100000000000000FE",
             "0000000400000000000000FF",
@@ -189,11 +202,11 @@ mod tests {
             "000000090000000100000001",
         ];
         assert_eq!(texts, expected);
-        assert_eq!(expected.map(|text| marks.parse(text).unwrap()), names[..]);
-        assert!(names.iter().all(|name| name.is_whole_in(&wal, SEGMENT)));
+        assert_eq!(expected.map(|text| status_files.parse(text).unwrap()), names[..]);
+        assert!(names.iter().all(|wal_file| wal_file.is_whole_in(&wal, SEGMENT)));
         for text in ["0000000100000000000000FF", "000000090000000100000002"] {
-            assert!(!marks.parse(text).unwrap().is_whole_in(&wal, SEGMENT), "{text}");
+            assert!(!status_files.parse(text).unwrap().is_whole_in(&wal, SEGMENT), "{text}");
         }
-        assert_eq!(marks.parse("0000000100000000000000FF.partial"), None);
+        assert_eq!(status_files.parse("0000000100000000000000FF.partial"), None);
     }
 }

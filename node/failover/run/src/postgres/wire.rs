@@ -1,5 +1,7 @@
-//! As much of PostgreSQL's protocol as the gate needs: logging in, simple queries, and the
-//! positions in a stream of WAL.
+//! The parts of PostgreSQL's frontend/backend protocol that pgraft needs: logging in over a Unix
+//! socket, simple queries, and the messages of streaming replication. The gate, pgraft's
+//! replication proxy, forwards a stream in *pieces* as the socket delivers them, and only looks at
+//! the messages in passing. The letters are the message types of PostgreSQL's manual.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,11 +20,12 @@ const NEGOTIATE_SSL_CODE: u32 = 1234 << 16 | 5679;
 /// The length field of a message, which counts itself.
 const LENGTH_BYTES: usize = 4;
 /// The type and the length of a message.
-const FRAME_BYTES: usize = 1 + LENGTH_BYTES;
+pub(crate) const FRAME_BYTES: usize = 1 + LENGTH_BYTES;
 /// A column in a `RowDescription`, without a name, a table and a type.
 const ANONYMOUS_COLUMN: [u8; 19] = [0; 19];
-/// A whole `CopyData` message with a standby status update, and the offsets of the LSNs in its body.
+/// The length of a whole `CopyData` message with a standby status update.
 const STATUS_UPDATE_BYTES: usize = 39;
+/// The offsets of the LSNs in the body of that message.
 const WRITE_LSN_AT: usize = 1;
 const FLUSH_LSN_AT: usize = 9;
 const APPLY_LSN_AT: usize = 17;
@@ -31,7 +34,7 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// How much of a message a [`Scanner`] keeps.
 const HEAD_BYTES: usize = 128;
 /// The SQLSTATEs for a role or a database that is missing or not admitted.
-const LASTING: [&str; 4] = ["28", "3D", "42", "55000"];
+const FATAL_LOGIN_ERRORS: [&str; 4] = ["28", "3D", "42", "55000"];
 /// What precedes the WAL in a message: its kind, two positions and a time.
 pub(crate) const WAL_HEADER_BYTES: usize = 25;
 /// The SQLSTATE with which a WAL sender says that a segment has been removed.
@@ -127,13 +130,13 @@ impl PgError {
 /// A result of PostgreSQL, as opposed to a failure of the connection.
 pub(crate) type PgResult<T> = std::result::Result<T, PgError>;
 
-/// Logs in as a superuser without a password. The failure is [final](crate::error::Trouble)
+/// Logs in as a superuser without a password. The failure is [fatal](crate::error::Error)
 /// unless the server is only busy, starting or stopping.
 pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<Session> {
     try_log_in(socket, parameters).await?.or_else(|it| retryable(it.text))
 }
 
-/// Like [`log_in`], with the details of an error that is not final.
+/// Like [`log_in`], with the details of an error that is not fatal.
 pub(crate) async fn try_log_in(
     socket: &Path,
     parameters: &Parameters,
@@ -149,7 +152,7 @@ pub(crate) async fn try_log_in(
             (b'R', [0, 0, 0, 0]) => continue,
             (b'R', _) => return fatal("PostgreSQL asks for a password"),
             (b'S', b"is_superuser\0off\0") => return fatal("this role is no superuser"),
-            (b'E', _) if PgError::of(&body).is_in(&LASTING) => {
+            (b'E', _) if PgError::of(&body).is_in(&FATAL_LOGIN_ERRORS) => {
                 return fatal(field(&body, b'M'));
             }
             (b'E', _) => return Ok(Err(PgError::of(&body))),
@@ -184,7 +187,8 @@ async fn read_result(stream: &mut UnixStream) -> Result<PgResult<Vec<String>>> {
     }
 }
 
-/// The step lasts until the result is dropped. Its name has the first words of the statement.
+/// Sends a query without waiting for its answer. Until the returned step is dropped, the query
+/// counts as I/O in progress, under the name of its first words.
 pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<IoStep> {
     let words = Vec::from_iter(text.split_whitespace().take(4)).join(" ");
     let step = IoStep::begin(format!("send {words}").trim_end(), false).await?;
@@ -205,11 +209,12 @@ pub(crate) async fn try_query(
     read_result(stream).await
 }
 
-/// Without this message, the server would log the end of the connection.
+/// Sends `Terminate`, without which the server would log the end of the connection.
 pub(crate) async fn close(mut stream: UnixStream) {
     let _closed_already = stream.write_all(&message(b'X', b"")).await;
 }
 
+/// The values in a `DataRow`, after their count. NULL becomes an empty text.
 fn columns(mut rest: &[u8]) -> Vec<String> {
     let mut texts = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk() {
@@ -227,18 +232,18 @@ pub(crate) fn field(error: &[u8], kind: u8) -> String {
     String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
 }
 
-/// The number at this place of a message.
+/// The LSN at this offset of a message.
 pub(crate) fn lsn_at(body: &[u8], at: usize) -> Option<Lsn> {
     Some(Lsn(u64::from_be_bytes(*body.get(at..)?.first_chunk()?)))
 }
 
-/// The message with which a standby reports its progress.
+/// A standby status update, with 0 as its time, that asks for no reply.
 pub(crate) fn progress_message(flushed: Lsn, applied: Lsn) -> Vec<u8> {
     let numbers = [flushed.0, flushed.0, applied.0, 0].map(u64::to_be_bytes);
     message(b'd', &[b"r", numbers.as_flattened(), &[0]].concat())
 }
 
-/// The same, asking for an answer.
+/// A standby status update whose last byte asks for a reply.
 pub(crate) fn progress_question(flushed: Lsn, applied: Lsn) -> Vec<u8> {
     let mut message = progress_message(flushed, applied);
     message.pop();
