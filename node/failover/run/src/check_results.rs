@@ -11,17 +11,17 @@ use crate::hub::Hub;
 /// The last results of the periodic checks. Only `duties` writes them.
 pub(crate) struct CheckResults {
     hub: &'static Hub,
-    /// What this server lacks to serve all databases.
+    /// What this server lacks to serve all databases as the primary, such as a library.
     pub(crate) defects: RefCell<Vec<Defect>>,
-    /// Descriptions of the replication slots that keep much.
+    /// Descriptions of the replication slots that retain much WAL or many dead rows.
     pub(crate) holders: RefCell<Vec<String>>,
-    /// A folder with confirmed WAL that a rewind has removed.
+    /// A folder that preserves WAL with acknowledged commits, which a rewind has removed.
     pub(crate) removed_wal: RefCell<Option<String>>,
-    /// What the node says about settings that would found a second cluster.
+    /// The Raft node's warning that its settings would bootstrap a second cluster.
     pub(crate) warning: RefCell<Option<String>>,
-    /// The process of PostgreSQL, if its program was replaced.
+    /// The pid of the postmaster, if its executable has been replaced on disk since its start.
     pub(crate) runs_replaced: Cell<Option<u32>>,
-    /// When the node last reached a leader.
+    /// When the Raft node last reached a leader.
     pub(crate) led_at: Cell<Option<Instant>>,
 }
 

@@ -1,12 +1,16 @@
-//! The settings for the whole cluster, and restarts: does what the
-//! [`Rollout`](pgraft_supervisor::rollout::Rollout) of this server decides.
+//! Applies the cluster's settings (`pgraft config`) to this server's PostgreSQL.
 //!
-//! * `versions`: the versions that this server knows and stores
-//! * `writing`: checks a version, and writes it into PostgreSQL's files
-//! * `rules`: writes the shared rules for clients
+//! The failover state machine holds numbered *versions* of the settings; version 0 is empty. The
+//! *accepted* version is the one that all servers should use. On this server, the *written* version
+//! is in PostgreSQL's files, and the *good* one is the last that has worked. The keeper, which
+//! makes this server's decisions, chooses what to write; this module does the I/O. The *rules* are
+//! `pg_hba.conf` and `pg_ident.conf`, whose texts count as two settings.
+//!
+//! * `versions`: caches and stores the versions that this server needs
+//! * `writing`, `rules`: write a version into PostgreSQL's files
 //! * `checks`, `trial_start`: ask PostgreSQL whether a reload has worked, and a start would
-//! * `inspection`: asks PostgreSQL what is in effect
-//! * `rollout`: proves versions, and restarts
+//! * `inspection`, `rules_in_force`: ask PostgreSQL which values and rules are in effect
+//! * `rollout`: verifies new versions, and restarts PostgreSQL
 
 mod checks;
 pub(crate) mod inspection;
@@ -26,7 +30,7 @@ use pgraft_supervisor::keeper::{Event, Observation, SettingsEvent};
 use pgraft_supervisor::rollout::StoredVersions;
 use tokio::sync::{Mutex, watch};
 
-use self::versions::KnownVersions;
+use self::versions::{Inspection, KnownVersions};
 use crate::directory::major_of;
 use crate::error::{Result, retryable};
 use crate::files;
@@ -40,9 +44,11 @@ use crate::scope::run_blocking;
 pub(crate) struct Configuration {
     hub: &'static Hub,
     links: &'static Links,
-    kept: RefCell<KnownVersions>,
+    known: RefCell<KnownVersions>,
     /// Held while the files of a running PostgreSQL are written.
     writing: Mutex<()>,
+    /// Gives the hub the cluster's value of `fresh_reads`, which makes a standby show every
+    /// acknowledged commit.
     fresh_reads: watch::Sender<Option<bool>>,
 }
 
@@ -56,25 +62,26 @@ impl Configuration {
     pub(crate) fn new(
         hub: &'static Hub,
         links: &'static Links,
-        kept: KnownVersions,
+        known: KnownVersions,
         fresh_reads: watch::Sender<Option<bool>>,
     ) -> Configuration {
-        fresh_reads.send_replace(kept.fresh_reads(hub.keeper().rollout()));
+        fresh_reads.send_replace(known.fresh_reads(hub.keeper().rollout()));
         Configuration {
             hub,
             links,
-            kept: RefCell::new(kept),
+            known: RefCell::new(known),
             writing: Mutex::default(),
             fresh_reads,
         }
     }
 
-    /// The cluster's value in PostgreSQL's files.
+    /// The value of a setting in the written version.
     pub(crate) fn shared_value(&self, name: &str) -> Option<String> {
-        self.kept.borrow().versions.get(&self.hub.keeper().rollout().written)?.get(name).cloned()
+        self.known.borrow().versions.get(&self.hub.keeper().rollout().written)?.get(name).cloned()
     }
 
-    /// A setting of this server, also if its data directory is empty.
+    /// The value of a setting in this server's files, or else in the cluster's settings. If the
+    /// data directory is empty, the spare copy of the files and the accepted version are used.
     pub(crate) async fn setting(&self, name: &str) -> Result<String> {
         let own = writing::configured(self.hub.programs, self.hub.options, name).await?;
         if major_of(&self.hub.options.pgdata)?.is_some() {
@@ -92,34 +99,35 @@ impl Configuration {
         Ok(settings(self.hub, self, accepted).await?.remove(name).unwrap_or_default())
     }
 
-    /// What PostgreSQL has said since its last start or reload.
+    /// The result of the last inspection, unless PostgreSQL has started or reloaded since.
     pub(crate) fn inspected(&self) -> Option<PostgresStatus> {
-        let (generation, facts) = self.kept.borrow().inspected.clone()?;
-        (self.hub.instance()?.config_generation() == generation).then_some(facts)
+        let Inspection { generation, status } = self.known.borrow().inspected.clone()?;
+        (self.hub.instance()?.config_generation() == generation).then_some(status)
     }
 
-    /// For the status. The settings that have failed are known without an inspection.
+    /// PostgreSQL's part of the status. It lists the settings of a failed version as not in force,
+    /// even without an inspection.
     pub(crate) fn facts(&self) -> PostgresStatus {
-        let mut facts = self.inspected().unwrap_or_default();
-        let failed = self.kept.borrow().failed(&self.hub.keeper()).unwrap_or_default();
-        facts.not_in_force.extend(failed.into_keys());
-        facts.not_in_force.sort();
-        facts.not_in_force.dedup();
-        facts
+        let mut status = self.inspected().unwrap_or_default();
+        let failed = self.known.borrow().failed_changes(&self.hub.keeper()).unwrap_or_default();
+        status.not_in_force.extend(failed.into_keys());
+        status.not_in_force.sort();
+        status.not_in_force.dedup();
+        status
     }
 
-    fn note(&self, news: SettingsEvent) {
-        self.hub.observe(Observation::Settings(news));
-        self.update_fence();
+    fn notify_keeper(&self, event: SettingsEvent) {
+        self.hub.observe(Observation::Settings(event));
+        self.publish_fresh_reads();
     }
 
-    fn update_fence(&self) {
-        self.fresh_reads.send_replace(self.kept.borrow().fresh_reads(self.hub.keeper().rollout()));
+    fn publish_fresh_reads(&self) {
+        self.fresh_reads.send_replace(self.known.borrow().fresh_reads(self.hub.keeper().rollout()));
         self.hub.notify(Event::Tick);
     }
 }
 
-/// A version as the node of this server has it.
+/// Reads a version from the local Raft node, which may be behind the leader.
 pub(crate) async fn version(hub: &Hub, number: u64) -> Result<Option<SettingsVersion>> {
     match number {
         0 => Ok(Some(SettingsVersion::default())),
@@ -127,75 +135,82 @@ pub(crate) async fn version(hub: &Hub, number: u64) -> Result<Option<SettingsVer
     }
 }
 
+/// The settings of a version, from the cache or else from the local Raft node.
 pub(crate) async fn settings(hub: &Hub, config: &Configuration, number: u64) -> Result<Settings> {
-    if let Some(known) = config.kept.borrow().versions.get(&number) {
-        return Ok(known.clone());
+    if let Some(cached) = config.known.borrow().versions.get(&number) {
+        return Ok(cached.clone());
     }
     let Some(SettingsVersion { settings, .. }) = version(hub, number).await? else {
         return retryable(format!("there is no version {number}; see `pgraft config history`"));
     };
-    config.kept.borrow_mut().learn(&hub.keeper(), number, settings.clone());
+    config.known.borrow_mut().insert(&hub.keeper(), number, settings.clone());
     Ok(settings)
 }
 
 /// Puts a version into PostgreSQL's files, unless no version has ever reached this server.
 async fn write(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let mut settings = settings(hub, config, number).await?;
-    config.update_fence();
-    let (kept, rollout) = (config.kept.borrow().clone(), hub.keeper().rollout().clone());
-    let good = kept.versions[&rollout.stored.good].clone();
+    config.publish_fresh_reads();
+    let known = config.known.borrow().clone();
+    let rollout = hub.keeper().rollout().clone();
+    let good = known.versions[&rollout.stored.good].clone();
     if RULES.iter().any(|name| settings.get(*name) != good.get(*name)) {
-        config.note(SettingsEvent::NewRules(number));
+        config.notify_keeper(SettingsEvent::NewRules(number));
     }
-    if !kept.is_used && number == 0 {
+    if !known.is_stored && number == 0 {
         return Ok(());
-    } else if !kept.is_used {
+    } else if !known.is_stored {
         store(hub.options, config, rollout.stored).await?;
     }
     // A start with older values must not bring back older permissions.
     if number < rollout.stored.good {
-        let is_guard = |name: &str| RULES.contains(&name);
-        settings.retain(|name, _| !is_guard(name));
-        settings.extend(good.into_iter().filter(|(name, _)| is_guard(name)));
+        let is_rules = |name: &str| RULES.contains(&name);
+        settings.retain(|name, _| !is_rules(name));
+        settings.extend(good.into_iter().filter(|(name, _)| is_rules(name)));
     }
-    let settings = kept.with_rescued(number, settings);
+    let settings = known.with_rescued_hba(number, settings);
     writing::check(hub.programs, hub.options, &settings).await?;
-    let (is_empty, pgdata) = (settings.is_empty(), hub.options.pgdata.clone());
-    let sharing = RULES.map(|name| kept.sharing(&rollout, name, settings.get(name)));
-    let main = writing::write(hub.programs, hub.options, &settings, sharing).await?;
-    config.kept.borrow_mut().main_file = Some(main.clone());
-    config.kept.borrow_mut().in_files = settings;
-    match run_blocking(move || (!is_empty).then(|| writing::include(&main, &pgdata))).await {
-        Some(Err(trouble)) if number > rollout.stored.good => Err(trouble),
-        // A read-only file must not keep the server from starting. A duty reports it.
+    let is_empty = settings.is_empty();
+    let pgdata = hub.options.pgdata.clone();
+    let sharing = RULES.map(|name| known.sharing(&rollout, name, settings.get(name)));
+    let main_file = writing::write(hub.programs, hub.options, &settings, sharing).await?;
+    config.known.borrow_mut().main_file = Some(main_file.clone());
+    config.known.borrow_mut().in_files = settings;
+    match run_blocking(move || (!is_empty).then(|| writing::include(&main_file, &pgdata))).await {
+        Some(Err(error)) if number > rollout.stored.good => Err(error),
+        // Only a new version fails for a read-only main file, which must not keep the server from
+        // starting. `rollout::keep_included` reports the error.
         _ => Ok(()),
     }
 }
 
+/// Saves these versions on disk, so that PostgreSQL can start without the Raft node.
 async fn store(options: &Options, config: &Configuration, stored: StoredVersions) -> Result<()> {
-    let (path, text) = (versions::path(options), config.kept.borrow().text(stored));
+    let path = versions::path(options);
+    let text = config.known.borrow().file_text(stored);
     run_blocking(move || files::write(&path, files::seal(text.as_bytes()))).await?;
-    config.kept.borrow_mut().is_used = true;
-    config.note(SettingsEvent::Stored(stored));
+    config.known.borrow_mut().is_stored = true;
+    config.notify_keeper(SettingsEvent::Stored(stored));
     Ok(())
 }
 
 /// Prepares the files for a start of PostgreSQL. This needs no majority.
 pub(crate) async fn before_start(hub: &Hub, config: &Configuration) -> Result<()> {
     let number = hub.keeper().rollout().written;
-    config.kept.borrow_mut().rescued = None;
+    config.known.borrow_mut().rescued_hba = None;
     write(hub, config, number).await
 }
 
-/// After a linearizable read: deletes the stored versions if the cluster was founded anew, so that
-/// their numbers mean nothing. Returns whether it was.
+/// Deletes the stored versions if they are ahead of the state machine, and returns whether it did.
+/// The cluster was then bootstrapped anew, and their numbers mean nothing. The caller must have
+/// made a linearizable read.
 pub(crate) async fn forget_earlier_cluster(hub: &Hub, config: &Configuration) -> Result<bool> {
     if hub.keeper().settings_state().accepted >= hub.keeper().rollout().stored.good {
         return Ok(false);
     }
     let path = versions::path(hub.options);
     run_blocking(move || files::remove(&path)).await?;
-    config.kept.replace(KnownVersions::read(hub.options).0);
-    config.note(SettingsEvent::Forgotten);
+    config.known.replace(KnownVersions::read(hub.options).0);
+    config.notify_keeper(SettingsEvent::Forgotten);
     Ok(true)
 }

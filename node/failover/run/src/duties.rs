@@ -1,13 +1,13 @@
-//! What is done again and again, whatever the role. A duty that touches PostgreSQL or its files
-//! runs only [beside](crate::instance::Instance::while_running) a running server. This file
-//! schedules all duties, also those of other modules.
+//! Schedules the *duties*: the periodic work of `pgraft run`, on the primary and on standbys. Each
+//! duty is a task of its own. Most report through the hub to the keeper, which makes this server's
+//! decisions. Some small duties are at the end of this file, and others are in these modules:
 //!
-//! * `probes`: whether the server works, and could be the primary
-//! * `defects`: what it lacks to serve all databases
-//! * `retention`: how much its slots keep
-//! * `silence`: whether it could replace a silent primary
-//! * `sessions`: whether a closed primary can have been replaced
-//! * `votes`: which nodes vote
+//! * `probes`: checks whether the server works, and could be the primary
+//! * `defects`: finds libraries, collations and slots that it would lack as the primary
+//! * `retention`: limits the WAL that its replication slots retain
+//! * `silence`: checks whether a standby could take part in replacing a silent primary
+//! * `sessions`: lets a primary without a quorum ask whether it can have been replaced
+//! * `votes`: promotes and demotes the Raft nodes
 
 mod defects;
 mod probes;
@@ -52,24 +52,26 @@ struct Schedule<'a> {
 }
 
 impl Schedule<'_> {
-    fn always(&mut self, pause: Duration, mut duty: impl AsyncFnMut() + 'static) {
+    /// Repeats a duty at each multiple of `period`, whether or not PostgreSQL runs.
+    fn always(&mut self, period: Duration, mut duty: impl AsyncFnMut() + 'static) {
         self.tasks.spawn_local(async move {
             loop {
                 duty().await;
-                sleep_until(rhythm::next(pause)).await;
+                sleep_until(rhythm::next(period)).await;
             }
         });
     }
 
+    /// Repeats a duty that touches PostgreSQL or its files, and cancels it when PostgreSQL ends.
     /// The status shows a failure as "`name` has failed".
-    fn beside(
+    fn while_postgres_runs(
         &mut self,
-        pause: Duration,
+        period: Duration,
         name: &'static str,
         mut duty: impl AsyncFnMut() -> Result<()> + 'static,
     ) {
         let hub = self.hub;
-        self.always(pause, async move || {
+        self.always(period, async move || {
             let instance = hub.wait_for(|_| hub.instance()).await;
             let result = instance.while_running(name, duty()).await;
             if let Some(result) = result.filter(|_| !hub.keeper().is_stopping()) {
@@ -79,143 +81,150 @@ impl Schedule<'_> {
     }
 }
 
+/// Spawns all duties. A variable that moves into a closure is the state of that duty.
 pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
-    let Parts {
-        hub,
-        links,
-        config,
-        history,
-        slots,
-        replay,
-        archive,
-        check_results: observations,
-        ..
-    } = *parts;
-    let mut all = Schedule { tasks, hub };
-    all.always(TICK, async move || hub.notify(Event::Tick));
-    all.always(SECOND, async move || {
+    let Parts { hub, links, config, history, slots, replay, archive, check_results, .. } = *parts;
+    let mut schedule = Schedule { tasks, hub };
+    schedule.always(TICK, async move || hub.notify(Event::Tick));
+    schedule.always(SECOND, async move || {
         steps::stuck().into_iter().for_each(|it| hub.observe(Observation::Stuck(it)))
     });
-    all.always(SECOND, async move || links.check_peers());
-    all.always(SECOND, async move || sessions::ask_voters(hub, links));
-    all.always(SECOND * 3, async move || links.look_up_gates().await);
-    all.always(SECOND * 5, async move || {
+    schedule.always(SECOND, async move || links.check_peers());
+    schedule.always(SECOND, async move || sessions::ask_voters(hub, links));
+    schedule.always(SECOND * 3, async move || links.look_up_gates().await);
+    schedule.always(SECOND * 5, async move || {
         hub.report_result("the reload of the certificates", links.reload_certificates().await);
         links.ask_node_for_expiry().await;
     });
-    all.always(TICK, async move || probes::await_disk(hub).await);
-    let mut claim = LeadershipTransfer::default();
-    all.always(SECOND, async move || {
-        let _is_repeated = machine::move_leadership(hub, &mut claim).await;
+    schedule.always(TICK, async move || probes::await_disk(hub).await);
+    let mut transfer = LeadershipTransfer::default();
+    schedule.always(SECOND, async move || {
+        let _retried_next_time = machine::move_leadership(hub, &mut transfer).await;
     });
 
-    start_probes(&mut all, hub, replay);
+    start_probes(&mut schedule, hub, replay);
     let mut timeline = Timeline(0);
-    all.beside(TICK, "the check of the history file", async move || {
+    schedule.while_postgres_runs(TICK, "the check of the history file", async move || {
         history::keep(hub, history, &mut timeline).await
     });
-    all.beside(SECOND * 2, "the upgrade of the machine", async move || {
+    schedule.while_postgres_runs(SECOND * 2, "the upgrade of the machine", async move || {
         upgrade_machine(hub, links, history).await
     });
-    all.beside(SECOND * 2, "the check of the programs", async move || {
-        probes::programs(hub, observations).await
+    schedule.while_postgres_runs(SECOND * 2, "the check of the programs", async move || {
+        probes::programs(hub, check_results).await
     });
-    all.beside(SECOND * 2, "the check of the members", async move || {
-        follow_members(hub, observations).await
+    schedule.while_postgres_runs(SECOND * 2, "the check of the members", async move || {
+        follow_members(hub, check_results).await
     });
-    start_settings(&mut all, hub, links, config);
-    start_sites(&mut all, hub, links, observations);
-    all.beside(SECOND / 4, "the stop of the subscriptions", async move || {
+    start_settings(&mut schedule, hub, links, config);
+    start_sites(&mut schedule, hub, links, check_results);
+    schedule.while_postgres_runs(SECOND / 4, "the stop of the subscriptions", async move || {
         discards::settle(hub).await
     });
-    all.always(SECOND, async move || ask_founder(hub, links).await);
-    let (mut survey, mut asked) = (defects::Survey::default(), Instant::now());
-    all.beside(SECOND, "the check of the databases", async move || {
-        defects::check(hub, slots, observations, &mut survey).await
+    schedule.always(SECOND, async move || ask_founder(hub, links).await);
+    let mut survey = defects::Survey::default();
+    let mut last_query = Instant::now();
+    schedule.while_postgres_runs(SECOND, "the check of the databases", async move || {
+        defects::check(hub, slots, check_results, &mut survey).await
     });
-    all.beside(SECOND, "the check of the slots", async move || {
-        retention::limit(hub, archive, observations, &mut asked).await
+    schedule.while_postgres_runs(SECOND, "the check of the slots", async move || {
+        retention::limit(hub, archive, check_results, &mut last_query).await
     });
 
-    let (mut followed, mut epoch) = (slots::Followed::default(), Epoch(0));
-    all.beside(SECOND, "the copying of physical slots", async move || {
+    let mut followed = slots::Followed::default();
+    let mut epoch = Epoch(0);
+    schedule.while_postgres_runs(SECOND, "the copying of physical slots", async move || {
         slots::follow(hub, slots, &mut followed).await
     });
-    all.beside(SECOND, "the advance of logical slots", async move || {
+    schedule.while_postgres_runs(SECOND, "the advance of logical slots", async move || {
         slots::advance_originals(hub, &mut epoch).await
     });
-    start_archive(&mut all, hub, archive);
+    start_archive(&mut schedule, hub, archive);
 }
 
-fn start_probes(all: &mut Schedule<'_>, hub: &'static Hub, replay: &'static ReplayWatch) {
-    let probe = Duration::from_millis(PROBE_MS.into());
-    all.beside(TICK, "the wait for the end of PostgreSQL", async move || {
+fn start_probes(schedule: &mut Schedule<'_>, hub: &'static Hub, replay: &'static ReplayWatch) {
+    let probe_period = Duration::from_millis(PROBE_MS.into());
+    schedule.while_postgres_runs(TICK, "the wait for the end of PostgreSQL", async move || {
         probes::await_end(hub).await
     });
-    all.beside(probe, "the probe of PostgreSQL", async move || probes::postmaster(hub).await);
-    all.beside(SECOND, "the probe of the disk", async move || probes::disk(hub).await);
-    all.beside(SECOND, probes::TABLES, async move || probes::tables(hub).await);
-    all.beside(SECOND, "the probe for a shutdown", async move || probes::shutdown(hub).await);
-    let (mut proven, mut replayed) = (None, Lsn::INVALID);
-    all.beside(SECOND, "the check of the server", async move || {
-        probes::prove_readiness(hub, &mut proven).await
+    schedule.while_postgres_runs(probe_period, "the probe of PostgreSQL", async move || {
+        probes::postmaster(hub).await
     });
-    all.beside(SECOND, "the note of the position", async move || {
+    schedule.while_postgres_runs(SECOND, "the probe of the disk", async move || {
+        probes::disk(hub).await
+    });
+    schedule.while_postgres_runs(SECOND, probes::TABLES, async move || probes::tables(hub).await);
+    schedule.while_postgres_runs(SECOND, "the probe for a shutdown", async move || {
+        probes::shutdown(hub).await
+    });
+    let mut last_success = None;
+    let mut replayed = Lsn::INVALID;
+    schedule.while_postgres_runs(SECOND, "the check of the server", async move || {
+        probes::prove_readiness(hub, &mut last_success).await
+    });
+    schedule.while_postgres_runs(SECOND, "the note of the position", async move || {
         replay::watch(hub, replay, &mut replayed).await
     });
-    all.beside(TICK, "the wait for a silent primary", async move || silence::watch(hub).await);
+    schedule.while_postgres_runs(TICK, "the wait for a silent primary", async move || {
+        silence::watch(hub).await
+    });
 }
 
-fn start_archive(all: &mut Schedule<'_>, hub: &'static Hub, archive: &'static Archive) {
+fn start_archive(schedule: &mut Schedule<'_>, hub: &'static Hub, archive: &'static Archive) {
     let (mut kept, mut reported) = (None, None);
-    all.beside(SECOND, "the search for files in the archive", async move || {
+    schedule.while_postgres_runs(SECOND, "the search for files in the archive", async move || {
         archive::look_up(hub, archive).await
     });
-    all.beside(SECOND, "the search for timelines in the archive", async move || {
-        archive::numbers::watch(hub, archive, &mut reported).await
-    });
-    all.beside(SECOND, "the advance of the archive's slot", async move || {
+    schedule.while_postgres_runs(
+        SECOND,
+        "the search for timelines in the archive",
+        async move || archive::numbers::watch(hub, archive, &mut reported).await,
+    );
+    schedule.while_postgres_runs(SECOND, "the advance of the archive's slot", async move || {
         archive::keep_wal(hub, archive, &mut kept).await
     });
-    all.beside(SECOND, "the archiving of inherited files", async move || {
+    schedule.while_postgres_runs(SECOND, "the archiving of inherited files", async move || {
         archive::watch(hub, archive).await
     });
-    all.beside(SECOND * 5, "the check of the archiver", async move || {
+    schedule.while_postgres_runs(SECOND * 5, "the check of the archiver", async move || {
         archive::measure_delay(hub, archive).await
     });
-    all.beside(SECOND, "the transfer of WAL for the archive", async move || {
+    schedule.while_postgres_runs(SECOND, "the transfer of WAL for the archive", async move || {
         segments::offer_if_asked(hub, archive).await
     });
 }
 
 fn start_settings(
-    all: &mut Schedule<'_>,
+    schedule: &mut Schedule<'_>,
     hub: &'static Hub,
     links: &'static Links,
     config: &'static Configuration,
 ) {
-    let (mut patience, mut seen) = (TaskWatchdog::default(), (Vec::new(), Instant::now()));
-    all.beside(TICK, "the change of settings or restart", async move || {
+    let mut watchdog = TaskWatchdog::default();
+    let mut last_refresh = inspection::LastRefresh { fingerprint: Vec::new(), at: Instant::now() };
+    schedule.while_postgres_runs(TICK, "the change of settings or restart", async move || {
         rollout::follow_plan(hub, config).await
     });
-    all.beside(SECOND, "the oversight of the settings", async move || {
-        rollout::oversee(hub, links, &mut patience).await
+    schedule.while_postgres_runs(SECOND, "the oversight of the settings", async move || {
+        rollout::oversee(hub, links, &mut watchdog).await
     });
-    all.beside(SECOND, "the inclusion of the cluster's settings", async move || {
-        rollout::keep_included(hub, config).await
-    });
+    schedule.while_postgres_runs(
+        SECOND,
+        "the inclusion of the cluster's settings",
+        async move || rollout::keep_included(hub, config).await,
+    );
     let mut copied = Copied::default();
-    all.beside(SECOND, "the copy of the configuration files", async move || {
+    schedule.while_postgres_runs(SECOND, "the copy of the configuration files", async move || {
         let (options, before) = (hub.options, copied.clone());
         let are_moved = are_files_moved(hub.options, config).await?;
         run_blocking(move || before.refresh(options, are_moved)).await.map(|now| copied = now)
     });
-    all.always(SECOND, async move || {
+    schedule.always(SECOND, async move || {
         let are_old = config.facts().not_in_force.iter().any(|it| RULES.contains(&it.as_str()));
         hub.observe(Observation::Drift(DriftEvent::OldRules(are_old)));
     });
-    all.beside(SECOND, "the search for pending restarts", async move || {
-        inspection::refresh(hub, config, &mut seen).await
+    schedule.while_postgres_runs(SECOND, "the search for pending restarts", async move || {
+        inspection::refresh(hub, config, &mut last_refresh).await
     });
 }
 
@@ -229,26 +238,32 @@ async fn are_files_moved(options: &'static Options, config: &Configuration) -> R
     Ok(are_moved)
 }
 
+/// Spawns the duties for Raft's votes and for a take-over, in which the surviving servers form a
+/// new cluster after the loss of a majority or a site.
 fn start_sites(
-    all: &mut Schedule<'_>,
+    schedule: &mut Schedule<'_>,
     hub: &'static Hub,
     links: &'static Links,
-    observations: &'static CheckResults,
+    check_results: &'static CheckResults,
 ) {
-    let mut herald = succession::TakeOverNotifier::default();
-    all.tasks.spawn_local(succession::keep_left_out(hub, links));
-    all.tasks.spawn_local(succession::keep_record(hub));
-    all.always(SECOND / 4, async move || herald.call(hub, links).await);
-    all.always(SECOND / 4, async move || {
+    let mut notifier = succession::TakeOverNotifier::default();
+    schedule.tasks.spawn_local(succession::keep_left_out(hub, links));
+    schedule.tasks.spawn_local(succession::keep_record(hub));
+    schedule.always(SECOND / 4, async move || notifier.call(hub, links).await);
+    schedule.always(SECOND / 4, async move || {
         hub.report_result("the founding of the new cluster", succession::found(hub).await);
     });
     let mut failures = RepeatedWarning::default();
-    all.always(SECOND, async move || {
-        failures
-            .warn("changing the votes of the nodes", votes::adjust(hub, links, observations).await);
+    schedule.always(SECOND, async move || {
+        failures.warn(
+            "changing the votes of the nodes",
+            votes::adjust(hub, links, check_results).await,
+        );
     });
 }
 
+/// While this server waits for another one to start a restored or upgraded database, tells the
+/// keeper that the other's PostgreSQL runs.
 async fn ask_founder(hub: &Hub, links: &Links) {
     let founder = hub.keeper().awaited_founder();
     if let Some(id) = founder
@@ -258,15 +273,16 @@ async fn ask_founder(hub: &Hub, links: &Links) {
     }
 }
 
-/// The primary forgets the servers whose nodes have been removed, drops their slots, and records
-/// whether it is the only member.
-async fn follow_members(hub: &Hub, observations: &CheckResults) -> Result<()> {
+/// Copies the Raft node's warning into the status. The primary also forgets the servers whose nodes
+/// have been removed, drops their slots, and records whether it is the only member.
+async fn follow_members(hub: &Hub, check_results: &CheckResults) -> Result<()> {
     let Ok(report) = hub.node.report(Op::Status).await else { return Ok(()) };
     let warning = report.other.get(pgraft_founding::Report::WARNING);
-    observations.warning.replace(warning.and_then(|it| it.as_str()).map(str::to_owned));
+    check_results.warning.replace(warning.and_then(|it| it.as_str()).map(str::to_owned));
     let cluster = hub.keeper().cluster().cloned().filter(|_| hub.keeper().gate_leads());
     let Some(cluster) = cluster else { return Ok(()) };
-    // The cluster of a take-over has never had the nodes that were removed before.
+    // After a take-over, Raft does not list the nodes that were removed before it. So a node that
+    // is absent from an up-to-date report counts as removed.
     let is_current = reaches_leader(&report) && report.applied_index >= hub.keeper().raft_index();
     let node = |id: ServerId| report.members.iter().find(|it| it.id == id);
     let witnesses = cluster.sites.places.keys().filter(|id| !cluster.members.contains_key(id));
@@ -283,7 +299,8 @@ async fn follow_members(hub: &Hub, observations: &CheckResults) -> Result<()> {
     .await
 }
 
-/// On the primary: lets a machine of an earlier release record the forks.
+/// On the primary: upgrades a failover state machine that is too old to record where the timelines
+/// fork.
 async fn upgrade_machine(hub: &Hub, links: &Links, history: &History) -> Result<()> {
     let cluster = hub.keeper().cluster().filter(|_| hub.keeper().gate_leads()).cloned();
     match cluster.filter(|it| !it.sites.is_unsupported) {

@@ -1,4 +1,4 @@
-//! Why something could not be done.
+//! The error type of `pgraft run`, which tells retryable failures from fatal ones, and its helpers.
 
 use std::fmt;
 use std::io;
@@ -23,7 +23,7 @@ pub(crate) fn fatal<T>(why: impl Into<String>) -> Result<T> {
     Err(Error::Fatal(why.into()))
 }
 
-/// For work that another attempt or another way can complete.
+/// Makes a fatal error retryable, for work that another attempt or another method can complete.
 pub(crate) fn never_fatal<T>(result: Result<T>) -> Result<T> {
     result.map_err(|why| Error::Retryable(why.to_string()))
 }
@@ -52,17 +52,16 @@ impl<T> AtPath<T> for io::Result<T> {
     }
 }
 
-/// Logs a failure that repeats only once.
+/// Remembers the last error of repeated work, so that a series of equal errors is logged once.
 #[derive(Default)]
 pub(crate) struct RepeatedWarning(Option<Error>);
 
 impl RepeatedWarning {
     pub(crate) fn warn(&mut self, doing: &str, result: Result<()>) {
-        let trouble = result.err();
-        if let Some(trouble) = trouble.as_ref().filter(|trouble| Some(*trouble) != self.0.as_ref())
-        {
-            tracing::warn!("{doing}: {trouble}");
+        let error = result.err();
+        if let Some(error) = error.as_ref().filter(|error| Some(*error) != self.0.as_ref()) {
+            tracing::warn!("{doing}: {error}");
         }
-        self.0 = trouble;
+        self.0 = error;
     }
 }

@@ -1,8 +1,9 @@
-//! Small operations on files, with errors that name the path.
+//! Crash-safe operations on files, with errors that name the path.
 //!
-//! Each change is on disk when its function returns. New content gets its name only through
-//! [`install`], so after a power cut a file is whole or unchanged. Each change is a
-//! [step](crate::steps), and must not run on the driver's own thread.
+//! Each change is on disk when its function returns, unless the function says otherwise.
+//! [`replace`] and its users write under a temporary name and then rename, so after a power cut a
+//! file is whole or unchanged. Each change is registered as a [step](crate::steps), so that the
+//! status can name one that hangs. Changes block, and must not run on the thread of the event loop.
 
 mod in_memory;
 mod reading;
@@ -26,10 +27,10 @@ pub(crate) const LOST: &str = "lost+found";
 
 /// Gives a finished file, link or folder its name. Its content reaches the disk first.
 #[track_caller]
-pub(crate) fn install(fresh: &Path, path: &Path) -> Result<()> {
-    steps::file("move", fresh, || {
-        sync_tree(fresh)?;
-        rename(fresh, path)
+pub(crate) fn install(temporary: &Path, path: &Path) -> Result<()> {
+    steps::file("move", temporary, || {
+        sync_tree(temporary)?;
+        rename(temporary, path)
     })
 }
 
@@ -38,15 +39,15 @@ pub(crate) fn install(fresh: &Path, path: &Path) -> Result<()> {
 #[track_caller]
 pub(crate) fn replace(path: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     steps::file("write", path, || {
-        let fresh = with_suffix(path, ".tmp");
-        remove(&fresh)?;
-        let replaced = fill(&fresh).and_then(|()| {
-            if is_folder(path) || is_folder(&fresh) {
+        let temporary = with_suffix(path, ".tmp");
+        remove(&temporary)?;
+        let replaced = fill(&temporary).and_then(|()| {
+            if is_folder(path) || is_folder(&temporary) {
                 discard(path)?;
             }
-            install(&fresh, path)
+            install(&temporary, path)
         });
-        replaced.inspect_err(|_| drop(remove(&fresh)))
+        replaced.inspect_err(|_| drop(remove(&temporary)))
     })
 }
 
@@ -61,22 +62,23 @@ pub(crate) fn update(path: &Path, content: &[u8]) -> Result<()> {
 #[track_caller]
 pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    replace(&path, |fresh| {
-        let mut file = File::create(fresh).at(fresh)?;
+    replace(&path, |temporary| {
+        let mut file = File::create(temporary).at(temporary)?;
         if let Ok(old) = File::open(&path).and_then(|readable| readable.metadata()) {
-            give_access(fresh, &old)?;
+            copy_group_and_mode(temporary, &old)?;
         } else if let Some(Ok(folder)) = path.parent().map(fs::metadata) {
             // As PostgreSQL does, for a backup by another user of the group.
-            file.set_permissions(fs::Permissions::from_mode(folder.mode() & 0o640)).at(fresh)?;
+            file.set_permissions(fs::Permissions::from_mode(folder.mode() & 0o640))
+                .at(temporary)?;
         }
-        file.write_all(content.as_ref()).at(fresh)
+        file.write_all(content.as_ref()).at(temporary)
     })
 }
 
 /// Replaces a file by what `fill` writes, which may be more than fits into the memory.
 #[track_caller]
 pub(crate) fn stream(path: &Path, fill: impl FnOnce(&mut File) -> Result<()>) -> Result<()> {
-    replace(path, |fresh| fill(&mut File::create(fresh).at(fresh)?))
+    replace(path, |temporary| fill(&mut File::create(temporary).at(temporary)?))
 }
 
 /// Writes at the beginning of a file, which needs no free space if the file exists.
@@ -88,8 +90,8 @@ pub(crate) fn overwrite(path: &Path, content: &[u8]) -> Result<()> {
     })
 }
 
-/// Syncs a write to a file without a name, which is created in the folder if there is none yet. A
-/// disk that is only full counts as working.
+/// Tests a disk: writes and syncs `file`. If that is `None`, an unlinked file is created in the
+/// folder first. A disk that is only full counts as working.
 #[track_caller]
 pub(crate) fn probe(folder: &Path, file: &mut Option<File>) -> Result<()> {
     // Backups leave out such a name, if a crash leaves it behind.
@@ -112,7 +114,9 @@ pub(crate) fn probe(folder: &Path, file: &mut Option<File>) -> Result<()> {
 pub(crate) fn write_at(path: &Path, length: u64, offset: u64, content: &[u8]) -> Result<()> {
     steps::file("write", path, || {
         if !exists(path)? {
-            replace(path, |fresh| File::create(fresh).and_then(|it| it.set_len(length)).at(fresh))?;
+            replace(path, |temporary| {
+                File::create(temporary).and_then(|it| it.set_len(length)).at(temporary)
+            })?;
         }
         let file = File::options().write(true).open(path).at(path)?;
         file.write_all_at(content, offset).and_then(|()| file.sync_data()).at(path)
@@ -138,7 +142,8 @@ pub(crate) fn append(path: &Path, content: &[u8]) -> Result<()> {
     })
 }
 
-/// Renames an empty file, or creates it. A power cut may undo this.
+/// Renames an empty file, such as one in `archive_status`, or else creates `to`. A power cut may
+/// undo this.
 #[track_caller]
 pub(crate) fn move_mark(from: &Path, to: &Path) -> Result<()> {
     steps::file("write", to, || fs::rename(from, to).or_else(|_| File::create(to).map(drop)).at(to))
@@ -170,11 +175,12 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
             fs::copy(from, to).at(from)?;
             File::open(to).and_then(|file| file.set_modified(found.modified()?)).at(to)?;
         }
-        give_access(to, &found)?;
+        copy_group_and_mode(to, &found)?;
         if is_ours(&found) { Ok(()) } else { set_mode(to, mode_as_owner(to, &found)) }
     })
 }
 
+/// Whether the user of this process owns the file.
 pub(crate) fn is_ours(found: &fs::Metadata) -> bool {
     found.uid() == rustix::process::geteuid().as_raw()
 }
@@ -186,6 +192,7 @@ fn mode_as_owner(copy: &Path, original: &fs::Metadata) -> u32 {
     let is_key = copy.extension().is_some_and(|it| it == "key")
         || (original.len() < 1 << 20 && fs::read(copy).is_ok_and(has_key));
     let mode = original.mode() & 0o777;
+    // The owner may read and write, and may execute if the group could.
     if is_key && original.is_file() { 0o600 } else { mode | 0o600 | ((mode << 3) & 0o100) }
 }
 
@@ -195,9 +202,9 @@ pub(crate) fn rewrite(path: &Path, content: &[u8]) -> Result<()> {
     steps::file("write", path, || fs::write(path, content).at(path).and_then(|()| sync(path)))
 }
 
-fn give_access(path: &Path, like: &fs::Metadata) -> Result<()> {
-    let _not_our_group = chown(path, None, Some(like.gid()));
-    fs::set_permissions(path, like.permissions()).at(path)
+fn copy_group_and_mode(path: &Path, original: &fs::Metadata) -> Result<()> {
+    let _not_our_group = chown(path, None, Some(original.gid()));
+    fs::set_permissions(path, original.permissions()).at(path)
 }
 
 /// Renames something whose content is on disk.
@@ -243,7 +250,7 @@ pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
             let names = Vec::from_iter(names(from)?.into_iter().filter(|name| name != LOST));
             move_names(from, &names, to)?;
         } else {
-            replace(to, |fresh| copy_tree(from, fresh))?;
+            replace(to, |temporary| copy_tree(from, temporary))?;
         }
         clear(from)
     })
@@ -264,7 +271,7 @@ pub(crate) fn clear(path: &Path) -> Result<()> {
 /// Creates or changes a link.
 #[track_caller]
 pub(crate) fn link(path: &Path, target: &Path) -> Result<()> {
-    replace(path, |fresh| symlink(target, fresh).at(fresh))
+    replace(path, |temporary| symlink(target, temporary).at(temporary))
 }
 
 #[track_caller]
@@ -272,7 +279,8 @@ pub(crate) fn remove_empty(folder: &Path) -> Result<()> {
     steps::file("remove", folder, || fs::remove_dir(folder).at(folder))
 }
 
-/// Linux compares the mounts before it looks for the file, so this changes nothing.
+/// Whether a rename between two folders would cross mounts. It tries a name that does not exist:
+/// Linux compares the mounts before it looks for the file.
 pub(crate) fn are_on_two_mounts(one: &Path, other: &Path) -> bool {
     let absent = format!("pgraft.{}", random());
     fs::rename(one.join(&absent), other.join(&absent))
@@ -369,18 +377,22 @@ pub(crate) fn is_full(path: &Path, bytes: u64) -> Result<bool> {
 }
 
 /// A file or a folder that is removed when this is dropped, also if its work is canceled.
-pub(crate) struct TempPath(PathBuf, scope::Part);
+pub(crate) struct TempPath {
+    path: PathBuf,
+    /// The work that has created the path does not count as ended before the removal.
+    owner: scope::WorkToken,
+}
 
 impl TempPath {
     pub(crate) fn at(path: &Path) -> TempPath {
-        TempPath(path.to_owned(), scope::current())
+        TempPath { path: path.to_owned(), owner: scope::current() }
     }
 }
 
 impl Drop for TempPath {
     fn drop(&mut self) {
-        let path = std::mem::take(&mut self.0);
-        scope::clean_up(self.1.clone(), move || {
+        let path = std::mem::take(&mut self.path);
+        scope::clean_up(self.owner.clone(), move || {
             remove(&path).unwrap_or_else(|why| tracing::warn!("a temporary file stays: {why}"));
         });
     }
@@ -391,7 +403,7 @@ pub(crate) fn random() -> u64 {
     getrandom::u64().expect("Linux has random numbers")
 }
 
-/// A size for people.
+/// Formats a size for messages, rounded up.
 pub(crate) fn megabytes(bytes: u64) -> String {
     format!("{} MB", bytes.div_ceil(1 << 20))
 }
@@ -409,7 +421,8 @@ mod tests {
         symlink("file", &link).unwrap();
         write(&link, "new").unwrap();
         assert!(link.is_symlink() && fs::metadata(&file).unwrap().mode() & 0o777 == 0o604);
-        let fails = |fresh: &Path| write(fresh, "half").and(crate::error::retryable("full"));
+        let fails =
+            |temporary: &Path| write(temporary, "half").and(crate::error::retryable("full"));
         assert!(replace(&file, fails).is_err());
         assert_eq!(fs::read(&file).unwrap(), b"new");
         assert_eq!(names(folder.path()).unwrap().len(), 2);
@@ -422,7 +435,7 @@ mod tests {
         private_folder(&from.join("inner")).unwrap();
         symlink("absent", from.join("inner/link")).unwrap();
         private_folder(&to.join("old")).unwrap();
-        replace(&to, |fresh| copy_tree(&from, fresh)).unwrap();
+        replace(&to, |temporary| copy_tree(&from, temporary)).unwrap();
         assert_eq!(names(&to).unwrap(), ["inner"]);
         assert_eq!(fs::read_link(to.join("inner/link")).unwrap(), Path::new("absent"));
         assert_eq!(names(folder.path()).unwrap().len(), 2);

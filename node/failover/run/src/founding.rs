@@ -1,8 +1,15 @@
-//! What PostgreSQL's data directory says about an earlier cluster, for `pgraft-founding`.
+//! Reads and writes the files that decide whether a data directory may *found* (bootstrap) a
+//! cluster. The crate `pgraft-founding` decides. A former member must not found a second cluster by
+//! accident, because that would be a split brain.
+//!
+//! * [`MARKER`] shows that `pgraft run` manages the directory, and has the server's random
+//!   identity.
+//! * [`ALONE`] shows that its cluster has never had a second member.
+//! * [`RELEASED`] and [`ABANDONED`] show that an operator has taken the server out of its cluster.
 
 use std::path::Path;
 
-use pgraft_client::report::Report as Status;
+use pgraft_client::report::Report as NodeStatus;
 use pgraft_failover::{Lsn, Position};
 use pgraft_founding::{Database, Files, Report};
 use pgraft_run_types::fence::{ALONE, MARKER, RELEASED};
@@ -17,30 +24,33 @@ use crate::postgres::scan::end_of_records;
 use crate::postgres::timelines::TimelineFiles;
 use crate::state_files::found_in;
 
+/// What the files in this data directory show about an earlier cluster.
 pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
-    let (found, has) = (found_in(pgdata, 0)?, |name| files::exists(&pgdata.join(name)));
+    let found = found_in(pgdata, 0)?;
+    let has = |name| files::exists(&pgdata.join(name));
     let alone = files::text(&pgdata.join(ALONE))?;
     Ok(Files {
         is_backup: found.has_backup_label,
         is_marked: found.marker.is_some(),
-        was_alone: found.marker.is_some_and(|it| is_of(&alone, it.identity)),
+        was_alone: found.marker.is_some_and(|it| has_identity(&alone, it.identity)),
         is_released: has(ABANDONED)? || (has(RELEASED)? && found.marker.is_none()),
     })
 }
 
 /// Like [`files_in`], without the marker that an unfinished founding has written.
-pub(crate) fn files_before_founding(pgdata: &Path, notes: PersistentState) -> Result<Files> {
+pub(crate) fn files_before_founding(pgdata: &Path, state: PersistentState) -> Result<Files> {
     let identity = found_in(pgdata, 0)?.marker.map(|it| it.identity);
-    let is_unfinished = identity == Some(notes.marker.identity) && notes.commit_lsn == Lsn::INVALID;
+    let is_unfinished = identity == Some(state.marker.identity) && state.commit_lsn == Lsn::INVALID;
     files_in(pgdata).map(|it| Files { is_marked: it.is_marked && !is_unfinished, ..it })
 }
 
+/// Records the operator's consent that this data directory founds a new cluster.
 pub(crate) fn record_release(pgdata: &Path) -> Result<()> {
     files::remove(&pgdata.join(ALONE))?;
     files::write(&pgdata.join(RELEASED), "It may found a new cluster.\n")
 }
 
-/// An operator's command counts for one founding.
+/// Removes the operator's consent, which counts for only one founding.
 pub(crate) fn use_consent(pgdata: &Path) -> Result<()> {
     [ABANDONED, RELEASED].into_iter().try_for_each(|name| remove(pgdata, name))
 }
@@ -51,16 +61,18 @@ fn remove(pgdata: &Path, name: &str) -> Result<()> {
 }
 
 /// The part of a node's status that is about founding.
-pub(crate) fn report_in(status: &Status) -> Report {
+pub(crate) fn report_in(status: &NodeStatus) -> Report {
     let report = status.other.get(Report::FIELD).cloned();
     report.and_then(|it| serde_json::from_value(it).ok()).unwrap_or_default()
 }
 
-fn alone_text(identity: u64, node: &Status) -> String {
+fn alone_text(identity: u64, node: &NodeStatus) -> String {
     format!("{identity} {} {}\nIts cluster has one member.\n", node.cluster_id, node.node_id)
 }
 
-fn is_of(alone: &str, identity: u64) -> bool {
+/// Whether the server with this identity has written this text of [`ALONE`]. The file does not
+/// count in a copy on another server.
+fn has_identity(alone: &str, identity: u64) -> bool {
     alone.starts_with(&format!("{identity} "))
 }
 
@@ -69,7 +81,7 @@ fn is_of(alone: &str, identity: u64) -> bool {
 pub(crate) fn note_members(
     pgdata: &Path,
     identity: u64,
-    node: &Status,
+    node: &NodeStatus,
     servers: usize,
 ) -> Result<()> {
     match report_in(node).origin.is_alone(node.members.len().max(servers)) {
@@ -80,10 +92,14 @@ pub(crate) fn note_members(
 
 /// Refuses a data directory that has served alone while its node belonged to another cluster. Its
 /// timelines can have the numbers of that cluster, and a rewind would remove its commits.
-pub(crate) fn check_same_cluster(options: &Options, identity: u64, node: &Status) -> Result<()> {
+pub(crate) fn check_same_cluster(
+    options: &Options,
+    identity: u64,
+    node: &NodeStatus,
+) -> Result<()> {
     let alone = files::text(&options.pgdata.join(ALONE))?;
-    let is_other = is_of(&alone, identity) && alone != alone_text(identity, node);
-    if !is_other || files_in(&options.pgdata)?.is_backup {
+    let is_other_cluster = has_identity(&alone, identity) && alone != alone_text(identity, node);
+    if !is_other_cluster || files_in(&options.pgdata)?.is_backup {
         return Ok(());
     }
     fatal(format!(
@@ -94,19 +110,20 @@ pub(crate) fn check_same_cluster(options: &Options, identity: u64, node: &Status
     ))
 }
 
-/// What the stopped server has. Only a server that its notes do not describe reads its WAL.
+/// Describes the database of the stopped server for the founder: its system identifier, and the end
+/// of its WAL. The WAL is read only if the persistent state records no commit.
 pub(crate) async fn database(
     programs: &Programs,
     options: &Options,
-    notes: PersistentState,
+    state: PersistentState,
 ) -> Database {
     let pgdata = &options.pgdata;
     let read = async {
-        if notes.condition == PgdataCondition::Ruined || major_of(pgdata)?.is_none() {
+        if state.condition == PgdataCondition::Ruined || major_of(pgdata)?.is_none() {
             return Result::Ok(Database::Empty);
         }
-        let (system, end) = if notes.commit_lsn > Lsn::INVALID {
-            (notes.system_id, notes.flushed)
+        let (system, end) = if state.commit_lsn > Lsn::INVALID {
+            (state.system_id, state.flushed)
         } else {
             let control = programs.control_data(pgdata).await?;
             (control.system(), end_of_wal(pgdata, &control)?)

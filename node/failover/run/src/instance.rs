@@ -1,4 +1,6 @@
-//! One start of PostgreSQL: its process, its settings, and the work that needs it.
+//! The state that lasts from one start of PostgreSQL to its exit: the process, its settings, and
+//! pgraft's sessions. Work that needs the running server is tied to the [`Instance`], and is
+//! canceled with it, so that it cannot touch the files during a later rewind or copy.
 
 use std::cell::{Cell, RefCell};
 use std::time::SystemTime;
@@ -21,24 +23,27 @@ pub(crate) struct CachedSession {
     pub(crate) until: Instant,
 }
 
+/// One start of PostgreSQL. It dereferences to the postmaster's [`Process`].
 pub(crate) struct Instance {
     /// The job that has started it.
     pub(crate) id: JobId,
     process: Process,
-    /// The operator's settings at its start, and those that were raised.
+    /// The operator's settings at the start.
     pub(crate) configured: ConfiguredSettings,
+    /// The limits, such as `max_connections`, that pgraft has set higher than configured.
     pub(crate) raised: Vec<(&'static str, String)>,
+    /// The sizes of a WAL segment and a WAL page.
     pub(crate) segment_bytes: u64,
     pub(crate) page_bytes: u64,
     /// Whether the data directory was that of a primary that had not shut down.
     pub(crate) follows_crash: bool,
-    /// The time of `pg_control` before the start.
+    /// The modification time of `pg_control` before the start.
     pub(crate) control_written: Option<SystemTime>,
-    /// For `sql`: the role and the database with which logging in has worked, and a lock for the
-    /// creation of slots.
+    /// The role and the database of the last successful login.
     pub(crate) login: RefCell<Option<(String, String)>>,
+    /// Held while a replication slot is created or dropped.
     pub(crate) slots: Mutex<()>,
-    /// Also for `sql`: the session of the present round of checks.
+    /// The session that the periodic checks share.
     pub(crate) checks: Mutex<Option<CachedSession>>,
     /// When the postmaster has last taken a connection of a check.
     pub(crate) connected_at: Cell<Option<Instant>>,
@@ -46,7 +51,7 @@ pub(crate) struct Instance {
     pub(crate) own_timeline: Cell<Option<Timeline>>,
     reloads: Cell<u64>,
     work: Scope,
-    is_over: watch::Sender<bool>,
+    exited: watch::Sender<bool>,
 }
 
 impl std::ops::Deref for Instance {
@@ -63,12 +68,11 @@ impl Instance {
         process: Process,
         (configured, control): (ConfiguredSettings, ControlData),
         control_written: Option<SystemTime>,
-        last: Option<&Instance>,
+        previous: Option<&Instance>,
     ) -> Instance {
-        let (raised, (segment_bytes, page_bytes)) =
-            (configured.raised(Some(&control)), control.sizes());
-        let login = last.map(|it| it.login.clone()).unwrap_or_default();
-        let (slots, checks, connected_at, reloads, work, is_over) = Default::default();
+        let raised = configured.raised(Some(&control));
+        let (segment_bytes, page_bytes) = control.sizes();
+        let login = previous.map(|it| it.login.clone()).unwrap_or_default();
         Instance {
             id,
             process,
@@ -79,13 +83,13 @@ impl Instance {
             follows_crash: control.text("Database cluster state") == "in production",
             control_written,
             login,
-            slots,
-            checks,
-            connected_at,
+            slots: Mutex::default(),
+            checks: Mutex::default(),
+            connected_at: Cell::default(),
             own_timeline: Cell::default(),
-            reloads,
-            work,
-            is_over,
+            reloads: Cell::default(),
+            work: Scope::default(),
+            exited: watch::Sender::default(),
         }
     }
 
@@ -102,7 +106,8 @@ impl Instance {
         self.reloads.set(self.reloads.get() + 1);
     }
 
-    /// Changes with each start and each reload.
+    /// A value that changes with each start and each reload, and so shows that a cached result is
+    /// old.
     pub(crate) fn config_generation(&self) -> (JobId, u64) {
         (self.id, self.reloads.get())
     }
@@ -113,21 +118,21 @@ impl Instance {
         name: &'static str,
         work: impl Future<Output = T>,
     ) -> Option<T> {
-        let mut is_over = self.is_over.subscribe();
+        let mut exited = self.exited.subscribe();
         tokio::select! {
             biased;
-            _ = is_over.wait_for(|it| *it) => None,
+            _ = exited.wait_for(|it| *it) => None,
             result = self.work.run(name, work) => Some(result),
         }
     }
 
     pub(crate) fn has_exited(&self) -> bool {
-        *self.is_over.borrow()
+        *self.exited.borrow()
     }
 
-    /// Cancels all that work, and waits for its threads and processes.
+    /// Cancels all work in [`Self::while_running`], and waits for its threads and processes.
     pub(crate) async fn end_work(&self) {
-        self.is_over.send_replace(true);
+        self.exited.send_replace(true);
         self.work.ended().await;
     }
 }

@@ -1,4 +1,8 @@
-//! Requests to the node, through its socket.
+//! The client for the local Raft node, which it reaches through a Unix socket. It sends queries and
+//! commands to the replicated state machines `failover` ("the machine") and `membership`.
+//!
+//! A `stale` query reads the node's own copy of the state; any other is linearizable. The cluster
+//! may still run an older version of the machine, so a read falls back to older queries.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +19,7 @@ use tokio::time::timeout;
 use crate::error::{Error, Result, retryable};
 
 pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(3);
-/// Every node compiles the module first.
+/// An installation is slow, because every node first compiles the machine's WebAssembly module.
 const INSTALLATION_LIMIT: Duration = Duration::from_secs(60);
 /// The code of `pgraft_membership::Rejection::Malformed`.
 const UNKNOWN_TO_MEMBERSHIP: u32 = 100;
@@ -24,16 +28,18 @@ pub(crate) fn reaches_leader(report: &Report) -> bool {
     report.members.iter().any(|it| it.id == report.leader_id && report.can_reach(it))
 }
 
-/// The node beside this server.
+/// Has the path of the node's socket, and opens a new connection for each call.
 #[derive(Clone)]
 pub(crate) struct NodeClient(PathBuf);
 
 pub(crate) struct NodeConnection(UnixStream);
 
+/// The state of the machine at one index of the Raft log.
 pub(crate) struct ClusterReading {
     pub(crate) index: u64,
+    /// This is `None` before the cluster's bootstrap.
     pub(crate) cluster: Option<Cluster>,
-    /// Version 1.0 of the machine has none.
+    /// Version 1.0 of the machine has no settings.
     pub(crate) settings: Option<SettingsState>,
 }
 
@@ -44,6 +50,7 @@ impl From<ClientError> for Error {
 }
 
 impl NodeConnection {
+    /// Sends one request. The node gets `limit` as its deadline, and a second more to answer.
     pub(crate) async fn ask(&mut self, op: Op, limit: Duration) -> Result<Answer> {
         let deadline_ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);
         let request = Request { id: 1, deadline_ms, principal: "pgraft run".to_owned(), op };
@@ -54,8 +61,8 @@ impl NodeConnection {
         }
     }
 
-    /// The index at which it was read, and the answer. That is `None` if the machine does not exist
-    /// or does not know the query.
+    /// Returns the Raft index of the read, and the answer. The answer is `None` if the machine does
+    /// not exist or does not know the query.
     pub(crate) async fn query<T: DeserializeOwned>(
         &mut self,
         query: Query,
@@ -80,31 +87,34 @@ impl NodeConnection {
         }
     }
 
-    /// The state of the machine.
+    /// Reads the whole state with the newest query that the machine knows. From new to old, these
+    /// are `Whole`, `All`, `State` and `Cluster`.
     pub(crate) async fn read(&mut self, stale: bool, limit: Duration) -> Result<ClusterReading> {
         let (index, whole) = self.query(Query::Whole, stale, limit).await?;
-        if let Some((cluster, plan, eras, sites, discards)) = whole {
+        if let Some((cluster, settings, eras, sites, discards)) = whole {
             let cluster = Option::map(cluster, |it| Cluster { eras, sites, discards, ..it });
-            return Ok(ClusterReading { index, cluster, settings: plan });
+            return Ok(ClusterReading { index, cluster, settings });
         }
         let mut older = self.read_without_discards(stale, limit).await?;
         older.cluster.iter_mut().for_each(|it| it.discards.is_unsupported = true);
         Ok(older)
     }
 
+    /// Reads a machine that does not yet record discards (accepted losses of commits).
     async fn read_without_discards(
         &mut self,
         stale: bool,
         limit: Duration,
     ) -> Result<ClusterReading> {
         let (index, all) = self.query(Query::All, stale, limit).await?;
-        if let Some((cluster, plan, eras, sites)) = all {
+        if let Some((cluster, settings, eras, sites)) = all {
             let cluster = Option::map(cluster, |it| Cluster { eras, sites, ..it });
-            return Ok(ClusterReading { index, cluster, settings: plan });
+            return Ok(ClusterReading { index, cluster, settings });
         }
-        let mut older = self.read_older(stale, limit).await?;
+        let mut older = self.read_without_sites(stale, limit).await?;
         older.cluster.iter_mut().for_each(|it| it.sites.is_unsupported = true);
-        // A machine that was upgraded between the queries could be in another era.
+        // If the machine was upgraded between the queries, read again. It could be in another era
+        // (after a restore or a major upgrade), which the older queries do not show.
         let all = match older.index == index {
             true => None::<serde::de::IgnoredAny>,
             false => self.query(Query::All, true, limit).await?.1,
@@ -112,9 +122,9 @@ impl NodeConnection {
         if all.is_none() { Ok(older) } else { Box::pin(self.read(stale, limit)).await }
     }
 
-    async fn read_older(&mut self, stale: bool, limit: Duration) -> Result<ClusterReading> {
-        if let (index, Some((cluster, plan))) = self.query(Query::State, stale, limit).await? {
-            return Ok(ClusterReading { index, cluster, settings: plan });
+    async fn read_without_sites(&mut self, stale: bool, limit: Duration) -> Result<ClusterReading> {
+        if let (index, Some((cluster, settings))) = self.query(Query::State, stale, limit).await? {
+            return Ok(ClusterReading { index, cluster, settings });
         }
         let (index, cluster) = self.query(Query::Cluster, stale, limit).await?;
         Ok(ClusterReading { index, cluster, settings: None })
@@ -149,7 +159,7 @@ impl NodeClient {
         }
     }
 
-    /// Returns whether the machine `membership` knows the command.
+    /// Sends a command to the machine `membership`. Returns false if that is too old to know it.
     pub(crate) async fn change_members(
         &self,
         command: &pgraft_membership::Command,

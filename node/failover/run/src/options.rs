@@ -1,4 +1,5 @@
-//! The settings of `pgraft run` that the node does not have.
+//! The settings of `pgraft run` for PostgreSQL and the failover. The Raft node, which runs in the
+//! same process, has its own.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,8 +16,8 @@ pub struct Options {
     pub name: String,
     /// The absolute path of the node's data directory.
     pub data_dir: PathBuf,
-    /// The names in `initial_cluster` if the node creates a cluster. The first is the founder.
-    /// Empty if it joins one.
+    /// The names in `initial_cluster` if the node creates a cluster; empty if it joins one. The
+    /// first is the *founder*, which becomes the first primary.
     pub first_members: Vec<String>,
     /// The absolute path of PostgreSQL's data directory.
     pub pgdata: PathBuf,
@@ -24,7 +25,7 @@ pub struct Options {
     pub bindir: Option<PathBuf>,
     /// Options for the program `postgres`.
     pub postgres_options: Vec<OsString>,
-    /// Where the gate listens, `host:port`.
+    /// Where the gate, the proxy for all replication, listens: `host:port`.
     pub gate_address: String,
     /// Where the other servers reach the gate, `host:port`.
     pub advertised_gate_address: String,
@@ -32,13 +33,14 @@ pub struct Options {
     pub certificates: Option<Files>,
     /// How long a standby waits for a silent primary.
     pub failover_after_ms: u32,
-    /// The setting of the node.
+    /// The election timeout of the Raft node.
     pub election_timeout_ms: u64,
-    /// Whether a server that has no role yet becomes a copy instead of a voter.
+    /// Whether a new server becomes an asynchronous standby instead of a voter, which is a
+    /// synchronous standby that can be promoted.
     pub joins_as_copy: bool,
-    /// Whether it becomes a voter even at another site than the primary.
+    /// Whether a new server becomes a voter even at another site than the primary.
     pub joins_as_voter: bool,
-    /// Its site and zone.
+    /// The site and the zone of this server.
     pub place: Place,
     /// A shell command that creates the founder's data directory instead of `initdb`.
     pub init_command: Option<String>,
@@ -46,17 +48,18 @@ pub struct Options {
     pub copy_command: Option<String>,
     /// A shell command that runs when this server has become the primary or a standby.
     pub on_role_change: Option<String>,
-    /// The requests to the node that install the machine, in this order.
+    /// The requests to the node that install the failover state machine, in this order.
     pub installation: Vec<Op>,
-    /// Those that upgrade it from an earlier version.
+    /// The requests that upgrade that machine from an earlier version.
     pub upgrade: Vec<Op>,
-    /// Those that upgrade the machine `membership`.
+    /// The requests that upgrade the state machine `membership`.
     pub membership_upgrade: Vec<Op>,
     /// A shell command that pauses a pool of connections, and points it to the primary.
     pub switchover_command: Option<String>,
     /// How long a planned stop waits for transactions, and for that command.
     pub switchover_wait: Duration,
-    /// Whether it shows every acknowledged commit as a standby. `None` takes the cluster's value.
+    /// Whether reads on this standby see every acknowledged commit. `None` takes the cluster's
+    /// value.
     pub fresh_reads: Option<bool>,
     /// The port of the health checks.
     pub http_port: Option<u16>,

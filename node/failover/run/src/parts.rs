@@ -1,4 +1,5 @@
-//! Creates the parts of the driver. Each owns the state of one subject.
+//! Creates the parts of the driver, which does all I/O of `pgraft run`. Each part owns the state of
+//! one subject, and is created once, at the start.
 //!
 //! Only the code that distributes work sees all of them: the start of the tasks, the dispatch of
 //! jobs, and the requests of operators and other servers. Other functions take just what they need.
@@ -21,7 +22,7 @@ use crate::succession::TakeOverState;
 
 /// All parts of the driver.
 pub(crate) struct Parts {
-    /// The keeper, which decides, with the options and the running PostgreSQL.
+    /// Holds the keeper (this server's decision logic), the options and the running PostgreSQL.
     pub(crate) hub: &'static Hub,
     /// The connections between the servers.
     pub(crate) links: &'static Links,
@@ -31,11 +32,11 @@ pub(crate) struct Parts {
     pub(crate) history: &'static History,
     /// The replication slots.
     pub(crate) slots: &'static Slots,
-    /// The watch over the replay.
+    /// The progress of the WAL replay.
     pub(crate) replay: &'static ReplayWatch,
     /// The WAL archive.
     pub(crate) archive: &'static Archive,
-    /// The take-over by another site.
+    /// The state of a take-over, in which the survivors go on without a lost majority or site.
     pub(crate) take_over: &'static TakeOverState,
     /// The results of the periodic checks, for the status.
     pub(crate) check_results: &'static CheckResults,
@@ -52,17 +53,17 @@ impl Parts {
         hub: Hub,
         inputs: Inputs,
         tls: Option<Tls>,
-        kept: KnownVersions,
+        versions: KnownVersions,
     ) -> &'static Parts {
         let hub = leak(hub);
         let links = leak(Links::new(hub, tls));
-        let config = leak(Configuration::new(hub, links, kept, inputs.fresh_reads));
+        let config = leak(Configuration::new(hub, links, versions, inputs.fresh_reads));
         let history = leak(History::default());
         let slots = leak(Slots::new(hub));
         let replay = leak(ReplayWatch::default());
         let archive = leak(Archive::new(hub, links, config, history, slots));
-        let succession = leak(TakeOverState::default());
-        let observations = leak(CheckResults::new(hub));
+        let take_over = leak(TakeOverState::default());
+        let check_results = leak(CheckResults::new(hub));
         let gateway = leak(Gateway::new(hub, links, slots, replay, archive));
         let staging = leak(Staging::new(hub, links, config, history, slots, archive, gateway));
         let jobs = leak(Jobs::new(hub, inputs.instance));
@@ -74,8 +75,8 @@ impl Parts {
             slots,
             replay,
             archive,
-            take_over: succession,
-            check_results: observations,
+            take_over,
+            check_results,
             gateway,
             staging,
             jobs,

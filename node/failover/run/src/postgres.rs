@@ -8,13 +8,13 @@
 //! * `process`: the running server
 //! * `exit_reason`: the message with which it has ended
 //! * `process_tree`: its processes
-//! * `preload`: our line in its configuration
+//! * `preload`: adds the extension to `shared_preload_libraries`
 //! * `needs`: what the databases need from the computer
 //! * `recovery`: a recovery that the operator has not finished
 //! * `own_files`: the files that belong to one server
 //! * `spare_files`: a copy of them, for the loss of the data directory
 //! * `timelines`: history files, and the files of unused timelines
-//! * `wal_folder`: the marks for the archiver
+//! * `wal_folder`: the files in `pg_wal`, and their archive status
 //! * `pgbackrest`: calls that program
 //! * `records`: reads the records of the WAL
 //! * `scan`: searches them for the target of a restore, and for changes

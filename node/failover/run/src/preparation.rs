@@ -1,4 +1,9 @@
-//! Checks everything that can be checked without the cluster, and only then creates files.
+//! The start of `pgraft run`, before PostgreSQL runs. [`check`] tests all that can be tested
+//! without the cluster. [`prepare`] then opens the sockets, and creates the keeper (this server's
+//! decision logic) and the parts that do its I/O.
+//!
+//! The *gate* is the proxy for all replication. The *fence* is memory shared with the extension,
+//! through which `pgraft run` tells PostgreSQL whether it may serve clients.
 
 use std::fs::File;
 use std::os::fd::{AsFd, IntoRawFd};
@@ -29,14 +34,19 @@ use crate::{directory, era_folders, files, layout, state_files};
 /// The longest path of a folder whose sockets fit into an address.
 const FOLDER_BYTES_MAX: usize = 80;
 
+/// The sources of requests, each of which gets a task.
 pub(crate) struct Listeners {
+    /// The queue of the hub's background work.
     pub(crate) errands: Errands,
+    /// Takes the connections of other servers.
     pub(crate) network: TcpListener,
+    /// Takes the connections of the local WAL receiver, and of tools such as `pg_rewind`.
     pub(crate) gate: GateListeners,
+    /// Takes the operator's commands.
     pub(crate) control: UnixListener,
 }
 
-/// The checks that also pass while the servers run.
+/// Checks the options and the data directory, which a running PostgreSQL may still use.
 pub(crate) async fn check(
     options: &mut Options,
 ) -> Result<(Option<Tls>, Programs, PersistentState)> {
@@ -48,38 +58,45 @@ pub(crate) async fn check(
         check_loopback(&options.gate_address).await?;
         check_loopback(&options.advertised_gate_address).await?;
     }
-    let notes = state_files::read(&options.data_dir.join(FOLDER))?;
+    let state = state_files::read(&options.data_dir.join(FOLDER))?;
+    // Each era (the database after a restore or a major upgrade) can have its own programs.
     let programs =
-        era_folders::programs(options, era_folders::installations(options)?.get(&notes.era))
+        era_folders::programs(options, era_folders::installations(options)?.get(&state.era))
             .await?;
     if files::exists(&options.pgdata.join(directory::READY))? {
-        // Only a part of the new files is in place. The first job moves the rest.
-        return Ok((tls, programs, notes));
+        // A finished copy is only partly moved into the data directory. The first job moves the
+        // rest.
+        return Ok((tls, programs, state));
     }
-    if notes.condition != PgdataCondition::Ruined {
+    if state.condition != PgdataCondition::Ruined {
         directory::check_contents(&options.pgdata)?;
         writing::check_own_files(&programs, options).await?;
     }
-    if notes.marker.starts == 0
+    let is_first_start = state.marker.starts == 0;
+    if is_first_start
         && options.is_founder()
         && let Ok(control) = programs.control_data(&options.pgdata).await
     {
         control.check_wal_level()?;
         // A copy that was interrupted is replaced anyway.
-        if notes.condition == PgdataCondition::Usable {
+        if state.condition == PgdataCondition::Usable {
             recovery::check_finished(&programs, options).await?;
         }
     }
-    Ok((tls, programs, notes))
+    Ok((tls, programs, state))
 }
 
+/// Runs [`check`], ends the processes that an earlier run has left, and creates the parts.
 pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Listeners)> {
-    let (tls, programs, notes) = check(&mut options).await?;
-    let (folder, (kept, stored)) = (options.data_dir.join(FOLDER), KnownVersions::read(&options));
-    let (address, record) = (&options.gate_address, generation::read(&options)?);
+    let (tls, programs, state) = check(&mut options).await?;
+    let folder = options.data_dir.join(FOLDER);
+    let (versions, stored) = KnownVersions::read(&options);
+    let address = &options.gate_address;
+    let take_over = generation::read(&options)?;
     let network = TcpListener::bind(address).await;
     if network.is_ok() {
-        // The server that `pg_upgrade` has started can outlive `pgraft run`.
+        // The free address shows that no other `pgraft run` serves here. Its programs can have
+        // outlived it, such as the server that `pg_upgrade` starts.
         children::end_all(None, layout::identity(&options.data_dir).as_deref());
     }
     process_tree::wait_until_unused(&options.pgdata).await?;
@@ -87,14 +104,15 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
         fatal(format!("the gate cannot listen at {address}: {error}; set --gate-address"))
     })?;
 
-    if record.as_ref().is_some_and(|it| it.stage != TakeOverStage::Closed) {
-        // A machine before version 1.3 records no discard.
+    if take_over.as_ref().is_some_and(|it| it.stage != TakeOverStage::Closed) {
+        // A take-over after a lost majority can lose commits that logical slots have passed on. A
+        // failover state machine before version 1.3 does not record this, so they are dropped here.
         logical::drop_all(&options.pgdata)?;
     }
     files::private_folder(&folder.join(local::FOLDER))?;
-    if notes.marker.starts == 0 {
+    if state.marker.starts == 0 {
         // The identity is stored before any file in the data directory gets it.
-        let _repeated_by_the_keeper = state_files::create(&folder, notes);
+        let _repeated_by_the_keeper = state_files::create(&folder, state);
     }
     let sockets = plain_path(&folder)?;
     let control = control::socket_in(&options.data_dir);
@@ -104,18 +122,23 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
     let memory = rustix::fs::memfd_create("pgraft-fence", MemfdFlags::CLOEXEC);
     let memory = File::from(memory.map_err(std::io::Error::from)?);
     memory.set_len(size_of::<Fence>() as u64)?;
-    let (fence, memory) = (Fence::map(memory.as_fd())?, memory.into());
-    let mut keeper = Keeper::new(setup(&options), notes, stored, now_ns() / NS_PER_MS);
-    let reach = state_files::WatermarkFile::open(&options, notes);
-    reach.get().into_iter().for_each(|it| keeper.restore_watermark(it));
-    let (hub, inputs, errands) =
-        Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper, record, reach);
-    let parts = Parts::create(hub, inputs, tls, kept);
+    let fence = Fence::map(memory.as_fd())?;
+    let memory = memory.into();
+    let mut keeper = Keeper::new(keeper_setup(&options), state, stored, now_ns() / NS_PER_MS);
+    let watermark_file = state_files::WatermarkFile::open(&options, state);
+    watermark_file.get().into_iter().for_each(|it| keeper.restore_watermark(it));
+    let (hub, inputs, errands) = Hub::new(
+        Surroundings { options, programs, sockets, fence, memory },
+        keeper,
+        take_over,
+        watermark_file,
+    );
+    let parts = Parts::create(hub, inputs, tls, versions);
     let gate = GateListeners { receiver, tools };
     Ok((parts, Listeners { errands, network, gate, control }))
 }
 
-fn setup(options: &Options) -> Setup {
+fn keeper_setup(options: &Options) -> Setup {
     Setup {
         name: options.name.clone(),
         gate: options.advertised_gate_address.clone(),
@@ -169,8 +192,8 @@ fn plain_path(folder: &Path) -> Result<PathBuf> {
     if bytes.len() <= FOLDER_BYTES_MAX && bytes.iter().all(is_plain) {
         return Ok(folder.to_owned());
     }
-    let open_for_good = files::open(folder)?.map_or(-1, File::into_raw_fd);
-    Ok(format!("/proc/{}/fd/{open_for_good}", std::process::id()).into())
+    let leaked_fd = files::open(folder)?.map_or(-1, File::into_raw_fd);
+    Ok(format!("/proc/{}/fd/{leaked_fd}", std::process::id()).into())
 }
 
 fn listen(path: &Path) -> Result<UnixListener> {

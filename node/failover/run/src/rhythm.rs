@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How often the checks run that need SQL.
+/// The period of a *round*, in which each check that needs SQL runs once.
 pub(crate) const ROUND: Duration = Duration::from_secs(15);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 

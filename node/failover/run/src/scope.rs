@@ -1,5 +1,6 @@
-//! Knows to which work each thread and process belongs. To drop a future does not end these, so
-//! whoever cancels work waits for its [`Scope`].
+//! Tracks which named *work*, such as a job or a periodic check, each thread and child process
+//! belongs to. Dropping a future does not end these, and they could still change files. So each
+//! holds a [`WorkToken`], and code that cancels work waits until its [`Scope`] has no token left.
 
 use std::time::Duration;
 
@@ -7,24 +8,25 @@ use tokio::sync::watch;
 
 use crate::error::{Result, retryable};
 
-/// Keeps a scope from ending.
+/// Names the current work, and keeps its scope from ending.
 #[derive(Clone)]
-pub(crate) struct Part {
+pub(crate) struct WorkToken {
     /// The name of the work in the status.
     pub(crate) work: &'static str,
     _alive: Option<watch::Receiver<()>>,
 }
 
 tokio::task_local! {
-    static CURRENT: Part;
+    static CURRENT: WorkToken;
 }
 
+/// Counts its tokens as the receivers of a channel on which nothing is sent.
 #[derive(Default)]
 pub(crate) struct Scope(watch::Sender<()>);
 
 impl Scope {
     pub(crate) async fn run<T>(&self, work: &'static str, future: impl Future<Output = T>) -> T {
-        CURRENT.scope(Part { work, _alive: Some(self.0.subscribe()) }, future).await
+        CURRENT.scope(WorkToken { work, _alive: Some(self.0.subscribe()) }, future).await
     }
 
     /// Waits until each future is dropped, and its threads and processes have ended.
@@ -33,13 +35,13 @@ impl Scope {
     }
 }
 
-/// Runs work for whose end nobody waits.
+/// Gives work a name, but no scope: nobody waits for its end.
 pub(crate) async fn named<T>(work: &'static str, future: impl Future<Output = T>) -> T {
-    CURRENT.scope(Part { work, _alive: None }, future).await
+    CURRENT.scope(WorkToken { work, _alive: None }, future).await
 }
 
-pub(crate) fn current() -> Part {
-    CURRENT.try_with(Part::clone).unwrap_or(Part { work: "a request", _alive: None })
+pub(crate) fn current() -> WorkToken {
+    CURRENT.try_with(WorkToken::clone).unwrap_or(WorkToken { work: "a request", _alive: None })
 }
 
 /// Makes a new task a part of the present work.
@@ -47,19 +49,19 @@ pub(crate) fn inherit<T>(future: impl Future<Output = T>) -> impl Future<Output 
     CURRENT.scope(current(), future)
 }
 
-/// Does work that can wait for a disk on another thread, so that pulses and the status go on.
+/// Runs blocking work on another thread, so that heartbeats and the status go on.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    let part = current();
-    let thread = tokio::task::spawn_blocking(move || CURRENT.sync_scope(part, work));
+    let token = current();
+    let thread = tokio::task::spawn_blocking(move || CURRENT.sync_scope(token, work));
     thread.await.expect("the work does not panic")
 }
 
-/// Like [`run_blocking`], in a destructor.
-pub(crate) fn clean_up(part: Part, work: impl FnOnce() + Send + 'static) {
+/// Like [`run_blocking`] without waiting for the result, for use in a destructor.
+pub(crate) fn clean_up(token: WorkToken, work: impl FnOnce() + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-        runtime.spawn_blocking(move || CURRENT.sync_scope(part, work));
+        runtime.spawn_blocking(move || CURRENT.sync_scope(token, work));
     }
 }
 
@@ -78,7 +80,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_scope_outlasts_the_thread_of_canceled_work() {
-        let (scope, (release, released)) = (Scope::default(), std::sync::mpsc::channel::<()>());
+        let scope = Scope::default();
+        let (release, released) = std::sync::mpsc::channel::<()>();
         tokio::select! {
             biased;
             _ = scope.run("work", run_blocking(move || released.recv())) => unreachable!(),

@@ -1,4 +1,8 @@
-//! Connections of `pgraft run` to its own PostgreSQL server, and what it does in SQL.
+//! Runs SQL on the local PostgreSQL server, and maintains the standbys' replication slots.
+//!
+//! `pgraft run` logs in as a superuser through a Unix socket. It tries the likely roles and
+//! databases, and remembers the pair that has worked as the *usual* one. Most sessions are
+//! replication connections, so they work even when clients have used up `max_connections`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,20 +27,24 @@ use crate::postgres::settings::ConfiguredSettings;
 use crate::postgres::wire::{self, Parameters, PgResult, Session};
 use crate::scope::{self, with_timeout};
 
+/// The value of the connection parameter `replication` for a session without a database.
+pub(crate) const PHYSICAL_REPLICATION: &str = "true";
+/// The value for a session in a database, which can also run SQL.
+const LOGICAL_REPLICATION: &str = "database";
 const SLOTS_WORK: &str = "the creation of the standbys' slots";
-/// A commit that changes nothing, and does not wait for the standby that asks for it.
+/// Makes the primary flush its WAL, with a commit that changes nothing and waits for no standby.
 pub(crate) const FLUSH: &str = "\
     SET pgraft.async_commits = allow; SET synchronous_commit = local; \
     SELECT pg_logical_emit_message(true, 'pgraft', '')";
-const SLOTS_ARE_NEW: Duration = Duration::from_secs(2);
+const NEW_PRIMARY_PERIOD: Duration = Duration::from_secs(2);
 const RENEWAL_LIMIT: Duration = Duration::from_millis(500);
 /// How long the checks of one round can share a session in the usual database.
-const LINGERING: Duration = Duration::from_millis(100);
+const SESSION_REUSE: Duration = Duration::from_millis(100);
 const LOGIN_LIMIT: Duration = Duration::from_secs(10);
 
-/// The settings of our sessions, which outrank those of the server, the database and the role, with
-/// the first version that has them.
-const NEUTRAL: [(&str, &str, u32); 13] = [
+/// The name, the value and the first major version of each setting that our sessions fix, so that
+/// no setting of the server, the database or the role disturbs them.
+const SESSION_SETTINGS: [(&str, &str, u32); 13] = [
     ("role", "none", 0),
     ("search_path", "pg_catalog", 0),
     ("default_transaction_isolation", "read committed", 0),
@@ -66,7 +74,7 @@ pub(crate) const UNLOGGED: [(&str, &str); 9] = [
     ("pgaudit.role", ""),
 ];
 
-/// The roles that are tried, unless `PGUSER` names one.
+/// The roles that are tried unless `PGUSER` names one: the system user's name, and `postgres`.
 fn usual_users() -> Vec<String> {
     let users = files::text("/etc/passwd".as_ref()).unwrap_or_default();
     let own = rustix::process::geteuid().as_raw().to_string();
@@ -89,27 +97,34 @@ pub(crate) fn logins() -> Vec<(String, String)> {
     databases.flat_map(|it| users.iter().map(move |user| (user.clone(), it.clone()))).collect()
 }
 
+/// The [`SESSION_SETTINGS`] that this version of PostgreSQL knows.
 pub(crate) fn neutral(programs: &Programs) -> Parameters {
-    let known = NEUTRAL.iter().filter(|(.., first)| programs.major() >= *first);
+    let known = SESSION_SETTINGS.iter().filter(|(.., first)| programs.major() >= *first);
     known.map(|(name, it, _)| ((*name).to_owned(), (*it).to_owned())).collect()
 }
 
-/// Logs in as the superuser. A failure that will not pass by itself makes the server unfit.
+/// Logs in as the superuser. If all logins are refused, the server is reported as unfit for a
+/// promotion.
 pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<Session> {
-    let process = hub.running_instance()?;
+    let instance = hub.running_instance()?;
     parameters.extend(neutral(hub.programs));
     let mut logins = logins();
-    // A tool can stay for long, and a session in template1 prevents CREATE DATABASE.
-    let (known, is_tool) =
-        (process.login.borrow().clone(), !parameters.contains_key("replication"));
-    logins.sort_by_key(|it| known.as_ref().map(|to| (to.0 != it.0, !is_tool && to.1 != it.1)));
+    // The usual login is tried first. A tool such as `pg_rewind` prefers only the usual role: it
+    // can stay for long, and a session in template1 prevents CREATE DATABASE.
+    let usual = instance.login.borrow().clone();
+    let is_tool = !parameters.contains_key("replication");
+    logins.sort_by_key(|(user, database)| {
+        usual.as_ref().map(|(usual_user, usual_database)| {
+            (usual_user != user, !is_tool && usual_database != database)
+        })
+    });
     let mut failures = BTreeMap::new();
     for (user, database) in logins {
         parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));
-        let login = timeout(LOGIN_LIMIT, wire::log_in(&process.socket, &parameters)).await;
+        let login = timeout(LOGIN_LIMIT, wire::log_in(&instance.socket, &parameters)).await;
         match login.unwrap_or_else(|_| retryable("PostgreSQL does not answer")) {
             Ok(session) => {
-                process.login.replace(Some((user, database)));
+                instance.login.replace(Some((user, database)));
                 return Ok(session);
             }
             Err(Error::Fatal(why)) => _ = failures.entry(user).or_insert(why),
@@ -123,7 +138,7 @@ pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<Sess
          role and database",
         failures.join("; ")
     );
-    hub.on_postgres_event(&process, PostgresEvent::Obstacle(Some(why.clone())));
+    hub.on_postgres_event(&instance, PostgresEvent::Obstacle(Some(why.clone())));
     retryable(why)
 }
 
@@ -134,9 +149,10 @@ pub(crate) async fn run(hub: &Hub, statements: &str) -> Result<()> {
 
 /// Like [`run`]. Returns the last row.
 pub(crate) async fn row(hub: &Hub, statements: &str) -> Result<Vec<String>> {
-    run_as(hub, "database", statements).await
+    run_as(hub, LOGICAL_REPLICATION, statements).await
 }
 
+/// Like [`row`], with this value of the connection parameter `replication`.
 pub(crate) async fn run_as(hub: &Hub, replication: &str, statements: &str) -> Result<Vec<String>> {
     run_with(hub, &[("replication", replication)], statements).await
 }
@@ -158,7 +174,8 @@ async fn run_with(hub: &Hub, pairs: &[(&str, &str)], statements: &str) -> Result
 /// to make `DROP DATABASE` fail. The login has no time limit: a process that waits there for a lock
 /// does not notice that its client has left, so repeated attempts would use up the WAL senders.
 ///
-/// The query must change nothing, because it is neither logged nor audited.
+/// The query must change nothing, because it is neither logged nor audited. The inner error is one
+/// that PostgreSQL has sent.
 pub(crate) async fn query_json<T: DeserializeOwned>(
     hub: &Hub,
     database: Option<&str>,
@@ -166,13 +183,14 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
 ) -> Result<PgResult<T>> {
     let instance = hub.running_instance()?;
     if instance.login.borrow().is_none() {
+        // This finds the usual login.
         run(hub, "SELECT").await?;
     }
     let (user, usual) = instance.login.borrow().clone().unwrap_or_default();
     let is_usual = database.is_none_or(|it| it == usual);
     // A check that hangs must not hold up the others.
-    let turn = timeout(LINGERING * 10, instance.checks.lock());
-    let mut shared = if is_usual { turn.await.ok() } else { None };
+    let lock = timeout(SESSION_REUSE * 10, instance.checks.lock());
+    let mut cache = if is_usual { lock.await.ok() } else { None };
     let mut parameters = neutral(hub.programs);
     parameters.extend(wire::parameters(&[
         ("user", &user),
@@ -184,7 +202,7 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
         ("jit", "off"),
     ]));
     parameters.extend(wire::parameters(&UNLOGGED));
-    let mut session = match shared.as_mut().and_then(|it| it.take()) {
+    let mut session = match cache.as_mut().and_then(|it| it.take()) {
         Some(session) => session,
         None => {
             let login = wire::try_log_in(&instance.socket, &parameters).await;
@@ -196,24 +214,25 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
                 Err(rejection) => return Ok(Err(rejection)),
             };
             instance.connected_at.set(Some(Instant::now()));
-            let until = Instant::now() + LINGERING;
+            let until = Instant::now() + SESSION_REUSE;
             spawn_local(close_at(Rc::clone(&instance), until));
             CachedSession { stream, until }
         }
     };
-    let said = wire::try_query(&mut session.stream, query).await?;
-    match shared {
-        Some(mut shared) if said.is_ok() && Instant::now() < session.until => {
-            *shared = Some(session);
+    let result = wire::try_query(&mut session.stream, query).await?;
+    match cache {
+        Some(mut cache) if result.is_ok() && Instant::now() < session.until => {
+            *cache = Some(session);
         }
         _ => wire::close(session.stream).await,
     }
-    match said.map(|row| serde_json::from_str(&row.concat())) {
+    match result.map(|row| serde_json::from_str(&row.concat())) {
         Ok(parsed) => parsed.map(Ok).or_else(|error| retryable(format!("unknown result: {error}"))),
         Err(rejection) => Ok(Err(rejection)),
     }
 }
 
+/// Closes the cached session when it expires.
 async fn close_at(instance: Rc<Instance>, time: Instant) {
     sleep_until(time).await;
     let session = instance.checks.lock().await.take_if(|it| it.until <= time);
@@ -251,16 +270,16 @@ pub(crate) async fn try_login_with(hub: &Hub, name: &str, value: &str) -> Result
     without.extend(wire::parameters(&[("user", &user), ("database", &database)]));
     let mut with = without.clone();
     with.extend(wire::parameters(&[(name, value)]));
-    let mut objection = Ok(());
+    let mut verdict = Ok(());
     for parameters in [with, without] {
         let why = match wire::log_in(&instance.socket, &parameters).await {
             Ok(session) => {
                 wire::close(session.stream).await;
-                return objection;
+                return verdict;
             }
             Err(why) => why,
         };
-        objection = retryable(format!("with this value of {name}, logins fail: {why}"));
+        verdict = retryable(format!("with this value of {name}, logins fail: {why}"));
     }
     Ok(())
 }
@@ -270,20 +289,21 @@ pub(crate) fn standbys(hub: &Hub) -> usize {
     hub.keeper().cluster().map_or(0, |it| it.members.len().saturating_sub(1))
 }
 
-/// The number of slots that pgraft needs on a primary.
+/// The number of slots that pgraft needs on a primary: one per standby, one for the archive, and
+/// one if logical slots follow the primary.
 pub(crate) fn reserved_slots(hub: &Hub, configured: &ConfiguredSettings) -> usize {
     standbys(hub) + usize::from(configured.archives()) + usize::from(configured.moves_slots())
 }
 
-/// Every start has at least this number of slots. A primary without enough could send no WAL, and
-/// no other server may have all commits.
+/// The lowest `max_replication_slots` for a start. A primary without enough slots could send no
+/// WAL, and it may be the only server with all commits.
 pub(crate) fn least_slots(hub: &Hub, configured: &ConfiguredSettings) -> Result<u64> {
     let pgdata = &hub.options.pgdata;
     let needed = other_slots(pgdata)?.len() + reserved_slots(hub, configured);
     Ok(needed.max(logical::folders(pgdata)?.len()) as u64)
 }
 
-/// The names of all other slots in this server.
+/// The names of the slots that are not pgraft's own.
 pub(crate) fn other_slots(pgdata: &Path) -> Result<Vec<String>> {
     Ok(logical::folders(pgdata)?.into_iter().filter(|it| !slots::is_ours(it)).collect())
 }
@@ -296,31 +316,41 @@ pub(crate) async fn keep_slots(hub: &Hub) {
     let Some(wanted) = wanted else { return };
     let existing = logical::folders(&hub.options.pgdata).unwrap_or_default();
     let unwanted = slots::obsolete(&existing, &wanted);
-    let (drops, creations) =
-        (unwanted.iter().map(|it| (it, false)), wanted.iter().map(|it| (it, true)));
+    let (drops, creations) = (
+        unwanted.iter().map(|it| (it, SlotGoal::Absent)),
+        wanted.iter().map(|it| (it, SlotGoal::Present)),
+    );
     let mut result = Ok(());
-    for (name, is_wanted) in drops.chain(creations) {
-        result = result.and(set_slot(hub, name, is_wanted).await);
+    for (name, goal) in drops.chain(creations) {
+        result = result.and(set_slot(hub, name, goal).await);
     }
     hub.report_result(SLOTS_WORK, result);
 }
 
-/// Each slot has a turn of its own, so that writers do not wait for the slots of many copies.
-async fn set_slot(hub: &Hub, name: &String, is_wanted: bool) -> Result<()> {
+enum SlotGoal {
+    Present,
+    Absent,
+}
+
+/// Creates or drops a slot if necessary. The lock is taken for each slot separately, so that
+/// commits do not wait for the slots of many asynchronous standbys.
+async fn set_slot(hub: &Hub, name: &String, goal: SlotGoal) -> Result<()> {
     let Some(instance) = hub.instance() else { return Ok(()) };
-    let _turn = instance.slots.lock().await;
-    let command = match (logical::folders(&hub.options.pgdata)?.contains(name), is_wanted) {
-        (false, true) => format!("CREATE_REPLICATION_SLOT {name} PHYSICAL RESERVE_WAL"),
-        (true, false) => format!("DROP_REPLICATION_SLOT {name}"),
+    let _guard = instance.slots.lock().await;
+    let command = match (logical::folders(&hub.options.pgdata)?.contains(name), goal) {
+        (false, SlotGoal::Present) => {
+            format!("CREATE_REPLICATION_SLOT {name} PHYSICAL RESERVE_WAL")
+        }
+        (true, SlotGoal::Absent) => format!("DROP_REPLICATION_SLOT {name}"),
         _ => return Ok(()),
     };
-    with_timeout(LOGIN_LIMIT, scope::named(SLOTS_WORK, run_as(hub, "true", &command)))
+    with_timeout(LOGIN_LIMIT, scope::named(SLOTS_WORK, run_as(hub, PHYSICAL_REPLICATION, &command)))
         .await
         .map(drop)
 }
 
-/// Prepares the slot of a server that connects. One that has passed its limit is renewed only now,
-/// so that an absent server does not hold WAL again.
+/// Prepares the slot of a standby that connects. An invalidated or emptied slot is created again
+/// only now, so that an absent server does not hold WAL again.
 pub(crate) async fn prepare_slot(hub: &Hub, id: ServerId) {
     let statement = format!(
         "SET lock_timeout = 200;
@@ -328,31 +358,31 @@ pub(crate) async fn prepare_slot(hub: &Hub, id: ServerId) {
           WHERE slot_name = '{}' AND NOT active AND (wal_status = 'lost' OR restart_lsn IS NULL)",
         slot(id)
     );
-    // At a takeover, the slots are new, and the writers wait for this standby.
-    if Duration::from_millis(hub.keeper().tenure_ms()) > SLOTS_ARE_NEW {
+    // Just after a promotion, the renewal is skipped: the slots are new, and commits are waiting.
+    if Duration::from_millis(hub.keeper().tenure_ms()) > NEW_PRIMARY_PERIOD {
         const WORK: &str = "the renewal of a standby's slot";
         let renewal = scope::named(WORK, run(hub, &statement));
         hub.report_result(WORK, timeout(RENEWAL_LIMIT, renewal).await.unwrap_or(Ok(())));
         return keep_slots(hub).await;
     }
-    if let failed @ Err(_) = set_slot(hub, &slot(id), true).await {
+    if let failed @ Err(_) = set_slot(hub, &slot(id), SlotGoal::Present).await {
         hub.report_result(SLOTS_WORK, failed);
     }
 }
 
-/// The statements that make a physical slot keep the WAL from a position on, or none for 0. A slot
-/// that has passed `max_slot_wal_keep_size` begins anew. So does one that was in use on a former
-/// primary, and would keep old rows for ever.
+/// The statements that make a physical slot keep the WAL from `lsn` on, or none if that is invalid.
+/// A slot that has passed `max_slot_wal_keep_size` is created again. So is one with an `xmin` from
+/// this server's time as the primary, which would keep old rows for ever.
 pub(crate) fn moving_slot(name: &str, lsn: Lsn) -> String {
-    let it = format!("FROM pg_replication_slots WHERE slot_name = '{name}'");
+    let from_slot = format!("FROM pg_replication_slots WHERE slot_name = '{name}'");
     let keeps = lsn > Lsn::INVALID;
     let idle = "AND NOT active AND slot_type = 'physical'";
     format!(
-        "SELECT pg_drop_replication_slot(slot_name) {it} {idle}
+        "SELECT pg_drop_replication_slot(slot_name) {from_slot} {idle}
             AND (wal_status = 'lost' OR age(xmin) IS NOT NULL OR (restart_lsn IS NULL) = {keeps});
          SELECT pg_create_physical_replication_slot('{name}', {keeps})
-          WHERE NOT EXISTS (SELECT {it});
-         SELECT pg_replication_slot_advance(slot_name, '{lsn}') {it} {idle}
+          WHERE NOT EXISTS (SELECT {from_slot});
+         SELECT pg_replication_slot_advance(slot_name, '{lsn}') {from_slot} {idle}
             AND restart_lsn < '{lsn}'"
     )
 }

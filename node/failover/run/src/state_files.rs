@@ -1,7 +1,12 @@
-//! The files of the keeper's [`PersistentState`] and [`FlushWatermark`], and the marker inside of the data directory.
+//! Stores what the keeper (this server's decision logic) must remember across restarts. With these
+//! three files, it notices a data directory that was replaced or has lost WAL.
 //!
-//! The notes have the size of one sector and are overwritten in place. So a write is atomic, and
-//! works on a full disk.
+//! * The state file has the [`PersistentState`]. It has the size of one sector and is overwritten
+//!   in place, so a write is atomic, and works on a full disk.
+//! * The [`FlushWatermark`] says how far the WAL was flushed. It changes often, and so is in a file
+//!   in shared memory.
+//! * The [`Marker`] inside of the data directory repeats the server's random identity and its count
+//!   of starts, so that a foreign or older directory does not match the state file.
 
 use std::path::Path;
 
@@ -18,43 +23,52 @@ use crate::error::{Result, fatal};
 use crate::files::{self, InMemory, SEAL_BYTES};
 use crate::options::Options;
 
-const NAME: &str = "notes";
+const STATE_FILE: &str = "notes";
 const FILE_BYTES: usize = 512;
-/// The second is written after the first era and during a delay, because older programs must not
-/// use such a server.
-const VERSIONS: [u32; 2] = [1, 2];
+const BASIC_VERSION: u32 = 1;
+/// Older releases refuse this version. It is written on a delayed standby, and from the first
+/// restore or major upgrade on (each begins a new *era*), because they must not run such a server.
+const EXTENDED_VERSION: u32 = 2;
 
+/// The JSON of a [`PersistentState`], which explains the fields. Each tuple is stored as an array.
 #[derive(Deserialize, Serialize)]
 struct StateFile {
     version: u32,
     identity: u64,
     starts: u64,
-    system: u64,
+    #[serde(rename = "system")]
+    system_id: u64,
     #[serde(with = "StoredContents")]
     contents: Contents,
-    reached: Position,
+    #[serde(rename = "reached")]
+    flushed: Position,
     #[serde(with = "StoredCondition")]
     condition: PgdataCondition,
     #[serde(default)]
     archived: Option<Position>,
-    // Release 3509273 ends here.
+    // The files of release 3509273 end here.
     #[serde(default)]
     is_new_copy: bool,
     #[serde(default)]
-    wish: Option<String>,
+    #[serde(rename = "wish")]
+    pending_request: Option<String>,
     #[serde(default)]
-    failed_turns: u8,
+    #[serde(rename = "failed_turns")]
+    failed_appointments: u8,
     #[serde(default)]
     usual_defects: u64,
+    /// The current era, and the one to which the server is switching.
     #[serde(default)]
     era: (Era, Option<Era>),
-    // Release c743ec1 ends here.
-    /// `quorum`, `old_files` and `discarded`. The sector has no room for their names.
+    // The files of release c743ec1 end here.
+    /// `commit_lsn`, an index into [`OLD_FILES`], and `discarded`. The sector has no room for their
+    /// names.
     #[serde(default)]
     more: (Lsn, usize, Timeline),
 }
 
-/// The values of `old_files` and `are_old_files_damaged`. The file has the index.
+/// Where the old data files are during a resync, and whether they are damaged. The state file has
+/// an index into this table, so the order must stay.
 const OLD_FILES: [(OldFiles, bool); 6] = [
     (OldFiles::Unneeded, false),
     (OldFiles::Leaving, false),
@@ -64,7 +78,7 @@ const OLD_FILES: [(OldFiles, bool); 6] = [
     (OldFiles::Returning, true),
 ];
 
-const WISHES: [(PendingRequest, &str); 2] =
+const REQUEST_NAMES: [(PendingRequest, &str); 2] =
     [(PendingRequest::Reinit, "reinit"), (PendingRequest::Release, "release")];
 
 #[derive(Deserialize, Serialize)]
@@ -83,131 +97,144 @@ enum StoredCondition {
     Promoted,
 }
 
+/// Reads the state file. Without one, the server gets a new identity.
 pub(crate) fn read(folder: &Path) -> Result<PersistentState> {
-    let path = folder.join(NAME);
+    let path = folder.join(STATE_FILE);
     let remedy = "if a later version of pgraft has written it, use that version; otherwise remove \
                   the file, after which this server is blank";
-    let Some(it) = files::load::<StateFile>(&path, remedy)? else {
+    let Some(file) = files::load::<StateFile>(&path, remedy)? else {
         let marker = Marker { identity: files::random(), starts: 0 };
         return Ok(PersistentState { marker, ..PersistentState::default() });
     };
-    if !VERSIONS.contains(&it.version) {
-        return fatal(format!("{} has version {}; {remedy}", path.display(), it.version));
+    if ![BASIC_VERSION, EXTENDED_VERSION].contains(&file.version) {
+        return fatal(format!("{} has version {}; {remedy}", path.display(), file.version));
     }
-    let StateFile {
-        system, contents, reached, condition, archived, is_new_copy, failed_turns, ..
-    } = it;
-    let marker = Marker { identity: it.identity, starts: it.starts };
-    let wish = WISHES.iter().find(|(_, name)| it.wish.as_deref() == Some(name)).map(|it| it.0);
-    let (old_files, are_old_files_damaged) = OLD_FILES.get(it.more.1).copied().unwrap_or_default();
+    let request =
+        REQUEST_NAMES.iter().find(|(_, name)| file.pending_request.as_deref() == Some(name));
+    let (era, next_era) = file.era;
+    let (commit_lsn, old_files_index, discarded) = file.more;
+    let (old_files, are_old_files_damaged) =
+        OLD_FILES.get(old_files_index).copied().unwrap_or_default();
     Ok(PersistentState {
-        marker,
-        system_id: system,
-        contents,
-        flushed: reached,
-        condition,
-        is_new_copy,
-        archived,
-        pending_request: wish,
-        failed_appointments: failed_turns,
-        usual_defects: it.usual_defects,
-        commit_lsn: it.more.0,
+        marker: Marker { identity: file.identity, starts: file.starts },
+        system_id: file.system_id,
+        contents: file.contents,
+        flushed: file.flushed,
+        condition: file.condition,
+        is_new_copy: file.is_new_copy,
+        archived: file.archived,
+        pending_request: request.map(|(request, _)| *request),
+        failed_appointments: file.failed_appointments,
+        usual_defects: file.usual_defects,
+        commit_lsn,
         old_files,
         are_old_files_damaged,
-        era: it.era.0,
-        next_era: it.era.1,
-        discarded: it.more.2,
+        era,
+        next_era,
+        discarded,
     })
 }
 
-/// Writes the notes unless there are some.
-pub(crate) fn create(folder: &Path, notes: PersistentState) -> Result<()> {
-    if files::exists(&folder.join(NAME))? { Ok(()) } else { write(folder, notes) }
+/// Writes the state file unless it exists.
+pub(crate) fn create(folder: &Path, state: PersistentState) -> Result<()> {
+    if files::exists(&folder.join(STATE_FILE))? { Ok(()) } else { write(folder, state) }
 }
 
-pub(crate) fn write(folder: &Path, notes: PersistentState) -> Result<()> {
-    write_for(folder, notes, false)
+/// Writes the state file of a server that is not a delayed standby.
+pub(crate) fn write(folder: &Path, state: PersistentState) -> Result<()> {
+    write_for(folder, state, false)
 }
 
-pub(crate) fn write_for(folder: &Path, notes: PersistentState, is_delayed: bool) -> Result<()> {
-    let kept = (notes.old_files, notes.keeps_damaged_files());
+pub(crate) fn write_for(folder: &Path, state: PersistentState, is_delayed: bool) -> Result<()> {
+    let kept = (state.old_files, state.keeps_damaged_files());
     let old_files = OLD_FILES.iter().position(|it| *it == kept).unwrap_or(0);
+    let is_extended = state.era > Era(0) || state.next_era.is_some() || is_delayed;
     let file = StateFile {
-        version: VERSIONS
-            [usize::from(notes.era > Era(0) || notes.next_era.is_some() || is_delayed)],
-        identity: notes.marker.identity,
-        starts: notes.marker.starts,
-        system: notes.system_id,
-        contents: notes.contents,
-        reached: notes.flushed,
-        condition: notes.condition,
-        archived: notes.archived,
-        is_new_copy: notes.is_new_copy,
-        wish: WISHES
+        version: if is_extended { EXTENDED_VERSION } else { BASIC_VERSION },
+        identity: state.marker.identity,
+        starts: state.marker.starts,
+        system_id: state.system_id,
+        contents: state.contents,
+        flushed: state.flushed,
+        condition: state.condition,
+        archived: state.archived,
+        is_new_copy: state.is_new_copy,
+        pending_request: REQUEST_NAMES
             .iter()
-            .find(|it| Some(it.0) == notes.pending_request)
-            .map(|it| it.1.to_owned()),
-        failed_turns: notes.failed_appointments,
-        usual_defects: notes.usual_defects,
-        era: (notes.era, notes.next_era),
-        more: (notes.commit_lsn, old_files, notes.discarded),
+            .find(|(request, _)| Some(*request) == state.pending_request)
+            .map(|(_, name)| (*name).to_owned()),
+        failed_appointments: state.failed_appointments,
+        usual_defects: state.usual_defects,
+        era: (state.era, state.next_era),
+        more: (state.commit_lsn, old_files, state.discarded),
     };
     let json = serde_json::to_string(&file).expect("all keys are strings");
     let padded = format!("{json:0$}", FILE_BYTES - SEAL_BYTES);
-    files::overwrite(&folder.join(NAME), &files::seal(padded.as_bytes()))
+    files::overwrite(&folder.join(STATE_FILE), &files::seal(padded.as_bytes()))
 }
 
-/// The place of the last [`FlushWatermark`].
+/// The last [`FlushWatermark`], in a file that survives the process but not a reboot.
 pub(crate) struct WatermarkFile {
+    /// Five numbers of the watermark, followed by the three of `stored`.
     file: InMemory<8>,
-    /// The [`progress`] of the notes on the disk.
+    /// The [`progress`] of the state file on the disk.
     stored: [u64; 3],
 }
 
-fn progress(notes: PersistentState) -> [u64; 3] {
-    [notes.marker.starts, notes.flushed.timeline.0.into(), notes.flushed.lsn.0]
+/// Numbers whose lexicographic order tells an older state from a newer one.
+fn progress(state: PersistentState) -> [u64; 3] {
+    [state.marker.starts, state.flushed.timeline.0.into(), state.flushed.lsn.0]
 }
 
 impl WatermarkFile {
-    pub(crate) fn open(options: &Options, notes: PersistentState) -> WatermarkFile {
+    pub(crate) fn open(options: &Options, state: PersistentState) -> WatermarkFile {
         let Options { name, data_dir, gate_address, .. } = options;
         let server = crc32c::crc32c(format!("{gate_address} {}", data_dir.display()).as_bytes());
         let mut file = InMemory::<8>::open(&format!("pgraft.{name}.{server:08x}"));
-        // Older notes come from a backup of the whole server, which never had the later WAL.
-        if file.get().is_some_and(|it| it[5..] > progress(notes)[..]) {
+        // A state file that has gone back comes from a backup of the whole server. That never had
+        // the later WAL, so the watermark is cleared.
+        if file.get().is_some_and(|[_, _, _, _, _, stored @ ..]| stored > progress(state)) {
             file.set([0; 8]);
         }
-        WatermarkFile { file, stored: progress(notes) }
+        WatermarkFile { file, stored: progress(state) }
     }
 
+    /// Creates the file again if it is lost or damaged.
     pub(crate) fn renew(&mut self) -> Result<()> {
         self.file.renew()
     }
 
     pub(crate) fn get(&self) -> Option<FlushWatermark> {
-        let [identity, starts, timeline, lsn, quorum, ..] = self.file.get()?;
-        let reached = Position { timeline: Timeline(timeline.try_into().ok()?), lsn: Lsn(lsn) };
+        let [identity, starts, timeline, lsn, commit_lsn, ..] = self.file.get()?;
+        let flushed = Position { timeline: Timeline(timeline.try_into().ok()?), lsn: Lsn(lsn) };
         Some(FlushWatermark {
             marker: Marker { identity, starts },
-            flushed: reached,
-            commit_lsn: Lsn(quorum),
+            flushed,
+            commit_lsn: Lsn(commit_lsn),
         })
     }
 
-    pub(crate) fn set(
-        &mut self,
-        FlushWatermark { marker, flushed: reached, commit_lsn: quorum }: FlushWatermark,
-    ) {
-        let (Marker { identity, starts }, [a, b, c]) = (marker, self.stored);
-        let Position { timeline, lsn } = reached;
-        self.file.set([identity, starts, timeline.0.into(), lsn.0, quorum.0, a, b, c]);
+    pub(crate) fn set(&mut self, FlushWatermark { marker, flushed, commit_lsn }: FlushWatermark) {
+        let Marker { identity, starts } = marker;
+        let [stored_starts, stored_timeline, stored_lsn] = self.stored;
+        let Position { timeline, lsn } = flushed;
+        self.file.set([
+            identity,
+            starts,
+            timeline.0.into(),
+            lsn.0,
+            commit_lsn.0,
+            stored_starts,
+            stored_timeline,
+            stored_lsn,
+        ]);
     }
 
-    /// These notes are on the disk now.
-    pub(crate) fn note_stored(&mut self, notes: PersistentState) {
-        self.stored = progress(notes);
-        if let Some(reach) = self.get() {
-            self.set(reach);
+    /// Records that this state has been written to the state file.
+    pub(crate) fn note_stored(&mut self, state: PersistentState) {
+        self.stored = progress(state);
+        if let Some(watermark) = self.get() {
+            self.set(watermark);
         }
     }
 }
@@ -218,8 +245,8 @@ pub(crate) fn write_marker(pgdata: &Path, Marker { identity, starts }: Marker) -
     files::write(&pgdata.join(MARKER), text)
 }
 
-/// What the files of a data directory show.
-pub(crate) fn found_in(pgdata: &Path, system: u64) -> Result<FoundDirectory> {
+/// Reads the marker and the recovery files of a data directory. `system_id` is only passed on.
+pub(crate) fn found_in(pgdata: &Path, system_id: u64) -> Result<FoundDirectory> {
     let marker = files::read(&pgdata.join(MARKER))?.map(|bytes| {
         let text = String::from_utf8_lossy(&bytes);
         let number = |at| text.split_whitespace().nth(at).and_then(|it| it.parse().ok());
@@ -228,7 +255,7 @@ pub(crate) fn found_in(pgdata: &Path, system: u64) -> Result<FoundDirectory> {
     let has = |name| files::exists(&pgdata.join(name));
     Ok(FoundDirectory {
         marker,
-        system_id: system,
+        system_id,
         has_backup_label: has("backup_label")?,
         is_standby: has("standby.signal")?,
     })
@@ -241,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_marker_repeats_the_notes() {
+    fn the_marker_repeats_the_state() {
         let folder = tempfile::tempdir().unwrap();
         let marker = read(folder.path()).unwrap().next_marker();
         write_marker(folder.path(), marker).unwrap();
@@ -249,21 +276,21 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_notes_fit_and_damaged_ones_are_refused() {
+    fn the_largest_state_fits_and_a_damaged_one_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let reached = Position { timeline: Timeline::MAX, lsn: Lsn(1 << 56) };
+        let flushed = Position { timeline: Timeline::MAX, lsn: Lsn(1 << 56) };
         let largest = PersistentState {
             marker: Marker { identity: u64::MAX, starts: u32::MAX.into() },
             system_id: u64::MAX,
-            contents: Contents::Rewound(reached),
-            flushed: reached,
+            contents: Contents::Rewound(flushed),
+            flushed,
             condition: PgdataCondition::Promoted,
             is_new_copy: false,
-            archived: Some(reached),
+            archived: Some(flushed),
             pending_request: Some(PendingRequest::Release),
             failed_appointments: u8::MAX,
             usual_defects: u64::MAX,
-            commit_lsn: reached.lsn,
+            commit_lsn: flushed.lsn,
             old_files: OldFiles::Returning,
             are_old_files_damaged: true,
             era: Era(99_991_231_235_959),
@@ -271,9 +298,9 @@ mod tests {
             discarded: Timeline::MAX,
         };
         write(folder.path(), largest).unwrap();
-        assert_eq!(fs::read(folder.path().join(NAME)).unwrap().len(), FILE_BYTES);
+        assert_eq!(fs::read(folder.path().join(STATE_FILE)).unwrap().len(), FILE_BYTES);
         assert_eq!(read(folder.path()), Ok(largest));
-        fs::write(folder.path().join(NAME), [0; FILE_BYTES]).unwrap();
+        fs::write(folder.path().join(STATE_FILE), [0; FILE_BYTES]).unwrap();
         assert!(read(folder.path()).is_err());
     }
 }

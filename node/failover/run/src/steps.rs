@@ -1,6 +1,7 @@
-//! Each access to a file, each program and each statement of the driver is a *step*. So the status
-//! can name one that hangs, and the tests can make each one fail. `scripts/tidy` checks that no
-//! code goes around this module.
+//! Keeps a list of the I/O that is in progress. Each access to a file, each run of a program and
+//! each SQL statement of `pgraft run` is a *step*, and belongs to a named *work*, such as a job or
+//! a periodic check. So the status can name a step that hangs, and the tests can make each one
+//! fail. `scripts/tidy` checks that no code goes around this module.
 
 #[cfg(debug_assertions)]
 mod faults;
@@ -18,22 +19,24 @@ use crate::error::Result;
 use crate::scope;
 
 /// The status names a step that has lasted for this time.
-const SLOW: Duration = Duration::from_secs(3);
+const SLOW_AFTER: Duration = Duration::from_secs(3);
 /// A step that should be quick counts as stuck after this time.
-const STUCK: Duration = Duration::from_secs(10);
-/// The name of the work before the first change, whose failure ends the program.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
+/// The name of the work at the start of `pgraft run`. Its failure ends the program, so the tests
+/// inject no fault into it.
 pub(crate) const PREPARATION: &str = "the check of the settings";
 /// The verb of a step that changes nothing.
 pub(crate) const READ: &str = "read";
 
 struct RunningStep {
     work: &'static str,
-    what: String,
+    description: String,
+    /// Whether the step should end soon. Only such a step can count as stuck.
     is_quick: bool,
     since: Instant,
 }
 
-/// The oldest step is the first.
+/// The steps in progress, numbered from the oldest to the newest.
 fn running() -> MutexGuard<'static, BTreeMap<u64, RunningStep>> {
     static RUNNING: Mutex<BTreeMap<u64, RunningStep>> = Mutex::new(BTreeMap::new());
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
@@ -43,21 +46,27 @@ fn running() -> MutexGuard<'static, BTreeMap<u64, RunningStep>> {
 pub(crate) struct IoStep(u64);
 
 impl IoStep {
-    fn new(what: &str, is_quick: bool) -> IoStep {
-        let (mut all, work) = (running(), scope::current().work);
+    fn new(description: &str, is_quick: bool) -> IoStep {
+        let mut all = running();
+        let work = scope::current().work;
         let number = all.last_key_value().map_or(0, |(last, _)| last + 1);
         all.insert(
             number,
-            RunningStep { work, what: what.to_owned(), is_quick, since: Instant::now() },
+            RunningStep {
+                work,
+                description: description.to_owned(),
+                is_quick,
+                since: Instant::now(),
+            },
         );
         IoStep(number)
     }
 
     /// Begins to run a program, or to send a statement.
-    pub(crate) async fn begin(what: &str, is_quick: bool) -> Result<IoStep> {
-        let step = IoStep::new(what, is_quick);
+    pub(crate) async fn begin(description: &str, is_quick: bool) -> Result<IoStep> {
+        let step = IoStep::new(description, is_quick);
         #[cfg(debug_assertions)]
-        if let Some(hang) = faults::strike(&faults::without_numbers(what))? {
+        if let Some(hang) = faults::inject(&faults::without_numbers(description))? {
             while hang.lasts() {
                 tokio::time::sleep(faults::POLL).await;
             }
@@ -79,12 +88,13 @@ pub(crate) fn file<T>(verb: &str, path: &Path, work: impl FnOnce() -> Result<T>)
     if IS_INSIDE.get() {
         return work();
     }
-    let (_step, _place) =
-        (IoStep::new(&format!("{verb} {}", path.display()), true), Location::caller());
+    let is_quick = true;
+    let _step = IoStep::new(&format!("{verb} {}", path.display()), is_quick);
+    let _caller = Location::caller();
     #[cfg(debug_assertions)]
-    faults::list(verb, path);
+    faults::record_read(verb, path);
     #[cfg(debug_assertions)]
-    if let Some(hang) = faults::strike(&faults::at(verb, _place))? {
+    if let Some(hang) = faults::inject(&faults::point_at(verb, _caller))? {
         while hang.lasts() {
             std::thread::sleep(faults::POLL);
         }
@@ -97,19 +107,22 @@ pub(crate) fn file<T>(verb: &str, path: &Path, work: impl FnOnce() -> Result<T>)
 
 impl RunningStep {
     fn text(&self) -> String {
-        let RunningStep { work, what, since, .. } = self;
-        format!("{work} has spent {} s on the step `{what}`", since.elapsed().as_secs())
+        let RunningStep { work, description, since, .. } = self;
+        format!("{work} has spent {} s on the step `{description}`", since.elapsed().as_secs())
     }
 }
 
 /// For the status: the slowest step of each work.
 pub(crate) fn slow() -> impl Iterator<Item = String> {
     let all = running();
-    let slow = all.values().rev().filter(|it| it.since.elapsed() > SLOW);
+    let slow = all.values().rev().filter(|it| it.since.elapsed() > SLOW_AFTER);
     BTreeMap::from_iter(slow.map(|it| (it.work, it.text()))).into_values()
 }
 
 /// The oldest step that should have ended long ago.
 pub(crate) fn stuck() -> Option<String> {
-    running().values().find(|it| it.is_quick && it.since.elapsed() > STUCK).map(RunningStep::text)
+    running()
+        .values()
+        .find(|it| it.is_quick && it.since.elapsed() > STUCK_AFTER)
+        .map(RunningStep::text)
 }

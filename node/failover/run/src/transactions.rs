@@ -11,7 +11,7 @@ use crate::sql;
 
 const POLL: Duration = Duration::from_millis(5);
 
-/// PostgreSQL notes the beginning of a transaction by the time of day.
+/// The time since 1970 by the wall clock, which PostgreSQL uses for the start of a transaction.
 pub(crate) fn now() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
@@ -34,7 +34,8 @@ pub(crate) async fn await_between(hub: &Hub, from: Duration, to: Duration) -> Re
     Ok(())
 }
 
-/// Waits for the transactions that run now. Others go on, so a long one causes no pause.
+/// Waits at most `switchover_wait` for the transactions that run now. New ones can still begin, so
+/// a long transaction does not pause the other clients.
 pub(crate) async fn await_running(hub: &Hub) -> Result<()> {
     let limit = hub.options.switchover_wait;
     if limit.is_zero() {

@@ -1,4 +1,8 @@
-//! Asks PostgreSQL whether a reload has worked, and whether a restart would.
+//! Checks whether a reload of new settings has worked, and whether PostgreSQL would come back from
+//! a restart. Both checks run while the server is up, so that a bad setting causes no outage.
+//!
+//! Each query here returns one message per problem, and no row if all is well. Both checks end with
+//! a *trial start*: a second postmaster reads the same configuration, but has no data.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -17,28 +21,45 @@ use crate::postgres::settings::{ConfiguredSettings, PRELOAD, list_items, with_pg
 use crate::scope::run_blocking;
 use crate::{files, sql};
 
-/// The settings with libraries that our own sessions do not load, and the folder of these.
-const LIBRARIES: [(&str, &str); 3] = [
+/// The settings whose libraries pgraft's own sessions do not load, each with the prefix that
+/// PostgreSQL gives a bare name.
+const LIBRARY_SETTINGS: [(&str, &str); 3] = [
     ("session_preload_libraries", ""),
     ("archive_library", ""),
     ("local_preload_libraries", "$libdir/plugins/"),
 ];
-/// The rules, their view, the column that is null for a bad line, and the view's first version.
-const VIEWS: [(&str, &str, &str, u32); 2] = [
-    ("pg_hba", "pg_hba_file_rules", "type", 0),
-    ("pg_ident", "pg_ident_file_mappings", "map_name", 15),
+const RULE_VIEWS: [RuleView; 2] = [
+    RuleView { name: "pg_hba", view: "pg_hba_file_rules", column: "type", first_major: 0 },
+    RuleView {
+        name: "pg_ident",
+        view: "pg_ident_file_mappings",
+        column: "map_name",
+        first_major: 15,
+    },
 ];
 /// PostgreSQL refuses a data directory with one of these permissions.
 const FORBIDDEN_MODES: u32 = 0o027;
 const WORKERS: &str = "max_worker_processes";
 const NO_RULES: &str = "SELECT 'pg_hba has no rules' FROM pg_hba_file_rules HAVING count(*) = 0";
-const OLD_LOG: &str = "SELECT format('PostgreSQL cannot write its log into %s', folder)
+const LOG_NOT_MOVED: &str = "SELECT format('PostgreSQL cannot write its log into %s', folder)
       FROM current_setting('log_directory') folder
      WHERE NOT starts_with(pg_current_logfile(), folder || '/')";
 
-/// For some bad lines, PostgreSQL has the reason only in its log. Shared rules begin in line 2, and
-/// must not have a line that can never match.
-fn bad_lines((name, view, column, _): (&str, &str, &str, u32), is_shared: bool) -> String {
+/// The system view that shows how PostgreSQL parses `pg_hba.conf` or `pg_ident.conf`.
+#[derive(Clone, Copy)]
+struct RuleView {
+    /// The name of the file among the cluster's settings.
+    name: &'static str,
+    view: &'static str,
+    /// A column that is null for a bad line.
+    column: &'static str,
+    first_major: u32,
+}
+
+/// For some bad lines, PostgreSQL has the reason only in its log. If the file `is_shared`, it comes
+/// from the cluster's settings: pgraft's header line is not counted, and a line that can never
+/// match is bad, too.
+fn bad_lines_query(RuleView { name, view, column, .. }: RuleView, is_shared: bool) -> String {
     format!(
         "SELECT format('line %s of {name}: %s', line_number - {is_shared}::int,
                 coalesce(error, 'PostgreSQL rejects it; check its options, and see the log'))
@@ -46,12 +67,13 @@ fn bad_lines((name, view, column, _): (&str, &str, &str, u32), is_shared: bool) 
     )
 }
 
-/// A reload only logs what it cannot apply.
-pub(super) async fn after_reload(hub: &Hub, all: &Settings, changed: &Changes) -> Result<()> {
+/// Fails if the reloaded `settings` do not work; PostgreSQL itself only logs that. `changed` is
+/// their difference from the last version that has worked.
+pub(super) async fn after_reload(hub: &Hub, settings: &Settings, changed: &Changes) -> Result<()> {
     let (programs, options) = (hub.programs, hub.options);
     let mut statements = String::new();
-    for (name, folder) in LIBRARIES {
-        for library in all.get(name).into_iter().flat_map(|list| libraries(list)) {
+    for (name, folder) in LIBRARY_SETTINGS {
+        for library in settings.get(name).into_iter().flat_map(|list| libraries(list)) {
             if library.is_empty() && changed.contains_key(name) {
                 return retryable(format!("{name} has an empty item; remove the surplus comma"));
             } else if library.is_empty() {
@@ -67,14 +89,16 @@ pub(super) async fn after_reload(hub: &Hub, all: &Settings, changed: &Changes) -
            LEFT JOIN pg_settings s ON lower(s.name) = f.name
           WHERE f.sourcefile LIKE '%/{FILE}' AND error IS NOT NULL AND pending_restart IS NOT TRUE"
     )];
-    for view @ (name, .., first) in VIEWS {
-        if (all.contains_key(name) || changed.contains_key(name)) && programs.major() >= first {
-            queries.push(bad_lines(view, all.contains_key(name)));
+    for view @ RuleView { name, first_major, .. } in RULE_VIEWS {
+        let is_affected = settings.contains_key(name) || changed.contains_key(name);
+        if is_affected && programs.major() >= first_major {
+            queries.push(bad_lines_query(view, settings.contains_key(name)));
         }
     }
     queries.push(NO_RULES.to_owned());
-    queries.extend(changed.contains_key("log_directory").then(|| OLD_LOG.to_owned()));
-    sql::run_as(hub, "true", "IDENTIFY_SYSTEM").await?;
+    queries.extend(changed.contains_key("log_directory").then(|| LOG_NOT_MOVED.to_owned()));
+    // The new rules must still admit replication.
+    sql::run_as(hub, sql::PHYSICAL_REPLICATION, "IDENTIFY_SYSTEM").await?;
     if let Some(why) = sql::row(hub, &(statements + &queries.join(" UNION ALL "))).await?.pop() {
         return retryable(why);
     } else if changed.contains_key("hot_standby")
@@ -84,7 +108,7 @@ pub(super) async fn after_reload(hub: &Hub, all: &Settings, changed: &Changes) -
     }
     // A login finds its libraries by other rules than LOAD.
     for name in ["session_preload_libraries", "local_preload_libraries"] {
-        if let Some(list) = all.get(name) {
+        if let Some(list) = settings.get(name) {
             sql::try_login_with(hub, name, list).await?;
         }
     }
@@ -103,10 +127,10 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
         Ok(next) => next,
         Err(why) => return Some(why.to_string()),
     };
-    if let Some(name) = or_report(hub, missing_library(hub, &next).await).flatten() {
+    if let Some(name) = ok_or_report(hub, missing_library(hub, &next).await).flatten() {
         return Some(format!("the library {name} is missing; install it, or correct {PRELOAD}"));
     }
-    if let Some(path) = or_report(hub, configured(programs, options, "hba_file").await)
+    if let Some(path) = ok_or_report(hub, configured(programs, options, "hba_file").await)
         && let Err(why) = std::fs::File::open(&path)
     {
         return Some(format!("{path} cannot be read: {why}; repair the file or its permissions"));
@@ -114,11 +138,13 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
     if let Some(why) = unusable_folder(hub, &next).await.or_else(|| lack_of_workers(hub, &next)) {
         return Some(why);
     }
-    let control = or_report(hub, programs.control_data(&options.pgdata).await)?;
-    let views = VIEWS.into_iter().filter(|(.., first)| programs.major() >= *first);
-    let mut queries = Vec::from_iter(views.map(|it| bad_lines(it, false)));
+    let control = ok_or_report(hub, programs.control_data(&options.pgdata).await)?;
+    let views = RULE_VIEWS.into_iter().filter(|view| programs.major() >= view.first_major);
+    let is_shared = false;
+    let mut queries = Vec::from_iter(views.map(|view| bad_lines_query(view, is_shared)));
     queries.push(NO_RULES.to_owned());
-    for (name, limit) in next.limits(Some(&control).filter(|_| !hub.keeper().gate_leads())) {
+    let control_of_standby = Some(&control).filter(|_| !hub.keeper().gate_leads());
+    for (name, limit) in next.limits(control_of_standby) {
         let (view, remedy) = match name {
             "max_prepared_transactions" => ("pg_prepared_xacts", "commit or roll back"),
             "max_replication_slots" => ("pg_replication_slots", "drop"),
@@ -136,14 +162,15 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
         queries.push(query.to_owned());
     }
     // A restart may be the remedy for a server that does not answer.
-    let row = or_report(hub, sql::row(hub, &queries.join(" UNION ALL ")).await);
+    let row = ok_or_report(hub, sql::row(hub, &queries.join(" UNION ALL ")).await);
     match row.unwrap_or_default().pop() {
         Some(why) => Some(why),
-        None => or_report(hub, trial_start::objection(programs, options, true).await)?,
+        None => ok_or_report(hub, trial_start::objection(programs, options, true).await)?,
     }
 }
 
-/// The start of a standby does not show this, because it keeps the higher limit of the primary.
+/// A message if the `next` start would have no room for pgraft's background workers. Restarting a
+/// standby does not reveal this, because a standby keeps the higher limit of the primary.
 fn lack_of_workers(hub: &Hub, next: &ConfiguredSettings) -> Option<String> {
     let (_, limit) = next.limits(None).into_iter().find(|(name, _)| *name == WORKERS)?;
     let needed = hub.fence.workers_needed.load(Ordering::Relaxed);
@@ -153,10 +180,11 @@ fn lack_of_workers(hub: &Hub, next: &ConfiguredSettings) -> Option<String> {
     })
 }
 
-/// The rehearsal uses none of the server's folders.
+/// A message if a folder for sockets, logs or data is missing or has wrong permissions. The trial
+/// start uses none of these folders.
 async fn unusable_folder(hub: &Hub, next: &ConfiguredSettings) -> Option<String> {
     let (programs, options) = (hub.programs, hub.options);
-    let setting = async |name| or_report(hub, configured(programs, options, name).await);
+    let setting = async |name| ok_or_report(hub, configured(programs, options, name).await);
     let sockets = list_items(next.get("unix_socket_directories")).map(str::trim);
     let sockets = sockets.map(|it| it.trim_matches('"')).filter(|it| it.starts_with('/'));
     let mut folders = Vec::from_iter(sockets.map(PathBuf::from));
@@ -192,7 +220,8 @@ fn check_folder(folder: &Path) -> Result<()> {
     files::check_writable(folder, 0, |_| false)
 }
 
-/// The rehearsal loads no library, because a library could disturb the running server.
+/// The first library to preload that has no file. The trial start loads no library, because a
+/// library could disturb the running server.
 async fn missing_library(hub: &Hub, next: &ConfiguredSettings) -> Result<Option<String>> {
     const LIBDIR: &str = "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'";
     let libdir = sql::row(hub, LIBDIR).await?.concat();
@@ -213,7 +242,7 @@ fn libraries(list: &str) -> impl Iterator<Item = &str> {
     list_items(list).map(|it| it.trim().trim_matches('"')).filter(move |_| has_items)
 }
 
-/// A check that cannot be made is no reason against a restart.
-fn or_report<T>(hub: &Hub, result: Result<T>) -> Option<T> {
+/// Shows an error in the status and goes on: a check that cannot be made must not stop a restart.
+fn ok_or_report<T>(hub: &Hub, result: Result<T>) -> Option<T> {
     result.map_err(|why| hub.report_result("a check before the restart", Err(why))).ok()
 }

@@ -1,4 +1,8 @@
 //! Asks PostgreSQL which values are in effect, where they are set, and what a restart would change.
+//!
+//! The results serve the status, the verification of a new version of the cluster's settings, and
+//! the comparison of the servers. A [`Difference`] is one row of that comparison: a setting with
+//! its value and source. The *rules* (`pg_hba.conf`, `pg_ident.conf`) count as two settings.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,6 +12,7 @@ use pgraft_run_types::config::{Difference, FRESH_READS, RESTART, RULES, RULES_NO
 use pgraft_run_types::status::PostgresStatus;
 use tokio::time::Instant;
 
+use super::versions::Inspection;
 use super::writing::{self, FILE, OWN};
 use super::{Configuration, checks, rules_in_force};
 use crate::error::{Error, Result, retryable};
@@ -18,14 +23,21 @@ use crate::postgres::settings::{ConfiguredSettings, PRELOAD, with_pgraft};
 use crate::scope::with_timeout;
 use crate::{files, rhythm, sql};
 
+/// How long a query about the settings may take.
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
-/// The source of the cluster's values, and those that outrank it.
+/// The source of a value that comes from the cluster's settings.
 pub(crate) const CLUSTER: &str = "cluster";
-pub(super) const OVERRULING: [&str; 2] = ["ALTER SYSTEM", "postgres_options"];
-const OURS: &str = "pgraft run";
+const ALTER_SYSTEM: &str = "ALTER SYSTEM";
+const POSTGRES_OPTIONS: &str = "postgres_options";
+/// The sources that outrank the cluster's settings.
+pub(super) const OVERRULING: [&str; 2] = [ALTER_SYSTEM, POSTGRES_OPTIONS];
+/// The source of a value that `pgraft run` itself puts on PostgreSQL's command line.
+const PGRAFT_RUN: &str = "pgraft run";
 
-/// PostgreSQL keeps `pending_restart` after the line has gone, and sets it for a line that loses.
-const VALUES: &str = "
+/// Returns the start time, whether a reload has followed, all values, and the [`SessionSettings`].
+/// It corrects `pending_restart`, which PostgreSQL keeps after the line has gone, and also sets for
+/// a line that the command line overrules.
+const VALUES_QUERY: &str = "
     SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
            pg_conf_load_time() > pg_postmaster_start_time(),
            json_agg(json_build_object('name', name,
@@ -41,17 +53,21 @@ const VALUES: &str = "
      WHERE name !~ '^(in_hot_standby|transaction_(read_only|iso|def)|shared_memory_size|num_os_)'";
 
 pub(crate) type Values = BTreeMap<String, Difference>;
-/// The settings of which our session can have its own values.
-type Hidden = Vec<String>;
+/// The names of the settings whose value in our session may differ from the server's.
+type SessionSettings = Vec<String>;
 
-/// Also updates the status.
-pub(crate) async fn inspect(hub: &Hub, config: &Configuration) -> Result<(Values, Hidden)> {
+/// Reads all values in effect, and caches a summary for the status.
+pub(crate) async fn inspect(
+    hub: &Hub,
+    config: &Configuration,
+) -> Result<(Values, SessionSettings)> {
     let instance = hub.running_instance()?;
     let generation = instance.config_generation();
-    let row = with_timeout(LIMIT, sql::row(hub, VALUES)).await?;
-    let [started, reloaded, json, hidden] = <[String; 4]>::try_from(row).unwrap_or_default();
+    let row = with_timeout(LIMIT, sql::row(hub, VALUES_QUERY)).await?;
+    let [started, reloaded, json, session_settings] =
+        <[String; 4]>::try_from(row).unwrap_or_default();
     let rows: Vec<Difference> = serde_json::from_str(&json).map_err(std::io::Error::from)?;
-    let hidden = serde_json::from_str(&hidden).map_err(std::io::Error::from)?;
+    let session_settings = serde_json::from_str(&session_settings).map_err(std::io::Error::from)?;
     let mut values = Values::from_iter(rows.into_iter().map(|it| (it.name.clone(), it)));
     values.retain(|name, _| !OWN.contains(&name.as_str()));
     let unchanged = Some(instance.configured.clone()).filter(|_| reloaded == "f");
@@ -60,11 +76,11 @@ pub(crate) async fn inspect(hub: &Hub, config: &Configuration) -> Result<(Values
         None => ConfiguredSettings::read(hub.programs, hub.options).await?,
     };
     let lowers = compare_with_next_start(hub, &new, &mut values).await?;
-    credit_cluster(hub, config, &mut values).await?;
+    attribute_to_cluster(hub, config, &mut values).await?;
     let not_in_force = not_in_force(hub, config, &values).await?;
     let value = |name| values.get(name).map_or("", |it: &Difference| &it.value);
     let pending = values.values().filter(|it| it.pending_restart);
-    let facts = PostgresStatus {
+    let status = PostgresStatus {
         version: value("server_version_num").parse().unwrap_or(0),
         started_ms: started.parse().unwrap_or(0),
         pending_restart: pending.map(|it| it.name.clone()).collect(),
@@ -75,11 +91,13 @@ pub(crate) async fn inspect(hub: &Hub, config: &Configuration) -> Result<(Values
     if instance.has_exited() {
         return retryable("PostgreSQL has stopped");
     }
-    config.kept.borrow_mut().inspected = Some((generation, facts));
-    Ok((values, hidden))
+    config.known.borrow_mut().inspected = Some(Inspection { generation, status });
+    Ok((values, session_settings))
 }
 
-/// PostgreSQL does not know its next command line. Returns whether that lowers a limit.
+/// Names the source of each value, and corrects `pending_restart` for the next command line, which
+/// PostgreSQL does not know. Returns whether the next start lowers a limit, such as
+/// `max_connections`, that must be at least as high on a standby as on the primary.
 async fn compare_with_next_start(
     hub: &Hub,
     new: &ConfiguredSettings,
@@ -88,27 +106,29 @@ async fn compare_with_next_start(
     let (options, programs) = (hub.options, hub.programs);
     let control = programs.control_data(&options.pgdata).await?;
     let keeper = hub.keeper();
-    let process = hub.running_instance()?;
-    let old = &process.configured;
+    let instance = hub.running_instance()?;
+    let old = &instance.configured;
     let [before, after] = [old, new].map(|it| {
-        let mut all = BTreeMap::from_iter(it.for_cluster(options, process.segment_bytes)?);
+        let mut all = BTreeMap::from_iter(it.for_cluster(options, instance.segment_bytes)?);
         all.extend(["unix_socket_directories"].map(|name| (name, it.get(name).to_owned())));
         Result::Ok(all)
     });
-    let (before, after, mut lowers) = (before?, after?, false);
-    let mut limits = BTreeMap::from(new.limits(Some(&control).filter(|_| !keeper.gate_leads())));
+    let (before, after) = (before?, after?);
+    let mut lowers = false;
+    let control_of_standby = Some(&control).filter(|_| !keeper.gate_leads());
+    let mut limits = BTreeMap::from(new.limits(control_of_standby));
     let slots = sql::least_slots(hub, new)?;
     limits.entry("max_replication_slots").and_modify(|it| *it = slots.max(*it));
     for Difference { name, value, source, pending_restart, .. } in values.values_mut() {
         let name = name.as_str();
         let is_ours = before.contains_key(name)
             || name == "restore_command"
-            || process.raised.iter().any(|(raised, _)| *raised == name);
+            || instance.raised.iter().any(|(raised, _)| *raised == name);
         *source = match source.rsplit('/').next().unwrap_or_default() {
             FILE => CLUSTER,
-            "postgresql.auto.conf" => OVERRULING[0],
-            "command line" if is_ours => OURS,
-            "command line" => OVERRULING[1],
+            "postgresql.auto.conf" => ALTER_SYSTEM,
+            "command line" if is_ours => PGRAFT_RUN,
+            "command line" => POSTGRES_OPTIONS,
             _ => source,
         }
         .to_owned();
@@ -121,6 +141,7 @@ async fn compare_with_next_start(
         } else {
             *pending_restart |= before.get(name) != after.get(name);
         }
+        // The command line replaces these two, but the operator's values are shown.
         if ["unix_socket_directories", "restore_command"].contains(&name) {
             *value = if name == "restore_command" { new } else { old }.get(name).to_owned();
         }
@@ -128,48 +149,52 @@ async fn compare_with_next_start(
     Ok(lowers)
 }
 
-/// The command line of `pgraft run` can repeat a value of the cluster, which is then in force.
-async fn credit_cluster(hub: &Hub, config: &Configuration, values: &mut Values) -> Result<()> {
-    for it in values.values_mut().filter(|it| it.source == OURS) {
-        let Some(shared) = config.shared_value(&it.name) else {
+/// Names the cluster as the source where the command line of `pgraft run` only repeats its value.
+async fn attribute_to_cluster(
+    hub: &Hub,
+    config: &Configuration,
+    values: &mut Values,
+) -> Result<()> {
+    for setting in values.values_mut().filter(|setting| setting.source == PGRAFT_RUN) {
+        let Some(shared) = config.shared_value(&setting.name) else {
             continue;
         };
-        let shared = match it.name.as_str() {
+        let shared = match setting.name.as_str() {
             PRELOAD => with_pgraft(&shared),
             "unix_socket_directories" | "restore_command" => shared,
             name => writing::configured(hub.programs, hub.options, name).await?,
         };
-        if shared.trim() == it.value.trim() {
-            CLUSTER.clone_into(&mut it.source);
+        if shared.trim() == setting.value.trim() {
+            CLUSTER.clone_into(&mut setting.source);
         }
     }
     Ok(())
 }
 
-/// The names that are overruled here. Those that wait for a restart are not listed.
+/// The cluster's settings that are overruled on this server, except those that wait for a restart.
 async fn not_in_force(hub: &Hub, config: &Configuration, values: &Values) -> Result<Vec<String>> {
-    let kept = config.kept.borrow().clone();
-    let shares_rules = RULES.iter().any(|name| kept.in_files.contains_key(*name));
+    let known = config.known.borrow().clone();
+    let shares_rules = RULES.iter().any(|name| known.in_files.contains_key(*name));
     let rules = if shares_rules { rules(hub, config).await? } else { Vec::new() };
     let others = Vec::from_iter(rules.into_iter().map(|it| it.0).chain([fresh_reads(hub, config)]));
-    let counts = |name: &String| {
+    let is_in_force = |name: &String| {
         let row = values.get(name).or(others.iter().find(|it| it.name == *name));
         row.is_some_and(|it| it.source == CLUSTER || it.pending_restart)
     };
-    Ok(kept.in_files.keys().filter(|it| !counts(it)).cloned().collect())
+    Ok(known.in_files.keys().filter(|it| !is_in_force(it)).cloned().collect())
 }
 
 /// All that can differ between the servers: the settings, the rules, and the version.
 pub(crate) async fn everything(hub: &Hub, config: &Configuration) -> Vec<Difference> {
-    let (rows, trouble) = match values_and_rules(hub, config).await {
+    let (rows, error) = match values_and_rules(hub, config).await {
         Ok(rows) => (rows, None),
-        Err(trouble) => (Vec::new(), Some(trouble.to_string())),
+        Err(error) => (Vec::new(), Some(error.to_string())),
     };
     let keeper = hub.keeper();
     let failure = keeper.rollout().failure(keeper.settings_state().accepted);
     let failure = failure
         .map(|why| format!("version {} has failed: {why}", keeper.settings_state().accepted));
-    let source = failure.or(trouble).unwrap_or_default();
+    let source = failure.or(error).unwrap_or_default();
     [rows, vec![row("version", keeper.rollout().written.to_string(), source)]].concat()
 }
 
@@ -177,36 +202,39 @@ pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
     Difference { name: name.to_owned(), value, source, ..Difference::default() }
 }
 
+/// Also adds a row if a restart would fail.
 async fn values_and_rules(hub: &Hub, config: &Configuration) -> Result<Vec<Difference>> {
-    let (mut values, hidden) = inspect(hub, config).await?;
-    let shown = with_timeout(LIMIT, sql::values_of_server(hub, &hidden)).await;
-    let shown = shown.unwrap_or_else(|why| vec![unreadable(hub.options, &why); hidden.len()]);
-    for (name, value) in hidden.into_iter().zip(shown) {
+    let (mut values, session_settings) = inspect(hub, config).await?;
+    let shown = with_timeout(LIMIT, sql::values_of_server(hub, &session_settings)).await;
+    let shown =
+        shown.unwrap_or_else(|why| vec![unreadable(hub.options, &why); session_settings.len()]);
+    for (name, value) in session_settings.into_iter().zip(shown) {
         values.entry(name).and_modify(|it| it.value = value);
     }
     let obstacle = checks::before_restart(hub).await;
     let obstacle = obstacle.map(|why| row(RESTART, "would fail".to_owned(), why));
     let mut all = Vec::from_iter(values.into_values());
-    for (mut it, path) in rules(hub, config).await? {
-        if !it.value.starts_with(RULES_NOTE) {
-            let text = rules_in_force::describe(hub, (&it.name, &path), &it.value).await;
-            it.value =
+    for (mut file, path) in rules(hub, config).await? {
+        if !file.value.starts_with(RULES_NOTE) {
+            let text = rules_in_force::describe(hub, &file.name, &path, &file.value).await;
+            file.value =
                 text.unwrap_or_else(|why| RULES_NOTE.to_owned() + &unreadable(hub.options, &why));
         }
-        all.push(it);
+        all.push(file);
     }
     Ok(all.into_iter().chain([fresh_reads(hub, config)]).chain(obstacle).collect())
 }
 
-/// With the server's name, this value differs from that of every other server.
+/// The placeholder for an unreadable value. It names the server, so that it shows as a difference.
 fn unreadable(options: &Options, why: &Error) -> String {
     format!("cannot be read on {}: {why}", options.name)
 }
 
+/// The row and the path of each file of rules.
 async fn rules(hub: &Hub, config: &Configuration) -> Result<Vec<(Difference, PathBuf)>> {
     let [_, rules @ ..] = writing::places(hub.programs, hub.options).await?;
     let rules = rules.iter().zip(RULES).map(|(path, name)| {
-        let shared = config.kept.borrow().in_files.get(name).map(|it| without_comments(it));
+        let shared = config.known.borrow().in_files.get(name).map(|it| without_comments(it));
         let rules = match files::text(path) {
             Ok(text) => without_comments(&text),
             Err(why) => RULES_NOTE.to_owned() + &unreadable(hub.options, &why),
@@ -218,6 +246,7 @@ async fn rules(hub: &Hub, config: &Configuration) -> Result<Vec<(Difference, Pat
     Ok(rules.collect())
 }
 
+/// The row for `fresh_reads`, which is a setting of pgraft that PostgreSQL does not show.
 fn fresh_reads(hub: &Hub, config: &Configuration) -> Difference {
     let shared = config.fresh_reads.borrow().map(|_| CLUSTER);
     let source =
@@ -233,25 +262,37 @@ fn without_comments(rules: &str) -> String {
     Vec::from_iter(rules.lines().map(words).filter(|line| !line.is_empty())).join("\n")
 }
 
-/// Keeps the status up to date. `seen` is what has shown the last reload or promotion, and when.
+/// What [`refresh`] remembers between its calls.
+pub(crate) struct LastRefresh {
+    /// Values that change with each reload, promotion, and new primary (epoch).
+    pub(crate) fingerprint: Vec<String>,
+    pub(crate) at: Instant,
+}
+
+/// Runs periodically, and inspects the server again if its settings can have changed.
 pub(crate) async fn refresh(
     hub: &Hub,
     config: &Configuration,
-    seen: &mut (Vec<String>, Instant),
+    last: &mut LastRefresh,
 ) -> Result<()> {
-    const SIGNS: &str = "SELECT json_build_array(pg_conf_load_time(), pg_is_in_recovery()::text)";
-    let last = config.inspected().map(|_| seen.1);
+    const FINGERPRINT: &str =
+        "SELECT json_build_array(pg_conf_load_time(), pg_is_in_recovery()::text)";
+    let checked_at = config.inspected().map(|_| last.at);
     let is_open = hub.fence.is_open() && is_ready(&hub.options.pgdata);
     // The probe for readiness reports a failed login.
-    if !is_open || hub.keeper().promotion_obstacle().is_some() || !last.is_none_or(rhythm::is_due) {
+    if !is_open
+        || hub.keeper().promotion_obstacle().is_some()
+        || !checked_at.is_none_or(rhythm::is_due)
+    {
         return Ok(());
     }
-    let signs = with_timeout(LIMIT, sql::query_json::<Vec<String>>(hub, None, SIGNS)).await?;
-    let mut signs = signs.or_else(|it| retryable(it.text))?;
-    signs.push(hub.keeper().epoch().to_string());
-    if last.is_none() || signs != seen.0 {
+    let fingerprint =
+        with_timeout(LIMIT, sql::query_json::<Vec<String>>(hub, None, FINGERPRINT)).await?;
+    let mut fingerprint = fingerprint.or_else(|it| retryable(it.text))?;
+    fingerprint.push(hub.keeper().epoch().to_string());
+    if checked_at.is_none() || fingerprint != last.fingerprint {
         inspect(hub, config).await?;
     }
-    *seen = (signs, Instant::now());
+    *last = LastRefresh { fingerprint, at: Instant::now() };
     Ok(())
 }

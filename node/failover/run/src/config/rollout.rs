@@ -1,4 +1,10 @@
-//! Proves new versions of the settings, and restarts PostgreSQL when it is this server's turn.
+//! Rolls out the cluster's settings on this server, and does its part of a rolling restart.
+//!
+//! The failover state machine holds numbered versions of the settings. It gives one server at a
+//! time a *task*, such as to try a new version or to restart. From this, the keeper (this server's
+//! decision logic) derives each [`RolloutAction`], and this file carries it out. The *accepted*
+//! version is the one that all servers should use, and the *good* one is the last that has worked
+//! here. Two periodic checks are here, too: [`keep_included`] and [`oversee`].
 
 use std::time::Duration;
 
@@ -12,7 +18,7 @@ use pgraft_supervisor::rollout::{RolloutAction, TaskWatchdog};
 use tokio::time::{sleep, timeout};
 
 use super::inspection::{self, LIMIT, OVERRULING};
-use super::versions::HBA;
+use super::versions::{HBA, RescuedHba};
 use super::writing::{self, FILE};
 use super::{Configuration, checks};
 use crate::error::{Result, retryable};
@@ -24,83 +30,90 @@ use crate::scope::{self, run_blocking, with_timeout};
 use crate::{sql, transactions};
 
 const RETRY: Duration = Duration::from_millis(200);
-/// How often a proof is made, and how often the cluster is asked whether it can spare a server.
+/// How often a verification is tried, and how often the cluster is asked to spare this server.
 const ATTEMPTS: usize = 3;
 /// A reload accepts values of these settings with which the next start fails.
 const CHECKED_AT_START: [&str; 4] = ["ssl", "dynamic_library_path", "log_directory", "log_file"];
 
-/// Only a proof needs a connection. A trial fails on a server that will never take one.
-fn is_possible(hub: &Hub, keeper: &Keeper, step: &RolloutAction) -> bool {
-    let RolloutAction::Verify(number) = step else { return true };
+/// Whether the action can begin. A verification waits until PostgreSQL takes connections. Without
+/// `hot_standby` it never will, so the trial of a new version begins at once, and fails.
+fn is_possible(hub: &Hub, keeper: &Keeper, action: &RolloutAction) -> bool {
+    let RolloutAction::Verify(number) = action else { return true };
     let stays_closed = hub.instance().is_some_and(|it| it.configured.get("hot_standby") == "off");
     is_ready(&hub.options.pgdata) || (stays_closed && *number > keeper.settings_state().accepted)
 }
 
-/// Runs while PostgreSQL does.
+/// Carries out the keeper's actions for as long as PostgreSQL runs.
 pub(crate) async fn follow_plan(hub: &'static Hub, config: &'static Configuration) -> Result<()> {
     loop {
-        let step =
-            hub.wait_for(|it| it.settings_step().filter(|step| is_possible(hub, it, step))).await;
-        let plan = hub.keeper().settings_state().clone();
-        let done = match step.clone() {
-            RolloutAction::Verify(number) => prove(hub, config, number).await,
+        let action = hub
+            .wait_for(|it| it.settings_step().filter(|action| is_possible(hub, it, action)))
+            .await;
+        let state = hub.keeper().settings_state().clone();
+        let result = match action.clone() {
+            RolloutAction::Verify(number) => verify(hub, config, number).await,
             RolloutAction::RollBack(number) => reload(hub, config, number).await,
             RolloutAction::Store(stored) => super::store(hub.options, config, stored).await,
             RolloutAction::Restart => restart(hub, config.links).await,
-            RolloutAction::Report(order) => report(hub, order).await,
+            RolloutAction::Report(command) => report(hub, command).await,
         };
         if let (
             Err(why),
             RolloutAction::RollBack(_) | RolloutAction::Store(_) | RolloutAction::Restart,
-        ) = (&done, &step)
+        ) = (&result, &action)
         {
-            config.note(SettingsEvent::Obstacle(plan, why.to_string()));
+            config.notify_keeper(SettingsEvent::Obstacle(state, why.to_string()));
         }
-        let pause = if done.is_ok() { RETRY } else { RETRY * 10 };
-        hub.report_result(scope::current().work, done);
-        hub.wait_at_most(pause, |keeper| keeper.settings_step().as_ref() != Some(&step)).await;
+        let pause = if result.is_ok() { RETRY } else { RETRY * 10 };
+        hub.report_result(scope::current().work, result);
+        hub.wait_at_most(pause, |keeper| keeper.settings_step().as_ref() != Some(&action)).await;
     }
 }
 
+/// Writes a version into PostgreSQL's files, and signals a reload.
 async fn reload(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
-    let _turn = config.writing.lock().await;
+    let _guard = config.writing.lock().await;
     let Some(instance) = hub.instance().filter(|_| hub.keeper().settings_step().is_some()) else {
         return retryable("PostgreSQL has stopped");
     };
     tracing::info!("loading version {number} of the cluster's settings");
     let before = hub.keeper().rollout().written;
-    config.note(SettingsEvent::Written(number));
+    config.notify_keeper(SettingsEvent::Written(number));
     let written = super::write(hub, config, number).await;
-    // The files may have parts of both. This is repaired by a return to the good version.
+    // After a failed rollback, the files may have parts of both versions. The keeper repeats the
+    // rollback if the other version still counts as written.
     if written.is_err() && number == hub.keeper().rollout().stored.good {
-        config.note(SettingsEvent::Written(before));
+        config.notify_keeper(SettingsEvent::Written(before));
     }
     written.map(|()| instance.reload())
 }
 
-async fn prove(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
-    let (good, instance) = (hub.keeper().rollout().stored.good, hub.running_instance()?);
-    let (old, new) =
-        (super::settings(hub, config, good).await?, super::settings(hub, config, number).await?);
+/// Loads a version and checks the server. Tells the keeper the result, and whether only a start of
+/// PostgreSQL can complete the verification.
+async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
+    let good = hub.keeper().rollout().stored.good;
+    let instance = hub.running_instance()?;
+    let old = super::settings(hub, config, good).await?;
+    let new = super::settings(hub, config, number).await?;
     let changed = changes(&old, &new);
-    let examine = async || {
+    let check = async || {
         with_timeout(LIMIT * 2, checks::after_reload(hub, &new, &changed)).await?;
         Result::Ok(inspection::inspect(hub, config).await?.0)
     };
-    let proof = async {
+    let verification = async {
         reload(hub, config, number).await?;
         for _ in 1..ATTEMPTS {
-            match examine().await {
+            match check().await {
                 Err(why) if hub.keeper().promotion_obstacle().is_none() => {
                     tracing::info!("the check of version {number} is repeated: {why}");
                     sleep(RETRY).await;
                 }
-                examined => return examined,
+                checked => return checked,
             }
         }
-        examine().await
+        check().await
     };
-    let (verdict, needs_start) = match proof.await {
+    let (verdict, needs_start) = match verification.await {
         _ if instance.exit_status().is_some() || !hub.keeper().phase().is_steady() => return Ok(()),
         Err(why) => {
             tracing::warn!("version {number} of the cluster's settings is taken back here: {why}");
@@ -119,43 +132,47 @@ async fn prove(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
         && !changed.keys().any(|name| name.starts_with("ssl") || name == "pg_ident");
     if matches!(verdict, TaskResult::Bad(_)) && number == hub.keeper().settings_state().accepted {
         match new.get(HBA) {
-            _ if !changed.contains_key(HBA) => config.kept.borrow_mut().rescued = None,
-            Some(rules) if is_separable => rescue_rules(hub, config, number, rules).await,
+            _ if !changed.contains_key(HBA) => config.known.borrow_mut().rescued_hba = None,
+            Some(rules) if is_separable => rescue_hba(hub, config, number, rules).await,
             _ => {}
         }
     }
-    config.note(SettingsEvent::Verified(number, verdict, needs_start));
+    config.notify_keeper(SettingsEvent::Verified(number, verdict, needs_start));
     Ok(())
 }
 
-/// Tries the `pg_hba` of a failed version with the last good values, because a primary stays open.
-async fn rescue_rules(hub: &Hub, config: &Configuration, number: u64, rules: &str) {
+/// Tries the `pg_hba` of an accepted version that has failed here, together with the good version's
+/// other values. A primary goes on serving, and should not admit clients by outdated rules.
+async fn rescue_hba(hub: &Hub, config: &Configuration, number: u64, rules: &str) {
     let good = hub.keeper().rollout().stored.good;
-    let before = config.kept.borrow_mut().rescued.replace((number, rules.to_owned()));
-    let only = Settings::from([(HBA.to_owned(), rules.to_owned())]);
-    let proof = async {
+    let candidate = RescuedHba { version: number, rules: rules.to_owned() };
+    let before = config.known.borrow_mut().rescued_hba.replace(candidate);
+    let only_hba = Settings::from([(HBA.to_owned(), rules.to_owned())]);
+    let verification = async {
         reload(hub, config, good).await?;
-        with_timeout(LIMIT * 2, checks::after_reload(hub, &only, &Changes::new())).await
+        with_timeout(LIMIT * 2, checks::after_reload(hub, &only_hba, &Changes::new())).await
     };
-    if let Err(why) = proof.await {
+    if let Err(why) = verification.await {
         tracing::warn!("{HBA} of version {number} does not work by itself either: {why}");
-        config.kept.borrow_mut().rescued = before;
-        // The files still have this part of the version, so a return is due.
-        config.note(SettingsEvent::Written(number));
+        config.known.borrow_mut().rescued_hba = before;
+        // The files still have this part of the version, so the keeper must order a rollback.
+        config.notify_keeper(SettingsEvent::Written(number));
     }
 }
 
+/// Asks the keeper for a restart, unless PostgreSQL would not come back, or the commits need this
+/// standby.
 async fn restart(hub: &'static Hub, links: &'static Links) -> Result<()> {
     let is_due = |keeper: &Keeper| keeper.settings_step() == Some(RolloutAction::Restart);
     if let Ok(Some(why)) = timeout(LIMIT, checks::before_restart(hub)).await {
         return retryable(why);
     }
     if !hub.keeper().gate_leads() {
-        // The shutdown is then short.
+        // A restartpoint now shortens the standby's shutdown.
         let checkpoint = with_timeout(LIMIT * 30, sql::run(hub, "CHECKPOINT")).await;
         let drained = transactions::await_running(hub).await;
         hub.report_result("the checkpoint before the restart", checkpoint.and(drained));
-        if !is_spared(hub, links).await {
+        if !can_be_spared(hub, links).await {
             return retryable("its restart would stop the commits; first start the other servers");
         }
     }
@@ -167,7 +184,8 @@ async fn restart(hub: &'static Hub, links: &'static Links) -> Result<()> {
     Ok(())
 }
 
-async fn is_spared(hub: &'static Hub, links: &'static Links) -> bool {
+/// Asks the other servers whether commits can go on without this one.
+async fn can_be_spared(hub: &'static Hub, links: &'static Links) -> bool {
     for _ in 0..ATTEMPTS {
         let id = hub.keeper().id().unwrap_or_default();
         let all = status::gather(hub, links, COMMAND_LIMIT, || ServerStatus {
@@ -183,16 +201,19 @@ async fn is_spared(hub: &'static Hub, links: &'static Links) -> bool {
     false
 }
 
-/// The next job may take another server away, so this one must be back first. It may need long to
-/// catch up, but a hindrance that lasts ends the job.
-async fn report(hub: &Hub, mut order: SettingsCommand) -> Result<()> {
-    // A far copy could need hours to catch up, and no job needs it.
-    let is_far =
-        |it: &Keeper| it.followed_primary().and(it.id()).is_some_and(|id| it.is_remote_standby(id));
-    let is_back = |it: &Keeper| {
-        (it.has_caught_up() || it.gate_leads() || is_far(it)) && !it.health_problems().cannot_lead
+/// Sends the result of a task to the state machine. The next task may stop another server, so a
+/// success is sent only when this one has caught up; until then, the keeper repeats the action. If
+/// this server stays unfit to be the primary, the task fails.
+async fn report(hub: &Hub, mut command: SettingsCommand) -> Result<()> {
+    // A standby at another site could need hours to catch up, and no task needs it.
+    let is_remote = |keeper: &Keeper| {
+        keeper.followed_primary().and(keeper.id()).is_some_and(|id| keeper.is_remote_standby(id))
     };
-    match &mut order {
+    let is_back = |keeper: &Keeper| {
+        (keeper.has_caught_up() || keeper.gate_leads() || is_remote(keeper))
+            && !keeper.health_problems().cannot_lead
+    };
+    match &mut command {
         SettingsCommand::Finish { verdict: TaskResult::Bad(why), .. } => {
             hub.wait_at_most(LIMIT, is_back).await;
             *why = format!("on {}, {why}", hub.options.name);
@@ -204,26 +225,28 @@ async fn report(hub: &Hub, mut order: SettingsCommand) -> Result<()> {
         }
         _ => {}
     }
-    hub.node.command(&Command::Order(order)).await.map(drop)
+    hub.node.command(&Command::Order(command)).await.map(drop)
 }
 
-/// Ansible and similar programs write the main configuration file anew.
+/// Rewrites the file of the cluster's settings if it is unreadable, and keeps its `include` at the
+/// end of the main configuration file, which Ansible and similar programs write anew.
 pub(crate) async fn keep_included(hub: &Hub, config: &Configuration) -> Result<()> {
-    let _turn = config.writing.lock().await;
+    let _guard = config.writing.lock().await;
     let ours = hub.options.pgdata.join(FILE);
     if hub.keeper().phase().is_steady()
         && run_blocking(move || crate::files::open(&ours).is_err()).await
     {
-        // No other server could be rewound or copied from this one.
+        // With an unreadable file, no other server could be rewound or copied from this one.
         let written = hub.keeper().rollout().written;
         writing::write_own(hub.options, &super::settings(hub, config, written).await?).await?;
     }
-    let (main, pgdata) = (config.kept.borrow().main_file.clone(), hub.options.pgdata.clone());
+    let main = config.known.borrow().main_file.clone();
+    let pgdata = hub.options.pgdata.clone();
     let is_needed = hub.keeper().phase().is_steady() && hub.keeper().rollout().written > 0;
-    let (Some(main), Some(process), true) = (main, hub.instance(), is_needed) else {
+    let (Some(main), Some(instance), true) = (main, hub.instance(), is_needed) else {
         return Ok(());
     };
-    // Another program may still be writing it.
+    // Another program may still be writing the main file.
     let is_at_rest = |it: std::fs::Metadata| {
         it.modified().is_ok_and(|at| !at.elapsed().is_ok_and(|age| age < RETRY))
     };
@@ -232,47 +255,49 @@ pub(crate) async fn keep_included(hub: &Hub, config: &Configuration) -> Result<(
     };
     if run_blocking(include).await? && is_ready(&hub.options.pgdata) {
         tracing::info!("the main configuration file includes {FILE} in its last line again");
-        process.reload();
+        instance.reload();
     }
     Ok(())
 }
 
-/// On the primary, once a second: upgrades the machine, and ends a job whose server is gone.
-pub(crate) async fn oversee(hub: &Hub, links: &Links, patience: &mut TaskWatchdog) -> Result<()> {
-    let (cluster, plan) = (hub.keeper().cluster().cloned(), hub.keeper().settings_state().clone());
+/// Runs once a second, and acts only on the primary. It upgrades a state machine that knows no
+/// settings, or ends a task whose server is silent or too slow. In a cluster without a version, it
+/// proposes the settings that the data directory had in an earlier cluster.
+pub(crate) async fn oversee(hub: &Hub, links: &Links, watchdog: &mut TaskWatchdog) -> Result<()> {
+    const PERIOD_MS: u32 = 1_000;
+    let cluster = hub.keeper().cluster().cloned();
+    let state = hub.keeper().settings_state().clone();
     let Some(cluster) = cluster.filter(|_| hub.keeper().gate_leads()) else { return Ok(()) };
-    let order = if hub.keeper().is_old_machine() {
-        // Until all have this release, each can still return to the last one.
+    let command = if hub.keeper().is_old_machine() {
+        // The upgrade waits until all servers run this release, so that each can be downgraded.
         for id in cluster.members.keys().filter(|id| **id != cluster.primary) {
             if status::ask(hub, links, *id, COMMAND_LIMIT).await.settings.version.is_none() {
                 return Ok(());
             }
         }
-        if let Err(trouble) = hub.node.install(&hub.options.upgrade).await {
-            tracing::warn!("the machine of the failover cannot be upgraded yet: {trouble}");
-            // Each attempt writes the module into the log.
+        if let Err(error) = hub.node.install(&hub.options.upgrade).await {
+            tracing::warn!("the machine of the failover cannot be upgraded yet: {error}");
+            // Each attempt writes the machine's WebAssembly module into the Raft log.
             hub.wait_at_most(LIMIT * 6, |keeper| !keeper.is_old_machine()).await;
         }
         None
-    } else if let Some(job) = &plan.task {
-        let answers = job.server == cluster.primary
-            || status::ask(hub, links, job.server, COMMAND_LIMIT).await.role != Role::Unknown;
-        patience.on_elapsed(&plan, 1_000, answers)
-    } else if plan.newest == 0 {
+    } else if let Some(task) = &state.task {
+        let answers = task.server == cluster.primary
+            || status::ask(hub, links, task.server, COMMAND_LIMIT).await.role != Role::Unknown;
+        watchdog.on_elapsed(&state, PERIOD_MS, answers)
+    } else if state.newest == 0 {
         let settings = writing::inherited(hub.programs, hub.options).await?;
-        let (after, testers, author) =
-            (plan.task_number, Vec::new(), "an earlier cluster".to_owned());
         (!settings.is_empty()).then_some(SettingsCommand::Propose {
-            after,
+            after: state.task_number,
             settings,
-            testers,
-            author,
+            testers: Vec::new(),
+            author: "an earlier cluster".to_owned(),
         })
     } else {
         None
     };
-    match order {
-        Some(order) => hub.node.command(&Command::Order(order)).await.map(drop),
+    match command {
+        Some(command) => hub.node.command(&Command::Order(command)).await.map(drop),
         None => Ok(()),
     }
 }

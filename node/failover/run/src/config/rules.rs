@@ -1,5 +1,8 @@
-//! Writes the shared `pg_hba.conf` and `pg_ident.conf`. The server's own rules wait beside them.
-//! No text of the operator is overwritten without a copy.
+//! Writes `pg_hba.conf` or `pg_ident.conf` when the file is *shared*, which means that its rules
+//! come from the cluster's settings.
+//!
+//! No text of the operator is lost. The server's own rules are kept in `NAME.own.conf`, and return
+//! when the sharing ends. A shared file that was edited by hand is kept in `NAME.edited-N.conf`.
 
 use std::path::Path;
 
@@ -8,14 +11,15 @@ use pgraft_client::socket::resolved;
 use crate::error::Result;
 use crate::files::{self, read};
 
+/// The first line of a shared file, by which it is recognized.
 pub(super) const HEAD: &str = "# pgraft run writes this file. Change it with `pgraft config`.\n";
 
 /// What the versions of the settings say about one file.
 #[derive(Default)]
 pub(super) struct Sharing {
-    /// `None` brings the server's own rules back.
+    /// The rules to write. `None` brings the server's own rules back.
     pub(super) wanted: Option<String>,
-    /// Whether the last good version shares the file.
+    /// Whether the last version that has worked here shares the file.
     pub(super) was_shared: bool,
     /// The rules of the known versions, which need no copy.
     pub(super) known: Vec<String>,
@@ -23,32 +27,34 @@ pub(super) struct Sharing {
 
 impl Sharing {
     pub(super) fn write(&self, path: &Path) -> Result<()> {
-        let (own, old) = (path.with_extension("own.conf"), read(path)?);
-        let unmarked = old.as_deref().and_then(without_head);
-        // An edit can remove the head, and a rewind can bring the primary's own file.
-        let is_shared = unmarked.is_some() || (self.was_shared && files::exists(&own)?);
-        let is_known = self.known.iter().any(|it| Some(it.as_bytes()) == unmarked.as_deref());
+        let own_file = path.with_extension("own.conf");
+        let old = read(path)?;
+        let shared_rules = old.as_deref().and_then(without_head);
+        // An edit can remove the header line. `NAME.own.conf` alone proves nothing, because a
+        // rewind can bring that file from the primary.
+        let is_shared = shared_rules.is_some() || (self.was_shared && files::exists(&own_file)?);
+        let is_known = self.known.iter().any(|it| Some(it.as_bytes()) == shared_rules.as_deref());
         if is_shared && !is_known {
-            set_aside(path, path)?;
+            keep_edited_copy(path, path)?;
         }
         match (&self.wanted, is_shared) {
             (Some(rules), _) => {
-                if !is_shared && old.is_some() && read(&own)? != old {
-                    set_aside(&own, path)?;
-                    copy(path, &own)?;
+                if !is_shared && old.is_some() && read(&own_file)? != old {
+                    keep_edited_copy(&own_file, path)?;
+                    copy(path, &own_file)?;
                 }
                 files::update(path, format!("{HEAD}{rules}").as_bytes())
             }
             (None, true) => {
-                files::write(path, read(&own)?.or(unmarked).unwrap_or_default())?;
-                files::remove(&own)
+                files::write(path, read(&own_file)?.or(shared_rules).unwrap_or_default())?;
+                files::remove(&own_file)
             }
             (None, false) => Ok(()),
         }
     }
 }
 
-/// The other lines, if the text has our head anywhere.
+/// The text without the line [`HEAD`]; `None` if it has no such line.
 pub(super) fn without_head(text: &[u8]) -> Option<Vec<u8>> {
     let lines = text.split_inclusive(|byte| *byte == b'\n');
     let rest = Vec::from_iter(lines.filter(|it| it.trim_ascii() != HEAD.trim().as_bytes()));
@@ -60,7 +66,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Copies a file to the first free name beside the rules, unless an earlier copy is equal.
-fn set_aside(file: &Path, rules: &Path) -> Result<()> {
+fn keep_edited_copy(file: &Path, rules: &Path) -> Result<()> {
     let Some(text) = read(file)? else { return Ok(()) };
     for path in (1..u32::MAX).map(|it| rules.with_extension(format!("edited-{it}.conf"))) {
         if read(&path)?.is_none_or(|earlier| earlier == text) {
@@ -96,8 +102,8 @@ mod tests {
             write(&path, Some("first"), false);
             fs::write(&path, edit).unwrap();
             [next, None, None].into_iter().for_each(|rules| write(&path, rules, true));
-            let kept = fs::read_to_string(path.with_extension("edited-1.conf")).ok();
-            assert_eq!(kept.as_deref(), Some(*edit).filter(|it| *it != shared));
+            let edited = fs::read_to_string(path.with_extension("edited-1.conf")).ok();
+            assert_eq!(edited.as_deref(), Some(*edit).filter(|it| *it != shared));
         }
     }
 

@@ -1,5 +1,6 @@
-//! Completes the text of `pg_hba.conf` and `pg_ident.conf` for the comparison of the servers. Equal
-//! texts can admit different clients: through the files that they name, and before a reload.
+//! Describes `pg_hba.conf` or `pg_ident.conf` for the comparison of the servers' settings. The text
+//! alone is not enough: equal texts admit different clients if they include different files, or if
+//! one server has not reloaded since a change.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -10,21 +11,27 @@ use crate::error::{AtPath, Result};
 use crate::hub::Hub;
 use crate::{files, sql};
 
-const HBA: (&str, &str) = (
+/// The view of the parsed rules, and the columns to compare.
+const HBA_VIEW: (&str, &str) = (
     "pg_hba_file_rules",
     "type, array_to_string(database, ','), array_to_string(user_name, ','), address, netmask, \
      auth_method, array_to_string(options, ' '), error",
 );
-const IDENT: (&str, &str) = ("pg_ident_file_mappings", "map_name, sys_name, pg_username, error");
+const IDENT_VIEW: (&str, &str) =
+    ("pg_ident_file_mappings", "map_name, sys_name, pg_username, error");
 /// The first version that has the view for `pg_ident.conf`.
 const IDENT_MAJOR: u32 = 15;
 
-/// `text` has the rules of the file `path`, without comments.
-pub(super) async fn describe(hub: &Hub, (name, path): (&str, &Path), text: &str) -> Result<String> {
-    let (mut text, mut paths) = (text.to_owned(), vec![path.to_owned()]);
+/// Returns `text`, which has the rules of `path` without comments, or PostgreSQL's expansion of it
+/// if it names other files. Adds a remark if a file is newer than the last reload. `name` is
+/// `pg_hba` or `pg_ident`.
+pub(super) async fn describe(hub: &Hub, name: &str, path: &Path, text: &str) -> Result<String> {
+    let mut text = text.to_owned();
+    let mut paths = vec![path.to_owned()];
+    let is_hba = name == RULES[0];
     let names_files = text.lines().any(|it| it.starts_with("include") || it.contains('@'));
-    if names_files && (name == RULES[0] || hub.programs.major() >= IDENT_MAJOR) {
-        let (view, columns) = if name == RULES[0] { HBA } else { IDENT };
+    if names_files && (is_hba || hub.programs.major() >= IDENT_MAJOR) {
+        let (view, columns) = if is_hba { HBA_VIEW } else { IDENT_VIEW };
         // The views have the column `file_name` from PostgreSQL 16 on.
         let query = format!(
             "SELECT string_agg(concat_ws(' ', {columns}), E'\\n'),

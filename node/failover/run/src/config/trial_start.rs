@@ -14,7 +14,7 @@ use crate::postgres::children::ask;
 use crate::postgres::programs::Programs;
 use crate::scope::run_blocking;
 
-const COPIED: [&str; 3] = ["PG_VERSION", "global/pg_control", "postgresql.auto.conf"];
+const COPIED_FILES: [&str; 3] = ["PG_VERSION", "global/pg_control", "postgresql.auto.conf"];
 /// These paths are relative to the data directory.
 const TLS_FILES: [&str; 6] = [
     "ssl_key_file",
@@ -24,8 +24,9 @@ const TLS_FILES: [&str; 6] = [
     "ssl_crl_dir",
     "ssl_dh_params_file",
 ];
-/// With these, it takes nothing that the server needs, and runs no library.
-const HARMLESS: [&str; 15] = [
+/// With these options, the second postmaster takes no resource of the server, loads no library, and
+/// prints its error in a known format.
+const ISOLATING_OPTIONS: [&str; 15] = [
     "--listen_addresses=",
     "--unix_socket_directories=",
     "--shared_preload_libraries=",
@@ -45,15 +46,19 @@ const HARMLESS: [&str; 15] = [
 /// The message of a postmaster that has passed all checks.
 const PASSED: &str = "no socket created for listening";
 
-/// PostgreSQL's reason why it would not start. An error means that there is no answer.
+/// PostgreSQL's reason why it would not start; `None` if it would. An error means that the trial
+/// itself has failed. `with_tls` includes the certificates in the trial.
 pub(super) async fn objection(
     programs: &Programs,
     options: &Options,
     with_tls: bool,
 ) -> Result<Option<String>> {
     let mut command = programs.tool("postgres");
-    let main = configured(programs, options, "config_file").await?;
-    command.args(&options.postgres_options).args(HARMLESS).arg(format!("--config_file={main}"));
+    let main_file = configured(programs, options, "config_file").await?;
+    command
+        .args(&options.postgres_options)
+        .args(ISOLATING_OPTIONS)
+        .arg(format!("--config_file={main_file}"));
     if with_tls && configured(programs, options, "ssl").await? == "on" {
         for name in TLS_FILES {
             let value = configured(programs, options, name).await?;
@@ -68,30 +73,36 @@ pub(super) async fn objection(
         command.arg("--ssl=off");
     }
     let folder = options.data_dir.join(FOLDER).join(format!("check-{:x}", files::random()));
-    let _removed = TempPath::at(&folder);
-    run(command, &options.pgdata, &folder).await
+    let _removed_on_drop = TempPath::at(&folder);
+    run_in_folder(command, &options.pgdata, &folder).await
 }
 
-async fn run(mut command: Command, pgdata: &Path, folder: &Path) -> Result<Option<String>> {
+/// Makes `folder` a minimal data directory, runs the postmaster there, and reads its error.
+async fn run_in_folder(
+    mut command: Command,
+    pgdata: &Path,
+    folder: &Path,
+) -> Result<Option<String>> {
     let (pgdata, folder) = (pgdata.to_owned(), folder.to_owned());
     command.arg("-D").arg(&folder).arg(format!("--data_directory={}", folder.display()));
     let fill = move || {
         for name in ["global", "pg_dynshmem", "pg_notify"] {
             files::private_folder(&folder.join(name))?;
         }
-        let mut names = COPIED.iter().filter(|name| files::exists(&pgdata.join(name)) != Ok(false));
+        let mut names =
+            COPIED_FILES.iter().filter(|name| files::exists(&pgdata.join(name)) != Ok(false));
         names
             .try_for_each(|it| files::append(&folder.join(it), &files::required(&pgdata.join(it))?))
     };
     run_blocking(fill).await?;
-    let said = ask(&mut command).await?;
-    let text = String::from_utf8_lossy(&said.stderr);
+    let output = ask(&mut command).await?;
+    let text = String::from_utf8_lossy(&output.stderr);
     let why =
         text.lines().find_map(|it| it.strip_prefix("FATAL:  ").or(it.strip_prefix("postgres: ")));
     match why {
         Some(PASSED) => Ok(None),
         // The server may have written `pg_control` during the copy.
         Some(why) if !why.contains("control file") => Ok(Some(why.to_owned())),
-        _ => retryable(format!("a check with PostgreSQL has failed ({}): {text}", said.status)),
+        _ => retryable(format!("a check with PostgreSQL has failed ({}): {text}", output.status)),
     }
 }

@@ -1,4 +1,8 @@
-//! What this server knows about the settings of the cluster, and its file for them.
+//! Caches the numbered versions of the cluster's settings that this server needs. Two of them are
+//! also stored in a file, so that PostgreSQL can start without the Raft node: the *good* version is
+//! the last that has worked here, and the *started* one is the last good one with which PostgreSQL
+//! has started. The *written* version is in PostgreSQL's files now, and the *accepted* one is the
+//! one that all servers should use.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,6 +21,7 @@ use crate::options::Options;
 
 pub(super) const HBA: &str = config::RULES[0];
 
+/// The JSON on disk. Each pair is the number of a version and its settings.
 #[derive(Deserialize, Serialize)]
 struct VersionsFile {
     good: (u64, Settings),
@@ -27,16 +32,29 @@ struct VersionsFile {
 pub(crate) struct KnownVersions {
     /// The stored versions, the written and the accepted one, and the one that was read last.
     pub(super) versions: BTreeMap<u64, Settings>,
-    /// Whether the file exists. Until then, none of PostgreSQL's files is touched.
-    pub(super) is_used: bool,
-    /// The configuration file that includes ours.
+    /// Whether the [`VersionsFile`] exists. Until then, none of PostgreSQL's files is touched.
+    pub(super) is_stored: bool,
+    /// PostgreSQL's main configuration file, which includes the file of the cluster's settings.
     pub(super) main_file: Option<PathBuf>,
-    /// What this process has written last.
+    /// The settings that this process has last written into PostgreSQL's files.
     pub(super) in_files: Settings,
-    /// A version that has failed, and its `pg_hba`, which is used until PostgreSQL stops.
-    pub(super) rescued: Option<(u64, String)>,
-    /// With the start and the reload after which it was read.
-    pub(super) inspected: Option<((JobId, u64), PostgresStatus)>,
+    pub(super) rescued_hba: Option<RescuedHba>,
+    pub(super) inspected: Option<Inspection>,
+}
+
+/// The `pg_hba` of a version whose other settings have failed. It is used until PostgreSQL stops.
+#[derive(Clone)]
+pub(super) struct RescuedHba {
+    pub(super) version: u64,
+    pub(super) rules: String,
+}
+
+/// What PostgreSQL has last reported about its settings.
+#[derive(Clone)]
+pub(super) struct Inspection {
+    /// The job that had started PostgreSQL, and the number of reloads before the report.
+    pub(super) generation: (JobId, u64),
+    pub(super) status: PostgresStatus,
 }
 
 pub(super) fn path(options: &Options) -> PathBuf {
@@ -44,13 +62,14 @@ pub(super) fn path(options: &Options) -> PathBuf {
 }
 
 impl KnownVersions {
-    /// A file that cannot be used counts as missing, because the machine has the same settings.
+    /// Loads the file. A damaged one counts as missing, because the failover state machine has the
+    /// same settings.
     pub(crate) fn read(options: &Options) -> (KnownVersions, StoredVersions) {
         let loaded = files::load(&path(options), "the settings are fetched again");
         let Ok(Some(VersionsFile { good, started })) =
             loaded.inspect_err(|why| tracing::warn!("{why}"))
         else {
-            let versions = BTreeMap::from([Default::default()]);
+            let versions = BTreeMap::from([(0, Settings::new())]);
             return (
                 KnownVersions { versions, ..KnownVersions::default() },
                 StoredVersions::default(),
@@ -60,19 +79,20 @@ impl KnownVersions {
         (
             KnownVersions {
                 versions: [good, started].into(),
-                is_used: true,
+                is_stored: true,
                 ..KnownVersions::default()
             },
             stored,
         )
     }
 
-    pub(super) fn text(&self, StoredVersions { good, started }: StoredVersions) -> String {
+    pub(super) fn file_text(&self, StoredVersions { good, started }: StoredVersions) -> String {
         let [good, started] = [good, started].map(|it| (it, self.versions[&it].clone()));
         serde_json::to_string(&VersionsFile { good, started }).expect("JSON has all its types")
     }
 
-    pub(super) fn learn(&mut self, keeper: &Keeper, number: u64, settings: Settings) {
+    /// Caches a version, and evicts those that are no longer needed.
+    pub(super) fn insert(&mut self, keeper: &Keeper, number: u64, settings: Settings) {
         let Rollout { stored: StoredVersions { good, started }, written, .. } = *keeper.rollout();
         self.versions.retain(|known, _| {
             [good, started, written, keeper.settings_state().accepted].contains(known)
@@ -81,21 +101,25 @@ impl KnownVersions {
     }
 
     /// The settings of a version, with the rescued `pg_hba` if that is newer.
-    pub(super) fn with_rescued(&self, number: u64, mut settings: Settings) -> Settings {
-        let newer = self.rescued.clone().filter(|(of, _)| *of > number);
-        settings.extend(newer.map(|(_, rules)| (HBA.to_owned(), rules)));
+    pub(super) fn with_rescued_hba(&self, number: u64, mut settings: Settings) -> Settings {
+        let newer = self.rescued_hba.clone().filter(|hba| hba.version > number);
+        settings.extend(newer.map(|hba| (HBA.to_owned(), hba.rules)));
         settings
     }
 
     /// What the accepted version would change, if it has failed here.
-    pub(super) fn failed(&self, keeper: &Keeper) -> Option<config::Changes> {
+    pub(super) fn failed_changes(&self, keeper: &Keeper) -> Option<config::Changes> {
         let (rollout, accepted) = (keeper.rollout(), keeper.settings_state().accepted);
         let wanted = rollout.failure(accepted).and(self.versions.get(&accepted))?;
         let used = rollout.stored.good.min(rollout.written);
-        Some(config::changes(&self.with_rescued(used, self.versions.get(&used)?.clone()), wanted))
+        Some(config::changes(
+            &self.with_rescued_hba(used, self.versions.get(&used)?.clone()),
+            wanted,
+        ))
     }
 
-    /// How to write these rules. `None` keeps a repair by hand on a server that does not start.
+    /// How to write the file `name`, which is `pg_hba` or `pg_ident`. `None` leaves it alone: after
+    /// a failed start with the same rules, the operator may have repaired it by hand.
     pub(super) fn sharing(
         &self,
         rollout: &Rollout,

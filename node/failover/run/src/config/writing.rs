@@ -1,4 +1,5 @@
-//! Checks a version of the settings, and writes it into PostgreSQL's files.
+//! Checks a version of the cluster's settings, and writes it into PostgreSQL's files. It also reads
+//! settings from the files with `postgres -C`, which needs no running server.
 //!
 //! The values are in a file in the data directory, so a backup has them. The last line of the main
 //! configuration file includes it, so only `ALTER SYSTEM` and the command line outrank them.
@@ -21,8 +22,8 @@ use crate::postgres::spare_files;
 use crate::scope::run_blocking;
 
 pub(super) const FILE: &str = "pgraft.cluster.conf";
-/// Begins the line of a setting that PostgreSQL must not read.
-const NOTE: &str = "\n# for pgraft run: ";
+/// Turns a setting of pgraft into a comment, because PostgreSQL must not read it.
+const PGRAFT_ONLY_PREFIX: &str = "\n# for pgraft run: ";
 /// The settings that `pgraft run` gives each server, besides [`FIXED`].
 pub(super) const OWN: [&str; 8] = [
     "config_file",
@@ -37,12 +38,14 @@ pub(super) const OWN: [&str; 8] = [
 
 /// Why the cluster cannot have this setting.
 pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
-    let is_word = |part: &str| {
+    let is_identifier = |part: &str| {
         part.starts_with(|c: char| c.is_alphabetic() || c == '_')
             && part.chars().all(|c| c.is_alphanumeric() || c == '_')
     };
     Some(match name {
-        _ if !name.splitn(2, '.').all(is_word) => format!("{name:?} is not the name of a setting"),
+        _ if !name.splitn(2, '.').all(is_identifier) => {
+            format!("{name:?} is not the name of a setting")
+        }
         _ if value.contains('\0') => format!("the value of {name} has a zero byte; remove it"),
         "include" | "include_dir" | "include_if_exists" => {
             format!("{name} is not a setting; give the settings in that file instead")
@@ -58,34 +61,41 @@ pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
     })
 }
 
+/// The content of [`FILE`].
 fn text(settings: &Settings) -> String {
     let mut values = settings.clone();
     values.entry(PRELOAD.to_owned()).and_modify(|list| *list = with_pgraft(list));
-    let ours =
-        values.remove(FRESH_READS).map(|it| format!("{NOTE}{}\n", config::line(FRESH_READS, &it)));
+    let ours = values
+        .remove(FRESH_READS)
+        .map(|it| format!("{PGRAFT_ONLY_PREFIX}{}\n", config::line(FRESH_READS, &it)));
     HEAD.to_owned() + &config::text(&values) + &ours.unwrap_or_default()
 }
 
 /// Lets PostgreSQL read the names and values, without a server.
-pub(crate) async fn check(programs: &Programs, options: &Options, all: &Settings) -> Result<()> {
-    normalized(programs, options, all, "port").await.map(drop)
+pub(crate) async fn check(
+    programs: &Programs,
+    options: &Options,
+    settings: &Settings,
+) -> Result<()> {
+    normalized(programs, options, settings, "port").await.map(drop)
 }
 
-/// Like [`check`], for a new version.
+/// Like [`check`], and also refuses values with which standbys cannot work.
 pub(crate) async fn check_new(
     programs: &Programs,
     options: &Options,
-    all: &Settings,
+    settings: &Settings,
 ) -> Result<()> {
     for (name, unwanted) in [("hot_standby", "off"), ("wal_level", "minimal")] {
-        if normalized(programs, options, all, name).await? == unwanted {
+        if normalized(programs, options, settings, name).await? == unwanted {
             return retryable(format!("standbys cannot have {name} = {unwanted}"));
         }
     }
     Ok(())
 }
 
-/// An error in our file must not prevent the start of the node, which a rollback needs.
+/// Checks the operator's configuration files at the start of `pgraft run`, and restores lost ones
+/// from their spare copy. An error in [`FILE`] is ignored: its rollback needs the Raft node to run.
 pub(crate) async fn check_own_files(programs: &Programs, options: &Options) -> Result<()> {
     if ConfiguredSettings::read(programs, options).await.is_ok() {
         return Ok(());
@@ -97,29 +107,32 @@ pub(crate) async fn check_own_files(programs: &Programs, options: &Options) -> R
     }
 }
 
-/// One of these settings, as PostgreSQL spells it.
+/// Lets PostgreSQL parse `settings` in a temporary file. Returns its spelling of the value of
+/// `name`, or its errors without the path of that file.
 async fn normalized(
     programs: &Programs,
     options: &Options,
-    all: &Settings,
+    settings: &Settings,
     name: &str,
 ) -> Result<String> {
     let path = options.data_dir.join(FOLDER).join(format!("check-{:x}", files::random()));
-    let (file, text, _removed) = (path.clone(), text(all), TempPath::at(&path));
+    let file = path.clone();
+    let text = text(settings);
+    let _removed_on_drop = TempPath::at(&path);
     run_blocking(move || files::append(&file, text.as_bytes())).await?;
     let mut command = programs.tool("postgres");
     command.args(["-C", name, "-D", "/", "--log_line_prefix="]);
     command.args(["--log_min_messages=warning", "--lc_messages=C", "--log_destination=stderr"]);
-    let said = ask(command.arg(format!("--config_file={}", path.display()))).await?;
-    if !said.status.success() {
-        let errors = String::from_utf8_lossy(&said.stderr);
+    let answer = ask(command.arg(format!("--config_file={}", path.display()))).await?;
+    if !answer.status.success() {
+        let errors = String::from_utf8_lossy(&answer.stderr);
         let lines = errors.lines().filter(|line| !line.ends_with("contains errors"));
         let lines = lines.filter(|line| !line.ends_with("\"/postgresql.auto.conf\""));
         let lines = lines.map(|line| line.split_once(":  ").map_or(line, |(_, text)| text));
         let lines = lines.filter_map(|line| line.split(" in file \"").next());
         return retryable(Vec::from_iter(lines).join("; "));
     }
-    Ok(String::from_utf8_lossy(&said.stdout).trim_end().to_owned())
+    Ok(String::from_utf8_lossy(&answer.stdout).trim_end().to_owned())
 }
 
 /// The value that the server's files and `postgres_options` give a setting.
@@ -131,33 +144,35 @@ pub(super) async fn configured(
     output(&mut show(programs, &options.pgdata, &options.postgres_options, name)).await
 }
 
-/// The same for a server that has lost its data directory, if it still has the files.
+/// Like [`configured`] after the loss of the data directory: reads the spare copy of the files.
 pub(super) async fn spare(programs: &Programs, options: &Options, name: &str) -> Option<String> {
-    let (folder, mut command) =
-        (spare_files::substitute(options).ok()??, programs.command("postgres"));
+    let folder = spare_files::substitute(options).ok()??;
+    let mut command = programs.command("postgres");
     command.args(["-C", name, "-D"]).arg(&folder).args(&options.postgres_options);
     output(command.arg(format!("--data_directory={}", folder.display()))).await.ok()
 }
 
-/// The main configuration file, and those of the [`RULES`].
+/// The paths of `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf`.
 pub(super) async fn places(programs: &Programs, options: &Options) -> Result<[PathBuf; 3]> {
-    let place = async |name| configured(programs, options, name).await.map(PathBuf::from);
-    Ok(tokio::try_join!(place(OWN[0]), place(OWN[1]), place(OWN[2]))?.into())
+    let path_of = async |name| configured(programs, options, name).await.map(PathBuf::from);
+    Ok(tokio::try_join!(path_of("config_file"), path_of("hba_file"), path_of("ident_file"))?.into())
 }
 
-pub(super) async fn write_own(options: &Options, all: &Settings) -> Result<()> {
-    let (ours, text) = (options.pgdata.join(FILE), text(all));
+/// Writes only [`FILE`].
+pub(super) async fn write_own(options: &Options, settings: &Settings) -> Result<()> {
+    let (ours, text) = (options.pgdata.join(FILE), text(settings));
     run_blocking(move || files::update(&ours, text.as_bytes())).await
 }
 
-/// Returns the main configuration file.
+/// Writes [`FILE`], and `pg_hba.conf` and `pg_ident.conf` as `sharing` says. Returns the path of
+/// the main configuration file.
 pub(super) async fn write(
     programs: &Programs,
     options: &Options,
-    all: &Settings,
+    settings: &Settings,
     sharing: [Option<Sharing>; 2],
 ) -> Result<PathBuf> {
-    write_own(options, all).await?;
+    write_own(options, settings).await?;
     let [main, rules @ ..] = places(programs, options).await?;
     run_blocking(move || {
         rules
@@ -169,15 +184,16 @@ pub(super) async fn write(
     .await
 }
 
-/// Makes the line that includes our file the last one. Returns whether it was not.
+/// Makes the line that includes [`FILE`] the last one of `main`. Returns whether that changed it.
 pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
     let is_inside = main.parent().is_some_and(|folder| resolved(folder) == pgdata);
     let ours = if is_inside { FILE.into() } else { pgdata.join(FILE) };
-    let (wanted, text) =
-        (config::line("include_if_exists", &ours.to_string_lossy()), files::required(main)?);
+    let wanted = config::line("include_if_exists", &ours.to_string_lossy());
+    let text = files::required(main)?;
     let lines = || text.split_inclusive(|byte| *byte == b'\n');
     let is_ours = |line: &[u8]| line.trim_ascii().starts_with(wanted.as_bytes());
-    if lines().rfind(|line| !matches!(line.trim_ascii(), [] | [b'#', ..])).is_some_and(is_ours) {
+    let last_setting = lines().rfind(|line| !matches!(line.trim_ascii(), [] | [b'#', ..]));
+    if last_setting.is_some_and(is_ours) {
         return Ok(false);
     }
     let rest = Vec::from_iter(lines().filter(|line| !is_ours(line))).concat();
@@ -195,18 +211,18 @@ pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<
     if text.is_empty() {
         return Ok(Settings::new());
     }
-    let mut all = config::parse(&text.replace(NOTE, "\n")).or_else(retryable)?;
+    let mut settings = config::parse(&text.replace(PGRAFT_ONLY_PREFIX, "\n")).or_else(retryable)?;
     let [main, rules @ ..] = places(programs, options).await?;
-    // Patroni, for example, writes the main file anew.
+    // A file that is no longer included is obsolete. Patroni, for example, rewrites the main file.
     if !String::from_utf8_lossy(&files::required(&main)?).contains(FILE) {
         let path = options.pgdata.join(FILE);
         return run_blocking(move || files::remove(&path)).await.map(|()| Settings::new());
     }
     for (path, name) in rules.iter().zip(RULES) {
         let text = without_head(&files::read(path)?.unwrap_or_default());
-        all.extend(text.and_then(|it| Some((name.to_owned(), String::from_utf8(it).ok()?))));
+        settings.extend(text.and_then(|it| Some((name.to_owned(), String::from_utf8(it).ok()?))));
     }
-    Ok(all)
+    Ok(settings)
 }
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
-//! Finds out what this server lacks to serve all databases as the primary. The keeper compares the
-//! result with that of the primary.
+//! Finds this server's *defects*: what it would lack as the primary, such as a library, a version
+//! of an extension or a collation, or free replication slots. The status shows them, and the keeper
+//! (this server's decision logic) compares them with those of the primary.
 //!
-//! Each call opens few sessions, however many databases there are. A database is visited again
-//! only if its needs or the packages can have changed, apart from one database per minute.
+//! [`check`] runs once a second, and opens few sessions, however many databases there are. To
+//! *visit* a database is to log in and query its needs. A database is visited again only if its
+//! needs or the installed packages can have changed, apart from a periodic sample.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +21,7 @@ use crate::error::{Error, Result, retryable};
 use crate::hub::Hub;
 use crate::layout::{Layout, MAKE_READABLE};
 use crate::options::Options;
-use crate::postgres::needs::{DatabaseNeeds, ServerNeeds, is_older, library_files};
+use crate::postgres::needs::{DatabaseNeeds, Mismatch, ServerNeeds, is_older, library_files};
 use crate::postgres::process_tree;
 use crate::postgres::programs::Programs;
 use crate::rhythm::{self, ROUND, SECOND};
@@ -27,10 +29,10 @@ use crate::scope::run_blocking;
 use crate::slots::Slots;
 use crate::{files, sql};
 
-/// The pause between two visits for which no reason is known.
+/// The period of the sample, which visits a database although nothing seems to have changed.
 const SAMPLE_EVERY: Duration = Duration::from_secs(60);
-/// PostgreSQL logs each refused login.
-const AFTER_REFUSAL: Duration = Duration::from_secs(3600);
+/// This pause is long because PostgreSQL logs each refused login.
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(3600);
 /// The databases that one call visits after a start or a reload. Later calls visit one.
 const FIRST_VISITS: usize = 10;
 /// The SQLSTATEs of a server that is busy or stops, and of a conflict with other work.
@@ -40,30 +42,35 @@ const TOO_MANY_CONNECTIONS: [&str; 1] = ["53300"];
 const OWN_SENDERS: usize = 2;
 
 #[derive(Default)]
-struct Database {
+struct DatabaseCheck {
     needs: DatabaseNeeds,
     /// The error with which PostgreSQL has ended the last visit.
     error: Option<String>,
     is_visited: bool,
-    /// [`ServerNeeds::signs`] before the last visit, if that has succeeded.
-    signs: Option<String>,
+    /// [`ServerNeeds::fingerprint`] before the last visit, if that has succeeded.
+    fingerprint: Option<String>,
+    /// The earliest time of the next visit. `None` means at once, and sorts first.
     due: Option<Instant>,
 }
 
 /// The results so far. They outlast a start of PostgreSQL, until they are replaced.
 #[derive(Default)]
 pub(super) struct Survey {
+    /// A restore or a major upgrade begins a new era, which voids all results.
     era: Era,
+    /// Identifies the start and the reload of PostgreSQL. After a change, all checks are due.
     generation: Option<(JobId, u64)>,
+    /// When the server's needs and files are checked next. `None` means at once.
     due: Option<Instant>,
     sample_due: Option<Instant>,
-    shared: Option<ServerNeeds>,
+    server: Option<ServerNeeds>,
     /// The error of a file at which each rewind and copy from this server would fail.
     unreadable: Option<String>,
-    databases: BTreeMap<String, Database>,
+    databases: BTreeMap<String, DatabaseCheck>,
 }
 
-/// By their numbers. Each cause is listed once, with the first database that it affects.
+/// The defects by a checksum of their cause, which is equal on all servers. Each cause is listed
+/// once, with the first database that it affects.
 #[derive(Default)]
 struct Defects(BTreeMap<u32, Defect>);
 
@@ -81,14 +88,15 @@ impl Defects {
         self.add("collation", &format!("{recorded} {actual}"), text);
     }
 
-    fn add_database(&mut self, name: &str, Database { needs, error, .. }: &Database) {
+    fn add_database(&mut self, name: &str, DatabaseCheck { needs, error, .. }: &DatabaseCheck) {
         if let Some(why) = error {
             self.add("database", name, format!("the database {name} does not work here: {why}"));
         }
-        for (collation, recorded, actual) in &needs.collations {
+        for Mismatch { name: collation, recorded, actual } in &needs.collations {
             self.add_collation(name, collation, recorded, actual);
         }
-        for (extension, used, here) in needs.extensions.iter().filter(|it| is_older(&it.2, &it.1)) {
+        let outdated = needs.extensions.iter().filter(|it| is_older(&it.actual, &it.recorded));
+        for Mismatch { name: extension, recorded: used, actual: here } in outdated {
             let text = format!(
                 "the database {name} needs version {used} of the extension {extension}, but this \
                  server has {here} (upgrade its package)"
@@ -98,10 +106,11 @@ impl Defects {
     }
 }
 
+/// Makes the checks that are due, and reports all known defects.
 pub(super) async fn check(
     hub: &Hub,
     slots: &Slots,
-    observations: &CheckResults,
+    check_results: &CheckResults,
     survey: &mut Survey,
 ) -> Result<()> {
     let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
@@ -109,8 +118,8 @@ pub(super) async fn check(
     if survey.era != era {
         *survey = Survey { era, ..Survey::default() };
     }
-    // After a start of all servers, the first appointment needs the result.
-    if survey.shared.is_none() {
+    // After a start of all servers, the choice of the first primary needs the result.
+    if survey.server.is_none() {
         hub.wait_until(|keeper| keeper.supervisor().is_some() || keeper.final_phase().is_some())
             .await;
     }
@@ -121,54 +130,58 @@ pub(super) async fn check(
     if survey.generation.replace(instance.config_generation()) != Some(instance.config_generation())
     {
         survey.due = None;
-        survey.databases.values_mut().for_each(|it| (it.due, it.signs) = (None, None));
+        survey.databases.values_mut().for_each(|it| (it.due, it.fingerprint) = (None, None));
     }
     if survey.due <= Some(Instant::now()) {
-        // First, while the session of this round is open.
-        let read = survey.read_shared(hub).await;
+        // The query comes first, while the session that the periodic checks share is still open.
+        let read = survey.read_server_needs(hub).await;
         survey
-            .look_at_files(hub.options, observations)
+            .check_files(hub.options, check_results)
             .await
             .inspect_err(|_| survey.due = None)
             .and(read)?;
-        survey.report(hub, slots, observations).await?;
+        survey.report(hub, slots, check_results).await?;
     }
     let mut due = Vec::from_iter(survey.databases.iter_mut());
     due.retain(|(_, it)| it.due <= Some(Instant::now()));
     due.sort_by_key(|(_, it)| it.due);
-    let signs = survey.shared.as_ref().map(|it| it.signs.clone());
+    let fingerprint = survey.server.as_ref().map(|it| it.fingerprint.clone());
     if survey.sample_due.replace(rhythm::next(SAMPLE_EVERY)) > Some(Instant::now()) {
-        due.retain(|(_, it)| it.signs != signs);
+        due.retain(|(_, it)| it.fingerprint != fingerprint);
     }
-    due.truncate(due.partition_point(|(_, it)| it.due.is_none()).clamp(1, FIRST_VISITS));
+    let urgent = due.partition_point(|(_, database)| database.due.is_none());
+    due.truncate(urgent.clamp(1, FIRST_VISITS));
     for (name, database) in due {
-        database.visit(hub, name, signs.clone()).await?;
+        database.visit(hub, name, fingerprint.clone()).await?;
     }
-    survey.report(hub, slots, observations).await
+    survey.report(hub, slots, check_results).await
 }
 
-impl Database {
-    async fn visit(&mut self, hub: &Hub, name: &str, signs: Option<String>) -> Result<()> {
+impl DatabaseCheck {
+    async fn visit(&mut self, hub: &Hub, name: &str, fingerprint: Option<String>) -> Result<()> {
         self.due = Some(rhythm::next(if self.is_visited { ROUND } else { SECOND }));
-        self.signs = None;
+        self.fingerprint = None;
         match sql::query_json(hub, Some(name), &DatabaseNeeds::query(hub.programs.major())).await {
-            Ok(Ok(needs)) => (self.needs, self.error, self.signs) = (needs, None, signs),
+            Ok(Ok(needs)) => {
+                (self.needs, self.error, self.fingerprint) = (needs, None, fingerprint)
+            }
             Ok(Err(why)) if why.is_in(&BUSY) && !self.is_visited => {
                 return retryable(format!("in the database {name}: {}", why.text));
             }
             Ok(Err(why)) if why.is_in(&BUSY) => {}
             Ok(Err(why)) => self.error = Some(why.text),
             Err(Error::Fatal(why)) => {
-                // A database that was dropped can soon be created again.
+                // The login was refused. Pause only if the database still exists, because a dropped
+                // one can soon be created again.
                 let query = ServerNeeds::query(hub.programs.major());
                 let all = sql::query_json::<ServerNeeds>(hub, None, &query);
                 if all.await?.is_ok_and(|all| all.databases.iter().any(|it| it == name)) {
                     tracing::warn!("the needs of the database {name} cannot be checked: {why}");
-                    self.due = Some(Instant::now() + AFTER_REFUSAL);
+                    self.due = Some(Instant::now() + PAUSE_AFTER_REFUSAL);
                 }
                 (self.needs, self.error) = Default::default();
             }
-            Err(trouble) => return Err(trouble),
+            Err(error) => return Err(error),
         }
         self.is_visited = true;
         self.due = self.due.max(Some(rhythm::next(ROUND)));
@@ -177,11 +190,12 @@ impl Database {
 }
 
 impl Survey {
-    /// The files of the tables are left out, because there can be millions.
-    async fn look_at_files(
+    /// Looks for unreadable files, and for WAL that was saved from a rewind. The files of the
+    /// tables are left out, because there can be millions.
+    async fn check_files(
         &mut self,
         options: &'static Options,
-        observations: &CheckResults,
+        check_results: &CheckResults,
     ) -> Result<()> {
         let Options { pgdata, data_dir, .. } = options;
         let layout = run_blocking(|| Layout::of(pgdata, 0)).await?;
@@ -191,24 +205,24 @@ impl Survey {
         let names = run_blocking(|| files::names(&data_dir.join(FOLDER))).await?;
         let kept =
             names.into_iter().find(|it| it.starts_with(REMOVED_WAL) && !it.ends_with(".tmp"));
-        observations
+        check_results
             .removed_wal
             .replace(kept.map(|it| format!("{}/{FOLDER}/{it}", data_dir.display())));
         Ok(())
     }
 
-    async fn read_shared(&mut self, hub: &Hub) -> Result<()> {
+    async fn read_server_needs(&mut self, hub: &Hub) -> Result<()> {
         match sql::query_json::<ServerNeeds>(hub, None, &ServerNeeds::query(hub.programs.major()))
             .await?
         {
-            Ok(shared) => {
+            Ok(server) => {
                 let mut known = std::mem::take(&mut self.databases);
                 let keep = |name: &String| (name.clone(), known.remove(name).unwrap_or_default());
-                self.databases = shared.databases.iter().map(keep).collect();
-                self.shared = Some(run_blocking(|| shared.with_signs_of_packages()).await);
+                self.databases = server.databases.iter().map(keep).collect();
+                self.server = Some(run_blocking(|| server.with_packages_in_fingerprint()).await);
             }
             Err(why) if why.is_in(&TOO_MANY_CONNECTIONS) => {
-                self.shared.iter_mut().for_each(|it| it.senders = 0)
+                self.server.iter_mut().for_each(|it| it.senders = 0)
             }
             Err(why) if why.is_in(&BUSY) => return Ok(()),
             Err(why) => return retryable(why.text),
@@ -217,9 +231,11 @@ impl Survey {
         Ok(())
     }
 
-    async fn report(&self, hub: &Hub, slots: &Slots, observations: &CheckResults) -> Result<()> {
-        let (Some(shared), mut defects) = (&self.shared, Defects::default()) else { return Ok(()) };
-        for (database, recorded, actual) in &shared.collations {
+    /// Derives the defects from the results so far, for the status, the log and the keeper.
+    async fn report(&self, hub: &Hub, slots: &Slots, check_results: &CheckResults) -> Result<()> {
+        let Some(server) = &self.server else { return Ok(()) };
+        let mut defects = Defects::default();
+        for Mismatch { name: database, recorded, actual } in &server.collations {
             defects.add_collation(database, "default", recorded, actual);
         }
         self.databases.iter().for_each(|(name, it)| defects.add_database(name, it));
@@ -227,30 +243,33 @@ impl Survey {
             let text = format!("no server could be rewound from this one: {why} ({MAKE_READABLE})");
             defects.add("file", why.rsplit('/').next().unwrap_or_default(), text);
         }
-        self.find_libraries(hub.options, hub.programs, shared, &mut defects).await;
-        find_shortages(hub, slots, shared, &mut defects).await?;
-        let before = observations.defects.replace(defects.0.values().cloned().collect());
+        self.find_missing_libraries(hub.options, hub.programs, server, &mut defects).await;
+        find_shortages(hub, slots, server, &mut defects).await?;
+        let before = check_results.defects.replace(defects.0.values().cloned().collect());
         for new in defects.0.values().filter(|it| !before.contains(it)) {
             tracing::warn!("{}", new.text);
         }
-        let is_whole = self.databases.values().all(|it| it.is_visited);
-        hub.observe(Observation::Drift(DriftEvent::Own(defects.0.into_keys().collect(), is_whole)));
+        let is_complete = self.databases.values().all(|it| it.is_visited);
+        hub.observe(Observation::Drift(DriftEvent::Own(
+            defects.0.into_keys().collect(),
+            is_complete,
+        )));
         Ok(())
     }
 
-    async fn find_libraries(
+    async fn find_missing_libraries(
         &self,
         options: &'static Options,
         programs: &Programs,
-        shared: &ServerNeeds,
+        server: &ServerNeeds,
         defects: &mut Defects,
     ) {
         let (pgdata, major) = (&options.pgdata, programs.major());
         let (mut seen, mut all) = (BTreeSet::new(), Vec::new());
-        for (database, Database { needs, .. }) in &self.databases {
+        for (database, DatabaseCheck { needs, .. }) in &self.databases {
             for name in needs.libraries.iter().filter(|it| seen.insert((*it, &needs.library_path)))
             {
-                let files = library_files(name, &needs.library_path, &shared.libdir, major);
+                let files = library_files(name, &needs.library_path, &server.libdir, major);
                 all.push((database.clone(), name.clone(), files));
             }
         }
@@ -263,16 +282,17 @@ impl Survey {
     }
 }
 
-/// Only a standby has these defects.
+/// Tells the keeper if replication slots are short now. On a standby, also adds a defect if it
+/// would have too few slots or WAL senders as the primary.
 async fn find_shortages(
     hub: &Hub,
     slots: &Slots,
-    shared: &ServerNeeds,
+    server: &ServerNeeds,
     defects: &mut Defects,
 ) -> Result<()> {
     let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
     let mut names = BTreeSet::from_iter(run_blocking(|| sql::other_slots(pgdata)).await?);
-    if names.len() + sql::reserved_slots(hub, &instance.configured) > shared.slots {
+    if names.len() + sql::reserved_slots(hub, &instance.configured) > server.slots {
         hub.on_postgres_event(&instance, PostgresEvent::LacksSlots);
     }
     if hub.keeper().gate_leads() || hub.keeper().final_phase().is_some() {
@@ -280,20 +300,20 @@ async fn find_shortages(
     }
     names.extend(slots.primary_slots().unwrap_or_default().users.into_keys());
     let needed = names.len() + sql::reserved_slots(hub, &instance.configured);
-    if needed > shared.slots {
+    if needed > server.slots {
         let text = format!(
             "as the primary it needs {needed} replication slots, but it has {} (raise \
              max_replication_slots, or drop slots)",
-            shared.slots
+            server.slots
         );
         defects.add("slots", "", text);
     }
     let needed = sql::standbys(hub) + OWN_SENDERS;
-    if needed > shared.senders {
+    if needed > server.senders {
         let text = format!(
             "as the primary it needs {needed} WAL senders, but {} are free (raise max_wal_senders, \
              or end replication connections)",
-            shared.senders
+            server.senders
         );
         defects.add("senders", "", text);
     }

@@ -1,5 +1,10 @@
-//! Finds out whether this server works, and whether it has all that a primary needs.
-//! [`Health`](pgraft_supervisor::Health) judges the answers.
+//! The periodic probes of this server: whether the postmaster answers, the disks take writes, and
+//! pgraft can log in. Others notice that PostgreSQL has exited. Each result goes through the hub to
+//! the keeper, which makes this server's decisions; its [`Health`](pgraft_supervisor::Health)
+//! counts a probe that has not succeeded for too long as failed.
+//!
+//! Some probes run only while the gate (the replication proxy) is open, which means that this
+//! server is the primary or follows one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -18,7 +23,7 @@ use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::layout::Layout;
-use crate::postgres::needs::SIGNS;
+use crate::postgres::needs::FINGERPRINT;
 use crate::postgres::{process_tree, wire};
 use crate::rhythm::{self, SECOND};
 use crate::scope::{run_blocking, with_timeout};
@@ -26,7 +31,7 @@ use crate::{directory, files, sql};
 
 pub(super) const TABLES: &str = "the probe of the disks of the tables";
 /// A disk with less free space counts as full.
-const ROOM_BYTES: u64 = 32 << 20;
+const FREE_BYTES_MIN: u64 = 32 << 20;
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// The settings of the operator's files that lose against the command line.
 const OVERRULED: &str = "SELECT string_agg(name, ', ') FROM pg_settings s JOIN (
@@ -36,66 +41,83 @@ const OVERRULED: &str = "SELECT string_agg(name, ', ') FROM pg_settings s JOIN (
        AND name NOT IN ('shared_preload_libraries', 'unix_socket_directories', 'restore_command')";
 
 /// The last success of [`prove_readiness`].
-pub(super) struct Proof {
+pub(super) struct ReadinessCheck {
+    /// Identifies the start and the reload of PostgreSQL.
     generation: (JobId, u64),
     at: Instant,
-    signs: Option<String>,
+    /// While this value stays the same, the login for replication need not be tried again.
+    fingerprint: Option<String>,
 }
 
-pub(super) async fn prove_readiness(hub: &Hub, proven: &mut Option<Proof>) -> Result<()> {
-    let (instance, options, major) = (hub.running_instance()?, hub.options, hub.programs.major());
-    let look = move || {
+/// Checks that nothing would prevent a promotion: the data directory is complete, and pgraft can
+/// log in. After a start or a reload, it warns of overruled settings. Finally it stores the layout
+/// of the data directory.
+pub(super) async fn prove_readiness(
+    hub: &Hub,
+    last_success: &mut Option<ReadinessCheck>,
+) -> Result<()> {
+    let instance = hub.running_instance()?;
+    let options = hub.options;
+    let major = hub.programs.major();
+    let inspect = move || {
         let layout = Layout::of(&options.pgdata, major)?;
         Result::Ok((layout.check_complete(), process_tree::is_ready(&options.pgdata), layout))
     };
-    let (complete, takes_connections, layout) = run_blocking(look).await?;
+    let (complete, takes_connections, layout) = run_blocking(inspect).await?;
     if let Err(why) = complete {
         hub.on_postgres_event(&instance, PostgresEvent::Obstacle(Some(why.to_string())));
         return Ok(());
     }
     let generation = instance.config_generation();
-    let last = proven.as_ref();
+    let last = last_success.as_ref();
     let last = last
         .filter(|it| it.generation == generation && hub.keeper().promotion_obstacle().is_none());
-    let (is_new, is_due) = (last.is_none(), last.is_none_or(|it| rhythm::is_due(it.at)));
+    let is_new = last.is_none();
+    let is_due = last.is_none_or(|it| rhythm::is_due(it.at));
     if !takes_connections || !hub.keeper().phase().is_steady() || !is_due {
         return Ok(());
     }
-    let mut signs = None;
+    let mut fingerprint = None;
     let answer = async {
         if hub.keeper().promotion_obstacle().is_none() {
-            // Once an hour covers what a login depends on outside of PostgreSQL.
-            let query = format!("SELECT to_json(concat({SIGNS}, date_trunc('hour', now())))");
+            // The hour forces a new login, which also depends on things outside of PostgreSQL.
+            let query = format!("SELECT to_json(concat({FINGERPRINT}, date_trunc('hour', now())))");
             match sql::query_json(hub, None, &query).await {
-                Ok(said) => signs = said.ok(),
+                Ok(result) => fingerprint = result.ok(),
                 Err(why) => tracing::info!("the short check of the server has failed: {why}"),
             }
         }
-        if signs.is_none() || last.is_none_or(|it| it.signs != signs) {
-            sql::read_as(hub, "true", "IDENTIFY_SYSTEM").await?;
+        if fingerprint.is_none() || last.is_none_or(|it| it.fingerprint != fingerprint) {
+            sql::read_as(hub, sql::PHYSICAL_REPLICATION, "IDENTIFY_SYSTEM").await?;
         }
-        if is_new || signs.is_none() { sql::row(hub, OVERRULED).await } else { Ok(Vec::new()) }
+        if is_new || fingerprint.is_none() {
+            sql::row(hub, OVERRULED).await
+        } else {
+            Ok(Vec::new())
+        }
     };
     let row = match with_timeout(ANSWER_LIMIT * 2, answer).await {
         Err(_) if hub.keeper().promotion_obstacle().is_some() => return Ok(()),
         row => row?,
     };
     hub.on_postgres_event(&instance, PostgresEvent::Obstacle(None));
-    *proven = Some(Proof { generation, at: Instant::now(), signs });
+    *last_success = Some(ReadinessCheck { generation, at: Instant::now(), fingerprint });
     if let Some(names) = row.first().filter(|names| is_new && !names.is_empty()) {
         tracing::warn!("pgraft run or postgres_options overrule the files' value of {names}");
     }
     run_blocking(move || layout.store(options)).await
 }
 
+/// Waits until PostgreSQL exits, and reports why. Also reports if a start has failed in the replay.
 pub(super) async fn await_end(hub: &Hub) -> Result<()> {
     let instance = hub.running_instance()?;
-    let (why, pgdata) = (instance.exit_reason().await, &hub.options.pgdata);
+    let why = instance.exit_reason().await;
+    let pgdata = &hub.options.pgdata;
     let (since, bytes) = (instance.control_written, instance.segment_bytes);
     if hub.keeper().has_failed_to_start() && !why.contains("SIGKILL") {
-        let look =
+        let inspect =
             with_timeout(SECOND, run_blocking(move || has_tried_replay(pgdata, since, bytes)));
-        if look.await == Ok(true) {
+        if inspect.await == Ok(true) {
             hub.on_postgres_event(&instance, PostgresEvent::ReplayFailed);
         }
     }
@@ -103,20 +125,21 @@ pub(super) async fn await_end(hub: &Hub) -> Result<()> {
     Ok(())
 }
 
-/// Whether a start has got past its settings, and had room. The replay begins with a write to
-/// `pg_control`.
+/// Whether a failed start has reached the replay, and no disk is full. The replay begins with a
+/// write to `pg_control`, whose modification time before the start was `since`.
 fn has_tried_replay(pgdata: &Path, since: Option<SystemTime>, segment_bytes: u64) -> Result<bool> {
     for folder in
         Layout::of(pgdata, 0)?.links.into_values().chain(["", "pg_wal"].map(|it| pgdata.join(it)))
     {
-        if files::is_full(&folder, ROOM_BYTES.max(2 * segment_bytes))? {
+        if files::is_full(&folder, FREE_BYTES_MIN.max(2 * segment_bytes))? {
             return Ok(false);
         }
     }
     Ok(directory::control_written(pgdata)? != since)
 }
 
-/// After a smart shutdown, PostgreSQL answers but admits nobody until the last session has ended.
+/// Reports a shutdown by another program as an exit. During a smart shutdown, PostgreSQL answers
+/// but admits nobody until the last session has ended.
 pub(super) async fn shutdown(hub: &Hub) -> Result<()> {
     let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
     if run_blocking(|| process_tree::is_stopping(pgdata)).await {
@@ -128,16 +151,16 @@ pub(super) async fn shutdown(hub: &Hub) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn programs(hub: &Hub, observations: &CheckResults) -> Result<()> {
+/// Records whether PostgreSQL's executable has been replaced since its start.
+pub(super) async fn programs(hub: &Hub, check_results: &CheckResults) -> Result<()> {
     let pid = hub.running_instance()?.pid;
-    observations
-        .runs_replaced
-        .set(run_blocking(move || process_tree::is_replaced(pid)).await.then_some(pid));
+    let is_replaced = run_blocking(move || process_tree::is_replaced(pid)).await;
+    check_results.runs_replaced.set(is_replaced.then_some(pid));
     Ok(())
 }
 
 /// Runs the write of a probe, and reports while it waits.
-async fn write(
+async fn watch_write(
     hub: &Hub,
     instance: &Instance,
     probe: Probe,
@@ -156,18 +179,26 @@ async fn write(
     }
 }
 
+/// Writes to the disk of the WAL, unless this server has left the cluster.
 pub(super) async fn disk(hub: &Hub) -> Result<()> {
     let Some(instance) = hub.instance().filter(|_| hub.keeper().final_phase().is_none()) else {
         return Ok(());
     };
     let path = hub.options.pgdata.join("pg_wal/pgraft.probe");
-    write(hub, &instance, Probe::Disk, run_blocking(move || files::overwrite(&path, b"probe\n")))
-        .await
+    watch_write(
+        hub,
+        &instance,
+        Probe::Disk,
+        run_blocking(move || files::overwrite(&path, b"probe\n")),
+    )
+    .await
 }
 
-/// Writes to each other disk, once a second. Its files close with the gate.
+/// Writes once a second to each disk of the tables that is not also the WAL's disk. Returns, and so
+/// closes its files, when the state of the gate changes.
 pub(super) async fn tables(hub: &Hub) -> Result<()> {
-    let (pgdata, mut open) = (&hub.options.pgdata, BTreeMap::new());
+    let pgdata = &hub.options.pgdata;
+    let mut open = BTreeMap::new();
     let gate = Some(hub.keeper().gate()).filter(|it| *it != Gate::Closed);
     while let Some(instance) = hub.instance().filter(|_| gate == Some(hub.keeper().gate())) {
         let work = async {
@@ -177,14 +208,15 @@ pub(super) async fn tables(hub: &Hub) -> Result<()> {
                 run_blocking(move || (write_to_disks(pgdata, &mut taken), taken)).await;
             result
         };
-        hub.report_result(TABLES, write(hub, &instance, Probe::Tables, work).await);
+        hub.report_result(TABLES, watch_write(hub, &instance, Probe::Tables, work).await);
         sleep_until(rhythm::next(SECOND)).await;
     }
     Ok(())
 }
 
-/// `open` has the folders that have taken a write. A tablespace that never has may be read-only
-/// on all servers, where no failover would help.
+/// Writes once to each device. `open` has the probe's file for each folder that has taken a write.
+/// A tablespace that never has is ignored: it may be read-only on all servers, where no failover
+/// would help.
 fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> Result<()> {
     let wal = pgdata.join(directory::WAL);
     let device = |folder: &Path| Result::Ok(files::metadata(folder)?.map(|it| it.dev()));
@@ -204,8 +236,9 @@ fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> 
     Ok(())
 }
 
-/// Each connection starts a process, and can write to the log. So between the logins of the checks,
-/// it is enough that the kernel shows the postmaster waiting for connections.
+/// Checks that the postmaster answers and can fork. Each connection starts a process, and can write
+/// to the log. So after a recent connection, it is enough that the kernel shows the postmaster
+/// waiting for the next one.
 pub(super) async fn postmaster(hub: &Hub) -> Result<()> {
     let Some(instance) = hub.instance().filter(|_| hub.keeper().gate() != Gate::Closed) else {
         return Ok(());
@@ -215,9 +248,9 @@ pub(super) async fn postmaster(hub: &Hub) -> Result<()> {
         sleep_until(Instant::now() + TICK).await;
     }
     let is_recent = |at: Instant| at.elapsed() < rhythm::ROUND + SECOND;
-    if !(instance.connected_at.get().is_some_and(is_recent)
-        && process_tree::is_listening(instance.pid))
-    {
+    let seems_alive = instance.connected_at.get().is_some_and(is_recent)
+        && process_tree::is_listening(instance.pid);
+    if !seems_alive {
         instance.connected_at.take();
         let Ok(Ok(has_forked)) = timeout(ANSWER_LIMIT, wire::reacts(&instance.socket)).await else {
             return Ok(());
@@ -234,8 +267,8 @@ pub(super) async fn postmaster(hub: &Hub) -> Result<()> {
     Ok(())
 }
 
-/// Reports a disk that is mounted while the data are missing. A restore by hand writes to the same
-/// disk, and must not be started before it is complete.
+/// While the data directory is missing, waits for a disk to be mounted there. New files on the same
+/// device do not count: they may be a restore by hand that is not yet complete.
 pub(super) async fn await_disk(hub: &Hub) {
     hub.wait_until(Keeper::was_pgdata_missing).await;
     let wal = hub.options.pgdata.join(directory::WAL);

@@ -1,5 +1,7 @@
-//! Measures what the replication slots keep, and empties those of ours that keep too much.
-//! [`RetentionLimits`] decides.
+//! Keeps replication slots from filling the disk or holding back vacuum. This periodic check
+//! measures what each slot retains. [`RetentionLimits`] decides whether the status reports the
+//! slot, or whether it is *emptied*: dropped and created again. Only pgraft's own slots are
+//! emptied: those for the standbys and the archive, and a standby's copies of the primary's slots.
 
 use std::time::Duration;
 
@@ -29,8 +31,10 @@ const QUERY: &str = "SELECT json_build_array(pg_size_bytes(current_setting('wal_
 #[derive(Deserialize)]
 struct Slot {
     name: String,
+    /// The slot's `restart_lsn`.
     start: Option<Lsn>,
     active: bool,
+    /// The age of its `xmin` or `catalog_xmin`, in transactions.
     age: u64,
 }
 
@@ -39,26 +43,27 @@ impl Slot {
         pgraft_supervisor::slots::server_of(&self.name)
     }
 
-    fn describe(&self, hub: &Hub, held: SlotUsage, room: RetentionLimits) -> String {
+    fn describe(&self, hub: &Hub, usage: SlotUsage, limits: RetentionLimits) -> String {
         let owner = self.standby().map(|id| format!(" of {}", hub.keeper().name_of(id)));
         let rows =
-            (held.age > 0).then(|| format!(" and the old rows of {} transactions", held.age));
+            (usage.age > 0).then(|| format!(" and the old rows of {} transactions", usage.age));
         let [owner, rows] = [owner, rows].map(Option::unwrap_or_default);
-        let [wal, free] = [held.bytes.unwrap_or(0), room.free_bytes].map(megabytes);
+        let [wal, free] = [usage.bytes.unwrap_or(0), limits.free_bytes].map(megabytes);
         format!("the slot {}{owner} keeps {wal} of WAL{rows}, and {free} are free", self.name)
     }
 }
 
-/// `asked` is the time of the last query.
+/// Checks all slots: once per round of the periodic checks, or at each call while space is low.
 pub(super) async fn limit(
     hub: &Hub,
     archive: &Archive,
-    observations: &CheckResults,
-    asked: &mut Instant,
+    check_results: &CheckResults,
+    last_query: &mut Instant,
 ) -> Result<()> {
     let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
-    let (wal, list) = (pgdata.join(WAL), slots::list_of_copies(hub.options));
-    let look = move || {
+    let wal = pgdata.join(WAL);
+    let list = slots::list_of_copies(hub.options);
+    let read_files = move || {
         let copies = slots::copies_in(&list)?;
         Result::Ok((
             files::space(&wal)?,
@@ -67,29 +72,30 @@ pub(super) async fn limit(
             process_tree::is_ready(pgdata),
         ))
     };
-    let ((free_bytes, disk_bytes), segments, copies, is_ready) = run_blocking(look).await?;
+    let ((free_bytes, disk_bytes), wal_files, copies, is_ready) = run_blocking(read_files).await?;
     // Some file systems report no sizes.
     let free_bytes = if disk_bytes == 0 { u64::MAX } else { free_bytes };
-    let (phase, is_tight) =
-        (hub.keeper().phase(), segments as u64 * instance.segment_bytes > free_bytes / 2);
+    let phase = hub.keeper().phase();
+    let is_space_low = wal_files as u64 * instance.segment_bytes > free_bytes / 2;
     if !is_ready || !phase.is_steady() {
-        observations.holders.take();
+        check_results.holders.take();
         return Ok(());
-    } else if !is_tight && !rhythm::is_due(*asked) {
+    } else if !is_space_low && !rhythm::is_due(*last_query) {
         return Ok(());
     }
-    *asked = Instant::now();
-    let (kept_bytes, freeze_age, all): (u64, u64, Vec<Slot>) =
+    *last_query = Instant::now();
+    let (kept_bytes, freeze_age, all_slots): (u64, u64, Vec<Slot>) =
         sql::query_json(hub, None, QUERY).await?.or_else(|it| retryable(it.text))?;
-    let room = RetentionLimits {
+    let limits = RetentionLimits {
         free_bytes,
         kept_bytes: kept_bytes + 2 * instance.segment_bytes,
         freeze_age,
     };
-    let (mut holders, mut has_emptied) = (Vec::new(), false);
-    for slot in all.iter().take_while(|_| hub.keeper().phase() == phase) {
+    let mut holders = Vec::new();
+    let mut has_emptied = false;
+    for slot in all_slots.iter().take_while(|_| hub.keeper().phase() == phase) {
         let is_copy = (copies.contains(&slot.name) || slot.standby().is_some()) && !slot.active;
-        // A primary keeps the WAL for its archiver with or without the slot.
+        // The archive's slot is not emptied on a primary, which keeps unarchived WAL anyway.
         let (end, is_ours) = match hub.keeper() {
             keeper if keeper.gate_leads() => (keeper.commit_lsn(), slot.standby().is_some()),
             keeper if slot.name == sql::ARCHIVE_SLOT => {
@@ -99,25 +105,26 @@ pub(super) async fn limit(
         };
         let bytes = slot.start.map(|start| end.bytes_since(start));
         let is_duplicate = is_copy && !hub.keeper().gate_leads();
-        let held =
+        let usage =
             SlotUsage { bytes, age: slot.age, is_active: slot.active, is_ours, is_duplicate };
-        match room.judge(held) {
+        match limits.judge(usage) {
             RetentionAction::Keep => {}
-            RetentionAction::Report => holders.push(slot.describe(hub, held, room)),
+            RetentionAction::Report => holders.push(slot.describe(hub, usage, limits)),
             RetentionAction::Empty => {
                 // The lock also keeps the standby from connecting again.
-                let _turn = instance.slots.lock().await;
+                let _guard = instance.slots.lock().await;
                 with_timeout(DROP_LIMIT, empty(hub, &slot.name)).await?;
-                tracing::warn!("emptied a slot, because {}", slot.describe(hub, held, room));
+                tracing::warn!("emptied a slot, because {}", slot.describe(hub, usage, limits));
                 has_emptied = true;
             }
         }
     }
-    observations.holders.replace(holders);
+    check_results.holders.replace(holders);
+    // Only a checkpoint removes the WAL that is no longer retained.
     if has_emptied { sql::run(hub, "CHECKPOINT").await } else { Ok(()) }
 }
 
-/// The slot then keeps nothing until it is renewed, like one that PostgreSQL has invalidated.
+/// Recreates a slot without reserving WAL. It then retains nothing until it is renewed.
 async fn empty(hub: &Hub, name: &str) -> Result<()> {
     let statements = format!(
         "SELECT pg_terminate_backend(active_pid, 2000) FROM pg_replication_slots

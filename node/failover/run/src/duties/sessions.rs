@@ -1,4 +1,7 @@
-//! Lets a closed primary find out whether it can have been replaced.
+//! Lets a primary that has lost its quorum find out whether it can have been replaced. Once a
+//! second, it asks the other voters (its synchronous standbys) for their timelines. While a quorum
+//! is still on its timeline, no successor serves. Otherwise the keeper (this server's decision
+//! logic) ends the clients' idle sessions, which could hold advisory locks.
 
 use pgraft_failover::Timeline;
 use pgraft_run_types::status::Role;

@@ -1,5 +1,9 @@
-//! On a standby whose primary is silent: finds out whether it could state its position. Until then,
-//! its gate stays open.
+//! Runs on a standby whose primary is silent, and finds out whether it is ready for a failover.
+//!
+//! To take part, a standby *leaves* the primary: it closes its gate (the replication proxy), and
+//! reports the end of its WAL through Raft. That needs a finished replay and a majority of the Raft
+//! nodes. This file tells the keeper, which decides, if either is lacking. The gate then stays
+//! open, so that the standby can still confirm commits if the primary returns.
 
 use std::time::Duration;
 
@@ -16,14 +20,14 @@ use crate::replay::{needs_higher_settings, replayed};
 use crate::rhythm::SECOND;
 use crate::scope::{run_blocking, with_timeout};
 
-/// A failover waits for the end of a backlog.
+/// This is short, because a failover waits until the received WAL is replayed.
 const BACKLOG_POLL: Duration = Duration::from_millis(20);
 
 #[derive(PartialEq)]
-enum Replay {
+enum ReplayProgress {
     Behind,
     AtEnd,
-    /// It cannot go on. The replay with a closed gate finds the cause.
+    /// The replay cannot go on. The cause is found later, after the gate has closed.
     Stuck,
 }
 
@@ -31,43 +35,52 @@ pub(super) async fn watch(hub: &Hub) -> Result<()> {
     let instance = hub.running_instance()?;
     hub.wait_until(Keeper::doubts_primary).await;
     while hub.keeper().doubts_primary() {
-        let replay = examine(hub, &instance).await?;
-        if replay == Replay::AtEnd && is_cut_off(hub).await {
+        let replay = replay_progress(hub, &instance).await?;
+        if replay == ReplayProgress::AtEnd && is_cut_off(hub).await {
             hub.observe(Observation::CutOff);
         }
-        hub.on_postgres_event(&instance, PostgresEvent::HasUnreplayedWal(replay == Replay::Behind));
+        hub.on_postgres_event(
+            &instance,
+            PostgresEvent::HasUnreplayedWal(replay == ReplayProgress::Behind),
+        );
         let limit_ms = u64::from(hub.keeper().failover_after_ms());
-        let is_urgent = replay == Replay::Behind || hub.keeper().silence_ms() < Some(limit_ms);
+        let is_urgent =
+            replay == ReplayProgress::Behind || hub.keeper().silence_ms() < Some(limit_ms);
         sleep(if is_urgent { BACKLOG_POLL } else { SECOND / 4 }).await;
     }
     Ok(())
 }
 
-async fn examine(hub: &Hub, instance: &Instance) -> Result<Replay> {
+/// Compares the replayed with the flushed WAL. Resumes a paused replay that delays the failover.
+async fn replay_progress(hub: &Hub, instance: &Instance) -> Result<ReplayProgress> {
     let report = instance.wal_report(false).await?;
     if report.paused && hub.keeper().waits_to_leave() {
         if needs_higher_settings(hub.options, hub.programs, instance).await? {
-            return Ok(Replay::Stuck);
+            return Ok(ReplayProgress::Stuck);
         }
-        instance.wal_report(true).await?;
+        let resume = true;
+        instance.wal_report(resume).await?;
     }
-    let (end, flushed, sizes) = (replayed(&report), hub.keeper().flushed(), instance.wal_sizes());
+    let end = replayed(&report);
+    let flushed = hub.keeper().flushed();
+    let sizes = instance.wal_sizes();
     if flushed.lsn <= end.lsn {
-        return Ok(Replay::AtEnd);
+        return Ok(ReplayProgress::AtEnd);
     }
     let timelines = TimelineFiles::of(&hub.options.pgdata);
     run_blocking(move || {
         Ok(if timelines.is_cut(end, flushed, sizes)? {
-            Replay::AtEnd
+            ReplayProgress::AtEnd
         } else if timelines.can_replay_after(end, sizes)? {
-            Replay::Behind
+            ReplayProgress::Behind
         } else {
-            Replay::Stuck
+            ReplayProgress::Stuck
         })
     })
     .await
 }
 
+/// Whether the local Raft node reaches neither a leader nor a majority.
 async fn is_cut_off(hub: &Hub) -> bool {
     with_timeout(SECOND, hub.node.report(Op::Status)).await.is_ok_and(|report| {
         let reached = report.voters().filter(|it| report.can_reach(it)).count();

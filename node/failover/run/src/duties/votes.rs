@@ -1,4 +1,8 @@
-//! The primary gives votes to the nodes, and takes them away, as [`votes`] decides.
+//! Promotes Raft learners and demotes voting nodes, as [`votes`] decides. The aim is that the
+//! majority does not depend on asynchronous standbys (`copies`) or on a distant site.
+//!
+//! The check runs once a second, and only the primary makes changes. It first upgrades the built-in
+//! state machines `failover` and `membership` if they are too old for this.
 
 use pgraft_client::report::{Member, Report};
 use pgraft_client::rpc::Op;
@@ -25,14 +29,16 @@ pub(crate) fn nodes(report: &Report) -> Option<Vec<RaftMember>> {
     report.current_members().map(node).collect()
 }
 
-pub(super) async fn adjust(hub: &Hub, links: &Links, observations: &CheckResults) -> Result<()> {
-    let has_work = |it: &&Cluster| *it.sites != Sites::default() || !it.copies.is_empty();
+/// Changes one vote at a time until none is due. Also records when the node last reached a leader.
+pub(super) async fn adjust(hub: &Hub, links: &Links, check_results: &CheckResults) -> Result<()> {
+    let has_sites_or_copies =
+        |it: &&Cluster| *it.sites != Sites::default() || !it.copies.is_empty();
     loop {
-        let cluster = hub.keeper().cluster().filter(has_work).cloned();
+        let cluster = hub.keeper().cluster().filter(has_sites_or_copies).cloned();
         let Some(cluster) = cluster else { break };
         let Ok(report) = hub.node.report(Op::Status).await else { break };
         if reaches_leader(&report) {
-            observations.led_at.set(Some(Instant::now()));
+            check_results.led_at.set(Some(Instant::now()));
         }
         if !(reaches_leader(&report) && hub.keeper().takes_commits()) {
             break;
@@ -45,7 +51,7 @@ pub(super) async fn adjust(hub: &Hub, links: &Links, observations: &CheckResults
             Some(VoteChange::Demote(id)) => (id, Command::Demote { id }, "loses its vote"),
             None => break,
         };
-        // A leader that loses its vote would choose any successor, also one that is next in line.
+        // A demoted leader would choose any successor, even one that is demoted next.
         if id == report.leader_id && report.voters().any(|it| it.id == report.node_id) {
             let transfer = Op::Transfer { to: report.node_id };
             hub.node.connect().await?.ask(transfer, REQUEST_LIMIT).await?;
@@ -60,9 +66,11 @@ pub(super) async fn adjust(hub: &Hub, links: &Links, observations: &CheckResults
     Ok(())
 }
 
-/// Until all servers have this release, each can still return to the last one.
+/// Upgrades the failover state machine, but only when all servers run this release. Until then,
+/// each can still be downgraded.
 pub(super) async fn upgrade_machine(hub: &Hub, links: &Links, cluster: &Cluster) -> Result<()> {
     for id in cluster.members.keys().filter(|id| **id != cluster.primary) {
+        // Earlier releases do not send this field.
         if status::ask(hub, links, *id, COMMAND_LIMIT).await.process.programs_replaced.is_none() {
             return Ok(());
         }
@@ -70,7 +78,8 @@ pub(super) async fn upgrade_machine(hub: &Hub, links: &Links, cluster: &Cluster)
     upgrade(hub, &hub.options.upgrade).await
 }
 
-/// Each attempt writes the module into the log, so a failed one is not repeated at once.
+/// Sends the requests of an upgrade. Each attempt writes a WebAssembly module into the Raft log, so
+/// a failed one is not repeated at once.
 async fn upgrade(hub: &Hub, requests: &[Op]) -> Result<()> {
     if let Err(why) = hub.node.install(requests).await {
         tracing::warn!("a built-in machine cannot be upgraded yet: {why}");

@@ -1,5 +1,6 @@
-//! A small file that outlasts the process, but no power cut. A write to it never waits for a disk.
-//! A mapped file on a disk would not do: after each sync, the next store can hang or be fatal.
+//! Keeps `N` numbers with a checksum in a file in `/dev/shm`. They survive a crash of the process,
+//! but not a reboot, and a write never waits for a disk. A memory-mapped file on a disk would not
+//! do: after each sync, the next store into it can hang or kill the process.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
@@ -14,7 +15,7 @@ pub(crate) struct InMemory<const N: usize> {
 }
 
 impl<const N: usize> InMemory<N> {
-    /// A failure shows at the next [`InMemory::renew`].
+    /// Opens or creates the file. The next [`InMemory::renew`] reports a failure.
     pub(crate) fn open(name: &str) -> Self {
         Self::at(Path::new("/dev/shm").join(name))
     }
@@ -29,10 +30,10 @@ impl<const N: usize> InMemory<N> {
         self.numbers
     }
 
-    /// A failure shows at the next [`InMemory::renew`].
+    /// Stores the numbers. The next [`InMemory::renew`] repeats a failed write, and reports it.
     pub(crate) fn set(&mut self, numbers: [u64; N]) {
         self.numbers = Some(numbers);
-        let _is_repeated = self.write();
+        let _retried_by_renew = self.write();
     }
 
     /// Creates the file again if it is lost or damaged. For example, systemd removes a user's files
@@ -57,6 +58,7 @@ impl<const N: usize> InMemory<N> {
     }
 }
 
+/// All users can write to the folder, so links and the files of others are refused.
 fn open(path: &Path) -> Result<File> {
     let mut options = File::options();
     options.read(true).write(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW);

@@ -1,4 +1,6 @@
-//! All reads of files. Only "not found" means that a file is absent; each other error is returned.
+//! Reads files, and checks their permissions. A file counts as absent (`None` or empty) only if its
+//! path does not exist. Each other error is returned, so that an I/O error is never taken for a
+//! missing file.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -19,9 +21,10 @@ pub(super) fn is_absence(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
-/// Some callers can go on without the file, so a new failure is also logged here.
+/// Runs a read as a [step](crate::steps), which the status names if it hangs. Some callers go on
+/// after an error, so each new error is also logged here.
 #[track_caller]
-fn strictly<T>(path: &Path, read: impl FnOnce() -> io::Result<T>) -> Result<Option<T>> {
+fn read_step<T>(path: &Path, read: impl FnOnce() -> io::Result<T>) -> Result<Option<T>> {
     let result = steps::file(steps::READ, path, || unless_absent(path, read()));
     let attempt = (Location::caller(), path.to_owned());
     let failing = || FAILING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -46,12 +49,12 @@ fn unless_absent<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>> {
 #[track_caller]
 pub(crate) fn names(folder: &Path) -> Result<Vec<String>> {
     let name = |it: io::Result<fs::DirEntry>| Ok(it?.file_name().to_string_lossy().into_owned());
-    Ok(strictly(folder, || fs::read_dir(folder)?.map(name).collect())?.unwrap_or_default())
+    Ok(read_step(folder, || fs::read_dir(folder)?.map(name).collect())?.unwrap_or_default())
 }
 
 #[track_caller]
 pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
-    strictly(path, || fs::read(path))
+    read_step(path, || fs::read(path))
 }
 
 /// The content of a file that must exist.
@@ -68,13 +71,13 @@ pub(crate) fn text(path: &Path) -> Result<String> {
 
 #[track_caller]
 pub(crate) fn open(path: &Path) -> Result<Option<File>> {
-    strictly(path, || File::open(path))
+    read_step(path, || File::open(path))
 }
 
 /// Follows links.
 #[track_caller]
 pub(crate) fn metadata(path: &Path) -> Result<Option<Metadata>> {
-    strictly(path, || fs::metadata(path))
+    read_step(path, || fs::metadata(path))
 }
 
 #[track_caller]
@@ -86,7 +89,7 @@ pub(crate) fn exists(path: &Path) -> Result<bool> {
 #[track_caller]
 pub(crate) fn link_text(path: &Path) -> Result<Option<PathBuf>> {
     let read = || fs::symlink_metadata(path)?.is_symlink().then(|| fs::read_link(path)).transpose();
-    Ok(strictly(path, read)?.flatten())
+    Ok(read_step(path, read)?.flatten())
 }
 
 /// Fails at the first file or folder that cannot be opened, down to this depth. Links are not

@@ -1,4 +1,4 @@
-//! The checksums of pgraft's own files.
+//! Stores and loads pgraft's own JSON files with a checksum, which is called the *seal*.
 //!
 //! The last line has the CRC-32C of all bytes before its line feed, with a tab for each bit 1 and a
 //! space for each bit 0. So the file is still JSON, and a server can return to an earlier release.
@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::{Result, fatal, retryable};
 
+/// A line feed, and one byte for each bit of the checksum.
 pub(crate) const SEAL_BYTES: usize = 33;
 
 pub(crate) fn seal(content: &[u8]) -> Vec<u8> {
@@ -19,7 +20,7 @@ pub(crate) fn seal(content: &[u8]) -> Vec<u8> {
     content.iter().copied().chain([b'\n']).chain(bits).collect()
 }
 
-/// The content without its checksum; `None` if that is wrong.
+/// The content without its checksum; `None` if that is wrong. A file without a checksum passes.
 pub(crate) fn unseal(bytes: &[u8]) -> Option<&[u8]> {
     match bytes.split_last_chunk::<SEAL_BYTES>() {
         Some((content, [b'\n', bits @ ..])) if bits.iter().all(|it| b" \t".contains(it)) => {
@@ -29,7 +30,7 @@ pub(crate) fn unseal(bytes: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Reads a file of JSON. If it is damaged, the failure is final, and ends with `remedy`.
+/// Reads a file of JSON. If it is damaged, the error is fatal, and ends with `remedy`.
 #[track_caller]
 pub(crate) fn load<T: DeserializeOwned>(path: &Path, remedy: &str) -> Result<Option<T>> {
     let Some(bytes) = super::read(path)? else { return Ok(None) };

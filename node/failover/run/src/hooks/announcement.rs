@@ -1,4 +1,6 @@
-//! Runs `--on-role-change`, one at a time. Only the end of `pgraft run` waits for it.
+//! Runs the operator's command `--on-role-change` when this server becomes the primary or a
+//! standby, for example to move a virtual IP address. One call runs at a time. A failover does not
+//! wait for it, but the exit of `pgraft run` does.
 
 use std::time::Duration;
 
@@ -15,8 +17,9 @@ use crate::scope;
 const LIMIT: Duration = Duration::from_secs(30);
 const WORK: &str = "the announcement of the role";
 
-/// A primary that has closed or ended is a standby. So is a server that starts: it may have been
-/// killed as the primary, and still have its address.
+/// The role to announce. Only a server that admits clients as the primary, or runs alone after it
+/// has abandoned its cluster, is a primary. A server that starts is announced as a standby: it may
+/// have been killed as the primary, and still have the virtual address.
 fn role(hub: &Hub, keeper: &Keeper) -> Role {
     let is_alone = keeper.phase() == Phase::Abandoned && hub.instance().is_some();
     if is_alone || (keeper.gate_leads() && hub.fence.is_open()) {
@@ -26,12 +29,14 @@ fn role(hub: &Hub, keeper: &Keeper) -> Role {
     }
 }
 
-/// Returns at the end of the program, when a primary has given up its virtual address, for example.
+/// Announces each change. Returns when `pgraft run` is about to exit, and the last role is
+/// announced.
 pub(crate) async fn announce(hub: &Hub) {
-    let (options, mut announced) = (hub.options, None);
+    let options = hub.options;
+    let mut announced = None;
     let Some(line) = &options.on_role_change else { return };
     loop {
-        let next = |it: &Keeper| Some(role(hub, it)).filter(|it| Some(*it) != announced);
+        let next = |keeper: &Keeper| Some(role(hub, keeper)).filter(|new| Some(*new) != announced);
         let role = tokio::select! {
             biased;
             new = hub.wait_for(next) => new,

@@ -1,5 +1,8 @@
-//! Runs `--switchover-command` when the [`Pool`](pgraft_supervisor::pool::Pool) says so. No
-//! failover waits for it.
+//! Runs the operator's `--switchover-command`, which controls a connection pool such as PgBouncer.
+//! It pauses the pool before a switchover, and resumes it with the address of the new primary.
+//!
+//! The [`Pool`](pgraft_supervisor::pool::Pool) in the keeper (this server's decision logic) says
+//! which call is due. No failover waits for the command.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -20,17 +23,25 @@ use crate::options::Options;
 use crate::postgres::children::run_tool;
 use crate::scope::with_timeout;
 
-/// The least time that a call gets.
-const LIMIT: Duration = Duration::from_secs(5);
+/// The time limit of a call, unless `switchover_wait` is longer.
+const CALL_LIMIT: Duration = Duration::from_secs(5);
 const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 
-/// An epoch, its primary, and the port of that server.
-type Target = Option<(Epoch, ServerId, u16)>;
+/// A primary to which the pool can be pointed. A later one compares as greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PoolTarget {
+    /// The epoch grows with each choice of a primary.
+    epoch: Epoch,
+    primary: ServerId,
+    port: u16,
+}
 
+/// Passes on the primary's request to pause the pool.
 pub(crate) fn ask(hub: &Hub, at: PrimaryTime) {
     hub.observe(Observation::PauseAsked(at));
 }
 
+/// Waits until no call for a pause is due.
 pub(crate) async fn until_done(hub: &Hub) {
     let is_due = |keeper: &Keeper| matches!(keeper.pool().next(), Some(PoolCall::Pause(_)));
     hub.wait_until(|keeper| hub.options.switchover_command.is_none() || !is_due(keeper)).await;
@@ -44,79 +55,100 @@ pub(crate) fn failure(options: &Options, keeper: &Keeper) -> Option<String> {
     options.switchover_command.as_ref().and(keeper.pool().failure()).map(str::to_owned)
 }
 
+/// Makes the calls for as long as `pgraft run` runs.
 pub(crate) async fn serve(hub: &'static Hub, links: &'static Links) {
-    let Some(line) = &hub.options.switchover_command else {
+    let Some(shell_line) = &hub.options.switchover_command else {
         return std::future::pending().await;
     };
     let found = Cell::new(None);
-    tokio::join!(search(hub, links, &found), make_calls(hub, line, &found));
+    tokio::join!(search_primary(hub, links, &found), make_calls(hub, shell_line, &found));
 }
 
-/// A server gets no pulses while its PostgreSQL is down or is copied, but its pool has clients.
-async fn search(hub: &Hub, links: &Links, found: &Cell<Target>) {
+/// Polls for the primary while its heartbeats, which usually name it, do not arrive. A server gets
+/// none while its PostgreSQL is down or is being copied, but its pool still has clients.
+async fn search_primary(hub: &Hub, links: &Links, found: &Cell<Option<PoolTarget>>) {
     loop {
         sleep(SEARCH_PAUSE).await;
         if hub.keeper().pool().needs_news()
-            && let target @ Some((epoch, ..)) = find_primary(hub, links, found.get()).await
+            && let Some(target) = find_primary(hub, links, found.get()).await
         {
-            found.set(target);
-            hub.observe(Observation::PrimaryFound(epoch));
+            found.set(Some(target));
+            hub.observe(Observation::PrimaryFound(target.epoch));
         }
     }
 }
 
-async fn find_primary(hub: &Hub, links: &Links, last: Target) -> Target {
+/// The primary that the cluster has chosen, if it is another server and admits clients.
+async fn find_primary(hub: &Hub, links: &Links, last: Option<PoolTarget>) -> Option<PoolTarget> {
     let own = hub.keeper().id()?;
-    // An abandoned server is its own primary, after all epochs.
-    if let Some((Epoch::MAX, ..)) = last {
+    // A server that has abandoned its cluster is its own primary for good.
+    if last.is_some_and(|target| target.epoch == Epoch::MAX) {
         return last;
     } else if hub.keeper().phase() == Phase::Abandoned {
-        return Some((Epoch::MAX, own, hub.instance()?.port()));
+        return Some(PoolTarget { epoch: Epoch::MAX, primary: own, port: hub.instance()?.port() });
     }
     let appointed = hub.keeper().cluster().map(|it| (it.epoch, it.primary));
     let (epoch, id) = appointed.filter(|(_, id)| *id != own)?;
-    let (_, reply) = with_timeout(LIMIT / 2, dial(hub, links, id, Purpose::Status)).await.ok()?;
-    let Reply::Status(it) = reply else { return None };
-    (it.role == Role::Primary && it.open).then_some((epoch, id, it.postgres.port))
+    let (_, reply) =
+        with_timeout(CALL_LIMIT / 2, dial(hub, links, id, Purpose::Status)).await.ok()?;
+    let Reply::Status(status) = reply else { return None };
+    let is_serving = status.role == Role::Primary && status.open;
+    is_serving.then_some(PoolTarget { epoch, primary: id, port: status.postgres.port })
 }
 
-async fn make_calls(hub: &Hub, line: &str, found: &Cell<Target>) {
+/// Runs each call that is due. A call for a pause is killed when the pause is no longer wanted.
+async fn make_calls(hub: &Hub, shell_line: &str, found: &Cell<Option<PoolTarget>>) {
     let mut failures = RepeatedWarning::default();
     loop {
         let call = hub.wait_for(|keeper| keeper.pool().next()).await;
         hub.observe(Observation::PoolCalled);
         let is_pause = matches!(call, PoolCall::Pause(_));
         let result = tokio::select! {
-            result = run(hub, line, call, found.get()) => result,
-            () = hub.wait_until(|keeper| keeper.pool().next() != Some(call)), if is_pause => continue,
+            result = run_command(hub, shell_line, call, found.get()) => result,
+            () = hub.wait_until(|keeper| keeper.pool().next() != Some(call)), if is_pause => {
+                continue;
+            }
         };
         hub.observe(Observation::PoolAnswered(call, result.is_ok()));
         failures.warn(if is_pause { "pausing the pool" } else { "resuming the pool" }, result);
     }
 }
 
-async fn run(hub: &Hub, line: &str, call: PoolCall, found: Target) -> Result<()> {
+async fn run_command(
+    hub: &Hub,
+    shell_line: &str,
+    call: PoolCall,
+    found: Option<PoolTarget>,
+) -> Result<()> {
     let options = hub.options;
-    let mut command = hub.programs.shell(line, &options.pgdata);
+    let mut command = hub.programs.shell(shell_line, &options.pgdata);
     command.env("PGRAFT_STEP", if let PoolCall::Pause(_) = call { "pause" } else { "resume" });
     command.env("PGRAFT_NAME", &options.name).env("PGRAFT_PID", std::process::id().to_string());
-    let target =
-        hub.keeper().last_serving_primary().map(|it| (it.at.0, it.primary, it.port)).max(found);
-    if let (PoolCall::Resume(Some(_)), Some((_, id, port))) = (call, target)
+    let last_serving = hub.keeper().last_serving_primary().map(|it| PoolTarget {
+        epoch: it.at.0,
+        primary: it.primary,
+        port: it.port,
+    });
+    if let PoolCall::Resume(Some(_)) = call
+        && let Some(PoolTarget { primary: id, port, .. }) = last_serving.max(found)
         && let Some(primary) = hub.keeper().cluster().and_then(|it| it.members.get(&id))
     {
         command.env("PGRAFT_PRIMARY", &primary.name);
         command.env("PGRAFT_PRIMARY_HOST", host_of(&primary.gate));
         command.env("PGRAFT_PRIMARY_PORT", port.to_string());
     }
-    with_timeout(options.switchover_wait.max(LIMIT), run_tool("--switchover-command", &mut command))
-        .await
+    with_timeout(
+        options.switchover_wait.max(CALL_LIMIT),
+        run_tool("--switchover-command", &mut command),
+    )
+    .await
 }
 
-/// A primary that has handed over at its end still lets the waiting clients reach the successor.
+/// Before `pgraft run` exits, waits briefly until the pool is resumed. After a switchover at the
+/// shutdown, the paused clients then still reach the new primary.
 pub(crate) async fn finish(hub: &Hub) {
     let is_done = |keeper: &Keeper| !is_waiting(hub.options, keeper);
-    hub.wait_at_most(LIMIT, is_done).await;
+    hub.wait_at_most(CALL_LIMIT, is_done).await;
     hub.observe(Observation::PoolUnattended);
-    hub.wait_at_most(LIMIT, is_done).await;
+    hub.wait_at_most(CALL_LIMIT, is_done).await;
 }

@@ -1,4 +1,9 @@
-//! Runs programs. When one is canceled, its work has ended only after all its processes.
+//! Runs child programs: short ones whose output is needed ([`ask`]), long ones such as
+//! `pg_basebackup` ([`run_tool`]), and temporary servers. Each run is an [`IoStep`], which the
+//! status names if it is slow.
+//!
+//! Dropping the future kills the program with its children. The calling work counts as ended only
+//! when they are all gone, so that none of them still writes when the next job begins.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -13,47 +18,53 @@ use tokio::time::{sleep, timeout};
 
 use super::process_tree;
 use crate::error::{AtPath, Result, retryable};
-use crate::scope::{self, Part};
+use crate::scope::{self, WorkToken};
 use crate::steps::IoStep;
 
-/// The variable of the programs that write into a data directory. Its value identifies the server.
-/// So their children are found even in another session, and after the end of `pgraft run`.
+/// An environment variable for the programs that write into a data directory. Its value identifies
+/// the server. So their children are found even after `setsid`, and after the end of `pgraft run`.
 pub(crate) const WRITER: &str = "PGRAFT_WRITES_FOR";
 const QUICK_LIMIT: Duration = Duration::from_secs(60);
 /// How long a child that has outlived its program can keep the pipe open.
 const PIPE_POLL: Duration = Duration::from_millis(200);
 const READY_POLL: Duration = Duration::from_millis(200);
+/// How many lines are still read after a program has ended. Its children could write for ever.
+const LATE_LINES_MAX: usize = 1_000;
 
 /// A process group that is killed when this is dropped.
-struct Group {
+struct ProcessGroup {
+    /// This is `None` once the program has ended by itself.
     leader: Option<Pid>,
+    /// The program's value of [`WRITER`].
     writer: Option<String>,
-    part: Part,
+    owner: WorkToken,
 }
 
-impl Group {
-    fn of(child: &Child, command: &Command) -> Group {
+impl ProcessGroup {
+    fn of(child: &Child, command: &Command) -> ProcessGroup {
         let writer = command.as_std().get_envs().find(|(name, _)| *name == WRITER);
         let writer = writer.and_then(|(_, value)| Some(value?.to_str()?.to_owned()));
-        Group { leader: pid_of(child), writer, part: scope::current() }
+        ProcessGroup { leader: pid_of(child), writer, owner: scope::current() }
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         let Some(leader) = self.leader else { return };
-        let (_ended, writer) = (kill_process_group(leader, Signal::KILL), self.writer.take());
-        scope::clean_up(self.part.clone(), move || end_all(Some(leader), writer.as_deref()));
+        let _ended = kill_process_group(leader, Signal::KILL);
+        let writer = self.writer.take();
+        scope::clean_up(self.owner.clone(), move || end_all(Some(leader), writer.as_deref()));
     }
 }
 
 /// Kills the processes of a group, and those with this value of [`WRITER`]. Waits for their end.
 pub(crate) fn end_all(group: Option<Pid>, writer: Option<&str>) {
     let variable = writer.map(|value| format!("{WRITER}={value}").into_bytes());
-    let ours = |folder: PathBuf| {
+    let pid_to_kill = |folder: PathBuf| {
         let pid: i32 = folder.file_name()?.to_str()?.parse().ok()?;
         fs::metadata(&folder).ok().filter(|it| it.uid() == geteuid().as_raw())?;
         let stat = fs::read_to_string(folder.join("stat")).ok()?;
+        // After the name come the state (Z for a zombie), the parent and the process group.
         let mut fields = stat.rsplit_once(") ")?.1.split(' ');
         fields.next().filter(|state| *state != "Z")?;
         let has = |variable: &Vec<u8>| {
@@ -65,7 +76,7 @@ pub(crate) fn end_all(group: Option<Pid>, writer: Option<&str>) {
     };
     loop {
         let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let found = all.filter_map(|entry| ours(entry.path()));
+        let found = all.filter_map(|entry| pid_to_kill(entry.path()));
         if found.inspect(|pid| process_tree::signal(*pid, Signal::KILL)).count() == 0 {
             return;
         }
@@ -73,17 +84,17 @@ pub(crate) fn end_all(group: Option<Pid>, writer: Option<&str>) {
     }
 }
 
-/// Runs a program that only answers a question. This uses the arguments of `command` up.
+/// Runs a short program, and captures its output. Afterwards, `command` has lost its arguments.
 pub(crate) async fn ask(command: &mut Command) -> Result<Output> {
     let program = PathBuf::from(command.as_std().get_program());
     let name = program.file_name().unwrap_or_default().display();
     let run = async {
         let _step = IoStep::begin(&format!("ask {name}"), true).await?;
         let mut command = std::mem::replace(command, Command::new(&program));
-        // To start many programs on this thread would hold the pulses up on a busy computer.
+        // On a busy computer, starting many programs on this thread would delay the heartbeats.
         let start = move || {
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
-            command.spawn().map(|child| (Group::of(&child, &command), child))
+            command.spawn().map(|child| (ProcessGroup::of(&child, &command), child))
         };
         let (mut group, child) = scope::run_blocking(start).await.at(&program)?;
         let output = child.wait_with_output().await.at(&program)?;
@@ -94,7 +105,7 @@ pub(crate) async fn ask(command: &mut Command) -> Result<Output> {
     timeout(QUICK_LIMIT, run).await.unwrap_or_else(late)
 }
 
-/// What such a program prints.
+/// Like [`ask`], but returns the standard output, and fails if the program does.
 pub(crate) async fn output(command: &mut Command) -> Result<String> {
     printed(&ask(command).await?, command.as_std().get_program().as_ref())
 }
@@ -108,9 +119,9 @@ pub(super) fn printed(output: &Output, program: &Path) -> Result<String> {
 }
 
 /// Starts a program in a process group of its own, so that Ctrl-C reaches only `pgraft run`. The
-/// program gets the signal `at_our_end` when this thread ends.
+/// program gets `parent_death_signal` when this thread ends.
 #[expect(unsafe_code, reason = "std has no signal masks, and no signal at the parent's end")]
-pub(crate) fn spawn(command: &mut Command, at_our_end: i32) -> Result<Child> {
+pub(crate) fn spawn(command: &mut Command, parent_death_signal: i32) -> Result<Child> {
     let program = PathBuf::from(command.as_std().get_program());
     let parent = std::process::id();
     // SAFETY: only system calls are made between fork and exec.
@@ -121,7 +132,7 @@ pub(crate) fn spawn(command: &mut Command, at_our_end: i32) -> Result<Child> {
             libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut());
             // A shell starts background jobs with SIGQUIT ignored.
             libc::signal(libc::SIGQUIT, libc::SIG_DFL);
-            libc::prctl(libc::PR_SET_PDEATHSIG, at_our_end);
+            libc::prctl(libc::PR_SET_PDEATHSIG, parent_death_signal);
             match std::os::unix::process::parent_id() == parent {
                 true => Ok(()),
                 false => Err(std::io::ErrorKind::BrokenPipe.into()),
@@ -131,24 +142,24 @@ pub(crate) fn spawn(command: &mut Command, at_our_end: i32) -> Result<Child> {
     command.process_group(0).spawn().at(&program)
 }
 
-/// Runs a slow program, whose messages go to our log. Dropping the future kills it and its
-/// children. Those of a [`WRITER`] never outlive it, and its first error is part of its failure.
+/// Runs a slow program, whose messages go to our log. The children of a [`WRITER`] are killed when
+/// it ends. If standard error is piped, a failure quotes its first error, or else its last line.
 pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
     run_reading(name, command, |_| {}).await
 }
 
-/// Like [`run_tool`]. `each` sees the messages, if they are piped.
+/// Like [`run_tool`]. `on_line` gets each line of standard error, if that is piped.
 pub(crate) async fn run_reading(
     name: &str,
     command: &mut Command,
-    each: impl FnMut(&str),
+    on_line: impl FnMut(&str),
 ) -> Result<()> {
     let _step = IoStep::begin(&format!("run {name}"), false).await?;
-    run_to_end(name, command, each).await
+    run_to_end(name, command, on_line).await
 }
 
-/// Like [`run_tool`], for a server. Its start and its shutdown are steps, and the time between them
-/// is none.
+/// Like [`run_tool`], for a server. Only its start and its shutdown are steps, so the status does
+/// not call a server slow while it is ready.
 pub(crate) async fn run_server(
     name: &str,
     command: &mut Command,
@@ -172,11 +183,17 @@ pub(crate) async fn run_server(
     }
 }
 
-async fn run_to_end(name: &str, command: &mut Command, mut each: impl FnMut(&str)) -> Result<()> {
+async fn run_to_end(
+    name: &str,
+    command: &mut Command,
+    mut on_line: impl FnMut(&str),
+) -> Result<()> {
     let mut child = spawn(command.stdout(std::io::stderr()), libc::SIGKILL)?;
-    let mut group = Group::of(&child, command);
+    let mut group = ProcessGroup::of(&child, command);
     let mut lines = child.stderr.take().map(|pipe| BufReader::new(pipe).split(b'\n'));
-    let (mut error, mut last, mut late_lines) = (None, None, 0..1_000);
+    let mut first_error = None;
+    let mut last_line = None;
+    let mut late_lines = 0..LATE_LINES_MAX;
     while let Some(lines) = &mut lines {
         let has_ended = child.try_wait()?.is_some();
         let line = match timeout(PIPE_POLL, lines.next_segment()).await {
@@ -187,17 +204,18 @@ async fn run_to_end(name: &str, command: &mut Command, mut each: impl FnMut(&str
         let Some(line) = line else { break };
         let line = String::from_utf8_lossy(&line);
         tracing::info!("{line}");
-        each(&line);
+        on_line(&line);
         let is_error =
             ["error", "fatal", "panic"].iter().any(|it| line.to_lowercase().contains(it));
         let text = Some(line.trim().to_owned()).filter(|text| !text.is_empty());
-        (error, last) = (error.or(text.clone().filter(|_| is_error)), text.or(last));
+        first_error = first_error.or(text.clone().filter(|_| is_error));
+        last_line = text.or(last_line);
     }
     let status = child.wait().await?;
     if let (leader, Some(writer)) = (group.leader.take(), group.writer.take()) {
         scope::run_blocking(move || end_all(leader, Some(&writer))).await;
     }
-    let error = error.or(last).map(|text| format!(": {text}")).unwrap_or_default();
+    let error = first_error.or(last_line).map(|text| format!(": {text}")).unwrap_or_default();
     if status.success() { Ok(()) } else { retryable(format!("{name} failed ({status}){error}")) }
 }
 

@@ -11,7 +11,7 @@ pub(super) const TAIL_BYTES: usize = 64 << 10;
 const LEVELS: [&str; 7] = ["LOG", "FATAL", "PANIC", "DETAIL", "HINT", "STATEMENT", "ERROR"];
 /// These messages end one session, and follow from the end of the server or have nothing to do
 /// with it.
-const OF_SESSIONS: [&str; 6] = [
+const SESSION_ERRORS: [&str; 6] = [
     "the database system is",
     "terminating ",
     "authentication failed",
@@ -19,8 +19,14 @@ const OF_SESSIONS: [&str; 6] = [
     "WAL stream",
     "connection to client",
 ];
-/// With these, the postmaster reports a process whose end stops the server.
-const OF_CHILDREN: [&str; 2] = ["was terminated by signal", "exited with exit code"];
+/// With these two, the postmaster reports a process whose end stops the server.
+const CHILD_KILLED: &str = "was terminated by signal";
+const CHILD_EXITED: &str = "exited with exit code";
+
+struct LogMessage {
+    level: &'static str,
+    text: String,
+}
 
 /// The end of the file to which `logging_collector` has last written.
 pub(super) fn collected(pgdata: &Path) -> Option<String> {
@@ -32,11 +38,11 @@ pub(super) fn collected(pgdata: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The level and the text of a line of stderr, csvlog or jsonlog.
-fn parse(line: &str) -> Option<(&'static str, String)> {
+/// Parses a line of stderr, csvlog or jsonlog. If it names several levels, the leftmost counts.
+fn parse(line: &str) -> Option<LogMessage> {
     if let Ok(json @ serde_json::Value::Object(_)) = serde_json::from_str(line) {
         let level = LEVELS.into_iter().find(|level| json["error_severity"] == *level)?;
-        return Some((level, json["message"].as_str()?.to_owned()));
+        return Some(LogMessage { level, text: json["message"].as_str()?.to_owned() });
     }
     let found = LEVELS.into_iter().filter_map(|level| {
         if let Some((before, text)) = line.split_once(&format!("{level}:  ")) {
@@ -46,37 +52,43 @@ fn parse(line: &str) -> Option<(&'static str, String)> {
         let quoted = rest.split_once('"')?.1.replace("\"\"", "\0");
         Some((before.len(), level, quoted.split('"').next()?.replace('\0', "\"")))
     });
-    let found = found.min().map(|(_, level, text)| (level, text));
-    found.or_else(|| Some(("FATAL", line.strip_prefix("postgres: ")?.to_owned())))
+    let found = found.min().map(|(_, level, text)| LogMessage { level, text });
+    found.or_else(|| {
+        Some(LogMessage { level: "FATAL", text: line.strip_prefix("postgres: ")?.to_owned() })
+    })
 }
 
 /// The first message of the failure at the end of this log. Sessions have fatal errors all the
 /// time, so only the last one before the reaction of the postmaster counts.
 pub(super) fn first_error(log: &str) -> Option<String> {
-    let all = Vec::from_iter(log.lines().filter_map(parse));
-    let start = all.iter().rposition(|(_, text)| text.starts_with("starting PostgreSQL"));
-    let all = &all[start.unwrap_or(0)..];
-    let has = |at: usize, words: &[&str]| words.iter().any(|it| all[at].1.contains(it));
-    let is_harmless = |at: usize| all[at].1.ends_with("code 1") && has(at, &["worker \""]);
-    let logged = || {
-        (0..all.len()).filter(|at| all[*at].0 == "LOG" && !has(*at, &["statement: ", "execute "]))
+    let messages = Vec::from_iter(log.lines().filter_map(parse));
+    let start = messages.iter().rposition(|it| it.text.starts_with("starting PostgreSQL"));
+    let messages = &messages[start.unwrap_or(0)..];
+    let has = |at: usize, words: &[&str]| words.iter().any(|it| messages[at].text.contains(it));
+    let is_worker_exit =
+        |at: usize| messages[at].text.ends_with("code 1") && has(at, &["worker \""]);
+    let server_events = || {
+        (0..messages.len())
+            .filter(|at| messages[*at].level == "LOG" && !has(*at, &["statement: ", "execute "]))
     };
-    let child = logged().find(|at| has(*at, &OF_CHILDREN) && !is_harmless(*at));
-    let request = logged().find(|at| has(*at, &["shutdown request"]));
-    let is_fatal = |at: &usize| all[*at].0 == "FATAL" && !has(*at, &OF_SESSIONS);
-    let fatal = (0..child.unwrap_or(all.len())).rfind(is_fatal);
-    let panic = all.iter().position(|(level, _)| *level == "PANIC");
-    let killed = child.filter(|at| has(*at, &OF_CHILDREN[..1]));
-    let at = panic.or(request).or(killed).or(fatal).or(child)?;
+    let child_end =
+        server_events().find(|at| has(*at, &[CHILD_KILLED, CHILD_EXITED]) && !is_worker_exit(*at));
+    let shutdown = server_events().find(|at| has(*at, &["shutdown request"]));
+    let is_fatal = |at: &usize| messages[*at].level == "FATAL" && !has(*at, &SESSION_ERRORS);
+    let fatal = (0..child_end.unwrap_or(messages.len())).rfind(is_fatal);
+    let panic = messages.iter().position(|it| it.level == "PANIC");
+    let killed = child_end.filter(|at| has(*at, &[CHILD_KILLED]));
+    let at = panic.or(shutdown).or(killed).or(fatal).or(child_end)?;
     // The details of a killed process have its statement, which is not for every reader.
-    if all[at].0 == "LOG" {
-        return Some(all[at].1.clone());
+    if messages[at].level == "LOG" {
+        return Some(messages[at].text.clone());
     }
-    let before = all[..at].iter().rfind(|(level, _)| *level == "LOG");
+    // For these two errors, PostgreSQL logs the cause in the message before.
+    let before = messages[..at].iter().rfind(|it| it.level == "LOG");
     let cause = before.filter(|_| has(at, &["could not load", "could not create any"]) && at > 1);
-    let details = all[at + 1..].iter().take_while(|(level, _)| ["DETAIL", "HINT"].contains(level));
-    let lines = cause.into_iter().chain([&all[at]]).chain(details);
-    Some(Vec::from_iter(lines.map(|(_, text)| text.trim_end_matches('.'))).join("; "))
+    let details = messages[at + 1..].iter().take_while(|it| ["DETAIL", "HINT"].contains(&it.level));
+    let lines = cause.into_iter().chain([&messages[at]]).chain(details);
+    Some(Vec::from_iter(lines.map(|it| it.text.trim_end_matches('.'))).join("; "))
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! What the databases need from the computer: libraries, extensions and collations.
+//! Builds the queries for what the databases need from the operating system: libraries, extensions
+//! and collations. Replication does not carry these, so a periodic check looks for them before a
+//! standby is promoted. Each query returns JSON for the struct that builds it.
 //!
 //! No library is loaded for a check, because that would run its code.
 
@@ -12,8 +14,22 @@ const RECORDING_MAJOR: u32 = 15;
 /// The first version that searches `dynamic_library_path` for names that begin with `$libdir`.
 const SEARCHING_MAJOR: u32 = 18;
 
-/// A name, the version that the database has recorded, and the version on this computer.
-pub(crate) type Mismatch = (String, String, String);
+/// A collation or an extension whose version differs. The queries return it as a JSON array.
+#[derive(Deserialize)]
+#[serde(from = "(String, String, String)")]
+pub(crate) struct Mismatch {
+    pub(crate) name: String,
+    /// The version in the database's catalog.
+    pub(crate) recorded: String,
+    /// The version on this computer.
+    pub(crate) actual: String,
+}
+
+impl From<(String, String, String)> for Mismatch {
+    fn from((name, recorded, actual): (String, String, String)) -> Mismatch {
+        Mismatch { name, recorded, actual }
+    }
+}
 
 /// What one session can see of the whole server.
 #[derive(Default, Deserialize)]
@@ -23,11 +39,13 @@ pub(crate) struct ServerNeeds {
     pub(crate) collations: Vec<Mismatch>,
     pub(crate) libdir: String,
     sharedir: String,
+    /// The value of `max_replication_slots`.
     pub(crate) slots: usize,
     /// The WAL senders that other programs do not use.
     pub(crate) senders: usize,
-    /// See [`SIGNS`].
-    pub(crate) signs: String,
+    /// The value of [`FINGERPRINT`]. While it stays the same, the needs cannot have changed.
+    #[serde(rename = "signs")]
+    pub(crate) fingerprint: String,
 }
 
 /// What a session can see of its own database.
@@ -39,13 +57,15 @@ pub(crate) struct DatabaseNeeds {
     pub(crate) collations: Vec<Mismatch>,
 }
 
-/// Changes with each commit and each reload.
-pub(crate) const SIGNS: &str =
+/// An SQL expression whose value changes with each commit and each reload.
+pub(crate) const FINGERPRINT: &str =
     "concat(pg_current_snapshot(), pg_last_xact_replay_timestamp(), pg_conf_load_time())";
-/// A session in a template would delay `CREATE DATABASE`. The limit -2 marks a half dropped one.
+/// Selects the databases to check. A session in a template would delay `CREATE DATABASE`, and the
+/// limit -2 marks a half dropped database.
 const IN_USE: &str = "datallowconn AND NOT datistemplate AND datconnlimit <> -2";
 
-/// `rows` has a name and the two versions. `OFFSET` keeps the functions from running for others.
+/// An SQL array of each [`Mismatch`] in the query `rows`, which returns a name and two versions.
+/// `OFFSET` keeps the planner from calling the version functions for rows that `rows` filters out.
 fn mismatches(rows: &str) -> String {
     format!(
         "array(SELECT json_build_array(name, recorded, coalesce(actual, 'none'))
@@ -54,6 +74,7 @@ fn mismatches(rows: &str) -> String {
     )
 }
 
+/// A query for [`mismatches`] about the default collations of databases.
 fn database_collations(major: u32, name: &str, condition: &str) -> String {
     if major >= RECORDING_MAJOR {
         return format!(
@@ -71,13 +92,13 @@ fn database_collations(major: u32, name: &str, condition: &str) -> String {
 }
 
 impl ServerNeeds {
-    /// Makes the signs also change when a package adds or removes an extension or a locale.
-    pub(crate) fn with_signs_of_packages(mut self) -> ServerNeeds {
+    /// Makes the fingerprint also change when a package adds or removes an extension or a locale.
+    pub(crate) fn with_packages_in_fingerprint(mut self) -> ServerNeeds {
         let extensions = format!("{}/extension", self.sharedir);
         for path in [&extensions, "/usr/lib/locale", "/usr/lib/locale/locale-archive"] {
             let found = crate::files::metadata(path.as_ref());
             let changed = found.map(|it| it.map(|it| (it.ctime(), it.ctime_nsec())));
-            self.signs += &format!("{changed:?}");
+            self.fingerprint += &format!("{changed:?}");
         }
         self
     }
@@ -91,7 +112,7 @@ impl ServerNeeds {
                 (SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR') AS libdir,
                 current_setting('max_replication_slots')::int AS slots,
                 (SELECT setting FROM pg_config WHERE name = 'SHAREDIR') AS sharedir,
-                {SIGNS} AS signs,
+                {FINGERPRINT} AS signs,
                 (SELECT current_setting('max_wal_senders')::int - count(*) FROM pg_stat_replication
                   WHERE application_name <> 'pgraft') AS senders) server"
         )

@@ -1,5 +1,11 @@
-//! The files in a data directory that belong to one server: its configuration, its log, and all
-//! that its settings name. They are saved during a rewind or a copy.
+//! Saves a server's *own files* before a rewind or a base backup replaces them with the primary's,
+//! and puts them back afterwards. These files in the data directory are of two kinds:
+//!
+//! * The *usual* files are at its top, and have a suffix such as `.conf` or `.key`.
+//! * The *named* files are the log, and all other paths that the settings mention.
+//!
+//! A *fixed* folder belongs to another user and cannot be moved, so its files are rewritten in
+//! place.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -17,26 +23,29 @@ use crate::files;
 use crate::layout::{Layout, SHARED};
 use crate::options::Options;
 
-/// The ends of the names that are kept although no setting has them.
-const ENDS: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
+/// Files with these suffixes are saved even if no setting names them.
+const USUAL_SUFFIXES: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
 /// In the folder of the saved files: the list of the named ones, and their copies.
 const LIST: &str = "list";
 const NAMED: &str = "named";
 
-/// Any word of a setting can be a path, also in a command or in the setting of an extension.
+/// Collects the paths that the configuration mentions. Any word of a setting can be a path, also in
+/// a command or in the setting of an extension.
 struct PathFinder<'a> {
     pgdata: &'a Path,
-    read: BTreeSet<PathBuf>,
+    scanned: BTreeSet<PathBuf>,
+    /// The paths, relative to the data directory.
     found: BTreeSet<PathBuf>,
     result: Result<()>,
 }
 
 impl PathFinder<'_> {
-    fn file(&mut self, path: &Path) {
-        if !self.read.insert(resolved(path)) {
+    /// Scans a configuration file, or the usual files of a folder, with all that they include.
+    fn scan_file(&mut self, path: &Path) {
+        if !self.scanned.insert(resolved(path)) {
             return;
         }
-        self.note(path);
+        self.add_path(path);
         // PostgreSQL cannot use what this user must not read.
         if access(path, Access::READ_OK) == Err(Errno::ACCESS) {
             return;
@@ -47,14 +56,15 @@ impl PathFinder<'_> {
             Err(why) => return self.result = Err(why),
         };
         for name in names.iter().filter(|it| is_usual(it)) {
-            self.file(&path.join(name));
+            self.scan_file(&path.join(name));
         }
         for line in text.lines() {
-            self.line(line, path.parent().unwrap_or(path));
+            self.scan_line(line, path.parent().unwrap_or(path));
         }
     }
 
-    fn line(&mut self, line: &str, folder: &Path) {
+    /// Scans a setting, an option, or a line of `pg_hba.conf`, in which `@` includes a file.
+    fn scan_line(&mut self, line: &str, folder: &Path) {
         let line = line.trim().trim_start_matches("--");
         let Some((name, value)) = line.split_once([' ', '\t', '=', '\'']) else { return };
         let (name, value) = (name.to_lowercase(), value.trim_start_matches([' ', '\t', '=']));
@@ -64,25 +74,26 @@ impl PathFinder<'_> {
         let quoted = value.split(['\'', '"']).find(|text| !text.is_empty()).unwrap_or_default();
         let first = quoted.split(" #").next().unwrap_or_default().trim();
         if name.starts_with("include") {
-            self.file(&folder.join(first));
+            self.scan_file(&folder.join(first));
         } else if ["config", "hba", "ident"]
             .iter()
             .any(|it| name.replace('-', "_").ends_with(&format!("{it}_file")))
         {
-            self.file(&self.pgdata.join(first));
+            self.scan_file(&self.pgdata.join(first));
         }
         for word in value.split([' ', '\t', '\'', '"', '=', ',', ';', '<', '>']).chain([first]) {
             let path = self.pgdata.join(word.trim_start_matches("$PGDATA/"));
             match word.strip_prefix('@') {
-                Some(list) if !folder.join(list).is_dir() => self.file(&folder.join(list)),
-                _ if path.metadata().is_ok() => self.note(&path),
+                Some(list) if !folder.join(list).is_dir() => self.scan_file(&folder.join(list)),
+                _ if path.metadata().is_ok() => self.add_path(&path),
                 _ => {}
             }
         }
     }
 
-    /// Notes the links on the way, too.
-    fn note(&mut self, path: &Path) {
+    /// Adds a path and the links that lead to it, if they are in the data directory and are neither
+    /// pgraft's files nor part of the database.
+    fn add_path(&mut self, path: &Path) {
         let links = path.ancestors().filter(|above| above.is_symlink());
         let links = links.filter_map(|it| Some(resolved(it.parent()?).join(it.file_name()?)));
         for path in links.chain([resolved(path)]) {
@@ -98,20 +109,22 @@ impl PathFinder<'_> {
 }
 
 fn is_usual(name: &str) -> bool {
-    ENDS.iter().any(|end| name.ends_with(end))
+    USUAL_SUFFIXES.iter().any(|end| name.ends_with(end))
 }
 
-/// Paths in the data directory. An included file is listed even if it does not exist.
+/// The paths in the data directory that the configuration mentions. An included file is listed even
+/// if it does not exist.
 pub(super) fn mentioned(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> {
-    let mut search =
-        PathFinder { pgdata, read: BTreeSet::new(), found: BTreeSet::new(), result: Ok(()) };
-    search.file(pgdata);
-    search.note(&pgdata.join("log"));
-    options.iter().for_each(|option| search.line(&option.to_string_lossy(), pgdata));
-    search.result.map(|()| Vec::from_iter(search.found))
+    let mut finder =
+        PathFinder { pgdata, scanned: BTreeSet::new(), found: BTreeSet::new(), result: Ok(()) };
+    finder.scan_file(pgdata);
+    finder.add_path(&pgdata.join("log"));
+    options.iter().for_each(|option| finder.scan_line(&option.to_string_lossy(), pgdata));
+    finder.result.map(|()| Vec::from_iter(finder.found))
 }
 
-/// The outermost of these paths, without the usual files that exist.
+/// The named files: the outermost [`mentioned`] paths, without the usual files that exist, and
+/// without folders that contain a tablespace or the WAL.
 fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> {
     let links = Layout::of(pgdata, 0)?.links;
     let has_data = |it: &PathBuf| links.values().any(|folder| folder.starts_with(pgdata.join(it)));
@@ -140,7 +153,7 @@ pub(crate) fn saved(options: &Options) -> PathBuf {
 }
 
 /// Calls `visit` for each own file whose folder can be changed.
-fn each_file(options: &Options, visit: impl Fn(&Path) -> Result<()>) -> Result<()> {
+fn for_each_own_file(options: &Options, visit: impl Fn(&Path) -> Result<()>) -> Result<()> {
     let pgdata = &options.pgdata;
     let usual = files::names(pgdata)?.into_iter().filter(|it| is_usual(it)).map(PathBuf::from);
     let mut paths = Vec::from_iter(
@@ -159,7 +172,7 @@ fn each_file(options: &Options, visit: impl Fn(&Path) -> Result<()>) -> Result<(
 
 /// `pg_rewind` fails halfway at a file that it cannot write, so such files are replaced by copies.
 pub(crate) fn make_writable(options: &Options) -> Result<()> {
-    each_file(options, |path| match access(path, Access::WRITE_OK) {
+    for_each_own_file(options, |path| match access(path, Access::WRITE_OK) {
         Ok(()) => Ok(()),
         Err(_) => files::replace(path, |fresh| {
             files::copy_tree(path, fresh)?;
@@ -168,8 +181,9 @@ pub(crate) fn make_writable(options: &Options) -> Result<()> {
     })
 }
 
-/// PostgreSQL cannot use a file that we cannot read, but a rewind would delete it.
-fn rescue_unreadable(options: &Options, path: &Path) -> Result<()> {
+/// Moves an unreadable file out of the data directory. PostgreSQL cannot use it and it cannot be
+/// copied, but a rewind would delete it.
+fn move_if_unreadable(options: &Options, path: &Path) -> Result<()> {
     if access(path, Access::READ_OK).is_ok() {
         return Ok(());
     }
@@ -186,7 +200,8 @@ fn rescue_unreadable(options: &Options, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// In a fixed folder, a rewind can only have changed the content of files.
+/// Restores the content of the files in a fixed folder, where a rewind can have changed nothing
+/// else.
 fn put_in_place(copy: &Path, path: &Path) -> Result<()> {
     if files::is_folder(copy) {
         return files::names(copy)?
@@ -204,10 +219,11 @@ fn put_in_place(copy: &Path, path: &Path) -> Result<()> {
 }
 
 pub(crate) fn save(options: &Options, to: &Path) -> Result<()> {
-    each_file(options, |path| rescue_unreadable(options, path))?;
+    for_each_own_file(options, |path| move_if_unreadable(options, path))?;
     save_from(&options.pgdata, options, to)
 }
 
+/// Copies the own files of `pgdata` into the folder `to`, which appears only when it is complete.
 pub(crate) fn save_from(pgdata: &Path, options: &Options, to: &Path) -> Result<()> {
     files::replace(to, |fresh| {
         files::private_folder(fresh)?;
@@ -222,15 +238,16 @@ pub(crate) fn save_from(pgdata: &Path, options: &Options, to: &Path) -> Result<(
     })
 }
 
-/// Years of logs must not fill the disk of the node, and a file of root must not stop a rewind.
+/// Copies a file or a folder. A folder gets at most half of the free space, newest files first, so
+/// that years of logs do not fill the disk. Unreadable files are skipped, and stop no rewind.
 fn copy_newest(from: &Path, to: &Path) -> Result<()> {
-    let mut room = files::space(to)?.0 / 2;
+    let mut budget_bytes = files::space(to)?.0 / 2;
     if !from.is_symlink() && access(from, Access::READ_OK).is_err() {
         tracing::warn!("{} is unreadable, and is not saved", from.display());
         return Ok(());
     } else if !files::is_folder(from) {
         return files::copy_tree(from, to);
-    } else if files::size(from) <= room && files::copy_tree(from, to).is_ok() {
+    } else if files::size(from) <= budget_bytes && files::copy_tree(from, to).is_ok() {
         return Ok(());
     }
     files::remove(to).and_then(|()| files::private_folder(to))?;
@@ -240,8 +257,8 @@ fn copy_newest(from: &Path, to: &Path) -> Result<()> {
     });
     for name in names {
         let (path, bytes) = (from.join(&name), files::size(&from.join(&name)));
-        match bytes <= room && files::copy_tree(&path, &to.join(name)).is_ok() {
-            true => room -= bytes,
+        match bytes <= budget_bytes && files::copy_tree(&path, &to.join(name)).is_ok() {
+            true => budget_bytes -= bytes,
             false => {
                 tracing::warn!("{} is too large or unreadable, and is not kept", path.display())
             }
@@ -250,6 +267,7 @@ fn copy_newest(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Restores the saved files. A named path that this server did not have is removed.
 pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
     let remedy = "remove it, and put back the files in the folder `named` beside it by hand";
     let list: Option<Vec<PathBuf>> = never_fatal(files::load(&saved.join(LIST), remedy))?;

@@ -1,4 +1,6 @@
-//! Calls pgBackRest as `restore_command` does, but for other commands and other folders.
+//! Builds pgBackRest commands, such as `info` and `restore`, from the operator's `restore_command`.
+//! They reuse its program and its options for the repository, so pgraft needs no settings for
+//! these.
 
 use std::path::Path;
 
@@ -8,33 +10,39 @@ use super::programs::Programs;
 
 /// The beginnings of the options that say where the repository is. Each other option belongs to
 /// `archive-get` or to the running server, and pgBackRest refuses one that a command does not use.
-const OPTIONS: [&str; 6] = ["config", "stanza", "repo", "cmd-ssh", "io-timeout", "lock-path"];
+const REPOSITORY_OPTIONS: [&str; 6] =
+    ["config", "stanza", "repo", "cmd-ssh", "io-timeout", "lock-path"];
 
-/// `None` unless `setting`, the value of `restore_command`, is a plain call of pgBackRest.
+/// The command for the data directory `pgdata`; `None` unless `restore_command` is a plain call of
+/// pgBackRest.
 pub(crate) fn command(
     programs: &Programs,
-    setting: &str,
-    name: &str,
+    restore_command: &str,
+    subcommand: &str,
     pgdata: &Path,
 ) -> Option<Command> {
-    let mut command = programs.shell(&format!("{} \"$@\"", call(setting, name)?), pgdata);
-    command.args(["sh", "--log-level-console=off", "--log-level-stderr=warn", name]);
+    let mut command = programs
+        .shell(&format!("{} \"$@\"", program_and_options(restore_command, subcommand)?), pgdata);
+    command.args(["sh", "--log-level-console=off", "--log-level-stderr=warn", subcommand]);
     command.env("PGBACKREST_PG1_PATH", pgdata);
     Some(command)
 }
 
-/// The program and its options, with their quotes. A value can be a word of its own.
-fn call(setting: &str, name: &str) -> Option<String> {
-    let words = words(setting)?;
+/// The words up to the program, and the options to reuse, with their quotes. A value that is a word
+/// of its own is kept if its option is.
+fn program_and_options(restore_command: &str, subcommand: &str) -> Option<String> {
+    let words = words(restore_command)?;
     let is_program = |word: &&str| word.contains("pgbackrest") && !word.contains('=');
-    let end = words.iter().position(is_program).filter(|_| setting.contains("archive-get"))?;
-    let (mut kept, mut is_kept) = (words[..=end].to_vec(), true);
+    let end =
+        words.iter().position(is_program).filter(|_| restore_command.contains("archive-get"))?;
+    let mut kept = words[..=end].to_vec();
+    let mut is_kept = true;
     for word in &words[end + 1..] {
         let bare = word.trim_matches(['"', '\'']);
         if let Some(option) = bare.strip_prefix("--") {
             let option = option.trim_start_matches("no-").trim_start_matches("reset-");
-            is_kept = OPTIONS.iter().any(|it| option.starts_with(it))
-                || (option.starts_with("pg-version-force") && name != "info");
+            is_kept = REPOSITORY_OPTIONS.iter().any(|it| option.starts_with(it))
+                || (option.starts_with("pg-version-force") && subcommand != "info");
         } else if bare == "archive-get" || bare.ends_with("%f") || bare.ends_with("%p") {
             is_kept = false;
         }
@@ -45,7 +53,10 @@ fn call(setting: &str, name: &str) -> Option<String> {
 
 /// Splits a line as the shell does. Returns `None` if the line has several commands.
 fn words(line: &str) -> Option<Vec<&str>> {
-    let (mut words, mut start, mut quote, mut previous) = (Vec::new(), 0, None, ' ');
+    let mut words = Vec::new();
+    let mut start = 0;
+    let mut quote = None;
+    let mut previous = ' ';
     for (at, letter) in line.char_indices() {
         let before = std::mem::replace(&mut previous, letter);
         match (quote, letter) {
@@ -67,7 +78,7 @@ mod tests {
 
     #[test]
     fn only_the_options_for_the_repository_are_kept_however_they_are_typed() {
-        for (setting, expected) in [
+        for (restore_command, expected) in [
             ("pgbackrest --stanza=a archive-get %f \"%p\"", "pgbackrest --stanza=a"),
             ("pgbackrest --pg1-path /a --stanza  a archive-get %f %p", "pgbackrest --stanza a"),
             ("pgbackrest archive-get --repo 2 %f --log-level-file off %p", "pgbackrest --repo 2"),
@@ -79,10 +90,16 @@ mod tests {
             ),
             (r"pgbackrest --config=/a\ 5%% archive-get %f %p", r"pgbackrest --config=/a\ 5%"),
         ] {
-            assert_eq!(call(setting, "info").as_deref(), Some(expected), "{setting}");
+            assert_eq!(
+                program_and_options(restore_command, "info").as_deref(),
+                Some(expected),
+                "{restore_command}"
+            );
         }
-        for setting in ["cp /pgbackrest/%f %p", "pgbackrest archive-get %f %p || cp /a/%f %p"] {
-            assert_eq!(call(setting, "info"), None, "{setting}");
+        for restore_command in
+            ["cp /pgbackrest/%f %p", "pgbackrest archive-get %f %p || cp /a/%f %p"]
+        {
+            assert_eq!(program_and_options(restore_command, "info"), None, "{restore_command}");
         }
     }
 }

@@ -1,7 +1,11 @@
-//! Makes the configuration files load the extension, which refuses a start without `pgraft run`.
+//! Adds pgraft to `shared_preload_libraries` in the configuration files. The extension is then also
+//! loaded at a start without `pgraft run`, and can refuse that start.
 //!
-//! Our line overrules the operator's. So it remembers the list from which it was made, and is made
-//! again when that has changed. Libraries that the operator has added to our line stay.
+//! *Our line* is appended to the file, and so overrules the operator's line. Its comment records
+//! the operator's list, and it is written again when that list has changed. Libraries that the
+//! operator has added to our line stay. For example:
+//!
+//! `shared_preload_libraries = 'a, pgraft' # from a # added by pgraft run`
 
 use std::fs;
 use std::path::Path;
@@ -13,14 +17,18 @@ use crate::error::{AtPath, Result};
 use crate::files;
 use crate::scope::run_blocking;
 
-const END: &str = " # added by pgraft run";
+const OUR_SUFFIX: &str = " # added by pgraft run";
 const FROM: &str = " # from ";
 
-/// The text without our lines, and the last of these without its end.
-fn split(text: &[u8]) -> (Vec<u8>, Option<String>) {
+/// Returns the text without our lines, and the last of these without [`OUR_SUFFIX`].
+fn split_off_our_line(text: &[u8]) -> (Vec<u8>, Option<String>) {
     let (mut rest, mut ours) = (Vec::new(), None);
     for line in text.split_inclusive(|byte| *byte == b'\n') {
-        match line.trim_ascii().strip_suffix(END.as_bytes()).filter(|it| !it.starts_with(b"#")) {
+        match line
+            .trim_ascii()
+            .strip_suffix(OUR_SUFFIX.as_bytes())
+            .filter(|it| !it.starts_with(b"#"))
+        {
             Some(line) => ours = Some(String::from_utf8_lossy(line).into_owned()),
             None => rest.extend(line),
         }
@@ -28,13 +36,14 @@ fn split(text: &[u8]) -> (Vec<u8>, Option<String>) {
     (rest, ours)
 }
 
-async fn write(path: &Path, libraries: &str, from: &str) -> Result<()> {
+/// Replaces our line by one that loads `libraries` and pgraft. `from` is the operator's list.
+async fn write_our_line(path: &Path, libraries: &str, from: &str) -> Result<()> {
     let wanted = with_pgraft(libraries).replace('\\', "\\\\").replace('\'', "''");
     let from = if from.is_empty() { String::new() } else { format!("{FROM}{from}") };
     // The file can be read-only, or a mount point in a container.
     let writable = fs::File::options().append(true).open(path);
-    let (rest, _) = split(&writable.at(path).and_then(|_| files::required(path))?);
-    let line = format!("\n{PRELOAD} = '{wanted}'{from}{END}\n");
+    let (rest, _) = split_off_our_line(&writable.at(path).and_then(|_| files::required(path))?);
+    let line = format!("\n{PRELOAD} = '{wanted}'{from}{OUR_SUFFIX}\n");
     let text = [rest.strip_suffix(b"\n").unwrap_or(&rest), line.as_bytes()].concat();
     let path = path.to_owned();
     run_blocking(move || files::write(&path, text)).await
@@ -49,35 +58,40 @@ fn merged(new: &str, old: &str, effective: &str) -> String {
 
 /// Lets a change of the operator's own line take effect.
 pub(crate) async fn refresh(programs: &Programs, pgdata: &Path) -> Result<()> {
-    let (path, without) = (pgdata.join("postgresql.conf"), pgdata.join("pgraft.settings"));
-    let (rest, Some(ours)) = split(&files::read(&path)?.unwrap_or_default()) else { return Ok(()) };
-    let file = without.clone();
+    let (path, file_without_ours) =
+        (pgdata.join("postgresql.conf"), pgdata.join("pgraft.settings"));
+    let (rest, Some(ours)) = split_off_our_line(&files::read(&path)?.unwrap_or_default()) else {
+        return Ok(());
+    };
+    let file = file_without_ours.clone();
     run_blocking(move || files::remove(&file).and_then(|()| files::append(&file, &rest))).await?;
-    let option = [format!("--config_file={}", without.display()).into()];
+    let option = [format!("--config_file={}", file_without_ours.display()).into()];
     let new = output(&mut show(programs, pgdata, &option, PRELOAD)).await;
-    run_blocking(move || files::remove(&without)).await?;
-    let (new, old) = (new?, ours.split_once(FROM).map_or("", |(_, old)| old));
+    run_blocking(move || files::remove(&file_without_ours)).await?;
+    let new = new?;
+    let old = ours.split_once(FROM).map_or("", |(_, old)| old);
     if new == old {
         return Ok(());
     }
     let effective = output(&mut show(programs, pgdata, &[], PRELOAD)).await?;
-    write(&path, &merged(&new, old, &effective), &new).await
+    write_our_line(&path, &merged(&new, old, &effective), &new).await
 }
 
-/// Adds our line, unless the extension is loaded without it.
+/// Adds our line, unless the extension is loaded without it. If the line cannot be written to
+/// `postgresql.conf`, or has no effect there, it goes into `postgresql.auto.conf`.
 pub(crate) async fn add(programs: &Programs, pgdata: &Path) -> Result<()> {
     let mut result = Ok(());
     for name in ["postgresql.conf", "postgresql.auto.conf"] {
-        let said = ask(&mut show(programs, pgdata, &[], PRELOAD)).await?;
-        let list = String::from_utf8_lossy(&said.stdout).trim_end().to_owned();
-        // It fails if the files are in another folder. They then belong to the operator.
-        if !said.status.success() || with_pgraft(&list) == list.trim() {
+        let answer = ask(&mut show(programs, pgdata, &[], PRELOAD)).await?;
+        let list = String::from_utf8_lossy(&answer.stdout).trim_end().to_owned();
+        // `postgres -C` fails if the files are outside of the data directory. Those are not edited.
+        if !answer.status.success() || with_pgraft(&list) == list.trim() {
             break;
         }
         if let Err(why) = &result {
             tracing::warn!("adding pgraft to {PRELOAD} has failed: {why}; trying {name}");
         }
-        result = write(&pgdata.join(name), &list, &list).await;
+        result = write_our_line(&pgdata.join(name), &list, &list).await;
     }
     result
 }

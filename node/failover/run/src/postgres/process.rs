@@ -1,4 +1,7 @@
-//! A running PostgreSQL server: its process, and the worker that reports on its WAL.
+//! Starts, signals and stops the postmaster, and finds out why it has exited.
+//!
+//! It also asks the extension's background worker how far the WAL is replayed. This uses an
+//! inherited socket instead of SQL, so it works while PostgreSQL takes no connections.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -34,14 +37,15 @@ pub(crate) struct Process {
     /// The Unix socket on which only this user can connect.
     pub(crate) socket: PathBuf,
     pgdata: PathBuf,
-    /// The end of its standard error. It is closed when nothing more can come.
-    messages: watch::Receiver<Vec<u8>>,
+    /// The last bytes of its standard error. The channel closes with the pipe.
+    stderr_tail: watch::Receiver<Vec<u8>>,
     child: RefCell<Child>,
     worker: Mutex<UnixDatagram>,
 }
 
 impl Process {
-    /// Starts the server. With `memory`, it has a fence.
+    /// Starts the server. `memory` has the *fence*: shared memory that tells the extension whether
+    /// it may serve clients. The server inherits it together with the worker's socket.
     #[expect(unsafe_code, reason = "std cannot let a child inherit a file descriptor")]
     pub(crate) async fn start(
         mut command: Command,
@@ -66,11 +70,11 @@ impl Process {
         }
         let mut child = spawn(command.stderr(Stdio::piped()), libc::SIGQUIT)?;
         let pipe = child.stderr.take().expect("it is piped").into_owned_fd()?.into();
-        let (sender, messages) = watch::channel(Vec::new());
-        std::thread::Builder::new().spawn(move || pass_on(pipe, &sender))?;
+        let (sender, stderr_tail) = watch::channel(Vec::new());
+        std::thread::Builder::new().spawn(move || forward_stderr(pipe, &sender))?;
         let pid = child.id().expect("nobody has waited for it");
         let (child, worker) = (RefCell::new(child), Mutex::new(ours));
-        Ok(Process { pid, socket, pgdata, messages, child, worker })
+        Ok(Process { pid, socket, pgdata, stderr_tail, child, worker })
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -87,21 +91,23 @@ impl Process {
         }
     }
 
-    /// Waits for the end of the process, and returns its own words about the cause.
+    /// Waits for the end of the process, and returns the cause from its log.
     pub(crate) async fn exit_reason(&self) -> String {
-        let end = loop {
+        let status = loop {
             match self.exit_status() {
-                Some(end) => break end,
+                Some(status) => break status,
                 None => sleep_until(rhythm::next(WATCH_POLL)).await,
             }
         };
         // It has had no time for a message, so the last error in its log is that of a session.
-        if end.contains("SIGKILL") {
-            return format!("PostgreSQL has been killed ({end})");
+        if status.contains("SIGKILL") {
+            return format!("PostgreSQL has been killed ({status})");
         }
-        let (mut messages, pgdata) = (self.messages.clone(), self.pgdata.clone());
-        let _a_child_has_the_pipe = timeout(WATCH_POLL, messages.wait_for(|_| false)).await.is_ok();
-        let mut log = String::from_utf8_lossy(&messages.borrow()).into_owned();
+        let (mut stderr_tail, pgdata) = (self.stderr_tail.clone(), self.pgdata.clone());
+        // Wait briefly for the pipe to close; a surviving child can keep it open.
+        let _a_child_has_the_pipe =
+            timeout(WATCH_POLL, stderr_tail.wait_for(|_| false)).await.is_ok();
+        let mut log = String::from_utf8_lossy(&stderr_tail.borrow()).into_owned();
         // The postmaster removes the list of the log files before it starts a collector.
         if exit_reason::first_error(&log).is_none() {
             sleep(WATCH_POLL).await;
@@ -110,31 +116,36 @@ impl Process {
             log += &collected.await.ok().flatten().unwrap_or_default();
         }
         // In another language, the levels of the messages are not recognised.
-        let last =
+        let last_lines =
             || Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(3))).join("; ");
-        let why = exit_reason::first_error(&log).or_else(|| (!log.contains("LOG")).then(last));
-        format!("{} (PostgreSQL has ended, {end})", why.as_deref().unwrap_or("see the log"))
+        let why =
+            exit_reason::first_error(&log).or_else(|| (!log.contains("LOG")).then(last_lines));
+        format!("{} (PostgreSQL has ended, {status})", why.as_deref().unwrap_or("see the log"))
     }
 
-    /// Stops the server. A way that makes no progress for too long is followed by a harder one.
-    pub(crate) async fn stop(&self, how: StopMode, on_progress: impl Fn()) {
-        let first = if how == StopMode::Patient { 3_600 } else { 60 };
-        let ways = [(Signal::INT, first), (Signal::QUIT, 10), (Signal::KILL, u32::MAX)];
+    /// Stops the server with a fast shutdown, then an immediate one, then SIGKILL. Each has a limit
+    /// in seconds. That of the fast shutdown begins again whenever PostgreSQL writes data.
+    pub(crate) async fn stop(&self, mode: StopMode, on_progress: impl Fn()) {
+        let fast_limit_seconds = if mode == StopMode::Patient { 3_600 } else { 60 };
+        let escalation =
+            [(Signal::INT, fast_limit_seconds), (Signal::QUIT, 10), (Signal::KILL, u32::MAX)];
         let ended = async || {
             while self.exit_status().is_none() {
                 sleep(END_POLL).await;
             }
         };
-        for (signal, limit) in ways.into_iter().skip(usize::from(how == StopMode::Immediate)) {
+        for (signal, limit) in escalation.into_iter().skip(usize::from(mode == StopMode::Immediate))
+        {
             self.signal(signal);
-            let (mut seconds, mut written) = (0, None);
-            while seconds < limit {
+            let mut idle_seconds = 0;
+            let mut written = None;
+            while idle_seconds < limit {
                 if timeout(Duration::from_secs(1), ended()).await.is_ok() {
                     return;
                 }
-                seconds += 1;
+                idle_seconds += 1;
                 if signal == Signal::INT && process_tree::is_writing(self.pid, &mut written) {
-                    seconds = 0;
+                    idle_seconds = 0;
                     on_progress();
                 }
             }
@@ -142,7 +153,8 @@ impl Process {
         }
     }
 
-    /// Asks the worker, and waits for its answer without a limit.
+    /// Asks the worker about the WAL, and waits without a limit. `resume` first ends a pause of the
+    /// replay. If PostgreSQL has exited, the error says why.
     pub(crate) async fn wal_report(&self, resume: bool) -> Result<WalReport> {
         match self.ask_worker(resume).await {
             Err(why) => {
@@ -170,7 +182,8 @@ impl Process {
     }
 }
 
-fn pass_on(pipe: File, tail: &watch::Sender<Vec<u8>>) {
+/// Copies the server's standard error to ours, and keeps its last bytes in `tail`.
+fn forward_stderr(pipe: File, tail: &watch::Sender<Vec<u8>>) {
     let (mut pipe, mut line) = (BufReader::new(pipe), Vec::new());
     while pipe.read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
         let _nobody_reads = std::io::stderr().write_all(&line);

@@ -1,4 +1,5 @@
-//! Finds the processes of a PostgreSQL server in `/proc`.
+//! Observes the processes of a PostgreSQL server through `/proc` and `postmaster.pid`, without a
+//! connection. It also kills processes that have outlived their postmaster.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,8 +12,11 @@ use tokio::time::sleep;
 use crate::error::{Result, fatal};
 
 /// How long the server of a killed `pgraft run` may take to end.
-const END_OF_EARLIER: Duration = Duration::from_secs(3);
+const EXIT_LIMIT: Duration = Duration::from_secs(3);
 const PAGE_BYTES: u64 = 8 << 10;
+/// PostgreSQL's `LOCK_FILE_LINE_PID` and `LOCK_FILE_LINE_PM_STATUS`, counted from 0.
+const PID_LINE: usize = 0;
+const STATUS_LINE: usize = 7;
 
 /// A line of `postmaster.pid`, counted from 0.
 fn pid_file_line(pgdata: &Path, line: usize) -> Option<String> {
@@ -22,12 +26,12 @@ fn pid_file_line(pgdata: &Path, line: usize) -> Option<String> {
 
 /// Whether the server of this data directory says that it takes connections.
 pub(crate) fn is_ready(pgdata: &Path) -> bool {
-    pid_file_line(pgdata, 7).as_deref() == Some("ready")
+    pid_file_line(pgdata, STATUS_LINE).as_deref() == Some("ready")
 }
 
-/// Whether it has begun a shutdown.
+/// Whether the server of this data directory has begun a shutdown.
 pub(crate) fn is_stopping(pgdata: &Path) -> bool {
-    pid_file_line(pgdata, 7).as_deref() == Some("stopping")
+    pid_file_line(pgdata, STATUS_LINE).as_deref() == Some("stopping")
 }
 
 fn is_postgres(pid: i64) -> bool {
@@ -36,7 +40,7 @@ fn is_postgres(pid: i64) -> bool {
 
 /// The id of a server that runs in this data directory.
 pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
-    let pid: u32 = pid_file_line(pgdata, 0)?.trim_start_matches('-').parse().ok()?;
+    let pid: u32 = pid_file_line(pgdata, PID_LINE)?.trim_start_matches('-').parse().ok()?;
     // The id can belong to another process by now, and the file can be a copy.
     let its_folder = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
     (its_folder == fs::canonicalize(pgdata).ok()? && is_postgres(pid.into())).then_some(pid)
@@ -46,7 +50,7 @@ pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
 pub(crate) fn is_replaced(pid: u32) -> bool {
     let version = |path: &Path| fs::metadata(path).ok().map(|it| (it.len(), it.mtime()));
     let running = format!("/proc/{pid}/exe");
-    // Linux adds a word to the name of a file that was removed.
+    // Linux appends " (deleted)" to the name of a removed file, which then has no metadata.
     fs::read_link(&running).is_ok_and(|name| version(&name) != version(running.as_ref()))
 }
 
@@ -66,7 +70,7 @@ pub(crate) fn parent_of(pid: i32) -> Option<u32> {
 }
 
 /// The processes that a postmaster has started, with their titles.
-fn titled() -> impl Iterator<Item = (i32, String)> {
+fn titled_processes() -> impl Iterator<Item = (i32, String)> {
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
         // To read the title of a foreign process can hang.
         let pid = entry
@@ -83,7 +87,7 @@ fn titled() -> impl Iterator<Item = (i32, String)> {
 /// The children of a postmaster whose titles begin with this word, after `cluster_name`.
 pub(crate) fn children(postmaster: u32, kind: &str) -> Vec<i32> {
     let is_kind = |text: &str| text.split([' ', '\0']).next() == Some(kind);
-    let found = titled().filter(|(_, title)| title.split(": ").any(is_kind));
+    let found = titled_processes().filter(|(_, title)| title.split(": ").any(is_kind));
     found.map(|(pid, _)| pid).filter(|pid| parent_of(*pid) == Some(postmaster)).collect()
 }
 
@@ -95,11 +99,12 @@ pub(crate) fn is_writing(postmaster: u32, written: &mut Option<u64>) -> bool {
     let bytes = |pid: &i32| -> Option<u64> {
         read(*pid, "io").lines().find_map(|it| it.strip_prefix("wchar: "))?.parse().ok()
     };
-    let waits =
+    let waits_for_disk =
         |pid: &i32| read(*pid, "stat").rsplit_once(") ").is_some_and(|it| it.1.starts_with('D'));
     let now = pids.iter().filter_map(bytes).sum();
     // A line in the log is no progress.
-    written.replace(now).is_some_and(|before| now >= before + PAGE_BYTES) || pids.iter().any(waits)
+    written.replace(now).is_some_and(|before| now >= before + PAGE_BYTES)
+        || pids.iter().any(waits_for_disk)
 }
 
 /// Whether the process that replays the WAL has a child.
@@ -116,28 +121,34 @@ pub(crate) fn signal(pid: i32, signal: Signal) {
 
 /// Kills the processes that have outlived their postmaster, because a busy one does not notice its
 /// end, and prevents the next start. Returns whether there were any.
-fn end_orphans(pgdata: &Path) -> bool {
+fn kill_orphans(pgdata: &Path) -> bool {
     let identity = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
     let Some(own) = identity(pgdata) else { return false };
     let is_here =
         |pid: i64| is_postgres(pid) && identity(format!("/proc/{pid}/cwd").as_ref()) == Some(own);
     let is_orphan =
         |pid: &i32| is_here((*pid).into()) && parent_of(*pid).is_some_and(|it| !is_here(it.into()));
-    titled().map(|(pid, _)| pid).filter(is_orphan).inspect(|it| signal(*it, Signal::KILL)).count()
+    titled_processes()
+        .map(|(pid, _)| pid)
+        .filter(is_orphan)
+        .inspect(|it| signal(*it, Signal::KILL))
+        .count()
         > 0
 }
 
+/// Waits briefly for an earlier postmaster to exit, and kills its orphans. It is a fatal error if
+/// the postmaster keeps running.
 pub(crate) async fn wait_until_unused(pgdata: &Path) -> Result<()> {
     let began = tokio::time::Instant::now();
     while let Some(pid) = running_in(pgdata) {
-        if began.elapsed() > END_OF_EARLIER {
+        if began.elapsed() > EXIT_LIMIT {
             let pgdata = pgdata.display();
             return fatal(format!("PostgreSQL runs in {pgdata} as process {pid}; stop it first"));
         }
-        sleep(END_OF_EARLIER / 60).await;
+        sleep(EXIT_LIMIT / 60).await;
     }
-    while end_orphans(pgdata) && began.elapsed() < END_OF_EARLIER * 2 {
-        sleep(END_OF_EARLIER / 60).await;
+    while kill_orphans(pgdata) && began.elapsed() < EXIT_LIMIT * 2 {
+        sleep(EXIT_LIMIT / 60).await;
     }
     Ok(())
 }

@@ -1,4 +1,6 @@
-//! Prepares a data directory that comes from a backup.
+//! Prepares a data directory that comes from a backup: removes pgraft's files of the original
+//! server, and disables leftover recovery targets. It also refuses to bootstrap a cluster from a
+//! point-in-time recovery that is not finished.
 
 use std::path::Path;
 
@@ -11,8 +13,9 @@ use crate::error::{Result, fatal};
 use crate::files;
 use crate::options::Options;
 
-/// Removes the files that describe the server of a backup. This must precede the first start, which
-/// renames the label. The marker is only ever replaced, because a rewind leaves a label, too.
+/// Removes pgraft's state files from a restored backup. This must precede the first start, which
+/// renames `backup_label`. The marker, which says whose directory this is, stays: a rewind of the
+/// server's own directory leaves a `backup_label`, too.
 pub(crate) fn clean_backup(folder: &Path) -> Result<()> {
     if !files::exists(&folder.join("backup_label"))? {
         return Ok(());
@@ -21,8 +24,8 @@ pub(crate) fn clean_backup(folder: &Path) -> Result<()> {
     names.try_for_each(|name| files::remove(&folder.join(name)))
 }
 
-/// Makes comments of the targets that a backup tool has left. The cluster overrules them, but each
-/// backup would inherit them, and its recovery would stop early.
+/// Comments out the recovery targets that a backup tool has left. `pgraft run` overrules them, but
+/// each backup would inherit them, and its recovery would stop early.
 pub(crate) fn forget_targets(pgdata: &Path) -> Result<()> {
     let file = pgdata.join("postgresql.auto.conf");
     let old = files::read(&file)?.unwrap_or_default();
@@ -48,7 +51,7 @@ fn without_targets(text: &[u8]) -> Vec<u8> {
 /// Refuses a recovery that the operator has not finished. `pgraft run` replays all WAL in `pg_wal`
 /// and no other, so it would pass a target, or stop before the end of the archive.
 pub(crate) async fn check_finished(programs: &Programs, options: &Options) -> Result<()> {
-    let Some(sign) = unfinished(programs, options).await? else { return Ok(()) };
+    let Some(sign) = evidence_of_recovery(programs, options).await? else { return Ok(()) };
     fatal(format!(
         "{} has {sign}, so its recovery is not finished, and a new cluster could get other data \
          than you have asked for; start it with pg_ctl, and when it has the right data and is \
@@ -58,7 +61,8 @@ pub(crate) async fn check_finished(programs: &Programs, options: &Options) -> Re
     ))
 }
 
-async fn unfinished(programs: &Programs, options: &Options) -> Result<Option<String>> {
+/// Names the file and the setting that show an unfinished recovery. A plain standby has none.
+async fn evidence_of_recovery(programs: &Programs, options: &Options) -> Result<Option<String>> {
     let has = |name| files::exists(&options.pgdata.join(name));
     if has("recovery.signal")? {
         return Ok(Some("the file recovery.signal".to_owned()));

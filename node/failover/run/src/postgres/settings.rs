@@ -1,5 +1,6 @@
-//! The settings that `pgraft run` gives PostgreSQL. They are on the command line, after those of
-//! the operator, so neither a configuration file nor `ALTER SYSTEM` can change them.
+//! Reads the operator's settings with `postgres -C`, and derives those that `pgraft run` gives
+//! PostgreSQL at a start. These are on the command line, after the operator's options, so neither a
+//! configuration file nor `ALTER SYSTEM` can change them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,6 +16,7 @@ use crate::{files, scope};
 
 pub(crate) const PRELOAD: &str = "shared_preload_libraries";
 
+/// The settings that have the same value on every server, whatever the operator has configured.
 pub(crate) const FIXED: [(&str, &str); 14] = [
     // Every start must be a start as a standby.
     ("restart_after_crash", "off"),
@@ -35,8 +37,8 @@ pub(crate) const FIXED: [(&str, &str); 14] = [
     ("data_sync_retry", "off"),
 ];
 
-/// A standby needs at least the primary's values: the setting, its label in `pg_controldata`, and
-/// our own minimum.
+/// The limits that pgraft may raise: the setting, its label in `pg_controldata`, and pgraft's own
+/// minimum. A hot standby needs at least the primary's value, which is under that label.
 pub(crate) const AT_LEAST: [(&str, &str, u64); 6] = [
     ("max_connections", "max_connections setting", 0),
     ("max_worker_processes", "max_worker_processes setting", 4),
@@ -46,9 +48,10 @@ pub(crate) const AT_LEAST: [(&str, &str, u64); 6] = [
     ("max_replication_slots", "", 20),
 ];
 
-const DELAYS: [&str; 2] = ["max_standby_streaming_delay", "max_standby_archive_delay"];
+const STANDBY_DELAYS: [&str; 2] = ["max_standby_streaming_delay", "max_standby_archive_delay"];
 
-const OTHERS: [&str; 12] = [
+/// The remaining settings that [`ConfiguredSettings`] reads.
+const OTHER_NAMES: [&str; 12] = [
     "cluster_name",
     "config_file",
     "fsync",
@@ -67,30 +70,34 @@ const OTHERS: [&str; 12] = [
 #[derive(Clone)]
 pub(crate) struct ConfiguredSettings {
     values: BTreeMap<&'static str, String>,
-    /// The settings to which the operator has given their default.
-    chosen: Vec<&'static str>,
+    /// The settings that the operator has explicitly set to their default. They are not replaced.
+    explicit_defaults: Vec<&'static str>,
     major: u32,
 }
 
 impl ConfiguredSettings {
-    /// Without a data directory, only the operator's options are checked.
+    /// Reads the files and the operator's options; without a data directory, only the options.
     pub(crate) async fn read(programs: &Programs, options: &Options) -> Result<ConfiguredSettings> {
-        let names = AT_LEAST.map(|(name, ..)| name).into_iter().chain(DELAYS).chain(OTHERS);
-        let mut asked = tokio::task::JoinSet::new();
+        let names =
+            AT_LEAST.map(|(name, ..)| name).into_iter().chain(STANDBY_DELAYS).chain(OTHER_NAMES);
+        let mut reads = tokio::task::JoinSet::new();
         for name in names {
             let mut command = show(programs, &options.pgdata, &options.postgres_options, name);
             let value = async move { output(&mut command).await.map(|value| (name, value)) };
-            asked.spawn(scope::inherit(value));
+            reads.spawn(scope::inherit(value));
         }
-        let values: Result<_> = asked.join_all().await.into_iter().collect();
-        let mut configured =
-            ConfiguredSettings { values: values?, chosen: vec![], major: programs.major() };
+        let values: Result<_> = reads.join_all().await.into_iter().collect();
+        let mut configured = ConfiguredSettings {
+            values: values?,
+            explicit_defaults: vec![],
+            major: programs.major(),
+        };
         for (name, default) in defaults::REPLACED {
             let command = show(programs, &options.pgdata, &options.postgres_options, name);
             if configured.get(name) == default
                 && defaults::is_chosen(name, command, configured.get("config_file")).await?
             {
-                configured.chosen.push(name);
+                configured.explicit_defaults.push(name);
             }
         }
         if configured.get("fsync") == "off" {
@@ -102,6 +109,7 @@ impl ConfiguredSettings {
         Ok(configured)
     }
 
+    /// The value of a setting. Panics unless it is one of those that [`Self::read`] reads.
     pub(crate) fn get(&self, name: &str) -> &str {
         &self.values[name]
     }
@@ -111,7 +119,8 @@ impl ConfiguredSettings {
         self.get("wal_level") == "logical" && self.major >= logical::FIRST_MAJOR
     }
 
-    /// The limits for a start: as a standby with this data directory, or as the primary.
+    /// The values of [`AT_LEAST`] for a start: as a standby with this `control` file, or else as
+    /// the primary.
     pub(crate) fn limits(&self, control: Option<&ControlData>) -> [(&'static str, u64); 6] {
         // Without queries, a standby can have lower values.
         let control = control.filter(|_| self.get("hot_standby") != "off");
@@ -132,7 +141,7 @@ impl ConfiguredSettings {
         self.get("archive_mode") == "on"
     }
 
-    fn attached(&self, options: &Options) -> Vec<(&'static str, String)> {
+    fn for_extension(&self, options: &Options) -> Vec<(&'static str, String)> {
         let socket = options.data_dir.join(pgraft_client::socket::NAME);
         vec![
             (PRELOAD, with_pgraft(self.get(PRELOAD))),
@@ -142,36 +151,40 @@ impl ConfiguredSettings {
         ]
     }
 
-    /// What a start needs, but for the names of the gate.
+    /// The settings for a start in the cluster, except the limits and those that connect PostgreSQL
+    /// to pgraft's replication proxy.
     pub(crate) fn for_cluster(
         &self,
         options: &Options,
         segment_bytes: u64,
     ) -> Result<Vec<(&'static str, String)>> {
-        let mut all = self.attached(options);
+        let mut all = self.for_extension(options);
         all.extend(FIXED.map(|(name, value)| (name, value.to_owned())));
         let for_slots = logical::SETTINGS.into_iter().filter(|_| self.moves_slots());
         all.extend(for_slots.map(|(name, value)| (name, value.to_owned())));
         let (_, disk_bytes) = files::space(&options.pgdata.join("pg_wal"))?;
-        let mut instead_of = |name: &'static str, unwanted: &[&str], value: String| {
-            let replaces = unwanted.contains(&self.get(name)) && !self.chosen.contains(&name);
+        let mut replace_value = |name: &'static str, unwanted: &[&str], value: String| {
+            let replaces =
+                unwanted.contains(&self.get(name)) && !self.explicit_defaults.contains(&name);
             all.extend(replaces.then_some((name, value)));
         };
-        instead_of("wal_level", &["minimal"], "replica".to_owned());
+        replace_value("wal_level", &["minimal"], "replica".to_owned());
         // A rewind reads the WAL since the last checkpoint that both servers have.
         // PostgreSQL rounds both sizes down to whole segments.
-        let least = (2 * segment_bytes) >> 20;
-        instead_of("wal_keep_size", &["0"], format!("{}MB", least.max(128)));
-        let megabytes = ((disk_bytes / 4) >> 20).clamp(least, 1 << 30);
-        instead_of("max_slot_wal_keep_size", &["-1"], format!("{megabytes}MB"));
-        // A takeover waits for the replay, and so for queries that delay it.
-        for name in DELAYS {
-            instead_of(name, &["30000", "-1"], "1s".to_owned());
+        let two_segments_mb = (2 * segment_bytes) >> 20;
+        replace_value("wal_keep_size", &["0"], format!("{}MB", two_segments_mb.max(128)));
+        // The slots may fill a quarter of the disk.
+        let megabytes = ((disk_bytes / 4) >> 20).clamp(two_segments_mb, 1 << 30);
+        replace_value("max_slot_wal_keep_size", &["-1"], format!("{megabytes}MB"));
+        // A failover waits for the replay, and so for queries that delay it.
+        for name in STANDBY_DELAYS {
+            replace_value(name, &["30000", "-1"], "1s".to_owned());
         }
         Ok(all)
     }
 }
 
+/// The command `postgres -C name`, which prints a setting. It also works without a data directory.
 pub(crate) fn show(
     programs: &Programs,
     pgdata: &Path,
@@ -188,7 +201,7 @@ pub(crate) fn show(
     command
 }
 
-fn is_ours(library: &str) -> bool {
+fn is_pgraft(library: &str) -> bool {
     Path::new(library.trim().trim_matches('"')).file_stem() == Some("pgraft".as_ref())
 }
 
@@ -202,13 +215,13 @@ pub(crate) fn list_items(list: &str) -> impl Iterator<Item = &str> {
 }
 
 pub(crate) fn without_pgraft(libraries: &str) -> String {
-    Vec::from_iter(list_items(libraries).filter(|it| !is_ours(it))).join(",")
+    Vec::from_iter(list_items(libraries).filter(|it| !is_pgraft(it))).join(",")
 }
 
 pub(crate) fn with_pgraft(libraries: &str) -> String {
     match libraries.trim() {
         "" => "pgraft".to_owned(),
-        all if list_items(all).any(is_ours) => all.to_owned(),
+        all if list_items(all).any(is_pgraft) => all.to_owned(),
         all => format!("{all}, pgraft"),
     }
 }

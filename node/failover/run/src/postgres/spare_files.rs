@@ -1,6 +1,6 @@
-//! A copy of the server's configuration files outside of its data directory. After the loss of that
-//! directory, a restore needs its `restore_command`, and must not get the backup's rules for
-//! clients.
+//! Keeps a spare copy of the server's configuration files outside of its data directory, and
+//! refreshes it periodically. After the loss of that directory, a restore needs the server's
+//! `restore_command`, and must not use the backup's older `pg_hba.conf`.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -14,37 +14,38 @@ use crate::error::Result;
 use crate::files;
 use crate::options::Options;
 
-/// A larger file is a log or a program.
+/// A larger file is a log or a program, and is not copied.
 const BYTES_MAX: u64 = 1 << 20;
 
-fn folder(options: &Options) -> PathBuf {
+fn spare_folder(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("configuration")
 }
 
-/// The copy, if the data directory is lost.
+/// The folder of the spare copy, if it exists and the data directory is lost.
 pub(crate) fn substitute(options: &Options) -> Result<Option<PathBuf>> {
-    let is_needed = major_of(&options.pgdata)?.is_none() && files::exists(&folder(options))?;
-    Ok(is_needed.then(|| resolved(&folder(options))))
+    let is_needed = major_of(&options.pgdata)?.is_none() && files::exists(&spare_folder(options))?;
+    Ok(is_needed.then(|| resolved(&spare_folder(options))))
 }
 
 /// Whether the data directory has lost a file that nobody deletes on purpose.
 pub(crate) fn has_lost_files(options: &Options) -> bool {
     let is_lost = |name| {
-        changed(&folder(options).join(name)).is_some()
-            && changed(&options.pgdata.join(name)).is_none()
+        modified_at(&spare_folder(options).join(name)).is_some()
+            && modified_at(&options.pgdata.join(name)).is_none()
     };
     ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"].into_iter().any(is_lost)
 }
 
-/// Beside such a loss, no missing file counts as deleted on purpose.
+/// Whether an essential part of the database is missing. Then no missing configuration file counts
+/// as deleted on purpose.
 fn has_lost_data(pgdata: &Path) -> bool {
     let parts = ["base", "global/pg_control", "pg_wal", "pg_xact"];
-    parts.into_iter().any(|it| changed(&pgdata.join(it)).is_none())
+    parts.into_iter().any(|it| modified_at(&pgdata.join(it)).is_none())
 }
 
-/// Gives such a data directory all missing files back.
+/// Restores the missing configuration files of a data directory that has lost a part of its files.
 pub(crate) fn put_back(options: &Options) -> Result<()> {
-    let (pgdata, spare) = (&options.pgdata, resolved(&folder(options)));
+    let (pgdata, spare) = (&options.pgdata, resolved(&spare_folder(options)));
     if major_of(pgdata)?.is_none() || !(has_lost_files(options) || has_lost_data(pgdata)) {
         return Ok(());
     }
@@ -63,7 +64,7 @@ pub(crate) fn put_back(options: &Options) -> Result<()> {
 #[derive(Clone, Default)]
 pub(crate) struct Copied(Vec<(PathBuf, Option<SystemTime>)>);
 
-fn changed(path: &Path) -> Option<SystemTime> {
+fn modified_at(path: &Path) -> Option<SystemTime> {
     path.metadata().and_then(|it| it.modified()).ok()
 }
 
@@ -71,23 +72,23 @@ impl Copied {
     /// Makes a new copy if a file has changed, unless the data directory is being deleted.
     /// `are_moved` says that the settings name the main files elsewhere.
     pub(crate) fn refresh(self, options: &Options, are_moved: bool) -> Result<Copied> {
-        let (pgdata, spare) = (&options.pgdata, folder(options));
-        if !self.0.is_empty() && self.0.iter().all(|(path, then)| changed(path) == *then) {
+        let (pgdata, spare) = (&options.pgdata, spare_folder(options));
+        if !self.0.is_empty() && self.0.iter().all(|(path, then)| modified_at(path) == *then) {
             return Ok(self);
         }
         let mut names = own_files::mentioned(pgdata, &options.postgres_options)?;
         names.retain(|it| {
             pgdata.join(it).symlink_metadata().is_ok_and(|it| !it.is_dir() && it.len() <= BYTES_MAX)
         });
-        if major_of(pgdata)?.is_none()
+        let is_damaged = major_of(pgdata)?.is_none()
             || has_lost_data(pgdata)
-            || (!are_moved && has_lost_files(options))
-        {
+            || (!are_moved && has_lost_files(options));
+        if is_damaged {
             return Ok(self);
         }
         let watched = names.iter().flat_map(|it| it.ancestors()).filter(|it| *it != Path::new(""));
         let copied =
-            Copied(watched.map(|it| (pgdata.join(it), changed(&pgdata.join(it)))).collect());
+            Copied(watched.map(|it| (pgdata.join(it), modified_at(&pgdata.join(it)))).collect());
         names.retain(|it| files::open(&pgdata.join(it)).is_ok());
         files::replace(&spare, |fresh| {
             files::private_folder(fresh)?;

@@ -1,10 +1,14 @@
-//! Lets a test make one step fail, hang, or kill the process. Only builds with debug assertions
-//! have this file, and `scripts/package` refuses a program that contains the name of the variable.
+//! Fault injection: lets a test make one *step* (an access to a file, a program, or a statement)
+//! fail, hang, or kill the process. Only builds with debug assertions have this file, and
+//! `scripts/package` refuses a program that contains the name of its environment variable.
 //!
-//! The variable names a folder. Each step adds the name of its *point* to the file `passed` there.
-//! The file `fault` has four lines: a point; `fail`, `hang` or `kill`; and the numbers of the first
-//! and the last pass at which this happens. The files `counted` and `struck` get a line each time.
-//! The file `read` gets the path of each read.
+//! The variable names a folder with these files. A *point* names a step equally in each run.
+//!
+//! * `fault`, which the test writes, has four lines: a point; `fail`, `hang` or `kill`; and the
+//!   numbers of the first and the last pass of the point at which this happens.
+//! * `passed` gets the point of each step.
+//! * `counted` gets a line for each pass of the fault's point, and `struck` for each injection.
+//! * `read` gets the path of each read.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -25,6 +29,7 @@ pub(super) const POLL: Duration = Duration::from_millis(20);
 static FOLDER: LazyLock<Option<PathBuf>> =
     LazyLock::new(|| std::env::var_os("PGRAFT_TEST_FAULTS").map(PathBuf::from));
 
+/// The step must wait until the test removes the file `fault`.
 pub(super) struct Hang(PathBuf);
 
 impl Hang {
@@ -33,17 +38,17 @@ impl Hang {
     }
 }
 
-pub(super) fn at(verb: &str, place: &Location<'_>) -> String {
-    format!("{verb} in {}:{}", place.file().rsplit('/').next().unwrap_or_default(), place.line())
+pub(super) fn point_at(verb: &str, caller: &Location<'_>) -> String {
+    format!("{verb} in {}:{}", caller.file().rsplit('/').next().unwrap_or_default(), caller.line())
 }
 
-/// Leaves out the words that differ between runs, such as positions.
+/// Leaves out the words that differ between runs, such as LSNs.
 pub(super) fn without_numbers(text: &str) -> String {
     let words = text.split(' ').filter(|word| !word.contains(|c: char| c.is_ascii_digit()));
     Vec::from_iter(words).join(" ")
 }
 
-pub(super) fn list(verb: &str, path: &Path) {
+pub(super) fn record_read(verb: &str, path: &Path) {
     if let Some(folder) = FOLDER.as_ref().filter(|_| verb == READ)
         && let Ok(mut file) = File::options().create(true).append(true).open(folder.join(READ))
     {
@@ -51,29 +56,31 @@ pub(super) fn list(verb: &str, path: &Path) {
     }
 }
 
-pub(super) fn strike(step: &str) -> Result<Option<Hang>> {
+/// Records that a step begins, and injects the fault if it is due.
+pub(super) fn inject(step: &str) -> Result<Option<Hang>> {
     let work = scope::current().work;
     let Some(folder) = FOLDER.as_ref().filter(|_| work != PREPARATION) else { return Ok(None) };
-    let (line, path) = (format!("{work}: {step}\n"), folder.join("fault"));
-    let count_in = |name| {
+    let line = format!("{work}: {step}\n");
+    let path = folder.join("fault");
+    let append_and_count = |name| {
         let mut file = File::options().create(true).append(true).open(folder.join(name))?;
         file.write_all(line.as_bytes())?;
         Result::Ok(file.metadata()?.len() / line.len() as u64)
     };
-    count_in("passed")?;
+    append_and_count("passed")?;
     let fault = fs::read_to_string(&path).unwrap_or_default();
     let lines = Vec::from_iter(fault.strip_prefix(&line).unwrap_or_default().lines());
     let [kind, first, last] = lines[..] else { return Ok(None) };
-    if !(first.parse().ok()..=last.parse().ok()).contains(&Some(count_in("counted")?)) {
+    if !(first.parse().ok()..=last.parse().ok()).contains(&Some(append_and_count("counted")?)) {
         return Ok(None);
     }
-    count_in("struck")?;
+    append_and_count("struck")?;
     match kind {
         "hang" => return Ok(Some(Hang(path))),
         "kill" => drop(kill_process(getpid(), Signal::KILL)),
         _ => {}
     }
     // An error that repeats is not logged again, so each fault has a text of its own.
-    let armed = fs::metadata(&path).map_or(0, |it| it.mtime_nsec());
-    retryable(format!("a test has made this step fail ({armed})"))
+    let fault_id = fs::metadata(&path).map_or(0, |it| it.mtime_nsec());
+    retryable(format!("a test has made this step fail ({fault_id})"))
 }
