@@ -1,4 +1,9 @@
-//! What the data directory contains.
+//! Tells what a data directory contains, refuses one that pgraft must not use, and names the files
+//! and folders that pgraft adds.
+//!
+//! `initdb` and base backups write to the subfolder [`NEW`], which is renamed to [`READY`] when it
+//! is complete. Its content is then moved up. So a crash never leaves half a database that looks
+//! whole.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -11,15 +16,17 @@ pub(crate) use pgraft_run_types::fence::ABANDONED;
 use crate::error::{AtPath, Result, fatal};
 use crate::files::{self, LOST};
 
-/// The folder that is being filled, and its name when it is complete.
+/// The subfolder that is being filled.
 pub(crate) const NEW: &str = "pgraft.new";
+/// The name of that subfolder once it is complete.
 pub(crate) const READY: &str = "pgraft.ready";
-/// The folder for old content, if that cannot leave its disk.
+/// The subfolder for replaced content that cannot be moved beside the data directory.
 pub(crate) const OLD: &str = "pgraft.old";
 pub(crate) const WAL: &str = "pg_wal";
 /// The data directory is that of a delayed standby while this file exists.
 pub(crate) const SCHEDULE: &str = "pg_wal/pgraft.delayed/schedule";
-/// Begins the name of a folder in `run` with confirmed WAL that a rewind has removed.
+/// The prefix of a folder, under pgraft's `data_dir`, that keeps WAL which a quorum had confirmed
+/// and a rewind has removed.
 pub(crate) const REMOVED_WAL: &str = "removed-wal-";
 
 /// The folder in `data_dir` that keeps the WAL which a change to `timeline` has given up.
@@ -27,8 +34,8 @@ pub(crate) fn lost_wal(timeline: Timeline) -> String {
     format!("{FOLDER}/lost-wal-{timeline}")
 }
 
-/// The names in a data directory, without ours and that of the file system. An empty `pg_wal` only
-/// says where the WAL shall be.
+/// The names in a data directory, without pgraft's subfolders, `lost+found`, and folders that
+/// cannot be moved. An empty `pg_wal` is left out, too: it only says where the WAL shall be.
 pub(crate) fn contents(pgdata: &Path) -> Result<Vec<String>> {
     let mut names = files::names(pgdata)?;
     let lacks_wal = names.iter().any(|it| it == WAL) && contents(&pgdata.join(WAL))?.is_empty();
@@ -40,18 +47,18 @@ pub(crate) fn contents(pgdata: &Path) -> Result<Vec<String>> {
 /// Whether this is a folder of another user, for example with keys, that can be neither moved nor
 /// emptied. It stays in its place during a copy.
 pub(crate) fn is_fixed(pgdata: &Path, name: &str) -> bool {
-    fn is_closed(folder: &Path) -> bool {
+    fn is_foreign_and_read_only(folder: &Path) -> bool {
         let inner =
             || files::names(folder).unwrap_or_default().into_iter().map(|it| folder.join(it));
         folder.symlink_metadata().is_ok_and(|it| it.is_dir() && !files::is_ours(&it))
             && rustix::fs::access(folder, rustix::fs::Access::WRITE_OK).is_err()
-            && inner().all(|it| !files::is_folder(&it) || is_closed(&it))
+            && inner().all(|it| !files::is_folder(&it) || is_foreign_and_read_only(&it))
     }
     let is_data = ["base", "global"].contains(&name) || name.to_lowercase().starts_with("pg_");
-    !is_data && is_closed(&pgdata.join(name))
+    !is_data && is_foreign_and_read_only(&pgdata.join(name))
 }
 
-/// Moves complete content into place.
+/// Moves the content of [`READY`] up into the data directory, if there is any. It can be repeated.
 pub(crate) fn finish(pgdata: &Path) -> Result<()> {
     let ready = pgdata.join(READY);
     for name in files::names(&ready)? {
@@ -85,6 +92,8 @@ pub(crate) fn check_contents(pgdata: &Path) -> Result<()> {
     }
 }
 
+/// Refuses a data directory that has left its cluster with `pgraft failover abandon`. A backup of
+/// such a directory is accepted.
 pub(crate) fn check_not_abandoned(pgdata: &Path) -> Result<()> {
     if !files::exists(&pgdata.join(ABANDONED))? || files::exists(&pgdata.join("backup_label"))? {
         return Ok(());
@@ -101,8 +110,8 @@ pub(crate) fn major_of(pgdata: &Path) -> Result<Option<u32>> {
     Ok(first_number(&files::text(&pgdata.join("PG_VERSION"))?))
 }
 
-/// For a running server, which does not notice damage of this file. A rewind or a copy would pass
-/// the damage on to an intact server.
+/// Rewrites a damaged `PG_VERSION`. A running server does not notice the damage, but a rewind or a
+/// base backup would pass it on to an intact server.
 pub(crate) fn repair_version(pgdata: &Path, major: u32) -> Result<()> {
     let (file, text) = (pgdata.join("PG_VERSION"), format!("{major}\n"));
     let is_whole = files::read(&file).is_ok_and(|it| it.as_deref() == Some(text.as_bytes()));

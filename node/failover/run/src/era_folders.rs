@@ -1,5 +1,10 @@
-//! What a server remembers about the databases of its eras: their notes, and their programs. The
-//! files themselves lie beside the data directory ([`layout::era_folder`]).
+//! Keeps track of the databases that a server has besides the running one. An era is one database
+//! of the cluster; a restore or a major upgrade begins the next.
+//!
+//! The files of such a database lie in an *era folder* beside the data directory
+//! ([`layout::era_folder`]). Its *metadata folder*, in pgraft's `data_dir`, has the persistent
+//! state with which the server would run it. One more file records which PostgreSQL programs each
+//! era needs.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,32 +23,34 @@ use crate::{files, state_files};
 /// For each era: the major version, and the folder of its programs.
 pub(crate) type Installations = BTreeMap<Era, (u32, PathBuf)>;
 
-fn records(options: &Options) -> PathBuf {
+fn metadata_root(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("eras")
 }
 
-/// The folder for the facts about a shelf. It exists before the shelf, and is removed after it.
+/// The metadata folder is created before the era folder, and removed after it.
 pub(crate) fn metadata_folder(options: &Options, era: Era) -> PathBuf {
-    records(options).join(era.to_string())
+    metadata_root(options).join(era.to_string())
 }
 
+/// The eras that have a metadata folder.
 pub(crate) fn all(options: &Options) -> Result<Vec<Era>> {
-    Ok(files::names(&records(options))?.iter().filter_map(|name| name.parse().ok()).collect())
+    Ok(files::names(&metadata_root(options))?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
-/// `None` until the database on the shelf is complete.
+/// The persistent state of an era's database, or `None` until that database is complete.
 pub(crate) fn stored_state(options: &Options, era: Era) -> Result<Option<PersistentState>> {
     Ok(Some(state_files::read(&metadata_folder(options, era))?).filter(|it| it.marker.starts > 0))
 }
 
-/// Whether a shelf still has its data directory, its WAL and its tablespaces.
+/// Whether a kept database still has its data directory, its WAL and its tablespaces.
 pub(crate) fn has_files(options: &Options, era: Era) -> Result<bool> {
-    let shelf = layout::era_folder(&options.pgdata, era);
-    let Some(major) = major_of(&shelf)? else { return Ok(false) };
-    Ok(Layout::of(&shelf, major)?.check_complete().is_ok())
+    let era_folder = layout::era_folder(&options.pgdata, era);
+    let Some(major) = major_of(&era_folder)? else { return Ok(false) };
+    Ok(Layout::of(&era_folder, major)?.check_complete().is_ok())
 }
 
-/// A part of a usable shelf that lies inside a folder of the running database.
+/// Finds an era folder that lies inside a folder of the running database, as it does under a mount
+/// point. `pg_rewind` would delete it. A database that is ruined anyway does not count.
 pub(crate) fn inner_part(options: &Options) -> Result<Option<PathBuf>> {
     let is_ruined = |it: PersistentState| it.condition == PgdataCondition::Ruined;
     let mut eras = all(options)?;
@@ -56,22 +63,24 @@ pub(crate) fn inner_part(options: &Options) -> Result<Option<PathBuf>> {
 }
 
 /// Declares a database complete that this server has made.
-pub(crate) fn mark_complete(options: &Options, notes: PersistentState) -> Result<()> {
-    state_files::write_marker(&layout::era_folder(&options.pgdata, notes.era), notes.marker)?;
-    state_files::write(&metadata_folder(options, notes.era), notes)
+pub(crate) fn mark_complete(options: &Options, state: PersistentState) -> Result<()> {
+    state_files::write_marker(&layout::era_folder(&options.pgdata, state.era), state.marker)?;
+    state_files::write(&metadata_folder(options, state.era), state)
 }
 
-/// Deletes a shelf. `major` is the version of the data directory.
+/// Deletes the database of an era, with its WAL, tablespaces and metadata. `major` is the version
+/// of the running database.
 pub(crate) fn delete(options: &Options, era: Era, major: u32) -> Result<()> {
-    let shelf = layout::era_folder(&options.pgdata, era);
-    let its_major = major_of(&shelf)?.unwrap_or(major);
-    let its = Layout::of(&shelf, its_major)?;
-    for (link, folder) in &its.links {
+    let era_folder = layout::era_folder(&options.pgdata, era);
+    let era_major = major_of(&era_folder)?.unwrap_or(major);
+    let era_layout = Layout::of(&era_folder, era_major)?;
+    for (link, folder) in &era_layout.links {
         if layout::live_folder(folder, era).is_some() {
             files::remove(folder)?;
-        } else if its_major > major && link.starts_with("pg_tblspc") {
+        } else if era_major > major && link.starts_with("pg_tblspc") {
             // `pg_upgrade` writes into the folders of the running tablespaces.
-            its.own_names(link, folder)?
+            era_layout
+                .own_names(link, folder)?
                 .iter()
                 .try_for_each(|it| files::remove(&folder.join(it)))?;
         }
@@ -79,7 +88,7 @@ pub(crate) fn delete(options: &Options, era: Era, major: u32) -> Result<()> {
     let folders = Layout::recall(options, major)?.links.into_values();
     let rest = folders
         .map(|it| layout::era_folder(&it, era))
-        .chain([shelf, metadata_folder(options, era)]);
+        .chain([era_folder, metadata_folder(options, era)]);
     rest.into_iter().try_for_each(|it| files::remove(&it))
 }
 
@@ -95,20 +104,26 @@ pub(crate) fn store_installations(options: &Options, all: &Installations) -> Res
     files::store(&installations_file(options), all)
 }
 
-/// The configured programs, unless the database has been upgraded to another version.
+/// Finds the programs for an era. If its installation is `known`, the configured `bindir` is used
+/// only if it has that major version, and otherwise the recorded folder.
 pub(crate) async fn programs(
     options: &Options,
     known: Option<&(u32, PathBuf)>,
 ) -> Result<Programs> {
     let bindir = options.bindir.as_deref();
-    let Some((major, noted)) = known else { return Programs::find(bindir, &options.pgdata).await };
+    let Some((major, recorded_bindir)) = known else {
+        return Programs::find(bindir, &options.pgdata).await;
+    };
     let mut found = fatal("");
-    for folder in bindir.into_iter().chain([&**noted]) {
+    for folder in bindir.into_iter().chain([&**recorded_bindir]) {
         found = Programs::at(folder).await;
         if found.as_ref().is_ok_and(|it| it.major() == *major) {
             return found;
         }
     }
     let why = found.map_or_else(|why| why.to_string(), |_| "set bindir".to_owned());
-    fatal(format!("the database needs PostgreSQL {major}, which was in {}: {why}", noted.display()))
+    fatal(format!(
+        "the database needs PostgreSQL {major}, which was in {}: {why}",
+        recorded_bindir.display()
+    ))
 }

@@ -1,25 +1,33 @@
-//! The work for a restore or a major upgrade that runs beside the jobs. It changes only shelves.
+//! Prepares the database of a restore or a major upgrade, while the present one keeps running.
 //!
-//! * `restore`, `backups`, `archive`: recover a backup, and show it to the operator
+//! An era is one database of the cluster; a restore or a major upgrade begins the next. The
+//! database of another era lies in an *era folder* beside the data directory, and a *second server*
+//! is a temporary PostgreSQL that runs on it. The failover state machine leads each such
+//! *operation* through stages. [`serve`] does this server's work for a stage, reports the result,
+//! and deletes era folders that are no longer needed.
+//!
+//! * `restore`, `backups`, `manifest`, `archive`: recover a backup, and show it to the operator
 //! * `delayed`: uses a delayed standby instead of a backup
 //! * `sources`: the WAL that the servers have, and the archive lacks
 //! * `catch_up`: the archived WAL for a take-over
 //! * `tails`: the last WAL of the kept databases
 //! * `times`: reads and writes times in the zone of the server's log
-//! * `upgrade`, `preflight`: run `pg_upgrade`, and find out beforehand whether it would work
+//! * `upgrade`, `upgrade_check`: run `pg_upgrade`, and find out beforehand whether it would work
+//! * `preflight`, `checks`: answer the requests of an operator's command, and check its conditions
 
 mod archive;
 mod backups;
 mod catch_up;
+pub(crate) mod checks;
 pub(crate) mod delayed;
 mod manifest;
-pub(crate) mod sources;
-
 pub(crate) mod preflight;
 mod restore;
+pub(crate) mod sources;
 mod tails;
 pub(crate) mod times;
 pub(crate) mod upgrade;
+mod upgrade_check;
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
@@ -48,12 +56,13 @@ use crate::scope::{self, Scope, run_blocking};
 use crate::slots::Slots;
 use crate::{era_folders, files, layout};
 
-const POLL: Duration = Duration::from_millis(100);
-const RETRY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The port in the name of the socket of a second server.
 const PORT: u16 = 5432;
-const TIDYING: &str = "the removal of a former database";
-const LISTING: &str = "the search for kept databases";
+/// This and the next are names of activities, for the status and the log.
+const DELETION_ACTIVITY: &str = "the removal of a former database";
+const LISTING_ACTIVITY: &str = "the search for kept databases";
 
 /// The state of the work on databases beside the data directory, for a restore or an upgrade.
 pub(crate) struct Staging {
@@ -64,15 +73,21 @@ pub(crate) struct Staging {
     slots: &'static Slots,
     archive: &'static Archive,
     gateway: &'static Gateway,
-    /// For the status.
+    /// The text for the status that says what the operation is doing.
     doing: RefCell<String>,
-    shelves: RefCell<Vec<Era>>,
+    /// The eras for which this server has a folder, complete or not.
+    recorded: RefCell<Vec<Era>>,
+    /// The recorded eras whose database is complete and could be started.
     usable: RefCell<Vec<Era>>,
+    /// Whether the last deletion of an era folder has failed.
     cannot_delete: Cell<bool>,
+    /// Caches where the WAL of each kept database ends.
     tails: RefCell<tails::WalTails>,
-    /// An upgrade's number and its `pg_upgrade`. To make this command runs many programs.
-    prepared: Cell<Option<(Era, Command)>>,
-    /// Held by the work that uses [`Staging::side`].
+    /// The `pg_upgrade` command for an era. It is built before the primary stops, because that runs
+    /// many programs.
+    upgrade_command: Cell<Option<(Era, Command)>>,
+    /// Allows one piece of work on era folders at a time, because all share
+    /// [`Staging::socket_folder`].
     turn: Mutex<()>,
 }
 
@@ -95,17 +110,17 @@ impl Staging {
             archive,
             gateway,
             doing: RefCell::default(),
-            shelves: RefCell::default(),
+            recorded: RefCell::default(),
             usable: RefCell::default(),
             cannot_delete: Cell::default(),
             tails: RefCell::default(),
-            prepared: Cell::default(),
+            upgrade_command: Cell::default(),
             turn: Mutex::default(),
         }
     }
 
     pub(crate) fn shelves(&self) -> Vec<Era> {
-        self.shelves.borrow().clone()
+        self.recorded.borrow().clone()
     }
 
     pub(crate) fn usable_shelves(&self) -> Vec<Era> {
@@ -116,16 +131,18 @@ impl Staging {
         self.cannot_delete.get()
     }
 
-    /// Deletes the shelves that are over, and tells the status and the machine of the others.
-    async fn tend_shelves(&self) -> Result<()> {
+    /// Deletes the era folders that are no longer needed. Reports the others in the status, and the
+    /// ends of their WAL to the state machine.
+    async fn maintain_era_folders(&self) -> Result<()> {
         let (options, mut deleted) = (self.hub.options, Ok(()));
         let all = run_blocking(|| era_folders::all(options)).await?;
-        self.shelves.replace(all.clone());
+        self.recorded.replace(all.clone());
         for era in all.iter().filter(|era| self.hub.keeper().must_delete_era(**era)) {
-            deleted = deleted.and(scope::named(TIDYING, self.discard(*era)).await.map(drop));
+            deleted = deleted
+                .and(scope::named(DELETION_ACTIVITY, self.delete_era_folder(*era)).await.map(drop));
         }
         self.cannot_delete.set(deleted.is_err());
-        self.hub.report_result(TIDYING, deleted);
+        self.hub.report_result(DELETION_ACTIVITY, deleted);
         let is_usable = |era: &Era| {
             era_folders::has_files(options, *era) == Ok(true)
                 && era_folders::stored_state(options, *era)
@@ -140,62 +157,69 @@ impl Staging {
         self.doing.borrow().clone()
     }
 
-    /// The folder for the socket and the rules of a second server. Only this user can enter it.
-    fn side(&self) -> PathBuf {
+    /// The folder for the socket and the `pg_hba.conf` of a second server. Only this user can enter
+    /// it.
+    fn socket_folder(&self) -> PathBuf {
         self.hub.sockets.join("side")
     }
 
-    fn side_id(&self) -> String {
+    fn writer_id(&self) -> String {
         format!("{} beside", layout::identity(&self.hub.options.data_dir).unwrap_or_default())
     }
 
-    /// Prepares a program that writes into a shelf.
-    fn as_side<'a>(&self, command: &'a mut Command) -> &'a mut Command {
-        command.env(WRITER, self.side_id()).stderr(Stdio::piped())
+    /// Tags a program that writes into an era folder, so that `claim_era_folder` can end it.
+    fn as_writer<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+        command.env(WRITER, self.writer_id()).stderr(Stdio::piped())
     }
 
-    /// Ends the programs of earlier work on a shelf, and returns its path.
-    async fn claim(&self, era: Era) -> Result<PathBuf> {
-        let (id, shelf) = (self.side_id(), layout::era_folder(&self.hub.options.pgdata, era));
+    /// Ends the programs of earlier work, resets the socket folder, and returns the era folder's
+    /// path.
+    async fn claim_era_folder(&self, era: Era) -> Result<PathBuf> {
+        let (id, era_folder) =
+            (self.writer_id(), layout::era_folder(&self.hub.options.pgdata, era));
         run_blocking(move || children::end_all(None, Some(&id))).await;
-        process_tree::wait_until_unused(&shelf).await?;
-        let side = self.side();
+        process_tree::wait_until_unused(&era_folder).await?;
+        let socket_folder = self.socket_folder();
         run_blocking(move || {
-            files::remove(&side).and_then(|()| files::private_folder(&side))?;
-            files::write(&side.join("hba"), "local all all trust\n")
+            files::remove(&socket_folder).and_then(|()| files::private_folder(&socket_folder))?;
+            files::write(&socket_folder.join("hba"), "local all all trust\n")
         })
         .await?;
-        Ok(shelf)
+        Ok(era_folder)
     }
 
-    async fn discard(&self, era: Era) -> Result<PathBuf> {
-        let shelf = self.claim(era).await?;
+    async fn delete_era_folder(&self, era: Era) -> Result<PathBuf> {
+        let era_folder = self.claim_era_folder(era).await?;
         let Hub { options, programs, .. } = *self.hub;
         run_blocking(move || era_folders::delete(options, era, programs.major())).await?;
-        Ok(shelf)
+        Ok(era_folder)
     }
 
-    async fn new_shelf(&self, era: Era) -> Result<PathBuf> {
-        let folders =
-            [era_folders::metadata_folder(self.hub.options, era), self.discard(era).await?];
-        let shelf = folders[1].clone();
+    /// Replaces the era's folder and its metadata folder by empty ones, and returns the first.
+    async fn new_era_folder(&self, era: Era) -> Result<PathBuf> {
+        let folders = [
+            era_folders::metadata_folder(self.hub.options, era),
+            self.delete_era_folder(era).await?,
+        ];
+        let era_folder = folders[1].clone();
         run_blocking(move || folders.iter().try_for_each(|it| files::private_folder(it))).await?;
-        Ok(shelf)
+        Ok(era_folder)
     }
 
-    /// The settings with which a second server takes nothing that the first one needs.
-    fn apart(&self, pgdata: &Path) -> Vec<String> {
-        let side = self.side();
-        let side = side.display();
+    /// The options that keep a second server away from the port, the files and the memory of the
+    /// running one.
+    fn isolating_options(&self, pgdata: &Path) -> Vec<String> {
+        let socket_folder = self.socket_folder();
+        let socket_folder = socket_folder.display();
         let fixed = "--listen_addresses= --ssl=off --logging_collector=off \
                      --synchronous_standby_names= --huge_pages=off --shared_buffers=128MB \
                      --wal_log_hints=on --lc_messages=C --log_destination=stderr";
         let own = [
             format!("--data_directory={}", pgdata.display()),
             format!("--port={PORT}"),
-            format!("--unix_socket_directories={side}"),
-            format!("--hba_file={side}/hba"),
-            format!("--external_pid_file={side}/pid"),
+            format!("--unix_socket_directories={socket_folder}"),
+            format!("--hba_file={socket_folder}/hba"),
+            format!("--external_pid_file={socket_folder}/pid"),
         ];
         fixed.split(' ').map(str::to_owned).chain(own).collect()
     }
@@ -203,59 +227,68 @@ impl Staging {
     /// Runs a second server during `work`, and then shuts it down.
     async fn with_server<T>(
         &self,
-        (mut command, shelf): (Command, &Path),
+        (mut command, era_folder): (Command, &Path),
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let lock = shelf.join("postmaster.pid");
+        let lock = era_folder.join("postmaster.pid");
         run_blocking(move || files::remove(&lock)).await?;
         command.args(["--log_line_prefix=[beside] ", "--dynamic_shared_memory_type=mmap", "-D"]);
-        let is_ready = || process_tree::is_ready(shelf);
-        let mut runs = Box::pin(run_server("postgres", self.as_side(command.arg(shelf)), is_ready));
+        let is_ready = || process_tree::is_ready(era_folder);
+        let mut server =
+            Box::pin(run_server("postgres", self.as_writer(command.arg(era_folder)), is_ready));
         let work = async {
             while !is_ready() {
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
             work.await
         };
         let result = tokio::select! {
-            ended = &mut runs => return ended.and(retryable("the second server has been stopped")),
+            ended = &mut server => {
+                return ended.and(retryable("the second server has been stopped"));
+            }
             result = work => result,
         };
-        process_tree::running_in(shelf)
+        process_tree::running_in(era_folder)
             .inspect(|pid| process_tree::signal(pid.cast_signed(), Signal::INT));
-        runs.await.and(result)
+        server.await.and(result)
     }
 
-    /// Repeats a step until the operation has left this stage.
-    async fn leave(&self, it: &Operation, stage: OperationStage, step: EraChange) {
-        let command = pgraft_failover::Command::Era(it.era.number, step);
-        let is_same = |now: &Operation| now.era == it.era && now.stage == stage;
+    /// Sends `change` to the state machine, again and again, until the operation has left `stage`.
+    async fn end_stage(&self, operation: &Operation, stage: OperationStage, change: EraChange) {
+        let command = pgraft_failover::Command::Era(operation.era.number, change);
+        let is_same = |current: &Operation| current.era == operation.era && current.stage == stage;
         let has_left = |keeper: &Keeper| !keeper.operation().is_some_and(is_same);
         while !has_left(&self.hub.keeper()) {
             let _is_repeated = self.hub.node.command(&command).await;
-            self.hub.wait_at_most(RETRY, has_left).await;
+            self.hub.wait_at_most(RETRY_INTERVAL, has_left).await;
         }
     }
 }
 
+/// Runs for the life of `pgraft run`. It starts the work of a stage when the keeper (this server's
+/// decision logic) has some, and cancels it when the operation moves on.
 pub(crate) async fn serve(hub: &'static Hub, staging: &'static Staging) {
     loop {
-        hub.wait_at_most(RETRY, |keeper| keeper.staging_operation().is_some()).await;
+        hub.wait_at_most(RETRY_INTERVAL, |keeper| keeper.staging_operation().is_some()).await;
         let _turn = staging.turn.lock().await;
-        hub.report_result(LISTING, scope::named(LISTING, staging.tend_shelves()).await);
-        // After a start, the own copy of the machine can show a stage that is over.
+        hub.report_result(
+            LISTING_ACTIVITY,
+            scope::named(LISTING_ACTIVITY, staging.maintain_era_folders()).await,
+        );
+        // After a start, the local replica of the state machine can show a stage that is over.
         let has_work = hub.keeper().staging_operation().is_some();
         if has_work && read_linearizably(hub, REQUEST_LIMIT).await.is_err() {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         }
-        let Some(it) = hub.keeper().staging_operation().cloned() else { continue };
-        let is_same = |now: &Operation| {
-            now.era == it.era
-                && now.stage.max(OperationStage::StopPrimary)
-                    == it.stage.max(OperationStage::StopPrimary)
+        let Some(operation) = hub.keeper().staging_operation().cloned() else { continue };
+        // One piece of work spans all stages up to `StopPrimary`.
+        let is_same = |current: &Operation| {
+            current.era == operation.era
+                && current.stage.max(OperationStage::StopPrimary)
+                    == operation.stage.max(OperationStage::StopPrimary)
         };
-        let name = match it.kind {
+        let name = match operation.kind {
             OperationKind::Restore { .. } => "the restore",
             OperationKind::Upgrade { .. } => "the upgrade",
             OperationKind::Undo(_) => "the undo",
@@ -264,30 +297,32 @@ pub(crate) async fn serve(hub: &'static Hub, staging: &'static Staging) {
         tokio::select! {
             biased;
             () = hub.wait_until(|keeper| !keeper.staging_operation().is_some_and(is_same)) => {}
-            () = scope.run(name, Box::pin(work(hub, staging, &it))) => {}
+            () = scope.run(name, Box::pin(run_stage(hub, staging, &operation))) => {}
         }
         scope.ended().await;
         staging.doing.take();
     }
 }
 
-async fn work(hub: &Hub, staging: &Staging, it: &Operation) {
-    let result = match (&it.kind, it.stage) {
+/// Does the work of the present stage, and reports it. An error cancels an operation before the
+/// stage `AwaitingQuorum`; later it is only reported.
+async fn run_stage(hub: &Hub, staging: &Staging, operation: &Operation) {
+    let result = match (&operation.kind, operation.stage) {
         (OperationKind::Upgrade { slots, .. }, OperationStage::Open) => {
             upgrade::complete(hub, staging, slots).await
         }
         (OperationKind::Undo(_), _) | (_, OperationStage::Open) => Ok(()),
         (OperationKind::Upgrade { links, .. }, _) => {
-            upgrade::prepare(hub, staging, &it.era, *links).await
+            upgrade::prepare(hub, staging, &operation.era, *links).await
         }
         (OperationKind::Restore { target, from }, _) => {
-            restore::run(hub, staging, it, *target, from.as_deref()).await
+            restore::run(hub, staging, operation, *target, from.as_deref()).await
         }
     };
-    let stage = hub.keeper().operation().map_or(it.stage, |now| now.stage);
-    let step = match result.map_err(|why| format!("on {}, {why}", hub.options.name)) {
+    let stage = hub.keeper().operation().map_or(operation.stage, |current| current.stage);
+    let change = match result.map_err(|why| format!("on {}, {why}", hub.options.name)) {
         Err(why) if stage < OperationStage::AwaitingQuorum => EraChange::Cancel(why),
         result => EraChange::StageDone(stage, result.err().unwrap_or_default()),
     };
-    staging.leave(it, stage, step).await;
+    staging.end_stage(operation, stage, change).await;
 }

@@ -1,13 +1,15 @@
-//! The jobs that the keeper orders. `dispatch` runs one at a time. No job calls another one.
+//! A job is one piece of work on PostgreSQL or its files, which the keeper (this server's decision
+//! logic) orders. `dispatch` runs one job at a time. This file has the state that the jobs share,
+//! and the two jobs that precede a planned stop of the primary. The others are in these modules:
 //!
-//! * `admission`: examines the data directory, and asks the cluster
+//! * `admission`: inspects the data directory, and waits until the server may join or bootstrap
 //! * `start`, `launch`: prepare the files and the command line, and start PostgreSQL
 //! * `promotion`: reads the WAL to its end, and promotes
 //! * `slots`: waits until a successor has the replication slots
 //! * `stop`: prepares a shutdown, and stops PostgreSQL
 //! * `resync`, `rewind`: create, copy and rewind the data directory
-//! * `era_switch`: replaces it by the database of another era
-//! * `leaving`: releases it, or abandons the cluster
+//! * `era_switch`: replaces the data directory after a restore or a major upgrade
+//! * `leaving`: takes the server out of the cluster
 
 pub(crate) mod admission;
 pub(crate) mod era_switch;
@@ -39,17 +41,19 @@ use crate::postgres::children::{self, WRITER};
 use crate::postgres::process_tree;
 use crate::scope::run_blocking;
 
-/// What the jobs leave for each other and for the status.
+/// The state that one job passes to a later one, or shows in the status.
 pub(crate) struct Jobs {
     hub: &'static Hub,
+    /// Publishes each newly started PostgreSQL to the rest of `pgraft run`.
     instance: watch::Sender<Option<Rc<Instance>>>,
     /// For the status: what the running job waits for, or how far it has come.
     progress: RefCell<String>,
-    /// What `Configure` leaves for `Start`, and `Survey` for the jobs of a copy.
+    /// The job `Configure` stores the settings here, and `Start` takes them.
     launch: Cell<Option<launch::Launch>>,
-    plan: RefCell<resync::CopyTarget>,
-    /// What `Prepare` leaves for `Drain`.
-    cleared: Cell<Option<slots::Cleared>>,
+    /// The job `InspectFolders` stores this for the later jobs of a rewind or a base backup.
+    copy_target: RefCell<resync::CopyTarget>,
+    /// The job `PrepareShutdown` stores this, so that `Drain` need not check the same slots again.
+    approved: Cell<Option<slots::ApprovedSwitchover>>,
 }
 
 impl Jobs {
@@ -59,8 +63,8 @@ impl Jobs {
             instance,
             progress: RefCell::default(),
             launch: Cell::default(),
-            plan: RefCell::default(),
-            cleared: Cell::default(),
+            copy_target: RefCell::default(),
+            approved: Cell::default(),
         }
     }
 
@@ -73,23 +77,26 @@ impl Jobs {
     }
 
     /// Shows a text in the status, and logs it if it is new.
-    fn tell(&self, text: impl Into<String>) {
+    fn show_and_log(&self, text: impl Into<String>) {
         if self.progress.replace(text.into()) != self.progress() {
             tracing::info!("{}", self.progress());
         }
     }
 
+    /// Identifies the programs that write into this server's data directory, also across restarts
+    /// of `pgraft run`.
     fn writer_id(&self) -> String {
         layout::identity(&self.hub.options.data_dir)
             .unwrap_or_else(|| self.hub.counter_name.clone())
     }
 
-    /// Prepares a program that writes into the data directory.
+    /// Tags a program that writes into the data directory, so that `claim_directory` can end it.
     fn as_writer<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command.env(WRITER, self.writer_id()).stderr(Stdio::piped())
     }
 
-    /// Waits until no program uses the data directory, not even one of a killed `pgraft run`.
+    /// Ends the tagged programs, also those of a killed `pgraft run`, and waits until no process
+    /// uses the data directory.
     async fn claim_directory(&self) -> Result<()> {
         let id = self.writer_id();
         run_blocking(move || children::end_all(None, Some(&id))).await;
@@ -97,23 +104,27 @@ impl Jobs {
     }
 }
 
+/// Waits until the successor, if there is one, has the replication slots. Then makes a checkpoint,
+/// so that the shutdown is short.
 pub(crate) async fn prepare(
     hub: &Hub,
     links: &Links,
     archive: &Archive,
     jobs: &Jobs,
 ) -> Result<()> {
-    jobs.cleared.set(jobs.cleared.take().filter(slots::Cleared::is_final));
+    jobs.approved.set(jobs.approved.take().filter(slots::ApprovedSwitchover::is_for_stop));
     match slots::await_successor(hub, links, jobs, PATIENCE_MS).await {
-        Ok(false) => Ok(()),
+        Ok(slots::WaitOutcome::Withdrawn) => Ok(()),
         checked => checked.and(stop::prepare(hub, archive).await),
     }
 }
 
-/// There can be a new slot, or another successor, since the preparation.
+/// Lets the clients finish just before the stop. The slots are checked again, because there can be
+/// a new slot or another successor since the preparation.
 pub(crate) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway, jobs: &Jobs) -> Result<()> {
-    match slots::await_successor(hub, links, jobs, 0).await {
-        Ok(false) => Ok(()),
+    let patience_ms = 0;
+    match slots::await_successor(hub, links, jobs, patience_ms).await {
+        Ok(slots::WaitOutcome::Withdrawn) => Ok(()),
         checked => checked
             .and(stop::drain(hub, links, gateway).await)
             .and(era_switch::await_subscribers(hub).await),

@@ -1,5 +1,13 @@
-//! The folders outside of the data directory that belong to it: that of the WAL, and those of the
-//! tablespaces. Each can be a mount point, so only their content is ever moved.
+//! Finds, checks and moves the folders of a database: the data directory, and the folders of the
+//! WAL and the tablespaces to which it links. Each can be a mount point, so only their content is
+//! ever moved.
+//!
+//! Content moves aside to two places. The *old folder* keeps it while a *copy* (a base backup of
+//! the primary) replaces it. An *era folder* keeps the database of another era. An era is one
+//! database of the cluster; a restore or a major upgrade begins the next.
+//!
+//! The links are also stored in pgraft's `data_dir`, because an emptied data directory has lost
+//! them.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -16,32 +24,36 @@ use crate::options::Options;
 
 /// The remedy for a failure of [`Layout::check_readable`].
 pub(crate) const MAKE_READABLE: &str = "make it readable, or move it away";
-/// What belongs to the cluster in a data directory, whatever a setting says.
+/// The names in a data directory that are PostgreSQL's data, and never a server's own
+/// configuration.
 pub(crate) const SHARED: &str = "base global PG_VERSION backup_label tablespace_map standby.signal \
     recovery.signal promote postmaster.pid pg_commit_ts pg_dynshmem pg_logical pg_multixact \
     pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc \
     pg_twophase pg_wal pg_xact";
-/// PostgreSQL's folders inside of those, except for `base` and `pg_replslot`.
-const INNER: [&str; 6] =
+/// PostgreSQL's subfolders in the folders of [`SHARED`], except in `base` and `pg_replslot`.
+const SUBFOLDERS: [&str; 6] =
     ["archive_status", "mappings", "members", "offsets", "snapshots", "summaries"];
 
+/// A data directory, and the folders to which it links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Layout {
     pgdata: PathBuf,
+    /// The major version selects the subfolder in each tablespace. Callers that need only the links
+    /// pass 0.
     pub(crate) major: u32,
     /// Each link in the data directory, and the folder to which it leads.
     pub(crate) links: BTreeMap<String, PathBuf>,
 }
 
 impl Layout {
-    /// The name of [`Layout::store`] in the status.
+    /// The name under which the status reports a failure of [`Layout::store`].
     pub(crate) const NOTE: &str = "the note of the folders";
 
     /// The links that exist now.
     pub(crate) fn of(pgdata: &Path, major: u32) -> Result<Layout> {
-        let spaces = files::names(&pgdata.join("pg_tblspc"))?.into_iter();
+        let tablespaces = files::names(&pgdata.join("pg_tblspc"))?.into_iter();
         let mut links = BTreeMap::new();
-        for name in spaces.map(|oid| format!("pg_tblspc/{oid}")).chain([WAL.to_owned()]) {
+        for name in tablespaces.map(|oid| format!("pg_tblspc/{oid}")).chain([WAL.to_owned()]) {
             let link = pgdata.join(&name);
             let target =
                 files::link_text(&link)?.map(|it| link.parent().unwrap_or(pgdata).join(it));
@@ -54,6 +66,7 @@ impl Layout {
         options.data_dir.join(FOLDER).join("layout")
     }
 
+    /// Reads what [`Layout::store`] has written. Without that file, the layout is empty.
     pub(crate) fn stored(options: &Options) -> Result<Layout> {
         let remedy = "remove it, and make sure that pgdata has its links to other disks";
         never_fatal(files::load(&Layout::file(options), remedy)).map(Option::unwrap_or_default)
@@ -113,8 +126,8 @@ impl Layout {
         Ok(())
     }
 
-    /// `pg_basebackup` and `pg_rewind` fail at a folder that they cannot read. `fsck` creates this
-    /// one again if it needs it.
+    /// Removes each empty `lost+found` that cannot be read, because `pg_basebackup` and `pg_rewind`
+    /// fail at it. `fsck` creates it again if it needs it.
     pub(crate) fn remove_lost_and_found(&self) {
         for lost in self.links.values().chain([&self.pgdata, &self.pgdata.join(WAL)]) {
             let lost = lost.join(LOST);
@@ -130,13 +143,14 @@ impl Layout {
     /// Fails at a file outside of `pg_wal` at which a copy of this server would fail.
     pub(crate) fn check_readable(&self, depth: u32) -> Result<()> {
         let is_left_out = |name: &str| [WAL, LOST].contains(&name) || name.starts_with("pgsql_tmp");
-        let spaces = self.links.iter().filter(|(link, _)| *link != WAL).map(|(_, folder)| folder);
-        spaces
+        let tablespaces =
+            self.links.iter().filter(|(link, _)| *link != WAL).map(|(_, folder)| folder);
+        tablespaces
             .chain([&self.pgdata])
             .try_for_each(|it| files::check_readable(it, depth, is_left_out))
     }
 
-    /// A rewind also reads these files.
+    /// Fails at an unreadable file in `pg_wal`, which a rewind reads, unlike a base backup.
     pub(crate) fn check_wal_readable(&self) -> Result<()> {
         let inner = self.pgdata.join(WAL);
         let is_left_out = |name: &str| name == LOST || name.starts_with("pgsql_tmp");
@@ -146,7 +160,7 @@ impl Layout {
     /// Fails at a folder of PostgreSQL in which no file may be created. The folders of the
     /// databases are not listed, because they can have millions of files.
     pub(crate) fn check_writable(&self) -> Result<()> {
-        let is_foreign: fn(&str) -> bool = |name| !INNER.contains(&name);
+        let is_foreign: fn(&str) -> bool = |name| !SUBFOLDERS.contains(&name);
         let is_no_database: fn(&str) -> bool =
             |name| name.parse::<u32>().is_err() && name != "pgsql_tmp";
         files::check_writable(&self.pgdata, 0, is_foreign)?;
@@ -163,37 +177,39 @@ impl Layout {
     }
 
     /// Each folder, with its names that belong to the server. The data directory is the last.
-    fn parts(&self) -> Result<Vec<(&Path, Vec<String>)>> {
+    fn owned_entries(&self) -> Result<Vec<(&Path, Vec<String>)>> {
         let outside = self.links.iter().filter(|(_, folder)| !folder.starts_with(&self.pgdata));
         let outside = outside.map(|(link, it)| Ok((it.as_path(), self.own_names(link, it)?)));
         outside.chain([contents(&self.pgdata).map(|names| (&*self.pgdata, names))]).collect()
     }
 
     pub(crate) fn has_files(&self) -> Result<bool> {
-        Ok(self.parts()?.iter().any(|(_, names)| !names.is_empty()))
+        Ok(self.owned_entries()?.iter().any(|(_, names)| !names.is_empty()))
     }
 
     pub(crate) fn remove_files(&self) -> Result<()> {
-        self.parts()?.iter().try_for_each(|(folder, names)| {
+        self.owned_entries()?.iter().try_for_each(|(folder, names)| {
             names.iter().try_for_each(|name| files::clear(&folder.join(name)))
         })
     }
 
     /// Removes what an earlier copy has moved aside.
     pub(crate) fn remove_old_files(&self) -> Result<()> {
-        self.parts()?.iter().try_for_each(|(folder, _)| files::remove(&old_folder(folder)))
+        self.owned_entries()?.iter().try_for_each(|(folder, _)| files::remove(&old_folder(folder)))
     }
 
-    /// Moves all files aside, where they form a complete data directory. It can be repeated after
-    /// an interruption.
-    pub(crate) fn move_to(&self, old_folder: impl Fn(&Path) -> PathBuf) -> Result<()> {
-        for (folder, names) in self.parts()?.into_iter().filter(|(_, names)| !names.is_empty()) {
-            let old = old_folder(folder);
+    /// Moves the content of each folder to its `destination`, and corrects the links, so that the
+    /// moved files form a complete data directory. It can be repeated after an interruption.
+    pub(crate) fn move_to(&self, destination: impl Fn(&Path) -> PathBuf) -> Result<()> {
+        for (folder, names) in
+            self.owned_entries()?.into_iter().filter(|(_, names)| !names.is_empty())
+        {
+            let old = destination(folder);
             files::private_folder(&old)?;
             files::move_names(folder, &names, &old)?;
             tracing::info!("the old files are in {}", old.display());
         }
-        let old = old_folder(&self.pgdata);
+        let old = destination(&self.pgdata);
         let lacks_wal = files::exists(&old)? && !files::exists(&old.join(WAL))?;
         let is_link = |name: &str| old.join(name).is_symlink() || (name == WAL && lacks_wal);
         // A folder can belong to another tablespace on the primary by now.
@@ -202,7 +218,7 @@ impl Layout {
         links.extend(self.links.clone());
         for (link, folder) in links.iter().filter(|(link, _)| is_link(link)) {
             let inside = folder.strip_prefix(&self.pgdata).map(|rest| old.join(rest));
-            files::link(&old.join(link), &inside.unwrap_or_else(|_| old_folder(folder)))?;
+            files::link(&old.join(link), &inside.unwrap_or_else(|_| destination(folder)))?;
         }
         Ok(())
     }
@@ -232,15 +248,15 @@ impl Layout {
     }
 }
 
-/// Where the old content of a folder is kept: beside it if it can be renamed to there. Backups
-/// leave out what has the name of temporary files.
+/// Where the old content of a folder is kept: beside the folder if a rename can move it there, and
+/// otherwise inside. There it is named `pgsql_tmp`, which base backups leave out.
 pub(crate) fn old_folder(folder: &Path) -> PathBuf {
     let (beside, parent) = (files::with_suffix(folder, ".pgraft-old"), folder.join(".."));
     let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-    let is_fixed = files::are_on_two_mounts(folder, &parent)
+    let must_stay_inside = files::are_on_two_mounts(folder, &parent)
         || device(folder) != device(&parent)
         || rustix::fs::access(&parent, rustix::fs::Access::WRITE_OK).is_err();
-    if is_fixed && files::exists(folder) != Ok(false) {
+    if must_stay_inside && files::exists(folder) != Ok(false) {
         folder.join(OLD).join("pgsql_tmp")
     } else {
         beside
@@ -256,48 +272,56 @@ pub(crate) fn era_folder(folder: &Path, era: Era) -> PathBuf {
 }
 
 /// The folder whose [`era_folder`] this is.
-pub(crate) fn live_folder(shelf: &Path, era: Era) -> Option<PathBuf> {
-    without_end(shelf, [format!("/{OLD}/pgsql_tmp.{era}"), format!(".pgraft-{era}")])
+pub(crate) fn live_folder(era_folder: &Path, era: Era) -> Option<PathBuf> {
+    without_suffix(era_folder, [format!("/{OLD}/pgsql_tmp.{era}"), format!(".pgraft-{era}")])
 }
 
-fn without_end(path: &Path, ends: [String; 2]) -> Option<PathBuf> {
-    ends.iter().find_map(|end| path.to_str()?.strip_suffix(end)).map(PathBuf::from)
+fn without_suffix(path: &Path, suffixes: [String; 2]) -> Option<PathBuf> {
+    suffixes.iter().find_map(|end| path.to_str()?.strip_suffix(end)).map(PathBuf::from)
 }
 
 /// Moves the database of an era into the empty folders of the server. It can be repeated.
 pub(crate) fn move_era_in(pgdata: &Path, era: Era) -> Result<()> {
-    bring_back(pgdata, era_folder(pgdata, era), |folder| live_folder(folder, era))
+    move_back(pgdata, era_folder(pgdata, era), |folder| live_folder(folder, era))
 }
 
-/// The same for the files that a copy has moved aside.
+/// Moves the files back that were moved aside for a copy. It can be repeated.
 pub(crate) fn bring_back_old(pgdata: &Path) -> Result<()> {
-    let ends = || [format!("/{OLD}/pgsql_tmp"), ".pgraft-old".to_owned()];
-    // A part is either still aside, or at home already. Otherwise its disk is not there.
+    let suffixes = || [format!("/{OLD}/pgsql_tmp"), ".pgraft-old".to_owned()];
+    // The content of each linked folder is still aside, or back already. Otherwise its disk is
+    // missing.
     let old = old_folder(pgdata);
     for folder in Layout::of(&old, 0)?.links.into_values().filter(|it| !it.starts_with(&old)) {
-        let home = without_end(&folder, ends());
-        if !files::exists(&folder)? && home.is_some_and(|it| contents(&it) == Ok(Vec::new())) {
+        let live = without_suffix(&folder, suffixes());
+        if !files::exists(&folder)? && live.is_some_and(|it| contents(&it) == Ok(Vec::new())) {
             return retryable(format!("{} is missing; mount its disk", folder.display()));
         }
     }
-    bring_back(pgdata, old, |folder| without_end(folder, ends()))
+    move_back(pgdata, old, |folder| without_suffix(folder, suffixes()))
 }
 
-fn bring_back(pgdata: &Path, main: PathBuf, home: impl Fn(&Path) -> Option<PathBuf>) -> Result<()> {
-    let bring = |from: &Path, to: &Path| {
+/// Moves a kept database into `pgdata`. `live` maps each of its linked folders to the folder into
+/// which that content returns.
+fn move_back(
+    pgdata: &Path,
+    kept_pgdata: PathBuf,
+    live: impl Fn(&Path) -> Option<PathBuf>,
+) -> Result<()> {
+    let move_if_present = |from: &Path, to: &Path| {
         if files::exists(from)? { files::move_tree(from, to) } else { Ok(()) }
     };
-    for (link, folder) in Layout::of(&main, 0)?.links {
-        if let Ok(inner) = folder.strip_prefix(&main) {
-            files::link(&main.join(link), &pgdata.join(inner))?;
-        } else if let Some(home) = home(&folder) {
-            bring(&folder, &home).and_then(|()| files::link(&main.join(link), &home))?;
+    for (link, folder) in Layout::of(&kept_pgdata, 0)?.links {
+        if let Ok(inner) = folder.strip_prefix(&kept_pgdata) {
+            files::link(&kept_pgdata.join(link), &pgdata.join(inner))?;
+        } else if let Some(live) = live(&folder) {
+            move_if_present(&folder, &live)
+                .and_then(|()| files::link(&kept_pgdata.join(link), &live))?;
         }
     }
-    for name in files::names(&main)?.iter().filter(|it| *it == OLD || is_fixed(pgdata, it)) {
-        files::remove(&main.join(name))?;
+    for name in files::names(&kept_pgdata)?.iter().filter(|it| *it == OLD || is_fixed(pgdata, it)) {
+        files::remove(&kept_pgdata.join(name))?;
     }
-    bring(&main, pgdata)
+    move_if_present(&kept_pgdata, pgdata)
 }
 
 /// Tells a folder from one with the same path on another computer, or in another container.

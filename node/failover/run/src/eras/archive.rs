@@ -1,5 +1,12 @@
-//! Fetches the WAL for a restore into the shelf, and cuts it off at the target. PostgreSQL cannot
-//! replay what it lacks, so no setting and no restart lets the database pass the target.
+//! Fetches the WAL for a point-in-time restore into the era folder (a database kept beside the data
+//! directory) that has the base backup, and truncates it at the target. PostgreSQL cannot replay
+//! what it lacks, so no setting and no restart lets the database pass the target.
+//!
+//! Each segment comes from the archive or, failing that, from a server. A [`Search`] reads the
+//! records as they arrive, and finds the *cut*: the LSN at which the restore ends. The *path* is
+//! the chain of timelines that leads to the target. Where a forced promotion has discarded commits,
+//! there are two paths, and a [`Branch`] selects one. An era is one database of the cluster; a
+//! restore or a major upgrade begins the next.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -14,7 +21,7 @@ use pgraft_supervisor::restore::{
 use tokio::time::{Instant, sleep, timeout};
 
 use super::backups::{self, LABEL};
-use super::{RETRY, Staging, sources, times};
+use super::{RETRY_INTERVAL, Staging, sources, times};
 use crate::archive::lookup::{self, INCOMING};
 use crate::directory::WAL;
 use crate::error::{Result, retryable};
@@ -34,17 +41,17 @@ const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
 /// How long `restore_command` may take for a file that no server has.
 const FILE_LIMIT: Duration = Duration::from_mins(60);
 
-pub(super) struct Archive<'a> {
-    /// Whether its last answer was late. The servers are then asked sooner.
+/// Fetches the WAL of one restore.
+pub(super) struct WalFetcher<'a> {
+    /// Whether the last `restore_command` has timed out. The servers are then asked sooner.
     pub(super) is_slow: Cell<bool>,
     pub(super) hub: &'a Hub,
     pub(super) staging: &'a Staging,
-    pub(super) shelf: &'a Path,
-    /// `restore_command`.
-    pub(super) line: String,
+    pub(super) era_folder: &'a Path,
+    pub(super) restore_command: String,
     pub(super) restore: &'a Restore,
     /// The first file that only a server had, although it was not on its way to the archive.
-    pub(super) lacking: Cell<Option<String>>,
+    pub(super) first_missing_file: Cell<Option<String>>,
 }
 
 /// Where a copy of a segment can be.
@@ -56,17 +63,26 @@ struct SegmentSource {
     end: Position,
 }
 
-impl Archive<'_> {
-    async fn fetch(&self, marks: &WalFolder, name: WalFile, wanted: Option<Segment>) -> Result<()> {
-        let (text, file, incoming) =
-            (marks.file_name(name), marks.path(name), self.shelf.join(INCOMING));
+impl WalFetcher<'_> {
+    /// Runs `restore_command` for one file. Keeps it only if it is the `wanted` segment or, for a
+    /// history file, not empty.
+    async fn fetch(
+        &self,
+        wal_folder: &WalFolder,
+        name: WalFile,
+        wanted: Option<Segment>,
+    ) -> Result<()> {
+        let file_name = wal_folder.file_name(name);
+        let file = wal_folder.path(name);
+        let incoming = self.era_folder.join(INCOMING);
         // pgBackRest needs a control file to find the archive.
-        let is_filled = files::exists(&self.shelf.join("global"))?;
-        let pgdata = if is_filled { self.shelf } else { &self.hub.options.pgdata };
+        let is_filled = files::exists(&self.era_folder.join("global"))?;
+        let pgdata = if is_filled { self.era_folder } else { &self.hub.options.pgdata };
         let to = if is_filled { INCOMING.into() } else { incoming.to_string_lossy() };
-        let mut command = lookup::command(self.hub.programs, &self.line, pgdata, &text, &to);
-        command.current_dir(self.shelf);
-        let fetched = run_tool("restore_command", self.staging.as_side(&mut command)).await;
+        let mut command =
+            lookup::command(self.hub.programs, &self.restore_command, pgdata, &file_name, &to);
+        command.current_dir(self.era_folder);
+        let fetched = run_tool("restore_command", self.staging.as_writer(&mut command)).await;
         let fits =
             move |it: Vec<u8>| wanted.map_or(!it.is_empty(), |wanted| sources::fits(wanted, &it));
         run_blocking(move || match fetched {
@@ -80,13 +96,14 @@ impl Archive<'_> {
         .await
     }
 
-    fn ending(&self, last: Option<Timeline>) -> Option<EraEnd> {
+    /// The cluster's record of the end of the era whose last timeline is `last`.
+    fn era_end(&self, last: Option<Timeline>) -> Option<EraEnd> {
         self.hub.keeper().cluster()?.discards.era_ends.get(&last?).cloned()
     }
 
     /// The timelines that lead to the target.
     pub(super) async fn path(&self, branch: Branch) -> Result<WalHistory> {
-        let (mut search, folder) = (self.restore.path(branch), self.shelf.join(WAL));
+        let (mut search, folder) = (self.restore.path(branch), self.era_folder.join(WAL));
         run_blocking(move || files::private_folder(&folder)).await?;
         loop {
             let timeline = search.wanted();
@@ -105,7 +122,8 @@ impl Archive<'_> {
         }
     }
 
-    /// Asks the machine, the own data directory, and the archive. The inner error is the archive's.
+    /// Returns the forks in the history of a timeline. Asks the failover state machine, this
+    /// server's data directory, and then the archive. The inner error is that of `restore_command`.
     async fn history(&self, timeline: Timeline) -> Result<Result<Vec<Position>>> {
         if let Some(forks) = history::whole(self.hub, self.staging.history, timeline).await? {
             return Ok(Ok(forks));
@@ -115,59 +133,58 @@ impl Archive<'_> {
             return Ok(Ok(own));
         }
         let fetched =
-            self.fetch(&WalFolder::new(self.shelf, 0), WalFile::History(timeline), None).await;
-        let lines = TimelineFiles::of(self.shelf).history(timeline)?;
+            self.fetch(&WalFolder::new(self.era_folder, 0), WalFile::History(timeline), None).await;
+        let lines = TimelineFiles::of(self.era_folder).history(timeline)?;
         Ok(if lines.is_empty() { fetched.map(|()| lines) } else { Ok(lines) })
     }
 
-    /// Completes the WAL of the backup on the shelf. Returns `None` if the backup is too new.
-    pub(super) async fn fetch_all(
+    /// Fetches the WAL from the start of the backup `origin` to the target. Returns where the
+    /// restore ends, or `None` if an older backup must be tried.
+    pub(super) async fn fetch_up_to_target(
         &self,
         branch: Branch,
         path: &WalHistory,
         origin: &Backup,
     ) -> Result<Option<(Timeline, RestoreEnd)>> {
         let (start, target) = (origin.start.lsn, self.restore.target);
-        let control = self.hub.programs.control_data(self.shelf).await?;
-        let (label, marks) =
-            (self.shelf.join(LABEL), WalFolder::new(self.shelf, control.sizes().0));
-        let label = String::from_utf8_lossy(&files::required(&label)?).into_owned();
-        let is_of_standby = backups::field(&label, "BACKUP FROM") == Some("standby");
-        // The label has whole seconds, and the WAL shows no commit from before the backup.
-        let began = times::parse(
-            self.staging.config,
-            backups::field(&label, "START TIME").unwrap_or_default(),
-        );
-        let sure_us = began.await.map_or(u64::MAX, |us| us + 1_000_000);
-        let needs_commit = matches!(target, RecoveryTarget::Time(us) if us < sure_us);
-        let reader = Reader::new(self.shelf.join(WAL), path.clone(), control.sizes());
+        let control = self.hub.programs.control_data(self.era_folder).await?;
+        let wal_folder = WalFolder::new(self.era_folder, control.sizes().0);
+        let label =
+            String::from_utf8_lossy(&files::required(&self.era_folder.join(LABEL))?).into_owned();
+        let is_of_standby = backups::label_field(&label, "BACKUP FROM") == Some("standby");
+        let needs_commit = self.may_precede_backup(&label).await;
+        let reader = Reader::new(self.era_folder.join(WAL), path.clone(), control.sizes());
         let backup = (start, is_of_standby.then(|| control.consistent_at().lsn));
         let mut search = Search::new(reader, target, backup);
         let (last, fork) = (self.restore.last_of_era(), self.restore.discarded(branch));
         let mut why = String::new();
+        // These are the fetched segments that the search has not passed, as a record can span
+        // several.
         let mut unread: Vec<Segment> = Vec::new();
-        for name in marks.segments(path, start) {
+        for name in wal_folder.segments(path, start) {
             let WalFile::Segment(start) = name else { continue };
             self.staging
                 .doing
-                .replace(format!("fetching {} for the restore", marks.file_name(name)));
+                .replace(format!("fetching {} for the restore", wal_folder.file_name(name)));
             let finding;
-            let wanted = Segment { system: control.system(), start, bytes: marks.segment_bytes };
+            let wanted =
+                Segment { system: control.system(), start, bytes: wal_folder.segment_bytes };
             unread.retain(|it| search.at < it.start.lsn + it.bytes);
-            (search, finding) = self.read(search, &marks, path, (&unread, wanted)).await?;
+            (search, finding) =
+                self.search_segment(search, &wal_folder, path, (&unread, wanted)).await?;
             unread.push(wanted);
             // No later commit can prove a target at the end of an era.
-            let tail = self.ending(last).map(|it| it.tail).filter(|_| fork.is_none());
+            let tail = self.era_end(last).map(|it| it.tail).filter(|_| fork.is_none());
             let is_at_end = tail.is_some_and(|it| it.is_whole && it.end.lsn <= search.at);
-            let is_open = matches!(finding, Err(_) | Ok(Finding::NeedsMore));
-            match if is_open && is_at_end { Ok(search.end()) } else { finding } {
-                Err(lack) => why = lack.to_string(),
+            let is_undecided = matches!(finding, Err(_) | Ok(Finding::NeedsMore));
+            match if is_undecided && is_at_end { Ok(search.end()) } else { finding } {
+                Err(error) => why = error.to_string(),
                 Ok(Finding::NeedsMore) => continue,
                 Ok(Finding::TooNew) => return Ok(None),
                 Ok(Finding::Reached) if needs_commit && search.cut.commit_us.is_none() => {
                     return Ok(None);
                 }
-                Ok(Finding::Reached) => return self.cut(marks, path, search.cut).await,
+                Ok(Finding::Reached) => return self.end_at(wal_folder, path, search.cut).await,
                 Ok(Finding::NewTablespace) => {
                     why = "a tablespace was created then, so a later target needs a later backup"
                         .to_owned()
@@ -177,7 +194,7 @@ impl Archive<'_> {
         }
         if search.is_consistent() && search.cut.commit_us.map(RecoveryTarget::Time) == Some(target)
         {
-            return self.cut(marks, path, search.cut).await;
+            return self.end_at(wal_folder, path, search.cut).await;
         }
         let wal = Shortfall {
             end_lsn: search.at,
@@ -190,28 +207,42 @@ impl Archive<'_> {
                 if !path.leads_to(origin.start) {
                     return Ok(None);
                 }
-                Box::pin(self.fetch_all(Branch::Kept, &path, origin)).await
+                Box::pin(self.fetch_up_to_target(Branch::Kept, &path, origin)).await
             }
             Fallback::NextBackup => Ok(None),
             Fallback::Refuse => {
-                let last = self.last_target(&search, last.is_some() || fork.is_some()).await?;
+                let last =
+                    self.describe_last_target(&search, last.is_some() || fork.is_some()).await?;
                 retryable(format!("{last}: {why}"))
             }
         }
     }
 
-    async fn cut(
+    /// Whether the target may lie before the start of the backup, whose label has whole seconds.
+    /// Only a commit between that start and the target then proves that it does not.
+    async fn may_precede_backup(&self, label: &str) -> bool {
+        let start_time = backups::label_field(label, "START TIME").unwrap_or_default();
+        let start_us = times::parse(self.staging.config, start_time).await;
+        let surely_started_us = start_us.map_or(u64::MAX, |us| us + 1_000_000);
+        matches!(self.restore.target, RecoveryTarget::Time(us) if us < surely_started_us)
+    }
+
+    async fn end_at(
         &self,
-        marks: WalFolder,
+        wal_folder: WalFolder,
         path: &WalHistory,
         cut: RestoreEnd,
     ) -> Result<Option<(Timeline, RestoreEnd)>> {
-        let (path, shelf) = (path.clone(), self.shelf.to_owned());
-        run_blocking(move || trim(&shelf, &marks, &path, cut.lsn).map(|it| Some((it, cut)))).await
+        let (path, era_folder) = (path.clone(), self.era_folder.to_owned());
+        run_blocking(move || {
+            truncate_wal(&era_folder, &wal_folder, &path, cut.lsn).map(|it| Some((it, cut)))
+        })
+        .await
     }
 
-    /// A position would refer to the present database, so a former one gets only a time.
-    async fn last_target(&self, search: &Search, is_former: bool) -> Result<String> {
+    /// Tells the operator how far a restore can reach. An LSN would refer to the present database,
+    /// so only a time is named for a former one.
+    async fn describe_last_target(&self, search: &Search, is_former: bool) -> Result<String> {
         let lsn = search.cut.lsn.to_string();
         let last = match search.cut.commit_us {
             _ if !search.is_consistent() => {
@@ -232,8 +263,9 @@ impl Archive<'_> {
         Ok(format!("the last target that can be reached is {last}"))
     }
 
-    /// Where to look for a segment that the archive lacks, in this order.
-    fn places(
+    /// Where to look for a segment that the archive lacks: on the servers, this one first, and then
+    /// under the name of each parent timeline that ends inside the segment.
+    fn other_sources(
         &self,
         path: &WalHistory,
         Segment { start, bytes, .. }: Segment,
@@ -246,76 +278,84 @@ impl Archive<'_> {
         of_servers(Position { lsn: Lsn::MAX, ..start }).chain(of_parents).collect()
     }
 
-    /// The copies of a segment at one place, up to the end of their timeline.
+    /// The copies of a segment that one source has, zeroed after the end of their timeline.
     async fn copies(
         &self,
-        marks: &WalFolder,
+        wal_folder: &WalFolder,
         wanted: Segment,
-        place: SegmentSource,
+        source: SegmentSource,
     ) -> Result<Vec<Vec<u8>>> {
-        let start = Position { timeline: place.end.timeline, ..wanted.start };
+        let start = Position { timeline: source.end.timeline, ..wanted.start };
         let (wanted, name) = (Segment { start, ..wanted }, WalFile::Segment(start));
-        let mut all = match place.server {
+        let mut all = match source.server {
             Some(id) => {
                 sources::copies(self.hub, self.staging.links, id, wanted).await.unwrap_or_default()
             }
             None => {
                 let _is_often_absent =
-                    timeout(ARCHIVER_LIMIT, self.fetch(marks, name, Some(wanted))).await;
-                let file = marks.path(name);
+                    timeout(ARCHIVER_LIMIT, self.fetch(wal_folder, name, Some(wanted))).await;
+                let file = wal_folder.path(name);
                 let content = run_blocking(move || files::read(&file)).await?;
                 Vec::from_iter(content.filter(|it| sources::fits(wanted, it)))
             }
         };
-        let valid = usize::try_from(place.end.lsn - start.lsn).unwrap_or(usize::MAX);
+        let valid = usize::try_from(source.end.lsn - start.lsn).unwrap_or(usize::MAX);
         all.iter_mut().filter_map(|it| it.get_mut(valid..)).for_each(|rest| rest.fill(0));
         Ok(all)
     }
 
-    /// Searches one segment: that of the archive or of the backup, and then the other copies.
-    /// The inner error says why none of them has let the search get on.
-    async fn read(
+    /// Continues the search through the `wanted` segment: first in the file of the archive or the
+    /// backup, then in the other copies. Waits for a segment that is about to be archived. The
+    /// inner error says why no copy was good.
+    async fn search_segment(
         &self,
         mut search: Search,
-        marks: &WalFolder,
+        wal_folder: &WalFolder,
         path: &WalHistory,
         segments @ (_, wanted): (&[Segment], Segment),
     ) -> Result<(Search, Result<Finding>)> {
         let (start, began) = (wanted.start, Instant::now());
         let name = WalFile::Segment(start);
-        let is_on_its_way = |keeper: &Keeper| {
+        let awaits_archiving = |keeper: &Keeper| {
             let end = keeper.primary_end().or(keeper.gate_leads().then(|| keeper.flushed()));
             keeper.persistent_state().archived.is_some_and(|it| it.lsn <= start.lsn)
                 && end.is_some_and(|end| start.lsn < end.lsn)
         };
-        let places = self.places(path, wanted);
-        let mut limit = if self.is_slow.get() { RETRY } else { ARCHIVER_LIMIT };
+        let other_sources = self.other_sources(path, wanted);
+        let mut limit = if self.is_slow.get() { RETRY_INTERVAL } else { ARCHIVER_LIMIT };
         loop {
-            let may_come = is_on_its_way(&self.hub.keeper());
+            let may_come = awaits_archiving(&self.hub.keeper());
             let mut finding;
-            let fetched = timeout(limit, self.fetch(marks, name, Some(wanted))).await;
+            let fetched = timeout(limit, self.fetch(wal_folder, name, Some(wanted))).await;
             self.is_slow.set(fetched.is_err());
             let fetched = fetched.unwrap_or_else(|_| retryable("restore_command does not answer"));
             (search, finding) =
-                sources::advance(self.hub, self.staging.links, search, marks, segments).await?;
+                sources::advance(self.hub, self.staging.links, search, wal_folder, segments)
+                    .await?;
             let is_archived = finding.is_some();
-            let (mut places, mut copies) = (places.iter(), Vec::new());
+            let (mut other_sources, mut copies) = (other_sources.iter(), Vec::new());
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
-                    let good = if search.at > search.backup.0 { search.at } else { Lsn::INVALID };
-                    sources::extend(marks.path(name), start, good, content).await?;
-                    (search, finding) =
-                        sources::advance(self.hub, self.staging.links, search, marks, segments)
-                            .await?;
-                } else if let Some(place) = places.find(|it| search.at < it.end.lsn) {
-                    copies = self.copies(marks, wanted, *place).await?;
+                    let valid_up_to =
+                        if search.at > search.backup.0 { search.at } else { Lsn::INVALID };
+                    sources::extend(wal_folder.path(name), start, valid_up_to, content).await?;
+                    (search, finding) = sources::advance(
+                        self.hub,
+                        self.staging.links,
+                        search,
+                        wal_folder,
+                        segments,
+                    )
+                    .await?;
+                } else if let Some(source) = other_sources.find(|it| search.at < it.end.lsn) {
+                    copies = self.copies(wal_folder, wanted, *source).await?;
                 } else {
                     break;
                 }
             }
-            let (file, lsn) = (marks.file_name(name), search.at);
+            let (file, lsn) = (wal_folder.file_name(name), search.at);
             if !is_archived && (!may_come || fetched.is_ok()) {
-                self.lacking.set(self.lacking.take().or(Some(file.clone())));
+                self.first_missing_file.set(self.first_missing_file.take().or(Some(file.clone())));
             }
             let may_come = may_come && fetched.is_err();
             let why = match (finding, fetched) {
@@ -333,33 +373,38 @@ impl Archive<'_> {
                     retryable(format!("{why}, and no server that answers has more")),
                 ));
             }
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-/// Leaves exactly the WAL before a position, and returns its timeline.
-pub(super) fn trim(
-    shelf: &Path,
-    marks: &WalFolder,
+/// Removes all WAL from `lsn` on, writes the history files, and marks the rest as archived. Returns
+/// the timeline at `lsn`.
+pub(super) fn truncate_wal(
+    era_folder: &Path,
+    wal_folder: &WalFolder,
     path: &WalHistory,
     lsn: Lsn,
 ) -> Result<Timeline> {
-    let place = path.0.partition_point(|end| end.lsn < lsn);
-    let (timeline, start) = (path.0[place].timeline, (lsn - 1).align_down(marks.segment_bytes));
+    let index = path.0.partition_point(|end| end.lsn < lsn);
+    let (timeline, start) =
+        (path.0[index].timeline, (lsn - 1).align_down(wal_folder.segment_bytes));
     let last = Position { timeline, lsn: start };
-    let kept = marks.path(WalFile::Segment(last));
+    let kept = wal_folder.path(WalFile::Segment(last));
     // The last segment of a timeline is archived only as the first one of the next.
-    marks.segments(path, start).take(1).try_for_each(|it| files::rename(&marks.path(it), &kept))?;
+    wal_folder
+        .segments(path, start)
+        .take(1)
+        .try_for_each(|it| files::rename(&wal_folder.path(it), &kept))?;
     files::zero_from(&kept, lsn - start)?;
-    for name in files::names(&shelf.join(WAL))?.iter().filter_map(|it| marks.parse(it)) {
+    for name in files::names(&era_folder.join(WAL))?.iter().filter_map(|it| wal_folder.parse(it)) {
         if !matches!(name, WalFile::Segment(it) if it == last || (it < last && it.lsn < start)) {
-            files::remove(&marks.path(name))?;
+            files::remove(&wal_folder.path(name))?;
         }
     }
-    for &Position { timeline, .. } in &path.0[1..=place] {
-        files::write(&marks.path(WalFile::History(timeline)), history_text(path, timeline))?;
+    for &Position { timeline, .. } in &path.0[1..=index] {
+        files::write(&wal_folder.path(WalFile::History(timeline)), history_text(path, timeline))?;
     }
-    TimelineFiles::of(shelf).skip(Timeline(1), timeline)?;
-    marks.set_all_done(last).map(|()| timeline)
+    TimelineFiles::of(era_folder).skip(Timeline(1), timeline)?;
+    wal_folder.set_all_done(last).map(|()| timeline)
 }

@@ -1,4 +1,9 @@
-//! Lists the base backups, and copies one to a shelf: from a folder, or with pgBackRest.
+//! Lists the base backups for a restore, and copies one into an era folder (a database kept beside
+//! the data directory). A backup is a folder from `pg_basebackup`, in plain or tar format, or
+//! belongs to pgBackRest. A delayed standby copies itself instead.
+//!
+//! The present database keeps running. So the copy gets its own folders for WAL and tablespaces,
+//! and a link that could lead into the running server or the backup is refused.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,52 +29,55 @@ use crate::scope::run_blocking;
 use crate::{files, sql};
 
 pub(super) const LABEL: &str = "backup_label";
-const SPACES: &str = "pg_tblspc";
+const TABLESPACES: &str = "pg_tblspc";
 /// With this file, PostgreSQL would use the tablespaces of the running server.
-const MAP: &str = "tablespace_map";
+const TABLESPACE_MAP: &str = "tablespace_map";
 /// PostgreSQL needs these folders, but an object store drops a folder that is empty.
 const MAY_BE_EMPTY: &str = "pg_commit_ts pg_dynshmem pg_logical/mappings pg_logical/snapshots \
     pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_twophase \
     pg_wal/archive_status";
 
-/// What fills a shelf.
+/// Where a base backup comes from.
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
     Folder(&'a str),
     /// A label of pgBackRest.
-    Set(&'a str),
+    PgBackRest(&'a str),
     /// The running server.
-    Own,
+    RunningServer,
 }
 
-pub(super) fn field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
+/// The value of one line in the text of a `backup_label`.
+pub(super) fn label_field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
     label.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
 
+/// Builds the pgBackRest subcommand `name`, with the options that `restore_command` has.
 async fn pgbackrest(
     programs: &Programs,
     config: &Configuration,
     name: &str,
-    shelf: &Path,
+    era_folder: &Path,
 ) -> Result<Command> {
     let setting = config.setting("restore_command").await?;
-    let Some(mut command) = pgbackrest::command(programs, &setting, name, shelf) else {
+    let Some(mut command) = pgbackrest::command(programs, &setting, name, era_folder) else {
         return retryable(
             "restore_command is no plain call of pgbackrest, so name the folder of your base \
              backups with --from",
         );
     };
-    command.current_dir(shelf);
+    command.current_dir(era_folder);
     Ok(command)
 }
 
-async fn info(
+/// The JSON descriptions of pgBackRest's backups, or of the one with the label `set`.
+async fn pgbackrest_info(
     programs: &Programs,
     config: &Configuration,
-    shelf: &Path,
+    era_folder: &Path,
     set: Option<&str>,
 ) -> Result<Vec<Value>> {
-    let mut command = pgbackrest(programs, config, "info", shelf).await?;
+    let mut command = pgbackrest(programs, config, "info", era_folder).await?;
     command.arg("--output=json").args(set.map(|label| format!("--set={label}")));
     let all: Value = serde_json::from_str(&output(&mut command).await?).unwrap_or_default();
     match all[0]["backup"].as_array().filter(|backups| !backups.is_empty()) {
@@ -80,7 +88,7 @@ async fn info(
 
 /// The archives of `pg_basebackup --format=tar`, by the part before `.tar`. A checksum or a
 /// signature can lie beside an archive, so a usual name wins, and then the larger file.
-fn archives(folder: &Path) -> Result<BTreeMap<String, PathBuf>> {
+fn tar_files(folder: &Path) -> Result<BTreeMap<String, PathBuf>> {
     let archive = |it: String| Some((it.split_once(".tar")?.0.to_owned(), folder.join(&it)));
     let mut names = files::names(folder)?;
     names.sort_by_cached_key(|name| {
@@ -90,20 +98,21 @@ fn archives(folder: &Path) -> Result<BTreeMap<String, PathBuf>> {
     Ok(names.into_iter().filter_map(archive).collect())
 }
 
-/// `tar` recognises the other kinds of compression by itself.
-fn extraction(archive: &Path) -> Command {
+/// Builds the command that extracts an archive. `tar` recognises each compression but lz4 by
+/// itself.
+fn tar_command(archive: &Path) -> Command {
     let mut command = Command::new("tar");
     let is_lz4 = archive.extension().is_some_and(|it| it == "lz4");
     command.args(is_lz4.then_some("--use-compress-program=lz4")).arg("-xpf").arg(archive);
     command
 }
 
-async fn read(folder: &Path, name: &str) -> Result<String> {
-    let Some(base) = archives(folder)?.remove("base") else {
+async fn read_backup_file(folder: &Path, name: &str) -> Result<String> {
+    let Some(base) = tar_files(folder)?.remove("base") else {
         return files::text(&folder.join(name));
     };
     let member = async |name: &str| {
-        output(extraction(&base).args(["--occurrence", "--to-stdout", name])).await
+        output(tar_command(&base).args(["--occurrence", "--to-stdout", name])).await
     };
     let text = match member(name).await {
         Err(why) if name == LABEL => member(&format!("./{name}")).await.or(Err(why)),
@@ -112,22 +121,22 @@ async fn read(folder: &Path, name: &str) -> Result<String> {
     text.or_else(|why| retryable(format!("{}: {why}", base.display())))
 }
 
-/// Empty for a folder that is no backup.
+/// Returns the text of `backup_label`, which is empty for a folder that is no backup.
 async fn label_of(folder: &Path) -> Result<String> {
-    let label = read(folder, LABEL).await?;
-    let is_whole = start_of(&label).is_some() && field(&label, "START TIME").is_some();
+    let label = read_backup_file(folder, LABEL).await?;
+    let is_whole = start_of(&label).is_some() && label_field(&label, "START TIME").is_some();
     if !is_whole && (!label.is_empty() || files::exists(&folder.join("PG_VERSION"))?) {
         return retryable(format!("{}: its {LABEL} is missing or incomplete", folder.display()));
     }
     Ok(label)
 }
 
-/// `from` is a label, a backup, or a folder of backups. The newest comes first. Also returns the
-/// first failure to read a backup.
+/// Lists the backups, newest first, and returns the first failure to read one. `from` is a backup's
+/// folder, a folder of backups, or a label of pgBackRest; `None` means all of pgBackRest's.
 pub(super) async fn list(
     programs: &Programs,
     config: &Configuration,
-    shelf: &Path,
+    era_folder: &Path,
     from: Option<&str>,
 ) -> Result<(Vec<Backup>, Option<Error>)> {
     let (mut all, mut unreadable) = (Vec::new(), None);
@@ -150,7 +159,7 @@ pub(super) async fn list(
                 }
             };
             let start = start_of(&label).filter(|_| !label.contains("\nINCREMENTAL FROM"));
-            if let (Some(start), Some(time)) = (start, field(&label, "START TIME")) {
+            if let (Some(start), Some(time)) = (start, label_field(&label, "START TIME")) {
                 all.push(Backup {
                     name,
                     start,
@@ -160,19 +169,24 @@ pub(super) async fn list(
             }
         }
     } else {
-        all.extend(info(programs, config, shelf, None).await?.iter().filter_map(|it| {
-            let timeline = u32::from_str_radix(it["archive"]["start"].as_str()?.get(..8)?, 16)
-                .map(Timeline)
-                .ok()?;
-            let start = Position { timeline, lsn: Lsn::parse(it["lsn"]["start"].as_str()?)? };
-            let start_us = it["timestamp"]["start"].as_u64()? * 1_000_000;
-            Some(Backup {
-                name: it["label"].as_str()?.to_owned(),
-                start,
-                start_us,
-                has_errors: it["error"] == true,
-            })
-        }));
+        all.extend(pgbackrest_info(programs, config, era_folder, None).await?.iter().filter_map(
+            |backup| {
+                // The first eight digits of a segment's name are its timeline.
+                let timeline =
+                    u32::from_str_radix(backup["archive"]["start"].as_str()?.get(..8)?, 16)
+                        .map(Timeline)
+                        .ok()?;
+                let start =
+                    Position { timeline, lsn: Lsn::parse(backup["lsn"]["start"].as_str()?)? };
+                let start_us = backup["timestamp"]["start"].as_u64()? * 1_000_000;
+                Some(Backup {
+                    name: backup["label"].as_str()?.to_owned(),
+                    start,
+                    start_us,
+                    has_errors: backup["error"] == true,
+                })
+            },
+        ));
         if let Some(label) = from {
             let known = Vec::from_iter(all.iter().map(|it| it.name.as_str())).join(", ");
             all.retain(|it| it.name == label);
@@ -186,93 +200,109 @@ pub(super) async fn list(
 }
 
 pub(super) fn start_of(label: &str) -> Option<Position> {
-    let lsn = Lsn::parse(field(label, "START WAL LOCATION")?.split(' ').next()?)?;
-    Some(Position { timeline: field(label, "START TIMELINE")?.parse().ok()?, lsn })
+    let lsn = Lsn::parse(label_field(label, "START WAL LOCATION")?.split(' ').next()?)?;
+    Some(Position { timeline: label_field(label, "START TIMELINE")?.parse().ok()?, lsn })
 }
 
-/// Fills an empty shelf. Its WAL and its tablespaces lie beside those of the running server.
+/// Copies a backup into the empty folder of `era`. Its WAL and its tablespaces go beside those of
+/// the running server.
 pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<'_>) -> Result<()> {
-    let (pgdata, own) = (&hub.options.pgdata, Layout::recall(hub.options, hub.programs.major())?);
-    let shelf = layout::era_folder(pgdata, era);
+    let (pgdata, live_layout) =
+        (&hub.options.pgdata, Layout::recall(hub.options, hub.programs.major())?);
+    let era_folder = layout::era_folder(pgdata, era);
+    // Chooses the folder for a tablespace. `former` is its location at the time of the backup.
     let place = |oid: &str, former: Option<&str>| {
-        let home = own.links.get(&format!("{SPACES}/{oid}")).cloned().or(former.map(PathBuf::from));
-        own.place(
-            &home.unwrap_or_else(|| files::with_suffix(pgdata, &format!(".tablespace-{oid}"))),
+        let live_folder = live_layout
+            .links
+            .get(&format!("{TABLESPACES}/{oid}"))
+            .cloned()
+            .or(former.map(PathBuf::from));
+        live_layout.place(
+            &live_folder
+                .unwrap_or_else(|| files::with_suffix(pgdata, &format!(".tablespace-{oid}"))),
             era,
         )
     };
     if let Source::Folder(backup) = source {
-        copy(hub.options, staging, Path::new(backup), &shelf, &own, place).await?;
-    } else if let Source::Set(backup) = source {
-        let mut command = pgbackrest(hub.programs, staging.config, "restore", &shelf).await?;
+        copy_from_folder(hub.options, staging, Path::new(backup), &era_folder, &live_layout, place)
+            .await?;
+    } else if let Source::PgBackRest(backup) = source {
+        let mut command = pgbackrest(hub.programs, staging.config, "restore", &era_folder).await?;
         command.args(["--type=standby", "--target-timeline=current", "--no-delta"]);
         command.args(["--no-link-all", "--reset-link-map", &format!("--set={backup}")]);
-        command.arg(format!("--tablespace-map-all={}/pgraft.tablespaces", shelf.display()));
-        let described = info(hub.programs, staging.config, &shelf, Some(backup)).await?;
+        command.arg(format!("--tablespace-map-all={}/pgraft.tablespaces", era_folder.display()));
+        let described =
+            pgbackrest_info(hub.programs, staging.config, &era_folder, Some(backup)).await?;
         for it in described.iter().filter_map(|it| it["tablespace"].as_array()).flatten() {
             let place = place(&it["oid"].to_string(), it["destination"].as_str());
             command.arg(format!("--tablespace-map={}={}", it["oid"], place.display()));
         }
-        run_tool("pgbackrest restore", staging.as_side(&mut command)).await?;
+        run_tool("pgbackrest restore", staging.as_writer(&mut command)).await?;
     } else {
-        copy_own(hub, staging, &shelf, |oid| place(oid, None)).await?;
+        copy_running_server(hub, staging, &era_folder, |oid| place(oid, None)).await?;
     }
-    let wal = own.links.get(WAL).map(|folder| own.place(folder, era));
+    let wal = live_layout.links.get(WAL).map(|folder| live_layout.place(folder, era));
     run_blocking(move || {
-        let is_apart = |it: &Path| it.starts_with(&shelf) || layout::live_folder(it, era).is_some();
-        if let Some((link, _)) = Layout::of(&shelf, 0)?.links.iter().find(|(_, it)| !is_apart(it)) {
+        let belongs_to_era =
+            |it: &Path| it.starts_with(&era_folder) || layout::live_folder(it, era).is_some();
+        if let Some((link, _)) =
+            Layout::of(&era_folder, 0)?.links.iter().find(|(_, it)| !belongs_to_era(it))
+        {
             return retryable(format!("{link} of the backup leads to a folder that may be in use"));
         }
-        [MAP, "recovery.signal", "pg_replslot"]
+        [TABLESPACE_MAP, "recovery.signal", "pg_replslot"]
             .iter()
-            .try_for_each(|it| files::remove(&shelf.join(it)))?;
-        MAY_BE_EMPTY.split(' ').try_for_each(|it| files::private_folder(&shelf.join(it)))?;
+            .try_for_each(|it| files::remove(&era_folder.join(it)))?;
+        MAY_BE_EMPTY.split(' ').try_for_each(|it| files::private_folder(&era_folder.join(it)))?;
         let Some(wal) = wal else { return Ok(()) };
         files::private_folder(&wal)?;
-        files::move_tree(&shelf.join(WAL), &wal)?;
-        files::link(&shelf.join(WAL), &wal)
+        files::move_tree(&era_folder.join(WAL), &wal)?;
+        files::link(&era_folder.join(WAL), &wal)
     })
     .await
 }
 
-async fn copy_own(
+async fn copy_running_server(
     hub: &Hub,
     staging: &Staging,
-    shelf: &Path,
+    era_folder: &Path,
     place: impl Fn(&str) -> PathBuf,
 ) -> Result<()> {
-    let (mut command, spaces) =
-        (hub.programs.tool("pg_basebackup"), hub.options.pgdata.join(SPACES));
+    let mut command = hub.programs.tool("pg_basebackup");
+    let tablespaces = hub.options.pgdata.join(TABLESPACES);
     command.args(["--checkpoint=fast", "--wal-method=fetch", "--no-manifest", "--no-sync", "-D"]);
-    command.arg(shelf);
-    for oid in files::names(&spaces)? {
-        let Some(folder) = files::link_text(&spaces.join(&oid))? else { continue };
+    command.arg(era_folder);
+    for oid in files::names(&tablespaces)? {
+        let Some(folder) = files::link_text(&tablespaces.join(&oid))? else { continue };
         let [from, to] = [folder, place(&oid)].map(|it| it.to_string_lossy().replace('=', "\\="));
         command.arg(format!("--tablespace-mapping={from}={to}"));
     }
     // This finds the role that can log in.
     sql::run(hub, "SELECT").await?;
-    run_tool("pg_basebackup", staging.as_side(upgrade::connect(hub, &mut command)?)).await
+    run_tool("pg_basebackup", staging.as_writer(upgrade::connect(hub, &mut command)?)).await
 }
 
-async fn copy(
+/// Copies or extracts each part of a backup: the data directory (`base`), the WAL, and each
+/// tablespace, for which `place` chooses the folder.
+async fn copy_from_folder(
     options: &Options,
     staging: &Staging,
     from: &Path,
-    shelf: &Path,
-    own: &Layout,
+    era_folder: &Path,
+    live_layout: &Layout,
     place: impl Fn(&str, Option<&str>) -> PathBuf,
 ) -> Result<()> {
     // An archive need not have this file, which only proposes places for the tablespaces.
-    let (map, mut parts) = (read(from, MAP).await.unwrap_or_default(), archives(from)?);
+    let (map, mut parts) =
+        (read_backup_file(from, TABLESPACE_MAP).await.unwrap_or_default(), tar_files(from)?);
     if !parts.contains_key("base") {
-        let spaces = files::names(&from.join(SPACES))?.into_iter();
-        parts = spaces.map(|oid| (oid.clone(), from.join(SPACES).join(oid))).collect();
+        let tablespaces = files::names(&from.join(TABLESPACES))?.into_iter();
+        parts = tablespaces.map(|oid| (oid.clone(), from.join(TABLESPACES).join(oid))).collect();
         parts.extend([("base".to_owned(), from.to_owned()), (WAL.to_owned(), from.join(WAL))]);
     }
     let mut copies = Vec::new();
     for (part, source) in parts {
-        if own.links.values().chain([&options.pgdata]).any(|it| *it == resolved(&source)) {
+        if live_layout.links.values().chain([&options.pgdata]).any(|it| *it == resolved(&source)) {
             return retryable(format!(
                 "{} has the files of this server, not a backup",
                 source.display()
@@ -280,22 +310,22 @@ async fn copy(
         }
         let former = map.lines().find_map(|line| line.strip_prefix(&part)?.strip_prefix(' '));
         let (to, link) = match &*part {
-            "base" => (shelf.to_owned(), None),
-            WAL => (shelf.join(WAL), None),
+            "base" => (era_folder.to_owned(), None),
+            WAL => (era_folder.join(WAL), None),
             oid if oid.parse::<u32>().is_ok() => {
-                (place(oid, former), Some(shelf.join(SPACES).join(oid)))
+                (place(oid, former), Some(era_folder.join(TABLESPACES).join(oid)))
             }
             _ => continue,
         };
-        let (folder, spaces) = (to.clone(), shelf.join(SPACES));
+        let (folder, tablespaces) = (to.clone(), era_folder.join(TABLESPACES));
         run_blocking(move || {
-            files::private_folder(&spaces)?;
+            files::private_folder(&tablespaces)?;
             link.iter().try_for_each(|link| files::link(link, &folder))?;
             files::private_folder(&folder)
         })
         .await?;
         let (name, mut command) = if source.is_file() {
-            ("tar", extraction(&source))
+            ("tar", tar_command(&source))
         } else {
             ("cp", Command::new("cp"))
         };
@@ -303,7 +333,7 @@ async fn copy(
             command.arg("-C");
         } else {
             let mut names = files::names(&source)?;
-            names.retain(|it| ![WAL, SPACES, files::LOST].contains(&&**it));
+            names.retain(|it| ![WAL, TABLESPACES, files::LOST].contains(&&**it));
             // A link to a log or a key can lead nowhere on this server.
             names.retain(|it| !matches!(source.join(it).try_exists(), Ok(false)));
             if names.is_empty() {
@@ -311,16 +341,18 @@ async fn copy(
             }
             command.args(["-RL", "--preserve=mode", "--"]).args(names).current_dir(&source);
         }
-        run_tool(name, staging.as_side(command.arg(&to))).await?;
+        run_tool(name, staging.as_writer(command.arg(&to))).await?;
         copies.push(to.clone());
-        let spaces = shelf.join(SPACES);
-        run_blocking(move || refuse_links(&to, &spaces)).await?;
+        let tablespaces = era_folder.join(TABLESPACES);
+        run_blocking(move || refuse_links(&to, &tablespaces)).await?;
     }
     // A backup may be protected against changes. `chmod` follows no link inside of the copies.
-    run_tool("chmod", staging.as_side(Command::new("chmod").args(["-R", "u+w"]).args(copies))).await
+    run_tool("chmod", staging.as_writer(Command::new("chmod").args(["-R", "u+w"]).args(copies)))
+        .await
 }
 
-/// Through a link, the recovery would write into the backup or into the running server.
+/// Fails at any symbolic link, through which the recovery would write into the backup or the
+/// running server.
 fn refuse_links(folder: &Path, except: &Path) -> Result<()> {
     for name in files::names(folder)? {
         let path = folder.join(&name);

@@ -1,5 +1,9 @@
-//! Gives the furthest server of a take-over the WAL that the lost site has archived. The server
-//! replays it at the start that belongs to each take-over.
+//! Reduces the loss of commits in a take-over, in which the surviving servers continue without the
+//! primary's site. That site may have archived WAL that no survivor has received.
+//!
+//! This runs on the survivor with the most WAL. [`find_archive_end`] looks how far the archive
+//! reaches, before the operator consents. [`fetch`] then copies that WAL into `pg_wal`, and
+//! PostgreSQL replays it at the restart that is part of each take-over.
 
 use std::time::Duration;
 
@@ -21,46 +25,47 @@ use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{files, history, replay};
 
-/// The archive can have been lost with the site. This is its time for one file, before the consent.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-/// The replay and the promotion need room, too.
+/// The timeout for one file in the search for the end. The archive may be lost with the site.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Room for this many segments stays free, for the replay and the promotion.
 const SPARE_SEGMENTS: u64 = 16;
 
-/// The history that continues the WAL of this server, as far as its node knows the timelines.
-struct Sequel<'a> {
+/// The archived WAL that continues the WAL of this server.
+struct Continuation<'a> {
     hub: &'a Hub,
     staging: &'a Staging,
-    own: Position,
+    /// The end of the WAL that this server has replayed.
+    replayed: Position,
+    /// The timelines from there on, as far as this server's Raft node knows them.
     path: WalHistory,
-    marks: WalFolder,
+    wal_folder: WalFolder,
 }
 
-impl Sequel<'_> {
-    async fn of<'a>(hub: &'a Hub, staging: &'a Staging) -> Result<Sequel<'a>> {
-        let (pgdata, own) = (
-            &hub.options.pgdata,
-            replay::replayed(&hub.running_instance()?.wal_report(false).await?),
-        );
+impl Continuation<'_> {
+    async fn of<'a>(hub: &'a Hub, staging: &'a Staging) -> Result<Continuation<'a>> {
+        let pgdata = &hub.options.pgdata;
+        let replayed = replay::replayed(&hub.running_instance()?.wal_report(false).await?);
         let timeline = hub.last_cluster().map_or(Timeline(0), |it| it.timeline);
         let forks = history::whole(hub, staging.history, timeline).await.ok().flatten();
         let path =
             forks.map(|it| WalHistory([it, vec![Position { timeline, lsn: Lsn::MAX }]].concat()));
         let path = path
-            .filter(|it| it.leads_to(own))
-            .unwrap_or(TimelineFiles::of(pgdata).wal(own)?.until(Lsn::MAX));
-        Ok(Sequel {
+            .filter(|it| it.leads_to(replayed))
+            .unwrap_or(TimelineFiles::of(pgdata).wal(replayed)?.until(Lsn::MAX));
+        Ok(Continuation {
             hub,
             staging,
-            own,
+            replayed,
             path,
-            marks: WalFolder::new(pgdata, hub.running_instance()?.segment_bytes),
+            wal_folder: WalFolder::new(pgdata, hub.running_instance()?.segment_bytes),
         })
     }
 
+    /// Returns the start and the content of the segment with this number, if the archive has it.
     async fn fetch(&self, number: u64) -> Result<Option<(Position, Vec<u8>)>> {
-        let (Sequel { path, marks, .. }, bytes) = (self, self.marks.segment_bytes);
+        let (Continuation { path, wal_folder, .. }, bytes) = (self, self.wal_folder.segment_bytes);
         let Some(name @ WalFile::Segment(start)) =
-            marks.segments(path, Lsn::of_segment(number, bytes)).next()
+            wal_folder.segments(path, Lsn::of_segment(number, bytes)).next()
         else {
             return Ok(None);
         };
@@ -70,15 +75,20 @@ impl Sequel<'_> {
             self.hub,
             self.staging.archive,
             &self.hub.options.pgdata,
-            &marks.file_name(name),
+            &wal_folder.file_name(name),
         )
         .await?;
         Ok(content.filter(|it| sources::fits(wanted, it)).map(|it| (start, it)))
     }
 }
 
-/// Finds the end of the archive with few requests, and changes nothing.
-pub(super) async fn survey(hub: &Hub, staging: &Staging, found: &mut Findings) -> Result<()> {
+/// Finds the end of the archive with few requests, and whether it has a timeline that this server
+/// does not know. Changes nothing.
+pub(super) async fn find_archive_end(
+    hub: &Hub,
+    staging: &Staging,
+    findings: &mut Findings,
+) -> Result<()> {
     if staging.config.setting("restore_command").await?.is_empty() {
         let archives =
             hub.last_instance().is_some_and(|it| it.configured.get("archive_mode") != "off");
@@ -86,22 +96,22 @@ pub(super) async fn survey(hub: &Hub, staging: &Staging, found: &mut Findings) -
                    and repeat the command";
         return if archives { retryable(why) } else { Ok(()) };
     }
-    let sequel = Sequel::of(hub, staging).await?;
-    let bytes = sequel.marks.segment_bytes;
-    let mut search = EndSearch::new(sequel.own.lsn.segment_number(bytes));
-    found.end = Some(Lsn::INVALID);
+    let continuation = Continuation::of(hub, staging).await?;
+    let bytes = continuation.wal_folder.segment_bytes;
+    let mut search = EndSearch::new(continuation.replayed.lsn.segment_number(bytes));
+    findings.end = Some(Lsn::INVALID);
     while let Some(number) = search.wanted() {
-        let is_found = with_timeout(ANSWER_LIMIT, sequel.fetch(number)).await?.is_some();
+        let is_found = with_timeout(LOOKUP_TIMEOUT, continuation.fetch(number)).await?.is_some();
         search.note(is_found);
         if is_found {
-            found.end = Some(Lsn::of_segment(search.end(), bytes));
+            findings.end = Some(Lsn::of_segment(search.end(), bytes));
         }
     }
     let known = hub.last_cluster().map_or(Timeline(0), |it| {
-        it.discards.last_foreign_timeline.max(sequel.path.end().timeline)
+        it.discards.last_foreign_timeline.max(continuation.path.end().timeline)
     });
-    let last = lookup::last_timeline(hub, staging.archive, known, ANSWER_LIMIT).await?;
-    found.later_timeline = (last > known).then_some(last);
+    let last = lookup::last_timeline(hub, staging.archive, known, LOOKUP_TIMEOUT).await?;
+    findings.later_timeline = (last > known).then_some(last);
     Ok(())
 }
 
@@ -110,39 +120,47 @@ pub(super) async fn fetch(
     hub: &Hub,
     staging: &Staging,
     end: Lsn,
-    found: &mut Findings,
+    findings: &mut Findings,
 ) -> Result<()> {
-    let sequel @ Sequel { own, path, marks, .. } = &Sequel::of(hub, staging).await?;
-    let (pgdata, sizes, mut at) =
-        (&hub.options.pgdata, hub.running_instance()?.wal_sizes(), own.lsn);
-    for number in own.lsn.segment_number(sizes.0)..end.segment_number(sizes.0) {
-        found.end = Some(at);
-        let Some((start, content)) = sequel.fetch(number).await? else {
+    let continuation @ Continuation { replayed, path, wal_folder, .. } =
+        &Continuation::of(hub, staging).await?;
+    let pgdata = &hub.options.pgdata;
+    let sizes @ (segment_bytes, _) = hub.running_instance()?.wal_sizes();
+    let mut valid_end = replayed.lsn;
+    for number in replayed.lsn.segment_number(segment_bytes)..end.segment_number(segment_bytes) {
+        findings.end = Some(valid_end);
+        let Some((start, content)) = continuation.fetch(number).await? else {
             return retryable("restore_command does not deliver the next file");
         };
-        if files::is_full(&pgdata.join(WAL), SPARE_SEGMENTS * sizes.0)? {
+        if files::is_full(&pgdata.join(WAL), SPARE_SEGMENTS * segment_bytes)? {
             return retryable("the disk of pg_wal is full");
         } else if hub.keeper().primary_end().is_some() {
             return retryable("the primary answers again");
         }
-        let (path, is_own) = (path.until(start.lsn + sizes.0), start.timeline == own.timeline);
-        let good = if is_own { own.lsn.max(hub.keeper().flushed().lsn) } else { Lsn::INVALID };
-        sources::extend(marks.path(WalFile::Segment(start)), start, good, content).await?;
+        let path = path.until(start.lsn + segment_bytes);
+        let is_same_timeline = start.timeline == replayed.timeline;
+        let keep_up_to = if is_same_timeline {
+            replayed.lsn.max(hub.keeper().flushed().lsn)
+        } else {
+            Lsn::INVALID
+        };
+        sources::extend(wal_folder.path(WalFile::Segment(start)), start, keep_up_to, content)
+            .await?;
         let is_whole;
-        (at, is_whole) = run_blocking(move || {
-            if let (false, Some((last, forks))) = (is_own, path.0.split_last()) {
+        (valid_end, is_whole) = run_blocking(move || {
+            if !is_same_timeline && let Some((last, forks)) = path.0.split_last() {
                 TimelineFiles::of(pgdata).write_history(last.timeline, forks)?;
             }
             scan::end_of_records(
                 Reader::new(pgdata.join(WAL), path, sizes),
-                at,
-                start.lsn + sizes.0,
+                valid_end,
+                start.lsn + segment_bytes,
             )
         })
         .await?;
-        found.end = Some(at);
+        findings.end = Some(valid_end);
         if !is_whole {
-            return retryable(format!("the archived WAL is damaged at {at}"));
+            return retryable(format!("the archived WAL is damaged at {valid_end}"));
         }
     }
     Ok(())

@@ -1,4 +1,9 @@
-//! Finds a target in the WAL that a delayed standby has stored, and restores from that server.
+//! Finds a recovery target in the WAL of a delayed standby, for `pgraft failover replay`, and
+//! restores from that server instead of a backup.
+//!
+//! On a delayed standby, the gate (pgraft's replication proxy) keeps arriving WAL in a *store*, and
+//! *releases* it to PostgreSQL after the delay. The *schedule* records how far it is released, and
+//! a *hold* stops further releases. The *cut* is the LSN at which the replay must end for a target.
 
 use std::time::Duration;
 
@@ -8,9 +13,9 @@ use pgraft_supervisor::delay::DelaySchedule;
 use pgraft_supervisor::keeper::Keeper;
 use tokio::time::{Instant, sleep};
 
-use super::archive::trim;
+use super::archive::truncate_wal;
 use super::backups::{self, LABEL, Source};
-use super::{POLL, Staging, times};
+use super::{POLL_INTERVAL, Staging, times};
 use crate::config::Configuration;
 use crate::directory::WAL;
 use crate::error::{Result, retryable};
@@ -27,8 +32,15 @@ use crate::scope::{run_blocking, with_timeout};
 
 /// How long the primary's answer, and then its last WAL, may take to arrive.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
-/// How long the news of a flush may take to arrive.
-const PULSE_LIMIT: Duration = Duration::from_secs(2);
+/// How long the primary's heartbeat with its new flush LSN may take to arrive.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of the search for a target.
+struct FoundCut {
+    cut: RestoreEnd,
+    /// Whether the stored WAL shows that all commits before the target have arrived.
+    is_proven: bool,
+}
 
 /// Holds the replay where it is, unless it has passed the target. Returns the position.
 pub(crate) async fn hold(
@@ -36,10 +48,12 @@ pub(crate) async fn hold(
     gateway: &Gateway,
     target: Option<RecoveryTarget>,
 ) -> Result<Lsn> {
-    let hold = move |it: &mut DelaySchedule, _: &Store| match target {
-        _ if it.delay_ms == 0 => retryable("its delay ends; set a new one with --delay"),
-        Some(target) if it.has_passed(target) => Ok(Err((it.released, it.commit_us))),
-        _ => Ok(Ok(*it.hold.insert(it.released))),
+    let hold = move |schedule: &mut DelaySchedule, _: &Store| match target {
+        _ if schedule.delay_ms == 0 => retryable("its delay ends; set a new one with --delay"),
+        Some(target) if schedule.has_passed(target) => {
+            Ok(Err((schedule.released, schedule.commit_us)))
+        }
+        _ => Ok(Ok(*schedule.hold.insert(schedule.released))),
     };
     match gateway.change_schedule(hold).await? {
         Ok(lsn) => Ok(lsn),
@@ -51,72 +65,75 @@ pub(crate) async fn hold(
     }
 }
 
-/// Holds the replay, and returns where it must end for a target. The flag is false if commits
-/// before the target may not have arrived.
-async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<(RestoreEnd, bool)> {
+/// Holds the replay, and returns where it must end for a target.
+async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<FoundCut> {
     let (sizes, store) = (hub.running_instance()?.wal_sizes(), staging.gateway.store);
-    if let Some(last) = last_before(hub, staging, target).await? {
+    if let Some(last) = last_target_if_in_future(hub, staging, target).await? {
         return retryable(format!("the target lies in the future; the last one is {last}"));
     }
     hold(staging.config, staging.gateway, Some(target)).await?;
+    // A repeated search continues from the previous cut, in a private copy of the schedule.
     let mut known: Option<(Timeline, RestoreEnd)> = None;
     let mut search = async || {
-        let mut it = store.schedule().unwrap_or_default();
-        let end = it.end();
+        let mut schedule = store.schedule().unwrap_or_default();
+        let end = schedule.end();
         if let Some((_, cut)) = known.filter(|(timeline, _)| *timeline == end.timeline) {
-            (it.released, it.commit_us) = (cut.lsn, cut.commit_us.unwrap_or(it.commit_us));
+            (schedule.released, schedule.commit_us) =
+                (cut.lsn, cut.commit_us.unwrap_or(schedule.commit_us));
         }
-        let earlier_us = it.commit_us;
-        let (mut cut, is_sure) =
-            run_blocking(move || store.cut(&it, sizes, (end.lsn, target), u64::MAX)).await?;
+        let earlier_us = schedule.commit_us;
+        let (mut cut, is_proven) =
+            run_blocking(move || store.cut(&schedule, sizes, (end.lsn, target), u64::MAX)).await?;
         cut.commit_us.get_or_insert(earlier_us);
         known = cut.before_lock.is_none().then_some((end.timeline, cut));
-        Result::Ok((cut, is_sure))
+        Result::Ok(FoundCut { cut, is_proven })
     };
     // Only a record after the target proves that nothing is missing. The primary is asked more
     // than once, because its clock can be behind.
     let (mut found, began) = (search().await?, Instant::now());
-    while !found.1 && began.elapsed() < ARRIVAL_LIMIT && commit_on_primary(hub, staging.links).await
+    while !found.is_proven
+        && began.elapsed() < ARRIVAL_LIMIT
+        && commit_on_primary(hub, staging.links).await
     {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         found = search().await?;
     }
-    if found.1 { Ok(found) } else { search().await }
+    if found.is_proven { Ok(found) } else { search().await }
 }
 
-/// Like [`find`], but refuses a target at which something is locked. The exception is the position
-/// of the last stored commit, which `abandon` needs.
+/// Returns the fields of [`find`]'s result, but refuses a target at which a table or a database is
+/// locked. An LSN after which no commit is stored is allowed, because `pgraft failover abandon`
+/// needs it.
 pub(crate) async fn find_readable(
     hub: &Hub,
     staging: &Staging,
     target: RecoveryTarget,
 ) -> Result<(RestoreEnd, bool)> {
-    let (found @ (cut, _), store, sizes) = (
-        find(hub, staging, target).await?,
-        staging.gateway.store,
-        hub.running_instance()?.wal_sizes(),
-    );
-    let Some(free) = cut.before_lock else { return Ok(found) };
+    let FoundCut { cut, is_proven } = find(hub, staging, target).await?;
+    let found = (cut, is_proven);
+    let store = staging.gateway.store;
+    let sizes = hub.running_instance()?.wal_sizes();
+    let Some(before_lock) = cut.before_lock else { return Ok(found) };
     let rest = DelaySchedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
-    // Each commit lies after this time.
+    // Every commit lies after time 0, so this search tells whether any commit follows the cut.
     let later = run_blocking(move || {
         store.cut(&rest, sizes, (rest.end().lsn, RecoveryTarget::Time(0)), u64::MAX)
     })
     .await;
-    let way = match (later, target) {
+    let alternative = match (later, target) {
         (Ok((_, true)), _) => String::new(),
         (_, RecoveryTarget::Lsn(_)) => return Ok(found),
         _ => format!("For all stored commits with the lock, name {} instead. ", cut.lsn),
     };
     retryable(format!(
         "at this target, a transaction has locked a table or a database, so it could not be read. \
-         The replay is held, and has not advanced. {way}To stop before the lock, \
-         use --to {free}"
+         The replay is held, and has not advanced. {alternative}To stop before the lock, \
+         use --to {before_lock}"
     ))
 }
 
 /// The last possible target, if this one lies in the future.
-async fn last_before(
+async fn last_target_if_in_future(
     hub: &Hub,
     staging: &Staging,
     target: RecoveryTarget,
@@ -133,7 +150,7 @@ async fn last_before(
         },
         RecoveryTarget::Lsn(lsn) => {
             if lsn > last() && commit_on_primary(hub, staging.links).await {
-                hub.wait_at_most(PULSE_LIMIT, |keeper| lsn <= end(keeper)).await;
+                hub.wait_at_most(HEARTBEAT_TIMEOUT, |keeper| lsn <= end(keeper)).await;
             }
             Ok(Some(last()).filter(|last| lsn > *last).map(|lsn| lsn.to_string()))
         }
@@ -147,13 +164,14 @@ async fn commit_on_primary(hub: &Hub, links: &Links) -> bool {
     // A primary that is known to be silent is not waited for.
     let primary = hub.keeper().primary_end().and(hub.keeper().cluster().map(|it| it.primary));
     let Some(primary) = primary else { return false };
-    let it = status::ask(hub, links, primary, ARRIVAL_LIMIT).await;
-    it.role == Role::Primary
-        && it.open
+    let server = status::ask(hub, links, primary, ARRIVAL_LIMIT).await;
+    server.role == Role::Primary
+        && server.open
         && with_timeout(ARRIVAL_LIMIT, dial(hub, links, primary, Purpose::Flush)).await.is_ok()
 }
 
-/// Fills a shelf with a copy of this server, and with its WAL up to the target.
+/// Fills an era folder (a database kept beside the data directory) with a base backup of this
+/// server, and with its WAL up to the target.
 pub(super) async fn build(
     hub: &Hub,
     staging: &Staging,
@@ -161,37 +179,38 @@ pub(super) async fn build(
     target: RecoveryTarget,
 ) -> Result<(Timeline, RestoreEnd)> {
     hub.wait_until(|keeper| keeper.replays_late() || keeper.is_stranded()).await;
-    let (cut, is_sure) = find(hub, staging, target).await?;
-    if !is_sure {
+    let FoundCut { cut, is_proven } = find(hub, staging, target).await?;
+    if !is_proven {
         let lsn = cut.lsn;
         return retryable(format!("the stored WAL ends before the target; the last one is {lsn}"));
     }
-    let (shelf, store) = (staging.new_shelf(era).await?, staging.gateway.store);
+    let (era_folder, store) = (staging.new_era_folder(era).await?, staging.gateway.store);
     staging.doing.replace("copying this server for the restore".to_owned());
-    backups::fill(hub, staging, era, Source::Own).await?;
-    let (control, label) = (hub.programs.control_data(&shelf).await?, shelf.join(LABEL));
+    backups::fill(hub, staging, era, Source::RunningServer).await?;
+    let (control, label) = (hub.programs.control_data(&era_folder).await?, era_folder.join(LABEL));
     let start = backups::start_of(&String::from_utf8_lossy(&files::required(&label)?))
         .unwrap_or_default()
         .lsn;
-    let (sizes, path) =
-        (control.sizes(), store.schedule().unwrap_or_default().wal().until(Lsn::MAX));
-    let [own, marks] = [&hub.options.pgdata, &shelf].map(|it| WalFolder::new(it, sizes.0));
+    let sizes = control.sizes();
+    let path = store.schedule().unwrap_or_default().wal().until(Lsn::MAX);
+    let [live_wal, wal_folder] =
+        [&hub.options.pgdata, &era_folder].map(|it| WalFolder::new(it, sizes.0));
     run_blocking(move || {
         let starts = start.starts_until(cut.lsn, sizes.0);
-        for (name, lsn) in marks.segments(&path, start).zip(starts) {
+        for (name, lsn) in wal_folder.segments(&path, start).zip(starts) {
             let from =
                 Some(store.segment(lsn, sizes.0)).filter(|it| files::exists(it) != Ok(false));
-            let from = from.unwrap_or_else(|| own.path(name));
-            files::replace(&marks.path(name), |to| files::copy_tree(&from, to))?;
+            let from = from.unwrap_or_else(|| live_wal.path(name));
+            files::replace(&wal_folder.path(name), |to| files::copy_tree(&from, to))?;
         }
-        let (reader, target) =
-            (Reader::new(shelf.join(WAL), path.clone(), sizes), RecoveryTarget::Lsn(cut.lsn));
+        let reader = Reader::new(era_folder.join(WAL), path.clone(), sizes);
+        let target = RecoveryTarget::Lsn(cut.lsn);
         let backup = (start, Some(control.consistent_at().lsn));
         let mut search = Search::new(reader, target, backup);
         match search.advance()? {
             Finding::Reached => {
                 let cut = RestoreEnd { commit_us: cut.commit_us, ..search.cut };
-                Ok((trim(&shelf, &marks, &path, cut.lsn)?, cut))
+                Ok((truncate_wal(&era_folder, &wal_folder, &path, cut.lsn)?, cut))
             }
             Finding::NewTablespace => retryable(
                 "a tablespace was created after the last checkpoint that this server has replayed; \

@@ -1,5 +1,6 @@
-//! Compares the copy of a base backup with its manifest. PostgreSQL reads a truncated file of a
-//! table without an error, so the recovery would not notice the damage.
+//! During a restore, runs `pg_verifybackup` on the copy of a base backup in its era folder (a
+//! database kept beside the data directory). PostgreSQL reads a truncated file of a table without
+//! an error, so the recovery would not notice the damage.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -47,20 +48,20 @@ struct File {
     checksum: Option<IgnoredAny>,
 }
 
-/// Fails if the shelf differs from the manifest. Returns the reason if the contents of the files
+/// Fails if the copy differs from the manifest. Returns the reason if the contents of the files
 /// cannot be compared.
 pub(super) async fn verify(
     programs: &Programs,
     staging: &Staging,
     backup: &Backup,
-    shelf: &Path,
+    era_folder: &Path,
 ) -> Result<Option<String>> {
     // `pg_basebackup --pgdata=-` writes the manifest into the archive.
-    let places = [Path::new(&backup.name).join(FILE), shelf.join(FILE)];
+    let places = [Path::new(&backup.name).join(FILE), era_folder.join(FILE)];
     let Some(file) = places.into_iter().find(|it| files::exists(it) != Ok(false)) else {
         return Ok(Some(format!("it has no {FILE}")));
     };
-    let (path, folder) = (file.clone(), shelf.to_owned());
+    let (path, folder) = (file.clone(), era_folder.to_owned());
     let (ignored, has_checksums) = run_blocking(move || read(&path, &folder)).await?;
     if !files::exists(&programs.bindir().join(TOOL))? {
         return Ok(Some(format!("{TOOL} is not installed")));
@@ -69,18 +70,18 @@ pub(super) async fn verify(
     let mut command = programs.tool(TOOL);
     // The search for the target checks each record of the WAL.
     command.args(["--no-parse-wal", "--exit-on-error", "--quiet", "--manifest-path"]).arg(file);
-    command.args(ignored.iter().map(|name| format!("--ignore={name}"))).arg(shelf);
-    run_tool(TOOL, staging.as_side(&mut command)).await?;
+    command.args(ignored.iter().map(|name| format!("--ignore={name}"))).arg(era_folder);
+    run_tool(TOOL, staging.as_writer(&mut command)).await?;
     Ok((!has_checksums).then(|| format!("its {FILE} has no checksums")))
 }
 
-/// Returns the names at the top of the shelf and of the manifest, except [`DATA`], and whether all
-/// files have checksums.
-fn read(file: &Path, shelf: &Path) -> Result<(BTreeSet<String>, bool)> {
+/// Returns the top-level names that the verification ignores, which are all except [`DATA`], and
+/// whether all files have checksums.
+fn read(file: &Path, era_folder: &Path) -> Result<(BTreeSet<String>, bool)> {
     let manifest: Manifest = serde_json::from_str(&files::text(file)?)
         .or_else(|error| retryable(format!("its {FILE} is damaged: {error}")))?;
     let listed = manifest.files.iter().filter_map(|it| it.path.as_ref()?.split('/').next());
-    let names = listed.map(str::to_owned).chain(files::names(shelf)?);
+    let names = listed.map(str::to_owned).chain(files::names(era_folder)?);
     let others = names.filter(|it| !DATA.contains(&it.as_str())).collect();
     Ok((others, manifest.files.iter().all(|it| it.checksum.is_some())))
 }

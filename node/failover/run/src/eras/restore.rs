@@ -1,4 +1,10 @@
-//! Recovers a backup on a shelf, and runs it as a second server until the operator accepts it.
+//! Prepares a point-in-time restore on one server, while the present database keeps running. An era
+//! is one database of the cluster; a restore or a major upgrade begins the next.
+//!
+//! It copies a base backup into an era folder (a database kept beside the data directory), and
+//! fetches the WAL up to the *cut*: the LSN at which the restore ends. A second, read-only
+//! PostgreSQL replays that WAL, and the operator can inspect it. When the operator accepts the
+//! result, the folder is marked as complete. Other code then makes it the data directory.
 
 use std::path::{Path, PathBuf};
 
@@ -9,9 +15,9 @@ use pgraft_run_types::eras::is_label;
 use pgraft_supervisor::restore::{Backup, Branch, Restore};
 use tokio::time::sleep;
 
-use super::archive::Archive;
+use super::archive::WalFetcher;
 use super::backups::{self, Source};
-use super::{POLL, PORT, Staging, delayed, manifest, times};
+use super::{POLL_INTERVAL, PORT, Staging, delayed, manifest, times};
 use crate::archive::numbers;
 use crate::directory::major_of;
 use crate::error::{Result, retryable};
@@ -25,52 +31,58 @@ use crate::postgres::{recovery, spare_files, two_phase, wire};
 use crate::scope::run_blocking;
 use crate::{era_folders, files, sql};
 
-/// The restore ends before it takes this space, or a twentieth of a disk, from the running server.
+/// The restore fails when a disk has less free space than this, and less than a twentieth of its
+/// size.
 const RESERVE_BYTES: u64 = 1 << 30;
-/// The backup's own settings could lead its server to the archive or to a primary.
-const SETTINGS: [&str; 2] = ["postgresql.auto.conf", "pgraft.auto"];
-/// The file in the record of a shelf that has the warnings for the report.
+/// The usual name of the backup's `ALTER SYSTEM` file, and the name under which it is hidden from
+/// the second server. Its settings could lead that server to the archive or to a primary.
+const AUTO_CONF_NAMES: [&str; 2] = ["postgresql.auto.conf", "pgraft.auto"];
+/// The file in the era's metadata folder that collects the warnings for the operator.
 const WARNINGS: &str = "warnings";
 
+/// Runs the restore until it is accepted. `from` is the value of `--from`; without it, a delayed
+/// standby copies itself. After a restart, a finished copy is used again.
 pub(super) async fn run(
     hub: &Hub,
     staging: &Staging,
-    it: &Operation,
+    operation: &Operation,
     target: RecoveryTarget,
     from: Option<&str>,
 ) -> Result<()> {
-    let (options, era) = (hub.options, it.era.number);
+    let (options, era) = (hub.options, operation.era.number);
     if era_folders::stored_state(options, era)?.is_some() {
         return Ok(());
     }
-    let (shelf, file) =
-        (staging.claim(era).await?, era_folders::metadata_folder(options, era).join("cut"));
+    let era_folder = staging.claim_era_folder(era).await?;
+    let cut_file = era_folders::metadata_folder(options, era).join("cut");
     let work = async {
-        let (timeline, cut) = match files::load(&file, "begin the restore again")? {
+        let (timeline, cut) = match files::load(&cut_file, "begin the restore again")? {
             Some(known) => known,
             None => {
                 let found = match (from, staging.gateway.delay()) {
                     (None, Some(_)) => delayed::build(hub, staging, era, target).await?,
-                    _ => build(hub, staging, era, target, from).await?,
+                    _ => build_from_backup(hub, staging, era, target, from).await?,
                 };
-                prepare_start(hub.programs, &shelf).await?;
-                run_blocking(move || files::store(&file, &found)).await?;
+                prepare_start(hub.programs, &era_folder).await?;
+                run_blocking(move || files::store(&cut_file, &found)).await?;
                 found
             }
         };
-        show(hub, staging, it, &shelf, cut).await.map(|()| Position { timeline, lsn: cut.lsn })
+        serve_until_accepted(hub, staging, operation, &era_folder, cut)
+            .await
+            .map(|()| Position { timeline, lsn: cut.lsn })
     };
     let end = tokio::select! {
         end = work => end?,
-        full = watch_disks(hub.options) => return full,
+        full = fail_when_disk_is_full(hub.options) => return full,
     };
-    numbers::ask_briefly(hub, staging.archive, &shelf).await;
-    let system = hub.programs.control_data(&shelf).await?.system();
-    let notes = hub.keeper().state_for_new_era(era, system, end);
+    numbers::ask_briefly(hub, staging.archive, &era_folder).await;
+    let system = hub.programs.control_data(&era_folder).await?.system();
+    let state = hub.keeper().state_for_new_era(era, system, end);
     run_blocking(move || {
-        let [used, hidden] = SETTINGS.map(|name| shelf.join(name));
+        let [used, hidden] = AUTO_CONF_NAMES.map(|name| era_folder.join(name));
         bring_back_settings(&hidden, &used)?;
-        era_folders::mark_complete(options, notes).and_then(|()| files::remove(&hidden))
+        era_folders::mark_complete(options, state).and_then(|()| files::remove(&hidden))
     })
     .await
 }
@@ -83,20 +95,21 @@ fn bring_back_settings(hidden: &Path, used: &Path) -> Result<()> {
     files::write(used, &text[..end])
 }
 
-async fn prepare_start(programs: &Programs, shelf: &Path) -> Result<()> {
-    let (folder, control) = (shelf.to_owned(), programs.control_data(shelf).await?);
+/// Makes the copied backup ready to start as a standby, and syncs it.
+async fn prepare_start(programs: &Programs, era_folder: &Path) -> Result<()> {
+    let (folder, control) = (era_folder.to_owned(), programs.control_data(era_folder).await?);
     run_blocking(move || {
-        let [used, hidden] = SETTINGS.map(|name| folder.join(name));
+        let [used, hidden] = AUTO_CONF_NAMES.map(|name| folder.join(name));
         files::append(&used, b"").and_then(|()| files::rename(&used, &hidden))?;
         recovery::clean_backup(&folder)?;
         two_phase::remove_early_files(&folder, &control)?;
         files::write(&folder.join("standby.signal"), "")
     })
     .await?;
-    programs.sync(shelf).await
+    programs.sync(era_folder).await
 }
 
-async fn watch_disks(options: &'static Options) -> Result<()> {
+async fn fail_when_disk_is_full(options: &'static Options) -> Result<()> {
     let pgdata = &options.pgdata;
     let is_full =
         |it: &PathBuf| files::space(it).is_ok_and(|(free, all)| free < RESERVE_BYTES.min(all / 20));
@@ -110,33 +123,41 @@ async fn watch_disks(options: &'static Options) -> Result<()> {
                 "the disk of {folder} is too full for a second database; make room"
             ));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Takes the newest backup that leads to the target.
-async fn build(
+/// Fills the era folder from the newest backup that leads to the target, and fetches its WAL.
+async fn build_from_backup(
     hub: &Hub,
     staging: &Staging,
     era: Era,
     target: RecoveryTarget,
     from: Option<&str>,
 ) -> Result<(Timeline, RestoreEnd)> {
-    let (shelf, line) =
-        (&staging.new_shelf(era).await?, staging.config.setting("restore_command").await?);
-    if line.is_empty() {
+    let era_folder = &staging.new_era_folder(era).await?;
+    let restore_command = staging.config.setting("restore_command").await?;
+    if restore_command.is_empty() {
         return retryable(
             "restore_command is empty; set it with `pgraft config set`, or without a primary \
  in postgres_options of this server's run.toml",
         );
     }
-    // First, so that the appointments include that of this timeline.
+    // The timeline is read first, so that the list of appointments (choices of a primary) covers
+    // it.
     let timeline = hub.keeper().cluster().map_or(Timeline(1), |cluster| cluster.timeline);
     let appointments = hub.node.query(Query::History).await?.unwrap_or_default();
     let restore = &Restore { target, appointments, timeline };
-    let archive =
-        Archive { hub, staging, shelf, line, restore, lacking: None.into(), is_slow: false.into() };
-    let (all, unreadable) = backups::list(hub.programs, staging.config, shelf, from).await?;
+    let archive = WalFetcher {
+        hub,
+        staging,
+        era_folder,
+        restore_command,
+        restore,
+        first_missing_file: None.into(),
+        is_slow: false.into(),
+    };
+    let (all, unreadable) = backups::list(hub.programs, staging.config, era_folder, from).await?;
     let skipped = unreadable.map_or_else(String::new, |why| {
         format!("; if this is a backup, repair it or its permissions: {why}")
     });
@@ -159,16 +180,16 @@ async fn build(
             None => "; to use another one, name it with --from".to_owned(),
         };
         if let Err(why) =
-            take(hub, staging, era, backup, from.is_some_and(|it| !is_label(it))).await
+            copy_and_check(hub, staging, era, backup, from.is_some_and(|it| !is_label(it))).await
         {
             return retryable(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
         }
-        let found = archive.fetch_all(Branch::Discarded, &path, backup).await;
+        let found = archive.fetch_up_to_target(Branch::Discarded, &path, backup).await;
         let Some(found) = found.or_else(|why| retryable(format!("{why}; {range}")))? else {
             continue;
         };
-        if let Some(file) = archive.lacking.take() {
-            warn(
+        if let Some(file) = archive.first_missing_file.take() {
+            add_warning(
                 hub.options,
                 era,
                 format!("the archive has no good {file}, so WAL of the servers is used"),
@@ -180,91 +201,102 @@ async fn build(
     retryable(format!("the target is too early: {range}"))
 }
 
-async fn warn(options: &Options, era: Era, text: String) -> Result<()> {
+async fn add_warning(options: &Options, era: Era, text: String) -> Result<()> {
     let file = era_folders::metadata_folder(options, era).join(WARNINGS);
     run_blocking(move || files::write(&file, format!("{}; {text}", files::text(&file)?))).await
 }
 
-/// Copies a backup to a new shelf, and checks the copy. pgBackRest verifies the files itself.
-async fn take(
+/// Copies a backup to a new era folder, and checks the copy. pgBackRest verifies the files itself.
+async fn copy_and_check(
     hub: &Hub,
     staging: &Staging,
     era: Era,
     backup: &Backup,
     is_folder: bool,
 ) -> Result<()> {
-    let (shelf, major) = (staging.new_shelf(era).await?, hub.programs.major());
+    let (era_folder, major) = (staging.new_era_folder(era).await?, hub.programs.major());
     staging.doing.replace(format!("copying the backup {} for the restore", backup.name));
-    let source = if is_folder { Source::Folder } else { Source::Set };
+    let source = if is_folder { Source::Folder } else { Source::PgBackRest };
     backups::fill(hub, staging, era, source(&backup.name)).await?;
     if let Some(name) = ["PG_VERSION", "global/pg_control"]
         .iter()
-        .find(|it| files::exists(&shelf.join(it)) == Ok(false))
+        .find(|it| files::exists(&era_folder.join(it)) == Ok(false))
     {
         return retryable(format!("it lacks {name}, so it is unfinished or damaged"));
-    } else if major_of(&shelf)? != Some(major) {
+    } else if major_of(&era_folder)? != Some(major) {
         return retryable(format!("it is no backup of PostgreSQL {major}, so restore it by hand"));
     }
-    if is_folder && let Some(why) = manifest::verify(hub.programs, staging, backup, &shelf).await? {
-        warn(hub.options, era, format!("the backup is not verified, because {why}")).await?;
+    if is_folder
+        && let Some(why) = manifest::verify(hub.programs, staging, backup, &era_folder).await?
+    {
+        add_warning(hub.options, era, format!("the backup is not verified, because {why}")).await?;
     } else if backup.has_errors {
-        warn(hub.options, era, format!("pgBackRest has found damaged pages in {}", backup.name))
-            .await?;
+        add_warning(
+            hub.options,
+            era,
+            format!("pgBackRest has found damaged pages in {}", backup.name),
+        )
+        .await?;
     }
     let has_files =
         major_of(&hub.options.pgdata)?.is_some() || spare_files::substitute(hub.options)?.is_some();
-    if !has_files && files::exists(&shelf.join("pg_hba.conf"))? {
+    if !has_files && files::exists(&era_folder.join("pg_hba.conf"))? {
         let text = "this server has no configuration files, so it gets those of the backup; \
                     check pg_hba.conf in";
-        warn(hub.options, era, format!("{text} {}", shelf.display())).await?;
+        add_warning(hub.options, era, format!("{text} {}", era_folder.display())).await?;
     }
-    let system = hub.programs.control_data(&shelf).await?.system();
+    let system = hub.programs.control_data(&era_folder).await?.system();
     match hub.keeper().cluster().is_some_and(|it| it.system_id != system) {
         true => retryable("it is a backup of another cluster"),
         false => Ok(()),
     }
 }
 
-/// Returns when the restored database is accepted, and has stopped.
-async fn show(
+/// Runs the second server, and reports to the cluster when it has replayed all WAL. Returns when
+/// the operator has accepted the database, and the second server has stopped.
+async fn serve_until_accepted(
     hub: &Hub,
     staging: &Staging,
-    it: &Operation,
-    shelf: &Path,
+    operation: &Operation,
+    era_folder: &Path,
     cut: RestoreEnd,
 ) -> Result<()> {
-    let (control, mut command) =
-        (hub.programs.control_data(shelf).await?, hub.programs.tool("postgres"));
-    let used = shelf.join(SETTINGS[0]);
+    let control = hub.programs.control_data(era_folder).await?;
+    let mut command = hub.programs.tool("postgres");
+    let used = era_folder.join(AUTO_CONF_NAMES[0]);
     run_blocking(move || files::remove(&used)).await?;
-    command.args(staging.apart(shelf)).args(["--config_file=/dev/null", "--ident_file=/dev/null"]);
+    command
+        .args(staging.isolating_options(era_folder))
+        .args(["--config_file=/dev/null", "--ident_file=/dev/null"]);
     command.arg(format!("--{PRELOAD}={}", without_pgraft(&staging.config.setting(PRELOAD).await?)));
     for name in ["timezone", "max_replication_slots", "dynamic_library_path"] {
         command.arg(format!("--{name}={}", staging.config.setting(name).await?));
     }
+    // Recovery needs limits such as `max_connections` to be as high as anywhere in its WAL.
     for ((name, label, _), limit) in AT_LEAST.iter().zip(cut.limits) {
         command.arg(format!("--{name}={}", control.number(label).max(limit.into())));
     }
     command.arg("--wal_retrieve_retry_interval=1h");
-    let (end, side) = (cut.lsn, staging.side());
+    let (end, socket_folder) = (cut.lsn, staging.socket_folder());
     staging.doing.replace(format!("replaying the WAL of the restore, up to {end}"));
     let work = async {
-        let (user, row) = await_replay(hub.programs, staging, &end.to_string()).await?;
+        let (user, replay) = await_replay(hub.programs, staging, &end.to_string()).await?;
         let mut report = format!("the restored database ends at {end}");
         if let Some(us) = cut.commit_us {
             report += &format!(", after the commit of {}", times::text(staging.config, us).await?);
         }
-        if !row[1].is_empty() {
-            report += &format!("; {}, so you may need an earlier target", row[1]);
+        if !replay.unfinished_change.is_empty() {
+            report += &format!("; {}, so you may need an earlier target", replay.unfinished_change);
             report.extend(cut.before_lock.map(|lsn| format!(", such as {lsn}")));
         }
-        report +=
-            &files::text(&era_folders::metadata_folder(hub.options, it.era.number).join(WARNINGS))?;
-        let login = format!("psql -h {} -p {PORT} -U {user}", side.display());
+        report += &files::text(
+            &era_folders::metadata_folder(hub.options, operation.era.number).join(WARNINGS),
+        )?;
+        let login = format!("psql -h {} -p {PORT} -U {user}", socket_folder.display());
         staging.doing.replace(format!("to read the restored database, run: {login}"));
         staging
-            .leave(
-                it,
+            .end_stage(
+                operation,
                 OperationStage::Preparing,
                 EraChange::StageDone(OperationStage::Preparing, report),
             )
@@ -276,46 +308,55 @@ async fn show(
         staging.doing.take();
         Ok(())
     };
-    staging.with_server((command, shelf), work).await?;
-    match files::exists(&shelf.join("standby.signal"))? {
+    staging.with_server((command, era_folder), work).await?;
+    match files::exists(&era_folder.join("standby.signal"))? {
         true => Ok(()),
         false => retryable("the restored database has been promoted by hand; restore it again"),
     }
 }
 
-/// Returns the last result of [`ask`].
+/// How far the second server has replayed.
+#[derive(PartialEq, Eq)]
+struct RestoreReplay {
+    lsn: String,
+    /// Describes a change that is half done at this LSN and makes data unreadable, or is empty.
+    unfinished_change: String,
+    waits_for_wal: bool,
+}
+
+/// Waits until the replay is at `end`, and returns the last result of [`query_replay`].
 async fn await_replay(
     programs: &Programs,
     staging: &Staging,
     end: &str,
-) -> Result<(String, Vec<String>)> {
-    let mut before = Vec::new();
+) -> Result<(String, RestoreReplay)> {
+    let mut before = None;
     loop {
-        let (user, row) = ask(programs, staging).await?;
-        if row[0] == end {
-            return Ok((user, row));
-        } else if row[2] == "t" && row == before {
+        let (user, replay) = query_replay(programs, staging).await?;
+        if replay.lsn == end {
+            return Ok((user, replay));
+        } else if replay.waits_for_wal && before.as_ref() == Some(&replay) {
             return retryable(format!(
                 "PostgreSQL rejects the WAL after {}; see the log, or use this target",
-                row[0]
+                replay.lsn
             ));
         }
-        staging.doing.replace(format!("replaying the WAL of the restore: {} of {end}", row[0]));
-        before = row;
-        sleep(POLL * 5).await;
+        staging.doing.replace(format!("replaying the WAL of the restore: {} of {end}", replay.lsn));
+        before = Some(replay);
+        sleep(POLL_INTERVAL * 5).await;
     }
 }
 
-/// The role that can log in, the position of the replay, what was half done there, and whether
-/// the replay waits for more WAL.
-async fn ask(programs: &Programs, staging: &Staging) -> Result<(String, Vec<String>)> {
+/// Returns the role that can log in to the second server, and the state of its replay.
+async fn query_replay(programs: &Programs, staging: &Staging) -> Result<(String, RestoreReplay)> {
     const QUERY: &str = "SELECT pg_last_wal_replay_lsn(), coalesce(
         (SELECT 'the database ' || min(datname::text) || ' was being dropped'
            FROM pg_database WHERE datconnlimit = -2),
         (SELECT 'a table was locked for a change, and cannot be read yet'
            FROM pg_locks WHERE mode = 'AccessExclusiveLock' LIMIT 1), ''),
         EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval')";
-    let (socket, mut result) = (staging.side().join(format!(".s.PGSQL.{PORT}")), retryable(""));
+    let (socket, mut result) =
+        (staging.socket_folder().join(format!(".s.PGSQL.{PORT}")), retryable(""));
     for (user, database) in sql::logins() {
         let mut parameters = sql::neutral(programs);
         parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));
@@ -327,7 +368,12 @@ async fn ask(programs: &Programs, staging: &Staging) -> Result<(String, Vec<Stri
     let (user, mut stream) = result?;
     let row = wire::query(&mut stream, QUERY).await?;
     wire::close(stream).await;
-    Ok((user, row))
+    let replay = RestoreReplay {
+        lsn: row[0].clone(),
+        unfinished_change: row[1].clone(),
+        waits_for_wal: row[2] == "t",
+    };
+    Ok((user, replay))
 }
 
 #[cfg(test)]
@@ -338,14 +384,14 @@ mod tests {
 
     #[test]
     fn the_settings_of_a_backup_are_kept_in_any_encoding() {
-        let shelf = tempfile::tempdir().unwrap();
-        let [used, hidden] = SETTINGS.map(|name| shelf.path().join(name));
+        let era_folder = tempfile::tempdir().unwrap();
+        let [used, hidden] = AUTO_CONF_NAMES.map(|name| era_folder.path().join(name));
         let latin1 = b"search_path = 'b\xfcro'\n";
         for added in ["", "# Recovery settings generated by pgBackRest\nrestore_command = 'x'\n"] {
             fs::write(&hidden, [latin1, added.as_bytes()].concat()).unwrap();
             bring_back_settings(&hidden, &used).unwrap();
             assert_eq!(fs::read(&used).unwrap(), latin1);
         }
-        assert!(bring_back_settings(shelf.path(), &used).is_err(), "a folder cannot be read");
+        assert!(bring_back_settings(era_folder.path(), &used).is_err(), "a folder cannot be read");
     }
 }

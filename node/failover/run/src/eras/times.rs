@@ -1,5 +1,6 @@
-//! Times as people and PostgreSQL's log write them. `date` knows the zones, and works without a
-//! running server.
+//! Parses and prints the times of recovery targets, in the zone of PostgreSQL's log. It calls the
+//! program `date`, which knows the zones and works without a running server. A text whose meaning
+//! `date` would have to guess is refused, because a wrong target restores the wrong data.
 
 use std::path::Path;
 
@@ -19,7 +20,7 @@ pub(crate) async fn parse(config: &Configuration, text: &str) -> Result<u64> {
     parse_in(&config.setting("log_timezone").await?, text).await
 }
 
-/// The value of `--to`, and its text for messages.
+/// Parses the value of `--to`, an LSN or a time. Also returns its text for messages.
 pub(crate) async fn target(config: &Configuration, to: &str) -> Result<(RecoveryTarget, String)> {
     if let Some(lsn) = Lsn::parse(to.trim()) {
         return Ok((RecoveryTarget::Lsn(lsn), lsn.to_string()));
@@ -28,31 +29,33 @@ pub(crate) async fn target(config: &Configuration, to: &str) -> Result<(Recovery
     Ok((RecoveryTarget::Time(us), text(config, us).await?))
 }
 
-async fn parse_in(own: &str, text: &str) -> Result<u64> {
+async fn parse_in(default_zone: &str, text: &str) -> Result<u64> {
     let is_zone =
         |name: &str| name.contains('/') && Path::new("/usr/share/zoneinfo").join(name).is_file();
     let text = text.trim().trim_matches(['\'', '"']);
-    let (time, zone) = text.rsplit_once(' ').filter(|it| is_zone(it.1)).unwrap_or((text, own));
+    let (time, zone) =
+        text.rsplit_once(' ').filter(|it| is_zone(it.1)).unwrap_or((text, default_zone));
     // `date` would complete a lone number or day, and would guess the order of day and month.
     // It applies "ago" only to the last unit, and takes "- 5" for a zone.
     let numbers = time.split(|it: char| !it.is_ascii_digit()).filter(|it| !it.is_empty()).count();
     // A unit after a time of day moves that time, and a single letter is a military zone.
     let lower = time.to_lowercase();
-    let is_odd = |word: &str| {
+    let is_misleading = |word: &str| {
         let is_unit = ["sec", "min", "hour"].iter().any(|unit| word.starts_with(unit));
         (is_unit && time.contains(':')) || (word.len() == 1 && !["t", "z"].contains(&word))
     };
-    let is_clear = (time.contains(':') || (time.ends_with(" ago") && numbers < 2) || time == "now")
-        && !lower.split(|it: char| !it.is_alphabetic()).any(is_odd)
-        && !["/", "- ", "+ "].iter().any(|it| time.contains(it));
+    let is_unambiguous =
+        (time.contains(':') || (time.ends_with(" ago") && numbers < 2) || time == "now")
+            && !lower.split(|it: char| !it.is_alphabetic()).any(is_misleading)
+            && !["/", "- ", "+ "].iter().any(|it| time.contains(it));
     match date(zone, time, "+%s%6N").await.ok().and_then(|us| us.parse().ok()) {
-        Some(us) if is_clear && is_repeated(zone, time, us / 1_000_000).await => {
+        Some(us) if is_unambiguous && is_repeated(zone, time, us / 1_000_000).await => {
             retryable(format!(
-                "{text:?} occurs twice in {zone}, because the clocks were set back; write it with its \
-             offset from UTC, such as +02"
+                "{text:?} occurs twice in {zone}, because the clocks were set back; write it with \
+                 its offset from UTC, such as +02"
             ))
         }
-        Some(us) if is_clear => Ok(us),
+        Some(us) if is_unambiguous => Ok(us),
         _ => retryable(format!(
             "{text:?} is neither a time of day nor a position in the WAL; write for example \
              \"2026-01-31 09:30:00+01\", \"10 minutes ago\" or 0/3000148"
@@ -70,6 +73,7 @@ async fn is_repeated(zone: &str, time: &str, seconds: u64) -> bool {
             .contains(&clock(seconds).await)
 }
 
+/// Formats microseconds since 1970, with the offset from UTC.
 pub(crate) async fn text(config: &Configuration, us: u64) -> Result<String> {
     let seconds = format!("@{}.{:06}", us / 1_000_000, us % 1_000_000);
     date(&config.setting("log_timezone").await?, &seconds, "+%F %T.%6N%:z").await

@@ -1,4 +1,10 @@
-//! Creates the data directory of the new major version on a shelf, and runs `pg_upgrade`.
+//! The steps of a major upgrade on the primary. While it still serves, [`prepare`] runs `initdb` of
+//! the new version in an era folder (a database kept beside the data directory). After its stop,
+//! [`run`] runs `pg_upgrade`. When the new version serves, [`complete`] recreates the physical
+//! slots and the planner's statistics.
+//!
+//! An era is one database of the cluster; a restore or a major upgrade begins the next. Its
+//! [`EraInfo`] names the new version and the folder of its programs.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,19 +28,21 @@ use crate::{era_folders, files, sql};
 const MODERN_MAJOR: u32 = 18;
 /// `pg_upgrade` is ended if neither its logs nor the new files grow for this time.
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
+/// How long the recreated slots may take to appear in the status.
 const LISTING_LIMIT: Duration = Duration::from_secs(10);
-const AUTO: &str = "postgresql.auto.conf";
-/// In the record of the shelf: the superuser that `initdb` has created.
-const OWNER: &str = "owner";
+const AUTO_CONF: &str = "postgresql.auto.conf";
+/// The file in the era's metadata folder that names the superuser which `initdb` has created.
+const OWNER_FILE: &str = "owner";
 
-/// A program whose sessions get no limits from the settings of servers, databases and roles.
+/// Builds the command for a client program, whose sessions get no limits from the settings of
+/// servers, databases and roles.
 pub(super) fn client(hub: &Hub, staging: &Staging, programs: &Programs, name: &str) -> Command {
-    // The messages of some are in the standard output.
+    // Some programs print their errors to the standard output, so a shell redirects it.
     let mut command = programs.tool(SHELL);
     command.args(["-c", "exec \"$0\" \"$@\" >&2"]).arg(programs.bindir().join(name));
     let neutral = sql::neutral(hub.programs).into_iter().filter(|(name, _)| name != "search_path");
     let options = neutral.map(|(name, value)| format!("--{name}={}", value.replace(' ', "\\ ")));
-    staging.as_side(&mut command).env("PGOPTIONS", Vec::from_iter(options).join(" "));
+    staging.as_writer(&mut command).env("PGOPTIONS", Vec::from_iter(options).join(" "));
     command
 }
 
@@ -46,6 +54,7 @@ pub(super) fn connect<'a>(hub: &Hub, command: &'a mut Command) -> Result<&'a mut
     Ok(command.env("PGUSER", user).arg("--no-password"))
 }
 
+/// The databases that accept connections. A limit of -2 marks one that is half dropped.
 pub(super) async fn databases(hub: &Hub) -> Result<Vec<String>> {
     const ALL: &str =
         "SELECT json_agg(datname) FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
@@ -72,15 +81,22 @@ pub(super) async fn psql(
     run_tool("psql", command.args(["-c", statement])).await
 }
 
-/// Runs `initdb` with the options of the running database. Returns the superuser.
-pub(super) async fn create(hub: &Hub, staging: &Staging, era: &EraInfo) -> Result<String> {
-    const FACTS: &str = "SELECT pg_get_userbyid(10), pg_encoding_to_char(encoding), datcollate,
+/// Runs the new version's `initdb` with the options of the running database. Returns the name of
+/// the bootstrap superuser.
+pub(super) async fn init_new_version(
+    hub: &Hub,
+    staging: &Staging,
+    era: &EraInfo,
+) -> Result<String> {
+    const INITDB_OPTIONS: &str =
+        "SELECT pg_get_userbyid(10), pg_encoding_to_char(encoding), datcollate,
         datctype, pg_size_bytes(current_setting('wal_segment_size')) >> 20,
         current_setting('data_checksums'), current_setting('data_directory_mode')
         FROM pg_database WHERE datname = 'template0'";
-    let (new, facts) = (Programs::at(era.bindir.as_ref()).await?, sql::row(hub, FACTS).await?);
+    let (new, facts) =
+        (Programs::at(era.bindir.as_ref()).await?, sql::row(hub, INITDB_OPTIONS).await?);
     let [owner, .., checksums, mode] = &facts[..] else { return retryable("template0 is missing") };
-    let (shelf, pgdata) = (staging.new_shelf(era.number).await?, &hub.options.pgdata);
+    let (era_folder, pgdata) = (staging.new_era_folder(era.number).await?, &hub.options.pgdata);
     let mut initdb = client(hub, staging, &new, "initdb");
     let names = ["username", "encoding", "lc-collate", "lc-ctype", "wal-segsize"];
     initdb.args(names.iter().zip(&facts).map(|(name, value)| format!("--{name}={value}")));
@@ -92,19 +108,20 @@ pub(super) async fn create(hub: &Hub, staging: &Staging, era: &EraInfo) -> Resul
     }
     run_tool(
         "initdb",
-        initdb.args(["--auth=reject", "--no-instructions", "--no-sync"]).arg(&shelf),
+        initdb.args(["--auth=reject", "--no-instructions", "--no-sync"]).arg(&era_folder),
     )
     .await?;
-    let (own, file, text) = (
-        pgdata.join(AUTO),
-        era_folders::metadata_folder(hub.options, era.number).join(OWNER),
-        owner.clone(),
-    );
+    let live_auto_conf = pgdata.join(AUTO_CONF);
+    let owner_file = era_folders::metadata_folder(hub.options, era.number).join(OWNER_FILE);
+    let owner_name = owner.clone();
     run_blocking(move || {
         // After a power cut, the version tells which folders in the tablespaces are to be removed.
-        files::sync(&shelf.join("PG_VERSION"))?;
-        files::write(&shelf.join(AUTO), files::read(&own)?.unwrap_or_default())?;
-        files::write(&file, text)
+        files::sync(&era_folder.join("PG_VERSION"))?;
+        files::write(
+            &era_folder.join(AUTO_CONF),
+            files::read(&live_auto_conf)?.unwrap_or_default(),
+        )?;
+        files::write(&owner_file, owner_name)
     })
     .await?;
     Ok(owner.clone())
@@ -121,19 +138,23 @@ pub(super) async fn server_options(
     let own = hub.options.postgres_options.iter().map(|it| it.to_string_lossy().into_owned());
     let control = hub.programs.control_data(&hub.options.pgdata).await?;
     let mut settings = configured.raised(Some(&control));
-    let [.., (name, limit)] = configured.limits(None);
-    settings.push((name, sql::least_slots(hub, configured)?.max(limit).to_string()));
+    let [.., (slots_setting, configured_slots)] = configured.limits(None);
+    settings.push((
+        slots_setting,
+        sql::least_slots(hub, configured)?.max(configured_slots).to_string(),
+    ));
     settings.extend(
         (configured.get("wal_level") == "minimal").then(|| ("wal_level", "replica".into())),
     );
-    // The slot for the archive keeps the old WAL, and the extension would want its fence.
+    // Archiving can be off, because a slot keeps the unarchived WAL. pgraft's extension is left
+    // out, because it starts only in a server that shares memory with `pgraft run`.
     settings.extend([
         ("config_file", configured.get("config_file").to_owned()),
         ("archive_mode", "off".to_owned()),
         (PRELOAD, without_pgraft(configured.get(PRELOAD))),
     ]);
     let settings = settings.iter().map(|(name, value)| format!("--{name}={value}"));
-    Ok(own.chain(staging.apart(pgdata)).chain(settings).collect())
+    Ok(own.chain(staging.isolating_options(pgdata)).chain(settings).collect())
 }
 
 /// `pg_upgrade` puts the options into double quotes for one shell, and `pg_ctl` calls a second one.
@@ -144,15 +165,17 @@ fn quoted(options: &[String]) -> String {
         .fold(words.join(" "), |text, it| text.replace(*it, &format!("\\{it}")))
 }
 
-/// Does all that needs no stop of the primary.
+/// Creates the new data directory and builds the `pg_upgrade` command, before the primary stops.
 pub(super) async fn prepare(
     hub: &Hub,
     staging: &Staging,
     era: &EraInfo,
-    links: bool,
+    uses_hard_links: bool,
 ) -> Result<()> {
-    create(hub, staging, era).await?;
-    staging.prepared.set(Some((era.number, command(hub, staging, era, links, None).await?)));
+    init_new_version(hub, staging, era).await?;
+    staging
+        .upgrade_command
+        .set(Some((era.number, command(hub, staging, era, uses_hard_links, None).await?)));
     Ok(())
 }
 
@@ -161,45 +184,50 @@ pub(crate) async fn prepared(
     hub: &Hub,
     staging: &Staging,
     era: &EraInfo,
-    links: bool,
+    uses_hard_links: bool,
 ) -> Result<Command> {
-    match staging.prepared.take() {
+    match staging.upgrade_command.take() {
         Some((number, command)) if number == era.number => Ok(command),
-        _ => command(hub, staging, era, links, None).await,
+        _ => command(hub, staging, era, uses_hard_links, None).await,
     }
 }
 
-/// The command `pg_upgrade`. `live_port` is that of the old server if it runs.
+/// Builds the `pg_upgrade` command. With `live_port`, the port of the running old server, it only
+/// checks.
 pub(super) async fn command(
     hub: &Hub,
     staging: &Staging,
     era: &EraInfo,
-    links: bool,
+    uses_hard_links: bool,
     live_port: Option<u16>,
 ) -> Result<Command> {
-    let (options, shelf) = (hub.options, layout::era_folder(&hub.options.pgdata, era.number));
-    let (owner, new) = (
-        era_folders::metadata_folder(options, era.number).join(OWNER),
-        Programs::at(era.bindir.as_ref()).await?,
-    );
-    let (configured, mut command) = (
-        ConfiguredSettings::read(hub.programs, options).await?,
-        client(hub, staging, &new, "pg_upgrade"),
-    );
+    let (options, era_folder) = (hub.options, layout::era_folder(&hub.options.pgdata, era.number));
+    let owner = era_folders::metadata_folder(options, era.number).join(OWNER_FILE);
+    let new = Programs::at(era.bindir.as_ref()).await?;
+    let configured = ConfiguredSettings::read(hub.programs, options).await?;
+    let mut command = client(hub, staging, &new, "pg_upgrade");
     command.arg("-b").arg(hub.programs.bindir()).arg("-B").arg(&era.bindir);
-    command.arg("-d").arg(&options.pgdata).arg("-D").arg(&shelf).arg("-s").arg(staging.side());
+    command
+        .arg("-d")
+        .arg(&options.pgdata)
+        .arg("-D")
+        .arg(&era_folder)
+        .arg("-s")
+        .arg(staging.socket_folder());
     command
         .args(["-U", &String::from_utf8_lossy(&files::required(&owner)?)])
-        .current_dir(staging.side());
+        .current_dir(staging.socket_folder());
     // A check refuses equal ports, although the sockets are in different folders.
     let ports = [live_port.unwrap_or(PORT), PORT + u16::from(live_port == Some(PORT))];
     for ((flags, pgdata), port) in
-        [(["-o", "-p"], &options.pgdata), (["-O", "-P"], &shelf)].into_iter().zip(ports)
+        [(["-o", "-p"], &options.pgdata), (["-O", "-P"], &era_folder)].into_iter().zip(ports)
     {
         let all = quoted(&server_options(hub, staging, &configured, pgdata).await?);
         command.args([flags[0], &format!("{all} -p {port}"), flags[1], &port.to_string()]);
     }
-    command.args(links.then_some("--link")).arg(live_port.map_or("--no-sync", |_| "--check"));
+    command
+        .args(uses_hard_links.then_some("--link"))
+        .arg(live_port.map_or("--no-sync", |_| "--check"));
     command.arg(format!(
         "--jobs={}",
         std::thread::available_parallelism().map_or(1, |it| it.get().min(8))
@@ -207,30 +235,34 @@ pub(super) async fn command(
     Ok(command)
 }
 
-/// Runs that command. `show` gets each line. A failure quotes the files that `pg_upgrade` names,
-/// because they are removed with the shelf.
-pub(crate) async fn run(command: &mut Command, shelf: PathBuf, show: impl Fn(&str)) -> Result<()> {
-    let mut last = Vec::new();
-    let note = |line: &str| {
+/// Runs `pg_upgrade`. `show` gets the line of each finished step. A failure quotes the files that
+/// `pg_upgrade` names, because they are removed with the era folder.
+pub(crate) async fn run(
+    command: &mut Command,
+    era_folder: PathBuf,
+    show: impl Fn(&str),
+) -> Result<()> {
+    let mut lines_of_last_step = Vec::new();
+    let on_line = |line: &str| {
         let line = Vec::from_iter(line.split_whitespace()).join(" ");
         if line.ends_with(" ok") {
             show(&line);
-            last.clear();
+            lines_of_last_step.clear();
         } else if !line.starts_with("command: ") && line.contains(char::is_alphabetic) {
-            last.push(line);
+            lines_of_last_step.push(line);
         }
     };
     let ended = tokio::select! {
-        ended = run_reading("pg_upgrade", command, note) => ended,
-        () = until_idle(shelf) => {
+        ended = run_reading("pg_upgrade", command, on_line) => ended,
+        () = until_idle(era_folder) => {
             return retryable(format!("pg_upgrade has done nothing for {IDLE_LIMIT:?}"));
         }
     };
-    let named = last
+    let named_files = lines_of_last_step
         .iter()
         .flat_map(|line| line.split('"'))
         .filter(|it| it.contains("pg_upgrade_output.d"));
-    let details = Vec::from_iter(named.flat_map(|file| {
+    let details = Vec::from_iter(named_files.flat_map(|file| {
         let text = files::text(file.as_ref()).unwrap_or_default();
         let matters = |line: &&str| {
             file.ends_with(".txt")
@@ -238,21 +270,24 @@ pub(crate) async fn run(command: &mut Command, shelf: PathBuf, show: impl Fn(&st
         };
         Vec::from_iter(text.lines().filter(matters).take(10).map(|it| it.trim().to_owned()))
     }));
-    ended.or_else(|why| match last.is_empty() {
+    ended.or_else(|why| match lines_of_last_step.is_empty() {
         true => Err(why),
-        false => {
-            retryable(format!("pg_upgrade has failed: {} [{}]", last.join(" "), details.join("; ")))
-        }
+        false => retryable(format!(
+            "pg_upgrade has failed: {} [{}]",
+            lines_of_last_step.join(" "),
+            details.join("; ")
+        )),
     })
 }
 
-async fn until_idle(shelf: PathBuf) {
+/// Returns when the size of the new database has not changed for [`IDLE_LIMIT`].
+async fn until_idle(era_folder: PathBuf) {
     let mut before = None;
     loop {
-        let shelf = shelf.clone();
+        let era_folder = era_folder.clone();
         let measure = move || {
-            let links = Layout::of(&shelf, 0)?.links;
-            Result::Ok(links.values().chain([&shelf]).map(|it| files::size(it)).sum::<u64>())
+            let links = Layout::of(&era_folder, 0)?.links;
+            Result::Ok(links.values().chain([&era_folder]).map(|it| files::size(it)).sum::<u64>())
         };
         let now = Some(run_blocking(measure).await.ok());
         if std::mem::replace(&mut before, now) == now {
@@ -268,7 +303,8 @@ pub(super) async fn complete(hub: &Hub, staging: &Staging, slots: &[String]) -> 
     for name in slots {
         sql::run(hub, &sql::moving_slot(name, Lsn(1))).await?;
     }
-    // The command waits until the standbys have the slots that the status lists.
+    // The operator's command waits until the standbys have the slots that this server's status
+    // lists, so they must be listed first.
     hub.wait_at_most(LISTING_LIMIT, |_| {
         slots.iter().all(|it| staging.slots.own_slots().contains(it))
     })

@@ -1,4 +1,10 @@
-//! Finds out before a run what the data directory is, and whether there is a cluster.
+//! The two jobs that run before a server takes part in the cluster. One reports to the keeper (this
+//! server's decision logic) what the data directory contains. The other waits until the server may
+//! join an existing cluster, or *found* (bootstrap) a new one.
+//!
+//! A *node* is the Raft member of a server. The *first members* are those in `initial_cluster`.
+//! Founding needs an answer from each of them, because one could have more commits than the
+//! founder.
 
 use std::time::Duration;
 
@@ -20,23 +26,27 @@ use crate::scope::run_blocking;
 use crate::state_files::found_in;
 use crate::{founding, machine};
 
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Classifies the data directory, and completes a change of it that a crash has interrupted. An
+/// operator may have taken it out of the cluster: in order (released), or in an emergency
+/// (abandoned).
 pub(crate) async fn examine(
     hub: &Hub,
     gateway: &Gateway,
     jobs: &Jobs,
 ) -> Result<InspectedDirectory> {
-    let (options, notes) = (hub.options, hub.keeper().persistent_state());
-    let (pgdata, is_usable) = (&options.pgdata, notes.condition == PgdataCondition::Usable);
+    let options = hub.options;
+    let pgdata = &options.pgdata;
+    let state = hub.keeper().persistent_state();
+    let is_usable = state.condition == PgdataCondition::Usable;
     if let Some(position) = run_blocking(|| leaving::released_at(options)).await? {
         return Ok(InspectedDirectory::Released(position));
     }
-    // With a new folder for its node, an abandoned server can found a cluster.
-    if run_blocking(|| leaving::abandoned(pgdata))
-        .await?
-        .is_some_and(|(by, _)| by == notes.marker.identity)
-    {
+    // A new `data_dir` gives the server a new identity, with which it can found a cluster from an
+    // abandoned data directory.
+    let abandonment = run_blocking(|| leaving::read_abandonment(pgdata)).await?;
+    if abandonment.is_some_and(|it| it.identity == state.marker.identity) {
         return Ok(InspectedDirectory::Abandoned);
     }
     if !is_usable || major_of(pgdata)?.is_none() {
@@ -45,14 +55,17 @@ pub(crate) async fn examine(
     run_blocking(|| directory::finish(pgdata)).await?;
     gateway.load_schedule(false).await?;
     if is_usable {
-        run_blocking(|| era_switch::enable_again(options)).await?;
+        run_blocking(|| era_switch::restore_control_file(options)).await?;
         directory::check_contents(pgdata)?;
     }
     if major_of(pgdata)?.is_none() {
         return Ok(InspectedDirectory::Empty);
     }
     match hub.programs.control_data(pgdata).await {
-        Ok(it) => Ok(InspectedDirectory::Found(found_in(pgdata, it.system())?, it.consistent_at())),
+        Ok(control) => Ok(InspectedDirectory::Found(
+            found_in(pgdata, control.system())?,
+            control.consistent_at(),
+        )),
         Err(why) if is_usable => Err(why),
         Err(why) => {
             tracing::info!("the data directory is unusable, as the notes say: {why}");
@@ -63,10 +76,10 @@ pub(crate) async fn examine(
 
 /// Waits until a majority has shown that there is a cluster, or that this server may found it.
 pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Result<JobOutcome> {
-    // A request that went to a leader which has just failed uses up its whole time.
-    let mut limit = RETRY * 2;
+    // The timeout starts short, because a request to a leader that has just failed uses all of it.
+    let mut limit = RETRY_INTERVAL * 2;
     loop {
-        limit = (limit + RETRY).min(REQUEST_LIMIT);
+        limit = (limit + RETRY_INTERVAL).min(REQUEST_LIMIT);
         let read = machine::read_linearizably(hub, limit).await;
         let is_founded = hub.keeper().cluster().is_some();
         let waits_for = match read {
@@ -77,21 +90,23 @@ pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Res
             },
             Ok(()) => match prepare_founding(hub).await {
                 Ok(node) => break begin_founding(hub, node).await?,
-                Err(trouble) => trouble.to_string(),
+                Err(error) => error.to_string(),
             },
         };
         if !hub.keeper().is_excluded() && hub.take_over_state().is_none() {
-            jobs.tell(format!("waiting for {waits_for}"));
+            jobs.show_and_log(format!("waiting for {waits_for}"));
         } else {
             jobs.progress.take();
         }
-        sleep(RETRY).await;
+        sleep(RETRY_INTERVAL).await;
     }
-    let is_outdated =
+    let has_outdated_settings =
         hub.instance().is_some() && config::forget_earlier_cluster(hub, config).await?;
-    Ok(if is_outdated { JobOutcome::NeedsStart } else { JobOutcome::Done })
+    Ok(if has_outdated_settings { JobOutcome::NeedsStart } else { JobOutcome::Done })
 }
 
+/// Refuses a data directory that must not join this cluster. Once PostgreSQL runs, an operator's
+/// consent to found a cluster is used up, so that it cannot take effect later.
 async fn prepare_joining(hub: &Hub, node: &Report) -> Result<()> {
     let options = hub.options;
     directory::check_not_abandoned(&options.pgdata)?;
@@ -102,15 +117,17 @@ async fn prepare_joining(hub: &Hub, node: &Report) -> Result<()> {
     run_blocking(|| founding::use_consent(&options.pgdata)).await
 }
 
-/// Returns the status of the node if this server may found the cluster, or else what it waits for.
+/// If this server may found the cluster, installs the failover state machine and returns the status
+/// of the node. Otherwise the error names what the server waits for.
 async fn prepare_founding(hub: &Hub) -> Result<Report> {
-    let (options, notes) = (hub.options, hub.keeper().persistent_state());
+    let (options, state) = (hub.options, hub.keeper().persistent_state());
     let leader = hub.node.report(Op::LeaderStatus).await.or(retryable("a leader"))?;
     let node = hub.node.report(Op::Status).await.or(retryable("its node"))?;
-    let known = founding::report_in(&node);
+    let founding_report = founding::report_in(&node);
     let first_member = |member: &Member| {
-        let answer = known.others.iter().find(|it| it.name == member.name);
-        let answer = answer.filter(|_| member.leader || member.match_index > Some(0));
+        let answer = founding_report.others.iter().find(|it| it.name == member.name);
+        let has_raft_log = member.leader || member.match_index > Some(0);
+        let answer = answer.filter(|_| has_raft_log);
         FirstMember {
             name: member.name.clone(),
             database: answer.and_then(|it| it.database.clone()),
@@ -120,24 +137,29 @@ async fn prepare_founding(hub: &Hub) -> Result<Report> {
     let is_first = |it: &&Member| it.role == "voter" || options.first_members.contains(&it.name);
     let others = leader.current_members().filter(is_first).filter(|it| it.id != node.node_id);
     let others = Vec::from_iter(others.map(first_member));
-    let is_founder = known.origin.is_founder(&options.first_members, &options.name, node.node_id)
-        && !options.joins_as_copy;
+    let is_founder =
+        founding_report.origin.is_founder(&options.first_members, &options.name, node.node_id)
+            && !options.joins_as_copy;
     let facts = Facts {
-        stage: Stage::Database { is_founder, own: &known.database, others: &others },
-        past: known
+        stage: Stage::Database { is_founder, own: &founding_report.database, others: &others },
+        past: founding_report
             .origin
-            .past_of_database(founding::files_before_founding(&options.pgdata, notes)?),
-        call: known.call,
-        has_listened: known.has_listened,
+            .past_of_database(founding::files_before_founding(&options.pgdata, state)?),
+        call: founding_report.call,
+        has_listened: founding_report.has_listened,
     };
-    obstacle(decide(&facts), &known).map_or(Ok(()), retryable)?;
+    reason_to_wait(decide(&facts), &founding_report).map_or(Ok(()), retryable)?;
     let installed = hub.node.install(&options.installation).await;
     installed.or_else(|why| retryable(format!("the installation of the machine: {why}")))?;
     Ok(node)
 }
 
-/// Completes "waiting for".
-fn obstacle(decision: Decision<'_>, known: &pgraft_founding::Report) -> Option<String> {
+/// Returns the text that follows "waiting for" in the status, or `None` if the server may found the
+/// cluster. A *call* is a connection from a cluster that counts this server as its member.
+fn reason_to_wait(
+    decision: Decision<'_>,
+    founding_report: &pgraft_founding::Report,
+) -> Option<String> {
     Some(match decision {
         Decision::Found => return None,
         Decision::Join => "the first server of initial_cluster to found the cluster".to_owned(),
@@ -150,7 +172,7 @@ fn obstacle(decision: Decision<'_>, known: &pgraft_founding::Report) -> Option<S
                 "{name}, which may have more commits, but {why}; repair its pgdata or move it \
                  away, and restart {name}"
             ),
-            Some(theirs) if theirs.end() < known.database.end() => format!(
+            Some(theirs) if theirs.end() < founding_report.database.end() => format!(
                 "an operator: {name} has WAL that the recovery of this server has left out; move \
                  the pgdata of one of the two away, and restart that server"
             ),
@@ -164,14 +186,14 @@ fn obstacle(decision: Decision<'_>, known: &pgraft_founding::Report) -> Option<S
             "an operator: another cluster{} calls this server as its member. To join it, name one \
              of its members in initial_cluster, create the empty file rejoin in data_dir, and \
              restart. To found a new cluster, stop the other one, and restart",
-            known.callers.first().map(|it| format!(" at {it}")).unwrap_or_default()
+            founding_report.callers.first().map(|it| format!(" at {it}")).unwrap_or_default()
         ),
         Decision::Refuse(Refusal::NoConsent) => {
-            let ends = known
+            let ends = founding_report
                 .others
                 .iter()
                 .map(|it| (it.database.as_ref().and_then(Database::end), &*it.name));
-            let furthest = ends.max().filter(|(end, _)| *end > known.database.end());
+            let furthest = ends.max().filter(|(end, _)| *end > founding_report.database.end());
             format!(
                 "an operator: its database has been in a cluster with other members; only if that \
                  cluster is lost, see `pgraft failover abandon` on {}",
@@ -181,7 +203,8 @@ fn obstacle(decision: Decision<'_>, known: &pgraft_founding::Report) -> Option<S
     })
 }
 
-/// This runs before the first start of PostgreSQL, and again after it.
+/// Runs twice. Before the first start of PostgreSQL, it refuses an unfinished recovery. After the
+/// start, it uses up the operator's consent and records the members.
 async fn begin_founding(hub: &Hub, node: Report) -> Result<()> {
     let (options, marker) = (hub.options, hub.keeper().persistent_state().marker);
     if hub.instance().is_none() {

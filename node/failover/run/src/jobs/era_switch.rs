@@ -1,4 +1,11 @@
-//! The jobs that end an era, and exchange the data directory for that of the next one.
+//! The jobs that switch a server to another era. An era is one database of the cluster; a restore
+//! or a major upgrade begins the next. The databases of other eras lie in *era folders* beside the
+//! data directory.
+//!
+//! The stopped primary finishes the next database, and tells the failover state machine, which
+//! begins the era. Then each server saves its state and configuration, moves its data directory to
+//! an era folder, and moves the next database in if it has it. An *undo* returns to the former era
+//! in the same way.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Jobs, leaving};
 use crate::directory::{self, NEW, major_of};
-use crate::eras::{Staging, preflight, upgrade};
+use crate::eras::{Staging, checks, upgrade};
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::layout::{self, Layout};
@@ -22,9 +29,10 @@ use crate::postgres::{own_files, spare_files};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{era_folders, files, sql, state_files};
 
-const RETRY: Duration = Duration::from_millis(50);
-const READERS_LIMIT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const SUBSCRIBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Before an upgrade, waits until the connected subscribers have confirmed all WAL, because
 /// `pg_upgrade` refuses a logical slot with unread changes.
 pub(super) async fn await_subscribers(hub: &Hub) -> Result<()> {
     let is_upgrade =
@@ -32,28 +40,29 @@ pub(super) async fn await_subscribers(hub: &Hub) -> Result<()> {
     if !is_upgrade {
         return Ok(());
     }
-    with_timeout(READERS_LIMIT, async {
+    with_timeout(SUBSCRIBERS_TIMEOUT, async {
         let end = sql::row(hub, "SELECT pg_current_wal_flush_lsn()").await?.concat();
         let behind = format!(
             "SELECT true FROM pg_replication_slots WHERE active AND confirmed_flush_lsn < '{end}'"
         );
         while !sql::row(hub, &behind).await?.is_empty() {
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
         Ok(())
     })
     .await
 }
 
-/// Returns the system identifier of the next database.
+/// Does the work that needs a stopped primary: runs `pg_upgrade`, or checks that an undo loses no
+/// commit. Returns the system identifier of the next database.
 pub(crate) async fn convert(hub: &Hub, staging: &Staging, jobs: &Jobs) -> Result<u64> {
     let (options, operation) = (hub.options, hub.keeper().operation().cloned());
-    let Some(it) = operation else { return retryable("the operation has ended") };
+    let Some(operation) = operation else { return retryable("the operation has ended") };
     jobs.claim_directory().await?;
-    let links = match it.kind {
+    let links = match operation.kind {
         OperationKind::Upgrade { links, .. } => links,
         OperationKind::Undo(UndoLoss::None)
-            if !preflight::is_unchanged(hub.options, hub.programs).await? =>
+            if !checks::is_unchanged(hub.options, hub.programs).await? =>
         {
             return retryable(
                 "the new version has taken commits; add --lose-commits to give them up",
@@ -64,52 +73,57 @@ pub(crate) async fn convert(hub: &Hub, staging: &Staging, jobs: &Jobs) -> Result
     if !hub.programs.control_data(&options.pgdata).await?.is_shut_down() {
         return retryable("PostgreSQL has not shut down cleanly; see its log, and try again");
     }
-    jobs.tell("running pg_upgrade");
-    let shelf = layout::era_folder(&options.pgdata, it.era.number);
-    let mut command = upgrade::prepared(hub, staging, &it.era, links).await?;
+    jobs.show_and_log("running pg_upgrade");
+    let era_folder = layout::era_folder(&options.pgdata, operation.era.number);
+    let mut command = upgrade::prepared(hub, staging, &operation.era, links).await?;
     let show = |line: &str| drop(jobs.progress.replace(format!("pg_upgrade: {line}")));
-    let (new, began) = (Programs::at(it.era.bindir.as_ref()).await?, Instant::now());
-    upgrade::run(jobs.as_writer(&mut command), shelf.clone(), show).await?;
+    let (new_programs, began) =
+        (Programs::at(operation.era.bindir.as_ref()).await?, Instant::now());
+    upgrade::run(jobs.as_writer(&mut command), era_folder.clone(), show).await?;
     // After its own sync, `pg_upgrade` would start the server once more, with `fsync = off`.
-    new.sync(&shelf).await?;
+    new_programs.sync(&era_folder).await?;
     tracing::info!("pg_upgrade has taken {:.2?}", began.elapsed());
-    let control = new.control_data(&shelf).await?;
+    let control = new_programs.control_data(&era_folder).await?;
     let end = Position { timeline: control.timeline(), lsn: control.checkpoint_lsn() };
-    let notes = hub.keeper().state_for_new_era(it.era.number, control.system(), end);
+    let state = hub.keeper().state_for_new_era(operation.era.number, control.system(), end);
     run_blocking(move || {
         // The server gets its own settings, which may lie in another folder.
         let of_initdb = ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"];
-        of_initdb.iter().try_for_each(|name| files::remove(&shelf.join(name)))?;
-        era_folders::mark_complete(options, notes)
+        of_initdb.iter().try_for_each(|name| files::remove(&era_folder.join(name)))?;
+        era_folders::mark_complete(options, state)
     })
     .await?;
-    Ok(notes.system_id)
+    Ok(state.system_id)
 }
 
-/// `pg_upgrade` renames this file when it links the tables. They stay valid until the new version
-/// runs in the data directory, and from then on, the notes call the old one ruined.
-pub(super) fn enable_again(options: &Options) -> Result<()> {
+/// Gives `pg_control` its name back after an upgrade that was not completed. `pg_upgrade --link`
+/// renames it to keep the old version from starting. But the old database stays valid until the new
+/// version runs, and from then on the persistent state marks it as `Ruined`.
+pub(super) fn restore_control_file(options: &Options) -> Result<()> {
     let control = options.pgdata.join("global/pg_control");
     let hidden = files::with_suffix(&control, ".old");
-    let is_ours = || {
+    let was_upgraded_by_pgraft = || {
         Result::Ok(
             files::exists(&options.pgdata.join(MARKER))? && !era_folders::all(options)?.is_empty(),
         )
     };
-    if files::exists(&hidden)? && !files::exists(&control)? && is_ours()? {
+    if files::exists(&hidden)? && !files::exists(&control)? && was_upgraded_by_pgraft()? {
         files::rename(&hidden, &control)
     } else {
         Ok(())
     }
 }
 
-/// The state of the machine shows whether the seal has counted.
+/// Tells the state machine that the primary of `epoch` has stopped, so that era `number` can begin.
+/// The read that follows shows whether the command has taken effect.
 pub(crate) async fn refound(hub: &Hub, number: Era, epoch: Epoch, system: u64) -> Result<()> {
-    let sealed =
+    let reply =
         hub.node.command(&Command::Era(number, EraChange::PrimaryStopped { epoch, system })).await;
-    read_linearizably(hub, REQUEST_LIMIT).await.and(sealed.map(drop))
+    read_linearizably(hub, REQUEST_LIMIT).await.and(reply.map(drop))
 }
 
+/// Reads the current state of the cluster. A server that has never started also changes to the
+/// programs of the cluster's major version, if that is newer.
 pub(crate) async fn consult(hub: &Hub) -> Result<()> {
     if leaving::released_at(hub.options)?.is_some() {
         return retryable("the data directory is released");
@@ -122,37 +136,41 @@ pub(crate) async fn consult(hub: &Hub) -> Result<()> {
     let Some(era) = era.filter(|it| is_new && it.major > hub.programs.major()) else {
         return Ok(());
     };
-    let mut all = era_folders::installations(options)?;
+    let mut installations = era_folders::installations(options)?;
     let programs = era_folders::programs(
         options,
-        Some(all.entry(era.number).or_insert((era.major, era.bindir.into()))),
+        Some(installations.entry(era.number).or_insert((era.major, era.bindir.into()))),
     )
     .await?;
-    run_blocking(move || era_folders::store_installations(options, &all)).await?;
+    run_blocking(move || era_folders::store_installations(options, &installations)).await?;
     hub.programs.change_to(&programs);
     Ok(())
 }
 
+/// Saves what must outlast the move of the data directory: the configuration files, the links to
+/// other disks, the location of the programs, and the persistent state. Fails first if the next
+/// era's programs are missing.
 pub(crate) async fn pack(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let (options, major) = (hub.options, hub.programs.major());
-    let (notes, is_ruined) = (
-        hub.keeper().state_for_era_folder(),
-        hub.keeper().persistent_state().condition == PgdataCondition::Ruined,
-    );
+    let state = hub.keeper().state_for_era_folder();
+    let is_ruined = hub.keeper().persistent_state().condition == PgdataCondition::Ruined;
     let next = hub.keeper().eras().map(|eras| eras.current.clone()).unwrap_or_default();
-    let (mut all, own) = (era_folders::installations(options)?, (major, hub.programs.bindir()));
-    all.insert(notes.era, own.clone());
-    let named = if next.major == major { own } else { (next.major, next.bindir.into()) };
-    era_folders::programs(options, Some(all.entry(next.number).or_insert(named))).await?;
-    preflight::check_shelf(hub)?;
+    let mut installations = era_folders::installations(options)?;
+    let current_programs = (major, hub.programs.bindir());
+    installations.insert(state.era, current_programs.clone());
+    let next_programs =
+        if next.major == major { current_programs } else { (next.major, next.bindir.into()) };
+    era_folders::programs(options, Some(installations.entry(next.number).or_insert(next_programs)))
+        .await?;
+    checks::check_era_folder_is_free(hub)?;
     jobs.claim_directory().await?;
     run_blocking(move || {
-        let (pgdata, saved, record) = (
-            &options.pgdata,
-            own_files::saved(options),
-            era_folders::metadata_folder(options, notes.era),
-        );
+        let pgdata = &options.pgdata;
+        let saved = own_files::saved(options);
+        let metadata = era_folders::metadata_folder(options, state.era);
         directory::finish(pgdata).and_then(|()| files::remove(&pgdata.join(NEW)))?;
+        // The configuration comes from the data directory, unless that is ruined and an earlier job
+        // has saved it. If the data directory is lost, the spare copy is used.
         if major_of(pgdata)?.is_some() && !(is_ruined && files::exists(&saved)?) {
             spare_files::put_back(options).and_then(|()| own_files::save(options, &saved))?;
         } else if let Some(spare) = spare_files::substitute(options)?
@@ -161,15 +179,17 @@ pub(crate) async fn pack(hub: &Hub, jobs: &Jobs) -> Result<()> {
             own_files::save_from(&spare, options, &saved)?;
         }
         Layout::recall(options, major)?.store(options)?;
-        era_folders::store_installations(options, &all)?;
-        files::private_folder(&record).and_then(|()| state_files::write(&record, notes))
+        era_folders::store_installations(options, &installations)?;
+        files::private_folder(&metadata).and_then(|()| state_files::write(&metadata, state))
     })
     .await
 }
 
+/// Moves the data directory, its WAL and its tablespaces to the folders of their era.
 pub(crate) async fn shelve(hub: &Hub, jobs: &Jobs) -> Result<()> {
-    let (options, major, era) =
-        (hub.options, hub.programs.major(), hub.keeper().persistent_state().era);
+    let options = hub.options;
+    let major = hub.programs.major();
+    let era = hub.keeper().persistent_state().era;
     jobs.claim_directory().await?;
     run_blocking(move || {
         Layout::recall(options, major)?.move_to(|it: &Path| layout::era_folder(it, era))
@@ -177,20 +197,24 @@ pub(crate) async fn shelve(hub: &Hub, jobs: &Jobs) -> Result<()> {
     .await
 }
 
+/// Moves the database of the server's new era into the data directory, and changes to its programs.
+/// Returns the state stored with it, or `None` if this server has no such database.
 pub(crate) async fn unshelve(hub: &Hub) -> Result<Option<PersistentState>> {
     let (options, era) = (hub.options, hub.keeper().persistent_state().era);
     let programs =
         era_folders::programs(options, era_folders::installations(options)?.get(&era)).await?;
     hub.programs.change_to(&programs);
     run_blocking(move || {
-        let (pgdata, saved, before) =
-            (&options.pgdata, own_files::saved(options), Layout::stored(options)?);
+        let pgdata = &options.pgdata;
+        let saved = own_files::saved(options);
+        let stored_layout = Layout::stored(options)?;
         layout::move_era_in(pgdata, era)?;
-        // Also after an undo, because the former files could give back an access that is revoked.
+        // The server keeps its present configuration even after an undo, because the former
+        // `pg_hba.conf` could grant an access that has been revoked since.
         if major_of(pgdata)?.is_some() {
             own_files::put_back(&saved, pgdata)?;
         }
-        before.with_major(programs.major()).store(options)?;
+        stored_layout.with_major(programs.major()).store(options)?;
         era_folders::stored_state(options, era)
     })
     .await

@@ -1,4 +1,8 @@
-//! Puts together the command line of every start of PostgreSQL on the data directory.
+//! Builds the command line for every start of PostgreSQL on the data directory. pgraft passes its
+//! settings there, because no configuration file can override them.
+//!
+//! In a cluster, every server starts as a standby, and streams WAL from the gate (pgraft's
+//! replication proxy). The primary is promoted afterwards.
 
 use pgraft_failover::Timeline;
 use tokio::process::Command;
@@ -11,30 +15,34 @@ use crate::postgres::programs::ControlData;
 use crate::postgres::settings::{ConfiguredSettings, PRELOAD, without_pgraft};
 use crate::sql;
 
-/// An ordinary server gets only what it needs to start, and to replay all its WAL.
-const FOR_ORDINARY: [&str; 5] = [PRELOAD, "data_directory", "pgraft.", "recovery_", "wal_level"];
+/// A server outside of a cluster gets only those of pgraft's settings that begin with one of these
+/// prefixes. It needs them to start, and to replay all its WAL.
+const STANDALONE_PREFIXES: [&str; 5] =
+    [PRELOAD, "data_directory", "pgraft.", "recovery_", "wal_level"];
 
 #[derive(Clone, Copy)]
 pub(super) enum LaunchMode {
-    /// A standby of the cluster. If it `restores`, it gets WAL without the gate.
-    Standby { restores: bool },
+    /// A standby of the cluster. With `uses_archive`, it also gets WAL from `restore_command`.
+    Standby { uses_archive: bool },
     /// A former standby replays this timeline to its end, and becomes an ordinary server.
-    Leave(Timeline),
-    /// An ordinary server.
+    LeaveCluster(Timeline),
+    /// An ordinary server outside of any cluster.
     Alone,
-    /// A stopped primary runs without clients.
-    Single,
+    /// A stopped primary runs in single-user mode, to write changed settings into its WAL.
+    SingleUser,
 }
 
+/// The inputs of the command line.
 pub(super) struct Launch {
-    pub(super) purpose: LaunchMode,
+    pub(super) mode: LaunchMode,
+    /// The settings as the operator has configured them.
     pub(super) configured: ConfiguredSettings,
     pub(super) control: ControlData,
 }
 
 impl Launch {
     pub(super) fn command(&self, hub: &Hub) -> Result<Command> {
-        let (options, is_single) = (hub.options, matches!(self.purpose, LaunchMode::Single));
+        let (options, is_single) = (hub.options, matches!(self.mode, LaunchMode::SingleUser));
         let settings = self.settings(hub)?;
         let mut command = hub.programs.command("postgres");
         command.args(is_single.then_some("--single")).arg("-D").arg(&options.pgdata);
@@ -44,58 +52,69 @@ impl Launch {
         Ok(command)
     }
 
-    /// Of two values for one name, PostgreSQL takes the later one.
+    /// The settings to pass. Of two values for one name, PostgreSQL takes the later one.
     fn settings(&self, hub: &Hub) -> Result<Vec<(&'static str, String)>> {
-        let Launch { purpose, configured, control } = self;
-        let mut all = configured.for_cluster(hub.options, control.sizes().0)?;
-        if let LaunchMode::Leave(_) | LaunchMode::Alone = purpose {
-            all.retain(|(name, _)| FOR_ORDINARY.iter().any(|start| name.starts_with(start)));
-            // An old value in a file is emptied once, but no file outranks the command line.
+        let Launch { mode, configured, control } = self;
+        let (segment_bytes, _) = control.sizes();
+        let mut settings = configured.for_cluster(hub.options, segment_bytes)?;
+        if let LaunchMode::LeaveCluster(_) | LaunchMode::Alone = mode {
+            settings.retain(|(name, _)| {
+                STANDALONE_PREFIXES.iter().any(|start| name.starts_with(start))
+            });
+            // An old `synchronous_standby_names` would block all commits. A value in a file has
+            // been emptied already, but one in the operator's options must be overridden here.
             let mut options = hub.options.postgres_options.iter().map(|it| it.to_string_lossy());
             if options.any(|it| it.replace('-', "_").contains("synchronous_standby_names=")) {
-                all.push(("synchronous_standby_names", String::new()));
+                settings.push(("synchronous_standby_names", String::new()));
             }
         }
-        let recovers = matches!(purpose, LaunchMode::Standby { .. } | LaunchMode::Leave(_));
-        all.extend(configured.raised(recovers.then_some(control)));
-        let [.., (name, limit)] = configured.limits(None);
-        let slots = sql::least_slots(hub, configured)?;
-        all.extend((slots > limit).then(|| (name, slots.to_string())));
+        let recovers = matches!(mode, LaunchMode::Standby { .. } | LaunchMode::LeaveCluster(_));
+        // Recovery needs limits such as `max_connections` to be at least those in `pg_control`.
+        settings.extend(configured.raised(recovers.then_some(control)));
+        let [.., (slots_setting, configured_slots)] = configured.limits(None);
+        let needed_slots = sql::least_slots(hub, configured)?;
+        settings.extend(
+            (needed_slots > configured_slots).then(|| (slots_setting, needed_slots.to_string())),
+        );
         let folders = configured.get("unix_socket_directories");
         let folders = [folders.trim(), &hub.sockets.to_string_lossy()].join(",");
-        all.push(("unix_socket_directories", folders.trim_start_matches(',').to_owned()));
-        if let LaunchMode::Standby { restores } = purpose {
-            all.extend([
+        settings.push(("unix_socket_directories", folders.trim_start_matches(',').to_owned()));
+        if let LaunchMode::Standby { uses_archive } = mode {
+            settings.extend([
+                // The gate confirms commits under this name, once a quorum has flushed them.
                 ("synchronous_standby_names", hub.counter_name.clone()),
                 ("primary_conninfo", local::connection_string(hub, local::RECEIVER_PORT)),
                 ("primary_slot_name", sql::slot(hub.keeper().id().unwrap_or_default())),
             ]);
-            all.extend((!restores).then_some(("restore_command", String::new())));
+            settings.extend((!uses_archive).then_some(("restore_command", String::new())));
             // The latest timeline in the archive can be that of another program.
-            let own = hub
+            let cluster_timeline = hub
                 .keeper()
                 .cluster()
-                .filter(|it| *restores && it.discards.last_foreign_timeline > it.timeline)
+                .filter(|it| *uses_archive && it.discards.last_foreign_timeline > it.timeline)
                 .map(|it| it.timeline);
-            all.extend(own.map(|it| ("recovery_target_timeline", it.to_string())));
-            let is_late = hub.keeper().delay_ms().is_some();
-            let copies_slots = hub.programs.major() >= logical::FIRST_MAJOR;
-            all.extend((is_late && copies_slots).then(|| ("sync_replication_slots", "off".into())));
-            return Ok(all);
+            settings
+                .extend(cluster_timeline.map(|it| ("recovery_target_timeline", it.to_string())));
+            let is_delayed = hub.keeper().delay_ms().is_some();
+            let can_sync_slots = hub.programs.major() >= logical::FIRST_MAJOR;
+            settings.extend(
+                (is_delayed && can_sync_slots).then(|| ("sync_replication_slots", "off".into())),
+            );
+            return Ok(settings);
         }
-        match purpose {
-            LaunchMode::Leave(timeline) => all.extend([
+        match mode {
+            LaunchMode::LeaveCluster(timeline) => settings.extend([
                 ("recovery_target_timeline", timeline.to_string()),
                 ("restore_command", "false".to_owned()),
                 ("hot_standby", "off".to_owned()),
             ]),
-            // The extension refuses a start without the fence.
-            LaunchMode::Single => all.extend([
+            // The extension refuses to start without the shared memory of `pgraft run`.
+            LaunchMode::SingleUser => settings.extend([
                 (PRELOAD, without_pgraft(configured.get(PRELOAD))),
                 ("synchronous_standby_names", String::new()),
             ]),
             LaunchMode::Standby { .. } | LaunchMode::Alone => {}
         }
-        Ok(all)
+        Ok(settings)
     }
 }

@@ -1,8 +1,9 @@
-//! The two ways out of a cluster. A file keeps `pgraft run` from ever rewinding or replacing the
-//! data directory afterwards.
+//! The jobs for the two ways out of a cluster. Each way writes a file that keeps `pgraft run` from
+//! ever rewinding or replacing the data directory afterwards.
 //!
 //! A *released* data directory is given back to the operator, after a clean shutdown and with all
-//! commits; only the node runs on. A server that has *abandoned* its cluster runs alone.
+//! commits; only the server's Raft node keeps running. In an emergency, a server can instead
+//! *abandon* its cluster, and then runs alone with the commits that it has.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,12 +27,13 @@ use crate::{discards, files};
 
 /// How long the stopped primary waits for a majority of the nodes.
 const MAJORITY_LIMIT: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 fn release_file(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("released")
 }
 
+/// The WAL position at which the data directory was released, or `None` if it is not released.
 pub(super) fn released_at(options: &Options) -> Result<Option<Position>> {
     files::load(
         &release_file(options),
@@ -39,7 +41,9 @@ pub(super) fn released_at(options: &Options) -> Result<Option<Position>> {
     )
 }
 
-/// Returns the start of the last record of the stopped primary. All its commits lie before it.
+/// Makes the stopped primary of `epoch` (its term of office) the only voter, so that no standby can
+/// be promoted after the release. Returns the start of its shutdown checkpoint; all its commits lie
+/// before that.
 pub(crate) async fn seal(hub: &Hub, epoch: Epoch) -> Result<Position> {
     let control = hub.programs.control_data(&hub.options.pgdata).await?;
     if !control.is_shut_down() {
@@ -54,10 +58,10 @@ pub(crate) async fn seal(hub: &Hub, epoch: Epoch) -> Result<Position> {
         };
         match hub.node.command(&command).await {
             Ok(_) => return Ok(Position { timeline: control.timeline(), lsn }),
-            Err(trouble) if began.elapsed() > MAJORITY_LIMIT => {
-                return retryable(format!("this needs a majority of the nodes: {trouble}"));
+            Err(error) if began.elapsed() > MAJORITY_LIMIT => {
+                return retryable(format!("this needs a majority of the nodes: {error}"));
             }
-            Err(_) => sleep(RETRY).await,
+            Err(_) => sleep(RETRY_INTERVAL).await,
         }
     }
 }
@@ -67,9 +71,10 @@ pub(crate) async fn record_release(options: &Options, position: Position) -> Res
     run_blocking(move || files::store(&path, &position)).await
 }
 
+/// Removes pgraft's replication slots and files from a released data directory.
 pub(crate) async fn unmark(options: &'static Options) -> Result<()> {
     let pgdata = &options.pgdata;
-    // Without the marker, the data directory is no longer ours.
+    // The marker file is removed last. Without it, the data directory belongs to the operator.
     if files::exists(&pgdata.join(MARKER))? {
         run_blocking(|| {
             logical::prune(pgdata, pgraft_supervisor::slots::SlotPolicy::default())?;
@@ -83,23 +88,35 @@ pub(crate) async fn unmark(options: &'static Options) -> Result<()> {
     Ok(())
 }
 
-/// The numbers in the file of an abandoned server: its identity, and the timeline to begin.
-pub(super) fn abandoned(pgdata: &Path) -> Result<Option<(u64, Timeline)>> {
-    let text = files::text(&pgdata.join(ABANDONED))?;
-    let mut words = text.split_whitespace();
-    Ok(words.next().and_then(|identity| identity.parse().ok().zip(words.next()?.parse().ok())))
+/// The content of the file that marks an abandoned data directory.
+pub(super) struct Abandonment {
+    /// The identity that the server had when it abandoned its cluster.
+    pub(super) identity: u64,
+    /// The timeline that the server begins when it ends its recovery.
+    pub(super) timeline: Timeline,
 }
 
+pub(super) fn read_abandonment(pgdata: &Path) -> Result<Option<Abandonment>> {
+    let text = files::text(&pgdata.join(ABANDONED))?;
+    let mut words = text.split_whitespace();
+    let identity = words.next().and_then(|word| word.parse().ok());
+    let timeline = words.next().and_then(|word| word.parse().ok());
+    Ok(identity.zip(timeline).map(|(identity, timeline)| Abandonment { identity, timeline }))
+}
+
+/// Marks the data directory as abandoned, and chooses a timeline well above those of the cluster.
 pub(crate) async fn abandon(hub: &Hub, archive: &Archive) -> Result<()> {
     let pgdata = &hub.options.pgdata;
     let identity = hub.keeper().persistent_state().marker.identity;
     // This cannot be undone, so a data directory that cannot start is refused first.
     hub.programs.control_data(pgdata).await?;
     let timeline = numbers::after_gap(hub, archive).await?;
-    let (holds, drops) = (hub.keeper().holds_subscriptions(), hub.keeper().drops_slots());
-    discards::hold_subscriptions(hub.options, holds).await?;
+    // Logical replication must not simply continue on a server that may lack commits.
+    let holds_subscriptions = hub.keeper().holds_subscriptions();
+    let drops_slots = hub.keeper().drops_slots();
+    discards::hold_subscriptions(hub.options, holds_subscriptions).await?;
     run_blocking(move || {
-        if drops {
+        if drops_slots {
             logical::drop_all(pgdata)?;
             // A former primary needs the new timeline, too: a successor's can be in the archive.
             files::update(&pgdata.join("standby.signal"), b"")?;

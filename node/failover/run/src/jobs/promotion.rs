@@ -1,4 +1,9 @@
-//! Reads the WAL of a standby to its end, and promotes the standby.
+//! The three jobs that turn a standby into the primary: find the end of its WAL, promote it, and
+//! make the first checkpoint. They are ordered by the keeper (this server's decision logic).
+//!
+//! The cluster chooses the standby with the most WAL. So each standby first closes the gate
+//! (pgraft's replication proxy), which stops new WAL, and replays all that it has. The end of the
+//! WAL is also read after each start.
 
 use std::time::Duration;
 
@@ -20,16 +25,27 @@ use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::scope::run_blocking;
 use crate::{discards, files, replay, slots, sql};
 
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const REPLAY_POLL: Duration = Duration::from_millis(200);
+/// How long the checkpoint after a promotion waits for the server to accept clients.
 const OPENING_LIMIT: Duration = Duration::from_secs(1);
+/// How long the creation of the standbys' slots may delay a promotion.
 const SLOTS_LIMIT: Duration = Duration::from_millis(200);
 const DROP_SLOTS: &str = "
     SELECT pg_terminate_backend(active_pid, 2000) FROM pg_replication_slots WHERE datoid > 0;
     SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE datoid > 0";
 
-/// The whole WAL of a standby whose gate is closed. Its WAL receiver connects only when all WAL on
-/// the disk has been replayed. The received position would not do: it can lie inside a record.
+/// The last replayed LSN, and since when the replay has been there.
+struct LastReplayed {
+    lsn: Lsn,
+    since: Instant,
+}
+
+/// Waits until a standby whose gate is closed has replayed all its WAL, and reports the end.
+/// Returns `NeedsStart` if PostgreSQL must restart to get there.
+///
+/// The sign of the end is that the WAL receiver connects to the gate, which it does only when all
+/// WAL on the disk is replayed. The received LSN would not do: it can lie inside a record.
 pub(crate) async fn read_wal(
     hub: &Hub,
     history: &History,
@@ -37,22 +53,24 @@ pub(crate) async fn read_wal(
     jobs: &Jobs,
 ) -> Result<JobOutcome> {
     let (pgdata, timelines) = (&hub.options.pgdata, TimelineFiles::of(&hub.options.pgdata));
-    let (instance, mut progress) = (hub.running_instance()?, (Lsn::INVALID, Instant::now()));
+    let instance = hub.running_instance()?;
+    let mut progress = LastReplayed { lsn: Lsn::INVALID, since: Instant::now() };
     jobs.progress.replace("PostgreSQL replays its WAL".to_owned());
     loop {
         let is_at_end =
             hub.wait_at_most(REPLAY_POLL, |_| gateway.receiver_of() == Some(instance.pid)).await;
-        // The keeper gets the message of a server that has ended, and cancels this job.
+        // If PostgreSQL has exited, the keeper learns that separately, and cancels this job.
         let report = match instance.wal_report(false).await {
             Err(_) if instance.exit_status().is_some() => std::future::pending().await,
             report => report?,
         };
         if is_at_end && !report.in_recovery {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         } else if is_at_end {
             let known = history::known(hub, history, report.timeline).await;
-            // No position can be stated without the node, but a delayed standby states none.
+            // Wait for the Raft node, which knows the timeline's history and is needed to report
+            // the position anyway. A delayed standby has no supervisor, and reports none.
             if known.is_err() && hub.keeper().supervisor().is_some() {
                 sleep(REPLAY_POLL).await;
                 continue;
@@ -61,7 +79,7 @@ pub(crate) async fn read_wal(
             if history::correct(hub, report.timeline, lines).await? {
                 return Ok(JobOutcome::NeedsStart);
             }
-        } else if report.replayed == progress.0 {
+        } else if report.replayed == progress.lsn {
             replay::report_if_starved(hub, &instance, &report, false).await?;
         }
         let needs_start = match is_at_end {
@@ -81,21 +99,27 @@ pub(crate) async fn read_wal(
         } else if is_at_end {
             return examine_end(hub, replay::replayed(&report)).await.map(JobOutcome::Replayed);
         } else if report.paused {
-            instance.wal_report(true).await?;
+            let resume_replay = true;
+            instance.wal_report(resume_replay).await?;
         }
         show_replay(hub, jobs, report.replayed, &mut progress);
     }
 }
 
-/// Looks at what the files have after the end of the replay.
+/// Examines the WAL files after the end of the replay. A damaged record looks like the end of the
+/// WAL, so the keeper must know whether more had been written.
 async fn examine_end(hub: &Hub, end: Position) -> Result<EndOfWal> {
-    let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
-    let (notes, sizes) = (hub.keeper().persistent_state(), instance.wal_sizes());
-    // A primary flushes WAL before the gate hears of it. Only a power cut can tear its writes.
+    let instance = hub.running_instance()?;
+    let pgdata = &hub.options.pgdata;
+    let state = hub.keeper().persistent_state();
+    let sizes @ (segment_bytes, _) = instance.wal_sizes();
+    // A primary flushes WAL before the gate learns of it, so the files can have more than was
+    // recorded. They can be trusted after a crash, but not after a power cut, which tears writes.
     let has_no_gaps = instance.follows_crash
         && (hub.keeper().knows_flush_lsn() && !hub.keeper().has_run())
-        && notes.flushed.timeline == end.timeline;
-    let is_consistent = (notes.is_new_copy || notes.contents != Contents::Complete) && {
+        && state.flushed.timeline == end.timeline;
+    let may_be_inconsistent = state.is_new_copy || state.contents != Contents::Complete;
+    let is_consistent = may_be_inconsistent && {
         let control = hub.programs.control_data(pgdata).await?;
         control.number("Backup start location") == 0 && control.consistent_at().lsn <= end.lsn
     };
@@ -103,31 +127,33 @@ async fn examine_end(hub: &Hub, end: Position) -> Result<EndOfWal> {
         let timelines = TimelineFiles::of(pgdata);
         let written = if has_no_gaps { timelines.written_after(end, sizes)? } else { None };
         let written = written.unwrap_or_default();
-        let flushed = notes.flushed.max(written);
+        let flushed = state.flushed.max(written);
         let is_cut = end < flushed && timelines.is_cut(end, flushed, sizes)?;
         let file =
-            WalFolder::new(pgdata, sizes.0).path(WalFile::Segment(end)).display().to_string();
+            WalFolder::new(pgdata, segment_bytes).path(WalFile::Segment(end)).display().to_string();
         Ok(EndOfWal { wal: timelines.wal(end)?, file, written, is_cut, is_consistent })
     })
     .await
 }
 
-/// `progress` is the last position, and since when the replay is there.
-fn show_replay(hub: &Hub, jobs: &Jobs, lsn: Lsn, progress: &mut (Lsn, Instant)) {
-    if progress.0 != lsn {
-        *progress = (lsn, Instant::now());
+/// Shows in the status how far the replay is, with a hint if it stands still.
+fn show_replay(hub: &Hub, jobs: &Jobs, lsn: Lsn, progress: &mut LastReplayed) {
+    if progress.lsn != lsn {
+        *progress = LastReplayed { lsn, since: Instant::now() };
     }
     let mut text = format!("PostgreSQL replays its WAL, at {lsn}");
     let end = hub.keeper().flushed().max(hub.keeper().persistent_state().flushed);
     if lsn > Lsn::INVALID && end.lsn > lsn {
         text += &format!(", with up to {} to go", files::megabytes(end.lsn - lsn));
     }
-    if lsn > Lsn::INVALID && progress.1.elapsed() > Duration::from_secs(2) {
-        return jobs.tell(text + "; if a query holds it up, cancel that query");
+    if lsn > Lsn::INVALID && progress.since.elapsed() > Duration::from_secs(2) {
+        return jobs.show_and_log(text + "; if a query holds it up, cancel that query");
     }
     jobs.progress.replace(text);
 }
 
+/// Promotes the standby to the `timeline` that the cluster has assigned. Returns `WrongTimeline`
+/// unless PostgreSQL has begun exactly that timeline, at the reported end of its WAL.
 pub(crate) async fn promote(
     hub: &Hub,
     archive: &Archive,
@@ -135,15 +161,18 @@ pub(crate) async fn promote(
     timeline: Timeline,
 ) -> Result<JobOutcome> {
     let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
-    let (timelines, from) = (TimelineFiles::of(pgdata), hub.keeper().wal().end());
-    tracing::info!(timeline = timeline.0, at = %from.lsn, "promoting PostgreSQL");
-    run_blocking(move || TimelineFiles::of(pgdata).skip(from.timeline, timeline)).await?;
+    let timelines = TimelineFiles::of(pgdata);
+    let fork = hub.keeper().wal().end();
+    tracing::info!(timeline = timeline.0, at = %fork.lsn, "promoting PostgreSQL");
+    run_blocking(move || TimelineFiles::of(pgdata).skip(fork.timeline, timeline)).await?;
     if timelines.newest()? >= timeline {
         return retryable(format!("pg_wal has files of timeline {timeline} or a later one"));
     }
     archive::inherit(hub, archive, timeline).await?;
-    let (holds, drops) = (hub.keeper().holds_subscriptions(), hub.keeper().drops_slots());
-    if holds {
+    // Logical replication must not simply continue if this promotion gives up commits.
+    let holds_subscriptions = hub.keeper().holds_subscriptions();
+    let drops_slots = hub.keeper().drops_slots();
+    if holds_subscriptions {
         discards::hold_subscriptions(hub.options, true).await?;
     }
     run_blocking(|| files::write(&pgdata.join("promote"), "")).await?;
@@ -151,36 +180,44 @@ pub(crate) async fn promote(
     let promoted = async {
         loop {
             match instance.wal_report(true).await {
-                Ok(report) if report.in_recovery || report.flushed <= from.lsn => {}
+                Ok(report) if report.in_recovery || report.flushed <= fork.lsn => {}
                 ended => break ended,
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     // The checkpoint after the promotion would remove WAL that absent servers need. A standby does
     // not always take connections, so `checkpoint` repeats this.
     let (_tried, report) = tokio::join!(timeout(SLOTS_LIMIT, sql::keep_slots(hub)), promoted);
     let wal = timelines.wal(Position { timeline, lsn: report?.flushed })?;
-    let is_right = timelines.newest()? == timeline && wal.0.iter().rev().nth(1) == Some(&from);
+    let forked_as_planned =
+        timelines.newest()? == timeline && wal.0.iter().rev().nth(1) == Some(&fork);
     // The gate still confirms nothing, so no subscriber has got a change.
-    while is_right && drops && !run_blocking(|| logical::names(pgdata)).await?.is_empty() {
-        jobs.tell("dropping the logical slots, whose subscribers can be ahead of this server");
+    while forked_as_planned
+        && drops_slots
+        && !run_blocking(|| logical::names(pgdata)).await?.is_empty()
+    {
+        jobs.show_and_log(
+            "dropping the logical slots, whose subscribers can be ahead of this server",
+        );
         // A subscriber can take its slot again between the two statements.
         hub.report_result("the removal of the logical slots", sql::run(hub, DROP_SLOTS).await);
-        sleep(POLL * 10).await;
+        sleep(POLL_INTERVAL * 10).await;
     }
     // After a loss of commits, as in a restore, the readers of the WAL must begin anew.
-    if is_right
-        && !holds
+    if forked_as_planned
+        && !holds_subscriptions
         && let Err(why) = slots::create_missing(hub).await
     {
         tracing::warn!("physical slots may be lost; check pg_replication_slots: {why}");
     }
-    Ok(if is_right { JobOutcome::Promoted(wal) } else { JobOutcome::WrongTimeline })
+    Ok(if forked_as_planned { JobOutcome::Promoted(wal) } else { JobOutcome::WrongTimeline })
 }
 
+/// Creates the slots of the standbys, and makes the first checkpoint on the new timeline.
 pub(crate) async fn checkpoint(hub: &Hub) -> Result<()> {
-    // It occupies the disk, so the first commits go first, unless they need a rewound standby.
+    // A checkpoint occupies the disk, so the first commits go before it. The wait is limited,
+    // because the commits may need a standby that can be rewound only after this checkpoint.
     sql::keep_slots(hub).await;
     if hub.wait_at_most(OPENING_LIMIT, |_| hub.fence.is_open()).await {
         sleep(OPENING_LIMIT / 4).await;

@@ -1,8 +1,14 @@
-//! Creates and copies the data directory.
+//! The jobs that fill the data directory: with `initdb`, or with a *copy*, which is a base backup
+//! of the primary or the result of the operator's `copy_command`. Some also run around a rewind.
 //!
-//! New content is written to a folder inside of it, and moved up when it is complete. Old content
-//! is moved aside, and only while a primary serves. It returns if the copy fails. The server's own
-//! configuration is kept.
+//! For a copy, the keeper (this server's decision logic) orders these steps: check the space,
+//! inspect the folders, save the server's own configuration, move the old files aside, copy, and
+//! put the configuration back. If the copy fails, two more jobs remove its remains and move the old
+//! files back.
+//!
+//! A crash can interrupt each job. So new content is written to a subfolder of the data directory,
+//! and moved up when it is complete. The primary gives out *turns*, which limit how many servers
+//! copy at once.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -30,20 +36,33 @@ use crate::postgres::programs::{Programs, SHELL};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{sql, state_files};
 
-/// The files that exist while the old content is moved aside, and afterwards until a copy is whole.
+/// This flag file lies beside the saved configuration while the old files are being moved aside.
 const MOVING: &str = "moving";
+/// The flag file has this name once the old files are out of the way.
 const RESTORING: &str = "restoring";
 /// Room for the WAL that arrives during a copy.
 const SPARE_BYTES: u64 = 64 << 20;
-const SIZE_LIMIT: Duration = Duration::from_secs(60);
-const TURN_EVERY: Duration = Duration::from_secs(2);
+/// How long the primary may take to measure its size.
+const SIZE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a running copy renews its turn.
+const TURN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How the data of a copy reaches this server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CopyRoute {
+    /// Through the gate (pgraft's replication proxy), which counts the bytes.
+    Gate,
+    /// By the operator's `copy_command`, whose progress is unknown.
+    External,
+}
 
 /// Where a copy goes.
 #[derive(Clone, Default)]
 pub(super) struct CopyTarget {
     layout: Layout,
-    /// For `pg_basebackup`.
+    /// The options that lead `pg_basebackup` to the folders of the WAL and the tablespaces.
     options: Vec<OsString>,
+    /// The size of the primary's database.
     bytes: u64,
     /// A rewind would fail at this file of the primary. A copy does not read it.
     pub(super) unreadable_wal: Option<String>,
@@ -70,6 +89,7 @@ async fn fill(
     .await
 }
 
+/// Runs `command`, and checks that it has made a data directory of the right version at `at`.
 async fn fill_in_place(
     programs: &Programs,
     jobs: &Jobs,
@@ -93,21 +113,22 @@ async fn fill_in_place(
     Ok(())
 }
 
-/// Programs for backups have the path of the data directory in their own configuration, so this
-/// command fills the data directory itself. The notes keep its remains from being started.
+/// Runs the operator's `copy_command`. Backup tools have the path of the data directory in their
+/// own configuration, so no subfolder is used. The persistent state keeps an unfinished copy from
+/// being started.
 pub(crate) async fn restore(
     hub: &Hub,
     links: &Links,
     gateway: &Gateway,
     jobs: &Jobs,
 ) -> Result<()> {
-    let (pgdata, layout) = (&hub.options.pgdata, jobs.plan.borrow().layout.clone());
+    let (pgdata, layout) = (&hub.options.pgdata, jobs.copy_target.borrow().layout.clone());
     let line = hub.options.copy_command.as_ref().expect("the keeper knows that there is one");
-    jobs.tell("copying with copy_command");
+    jobs.show_and_log("copying with copy_command");
     let command = hub.programs.shell(line, pgdata);
     let filled = tokio::select! {
         filled = fill_in_place(hub.programs, jobs, "--copy-command", command, pgdata) => filled,
-        never = keep_turn(hub, links, gateway, false) => never,
+        never = keep_turn(hub, links, gateway, CopyRoute::External) => never,
     };
     run_blocking(move || match filled {
         Ok(()) => layout.link_wal(),
@@ -116,13 +137,14 @@ pub(crate) async fn restore(
     .await
 }
 
+/// Creates the first database of a cluster, with `initdb` or the operator's `init_command`.
 pub(crate) async fn create(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let pgdata = &hub.options.pgdata;
     if !contents(pgdata)?.is_empty() {
         let pgdata = pgdata.display();
         return fatal(format!("{pgdata} is unusable; found the cluster from another server"));
     }
-    jobs.tell("creating the data directory");
+    jobs.show_and_log("creating the data directory");
     let filled = match &hub.options.init_command {
         Some(line) => {
             fill(hub, jobs, &Layout::default(), "--init-command", |new| {
@@ -140,19 +162,24 @@ pub(crate) async fn create(hub: &Hub, jobs: &Jobs) -> Result<()> {
             fill(hub, jobs, &Layout::default(), "initdb", initdb).await
         }
     };
-    filled.map_err(|trouble| {
-        Error::Fatal(format!("the creation of the data directory has failed: {trouble}"))
+    filled.map_err(|error| {
+        Error::Fatal(format!("the creation of the data directory has failed: {error}"))
     })
 }
 
-/// This fails unless the server is the primary, and can read the files that are needed.
-async fn size_of(hub: &Hub, links: &Links, primary: ServerId) -> Result<CopySize> {
-    let is_source = hub.options.copy_command.is_none() || hub.keeper().phase() == Phase::Rewinding;
+/// Asks the primary for its size and its tablespaces. Fails if that server is no longer the
+/// primary, or cannot read a file that it would have to send.
+async fn ask_for_size(hub: &Hub, links: &Links, primary: ServerId) -> Result<CopySize> {
+    let reads_from_primary =
+        hub.options.copy_command.is_none() || hub.keeper().phase() == Phase::Rewinding;
     let epoch = hub.keeper().epoch();
+    let request = dial(hub, links, primary, Purpose::Size);
     tokio::select! {
-        () = hub.wait_until(|keeper| keeper.epoch() != epoch) => retryable("the primary has changed"),
-        dialed = with_timeout(SIZE_LIMIT, dial(hub, links, primary, Purpose::Size)) => match dialed?.1 {
-            Reply::Size(CopySize { unreadable: (Some(why), _), .. }) if is_source => {
+        () = hub.wait_until(|keeper| keeper.epoch() != epoch) => {
+            retryable("the primary has changed")
+        }
+        dialed = with_timeout(SIZE_TIMEOUT, request) => match dialed?.1 {
+            Reply::Size(CopySize { unreadable: (Some(why), _), .. }) if reads_from_primary => {
                 let name = hub.keeper().name_of(primary);
                 retryable(format!("{name} cannot read {why}; {MAKE_READABLE}"))
             }
@@ -162,11 +189,14 @@ async fn size_of(hub: &Hub, links: &Links, primary: ServerId) -> Result<CopySize
     }
 }
 
+/// Fails unless a copy fits on the disk, its tablespaces have usable folders, and it need not wait
+/// for its turn.
 pub(crate) async fn measure(hub: &Hub, links: &Links, primary: ServerId) -> Result<()> {
     let (options, major) = (hub.options, hub.programs.major());
-    let (size, pgdata) = (size_of(hub, links, primary).await?, &options.pgdata);
+    let (size, pgdata) = (ask_for_size(hub, links, primary).await?, &options.pgdata);
     run_blocking(move || {
-        // These are removed first.
+        // A copy first deletes an unfinished copy, and older files that lie aside if the present
+        // ones replace them. So their space counts as free.
         let replaced = contents(pgdata)?
             .first()
             .map(|_| old_folder(pgdata))
@@ -174,7 +204,7 @@ pub(crate) async fn measure(hub: &Hub, links: &Links, primary: ServerId) -> Resu
             .chain([pgdata.join(NEW)]);
         let room = replaced.map(|it| files::size(&it)).sum::<u64>() + files::space(pgdata)?.0;
         if room >= size.bytes + SPARE_BYTES {
-            return plan(Layout::recall(options, major)?, &size).map(drop);
+            return prepare_target(Layout::recall(options, major)?, &size).map(drop);
         }
         let (needed, room) = (megabytes(size.bytes + SPARE_BYTES), megabytes(room));
         let pgdata = pgdata.display();
@@ -189,26 +219,29 @@ pub(crate) async fn measure(hub: &Hub, links: &Links, primary: ServerId) -> Resu
     }
 }
 
-/// Returns why this server must wait. A primary of an earlier release gives no answer.
+/// Requests or renews the turn to copy. Returns the reason if this server must wait. A primary of
+/// an earlier release gives no answer, which counts as permission.
 async fn ask_for_turn(hub: &Hub, links: &Links) -> Option<String> {
     let primary = hub.keeper().cluster()?.primary;
-    match with_timeout(TURN_EVERY, dial(hub, links, primary, Purpose::CopyTurn)).await {
+    match with_timeout(TURN_INTERVAL, dial(hub, links, primary, Purpose::CopyTurn)).await {
         Ok((_, Reply::Wait(why))) => Some(why),
         _ => None,
     }
 }
 
-/// Keeps the turn while a copy gets on, which only the gate can see. This never returns.
-async fn keep_turn<T>(hub: &Hub, links: &Links, gateway: &Gateway, passes_gate: bool) -> T {
+/// Renews the turn, unless the copy is seen to stand still. This never returns.
+async fn keep_turn<T>(hub: &Hub, links: &Links, gateway: &Gateway, route: CopyRoute) -> T {
     loop {
         let before = gateway.fetched();
-        sleep(TURN_EVERY).await;
-        if gateway.fetched() > before || !passes_gate {
+        sleep(TURN_INTERVAL).await;
+        if gateway.fetched() > before || route == CopyRoute::External {
             ask_for_turn(hub, links).await;
         }
     }
 }
 
+/// Reports what this server's folders contain, and how far an earlier attempt came. Stores the
+/// [`CopyTarget`] for the following jobs.
 pub(crate) async fn survey(
     hub: &Hub,
     links: &Links,
@@ -219,39 +252,39 @@ pub(crate) async fn survey(
     let (pgdata, saved) = (&options.pgdata, own_files::saved(options));
     let is_copy = hub.keeper().phase() == Phase::Copying;
     jobs.claim_directory().await?;
-    let size = size_of(hub, links, primary).await?;
-    let (folders, plan) = run_blocking(move || {
+    let size = ask_for_size(hub, links, primary).await?;
+    let (folders, copy_target) = run_blocking(move || {
         finish(pgdata)?;
         let layout = Layout::recall(options, major)?;
-        let plan = if is_copy {
-            plan(layout, &size)?
+        let copy_target = if is_copy {
+            prepare_target(layout, &size)?
         } else {
             CopyTarget { layout, unreadable_wal: size.unreadable.1, ..CopyTarget::default() }
         };
-        plan.layout.remove_lost_and_found();
-        let has_inner_link = plan.layout.links.values().any(|it| it.starts_with(pgdata));
+        copy_target.layout.remove_lost_and_found();
+        let has_inner_link = copy_target.layout.links.values().any(|it| it.starts_with(pgdata));
         let folders = FolderContents {
             has_data: !contents(pgdata)?.is_empty() || has_inner_link,
-            has_files: plan.layout.has_files()?,
+            has_files: copy_target.layout.has_files()?,
             marker: state_files::found_in(pgdata, 0).unwrap_or_default().marker,
             is_saved: files::exists(&saved)?,
             is_moving: files::exists(&saved.join(MOVING))?,
             is_moved: files::exists(&saved.join(RESTORING))? && files::exists(&old_folder(pgdata))?,
         };
-        Result::Ok((folders, plan))
+        Result::Ok((folders, copy_target))
     })
     .await?;
-    jobs.plan.replace(plan);
+    jobs.copy_target.replace(copy_target);
     Ok(folders)
 }
 
 /// Adds the primary's tablespaces to the folders of this server. The options lead
 /// `pg_basebackup` to their subfolders, because it accepts only empty ones.
-fn plan(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
+fn prepare_target(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
     let mut options = Vec::new();
-    for (link, (theirs, identity)) in &size.links {
+    for (link, (primary_folder, identity)) in &size.links {
         let folder = layout.links.get(link).cloned();
-        let folder = folder.unwrap_or_else(|| pgraft_client::socket::resolved(theirs));
+        let folder = folder.unwrap_or_else(|| pgraft_client::socket::resolved(primary_folder));
         let is_ours = layout.links.values().any(|known| *known == folder);
         let path = folder.display();
         if identity.is_some() && *identity == layout::identity(&folder) {
@@ -263,7 +296,7 @@ fn plan(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
         }
         files::private_folder(&folder)?;
         let [from, to] =
-            [theirs, &folder.join(NEW)].map(|it| it.to_string_lossy().replace('=', "\\="));
+            [primary_folder, &folder.join(NEW)].map(|it| it.to_string_lossy().replace('=', "\\="));
         options.push(format!("--tablespace-mapping={from}={to}").into());
         // The folder may have been that of a tablespace that is dropped.
         layout.links.retain(|other, known| *known != folder || other == WAL);
@@ -276,8 +309,9 @@ fn plan(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
     Ok(CopyTarget { layout, options, bytes: size.bytes, unreadable_wal: None })
 }
 
+/// Empties the data directory and its linked folders for a copy.
 pub(crate) async fn clear(options: &'static Options, jobs: &Jobs, how: Clearing) -> Result<()> {
-    let layout = jobs.plan.borrow().layout.clone();
+    let layout = jobs.copy_target.borrow().layout.clone();
     run_blocking(move || {
         let saved = own_files::saved(options);
         let (moving, restoring) = (saved.join(MOVING), saved.join(RESTORING));
@@ -300,6 +334,7 @@ pub(crate) async fn clear(options: &'static Options, jobs: &Jobs, how: Clearing)
     .await
 }
 
+/// Copies the primary with `pg_basebackup`.
 pub(crate) async fn copy(
     hub: &Hub,
     links: &Links,
@@ -307,9 +342,9 @@ pub(crate) async fn copy(
     jobs: &Jobs,
     primary: ServerId,
 ) -> Result<()> {
-    let CopyTarget { layout, options, bytes, .. } = jobs.plan.borrow().clone();
-    let (slot, name) =
-        (sql::slot(hub.keeper().id().unwrap_or_default()), hub.keeper().name_of(primary));
+    let CopyTarget { layout, options, bytes, .. } = jobs.copy_target.borrow().clone();
+    let slot = sql::slot(hub.keeper().id().unwrap_or_default());
+    let name = hub.keeper().name_of(primary);
     tracing::info!("copying {} from {name}", megabytes(bytes));
     let command = |new: &Path| {
         let mut command = hub.programs.tool("pg_basebackup");
@@ -320,11 +355,12 @@ pub(crate) async fn copy(
     };
     tokio::select! {
         copied = fill(hub, jobs, &layout, "pg_basebackup", command) => copied,
-        never = keep_turn(hub, links, gateway, true) => never,
+        never = keep_turn(hub, links, gateway, CopyRoute::Gate) => never,
         () = show_progress(gateway, jobs, &name, bytes) => unreachable!("it counts for ever"),
     }
 }
 
+/// Updates the status five times a second, and logs it every ten seconds. This never returns.
 async fn show_progress(gateway: &Gateway, jobs: &Jobs, name: &str, bytes: u64) {
     let before = gateway.fetched();
     for round in 1_u64.. {
@@ -339,11 +375,13 @@ async fn show_progress(gateway: &Gateway, jobs: &Jobs, name: &str, bytes: u64) {
     }
 }
 
+/// Saves this server's configuration files, which a rewind or a copy would overwrite.
 pub(crate) async fn save(options: &'static Options) -> Result<()> {
     run_blocking(|| own_files::save(options, &own_files::saved(options))).await
 }
 
-/// Makes a rewound or copied data directory this server's own. Returns its system identifier.
+/// Puts the saved configuration into a rewound or copied data directory, and writes the marker file
+/// that identifies it as this server's. Returns its system identifier.
 pub(crate) async fn adopt(hub: &Hub) -> Result<u64> {
     let (options, marker) = (hub.options, hub.keeper().persistent_state().next_marker());
     run_blocking(|| own_files::put_back(&own_files::saved(options), &options.pgdata)).await?;
@@ -351,55 +389,61 @@ pub(crate) async fn adopt(hub: &Hub) -> Result<u64> {
     run_blocking(move || state_files::write_marker(&options.pgdata, marker)).await.map(|()| system)
 }
 
+/// The first step of the rollback of a failed copy: empties the folders, but only if the old files
+/// still exist. If those were never moved, the rollback ends here.
 pub(crate) async fn withdraw(hub: &Hub, jobs: &Jobs) -> Result<JobOutcome> {
     let (options, major) = (hub.options, hub.programs.major());
-    let (pgdata, has_left) =
-        (&options.pgdata, hub.keeper().persistent_state().old_files == OldFiles::Aside);
+    let pgdata = &options.pgdata;
+    let old_files_are_aside = hub.keeper().persistent_state().old_files == OldFiles::Aside;
     jobs.claim_directory().await?;
     let names = run_blocking(|| files::names(&own_files::saved(options))).await?;
-    let how = match [MOVING, RESTORING].map(|name| names.iter().any(|it| it == name)) {
-        [true, _] if files::exists(&old_folder(pgdata))? || major_of(pgdata)?.is_some() => {
-            Clearing::Resume
-        }
-        [false, false] if !has_left => return mark_old(hub).await,
-        _ => match run_blocking(|| check_present(&old_folder(pgdata))).await {
+    let [is_moving, is_moved] = [MOVING, RESTORING].map(|name| names.iter().any(|it| it == name));
+    let how = if is_moving && (files::exists(&old_folder(pgdata))? || major_of(pgdata)?.is_some()) {
+        Clearing::Resume
+    } else if !is_moving && !is_moved && !old_files_are_aside {
+        return accept_old_files(hub).await;
+    } else {
+        match run_blocking(|| check_database_present(&old_folder(pgdata))).await {
             Ok(()) => Clearing::Remove,
-            Err(why) => return without_old_files(hub, why),
-        },
+            Err(why) => return give_up_old_files(hub, why),
+        }
     };
     let layout =
         run_blocking(move || finish(pgdata).and_then(|()| Layout::recall(options, major))).await?;
-    jobs.plan.replace(CopyTarget { layout, ..CopyTarget::default() });
+    jobs.copy_target.replace(CopyTarget { layout, ..CopyTarget::default() });
     clear(hub.options, jobs, how).await.map(|()| JobOutcome::HasOldFiles(true))
 }
 
+/// The second step of the rollback: moves the old files back.
 pub(crate) async fn bring_back(hub: &Hub) -> Result<JobOutcome> {
     let pgdata = &hub.options.pgdata;
     match run_blocking(|| layout::bring_back_old(pgdata)).await {
-        Ok(()) => mark_old(hub).await,
-        Err(why) => without_old_files(hub, why),
+        Ok(()) => accept_old_files(hub).await,
+        Err(why) => give_up_old_files(hub, why),
     }
 }
 
-fn check_present(pgdata: &Path) -> Result<()> {
+fn check_database_present(pgdata: &Path) -> Result<()> {
     match major_of(pgdata)? {
         Some(major) => Layout::of(pgdata, major)?.check_complete(),
         None => retryable(format!("{} has no database; mount its disk", pgdata.display())),
     }
 }
 
-/// A disk can be late. So the old files are given up only while a primary can replace them.
-fn without_old_files(hub: &Hub, why: Error) -> Result<JobOutcome> {
+/// Gives the old files up, but only while a primary can replace them. Otherwise the job fails with
+/// `why`, because their disk may still be mounted later.
+fn give_up_old_files(hub: &Hub, why: Error) -> Result<JobOutcome> {
     hub.keeper().primary_end().ok_or(why.clone())?;
     tracing::warn!("the old files cannot return, so this server needs another copy: {why}");
     Ok(JobOutcome::HasOldFiles(false))
 }
 
-async fn mark_old(hub: &Hub) -> Result<JobOutcome> {
-    let (pgdata, notes) = (&hub.options.pgdata, hub.keeper().persistent_state());
-    if let Err(why) = run_blocking(|| check_present(pgdata)).await {
-        return without_old_files(hub, why);
+/// Checks that the old files are back in place, and writes a new marker file into them.
+async fn accept_old_files(hub: &Hub) -> Result<JobOutcome> {
+    let (pgdata, state) = (&hub.options.pgdata, hub.keeper().persistent_state());
+    if let Err(why) = run_blocking(|| check_database_present(pgdata)).await {
+        return give_up_old_files(hub, why);
     }
-    run_blocking(move || state_files::write_marker(pgdata, notes.next_marker())).await?;
-    Ok(JobOutcome::SystemId(notes.system_id))
+    run_blocking(move || state_files::write_marker(pgdata, state.next_marker())).await?;
+    Ok(JobOutcome::SystemId(state.system_id))
 }

@@ -1,4 +1,10 @@
-//! Runs `pg_rewind`, and finds out whether a failure has changed the data directory.
+//! Runs `pg_rewind` on a server whose WAL has diverged from the primary's. After a failure, it
+//! reports whether the data directory has changed, so that the keeper (this server's decision
+//! logic) can choose between another attempt and a base backup.
+//!
+//! After an ordinary failover, a rewind removes no acknowledged commit. It can after an operator's
+//! `force` (a forced promotion) or take-over (the survivors continue without a lost majority). That
+//! WAL is saved first.
 
 use std::time::Duration;
 
@@ -41,6 +47,8 @@ impl RewindOutput {
         self.has_failed |= has("error:") || has("fatal:");
     }
 
+    /// Classifies a failure. Without an error message, `pg_rewind` may have been killed at any
+    /// point.
     fn failure(&self) -> RewindResult {
         match self {
             RewindOutput { has_begun: true, .. } | RewindOutput { has_failed: false, .. } => {
@@ -54,18 +62,19 @@ impl RewindOutput {
 
 pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> JobOutcome {
     let options = hub.options;
-    let inner = match run_blocking(|| era_folders::inner_part(options)).await {
-        Ok(inner) => inner,
+    // A database from before a restore or an upgrade can be kept inside the data directory.
+    let nested_database = match run_blocking(|| era_folders::inner_part(options)).await {
+        Ok(nested_database) => nested_database,
         Err(why) => return JobOutcome::NotRewound(RewindResult::Unconnected, why.to_string()),
     };
-    if let Some(kept) = inner {
+    if let Some(kept) = nested_database {
         let why = format!(
             "it would delete the kept database in {}, so this server needs a copy",
             kept.display()
         );
         return JobOutcome::NotRewound(RewindResult::Unchanged, why);
     }
-    if let Some(why) = jobs.plan.borrow().unreadable_wal.clone() {
+    if let Some(why) = jobs.copy_target.borrow().unreadable_wal.clone() {
         return JobOutcome::NotRewound(
             RewindResult::Unchanged,
             format!("the primary cannot read {why}"),
@@ -81,35 +90,37 @@ pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> JobOutcome {
         "the replacement of read-only files",
         run_blocking(|| own_files::make_writable(options)).await,
     );
-    let (mut command, mut said) = (hub.programs.tool("pg_rewind"), RewindOutput::default());
+    let (mut command, mut output) = (hub.programs.tool("pg_rewind"), RewindOutput::default());
     command.args(["--no-ensure-shutdown", "--progress", "--source-server"]);
     command.arg(local::connection_string(hub, local::TOOL_PORT));
     command.arg("--target-pgdata").arg(&hub.options.pgdata);
-    match run_reading("pg_rewind", jobs.as_writer(&mut command), |line| said.read(line)).await {
+    match run_reading("pg_rewind", jobs.as_writer(&mut command), |line| output.read(line)).await {
         Ok(()) => JobOutcome::Done,
-        Err(why) => JobOutcome::NotRewound(said.failure(), why.to_string()),
+        Err(why) => JobOutcome::NotRewound(output.failure(), why.to_string()),
     }
 }
 
-/// Where the confirmed records begin that the rewind removes. A quorum also confirms the first
-/// pages of a record, which every failover drops, and which contain no acknowledged commit.
-async fn removed_records(hub: &Hub, timeline: Timeline) -> Result<Option<Lsn>> {
+/// Returns the LSN from which the rewind removes records that a quorum has confirmed, if it does.
+/// An incomplete record does not count: every failover drops it, and it contains no acknowledged
+/// commit.
+async fn start_of_removed_records(hub: &Hub, timeline: Timeline) -> Result<Option<Lsn>> {
     let Some(ends) = hub.keeper().removes_confirmed() else { return Ok(None) };
     let [fork, quorum] = ends.map(|lsn| Position { timeline, lsn });
     let pgdata = &hub.options.pgdata;
     let sizes = hub.programs.control_data(pgdata).await?.sizes();
-    let is_cut =
+    let is_incomplete_record =
         run_blocking(move || TimelineFiles::of(pgdata).is_cut(fork, quorum, sizes)).await?;
-    Ok((!is_cut).then_some(fork.lsn))
+    Ok((!is_incomplete_record).then_some(fork.lsn))
 }
 
-/// The WAL that a take-over or `force` has given up can contain acknowledged commits. If there is
-/// no room for it, the server is copied, which keeps all its old files.
+/// Copies WAL that may contain acknowledged commits to `data_dir`, before the rewind removes it.
+/// Fails if that takes over half of the free space. The server then gets a base backup, which keeps
+/// all its old files.
 async fn save_wal(hub: &Hub) -> Result<()> {
     let options = hub.options;
     let newest = TimelineFiles::of(&options.pgdata).newest()?;
     let take_over = hub.keeper().cluster().and_then(|it| replacing(it, newest)).cloned();
-    let (name, lsn) = match (take_over, removed_records(hub, newest).await?) {
+    let (name, lsn) = match (take_over, start_of_removed_records(hub, newest).await?) {
         (Some(TakeOver { timeline, lsn, .. }), fork) => {
             (lost_wal(timeline), lsn.min(fork.unwrap_or(lsn)))
         }
@@ -118,15 +129,17 @@ async fn save_wal(hub: &Hub) -> Result<()> {
     };
     let folder = options.data_dir.join(name);
     let (segment_bytes, _) = hub.programs.control_data(&options.pgdata).await?.sizes();
-    let marks = WalFolder::new(&options.pgdata, segment_bytes);
+    let wal_folder = WalFolder::new(&options.pgdata, segment_bytes);
     run_blocking(move || {
         let names = files::names(&options.pgdata.join("pg_wal"))?;
-        let mut names = Vec::from_iter(names.iter().filter_map(|it| marks.parse(it)));
+        let mut names = Vec::from_iter(names.iter().filter_map(|it| wal_folder.parse(it)));
         names.retain(|name| match name {
             WalFile::History(_) => true,
-            WalFile::Segment(start) => start.lsn + segment_bytes > lsn && marks.is_used(*start),
+            WalFile::Segment(start) => {
+                start.lsn + segment_bytes > lsn && wal_folder.is_used(*start)
+            }
         });
-        let bytes = names.iter().map(|name| files::size(&marks.path(*name))).sum();
+        let bytes = names.iter().map(|name| files::size(&wal_folder.path(*name))).sum();
         if files::exists(&folder)? {
             return Ok(());
         } else if files::space(&options.data_dir)?.0 / 2 < bytes {
@@ -134,8 +147,9 @@ async fn save_wal(hub: &Hub) -> Result<()> {
         }
         files::replace(&folder, |new| {
             files::private_folder(new)?;
-            let copy =
-                |it: &WalFile| files::copy_tree(&marks.path(*it), &new.join(marks.file_name(*it)));
+            let copy = |it: &WalFile| {
+                files::copy_tree(&wal_folder.path(*it), &new.join(wal_folder.file_name(*it)))
+            };
             names.iter().try_for_each(copy)
         })?;
         tracing::warn!("the rewind removes WAL with commits; it is saved in {}", folder.display());
@@ -144,7 +158,8 @@ async fn save_wal(hub: &Hub) -> Result<()> {
     .await
 }
 
-/// The server is consistent only with WAL that an idle primary does not flush for seconds.
+/// Asks the primary to flush its WAL. A rewound server needs that WAL to become consistent, and an
+/// idle primary would not flush it for seconds.
 pub(crate) async fn flush(hub: &Hub, links: &Links, primary: ServerId) -> Result<()> {
     let asked = timeout(FLUSH_LIMIT, dial(hub, links, primary, Purpose::Flush)).await;
     asked.map_or(Ok(()), |answer| answer.map(drop))

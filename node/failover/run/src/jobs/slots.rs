@@ -1,4 +1,8 @@
-//! Holds a switchover back until the successor has the operator's slots. [`SlotWait`] decides.
+//! Delays a switchover until the successor (the standby that will be promoted) has the operator's
+//! replication slots, so that their consumers can continue there.
+//!
+//! This runs on the primary. It polls the slots of both servers, and [`SlotWait`] decides whether
+//! to go on, wait, choose another successor, or withdraw the switchover.
 
 use std::time::Duration;
 
@@ -20,20 +24,28 @@ use crate::scope::{run_blocking, with_timeout};
 use crate::slots::{self, Names};
 use crate::sql;
 
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A switchover that may go on.
+/// How the wait for the successor has ended.
+pub(super) enum WaitOutcome {
+    /// The primary may stop.
+    Proceed,
+    /// The request for the switchover has been withdrawn.
+    Withdrawn,
+}
+
+/// A switchover whose slots have been checked. The approval holds while all fields stay the same.
 #[derive(PartialEq, Eq)]
-pub(super) struct Cleared {
+pub(super) struct ApprovedSwitchover {
     successor: ServerId,
-    motive: SwitchoverReason,
+    reason: SwitchoverReason,
     slots: Names,
 }
 
-impl Cleared {
-    /// A stop waits only once, also if it is prepared twice.
-    pub(super) fn is_final(&self) -> bool {
-        self.motive == SwitchoverReason::Stop
+impl ApprovedSwitchover {
+    /// Whether the server is shutting down. It then waits only once, even if it prepares twice.
+    pub(super) fn is_for_stop(&self) -> bool {
+        self.reason == SwitchoverReason::Stop
     }
 }
 
@@ -41,29 +53,30 @@ fn successor(hub: &Hub) -> Option<ServerId> {
     hub.keeper().cluster()?.successor
 }
 
-/// Returns `false` if the request for the switchover has been withdrawn.
+/// Waits until the successor has the slots. Begins again whenever the successor changes.
 pub(super) async fn await_successor(
     hub: &Hub,
     links: &Links,
     jobs: &Jobs,
     patience_ms: u64,
-) -> Result<bool> {
-    let was_asked = successor(hub).is_some();
+) -> Result<WaitOutcome> {
+    let was_requested = successor(hub).is_some();
     while let Some(id) = successor(hub) {
         tokio::select! {
             biased;
             () = hub.wait_until(|_| successor(hub) != Some(id)) => {}
-            result = clear(hub, links, jobs, id, SlotWait::new(patience_ms)) => {
+            result = await_slots(hub, links, jobs, id, SlotWait::new(patience_ms)) => {
                 jobs.progress.take();
-                return result.map(|()| true);
+                return result.map(|()| WaitOutcome::Proceed);
             }
         }
     }
-    Ok(!was_asked)
+    Ok(if was_requested { WaitOutcome::Withdrawn } else { WaitOutcome::Proceed })
 }
 
-/// Returns only if this successor may take over.
-async fn clear(
+/// Returns when the switchover to server `id` may go on. After a request for another successor or
+/// for none, it keeps polling until the caller sees that change.
+async fn await_slots(
     hub: &Hub,
     links: &Links,
     jobs: &Jobs,
@@ -71,18 +84,22 @@ async fn clear(
     mut wait: SlotWait,
 ) -> Result<()> {
     let (pgdata, name) = (&hub.options.pgdata, hub.keeper().name_of(id));
-    let (epoch, began, mut read) = (hub.keeper().epoch(), Instant::now(), Lsn::INVALID);
-    let (cleared, damage) = loop {
+    let epoch = hub.keeper().epoch();
+    let began = Instant::now();
+    // The LSN that the slowest subscriber of the missing slots has confirmed.
+    let mut read = Lsn::INVALID;
+    let (approved, file_check) = loop {
         let Some(motive) = hub.keeper().switchover_reason() else { return Ok(()) };
         // A switchover is a remedy for damaged files, so they are only reported.
-        let (files, damage) = run_blocking(|| slots::read(pgdata)).await?;
-        let now = Cleared { successor: id, motive, slots: Names::of(&files) };
-        let Names { physical, failover, .. } = now.slots.clone();
-        if jobs.cleared.take().as_ref() == Some(&now) {
-            jobs.cleared.set(Some(now));
-            return damage;
+        let (files, file_check) = run_blocking(|| slots::read(pgdata)).await?;
+        let current =
+            ApprovedSwitchover { successor: id, reason: motive, slots: Names::of(&files) };
+        let Names { physical, failover, .. } = current.slots.clone();
+        if jobs.approved.take().as_ref() == Some(&current) {
+            jobs.approved.set(Some(current));
+            return file_check;
         } else if physical.is_empty() && failover.is_empty() {
-            break (now, damage);
+            break (current, file_check);
         }
         let (position, failover_slots) = (Some(hub.keeper().flushed().lsn), Some(failover));
         let own = &ServerStatus {
@@ -90,69 +107,75 @@ async fn clear(
             wal: WalStatus { flush_lsn: position, ..WalStatus::default() },
             ..ServerStatus::default()
         };
-        let (successor, mut others) = (&ask(hub, links, id).await, Vec::new());
+        let (successor, mut others) = (&ask_for_slots(hub, links, id).await, Vec::new());
         if motive != SwitchoverReason::Command && MissingSlots::between(own, successor).is_some() {
             let able = hub.keeper().able_successors();
             for other in able.into_iter().filter(|it| *it != id) {
-                others.push(ask(hub, links, other).await);
+                others.push(ask_for_slots(hub, links, other).await);
             }
         }
         let age_ms = began.elapsed().as_millis().try_into().unwrap_or(u64::MAX);
-        let request = async |to| {
+        let request_switchover = async |to| {
             let _is_repeated = hub.node.command(&Command::Switch { epoch, to }).await;
         };
         match wait.judge(SuccessorView { motive, own, successor, others: &others, read }, age_ms) {
-            HandOverDecision::Go => break (now, damage),
-            HandOverDecision::Lose(lack) => {
-                tracing::warn!("this stop loses slots, because {name} still lacks {lack}");
-                break (now, damage);
+            HandOverDecision::Go => break (current, file_check),
+            HandOverDecision::Lose(missing) => {
+                tracing::warn!("this stop loses slots, because {name} still lacks {missing}");
+                break (current, file_check);
             }
-            HandOverDecision::Wait(lack) => {
-                jobs.tell(format!("the switchover waits, because {name} lacks {lack}"));
-                read = with_timeout(COMMAND_LIMIT, hasten(hub, &lack)).await.unwrap_or(read);
+            HandOverDecision::Wait(missing) => {
+                jobs.show_and_log(format!("the switchover waits, because {name} lacks {missing}"));
+                read = with_timeout(COMMAND_LIMIT, speed_up_slot_sync(hub, &missing))
+                    .await
+                    .unwrap_or(read);
             }
-            HandOverDecision::Choose(other) => request(Some(other)).await,
-            HandOverDecision::Withdraw(lack) => {
-                tracing::warn!("no switchover, because {name} lacks {lack}");
-                request(None).await;
+            HandOverDecision::Choose(other) => request_switchover(Some(other)).await,
+            HandOverDecision::Withdraw(missing) => {
+                tracing::warn!("no switchover, because {name} lacks {missing}");
+                request_switchover(None).await;
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
-    if !cleared.slots.local.is_empty() {
-        let names = cleared.slots.local.join(", ");
+    if !approved.slots.local.is_empty() {
+        let names = approved.slots.local.join(", ");
         tracing::warn!("these logical slots stay here, and {name} will not have them: {names}");
     }
-    jobs.cleared.set(Some(cleared));
-    damage
+    jobs.approved.set(Some(approved));
+    file_check
 }
 
-/// A silent server has no slots. Up to release 1.2.0, the status does not list the logical ones,
-/// and a server without shelves is too old for any question about them.
-async fn ask(hub: &Hub, links: &Links, id: ServerId) -> ServerStatus {
-    let mut it = status::ask(hub, links, id, COMMAND_LIMIT).await;
-    if it.slots.failover.is_none() && (it.eras.recorded.is_some() || it.role == Role::Unknown) {
+/// Returns the status of a server with its slots. One that does not answer counts as having none.
+/// Up to release 1.2.0, the status lacks the logical slots, so a second request asks for them. A
+/// server whose status lacks `eras.recorded` is too old for that request, too.
+async fn ask_for_slots(hub: &Hub, links: &Links, id: ServerId) -> ServerStatus {
+    let mut server = status::ask(hub, links, id, COMMAND_LIMIT).await;
+    if server.slots.failover.is_none()
+        && (server.eras.recorded.is_some() || server.role == Role::Unknown)
+    {
         let question = dial(hub, links, id, Purpose::Era(Inquiry::Slots));
         if let Ok((_, Reply::Findings(found))) = with_timeout(COMMAND_LIMIT, question).await {
-            it.slots.physical = found.slots(false).cloned().collect();
-            it.slots.failover = Some(found.slots(true).cloned().collect());
+            server.slots.physical = found.slots(false).cloned().collect();
+            server.slots.failover = Some(found.slots(true).cloned().collect());
         }
-        it.slots.failover.get_or_insert_default();
+        server.slots.failover.get_or_insert_default();
     }
-    it
+    server
 }
 
-/// A copy becomes permanent when the reader has passed a later list of the running transactions,
-/// which PostgreSQL writes rarely. Returns the position of the slowest reader.
-async fn hasten(hub: &Hub, lack: &MissingSlots) -> Result<Lsn> {
-    if !lack.needs_reader() {
+/// Logs a snapshot of the running transactions, which PostgreSQL does rarely by itself. A standby's
+/// copy of a logical slot becomes permanent only when the subscriber has passed such a record.
+/// Returns the LSN of the slowest subscriber.
+async fn speed_up_slot_sync(hub: &Hub, missing: &MissingSlots) -> Result<Lsn> {
+    if !missing.needs_reader() {
         return Ok(Lsn::INVALID);
     }
     let statements = format!(
         "SELECT pg_log_standby_snapshot();
          SELECT min(confirmed_flush_lsn - '0/0') FROM pg_replication_slots
           WHERE slot_name IN ('{}')",
-        lack.logical.join("', '")
+        missing.logical.join("', '")
     );
     Ok(sql::row(hub, &statements).await?.concat().parse().map_or(Lsn::INVALID, Lsn))
 }

@@ -1,4 +1,10 @@
-//! Prepares the files for a start of PostgreSQL, and starts it.
+//! The jobs that start PostgreSQL. `configure` checks the data directory and writes the settings,
+//! and `start` then prepares the recovery and spawns the process. Both are ordered by the keeper
+//! (this server's decision logic).
+//!
+//! In a cluster, every server starts as a standby, even a former primary. A server that has
+//! abandoned its cluster starts *alone*, as an ordinary server. The *marker* is a file that shows
+//! that a data directory belongs to this server of a cluster, and counts its starts.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -33,13 +39,13 @@ use crate::postgres::{logical, own_files, preload, recovery, two_phase};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{discards, files, state_files};
 
-/// No server takes commits while the limits are lowered.
-const SINGLE_LIMIT: Duration = Duration::from_secs(15);
+/// The timeout of single-user mode. It is short, because no server takes commits meanwhile.
+const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(15);
 
-async fn read(options: &Options, programs: &Programs, purpose: LaunchMode) -> Result<Launch> {
+async fn read_launch(options: &Options, programs: &Programs, mode: LaunchMode) -> Result<Launch> {
     let configured = ConfiguredSettings::read(programs, options).await?;
     let control = programs.control_data(&options.pgdata).await?;
-    Ok(Launch { purpose, configured, control })
+    Ok(Launch { mode, configured, control })
 }
 
 pub(crate) async fn has_archive(options: &Options, programs: &Programs) -> Result<bool> {
@@ -47,6 +53,8 @@ pub(crate) async fn has_archive(options: &Options, programs: &Programs) -> Resul
     Ok(!configured.get("restore_command").is_empty())
 }
 
+/// Prepares the settings, the timeline histories and the logical slots, and stores the [`Launch`]
+/// for [`start`].
 pub(crate) async fn configure(
     hub: &Hub,
     config: &Configuration,
@@ -59,7 +67,7 @@ pub(crate) async fn configure(
     let pgdata = &options.pgdata;
     jobs.claim_directory().await?;
     let layout = run_blocking(|| {
-        // The data directory is whole, so its own files are the newest.
+        // The configuration that was saved for a rewind or a base backup is outdated by now.
         files::discard(&own_files::saved(options))?;
         let layout = Layout::of(pgdata, programs.major())?;
         layout.check_complete().map(|()| layout)
@@ -73,8 +81,8 @@ pub(crate) async fn configure(
         // The last server of a cluster must start even without one of its disks.
         hub.report_result("the check of the folders", layout.map(drop));
         run_blocking(|| files::remove(&pgdata.join(SCHEDULE))).await?;
-        forget_standbys(hub.options, hub.programs).await?;
-        jobs.launch.set(Some(read(hub.options, hub.programs, LaunchMode::Alone).await?));
+        clear_synchronous_standbys(hub.options, hub.programs).await?;
+        jobs.launch.set(Some(read_launch(hub.options, hub.programs, LaunchMode::Alone).await?));
         return Ok(JobOutcome::Done);
     }
     let layout = layout?;
@@ -88,17 +96,19 @@ pub(crate) async fn configure(
             preload::refresh(programs, pgdata).await,
         );
     }
-    let launch = read(
+    let launch = read_launch(
         hub.options,
         hub.programs,
-        LaunchMode::Standby { restores: mode == StartMode::Archive },
+        LaunchMode::Standby { uses_archive: mode == StartMode::Archive },
     )
     .await?;
     launch.control.check_wal_level()?;
     correct_histories(hub, history, &launch.control).await?;
     if mode == StartMode::Standby && hub.keeper().has_failed_to_start() {
         let control = launch.control.clone();
-        if let Some(file) = run_blocking(move || lacking_checkpoint(pgdata, &control)).await? {
+        if let Some(file) =
+            run_blocking(move || segment_lacking_checkpoint(pgdata, &control)).await?
+        {
             return Ok(JobOutcome::LacksCheckpoint(file));
         }
     }
@@ -123,20 +133,25 @@ pub(crate) async fn configure(
     Ok(JobOutcome::SystemId(system))
 }
 
-/// Without its history, the WAL of a timeline would be removed as unused. A start needs no node, so
-/// the end of the replay repeats this check.
+/// Repairs the timelines' history files from the cluster's record. Without its history, the WAL of
+/// a timeline would be removed as unused. A start must work without the Raft node, so the check is
+/// repeated at the end of the replay.
 async fn correct_histories(hub: &Hub, history: &History, control: &ControlData) -> Result<()> {
     let newest = TimelineFiles::of(&hub.options.pgdata).newest()?;
-    let reached = hub.keeper().persistent_state().flushed.timeline;
-    for timeline in BTreeSet::from([control.timeline(), reached, newest]).split_off(&Timeline(2)) {
+    let flushed_timeline = hub.keeper().persistent_state().flushed.timeline;
+    // Timeline 1 has no history file.
+    for timeline in
+        BTreeSet::from([control.timeline(), flushed_timeline, newest]).split_off(&Timeline(2))
+    {
         let Ok(Some(known)) = history::known(hub, history, timeline).await else { break };
         history::correct(hub, timeline, known).await?;
     }
     Ok(())
 }
 
-/// The segment that lacks a record with which the start begins. PostgreSQL names no file for that.
-fn lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option<String>> {
+/// Returns the path of the segment in which the checkpoint or its redo record is missing, if one
+/// is. PostgreSQL's own error names no file.
+fn segment_lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option<String>> {
     if files::exists(&pgdata.join("backup_label"))? {
         return Ok(None);
     }
@@ -150,8 +165,9 @@ fn lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option<Str
     Ok(None)
 }
 
-/// The cluster has overruled this setting. A value from the time before would stop all commits.
-async fn forget_standbys(options: &Options, programs: &Programs) -> Result<()> {
+/// Empties `synchronous_standby_names` when the server leaves its cluster. pgraft has overridden
+/// the setting so far, and a value from before would block all commits.
+async fn clear_synchronous_standbys(options: &Options, programs: &Programs) -> Result<()> {
     const NAME: &str = "synchronous_standby_names";
     let file = options.pgdata.join("postgresql.auto.conf");
     let old = output(&mut show(programs, &options.pgdata, &options.postgres_options, NAME)).await?;
@@ -166,47 +182,48 @@ async fn forget_standbys(options: &Options, programs: &Programs) -> Result<()> {
     .await
 }
 
-/// Returns the port.
+/// Starts PostgreSQL as [`configure`] has prepared it, and returns its port.
 pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) -> Result<u16> {
     let mut launch = jobs.launch.take().expect("`Configure` comes first");
     let (options, programs) = (hub.options, hub.programs);
     let pgdata = &options.pgdata;
     let sockets = hub.sockets;
-    let owes_wal =
+    let keeps_wal_for_archive =
         launch.configured.archives() && hub.keeper().persistent_state().archived.is_some();
-    if matches!(launch.purpose, LaunchMode::Standby { .. }) {
+    if matches!(launch.mode, LaunchMode::Standby { .. }) {
         let result = run_blocking(|| recovery::forget_targets(pgdata)).await;
         hub.report_result("the removal of an old recovery target", result);
     }
-    let for_slots = match launch.purpose {
-        LaunchMode::Standby { restores } => slots::SlotPolicy {
+    let slot_policy = match launch.mode {
+        LaunchMode::Standby { uses_archive } => slots::SlotPolicy {
             archives: launch.configured.archives(),
-            follows: !restores
+            follows: !uses_archive
                 && hub.keeper().delay_ms().is_none()
                 && launch.configured.get("hot_standby") == "on",
         },
-        _ => slots::SlotPolicy { archives: owes_wal, follows: false },
+        _ => slots::SlotPolicy { archives: keeps_wal_for_archive, follows: false },
     };
     let launch = run_blocking(move || {
-        logical::prune(pgdata, for_slots)?;
-        match launch.purpose {
-            LaunchMode::Standby { restores } => become_standby(
+        logical::prune(pgdata, slot_policy)?;
+        match launch.mode {
+            LaunchMode::Standby { uses_archive } => become_standby(
                 pgdata,
                 &launch,
-                restores && programs.major() >= two_phase::FIRST_FAULTY_MAJOR,
+                uses_archive && programs.major() >= two_phase::FIRST_FAULTY_MAJOR,
             )?,
-            _ => launch.purpose = become_ordinary(pgdata, &launch.control)?,
+            _ => launch.mode = become_ordinary(pgdata, &launch.control)?,
         }
         remove_locks(pgdata, sockets, &launch.configured).map(|()| launch)
     })
     .await?;
-    if let LaunchMode::Standby { restores: true } = launch.purpose {
+    if let LaunchMode::Standby { uses_archive: true } = launch.mode {
         tracing::info!("PostgreSQL replays WAL from the archive");
-    } else if let LaunchMode::Leave(timeline) = launch.purpose {
+    } else if let LaunchMode::LeaveCluster(timeline) = launch.mode {
         archive::before_leaving(hub, archive, timeline, launch.control.sizes().0).await?;
     }
+    // The fence is shared memory through which pgraft tells its extension whether to serve clients.
     hub.fence.knows_fresh_reads.store(false, Ordering::Release);
-    let fence = matches!(launch.purpose, LaunchMode::Standby { .. }).then_some(&hub.memory);
+    let fence = matches!(launch.mode, LaunchMode::Standby { .. }).then_some(&hub.memory);
     let socket = hub.sockets.join(socket_name(&launch.configured));
     let written = run_blocking(|| control_written(pgdata)).await?;
     let process = Process::start(launch.command(hub)?, fence, socket, pgdata.clone()).await?;
@@ -218,6 +235,8 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
     Ok(port)
 }
 
+/// Prepares the files for a start as a standby. With `must_check_prepared`, it fails if the files
+/// of prepared transactions cannot be checked.
 fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> Result<()> {
     TimelineFiles::of(pgdata).clean(&launch.control)?;
     TimelineFiles::of(pgdata).complete()?;
@@ -231,6 +250,8 @@ fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> 
     files::remove(&pgdata.join("recovery.signal"))
 }
 
+/// Prepares the files for a start outside of the cluster. A former standby first recovers to the
+/// end of its WAL, and then begins the timeline that was chosen when it abandoned the cluster.
 fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<LaunchMode> {
     let (standby, recovery) = (pgdata.join("standby.signal"), pgdata.join("recovery.signal"));
     if files::exists(&standby)? {
@@ -244,21 +265,23 @@ fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<LaunchMode> {
     timelines.clean(control)?;
     two_phase::remove_early_files(pgdata, control)?;
     let last = timelines.newest()?;
-    timelines
-        .skip(last, leaving::abandoned(pgdata)?.map_or(Timeline(0), |(_, timeline)| timeline))?;
-    Ok(LaunchMode::Leave(last))
+    let next = leaving::read_abandonment(pgdata)?.map_or(Timeline(0), |it| it.timeline);
+    timelines.skip(last, next)?;
+    Ok(LaunchMode::LeaveCluster(last))
 }
 
 fn socket_name(configured: &ConfiguredSettings) -> String {
     format!(".s.PGSQL.{}", configured.get("port"))
 }
 
-/// The process ids in these files can belong to other processes by now.
+/// Removes this server's stale lock files. The process ids in them can belong to other processes by
+/// now, and PostgreSQL would then refuse to start.
 fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &ConfiguredSettings) -> Result<()> {
     let name = socket_name(configured) + ".lock";
     let folders = list_items(configured.get("unix_socket_directories"));
     let shared = folders.map(|it| Path::new(it.trim().trim_matches('"')).join(&name));
-    // Its second line is the data directory of its server. A power cut can leave it empty.
+    // The second line of a lock file names the data directory. A power cut can leave the file
+    // empty.
     let is_ours = |text: String| text.lines().nth(1).is_none_or(|owner| Path::new(owner) == pgdata);
     let shared = shared.filter(|lock| files::text(lock).is_ok_and(is_ours));
     shared
@@ -266,14 +289,16 @@ fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &ConfiguredSettin
         .try_for_each(|it| files::remove(&it))
 }
 
-/// A primary starts again as a standby, which needs the limits in `pg_control`. Only a primary can
-/// lower these. So PostgreSQL first runs briefly without clients, and writes them into its WAL.
+/// Applies lowered limits, such as `max_connections`, to a stopped primary. It will restart as a
+/// standby, which needs at least the values in `pg_control`, and only a primary can lower those. So
+/// PostgreSQL first runs briefly in single-user mode, and writes them into its WAL.
 pub(crate) async fn lower_limits(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let launch @ Launch { configured, control, .. } =
-        &read(hub.options, hub.programs, LaunchMode::Single).await?;
+        &read_launch(hub.options, hub.programs, LaunchMode::SingleUser).await?;
     if !control.is_shut_down() || configured.limits(None) == configured.limits(Some(control)) {
         return Ok(());
     }
     let mut command = launch.command(hub)?;
-    with_timeout(SINGLE_LIMIT, run_tool("postgres --single", jobs.as_writer(&mut command))).await
+    with_timeout(SINGLE_USER_TIMEOUT, run_tool("postgres --single", jobs.as_writer(&mut command)))
+        .await
 }

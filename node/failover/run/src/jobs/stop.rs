@@ -1,4 +1,9 @@
-//! Prepares a planned stop of the primary, and stops PostgreSQL.
+//! Stops PostgreSQL, and keeps the outage of a planned stop of the primary short.
+//!
+//! Before such a stop, `prepare` makes a checkpoint, and `drain` pauses the connection pools and
+//! lets transactions end. During it, `stop` keeps the archiver and foreign WAL readers from
+//! delaying the shutdown. The *followers* are the standbys that are connected to the gate (pgraft's
+//! replication proxy).
 
 use std::time::Duration;
 
@@ -23,19 +28,22 @@ use crate::scope::{run_blocking, with_timeout};
 use crate::{sql, transactions};
 
 const CHECKPOINT_LIMIT: Duration = Duration::from_secs(300);
-/// How long other readers of the WAL may delay a shutdown, and the one for a release.
+/// How long WAL readers other than the cluster's standbys may delay a shutdown.
 const READERS_LIMIT: Duration = Duration::from_millis(500);
+/// How long they may delay the last shutdown in the cluster, after which no other primary follows.
 const LAST_READERS_LIMIT: Duration = Duration::from_secs(30);
 
-/// The checkpoint of the shutdown is then short, and so is the last segment, which each standby
-/// fetches again from the new primary.
+/// Switches the WAL segment, makes a checkpoint, and waits for running transactions. The shutdown
+/// checkpoint is then short, and so is the last segment, which each standby fetches again from the
+/// new primary.
 pub(super) async fn prepare(hub: &Hub, archive: &Archive) -> Result<()> {
     numbers::ask_briefly(hub, archive, &hub.options.pgdata).await;
     let checkpoint = sql::run(hub, "SELECT pg_switch_wal(); CHECKPOINT");
     with_timeout(CHECKPOINT_LIMIT, checkpoint).await.and(transactions::await_running(hub).await)
 }
 
-/// Pauses the pools, holds new transactions back, and waits for those that have not had their time.
+/// Pauses the pools, holds new transactions back, and waits for the running ones that are younger
+/// than `switchover_wait`.
 pub(super) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway) -> Result<()> {
     let (limit, began) = (hub.options.switchover_wait, transactions::now());
     if limit.is_zero() {
@@ -55,19 +63,21 @@ pub(super) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway) -> Result
     })
 }
 
+/// Runs the operator's command that pauses the pool, here and on the standbys that are nearly
+/// caught up, and waits for all of them.
 async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
-    let at = (hub.keeper().epoch(), now_ns());
+    let pause_request = (hub.keeper().epoch(), now_ns());
     let followers = gateway.followers().clone();
     // Only a move to another site waits for the pools there.
     let is_moving = hub.keeper().cluster().is_some_and(|it| it.sites.moving.is_some());
     let is_near = |id| {
         hub.keeper().is_nearly_caught_up(id) && (is_moving || !hub.keeper().is_remote_standby(id))
     };
-    let hears = |id: &u64| followers[id].has_pool && is_near(*id);
+    let must_pause = |id: &u64| followers[id].has_pool && is_near(*id);
     let mut connections = Vec::new();
-    pool::ask(hub, at);
-    for id in followers.keys().copied().filter(hears) {
-        connections.extend(dial(hub, links, id, Purpose::Pause(at)).await);
+    pool::ask(hub, pause_request);
+    for id in followers.keys().copied().filter(must_pause) {
+        connections.extend(dial(hub, links, id, Purpose::Pause(pause_request)).await);
     }
     // Each server closes its connection when its command has ended.
     for (mut link, _) in connections {
@@ -76,6 +86,7 @@ async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
     pool::until_done(hub).await;
 }
 
+/// Stops PostgreSQL, and records where its WAL and tablespaces are.
 pub(crate) async fn stop(
     hub: &Hub,
     archive: &Archive,
@@ -83,7 +94,8 @@ pub(crate) async fn stop(
     jobs: &Jobs,
     how: StopMode,
 ) {
-    // A stop that was canceled may not have seen the end of all work.
+    // This includes a PostgreSQL that has exited, because a canceled stop may have left work
+    // running.
     let Some(instance) = hub.last_instance() else { return };
     let limit = if how == StopMode::Last { LAST_READERS_LIMIT } else { READERS_LIMIT };
     tokio::select! {
@@ -103,7 +115,8 @@ pub(crate) async fn stop(
     hub.report_result(Layout::NOTE, run_blocking(store).await);
 }
 
-/// The standbys need not wait for the archiver, which ends last. This never returns.
+/// Reports when all streams to the standbys have ended, so that the switchover need not wait for
+/// the archiver, which exits last. This never returns.
 async fn report_last_wal(hub: &Hub, gateway: &Gateway, instance: &Instance) {
     let streams = || gateway.followers().values().any(|it| it.stream.is_some());
     if streams() {
@@ -113,9 +126,9 @@ async fn report_last_wal(hub: &Hub, gateway: &Gateway, instance: &Instance) {
     std::future::pending().await
 }
 
-/// A shutdown waits until the archiver has stored all files. With SIGTERM, the archiver finishes
-/// only the present one: a killed command could leave half a file in the archive. This never
-/// returns.
+/// Sends the unarchived WAL to the next primary, and then ends the archiver, for which the shutdown
+/// would wait. With SIGTERM, the archiver finishes its present file; a killed command could leave
+/// half a file in the archive. This never returns.
 async fn relieve_archiver(hub: &Hub, archive: &Archive, instance: &Instance) {
     let Some(timeline) = instance.own_timeline.get() else { return std::future::pending().await };
     while segments::send_to_successor(hub, archive, timeline).await != Ok(true) {
@@ -128,8 +141,9 @@ async fn relieve_archiver(hub: &Hub, archive: &Archive, instance: &Instance) {
     std::future::pending().await
 }
 
-/// A shutdown waits until every reader has confirmed all WAL. Those that are not our standbys can
-/// get the rest from the next primary. This never returns.
+/// Ends the WAL senders that serve no standby of the cluster, because a shutdown waits until every
+/// reader has confirmed all WAL. Their readers can get the rest from the next primary. This never
+/// returns.
 async fn end_readers(gateway: &Gateway, jobs: &Jobs, postmaster: u32, limit: Duration) {
     loop {
         sleep(limit).await;
