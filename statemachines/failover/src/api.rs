@@ -1,4 +1,11 @@
-//! The commands of the machine, and its state.
+//! The state, commands and queries of the failover state machine, which Raft replicates and which
+//! chooses the PostgreSQL primary. The names and the order of fields and variants are encoded.
+//!
+//! A server that has lost the primary *leaves* it: the server closes its *gate* (its replication
+//! proxy), and reports the end of its WAL in a [`Statement`]. When enough voters have left, the
+//! machine *appoints* the one with the most WAL. That begins a new *epoch*, which is like a term of
+//! Raft. A *run* is one start of PostgreSQL. An *era* is the time in which the cluster uses one
+//! database; a restore or a major upgrade begins the next. A *copy* is an asynchronous standby.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -19,7 +26,7 @@ pub const SERVERS_MAX: usize = 64;
 pub const VOTERS_MAX: usize = 7;
 /// The allowed values of [`Cluster::failover_after_ms`].
 pub const FAILOVER_AFTER_MS: RangeInclusive<u32> = 1_000..=600_000;
-/// Highest timeline of a founder. Each appointment needs one more.
+/// The highest timeline at the bootstrap. It leaves room, because each appointment needs one more.
 pub const FIRST_TIMELINE_MAX: Timeline = Timeline(1 << 31);
 
 /// A PostgreSQL server: the id of the node that runs beside it.
@@ -39,7 +46,7 @@ pub struct Position {
 /// Which servers must have a commit before it is acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct QuorumRule {
-    /// The servers that count, including the primary. The other servers are *copies*.
+    /// The primary and the synchronous standbys. All other servers are asynchronous standbys.
     pub voters: BTreeSet<ServerId>,
     /// How many voters besides the primary must have a commit.
     pub standbys: usize,
@@ -59,7 +66,8 @@ impl QuorumRule {
     }
 }
 
-/// The permission for one statement of one server. A later ticket is greater.
+/// The permission for one statement of one server, so that a delayed or repeated statement has no
+/// effect. A later ticket is greater.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -70,7 +78,7 @@ pub struct Ticket {
     pub number: u64,
 }
 
-/// What the position of a server is worth.
+/// How a server that has left counts in the choice of the next primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fitness {
@@ -87,7 +95,7 @@ pub enum Fitness {
 pub struct LeaveReport {
     /// The end of its WAL.
     pub position: Position,
-    /// What this position is worth.
+    /// Whether the server can be appointed, and whether its position counts.
     pub fitness: Fitness,
     /// Identifies the present start of its PostgreSQL.
     pub run: u64,
@@ -139,34 +147,41 @@ pub struct Cluster {
     pub preferred: Option<ServerId>,
     /// The server to which the primary is asked to hand over. It wins a tie in this epoch.
     pub successor: Option<ServerId>,
-    /// The registered servers. A node that is not among them is a *witness*.
+    /// The registered servers. A node that is not among them is a *witness*, without PostgreSQL.
     pub members: BTreeMap<ServerId, Member>,
-    /// The servers that an operator has made copies.
+    /// The servers that have the role of an asynchronous standby.
     pub copies: BTreeSet<ServerId>,
     /// The servers that have made statements in this epoch.
     pub servers: BTreeMap<ServerId, ServerStatements>,
-    /// Version 1.1 lacks them, so they are stored and sent apart.
+    /// The state of restores and major upgrades. This field and the next two are stored and sent
+    /// separately, so that the struct keeps the encoding of version 1.1.
     #[serde(skip)]
     pub eras: Box<Eras>,
-    /// They are stored and sent apart, too.
+    /// Where the servers are, and the state of moves and take-overs between sites.
     #[serde(skip)]
     pub sites: Box<Sites>,
-    /// So are these.
+    /// What the cluster knows about discarded commits and about the ends of earlier eras.
     #[serde(skip)]
     pub discards: Box<Discards>,
 }
 
 impl Cluster {
+    /// Names the next primary, gives it a new timeline, and voids all statements and tickets.
     pub(crate) fn begin_epoch(&mut self, primary: ServerId, run: u64) {
-        (self.epoch, self.primary, self.run, self.successor) = (self.epoch + 1, primary, run, None);
+        self.epoch += 1;
+        self.primary = primary;
+        self.run = run;
+        self.successor = None;
         let next = self.timeline.0.checked_add(1).expect("2^31 appointments take too long");
         self.timeline = Timeline(next);
         self.servers.clear();
     }
 
-    /// The first timeline of the cluster is computed from the difference, so both numbers rise.
+    /// Leaves `count` timelines unused. The epoch rises by as much, because the servers compute the
+    /// cluster's first timeline from the difference of the two.
     pub(crate) fn skip_timelines(&mut self, count: u32) {
-        (self.epoch, self.timeline) = (self.epoch + u64::from(count), self.timeline + count);
+        self.epoch += u64::from(count);
+        self.timeline += count;
     }
 
     /// The ticket for the next statement of a server.
@@ -181,7 +196,7 @@ impl Cluster {
     }
 }
 
-/// What a server can state.
+/// What a server tells the machine about its part in the replication.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Statement {
@@ -205,11 +220,11 @@ pub struct ForkReport {
     pub forks: Vec<(Timeline, Position)>,
 }
 
-/// Commands. Servers send the first five and the last two, and operators the others.
+/// A change of the machine's state, which a server or an operator asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
-    /// Begins the first epoch. The founder is its primary and its only voter.
+    /// Bootstraps the cluster. The founder is the primary and the only voter of the first epoch.
     Found {
         /// The server whose data the others copy.
         founder: ServerId,
@@ -224,7 +239,7 @@ pub enum Command {
         /// See [`Cluster::failover_after_ms`].
         failover_after_ms: u32,
     },
-    /// A statement takes effect only with the current ticket, and uses it up.
+    /// Makes a statement. It takes effect only with the current ticket, and uses that ticket up.
     State {
         /// The server that makes the statement.
         from: ServerId,
@@ -239,7 +254,7 @@ pub enum Command {
     Enlist(ServerId),
     /// Removes a server whose node has been removed. It stays a voter until the rule changes.
     Forget(ServerId),
-    /// Sets [`Cluster::successor`].
+    /// Asks for a switchover, by setting [`Cluster::successor`].
     Switch {
         /// The epoch of the primary that is to hand over.
         epoch: Epoch,
@@ -252,11 +267,11 @@ pub enum Command {
     Prefer(Option<ServerId>),
     /// Asks the primary to make a server a voter.
     MakeVoter(ServerId),
-    /// Asks the primary to make a server a copy.
+    /// Asks the primary to make a server an asynchronous standby.
     MakeCopy(ServerId),
     /// Appoints a voter that has left, although acknowledged commits can be lost.
     Force(ServerId),
-    /// Changes the settings, the jobs or the history, but not the [`Cluster`].
+    /// Changes the cluster's settings, their task or the history, but not the [`Cluster`].
     Order(SettingsCommand),
     /// A step of a restore or an upgrade, after the [`Eras::last_operation`] that the sender knows.
     Era(Era, EraChange),
@@ -270,15 +285,16 @@ pub enum Command {
     Discard(DiscardChange),
 }
 
-/// Queries.
+/// A read of the machine's state. Released answers cannot grow, so `State`, `All` and `Whole` each
+/// extend an earlier query.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Query {
-    /// Returns the state, or nothing before `found`.
+    /// Returns the [`Cluster`], or nothing before the bootstrap.
     Cluster,
-    /// Returns the same, and the [`Plan`](crate::Plan).
+    /// Returns the same as `Cluster`, and the [`SettingsState`](crate::SettingsState).
     State,
-    /// Returns a [`Version`](crate::Version) of the settings, if it is still kept.
+    /// Returns a [`SettingsVersion`](crate::SettingsVersion), if it is still kept.
     Version(u64),
     /// Returns each kept [`Appointment`](crate::Appointment), oldest first.
     History,

@@ -1,4 +1,10 @@
-//! Carries out commands, and appoints a primary when enough voters have left.
+//! The transition function of the failover state machine: it applies one command from the Raft log,
+//! and then appoints a new primary if that is safe.
+//!
+//! A server that has lost the primary *leaves* it: the server accepts no more WAL, and reports
+//! where its WAL ends. When enough voters (the primary and its synchronous standbys) have left, the
+//! one with the most WAL is appointed. That begins a new *epoch*, like a term of Raft. A *copy* is
+//! an asynchronous standby. Restores, upgrades and moves between sites have their own modules.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -8,18 +14,20 @@ use crate::numbers::{Epoch, Timeline};
 use crate::refusal::Refusal;
 use crate::{discards, era_changes, moves};
 
-/// The state after a command. It is `None` before the cluster is founded.
+/// Returns the state after a command. `cluster` is `None` before the bootstrap.
 ///
 /// # Errors
 /// If the command is refused. The state is then unchanged.
 pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Refusal> {
-    let Some(mut cluster) = cluster else { return found(command) };
+    let Some(mut cluster) = cluster else { return bootstrap(command) };
     if let Command::MakeVoter(_) | Command::MakeCopy(_) | Command::Delay(..) = command {
-        moves::make_way(&mut cluster)?;
+        moves::allow_role_change(&mut cluster)?;
     }
     match command {
         Command::Found { .. } => return Err(Refusal::Founded { system: cluster.system_id }),
-        Command::State { from, ticket, statement } => state(&mut cluster, from, ticket, statement)?,
+        Command::State { from, ticket, statement } => {
+            apply_statement(&mut cluster, from, ticket, statement)?
+        }
         Command::Register(server, member) => {
             check_failover_after(member.failover_after_ms)?;
             cluster.members.insert(server, member);
@@ -27,7 +35,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
                 return Err(Refusal::TooManyServers);
             }
         }
-        // The end of the move would make it a copy. The server asks again.
+        // The end of the move to another site would take the vote away. The server asks again.
         Command::Enlist(_) if moves::awaits_switchover(&cluster) => {}
         Command::Enlist(server) => {
             if cluster.members.contains_key(&server) && !cluster.copies.contains(&server) {
@@ -47,11 +55,12 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
             cluster.preferred.take_if(|preferred| *preferred == server);
             moves::forget(&mut cluster, server);
         }
-        Command::Switch { epoch, to } => switch(&mut cluster, epoch, to)?,
+        Command::Switch { epoch, to } => request_switchover(&mut cluster, epoch, to)?,
+        // These commands change only state that is stored outside of the `Cluster`.
         Command::Order(_) | Command::Forks(_) => {}
-        Command::Era(known, step) => era_changes::step(&mut cluster, known, step)?,
-        Command::Site(change) => moves::change(&mut cluster, change)?,
-        Command::Discard(change) => discards::change(&mut cluster, &change)?,
+        Command::Era(known, step) => era_changes::apply(&mut cluster, known, step)?,
+        Command::Site(change) => moves::apply(&mut cluster, change)?,
+        Command::Discard(change) => discards::apply(&mut cluster, &change)?,
         Command::Pause(paused) => cluster.paused = paused,
         Command::Prefer(server) => cluster.preferred = server,
         Command::MakeVoter(server) if cluster.sites.delays.contains_key(&server) => {
@@ -63,34 +72,39 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
             cluster.wanted_voters.insert(server);
             check_voters(&cluster.wanted_voters)?;
         }
-        Command::MakeCopy(server) => make_copy(&mut cluster, server),
+        Command::MakeCopy(server) => make_async_standby(&mut cluster, server),
         Command::Delay(server, ms) => {
-            make_copy(&mut cluster, server);
+            make_async_standby(&mut cluster, server);
             cluster.sites.delays.insert(server, ms);
             cluster.sites.delays.retain(|id, ms| *ms > 0 && cluster.copies.contains(id));
         }
-        Command::Force(server) => {
-            let has_data = |left: &LeaveReport| left.position != Position::default();
-            let left = cluster.leave_report(server).filter(has_data);
-            let left = left.filter(|_| cluster.rule.voters.contains(&server));
-            appoint(&mut cluster, server, left.ok_or(Refusal::CannotBeForced(server))?);
-            discards::note_loss(&mut cluster);
-        }
+        Command::Force(server) => force(&mut cluster, server)?,
     }
     era_changes::advance(&mut cluster);
-    if let Some((server, left)) = successor(&cluster) {
+    if let Some((server, left)) = next_primary(&cluster) {
         appoint(&mut cluster, server, left);
     }
     moves::advance(&mut cluster);
     Ok(cluster)
 }
 
-fn make_copy(cluster: &mut Cluster, server: ServerId) {
+/// Appoints a voter that has left and has data, without waiting for the others.
+fn force(cluster: &mut Cluster, server: ServerId) -> Result<(), Refusal> {
+    let has_data = |left: &LeaveReport| left.position != Position::default();
+    let left = cluster.leave_report(server).filter(has_data);
+    let left = left.filter(|_| cluster.rule.voters.contains(&server));
+    appoint(cluster, server, left.ok_or(Refusal::CannotBeForced(server))?);
+    discards::record_lost_commits(cluster);
+    Ok(())
+}
+
+fn make_async_standby(cluster: &mut Cluster, server: ServerId) {
     cluster.wanted_voters.remove(&server);
     cluster.copies.extend(cluster.members.contains_key(&server).then_some(server));
 }
 
-fn found(command: Command) -> Result<Cluster, Refusal> {
+/// Creates the first state from [`Command::Found`], and refuses every other command.
+fn bootstrap(command: Command) -> Result<Cluster, Refusal> {
     let Command::Found { founder, run, system, timeline, wanted_voters, failover_after_ms } =
         command
     else {
@@ -123,7 +137,11 @@ fn check_failover_after(ms: u32) -> Result<(), Refusal> {
     if FAILOVER_AFTER_MS.contains(&ms) { Ok(()) } else { Err(Refusal::FailoverAfter(ms)) }
 }
 
-fn switch(cluster: &mut Cluster, epoch: Epoch, to: Option<ServerId>) -> Result<(), Refusal> {
+fn request_switchover(
+    cluster: &mut Cluster,
+    epoch: Epoch,
+    to: Option<ServerId>,
+) -> Result<(), Refusal> {
     if epoch != cluster.epoch {
         return Err(Refusal::PrimaryChanged);
     }
@@ -134,7 +152,9 @@ fn switch(cluster: &mut Cluster, epoch: Epoch, to: Option<ServerId>) -> Result<(
     Ok(())
 }
 
-fn state(
+/// Records that a server follows or leaves, or that the primary has changed the quorum rule. Each
+/// ticket is valid once, so a delayed or repeated statement is refused.
+fn apply_statement(
     cluster: &mut Cluster,
     from: ServerId,
     ticket: Ticket,
@@ -143,7 +163,7 @@ fn state(
     if ticket != cluster.ticket(from) {
         return Err(Refusal::Stale { ticket, current: cluster.ticket(from) });
     }
-    let leads = from == cluster.primary && cluster.leave_report(from).is_none();
+    let is_acting_primary = from == cluster.primary && cluster.leave_report(from).is_none();
     let left = match statement {
         Statement::Follow if from == cluster.primary => return Err(Refusal::IsPrimary(from)),
         Statement::Follow => None,
@@ -152,7 +172,7 @@ fn state(
             return Err(Refusal::Timeline { timeline, max: cluster.timeline });
         }
         Statement::Leave(left) => Some(left),
-        Statement::Quorum(rule) if leads && rule.is_valid_for(from) => {
+        Statement::Quorum(rule) if is_acting_primary && rule.is_valid_for(from) => {
             cluster.rule = rule;
             None
         }
@@ -166,32 +186,35 @@ fn state(
 ///
 /// Such a commit is on `standbys + 1` voters. So it is on one of any `voters - standbys` voters,
 /// and on every server that is as far as all of these. Without standbys, it is on the primary.
-fn successor(cluster: &Cluster) -> Option<(ServerId, LeaveReport)> {
+fn next_primary(cluster: &Cluster) -> Option<(ServerId, LeaveReport)> {
     let QuorumRule { voters, standbys } = &cluster.rule;
-    let left = voters.iter().filter_map(|id| Some((*id, cluster.leave_report(*id)?)));
-    let fit = left.clone().filter(|(_, left)| left.fitness == Fitness::Fit);
-    let best = fit.max_by_key(|(id, left)| {
-        let wishes = [cluster.successor, cluster.preferred, Some(cluster.primary)];
+    let reports = voters.iter().filter_map(|id| Some((*id, cluster.leave_report(*id)?)));
+    let candidates = reports.clone().filter(|(_, report)| report.fitness == Fitness::Fit);
+    let (winner, best) = candidates.max_by_key(|(id, report)| {
+        let favorites = [cluster.successor, cluster.preferred, Some(cluster.primary)];
+        let is_favorite = favorites.map(|favorite| favorite == Some(*id));
         // A server whose promotion has failed must not win again and again.
         let has_tried = *id == cluster.primary && cluster.sites.replaced.is_none();
-        let has_failed = has_tried && left.position.timeline < cluster.timeline;
+        let has_failed = has_tried && report.position.timeline < cluster.timeline;
         let is_near = cluster.site_of(*id) == cluster.site_of(cluster.primary);
-        (left.position, !has_failed, wishes.map(|wish| wish == Some(*id)), is_near, Reverse(*id))
+        // The most WAL wins. The other values break a tie, in this order.
+        (report.position, !has_failed, is_favorite, is_near, Reverse(*id))
     })?;
-    let mut covered =
-        left.filter(|(_, left)| left.fitness != Fitness::Blank && left.position <= best.1.position);
+    // A blank server may have lost commits that it has confirmed, so its position proves nothing.
+    let mut covered = reports
+        .filter(|(_, report)| report.fitness != Fitness::Blank && report.position <= best.position);
     let is_safe = match standbys {
         0 => covered.any(|(id, _)| id == cluster.primary),
         _ => covered.count() >= voters.len() - standbys,
     };
-    is_safe.then_some(best)
+    is_safe.then_some((winner, best))
 }
 
+/// Makes `server` the primary, on a timeline above those that other programs have archived.
 fn appoint(cluster: &mut Cluster, server: ServerId, left: LeaveReport) {
     let skips_one = cluster.discards.skips_one && cluster.successor != Some(server);
-    cluster.skip_timelines(
-        cluster.discards.last_foreign_timeline.count_since(cluster.timeline) + u32::from(skips_one),
-    );
+    let foreign_timelines = cluster.discards.last_foreign_timeline.count_since(cluster.timeline);
+    cluster.skip_timelines(foreign_timelines + u32::from(skips_one));
     cluster.begin_epoch(server, left.run);
     cluster.sites.replaced = None;
     era_changes::on_appointment(cluster);

@@ -1,39 +1,49 @@
-//! What the machine records when an operator gives up commits, or a whole database, and the
-//! numbers of timelines that it must leave out.
+//! Updates the failover state machine's record of what the cluster has left behind.
+//!
+//! After an operator has discarded commits, logical replication must stop; the database is
+//! *unsettled* until its primary has disabled the subscriptions. When a restore, an upgrade or an
+//! undo ends an *era* (the use of one database), the servers report where its WAL ends, so that a
+//! later restore can reach that end. Timelines that other programs have archived are recorded, so
+//! that the next primary skips them.
 
 use crate::api::endings::{DiscardChange, Discards, EraEnd, WalTail};
 use crate::api::{Cluster, QuorumRule, ServerId};
 use crate::numbers::{Era, Timeline};
 use crate::refusal::Refusal;
 
-/// The number of endings that are kept.
-const ENDINGS_MAX: usize = 32;
-/// The most timelines of other programs that one appointment skips. Each needs a file.
-const GAP_MAX: u32 = 200;
+/// The ends of this many eras are kept.
+const ERA_ENDS_MAX: usize = 32;
+/// The most timelines of other programs that a new primary skips. Each needs a history file.
+const FOREIGN_TIMELINES_MAX: u32 = 200;
 
 impl EraEnd {
-    /// Adds the report of a server.
+    /// Merges a server's report of where its WAL of this era ends.
     pub fn add(&mut self, from: ServerId, new: WalTail) {
-        let (QuorumRule { voters, standbys }, old) = (&self.rule, self.tail);
+        let QuorumRule { voters, standbys } = &self.rule;
+        let old = self.tail;
         self.reporters.extend((new.is_whole && voters.contains(&from)).then_some(from));
-        let [near, far] = if old.end < new.end { [old, new] } else { [new, old] };
-        // On another timeline, the same position has other WAL.
-        let archived = match near.end.timeline == far.end.timeline {
-            true => far.archived.max(near.archived),
-            false => far.archived.or(near.archived),
+        let [shorter, longer] = if old.end < new.end { [old, new] } else { [new, old] };
+        // LSNs of different timelines cannot be compared, because they name different WAL.
+        let archived = match shorter.end.timeline == longer.end.timeline {
+            true => longer.archived.max(shorter.archived),
+            false => longer.archived.or(shorter.archived),
         };
+        // The end is certain when the reporters include a member of every possible commit quorum.
         let is_whole = match standbys {
             0 => self.reporters.contains(&self.primary),
             _ => self.reporters.len() + standbys >= voters.len(),
         };
-        self.tail = WalTail { end: far.end, archived, is_whole };
+        self.tail = WalTail { end: longer.end, archived, is_whole };
     }
 }
 
 impl Discards {
-    /// The last ending of an era, after its timeline.
+    /// The last timeline and the latest end of an era. After an undo, an era can end again.
     pub fn ending_of(&self, era: Era) -> Option<(Timeline, &EraEnd)> {
-        self.era_ends.iter().rfind(|(_, it)| it.era == era).map(|(timeline, it)| (*timeline, it))
+        self.era_ends
+            .iter()
+            .rfind(|(_, end)| end.era == era)
+            .map(|(timeline, end)| (*timeline, end))
     }
 }
 
@@ -44,40 +54,45 @@ impl Cluster {
     }
 }
 
-/// The epoch that has just begun can lack acknowledged commits.
-pub(crate) fn note_loss(cluster: &mut Cluster) {
+/// Records that the timeline which has just been given out can lack acknowledged commits.
+pub(crate) fn record_lost_commits(cluster: &mut Cluster) {
     cluster.discards.timeline = cluster.timeline;
     cluster.discards.unsettled.insert(cluster.eras.current.number);
 }
 
-/// The cluster is about to leave its database, which the servers keep.
-pub(crate) fn note_ending(cluster: &mut Cluster) {
+/// Records that the cluster is about to leave its database, which the servers keep.
+pub(crate) fn record_era_end(cluster: &mut Cluster) {
     let Cluster { eras, discards, primary, rule, timeline, .. } = cluster;
-    let (era, primary, rule) = (eras.current.number, *primary, rule.clone());
+    let era = eras.current.number;
     eras.kept.insert(era);
     discards.unsettled.retain(|era| !eras.is_obsolete(*era));
-    discards.era_ends.insert(*timeline, EraEnd { era, primary, rule, ..EraEnd::default() });
-    if discards.era_ends.len() > ENDINGS_MAX {
+    let end = EraEnd { era, primary: *primary, rule: rule.clone(), ..EraEnd::default() };
+    discards.era_ends.insert(*timeline, end);
+    if discards.era_ends.len() > ERA_ENDS_MAX {
         discards.era_ends.pop_first();
     }
 }
 
-pub(crate) fn change(cluster: &mut Cluster, change: &DiscardChange) -> Result<(), Refusal> {
+/// Applies a command. One that was meant for another primary or operation is refused.
+pub(crate) fn apply(cluster: &mut Cluster, change: &DiscardChange) -> Result<(), Refusal> {
     let Cluster { eras, discards, epoch, timeline, .. } = cluster;
     match *change {
-        DiscardChange::Settled(of) if of != *epoch => return Err(Refusal::PrimaryChanged),
+        DiscardChange::Settled(settled_in) if settled_in != *epoch => {
+            return Err(Refusal::PrimaryChanged);
+        }
         DiscardChange::Settled(_) => _ = discards.unsettled.remove(&eras.current.number),
         DiscardChange::Depose(number) if number != eras.last_operation => {
             return Err(Refusal::Busy);
         }
         DiscardChange::Depose(number) => discards.deposing = number,
-        DiscardChange::Archive(taken, skips_one) => {
-            discards.last_foreign_timeline =
-                taken.min(timeline.saturating_add(GAP_MAX)).max(discards.last_foreign_timeline);
+        DiscardChange::Archive(foreign, skips_one) => {
+            discards.last_foreign_timeline = foreign
+                .min(timeline.saturating_add(FOREIGN_TIMELINES_MAX))
+                .max(discards.last_foreign_timeline);
             discards.skips_one = skips_one;
         }
         DiscardChange::Kept(from, timeline, tail) => {
-            discards.era_ends.entry(timeline).and_modify(|it| it.add(from, tail));
+            discards.era_ends.entry(timeline).and_modify(|end| end.add(from, tail));
         }
     }
     Ok(())

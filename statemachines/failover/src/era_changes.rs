@@ -1,5 +1,11 @@
-//! Carries out the steps of restores and upgrades, and founds the cluster again with another
-//! database. Until then, appointments go on as usual, so a failure needs no way back.
+//! The failover state machine's transitions for an *operation*: a restore, a major upgrade, or the
+//! undo of one. Each switches the cluster to another database; the use of one database is an *era*.
+//!
+//! One server prepares the new database while the old one serves. When the primary has stopped, the
+//! machine switches, with that server as the only voter, and waits for a standby before it allows
+//! commits. Until the switch, failovers go on as usual, so a failure needs no rollback. A server
+//! has *left* when it accepts no more WAL from the primary; each choice of a primary begins an
+//! *epoch*.
 
 use crate::api::{Cluster, QuorumRule, ServerId};
 use crate::eras::{EraChange, FormerEra, Operation, OperationKind, OperationStage, UndoLoss};
@@ -7,70 +13,68 @@ use crate::numbers::Era;
 use crate::refusal::Refusal;
 use crate::{discards, moves};
 
-/// `known` is the last operation that the sender knows, so a late step has no effect.
-pub(crate) fn step(cluster: &mut Cluster, known: Era, step: EraChange) -> Result<(), Refusal> {
+/// Applies a command. `known` is the last operation that the sender knows, so a late command is
+/// refused.
+pub(crate) fn apply(cluster: &mut Cluster, known: Era, change: EraChange) -> Result<(), Refusal> {
     let eras = &mut *cluster.eras;
-    match (step, &mut eras.operation) {
+    match (change, &mut eras.operation) {
         _ if known != eras.last_operation => return Err(Refusal::Busy),
         (EraChange::Begin { era, kind, server, is_alone, present }, _)
             if era.number > known && present.number == eras.current.number =>
         {
-            let (stage, (report, objectors)) = (OperationStage::Preparing, Default::default());
-            (eras.last_operation, eras.current, eras.failure) = (era.number, present, None);
+            eras.last_operation = era.number;
+            eras.current = present;
+            eras.failure = None;
+            let (stage, report) = (OperationStage::Preparing, String::new());
+            let objectors = Default::default();
             begin(cluster, Operation { era, kind, server, is_alone, stage, report, objectors })?;
         }
-        (EraChange::StageDone(OperationStage::Open, why), Some(it))
-            if it.stage == OperationStage::Open =>
+        (EraChange::StageDone(OperationStage::Open, why), Some(operation))
+            if operation.stage == OperationStage::Open =>
         {
             let failure = (!why.is_empty()).then(|| format!("the new database serves, but {why}"));
             (eras.operation, eras.failure) = (None, failure);
         }
-        (EraChange::StageDone(stage, report), Some(it)) if it.stage == stage => {
-            it.stage = match (stage, &it.kind) {
-                (OperationStage::Preparing, OperationKind::Restore { .. }) => OperationStage::Ready,
-                (OperationStage::Ready, _) => OperationStage::Accepted,
-                (
-                    OperationStage::Preparing
-                    | OperationStage::Accepted
-                    | OperationStage::StopPrimary,
-                    _,
-                ) => OperationStage::StopPrimary,
-                (OperationStage::AwaitingQuorum | OperationStage::Open, _) => OperationStage::Open,
-            };
-            it.report += &report;
+        (EraChange::StageDone(stage, report), Some(operation)) if operation.stage == stage => {
+            operation.stage = stage_after(stage, &operation.kind);
+            operation.report += &report;
         }
-        (EraChange::AllowAlone, Some(it)) => it.is_alone = true,
-        (EraChange::PrimaryStopped { epoch, system }, Some(it))
-            if epoch == cluster.epoch && it.stage == OperationStage::StopPrimary =>
+        (EraChange::AllowAlone, Some(operation)) => operation.is_alone = true,
+        (EraChange::PrimaryStopped { epoch, system }, Some(operation))
+            if epoch == cluster.epoch && operation.stage == OperationStage::StopPrimary =>
         {
-            // A primary that has gone on alone has the only files to which an undo could return.
-            if matches!(it.kind, OperationKind::Upgrade { links: true, .. })
+            // `pg_upgrade --link` destroys the primary's old database, so an undo needs a standby
+            // that has all commits.
+            if matches!(operation.kind, OperationKind::Upgrade { links: true, .. })
                 && cluster.rule.standbys == 0
             {
                 let why = "no standby has all commits any more; try again".to_owned();
                 (eras.operation, eras.failure) = (None, Some(why));
                 return Ok(());
             }
-            refound(cluster, system);
+            switch_database(cluster, system);
         }
-        (EraChange::Cancel(why), Some(it)) if it.stage < OperationStage::AwaitingQuorum => {
+        (EraChange::Cancel(why), Some(operation))
+            if operation.stage < OperationStage::AwaitingQuorum =>
+        {
             eras.give_up(why)
         }
-        // The appointment after a failure can overtake the reason.
+        // A failover can end the operation before the real reason of the failure arrives.
         (EraChange::Cancel(why), None)
             if eras.failure == Some(Refusal::PrimaryChanged.to_string()) =>
         {
             eras.failure = Some(why);
         }
-        (EraChange::GiveUpWaiting(server, why), Some(it))
-            if it.stage == OperationStage::AwaitingQuorum =>
+        (EraChange::GiveUpWaiting(server, why), Some(operation))
+            if operation.stage == OperationStage::AwaitingQuorum =>
         {
-            it.objectors.insert(server);
-            let are_enough =
-                |former: &FormerEra| is_enough(&former.rule, |id| it.objectors.contains(id));
-            if server == it.server || eras.former.as_ref().is_some_and(are_enough) {
+            operation.objectors.insert(server);
+            let are_enough = |former: &FormerEra| {
+                can_block_commits(&former.rule, |id| operation.objectors.contains(id))
+            };
+            if server == operation.server || eras.former.as_ref().is_some_and(are_enough) {
                 let why = format!("{why}; the cluster returns to its former database");
-                go_back(cluster);
+                return_to_former_era(cluster);
                 cluster.eras.give_up(why);
             }
         }
@@ -79,10 +83,24 @@ pub(crate) fn step(cluster: &mut Cluster, known: Era, step: EraChange) -> Result
     }
     // An undo can be taken back only while it runs.
     let eras = &mut *cluster.eras;
-    eras.former.take_if(|it| eras.operation.is_none() && it.era.number > eras.current.number);
+    eras.former
+        .take_if(|former| eras.operation.is_none() && former.era.number > eras.current.number);
     Ok(())
 }
 
+/// The stage that follows when the work of `done` is finished. Only a restore waits for the
+/// operator to accept it, and only the switch of the database ends `StopPrimary`.
+fn stage_after(done: OperationStage, kind: &OperationKind) -> OperationStage {
+    use OperationStage::{Accepted, AwaitingQuorum, Open, Preparing, Ready, StopPrimary};
+    match (done, kind) {
+        (Preparing, OperationKind::Restore { .. }) => Ready,
+        (Ready, _) => Accepted,
+        (Preparing | Accepted | StopPrimary, _) => StopPrimary,
+        (AwaitingQuorum | Open, _) => Open,
+    }
+}
+
+/// Starts an operation. Only an undo may replace one that is running.
 fn begin(cluster: &mut Cluster, mut new: Operation) -> Result<(), Refusal> {
     match (&new.kind, cluster.eras.stage()) {
         (OperationKind::Upgrade { .. }, _) if new.server != cluster.primary => {
@@ -90,7 +108,8 @@ fn begin(cluster: &mut Cluster, mut new: Operation) -> Result<(), Refusal> {
         }
         (OperationKind::Undo(_), _) if cluster.eras.former.is_none() => return Err(Refusal::Busy),
         (OperationKind::Undo(_), Some(OperationStage::AwaitingQuorum)) => {
-            go_back(cluster);
+            // The new database has taken no commit, so the undo need not wait for its primary.
+            return_to_former_era(cluster);
             new.stage = OperationStage::Open;
         }
         (
@@ -105,80 +124,87 @@ fn begin(cluster: &mut Cluster, mut new: Operation) -> Result<(), Refusal> {
 }
 
 /// Whether a primary can get no commit acknowledged without these voters.
-fn is_enough(rule: &QuorumRule, is_one: impl Fn(&ServerId) -> bool) -> bool {
-    rule.voters.iter().filter(|id| is_one(id)).count() >= rule.voters.len() - rule.standbys
+fn can_block_commits(rule: &QuorumRule, is_included: impl Fn(&ServerId) -> bool) -> bool {
+    rule.voters.iter().filter(|id| is_included(id)).count() >= rule.voters.len() - rule.standbys
 }
 
-/// What follows from the rule and from the statements.
+/// Runs after each command. Opens a new database that has got a standby, and switches the database
+/// without waiting for a primary that is gone, if the operation may lose commits.
 pub(crate) fn advance(cluster: &mut Cluster) {
     let has_left = |id: &ServerId| cluster.leave_report(*id).is_some();
+    // With `deposing`, the operator vouches that the primary does not run.
     let has_no_primary = cluster.discards.deposing == cluster.eras.last_operation
         || has_left(&cluster.primary)
-        || is_enough(&cluster.rule, has_left);
-    let Some(it) = &mut cluster.eras.operation else { return };
-    match (it.stage, &it.kind) {
+        || can_block_commits(&cluster.rule, has_left);
+    let Some(operation) = &mut cluster.eras.operation else { return };
+    match (operation.stage, &operation.kind) {
         (OperationStage::AwaitingQuorum, _) if cluster.rule.standbys > 0 => {
-            it.stage = OperationStage::Open
+            operation.stage = OperationStage::Open
         }
         (OperationStage::StopPrimary, OperationKind::Undo(UndoLoss::Primary)) => {
-            refound(cluster, cluster.system_id)
+            switch_database(cluster, cluster.system_id)
         }
         (
             OperationStage::StopPrimary,
             OperationKind::Restore { .. } | OperationKind::Undo(UndoLoss::Commits),
         ) if has_no_primary => {
-            refound(cluster, cluster.system_id);
+            switch_database(cluster, cluster.system_id);
         }
         _ => {}
     }
 }
 
-/// The new database of an upgrade would lack the commits of the next epoch.
+/// Cancels an upgrade when a primary is appointed before the switch, because the upgraded database
+/// would lack that primary's commits.
 pub(crate) fn on_appointment(cluster: &mut Cluster) {
-    let is_void = |it: &mut Operation| {
-        matches!(it.kind, OperationKind::Upgrade { .. })
-            && it.stage < OperationStage::AwaitingQuorum
+    let is_void = |operation: &mut Operation| {
+        matches!(operation.kind, OperationKind::Upgrade { .. })
+            && operation.stage < OperationStage::AwaitingQuorum
     };
     if cluster.eras.operation.take_if(is_void).is_some() {
         cluster.eras.failure = Some(Refusal::PrimaryChanged.to_string());
     }
 }
 
-fn refound(cluster: &mut Cluster, new_system: u64) {
-    discards::note_ending(cluster);
+/// Ends the current era, and continues with the operation's database, or with the former one for an
+/// undo. `new_system` is the system identifier of a new database.
+fn switch_database(cluster: &mut Cluster, new_system: u64) {
+    discards::record_era_end(cluster);
+    // An unsettled database has lost commits, and must still disable its subscriptions.
     let is_unsettled = cluster.is_unsettled();
     let Cluster { eras, discards, system_id: system, primary, rule, .. } = cluster;
-    let Some(it) = &mut eras.operation else { return };
+    let Some(operation) = &mut eras.operation else { return };
 
-    let (era, is_linked) =
-        (eras.current.clone(), matches!(it.kind, OperationKind::Upgrade { links: true, .. }));
-    let left = FormerEra { era, system: *system, primary: *primary, rule: rule.clone(), is_linked };
-    if let OperationKind::Undo(loss) = it.kind {
-        it.stage = OperationStage::Open;
-        go_back(cluster);
-        // A reader of a slot has got positions that are used again, also without a commit of a
-        // client.
+    let era = eras.current.clone();
+    let is_linked = matches!(operation.kind, OperationKind::Upgrade { links: true, .. });
+    let ended =
+        FormerEra { era, system: *system, primary: *primary, rule: rule.clone(), is_linked };
+    if let OperationKind::Undo(loss) = operation.kind {
+        operation.stage = OperationStage::Open;
+        return_to_former_era(cluster);
+        // The logical slots must be dropped even if no commit is lost, because their readers have
+        // seen LSNs that are now used again.
         cluster.discards.timeline = cluster.timeline;
         if loss != UndoLoss::None {
-            discards::note_loss(cluster);
+            discards::record_lost_commits(cluster);
         }
-        // The former database may not start.
-        cluster.eras.former = Some(left);
+        // The former database may fail to start, so the undo itself can be undone.
+        cluster.eras.former = Some(ended);
         return;
     }
     // A restored database has no slots, and those of the kept one are right if it returns unused.
-    if is_unsettled || matches!(it.kind, OperationKind::Restore { .. }) {
-        discards.unsettled.insert(it.era.number);
+    if is_unsettled || matches!(operation.kind, OperationKind::Restore { .. }) {
+        discards.unsettled.insert(operation.era.number);
     }
-    let founder = it.server;
-    (eras.current, eras.former) = (it.era.clone(), Some(left));
-    it.stage = OperationStage::AwaitingQuorum;
+    let founder = operation.server;
+    (eras.current, eras.former) = (operation.era.clone(), Some(ended));
+    operation.stage = OperationStage::AwaitingQuorum;
     // The others have no data yet. As voters, they would be needed to appoint the founder.
     begin_epoch(cluster, new_system, founder, QuorumRule::majority([founder].into()));
 }
 
 /// Each server takes its former database again, so the former rule finds all its commits.
-fn go_back(cluster: &mut Cluster) {
+fn return_to_former_era(cluster: &mut Cluster) {
     let Some(FormerEra { era, system, primary, rule, .. }) = cluster.eras.former.take() else {
         return;
     };
@@ -187,9 +213,10 @@ fn go_back(cluster: &mut Cluster) {
     begin_epoch(cluster, system, primary, rule);
 }
 
-/// All tickets become void. No run has the number 0, so an appointment must follow.
+/// Voids all statements of the servers. It names the run (the start of PostgreSQL) 0, which no
+/// server has, so nobody is promoted before an ordinary appointment.
 fn begin_epoch(cluster: &mut Cluster, system: u64, primary: ServerId, rule: QuorumRule) {
-    moves::follow_database(cluster, primary, &rule);
+    moves::on_database_switch(cluster, primary, &rule);
     (cluster.system_id, cluster.rule) = (system, rule);
     cluster.begin_epoch(primary, 0);
 }

@@ -1,5 +1,7 @@
-//! The state of restores and major upgrades. Each gives the cluster another database, and so begins
-//! an *era*. A server has the database of one era in its data directory, and others beside it.
+//! The failover state machine's state and commands for *operations*: restores, major upgrades, and
+//! the undoing of one. Each gives the cluster another database, and the time in which the cluster
+//! uses one database is an *era*. A server has the database of one era in its data directory, and
+//! keeps others beside it. One operation runs at a time, and passes the [`OperationStage`]s.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +13,11 @@ use crate::{QuorumRule, ServerId};
 /// One database of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EraInfo {
-    /// That of the operation which has made it; 0 for the first database.
+    /// The number of the operation that has made this database; 0 for the first database.
     pub number: Era,
     /// The major version of PostgreSQL.
     pub major: u32,
-    /// Where its programs are, for a server that knows none of this version.
+    /// The folder of PostgreSQL's programs, for a server that knows none for this major version.
     pub bindir: String,
 }
 
@@ -35,7 +37,7 @@ pub enum RecoveryTarget {
 pub enum OperationKind {
     /// Recovers a backup.
     Restore {
-        /// How far.
+        /// Where the recovery stops.
         target: RecoveryTarget,
         /// The folder of the backups, unless pgBackRest has them.
         from: Option<String>,
@@ -59,7 +61,8 @@ pub enum UndoLoss {
     None,
     /// The commits of the present era.
     Commits,
-    /// The same, and the operator vouches that the primary does not run.
+    /// The commits of the present era. The undo does not wait for the primary, because the operator
+    /// vouches that it does not run.
     Primary,
 }
 
@@ -67,19 +70,19 @@ pub enum UndoLoss {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationStage {
-    /// Its server makes the new database beside the running one.
+    /// [`Operation::server`] makes the new database beside the running one.
     Preparing,
     /// The operator can look at the restored database.
     Ready,
-    /// Its server stops the restored database.
+    /// The operator has accepted the restored database, and its server stops it.
     Accepted,
-    /// The primary must stop.
+    /// The primary of the old database must stop.
     #[serde(rename = "due")]
     StopPrimary,
-    /// The new era has begun, and its primary takes no commits yet.
+    /// The new era has begun. Its primary takes no commits yet, and waits for a standby.
     #[serde(rename = "closed")]
     AwaitingQuorum,
-    /// It may take commits, and does the last work.
+    /// The new primary may take commits, and finishes the operation.
     Open,
 }
 
@@ -92,17 +95,17 @@ pub struct Operation {
     pub kind: OperationKind,
     /// The server that makes the database, and is its first primary.
     pub server: ServerId,
-    /// Whether this primary takes commits before a standby has its copy.
+    /// Whether the new primary may take commits before a standby has a base backup of it.
     pub is_alone: bool,
     /// How far it has come.
     pub stage: OperationStage,
     /// For the operator: what the restored database contains.
     pub report: String,
-    /// The servers that have given up waiting for the closed primary.
+    /// The servers that have given up waiting in [`OperationStage::AwaitingQuorum`].
     pub objectors: BTreeSet<ServerId>,
 }
 
-/// The era before the present one, with what an appointment in it needs.
+/// The era before the present one, with all that is needed to choose a primary in it again.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FormerEra {
     /// Its database.
@@ -113,7 +116,7 @@ pub struct FormerEra {
     pub primary: ServerId,
     /// The rule that all its commits satisfy.
     pub rule: QuorumRule,
-    /// Whether the files of that primary have become those of the new database.
+    /// Whether `pg_upgrade --link` has reused that primary's files, so that it cannot start them.
     pub is_linked: bool,
 }
 
@@ -139,15 +142,16 @@ pub struct Eras {
 impl Eras {
     /// The stage of the operation that runs.
     pub fn stage(&self) -> Option<OperationStage> {
-        self.operation.as_ref().map(|it| it.stage)
+        self.operation.as_ref().map(|operation| operation.stage)
     }
 
     /// Ends the operation for this reason. Only an operator deletes a database that was accepted.
     pub(crate) fn give_up(&mut self, why: String) {
-        let Some(it) = self.operation.take() else { return };
-        let is_accepted =
-            matches!(it.kind, OperationKind::Restore { .. }) && it.stage > OperationStage::Ready;
-        self.kept.extend((is_accepted && it.era != self.current).then_some(it.era.number));
+        let Some(operation) = self.operation.take() else { return };
+        let is_accepted = matches!(operation.kind, OperationKind::Restore { .. })
+            && operation.stage > OperationStage::Ready;
+        self.kept
+            .extend((is_accepted && operation.era != self.current).then_some(operation.era.number));
         self.failure = Some(why);
     }
 
@@ -182,19 +186,20 @@ pub enum EraChange {
     /// Sets [`Operation::is_alone`].
     #[serde(rename = "alone")]
     AllowAlone,
-    /// From the primary: it has stopped for good in its epoch. The cluster is founded again.
+    /// From the primary: it has stopped for good, so the cluster switches to the other database.
     #[serde(rename = "seal")]
     PrimaryStopped {
-        /// That epoch.
+        /// The epoch (the term of office) of that primary. A failover makes the command void.
         epoch: Epoch,
         /// The system identifier of the new database.
         system: u64,
     },
     /// Ends an operation that has changed nothing, for this reason.
     Cancel(String),
-    /// A server gives up waiting for the closed primary, for this reason.
+    /// A server gives up waiting for the new primary to take commits, for this reason. If that
+    /// primary or enough voters do so, the cluster returns to the former era.
     #[serde(rename = "object")]
     GiveUpWaiting(ServerId, String),
-    /// Gives up all other databases.
+    /// Lets the servers delete the databases of all other eras. No undo is possible afterwards.
     Finish,
 }

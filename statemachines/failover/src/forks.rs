@@ -1,4 +1,6 @@
-//! Where each timeline has left its parent. The servers check their history files against this.
+//! Records in the failover state machine where each timeline has forked from its parent. A timeline
+//! history file has no checksum, so the servers report what their files say, and repair them from
+//! the forks that are known here.
 
 use pgraft_sdk::typed::Table;
 use serde::{Deserialize, Serialize};
@@ -9,13 +11,14 @@ use crate::numbers::{Era, Timeline};
 /// The most forks in one command, and in one answer.
 pub const FORKS_MAX: usize = 100;
 
-/// By era and timeline. The backup of a restore can have other timelines with the same numbers.
+/// The key includes the era (the database, which each restore or upgrade replaces), because a
+/// restored backup can have other timelines with the same numbers.
 const FORKS: Table<(Era, Timeline), Fork> = Table::new(7);
 
 /// What the cluster knows about the beginning of one timeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fork {
-    /// No two of these servers agree.
+    /// These servers have each reported an end of the parent, and no two of them agree.
     Claimed(Vec<(ServerId, Position)>),
     /// The parent ends here. This never changes.
     Known(Position),
@@ -28,8 +31,8 @@ impl Default for Fork {
 }
 
 impl Fork {
-    /// Adds the word of a server. That is enough if the server has just begun the timeline, or if
-    /// it is the only voter. Otherwise a second server must say the same.
+    /// Adds a server's claim that the parent of `timeline` ends at `end`. One claim is enough from
+    /// the primary that has begun the timeline or is the only voter. Otherwise two must agree.
     pub fn claim(
         &mut self,
         cluster: &Cluster,
@@ -60,7 +63,8 @@ impl Fork {
     }
 }
 
-pub(crate) fn note(cluster: &Cluster, ForkReport { from, era, forks }: &ForkReport) {
+/// Stores the claims of a report, except those of another era or with impossible timelines.
+pub(crate) fn record(cluster: &Cluster, ForkReport { from, era, forks }: &ForkReport) {
     let is_possible = |(timeline, end): &(Timeline, Position)| {
         *era == cluster.eras.current.number
             && *timeline <= cluster.timeline
@@ -73,6 +77,7 @@ pub(crate) fn note(cluster: &Cluster, ForkReport { from, era, forks }: &ForkRepo
     }
 }
 
+/// Reads [`Fork::history`] from the stored forks of an era.
 pub(crate) fn history(era: Era, timeline: Timeline) -> Vec<Position> {
     Fork::history(timeline, |timeline| FORKS.get((era, timeline)))
 }

@@ -1,4 +1,9 @@
-//! The rows that record the versions of the settings, and the appointments.
+//! The two histories that the failover state machine keeps: the versions of the cluster's settings,
+//! and the *appointments*, which are its choices of a primary. Old rows are deleted.
+//!
+//! Each appointment begins an *epoch*, like a term of Raft. A restore, a major upgrade or an undo
+//! changes the *era* (the cluster's database), and gets a row, too. In a *take-over*, an operator
+//! lets the surviving servers continue without the lost majority.
 
 use pgraft_sdk::typed::Table;
 use serde::{Deserialize, Serialize};
@@ -26,7 +31,7 @@ pub struct SettingsVersion {
     pub author: String,
     /// All its settings.
     pub settings: Settings,
-    /// Why it was taken back.
+    /// Why the version has failed its trial on a server, if it has.
     pub rejection: Option<String>,
 }
 
@@ -59,14 +64,22 @@ impl Appointment {
     }
 }
 
-pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluster) {
+/// Adds the row for a command that has changed the epoch, and deletes the oldest rows.
+pub(crate) fn record_appointment(
+    time_ms: u64,
+    before: &Cluster,
+    command: &Command,
+    after: &Cluster,
+) {
     // A take-over gets its row with its first appointment.
     if after.sites.replaced.is_some() {
         return;
     }
     let Cluster { epoch, primary: id, timeline, .. } = *after;
     let position = match command {
-        Command::State { from, statement: Statement::Leave(it), .. } if *from == id => it.position,
+        Command::State { from, statement: Statement::Leave(left), .. } if *from == id => {
+            left.position
+        }
         _ => before.leave_report(id).map(|left| left.position).unwrap_or_default(),
     };
     let (old, new) = (&before.eras.current, &after.eras.current);
@@ -81,12 +94,12 @@ pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command
         _ => AppointmentReason::Failover,
     };
     let [former, primary] = [before.sites.replaced.unwrap_or(before.primary), id].map(|id| {
-        before.members.get(&id).map_or_else(|| format!("server {id}"), |it| it.name.clone())
+        before.members.get(&id).map_or_else(|| format!("server {id}"), |member| member.name.clone())
     });
     let pause_ms = None;
     let row = Appointment { epoch, time_ms, former, primary, reason, timeline, position, pause_ms };
     APPOINTMENTS.put(epoch, &row);
-    // A restore needs these rows to find the timeline of a time.
+    // Rows that begin an era stay, because a restore needs them to find the timeline of a time.
     let all = Vec::from_iter(APPOINTMENTS.keys(..));
     for old in all.into_iter().rev().skip(APPOINTMENTS_MAX as usize) {
         if APPOINTMENTS.get(old).is_some_and(|row| !row.begins_era()) {
@@ -95,14 +108,19 @@ pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command
     }
 }
 
-/// `plan` is that after the order.
-pub(crate) fn note_order(time_ms: u64, order: SettingsCommand, plan: &SettingsState) {
-    match order {
+/// Stores a proposed version, or how long a failover has paused the commits. The command has
+/// already been applied to `state`.
+pub(crate) fn record_settings_command(
+    time_ms: u64,
+    command: SettingsCommand,
+    state: &SettingsState,
+) {
+    match command {
         SettingsCommand::Propose { settings, author, .. } => {
             VERSIONS
-                .put(plan.newest, &SettingsVersion { time_ms, author, settings, rejection: None });
-            let old = Vec::from_iter(VERSIONS.keys(..=plan.newest.saturating_sub(VERSIONS_MAX)));
-            for number in old.into_iter().filter(|number| *number != plan.accepted) {
+                .put(state.newest, &SettingsVersion { time_ms, author, settings, rejection: None });
+            let old = Vec::from_iter(VERSIONS.keys(..=state.newest.saturating_sub(VERSIONS_MAX)));
+            for number in old.into_iter().filter(|number| *number != state.accepted) {
                 VERSIONS.delete(number);
             }
         }
@@ -115,18 +133,20 @@ pub(crate) fn note_order(time_ms: u64, order: SettingsCommand, plan: &SettingsSt
     }
 }
 
-pub(crate) fn note_end_of_trial(plan: &SettingsState) {
-    if let Some(version) = plan.failure.as_ref().and_then(|_| VERSIONS.get(plan.newest)) {
-        VERSIONS.put(plan.newest, &SettingsVersion { rejection: plan.failure.clone(), ..version });
+/// Stores why the newest version was rejected, if its trial on a server has failed.
+pub(crate) fn record_end_of_trial(state: &SettingsState) {
+    if let Some(version) = state.failure.as_ref().and_then(|_| VERSIONS.get(state.newest)) {
+        VERSIONS
+            .put(state.newest, &SettingsVersion { rejection: state.failure.clone(), ..version });
     }
 }
 
 /// A site that a take-over has replaced can accept other settings under the next numbers. So the
 /// accepted settings get a number beyond these, and its servers see them as new when they return.
-pub(crate) fn skip_versions(time_ms: u64, plan: &mut SettingsState) {
-    let settings = VERSIONS.get(plan.accepted).unwrap_or_default().settings;
-    plan.newest += VERSIONS_MAX / 2;
-    (plan.accepted, plan.failure) = (plan.newest, None);
+pub(crate) fn skip_versions(time_ms: u64, state: &mut SettingsState) {
+    let settings = VERSIONS.get(state.accepted).unwrap_or_default().settings;
+    state.newest += VERSIONS_MAX / 2;
+    (state.accepted, state.failure) = (state.newest, None);
     let author = "a take-over".to_owned();
-    VERSIONS.put(plan.newest, &SettingsVersion { time_ms, author, settings, rejection: None });
+    VERSIONS.put(state.newest, &SettingsVersion { time_ms, author, settings, rejection: None });
 }

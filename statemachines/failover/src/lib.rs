@@ -1,6 +1,10 @@
 //! The state machine that decides which PostgreSQL server is the primary. It has no timer and no
 //! effects. The crate `pgraft-supervisor` is the other half of the protocol, and explains it.
 //!
+//! Raft applies each command on every node. This file loads the state, calls [`decide()`], updates
+//! the settings and the histories, and stores the result. An *appointment* is the choice of a
+//! primary, and begins an *epoch*. An *era* is the use of one database, until a restore or upgrade.
+//!
 //! | module | content |
 //! |---|---|
 //! | `api` | commands, and the state that a query returns |
@@ -52,8 +56,9 @@ pub use sites::{
     Generation, PLACE_BYTES_MAX, Place, SiteChange, SiteMove, Sites, TAKE_OVER_GAP, TakeOver,
 };
 
+// The numbers identify the stored items. The tables of `history` and `forks` have 3, 4 and 7.
 const CLUSTER: Item<Cluster> = Item::new(1);
-const PLAN: Item<SettingsState> = Item::new(2);
+const SETTINGS: Item<SettingsState> = Item::new(2);
 const ERAS: Item<Box<Eras>> = Item::new(5);
 const SITES: Item<Box<Sites>> = Item::new(6);
 const DISCARDS: Item<Box<Discards>> = Item::new(8);
@@ -86,55 +91,60 @@ impl Machine for Failover {
     type Error = Refusal;
 
     fn apply(ctx: &Context, from: &Caller, command: Command) -> Result<Epoch, Refusal> {
-        // The module decides this, because it is the same on nodes of all versions.
+        // This check is in the WASM module, so that nodes of all releases decide alike.
         if from.principal.starts_with("sys:machine/") {
             return Err(Refusal::FromMachine);
         }
-        let (eras, sites) = (ERAS.get().unwrap_or_default(), SITES.get().unwrap_or_default());
+        let eras = ERAS.get().unwrap_or_default();
+        let sites = SITES.get().unwrap_or_default();
         let discards = DISCARDS.get().unwrap_or_default();
         let before = CLUSTER.get().map(|it| Cluster { eras, sites, discards, ..it });
-        let mut plan = PLAN.get().unwrap_or_default();
-        let (cluster, was_trying) = (decide(before.clone(), command.clone())?, plan.is_trying());
+        let mut settings = SETTINGS.get().unwrap_or_default();
+        let cluster = decide(before.clone(), command.clone())?;
+        let was_trying = settings.is_trying();
         let has_taken_over = before
             .as_ref()
             .is_some_and(|it| it.sites.generation.rank() != cluster.sites.generation.rank());
         if let Some(before) = before.filter(|before| before.epoch != cluster.epoch) {
-            history::note_appointment(ctx.time_ms, &before, &command, &cluster);
-            plan.on_appointment(before.primary, cluster.primary);
+            history::record_appointment(ctx.time_ms, &before, &command, &cluster);
+            settings.on_appointment(before.primary, cluster.primary);
         }
-        if let Command::Forks(claim) = &command {
-            forks::note(&cluster, claim);
+        if let Command::Forks(report) = &command {
+            forks::record(&cluster, report);
         }
-        if let Command::Order(order) = command {
-            plan.apply(&order)?;
-            history::note_order(ctx.time_ms, order, &plan);
+        if let Command::Order(command) = command {
+            settings.apply(&command)?;
+            history::record_settings_command(ctx.time_ms, command, &settings);
         }
-        if was_trying && !plan.is_trying() {
-            history::note_end_of_trial(&plan);
+        if was_trying && !settings.is_trying() {
+            history::record_end_of_trial(&settings);
         }
         if has_taken_over {
-            history::skip_versions(ctx.time_ms, &mut plan);
+            history::skip_versions(ctx.time_ms, &mut settings);
         }
         CLUSTER.put(&cluster);
         ERAS.put(&cluster.eras);
         SITES.put(&cluster.sites);
         DISCARDS.put(&cluster.discards);
-        PLAN.put(&plan);
+        SETTINGS.put(&settings);
         Ok(cluster.epoch)
     }
 
     fn query(_ctx: &Context, query: Query) -> Result<QueryAnswer, Refusal> {
         Ok(match query {
             Query::Cluster => QueryAnswer::Cluster(CLUSTER.get()),
-            Query::State => QueryAnswer::State(CLUSTER.get(), PLAN.get().unwrap_or_default()),
+            Query::State => QueryAnswer::State(CLUSTER.get(), SETTINGS.get().unwrap_or_default()),
             Query::All => {
-                let (plan, eras) = (PLAN.get().unwrap_or_default(), ERAS.get().unwrap_or_default());
-                QueryAnswer::All(CLUSTER.get(), plan, eras, SITES.get().unwrap_or_default())
+                let settings = SETTINGS.get().unwrap_or_default();
+                let eras = ERAS.get().unwrap_or_default();
+                QueryAnswer::All(CLUSTER.get(), settings, eras, SITES.get().unwrap_or_default())
             }
             Query::Whole => {
-                let (plan, eras) = (PLAN.get().unwrap_or_default(), ERAS.get().unwrap_or_default());
-                let (sites, discards) = (SITES.get().unwrap_or_default(), DISCARDS.get());
-                QueryAnswer::Whole(CLUSTER.get(), plan, eras, sites, discards.unwrap_or_default())
+                let settings = SETTINGS.get().unwrap_or_default();
+                let eras = ERAS.get().unwrap_or_default();
+                let sites = SITES.get().unwrap_or_default();
+                let discards = DISCARDS.get().unwrap_or_default();
+                QueryAnswer::Whole(CLUSTER.get(), settings, eras, sites, discards)
             }
             Query::Version(number) => QueryAnswer::Version(history::VERSIONS.get(number)),
             Query::Forks(era, timeline) => QueryAnswer::Forks(forks::history(era, timeline)),

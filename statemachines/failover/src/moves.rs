@@ -1,5 +1,9 @@
-//! Carries out the changes of the [`Sites`](crate::Sites). A planned move only changes the wanted
-//! voters and asks for a switchover, so it is as safe as these two. A take-over can lose commits.
+//! The failover state machine's transitions that bring the primary to another site.
+//!
+//! A *planned move* makes one server there a voter, asks for a switchover to it, and then makes the
+//! old site's voters *copies* (asynchronous standbys). It sets only the *wanted* voters, which the
+//! primary puts into its quorum rule when that is safe, so a move loses nothing. In a *take-over*,
+//! the surviving servers continue without the others. It replaces the rule, and can lose commits.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +13,8 @@ use crate::numbers::Timeline;
 use crate::refusal::Refusal;
 use crate::sites::{Generation, PLACE_BYTES_MAX, Place, SiteChange, SiteMove, TAKE_OVER_GAP};
 
-pub(crate) fn change(cluster: &mut Cluster, change: SiteChange) -> Result<(), Refusal> {
+/// Applies a command that changes the [`Sites`](crate::Sites).
+pub(crate) fn apply(cluster: &mut Cluster, change: SiteChange) -> Result<(), Refusal> {
     match change {
         SiteChange::Place(id, place) if place == Place::default() => {
             cluster.sites.places.remove(&id);
@@ -34,6 +39,7 @@ pub(crate) fn change(cluster: &mut Cluster, change: SiteChange) -> Result<(), Re
             return Err(Refusal::PrimaryChanged);
         }
         SiteChange::Move { successor, voters, .. } => begin_move(cluster, successor, voters)?,
+        // The generation lists all take-overs, so this one is repeated or outdated.
         SiteChange::TakeOver { generation, .. }
             if generation.rank() <= cluster.sites.generation.rank() => {}
         SiteChange::TakeOver { generation, furthest, present, voters } => {
@@ -49,12 +55,14 @@ pub(crate) fn change(cluster: &mut Cluster, change: SiteChange) -> Result<(), Re
     Ok(())
 }
 
+/// Adds `successor` to the wanted voters, and asks for a switchover to it. `voters` are the voters
+/// after the move.
 fn begin_move(
     cluster: &mut Cluster,
     successor: ServerId,
     voters: BTreeSet<ServerId>,
 ) -> Result<(), Refusal> {
-    make_way(cluster)?;
+    allow_role_change(cluster)?;
     if cluster.successor.is_some() || cluster.eras.operation.is_some() {
         return Err(Refusal::Busy);
     } else if !voters.contains(&successor) || voters.contains(&cluster.primary) {
@@ -62,16 +70,16 @@ fn begin_move(
     }
     let former = &cluster.wanted_voters | &BTreeSet::from([cluster.primary]);
     let meanwhile = &former | &BTreeSet::from([successor]);
-    check_able(cluster, &voters)?;
-    check_able(cluster, &meanwhile)?;
-    note_lasting_copies(cluster);
-    want(cluster, &meanwhile);
+    check_can_vote(cluster, &voters)?;
+    check_can_vote(cluster, &meanwhile)?;
+    record_lasting_copies(cluster);
+    set_wanted_voters(cluster, &meanwhile);
     cluster.successor = Some(successor);
     cluster.sites.moving = Some(SiteMove { successor, voters, former });
     Ok(())
 }
 
-fn check_able(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Result<(), Refusal> {
+fn check_can_vote(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Result<(), Refusal> {
     match voters.iter().find(|id| cluster.sites.delays.contains_key(id)) {
         Some(id) => Err(Refusal::IsDelayed(*id)),
         None if voters.len() > VOTERS_MAX => Err(Refusal::TooManyVoters(voters.len())),
@@ -79,22 +87,22 @@ fn check_able(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Result<(), Refu
     }
 }
 
-/// Called before the primary leaves its site.
-fn note_lasting_copies(cluster: &mut Cluster) {
+/// Before the primary leaves its site, records the copies there. They stay copies if it returns.
+fn record_lasting_copies(cluster: &mut Cluster) {
     let home = cluster.servers_at(cluster.site_of(cluster.primary));
     let lasting = &mut cluster.sites.lasting_copies;
     *lasting = &(&*lasting - &home) | &(&home & &cluster.copies);
 }
 
 /// Makes these servers the wanted voters, and the other wanted voters copies.
-fn want(cluster: &mut Cluster, voters: &BTreeSet<ServerId>) {
+fn set_wanted_voters(cluster: &mut Cluster, voters: &BTreeSet<ServerId>) {
     cluster.copies = &(&cluster.copies | &cluster.wanted_voters) - voters;
     cluster.wanted_voters.clone_from(voters);
 }
 
 /// Called before another change of the roles. After its switchover, a move can wait for a long time
 /// for servers that are down, so the operator's change then ends it.
-pub(crate) fn make_way(cluster: &mut Cluster) -> Result<(), Refusal> {
+pub(crate) fn allow_role_change(cluster: &mut Cluster) -> Result<(), Refusal> {
     cluster.sites.given_up = None;
     if awaits_switchover(cluster) {
         return Err(Refusal::Busy);
@@ -103,55 +111,70 @@ pub(crate) fn make_way(cluster: &mut Cluster) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Another database begins with this primary and this rule. If the cluster has moved since it last
-/// had that database, each commit would otherwise cross the line.
-pub(crate) fn follow_database(cluster: &mut Cluster, primary: ServerId, rule: &QuorumRule) {
-    if let Some(it) = cluster.sites.moving.take().filter(|it| !it.voters.contains(&cluster.primary))
-    {
-        want(cluster, &it.former);
+/// Forgets any move. One that has not had its switchover gives the former voters their role back.
+fn cancel_move(cluster: &mut Cluster) {
+    let is_before_switchover = |site_move: &SiteMove| !site_move.voters.contains(&cluster.primary);
+    if let Some(site_move) = cluster.sites.moving.take().filter(is_before_switchover) {
+        set_wanted_voters(cluster, &site_move.former);
     }
     cluster.sites.given_up = None;
-    let first = rule.voters.iter().copied().find(|id| cluster.members.contains_key(id));
-    let site = cluster.site_of(
-        Some(primary).filter(|id| cluster.members.contains_key(id)).or(first).unwrap_or(primary),
-    );
+}
+
+/// A restore, an upgrade or an undo switches to a database with this primary and this rule. If no
+/// wanted voter is at its site, the voters move there, or each commit would wait for another site.
+pub(crate) fn on_database_switch(cluster: &mut Cluster, primary: ServerId, rule: &QuorumRule) {
+    cancel_move(cluster);
+    let is_member = |id: &ServerId| cluster.members.contains_key(id);
+    let first_voter = rule.voters.iter().copied().find(is_member);
+    let site = cluster.site_of(Some(primary).filter(is_member).or(first_voter).unwrap_or(primary));
     let voters = BTreeSet::from_iter(cluster.voters_at(site).into_iter().take(VOTERS_MAX));
     let has_moved =
         !site.is_empty() && cluster.wanted_voters.is_disjoint(&cluster.servers_at(site));
     if has_moved && !voters.is_empty() && !cluster.sites.delays.contains_key(&primary) {
-        note_lasting_copies(cluster);
-        want(cluster, &voters);
+        record_lasting_copies(cluster);
+        set_wanted_voters(cluster, &voters);
     }
 }
 
+/// Whether a move runs, and the primary is still at the old site.
 pub(crate) fn awaits_switchover(cluster: &Cluster) -> bool {
-    cluster.sites.moving.as_ref().is_some_and(|it| !it.voters.contains(&cluster.primary))
+    cluster
+        .sites
+        .moving
+        .as_ref()
+        .is_some_and(|site_move| !site_move.voters.contains(&cluster.primary))
 }
 
-/// The wanted voters are always those at the site of the primary. So whichever site is left with a
-/// quorum when the line fails, the move ends there.
+/// Runs after each command, and continues, ends or gives up the move. The wanted voters follow the
+/// primary's site. So if the link between the sites fails, the move ends at the one with a quorum.
 pub(crate) fn advance(cluster: &mut Cluster) {
-    let has_arrived = |it: &mut SiteMove| (&it.voters - &it.former).contains(&cluster.primary);
-    if let Some(it) = cluster.sites.given_up.take_if(has_arrived) {
-        cluster.sites.moving = Some(SiteMove { former: cluster.wanted_voters.clone(), ..it });
+    // A move that was given up goes on if a failover has chosen a server at the new site.
+    let has_arrived = |site_move: &mut SiteMove| {
+        (&site_move.voters - &site_move.former).contains(&cluster.primary)
+    };
+    if let Some(site_move) = cluster.sites.given_up.take_if(has_arrived) {
+        cluster.sites.moving =
+            Some(SiteMove { former: cluster.wanted_voters.clone(), ..site_move });
     }
-    let Some(it) = cluster.sites.moving.take() else { return };
-    let is_running = if it.voters.contains(&cluster.primary) {
-        if !cluster.wanted_voters.is_disjoint(&(&it.former - &it.voters)) {
-            want(cluster, &it.voters);
+    let Some(site_move) = cluster.sites.moving.take() else { return };
+    let is_running = if site_move.voters.contains(&cluster.primary) {
+        if !cluster.wanted_voters.is_disjoint(&(&site_move.former - &site_move.voters)) {
+            set_wanted_voters(cluster, &site_move.voters);
         }
         !cluster.rule.voters.is_subset(&cluster.wanted_voters)
     } else {
-        let is_asked = cluster.successor == Some(it.successor);
+        let is_asked = cluster.successor == Some(site_move.successor);
         if !is_asked {
-            want(cluster, &it.former);
-            cluster.sites.given_up = Some(it.clone());
+            set_wanted_voters(cluster, &site_move.former);
+            cluster.sites.given_up = Some(site_move.clone());
         }
         is_asked
     };
-    cluster.sites.moving = is_running.then_some(it);
+    cluster.sites.moving = is_running.then_some(site_move);
 }
 
+/// Installs the survivors' rule, and skips the timelines that the replaced site may still use.
+/// `furthest` is the survivor with the most WAL.
 fn take_over(
     cluster: &mut Cluster,
     generation: Generation,
@@ -159,38 +182,38 @@ fn take_over(
     rule: QuorumRule,
     voters: &BTreeSet<ServerId>,
 ) -> Result<(), Refusal> {
-    check_able(cluster, voters)?;
-    let timeline = generation.take_overs.last().map_or(Timeline(0), |it| it.timeline);
+    check_can_vote(cluster, voters)?;
+    let timeline = generation.take_overs.last().map_or(Timeline(0), |last| last.timeline);
     if !rule.is_valid_for(furthest) || !rule.voters.is_subset(voters) {
         return Err(Refusal::Rule(furthest));
     } else if timeline > FIRST_TIMELINE_MAX {
         return Err(Refusal::Timeline { timeline, max: FIRST_TIMELINE_MAX });
     }
-    if let Some(it) = cluster.sites.moving.take().filter(|it| !it.voters.contains(&cluster.primary))
-    {
-        want(cluster, &it.former);
-    }
-    cluster.sites.given_up = None;
-    note_lasting_copies(cluster);
-    want(cluster, voters);
+    cancel_move(cluster);
+    record_lasting_copies(cluster);
+    set_wanted_voters(cluster, voters);
     // A server that had no role yet would otherwise ask for a vote when it returns.
     cluster.copies.extend(cluster.members.keys().filter(|id| !voters.contains(id)));
     cluster.skip_timelines(timeline.count_since(cluster.timeline).max(TAKE_OVER_GAP));
-    (cluster.sites.generation, cluster.sites.replaced) = (generation, Some(cluster.primary));
-    // An undo would need the former voters.
-    (cluster.rule, cluster.eras.former) = (rule, None);
+    cluster.sites.generation = generation;
+    cluster.sites.replaced = Some(cluster.primary);
+    cluster.rule = rule;
+    // The last restore or upgrade cannot be undone without the former voters.
+    cluster.eras.former = None;
     cluster.eras.give_up("a take-over has ended the operation".to_owned());
+    // No start of PostgreSQL has the number 0, so nobody is promoted before an ordinary failover.
     cluster.begin_epoch(furthest, 0);
-    discards::note_loss(cluster);
+    discards::record_lost_commits(cluster);
     Ok(())
 }
 
+/// Deletes a removed server from the state of the sites.
 pub(crate) fn forget(cluster: &mut Cluster, id: ServerId) {
     let sites = &mut *cluster.sites;
     sites.places.remove(&id);
     sites.delays.remove(&id);
     let moves = sites.moving.iter_mut().chain(&mut sites.given_up);
-    let moving = moves.flat_map(|it| [&mut it.voters, &mut it.former]);
+    let moving = moves.flat_map(|site_move| [&mut site_move.voters, &mut site_move.former]);
     let sets = [&mut sites.joined_as_copies, &mut sites.lasting_copies];
     for set in sets.into_iter().chain([&mut sites.generation.admitted]).chain(moving) {
         set.remove(&id);

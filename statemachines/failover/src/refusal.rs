@@ -1,4 +1,9 @@
-//! Reasons to refuse a command.
+//! Why the failover state machine refuses a command, with the code and the message for its sender.
+//! A refused command changes nothing.
+//!
+//! To *found* a cluster is to bootstrap it. A *statement* is a server's report that it follows the
+//! primary, has *left* it, or obeys a new quorum rule. Each needs a *ticket*, which is valid once,
+//! and only in one *epoch* (the term of one primary). A *copy* is an asynchronous standby.
 
 use std::fmt;
 
@@ -28,7 +33,7 @@ pub enum Refusal {
     },
     /// The command is only possible for a standby.
     IsPrimary(ServerId),
-    /// This server cannot set this rule.
+    /// This server is not the acting primary, or the quorum rule is invalid for it.
     Rule(ServerId),
     /// A server has a timeline that the machine has not given out.
     Timeline {
@@ -47,11 +52,11 @@ pub enum Refusal {
     CannotBeForced(ServerId),
     /// The request was meant for an earlier primary.
     PrimaryChanged,
-    /// The server is the primary, or no voter.
+    /// The target of a switchover is the primary, or no voter.
     Successor(ServerId),
     /// The sender is another state machine.
     FromMachine,
-    /// Another job runs, or has run meanwhile.
+    /// Another restart, change of settings, move, restore or upgrade runs, or has run meanwhile.
     Busy,
     /// The settings have this number of bytes.
     TooLarge(usize),

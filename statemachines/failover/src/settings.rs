@@ -1,5 +1,10 @@
-//! Which version of the settings is valid, and which server may restart. Only one *job* runs at a
-//! time, so two operators cannot take two servers away.
+//! The part of the failover state machine that decides which version of the cluster's PostgreSQL
+//! settings is valid, and which server may restart.
+//!
+//! A proposed version first has a *trial* on one server, the *tester*, and is accepted for all if
+//! it works there. If the tester overrides a changed setting locally, the next one tries, too. A
+//! trial or a restart is a *task*. Only one runs at a time, so two operators cannot stop two
+//! servers.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,48 +15,49 @@ use crate::settings_command::{SETTINGS_BYTES_MAX, SettingsCommand, TaskResult};
 /// A restart, or the trial of the newest version.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SettingsTask {
-    /// The server whose turn it is.
+    /// The server that must now restart, or try the version.
     pub server: ServerId,
     /// All servers that can try the version. Empty for a restart.
     pub testers: Vec<ServerId>,
 }
 
-/// The state of the settings and the jobs. Version 0 has no settings.
+/// The state of the settings and the tasks. Version 0 has no settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SettingsState {
     /// The version for all servers.
     pub accepted: u64,
     /// The last version that was proposed.
     pub newest: u64,
-    /// The number of jobs and appointments so far. It identifies the present job.
+    /// Counts the tasks and the changes of the primary. It identifies the present task.
     #[serde(rename = "jobs")]
     pub task_number: u64,
-    /// The job that runs.
+    /// The task that runs.
     #[serde(rename = "job")]
     pub task: Option<SettingsTask>,
-    /// Why the last finished job has failed.
+    /// Why the last finished task has failed.
     pub failure: Option<String>,
 }
 
 impl SettingsState {
-    /// The version that a server must use.
+    /// The version that a server must use: the newest if the trial has reached this server, and
+    /// otherwise the accepted one.
     pub fn version_for(&self, id: ServerId) -> u64 {
         let Some(SettingsTask { server, testers }) = &self.task else { return self.accepted };
-        let mut so_far = testers.iter().rev().skip_while(|it| *it != server);
-        if so_far.any(|it| *it == id) { self.newest } else { self.accepted }
+        let mut testers_so_far = testers.iter().rev().skip_while(|it| *it != server);
+        if testers_so_far.any(|it| *it == id) { self.newest } else { self.accepted }
     }
 
     /// Whether the newest version is being tried.
     pub fn is_trying(&self) -> bool {
-        self.task.as_ref().is_some_and(|job| !job.testers.is_empty())
+        self.task.as_ref().is_some_and(|task| !task.testers.is_empty())
     }
 
-    /// Carries out an order.
+    /// Applies a command.
     ///
     /// # Errors
-    /// If it is refused. The plan is then unchanged.
-    pub fn apply(&mut self, order: &SettingsCommand) -> Result<(), Refusal> {
-        match order {
+    /// If the command is refused. The state is then unchanged.
+    pub fn apply(&mut self, command: &SettingsCommand) -> Result<(), Refusal> {
+        match command {
             SettingsCommand::Propose { after, settings, testers, .. } => {
                 let bytes = settings.iter().map(|(name, value)| name.len() + value.len()).sum();
                 if bytes > SETTINGS_BYTES_MAX {
@@ -59,10 +65,10 @@ impl SettingsState {
                 } else if testers.len() > SERVERS_MAX {
                     return Err(Refusal::TooManyServers);
                 }
-                let job = testers
+                let task = testers
                     .first()
-                    .map(|it| SettingsTask { server: *it, testers: testers.clone() });
-                self.begin(*after, job)?;
+                    .map(|first| SettingsTask { server: *first, testers: testers.clone() });
+                self.begin(*after, task)?;
                 self.newest += 1;
                 if testers.is_empty() {
                     (self.accepted, self.failure) = (self.newest, None);
@@ -83,29 +89,33 @@ impl SettingsState {
         Ok(())
     }
 
-    /// An appointment ends the job, because its server may now be the primary, or be needed by it.
+    /// Ends the task when a primary is appointed, because the task's server may now be the primary,
+    /// or be needed by it. Only a primary that was to restart and is appointed again has succeeded.
     pub fn on_appointment(&mut self, former: ServerId, primary: ServerId) {
         let is_back =
-            |job: &SettingsTask| job.testers.is_empty() && [former, primary] == [job.server; 2];
+            |task: &SettingsTask| task.testers.is_empty() && [former, primary] == [task.server; 2];
         match self.task.as_ref().is_some_and(is_back) {
             true => self.finish(&TaskResult::Good),
             false => self.finish(&TaskResult::Bad(Refusal::PrimaryChanged.to_string())),
         }
-        // An order on its way has chosen its servers by their former roles.
+        // This voids commands on their way, which have chosen their servers by the former roles.
         self.task_number += 1;
     }
 
-    fn begin(&mut self, after: u64, job: Option<SettingsTask>) -> Result<(), Refusal> {
+    /// Begins a task, unless one runs, or the task number `after` of the sender is outdated.
+    fn begin(&mut self, after: u64, task: Option<SettingsTask>) -> Result<(), Refusal> {
         if self.task.is_some() || after != self.task_number {
             return Err(Refusal::Busy);
         }
-        (self.task_number, self.task) = (after + 1, job);
+        (self.task_number, self.task) = (after + 1, task);
         Ok(())
     }
 
+    /// Ends the task with its server's result, or passes the trial on to the next tester.
     fn finish(&mut self, verdict: &TaskResult) {
         let Some(SettingsTask { server, testers }) = self.task.take() else { return };
-        match (verdict, testers.iter().skip_while(|it| **it != server).nth(1).copied()) {
+        let next_tester = testers.iter().skip_while(|id| **id != server).nth(1).copied();
+        match (verdict, next_tester) {
             (TaskResult::Bad(why), _) => self.failure = Some(why.clone()),
             (TaskResult::Overruled, Some(server)) => {
                 self.task = Some(SettingsTask { server, testers })

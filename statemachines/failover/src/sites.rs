@@ -1,4 +1,9 @@
-//! Where the servers are, and the state of planned moves and take-overs between their sites.
+//! The failover state machine's state and commands for sites, such as regions: where each server
+//! is, and how the primary gets to another site.
+//!
+//! A *planned move* is a switchover that also moves the voters. In a *take-over*, the surviving
+//! servers form a new Raft cluster without the others, which can lose commits. A *copy* is an
+//! asynchronous standby, and a *witness* is a Raft node without PostgreSQL.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,11 +34,11 @@ pub struct SiteMove {
     pub successor: ServerId,
     /// The voters afterwards.
     pub voters: BTreeSet<ServerId>,
-    /// The voters before, and after a failure.
+    /// The voters before the move. They get their role back if it fails.
     pub former: BTreeSet<ServerId>,
 }
 
-/// One take-over: a site has founded a new cluster of nodes without the others.
+/// One take-over: a site has bootstrapped a new Raft cluster without the others.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TakeOver {
     /// Its time in microseconds since 1970, which identifies it.
@@ -48,7 +53,7 @@ pub struct TakeOver {
     pub lsn: Lsn,
 }
 
-/// What tells one cluster of nodes from those that it has replaced.
+/// Tells a Raft cluster from those that it has replaced by take-overs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Generation {
     /// All take-overs, oldest first.
@@ -58,7 +63,8 @@ pub struct Generation {
 }
 
 impl Generation {
-    /// The higher rank replaces the lower one. Of two rival take-overs, the later one wins.
+    /// The number of take-overs, and the time of the last. A generation with a higher rank replaces
+    /// one with a lower rank, so the later of two rival take-overs wins.
     pub fn rank(&self) -> (usize, u64) {
         (self.take_overs.len(), self.take_overs.last().map_or(0, |it| it.id))
     }
@@ -74,7 +80,7 @@ impl Generation {
 pub struct Sites {
     /// The servers and witnesses that have named a site or a zone.
     pub places: BTreeMap<ServerId, Place>,
-    /// The servers that have joined as copies. Their nodes have no vote to keep.
+    /// The servers that have joined as copies. Their nodes need no vote in Raft.
     pub joined_as_copies: BTreeSet<ServerId>,
     /// The servers that were copies when their site had the primary, and stay so when it returns.
     pub lasting_copies: BTreeSet<ServerId>,
@@ -111,9 +117,9 @@ pub enum SiteChange {
         /// See [`SiteMove::voters`].
         voters: BTreeSet<ServerId>,
     },
-    /// The first command in the new cluster of nodes. A repetition has no effect.
+    /// The first command in the new Raft cluster. A repetition has no effect.
     TakeOver {
-        /// With this take-over as its last.
+        /// The new generation, which ends with this take-over.
         generation: Generation,
         /// The server with the most WAL. No server with less is appointed.
         furthest: ServerId,
@@ -153,11 +159,13 @@ impl Cluster {
         self.is_copy(id) && self.is_at_other_site(id)
     }
 
-    /// The servers of a site that become voters when it gets the primary.
+    /// The servers of a site that become voters when it gets the primary. Delayed standbys never
+    /// do, and [`Sites::lasting_copies`] only if the site has no other server.
     pub fn voters_at(&self, site: &str) -> BTreeSet<ServerId> {
         let Sites { delays, lasting_copies, .. } = &*self.sites;
-        let able = self.servers_at(site).into_iter().filter(|id| !delays.contains_key(id));
-        let (last, first): (BTreeSet<_>, _) = able.partition(|id| lasting_copies.contains(id));
-        if first.is_empty() { last } else { first }
+        let undelayed = self.servers_at(site).into_iter().filter(|id| !delays.contains_key(id));
+        let (lasting, others): (BTreeSet<_>, _) =
+            undelayed.partition(|id| lasting_copies.contains(id));
+        if others.is_empty() { lasting } else { others }
     }
 }

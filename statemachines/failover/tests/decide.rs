@@ -1,5 +1,9 @@
-//! Tests which server is appointed, and which commands are refused. The models `failover-*` test
-//! the whole protocol.
+//! Tests which server the failover state machine appoints as the primary, and which commands it
+//! refuses. The models `failover-*` test the whole protocol.
+//!
+//! A server *leaves* a lost primary by stating where its WAL ends. It is *unfit* if it cannot be
+//! promoted, and *blank* if it may have lost commits. A *copy* is an asynchronous standby. A *move*
+//! is a planned change to another site, and a *take-over* is one after a disaster.
 #![allow(clippy::unwrap_used, reason = "a refused command fails the test")]
 
 use pgraft_failover::Fitness::{Blank, Fit, Unfit};
@@ -28,7 +32,7 @@ fn leave(timeline: u32, lsn: u64, fitness: Fitness) -> Statement {
     })
 }
 
-/// The server that is appointed by the last of these statements.
+/// The server that is appointed when these servers have left, each with its timeline and LSN.
 fn appointed(mut cluster: Cluster, leaves: &[(ServerId, u32, u64, Fitness)]) -> Option<ServerId> {
     for (from, timeline, lsn, fitness) in leaves {
         assert_eq!(cluster.epoch, Epoch(1), "appointed before server {from} left");

@@ -1,9 +1,11 @@
-//! Tests the jobs, and the limits of the histories.
+//! Tests the failover state machine's *tasks* (a restart, or the trial of new settings on one
+//! server), and its histories of the settings and of the appointed primaries.
 #![allow(clippy::unwrap_used, reason = "a refused command fails the test")]
 
 use pgraft_failover::*;
 use pgraft_sdk::native::Host;
 
+/// The failover state machine in the SDK's test host.
 struct Machine(Host<Failover>);
 
 impl Machine {
@@ -39,11 +41,13 @@ impl Machine {
         }))
     }
 
+    /// Ends a task, and returns the versions that the servers 1 to 3 must then use.
     fn finish(&mut self, job: u64, server: u64, verdict: TaskResult) -> [u64; 3] {
         self.send(&Command::Order(SettingsCommand::Finish { job, server, verdict })).unwrap();
         [1, 2, 3].map(|id| self.state().1.version_for(id))
     }
 
+    /// Restarts the only voter, so that it is appointed again.
     fn appoint(&mut self) {
         let (cluster, _) = self.state();
         let position = Position { timeline: cluster.timeline, lsn: Lsn(5) };
