@@ -1,12 +1,14 @@
-//! The decisions that make a recovery from the WAL archive reach the primary's timeline.
+//! The decisions that make a recovery from the WAL archive reach the primary's timeline, although
+//! failovers leave files unarchived and skip timelines. The *driver* does the I/O for them.
 //!
 //! With `recovery_target_timeline = latest`, PostgreSQL asks for one history file after the other,
 //! and follows the last one that it gets. So the archive needs a history file for each number up to
-//! the primary's timeline, and none for the next. A skipped number gets a *placeholder*.
+//! the primary's timeline, and none for the next. A skipped number gets a *placeholder*: a history
+//! file that names no parent.
 //!
-//! * [`ArchiveBacklog`]: the files that a primary has inherited, and must still archive
+//! * [`ArchiveBacklog`]: the files that earlier primaries have left unarchived
 //! * [`TimelineSearch`]: the timelines that other servers have begun in the archive
-//! * [`EndSearch`]: the last of its history files or segments
+//! * [`EndSearch`]: the archive's last history file or segment
 
 mod backlog;
 mod end;
@@ -35,8 +37,10 @@ impl WalFile {
     /// the history files up to its timeline, and the WAL before its `lsn`.
     pub fn limit(end: Position, lacking: WalFile) -> Position {
         match lacking {
-            WalFile::History(it) => Position { timeline: end.timeline.min(it - 1), ..end },
-            WalFile::Segment(it) => Position { lsn: end.lsn.min(it.lsn), ..end },
+            WalFile::History(timeline) => {
+                Position { timeline: end.timeline.min(timeline - 1), ..end }
+            }
+            WalFile::Segment(start) => Position { lsn: end.lsn.min(start.lsn), ..end },
         }
     }
 
@@ -68,7 +72,7 @@ pub fn last_known_timeline(cluster: &Cluster) -> Timeline {
 }
 
 /// What `pg_wal/archive_status` says about a file. A checkpoint that wants to remove a file without
-/// a mark keeps it, and marks it as ready.
+/// a status keeps it, and marks it as ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArchiveStatus {
     /// It waits for the archiver, which takes history files first, and then the oldest segment.
@@ -92,10 +96,11 @@ pub trait PgWal {
     fn has_placeholder(&self, timeline: Timeline) -> Result<bool, Self::Error>;
     /// Whether no file waits for the archiver.
     fn is_idle(&self) -> Result<bool, Self::Error>;
-    /// The mark of a file.
+    /// The archive status of a file.
     fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Self::Error>;
-    /// Replaces that mark.
-    fn set_mark(&mut self, name: WalFile, mark: Option<ArchiveStatus>) -> Result<(), Self::Error>;
-    /// Removes a file and its mark.
+    /// Replaces the archive status of a file, or removes it.
+    fn set_mark(&mut self, name: WalFile, status: Option<ArchiveStatus>)
+    -> Result<(), Self::Error>;
+    /// Removes a file and its archive status.
     fn remove(&mut self, name: WalFile) -> Result<(), Self::Error>;
 }

@@ -1,8 +1,9 @@
 //! Decides which WAL a delayed standby may replay. The server stores the primary's WAL at once, and
-//! *releases* it to PostgreSQL later. PostgreSQL cannot replay what it lacks.
+//! *releases* it to PostgreSQL later. PostgreSQL cannot replay what it lacks. An operator can set a
+//! *hold*, which keeps the replay at one LSN, for example to rescue a dropped table.
 //!
 //! The age of the WAL counts from its arrival, on a clock that advances only while the server runs.
-//! That is never more than its true age, whatever happens to the time of day. The driver writes
+//! That is never more than its true age, whatever happens to the time of day. The caller writes
 //! each new [`DelaySchedule`] to disk before it acts on it.
 
 use pgraft_failover::{Lsn, Position, RecoveryTarget};
@@ -13,13 +14,15 @@ use crate::wal::WalHistory;
 pub const BATCH_BYTES: u64 = 64 << 20;
 /// The delay is divided into this number of periods. The WAL of one period is released together.
 const PERIODS: u64 = 256;
-/// The clock alone is written after this time. A crash lengthens the delay by at most as much.
-const CLOCK_MS: u64 = 10_000;
+/// If only the clock has changed, the schedule is written after this time. A crash lengthens the
+/// delay by at most as much.
+const CLOCK_SAVE_MS: u64 = 10_000;
 
 /// All that a delayed standby remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DelaySchedule {
-    /// The delay. With 0, the server replays all stored WAL, and then becomes an ordinary copy.
+    /// The delay. With 0, the server replays all stored WAL, and then becomes an asynchronous
+    /// standby.
     pub delay_ms: u64,
     /// The position at which the operator wants the replay to stay. It overrules the delay.
     pub hold: Option<Lsn>,
@@ -60,16 +63,21 @@ impl DelaySchedule {
 
     /// Whether it differs enough from the schedule on disk to be written.
     pub fn must_replace(&self, old: &DelaySchedule) -> bool {
-        let waits = self.arrivals.last().is_some_and(|it| it.1 + self.delay_ms > old.clock_ms);
-        *self != DelaySchedule { clock_ms: self.clock_ms, ..old.clone() }
-            || (waits && self.clock_ms >= old.clock_ms + CLOCK_MS)
+        let has_changed = *self != DelaySchedule { clock_ms: self.clock_ms, ..old.clone() };
+        let has_waiting_wal =
+            self.arrivals.last().is_some_and(|(_, at_ms)| at_ms + self.delay_ms > old.clock_ms);
+        has_changed || (has_waiting_wal && self.clock_ms >= old.clock_ms + CLOCK_SAVE_MS)
     }
 
-    /// PostgreSQL has this WAL, which is more than was stored. `now_us` is the time of day.
+    /// Begins anew at the end of the WAL that PostgreSQL has `replayed`, which is more than was
+    /// stored. `now_us` is the time of day.
     pub fn begin(&mut self, replayed: WalHistory, now_us: u64) {
         let end = replayed.end().lsn;
-        (self.stored, self.released, self.commit_us) = (replayed.0, end, now_us);
-        (self.hold, self.arrivals) = (self.hold.and(Some(end)), Vec::new());
+        self.stored = replayed.0;
+        self.released = end;
+        self.commit_us = now_us;
+        self.hold = self.hold.and(Some(end));
+        self.arrivals = Vec::new();
     }
 
     /// Gives up the stored WAL that a primary lacks. `has_record` tells whether a whole record is
@@ -102,14 +110,17 @@ impl DelaySchedule {
 
     /// The WAL of the followed primary is now on disk up to `lsn`.
     pub fn on_stored(&mut self, primary: &WalHistory, lsn: Lsn) {
-        let (now_ms, period_ms) = (self.clock_ms, (self.delay_ms / PERIODS).max(1));
+        let now_ms = self.clock_ms;
+        let period_ms = (self.delay_ms / PERIODS).max(1);
         self.stored = primary.until(lsn).0;
+        // One arrival per period is enough, and of those that are due only the last matters.
         self.arrivals.pop_if(|(_, at_ms)| *at_ms / period_ms == now_ms / period_ms);
         self.arrivals.push((lsn, now_ms));
-        self.arrivals.drain(..self.old_arrivals().saturating_sub(1));
+        self.arrivals.drain(..self.due_arrivals().saturating_sub(1));
     }
 
-    fn old_arrivals(&self) -> usize {
+    /// The number of arrivals whose delay is over.
+    fn due_arrivals(&self) -> usize {
         self.arrivals.partition_point(|(_, at_ms)| at_ms + self.delay_ms <= self.clock_ms)
     }
 
@@ -119,7 +130,7 @@ impl DelaySchedule {
         let (lsn, target) = match self.hold.or((self.delay_ms == 0).then_some(self.end().lsn)) {
             Some(lsn) => (lsn.min(self.end().lsn), RecoveryTarget::Lsn(lsn)),
             None => {
-                (self.arrivals[..self.old_arrivals()].last()?.0, RecoveryTarget::Time(u64::MAX))
+                (self.arrivals[..self.due_arrivals()].last()?.0, RecoveryTarget::Time(u64::MAX))
             }
         };
         (lsn > self.released).then_some((lsn, target))
@@ -133,7 +144,8 @@ impl DelaySchedule {
         }
     }
 
-    /// At the end of a delay, the primary keeps the last WAL until PostgreSQL asks for it.
+    /// Whether the server should store more WAL. After the delay has ended, it stops when the
+    /// replay is near, and the primary keeps the rest until PostgreSQL streams it directly.
     pub fn wants_wal(&self) -> bool {
         self.delay_ms > 0 || self.end().lsn > self.released + BATCH_BYTES
     }

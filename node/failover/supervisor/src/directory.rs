@@ -1,13 +1,22 @@
-//! What becomes of a data directory before a run, and after a rewind has failed.
+//! Two decisions about a server's data directory, without I/O.
+//!
+//! Before each start of PostgreSQL, [`ExpectedDirectory::examine`] compares the directory with what
+//! the server has stored elsewhere. One that was replaced or restored may lack confirmed commits.
+//! The server is then *blank*: it does not count in a failover until it has caught up.
+//!
+//! For a standby that cannot follow the primary, [`RepairAttempts`] chooses the next remedy: WAL
+//! from the archive, `pg_rewind`, or a *copy* (a base backup, or the operator's command for one).
 
 use pgraft_failover::Position;
 
 use crate::interface::Contents;
 
-/// `pg_rewind` can do nothing although it is needed, if `pg_control` is behind the WAL.
+/// After this many rewinds, the server is copied. `pg_rewind` can do nothing although it is needed,
+/// if `pg_control` is behind the WAL.
 const REWINDS_MAX: u32 = 3;
 
-/// Whose data directory it is, and how often this server had started one.
+/// A file that each start writes into the data directory. It reveals another server's directory,
+/// and an older copy of this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marker {
     /// A random number of the server.
@@ -19,7 +28,7 @@ pub struct Marker {
 /// What a server has stored outside of its data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpectedDirectory {
-    /// That of the last start.
+    /// The marker that the last start has written.
     pub marker: Marker,
     /// The system identifier at the last start.
     pub system_id: u64,
@@ -32,61 +41,55 @@ pub struct ExpectedDirectory {
 /// What the files of a data directory show.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FoundDirectory {
-    /// `None` if there is no such file.
+    /// `None` if the directory has no marker.
     pub marker: Option<Marker>,
     /// The system identifier.
     pub system_id: u64,
-    /// Whether it has the label of a backup.
+    /// Whether it has the file `backup_label`.
     pub has_backup_label: bool,
     /// Whether it was last started as a standby.
     pub is_standby: bool,
 }
 
-/// What a data directory is worth.
+/// Whether a data directory can be trusted to have the commits that its server has confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DirectoryVerdict {
-    /// As much as the server remembers.
+    /// It is the directory that the server remembers.
     AsExpected,
     /// It may lack commits, for this reason. That must be stored before it is used.
     Blank(&'static str),
-    /// The same, and it can have WAL of its own on a timeline of the cluster. Only a founder may
-    /// use it.
+    /// It has run as a primary without pgraft, so it can have WAL of its own on a timeline of the
+    /// cluster. It may only be used to bootstrap a cluster.
     RanOutsideCluster,
-    /// It or its WAL is not there. The server is blank in this run. Nothing is stored before a
-    /// copy begins, because the disk may only be late.
+    /// The directory or its WAL is not there. The server is blank for this start. That is not
+    /// stored before a copy begins, because the disk may only be mounted late.
     Missing,
 }
 
 impl ExpectedDirectory {
     /// Judges the files, before PostgreSQL starts.
     pub fn examine(&self, found: Option<FoundDirectory>) -> DirectoryVerdict {
-        let Some(FoundDirectory {
-            marker,
-            system_id: system,
-            has_backup_label: has_label,
-            is_standby,
-        }) = found
-        else {
+        let Some(FoundDirectory { marker, system_id, has_backup_label, is_standby }) = found else {
             return DirectoryVerdict::Missing;
         };
         // Our own rewind or copy leaves a label, too.
         let has_run = self.contents == Contents::Complete || self.flushed != Position::default();
         DirectoryVerdict::Blank(match marker.filter(|it| it.identity == self.marker.identity) {
-            None if marker.is_none() && !has_label && !is_standby => {
+            None if marker.is_none() && !has_backup_label && !is_standby => {
                 return DirectoryVerdict::RanOutsideCluster;
             }
             None => "this server has not started it before",
             Some(it) if it.starts < self.marker.starts => "it is a copy from before the last start",
-            Some(_) if has_run && has_label => "it was restored from a backup",
-            Some(_) if system != self.system_id => "it has another system identifier",
+            Some(_) if has_run && has_backup_label => "it was restored from a backup",
+            Some(_) if system_id != self.system_id => "it has another system identifier",
             Some(_) => return DirectoryVerdict::AsExpected,
         })
     }
 }
 
 impl Contents {
-    /// What to store when a data directory is given up. It counts with all WAL that it has
-    /// confirmed, if the end of this WAL is known.
+    /// What to store when a data directory is about to be replaced. In a failover, the server still
+    /// counts with all WAL that it has `flushed`, if the end of this WAL is known.
     pub fn given_up(self, flushed: Position) -> Contents {
         match self {
             Contents::Complete if flushed == Position::default() => Contents::Blank,
@@ -110,8 +113,8 @@ pub enum RewindResult {
     Done,
 }
 
-/// Whether PostgreSQL fetches WAL with `restore_command`, which leads around the gate. So this is
-/// allowed only before a run begins.
+/// Whether PostgreSQL fetches WAL with `restore_command`. That bypasses pgraft's control of the
+/// replication, so it is allowed only during a start, before the server takes part in failovers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ArchiveRecovery {
     #[default]
@@ -120,11 +123,11 @@ enum ArchiveRecovery {
     Tried,
 }
 
-/// What has been tried since a server last caught up. Each remedy is followed by a dearer one.
+/// What has been tried since a server last caught up. Each remedy is followed by a costlier one.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RepairAttempts {
     rewinds: u32,
-    has_used_command: bool,
+    has_used_copy_command: bool,
     /// Whether the last copy was given up, and the files from before it are in use again.
     has_old_files: bool,
     archive: ArchiveRecovery,
@@ -159,11 +162,12 @@ impl RepairAttempts {
     /// A copy begins. Returns whether it may use the operator's command. The backup that this
     /// restores may be too old, so every other attempt does without.
     pub fn begin_copy(&mut self) -> bool {
-        self.has_used_command = !self.has_used_command;
-        self.has_used_command
+        self.has_used_copy_command = !self.has_used_copy_command;
+        self.has_used_copy_command
     }
 
-    /// The old files are back. If they catch up, that does not show that the command works.
+    /// A copy was rolled back to the old files. If these catch up, that does not show that the
+    /// operator's command works.
     pub fn after_rollback(&mut self) {
         self.has_old_files = true;
     }
@@ -176,12 +180,14 @@ impl RepairAttempts {
     /// The server has stored all WAL. Its replay can still be stuck.
     pub fn after_catching_up(&mut self) {
         self.rewinds = 0;
-        self.has_used_command &= self.has_old_files;
+        self.has_used_copy_command &= self.has_old_files;
     }
 
     /// A copy is complete.
     pub fn after_copy(&mut self) {
-        (self.rewinds, self.archive, self.has_old_files) = (0, ArchiveRecovery::Untried, false);
+        self.rewinds = 0;
+        self.archive = ArchiveRecovery::Untried;
+        self.has_old_files = false;
     }
 }
 
@@ -191,12 +197,12 @@ mod tests {
 
     #[test]
     fn an_older_or_foreign_data_directory_is_recognised() {
-        let (marker, reached) = (Marker { identity: 5, starts: 2 }, Position::default());
-        let notes = ExpectedDirectory {
+        let marker = Marker { identity: 5, starts: 2 };
+        let expected = ExpectedDirectory {
             marker,
             system_id: 7,
             contents: Contents::Complete,
-            flushed: reached,
+            flushed: Position::default(),
         };
         let own =
             FoundDirectory { marker: Some(marker), system_id: 7, ..FoundDirectory::default() };
@@ -208,14 +214,17 @@ mod tests {
             FoundDirectory { marker: None, is_standby: true, ..own },
             FoundDirectory { system_id: 8, ..own },
         ] {
-            assert!(matches!(notes.examine(Some(other)), DirectoryVerdict::Blank(_)), "{other:?}");
+            assert!(
+                matches!(expected.examine(Some(other)), DirectoryVerdict::Blank(_)),
+                "{other:?}"
+            );
         }
-        assert_eq!(notes.examine(Some(own)), DirectoryVerdict::AsExpected);
+        assert_eq!(expected.examine(Some(own)), DirectoryVerdict::AsExpected);
         assert_eq!(
-            notes.examine(Some(FoundDirectory { marker: None, ..own })),
+            expected.examine(Some(FoundDirectory { marker: None, ..own })),
             DirectoryVerdict::RanOutsideCluster
         );
-        let copied = ExpectedDirectory { contents: Contents::Blank, ..notes };
+        let copied = ExpectedDirectory { contents: Contents::Blank, ..expected };
         assert_eq!(copied.examine(Some(labeled)), DirectoryVerdict::AsExpected);
     }
 

@@ -1,24 +1,29 @@
-//! Judges a server by its progress. A process that answers the pulses may still be unable to work.
+//! Finds out whether a server is stuck although its heartbeats go on. The *driver* (the part of
+//! `pgraft run` that does I/O) probes PostgreSQL and its disks, and reports each success. This
+//! module counts how long each probe has been silent, and how long a standby has stored no WAL. The
+//! resulting [`HealthProblems`] make a primary give way to a standby.
 
 /// A longer pause of the driver itself is not counted against PostgreSQL, or against the primary.
 pub const STEP_MS_MAX: u32 = 250;
 /// How often the driver makes each [`Probe`] but that of the disk.
 pub const PROBE_MS: u32 = 500;
-/// How long a single part of the primary may be silent. It can be busy.
-const PART_MS: u32 = 10_000;
+/// How long a single probe may be silent. The part that it tests can merely be busy.
+const PROBE_TIMEOUT_MS: u32 = 10_000;
+/// A part that is silent for this time may be the reason why another one does not answer.
+const SLOW_MS: u32 = PROBE_TIMEOUT_MS / 4;
 /// How long a standby that is behind may store nothing.
-const STORING_MS: u32 = 5_000;
+const STORING_TIMEOUT_MS: u32 = 5_000;
 /// How long the standbys wait for a promotion.
-const PROMOTION_MS: u32 = 60_000;
+const PROMOTION_TIMEOUT_MS: u32 = 60_000;
 
-/// A part of the primary that commits need.
+/// A test of a part of the primary that commits need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
     /// The disk of the WAL syncs a file.
     Disk,
     /// PostgreSQL reacts to a new connection.
     Postmaster,
-    /// The WAL sender that releases the commits answers.
+    /// The WAL sender answers through which pgraft lets PostgreSQL acknowledge commits.
     Counter,
     /// Each other disk of the database syncs a file.
     Tables,
@@ -43,7 +48,8 @@ pub struct HealthProblems {
     pub hangs: bool,
     /// The primary answers, but cannot release commits.
     pub cannot_release_commits: bool,
-    /// A standby could not state its position yet: it has WAL to replay, or reaches no majority.
+    /// A standby could not report the end of its WAL for a failover yet: it has WAL to replay, or
+    /// reaches no majority of the Raft nodes.
     pub cannot_leave: bool,
 }
 
@@ -62,27 +68,29 @@ pub enum ExpectedWork {
     Wait,
 }
 
-/// The times without progress. They outlast a run, because a server with a full disk can start
-/// again and again.
+/// The times without progress. They outlast a restart of PostgreSQL, because a server with a full
+/// disk can start again and again.
 #[derive(Clone, Debug, Default)]
 pub struct Health {
+    /// For each probe, in the order of [`Probe::ALL`]: the time since its last success.
     silent_ms: [u32; 5],
+    /// How long a standby has been behind without storing WAL.
     behind_ms: u32,
     promoting_ms: u32,
 }
 
 impl Health {
-    /// Time has passed.
-    pub fn on_elapsed(&mut self, ms: u32, duty: ExpectedWork) {
+    /// Counts time that has passed. The probes that `work` does not need are reset.
+    pub fn on_elapsed(&mut self, ms: u32, work: ExpectedWork) {
         let add = |sum: u32| sum.saturating_add(ms.min(STEP_MS_MAX));
-        let [disk, postmaster, counter, tables, fork] = self.silent_ms.map(add);
-        (self.silent_ms, self.behind_ms) = match duty {
-            ExpectedWork::Lead => ([disk, postmaster, counter, tables, fork], 0),
+        let [disk, postmaster, wal_sender, tables, fork] = self.silent_ms.map(add);
+        (self.silent_ms, self.behind_ms) = match work {
+            ExpectedWork::Lead => ([disk, postmaster, wal_sender, tables, fork], 0),
             ExpectedWork::Stop => ([disk, postmaster, 0, 0, 0], 0),
             ExpectedWork::Store => ([0, postmaster, 0, 0, 0], add(self.behind_ms)),
             ExpectedWork::Promote | ExpectedWork::Wait => ([0; 5], self.behind_ms),
         };
-        self.promoting_ms = if duty == ExpectedWork::Promote { add(self.promoting_ms) } else { 0 };
+        self.promoting_ms = if work == ExpectedWork::Promote { add(self.promoting_ms) } else { 0 };
     }
 
     /// A probe has succeeded.
@@ -97,38 +105,40 @@ impl Health {
 
     /// Whether the postmaster is silent, but the commits of existing sessions are still released.
     pub(crate) fn lacks_only_postmaster(&self) -> bool {
-        let [_, postmaster, counter, ..] = self.silent_ms;
-        postmaster > PART_MS / 4 && counter < PROBE_MS
+        let [_, postmaster, wal_sender, ..] = self.silent_ms;
+        postmaster > SLOW_MS && wal_sender < PROBE_MS
     }
 
     /// The part that has failed.
     pub fn failure(&self, failover_after_ms: u32) -> Option<Probe> {
-        let [disk, postmaster, counter, tables, fork] = self.silent_ms;
+        let [disk, postmaster, wal_sender, tables, fork] = self.silent_ms;
         let frozen_ms = failover_after_ms + PROBE_MS;
-        if disk > PART_MS {
+        // If two processes are silent, PostgreSQL is frozen and not just busy, so it fails sooner.
+        if disk > PROBE_TIMEOUT_MS {
             Some(Probe::Disk)
-        } else if postmaster > PART_MS
-            || postmaster.min(counter) > frozen_ms
-            || self.promoting_ms > PROMOTION_MS
+        } else if postmaster > PROBE_TIMEOUT_MS
+            || postmaster.min(wal_sender) > frozen_ms
+            || self.promoting_ms > PROMOTION_TIMEOUT_MS
         {
             Some(Probe::Postmaster)
-        } else if tables > PART_MS {
+        } else if tables > PROBE_TIMEOUT_MS {
             Some(Probe::Tables)
-        } else if fork > PART_MS {
+        } else if fork > PROBE_TIMEOUT_MS {
             Some(Probe::Fork)
         } else {
             // The WAL sender may only wait for one of the others.
-            let is_alone = disk.max(postmaster) < PART_MS / 4;
-            (counter > PART_MS.max(frozen_ms) && is_alone).then_some(Probe::Counter)
+            let is_alone = disk.max(postmaster) < SLOW_MS;
+            (wal_sender > PROBE_TIMEOUT_MS.max(frozen_ms) && is_alone).then_some(Probe::Counter)
         }
     }
 
-    /// The input for the supervisor.
+    /// The problems that these times show. `cannot_lead` is passed through, and the caller sets
+    /// `cannot_leave`.
     pub fn problems(&self, failover_after_ms: u32, cannot_lead: bool) -> HealthProblems {
         let failure = self.failure(failover_after_ms);
         HealthProblems {
             cannot_lead,
-            stores_nothing: self.behind_ms > STORING_MS.max(failover_after_ms),
+            stores_nothing: self.behind_ms > STORING_TIMEOUT_MS.max(failover_after_ms),
             hangs: failure.is_some_and(|it| it != Probe::Counter),
             cannot_release_commits: failure == Some(Probe::Counter),
             cannot_leave: false,
@@ -141,10 +151,10 @@ mod tests {
     use super::Probe::{Counter, Disk, Postmaster};
     use super::*;
 
-    fn first_failure(duty: ExpectedWork, answering: &[Probe]) -> Option<(u32, Probe)> {
+    fn first_failure(work: ExpectedWork, answering: &[Probe]) -> Option<(u32, Probe)> {
         let mut health = Health::default();
         (1..700).find_map(|tenths| {
-            health.on_elapsed(100, duty);
+            health.on_elapsed(100, work);
             answering
                 .iter()
                 .chain(&[Probe::Tables, Probe::Fork])
@@ -172,7 +182,7 @@ mod tests {
         [ExpectedWork::Store, ExpectedWork::Wait]
             .repeat(51)
             .into_iter()
-            .for_each(|duty| health.on_elapsed(100, duty));
+            .for_each(|work| health.on_elapsed(100, work));
         assert!(health.problems(2_000, false).stores_nothing);
         health.on_wal_stored();
         assert_eq!(health.problems(2_000, false), HealthProblems::default());

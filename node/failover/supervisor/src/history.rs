@@ -1,9 +1,12 @@
-//! Compares a history file with the forks that the state machine knows. A *history* has the end of
-//! each earlier timeline, oldest first.
+//! Checks a server's timeline history file, which has no checksum, against the *forks* that the
+//! failover state machine has recorded: the places at which timelines have left their parents. The
+//! server repairs a wrong file, and reports the forks that the machine lacks.
+//!
+//! A *history* is the lines of such a file: the end of each earlier timeline, oldest first.
 
 use pgraft_failover::{FORKS_MAX, Position, Timeline};
 
-/// Whether a history has all its lines.
+/// Whether a history reaches back to the first timeline.
 pub fn is_whole(history: &[Position]) -> bool {
     history.first().is_some_and(|first| first.timeline == Timeline(1))
 }
@@ -14,8 +17,9 @@ pub fn is_valid(history: &[Position], timeline: Timeline) -> bool {
         && history.is_sorted_by(|one, next| one.timeline < next.timeline)
 }
 
-/// The history that must replace the `found` one, if any. `known` has its last lines. Unless the
-/// server got the timeline `from_cluster`, a valid file can be that of another branch, and stays.
+/// The history that must replace the `found` one, if any. `known` are the last lines, as the
+/// machine has them. Unless the server got the timeline `from_cluster`, a valid file can belong to
+/// another branch, and stays.
 pub fn corrected(
     timeline: Timeline,
     found: &[Position],
@@ -24,13 +28,14 @@ pub fn corrected(
 ) -> Option<Vec<Position>> {
     let oldest = known.first()?.timeline;
     let older = found.iter().take_while(|end| end.timeline < oldest);
-    let right = Vec::from_iter(older.chain(known).copied());
+    let corrected = Vec::from_iter(older.chain(known).copied());
     let is_valid = is_valid(found, timeline);
-    let may_replace = if is_valid { from_cluster } else { is_whole(&right) };
-    (may_replace && right != found).then_some(right)
+    let may_replace = if is_valid { from_cluster } else { is_whole(&corrected) };
+    (may_replace && corrected != found).then_some(corrected)
 }
 
-/// The newest forks of a history that the machine does not know yet.
+/// The newest forks of the `found` history that the machine does not know yet, each as a timeline
+/// and the end of its parent. A history that contradicts the `known` lines gives none.
 pub fn unknown(
     timeline: Timeline,
     found: &[Position],

@@ -1,4 +1,10 @@
-//! What a supervisor is told, and what it tells its driver to do.
+//! The inputs and effects of a *supervisor*, which decides the failover protocol for one *run* (one
+//! start of PostgreSQL) of one server. The *driver* does all I/O for it.
+//!
+//! All replication passes through each server's *gate*, a proxy. The primary sends *pulses*
+//! (heartbeats). A standby that hears none *leaves*: it closes its gate, and reports the end of its
+//! WAL to the failover state machine. That machine appoints the next primary, which begins an
+//! *epoch*. With *fresh reads*, a standby serves linearizable reads under a read lease.
 
 use std::collections::BTreeSet;
 
@@ -8,12 +14,12 @@ use crate::health::HealthProblems;
 use crate::reads::{LeaseGrant, LeaseHolder, LeaseRequest};
 use crate::wal::WalHistory;
 
-/// The settings of one server. All but the first matter only until the cluster is founded.
+/// The settings of one server. All but `id` matter only for the bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
     /// This server.
     pub id: ServerId,
-    /// The server whose data the others copy.
+    /// The first primary, whose data the others copy.
     pub founder: ServerId,
     /// The first voters.
     pub voters: BTreeSet<ServerId>,
@@ -28,7 +34,8 @@ pub enum Contents {
     Complete,
     /// A rewind began, which keeps the WAL up to this position. The server cannot be promoted.
     Rewound(Position),
-    /// It is new, or was restored from an older copy.
+    /// The directory is new or from an older backup, so it may lack commits. The server does not
+    /// count in a failover until it has caught up.
     #[default]
     Blank,
 }
@@ -56,7 +63,8 @@ pub struct RunStart {
     pub is_created: bool,
     /// The position at which a rewound or copied data directory becomes consistent.
     pub consistent_at: Position,
-    /// What is left of the last [`Effects::read_lease_ms`]. A new process assumes the longest loan.
+    /// What is left of the last [`Effects::read_lease_ms`]. A new process assumes the longest
+    /// lease.
     pub read_lease_ms: u32,
     /// The state of the machine, from a linearizable read after the end of the previous run.
     pub cluster: Option<Cluster>,
@@ -97,13 +105,14 @@ pub enum Input {
     Observed(Cluster),
     /// [`Task::ReadWal`] is done.
     WalRead(WalHistory),
-    /// The same, but the server has had more WAL than it can read.
+    /// [`Task::ReadWal`] is done, but the server has had more WAL than it can read.
     WalDamaged(WalHistory, WalDamage),
     /// [`Task::Promote`] is done. The WAL ends after the first record of the new timeline.
     Promoted(WalHistory),
     /// [`Task::Checkpoint`] is done.
     Checkpointed,
-    /// [`Task::PrepareShutdown`] is done or has failed, and the successor has nearly replayed its WAL.
+    /// [`Task::PrepareShutdown`] is done or has failed, and the successor has nearly replayed its
+    /// WAL.
     Prepared,
     /// [`Task::Drain`] is done, or its time is over.
     Drained,
@@ -113,7 +122,7 @@ pub enum Input {
     Flushed(ServerId, Position),
     /// A standby with fresh reads has replayed this far: this one, or one at its gate.
     Replayed(ServerId, Lsn),
-    /// This standby is about to ask the primary. The next `Offered` answers this question.
+    /// This standby is about to ask for a read lease. The next `LeaseGranted` is the answer.
     RequestingLease {
         /// The time on any clock of the driver, for [`Effects::covered`].
         at: u64,
@@ -122,7 +131,7 @@ pub enum Input {
     },
     /// A standby asks for a read lease.
     LeaseRequested(LeaseHolder, LeaseRequest),
-    /// The primary has answered the question that was sent this many milliseconds ago.
+    /// The primary has answered the request that was sent this many milliseconds ago.
     LeaseGranted(LeaseGrant, u32),
     /// This standby has no fresh reads any more.
     FreshReadsOff,
@@ -149,17 +158,17 @@ pub enum Input {
 /// Which replication the gate lets through.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Gate {
-    /// None.
+    /// No replication passes.
     #[default]
     Closed,
-    /// From this primary, if its gate leads in this epoch.
+    /// WAL comes in from this primary, if its gate leads in this epoch.
     Follow {
         /// The primary.
         primary: ServerId,
         /// Its epoch.
         epoch: Epoch,
     },
-    /// To all standbys that follow in this epoch.
+    /// WAL goes out to all standbys that follow in this epoch.
     Lead {
         /// The epoch.
         epoch: Epoch,
@@ -167,7 +176,8 @@ pub enum Gate {
 }
 
 /// Work on PostgreSQL that takes time. A new task replaces one that is not done. If a task fails,
-/// and after `HandOver` and the next four, the driver starts PostgreSQL and a new supervisor.
+/// and after `HandOver`, `Restart`, `InitDb`, `BaseBackup` and `Rewind`, the driver starts
+/// PostgreSQL and a new supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Task {
     /// Replay all WAL, and report it.
@@ -176,7 +186,7 @@ pub enum Task {
     Promote(Timeline),
     /// Make a checkpoint.
     Checkpoint,
-    /// Make the coming shutdown short.
+    /// Make a checkpoint, so that the coming shutdown is short.
     PrepareShutdown,
     /// Pause the pools, hold new transactions back, and let the others end.
     Drain,
@@ -187,13 +197,13 @@ pub enum Task {
     Restart,
     /// Create a data directory with `initdb`.
     InitDb,
-    /// Copy the data directory of this server.
+    /// Replace the data directory with a base backup of the given server.
     BaseBackup(ServerId),
     /// Run `pg_rewind` from this server.
     Rewind(ServerId),
     /// Leave the data directory alone and end, because it belongs to another cluster.
     Refuse,
-    /// The same, because it has commits from outside of the cluster.
+    /// Leave the data directory alone and end, because it has commits from outside of the cluster.
     RefuseWal,
 }
 
@@ -217,19 +227,20 @@ pub struct Effects {
     pub read_lease_ms: Option<u32>,
     /// On the primary: commits up to this position may be acknowledged.
     pub confirmed: Option<Position>,
-    /// Must be on disk before the following fields are carried out.
+    /// A new value to store. It must be on disk before the following fields are carried out.
     pub contents: Option<Contents>,
-    /// For the sender of the pulse.
+    /// The answer to send, if the input was a pulse.
     pub pulse_reply: Option<PulseReply>,
-    /// For the standby that has asked.
+    /// The answer to send, if the input was a request for a read lease.
     pub lease_grant: Option<LeaseGrant>,
     /// Work on PostgreSQL.
     pub task: Option<Task>,
-    /// For the state machine. It may be lost, repeated or delayed.
+    /// A command for the state machine. It may be lost, repeated or delayed.
     pub command: Option<Command>,
 }
 
 impl Effects {
+    /// Panics if the effects contradict each other, above all the state of the gate.
     pub(crate) fn assert_consistent(&self) {
         let leads = matches!(self.gate, Gate::Lead { .. });
         assert!(leads || self.confirmed.is_none(), "only a primary confirms: {self:?}");

@@ -1,36 +1,56 @@
-//! Turns a lag in bytes into a lag in time.
+//! Turns a replication lag in bytes into a lag in time. A server samples when the primary's WAL has
+//! reached each LSN. The lag at an LSN is the age of the first sample beyond it. Samples are merged
+//! to limit the memory, which can overstate a lag slightly, but never understates it.
 
 use pgraft_failover::Lsn;
 
-/// More marks are merged, the oldest first.
-const MARKS_MAX: usize = 1_024;
+/// Beyond this number of samples, two neighbours are merged.
+const SAMPLES_MAX: usize = 1_024;
+/// Relative errors are compared as integers, in millionths.
+const ERROR_SCALE: u64 = 1_000_000;
 
-/// When the primary's WAL has reached each position, by the clock of this server.
+/// The WAL between the previous sample and `lsn` was first seen at `at_ms`, by this server's
+/// clock.
+#[derive(Debug)]
+struct Sample {
+    lsn: Lsn,
+    at_ms: u64,
+}
+
+/// Remembers how the primary's WAL has grown.
 #[derive(Debug, Default)]
-pub(crate) struct LagTracker(Vec<(Lsn, u64)>);
+pub(crate) struct LagTracker {
+    /// Ordered by LSN, and so by time.
+    samples: Vec<Sample>,
+}
 
 impl LagTracker {
-    /// The WAL ends here now. After a rewind or a restore, that can be earlier than before.
+    /// Records that the WAL ends at `lsn` now. A rewind or a restore can move that end back.
     pub(crate) fn note(&mut self, lsn: Lsn, now_ms: u64) {
-        let place = self.0.partition_point(|(known, _)| *known < lsn);
-        let at_ms = self.0.get(place).map_or(now_ms, |(_, at_ms)| *at_ms);
-        self.0.truncate(place);
-        self.0.push((lsn, at_ms));
-        if self.0.len() > MARKS_MAX {
-            // The neighbours that lose least by it get the earlier time, so no lag is understated.
-            let error = |at: &usize| {
-                let (first_ms, next_ms) = (self.0[*at].1, self.0[at + 2].1);
-                (next_ms - first_ms) * 1_000_000 / (now_ms - next_ms + 1)
-            };
-            let at = (0..MARKS_MAX - 1).min_by_key(error).unwrap_or(0);
-            self.0[at].0 = self.0.remove(at + 1).0;
+        let index = self.samples.partition_point(|sample| sample.lsn < lsn);
+        let at_ms = self.samples.get(index).map_or(now_ms, |sample| sample.at_ms);
+        self.samples.truncate(index);
+        self.samples.push(Sample { lsn, at_ms });
+        if self.samples.len() > SAMPLES_MAX {
+            self.merge_two_samples(now_ms);
         }
     }
 
-    /// How long ago the WAL went beyond this position; 0 if it has not.
+    /// Merges the neighbours that span the least time for their age. The earlier time stays.
+    fn merge_two_samples(&mut self, now_ms: u64) {
+        let relative_error = |index: &usize| {
+            let start_ms = self.samples[*index].at_ms;
+            let end_ms = self.samples[index + 2].at_ms;
+            (end_ms - start_ms) * ERROR_SCALE / (now_ms - end_ms + 1)
+        };
+        let index = (0..SAMPLES_MAX - 1).min_by_key(relative_error).unwrap_or(0);
+        self.samples[index].lsn = self.samples.remove(index + 1).lsn;
+    }
+
+    /// How long ago the WAL went beyond this LSN; 0 if it has not.
     pub(crate) fn age_ms(&self, lsn: Lsn, now_ms: u64) -> u64 {
-        let next = self.0.get(self.0.partition_point(|(known, _)| *known <= lsn));
-        next.map_or(0, |(_, at_ms)| now_ms - at_ms)
+        let next = self.samples.get(self.samples.partition_point(|sample| sample.lsn <= lsn));
+        next.map_or(0, |sample| now_ms - sample.at_ms)
     }
 }
 
@@ -40,14 +60,17 @@ mod tests {
 
     #[test]
     fn the_age_is_never_too_low_and_at_most_a_tenth_too_high() {
-        let (mut trail, now_ms) = (LagTracker::default(), 300_000);
-        (1..=now_ms / 50).for_each(|tick| trail.note(Lsn(tick * 50), tick * 50));
-        assert_eq!((trail.0.len(), trail.age_ms(Lsn(now_ms), now_ms + 9)), (MARKS_MAX, 0));
+        let (mut tracker, now_ms) = (LagTracker::default(), 300_000);
+        (1..=now_ms / 50).for_each(|tick| tracker.note(Lsn(tick * 50), tick * 50));
+        assert_eq!(
+            (tracker.samples.len(), tracker.age_ms(Lsn(now_ms), now_ms + 9)),
+            (SAMPLES_MAX, 0)
+        );
         for age_ms in [50, 5_000, 60_000, 290_000] {
-            let found = trail.age_ms(Lsn(now_ms - age_ms - 1), now_ms);
+            let found = tracker.age_ms(Lsn(now_ms - age_ms - 1), now_ms);
             assert!((age_ms..=age_ms + age_ms / 10).contains(&found), "{age_ms}: {found}");
         }
-        trail.note(Lsn(7), now_ms);
-        assert_eq!((trail.0.len(), trail.age_ms(Lsn(7), now_ms)), (1, 0));
+        tracker.note(Lsn(7), now_ms);
+        assert_eq!((tracker.samples.len(), tracker.age_ms(Lsn(7), now_ms)), (1, 0));
     }
 }

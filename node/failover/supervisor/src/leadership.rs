@@ -1,69 +1,76 @@
-//! When the primary takes the leadership of the nodes. Applications talk to the primary, so this
-//! saves each request for a key the way to another server.
+//! Decides when the PostgreSQL primary asks for the Raft leadership, and when it gives it away. It
+//! checks once a second. Applications talk to the primary, so a leader on the same server saves
+//! each request to the key-value store a network hop.
 //!
-//! A primary does so only at the beginning of its epoch. So a later transfer stays, whether an
-//! operator or a slow disk has caused it.
+//! A primary asks only at the beginning of its *epoch* (its time as the primary). So a later
+//! transfer stays, whether an operator or a slow disk has caused it.
 //!
-//! A closed primary gives the leadership away. Standbys that cannot reach it need another leader to
-//! take over, and get none by an election while witnesses or copies give the primary a majority.
+//! A *closed* primary, which takes no commits, gives the leadership away. Standbys that cannot
+//! reach it need another leader for a failover, and get none by an election while other nodes still
+//! give the primary a majority.
 
 use pgraft_failover::Epoch;
 
-/// The primary first takes commits for this number of looks, which are a second apart.
-const LOOKS_MIN: u32 = 2;
-/// A transfer is refused while the node is behind, or does not vote.
-const LOOKS_MAX: u32 = 60;
-/// How long each node leads while the primary stays closed: in the first minute, and later.
-const TURN_LOOKS: [usize; 2] = [4, 60];
+/// The primary takes commits for this number of checks before it asks.
+const CHECKS_MIN: u32 = 2;
+/// It asks until this check, because a transfer is refused while its node is behind or a learner.
+const CHECKS_MAX: u32 = 60;
+/// How long each node leads in the first minute in which the primary stays closed.
+const SHORT_TURN_S: usize = 4;
+/// How long each node leads after that.
+const LONG_TURN_S: usize = 60;
 
 /// What a primary has seen of the leader in its epoch.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LeadershipTransfer {
     epoch: Epoch,
-    /// The Raft term at the first look, and the number of looks.
+    /// The Raft term in which the primary began to ask.
     term: u64,
-    looks: u32,
-    closed_looks: usize,
+    /// The number of checks in this epoch, or [`CHECKS_MAX`] if no more are needed.
+    checks: u32,
+    /// For how many seconds the primary has been closed.
+    closed_s: usize,
 }
 
 impl LeadershipTransfer {
-    /// Whether the nodes replace a failed leader before the standbys need one, also if the first
-    /// election has no winner.
+    /// Whether the primary may also be the leader. The nodes must replace a failed leader before
+    /// the standbys need one, also if the first election has no winner.
     pub fn is_harmless(election_timeout_ms: u64, failover_after_ms: u32) -> bool {
         2 * election_timeout_ms <= u64::from(failover_after_ms)
     }
 
-    /// Whether the primary of this epoch still looks at the leader.
+    /// Whether the primary of this epoch still checks who leads.
     pub fn is_open(&self, epoch: Epoch) -> bool {
-        self.epoch != epoch || self.looks < LOOKS_MAX
+        self.epoch != epoch || self.checks < CHECKS_MAX
     }
 
     /// Notes once per second whether this server is a primary that takes no commits. Returns
     /// whether another node should lead.
     pub fn gives_way(&mut self, is_closed: bool) -> bool {
-        self.closed_looks = if is_closed { self.closed_looks + 1 } else { 0 };
-        self.closed_looks > 1
+        self.closed_s = if is_closed { self.closed_s + 1 } else { 0 };
+        self.closed_s > 1
     }
 
-    /// The next of the other voting nodes to try, because the standbys may not reach the present
-    /// leader either. Of two, a primary that is cut off from a standby has already chosen right.
+    /// The next of the other voting nodes to try as the leader, because the standbys may not reach
+    /// the present one either. With only two others, the first transfer has already gone to the
+    /// node that the primary reaches.
     pub fn next_leader(&self, others: &[u64]) -> Option<u64> {
-        let looks = self.closed_looks;
-        let pause = if looks < TURN_LOOKS[1] { TURN_LOOKS[0] } else { TURN_LOOKS[1] };
-        let is_due = others.len() > 2 && looks > 0 && looks.is_multiple_of(pause);
-        is_due.then(|| others[looks / pause % others.len()])
+        let closed_s = self.closed_s;
+        let turn_s = if closed_s < LONG_TURN_S { SHORT_TURN_S } else { LONG_TURN_S };
+        let is_due = others.len() > 2 && closed_s > 0 && closed_s.is_multiple_of(turn_s);
+        is_due.then(|| others[closed_s / turn_s % others.len()])
     }
 
-    /// Notes a look at a term that has a leader. Returns whether to ask for a transfer.
+    /// Records a check in a term that has a leader. Returns whether to ask for a transfer.
     pub fn look(&mut self, epoch: Epoch, term: u64, is_leader: bool) -> bool {
-        if self.epoch != epoch || self.looks < LOOKS_MIN {
-            let looks = if self.epoch == epoch { self.looks } else { 0 };
+        if self.epoch != epoch || self.checks < CHECKS_MIN {
+            let checks = if self.epoch == epoch { self.checks } else { 0 };
             // A former primary that stops hands its leadership over in these first moments.
-            *self = LeadershipTransfer { epoch, term, looks, ..*self };
+            *self = LeadershipTransfer { epoch, term, checks, ..*self };
         }
         // A transfer that has begun ends the term even if it fails, and is not repeated.
-        self.looks = if is_leader || term != self.term { LOOKS_MAX } else { self.looks + 1 };
-        (LOOKS_MIN..LOOKS_MAX).contains(&self.looks)
+        self.checks = if is_leader || term != self.term { CHECKS_MAX } else { self.checks + 1 };
+        (CHECKS_MIN..CHECKS_MAX).contains(&self.checks)
     }
 }
 
@@ -73,14 +80,14 @@ mod tests {
 
     #[test]
     fn a_primary_asks_until_the_leader_has_moved_once() {
-        let mut claim = LeadershipTransfer::default();
-        let asks = [4, 5, 5, 6, 6].map(|term| claim.look(Epoch(1), term, false));
+        let mut transfer = LeadershipTransfer::default();
+        let asks = [4, 5, 5, 6, 6].map(|term| transfer.look(Epoch(1), term, false));
         assert_eq!(asks, [false, true, true, false, false]);
-        assert!(!claim.is_open(Epoch(1)) && claim.is_open(Epoch(2)));
+        assert!(!transfer.is_open(Epoch(1)) && transfer.is_open(Epoch(2)));
         assert!(
-            !claim.look(Epoch(2), 6, true)
-                && !claim.look(Epoch(2), 7, false)
-                && !claim.is_open(Epoch(2))
+            !transfer.look(Epoch(2), 6, true)
+                && !transfer.look(Epoch(2), 7, false)
+                && !transfer.is_open(Epoch(2))
         );
         assert!(
             LeadershipTransfer::is_harmless(1_000, 2_000)
@@ -90,16 +97,17 @@ mod tests {
 
     #[test]
     fn only_a_primary_that_stays_closed_gives_way() {
-        let mut claim = LeadershipTransfer::default();
-        let answers = [true, false, true, true, true, false].map(|it| claim.gives_way(it));
+        let mut transfer = LeadershipTransfer::default();
+        let answers = [true, false, true, true, true, false].map(|it| transfer.gives_way(it));
         assert_eq!(answers, [false, false, false, true, true, false]);
     }
 
     #[test]
     fn each_node_gets_a_turn_while_the_primary_stays_closed() {
-        let mut claim = LeadershipTransfer::default();
-        let look = |_| claim.gives_way(true).then(|| claim.next_leader(&[2, 3, 4, 5])).flatten();
+        let mut transfer = LeadershipTransfer::default();
+        let look =
+            |_| transfer.gives_way(true).then(|| transfer.next_leader(&[2, 3, 4, 5])).flatten();
         assert_eq!(Vec::from_iter((0..16).filter_map(look)), [3, 4, 5, 2]);
-        assert_eq!(claim.next_leader(&[2, 3]), None);
+        assert_eq!(transfer.next_leader(&[2, 3]), None);
     }
 }

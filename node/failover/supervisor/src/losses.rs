@@ -1,5 +1,9 @@
-//! Which losses a cluster survives: without an operator, without the loss of an acknowledged
-//! commit, and with a majority of the nodes for the keys.
+//! Computes for the cluster's status whether it would survive the loss of any one server, of each
+//! zone and of each site, and which servers are not ready yet. To survive is to keep a majority of
+//! the Raft nodes, and to take commits without an operator and without losing an acknowledged one.
+//!
+//! The *voters* are the primary and its synchronous standbys. A *copy* is an asynchronous standby,
+//! and a *witness* is a Raft node without PostgreSQL.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +20,18 @@ pub fn judge(
     working: &BTreeSet<ServerId>,
 ) -> Vec<(String, bool)> {
     let survives = |is_lost: &dyn Fn(ServerId) -> bool| survives(cluster, nodes, working, is_lost);
-    let any = nodes.iter().all(|node| survives(&|id| id == node.id));
+    let survives_any_server = nodes.iter().all(|node| survives(&|id| id == node.id));
     let places = &cluster.sites.places;
-    let site = |it: &Place| Place { site: it.site.clone(), zone: String::new() };
-    let sites = BTreeSet::from_iter(places.values().filter(|it| !it.site.is_empty()).map(site));
-    let zones = BTreeSet::from_iter(places.values().filter(|it| !it.zone.is_empty()).cloned());
+    let site = |place: &Place| Place { site: place.site.clone(), zone: String::new() };
+    let sites =
+        BTreeSet::from_iter(places.values().filter(|place| !place.site.is_empty()).map(site));
+    let zones =
+        BTreeSet::from_iter(places.values().filter(|place| !place.zone.is_empty()).cloned());
     let verdict = |lost: &Place| {
         let may_be = |own: &str, lost: &str| own.is_empty() || lost.is_empty() || own == lost;
         let may_be_there =
-            |it: &Place| may_be(&it.site, &lost.site) && may_be(&it.zone, &lost.zone);
+            |place: &Place| may_be(&place.site, &lost.site) && may_be(&place.zone, &lost.zone);
+        // A whole site has no zone. A zone is named with its site if several sites have that zone.
         let name = match zones.iter().filter(|it| it.zone == lost.zone).count() {
             0 => format!("site {}", lost.site),
             1 => format!("zone {}", lost.zone),
@@ -33,7 +40,7 @@ pub fn judge(
         (name, survives(&|id| places.get(&id).is_none_or(may_be_there)))
     };
     let all = zones.iter().chain(&sites).map(verdict);
-    [("any server".to_owned(), any)].into_iter().chain(all).collect()
+    [("any server".to_owned(), survives_any_server)].into_iter().chain(all).collect()
 }
 
 /// The nodes and servers that do not have their roles yet, or do not work.
@@ -43,16 +50,17 @@ pub fn awaited(
     working: &BTreeSet<ServerId>,
 ) -> Vec<ServerId> {
     let QuorumRule { voters, standbys } = &cluster.rule;
-    let is_ready = |it: &&RaftMember| match it.id {
+    let is_ready = |node: &&RaftMember| match node.id {
         // A server that has not registered looks like a witness, which a single server never needs.
-        id if !cluster.members.contains_key(&id) => it.is_reached && cluster.members.len() > 1,
-        id if !(it.is_reached && working.contains(&id)) => false,
+        id if !cluster.members.contains_key(&id) => node.is_reached && cluster.members.len() > 1,
+        id if !(node.is_reached && working.contains(&id)) => false,
         id if voters.contains(&id) => id == cluster.primary || *standbys > 0,
         id => cluster.is_copy(id) || voters.len() >= VOTERS_MAX,
     };
-    nodes.iter().filter(|it| !is_ready(it)).map(|it| it.id).collect()
+    nodes.iter().filter(|node| !is_ready(node)).map(|node| node.id).collect()
 }
 
+/// Whether Raft and the commits go on without the servers for which `is_lost` is true.
 fn survives(
     cluster: &Cluster,
     nodes: &[RaftMember],
@@ -62,9 +70,12 @@ fn survives(
     let voting = nodes.iter().filter(|it| it.votes);
     let nodes_left = voting.clone().filter(|it| it.is_reached && !is_lost(it.id)).count();
     let QuorumRule { voters, standbys } = &cluster.rule;
-    let left = voters.iter().filter(|id| working.contains(id) && !is_lost(**id)).count();
-    let has_primary = !is_lost(cluster.primary)
-        || (*standbys > 0 && left >= voters.len() - standbys && !cluster.paused);
+    let voters_left = voters.iter().filter(|id| working.contains(id) && !is_lost(**id)).count();
+    let has_raft_majority = 2 * nodes_left > voting.count();
+    let can_fail_over =
+        || *standbys > 0 && voters_left >= voters.len() - standbys && !cluster.paused;
+    let has_primary = !is_lost(cluster.primary) || can_fail_over();
     // The primary of two voters continues alone.
-    2 * nodes_left > voting.count() && has_primary && (left > *standbys || voters.len() == 2)
+    let can_commit = voters_left > *standbys || voters.len() == 2;
+    has_raft_majority && has_primary && can_commit
 }

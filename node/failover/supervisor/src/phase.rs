@@ -1,14 +1,14 @@
-//! The phases of a server.
+//! The phases through which a PostgreSQL server passes while `pgraft run` manages it.
 
 /// What a server does. The status calls it the role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// Its gate is closed: it starts, or has left.
+    /// It takes part in no replication: it starts, or has lost the primary and waits for the next.
     #[default]
     Waiting,
     /// It follows the primary.
     Standby,
-    /// It has been appointed.
+    /// It has been chosen as the primary, and PostgreSQL ends its recovery.
     Promoting,
     /// It has been promoted.
     Primary,
@@ -16,11 +16,11 @@ pub enum Phase {
     Stopping,
     /// It removes WAL that the primary does not have.
     Rewinding,
-    /// It copies the primary.
+    /// It replaces its data directory with a base backup.
     Copying,
-    /// It runs as an ordinary server.
+    /// An operator has given the cluster up, and this server runs alone, as an ordinary PostgreSQL.
     Abandoned,
-    /// Its data directory was given back to the operator.
+    /// Its data directory was given back to the operator, to be run without pgraft.
     Released,
 }
 

@@ -1,18 +1,24 @@
-//! When a server runs the operator's command for a pool of connections. The primary asks for the
-//! pause, but each server ends it by itself. So no failure elsewhere leaves a pool paused.
+//! Decides when a server runs the operator's command that pauses or resumes a connection pool, such
+//! as PgBouncer. The *driver* runs the command, and reports how it has ended.
+//!
+//! Before a switchover, the primary asks all servers for the pause. Each server resumes by itself,
+//! when it hears of a primary that serves, or after a time limit. So no failure elsewhere leaves a
+//! pool paused. The *epoch* is a number that grows with each choice of a primary.
 
 use pgraft_failover::Epoch;
 
-/// After this time without a primary, the clients get their errors.
+/// A pause ends after this time without a primary, and the clients get their errors.
 pub const PAUSE_MS_MAX: u32 = 30_000;
-/// The same without a pause. The clients should then try the pool of another server.
+/// A pool that is not paused is told after this silence that there is no primary. The clients
+/// should then try the pool of another server.
 const SILENCE_MS_MAX: u32 = 5_000;
-/// After this time without a pulse, the driver asks the primary.
+/// After this time without a *pulse* (the primary's heartbeat), the driver asks the primary.
 const PULSE_MS_MAX: u32 = 500;
 /// The time until a failed `resume` is repeated.
 const RETRY_MS: u32 = 1_000;
 
-/// An epoch, and a time on the clock of its primary.
+/// An epoch, and a time on the clock of its primary. It orders messages that overtake each other.
+/// The epoch 0 means never.
 pub type PrimaryTime = (Epoch, u64);
 
 /// A run of the command.
@@ -27,51 +33,59 @@ pub enum PoolCall {
 /// The state of one pool. At the start, an earlier process may have left it paused.
 #[derive(Clone, Debug, Default)]
 pub struct Pool {
-    /// The last request for a pause, and its age.
-    asked: PrimaryTime,
-    age_ms: u32,
+    /// When a primary last asked for a pause.
+    pause_requested_at: PrimaryTime,
+    pause_age_ms: u32,
     /// When a primary last took new transactions.
-    served: PrimaryTime,
+    served_at: PrimaryTime,
+    /// The time since this server last heard that the newest primary serves.
     silent_ms: u32,
     is_ending: bool,
-    lacks_pause: bool,
-    lacks_resume: bool,
+    /// It is set from the request on, so that a call which is killed counts as failed.
+    pause_has_failed: bool,
+    resume_has_failed: bool,
+    /// The call that is in effect; `None` if the state of the pool is unknown.
     done: Option<PoolCall>,
+    /// The time until the next call is allowed.
     retry_ms: u32,
 }
 
 impl Pool {
     /// Time has passed.
     pub fn on_elapsed(&mut self, ms: u32) {
-        self.age_ms = self.age_ms.saturating_add(ms);
+        self.pause_age_ms = self.pause_age_ms.saturating_add(ms);
         self.silent_ms = self.silent_ms.saturating_add(ms);
         self.retry_ms = self.retry_ms.saturating_sub(ms);
     }
 
     /// The primary asks for a pause.
     pub fn ask(&mut self, at: PrimaryTime) {
-        (self.asked, self.age_ms, self.retry_ms) = (self.asked.max(at), 0, 0);
-        self.lacks_pause = self.done != Some(PoolCall::Pause(self.asked));
+        self.pause_requested_at = self.pause_requested_at.max(at);
+        self.pause_age_ms = 0;
+        self.retry_ms = 0;
+        self.pause_has_failed = self.done != Some(PoolCall::Pause(self.pause_requested_at));
     }
 
-    /// The primary is away for longer, as planned.
+    /// Restarts the time limit of a pause, while a restore or an upgrade keeps the primary stopped.
     pub(crate) fn prolong(&mut self) {
-        if self.age_ms < PAUSE_MS_MAX {
-            self.age_ms = 0;
+        if self.pause_age_ms < PAUSE_MS_MAX {
+            self.pause_age_ms = 0;
         }
     }
 
     /// A primary takes new transactions.
     pub fn on_served(&mut self, at: PrimaryTime) {
-        self.served = self.served.max(at);
-        if at.0 == self.served.0 {
+        self.served_at = self.served_at.max(at);
+        let ((epoch, _), (newest_epoch, _)) = (at, self.served_at);
+        if epoch == newest_epoch {
             self.silent_ms = 0;
         }
     }
 
     /// `pgraft run` ends, so nothing will tell the pool of the next primary.
     pub fn on_ending(&mut self) {
-        (self.is_ending, self.retry_ms) = (true, 0);
+        self.is_ending = true;
+        self.retry_ms = 0;
     }
 
     /// Whether the driver should ask the appointed primary whether it serves.
@@ -79,17 +93,20 @@ impl Pool {
         self.silent_ms >= PULSE_MS_MAX
     }
 
-    /// The step whose last call has not succeeded.
+    /// The name of the call that has not succeeded, for the status.
     pub fn failure(&self) -> Option<&'static str> {
-        self.lacks_resume.then_some("resume").or(self.lacks_pause.then_some("pause"))
+        self.resume_has_failed.then_some("resume").or(self.pause_has_failed.then_some("pause"))
     }
 
     /// The call that is due.
     pub fn next(&self) -> Option<PoolCall> {
-        let is_asked = self.asked.0 > Epoch(0) && self.asked >= self.served;
-        let wanted = match self.served {
+        let (pause_epoch, _) = self.pause_requested_at;
+        let wants_pause = pause_epoch > Epoch(0) && self.pause_requested_at >= self.served_at;
+        let wanted = match self.served_at {
             _ if self.is_ending => PoolCall::Resume(None),
-            _ if is_asked && self.age_ms < PAUSE_MS_MAX => PoolCall::Pause(self.asked),
+            _ if wants_pause && self.pause_age_ms < PAUSE_MS_MAX => {
+                PoolCall::Pause(self.pause_requested_at)
+            }
             _ if self.silent_ms >= SILENCE_MS_MAX => PoolCall::Resume(None),
             (Epoch(0), _) => return None,
             (epoch, _) => PoolCall::Resume(Some(epoch)),
@@ -105,8 +122,8 @@ impl Pool {
     /// A call has ended. A pause is not repeated, because the switchover goes on without it.
     pub fn end(&mut self, call: PoolCall, has_succeeded: bool) {
         match call {
-            PoolCall::Pause(_) => self.lacks_pause = !has_succeeded,
-            PoolCall::Resume(_) => self.lacks_resume = !has_succeeded,
+            PoolCall::Pause(_) => self.pause_has_failed = !has_succeeded,
+            PoolCall::Resume(_) => self.resume_has_failed = !has_succeeded,
         }
         match call {
             PoolCall::Resume(_) if !has_succeeded => self.retry_ms = RETRY_MS,
@@ -124,7 +141,8 @@ impl Pool {
 mod tests {
     use super::*;
 
-    /// Every order of six events, and then only time.
+    /// Tries every sequence of six events. Then time passes (event 4), and a call succeeds (event
+    /// 5). Event 3 is a call that fails.
     #[test]
     fn no_pool_stays_paused() {
         for mut events in 0..6_u32.pow(6) {

@@ -1,4 +1,11 @@
-//! The primary's part: counts the confirmations and answers of the standbys, and changes the rule.
+//! The primary's part of the failover protocol, without I/O. From what the standbys have flushed,
+//! it computes the *confirmed* position, which is like Raft's commit index. From their answers to
+//! its *pulses* (heartbeats), it computes its *lease*: the time in which no other server can become
+//! the primary. It also grants read leases, for whose holders each commit waits.
+//!
+//! The *rule* says which voters must flush a commit. To change it, the primary obeys the old and
+//! the new rule, as in Raft's joint consensus. It *states* (sends) the new one to the failover
+//! state machine when all acknowledged commits satisfy it. A *copy* is an asynchronous standby.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +18,12 @@ use crate::wal::WalHistory;
 /// A successor that lacks more WAL than this would make the writers wait.
 const LAG_BYTES_MAX: u64 = 64 << 20;
 
-/// A server that has been promoted in the present epoch.
+/// The state of the primary, from its promotion on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Primary {
+    /// The next heartbeat. It holds the end of the primary's flushed WAL.
     pub(crate) pulse: Pulse,
-    /// Whether it is to hand over to itself.
+    /// Whether it is to restart, and to stay the primary.
     pub(crate) restarts_as_primary: bool,
     /// The end of the first record of its timeline.
     start: Position,
@@ -26,29 +34,34 @@ pub(crate) struct Primary {
     pub(crate) read_leases: GrantedLeases,
 }
 
+/// What the primary knows about one standby.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Standby {
     flushed: Position,
+    /// How much longer the primary may rely on this standby not to begin a failover.
     lease_ms: u32,
     caught_up: bool,
     /// If it has asked for a read lease: the end of the WAL that it may have before the quorum.
-    early: Option<Position>,
+    sent_unconfirmed: Option<Position>,
 }
 
 /// A rule that the primary obeys besides that of the machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct RuleChange {
     rule: QuorumRule,
-    /// Whether it can take effect at any time. The primary then cannot give it up.
+    /// Whether the rule was sent to the machine. It can then take effect at any time, so the
+    /// primary cannot give it up.
     is_stated: bool,
 }
 
-/// The lease of an answer. The other fifth allows for clocks that run at different speeds.
+/// The lease that an answer to a pulse gives: four fifths of the time for which the standby waits.
+/// The other fifth allows for clocks that run at different speeds.
 fn full_lease_ms(cluster: &Cluster) -> u32 {
     cluster.failover_after_ms / 5 * 4
 }
 
-fn is_copy(cluster: &Cluster, id: ServerId) -> bool {
+/// Whether a server neither is a voter nor is about to become one.
+fn is_non_voter(cluster: &Cluster, id: ServerId) -> bool {
     !cluster.rule.voters.contains(&id) && !cluster.wanted_voters.contains(&id)
 }
 
@@ -89,32 +102,46 @@ impl Primary {
         *flushed = position.max(*flushed);
     }
 
-    pub(crate) fn on_answer(&mut self, cluster: &Cluster, from: ServerId, age_ms: u32, near: bool) {
-        let standby = self.standbys.entry(from).or_default();
-        standby.lease_ms = standby.lease_ms.max(full_lease_ms(cluster).saturating_sub(age_ms));
-        standby.caught_up = near;
-    }
-
-    pub(crate) fn on_ask(
+    pub(crate) fn on_pulse_reply(
         &mut self,
         cluster: &Cluster,
-        by: LeaseHolder,
-        ask: LeaseRequest,
-        lends: bool,
+        from: ServerId,
+        age_ms: u32,
+        caught_up: bool,
+    ) {
+        let standby = self.standbys.entry(from).or_default();
+        standby.lease_ms = standby.lease_ms.max(full_lease_ms(cluster).saturating_sub(age_ms));
+        standby.caught_up = caught_up;
+    }
+
+    /// Answers a standby's request for a read lease. `may_grant` is false during a shutdown.
+    pub(crate) fn on_lease_request(
+        &mut self,
+        cluster: &Cluster,
+        holder: LeaseHolder,
+        request: LeaseRequest,
+        may_grant: bool,
     ) -> LeaseGrant {
-        let (is_copy, standby) = (is_copy(cluster, by.0), self.standbys.entry(by.0).or_default());
-        standby.early = standby.early.filter(|_| is_copy).or(Some(self.pulse.wal.end()));
-        let may_have = lends && !(is_copy && standby.early > self.confirmed);
-        let ms = self.read_leases.grant(by, ask, if may_have { self.lease_ms(cluster) } else { 0 });
-        let waiting = self.confirmed.filter(|_| lends).map(|it| it.lsn);
+        let (id, _) = holder;
+        let is_non_voter = is_non_voter(cluster, id);
+        let standby = self.standbys.entry(id).or_default();
+        // From its first request on, a non-voter gets only confirmed WAL; see `may_send`.
+        standby.sent_unconfirmed =
+            standby.sent_unconfirmed.filter(|_| is_non_voter).or(Some(self.pulse.wal.end()));
+        let may_show_unconfirmed = is_non_voter && standby.sent_unconfirmed > self.confirmed;
+        let limit_ms = if may_grant && !may_show_unconfirmed { self.lease_ms(cluster) } else { 0 };
+        let ms = self.read_leases.grant(holder, request, limit_ms);
+        let waiting = self.confirmed.filter(|_| may_grant).map(|it| it.lsn);
         LeaseGrant { epoch: cluster.epoch, ms, released: self.read_leases.released, waiting }
     }
 
-    /// A copy with fresh reads must show no commit that can vanish, and no copy should need a
-    /// rewind after a failover. A server without a role gets all WAL: the quorum may need it.
+    /// Whether a standby may get the WAL up to `lsn` now. A copy gets only confirmed WAL, so that
+    /// it shows no commit that can vanish, and needs no rewind after a failover. A server without a
+    /// role gets all WAL, because the quorum may need it.
     pub(crate) fn may_send(&self, cluster: &Cluster, to: ServerId, lsn: Lsn) -> bool {
-        let reads = self.standbys.get(&to).is_some_and(|it| it.early.is_some());
-        let waits = (reads && is_copy(cluster, to)) || cluster.is_copy(to);
+        let has_fresh_reads =
+            self.standbys.get(&to).is_some_and(|it| it.sent_unconfirmed.is_some());
+        let waits = (has_fresh_reads && is_non_voter(cluster, to)) || cluster.is_copy(to);
         !waits || self.confirmed.is_some_and(|it| it.lsn >= lsn)
     }
 
@@ -125,14 +152,14 @@ impl Primary {
             let wanted = self.wanted_rule(cluster).filter(|rule| *rule != cluster.rule);
             self.change = wanted.map(|rule| RuleChange { rule, is_stated: false });
         }
-        let flushed = self.rules(cluster).map(|rule| self.flushed(cluster, rule)).min();
+        let flushed = self.rules(cluster).map(|rule| self.flushed_under(cluster, rule)).min();
         self.confirmed = self.confirmed.max(flushed.filter(|flushed| *flushed >= self.start));
         self.pulse.is_established = self.confirmed.is_some();
         self.read_leases.release(self.confirmed.unwrap_or_default().lsn);
         // Commits of earlier epochs lie before `start`.
         let acknowledged = self.confirmed.unwrap_or(self.start);
         let rule = &self.change.as_ref()?.rule;
-        let is_safe = self.flushed(cluster, rule) >= acknowledged
+        let is_safe = self.flushed_under(cluster, rule) >= acknowledged
             && self.lease_ms_under(cluster, rule) >= self.read_leases.longest_ms();
         let change = self.change.as_mut()?;
         change.is_stated |= is_safe;
@@ -150,24 +177,25 @@ impl Primary {
             && self.standbys[&id].flushed.lsn + LAG_BYTES_MAX >= self.pulse.wal.end().lsn
     }
 
+    /// Whether a switchover to this server can begin.
     pub(crate) fn can_succeed(&self, cluster: &Cluster, id: ServerId) -> bool {
         cluster.rule.standbys > 0
             && cluster.rule.voters.contains(&id)
             && self.is_nearly_caught_up(cluster, id)
     }
 
-    fn has(&self, id: ServerId, end: Position) -> bool {
+    fn has_flushed(&self, id: ServerId, end: Position) -> bool {
         self.standbys.get(&id).is_some_and(|standby| standby.flushed >= end)
     }
 
     /// Whether all standbys but the copies have this WAL.
     pub(crate) fn all_have(&self, cluster: &Cluster, end: Position) -> bool {
-        self.standbys.keys().all(|id| cluster.is_copy(*id) || self.has(*id, end))
+        self.standbys.keys().all(|id| cluster.is_copy(*id) || self.has_flushed(*id, end))
     }
 
     /// Whether enough standbys were storing WAL when they last answered.
     pub(crate) fn is_followed(&self, cluster: &Cluster) -> bool {
-        self.quorum(cluster, &cluster.rule, true, |standby| standby.caught_up)
+        self.quorum_value(cluster, &cluster.rule, true, |standby| standby.caught_up)
     }
 
     pub(crate) fn confirmed(&self) -> Option<Position> {
@@ -181,23 +209,28 @@ impl Primary {
         confirmed.map(|it| Position { lsn: self.read_leases.released, ..it })
     }
 
-    /// Clients must wait for the first confirmation, or they could read commits that can be lost.
+    /// How much longer the primary may serve clients. It is 0 until the first confirmation, because
+    /// they could read commits that can be lost.
     pub(crate) fn lease_ms(&self, cluster: &Cluster) -> u32 {
         let leases = self.rules(cluster).map(|rule| self.lease_ms_under(cluster, rule));
         self.released(cluster).and(leases.min()).unwrap_or(0)
     }
 
-    /// The majority of the wanted voters, if enough of them are near. Of two voters, the primary
-    /// continues alone while the other is silent: the machine then appoints nobody without it.
+    /// The rule to change to: a majority of the wanted voters, if enough of them keep up. Of two
+    /// voters, the primary continues alone while the other is silent: the machine then appoints
+    /// nobody without it.
     fn wanted_rule(&self, cluster: &Cluster) -> Option<QuorumRule> {
         let mut voters = cluster.wanted_voters.clone();
         voters.insert(cluster.primary);
         let wanted = QuorumRule::majority(voters);
-        let is_near = |standby: &Standby| standby.caught_up && standby.lease_ms > 0;
-        if wanted.is_valid_for(cluster.primary) && self.quorum(cluster, &wanted, true, is_near) {
+        let keeps_up = |standby: &Standby| standby.caught_up && standby.lease_ms > 0;
+        if wanted.is_valid_for(cluster.primary)
+            && self.quorum_value(cluster, &wanted, true, keeps_up)
+        {
             return Some(wanted);
         } else if cluster.rule.standbys == 0 && cluster.rule.voters.len() > 2 {
-            // This is the rule of a take-over, under which a primary must not open alone.
+            // Only a take-over after a disaster leaves such a rule. The primary must not serve
+            // alone under it.
             return Some(QuorumRule::majority(cluster.rule.voters.clone()));
         }
         let is_alone =
@@ -205,20 +238,21 @@ impl Primary {
         is_alone.then(|| QuorumRule { standbys: 0, ..cluster.rule.clone() })
     }
 
+    /// The rules that the primary obeys: the machine's, and the new one during a change.
     fn rules<'a>(&'a self, cluster: &'a Cluster) -> impl Iterator<Item = &'a QuorumRule> {
         self.change.iter().map(|change| &change.rule).chain([&cluster.rule])
     }
 
-    fn flushed(&self, cluster: &Cluster, rule: &QuorumRule) -> Position {
-        self.quorum(cluster, rule, self.pulse.wal.end(), |standby| standby.flushed)
+    fn flushed_under(&self, cluster: &Cluster, rule: &QuorumRule) -> Position {
+        self.quorum_value(cluster, rule, self.pulse.wal.end(), |standby| standby.flushed)
     }
 
     fn lease_ms_under(&self, cluster: &Cluster, rule: &QuorumRule) -> u32 {
-        self.quorum(cluster, rule, full_lease_ms(cluster), |standby| standby.lease_ms)
+        self.quorum_value(cluster, rule, full_lease_ms(cluster), |standby| standby.lease_ms)
     }
 
     /// The highest value that the primary and enough standbys have reached.
-    fn quorum<T: Ord + Copy>(
+    fn quorum_value<T: Ord + Copy>(
         &self,
         cluster: &Cluster,
         rule: &QuorumRule,

@@ -1,16 +1,17 @@
-//! Fresh reads: a standby with a *read lease* has replayed every acknowledged commit.
+//! Linearizable ("fresh") reads on standbys, without I/O. A standby with a *read lease* has
+//! replayed every acknowledged commit.
 //!
-//! The standby [asks](LeaseRequest), and waits for the [offer](LeaseGrant) before it asks again. It counts the
-//! lease from its question, and the primary counts a longer *loan* from its answer. During a loan,
-//! the primary releases no commit that the standby has not replayed.
+//! The standby sends a [`LeaseRequest`], and waits for the [`LeaseGrant`] before it sends the next.
+//! It counts the lease from its request, and the primary counts a longer time from its answer. In
+//! that time, the primary *releases* (acknowledges) no commit that the standby has not replayed.
 //!
-//! No other primary can acknowledge a commit meanwhile, because a loan ends within the lease of the
-//! primary. Three things could end that lease early, so each waits for the loans: a new rule, the
-//! resignation, and the primary's own `leave`.
+//! No other primary can acknowledge a commit meanwhile, because a read lease ends within the
+//! primary's own lease. Three things could end that lease early, so each waits for the read leases:
+//! a new quorum rule, the primary's resignation, and its own part in a failover.
 //!
 //! Without a lease, a standby reads as a follower does with Raft's *read index*. If the primary
-//! holds its own lease when it answers, its offer includes each commit that was acknowledged before
-//! the question. When the standby has replayed that position, it *covers* the time of the question.
+//! holds its own lease when it answers, its grant includes each commit that was acknowledged before
+//! the request. When the standby has replayed that position, it *covers* the time of the request.
 //! No commit waits for this.
 //!
 //! All positions are in the WAL of one primary, so they need no timeline.
@@ -19,86 +20,105 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Epoch, Lsn, ServerId};
 
-/// The longest loan, and so the longest pause of the commits for a standby that is gone.
+/// The longest read lease as the primary counts it, and so the longest pause of the commits for a
+/// standby that is gone.
 pub const LOAN_MS: u32 = 750;
-/// The longest time from an offer to the next question.
+/// The longest time from a grant to the next request.
 pub const ASK_MS: u32 = 25;
 /// A standby gives its lease back if commits wait longer for it.
 const LAG_MS_MAX: u32 = 90;
-/// It must then keep up for this time. That doubles if it happens again before the longest is over.
-const PROBATION_MS: (u32, u32) = (500, 16_000);
-/// An offer of this length is only a read index. It is over before it arrives, so standbys of
+/// After that, the standby is on probation: it must keep up for this time before it asks again.
+const PROBATION_MS_MIN: u32 = 500;
+/// Each relapse doubles the probation up to this time. Keeping up for this much longer resets it.
+const PROBATION_MS_MAX: u32 = 16_000;
+/// A grant of this length is only a read index. It is over before it arrives, so standbys of
 /// release 3509273 ignore it.
 pub const INDEX_MS: u32 = 1;
 /// A standby that replays nothing forgets the oldest read indexes. A later one covers their times.
 const INDEXES_MAX: usize = 4096;
 
-/// From a standby.
+/// A standby's request for a read lease or a read index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseRequest {
-    /// Whether it wants a lease. Otherwise it has none, and gives the loan back.
+    /// Whether the standby wants a lease. Otherwise it uses none, and commits need not wait for it.
     pub wants_lease: bool,
     /// It has replayed each record that ends here or earlier.
     pub replayed: Lsn,
 }
 
-/// From the primary.
+/// The primary's answer to a [`LeaseRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseGrant {
-    /// Its epoch.
+    /// The primary's epoch, which is like a term of Raft.
     pub epoch: Epoch,
-    /// The length of the lease, or [`INDEX_MS`]. With 0, the offer promises nothing.
+    /// The length of the lease, or [`INDEX_MS`]. With 0, the grant promises nothing.
     pub ms: u32,
-    /// What it has released. The lease begins when this is replayed.
+    /// Commits up to here may have been acknowledged. The lease begins when this is replayed.
     pub released: Lsn,
-    /// What it would release without loans. `None` if it lends nothing, and wants the loan back.
+    /// Commits up to here have their quorum, and wait only for holders of read leases. `None` if
+    /// the primary grants nothing, and wants the lease back.
     pub waiting: Option<Lsn>,
 }
 
-/// A standby, and a number for one sequence of its questions. A late message of an earlier
-/// connection must not end the loan of a later one.
+/// A standby, and a number for one sequence of its requests. A late message of an earlier
+/// connection must not end the lease of a later one.
 pub type LeaseHolder = (ServerId, u64);
 
-/// The primary's part.
+/// What the primary knows about one read lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct GrantedLease {
+    remaining_ms: u32,
+    /// How far its holder has replayed.
+    replayed: Lsn,
+}
+
+/// The read leases that the primary must honour.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct GrantedLeases {
-    /// The remaining time, and the replayed position.
-    all: BTreeMap<LeaseHolder, (u32, Lsn)>,
+    all: BTreeMap<LeaseHolder, GrantedLease>,
+    /// Commits up to here may be acknowledged.
     pub(crate) released: Lsn,
 }
 
 impl GrantedLeases {
     pub(crate) fn on_elapsed(&mut self, ms: u32) {
-        self.all.retain(|_, (left_ms, _)| {
-            *left_ms = left_ms.saturating_sub(ms);
-            *left_ms > 0
+        self.all.retain(|_, lease| {
+            lease.remaining_ms = lease.remaining_ms.saturating_sub(ms);
+            lease.remaining_ms > 0
         });
     }
 
     pub(crate) fn on_replayed(&mut self, id: ServerId, lsn: Lsn) {
-        for (_, (_, replayed)) in self.all.range_mut((id, 0)..=(id, u64::MAX)) {
-            *replayed = lsn.max(*replayed);
+        for (_, lease) in self.all.range_mut((id, 0)..=(id, u64::MAX)) {
+            lease.replayed = lsn.max(lease.replayed);
         }
     }
 
-    /// Lends for at most `own_ms`, and returns the length of the lease.
-    pub(crate) fn grant(&mut self, to: LeaseHolder, ask: LeaseRequest, own_ms: u32) -> u32 {
-        let (left_ms, replayed) = self.all.remove(&to).unwrap_or_default();
-        let ms = if ask.wants_lease { own_ms.min(LOAN_MS) } else { return own_ms.min(INDEX_MS) };
-        if left_ms.max(ms) > 0 {
-            self.all.insert(to, (left_ms.max(ms), replayed.max(ask.replayed)));
+    /// Renews or ends a read lease, within the primary's own lease of `own_ms`. Returns the length
+    /// that the standby may count.
+    pub(crate) fn grant(&mut self, to: LeaseHolder, request: LeaseRequest, own_ms: u32) -> u32 {
+        let old = self.all.remove(&to).unwrap_or_default();
+        if !request.wants_lease {
+            return own_ms.min(INDEX_MS);
         }
-        // For clocks of different speeds, and for the rounding to milliseconds.
+        let ms = own_ms.min(LOAN_MS);
+        let remaining_ms = old.remaining_ms.max(ms);
+        if remaining_ms > 0 {
+            let replayed = old.replayed.max(request.replayed);
+            self.all.insert(to, GrantedLease { remaining_ms, replayed });
+        }
+        // A fifth allows for clocks of different speeds, and 2 ms for the rounding.
         (ms / 5 * 4).saturating_sub(2)
     }
 
+    /// Releases the commits that the quorum has `flushed`, and that all holders have replayed.
     pub(crate) fn release(&mut self, flushed: Lsn) {
-        let replayed = self.all.values().map(|(_, replayed)| *replayed);
+        let replayed = self.all.values().map(|lease| lease.replayed);
         self.released = self.released.max(replayed.fold(flushed, Lsn::min));
     }
 
     pub(crate) fn longest_ms(&self) -> u32 {
-        self.all.values().map(|(ms, _)| *ms).max().unwrap_or(0)
+        self.all.values().map(|lease| lease.remaining_ms).max().unwrap_or(0)
     }
 }
 
@@ -113,21 +133,24 @@ pub(crate) struct StandbyLease {
     waiting: BTreeMap<Lsn, u32>,
     /// Whether it has reached the last of these in time.
     keeps_up: bool,
+    /// The time since the primary's last answer.
     silence_ms: u32,
-    /// How long it has kept up, and how long it must.
+    /// How long the standby has kept up during and after its probation.
     steady_ms: u32,
+    /// How long it must keep up before it asks for a lease.
     probation_ms: u32,
     declines_lease: bool,
-    /// The driver's time of the unanswered question.
-    asked_at: Option<u64>,
-    /// The read indexes that are not replayed yet, with the times of their questions.
+    /// When the unanswered request was sent, on the caller's clock.
+    requested_at: Option<u64>,
+    /// The read indexes that are not replayed yet, with the times of their requests.
     indexes: BTreeMap<Lsn, u64>,
+    /// All commits that were acknowledged before this time are replayed.
     pub(crate) covered: u64,
 }
 
 impl StandbyLease {
     pub(crate) fn on_request(&mut self, at: u64, declines_lease: bool) {
-        (self.asked_at, self.declines_lease) = (Some(at), declines_lease);
+        (self.requested_at, self.declines_lease) = (Some(at), declines_lease);
         if declines_lease {
             self.lease_ms = 0;
         }
@@ -141,17 +164,20 @@ impl StandbyLease {
             self.fall_behind();
         } else if self.keeps_up && self.probation_ms > 0 {
             self.steady_ms = self.steady_ms.saturating_add(ms);
-            if self.steady_ms > self.probation_ms + PROBATION_MS.1 {
+            if self.steady_ms > self.probation_ms + PROBATION_MS_MAX {
                 (self.steady_ms, self.probation_ms) = (0, 0);
             }
         }
     }
 
+    /// Gives the lease up, and begins a probation.
     pub(crate) fn fall_behind(&mut self) {
         if self.request().wants_lease {
-            self.probation_ms = (2 * self.probation_ms).clamp(PROBATION_MS.0, PROBATION_MS.1);
+            self.probation_ms = (2 * self.probation_ms).clamp(PROBATION_MS_MIN, PROBATION_MS_MAX);
         }
-        (self.lease_ms, self.keeps_up, self.steady_ms) = (0, false, 0);
+        self.lease_ms = 0;
+        self.keeps_up = false;
+        self.steady_ms = 0;
         self.waiting.clear();
     }
 
@@ -162,19 +188,20 @@ impl StandbyLease {
         self.covered = reached.map(|(_, at)| at).fold(self.covered, u64::max);
     }
 
-    pub(crate) fn on_grant(&mut self, offer: LeaseGrant, age_ms: u32) {
-        let Some(waiting) = offer.waiting else {
+    /// Takes the answer to the request that was sent `age_ms` ago.
+    pub(crate) fn on_grant(&mut self, grant: LeaseGrant, age_ms: u32) {
+        let Some(waiting) = grant.waiting else {
             *self = StandbyLease { replayed: self.replayed, ..StandbyLease::default() };
             return;
         };
-        if let Some(at) = self.asked_at.take().filter(|_| offer.ms >= INDEX_MS) {
-            self.indexes.insert(offer.released, at);
+        if let Some(at) = self.requested_at.take().filter(|_| grant.ms >= INDEX_MS) {
+            self.indexes.insert(grant.released, at);
             if self.indexes.len() > INDEXES_MAX {
                 self.indexes.pop_first();
             }
         }
-        if self.request().wants_lease && offer.ms > age_ms.max(INDEX_MS) {
-            (self.lease_ms, self.released) = (offer.ms - age_ms, offer.released);
+        if self.request().wants_lease && grant.ms > age_ms.max(INDEX_MS) {
+            (self.lease_ms, self.released) = (grant.ms - age_ms, grant.released);
         }
         self.silence_ms = 0;
         self.waiting.entry(waiting).or_default();
@@ -186,6 +213,7 @@ impl StandbyLease {
         LeaseRequest { wants_lease: is_steady && !self.declines_lease, replayed: self.replayed }
     }
 
+    /// How much longer this standby is certain to have replayed every acknowledged commit.
     pub(crate) fn fresh_ms(&self) -> u32 {
         assert!(
             self.lease_ms == 0 || self.request().wants_lease,
@@ -200,45 +228,46 @@ mod tests {
     use super::*;
 
     /// A commit in each millisecond of a minute. Returns the longest wait, and how often the
-    /// standby has opened.
+    /// standby has begun to serve fresh reads.
     fn run(replays: impl Fn(u64) -> bool, is_reached: impl Fn(u64) -> bool) -> (u64, u32) {
-        let (mut loans, mut reader) = (GrantedLeases::default(), StandbyLease::default());
+        let (mut granted, mut standby) = (GrantedLeases::default(), StandbyLease::default());
         let (mut longest, mut openings) = (0, 0);
         for now in 1..60_000 {
-            let was_fresh = reader.fresh_ms() > 0;
-            loans.on_elapsed(1);
-            reader.on_elapsed(1);
-            reader.on_replayed(if replays(now) { Lsn(now) } else { Lsn::INVALID });
+            let was_fresh = standby.fresh_ms() > 0;
+            granted.on_elapsed(1);
+            standby.on_elapsed(1);
+            standby.on_replayed(if replays(now) { Lsn(now) } else { Lsn::INVALID });
             if now % u64::from(ASK_MS) == 0 && is_reached(now) {
-                let (ms, released) = (loans.grant((1, 0), reader.request(), 1_600), loans.released);
-                reader.on_grant(
+                let (ms, released) =
+                    (granted.grant((1, 0), standby.request(), 1_600), granted.released);
+                standby.on_grant(
                     LeaseGrant { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) },
                     0,
                 );
             }
-            loans.release(Lsn(now));
-            assert!(reader.fresh_ms() == 0 || reader.replayed >= loans.released);
-            longest = longest.max(now - loans.released.0);
-            openings += u32::from(!was_fresh && reader.fresh_ms() > 0);
+            granted.release(Lsn(now));
+            assert!(standby.fresh_ms() == 0 || standby.replayed >= granted.released);
+            longest = longest.max(now - granted.released.0);
+            openings += u32::from(!was_fresh && standby.fresh_ms() > 0);
         }
         (longest, openings)
     }
 
     #[test]
     fn a_distant_standby_answers_late_and_delays_no_commit() {
-        let (mut loans, mut reader) = (GrantedLeases::default(), StandbyLease::default());
+        let (mut granted, mut standby) = (GrantedLeases::default(), StandbyLease::default());
         for now in 301..2_000 {
-            loans.release(Lsn(now));
-            reader.on_elapsed(1);
-            reader.on_replayed(Lsn(now - 300));
-            reader.on_request(now, false);
+            granted.release(Lsn(now));
+            standby.on_elapsed(1);
+            standby.on_replayed(Lsn(now - 300));
+            standby.on_request(now, false);
             // Then the primary loses its own lease.
-            let ms = loans.grant((1, 0), reader.request(), if now <= 1_000 { 1_600 } else { 0 });
-            let released = loans.released;
-            reader
+            let ms = granted.grant((1, 0), standby.request(), if now <= 1_000 { 1_600 } else { 0 });
+            let released = granted.released;
+            standby
                 .on_grant(LeaseGrant { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) }, 0);
-            assert_eq!((released, reader.fresh_ms()), (Lsn(now), 0));
-            assert_eq!(reader.covered, if now > 600 { (now - 300).min(1_000) } else { 0 });
+            assert_eq!((released, standby.fresh_ms()), (Lsn(now), 0));
+            assert_eq!(standby.covered, if now > 600 { (now - 300).min(1_000) } else { 0 });
         }
     }
 

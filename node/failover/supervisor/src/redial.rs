@@ -1,10 +1,14 @@
-//! Decides when a standby replaces its connection for pulses, and its stream of WAL.
+//! Decides when a standby replaces its two connections to the primary: the one for *pulses*
+//! (heartbeats), and the stream of WAL.
 //!
-//! After a loss of packets, a new connection works sooner than the old one, whose repetitions TCP
-//! has slowed down. On a slow or long line, the old one is quicker. So the standby listens on the
-//! old one until the primary has accepted a new one.
+//! After a loss of packets, a new connection works sooner than the old one, whose retransmissions
+//! TCP has backed off. On a slow or long link, the old one is quicker. So the standby listens on
+//! the old one until the primary has accepted a new one.
 
 use std::time::Duration;
+
+/// After a longer backoff of TCP, a new stream of WAL is quicker than the old one.
+const BACKOFF_MAX: Duration = Duration::from_millis(1_500);
 
 /// The time limits of the connection for pulses.
 #[derive(Clone, Copy, Debug)]
@@ -17,18 +21,20 @@ pub struct Redial {
 }
 
 impl Redial {
-    /// No failover waits for a copy, whose pulses can queue up behind the WAL on a slow line.
-    pub fn new(failover_after: Duration, is_copy: bool) -> Redial {
-        match is_copy {
+    /// An asynchronous standby gets longer limits. No failover waits for it, and its pulses can
+    /// queue up behind the WAL on a slow link.
+    pub fn new(failover_after: Duration, is_async_standby: bool) -> Redial {
+        match is_async_standby {
             true => Redial { after: failover_after * 2, limit: failover_after * 2 },
             false => Redial { after: failover_after / 2, limit: failover_after },
         }
     }
 }
 
-/// Whether a standby ends its stream of WAL when the pulses return. `pause` is the longest that TCP
-/// has made on the stream meanwhile; from Linux 6.15 on, that is at most a second. PostgreSQL opens
-/// a new stream only at the end of its replay, and from the start of a segment.
-pub fn replaces_stream(pause: Duration, has_backlog: bool, is_copy: bool) -> bool {
-    pause > Duration::from_millis(1_500) && !has_backlog && !is_copy
+/// Whether a standby ends its stream of WAL when the pulses return. `pause` is the longest backoff
+/// of TCP on the stream meanwhile; from Linux 6.15 on, that is at most a second. A standby with a
+/// backlog to replay keeps its stream, because PostgreSQL opens a new one only at the end of its
+/// replay, and from the start of a segment.
+pub fn replaces_stream(pause: Duration, has_backlog: bool, is_async_standby: bool) -> bool {
+    pause > BACKOFF_MAX && !has_backlog && !is_async_standby
 }

@@ -1,11 +1,12 @@
-//! The order in which all servers restart.
+//! Decides the order of a rolling restart, and whether the cluster can do without a standby for a
+//! while. The *voters* are the primary and its synchronous standbys.
 //!
 //! A standby needs at least the primary's `max_connections`, and four similar limits. So the
-//! standbys go first, and the primary hands over. A lower limit must begin at the primary, which
-//! restarts in its place; only then does a restart change something on a standby.
+//! standbys go first, and the primary makes a switchover. A lower limit must begin at the primary,
+//! which restarts and stays the primary; only then does a restart change something on a standby.
 //!
-//! No restart waits for a copy. One that does not work is left out, and those at other sites come
-//! last: a standby restarts by itself when it needs higher limits.
+//! No restart waits for a *copy* (an asynchronous standby). One that does not work is left out, and
+//! those at other sites come last: a standby restarts by itself when it needs higher limits.
 
 use std::collections::BTreeSet;
 
@@ -26,11 +27,11 @@ pub struct RestartStatus {
     pub is_far: bool,
     /// Whether it serves clients, and has caught up.
     pub works: bool,
-    /// Whether a switchover to it is refused, although it works.
+    /// Whether it differs so much from the primary that a switchover to it is refused.
     pub has_drifted: bool,
     /// Whether a restart would change a setting.
     pub is_pending: bool,
-    /// Whether it would lower one of the limits.
+    /// Whether a restart would lower one of the limits.
     pub lowers: bool,
 }
 
@@ -43,8 +44,9 @@ pub fn can_spare(servers: &[RestartStatus], id: ServerId, standbys_needed: usize
         && (working > standbys_needed || voters.count() == 2)
 }
 
-/// The same for a copy, which can also be the remedy for a cluster without commits. Returns the
-/// reason and the remedy if commits go on with this standby, but would stop without it.
+/// Why a base backup of this standby must wait: the reason and the remedy if commits go on with it,
+/// but would stop without it. If they have stopped anyway, the base backup may be the cure.
+/// `confirms` tells whether a standby confirms commits now.
 pub fn why_needed(
     cluster: &Cluster,
     id: ServerId,
@@ -62,7 +64,7 @@ pub fn why_needed(
     })
 }
 
-/// Whether there is a primary, and every server but the copies works.
+/// Whether there is a primary, and every server but the asynchronous standbys works.
 pub fn all_work(servers: &[RestartStatus]) -> bool {
     servers.iter().any(|it| it.is_primary) && servers.iter().all(|it| it.works || it.is_copy)
 }
@@ -72,42 +74,44 @@ pub fn all_work(servers: &[RestartStatus]) -> bool {
 pub enum RestartAction {
     /// It restarts, and keeps its role.
     Restart,
-    /// This primary hands over, and so restarts.
+    /// This primary makes a switchover, and so restarts.
     Switch,
-    /// Its last restart has changed nothing.
+    /// Its last restart has changed nothing, so another one is useless.
     GiveUp,
 }
 
-/// One command. It stores nothing, because the servers know what is pending.
+/// One rolling restart. It stores nothing on disk, because the servers know what is pending.
 #[derive(Clone, Debug)]
 pub struct RestartRound {
-    due: BTreeSet<ServerId>,
+    /// The servers that must still restart even if no setting is pending.
+    forced: BTreeSet<ServerId>,
     /// Each restart so far, with what the servers reported before it.
     tried: BTreeSet<(ServerId, Vec<RestartStatus>)>,
 }
 
 impl RestartRound {
     /// These servers restart even if nothing is pending.
-    pub fn new(due: BTreeSet<ServerId>) -> RestartRound {
-        RestartRound { due, tried: BTreeSet::new() }
+    pub fn new(forced: BTreeSet<ServerId>) -> RestartRound {
+        RestartRound { forced, tried: BTreeSet::new() }
     }
 
-    /// All servers but the copies must work. The caller carries the step out, or ends the round.
+    /// The next server and its action, or `None` at the end. [`all_work`] must be true. The caller
+    /// carries the action out, or ends the round.
     pub fn next(&mut self, servers: &[RestartStatus]) -> Option<(ServerId, RestartAction)> {
-        let due = servers.iter().filter(|it| it.is_pending || self.due.contains(&it.id));
+        let due = servers.iter().filter(|it| it.is_pending || self.forced.contains(&it.id));
         let next = due
             .filter(|it| it.works || !it.is_copy)
             .min_by_key(|it| (it.is_far, it.is_primary, it.is_voter))?;
-        self.due.remove(&next.id);
+        self.forced.remove(&next.id);
         let is_new = self.tried.insert((next.id, servers.to_vec()));
         let has_successor =
             servers.iter().any(|it| it.is_voter && !it.is_primary && !it.has_drifted);
-        let step = match next.is_primary && has_successor && !next.lowers {
+        let action = match next.is_primary && has_successor && !next.lowers {
             _ if !is_new => RestartAction::GiveUp,
             true => RestartAction::Switch,
             false => RestartAction::Restart,
         };
-        Some((next.id, step))
+        Some((next.id, action))
     }
 }
 

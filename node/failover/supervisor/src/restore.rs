@@ -1,4 +1,7 @@
-//! Chooses the timelines, the base backup and the WAL files of a restore.
+//! Chooses the timelines, the base backup and the WAL files of a point-in-time restore, without
+//! I/O. The *path* is the chain of timelines that leads to the target. It comes from history files,
+//! and from the *appointments*: the failover state machine's record of each new primary. An *era*
+//! is the use of one database, which an earlier restore, upgrade or undo has ended.
 //!
 //! The machine gives out a timeline before the promotion, which can fail. A timeline can therefore
 //! lack its history file, its first segment, or both. No commit before it may depend on these: the
@@ -16,13 +19,14 @@ use crate::WalHistory;
 pub struct Restore {
     /// Where the restored database shall end.
     pub target: RecoveryTarget,
-    /// Oldest first.
+    /// The recorded changes of the primary, oldest first.
     pub appointments: Vec<Appointment>,
     /// The last timeline that the machine has given out.
     pub timeline: Timeline,
 }
 
-/// Which side of `force` or of a take-over after the target a restore follows.
+/// Which side a restore follows if an operator has discarded commits after the target, by a forced
+/// promotion or by the take-over of another site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Branch {
     /// The discarded commits, if there are any. A restore tries this first.
@@ -66,26 +70,27 @@ pub enum Fallback {
     Refuse,
 }
 
-fn discards(it: &Appointment) -> bool {
-    matches!(it.reason, AppointmentReason::Forced | AppointmentReason::TakeOver)
+fn discards_commits(appointment: &Appointment) -> bool {
+    matches!(appointment.reason, AppointmentReason::Forced | AppointmentReason::TakeOver)
 }
 
 impl Restore {
-    /// The appointments after the target. A position refers to the present database, and has none.
-    fn later(&self) -> impl Iterator<Item = &Appointment> {
+    /// An LSN as the target refers to the present database, so no appointment counts as after it.
+    fn appointments_after_target(&self) -> impl Iterator<Item = &Appointment> {
         let all = self.appointments.iter();
         all.filter(|it| matches!(self.target, RecoveryTarget::Time(us) if us < it.time_ms * 1_000))
     }
 
     /// The last timeline of the target's era, if that era is over.
     pub fn last_of_era(&self) -> Option<Timeline> {
-        self.later().find(|it| it.begins_era()).map(|it| it.timeline - 1)
+        self.appointments_after_target().find(|it| it.begins_era()).map(|it| it.timeline - 1)
     }
 
     /// If the branch has discarded commits: their timeline, and where the cluster has left them.
     pub fn discarded(&self, branch: Branch) -> Option<Position> {
-        let next = self.later().find(|it| it.begins_era() || discards(it));
-        let next = next.filter(|it| discards(it) && branch == Branch::Discarded)?;
+        let next =
+            self.appointments_after_target().find(|it| it.begins_era() || discards_commits(it));
+        let next = next.filter(|it| discards_commits(it) && branch == Branch::Discarded)?;
         let before = self.appointments.iter().rfind(|it| it.epoch < next.epoch && !it.begins_era());
         let timeline = before.map_or(Timeline(0), |it| it.timeline).max(next.position.timeline);
         Some(Position { timeline, ..next.position })
@@ -101,13 +106,13 @@ impl Restore {
 
     /// The backups from which this path can lead to the target, the best one first.
     pub fn backups<'a>(&self, path: &WalHistory, all: &'a [Backup]) -> Vec<&'a Backup> {
-        let is_early = |it: &&Backup| match self.target {
-            RecoveryTarget::Time(us) => it.start_us <= us,
-            RecoveryTarget::Lsn(lsn) => it.start.lsn < lsn,
+        let starts_before_target = |backup: &&Backup| match self.target {
+            RecoveryTarget::Time(us) => backup.start_us <= us,
+            RecoveryTarget::Lsn(lsn) => backup.start.lsn < lsn,
         };
-        let mut found = Vec::from_iter(all.iter().filter(is_early));
-        found.retain(|it| path.leads_to(it.start));
-        found.sort_by_key(|it| (it.has_errors, Reverse(it.start)));
+        let mut found = Vec::from_iter(all.iter().filter(starts_before_target));
+        found.retain(|backup| path.leads_to(backup.start));
+        found.sort_by_key(|backup| (backup.has_errors, Reverse(backup.start)));
         found
     }
 
@@ -130,7 +135,7 @@ impl Restore {
     }
 }
 
-/// Goes back from the last timeline of a path, until the driver finds the history of one.
+/// Goes back from the last timeline of a path, until the caller finds the history of one.
 #[derive(Debug)]
 pub struct PathSearch<'a> {
     appointments: &'a [Appointment],
@@ -141,7 +146,7 @@ pub struct PathSearch<'a> {
 /// The state of a [`PathSearch`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum PathStep {
-    /// The last timeline of this path is endless.
+    /// The path is complete. Its last timeline ends at `Lsn::MAX`.
     Found(WalHistory),
     /// Another history is wanted.
     Next,
@@ -150,7 +155,7 @@ pub enum PathStep {
 }
 
 impl PathSearch<'_> {
-    /// The timeline whose history the driver must look for.
+    /// The timeline whose history the caller must look for.
     pub fn wanted(&self) -> Timeline {
         self.ends[0].timeline
     }
@@ -162,10 +167,9 @@ impl PathSearch<'_> {
             return PathStep::Found(WalHistory([history, &self.ends].concat()));
         }
         let given = self.appointments.iter().find(|it| it.timeline == timeline && !it.begins_era());
-        match given
-            .map(|it| it.position)
-            .filter(|it| (Timeline(1)..timeline).contains(&it.timeline))
-        {
+        let has_earlier_timeline =
+            |fork: &Position| (Timeline(1)..timeline).contains(&fork.timeline);
+        match given.map(|appointment| appointment.position).filter(has_earlier_timeline) {
             Some(fork) => self.ends.insert(0, fork),
             // No server has got this number.
             None if self.ends.len() == 1 && timeline > Timeline(2) => self.ends[0].timeline -= 1,

@@ -1,8 +1,9 @@
-//! Lets replication slots survive a change of the primary.
+//! Lets replication slots survive a change of the primary. These modules decide, and do no I/O.
 //!
-//! The pulses have a [`SlotListing`] of the primary's physical slots: those of the operator's programs,
-//! and those that keep WAL for the other servers. Each standby keeps duplicates of both kinds.
-//! PostgreSQL copies logical slots with the option `failover` itself, but only while they are read.
+//! The primary's *pulses* (heartbeats) carry a [`SlotListing`] of its physical slots: those of the
+//! operator's programs, and those that keep WAL for the other servers. Each standby keeps
+//! *duplicates* of both kinds: slots with the same names, which it advances. PostgreSQL copies
+//! logical slots with the option `failover` itself, but only while they are read.
 //!
 //! | module | decides |
 //! |---|---|
@@ -26,8 +27,10 @@ pub use self::hand_over::{
 const PREFIX: &str = "pgraft_";
 /// The slot that keeps the WAL which the archive may lack.
 pub const ARCHIVE: &str = "pgraft_archive";
-/// The temporary slot of the counting connection.
+/// The temporary slot of the connection on which pgraft tells the primary what the quorum has.
 pub const CONFIRMED: &str = "pgraft_confirmed";
+/// The lowest valid LSN. A slot that is moved to it keeps WAL, but does not advance.
+const LOWEST_LSN: Lsn = Lsn(1);
 
 /// The name of each slot, and the position from which it keeps the WAL, or 0.
 pub type SlotPositions = BTreeMap<String, Lsn>;
@@ -74,17 +77,17 @@ pub struct StoredSlot {
     pub restart_lsn: Lsn,
 }
 
-/// The slots of a server. `None` stands for a damaged file.
+/// The files in a server's `pg_replslot`, by the slot's name. `None` stands for a damaged file.
 #[derive(Clone, Debug, Default)]
 pub struct SlotFiles(pub BTreeMap<String, Option<StoredSlot>>);
 
 /// The physical slots of a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct SlotListing {
-    /// Those of the operator's programs.
+    /// The slots of the operator's programs.
     #[serde(rename = "slots")]
     pub users: SlotPositions,
-    /// Those for the other servers. Releases up to 1.2.0 neither send nor read them.
+    /// The slots for the other servers. Releases up to 1.2.0 neither send nor read them.
     #[serde(rename = "server_slots", default)]
     pub servers: SlotPositions,
 }
@@ -96,9 +99,9 @@ impl SlotFiles {
     }
 
     fn positions(&self, kind: SlotKind) -> SlotPositions {
-        let intact = self.0.iter().filter_map(|(name, it)| Some((name, (*it)?)));
-        let wanted = intact.filter(|(name, it)| is_users(name) && it.kind == kind);
-        wanted.map(|(name, it)| (name.clone(), it.restart_lsn)).collect()
+        let intact = self.0.iter().filter_map(|(name, slot)| Some((name, (*slot)?)));
+        let wanted = intact.filter(|(name, slot)| is_users(name) && slot.kind == kind);
+        wanted.map(|(name, slot)| (name.clone(), slot.restart_lsn)).collect()
     }
 
     /// Whether a slot of the operator has a damaged file.
@@ -108,13 +111,15 @@ impl SlotFiles {
 
     /// Whether PostgreSQL must be asked for the listing. A slot can get its first position from its
     /// reader, and its file has none until the next checkpoint.
-    pub fn needs_memory(&self, leads: bool) -> bool {
+    pub fn needs_memory(&self, is_primary: bool) -> bool {
         self.is_damaged()
-            || (leads && self.positions(SlotKind::Physical).values().any(|it| *it == Lsn::INVALID))
+            || (is_primary
+                && self.positions(SlotKind::Physical).values().any(|it| *it == Lsn::INVALID))
     }
 
-    /// `memory` is PostgreSQL's answer, and `before` the last result. There is no listing if it
-    /// could lack a slot, because the standbys would drop their duplicates.
+    /// Lists the physical slots. `memory` is PostgreSQL's answer, if it was asked, and `before` the
+    /// last result. There is no listing if it could lack a slot, because the standbys would drop
+    /// their duplicates.
     pub fn listing(
         &self,
         memory: Option<&SlotPositions>,
@@ -128,14 +133,15 @@ impl SlotFiles {
         }
         let servers = self.0.iter().filter(|(name, _)| server_of(name).is_some());
         let servers = servers.map(|(name, stored)| {
-            let last = before.servers.get(name).copied().unwrap_or(Lsn(1));
+            let last = before.servers.get(name).copied().unwrap_or(LOWEST_LSN);
             (name.clone(), stored.map_or(last, |it| it.restart_lsn))
         });
         Some(SlotListing { users, servers: servers.collect() })
     }
 
-    /// Whether the primary lists a first position that a crash would lose. This is true only once,
-    /// because each request occupies a connection until its checkpoint ends.
+    /// Whether a slot has just got its first LSN, which a crash before the next checkpoint would
+    /// lose. This is true only once, because each request occupies a connection until its
+    /// checkpoint ends.
     pub fn needs_checkpoint(&self, now: &SlotListing, before: &SlotListing) -> bool {
         let keeps =
             |all: &SlotListing, name| all.users.get(name).is_some_and(|it| *it > Lsn::INVALID);
@@ -146,12 +152,12 @@ impl SlotFiles {
     }
 }
 
-/// What PostgreSQL is started for.
+/// Decides which slots survive a start of PostgreSQL, by what it is started for.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SlotPolicy {
     /// Whether it keeps WAL for the cluster's archive.
     pub archives: bool,
-    /// Whether it will hear pulses and take statements, without which no duplicate advances.
+    /// Whether it will hear pulses and run SQL, without which no duplicate advances.
     pub follows: bool,
 }
 
@@ -177,8 +183,8 @@ pub fn obsolete(existing: &[String], wanted: &[String]) -> Vec<String> {
     existing.iter().filter(|it| server_of(it).is_some() && !wanted.contains(it)).cloned().collect()
 }
 
-/// The duplicates that a promoted server has noted but lacks, as after a rewind or a copy. It
-/// creates them before its first pulse. Otherwise the standbys would drop theirs, too.
-pub fn missing(noted: &BTreeSet<String>, existing: &[String]) -> Vec<String> {
-    noted.iter().filter(|it| is_users(it) && !existing.contains(it)).cloned().collect()
+/// The duplicates that a promoted server has recorded but lacks, as after a rewind or a base
+/// backup. It creates them before its first pulse. Otherwise the standbys would drop theirs, too.
+pub fn missing(recorded: &BTreeSet<String>, existing: &[String]) -> Vec<String> {
+    recorded.iter().filter(|it| is_users(it) && !existing.contains(it)).cloned().collect()
 }

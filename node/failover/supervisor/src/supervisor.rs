@@ -1,4 +1,12 @@
-//! The roles of a server during one run of PostgreSQL, and the changes between them.
+//! The failover protocol of one server during one *run* (one start of PostgreSQL). It does no I/O:
+//! the *driver* passes each [`Input`] in, and carries out the [`Effects`].
+//!
+//! Each run begins as a standby whose *gate* (replication proxy) is closed, and finds the end of
+//! its WAL. If it hears the primary's *pulses* (heartbeats), it follows, after a rewind or base
+//! backup if necessary. If the primary is silent, it *leaves*: it closes the gate, and reports the
+//! end of its WAL to the failover state machine. That machine appoints the next primary, which
+//! begins an *epoch*. Each statement to the machine uses up a *ticket*, so a late one has no
+//! effect. A *blank* server may have lost commits, and does not count until it has caught up.
 
 use pgraft_failover::{
     Cluster, Command, Epoch, Era, Fitness, LeaveReport, Lsn, OperationStage, Position, ServerId,
@@ -16,22 +24,30 @@ use crate::wal::WalHistory;
 
 /// A command that has had no effect for this time is sent again.
 pub const RESEND_MS: u32 = 500;
-/// A founder with an existing data directory skips this number of timelines. One of its former
+/// A bootstrap from an existing data directory skips this number of timelines. One of its former
 /// standbys may have used the next number, from the same position.
-const FOUNDING_GAP: u32 = 9;
+const BOOTSTRAP_TIMELINE_GAP: u32 = 9;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum SupervisorRole {
     /// The gate is closed, and the driver reads the WAL.
-    Reading,
+    ReadingWal,
     /// The gate is closed, and the WAL does not change.
     Closed(WalHistory),
-    /// The gate is open. Until the server has flushed the position, it has not caught up.
+    /// The gate is open. The server has caught up when it has flushed this position; then `None`.
     Following(Option<Position>),
+    /// The machine has appointed this run, and the driver promotes PostgreSQL.
     Promoting,
     Primary(Primary),
     /// A task runs after which this supervisor is replaced.
     Ending,
+}
+
+/// The last command to the machine, which is not repeated for a while.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct SentCommand {
+    command: Command,
+    resend_in_ms: u32,
 }
 
 /// The decisions for one run of one PostgreSQL server.
@@ -39,23 +55,27 @@ enum SupervisorRole {
 pub struct Supervisor {
     config: Config,
     run: u64,
-    system: Option<u64>,
+    /// PostgreSQL's system identifier, or `None` without a usable data directory.
+    system_id: Option<u64>,
     contents: Contents,
-    /// The finding of the last replay, until the server has caught up.
+    /// The damage that the last replay has found in the WAL, until the server has caught up.
     damage: Option<WalDamage>,
+    /// Whether `initdb` has just made the data directory.
     is_created: bool,
+    /// Where the data directory becomes consistent after a rewind or a base backup.
     consistent_at: Position,
     health: HealthProblems,
+    /// The last known state of the machine; `None` before the bootstrap.
     cluster: Option<Cluster>,
     role: SupervisorRole,
     switchover: Switchover,
     /// Whether the primary has resigned, and this server waits for its turn to leave.
-    is_told: bool,
+    primary_has_resigned: bool,
     /// Whether this standby may show all WAL that it has, and all that its gate lets in.
     is_readable: bool,
-    /// On a standby with fresh reads, while its gate is open.
-    reader: Option<StandbyLease>,
-    /// How long the loans of an earlier run can last.
+    /// The read lease of a standby that serves linearizable reads, while its gate is open.
+    standby_lease: Option<StandbyLease>,
+    /// How long the read leases that an earlier run has granted can still last.
     read_lease_ms: u32,
     /// The time since the last sign of life of the primary, up to `failover_after_ms`.
     silence_ms: u32,
@@ -63,8 +83,7 @@ pub struct Supervisor {
     pulse: Option<Pulse>,
     /// The highest ticket that a statement on its way can have, also one of an earlier run.
     last_ticket: Ticket,
-    /// The last command, and the time until it may be sent again.
-    sent: Option<(Command, u32)>,
+    sent: Option<SentCommand>,
 }
 
 impl Supervisor {
@@ -72,27 +91,26 @@ impl Supervisor {
     pub fn start(config: Config, start: RunStart) -> (Supervisor, Effects) {
         let RunStart {
             run,
-            system_id: system,
+            system_id,
             contents,
             is_created,
             consistent_at,
-            read_lease_ms: lent_ms,
+            read_lease_ms,
             cluster,
         } = start;
-        let is_lost = system.is_none() && contents == Contents::Complete;
+        let is_lost = system_id.is_none() && contents == Contents::Complete;
         let contents = if is_lost { Contents::Blank } else { contents };
         let last_ticket = cluster.as_ref().map(|it| it.ticket(config.id)).unwrap_or_default();
-        let role = if system.is_some() {
-            SupervisorRole::Reading
+        let role = if system_id.is_some() {
+            SupervisorRole::ReadingWal
         } else {
             SupervisorRole::Closed(WalHistory::default())
         };
-        let effects = Effects { task: system.map(|_| Task::ReadWal), ..Effects::default() };
-        let (silence_ms, pulse, sent) = (0, None, None);
+        let effects = Effects { task: system_id.map(|_| Task::ReadWal), ..Effects::default() };
         let mut supervisor = Supervisor {
             config,
             run,
-            system,
+            system_id,
             contents,
             damage: None,
             is_created,
@@ -101,14 +119,14 @@ impl Supervisor {
             cluster,
             role,
             switchover: Switchover::Unasked,
-            is_told: false,
+            primary_has_resigned: false,
             is_readable: false,
-            reader: None,
-            read_lease_ms: lent_ms,
-            silence_ms,
-            pulse,
+            standby_lease: None,
+            read_lease_ms,
+            silence_ms: 0,
+            pulse: None,
             last_ticket,
-            sent,
+            sent: None,
         };
         let effects = supervisor.advance(effects);
         (supervisor, effects)
@@ -121,10 +139,10 @@ impl Supervisor {
         match (input, &mut self.role, &self.cluster) {
             (Input::Elapsed(ms), ..) => self.on_elapsed(ms),
             (Input::Observed(cluster), ..) => self.on_observed(cluster, &mut effects),
-            (Input::WalRead(wal), SupervisorRole::Reading, _) => {
+            (Input::WalRead(wal), SupervisorRole::ReadingWal, _) => {
                 (self.role, self.damage) = (SupervisorRole::Closed(wal), None);
             }
-            (Input::WalDamaged(wal, damage), SupervisorRole::Reading, _) => {
+            (Input::WalDamaged(wal, damage), SupervisorRole::ReadingWal, _) => {
                 (self.role, self.damage) = (SupervisorRole::Closed(wal), Some(damage));
             }
             (Input::Promoted(wal), SupervisorRole::Promoting, Some(cluster)) => {
@@ -136,7 +154,7 @@ impl Supervisor {
             }
             (Input::Prepared, SupervisorRole::Primary(primary), _) => {
                 assert_eq!(self.switchover, Switchover::Preparing, "nothing was to be prepared");
-                self.switchover = Switchover::Sending(primary.pulse.wal.end(), 0);
+                self.switchover = Switchover::Sending { end: primary.pulse.wal.end(), age_ms: 0 };
             }
             (Input::Drained, SupervisorRole::Primary(_), _) => {
                 self.switchover = Switchover::Drained
@@ -147,8 +165,8 @@ impl Supervisor {
             (Input::Flushed(server, position), SupervisorRole::Primary(primary), Some(cluster)) => {
                 primary.on_flushed(cluster, server, position);
             }
-            (Input::Flushed(_, position), SupervisorRole::Following(missing), _) => {
-                *missing = missing.filter(|missing| *missing > position);
+            (Input::Flushed(_, position), SupervisorRole::Following(catch_up_to), _) => {
+                *catch_up_to = catch_up_to.filter(|target| *target > position);
                 self.silence_ms = 0;
             }
             (
@@ -156,59 +174,66 @@ impl Supervisor {
                 SupervisorRole::Primary(primary),
                 Some(cluster),
             ) if answer.epoch == cluster.epoch => {
-                primary.on_answer(cluster, from, age_ms, answer.caught_up);
+                primary.on_pulse_reply(cluster, from, age_ms, answer.caught_up);
             }
             (Input::Pulse(pulse), ..) if is_pulse => {
                 (self.pulse, self.silence_ms) = (Some(pulse), 0);
             }
             (Input::Promoting(epoch), _, Some(it)) if epoch == it.epoch => self.silence_ms = 0,
-            (Input::Resigned(epoch), _, Some(it)) if epoch == it.epoch => self.is_told = true,
-            (Input::Health(ailments), ..) => self.health = ailments,
-            (input, ..) => self.on_reads(&input, &mut effects),
+            (Input::Resigned(epoch), _, Some(it)) if epoch == it.epoch => {
+                self.primary_has_resigned = true
+            }
+            (Input::Health(problems), ..) => self.health = problems,
+            (input, ..) => self.on_fresh_reads_input(&input, &mut effects),
         }
         let mut effects = self.advance(effects);
-        if let (SupervisorRole::Following(missing), Some(cluster)) = (&self.role, &self.cluster) {
+        if let (SupervisorRole::Following(catch_up_to), Some(cluster)) = (&self.role, &self.cluster)
+        {
             let stores = !self.health.stores_nothing;
             // Without an answer, the primary of two continues alone. A primary of more would close.
             let answers = is_pulse && (stores || cluster.rule.voters.len() != 2);
-            let caught_up = missing.is_none() && stores;
+            let caught_up = catch_up_to.is_none() && stores;
             effects.pulse_reply = answers.then_some(PulseReply { epoch: cluster.epoch, caught_up });
             self.pulse = None;
         }
         effects
     }
 
-    fn on_reads(&mut self, input: &Input, effects: &mut Effects) {
+    /// Handles the inputs about read leases, with which a standby serves linearizable reads.
+    fn on_fresh_reads_input(&mut self, input: &Input, effects: &mut Effects) {
         let Some(cluster) = &self.cluster else { return };
         match (input, &mut self.role) {
-            (Input::Replayed(id, lsn), SupervisorRole::Primary(it)) => {
-                it.read_leases.on_replayed(*id, *lsn)
+            (Input::Replayed(id, lsn), SupervisorRole::Primary(primary)) => {
+                primary.read_leases.on_replayed(*id, *lsn)
             }
-            (Input::LeaseRequested(by, ask), SupervisorRole::Primary(primary)) => {
-                let lends = self.switchover != Switchover::Stopping;
-                effects.lease_grant = Some(primary.on_ask(cluster, *by, *ask, lends));
+            (Input::LeaseRequested(holder, request), SupervisorRole::Primary(primary)) => {
+                let may_grant = self.switchover != Switchover::Stopping;
+                effects.lease_grant =
+                    Some(primary.on_lease_request(cluster, *holder, *request, may_grant));
             }
             (Input::Replayed(_, lsn), SupervisorRole::Following(None)) => {
-                self.reader.get_or_insert_default().on_replayed(*lsn);
+                self.standby_lease.get_or_insert_default().on_replayed(*lsn);
             }
             (Input::RequestingLease { at, declines_lease }, _) => {
-                // With a lease, each commit would wait for the line.
+                // With a lease, each commit would wait for the other site.
                 let declines = *declines_lease || cluster.is_remote_standby(self.config.id);
-                self.reader.iter_mut().for_each(|reader| reader.on_request(*at, declines));
+                self.standby_lease.iter_mut().for_each(|lease| lease.on_request(*at, declines));
             }
-            (Input::LeaseGranted(offer, age_ms), _) if offer.epoch == cluster.epoch => {
-                self.reader.iter_mut().for_each(|reader| reader.on_grant(*offer, *age_ms));
+            (Input::LeaseGranted(grant, age_ms), _) if grant.epoch == cluster.epoch => {
+                self.standby_lease.iter_mut().for_each(|lease| lease.on_grant(*grant, *age_ms));
             }
-            (Input::Suspended, _) => self.reader.iter_mut().for_each(StandbyLease::fall_behind),
-            (Input::FreshReadsOff, _) => self.reader = None,
+            (Input::Suspended, _) => {
+                self.standby_lease.iter_mut().for_each(StandbyLease::fall_behind)
+            }
+            (Input::FreshReadsOff, _) => self.standby_lease = None,
             // The input belongs to an earlier role or to another epoch.
             _ => {}
         }
     }
 
-    /// On a standby with fresh reads: its next question.
+    /// On a standby with fresh reads: its next request for a read lease.
     pub fn lease_request(&self) -> LeaseRequest {
-        self.reader.as_ref().map(StandbyLease::request).unwrap_or_default()
+        self.standby_lease.as_ref().map(StandbyLease::request).unwrap_or_default()
     }
 
     /// On the primary: whether a standby may get the WAL up to this position now. One that hangs
@@ -267,12 +292,14 @@ impl Supervisor {
         }
     }
 
+    /// Whether this standby keeps its gate open although the primary is silent.
     pub(crate) fn waits_to_leave(&self) -> bool {
         matches!(self.role, SupervisorRole::Following(_))
-            && self.cluster.iter().any(|it| self.is_silent(it))
+            && self.cluster.iter().any(|it| self.is_primary_silent(it))
     }
 
-    fn is_silent(&self, cluster: &Cluster) -> bool {
+    /// Whether the primary's time is over. While failovers are paused, only a switchover ends it.
+    fn is_primary_silent(&self, cluster: &Cluster) -> bool {
         let may_leave = !cluster.paused || cluster.successor.is_some();
         self.silence_ms == cluster.failover_after_ms && may_leave
     }
@@ -288,9 +315,9 @@ impl Supervisor {
     fn on_elapsed(&mut self, ms: u32) {
         self.switchover.on_elapsed(ms);
         self.read_lease_ms = self.read_lease_ms.saturating_sub(ms);
-        self.reader.iter_mut().for_each(|reader| reader.on_elapsed(ms));
-        let sent = self.sent.take().filter(|(_, wait_ms)| *wait_ms > ms);
-        self.sent = sent.map(|(command, wait_ms)| (command, wait_ms - ms));
+        self.standby_lease.iter_mut().for_each(|lease| lease.on_elapsed(ms));
+        let sent = self.sent.take().filter(|sent| sent.resend_in_ms > ms);
+        self.sent = sent.map(|sent| SentCommand { resend_in_ms: sent.resend_in_ms - ms, ..sent });
         match (&mut self.role, &self.cluster) {
             (SupervisorRole::Primary(primary), _) => primary.on_elapsed(ms),
             (_, Some(Cluster { failover_after_ms, .. })) => {
@@ -301,18 +328,24 @@ impl Supervisor {
         }
     }
 
+    /// Takes a new state of the machine. A new epoch ends all replication of the old one, and a new
+    /// era (another database, after a restore or an upgrade) ends the run.
     fn on_observed(&mut self, cluster: Cluster, effects: &mut Effects) {
         assert!(self.epoch() <= Some(cluster.epoch), "the epoch went back to {}", cluster.epoch);
         if self.epoch() != Some(cluster.epoch) {
-            (self.pulse, self.silence_ms, self.sent, self.is_told) = (None, 0, None, false);
+            self.pulse = None;
+            self.silence_ms = 0;
+            self.sent = None;
+            self.primary_has_resigned = false;
             let era = self.cluster.as_ref().map_or(Era(0), |it| it.eras.current.number);
             match self.role {
-                _ if era != cluster.eras.current.number => self.end(Task::Restart, effects),
-                SupervisorRole::Following(_) => self.close(effects),
+                _ if era != cluster.eras.current.number => self.end_run(Task::Restart, effects),
+                SupervisorRole::Following(_) => self.close_gate(effects),
                 SupervisorRole::Promoting | SupervisorRole::Primary(_) => {
-                    self.end(Task::Restart, effects)
+                    self.end_run(Task::Restart, effects)
                 }
-                SupervisorRole::Reading | SupervisorRole::Closed(_) | SupervisorRole::Ending => {}
+                SupervisorRole::ReadingWal | SupervisorRole::Closed(_) | SupervisorRole::Ending => {
+                }
             }
         }
         self.cluster = Some(cluster);
@@ -321,40 +354,36 @@ impl Supervisor {
     /// Does what the role and the state of the machine now require.
     fn advance(&mut self, mut effects: Effects) -> Effects {
         let Some(cluster) = self.cluster.take() else {
-            self.found(&mut effects);
+            self.bootstrap(&mut effects);
             return effects;
         };
-        self.take_turn(&cluster);
-        let HealthProblems {
-            cannot_lead,
-            cannot_release_commits: cannot_count,
-            hangs,
-            cannot_leave,
-            ..
-        } = self.health;
-        let is_foreign = self.system.is_some_and(|system| system != cluster.system_id);
+        self.leave_after_resignation(&cluster);
+        let HealthProblems { cannot_lead, cannot_release_commits, hangs, cannot_leave, .. } =
+            self.health;
+        let is_foreign = self.system_id.is_some_and(|system| system != cluster.system_id);
         // A primary that has left has no lease.
-        let has_left = cluster.leave_report(cluster.primary).is_some();
-        let must_leave = self.is_silent(&cluster) || has_left;
+        let primary_has_left = cluster.leave_report(cluster.primary).is_some();
+        let must_leave = self.is_primary_silent(&cluster) || primary_has_left;
         match &mut self.role {
             SupervisorRole::Ending => {}
-            _ if is_foreign => self.end(Task::Refuse, &mut effects),
-            SupervisorRole::Reading | SupervisorRole::Promoting => {}
+            _ if is_foreign => self.end_run(Task::Refuse, &mut effects),
+            SupervisorRole::ReadingWal | SupervisorRole::Promoting => {}
             // The primary may return. To open a closed gate needs the whole replay and a majority.
-            SupervisorRole::Following(_) if cannot_leave && !has_left => {}
-            SupervisorRole::Following(_) if must_leave => self.close(&mut effects),
+            SupervisorRole::Following(_) if cannot_leave && !primary_has_left => {}
+            SupervisorRole::Following(_) if must_leave => self.close_gate(&mut effects),
             SupervisorRole::Following(_) => {}
             SupervisorRole::Closed(wal) => {
                 let wal = wal.clone();
                 self.advance_closed(&cluster, &wal, must_leave, &mut effects);
             }
-            SupervisorRole::Primary(it)
-                if cannot_count || (cannot_lead && !it.is_followed(&cluster)) =>
+            SupervisorRole::Primary(primary)
+                if cannot_release_commits || (cannot_lead && !primary.is_followed(&cluster)) =>
             {
-                self.end(Task::Restart, &mut effects);
+                self.end_run(Task::Restart, &mut effects);
             }
             SupervisorRole::Primary(primary) => {
-                // If it went on alone, no standby could take over.
+                // If a primary that hangs changed the rule to go on alone, no standby could replace
+                // it.
                 let rule = primary.advance(&cluster).filter(|_| !hangs);
                 effects.gate = Gate::Lead { epoch: cluster.epoch };
                 effects.lease_ms = primary.lease_ms(&cluster);
@@ -362,98 +391,106 @@ impl Supervisor {
                 effects.confirmed = primary.released(&cluster);
                 effects.task = self.switchover.advance(primary, &cluster).or(effects.task);
                 if let Some(rule) = rule {
-                    self.state(&cluster, Statement::Quorum(rule), &mut effects);
+                    self.send_statement(&cluster, Statement::Quorum(rule), &mut effects);
                 } else if self.switchover.has_failed(&cluster) {
                     self.send(Command::Switch { epoch: cluster.epoch, to: None }, &mut effects);
                 }
             }
         }
-        if let SupervisorRole::Following(missing) = self.role {
+        if let SupervisorRole::Following(catch_up_to) = self.role {
             effects.gate = Gate::Follow { primary: cluster.primary, epoch: cluster.epoch };
-            if missing.is_none() {
+            if catch_up_to.is_none() {
                 self.damage = None;
-                self.store(Contents::Complete, &mut effects);
+                self.store_contents(Contents::Complete, &mut effects);
             }
             let is_established = self.pulse.as_ref().is_some_and(|pulse| pulse.is_established);
-            self.is_readable |= is_established || missing.is_none();
+            self.is_readable |= is_established || catch_up_to.is_none();
         }
         self.is_readable &=
             !matches!(self.role, SupervisorRole::Promoting | SupervisorRole::Ending);
         // Until a new database opens, the cluster can give it up with all that it contains.
         effects.is_readable =
             self.is_readable && cluster.eras.stage() != Some(OperationStage::AwaitingQuorum);
-        effects.fresh_ms = self.reader.as_ref().map_or(0, StandbyLease::fresh_ms);
-        effects.covered = self.reader.as_ref().map_or(0, |reader| reader.covered);
+        effects.fresh_ms = self.standby_lease.as_ref().map_or(0, StandbyLease::fresh_ms);
+        effects.covered = self.standby_lease.as_ref().map_or(0, |lease| lease.covered);
         effects.assert_consistent();
         self.cluster = Some(cluster);
         effects
     }
 
-    /// After a resignation, the successor leaves first. Otherwise another one could be appointed.
-    fn take_turn(&mut self, cluster: &Cluster) {
+    /// Treats a primary that has resigned as silent. The successor of a switchover leaves first,
+    /// because another server could otherwise be appointed.
+    fn leave_after_resignation(&mut self, cluster: &Cluster) {
         let is_turn = |id| id == self.config.id || cluster.leave_report(id).is_some();
-        if self.is_told && cluster.successor.is_none_or(is_turn) {
-            (self.is_told, self.pulse, self.silence_ms) = (false, None, cluster.failover_after_ms);
+        if self.primary_has_resigned && cluster.successor.is_none_or(is_turn) {
+            self.primary_has_resigned = false;
+            self.pulse = None;
+            self.silence_ms = cluster.failover_after_ms;
         }
     }
 
+    /// With a closed gate and a known end of the WAL: promotes, leaves, resyncs or follows.
     fn advance_closed(
         &mut self,
         cluster: &Cluster,
         wal: &WalHistory,
-        leave: bool,
+        must_leave: bool,
         effects: &mut Effects,
     ) {
         let id = self.config.id;
         if (cluster.primary, cluster.run) == (id, self.run) {
             self.damage = None;
-            self.store(Contents::Complete, effects);
-            (self.role, effects.task) =
-                (SupervisorRole::Promoting, Some(Task::Promote(cluster.timeline)));
+            self.store_contents(Contents::Complete, effects);
+            self.role = SupervisorRole::Promoting;
+            effects.task = Some(Task::Promote(cluster.timeline));
             return;
         }
-        if leave || cluster.primary == id {
-            let left = self.statement_about(wal.end());
-            if cluster.leave_report(id) != Some(left)
-                && (cluster.primary != id || self.read_lease_ms == 0)
-            {
-                self.state(cluster, Statement::Leave(left), effects);
+        if must_leave || cluster.primary == id {
+            let left = self.leave_report_at(wal.end());
+            // The primary's `leave` lets the others go on at once, so its read leases must be over.
+            let may_leave = cluster.primary != id || self.read_lease_ms == 0;
+            if cluster.leave_report(id) != Some(left) && may_leave {
+                self.send_statement(cluster, Statement::Leave(left), effects);
             }
             return;
         }
         let Some(pulse) = &self.pulse else { return };
-        let (shared, end) = (wal.shared_with(&pulse.wal), pulse.wal.end());
+        let shared = wal.shared_with(&pulse.wal);
+        let end = pulse.wal.end();
         let needed = Some(self.consistent_at).filter(|needed| needed.lsn > wal.end().lsn);
         let first_timeline = crate::take_over::first_timeline(cluster).unwrap_or(Timeline(0));
         let is_other_timeline = wal.end().timeline != end.timeline;
         let is_from_outside = wal.is_from_outside(&pulse.wal, first_timeline);
         if self.damage.is_some() && (is_other_timeline || is_from_outside) {
             // The tables can have changes of the lost WAL, which no rewind would find.
-            self.end(Task::BaseBackup(cluster.primary), effects);
+            self.end_run(Task::BaseBackup(cluster.primary), effects);
         } else if is_from_outside {
-            self.end(Task::RefuseWal, effects);
-        } else if self.system.is_none() || needed.is_some_and(|it| !pulse.wal.leads_to(it)) {
-            self.end(Task::BaseBackup(cluster.primary), effects);
+            self.end_run(Task::RefuseWal, effects);
+        } else if self.system_id.is_none() || needed.is_some_and(|it| !pulse.wal.leads_to(it)) {
+            self.end_run(Task::BaseBackup(cluster.primary), effects);
         } else if shared != wal.end() && is_other_timeline {
+            // `pg_rewind` sees the primary's new timeline only after a checkpoint.
             if pulse.checkpointed {
                 self.begin_rewind(shared, effects);
-                self.end(Task::Rewind(cluster.primary), effects);
+                self.end_run(Task::Rewind(cluster.primary), effects);
             }
         } else if self.damage == Some(WalDamage::Unbounded) && self.contents != Contents::Blank {
             // A part of the repair would hide the damage from the next replay.
-            self.store(Contents::Blank, effects);
+            self.store_contents(Contents::Blank, effects);
         } else if cluster.ticket(id) > self.last_ticket && cluster.leave_report(id).is_none() {
-            // Records of earlier timelines would arrive first, and a later primary may lack them.
+            // No `leave` is in effect or on its way, so the gate may open. Reads stop if records of
+            // earlier timelines will arrive first, because a later primary may lack them.
             self.is_readable &= pulse.wal.0.iter().rev().nth(1) <= Some(&wal.end());
             // To be consistent, it can need WAL that the primary has not flushed yet.
             self.role =
                 SupervisorRole::Following(Some(end).max(needed).filter(|end| *end > wal.end()));
         } else {
-            self.state(cluster, Statement::Follow, effects);
+            self.send_statement(cluster, Statement::Follow, effects);
         }
     }
 
-    fn statement_about(&self, end: Position) -> LeaveReport {
+    /// What this server reports when it leaves, if its readable WAL ends at `end`.
+    fn leave_report_at(&self, end: Position) -> LeaveReport {
         let end = match self.damage {
             Some(WalDamage::Before(flushed)) => end.max(flushed),
             Some(WalDamage::Unbounded) | None => end,
@@ -469,23 +506,31 @@ impl Supervisor {
         LeaveReport { position, fitness, run: self.run }
     }
 
-    /// The WAL after `shared` contains no acknowledged commit, because the primary lacks it.
+    /// Records that the server counts with its WAL up to `shared` during a rewind. The later WAL
+    /// contains no acknowledged commit, because the primary lacks it.
     fn begin_rewind(&mut self, shared: Position, effects: &mut Effects) {
         match self.contents {
-            Contents::Complete => self.store(Contents::Rewound(shared), effects),
-            Contents::Rewound(kept) => self.store(Contents::Rewound(kept.max(shared)), effects),
+            Contents::Complete => self.store_contents(Contents::Rewound(shared), effects),
+            Contents::Rewound(kept) => {
+                self.store_contents(Contents::Rewound(kept.max(shared)), effects)
+            }
             Contents::Blank => {}
         }
     }
 
-    fn found(&mut self, effects: &mut Effects) {
+    /// On the founder (the first primary): runs `initdb` if necessary, then creates the cluster.
+    fn bootstrap(&mut self, effects: &mut Effects) {
         let Config { id, founder, ref voters, failover_after_ms } = self.config;
-        match (&self.role, self.system) {
-            (SupervisorRole::Closed(_), None) if id == founder => self.end(Task::InitDb, effects),
+        match (&self.role, self.system_id) {
+            (SupervisorRole::Closed(_), None) if id == founder => {
+                self.end_run(Task::InitDb, effects)
+            }
             (SupervisorRole::Closed(wal), Some(system)) if id == founder => {
-                let timeline = wal.end().timeline + if self.is_created { 0 } else { FOUNDING_GAP };
-                let (run, wanted_voters) = (self.run, voters.clone());
-                self.store(Contents::Complete, effects);
+                let timeline =
+                    wal.end().timeline + if self.is_created { 0 } else { BOOTSTRAP_TIMELINE_GAP };
+                let run = self.run;
+                let wanted_voters = voters.clone();
+                self.store_contents(Contents::Complete, effects);
                 let found = Command::Found {
                     founder,
                     run,
@@ -500,30 +545,34 @@ impl Supervisor {
         }
     }
 
-    fn close(&mut self, effects: &mut Effects) {
-        (self.role, self.reader, effects.task) =
-            (SupervisorRole::Reading, None, Some(Task::ReadWal));
+    fn close_gate(&mut self, effects: &mut Effects) {
+        self.role = SupervisorRole::ReadingWal;
+        self.standby_lease = None;
+        effects.task = Some(Task::ReadWal);
     }
 
-    fn end(&mut self, task: Task, effects: &mut Effects) {
-        (self.role, self.reader, effects.task) = (SupervisorRole::Ending, None, Some(task));
+    fn end_run(&mut self, task: Task, effects: &mut Effects) {
+        self.role = SupervisorRole::Ending;
+        self.standby_lease = None;
+        effects.task = Some(task);
     }
 
-    fn store(&mut self, contents: Contents, effects: &mut Effects) {
+    fn store_contents(&mut self, contents: Contents, effects: &mut Effects) {
         if self.contents != contents {
             (self.contents, effects.contents) = (contents, Some(contents));
         }
     }
 
-    fn state(&mut self, cluster: &Cluster, statement: Statement, effects: &mut Effects) {
+    fn send_statement(&mut self, cluster: &Cluster, statement: Statement, effects: &mut Effects) {
         let (from, ticket) = (self.config.id, cluster.ticket(self.config.id));
         self.last_ticket = ticket;
         self.send(Command::State { from, ticket, statement }, effects);
     }
 
+    /// Sends a command to the machine, unless it repeats the last one within [`RESEND_MS`].
     fn send(&mut self, command: Command, effects: &mut Effects) {
-        if self.sent.as_ref().is_none_or(|(sent, _)| *sent != command) {
-            self.sent = Some((command.clone(), RESEND_MS));
+        if self.sent.as_ref().is_none_or(|sent| sent.command != command) {
+            self.sent = Some(SentCommand { command: command.clone(), resend_in_ms: RESEND_MS });
             effects.command = Some(command);
         }
     }

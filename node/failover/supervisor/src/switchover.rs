@@ -1,5 +1,8 @@
-//! A planned change of the primary. The primary stops with a fast shutdown, which sends all its WAL
-//! to the standbys. They then leave at once, the successor first, which wins the tie.
+//! The primary's steps in a switchover, or in a restart after which it stays the primary.
+//!
+//! The primary stops with a fast shutdown, which sends all its WAL to the standbys. They then
+//! *leave* at once: each reports the end of its WAL to the failover state machine, which appoints
+//! the next primary in a new *epoch*. The chosen successor leaves first, and wins the tie.
 
 use pgraft_failover::{Cluster, Epoch, Position, ServerId};
 
@@ -11,48 +14,58 @@ const LAST_WAL_MS: u32 = 300;
 /// How long the old primary lets the others elect, before it starts again and takes part.
 const ELECTION_MS: u32 = 200;
 
-/// The steps on the primary. The numbers are the milliseconds since a step began.
+/// How far the primary has come. `age_ms` is the time since the step began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Switchover {
+    /// No switchover is requested.
     #[default]
     Unasked,
-    Asked(u32),
+    /// A switchover is requested, but the successor is not ready.
+    Asked { age_ms: u32 },
+    /// A checkpoint runs, so that the shutdown will be short.
     Preparing,
-    Sending(Position, u32),
+    /// The standbys fetch the WAL up to `end`, while the primary still serves.
+    Sending { end: Position, age_ms: u32 },
+    /// New transactions are held back, and the running ones may end.
     Draining,
+    /// The transactions have ended, or their time is over.
     Drained,
+    /// PostgreSQL shuts down.
     Stopping,
 }
 
 impl Switchover {
     pub(crate) fn on_elapsed(&mut self, ms: u32) {
-        if let Switchover::Asked(age_ms) | Switchover::Sending(_, age_ms) = self {
+        if let Switchover::Asked { age_ms } | Switchover::Sending { age_ms, .. } = self {
             *age_ms = age_ms.saturating_add(ms);
         }
     }
 
+    /// Goes to the next step if that is possible, and returns the work that this step needs.
     pub(crate) fn advance(&mut self, primary: &Primary, cluster: &Cluster) -> Option<Task> {
         use Switchover::{Asked, Drained, Draining, Preparing, Sending, Stopping, Unasked};
-        let ready = cluster.successor.filter(|id| primary.can_succeed(cluster, *id));
-        let own = Some(cluster.primary)
-            .filter(|_| primary.restarts_as_primary && cluster.successor.is_none());
+        let restarts = primary.restarts_as_primary && cluster.successor.is_none();
+        let itself = restarts.then_some(cluster.primary);
+        let requested = cluster.successor.or(itself);
+        let ready = cluster.successor.filter(|id| primary.can_succeed(cluster, *id)).or(itself);
         let task;
-        (*self, task) = match (*self, cluster.successor.or(own), ready.or(own)) {
+        (*self, task) = match (*self, requested, ready) {
             // The preparation may have replaced the checkpoint after the promotion.
-            (Sending(..), None, _) if !primary.pulse.checkpointed => {
+            (Sending { .. }, None, _) if !primary.pulse.checkpointed => {
                 (Unasked, Some(Task::Checkpoint))
             }
-            (Asked(_) | Sending(..), None, _) => (Unasked, None),
-            (Unasked | Asked(_), _, Some(_)) => (Preparing, Some(Task::PrepareShutdown)),
-            (Unasked, Some(_), None) => (Asked(0), None),
-            (Sending(end, ms), _, Some(_))
-                if ms >= LAST_WAL_MS || primary.all_have(cluster, end) =>
+            (Asked { .. } | Sending { .. }, None, _) => (Unasked, None),
+            (Unasked | Asked { .. }, _, Some(_)) => (Preparing, Some(Task::PrepareShutdown)),
+            (Unasked, Some(_), None) => (Asked { age_ms: 0 }, None),
+            (Sending { end, age_ms }, _, Some(_))
+                if age_ms >= LAST_WAL_MS || primary.all_have(cluster, end) =>
             {
                 (Draining, Some(Task::Drain))
             }
             (Drained, _, Some(to)) => (Stopping, Some(Task::HandOver(to))),
-            // The clients have waited already, so the request is withdrawn at once.
-            (Drained, ..) => (Sending(Position::default(), u32::MAX), None),
+            // The successor is no longer ready. The clients have waited already, so the highest age
+            // makes `has_failed` withdraw the request at once.
+            (Drained, ..) => (Sending { end: Position::default(), age_ms: u32::MAX }, None),
             (same, ..) => (same, None),
         };
         task
@@ -61,7 +74,9 @@ impl Switchover {
     /// Whether the request must be withdrawn, because the successor is not ready.
     pub(crate) fn has_failed(self, cluster: &Cluster) -> bool {
         match self {
-            Switchover::Asked(ms) | Switchover::Sending(_, ms) => ms > cluster.failover_after_ms,
+            Switchover::Asked { age_ms } | Switchover::Sending { age_ms, .. } => {
+                age_ms > cluster.failover_after_ms
+            }
             _ => false,
         }
     }

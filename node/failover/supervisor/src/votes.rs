@@ -1,12 +1,16 @@
-//! Which nodes have a vote in Raft. Each voting node that is far away makes the servers at home
-//! depend on the line, and so the node of a copy is a learner if the others can do without it.
+//! Decides which nodes vote in Raft. Once a second, the primary makes the [`next`] change.
+//!
+//! A voting node at another site makes the primary's site depend on the link between them. So the
+//! node of a *copy* (an asynchronous standby), or a remote *witness* (a node without PostgreSQL),
+//! is a learner if the others can do without it. The `voters` of the [`Cluster`] are something
+//! else: the PostgreSQL servers that count for commits.
 
 use std::collections::BTreeSet;
 
 use pgraft_failover::{Cluster, ServerId, SiteMove};
 
-/// So many nodes survive the loss of one.
-const ENOUGH: usize = 3;
+/// The smallest number of voting nodes that survives the loss of one.
+const VOTES_MIN: usize = 3;
 
 /// A member of the Raft cluster: a server or a witness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +19,7 @@ pub struct RaftMember {
     pub id: ServerId,
     /// Whether it has a vote now.
     pub votes: bool,
-    /// Whether the node that looks has a connection to it.
+    /// Whether the local node has a connection to it.
     pub is_reached: bool,
 }
 
@@ -28,14 +32,15 @@ pub enum VoteChange {
     Demote(ServerId),
 }
 
-/// The copies of clusters that name no sites keep the votes that they have had before.
+/// Whether a node needs no vote if enough others have one. In a cluster that names no sites, a
+/// server that has become a copy keeps its vote.
 fn can_be_spared(cluster: &Cluster, id: ServerId) -> bool {
     let site = cluster.site_of(id);
     if cluster.members.contains_key(&id) {
         // A new server at another site is about to become a copy.
         let counts = cluster.wanted_voters.contains(&id) || cluster.rule.voters.contains(&id);
-        return (cluster.is_copy(id) || (cluster.is_at_other_site(id) && !counts))
-            && (!site.is_empty() || cluster.sites.joined_as_copies.contains(&id));
+        let is_copy = cluster.is_copy(id) || (cluster.is_at_other_site(id) && !counts);
+        return is_copy && (!site.is_empty() || cluster.sites.joined_as_copies.contains(&id));
     }
     // With voters at several sites, a witness at a further one decides which of them goes on.
     let mut voters = cluster.rule.voters.iter().chain(&cluster.wanted_voters);
@@ -51,8 +56,10 @@ pub fn wanted(cluster: &Cluster, nodes: &[RaftMember]) -> BTreeSet<ServerId> {
     let mut wanted = BTreeSet::from_iter(needed.iter().map(|it| it.id));
     spare.sort_by_key(|it| (cluster.is_at_other_site(it.id), !it.is_reached, !it.votes));
     for RaftMember { id, .. } in spare {
-        // A far node may break a tie between two at home, but must never outvote them.
-        if wanted.len() == ENOUGH - 1 || (wanted.len() < ENOUGH && !cluster.is_at_other_site(*id)) {
+        // A remote node may break a tie between two at the primary's site, but never outvote them.
+        if wanted.len() == VOTES_MIN - 1
+            || (wanted.len() < VOTES_MIN && !cluster.is_at_other_site(*id))
+        {
             wanted.insert(*id);
         }
     }
@@ -61,31 +68,36 @@ pub fn wanted(cluster: &Cluster, nodes: &[RaftMember]) -> BTreeSet<ServerId> {
 
 /// The next change. After each one, the nodes that are reached still are a majority.
 pub fn next(cluster: &Cluster, nodes: &[RaftMember]) -> Option<VoteChange> {
-    // The successor of a failed move is still a voter for a moment, and must get no vote for that.
+    // No vote changes while the primary moves to another site. The successor of a failed move still
+    // counts for commits for a moment, and must get no vote for that.
     let lingers = |it: &SiteMove| !(&it.voters - &it.former).is_disjoint(&cluster.rule.voters);
     if cluster.sites.moving.is_some() || cluster.sites.given_up.as_ref().is_some_and(lingers) {
         return None;
     }
-    let (wanted, voting) = (wanted(cluster, nodes), nodes.iter().filter(|it| it.votes));
-    let (count, reached) = (voting.clone().count(), voting.clone().filter(|it| it.is_reached));
-    let surplus = voting.filter(|it| !wanted.contains(&it.id)).min_by_key(|it| it.is_reached);
+    let wanted = wanted(cluster, nodes);
+    let is_remote = |node: &RaftMember| cluster.is_at_other_site(node.id);
+    let voting = nodes.iter().filter(|node| node.votes);
+    let votes = voting.clone().count();
+    let reached_votes = voting.clone().filter(|node| node.is_reached).count();
+    let local_votes = voting.clone().filter(|node| !is_remote(node)).count();
+
+    let to_demote = voting.filter(|it| !wanted.contains(&it.id)).min_by_key(|it| it.is_reached);
     let lacking = nodes.iter().filter(|it| wanted.contains(&it.id) && !it.votes && it.is_reached);
-    let promotion =
-        lacking.min_by_key(|it| (it.id != cluster.primary, cluster.is_at_other_site(it.id)));
-    // With two far votes, the primary's site would need the line.
-    let is_exchange =
-        [surplus, promotion].iter().all(|it| it.is_some_and(|it| cluster.is_at_other_site(it.id)));
-    let demotion = surplus.filter(|it| {
-        let reached = reached.count() - usize::from(it.is_reached);
-        (is_exchange || count > wanted.len().min(ENOUGH)) && 2 * reached > count - 1
-    });
-    let near = nodes.iter().filter(|it| it.votes && !cluster.is_at_other_site(it.id)).count();
-    let promotion =
-        promotion.filter(|it| !cluster.is_remote_standby(it.id) || 2 * near > count + 1);
-    let (demotion, promotion) = (
-        demotion.map(|it| VoteChange::Demote(it.id)),
-        promotion.map(|it| VoteChange::Promote(it.id)),
-    );
-    // They take turns, because with an even number a cut can leave neither site a majority.
-    if count % 2 == 0 { demotion.or(promotion) } else { promotion.or(demotion) }
+    let to_promote = lacking.min_by_key(|node| (node.id != cluster.primary, is_remote(node)));
+    // If one remote node replaces another, the old one may go first. With two remote votes, the
+    // primary's site would depend on the link.
+    let is_exchange = to_demote.is_some_and(is_remote) && to_promote.is_some_and(is_remote);
+    let can_spare_vote = is_exchange || votes > wanted.len().min(VOTES_MIN);
+    let demotion = to_demote
+        .filter(|node| {
+            let reached_after = reached_votes - usize::from(node.is_reached);
+            can_spare_vote && 2 * reached_after > votes - 1
+        })
+        .map(|node| VoteChange::Demote(node.id));
+    let keeps_local_majority = 2 * local_votes > votes + 1;
+    let promotion = to_promote
+        .filter(|node| !cluster.is_remote_standby(node.id) || keeps_local_majority)
+        .map(|node| VoteChange::Promote(node.id));
+    // The two alternate, because with an even number a partition can leave no site a majority.
+    if votes.is_multiple_of(2) { demotion.or(promotion) } else { promotion.or(demotion) }
 }

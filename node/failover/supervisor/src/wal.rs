@@ -1,4 +1,5 @@
-//! Compares the WAL of two servers by their timelines.
+//! Compares the WAL of two servers by their timeline histories. A standby learns from this whether
+//! it can follow a primary, needs a rewind, or has WAL that was written outside of the cluster.
 
 use pgraft_failover::{Lsn, Position, Timeline};
 
@@ -15,15 +16,15 @@ impl WalHistory {
 
     /// The part before a position. The last timeline counts as endless.
     pub fn until(&self, lsn: Lsn) -> WalHistory {
-        let place = self.0.partition_point(|end| end.lsn < lsn).min(self.0.len().saturating_sub(1));
-        let last = self.0.get(place).map(|end| Position { lsn, ..*end });
-        WalHistory(self.0[..place].iter().copied().chain(last).collect())
+        let index = self.0.partition_point(|end| end.lsn < lsn).min(self.0.len().saturating_sub(1));
+        let last = self.0.get(index).map(|end| Position { lsn, ..*end });
+        WalHistory(self.0[..index].iter().copied().chain(last).collect())
     }
 
     /// The timeline of the WAL that ends at a position.
     pub(crate) fn timeline_at(&self, lsn: Lsn) -> Timeline {
-        let place = self.0.partition_point(|end| end.lsn < lsn);
-        self.0.get(place).or(self.0.last()).map_or(Timeline::MAX, |end| end.timeline)
+        let index = self.0.partition_point(|end| end.lsn < lsn);
+        self.0.get(index).or(self.0.last()).map_or(Timeline::MAX, |end| end.timeline)
     }
 
     /// The last position that both contain. This relies on each timeline having one content.
@@ -33,15 +34,16 @@ impl WalHistory {
         shared.map(|(mine, theirs)| *mine.min(theirs)).last().unwrap_or_default()
     }
 
-    /// Whether it has commits that exist nowhere else. A rewind would remove them, or would take
-    /// their timeline for ours. `first` is the first timeline of the cluster.
+    /// Whether this WAL was partly written outside of the cluster, whose first timeline is `first`.
+    /// A rewind would remove such commits, or would take their timeline for one of the cluster.
     pub(crate) fn is_from_outside(&self, primary: &WalHistory, first: Timeline) -> bool {
         let Some((end, history)) = self.0.split_last() else { return false };
         let same = primary.0.iter().position(|it| it.timeline == end.timeline);
         let shared = self.shared_with(primary);
-        end.timeline > primary.end().timeline
-            || same.is_some_and(|place| primary.0[..place] != *history)
-            || (shared.timeline < first && shared != *end)
+        let has_later_timeline = end.timeline > primary.end().timeline;
+        let has_other_ancestors = same.is_some_and(|index| primary.0[..index] != *history);
+        let diverged_before_bootstrap = shared.timeline < first && shared != *end;
+        has_later_timeline || has_other_ancestors || diverged_before_bootstrap
     }
 
     /// Whether the WAL of a primary has this position, or will have it.

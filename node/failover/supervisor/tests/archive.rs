@@ -1,4 +1,6 @@
-//! The decisions about the WAL archive.
+//! Tests how a new primary archives the WAL that it has *inherited* from earlier timelines, and how
+//! it searches the archive. A *lookup* asks whether the archive has a file. A *placeholder* is the
+//! empty history file of a skipped timeline; a take-over after a disaster leaves a *gap* of 100.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -10,7 +12,7 @@ use pgraft_supervisor::archive::{
     TimelineSearch, WalFile,
 };
 
-/// Each file has the size 1, and each history file is a placeholder.
+/// A `pg_wal` in memory. Each file has the size 1, and each history file is a placeholder.
 struct Folder {
     files: BTreeMap<WalFile, Option<ArchiveStatus>>,
     size: u64,
@@ -58,11 +60,11 @@ fn at(timeline: u32, lsn: u64) -> Position {
     Position { timeline: Timeline(timeline), lsn: Lsn(lsn) }
 }
 
-fn old(lsn: u64) -> WalFile {
+fn old_segment(lsn: u64) -> WalFile {
     WalFile::Segment(at(2, lsn))
 }
 
-/// It has inherited the first segments of timeline 2, and has written up to 500.
+/// A primary that has inherited the first segments of timeline 2, and has written up to 500.
 struct Primary {
     folder: Folder,
     backlog: ArchiveBacklog,
@@ -73,7 +75,7 @@ impl Primary {
     fn new(count: u64, has_them: bool, timeline: Timeline) -> Primary {
         let names = (0..count)
             .filter(|_| has_them)
-            .map(old)
+            .map(old_segment)
             .chain(Timeline(3).until(timeline).map(WalFile::History));
         let mut folder = Folder { files: names.map(|it| (it, None)).collect(), size: 40 };
         let mut backlog = ArchiveBacklog::default();
@@ -87,9 +89,10 @@ impl Primary {
         Primary { folder, backlog, timeline }
     }
 
+    /// Reports a row of `pg_stat_archiver`, in which the segment at `failed` has failed last.
     /// Returns the files that then wait for the archiver.
-    fn review(&mut self, archived_count: u64, failed_count: u64, failed: u64) -> Vec<WalFile> {
-        let last_failed = Some(old(failed));
+    fn poll(&mut self, archived_count: u64, failed_count: u64, failed: u64) -> Vec<WalFile> {
+        let last_failed = Some(old_segment(failed));
         let seen = ArchiverStats { archived_count, failed_count, last_failed, is_off: false };
         let Ok(()) = self.backlog.on_archiver_stats(&mut self.folder, seen);
         self.ready()
@@ -104,7 +107,7 @@ impl Primary {
             .collect()
     }
 
-    /// Returns the number of lookups.
+    /// Answers all lookups from an archive with these files, and returns their number.
     fn look_up(&mut self, archived: &[WalFile]) -> usize {
         let mut count = 0;
         while let Some(it) = self.backlog.next_lookup() {
@@ -134,13 +137,17 @@ impl Primary {
 #[test]
 fn a_file_is_given_up_only_if_the_archive_takes_others() {
     let mut it = Primary::new(1, true, Timeline(3));
-    let attempts: usize = (1..200).map(|failures| it.review(0, failures, 0).len()).sum();
-    assert_eq!((attempts, it.backlog.give_up_reason(old(0))), (6, None), "the archive is down");
-    assert_eq!(it.folder.files[&old(0)], None, "a checkpoint would remove it");
-    let counts = [(1, 199), (1, 199), (1, 200), (2, 202), (2, 203)];
-    assert_eq!(counts.map(|(good, bad)| it.review(good, bad, 0).len()), [1, 1, 0, 1, 0]);
+    let attempts: usize = (1..200).map(|failures| it.poll(0, failures, 0).len()).sum();
     assert_eq!(
-        (it.backlog.give_up_reason(old(0)), it.archived().lsn),
+        (attempts, it.backlog.give_up_reason(old_segment(0))),
+        (6, None),
+        "the archive is down"
+    );
+    assert_eq!(it.folder.files[&old_segment(0)], None, "a checkpoint would remove it");
+    let counts = [(1, 199), (1, 199), (1, 200), (2, 202), (2, 203)];
+    assert_eq!(counts.map(|(good, bad)| it.poll(good, bad, 0).len()), [1, 1, 0, 1, 0]);
+    assert_eq!(
+        (it.backlog.give_up_reason(old_segment(0)), it.archived().lsn),
         (Some(GiveUpReason::Refused), Lsn(0))
     );
     assert_eq!((it.look_up(&[]), it.archived().lsn), (1, Lsn(500)));
@@ -149,20 +156,20 @@ fn a_file_is_given_up_only_if_the_archive_takes_others() {
 #[test]
 fn one_failure_settles_all_files_that_the_archive_has() {
     let mut it = Primary::new(4, true, Timeline(3));
-    it.review(0, 1, 0);
-    assert_eq!(it.look_up(&[old(0), old(1)]), 3);
-    assert_eq!((it.ready(), it.archived().lsn), (vec![old(2), old(3)], Lsn(2)));
+    it.poll(0, 1, 0);
+    assert_eq!(it.look_up(&[old_segment(0), old_segment(1)]), 3);
+    assert_eq!((it.ready(), it.archived().lsn), (vec![old_segment(2), old_segment(3)], Lsn(2)));
 }
 
 #[test]
 fn failed_files_wait_for_newer_ones_and_are_tried_singly_until_one_succeeds() {
     let (mut it, own) = (Primary::new(3, true, Timeline(3)), WalFile::Segment(at(3, 6)));
-    (0..3).for_each(|lsn| drop(it.review(0, lsn + 1, lsn)));
+    (0..3).for_each(|lsn| drop(it.poll(0, lsn + 1, lsn)));
     it.folder.files.insert(own, Some(ArchiveStatus::Ready));
-    assert_eq!(it.review(1, 3, 2), [own]);
-    assert_eq!([it.review(16, 3, 2), it.review(17, 3, 2)], [[old(0), own]; 2]);
-    it.folder.files.insert(old(0), Some(ArchiveStatus::Done));
-    assert_eq!(it.review(18, 3, 2), [old(1), old(2), own]);
+    assert_eq!(it.poll(1, 3, 2), [own]);
+    assert_eq!([it.poll(16, 3, 2), it.poll(17, 3, 2)], [[old_segment(0), own]; 2]);
+    it.folder.files.insert(old_segment(0), Some(ArchiveStatus::Done));
+    assert_eq!(it.poll(18, 3, 2), [old_segment(1), old_segment(2), own]);
 }
 
 #[test]
@@ -179,12 +186,12 @@ fn a_gap_needs_few_lookups_and_replaces_no_history_in_the_archive() {
 #[test]
 fn a_lacking_file_is_given_up_only_if_no_server_has_it() {
     let mut it = Primary::new(1, false, Timeline(3));
-    let Ok(()) = it.backlog.note_answer(&mut it.folder, old(0), 2);
+    let Ok(()) = it.backlog.note_answer(&mut it.folder, old_segment(0), 2);
     assert_eq!([2, 3].map(|id| it.backlog.lacking(id).count()), [0, 1]);
     assert_eq!(it.backlog.give_up(&BTreeSet::from([2, 3])), 1);
     assert_eq!(it.backlog.give_up(&BTreeSet::from([2])), 0);
     assert_eq!(
-        (it.backlog.give_up_reason(old(0)), it.archived().lsn),
+        (it.backlog.give_up_reason(old_segment(0)), it.archived().lsn),
         (Some(GiveUpReason::Missing), Lsn(0))
     );
     assert_eq!((it.look_up(&[]), it.archived().lsn), (1, Lsn(500)));
@@ -193,8 +200,8 @@ fn a_lacking_file_is_given_up_only_if_no_server_has_it() {
 #[test]
 fn an_absent_server_holds_up_neither_files_that_it_has_archived_nor_the_slot() {
     let mut it = Primary::new(3, false, Timeline(3));
-    it.review(0, 0, 0);
-    it.look_up(&[old(0), old(1)]);
+    it.poll(0, 0, 0);
+    it.look_up(&[old_segment(0), old_segment(1)]);
     assert_eq!(it.archived().lsn, Lsn(2));
     for (size, position) in [(1_000, 2), (900, 500)] {
         it.folder.size = size;
@@ -209,7 +216,7 @@ fn more_wal_than_the_disk_holds_passes_through_it() {
     for round in 0..20 {
         assert_eq!([it.fetch(), it.fetch(), it.folder.files.len()], [5, 0, 5]);
         it.folder.files.values_mut().for_each(|mark| *mark = Some(ArchiveStatus::Done));
-        it.review(round, 0, 0);
+        it.poll(round, 0, 0);
         assert_eq!(it.backlog.make_room(&mut it.folder), Ok(0));
     }
     assert_eq!(it.archived().lsn, Lsn(500));

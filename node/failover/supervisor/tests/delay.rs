@@ -1,5 +1,6 @@
-//! Runs the schedule of a delayed standby through random crashes, forks and commands. Each position
-//! of the WAL is one record.
+//! Runs the schedule of a delayed standby through random crashes, forks and commands. It must
+//! replay no WAL that is younger than the delay, and in the end all that is older. A *hold* is an
+//! operator's command to keep the replay at one LSN. Each LSN is one record.
 
 use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_random::Rng;
@@ -16,7 +17,7 @@ enum PlantedBug {
     HoldNotStored,
 }
 
-/// Its timeline, and the true time at which the primary has written it.
+/// A WAL record: its timeline, and the true time at which the primary has written it.
 type Record = (Timeline, u64);
 
 #[derive(Default)]
@@ -61,6 +62,7 @@ impl World {
         Ok(())
     }
 
+    /// Stores the schedule, and replays the released WAL. Returns the guarantee that is broken.
     fn save_and_replay(&mut self) -> Result<(), &'static str> {
         self.memory.released = self.memory.due().map_or(self.memory.released, |it| it.0);
         if self.memory.must_replace(&self.disk) {
@@ -78,12 +80,15 @@ impl World {
         Ok(())
     }
 
+    /// Does one action. The width of its range is its weight, and `size` (below 1,000) varies it.
     fn act(&mut self, action: u64, size: u64) {
         match action {
             0..8 => self.write(),
             8..14 => self.pass(size * 30),
             14..18 => drop(self.receive()),
+            // A crash loses what is not on disk.
             18 => (self.memory, self.now_ms) = (self.disk.clone(), self.now_ms + size * 100),
+            // A failover begins a new timeline, and can lose the last records.
             19 => {
                 // A fork before the replay ends the work of the server, so it is rare.
                 let (wal, least) =
@@ -97,6 +102,7 @@ impl World {
             }
             20 if self.bug == Some(PlantedBug::TimeOfDay) => self.memory.clock_ms += size * 100,
             21 => self.memory.delay_ms = 10_000 + size * 100,
+            // The operator sets or ends a hold.
             22 => {
                 self.is_held = size < 200;
                 self.memory.hold = self.is_held.then_some(self.memory.released);
@@ -118,6 +124,7 @@ fn run(seed: u64, bug: Option<PlantedBug>) -> Result<bool, &'static str> {
         world.save_and_replay()?;
         world.act(rng.below(23), rng.below(1_000));
     }
+    // This ends any hold.
     world.act(22, 999);
     if let Err(conflict) = world.receive() {
         let has_forked = !world.primary.starts_with(&world.replayed);

@@ -1,4 +1,8 @@
-//! The votes of the nodes, the losses that a cluster survives, and the plan of a take-over.
+//! Tests the decisions for clusters at several sites: which Raft nodes vote, which losses a cluster
+//! survives, and the plan of a *take-over*, in which the survivors of a disaster continue alone.
+//!
+//! A *voter* counts for commits, a *copy* is an asynchronous standby, and a *witness* is a Raft
+//! node without PostgreSQL.
 #![allow(clippy::unwrap_used, reason = "a refused command fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -129,7 +133,7 @@ fn the_status_names_the_losses_that_are_not_survived() {
 }
 
 /// For each server that answers: the end of its WAL or 0, and the index of its node.
-fn estates(all: &[(ServerId, u64, u64)]) -> BTreeMap<ServerId, Candidate> {
+fn candidates(all: &[(ServerId, u64, u64)]) -> BTreeMap<ServerId, Candidate> {
     let estate = |&(id, lsn, applied)| {
         let end = (lsn > 0).then_some(Position { timeline: Timeline(2), lsn: Lsn(lsn) });
         (id, Candidate { end, applied, is_fit: true, is_complete: true, ..Candidate::default() })
@@ -141,23 +145,23 @@ fn estates(all: &[(ServerId, u64, u64)]) -> BTreeMap<ServerId, Candidate> {
 fn a_take_over_uses_the_most_wal_and_the_newest_keys_of_its_site() {
     let mut cluster = cluster("ve ve ve cw cw cw cw cw");
     cluster.sites.delays.insert(6, 1_000);
-    let estates = estates(&[(2, 9, 9), (3, 5, 8), (4, 7, 1), (5, 0, 1), (6, 8, 1)]);
-    let it = plan(&cluster, 5, &estates, 77).unwrap();
+    let candidates = candidates(&[(2, 9, 9), (3, 5, 8), (4, 7, 1), (5, 0, 1), (6, 8, 1)]);
+    let it = plan(&cluster, 5, &candidates, 77).unwrap();
     let (generation, present, voters) = (it.generation, [3, 4].into(), [3, 4, 5, 7].into());
     assert_eq!((it.founder, &generation.admitted), (3, &(3..=7).collect()));
     assert_eq!(generation.take_overs[0].timeline, Timeline(2) + TAKE_OVER_GAP);
     assert_eq!(it.change, SiteChange::TakeOver { generation, furthest: 4, present, voters });
     // The silent servers of the primary's site may still commit.
-    assert_eq!(plan(&cluster, 2, &estates, 77).unwrap().generation.admitted, [2].into());
+    assert_eq!(plan(&cluster, 2, &candidates, 77).unwrap().generation.admitted, [2].into());
 }
 
 #[test]
 fn a_take_over_is_refused_while_it_is_needless_or_impossible() {
     let cluster = cluster("ve ve ve cw cw");
     let objection = |all: &[_], change: fn(&mut Candidate)| {
-        let mut estates = estates(all);
-        estates.values_mut().take(1).for_each(change);
-        plan(&cluster, 3, &estates, 1).err()
+        let mut candidates = candidates(all);
+        candidates.values_mut().take(1).for_each(change);
+        plan(&cluster, 3, &candidates, 1).err()
     };
     let (one, two) = ([(2, 5, 1), (3, 5, 1)], [(1, 5, 1), (2, 5, 1), (3, 5, 1)]);
     assert_eq!(objection(&one, |it| it.knows_primary = true), Some(Objection::Primary(2)));
@@ -170,9 +174,9 @@ fn a_take_over_is_refused_while_it_is_needless_or_impossible() {
 
 #[test]
 fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
-    let (cluster, estates) = (cluster("ve cw cx"), estates(&[(1, 5, 1), (2, 5, 1)]));
+    let (cluster, candidates) = (cluster("ve cw cx"), candidates(&[(1, 5, 1), (2, 5, 1)]));
     let [earlier, mut later] =
-        [1, 2].map(|id| plan(&cluster, id, &estates, id).unwrap().generation);
+        [1, 2].map(|id| plan(&cluster, id, &candidates, id).unwrap().generation);
     let first = &cluster.sites.generation;
     assert_eq!(react(0, first, false, &earlier), Some(Reaction::Close));
     assert_eq!(react(1, first, false, &earlier), Some(Reaction::Join));
@@ -223,7 +227,7 @@ fn a_cluster_from_an_older_backup_is_told_from_the_one_that_has_taken_over() {
 #[test]
 fn a_server_that_was_left_out_is_still_known_after_its_removal() {
     let mut it = cluster("v v v");
-    let generation = plan(&it, 0, &estates(&[(0, 5, 1)]), 1).unwrap().generation;
+    let generation = plan(&it, 0, &candidates(&[(0, 5, 1)]), 1).unwrap().generation;
     let mut of_new_server = LeftOut::default();
     of_new_server.merge(&LeftOut::of(&it.members, &generation));
     assert_eq!(of_new_server.removed(&it.members), []);
@@ -279,7 +283,7 @@ fn a_take_over_keeps_a_restore_that_the_others_can_have_accepted() {
     let begin =
         EraChange::Begin { era, kind, server: 0, is_alone: false, present: EraInfo::default() };
     let mut it = decide(Some(it), Command::Era(Era(0), begin)).unwrap();
-    let change = plan(&it, 1, &estates(&[(1, 5, 1)]), 1).unwrap().change;
+    let change = plan(&it, 1, &candidates(&[(1, 5, 1)]), 1).unwrap().change;
     for command in preparation(&it, None).into_iter().chain([Command::Site(change)]) {
         it = decide(Some(it), command).unwrap();
     }

@@ -1,8 +1,11 @@
-//! The files that a primary has inherited, and how far its archive is complete.
+//! Makes a new primary archive the WAL files that it has *inherited*: those of earlier timelines
+//! that the archive may lack. It also computes how far the archive is complete. The *driver* does
+//! the I/O: it polls `pg_stat_archiver`, fetches files from other servers, and looks files up in
+//! the archive.
 //!
-//! The former primary may have archived an inherited file after its last pulse, and many commands
-//! for archiving fail if the file exists. So an inherited file that fails is set aside, and is
-//! looked up in the archive. If that does not find it, the file is given up when it has failed
+//! The former primary may have archived an inherited file after its last heartbeat, and many
+//! commands for archiving fail if the file exists. So an inherited file that fails is deferred, and
+//! is looked up in the archive. If that does not find it, the file is given up when it has failed
 //! again and again while the archive took other files.
 //!
 //! The former primary can have failed because these very files have filled its disk. So those that
@@ -18,51 +21,55 @@ use crate::wal::WalHistory;
 /// An inherited file is given up at this number of failures.
 const FAILURES_MAX: u32 = 3;
 /// An archiver that is never idle tries a failed segment again after it has archived so many files.
-const OTHERS_MAX: u64 = 16;
-/// After so many reviews, a file that nothing else has moved is tried or looked up again.
-const ROUND: u64 = 30;
-/// The fetched segments may use one of so many parts of the free space.
-const SHARES: u64 = 8;
-/// They are removed when the disk has room for fewer segments than this.
+const RETRY_AFTER_FILES: u64 = 16;
+/// After so many polls, a file that is still waiting is tried or looked up again.
+const RETRY_AFTER_POLLS: u64 = 30;
+/// After so many polls without a failure, the archiver counts as working.
+const HEALTHY_POLLS_MIN: u8 = 3;
+/// The fetched segments may use the free space divided by this.
+const FREE_SPACE_DIVISOR: u64 = 8;
+/// Fetched segments are removed when the disk has room for fewer segments than this.
 const SPARE_SEGMENTS: u64 = 4;
 
 /// What a primary knows about the files that it must still archive.
 #[derive(Clone, Debug, Default)]
 pub struct ArchiveBacklog {
     inherited: BTreeMap<WalFile, FileState>,
-    /// The inherited files that the archive may have already.
-    doubts: BTreeSet<WalFile>,
+    /// The inherited files to look up, because the archive may have them already.
+    lookups: BTreeSet<WalFile>,
     /// The skipped timelines for which the archive had no history file.
-    absent: BTreeSet<Timeline>,
+    absent_timelines: BTreeSet<Timeline>,
     /// The segments from other servers that are on this disk. PostgreSQL does not need them.
     fetched: BTreeSet<WalFile>,
     /// The beginning of the first segment of its own timeline that may not be archived.
-    own: Lsn,
+    own_unarchived: Lsn,
     /// Whether the disk cannot keep all WAL after the first file that the archive lacks.
-    is_tight: bool,
+    is_disk_tight: bool,
     /// The last `failed_count` of `pg_stat_archiver`.
     failed_count: u64,
-    reviews: u64,
-    /// The reviews in a row at which no file that still waits had failed.
-    calm_reviews: u8,
+    /// The number of polls of `pg_stat_archiver` so far.
+    polls: u64,
+    /// The polls in a row at which no file that still waits had failed.
+    healthy_polls: u8,
     must_wake: bool,
 }
 
 /// Where an inherited file is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum FileState {
-    /// Neither here, nor on these servers.
+    /// The file is neither here, nor on these servers, which have been asked.
     Lacking(BTreeSet<ServerId>),
-    /// It stands for a skipped timeline, and waits for its lookup. The archive can have the real
-    /// history file of a database that was given up, and pgBackRest would overwrite that.
+    /// The file is an empty history for a skipped timeline, and waits for its lookup. The archive
+    /// can have the real history file of a database that was given up, and pgBackRest would
+    /// overwrite that.
     Placeholder,
-    /// An old history file of a founder, which waits for its lookup, too.
+    /// A history file from before the cluster's bootstrap, which waits for its lookup, too.
     OldHistory,
     /// Marked for the archiver.
     Ready { failures: u32 },
-    /// It has failed at this `archived_count`, and is tried again when that has grown. It has no
-    /// mark, so no checkpoint removes it.
-    Aside { failures: u32, archived_count: u64 },
+    /// The file has failed at this `archived_count`, and is tried again when that has grown. It has
+    /// no archive status, so no checkpoint removes it.
+    Deferred { failures: u32, archived_count: u64 },
     /// It waits for a last lookup.
     GivenUp(GiveUpReason),
 }
@@ -81,7 +88,7 @@ pub enum GiveUpReason {
 pub struct PendingLookup {
     /// The file.
     pub name: WalFile,
-    /// Otherwise, earlier lookups have shown that the archive lacks it.
+    /// False if earlier lookups have already shown that the archive lacks the file.
     pub needs_lookup: bool,
 }
 
@@ -94,30 +101,30 @@ pub struct ArchiverStats {
     pub failed_count: u64,
     /// The file of the last failure.
     pub last_failed: Option<WalFile>,
-    /// Whether it has neither a command nor a library.
+    /// Whether neither `archive_command` nor `archive_library` is set.
     pub is_off: bool,
 }
 
 impl ArchiveBacklog {
     /// Takes on the files between the end of the archive, `from`, and a `timeline` that begins at
-    /// the end of `wal`. The history files up to `doubted` are offered only if the archive lacks
-    /// them.
+    /// the end of `wal`. The history files up to `look_up_until` are archived only if a lookup does
+    /// not find them.
     pub fn inherit<W: PgWal>(
         &mut self,
         folder: &mut W,
         wal: &WalHistory,
         from: Position,
         timeline: Timeline,
-        doubted: Timeline,
+        look_up_until: Timeline,
     ) -> Result<(), W::Error> {
         let bytes = folder.segment_bytes();
-        self.own = wal.end().lsn.align_down(bytes);
+        self.own_unarchived = wal.end().lsn.align_down(bytes);
         let histories = (from.timeline + 1).until(timeline).map(WalFile::History);
         for name in histories.chain(segments(wal, from.lsn, bytes)) {
             match name {
                 _ if self.inherited.contains_key(&name) => {}
-                WalFile::History(it) if it <= doubted && !folder.has_placeholder(it)? => {
-                    self.doubt(name, FileState::OldHistory);
+                WalFile::History(it) if it <= look_up_until && !folder.has_placeholder(it)? => {
+                    self.schedule_lookup(name, FileState::OldHistory);
                 }
                 _ => self.offer(folder, name)?,
             }
@@ -125,38 +132,41 @@ impl ArchiveBacklog {
         Ok(())
     }
 
+    /// Gives a file to the archiver, but looks a placeholder up first.
     fn offer<W: PgWal>(&mut self, folder: &mut W, name: WalFile) -> Result<(), W::Error> {
         match name {
             WalFile::History(it) if folder.has_placeholder(it)? => {
-                self.doubt(name, FileState::Placeholder);
+                self.schedule_lookup(name, FileState::Placeholder);
                 Ok(())
             }
-            _ => self.queue(folder, name, 0),
+            _ => self.mark_ready(folder, name, 0),
         }
     }
 
-    fn doubt(&mut self, name: WalFile, stage: FileState) {
-        self.inherited.insert(name, stage);
-        self.doubts.insert(name);
+    fn schedule_lookup(&mut self, name: WalFile, state: FileState) {
+        self.inherited.insert(name, state);
+        self.lookups.insert(name);
     }
 
-    fn queue<W: PgWal>(
+    /// Marks a file for the archiver, or records it as lacking if it is not in `pg_wal`.
+    fn mark_ready<W: PgWal>(
         &mut self,
         folder: &mut W,
         name: WalFile,
         failures: u32,
     ) -> Result<(), W::Error> {
-        let mut stage = FileState::Lacking(BTreeSet::new());
+        let mut state = FileState::Lacking(BTreeSet::new());
         if folder.has(name)? {
             folder.set_mark(name, Some(ArchiveStatus::Ready))?;
-            (stage, self.must_wake) = (FileState::Ready { failures }, true);
+            state = FileState::Ready { failures };
+            self.must_wake = true;
         }
-        self.inherited.insert(name, stage);
+        self.inherited.insert(name, state);
         Ok(())
     }
 
-    fn names(&self, is_so: impl Fn(&FileState) -> bool) -> impl Iterator<Item = WalFile> {
-        self.inherited.iter().filter(move |(_, stage)| is_so(stage)).map(|(name, _)| *name)
+    fn files_where(&self, is_wanted: impl Fn(&FileState) -> bool) -> impl Iterator<Item = WalFile> {
+        self.inherited.iter().filter(move |(_, state)| is_wanted(state)).map(|(name, _)| *name)
     }
 
     /// The inherited files without which a recovery does not reach the primary's timeline.
@@ -164,34 +174,38 @@ impl ArchiveBacklog {
         self.inherited.keys().copied()
     }
 
-    /// Whether there is such a file.
+    /// Whether any inherited file is still pending.
     pub fn has_inherited(&self) -> bool {
         !self.inherited.is_empty()
     }
 
     /// Whether the archiver has had the time to fail, and has not.
     pub fn archiver_works(&self) -> bool {
-        self.calm_reviews >= 3 || !self.has_inherited()
+        self.healthy_polls >= HEALTHY_POLLS_MIN || !self.has_inherited()
     }
 
-    /// Whether marks have changed since the last call. The archiver can sleep for a minute.
+    /// Whether an archive status has changed since the last call. The driver then wakes the
+    /// archiver, which can sleep for a minute.
     pub fn take_wake_up(&mut self) -> bool {
         std::mem::take(&mut self.must_wake)
     }
 
     /// The files that this primary lacks, and has not asked this server for.
     pub fn lacking(&self, id: ServerId) -> impl Iterator<Item = WalFile> {
-        self.names(move |stage| matches!(stage, FileState::Lacking(by) if !by.contains(&id)))
+        self.files_where(
+            move |state| matches!(state, FileState::Lacking(asked) if !asked.contains(&id)),
+        )
     }
 
     fn all_lacking(&self) -> impl Iterator<Item = WalFile> {
-        self.names(|stage| matches!(stage, FileState::Lacking(_)))
+        self.files_where(|state| matches!(state, FileState::Lacking(_)))
     }
 
     /// The number of further segments that may be fetched now.
     pub fn room<W: PgWal>(&self, folder: &W) -> Result<usize, W::Error> {
-        let (free, held) = (folder.free_bytes()? / folder.segment_bytes(), self.fetched.len());
-        let share = usize::try_from(free.saturating_add(held as u64) / SHARES);
+        let free = folder.free_bytes()? / folder.segment_bytes();
+        let held = self.fetched.len();
+        let share = usize::try_from(free.saturating_add(held as u64) / FREE_SPACE_DIVISOR);
         Ok(share.unwrap_or(usize::MAX).saturating_sub(held))
     }
 
@@ -203,7 +217,9 @@ impl ArchiveBacklog {
         from: ServerId,
     ) -> Result<(), W::Error> {
         let is_here = folder.has(name)?;
-        self.fetched.extend(name.lsn().filter(|_| is_here).and(Some(name)));
+        if is_here && matches!(name, WalFile::Segment(_)) {
+            self.fetched.insert(name);
+        }
         match self.inherited.get_mut(&name) {
             Some(FileState::Lacking(_)) if is_here => self.offer(folder, name)?,
             Some(FileState::Lacking(asked)) => drop(asked.insert(from)),
@@ -216,11 +232,12 @@ impl ArchiveBacklog {
     /// full. Returns how many of them must be fetched again.
     pub fn make_room<W: PgWal>(&mut self, folder: &mut W) -> Result<usize, W::Error> {
         let free_bytes = folder.free_bytes()?;
-        let first = self.pending().find_map(WalFile::lsn).unwrap_or(self.own);
-        self.is_tight |= self.own.bytes_since(first) > free_bytes / 2;
+        let first = self.pending().find_map(WalFile::lsn).unwrap_or(self.own_unarchived);
+        self.is_disk_tight |= self.own_unarchived.bytes_since(first) > free_bytes / 2;
         let is_full =
             free_bytes / folder.segment_bytes() < SPARE_SEGMENTS.max(self.fetched.len() as u64);
-        let (needs_more, mut count) = (self.all_lacking().next().is_some(), 0);
+        let needs_more = self.all_lacking().next().is_some();
+        let mut count = 0;
         for name in self.fetched.clone() {
             let is_pending = self.inherited.contains_key(&name);
             if is_full || (needs_more && !is_pending) {
@@ -235,33 +252,41 @@ impl ArchiveBacklog {
         Ok(count)
     }
 
-    /// Where the primary's slot stands if the archive is complete up to `archived`. A file that
-    /// only an absent server has must not make it fill its disk with archived WAL.
+    /// The LSN of the slot that keeps WAL for the archive, which is complete up to `archived`. A
+    /// file that only an absent server has must not make the primary fill its disk with archived
+    /// WAL.
     pub fn slot_position(&self, archived: Lsn) -> Lsn {
-        let here = self.names(|stage| !matches!(stage, FileState::Lacking(_)));
+        let here = self.files_where(|state| !matches!(state, FileState::Lacking(_)));
         let first = here.filter(|it| !self.fetched.contains(it)).find_map(WalFile::lsn);
-        if self.is_tight { first.unwrap_or(self.own) } else { archived }
+        if self.is_disk_tight { first.unwrap_or(self.own_unarchived) } else { archived }
     }
 
-    /// The next file to look up in the archive. Every server fills the numbers below its timeline,
-    /// at worst one of them late. So two unused numbers settle the rest of a gap.
+    /// The next file to look up in the archive. Every server archives a history file for each
+    /// number below its timeline, at worst one of them late. So after two absent ones, the rest of
+    /// the skipped timelines need no lookup.
     pub fn next_lookup(&self) -> Option<PendingLookup> {
-        let name = *self.doubts.first()?;
+        let name = *self.lookups.first()?;
         let is_absent = match (name, self.inherited.get(&name)) {
             (WalFile::History(it), Some(FileState::Placeholder)) => {
-                self.absent.range(it.saturating_sub(2)..it).count() == 2
+                self.absent_timelines.range(it.saturating_sub(2)..it).count() == 2
             }
             _ => false,
         };
         Some(PendingLookup { name, needs_lookup: !is_absent })
     }
 
-    /// What the driver must report before it says that a lookup has not found this file.
+    /// Why this file is given up unless its lookup finds it. The driver reports the reason before
+    /// it calls [`Self::note_lookup`].
     pub fn give_up_reason(&self, name: WalFile) -> Option<GiveUpReason> {
-        if let FileState::GivenUp(loss) = self.inherited.get(&name)? { Some(*loss) } else { None }
+        if let FileState::GivenUp(reason) = self.inherited.get(&name)? {
+            Some(*reason)
+        } else {
+            None
+        }
     }
 
-    /// Files are archived in their order, so the next one is looked up before it can fail, too.
+    /// Takes the result of a lookup. Files are archived in their order, so if this one was found,
+    /// the next is looked up before it can fail, too.
     pub fn note_lookup<W: PgWal>(
         &mut self,
         folder: &mut W,
@@ -270,29 +295,29 @@ impl ArchiveBacklog {
     ) -> Result<(), W::Error> {
         match (self.inherited.get(&name), name) {
             _ if is_found => {
-                self.finish(folder, name)?;
-                self.doubts.extend(self.inherited.range(name..).next().map(|(name, _)| *name));
+                self.mark_done(folder, name)?;
+                self.lookups.extend(self.inherited.range(name..).next().map(|(name, _)| *name));
                 self.must_wake = true;
             }
             (Some(FileState::Placeholder), WalFile::History(timeline)) => {
-                self.queue(folder, name, 0)?;
-                self.absent.insert(timeline);
+                self.mark_ready(folder, name, 0)?;
+                self.absent_timelines.insert(timeline);
             }
-            (Some(FileState::OldHistory), _) => self.queue(folder, name, 0)?,
-            (Some(FileState::GivenUp(GiveUpReason::Refused)), _) => self.finish(folder, name)?,
-            // One gap is as bad as many.
+            (Some(FileState::OldHistory), _) => self.mark_ready(folder, name, 0)?,
+            (Some(FileState::GivenUp(GiveUpReason::Refused)), _) => self.mark_done(folder, name)?,
+            // No recovery passes the first missing file, so the others need no lookup.
             (Some(FileState::GivenUp(GiveUpReason::Missing)), _) => {
                 self.inherited
-                    .retain(|_, stage| *stage != FileState::GivenUp(GiveUpReason::Missing));
-                self.doubts.retain(|name| self.inherited.contains_key(name));
+                    .retain(|_, state| *state != FileState::GivenUp(GiveUpReason::Missing));
+                self.lookups.retain(|name| self.inherited.contains_key(name));
             }
             _ => {}
         }
-        self.doubts.remove(&name);
+        self.lookups.remove(&name);
         Ok(())
     }
 
-    fn finish<W: PgWal>(&mut self, folder: &mut W, name: WalFile) -> Result<(), W::Error> {
+    fn mark_done<W: PgWal>(&mut self, folder: &mut W, name: WalFile) -> Result<(), W::Error> {
         folder.set_mark(name, folder.has(name)?.then_some(ArchiveStatus::Done))?;
         self.inherited.remove(&name);
         Ok(())
@@ -302,47 +327,50 @@ impl ArchiveBacklog {
     pub fn on_archiver_stats<W: PgWal>(
         &mut self,
         folder: &mut W,
-        seen: ArchiverStats,
+        stats: ArchiverStats,
     ) -> Result<(), W::Error> {
-        let ArchiverStats { archived_count, failed_count, last_failed, is_off } = seen;
-        let is_new = std::mem::replace(&mut self.failed_count, failed_count) != failed_count;
+        let ArchiverStats { archived_count, failed_count, last_failed, is_off } = stats;
+        let has_new_failure =
+            std::mem::replace(&mut self.failed_count, failed_count) != failed_count;
         let is_stuck = match last_failed {
             Some(it) => {
                 self.inherited.contains_key(&it) || folder.mark(it)? == Some(ArchiveStatus::Ready)
             }
             None => false,
         };
-        self.calm_reviews =
-            if is_stuck || is_off { 0 } else { self.calm_reviews.saturating_add(1) };
+        self.healthy_polls =
+            if is_stuck || is_off { 0 } else { self.healthy_polls.saturating_add(1) };
         let mut has_recovered = false;
-        for (name, stage) in self.inherited.clone() {
-            let (FileState::Ready { failures } | FileState::Aside { failures, .. }) = stage else {
+        for (name, state) in self.inherited.clone() {
+            let (FileState::Ready { failures } | FileState::Deferred { failures, .. }) = state
+            else {
                 continue;
             };
-            // An attempt that a checkpoint has caused does not count.
-            let counts = matches!(stage, FileState::Ready { .. });
+            // A checkpoint can mark a deferred file as ready. Such an attempt does not count.
+            let is_own_attempt = matches!(state, FileState::Ready { .. });
             match folder.mark(name)? {
-                Some(ArchiveStatus::Ready) if is_new && last_failed == Some(name) => {
+                Some(ArchiveStatus::Ready) if has_new_failure && last_failed == Some(name) => {
                     folder.set_mark(name, None)?;
-                    let stage = match failures + u32::from(counts) {
+                    let state = match failures + u32::from(is_own_attempt) {
                         FAILURES_MAX => FileState::GivenUp(GiveUpReason::Refused),
-                        failures => FileState::Aside { failures, archived_count },
+                        failures => FileState::Deferred { failures, archived_count },
                     };
-                    self.doubt(name, stage);
+                    self.schedule_lookup(name, state);
                     self.must_wake = true;
                 }
                 Some(ArchiveStatus::Ready) => {}
-                None if !counts && folder.has(name)? => {}
+                None if !is_own_attempt && folder.has(name)? => {}
                 Some(ArchiveStatus::Done) | None => {
                     has_recovered |= failures > 0 || last_failed.is_some_and(|it| it == name);
                     self.inherited.remove(&name);
                 }
             }
         }
-        // An absent server may have archived it.
-        let lacking = self.all_lacking().next().filter(|_| self.reviews.is_multiple_of(ROUND));
-        self.doubts.extend(lacking);
-        self.reviews += 1;
+        // A server that is down may have archived the first lacking file.
+        let lacking =
+            self.all_lacking().next().filter(|_| self.polls.is_multiple_of(RETRY_AFTER_POLLS));
+        self.lookups.extend(lacking);
+        self.polls += 1;
         self.retry(folder, archived_count, has_recovered)
     }
 
@@ -357,25 +385,29 @@ impl ArchiveBacklog {
         let is_trying = self.inherited.values().any(|it| matches!(it, FileState::Ready { .. }));
         let is_idle = folder.is_idle()?;
         // Without other files, nothing shows that the archive works again.
-        let is_overdue = is_idle && self.reviews.is_multiple_of(ROUND);
-        let due = self.inherited.clone().into_iter().filter_map(|(name, stage)| {
-            let FileState::Aside { failures, archived_count: then } = stage else { return None };
+        let is_overdue = is_idle && self.polls.is_multiple_of(RETRY_AFTER_POLLS);
+        let due = self.inherited.clone().into_iter().filter_map(|(name, state)| {
+            let FileState::Deferred { failures, archived_count: count_at_failure } = state else {
+                return None;
+            };
             let is_urgent = is_idle || has_recovered || name.lsn().is_none();
-            match then.abs_diff(archived_count) {
+            match count_at_failure.abs_diff(archived_count) {
                 0 => is_overdue.then_some((name, failures - 1)),
-                others => (is_urgent || others >= OTHERS_MAX).then_some((name, failures)),
+                others => (is_urgent || others >= RETRY_AFTER_FILES).then_some((name, failures)),
             }
         });
         let count = if has_recovered { usize::MAX } else { usize::from(!is_trying) };
-        due.take(count).try_for_each(|(name, failures)| self.queue(folder, name, failures))
+        due.take(count).try_for_each(|(name, failures)| self.mark_ready(folder, name, failures))
     }
 
     /// Gives up the files that none of the `others` has. Returns the number that are still lacking.
     pub fn give_up(&mut self, others: &BTreeSet<ServerId>) -> usize {
-        let is_lost =
-            |stage: &FileState| matches!(stage, FileState::Lacking(by) if by.is_superset(others));
-        for name in Vec::from_iter(self.names(is_lost)) {
-            self.doubt(name, FileState::GivenUp(GiveUpReason::Missing));
+        let is_lost = |state: &FileState| match state {
+            FileState::Lacking(asked) => asked.is_superset(others),
+            _ => false,
+        };
+        for name in Vec::from_iter(self.files_where(is_lost)) {
+            self.schedule_lookup(name, FileState::GivenUp(GiveUpReason::Missing));
         }
         self.all_lacking().count()
     }
@@ -388,12 +420,15 @@ impl ArchiveBacklog {
     ) -> Result<Position, W::Error> {
         let (timeline, bytes) = (confirmed.timeline, folder.segment_bytes());
         let waits = |name| folder.mark(name).map(|it| it == Some(ArchiveStatus::Ready));
-        while self.own + bytes <= confirmed.lsn
-            && !waits(WalFile::Segment(Position { timeline, lsn: self.own }))?
+        while self.own_unarchived + bytes <= confirmed.lsn
+            && !waits(WalFile::Segment(Position { timeline, lsn: self.own_unarchived }))?
         {
-            self.own += bytes;
+            self.own_unarchived += bytes;
         }
         let history = waits(WalFile::History(timeline))?.then_some(WalFile::History(timeline));
-        Ok(self.pending().chain(history).fold(Position { timeline, lsn: self.own }, WalFile::limit))
+        Ok(self
+            .pending()
+            .chain(history)
+            .fold(Position { timeline, lsn: self.own_unarchived }, WalFile::limit))
     }
 }

@@ -1,30 +1,32 @@
-//! Finds the end of a series of numbered files with an exponential search. A lookup can take a
-//! second, and each take-over leaves a hundred history files.
+//! Finds the end of a series of numbered files in the WAL archive, such as history files or
+//! segments. A lookup can take a second, and there can be hundreds of files. So the search doubles
+//! its step until a file is missing, and then halves it.
 
-/// The driver looks each [wanted](EndSearch::wanted) number up.
+/// A search without I/O. The caller looks each [wanted](EndSearch::wanted) number up.
 #[derive(Clone, Copy, Debug)]
 pub struct EndSearch {
+    /// All files before this number exist.
     end: u64,
     step: u64,
-    grows: bool,
+    is_doubling: bool,
 }
 
 impl EndSearch {
     /// Begins with this number.
     pub fn new(first: u64) -> EndSearch {
-        EndSearch { end: first, step: 1, grows: true }
+        EndSearch { end: first, step: 1, is_doubling: true }
     }
 
-    /// `None` when the end is known.
+    /// The number to look up next, or `None` when the end is known.
     pub fn wanted(&self) -> Option<u64> {
         (self.step > 0).then(|| self.end + self.step - 1)
     }
 
-    /// Whether the archive has the wanted file.
+    /// Records whether the archive has the wanted file.
     pub fn note(&mut self, is_found: bool) {
         self.end += if is_found { self.step } else { 0 };
-        self.grows &= is_found;
-        self.step = if self.grows { self.step * 2 } else { self.step / 2 };
+        self.is_doubling &= is_found;
+        self.step = if self.is_doubling { self.step * 2 } else { self.step / 2 };
     }
 
     /// The number after the last file that was found.

@@ -1,8 +1,10 @@
-//! Follows the archive's history files from a timeline on, as a recovery does.
+//! Finds the timelines that other servers have begun in the WAL archive, by following its history
+//! files as a recovery does. A *placeholder* is an empty history file for a skipped number.
 //!
-//! The next primary passes the timelines of another server, such as the test of a backup. But it
-//! never passes those of a take-over or of `abandon`. They have replaced this cluster, and their
-//! gap exists to keep it below them.
+//! If such a timeline comes from, say, the test of a backup, the next primary *passes* it: it
+//! begins a higher one, so that a recovery to `latest` reaches the cluster again. But it never
+//! passes the timelines of a take-over or of `pgraft failover abandon`. With these, an operator has
+//! replaced this cluster, and has skipped [`TAKE_OVER_GAP`] numbers to stay above it.
 
 use pgraft_failover::{Position, TAKE_OVER_GAP, Timeline};
 
@@ -15,17 +17,19 @@ pub enum ForeignTimeline {
     Replacing(Timeline),
 }
 
-/// The driver fetches the history file that is [wanted](TimelineSearch::wanted), until the archive lacks
-/// one.
+/// A search without I/O. The caller fetches each history file that is
+/// [wanted](TimelineSearch::wanted), until the archive lacks one.
 #[derive(Clone, Debug)]
 pub struct TimelineSearch {
     own: Timeline,
     known: Timeline,
-    /// The last history file that was found, and whether it is a placeholder.
+    /// The timeline of the last history file that was found.
     last: Timeline,
+    /// Whether that file is a placeholder.
     is_placeholder: bool,
     /// The last real timeline before any take-over.
     taken: Timeline,
+    /// Whether the timeline of a take-over or of `abandon` has been found.
     is_replaced: bool,
 }
 
@@ -47,7 +51,7 @@ impl TimelineSearch {
         if self.last == self.own { self.own + 1 } else { self.known.max(self.last + 1) }
     }
 
-    /// The archive has that history file, with these lines. A placeholder has none.
+    /// Records that the archive has the wanted file, with these lines. A placeholder has none.
     pub fn note(&mut self, history: &[Position]) {
         self.last = self.wanted();
         if let Some(parent) = history.last() {

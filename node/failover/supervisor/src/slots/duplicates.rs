@@ -1,17 +1,22 @@
-//! How a standby follows the listing of its primary.
+//! Decides which physical replication slots a standby creates, advances and drops, so that it has a
+//! *duplicate* of each slot that the primary lists in its heartbeats. After a failover, the readers
+//! then find their slots and their WAL on the new primary.
+//!
+//! There are two kinds: `users` are the slots of the operator's programs, and `servers` are those
+//! that pgraft keeps for the other servers. The caller carries each [`SlotChange`] out.
 
 use std::collections::BTreeSet;
 
 use pgraft_failover::{Lsn, ServerId};
 
-use super::{SlotListing, SlotPositions, is_users, name_for, server_of};
+use super::{LOWEST_LSN, SlotListing, SlotPositions, is_users, name_for, server_of};
 
 /// What a server with a running PostgreSQL knows.
 #[derive(Clone, Debug, Default)]
 pub struct SlotView {
     /// This server.
     pub id: ServerId,
-    /// Whether it is the primary, which only notes its slots.
+    /// Whether it is the primary, which only records the names of its slots.
     pub leads: bool,
     /// Whether it has caught up with the primary.
     pub has_caught_up: bool,
@@ -21,7 +26,7 @@ pub struct SlotView {
     pub replayed: Lsn,
     /// Its own slots.
     pub own: SlotListing,
-    /// Those of the present primary.
+    /// The slots of the present primary.
     pub primary: SlotListing,
     /// The number of all its slots.
     pub used: usize,
@@ -29,7 +34,7 @@ pub struct SlotView {
     pub needed: usize,
 }
 
-/// One action of the driver. A failure ends the actions of its list.
+/// One action for the caller. After a failure, it skips the rest of the list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SlotChange {
     /// Drop this slot.
@@ -46,11 +51,13 @@ pub enum SlotChange {
     },
 }
 
-/// All that can make a change necessary.
+/// Where the slots should stand, and all else that can make a change necessary.
 #[derive(Debug, PartialEq, Eq)]
-struct Cause {
+struct SlotTargets {
+    /// `None` while the standby catches up.
     users: Option<SlotPositions>,
     servers: SlotPositions,
+    /// The local slots for other servers that keep no WAL any more.
     emptied: Vec<String>,
     used: usize,
     needed: usize,
@@ -59,51 +66,57 @@ struct Cause {
 /// What a server remembers during one run of PostgreSQL.
 #[derive(Debug, Default)]
 pub struct Duplicates {
-    done: Option<Cause>,
-    /// The servers' slots that have passed a limit here, with the primary's position at that time.
-    /// Later WAL is of no use to such a server until it has moved on.
+    /// The targets for which all changes have succeeded.
+    done: Option<SlotTargets>,
+    /// The slots for servers that have kept too much WAL here, with their LSN on the primary at
+    /// that time. Later WAL is of no use to such a server until it has moved on.
     given_up: SlotPositions,
 }
 
 impl SlotView {
-    /// The slot of a standby cannot pass its replay.
+    /// Limits the LSNs to the end of the replay, which the slot of a standby cannot pass.
     fn reachable(&self, all: &SlotPositions) -> SlotPositions {
-        let end = if self.leads { Lsn(1) } else { self.replayed.max(Lsn(1)) };
+        let end = if self.leads { LOWEST_LSN } else { self.replayed.max(LOWEST_LSN) };
         all.iter().map(|(name, lsn)| (name.clone(), end.min(*lsn))).collect()
     }
 
-    fn cause(&self) -> Cause {
-        let (mut servers, own) = (self.reachable(&self.primary.servers), name_for(self.id));
+    fn targets(&self) -> SlotTargets {
+        let own = name_for(self.id);
+        let mut servers = self.reachable(&self.primary.servers);
         servers.retain(|name, lsn| {
             server_of(name).is_some() && *name != own && *lsn > Lsn::INVALID && !self.is_delayed
         });
         let users = (self.leads || self.has_caught_up).then(|| self.reachable(&self.primary.users));
         let emptied = self.own.servers.iter().filter(|(_, lsn)| **lsn == Lsn::INVALID);
         let emptied = emptied.map(|(name, _)| name.clone()).collect();
-        Cause { users, servers, emptied, used: self.used, needed: self.needed }
+        SlotTargets { users, servers, emptied, used: self.used, needed: self.needed }
     }
 
     /// Whether the changes depend on `max_replication_slots`.
     pub fn needs_limit(&self) -> bool {
-        let Cause { users, servers, .. } = self.cause();
+        let SlotTargets { users, servers, .. } = self.targets();
         !self.leads && (!servers.is_empty() || users.is_some_and(|it| !it.is_empty()))
     }
 
-    /// The changes of the operator's slots. `noted` is the last [`SlotChange::Note`]. They leave room
-    /// for the slots of a primary, and existing duplicates are preferred.
-    pub fn for_users(&self, noted: &BTreeSet<String>, limit: usize) -> Vec<SlotChange> {
-        let Some(wanted) = self.cause().users else { return Vec::new() };
+    /// The changes of the operator's slots. `recorded` is the last [`SlotChange::Note`]. They leave
+    /// room for the slots of a primary, and existing duplicates are preferred.
+    pub fn for_users(&self, recorded: &BTreeSet<String>, max_slots: usize) -> Vec<SlotChange> {
+        let Some(wanted) = self.targets().users else { return Vec::new() };
         let exists = |name: &String| self.own.users.contains_key(name);
-        let known = BTreeSet::from_iter(noted.iter().filter(|it| exists(it)).cloned());
+        let duplicates = BTreeSet::from_iter(recorded.iter().filter(|name| exists(name)).cloned());
         let mut wanted = Vec::from_iter(wanted);
-        wanted.retain(|(it, _)| is_users(it) && (self.leads || known.contains(it) || !exists(it)));
+        wanted.retain(|(name, _)| {
+            is_users(name) && (self.leads || duplicates.contains(name) || !exists(name))
+        });
         if !self.leads {
-            wanted.sort_by_key(|(name, _)| !known.contains(name));
-            wanted.truncate(limit.saturating_sub(self.needed.saturating_sub(known.len())));
+            wanted.sort_by_key(|(name, _)| !duplicates.contains(name));
+            let reserved = self.needed.saturating_sub(duplicates.len());
+            wanted.truncate(max_slots.saturating_sub(reserved));
         }
         let names = BTreeSet::from_iter(wanted.iter().map(|(name, _)| name.clone()));
-        let mut changes = Vec::from_iter(known.difference(&names).cloned().map(SlotChange::Drop));
-        changes.extend((names != *noted).then_some(SlotChange::Note(names)));
+        let mut changes =
+            Vec::from_iter(duplicates.difference(&names).cloned().map(SlotChange::Drop));
+        changes.extend((names != *recorded).then_some(SlotChange::Note(names)));
         let moves = wanted.into_iter().map(|(name, lsn)| SlotChange::Move { name, lsn });
         changes.extend(moves.filter(|_| !self.leads));
         changes
@@ -113,26 +126,27 @@ impl SlotView {
 impl Duplicates {
     /// Whether there can be changes.
     pub fn are_due(&self, view: &SlotView) -> bool {
-        self.done != Some(view.cause())
+        self.done != Some(view.targets())
     }
 
     /// All changes for this view have succeeded.
     pub fn on_done(&mut self, view: &SlotView) {
-        self.done = Some(view.cause());
+        self.done = Some(view.targets());
     }
 
     /// The changes of the slots for the other servers. These also advance while the standby catches
     /// up, because they would otherwise keep all WAL that it fetches.
-    pub fn for_servers(&mut self, view: &SlotView, limit: usize) -> Vec<SlotChange> {
+    pub fn for_servers(&mut self, view: &SlotView, max_slots: usize) -> Vec<SlotChange> {
         if view.leads {
             return Vec::new();
         }
-        let Cause { servers: mut wanted, emptied, .. } = view.cause();
+        let SlotTargets { servers: mut wanted, emptied, .. } = view.targets();
         let listed = |name: &String| view.primary.servers.get(name).copied();
         self.given_up.retain(|name, lsn| listed(name) == Some(*lsn));
         self.given_up.extend(emptied.iter().filter_map(|it| Some((it.clone(), listed(it)?))));
-        // A new primary without room restarts with more slots, but only if no standby has one.
-        wanted.retain(|name, _| !self.given_up.contains_key(name) && view.needed <= limit);
+        // A new primary without room restarts with a higher `max_replication_slots`, but only if it
+        // has no slot for any standby. So a standby keeps all of these slots, or none.
+        wanted.retain(|name, _| !self.given_up.contains_key(name) && view.needed <= max_slots);
         let unwanted = view.own.servers.keys().filter(|it| !wanted.contains_key(*it));
         let mut changes = Vec::from_iter(unwanted.cloned().map(SlotChange::Drop));
         wanted.retain(|name, lsn| view.own.servers.get(name).is_none_or(|own| *own < *lsn));

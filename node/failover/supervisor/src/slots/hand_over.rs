@@ -1,5 +1,7 @@
-//! A slot that the next primary lacks is dropped on all servers. So before each switchover, whoever
-//! has asked for it, the primary serves on until its successor has the operator's slots.
+//! Decides whether a switchover must wait for replication slots. Standbys keep duplicates of the
+//! primary's slots, and a slot that the next primary lacks is dropped on all servers. So before
+//! each switchover, the primary goes on serving until its successor has the operator's slots. If
+//! that takes too long, it chooses another successor, gives the switchover up, or accepts the loss.
 
 use std::fmt;
 
@@ -23,22 +25,23 @@ pub struct MissingSlots {
 impl MissingSlots {
     /// `None` if the standby has all, or does not say which it has.
     pub fn between(primary: &ServerStatus, standby: &ServerStatus) -> Option<MissingSlots> {
-        let rest = |all: &[String], own: &[String]| {
+        let difference = |all: &[String], own: &[String]| {
             Vec::from_iter(all.iter().filter(|it| !own.contains(it)).cloned())
         };
         let originals = primary.slots.failover.as_deref().unwrap_or_default();
-        let logical = rest(originals, standby.slots.failover.as_ref()?);
-        let physical = rest(&primary.slots.physical, &standby.slots.physical);
+        let logical = difference(originals, standby.slots.failover.as_ref()?);
+        let physical = difference(&primary.slots.physical, &standby.slots.physical);
         (physical.len() + logical.len() > 0).then_some(MissingSlots { physical, logical })
     }
 
-    /// The same for the primary among `servers`.
+    /// What `standby` lacks of the slots of the newest primary among `servers`.
     pub fn of(standby: &ServerStatus, servers: &[ServerStatus]) -> Option<MissingSlots> {
         let primaries = servers.iter().filter(|it| it.role == Role::Primary);
         MissingSlots::between(primaries.max_by_key(|it| it.wal.timeline)?, standby)
     }
 
-    /// Whether it can last on a standby that works.
+    /// Whether a logical slot is missing. PostgreSQL copies such a slot only while it is read, so
+    /// even a healthy standby can lack it for long.
     pub fn needs_reader(&self) -> bool {
         !self.logical.is_empty()
     }
@@ -61,9 +64,9 @@ impl fmt::Display for MissingSlots {
 pub enum SwitchoverReason {
     /// A command has chosen the successor.
     Command,
-    /// It lacks the accepted rules for clients, and any intact voter will do.
+    /// The primary could not apply the cluster's authentication rules. Any healthy standby will do.
     Rules,
-    /// Its program must end, with or without a switchover.
+    /// `pgraft run` must end, with or without a switchover.
     Stop,
 }
 
@@ -76,7 +79,7 @@ pub struct SuccessorView<'a> {
     pub own: &'a ServerStatus,
     /// The status of the successor.
     pub successor: &'a ServerStatus,
-    /// That of the other voters which could take over.
+    /// The status of each other synchronous standby that could become the primary.
     pub others: &'a [ServerStatus],
     /// The position that the slowest reader of the lacking logical slots has confirmed, or 0.
     pub read: Lsn,
@@ -101,10 +104,13 @@ pub enum HandOverDecision {
 #[derive(Debug)]
 pub struct SlotWait {
     patience_ms: u64,
-    /// The end of the WAL at the first look. Progress beyond it brings no copy closer.
+    /// The end of the WAL when the wait began. Progress beyond it does not help to copy a slot.
     end: Option<Lsn>,
+    /// The furthest [`SuccessorView::read`] so far.
     read: Lsn,
+    /// The furthest replay of the successor so far.
     replayed: Lsn,
+    /// The age of the wait when one of these two last advanced.
     progress_ms: u64,
 }
 
@@ -121,9 +127,11 @@ impl SlotWait {
     }
 
     /// Judges what the primary sees at this age of the wait.
-    pub fn judge(&mut self, sight: SuccessorView<'_>, age_ms: u64) -> HandOverDecision {
-        let SuccessorView { motive, own, successor, others, read } = sight;
-        let Some(lack) = MissingSlots::between(own, successor) else { return HandOverDecision::Go };
+    pub fn judge(&mut self, view: SuccessorView<'_>, age_ms: u64) -> HandOverDecision {
+        let SuccessorView { motive, own, successor, others, read } = view;
+        let Some(missing) = MissingSlots::between(own, successor) else {
+            return HandOverDecision::Go;
+        };
         let end = *self.end.get_or_insert(own.wal.flush_lsn.unwrap_or(Lsn::INVALID));
         let replayed = successor.wal.replay_lsn.unwrap_or(Lsn::INVALID);
         for (best, now) in [(&mut self.read, read), (&mut self.replayed, replayed)] {
@@ -132,13 +140,13 @@ impl SlotWait {
             }
         }
         let may_choose = motive != SwitchoverReason::Command && age_ms >= DUPLICATE_MS;
-        let able =
+        let alternatives =
             others.iter().filter(|it| it.health.fit && MissingSlots::between(own, it).is_none());
-        match able.max_by_key(|it| it.wal.replay_lsn) {
+        match alternatives.max_by_key(|it| it.wal.replay_lsn) {
             Some(other) if may_choose => HandOverDecision::Choose(other.id),
-            _ if age_ms < self.progress_ms + self.patience_ms => HandOverDecision::Wait(lack),
-            _ if motive == SwitchoverReason::Stop => HandOverDecision::Lose(lack),
-            _ => HandOverDecision::Withdraw(lack),
+            _ if age_ms < self.progress_ms + self.patience_ms => HandOverDecision::Wait(missing),
+            _ if motive == SwitchoverReason::Stop => HandOverDecision::Lose(missing),
+            _ => HandOverDecision::Withdraw(missing),
         }
     }
 }
