@@ -1,6 +1,8 @@
-//! Plans the commands of the operator. [`plan`] turns a request and the [`Facts`] into a refusal or
-//! a [`Plan`]. The driver answers the questions of the plan, carries its steps out, and watches its
-//! goal. It decides nothing, so the simulation checks the commands as they are shipped.
+//! Plans the commands of `pgraft failover` that can lose something, without I/O. [`plan`] turns a
+//! request and the [`Facts`] about the cluster into a refusal or a [`Plan`]. The driver (the part
+//! of `pgraft run` that does the I/O) asks other servers for missing facts, carries the steps out,
+//! and waits for the plan's goal. It decides nothing, so the simulation checks the commands as they
+//! are shipped.
 //!
 //! | module | content |
 //! |---|---|
@@ -8,7 +10,7 @@
 //! | `plans`, `goal`, `watch` | steps, losses and consent, and when a command has succeeded |
 //! | `discard` | what each command loses that discards commits |
 //! | `restore`, `upgrade`, `ending`, `finish` | these commands, `--undo`, `--cancel`, `--finish` |
-//! | `eras`, `progress`, `arrival` | what they share, and how far they have come |
+//! | `eras`, `progress`, `arrival` | the shared checks and the progress of these commands |
 //! | `rescue` | `force` and `abandon` |
 //! | `take_over` | `take-over` |
 //! | `sites` | `switch --site` and `rejoin` |
@@ -48,6 +50,7 @@ pub use self::plans::{Consent, Loss, NoPlan, Plan, PlanRefusal, Step};
 use self::plans::{Planned, refuse};
 pub use self::progress::operation;
 pub use self::remedies::Advice;
+use self::rescue::AbandonMode;
 pub use self::servers::check_delay;
 pub(crate) use self::successors::BACKLOG_BYTES;
 pub use self::successors::{hindrance, successor, switchover};
@@ -62,7 +65,8 @@ pub fn needs_majority(request: &Request) -> bool {
     }
 }
 
-/// Plans a request. `consent` is that of the plan which the operator has seen.
+/// Plans a request. If the operator has agreed to an earlier plan, `consent` describes that plan,
+/// and the new one must not lose more.
 ///
 /// # Errors
 /// If the request is refused, or if more facts are needed.
@@ -70,8 +74,8 @@ pub fn plan(request: &Request, consent: Option<&Consent>, facts: &Facts) -> Resu
     let plan = match request {
         Request::Era(request) => plan_era(request, facts),
         Request::Force { name, lose_commits } => rescue::force(facts, name, *lose_commits),
-        Request::Abandon => rescue::abandon(facts, false),
-        Request::CheckAbandon => rescue::abandon(facts, true),
+        Request::Abandon => rescue::abandon(facts, AbandonMode::Execute),
+        Request::CheckAbandon => rescue::abandon(facts, AbandonMode::CheckOnly),
         Request::TakeOver { lose_commits } => take_over::plan(facts, *lose_commits),
         Request::Move(site) => sites::move_to(facts, site),
         Request::Rejoin { names, site } => sites::rejoin(facts, names, site.as_deref()),
@@ -80,15 +84,19 @@ pub fn plan(request: &Request, consent: Option<&Consent>, facts: &Facts) -> Resu
         Request::Delay { name, order } => servers::delay(facts, name, order),
         other => refuse(format!("{other:?} has no plan; send it by itself")),
     }?;
-    let now = plan.consent(&facts.cluster.eras);
+    let needed = plan.consent(&facts.cluster.eras);
     let why = match consent {
-        Some(it) if it.operation != now.operation => "another command has replaced the operation",
-        Some(it) if !it.losses.is_superset(&now.losses) => "the command would lose more",
+        Some(given) if given.operation != needed.operation => {
+            "another command has replaced the operation"
+        }
+        Some(given) if !given.losses.is_superset(&needed.losses) => "the command would lose more",
         _ => return Ok(plan),
     };
     refuse(format!("nothing was changed, because {why} since the question; repeat the command"))
 }
 
+/// Plans a request of `restore` or `upgrade`. These commands replace the cluster's database, and so
+/// begin a new era. With `--check`, the plan has its report and its losses, but no steps.
 fn plan_era(request: &EraRequest, facts: &Facts) -> Planned {
     use pgraft_run_types::eras::EraRequest::*;
     let plan = match *request {

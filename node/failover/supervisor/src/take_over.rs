@@ -1,6 +1,13 @@
-//! Whether the survivors may take over, and with which servers. They cannot tell a fire from a cut
-//! line, so only an operator begins a take-over, and both sides can commit until they meet again.
-//! Servers that name no site count as one site.
+//! The decisions of a *take-over*, without I/O: after the loss of a majority or of a site, the
+//! survivors at one site form a new Raft cluster. They cannot tell lost servers from a network
+//! partition, so only an operator begins a take-over, and both sides can commit until they meet
+//! again. Servers that name no site count as one site.
+//!
+//! [`plan`] chooses the servers, and [`react`] decides what a server does when it hears of a
+//! take-over. The servers tell each other their *generation*: the list of all take-overs, with the
+//! servers that are admitted after the last one. A server's *node* is its Raft member, and its
+//! *gate* is its replication proxy. An *era* is one database of the cluster; a restore or a major
+//! upgrade begins the next.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::archive::last_known_timeline;
 
-/// What a server that answers has.
+/// What a surviving server could contribute to a take-over.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Candidate {
     /// Whether it is a primary that the take-over would not stop, or has just heard one.
@@ -29,7 +36,7 @@ pub struct Candidate {
     pub is_fit: bool,
     /// The last entry that its node has applied; 0 if the node does not answer.
     pub applied: u64,
-    /// Whether these are the keys from before an unfinished take-over.
+    /// Whether its node still has the Raft state from before an unfinished take-over.
     pub is_joining: bool,
     /// Whether its node reaches a leader.
     pub has_leader: bool,
@@ -51,7 +58,7 @@ pub enum Objection {
 /// How a site takes over.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TakeOverPlan {
-    /// The server with the newest keys. Its node founds the new cluster of nodes.
+    /// The server with the newest Raft state. Its node bootstraps the new Raft cluster.
     pub founder: ServerId,
     /// The server with the most WAL.
     pub furthest: ServerId,
@@ -68,51 +75,55 @@ pub struct TakeOverPlan {
 pub fn plan(
     cluster: &Cluster,
     own: ServerId,
-    estates: &BTreeMap<ServerId, Candidate>,
+    candidates: &BTreeMap<ServerId, Candidate>,
     id: u64,
 ) -> Result<TakeOverPlan, Objection> {
-    let (site, rule) = (cluster.site_of(own), &cluster.rule);
-    if let Some((id, _)) = estates.iter().find(|(_, it)| it.knows_primary) {
+    let site = cluster.site_of(own);
+    let rule = &cluster.rule;
+    if let Some((id, _)) = candidates.iter().find(|(_, it)| it.knows_primary) {
         return Err(Objection::Primary(*id));
     }
-    let has_data = |id: &ServerId| estates.get(id).is_some_and(|it| it.end.is_some());
-    let counts = |id: &ServerId| has_data(id) && estates[id].is_complete;
+    let has_data = |id: &ServerId| candidates.get(id).is_some_and(|it| it.end.is_some());
+    let counts = |id: &ServerId| has_data(id) && candidates[id].is_complete;
     let can_appoint = match rule.standbys {
         0 => counts(&cluster.primary),
         _ => {
             rule.voters.iter().filter(|id| counts(id)).count() + rule.standbys >= rule.voters.len()
         }
     };
-    if can_appoint && estates.values().any(|it| it.has_leader) {
+    if can_appoint && candidates.values().any(|it| it.has_leader) {
         return Err(Objection::Failover);
     }
-    // The silent servers of another site are only down. Those of the primary's may still commit.
-    let is_home = site == cluster.site_of(cluster.primary);
+    // Silent servers at the primary's site may still commit, so they are left out. At another site
+    // they are only down, and are admitted.
+    let is_primary_site = site == cluster.site_of(cluster.primary);
     let mut admitted = cluster.servers_at(site);
-    admitted
-        .retain(|id| estates.contains_key(id) || !(is_home || has_rejoined(&cluster.members, *id)));
-    let heirs = || estates.iter().filter(|(id, _)| admitted.contains(id));
-    let usual = &cluster.voters_at(site) & &admitted;
+    admitted.retain(|id| {
+        candidates.contains_key(id) || !(is_primary_site || has_rejoined(&cluster.members, *id))
+    });
+    let survivors = || candidates.iter().filter(|(id, _)| admitted.contains(id));
+    let site_voters = &cluster.voters_at(site) & &admitted;
     let able =
-        heirs().filter(|(id, it)| it.end.is_some() && !cluster.sites.delays.contains_key(id));
+        survivors().filter(|(id, it)| it.end.is_some() && !cluster.sites.delays.contains_key(id));
     let furthest = able.max_by_key(|(id, it)| {
         let writer = (it.end.map(|end| end.timeline), it.is_primary);
-        (writer, (it.end, it.is_fit, usual.contains(id), Reverse(**id)))
+        (writer, (it.end, it.is_fit, site_voters.contains(id), Reverse(**id)))
     });
     let furthest = *furthest.ok_or(Objection::NoData)?.0;
-    let founder = heirs().filter(|(_, it)| it.applied > 0);
+    let founder = survivors().filter(|(_, it)| it.applied > 0);
     let founder = founder.max_by_key(|(id, it)| (!it.is_joining, it.applied, **id == furthest));
     let founder = *founder.ok_or(Objection::NoNode)?.0;
-    let mut others = Vec::from_iter(usual.into_iter().filter(|id| *id != furthest));
+    let mut others = Vec::from_iter(site_voters.into_iter().filter(|id| *id != furthest));
     others.sort_by_key(|id| !has_data(id));
     let voters = BTreeSet::from_iter([furthest].into_iter().chain(others).take(VOTERS_MAX));
     let present = BTreeSet::from_iter(voters.iter().copied().filter(has_data));
 
-    let timelines = estates.values().filter_map(|it| Some(it.end?.timeline));
+    // The gap leaves room for the timelines that the other side may still begin.
+    let timelines = candidates.values().filter_map(|it| Some(it.end?.timeline));
     let timeline = timelines.fold(last_known_timeline(cluster), Timeline::max) + TAKE_OVER_GAP;
     let mut take_overs = cluster.sites.generation.take_overs.clone();
     let lsn =
-        present.iter().filter_map(|id| Some(estates[id].end?.lsn)).min().unwrap_or(Lsn::INVALID);
+        present.iter().filter_map(|id| Some(candidates[id].end?.lsn)).min().unwrap_or(Lsn::INVALID);
     take_overs.push(TakeOver {
         id,
         site: site.to_owned(),
@@ -140,6 +151,7 @@ pub fn preparation(cluster: &Cluster, former_era: Option<Era>) -> Vec<Command> {
     steps.map(|step| Command::Era(eras.last_operation, step)).collect()
 }
 
+/// The changes that end the running restore or upgrade, and begin an undo to the former era.
 fn return_to(eras: &Eras, former: &FormerEra) -> Vec<EraChange> {
     let first = eras.stage().and_then(|stage| match stage {
         OperationStage::Preparing | OperationStage::Ready | OperationStage::Accepted => {
@@ -181,7 +193,7 @@ pub struct LeftOutServer {
 pub struct LeftOut(BTreeMap<String, LeftOutServer>);
 
 impl LeftOut {
-    /// Those of the last take-over in `generation`, which has found these members.
+    /// The members that the last take-over in `generation` has not admitted.
     pub fn of(members: &BTreeMap<ServerId, Member>, generation: &Generation) -> LeftOut {
         let all = members.iter().map(|(&id, member)| LeftOutServer { id, member: member.clone() });
         let all = all.filter(|it| !generation.admitted.contains(&it.id));
@@ -202,7 +214,7 @@ impl LeftOut {
         }
     }
 
-    /// Those that are no members any more.
+    /// The servers in this list that are no longer members.
     pub fn removed(&self, members: &BTreeMap<ServerId, Member>) -> Vec<LeftOutServer> {
         let is_member =
             |it: &LeftOutServer| members.get(&it.id).is_some_and(|now| now.name == it.member.name);
@@ -215,12 +227,13 @@ impl LeftOut {
 pub enum Reaction {
     /// It stops its database and its node.
     Close,
-    /// The same, and its node then joins the new cluster.
+    /// It stops its database and its node, and the node then joins the new cluster.
     Join,
 }
 
-/// The timeline of the founder. No take-over changes it, and a cluster that is founded from this
-/// one's data has a later one.
+/// The timeline on which the cluster was bootstrapped. No take-over changes it, because the epoch
+/// (which counts the primaries) and the timeline grow together. A cluster that is bootstrapped from
+/// this one's data has a later one.
 pub fn first_timeline(cluster: &Cluster) -> Option<Timeline> {
     let later_epochs = u32::try_from(cluster.epoch.0.checked_sub(1)?).ok()?;
     cluster.timeline.0.checked_sub(later_epochs).map(Timeline)
@@ -238,7 +251,9 @@ pub fn predates(heard: &Generation, cluster: &Cluster) -> bool {
     heard.take_overs.first().is_some_and(|it| Some(it.timeline.into()) < first_timeline(cluster))
 }
 
-/// `is_closed` says that the server has heard of `own` before, and waits to be admitted.
+/// Decides what the server `id` of the generation `own` does when it hears of a generation. Returns
+/// `None` if nothing changes. `is_closed` says that the last take-over of `own` has left the server
+/// out, so that it waits to be admitted.
 pub fn react(
     id: ServerId,
     own: &Generation,
@@ -246,9 +261,9 @@ pub fn react(
     heard: &Generation,
 ) -> Option<Reaction> {
     let is_admitted = heard.admitted.contains(&id);
-    let is_news =
+    let must_react =
         heard.rank() > own.rank() || (heard.rank() == own.rank() && is_closed && is_admitted);
-    is_news.then_some(if is_admitted { Reaction::Join } else { Reaction::Close })
+    must_react.then_some(if is_admitted { Reaction::Join } else { Reaction::Close })
 }
 
 /// Whether a server of the generation `own` with this newest timeline must be copied instead of

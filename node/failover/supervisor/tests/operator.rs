@@ -1,4 +1,9 @@
-//! Single decisions of the plans. The simulation checks them together, but only with one release.
+//! Tests single decisions in the plans of the operator's commands, and the advice in the status.
+//! Each test builds the facts about a cluster, and checks the resulting message. The simulation
+//! checks these decisions together, but only with servers of one release.
+//!
+//! An *era* is one database of the cluster; a restore or an upgrade begins the next. In a
+//! *take-over*, the surviving servers form a new Raft cluster, and *close* the others.
 
 #![allow(clippy::unwrap_used, reason = "a wrong request fails the test")]
 
@@ -22,10 +27,12 @@ const FINISH: &str = r#"{"era": {"finish": {"of_upgrade": true}}}"#;
 const FORCE: &str = r#"{"force": {"name": "n1", "lose_commits": false}}"#;
 const TAKE_OVER: &str = r#"{"take_over": {"lose_commits": true}}"#;
 
-/// After an upgrade. n0 is the primary, n1 gets the commands, and n3 is a copy at another site.
+/// A cluster after an upgrade. n0 is the primary, n1 gets the commands, and n3 is an asynchronous
+/// standby at another site.
 fn facts() -> Facts {
     let mut facts = Facts { own: 1, has_leader: true, ..Facts::default() };
-    let (it, rule) = (&mut facts.cluster, QuorumRule::majority([0, 1, 2].into()));
+    let it = &mut facts.cluster;
+    let rule = QuorumRule::majority([0, 1, 2].into());
     (it.epoch, it.timeline, it.copies, it.wanted_voters, it.rule) =
         (Epoch(1), Timeline(2), [3].into(), rule.voters.clone(), rule.clone());
     (it.eras.current.number, it.eras.last_operation, it.eras.kept) =
@@ -55,18 +62,19 @@ fn without(mut facts: Facts, lost: &[usize]) -> Facts {
     facts
 }
 
-fn ready() -> Facts {
-    let (mut facts, kind) =
-        (facts(), OperationKind::Restore { target: RecoveryTarget::Lsn(Lsn(1)), from: None });
+fn with_ready_restore() -> Facts {
+    let mut facts = facts();
+    let kind = OperationKind::Restore { target: RecoveryTarget::Lsn(Lsn(1)), from: None };
     let ((era, is_alone, report, objectors), stage) = (Default::default(), OperationStage::Ready);
     facts.cluster.eras.operation =
         Some(Operation { era, kind, server: 1, is_alone, stage, report, objectors });
     facts
 }
 
-/// The message, which ends with `refused` or `planned`, must have all the words.
+/// Plans the request, and asserts that its message has all the words. The message ends with
+/// `refused` or `planned`.
 #[track_caller]
-fn says(
+fn assert_plan(
     mut facts: Facts,
     request: &str,
     answer: impl Fn(u64, &Inquiry, &mut Findings),
@@ -87,7 +95,7 @@ fn says(
     assert!(words.iter().all(|it| said.contains(it)), "expected {words:?} in: {said}");
 }
 
-fn nothing(_: u64, _: &Inquiry, _: &mut Findings) {}
+fn no_findings(_: u64, _: &Inquiry, _: &mut Findings) {}
 
 #[test]
 fn the_undo_of_an_upgrade_loses_commits_only_with_the_flag() {
@@ -97,7 +105,7 @@ fn the_undo_of_an_upgrade_loses_commits_only_with_the_flag() {
         (UNDO, false, ["refused", "--lose-commits"]),
         (&with_flag, true, ["planned", "lost: all commits since the upgrade"]),
     ] {
-        says(
+        assert_plan(
             facts(),
             request,
             |_, _, it| (it.has_former, it.is_unchanged) = (true, is_unchanged),
@@ -113,26 +121,56 @@ fn one_standby_is_enough_for_an_undo_if_it_has_all_wal_of_the_linked_primary() {
             let end = if id == 0 { Position { lsn, ..END } } else { END };
             (it.has_former, it.former_end, it.is_unchanged) = (id > 0, Some(end), true);
         };
-        says(without(facts(), &[2]), UNDO, answer, &[words]);
+        assert_plan(without(facts(), &[2]), UNDO, answer, &[words]);
     }
 }
 
 #[test]
 fn a_flag_of_the_other_command_names_the_right_one() {
-    says(facts(), &UNDO.replace("true", "false"), nothing, &["refused", "upgrade --undo"]);
-    says(facts(), &FINISH.replace("true", "false"), nothing, &["refused", "upgrade --finish"]);
-    says(ready(), &FINISH.replace("finish", "cancel"), nothing, &["refused", "restore --cancel"]);
+    assert_plan(
+        facts(),
+        &UNDO.replace("true", "false"),
+        no_findings,
+        &["refused", "upgrade --undo"],
+    );
+    assert_plan(
+        facts(),
+        &FINISH.replace("true", "false"),
+        no_findings,
+        &["refused", "upgrade --finish"],
+    );
+    assert_plan(
+        with_ready_restore(),
+        &FINISH.replace("finish", "cancel"),
+        no_findings,
+        &["refused", "restore --cancel"],
+    );
 }
 
 #[test]
 fn a_restore_needs_only_enough_servers() {
     let alone = ACCEPT.replacen("false", "true", 1);
-    says(without(ready(), &[0, 3]), ACCEPT, nothing, &["planned", "they return: n0, n3"]);
-    says(without(ready(), &[0, 2]), ACCEPT, nothing, &["refused", "--alone"]);
-    says(without(ready(), &[0, 2]), &alone, nothing, &["refused", "n0 can still take commits"]);
-    let mut on_copy = ready();
+    assert_plan(
+        without(with_ready_restore(), &[0, 3]),
+        ACCEPT,
+        no_findings,
+        &["planned", "they return: n0, n3"],
+    );
+    assert_plan(
+        without(with_ready_restore(), &[0, 2]),
+        ACCEPT,
+        no_findings,
+        &["refused", "--alone"],
+    );
+    assert_plan(
+        without(with_ready_restore(), &[0, 2]),
+        &alone,
+        no_findings,
+        &["refused", "n0 can still take commits"],
+    );
+    let mut on_copy = with_ready_restore();
     on_copy.cluster.copies.insert(1);
-    says(on_copy, ACCEPT, nothing, &["refused", "is a copy"]);
+    assert_plan(on_copy, ACCEPT, no_findings, &["refused", "is a copy"]);
 }
 
 #[test]
@@ -144,8 +182,8 @@ fn only_the_furthest_server_archives_an_unfinished_file() {
             assert_eq!(*with_last, id == 0);
         }
     };
-    says(facts(), FINISH, answer, &["refused", "lacks the WAL from 0/40 to 0/80"]);
-    says(
+    assert_plan(facts(), FINISH, answer, &["refused", "lacks the WAL from 0/40 to 0/80"]);
+    assert_plan(
         without(facts(), &[1, 2, 3]),
         FINISH,
         |_, _, it| it.archiver = Some(false),
@@ -155,8 +193,8 @@ fn only_the_furthest_server_archives_an_unfinished_file() {
 
 #[test]
 fn an_upgrade_ends_when_the_standbys_have_the_slots() {
-    let (mut facts, mut watch) =
-        (facts(), GoalWatch::new(Goal::Era { operation: Era(9), era: Era(9) }));
+    let mut facts = facts();
+    let mut watch = GoalWatch::new(Goal::Era { operation: Era(9), era: Era(9) });
     for at in 0..4 {
         facts.servers[at].slots.physical.push("barman".into());
         assert_eq!(watch.check(&facts, 0).is_running, at < 3);
@@ -165,7 +203,8 @@ fn an_upgrade_ends_when_the_standbys_have_the_slots() {
 
 #[test]
 fn a_readmitted_server_has_caught_up_only_on_the_timeline_of_the_primary() {
-    let (mut facts, mut watch) = (facts(), GoalWatch::new(Goal::Rejoined([3].into())));
+    let mut facts = facts();
+    let mut watch = GoalWatch::new(Goal::Rejoined([3].into()));
     for (timeline, words) in [(END.timeline - 1, "goes on joining"), (END.timeline, "caught up")] {
         facts.servers[3].wal.timeline = Some(timeline);
         let progress = watch.check(&facts, 0);
@@ -196,36 +235,52 @@ fn the_messages_fit_a_cluster_that_has_lost_all_its_databases() {
     let answer = |_, _: &Inquiry, it: &mut Findings| {
         it.target = Some((RecoveryTarget::Lsn(Lsn(1)), "T".into()))
     };
-    says(facts, r#"{"era": {"restore": {"to": "T"}}}"#, answer, &["restoring to T on n1 planned"]);
+    assert_plan(
+        facts,
+        r#"{"era": {"restore": {"to": "T"}}}"#,
+        answer,
+        &["restoring to T on n1 planned"],
+    );
 }
 
 #[test]
 fn older_releases_are_named() {
-    let mut old = without(ready(), &[0]);
+    let mut old = without(with_ready_restore(), &[0]);
     (old.servers[2].eras.current, old.cluster.discards.is_unsupported) = (None, true);
     old.cluster.servers.entry(1).or_default().left =
         Some(LeaveReport { position: END, fitness: Fitness::Fit, run: 1 });
-    says(old.clone(), FORCE, nothing, &["drop all logical slots", "upgrade of pgraft on n0, n2"]);
-    says(without(old.clone(), &[2]), ACCEPT, nothing, &["refused", "older pgraft"]);
+    assert_plan(
+        old.clone(),
+        FORCE,
+        no_findings,
+        &["drop all logical slots", "upgrade of pgraft on n0, n2"],
+    );
+    assert_plan(without(old.clone(), &[2]), ACCEPT, no_findings, &["refused", "older pgraft"]);
     (old.servers[2].eras.recorded, old.cluster.sites.is_unsupported) = (None, true);
     let delay = r#"{"delay": {"name": "n3", "order": {"delay": {"ms": 9, "apply": false}}}}"#;
     for request in [ACCEPT, TAKE_OVER, delay] {
-        says(old.clone(), request, nothing, &["refused", "older pgraft"]);
+        assert_plan(old.clone(), request, no_findings, &["refused", "older pgraft"]);
     }
-    says(old, r#"{"move": "west"}"#, nothing, &["refused", "present release"]);
+    assert_plan(old, r#"{"move": "west"}"#, no_findings, &["refused", "present release"]);
 }
 
 #[test]
 fn rare_states_are_refused_with_their_remedy() {
-    let (mut it, to_west) = (facts(), r#"{"move": " West"}"#);
+    let mut it = facts();
+    let to_west = r#"{"move": " West"}"#;
     it.servers[3].wal.lag_bytes = Some(40 << 20);
-    says(it.clone(), to_west, nothing, &["refused", "n3 is still 40 MB behind"]);
+    assert_plan(it.clone(), to_west, no_findings, &["refused", "n3 is still 40 MB behind"]);
     it.cluster.sites.places.remove(&2);
-    says(it.clone(), to_west, nothing, &["refused", "n2 has no site"]);
+    assert_plan(it.clone(), to_west, no_findings, &["refused", "n2 has no site"]);
     it.servers[1].role = Role::Released;
-    says(it, r#""abandon""#, nothing, &["refused", "is released"]);
-    says(without(facts(), &[0, 2]), TAKE_OVER, nothing, &["refused", "no node", "abandon"]);
-    says(facts(), r#""pause""#, nothing, &["refused", "no plan"]);
+    assert_plan(it, r#""abandon""#, no_findings, &["refused", "is released"]);
+    assert_plan(
+        without(facts(), &[0, 2]),
+        TAKE_OVER,
+        no_findings,
+        &["refused", "no node", "abandon"],
+    );
+    assert_plan(facts(), r#""pause""#, no_findings, &["refused", "no plan"]);
 }
 
 #[test]
@@ -239,7 +294,7 @@ fn each_server_that_archives_as_a_standby_must_get_rid_of_its_backlog() {
                 .then(|| "it is full".into()),
         );
     };
-    says(facts(), FINISH, answer, &["refused", "on n2: it is full"]);
+    assert_plan(facts(), FINISH, answer, &["refused", "on n2: it is full"]);
 }
 
 #[test]
@@ -258,7 +313,7 @@ fn a_take_over_uses_the_archive_but_does_not_need_it() {
                 (*inquiry == Inquiry::ArchiveEnd && end.is_none()).then(|| "silence".into()),
             );
         };
-        says(
+        assert_plan(
             Facts { own: 3, ..without(facts(), &[0, 1, 2]) },
             request,
             answer,
@@ -269,7 +324,8 @@ fn a_take_over_uses_the_archive_but_does_not_need_it() {
 
 #[test]
 fn after_a_cut_in_a_move_each_site_says_where_to_continue() {
-    let (mut east, mut west) = (without(facts(), &[0, 3]), without(facts(), &[0, 1, 2]));
+    let mut east = without(facts(), &[0, 3]);
+    let mut west = without(facts(), &[0, 1, 2]);
     (east.cluster.primary, east.cluster.rule) = (3, QuorumRule::majority([3].into()));
     (west.cluster.primary, west.own, west.has_leader) = (3, 3, false);
     west.cluster.sites.moving = Some(pgraft_failover::SiteMove {
@@ -306,7 +362,7 @@ fn a_restore_whose_database_is_lost_can_be_repeated_with_the_same_target() {
         (OperationStage::AwaitingQuorum, true),
         (OperationStage::Open, true),
     ] {
-        let mut facts = emptied(ready());
+        let mut facts = emptied(with_ready_restore());
         facts.cluster.eras.operation.as_mut().unwrap().stage = stage;
         while let Err(NoPlan::Ask(ids, inquiry)) = plan(&request, None, &facts) {
             let target = Some((RecoveryTarget::Lsn(Lsn(1)), String::new()));
@@ -345,7 +401,7 @@ fn a_single_survivor_is_told_to_take_over_unless_that_cannot_work() {
     let text = advice(&facts).unwrap().text;
     assert!(text.contains("take-over` on n1; to leave pgraft instead"), "{text}");
     let words = ["planned", "present one of n1", "commit n0, n2, n3", "stopped", " n4; afterwards"];
-    says(facts.clone(), TAKE_OVER, with_keys, &words);
+    assert_plan(facts.clone(), TAKE_OVER, with_keys, &words);
     facts.cluster.sites.is_unsupported = true;
     assert_eq!(advice(&facts).unwrap().remedies, [(1, Request::Abandon)]);
 }
@@ -357,11 +413,11 @@ fn an_open_primary_takes_over_only_without_a_majority_and_keeps_its_own_wal() {
     facts.servers[1].wal.flush_lsn = Some(END.lsn + 8);
     assert!(advice_for_nodes(&facts).unwrap().text.contains("take-over` on n0"));
     let words = ["planned", "furthest server  n0", "no commit of n0", "delivers no later WAL"];
-    says(facts.clone(), TAKE_OVER, with_keys, &words);
+    assert_plan(facts.clone(), TAKE_OVER, with_keys, &words);
     // With the witness, the nodes are only in an election.
     facts.nodes[4].is_reached = true;
     assert!(advice_for_nodes(&facts).is_none());
-    says(facts, TAKE_OVER, with_keys, &["refused", "n0 is a primary"]);
+    assert_plan(facts, TAKE_OVER, with_keys, &["refused", "n0 is a primary"]);
 }
 
 #[test]
@@ -377,10 +433,10 @@ fn a_survivor_that_was_changing_its_database_uses_the_latest_whole_one() {
             Default::default();
         (it.eras.current, it.eras.kept) = (Some(Era(era)), kept.into_iter().map(Era).collect());
         assert!(advice(&facts).unwrap().text.contains("take-over` on n1"));
-        says(facts.clone(), TAKE_OVER, with_keys, &["planned", words]);
+        assert_plan(facts.clone(), TAKE_OVER, with_keys, &["planned", words]);
         // This server has the present database, and is about to start it.
         (facts.servers[1].eras.current, facts.servers[1].health.complete) = (Some(Era(9)), true);
-        says(facts, TAKE_OVER, with_keys, &["refused", "a running PostgreSQL"]);
+        assert_plan(facts, TAKE_OVER, with_keys, &["refused", "a running PostgreSQL"]);
     }
 }
 
@@ -393,7 +449,7 @@ fn abandon_does_no_more_than_its_check_has_shown() {
     assert!(shown.steps.is_empty() && plan(&Request::Abandon, Some(&consent), &facts).is_ok());
     facts.servers[2].wal.flush_lsn = Some(END.lsn + 8);
     assert!(matches!(plan(&Request::Abandon, Some(&consent), &facts), Err(NoPlan::Refused(_))));
-    says(facts, r#""check_abandon""#, nothing, &["n1 will leave", "n2 has more WAL"]);
+    assert_plan(facts, r#""check_abandon""#, no_findings, &["n1 will leave", "n2 has more WAL"]);
 }
 
 #[test]
@@ -418,7 +474,8 @@ fn a_switchover_prefers_the_standby_for_which_it_waits_least() {
 
 #[test]
 fn a_command_waits_while_its_request_stands_and_names_the_backlog() {
-    let (mut facts, mut watch) = (facts(), GoalWatch::new(Goal::Serves(1)));
+    let mut facts = facts();
+    let mut watch = GoalWatch::new(Goal::Serves(1));
     (facts.servers[1].wal.lag_bytes, facts.servers[2].wal.lag_bytes) =
         (Some(100 << 20), Some(7 << 20));
     let why = "n1 has 100 MB of WAL to replay, and the voter n2 has 7 MB of WAL to replay";

@@ -1,5 +1,8 @@
-//! The settings for the whole cluster: the requests, their answers, and the syntax of PostgreSQL's
-//! configuration files.
+//! The requests and answers of `pgraft config`, which manages PostgreSQL's settings for the whole
+//! cluster, and a reader and a writer for the syntax of `postgresql.conf`.
+//!
+//! Each change makes a numbered *version* of all settings. One server tries it first. The version
+//! is then *accepted* for all servers, or rejected (*taken back*).
 
 use std::collections::BTreeMap;
 
@@ -41,14 +44,14 @@ pub enum ConfigRequest {
         /// Leave out the settings that cannot be shared, instead of refusing them.
         #[serde(default)]
         is_import: bool,
-        /// For the history.
+        /// The user who asks for the change, as the history will show it.
         author: String,
     },
-    /// The same, with the settings of an earlier version.
+    /// Like `Change`, but the new version has the settings of an earlier one.
     Rollback {
         /// `None` is the last version before the accepted one that was not taken back.
         to: Option<u64>,
-        /// For the history.
+        /// The user who asks for the change, as the history will show it.
         author: String,
     },
 }
@@ -127,19 +130,19 @@ pub fn snapshot_warning(servers: &[&str], answer: Option<Answer>) -> Option<Stri
     })
 }
 
-/// What makes `new` of `old`.
+/// The changes that turn `old` into `new`.
 pub fn changes(old: &Settings, new: &Settings) -> Changes {
     let changed = old.keys().chain(new.keys()).filter(|name| old.get(*name) != new.get(*name));
     changed.map(|name| (name.clone(), new.get(name).cloned())).collect()
 }
 
-/// A value that is on or off.
+/// Reads a Boolean setting. Returns `None` if the value is none of the usual words.
 pub fn parse_bool(value: &str) -> Option<bool> {
     let words = ["off", "on", "false", "true", "no", "yes", "0", "1"];
     words.iter().position(|word| value.trim().eq_ignore_ascii_case(word)).map(|at| at % 2 == 1)
 }
 
-/// A line of a configuration file, without its end.
+/// Writes a setting as a line of a configuration file, without the line break.
 pub fn line(name: &str, value: &str) -> String {
     let escaped = value.chars().map(|c| match c {
         '\'' | '\\' => format!("{c}{c}"),
@@ -177,6 +180,8 @@ fn parse_line(line: &str) -> Option<(String, String)> {
     Some((name.to_lowercase(), value))
 }
 
+/// Decodes a quoted value. `rest` begins after the opening quote, and only a comment may follow the
+/// closing one.
 fn unquoted(mut rest: &[u8]) -> Option<String> {
     let mut value = Vec::new();
     loop {

@@ -1,5 +1,6 @@
-//! The control socket of `pgraft run`. A client sends one [`ConfigRequest`] as a line of JSON, and gets
-//! one [`Response`] in the same form. Later versions may add fields, requests and roles.
+//! The protocol of the Unix socket on which `pgraft run` answers operators and monitoring. A client
+//! sends one [`Request`] as a line of JSON, and gets one [`Response`] in the same form. Later
+//! versions may add fields, requests and roles.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -30,7 +31,7 @@ pub fn ask(data_dir: &Path, request: &Request, limit: Duration) -> io::Result<Re
     Ok(serde_json::from_str(&line)?)
 }
 
-/// Servers are given by the names of their nodes.
+/// What a client can ask. A server is given by the name of its node, which is its Raft member.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
@@ -49,14 +50,14 @@ pub enum Request {
     Pause,
     /// Ends `Pause`.
     Resume,
-    /// Makes a server a voter or a copy.
+    /// Makes a server a voter, which counts for commits, or an asynchronous standby.
     Role {
         /// The server.
         name: String,
         /// Whether it is to be a voter.
         is_voter: bool,
     },
-    /// Sets the delay of a copy, or moves its replay.
+    /// Sets the delay of an asynchronous standby, or moves its replay.
     Delay {
         /// The server.
         name: String,
@@ -72,7 +73,7 @@ pub enum Request {
         /// Without this, the request is refused with what would be lost.
         lose_commits: bool,
     },
-    /// Replaces the data directory of this standby by a copy. The answer does not wait for it.
+    /// Replaces this standby's data directory by a base backup. The answer does not wait for it.
     Reinit(String),
     /// Makes this server an ordinary one, outside of the cluster.
     Abandon,
@@ -109,7 +110,7 @@ pub enum Request {
     /// Carries out the steps of a request, and answers with [`Begun`]. The value is `null`, or the
     /// consent to a plan that was shown. A plan with other losses is then refused.
     Begin(Box<Request>, serde_json::Value),
-    /// Asks for the [`Progress`](crate::eras::Progress) towards this goal.
+    /// Asks for the [progress](crate::eras::CommandProgress) towards this [`Begun::goal`].
     Watch(serde_json::Value),
 }
 
@@ -127,7 +128,7 @@ impl Request {
     }
 }
 
-/// The answer to a [`ConfigRequest`].
+/// The answer to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(clippy::large_enum_variant, reason = "each connection has one, for a moment")]
@@ -147,15 +148,15 @@ pub enum Response {
     Data(serde_json::Value),
 }
 
-/// The answer to [`ConfigRequest::Begin`].
+/// The answer to [`Request::Begin`].
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Begun {
     /// What the plan does and loses.
     pub message: String,
-    /// The agreement to this plan.
+    /// The client sends this value in a second [`Request::Begin`] to agree to these losses.
     pub consent: serde_json::Value,
-    /// For [`ConfigRequest::Watch`].
+    /// The client sends this value in [`Request::Watch`] to follow the command.
     pub goal: serde_json::Value,
 }
 

@@ -1,4 +1,6 @@
-//! The requests for a delayed standby, and its status.
+//! The requests for a delayed standby, and its status. Such a standby stores WAL at once, but
+//! replays it only after a delay, so that an operator can still read the data from before a
+//! mistake.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub enum DelayRequest {
     /// Begins or changes the delay.
     Delay {
-        /// 0 ends it.
+        /// The delay in milliseconds. 0 ends the delay.
         ms: u64,
         /// Without this, the delay can only grow.
         apply: bool,

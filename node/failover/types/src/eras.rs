@@ -1,44 +1,39 @@
-//! The requests for a restore to a time, and for a major upgrade. Those that begin work return at
-//! once; [`EraRequest::Progress`] follows it.
+//! The requests of `pgraft failover restore` and `upgrade`, and the progress of a command. Both
+//! *operations* replace the cluster's database, which begins a new *era*. A request that begins
+//! work does not wait for its end; [`EraRequest::Progress`] follows it.
 
 use pgraft_failover::Era;
 use serde::{Deserialize, Serialize};
 
-/// What an operator can ask for. With `check`, the answer only says what would happen.
+/// What an operator can ask for. The fields are the flags of the commands. With `check`, the answer
+/// only says what would happen. With `alone`, the new database takes commits before a standby has
+/// it. `of_upgrade` is true for the command `upgrade`, and false for `restore`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the fields are the flags of the two commands")]
 pub enum EraRequest {
-    Restore {
-        to: String,
-        on: Option<String>,
-        from: Option<String>,
-    },
+    /// Recovers the backup `from` on the server `on`, up to the time or LSN `to`.
+    Restore { to: String, on: Option<String>, from: Option<String> },
+    /// Replaces the cluster's database by the recovered one.
     Accept {
         alone: bool,
         check: bool,
         #[serde(default)]
         lose_commits: bool,
     },
-    Upgrade {
-        bindir: String,
-        alone: bool,
-        check: bool,
-        rehearsal: bool,
-    },
-    Cancel {
-        of_upgrade: bool,
-    },
-    Undo {
-        of_upgrade: bool,
-        lose_commits: bool,
-        check: bool,
-    },
+    /// Upgrades to the PostgreSQL in `bindir`. With `rehearsal`, a test loads the schema first.
+    Upgrade { bindir: String, alone: bool, check: bool, rehearsal: bool },
+    /// Ends an operation that has not replaced the database, or reverses an undo that is stuck.
+    Cancel { of_upgrade: bool },
+    /// Returns to the database from before the operation.
+    Undo { of_upgrade: bool, lose_commits: bool, check: bool },
+    /// Deletes the former databases that the servers have kept.
     Finish {
         of_upgrade: bool,
         #[serde(default)]
         lose_commits: bool,
     },
+    /// Asks for the [`CommandProgress`] of the last operation.
     Progress,
 }
 

@@ -1,5 +1,10 @@
-//! What a PostgreSQL server inherits from `pgraft run`: the memory of the [`Fence`], and a datagram
-//! socket on which a background worker answers each [`WalQuestion`] with a [`WalReport`].
+//! The interface between `pgraft run` and the extension in the PostgreSQL server that it starts.
+//!
+//! The server inherits two file descriptors. One is shared memory with the [`Fence`], a lease
+//! without which the extension refuses clients, so that a replaced primary serves no old data. The
+//! fence also says whether a standby can serve *fresh reads*, which see every acknowledged commit.
+//! The other is a datagram socket, on which a background worker answers each [`WalQuestion`] with a
+//! [`WalReport`]. This file also names pgraft's files in the data directory.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
@@ -19,7 +24,7 @@ pub const MARKER: &str = "pgraft.failover";
 pub const DISCARDED: &str = "pgraft.discarded";
 /// The file of a server that has left its cluster for good.
 pub const ABANDONED: &str = "pgraft.abandoned";
-/// The consent of `pgraft failover release` to one founding.
+/// `pgraft failover release` writes this file. It allows one bootstrap of a new cluster.
 pub const RELEASED: &str = "pgraft.released";
 /// Exists while the cluster has never had a second member. It begins with the identity in the
 /// marker, and so does not count in a copy on another server.
@@ -42,15 +47,17 @@ pub struct InheritedFds {
     pub socket: RawFd,
 }
 
-/// Says whether the server may serve clients. `pgraft run` changes it.
+/// Says whether the server may serve clients. `pgraft run` changes it. The two programs can be of
+/// different releases, so new fields are only appended.
 #[repr(C)]
 #[derive(Debug)]
 pub struct Fence {
+    /// The end of the lease, as a value of [`now_ns`].
     open_until_ns: AtomicU64,
     // Release 486c60c has only the first field. The rest of its page is zero.
     held_since_us: AtomicU64,
-    /// The time without a gap in which the server has all acknowledged commits. It begins at 0 if
-    /// reads need not be fresh.
+    /// From this time until `fresh_until_ns`, the server has all acknowledged commits without a
+    /// gap. It is 0 if reads need not be fresh.
     fresh_since_ns: AtomicU64,
     fresh_until_ns: AtomicU64,
     /// On the primary: whether commits wait for the replay of standbys.
@@ -76,7 +83,7 @@ pub struct Fence {
     pub is_stopping: AtomicBool,
     /// Whether this primary may have been replaced, so that its idle sessions must end.
     pub ends_idle_sessions: AtomicBool,
-    /// When `pgraft run` has last decided that.
+    /// When `pgraft run` has last decided the value of `ends_idle_sessions`.
     pub decided_at_ns: AtomicU64,
     /// Set by the extension: the lowest `max_worker_processes` with which it gets its workers.
     pub workers_needed: AtomicU64,
@@ -87,6 +94,7 @@ pub struct Fence {
 #[derive(Debug)]
 pub struct SharedTime {
     ns: AtomicU64,
+    /// Counts the changes of `ns`. The processes wait on this word, because a futex has 32 bits.
     changes: AtomicU32,
 }
 
@@ -128,7 +136,8 @@ impl Fence {
     /// If the file cannot be mapped.
     #[expect(unsafe_code, reason = "std has no shared memory")]
     pub fn map(file: BorrowedFd<'_>) -> io::Result<&'static Fence> {
-        let (size, access) = (size_of::<Fence>(), libc::PROT_READ | libc::PROT_WRITE);
+        let size = size_of::<Fence>();
+        let access = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: the mapping is new, aligned to a page and never removed. Zeros are valid.
         unsafe {
             match libc::mmap(

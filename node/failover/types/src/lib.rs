@@ -1,9 +1,12 @@
-//! What `pgraft run` shares with other programs.
+//! The types that `pgraft run`, the program that supervises one PostgreSQL server, shares with the
+//! command line, the extension and the monitoring.
 //!
 //! * [`config`]: the settings for the whole cluster
 //! * [`control`]: the socket on which it answers operators and monitoring
+//! * [`delay`]: the requests for a delayed standby
 //! * [`eras`]: the requests for restores and major upgrades
 //! * [`fence`]: what its PostgreSQL server inherits from it
+//! * [`status`]: the status of the cluster and of each server
 //! * [`versions`]: whether the servers run the same pgraft
 #![warn(missing_docs)]
 

@@ -3,6 +3,11 @@
 //!
 //! The groups of a [`ServerStatus`] exist only in Rust: in JSON, all their fields stand in one
 //! object. A field that the sender's release lacks gets its default.
+//!
+//! A server's *node* is its Raft member, and its *gate* is its replication proxy. To *appoint* a
+//! server is to choose it as the primary. An *era* is one database of the cluster; a restore or a
+//! major upgrade begins the next. In a *take-over*, the survivors of a disaster form a new Raft
+//! cluster. `Servers` is the request for the status of all servers.
 
 use pgraft_failover::{Epoch, Era, Lsn, Timeline};
 use serde::{Deserialize, Serialize};
@@ -120,20 +125,20 @@ impl ServerStatus {
 pub struct MembershipStatus {
     /// Whether it counts for commits.
     pub voter: bool,
-    /// Whether it has the role of a copy. A new server is neither a voter nor a copy.
+    /// Whether it has the role `copy`, an asynchronous standby. A new server has neither role.
     pub copy: bool,
-    /// Whether it is a copy at another site than the primary.
+    /// Whether it is an asynchronous standby at another site than the primary.
     #[serde(rename = "far")]
     pub remote: bool,
     /// Its site. May be empty.
     pub site: String,
     /// Its zone. May be empty.
     pub zone: String,
-    /// Whether it wins a tie.
+    /// Whether it is appointed if several servers have the same WAL.
     pub preferred: bool,
     /// Whether a take-over has closed it, and it has not joined the new cluster of nodes.
     pub replaced: bool,
-    /// Whether it founds the cluster of a take-over.
+    /// Whether it is bootstrapping the Raft cluster of a take-over.
     pub founds: bool,
 }
 
@@ -141,7 +146,7 @@ pub struct MembershipStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct WalStatus {
-    /// The timeline of `position`.
+    /// The timeline of `flush_lsn`.
     pub timeline: Option<Timeline>,
     /// The end of its flushed WAL.
     #[serde(rename = "position")]
@@ -152,7 +157,7 @@ pub struct WalStatus {
     /// The bytes of the primary's WAL that it has not replayed. `None` without a primary.
     pub lag_bytes: Option<u64>,
     /// The age of the oldest WAL that it has not replayed. On a standby that hears no primary, it
-    /// is at least the time since the last pulse.
+    /// is at least the time since the primary's last heartbeat.
     pub lag_seconds: Option<u64>,
     /// On the primary: the lag of each other server, also of one that is cut off.
     pub standbys: Vec<Lag>,
@@ -246,7 +251,7 @@ pub struct EraStatus {
     pub kept: Vec<Era>,
     /// Whether it is a delayed standby that has kept the database of a former era.
     pub left_behind: bool,
-    /// Whether the deletion of such a database has failed.
+    /// Whether it has failed to delete the database of another era.
     pub cannot_delete: bool,
 }
 
@@ -333,7 +338,8 @@ pub struct PostgresStatus {
     pub started_ms: u64,
     /// The settings that a restart would change.
     pub pending_restart: Vec<String>,
-    /// Whether it would lower a limit that the standbys must have, too.
+    /// Whether a restart would lower a limit, such as `max_connections`, that must be at least as
+    /// high on the standbys.
     pub lowers: bool,
     /// The cluster's settings that are overruled or have failed on this server.
     pub not_in_force: Vec<String>,
@@ -391,3 +397,6 @@ impl Role {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

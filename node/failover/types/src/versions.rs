@@ -8,7 +8,7 @@ use crate::status::{Role, ServerStatus};
 pub const UNREPORTED: &str = "1.0.0";
 
 /// The version of a server. `None` if it has not answered.
-fn number(server: &ServerStatus) -> Option<&str> {
+fn version_of(server: &ServerStatus) -> Option<&str> {
     server
         .process
         .pgraft_version
@@ -20,10 +20,10 @@ fn number(server: &ServerStatus) -> Option<&str> {
 /// differ if both know their commit, and it is not the same.
 pub fn mixed(servers: &[ServerStatus]) -> Option<String> {
     let mut groups = BTreeMap::<String, Vec<&str>>::new();
-    for (server, version) in servers.iter().filter_map(|it| Some((it, number(it)?))) {
-        let alike = servers.iter().filter(|it| number(it) == Some(version));
+    for (server, version) in servers.iter().filter_map(|it| Some((it, version_of(it)?))) {
+        let same_version = servers.iter().filter(|it| version_of(it) == Some(version));
         let commits =
-            BTreeSet::from_iter(alike.filter_map(|it| it.process.pgraft_commit.as_deref()));
+            BTreeSet::from_iter(same_version.filter_map(|it| it.process.pgraft_commit.as_deref()));
         let build = match server.process.pgraft_commit.as_deref() {
             _ if commits.len() < 2 => version.to_owned(),
             commit => format!("{version} (commit {})", commit.unwrap_or("unknown")),

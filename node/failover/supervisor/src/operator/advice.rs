@@ -1,5 +1,13 @@
-//! Says why no server takes commits. A command that can lose commits is named only if the servers
-//! that are alive cannot continue. One that refuses or is slow is alive.
+//! Explains why no server takes commits, for `pgraft failover status` and for refused commands. The
+//! advice names a command that can lose commits only if the servers that are alive cannot continue.
+//! A server that is slow, or whose gate (its replication proxy) only accepts the connection, counts
+//! as alive.
+//!
+//! The *nodes* are the members of the Raft cluster; with a majority, they run the failover state
+//! machine. It appoints a primary when enough voters (the primary and its synchronous standbys)
+//! have sent a *leave report* with the end of their WAL. The report of a *blank* server, which may
+//! have lost commits, does not count. In a *take-over*, the operator lets the surviving servers
+//! form a new Raft cluster.
 
 use pgraft_failover::{Epoch, Fitness, OperationStage, ServerId};
 use pgraft_run_types::control::Request;
@@ -15,12 +23,13 @@ const ALL_RUN: &str = "all servers run, so correct the errors in their notes, an
 const CUT_OFF: &str = "the site of the primary does not answer; it may still serve behind a failed \
                        line. If it is lost,";
 
-/// `None` while a server takes commits.
+/// Says why no server takes commits, and what the operator can do. Returns `None` while a server
+/// takes commits.
 pub fn advice(facts: &Facts) -> Option<Advice> {
     let own = facts.status(facts.own);
     let serves = |it: &ServerStatus| it.open && matches!(it.role, Role::Primary | Role::Abandoned);
     Some(match facts.cluster.epoch {
-        _ if own.membership.replaced && !serves(&own) => in_transition(facts, &own),
+        _ if own.membership.replaced && !serves(&own) => during_take_over(facts, &own),
         _ if facts.servers.iter().any(serves) => return None,
         _ if !facts.has_leader => without_majority(facts),
         Epoch(0) if own.note.is_empty() => Advice::wait("the cluster is not founded yet"),
@@ -29,23 +38,23 @@ pub fn advice(facts: &Facts) -> Option<Advice> {
     })
 }
 
-/// For a primary that takes commits, although its nodes have no majority.
+/// Warns if the primary takes commits although the nodes have no majority.
 pub fn advice_for_nodes(facts: &Facts) -> Option<Advice> {
-    facts.serving().filter(|_| facts.lacks_majority())?;
+    facts.serving_primary().filter(|_| facts.lacks_majority())?;
     let cause = format!("keys and failover do not work, because {NO_MAJORITY}; {IF_GONE}");
-    Some(remedy(facts, remedies::without_majority).after(&cause))
+    Some(remedy_unless_starting(facts, remedies::without_majority).with_cause(&cause))
 }
 
-/// What speaks for a primary that this server cannot ask.
+/// If the primary has not answered this server, describes the evidence that it still runs.
 fn sign_of_life(facts: &Facts) -> Option<String> {
     let ServerStatus { name, note, listens, role: Role::Unknown, .. } =
         facts.status(facts.cluster.primary)
     else {
         return None;
     };
-    let hears =
+    let connected_standby =
         facts.servers.iter().find(|it| it.role == Role::Standby && it.wal.lag_bytes.is_some());
-    let sign = hears.map(|it| format!("{} heard from it a moment ago", it.name));
+    let sign = connected_standby.map(|it| format!("{} heard from it a moment ago", it.name));
     let sign = sign.or_else(|| listens.then(|| "its gate listens".to_owned()))?;
     Some(format!(
         "{name} may be serving, because {sign}, but from here {note}; try again, or ask for the \
@@ -54,18 +63,18 @@ fn sign_of_life(facts: &Facts) -> Option<String> {
 }
 
 /// Whether the primary is at another site, of which no server answers.
-fn is_left(facts: &Facts) -> bool {
+fn is_primary_site_silent(facts: &Facts) -> bool {
     facts.cluster.is_at_other_site(facts.own)
         && facts.answering().all(|it| facts.cluster.is_at_other_site(it.id))
 }
 
 /// Which site can continue after a cut in a planned move. Only the site with the majority of the
 /// nodes knows that, because the change of the voters takes effect there.
-fn moving(facts: &Facts) -> String {
+fn unfinished_move_text(facts: &Facts) -> String {
     let cluster = &facts.cluster;
     let site = |id: Option<&ServerId>| cluster.site_of(*id.unwrap_or(&cluster.primary));
     let old = site(cluster.sites.moving.as_ref().and_then(|it| it.former.first()));
-    if facts.has_leader && is_left(facts) {
+    if facts.has_leader && is_primary_site_silent(facts) {
         format!(
             "this site takes no commits, and only site {} has all of them. If that site takes none \
    either, `pgraft failover take-over` there loses none. If that site is lost,",
@@ -81,22 +90,23 @@ fn moving(facts: &Facts) -> String {
     }
 }
 
-/// No remedy is chosen while a server can turn out to have more WAL.
-fn remedy(facts: &Facts, choose: impl Fn(&Facts) -> Advice) -> Advice {
-    let starts = |it: &&ServerStatus| {
+/// Returns the remedy that `choose` selects. But it advises to wait while a server starts, because
+/// that server can turn out to have the most WAL.
+fn remedy_unless_starting(facts: &Facts, choose: impl Fn(&Facts) -> Advice) -> Advice {
+    let is_starting = |it: &&ServerStatus| {
         (it.running || (it.health.complete && facts.has_leader))
             && it.wal.flush_lsn.is_none()
             && !it.health.failing
             && it.delay.is_none()
     };
-    match facts.answering().find(starts) {
+    match facts.answering().find(is_starting) {
         Some(it) => Advice::wait(format!("look again when {} has read its WAL", it.name)),
         None => choose(facts),
     }
 }
 
-/// For a server whose node is not in the cluster of the last take-over.
-fn in_transition(facts: &Facts, own: &ServerStatus) -> Advice {
+/// The advice on a server whose node has not joined the Raft cluster of the last take-over.
+fn during_take_over(facts: &Facts, own: &ServerStatus) -> Advice {
     let mut admitted = facts.cluster.sites.generation.admitted.iter().map(|id| facts.status(*id));
     let silent =
         facts.names(admitted.clone().filter(|it| it.role == Role::Unknown).map(|it| it.id));
@@ -107,15 +117,17 @@ fn in_transition(facts: &Facts, own: &ServerStatus) -> Advice {
         true => format!("{}; the take-over waits for {silent}; {IF_GONE}", own.note),
         false => format!("{}. Only if the new cluster is lost with all its servers,", own.note),
     };
-    remedy(facts, remedies::without_majority).after(&cause)
+    remedy_unless_starting(facts, remedies::without_majority).with_cause(&cause)
 }
 
+/// The advice on a server whose node reaches no Raft leader.
 fn without_majority(facts: &Facts) -> Advice {
     let nodes = Vec::from_iter(facts.nodes.iter().filter(|it| it.votes).map(|it| it.id));
     let voting = facts.servers.iter().filter(|it| nodes.is_empty() || nodes.contains(&it.id));
     let answering =
         voting.clone().filter(|it| it.role != Role::Unknown && !it.membership.replaced).count();
-    let rescue = |cause: &str| remedy(facts, remedies::without_majority).after(cause);
+    let rescue =
+        |cause: &str| remedy_unless_starting(facts, remedies::without_majority).with_cause(cause);
     let why = match facts.servers.iter().find(|it| it.listens) {
         _ if let Some(sign) = sign_of_life(facts) => {
             format!("{sign}. If it has lost its files, stop it, and look here again")
@@ -128,7 +140,7 @@ fn without_majority(facts: &Facts) -> Advice {
         }
         None if facts.cluster.epoch == Epoch(0) => "start the other servers".to_owned(),
         None if facts.cluster.sites.moving.is_some() => {
-            return rescue(&format!("{NO_MAJORITY}; {}", moving(facts)));
+            return rescue(&format!("{NO_MAJORITY}; {}", unfinished_move_text(facts)));
         }
         None if facts.cluster.is_remote_standby(facts.own) => return rescue(CUT_OFF),
         None => return rescue(&format!("no primary serves, and {NO_MAJORITY}; {IF_GONE}")),
@@ -136,16 +148,20 @@ fn without_majority(facts: &Facts) -> Advice {
     Advice::wait(format!("{NO_MAJORITY}; {why}"))
 }
 
+/// The advice if the Raft cluster works, but the appointed primary takes no commits.
 fn with_majority(facts: &Facts) -> Advice {
-    let (cluster, primary) = (&facts.cluster, facts.status(facts.cluster.primary));
+    let cluster = &facts.cluster;
+    let primary = facts.status(facts.cluster.primary);
     let ServerStatus { name, note, .. } = &primary;
     let is_changing = matches!(
         cluster.eras.stage(),
         Some(OperationStage::StopPrimary | OperationStage::AwaitingQuorum)
     );
     let is_blank = cluster.leave_report(primary.id).is_some_and(|it| it.fitness == Fitness::Blank);
+    let has_recent_heartbeat =
+        facts.last_pulse.is_some_and(|(_, age_ms)| age_ms < cluster.failover_after_ms.into());
     Advice::wait(match primary.role {
-        Role::Primary if primary.health.lacks_standbys => return closed(facts, name),
+        Role::Primary if primary.health.lacks_standbys => return awaiting_standbys(facts, name),
         _ if is_changing && facts.takes_part(primary.id) && !is_blank => {
             "the cluster changes its database; wait, or see `--cancel` and `--undo`".to_owned()
         }
@@ -154,21 +170,19 @@ fn with_majority(facts: &Facts) -> Advice {
         Role::Promoting => format!("{name} is being promoted: {note}"),
         Role::Primary => format!("{name} is closed: {note}"),
         _ if let Some(sign) = sign_of_life(facts) => sign,
-        Role::Unknown
-            if facts.last_pulse.is_some_and(|it| it.1 < cluster.failover_after_ms.into()) =>
-        {
+        Role::Unknown if has_recent_heartbeat => {
             format!("{name} has not answered in time, but was alive a moment ago; try again")
         }
         _ if cluster.paused && cluster.leave_report(primary.id).is_none() => {
             let cause = format!("{name} does not serve, and failover is paused;");
-            return Advice::run("resume", facts.own, Request::Resume).after(&cause);
+            return Advice::run("resume", facts.own, Request::Resume).with_cause(&cause);
         }
-        _ => return obstacle(facts).after(&format!("{name} does not serve, and")),
+        _ => return why_no_appointment(facts).with_cause(&format!("{name} does not serve, and")),
     })
 }
 
-/// For a primary that waits for its standbys.
-fn closed(facts: &Facts, name: &str) -> Advice {
+/// The advice for a primary that refuses clients, because too few standbys answer.
+fn awaiting_standbys(facts: &Facts, name: &str) -> Advice {
     let cluster = &facts.cluster;
     let cause = match cluster.rule.standbys {
         0 => format!("{name} is closed until its standbys answer"),
@@ -181,23 +195,26 @@ fn closed(facts: &Facts, name: &str) -> Advice {
         gone.filter(|_| !facts.has_standbys_for(cluster.primary)),
     ) {
         (_, None) => return Advice::wait(cause),
-        (Some(it), _) if it.stage == OperationStage::AwaitingQuorum => remedies::go_on(facts, it),
+        (Some(it), _) if it.stage == OperationStage::AwaitingQuorum => {
+            remedies::continue_operation(facts, it)
+        }
         (_, Some(ServerStatus { name, .. })) => Advice::run(
             &format!("role {name} copy"),
             facts.own,
             Request::Role { name, is_voter: false },
         ),
     };
-    remedy.after(&format!("{cause}; {IF_GONE}"))
+    remedy.with_cause(&format!("{cause}; {IF_GONE}"))
 }
 
-/// Why the machine has appointed nobody.
-fn obstacle(facts: &Facts) -> Advice {
+/// Explains why the state machine has appointed no new primary, with the state of each voter.
+fn why_no_appointment(facts: &Facts) -> Advice {
     let cluster = &facts.cluster;
-    let reached = |id| {
+    let if_alive = |id| {
         facts.servers.iter().find(|it| it.id == id && (it.role != Role::Unknown || it.listens))
     };
-    let (voters, needed) = (&cluster.rule.voters, cluster.rule.standbys);
+    let voters = &cluster.rule.voters;
+    let needed = cluster.rule.standbys;
     let describe = |id: &ServerId| {
         let what = match cluster.leave_report(*id).map(|left| left.fitness) {
             None => "has not stated one",
@@ -206,7 +223,7 @@ fn obstacle(facts: &Facts) -> Advice {
             Some(Fitness::Blank) => "is blank",
         };
         let note =
-            reached(*id).filter(|it| !it.note.is_empty()).map(|it| format!(" ({})", it.note));
+            if_alive(*id).filter(|it| !it.note.is_empty()).map(|it| format!(" ({})", it.note));
         format!("{} {what}{}", facts.name(*id), note.unwrap_or_default())
     };
     let whose = match needed {
@@ -219,26 +236,28 @@ fn obstacle(facts: &Facts) -> Advice {
     let is_changing =
         |it: &ServerStatus| it.eras.current.is_some_and(|era| era != cluster.eras.current.number);
     let may_count =
-        |id: &ServerId| reached(*id).is_some_and(|it| !it.health.blank || is_changing(it));
+        |id: &ServerId| if_alive(*id).is_some_and(|it| !it.health.blank || is_changing(it));
     let are_enough = match needed {
         0 => may_count(&cluster.primary),
         _ => voters.iter().filter(|id| may_count(id)).count() >= voters.len() - needed,
     };
     // A server with complete data is unfit only for a time, or until it is repaired.
     let can_change = |id: ServerId| {
-        let can_be_fit = reached(id).is_some_and(|it| it.health.complete || it.listens);
+        let can_be_fit = if_alive(id).is_some_and(|it| it.health.complete || it.listens);
         cluster.leave_report(id).is_none_or(|left| left.fitness != Fitness::Fit && can_be_fit)
     };
-    let advice = match are_enough && voters.iter().any(|id| may_count(id) && can_change(*id)) {
+    let can_appoint_later = are_enough && voters.iter().any(|id| may_count(id) && can_change(*id));
+    let advice = match can_appoint_later {
         true => Advice::wait("enough servers run, so wait, or see their notes"),
-        false if cluster.sites.moving.is_some() || is_left(facts) => {
-            remedy(facts, remedies::with_majority).after(&moving(facts))
+        false if cluster.sites.moving.is_some() || is_primary_site_silent(facts) => {
+            remedy_unless_starting(facts, remedies::with_majority)
+                .with_cause(&unfinished_move_text(facts))
         }
         false if facts.answering().count() == facts.servers.len() => {
-            remedy(facts, remedies::with_majority).after(ALL_RUN)
+            remedy_unless_starting(facts, remedies::with_majority).with_cause(ALL_RUN)
         }
-        false => remedy(facts, remedies::with_majority).after(IF_GONE),
+        false => remedy_unless_starting(facts, remedies::with_majority).with_cause(IF_GONE),
     };
     let statements = Vec::from_iter(voters.iter().map(describe)).join(", ");
-    advice.after(&format!("an appointment needs {whose}: {statements};"))
+    advice.with_cause(&format!("an appointment needs {whose}: {statements};"))
 }

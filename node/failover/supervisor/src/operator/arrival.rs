@@ -1,4 +1,9 @@
-//! When a restore, an upgrade or `--finish` has reached its goal. No time limits this wait.
+//! Decides whether a restore, a major upgrade or their `--finish` is complete, and builds the
+//! progress that the command prints while it waits. This wait has no time limit.
+//!
+//! A restore or an upgrade (an *operation*) gives the cluster a new database, which begins a new
+//! *era*. Each server keeps the databases of other eras until `--finish`. A server whose status has
+//! no `eras.current` runs release 1.1.0 or older.
 
 use pgraft_failover::{Era, EraEnd, OperationStage};
 use pgraft_run_types::eras::{CommandProgress, STEPS};
@@ -9,40 +14,47 @@ use super::facts::{Facts, reason};
 use super::plans::listed;
 use super::progress::operation;
 
-/// The primary, if it takes commits and has stopped its subscriptions where it must.
-pub(super) fn settled(facts: &Facts) -> Option<&ServerStatus> {
-    facts.serving().filter(|it| !facts.cluster.is_unsettled() || it.eras.current.is_none())
+/// The primary, if it takes commits, and has disabled its subscriptions after the last discard of
+/// commits. An older release never disables them, so nothing waits for that.
+pub(super) fn settled_primary(facts: &Facts) -> Option<&ServerStatus> {
+    facts.serving_primary().filter(|it| !facts.cluster.is_unsettled() || it.eras.current.is_none())
 }
 
-fn has_waste(facts: &Facts, it: &ServerStatus) -> bool {
-    it.eras
+/// Whether the server still has a database that it should delete.
+fn has_obsolete_database(facts: &Facts, server: &ServerStatus) -> bool {
+    server
+        .eras
         .recorded
         .iter()
         .flatten()
-        .any(|era| facts.cluster.eras.is_obsolete(*era) && Some(*era) != it.eras.current)
+        .any(|era| facts.cluster.eras.is_obsolete(*era) && Some(*era) != server.eras.current)
 }
 
-/// A server that is away, or fails again and again, must not keep the command from ending.
-fn is_busy(facts: &Facts, primary: &ServerStatus, it: &ServerStatus) -> bool {
-    let has_room =
-        it.eras.current.is_some() && it.health.defects.iter().all(|it| it.kind != "slots");
-    let lacks_slots =
-        has_room && primary.slots.physical.iter().any(|name| !it.slots.physical.contains(name));
-    let has_arrived =
-        facts.is_current(it) && it.health.complete && it.role != Role::Waiting && !lacks_slots;
-    let can_delete = !it.eras.cannot_delete
-        && if it.eras.left_behind {
-            it.eras.current.is_some()
+/// Whether the command must still wait for this server to get the new database, or to delete an
+/// obsolete one. A server that is absent, or fails again and again, must not keep the command from
+/// ending.
+fn is_awaited(facts: &Facts, primary: &ServerStatus, server: &ServerStatus) -> bool {
+    let can_create_slots = server.eras.current.is_some()
+        && server.health.defects.iter().all(|defect| defect.kind != "slots");
+    let lacks_slots = can_create_slots
+        && primary.slots.physical.iter().any(|name| !server.slots.physical.contains(name));
+    let has_arrived = facts.is_in_current_era(server)
+        && server.health.complete
+        && server.role != Role::Waiting
+        && !lacks_slots;
+    let can_delete = !server.eras.cannot_delete
+        && if server.eras.left_behind {
+            server.eras.current.is_some()
         } else {
-            it.open || !it.health.failing
+            server.open || !server.health.failing
         };
-    facts.takes_part(it.id)
-        && ((has_waste(facts, it) && can_delete)
-            || !(has_arrived || it.health.failing || it.delay.is_some()))
+    let is_deleting = has_obsolete_database(facts, server) && can_delete;
+    let is_changing_database = !(has_arrived || server.health.failing || server.delay.is_some());
+    facts.takes_part(server.id) && (is_deleting || is_changing_database)
 }
 
 /// What an operator must know about the backups from before an upgrade.
-fn old_version(facts: &Facts) -> Option<String> {
+fn old_backups_hint(facts: &Facts) -> Option<String> {
     let eras = &facts.cluster.eras;
     let old = &eras.former.as_ref().filter(|it| it.era.major < eras.current.major)?.era;
     let (timeline, EraEnd { tail, .. }) = facts.cluster.discards.ending_of(old.number)?;
@@ -57,35 +69,40 @@ fn old_version(facts: &Facts) -> Option<String> {
     Some(text)
 }
 
-/// `era` is the database that the cluster must have in the end.
-pub(super) fn of(facts: &Facts, era: Era) -> CommandProgress {
-    let (eras, stage) = (&facts.cluster.eras, facts.cluster.eras.stage());
-    let primary = settled(facts).filter(|_| stage.is_none());
-    let has_arrived =
-        primary.is_some_and(|primary| !facts.servers.iter().any(|it| is_busy(facts, primary, it)));
+/// The progress of the last operation. It has failed if it ends in another era than `era`.
+pub(super) fn progress(facts: &Facts, era: Era) -> CommandProgress {
+    let eras = &facts.cluster.eras;
+    let stage = facts.cluster.eras.stage();
+    let primary = settled_primary(facts).filter(|_| stage.is_none());
+    let has_arrived = primary
+        .is_some_and(|primary| !facts.servers.iter().any(|it| is_awaited(facts, primary, it)));
     let is_running = !has_arrived && stage != Some(OperationStage::Ready);
     let result = primary
         .map(|it| format!("{} is the primary, with PostgreSQL {}", it.name, eras.current.major));
     let mut lines = Vec::from_iter(result);
     lines.extend(operation(facts).filter(|_| stage.is_some() || !is_running));
-    lines.extend(old_version(facts).filter(|_| !is_running));
+    lines.extend(old_backups_hint(facts).filter(|_| !is_running));
     // The standbys would report the planned stop of the primary as a failure.
-    let matters = |it: &&ServerStatus| {
+    let has_relevant_note = |it: &&ServerStatus| {
         !it.note.is_empty()
             && (stage, it.role) != (Some(OperationStage::StopPrimary), Role::Standby)
     };
     lines.extend(
-        facts.servers.iter().filter(matters).map(|it| format!("  {}: {}", it.name, it.note)),
+        facts
+            .servers
+            .iter()
+            .filter(has_relevant_note)
+            .map(|it| format!("  {}: {}", it.name, it.note)),
     );
     let is_held_up = stage.is_none_or(|it| it >= OperationStage::StopPrimary)
         && facts.servers.iter().any(|it| !facts.answers(it.id));
     lines
         .extend(advice(facts).filter(|it| is_held_up && !it.remedies.is_empty()).map(|it| it.text));
-    let is_other = stage.is_none() && eras.current.number != era;
+    let has_ended_in_other_era = stage.is_none() && eras.current.number != era;
     let failure = eras
         .failure
         .clone()
-        .or_else(|| is_other.then(|| "the operation has been given up".to_owned()));
+        .or_else(|| has_ended_in_other_era.then(|| "the operation has been given up".to_owned()));
     CommandProgress {
         number: eras.last_operation,
         lines,
@@ -96,7 +113,8 @@ pub(super) fn of(facts: &Facts, era: Era) -> CommandProgress {
     }
 }
 
-pub(super) fn with_step(facts: &Facts, era: Era) -> CommandProgress {
+/// Like [`progress`], with the number that the command prints as in `[2/5]`.
+pub(super) fn progress_with_step(facts: &Facts, era: Era) -> CommandProgress {
     let step = match facts.cluster.eras.stage() {
         Some(OperationStage::Preparing | OperationStage::Ready | OperationStage::Accepted) => {
             Some(1)
@@ -104,19 +122,23 @@ pub(super) fn with_step(facts: &Facts, era: Era) -> CommandProgress {
         Some(OperationStage::StopPrimary) => Some(2),
         Some(OperationStage::AwaitingQuorum) => Some(3),
         Some(OperationStage::Open) => Some(4),
-        None => settled(facts).map(|_| STEPS),
+        None => settled_primary(facts).map(|_| STEPS),
     };
-    CommandProgress { step, ..of(facts, era) }
+    CommandProgress { step, ..progress(facts, era) }
 }
 
-pub(super) fn of_finish(facts: &Facts) -> CommandProgress {
-    let mut now = of(facts, facts.cluster.eras.current.number);
-    if !now.is_running {
+/// The progress of `--finish`. It has failed if a running server could not delete a database.
+pub(super) fn finish_progress(facts: &Facts) -> CommandProgress {
+    let mut current = progress(facts, facts.cluster.eras.current.number);
+    if !current.is_running {
         let absent = facts.servers.iter().filter(|it| !facts.takes_part(it.id)).map(|it| &it.name);
-        now.lines
+        current
+            .lines
             .extend(listed("servers that delete their other databases when they return", absent));
-        let failed = facts.answering().find(|it| facts.takes_part(it.id) && has_waste(facts, it));
-        now.failure = failed.map(|it| match it.eras.current {
+        let failed = facts
+            .answering()
+            .find(|it| facts.takes_part(it.id) && has_obsolete_database(facts, it));
+        current.failure = failed.map(|it| match it.eras.current {
             None if it.eras.left_behind => {
                 format!("{} runs an older pgraft, and deletes nothing; upgrade it", it.name)
             }
@@ -127,5 +149,5 @@ pub(super) fn of_finish(facts: &Facts) -> CommandProgress {
             ),
         });
     }
-    now
+    current
 }

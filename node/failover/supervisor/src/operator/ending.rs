@@ -1,15 +1,23 @@
-//! `--undo` and `--cancel`, which both commands have. Each acts only on the operation of its own
-//! command.
+//! Plans `--undo` and `--cancel` of `pgraft failover restore` and `upgrade`.
+//!
+//! A restore or an upgrade (an *operation*) gives the cluster a new database, which begins a new
+//! *era*, and the servers keep the former database. `--cancel` ends an operation before that
+//! change, which happens when the stage `AwaitingQuorum` begins. `--undo` returns to the former
+//! database afterwards. An undo is an operation too, which `--cancel` reverses with a second undo.
+//!
+//! `of_upgrade` is true if the operator has typed `upgrade`, and false for `restore`. Each command
+//! acts only on its own operations.
 
 use pgraft_failover::{
     self as machine, EraChange, FormerEra, OperationKind, OperationStage, QuorumRule, ServerId,
 };
 
 use super::discard::{self, DiscardKind};
+use super::eras::Opening;
 use super::facts::{Facts, Inquiry};
 use super::goal::Goal;
 use super::plans::{Loss, Plan, Planned, listed, refuse};
-use super::progress::{command, is_of_upgrade, is_taking_back};
+use super::progress::{command, is_of_upgrade, is_reversing_undo};
 use super::questions::Answers;
 
 /// Fails if the running or last operation is one of the other command.
@@ -25,65 +33,85 @@ pub(super) fn check_command(facts: &Facts, of_upgrade: bool, flag: &str) -> Plan
 
 /// Fails unless the servers that answer could appoint a primary for this database. If the present
 /// database does not serve either, one server is enough: `force` then appoints it.
-fn check_way_to<'a>(facts: &'a Facts, former: &FormerEra, plan: &mut Plan) -> Planned<Answers<'a>> {
-    let (all, QuorumRule { voters, standbys }) =
-        (facts.ask_all(Inquiry::Undo(former.era.clone()))?, &former.rule);
-    let has = |id: &ServerId| all.get(id).is_some_and(|it| it.has_former);
-    let best = voters.iter().filter(|id| has(id)).map(|id| all[id].former_end).max().flatten();
+fn check_can_return_to<'a>(
+    facts: &'a Facts,
+    former: &FormerEra,
+    plan: &mut Plan,
+) -> Planned<Answers<'a>> {
+    let answers = facts.ask_all(Inquiry::Undo(former.era.clone()))?;
+    let QuorumRule { voters, standbys } = &former.rule;
+    let has_files = |id: &ServerId| answers.get(id).is_some_and(|it| it.has_former);
+    let furthest_end =
+        voters.iter().filter(|id| has_files(id)).map(|id| answers[id].former_end).max().flatten();
+    // A voter without the files still counts, if a voter with the files has at least as much WAL.
     let counts = |id: &ServerId| {
-        has(id) || all.get(id).and_then(|it| it.former_end).is_some_and(|end| Some(end) <= best)
+        has_files(id)
+            || answers
+                .get(id)
+                .and_then(|it| it.former_end)
+                .is_some_and(|end| Some(end) <= furthest_end)
     };
     let lacking = Vec::from_iter(voters.iter().filter(|id| !counts(id)).map(|id| facts.name(*id)));
-    let mut problems = facts.problems(&all);
-    if lacking.len() > *standbys && !(*standbys == 0 && counts(&former.primary)) {
+    let mut problems = facts.problems(&answers);
+    let lacks_quorum = lacking.len() > *standbys && !(*standbys == 0 && counts(&former.primary));
+    if lacks_quorum {
         let text = listed("too many voters are down or lack the former database", lacking);
-        match facts.serving().is_none() && all.keys().any(has) {
-            true => plan.lose(
+        match facts.serving_primary().is_none() && answers.keys().any(has_files) {
+            true => plan.add_loss(
                 Loss::SavableCommits,
                 text.map(|it| format!("{it}; the status will say how to go on without them")),
             ),
             false => problems.extend(text),
         }
     }
-    if problems.is_empty() { Ok(all) } else { refuse(problems.join("\n")) }
+    if problems.is_empty() { Ok(answers) } else { refuse(problems.join("\n")) }
 }
 
 /// Completes the plan for a return that discards these commits.
-fn go_back(
+fn plan_lossy_return(
     facts: &Facts,
     to: &FormerEra,
-    all: &Answers<'_>,
+    answers: &Answers<'_>,
     mut plan: Plan,
     commits: String,
 ) -> Planned {
-    discard::add(
+    discard::add_losses(
         facts,
         &mut plan,
-        DiscardKind::Database(&Vec::from_iter(all.values().copied())),
+        DiscardKind::Database(&Vec::from_iter(answers.values().copied())),
         commits,
     )?;
     let mut loss = machine::UndoLoss::Commits;
     if facts.cluster.eras.stage() != Some(OperationStage::AwaitingQuorum)
         && !discard::can_stop_primary(facts)
     {
-        discard::depose(facts, &mut plan);
+        discard::warn_of_running_primary(facts, &mut plan);
         loss = machine::UndoLoss::Primary;
     }
     Ok(Plan {
         losses: plan.losses,
-        ..facts.begin(to.era.clone(), OperationKind::Undo(loss), to.primary, false)
+        ..facts.begin_operation(
+            to.era.clone(),
+            OperationKind::Undo(loss),
+            to.primary,
+            Opening::WithQuorum,
+        )
     })
 }
 
+/// Plans the return to the database from before the last restore or upgrade.
 pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Planned {
-    let (eras, what) = (&facts.cluster.eras, command(of_upgrade));
+    let eras = &facts.cluster.eras;
+    let what = command(of_upgrade);
     check_command(facts, of_upgrade, "--undo")?;
-    match eras.operation.as_ref().map(|it| (matches!(it.kind, OperationKind::Undo(_)), it.stage)) {
-        Some((false, stage)) if stage < OperationStage::AwaitingQuorum => {
+    match eras.operation.as_ref().map(|it| (&it.kind, it.stage)) {
+        Some((OperationKind::Restore { .. } | OperationKind::Upgrade { .. }, stage))
+            if stage < OperationStage::AwaitingQuorum =>
+        {
             return refuse("the cluster still has its database; use --cancel");
         }
-        Some((true, OperationStage::Open)) if !is_taking_back(eras) => {
-            return Ok(Plan::saying(
+        Some((OperationKind::Undo(_), OperationStage::Open)) if !is_reversing_undo(eras) => {
+            return Ok(Plan::with_report(
                 "the undo has begun already",
                 facts.era_goal(eras.current.number),
             ));
@@ -95,14 +123,14 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
             "no {what} can be undone: only the last operation can, once, and before --finish"
         ));
     };
-    let mut plan = facts.begin(
+    let mut plan = facts.begin_operation(
         former.era.clone(),
         OperationKind::Undo(machine::UndoLoss::None),
         former.primary,
-        false,
+        Opening::WithQuorum,
     );
-    let all = check_way_to(facts, former, &mut plan)?;
-    let is_unchanged = all.get(&facts.cluster.primary).is_some_and(|it| it.is_unchanged);
+    let answers = check_can_return_to(facts, former, &mut plan)?;
+    let is_unchanged = answers.get(&facts.cluster.primary).is_some_and(|it| it.is_unchanged);
     // With the flag, the undo also goes on if a client commits before the primary has stopped.
     if of_upgrade
         && !lose_commits
@@ -110,12 +138,12 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
     {
         plan.report.push("no commit has followed the upgrade, so none is lost".to_owned());
         let present = facts.ask_primary(Inquiry::Slots)?;
-        let slots = all.values().copied().chain(present).flat_map(|it| it.slots(true));
+        let slots = answers.values().copied().chain(present).flat_map(|it| it.logical_slots());
         let what = "logical slots that are lost, so their subscribers need a new copy";
-        plan.lose(Loss::LogicalSlots, listed(what, slots));
+        plan.add_loss(Loss::LogicalSlots, listed(what, slots));
     } else {
-        let commits = format!("lost: all commits since the {what}{}", facts.end_of_wal());
-        plan = go_back(facts, former, &all, plan, commits)?;
+        let commits = format!("lost: all commits since the {what}{}", facts.wal_end_text());
+        plan = plan_lossy_return(facts, former, &answers, plan, commits)?;
     }
     let needs_flag = plan.loses(Loss::FutureCommits)
         || plan.loses(Loss::SavableCommits)
@@ -123,24 +151,25 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
     plan.refuse_unless(lose_commits || !needs_flag)
 }
 
+/// Plans the end of an operation that has not replaced the database, or of an undo that is stuck.
 pub(super) fn cancel(facts: &Facts, of_upgrade: bool) -> Planned {
     let eras = &facts.cluster.eras;
     if eras.operation.is_some() {
         check_command(facts, of_upgrade, "--cancel")?;
     }
     match (eras.operation.as_ref().map(|it| (&it.kind, it.stage)), &eras.former) {
-        (Some((_, OperationStage::StopPrimary)), _) if is_taking_back(eras) => {
-            take_undo_back(facts)
+        (Some((_, OperationStage::StopPrimary)), _) if is_reversing_undo(eras) => {
+            reverse_undo(facts)
         }
         (Some((_, stage)), _) if stage < OperationStage::AwaitingQuorum => {
             let steps = vec![facts.era_step(EraChange::Cancel("it was canceled".to_owned()))];
             Ok(Plan {
                 steps,
-                ..Plan::saying("canceled; the cluster keeps its database", Goal::Steps)
+                ..Plan::with_report("canceled; the cluster keeps its database", Goal::Steps)
             })
         }
-        (Some((OperationKind::Undo(_), _)), _) if facts.serving().is_none() => {
-            take_undo_back(facts)
+        (Some((OperationKind::Undo(_), _)), _) if facts.serving_primary().is_none() => {
+            reverse_undo(facts)
         }
         _ => refuse(
             "nothing can be canceled; --undo returns from a new database, and an upgrade that \
@@ -149,16 +178,18 @@ pub(super) fn cancel(facts: &Facts, of_upgrade: bool) -> Planned {
     }
 }
 
-/// For an undo whose database has not opened. It can open at any time, and must then stop.
-fn take_undo_back(facts: &Facts) -> Planned {
+/// Reverses an undo whose database has not opened. That database can still open at any time, so the
+/// plan must expect to discard commits.
+fn reverse_undo(facts: &Facts) -> Planned {
     let eras = &facts.cluster.eras;
-    let Some(left) = eras.former.as_ref().filter(|it| it.era.number > eras.current.number) else {
+    let Some(before_undo) = eras.former.as_ref().filter(|it| it.era.number > eras.current.number)
+    else {
         let steps = vec![facts.era_step(EraChange::StageDone(OperationStage::Open, String::new()))];
         let text = "the operation has ended; repair the servers, or restore a backup";
-        return Ok(Plan { steps, ..Plan::saying(text, Goal::Steps) });
+        return Ok(Plan { steps, ..Plan::with_report(text, Goal::Steps) });
     };
     let mut plan = Plan::default();
-    let all = check_way_to(facts, left, &mut plan)?;
+    let answers = check_can_return_to(facts, before_undo, &mut plan)?;
     let text = "the undo is canceled; if the former database still opens, its new commits are lost";
-    go_back(facts, left, &all, plan, text.to_owned())
+    plan_lossy_return(facts, before_undo, &answers, plan, text.to_owned())
 }

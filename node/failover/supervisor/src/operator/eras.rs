@@ -1,4 +1,8 @@
-//! What the plans for restores and major upgrades share.
+//! The checks and steps that the plans for restores, major upgrades and undos share.
+//!
+//! Each of these *operations* replaces the cluster's database. The time in which the cluster uses
+//! one database is an *era*, and a new era has the number of the operation that has created it. The
+//! failover state machine, which Raft replicates, records the stage of the running operation.
 
 use pgraft_failover::{self as machine, Command, Era, EraInfo, OperationKind, ServerId};
 use pgraft_run_types::control::time_text;
@@ -9,50 +13,71 @@ use super::goal::Goal;
 use super::plans::{Loss, Plan, Planned, Step, listed, refuse};
 use super::progress;
 
+/// The length of a time in the form `YYYYMMDDhhmmss`.
+const TIME_DIGITS: usize = 14;
+
+/// When the new database of an operation begins to take commits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Opening {
+    /// When enough standbys have that database.
+    WithQuorum,
+    /// At once, because the operator has given `--alone`.
+    Alone,
+}
+
 impl Facts {
+    /// The step that sends this change to the state machine. It names the last operation, so that
+    /// it cannot affect a later one.
     pub(super) fn era_step(&self, step: machine::EraChange) -> Step {
         Step::Send(Command::Era(self.cluster.eras.last_operation, step))
     }
 
-    /// The last operation ends with this database.
+    /// The goal that the last operation ends with the database of this era.
     pub(super) fn era_goal(&self, era: Era) -> Goal {
         Goal::Era { operation: self.cluster.eras.last_operation, era }
     }
 
-    pub(super) fn present(&self) -> EraInfo {
-        let (current, (major, bindir)) = (self.cluster.eras.current.clone(), self.programs.clone());
+    /// The current era. If the state machine has no version of PostgreSQL for it, this server's
+    /// version is used.
+    pub(super) fn current_era(&self) -> EraInfo {
+        let current = self.cluster.eras.current.clone();
+        let (major, bindir) = self.programs.clone();
         if current.major > 0 { current } else { EraInfo { major, bindir, ..current } }
     }
 
-    /// The number of an operation is its time, so that people can tell the shelves apart.
-    pub(super) fn begin(
+    /// The plan that begins an operation on `server`. The number of the operation is its time, so
+    /// that people can tell the folders of the kept databases apart.
+    pub(super) fn begin_operation(
         &self,
         era: EraInfo,
         kind: OperationKind,
         server: ServerId,
-        is_alone: bool,
+        opening: Opening,
     ) -> Plan {
         let time = time_text(self.now_us / 1_000);
-        let digits = String::from_iter(time.chars().filter(char::is_ascii_digit).take(14));
+        let digits = String::from_iter(time.chars().filter(char::is_ascii_digit).take(TIME_DIGITS));
+        // The number directly after the last operation is reserved for the undo in a take-over.
         let number = digits.parse().unwrap_or(Era(0)).max(self.cluster.eras.last_operation + 2);
         let goal = match kind {
             OperationKind::Restore { .. } => Goal::Restored(number),
             OperationKind::Upgrade { .. } => Goal::Era { operation: number, era: number },
             OperationKind::Undo(_) => Goal::Era { operation: number, era: era.number },
         };
-        let (era, present) = (EraInfo { number, ..era }, self.present());
+        let era = EraInfo { number, ..era };
+        let present = self.current_era();
         let mut steps =
             Vec::from_iter(self.cluster.sites.is_unsupported.then_some(Step::UpgradeMachine));
         steps.push(self.era_step(machine::EraChange::Begin {
             era,
             kind,
             server,
-            is_alone,
+            is_alone: opening == Opening::Alone,
             present,
         }));
         Plan { steps, goal, ..Plan::default() }
     }
 
+    /// Refuses while another operation runs.
     pub(super) fn check_idle(&self) -> Planned<()> {
         match progress::operation(self).filter(|_| self.cluster.eras.stage().is_some()) {
             Some(text) => refuse(format!("another operation has not ended: {text}")),
@@ -60,7 +85,8 @@ impl Facts {
         }
     }
 
-    /// An older program would take its old database for the new one.
+    /// Refuses if a needed server is absent, or if a server has left the cluster or runs a pgraft
+    /// without eras. Such a program would mistake its old database for the new one.
     pub(super) fn check_servers(&self, is_needed: impl Fn(ServerId) -> bool) -> Planned<()> {
         let problem = |it @ ServerStatus { name, note, .. }: &ServerStatus| match it.role {
             Role::Unknown if !is_needed(it.id) => None,
@@ -90,14 +116,15 @@ impl Facts {
         }
     }
 
-    /// Names the delayed standbys that will not get the next database of this founder.
-    pub(super) fn leave_behind(&self, plan: &mut Plan, founder: ServerId) {
+    /// Warns that the delayed standbys will not get the database that `founder` prepares.
+    pub(super) fn warn_of_delayed_standbys(&self, plan: &mut Plan, founder: ServerId) {
         let delayed = self.cluster.sites.delays.keys().filter(|id| **id != founder);
         let what = "delayed standbys that keep their database until `reinit`";
-        plan.lose(Loss::Delay, listed(what, delayed.map(|id| self.name(*id))));
+        plan.add_loss(Loss::Delay, listed(what, delayed.map(|id| self.name(*id))));
     }
 
-    pub(super) fn end_of_wal(&self) -> String {
+    /// The end of a sentence that names the primary's flushed LSN. It is empty without a primary.
+    pub(super) fn wal_end_text(&self) -> String {
         let end = self.primary().and_then(|it| it.wal.flush_lsn);
         end.map(|lsn| format!(", at present up to {lsn}")).unwrap_or_default()
     }

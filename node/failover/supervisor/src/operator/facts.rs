@@ -1,4 +1,10 @@
-//! What one server knows about its cluster, and what the servers answer when they are asked.
+//! The input from which the operator's commands are planned: the [`Facts`] that one server has
+//! gathered about its cluster, and the further questions ([`Inquiry`]) that a plan can ask.
+//!
+//! Each server has a *node*, its member of the Raft cluster that runs the failover state machine.
+//! An *era* is one database of the cluster; a restore or a major upgrade begins the next, and the
+//! servers keep the former one. In a *take-over*, the surviving servers form a new Raft cluster. A
+//! server that has not joined it is *replaced*, and may join only if it is *admitted*.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +25,10 @@ pub struct Facts {
     pub own: ServerId,
     /// The time of day, in microseconds since 1970.
     pub now_us: u64,
-    /// The state of the machine. Its epoch is 0 if the server knows no cluster.
+    /// The state of the failover state machine. Its epoch, which grows with each choice of a
+    /// primary, is 0 if the server knows no cluster.
     pub cluster: Cluster,
-    /// The appointments.
+    /// The changes of the primary, oldest first.
     pub history: Vec<Appointment>,
     /// The status of this server and of each member, also of one that does not answer.
     pub servers: Vec<ServerStatus>,
@@ -31,7 +38,7 @@ pub struct Facts {
     pub node_names: BTreeMap<ServerId, String>,
     /// Whether the own node reaches a leader.
     pub has_leader: bool,
-    /// The end of the primary's WAL in its last pulse, and the milliseconds since then.
+    /// The end of the primary's WAL in its last heartbeat, and the milliseconds since then.
     pub last_pulse: Option<(Position, u64)>,
     /// The major version of this server's PostgreSQL, and the folder of its programs.
     pub programs: (u32, String),
@@ -45,18 +52,18 @@ pub struct Facts {
 pub enum Inquiry {
     /// Its slots and subscriptions.
     Slots,
-    /// Lets the primary end its segment.
+    /// Lets the primary switch to a new WAL segment, so that the present one is archived.
     #[serde(rename = "archive")]
     SwitchWal,
-    /// Whether it could put its database on a shelf.
+    /// Whether it could move its database into a folder beside the data directory.
     Restore,
     /// Whether it could be upgraded.
     Upgrade {
         /// The new version.
         era: EraInfo,
-        /// Whether the files are linked.
+        /// Whether `pg_upgrade` makes hard links instead of copies.
         links: bool,
-        /// Whether the schema is loaded.
+        /// Whether the server loads the schema into the new version as a test.
         rehearses: bool,
     },
     /// Whether it could return to this era.
@@ -66,7 +73,7 @@ pub enum Inquiry {
     TakeOverReport,
     /// How far the archive continues its WAL.
     ArchiveEnd,
-    /// Lets it fetch that WAL, up to this position.
+    /// Lets it fetch WAL from the archive, up to this LSN.
     CatchUp(Lsn),
     /// What this value of `--to` means.
     Target(String),
@@ -86,7 +93,7 @@ pub enum Inquiry {
     },
 }
 
-/// The answer to an [`Inquiry`].
+/// The answer to an [`Inquiry`]. Only the fields that concern the inquiry are set.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Findings {
@@ -118,7 +125,7 @@ pub struct Findings {
     pub target: Option<(RecoveryTarget, String)>,
     /// The major version of the programs.
     pub major: u32,
-    /// For a take-over.
+    /// The answer to [`Inquiry::TakeOverReport`].
     #[serde(rename = "legacy")]
     pub take_over: TakeOverReport,
     /// By era: the ends of the kept databases.
@@ -143,11 +150,11 @@ pub struct TakeOverReport {
 }
 
 impl Findings {
-    /// Adds what the notes of the former database say.
-    pub fn note_former(&mut self, notes: PersistentState, has_files: bool) {
-        self.has_former = has_files && notes.is_usable();
-        self.former_end = match notes.contents {
-            Contents::Complete => self.has_former.then_some(notes.flushed),
+    /// Sets `has_former` and `former_end` from the state that is stored with the former database.
+    pub fn note_former(&mut self, state: PersistentState, has_files: bool) {
+        self.has_former = has_files && state.is_usable();
+        self.former_end = match state.contents {
+            Contents::Complete => self.has_former.then_some(state.flushed),
             Contents::Rewound(kept) => Some(kept),
             Contents::Blank => None,
         };
@@ -155,7 +162,18 @@ impl Findings {
 
     /// The names of the logical slots, or of the physical ones.
     pub fn slots(&self, are_logical: bool) -> impl Iterator<Item = &String> {
-        self.slots.iter().filter(move |it| it.1 == are_logical).map(|it| &it.0)
+        let wanted = self.slots.iter().filter(move |(_, is_logical, _)| *is_logical == are_logical);
+        wanted.map(|(name, ..)| name)
+    }
+
+    /// The names of the logical slots.
+    pub fn logical_slots(&self) -> impl Iterator<Item = &String> {
+        self.slots.iter().filter(|(_, is_logical, _)| *is_logical).map(|(name, ..)| name)
+    }
+
+    /// The names of the physical slots.
+    pub fn physical_slots(&self) -> impl Iterator<Item = &String> {
+        self.slots.iter().filter(|(_, is_logical, _)| !is_logical).map(|(name, ..)| name)
     }
 }
 
@@ -170,20 +188,24 @@ pub fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId, String> {
     found.map(|(id, _)| *id).ok_or(format!("there is no server {name:?}; use {}", names.join(", ")))
 }
 
-/// For a command that has waited in vain for this server, which had this number of failures before.
-pub fn reason(status: &ServerStatus, failures: u64) -> String {
-    match if status.health.failures > failures { &status.health.last_failure } else { &status.note }
-    {
+/// Says why a command has waited in vain for this server: its last failure if it has had more than
+/// `failures_before`, and otherwise the note in its status.
+pub fn reason(status: &ServerStatus, failures_before: u64) -> String {
+    let has_new_failure = status.health.failures > failures_before;
+    let cause = if has_new_failure { &status.health.last_failure } else { &status.note };
+    match cause {
         why if why.is_empty() => "see `pgraft failover status` and the logs".to_owned(),
         why => format!("on {}, {why}", status.name),
     }
 }
 
-pub(super) fn end_of(status: &ServerStatus) -> Option<Position> {
+/// The timeline and the end of the server's flushed WAL, if it has reported them.
+pub(super) fn wal_end(status: &ServerStatus) -> Option<Position> {
     Some(Position { timeline: status.wal.timeline?, lsn: status.wal.flush_lsn? })
 }
 
 impl Facts {
+    /// The status of a server. Its role is `Unknown` if it has not answered.
     pub(super) fn status(&self, id: ServerId) -> ServerStatus {
         let unknown = || ServerStatus { id, name: self.name(id), ..ServerStatus::default() };
         self.servers.iter().find(|it| it.id == id).cloned().unwrap_or_else(unknown)
@@ -197,12 +219,12 @@ impl Facts {
         self.answering().any(|it| it.id == id)
     }
 
-    /// Whether a server answers, and is in the cluster of the machine.
+    /// Whether a server answers, and has neither left the cluster nor been replaced.
     pub(super) fn takes_part(&self, id: ServerId) -> bool {
-        self.answering().any(|it| {
-            it.id == id
-                && !it.membership.replaced
-                && !matches!(it.role, Role::Abandoned | Role::Released)
+        self.answering().any(|server| {
+            server.id == id
+                && !server.membership.replaced
+                && !matches!(server.role, Role::Abandoned | Role::Released)
         })
     }
 
@@ -213,31 +235,32 @@ impl Facts {
     }
 
     /// Whether a server has the database of the cluster, and could be promoted with it.
-    pub(super) fn has_database(&self, it: &ServerStatus) -> bool {
-        it.health.consistent && self.is_current(it) && self.may_be_promoted(it)
+    pub(super) fn has_database(&self, server: &ServerStatus) -> bool {
+        server.health.consistent && self.is_in_current_era(server) && self.may_be_promoted(server)
     }
 
-    fn may_be_promoted(&self, it: &ServerStatus) -> bool {
-        let is_closed =
-            it.membership.replaced && !self.cluster.sites.generation.admitted.contains(&it.id);
-        !is_closed && it.delay.is_none() && !self.is_delayed(it.id)
+    fn may_be_promoted(&self, server: &ServerStatus) -> bool {
+        let is_closed = server.membership.replaced
+            && !self.cluster.sites.generation.admitted.contains(&server.id);
+        !is_closed && server.delay.is_none() && !self.is_delayed(server.id)
     }
 
     /// The servers that have the database of an era, but need a majority to start it.
-    pub(super) fn keeping(&self, era: &EraInfo) -> impl Iterator<Item = &ServerStatus> {
-        let keeps = move |it: &&ServerStatus| match it.eras.current == Some(era.number) {
-            true => !self.is_current(it) && !it.health.blank,
-            false => it.eras.kept.contains(&era.number),
+    pub(super) fn servers_keeping(&self, era: &EraInfo) -> impl Iterator<Item = &ServerStatus> {
+        let keeps = move |server: &&ServerStatus| match server.eras.current == Some(era.number) {
+            true => !self.is_in_current_era(server) && !server.health.blank,
+            false => server.eras.kept.contains(&era.number),
         };
-        self.answering().filter(keeps).filter(|it| self.may_be_promoted(it))
+        self.answering().filter(keeps).filter(|server| self.may_be_promoted(server))
     }
 
-    /// The best database that is left, if the majority was lost while the servers changed theirs.
+    /// The era whose stopped database a take-over must use, because the majority was lost while the
+    /// servers changed their database. The current era is preferred.
     pub(super) fn kept_era(&self) -> Option<&EraInfo> {
         let starts = |it: &ServerStatus| {
             it.health.complete
                 && !it.health.failing
-                && self.is_current(it)
+                && self.is_in_current_era(it)
                 && self.may_be_promoted(it)
         };
         if self.has_leader || self.furthest().is_some() || self.answering().any(starts) {
@@ -245,7 +268,7 @@ impl Facts {
         }
         let eras = &self.cluster.eras;
         let mut all = [&eras.current].into_iter().chain(eras.former.iter().map(|it| &it.era));
-        all.find(|era| self.keeping(era).next().is_some())
+        all.find(|era| self.servers_keeping(era).next().is_some())
     }
 
     /// Whether too few nodes show a sign of life for an election.
@@ -258,28 +281,35 @@ impl Facts {
             && 2 * voting.clone().filter(is_alive).count() <= voting.count()
     }
 
-    pub(super) fn is_current(&self, it: &ServerStatus) -> bool {
-        it.eras.current.is_none_or(|era| era == self.cluster.eras.current.number)
+    /// Whether the server's data directory belongs to the cluster's current era. This is assumed
+    /// for an older release, which reports no era.
+    pub(super) fn is_in_current_era(&self, server: &ServerStatus) -> bool {
+        server.eras.current.is_none_or(|era| era == self.cluster.eras.current.number)
     }
 
-    /// The server with the most WAL, if that is more. A take-over can have closed it.
+    /// The server with the most WAL, if it has more than `chosen`. It can be a replaced server.
     pub(super) fn further_than(&self, chosen: &ServerStatus) -> Option<&ServerStatus> {
         let able = self
             .answering()
-            .filter(|it| it.health.consistent && self.is_current(it) && it.delay.is_none());
+            .filter(|it| it.health.consistent && self.is_in_current_era(it) && it.delay.is_none());
         // A primary can have written more since its answer.
         let able =
             able.filter(|it| chosen.role != Role::Primary || it.wal.timeline > chosen.wal.timeline);
-        able.max_by_key(|it| end_of(it)).filter(|it| end_of(it) > end_of(chosen))
+        able.max_by_key(|it| wal_end(it)).filter(|it| wal_end(it) > wal_end(chosen))
     }
 
     /// Of the servers with the database, the one with the most WAL.
     pub(super) fn furthest(&self) -> Option<&ServerStatus> {
-        let rank = |it: &&ServerStatus| {
-            let end = (it.wal.timeline, it.role == Role::Primary, it.wal.flush_lsn);
-            (end, it.health.complete, self.cluster.rule.voters.contains(&it.id), it.id == self.own)
+        let rank = |server: &&ServerStatus| {
+            let end = (server.wal.timeline, server.role == Role::Primary, server.wal.flush_lsn);
+            (
+                end,
+                server.health.complete,
+                self.cluster.rule.voters.contains(&server.id),
+                server.id == self.own,
+            )
         };
-        self.answering().filter(|it| self.has_database(it)).max_by_key(rank)
+        self.answering().filter(|server| self.has_database(server)).max_by_key(rank)
     }
 
     /// The appointed server, if it has been promoted.
@@ -287,10 +317,10 @@ impl Facts {
         self.servers.iter().find(|it| it.id == self.cluster.primary && it.role == Role::Primary)
     }
 
-    /// The same, if it takes commits.
-    pub(super) fn serving(&self) -> Option<&ServerStatus> {
+    /// The primary, if it takes commits in the cluster's current era and timeline.
+    pub(super) fn serving_primary(&self) -> Option<&ServerStatus> {
         self.primary().filter(|it| {
-            it.open && self.is_current(it) && it.wal.timeline == Some(self.cluster.timeline)
+            it.open && self.is_in_current_era(it) && it.wal.timeline == Some(self.cluster.timeline)
         })
     }
 

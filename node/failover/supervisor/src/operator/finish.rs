@@ -1,4 +1,8 @@
-//! `--finish` deletes the kept databases. They can have the only copies of their last WAL.
+//! Plans `--finish` of a restore or a major upgrade. Until then, the servers keep the databases
+//! that the cluster had before, each under the number of its *era*; `--finish` deletes them.
+//!
+//! A kept database can have the only copy of its last WAL (its *tail*). So the servers first
+//! archive that WAL, and the command needs `--lose-commits` if the archive may still lack some.
 
 use std::cmp::Reverse;
 
@@ -10,18 +14,20 @@ use super::goal::Goal;
 use super::plans::{Loss, Plan, Planned, refuse};
 use super::questions::Answers;
 
+/// `of_upgrade` is true for `upgrade --finish`, and false for `restore --finish`.
 pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Planned {
-    let (eras, goal) = (&facts.cluster.eras, Goal::Finished(facts.cluster.eras.last_operation));
+    let eras = &facts.cluster.eras;
+    let goal = Goal::Finished(facts.cluster.eras.last_operation);
     facts.check_idle()?;
     if !eras.kept.is_empty() {
         check_command(facts, of_upgrade, "--finish")?;
     }
-    if facts.serving().is_none() {
+    if facts.serving_primary().is_none() {
         return refuse(
             "nothing is deleted while no server takes commits; see `pgraft failover status`",
         );
     } else if eras.kept.is_empty() && eras.failure.is_none() {
-        return Ok(Plan::saying("the servers keep no other database", goal));
+        return Ok(Plan::with_report("the servers keep no other database", goal));
     }
     facts.check_working()?;
     let mut plan = Plan { steps: vec![facts.era_step(EraChange::Finish)], goal, ..Plan::default() };
@@ -31,17 +37,18 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
         .map(|it| it.id);
     let all = facts.ask(able, Inquiry::WalTails)?;
     for era in &eras.kept {
-        plan.lose(Loss::UnarchivedWal, archive_rest(facts, *era, &all)?);
+        plan.add_loss(Loss::UnarchivedWal, archive_rest(facts, *era, &all)?);
     }
     let is_accepted = lose_commits || plan.losses.is_empty();
-    plan.lose(Loss::WayBack, "the servers delete their other databases".to_owned());
+    plan.add_loss(Loss::WayBack, "the servers delete their other databases".to_owned());
     plan.refuse_unless(is_accepted)
 }
 
-/// Lets the servers archive the last WAL of an era, which harms nothing. Returns what is left.
+/// Lets the servers archive the last WAL of an era. This harms nothing, so it happens during the
+/// planning. Returns a warning if the archive may still lack some of that WAL.
 fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<String>> {
     let mut ending =
-        facts.cluster.discards.ending_of(era).map(|it| it.1.clone()).unwrap_or_default();
+        facts.cluster.discards.ending_of(era).map(|(_, end)| end.clone()).unwrap_or_default();
     let holders = all.iter().filter_map(|(id, it)| Some((*id, *it.wal_tails.get(&era)?)));
     let mut holders = Vec::<(ServerId, WalTail)>::from_iter(holders);
     holders.sort_by_key(|(_, tail)| Reverse(tail.end));
@@ -51,8 +58,12 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
     let members = facts.cluster.members.keys().copied().filter(|id| !is_removed(*id));
     let is_silent = |id: &ServerId| all.get(id).is_none_or(|it| !it.problems.is_empty());
     let silent = facts.names(members.filter(is_silent));
-    let (WalTail { end, is_whole, .. }, mut why) = (ending.tail, facts.problems(all));
-    let is_known = silent.is_empty() || (is_whole && all.values().all(|it| !it.archives_always));
+    let WalTail { end, is_whole, .. } = ending.tail;
+    let mut why = facts.problems(all);
+    // A silent server could have more WAL, unless enough voters have reported their ends.
+    let is_end_certain =
+        silent.is_empty() || (is_whole && all.values().all(|it| !it.archives_always));
+    // With `archive_mode = always`, each server must archive its own backlog.
     for (id, tail) in holders.iter().filter(|(id, _)| all[id].archives_always) {
         let inquiry = Inquiry::ArchiveRest {
             era,
@@ -66,7 +77,7 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
     for (id, tail) in holders.iter().filter(|(_, it)| it.end.timeline == end.timeline) {
         let Some(from) = ending.tail.archived.filter(|from| *from < tail.end.lsn) else { break };
         // A shorter file must never take the name of a longer one.
-        let with_last = is_known && tail.end == end;
+        let with_last = is_end_certain && tail.end == end;
         let answer = facts.ask([*id], Inquiry::ArchiveRest { era, from, with_last })?;
         answer[id].wal_tails.get(&era).inspect(|tail| ending.add(*id, **tail));
         why.extend(facts.problems(&answer));
@@ -75,7 +86,7 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
         Some(from) if from < end.lsn => {
             format!("lacks the WAL from {} to {}", from, end.lsn)
         }
-        _ if is_known || all.values().all(|it| it.archiver.is_none()) => return Ok(None),
+        _ if is_end_certain || all.values().all(|it| it.archiver.is_none()) => return Ok(None),
         _ => "can lack the last WAL".to_owned(),
     };
     why.truncate(1);

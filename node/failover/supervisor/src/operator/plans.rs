@@ -1,4 +1,8 @@
-//! A plan, and the reasons why there is none.
+//! The result of planning an operator's command: a [`Plan`] with its steps and losses, or
+//! [`NoPlan`] if the command is refused or more facts are needed.
+//!
+//! Planning does no I/O; the *driver* in `pgraft run` carries the steps out. An *era* is one
+//! database of the cluster, and an *operation* (a restore, a major upgrade or an undo) changes it.
 
 use std::collections::BTreeSet;
 use std::panic::Location;
@@ -17,7 +21,7 @@ pub struct Plan {
     pub report: Vec<String>,
     /// Each loss, with its line for the operator.
     pub losses: Vec<(Loss, String)>,
-    /// They are carried out in this order. The first failure ends the command.
+    /// The driver carries the steps out in this order. The first failure ends the command.
     pub steps: Vec<Step>,
     /// What must be observed afterwards.
     pub goal: Goal,
@@ -28,21 +32,21 @@ pub struct Plan {
 /// One action of the driver.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Send this command to the machine.
+    /// Send this command to the failover state machine, through Raft.
     Send(Command),
-    /// Install the machine of this release.
+    /// Install this release's version of the state machine.
     UpgradeMachine,
     /// Wait until this is observed.
     Await(Goal),
-    /// Let this server store the wish for a new copy.
+    /// Let this standby store the request to replace its data directory by a base backup.
     Reinit(ServerId),
-    /// Give this order to a delayed standby. It answers when it shows the effect.
+    /// Send this request to a delayed standby. It answers when it shows the effect.
     Delay(ServerId, DelayRequest),
     /// Let this server fetch the archived WAL before this position. A failure is only reported.
     CatchUp(ServerId, Lsn),
-    /// Let a server found the cluster of a take-over.
+    /// Begin a take-over: one server bootstraps a new Raft cluster for the surviving servers.
     Found {
-        /// That server.
+        /// The server whose node is the first member.
         founder: ServerId,
         /// The take-over.
         change: SiteChange,
@@ -87,6 +91,7 @@ pub struct Consent {
     /// The number of the last operation, which determines its target.
     pub(super) operation: Era,
 
+    /// The kinds of loss that the operator has seen.
     pub(super) losses: BTreeSet<Loss>,
 }
 
@@ -117,27 +122,31 @@ pub(super) fn refuse<T>(text: impl Into<String>) -> Planned<T> {
     refuse_after(0, text)
 }
 
+/// Refuses for a cause that may pass. The driver plans again for up to `patience_ms`.
 #[track_caller]
 pub(super) fn refuse_after<T>(patience_ms: u64, text: impl Into<String>) -> Planned<T> {
     Err(NoPlan::Refused(PlanRefusal { text: text.into(), patience_ms, rule: Location::caller() }))
 }
 
-/// `None` if there are no names.
+/// The line `what: a, b`, with the names sorted and unique. Returns `None` without names.
 pub(super) fn listed(what: &str, names: impl IntoIterator<Item: AsRef<str>>) -> Option<String> {
     let names = BTreeSet::from_iter(names.into_iter().map(|it| it.as_ref().to_owned()));
     (!names.is_empty()).then(|| format!("{what}: {}", Vec::from_iter(names).join(", ")))
 }
 
 impl Plan {
-    pub(super) fn saying(text: impl Into<String>, goal: Goal) -> Plan {
+    /// A plan without steps that reports this text.
+    pub(super) fn with_report(text: impl Into<String>, goal: Goal) -> Plan {
         Plan { report: vec![text.into()], goal, ..Plan::default() }
     }
 
-    pub(super) fn about(name: &str, steps: Vec<Step>, goal: Goal) -> Plan {
+    /// A plan that selects or changes the server with this name.
+    pub(super) fn for_server(name: &str, steps: Vec<Step>, goal: Goal) -> Plan {
         Plan { name: Some(name.to_owned()), steps, goal, ..Plan::default() }
     }
 
-    pub(super) fn lose(&mut self, kind: Loss, text: impl Into<Option<String>>) {
+    /// Adds a loss with its line for the operator. Does nothing if `text` is `None`.
+    pub(super) fn add_loss(&mut self, kind: Loss, text: impl Into<Option<String>>) {
         self.losses.extend(text.into().map(|text| (kind, text)));
     }
 

@@ -1,14 +1,20 @@
-//! Describes a restore or an upgrade, for the status and for its commands.
+//! Describes the running or last *operation* (a restore, a major upgrade, or the undo of one), for
+//! `pgraft failover status` and for the command that waits for it.
+//!
+//! An operation replaces the cluster's database. Each database has the number of its *era*, and a
+//! later one has a higher number. `eras.former` is the database that the cluster has left last.
 
 use pgraft_failover::{AppointmentReason, Eras, OperationKind, OperationStage};
 
 use super::facts::Facts;
 
+/// The name of the subcommand of `pgraft failover`.
 pub(super) fn command(of_upgrade: bool) -> &'static str {
     if of_upgrade { "upgrade" } else { "restore" }
 }
 
-/// Whether the running or last operation is an upgrade, if there was one.
+/// Whether the running or last operation belongs to `upgrade` instead of `restore`. An undo belongs
+/// to the command that it undoes. Returns `None` if there was no operation.
 pub(super) fn is_of_upgrade(facts: &Facts) -> Option<bool> {
     let kind = |reason: &AppointmentReason| match reason {
         AppointmentReason::Restore => Some(false),
@@ -22,8 +28,9 @@ pub(super) fn is_of_upgrade(facts: &Facts) -> Option<bool> {
     }
 }
 
-/// Whether the running undo leads to the later of two databases.
-pub(super) fn is_taking_back(eras: &Eras) -> bool {
+/// Whether the running undo reverses an earlier undo, and so leads to the later of two databases.
+pub(super) fn is_reversing_undo(eras: &Eras) -> bool {
+    // In the stage `Open`, the current and the former era have already changed places.
     let has_changed = eras.stage() == Some(OperationStage::Open);
     eras.operation.iter().any(|it| matches!(it.kind, OperationKind::Undo(_)))
         && eras.former.iter().any(|it| (it.era.number < eras.current.number) == has_changed)
@@ -32,34 +39,34 @@ pub(super) fn is_taking_back(eras: &Eras) -> bool {
 /// The state of a restore or an upgrade, until `--finish`.
 pub fn operation(facts: &Facts) -> Option<String> {
     let eras = &facts.cluster.eras;
-    let Some(it) = &eras.operation else {
+    let Some(running) = &eras.operation else {
         let undo = if eras.former.is_some() { "--undo returns to it, and " } else { "" };
         let text = format!("each server keeps the previous database; {undo}--finish deletes it");
         return (!eras.kept.is_empty()).then_some(text);
     };
-    let what = match it.kind {
+    let what = match running.kind {
         OperationKind::Restore { .. } => "the restored database".to_owned(),
-        OperationKind::Upgrade { .. } => format!("PostgreSQL {}", it.era.major),
-        OperationKind::Undo(_) if is_taking_back(eras) => {
+        OperationKind::Upgrade { .. } => format!("PostgreSQL {}", running.era.major),
+        OperationKind::Undo(_) if is_reversing_undo(eras) => {
             "the database from before the undo".to_owned()
         }
         OperationKind::Undo(_) => "the former database".to_owned(),
     };
-    let name = facts.name(it.server);
-    Some(match it.stage {
-        _ if it.stage < OperationStage::StopPrimary && !facts.takes_part(it.server) => {
+    let name = facts.name(running.server);
+    Some(match running.stage {
+        _ if running.stage < OperationStage::StopPrimary && !facts.takes_part(running.server) => {
             format!("{name} prepares {what}, but does not answer; start it, or use --cancel")
         }
         OperationStage::Preparing | OperationStage::Accepted => format!("{name} prepares {what}"),
         OperationStage::Ready => {
-            format!("{}; run `pgraft failover restore --accept` or `--cancel`", it.report)
+            format!("{}; run `pgraft failover restore --accept` or `--cancel`", running.report)
         }
         OperationStage::StopPrimary => format!("the primary stops, to make way for {what}"),
-        OperationStage::AwaitingQuorum if it.is_alone => format!("{name} starts {what}"),
+        OperationStage::AwaitingQuorum if running.is_alone => format!("{name} starts {what}"),
         OperationStage::AwaitingQuorum => {
             format!("{name} starts {what}, and takes commits when enough standbys have a copy")
         }
-        OperationStage::Open if matches!(it.kind, OperationKind::Undo(_)) => {
+        OperationStage::Open if matches!(running.kind, OperationKind::Undo(_)) => {
             format!("the servers start {what}; if they cannot, use --cancel")
         }
         OperationStage::Open => format!("the cluster has changed to {what}"),

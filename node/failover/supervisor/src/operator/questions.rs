@@ -1,5 +1,7 @@
-//! How a plan asks the servers. A question without an answer in the facts ends the planning, and
-//! the driver begins it again with that answer.
+//! Lets the plan of an operator's command ask the servers, although planning does no I/O.
+//!
+//! If the facts lack an answer, planning ends with [`NoPlan::Ask`]. The caller then asks the
+//! servers, adds their answers to the facts, and plans again from the beginning.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +13,7 @@ use super::plans::{NoPlan, Planned, refuse};
 pub(super) type Answers<'a> = BTreeMap<ServerId, &'a Findings>;
 
 impl Facts {
+    /// The id of the server with this name. An unknown name is refused.
     pub(super) fn id(&self, name: &str) -> Planned<ServerId> {
         match id_of(&self.cluster, name) {
             Ok(id) => Ok(id),
@@ -18,6 +21,7 @@ impl Facts {
         }
     }
 
+    /// The answers of these servers, or [`NoPlan::Ask`] with the servers that have not been asked.
     pub(super) fn ask(
         &self,
         ids: impl IntoIterator<Item = ServerId>,
@@ -30,16 +34,18 @@ impl Facts {
         if ids.is_empty() { Ok(known) } else { Err(NoPlan::Ask(ids, inquiry)) }
     }
 
+    /// Asks each server that has sent its status and still belongs to the cluster.
     pub(super) fn ask_all(&self, inquiry: Inquiry) -> Planned<Answers<'_>> {
         self.ask(self.answering().map(|it| it.id).filter(|id| self.takes_part(*id)), inquiry)
     }
 
+    /// Asks the primary. Returns `None` if there is none.
     pub(super) fn ask_primary(&self, inquiry: Inquiry) -> Planned<Option<&Findings>> {
         Ok(self.ask(self.primary().map(|it| it.id), inquiry)?.into_values().next())
     }
 
-    /// Lets the own server read an argument of the command.
-    pub(super) fn read(&self, inquiry: Inquiry) -> Planned<&Findings> {
+    /// Lets this server interpret an argument of the command, and refuses if it finds a problem.
+    pub(super) fn parse_argument(&self, inquiry: Inquiry) -> Planned<&Findings> {
         let found = self.ask([self.own], inquiry)?[&self.own];
         if found.problems.is_empty() { Ok(found) } else { refuse(found.problems.join("\n")) }
     }

@@ -1,5 +1,10 @@
-//! What an operator can do if the servers that answer cannot continue by themselves. The server
-//! with the most WAL comes first, then the backup, and then an older database.
+//! Chooses the command that the status recommends if the servers that answer cannot continue by
+//! themselves. To lose least, it prefers the server with the most WAL, then a restore from the
+//! backup, and then the database of a former *era* (from before a restore or a major upgrade).
+//!
+//! `force` promotes a voter, and needs a majority of the Raft nodes. `take-over` forms a new Raft
+//! cluster from the survivors, and *closes* the servers that it leaves out. `abandon` makes one
+//! server an ordinary PostgreSQL server, outside of the cluster.
 
 use pgraft_failover::{Operation, OperationKind, OperationStage, ServerId};
 use pgraft_run_types::control::Request;
@@ -16,34 +21,38 @@ const BY_HAND: &str = "no server that answers has a usable database, so set up a
 /// Why no server takes commits.
 #[derive(Clone, Debug, Default)]
 pub struct Advice {
-    /// For the status.
+    /// The cause and the remedy, as the status shows them.
     pub text: String,
-    /// The commands that the text names, each with its server, the best first. They are for servers
-    /// that are gone for good. An empty target stands for the last one.
+    /// The commands that the text names, the best first, each with the server on which to run it.
+    /// They apply if the missing servers are gone for good. An empty target of a restore stands for
+    /// the latest possible one.
     pub remedies: Vec<(ServerId, Request)>,
 }
 
 impl Advice {
+    /// Advice that recommends no command.
     pub(super) fn wait(text: impl Into<String>) -> Advice {
         Advice { text: text.into(), remedies: Vec::new() }
     }
 
+    /// Advice to run `pgraft failover` with these words, which sends `request` to the server `on`.
     pub(super) fn run(words: &str, on: ServerId, request: Request) -> Advice {
         Advice { text: format!("see `pgraft failover {words}`"), remedies: vec![(on, request)] }
     }
 
-    pub(super) fn after(self, cause: &str) -> Advice {
+    pub(super) fn with_cause(self, cause: &str) -> Advice {
         Advice { text: format!("{cause} {}", self.text), ..self }
     }
 
-    fn before(self, remark: &str) -> Advice {
+    fn with_remark(self, remark: &str) -> Advice {
         Advice { text: self.text + remark, ..self }
     }
 
-    fn there(self, it: &ServerStatus) -> Advice {
-        Advice { text: format!("{} on {}", self.text, it.name), ..self }
+    fn on_server(self, server: &ServerStatus) -> Advice {
+        Advice { text: format!("{} on {}", self.text, server.name), ..self }
     }
 
+    /// Appends a second choice.
     pub(super) fn or(mut self, other: Option<Advice>) -> Advice {
         if let Some(Advice { text, remedies }) = other {
             self.text += &format!(", or else {text}");
@@ -53,71 +62,77 @@ impl Advice {
     }
 }
 
-pub(super) fn take_over(it: &ServerStatus) -> Advice {
-    Advice::run("take-over", it.id, Request::TakeOver { lose_commits: true }).there(it)
+pub(super) fn take_over(server: &ServerStatus) -> Advice {
+    Advice::run("take-over", server.id, Request::TakeOver { lose_commits: true }).on_server(server)
 }
 
-pub(super) fn abandon(it: &ServerStatus) -> Advice {
-    Advice::run("abandon", it.id, Request::Abandon).there(it)
+pub(super) fn abandon(server: &ServerStatus) -> Advice {
+    Advice::run("abandon", server.id, Request::Abandon).on_server(server)
 }
 
-/// The database of a delayed standby, or of a server that a take-over has closed.
-fn last_database(facts: &Facts) -> Option<Advice> {
+/// The last resort: `abandon` on the readable server with the most WAL, even if it is a delayed
+/// standby or a take-over has closed it.
+fn abandon_furthest(facts: &Facts) -> Option<Advice> {
     let all = facts.answering().filter(|it| it.health.consistent);
     all.max_by_key(|it| (it.wal.timeline, it.wal.flush_lsn)).map(abandon)
 }
 
 /// A server that a take-over has closed can have more commits than the archive, or far fewer. The
 /// status does not read the archive, so the operator must compare them.
-fn closed_database(facts: &Facts) -> Option<Advice> {
+fn abandon_closed(facts: &Facts) -> Option<Advice> {
     let closed = facts.further_than(&ServerStatus::default())?;
-    let (mut advice, end) = (abandon(closed), closed.wal.flush_lsn?);
+    let mut advice = abandon(closed);
+    let end = closed.wal.flush_lsn?;
     advice.text += &format!(", which loses less if the archive ends before {end}");
     Some(advice)
 }
 
+/// The remedy if a take-over is impossible.
 pub(super) fn without_take_over(facts: &Facts) -> Advice {
-    last_database(facts).unwrap_or_else(|| Advice::wait(BY_HAND))
+    abandon_furthest(facts).unwrap_or_else(|| Advice::wait(BY_HAND))
 }
 
+/// The remedy if the Raft nodes have no majority.
 pub(super) fn without_majority(facts: &Facts) -> Advice {
     let cluster = &facts.cluster;
     match facts.furthest() {
-        Some(it) if cluster.sites.is_unsupported => abandon(it),
-        Some(it) if let Some(closed) = facts.further_than(it) => {
-            abandon(closed).or(Some(take_over(it)))
+        Some(server) if cluster.sites.is_unsupported => abandon(server),
+        Some(server) if let Some(closed) = facts.further_than(server) => {
+            abandon(closed).or(Some(take_over(server)))
         }
         // A take-over needs the keys of a node.
-        Some(it) if it.membership.replaced || facts.nodes.is_empty() => {
-            take_over(it).or(Some(abandon(it)))
+        Some(server) if server.membership.replaced || facts.nodes.is_empty() => {
+            take_over(server).or(Some(abandon(server)))
         }
-        Some(it) if cluster.sites.moving.is_some() || cluster.is_remote_standby(it.id) => {
-            take_over(it)
+        Some(server) if cluster.sites.moving.is_some() || cluster.is_remote_standby(server.id) => {
+            take_over(server)
         }
-        Some(it) => {
-            take_over(it).before("; to leave pgraft instead, see `pgraft failover abandon`")
-        }
-        None => kept_database(facts).unwrap_or_else(|| without_take_over(facts)),
+        Some(server) => take_over(server)
+            .with_remark("; to leave pgraft instead, see `pgraft failover abandon`"),
+        None => take_over_with_kept(facts).unwrap_or_else(|| without_take_over(facts)),
     }
 }
 
-/// For servers that have lost their majority while they changed their database.
-fn kept_database(facts: &Facts) -> Option<Advice> {
+/// The remedy for servers that have lost their majority while they changed their database.
+fn take_over_with_kept(facts: &Facts) -> Option<Advice> {
     let era = facts.kept_era()?;
-    let advice = take_over(facts.keeping(era).max_by_key(|it| it.id == facts.own)?);
+    let advice = take_over(facts.servers_keeping(era).max_by_key(|it| it.id == facts.own)?);
     let advice = match era.number == facts.cluster.eras.current.number {
         true => advice,
-        false => advice.before(", which returns to the previous database"),
+        false => advice.with_remark(", which returns to the previous database"),
     };
     // A closed or delayed server can have the present one.
-    let present = facts.answering().filter(|it| it.health.consistent && facts.is_current(it));
+    let present =
+        facts.answering().filter(|it| it.health.consistent && facts.is_in_current_era(it));
     Some(match present.max_by_key(|it| (it.wal.timeline, it.wal.flush_lsn)) {
         Some(it) => abandon(it).or(Some(advice)),
-        None => advice.or(last_database(facts)),
+        None => advice.or(abandon_furthest(facts)),
     })
 }
 
-fn of_era(facts: &Facts, flag: &str, request: impl Fn(bool) -> EraRequest) -> Advice {
+/// Advice to run `restore` or `upgrade`, whichever ran last, with this flag. The argument of
+/// `request` is true for `upgrade`.
+fn operation_command(facts: &Facts, flag: &str, request: impl Fn(bool) -> EraRequest) -> Advice {
     let of_upgrade = is_of_upgrade(facts) == Some(true);
     Advice::run(
         &format!("{} {flag}", command(of_upgrade)),
@@ -127,15 +142,16 @@ fn of_era(facts: &Facts, flag: &str, request: impl Fn(bool) -> EraRequest) -> Ad
 }
 
 fn cancel(facts: &Facts) -> Advice {
-    of_era(facts, "--cancel", |of_upgrade| EraRequest::Cancel { of_upgrade })
+    operation_command(facts, "--cancel", |of_upgrade| EraRequest::Cancel { of_upgrade })
 }
 
-/// The way back to the former database, if a server has kept it.
-fn way_back(facts: &Facts) -> Option<Advice> {
-    let (eras, former) = (&facts.cluster.eras, facts.cluster.eras.former.as_ref()?);
+/// Advice to return to the former database, if a server has kept it.
+fn return_to_former(facts: &Facts) -> Option<Advice> {
+    let eras = &facts.cluster.eras;
+    let former = facts.cluster.eras.former.as_ref()?;
     facts.answering().find(|it| it.eras.kept.contains(&former.era.number))?;
     Some(match former.era.number < eras.current.number {
-        true => of_era(facts, "--undo", |of_upgrade| EraRequest::Undo {
+        true => operation_command(facts, "--undo", |of_upgrade| EraRequest::Undo {
             of_upgrade,
             lose_commits: true,
             check: false,
@@ -145,9 +161,11 @@ fn way_back(facts: &Facts) -> Option<Advice> {
 }
 
 /// Lets the new database of an operation open, if necessary without standbys.
-pub(super) fn go_on(facts: &Facts, it: &Operation) -> Advice {
-    let (alone, check, bindir) = (!facts.has_standbys_for(it.server), false, it.era.bindir.clone());
-    let (flag, request) = match it.kind {
+pub(super) fn continue_operation(facts: &Facts, operation: &Operation) -> Advice {
+    let alone = !facts.has_standbys_for(operation.server);
+    let check = false;
+    let bindir = operation.era.bindir.clone();
+    let (flag, request) = match operation.kind {
         OperationKind::Upgrade { .. } => (
             format!("--bindir {bindir}"),
             EraRequest::Upgrade { bindir, alone, check, rehearsal: false },
@@ -157,21 +175,23 @@ pub(super) fn go_on(facts: &Facts, it: &Operation) -> Advice {
             EraRequest::Accept { alone, check, lose_commits: !can_stop_primary(facts) },
         ),
     };
-    of_era(facts, &(flag + if alone { " --alone" } else { "" }), |_| request.clone())
+    operation_command(facts, &(flag + if alone { " --alone" } else { "" }), |_| request.clone())
 }
 
+/// The remedy if the Raft nodes have a majority, but too few voters are left for a failover.
 pub(super) fn with_majority(facts: &Facts) -> Advice {
-    let (cluster, operation) = (&facts.cluster, facts.cluster.eras.operation.as_ref());
+    let cluster = &facts.cluster;
+    let operation = facts.cluster.eras.operation.as_ref();
     let restores = |it: &Operation| {
         matches!(it.kind, OperationKind::Restore { .. }) && facts.takes_part(it.server)
     };
     match (operation, facts.furthest()) {
         (Some(it), _) if it.stage == OperationStage::StopPrimary && restores(it) => {
-            go_on(facts, it)
+            continue_operation(facts, it)
         }
         (Some(it), _)
             if it.stage == OperationStage::AwaitingQuorum
-                && let Some(advice) = way_back(facts) =>
+                && let Some(advice) = return_to_former(facts) =>
         {
             advice
         }
@@ -181,7 +201,7 @@ pub(super) fn with_majority(facts: &Facts) -> Advice {
         }
         (_, Some(it)) => take_over(it),
         (Some(it), None) if it.stage < OperationStage::AwaitingQuorum && restores(it) => {
-            go_on(facts, it)
+            continue_operation(facts, it)
         }
         (Some(it), None) if it.stage < OperationStage::AwaitingQuorum => cancel(facts),
         (_, None) => {
@@ -192,9 +212,9 @@ pub(super) fn with_majority(facts: &Facts) -> Advice {
             let words = format!("restore --to TIME --on {name}");
             let request = EraRequest::Restore { to: String::new(), on: Some(name), from: None };
             let restore = Advice::run(&words, facts.own, Request::Era(request));
-            match closed_database(facts) {
-                None => restore.or(way_back(facts)).or(last_database(facts)),
-                closed => restore.or(closed).or(way_back(facts)),
+            match abandon_closed(facts) {
+                None => restore.or(return_to_former(facts)).or(abandon_furthest(facts)),
+                closed => restore.or(closed).or(return_to_former(facts)),
             }
         }
     }

@@ -1,4 +1,9 @@
-//! The commands that continue without the primary, although it can have had more commits.
+//! Plans `force` and `abandon`, which continue without the primary although it may have had more
+//! commits.
+//!
+//! `force` lets the failover state machine promote a voter although too few voters have sent their
+//! *leave report*, with which a server gives up the old primary and states the end of its WAL.
+//! `abandon` needs no Raft majority: this server leaves the cluster, and runs as an ordinary one.
 
 use pgraft_failover::{Command, Position, ServerId};
 use pgraft_run_types::status::{Role, ServerStatus};
@@ -9,14 +14,23 @@ use super::facts::Facts;
 use super::goal::Goal;
 use super::plans::{Loss, Plan, Planned, Step, refuse};
 
+/// Whether `abandon` acts, or only says what it would lose.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AbandonMode {
+    Execute,
+    CheckOnly,
+}
+
+/// Plans the promotion of the voter `name`. Without `lose_commits`, it refuses with the losses.
 pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
-    let (cluster, id) = (&facts.cluster, facts.id(name)?);
+    let cluster = &facts.cluster;
+    let id = facts.id(name)?;
     if advice(facts).is_none() {
         return refuse("the cluster has a primary; use `pgraft failover switch`");
     } else if cluster.is_copy(id) {
         return refuse(format!("{name} is a copy; run `pgraft failover take-over` on it"));
     }
-    let left = match cluster.leave_report(id) {
+    let report = match cluster.leave_report(id) {
         _ if !cluster.rule.voters.contains(&id) => {
             Err("it is not a voter; run `pgraft failover take-over` on it")
         }
@@ -27,49 +41,57 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
             Err("it has not stated its position yet; check `pgraft failover status`, and try again")
         }
         Some(_) if !facts.status(id).running => Err("its PostgreSQL does not run"),
-        Some(left) => Ok(left),
+        Some(report) => Ok(report),
     };
-    let own = left.or_else(|why| refuse(format!("{name} cannot be forced: {why}")))?.position;
-    let stated = cluster.servers.values().filter_map(|it| Some(it.left?.position));
-    let furthest = stated.chain(facts.last_pulse.map(|it| it.0)).max().unwrap_or_default();
-    let known = match furthest.lsn.bytes_since(own.lsn) {
-        0 if own.timeline == furthest.timeline => "the absent servers can be further".to_owned(),
-        bytes => format!("it lacks at least {bytes} bytes, up to {}", text_of(furthest)),
+    let chosen_end =
+        report.or_else(|why| refuse(format!("{name} cannot be forced: {why}")))?.position;
+    let reported_ends = cluster.servers.values().filter_map(|it| Some(it.left?.position));
+    let furthest = reported_ends
+        .chain(facts.last_pulse.map(|(primary_end, _)| primary_end))
+        .max()
+        .unwrap_or_default();
+    let known = match furthest.lsn.bytes_since(chosen_end.lsn) {
+        0 if chosen_end.timeline == furthest.timeline => {
+            "the absent servers can be further".to_owned()
+        }
+        bytes => format!("it lacks at least {bytes} bytes, up to {}", position_text(furthest)),
     };
-    let mut plan = Plan::about(name, vec![Step::Send(Command::Force(id))], Goal::Serves(id));
-    let end = text_of(own);
+    let mut plan = Plan::for_server(name, vec![Step::Send(Command::Force(id))], Goal::Serves(id));
+    let end = position_text(chosen_end);
     let text =
         format!("acknowledged commits may be lost: the WAL of {name} ends at {end}, and {known}");
-    discard::add(facts, &mut plan, DiscardKind::Appointment, text)?;
+    discard::add_losses(facts, &mut plan, DiscardKind::Appointment, text)?;
     if cluster.leave_report(cluster.primary).is_none() {
-        discard::depose(facts, &mut plan);
+        discard::warn_of_running_primary(facts, &mut plan);
     }
-    name_further(facts, id, &mut plan);
+    warn_of_more_wal(facts, id, &mut plan);
     plan.refuse_unless(lose_commits)
 }
 
-fn name_further(facts: &Facts, chosen: ServerId, plan: &mut Plan) {
+fn warn_of_more_wal(facts: &Facts, chosen: ServerId, plan: &mut Plan) {
     if let Some(it) = facts.further_than(&facts.status(chosen)) {
-        plan.lose(
+        plan.add_loss(
             Loss::SavableCommits,
             format!("{} has more WAL; see `pgraft failover status`", it.name),
         );
     }
 }
 
-pub(super) fn text_of(Position { timeline, lsn }: Position) -> String {
+pub(super) fn position_text(Position { timeline, lsn }: Position) -> String {
     format!("{lsn} on timeline {timeline}")
 }
 
-pub(super) fn abandon(facts: &Facts, is_check: bool) -> Planned {
+/// Plans that this server leaves its cluster for good.
+pub(super) fn abandon(facts: &Facts, mode: AbandonMode) -> Planned {
+    let is_check = mode == AbandonMode::CheckOnly;
     let own @ ServerStatus { name, .. } = &facts.status(facts.own);
-    let is_alone = facts.servers.iter().all(|it| it.id == own.id || !it.open);
+    let are_others_closed = facts.servers.iter().all(|it| it.id == own.id || !it.open);
     match own.role {
         Role::Released => {
             return refuse(format!("{name} is released; start its PostgreSQL yourself"));
         }
         Role::Abandoned => {}
-        _ if advice(facts).is_none() && !is_alone => {
+        _ if advice(facts).is_none() && !are_others_closed => {
             return refuse("the cluster has a primary, so nothing needs to be abandoned");
         }
         _ if own.delay.is_some_and(|it| !it.held) => {
@@ -81,19 +103,19 @@ pub(super) fn abandon(facts: &Facts, is_check: bool) -> Planned {
         _ => {}
     }
     let steps = Vec::from_iter((!is_check).then_some(Step::Abandon));
-    let mut plan = Plan::about(name, steps, Goal::Steps);
+    let mut plan = Plan::for_server(name, steps, Goal::Steps);
     let change = match is_check {
         true => "will leave its cluster for good, without keys and failover",
         false => "is an ordinary server now",
     };
     let text = format!("{name} {change}, and may lack acknowledged commits");
     match own.open && matches!(own.role, Role::Primary | Role::Abandoned) {
-        true => plan.lose(Loss::Commits, text),
-        false => discard::add(facts, &mut plan, DiscardKind::Alone, text)?,
+        true => plan.add_loss(Loss::Commits, text),
+        false => discard::add_losses(facts, &mut plan, DiscardKind::Alone, text)?,
     }
-    name_further(facts, own.id, &mut plan);
+    warn_of_more_wal(facts, own.id, &mut plan);
     let text = "if the other servers return, they can continue on their own: keep them stopped, \
                 and keep clients away from them";
-    plan.lose(Loss::FutureCommits, text.to_owned());
+    plan.add_loss(Loss::FutureCommits, text.to_owned());
     Ok(plan)
 }

@@ -1,4 +1,7 @@
-//! `restore --to` and `restore --accept`.
+//! Plans a point-in-time restore of the whole cluster. `restore --to` lets one server recover a
+//! backup beside the running database, which loses nothing. `restore --accept` then replaces the
+//! cluster's database by the recovered one, which begins a new *era* and discards all later
+//! commits. The failover state machine records the stage of this *operation*.
 
 use pgraft_failover::{
     Command, DiscardChange, EraChange, OperationKind, OperationStage, RecoveryTarget, ServerId,
@@ -6,28 +9,35 @@ use pgraft_failover::{
 
 use super::advice::advice;
 use super::discard::{self, DiscardKind};
+use super::eras::Opening;
 use super::facts::{Facts, Inquiry};
 use super::goal::Goal;
 use super::plans::{self, Loss, Plan, Planned, listed, refuse};
 
-fn target(facts: &Facts, to: &str) -> Planned<(RecoveryTarget, String)> {
-    let found = facts.read(Inquiry::Target(to.to_owned()))?;
+/// Interprets a value of `--to`. Returns the recovery target, and its text for messages.
+fn parse_target(facts: &Facts, to: &str) -> Planned<(RecoveryTarget, String)> {
+    let found = facts.parse_argument(Inquiry::Target(to.to_owned()))?;
     Ok(found.target.clone().expect("the own server answers with a target or a problem"))
 }
 
+/// Plans `restore --to`, with the flags `--on` and `--from`. If the same restore runs already, the
+/// plan only waits for it.
 pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<String>) -> Planned {
-    let (id, eras) = (facts.id(on.unwrap_or(&facts.status(facts.own).name))?, &facts.cluster.eras);
-    let ((wanted, text), name) = (target(facts, to)?, facts.name(id));
+    let id = facts.id(on.unwrap_or(&facts.status(facts.own).name))?;
+    let eras = &facts.cluster.eras;
+    let (wanted, text) = parse_target(facts, to)?;
+    let name = facts.name(id);
     let kind = OperationKind::Restore { target: wanted, from };
-    let serves = if facts.serving().is_some() { "; the cluster goes on serving" } else { "" };
+    let serves =
+        if facts.serving_primary().is_some() { "; the cluster goes on serving" } else { "" };
     let report = format!("restoring to {text} on {name}{serves}");
     // The database of an unfinished operation can be lost, too.
     let is_lost =
         facts.furthest().is_none() && advice(facts).is_some_and(|it| !it.remedies.is_empty());
-    let stuck = eras.stage().filter(|it| *it >= OperationStage::AwaitingQuorum && is_lost);
-    if stuck.is_none() {
+    let stuck_stage = eras.stage().filter(|it| *it >= OperationStage::AwaitingQuorum && is_lost);
+    if stuck_stage.is_none() {
         if eras.operation.iter().any(|it| (&it.kind, it.server) == (&kind, id)) {
-            return Ok(Plan::saying(report, Goal::Restored(eras.last_operation)));
+            return Ok(Plan::with_report(report, Goal::Restored(eras.last_operation)));
         }
         facts.check_idle()?;
     }
@@ -39,7 +49,7 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
         ));
     }
     let end = facts.ask_primary(Inquiry::SwitchWal)?.and_then(|it| it.end);
-    let last = match (wanted, target(facts, "now")?) {
+    let last = match (wanted, parse_target(facts, "now")?) {
         (RecoveryTarget::Time(us), (RecoveryTarget::Time(now_us), now)) if us > now_us => Some(now),
         (RecoveryTarget::Lsn(lsn), _) => end.filter(|end| lsn > *end).map(|lsn| lsn.to_string()),
         _ => None,
@@ -47,24 +57,33 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
     if let Some(last) = last {
         return refuse(format!("{text} lies in the future; the last target is {last}"));
     }
-    let mut plan = Plan { report: vec![report], ..facts.begin(facts.present(), kind, id, false) };
-    let rest = [OperationStage::AwaitingQuorum, OperationStage::Open]
+    let mut plan = Plan {
+        report: vec![report],
+        ..facts.begin_operation(facts.current_era(), kind, id, Opening::WithQuorum)
+    };
+    // A stuck operation must pass its remaining stages before the new one can begin.
+    let remaining_stages = [OperationStage::AwaitingQuorum, OperationStage::Open]
         .into_iter()
-        .filter(|it| stuck.is_some_and(|now| now <= *it));
-    plan.steps
-        .splice(..0, rest.map(|stage| facts.era_step(EraChange::StageDone(stage, String::new()))));
+        .filter(|it| stuck_stage.is_some_and(|now| now <= *it));
+    plan.steps.splice(
+        ..0,
+        remaining_stages.map(|stage| facts.era_step(EraChange::StageDone(stage, String::new()))),
+    );
     Ok(plan)
 }
 
+/// Plans `restore --accept`. With `alone`, the restored database takes commits before a standby has
+/// copied it.
 pub(super) fn accept(facts: &Facts, alone: bool, lose_commits: bool) -> Planned {
-    let (cluster, operation) = (&facts.cluster, facts.cluster.eras.operation.as_ref());
+    let cluster = &facts.cluster;
+    let operation = facts.cluster.eras.operation.as_ref();
     let restore = operation.filter(|it| matches!(it.kind, OperationKind::Restore { .. }));
-    let Some(it) = restore.filter(|it| it.stage >= OperationStage::Ready) else {
+    let Some(restore) = restore.filter(|it| it.stage >= OperationStage::Ready) else {
         return refuse("no restored database is ready; run `pgraft failover restore --to TIME`");
     };
-    let mut plan = Plan::saying(&it.report, facts.era_goal(it.era.number));
+    let mut plan = Plan::with_report(&restore.report, facts.era_goal(restore.era.number));
     plan.steps.extend(alone.then(|| facts.era_step(EraChange::AllowAlone)));
-    if it.stage < OperationStage::AwaitingQuorum && !discard::can_stop_primary(facts) {
+    if restore.stage < OperationStage::AwaitingQuorum && !discard::can_stop_primary(facts) {
         if cluster.discards.is_unsupported {
             return refuse(format!(
                 "{} does not answer, and a server had an older pgraft; start the missing voters, \
@@ -72,22 +91,28 @@ pub(super) fn accept(facts: &Facts, alone: bool, lose_commits: bool) -> Planned 
                 facts.name(cluster.primary)
             ));
         }
-        discard::depose(facts, &mut plan);
-        plan.steps.push(plans::Step::Send(Command::Discard(DiscardChange::Depose(it.era.number))));
+        discard::warn_of_running_primary(facts, &mut plan);
+        plan.steps
+            .push(plans::Step::Send(Command::Discard(DiscardChange::Depose(restore.era.number))));
     }
-    if it.stage == OperationStage::Ready {
-        replace_database(facts, it.server, alone || it.is_alone, &mut plan)?;
+    if restore.stage == OperationStage::Ready {
+        replace_database(facts, restore.server, alone || restore.is_alone, &mut plan)?;
     }
     let is_accepted = lose_commits || !plan.loses(Loss::FutureCommits);
     plan.refuse_unless(is_accepted)
 }
 
-/// An absent server changes its database when it returns.
+/// Checks that the servers can change to the database that `founder` has recovered, and adds that
+/// step and its losses. An absent server changes its database when it returns.
 fn replace_database(facts: &Facts, founder: ServerId, alone: bool, plan: &mut Plan) -> Planned<()> {
-    let (cluster, name) = (&facts.cluster, facts.name(founder));
+    let cluster = &facts.cluster;
+    let name = facts.name(founder);
     if facts.is_delayed(founder) {
-        plan.lose(Loss::Delay, format!("{name} has no delay until another server is the primary"));
-    } else if cluster.copies.contains(&founder) && facts.serving().is_some() {
+        plan.add_loss(
+            Loss::Delay,
+            format!("{name} has no delay until another server is the primary"),
+        );
+    } else if cluster.copies.contains(&founder) && facts.serving_primary().is_some() {
         return refuse(format!(
             "{name} would become the primary, but is a copy; run `pgraft failover role {name} \
              voter`, or restore on another server"
@@ -104,13 +129,13 @@ fn replace_database(facts: &Facts, founder: ServerId, alone: bool, plan: &mut Pl
     if !problems.is_empty() {
         return refuse(problems.join("\n"));
     }
-    discard::add(
+    discard::add_losses(
         facts,
         plan,
         DiscardKind::Database(&[]),
-        format!("lost: all later commits{}", facts.end_of_wal()),
+        format!("lost: all later commits{}", facts.wal_end_text()),
     )?;
-    facts.leave_behind(plan, founder);
+    facts.warn_of_delayed_standbys(plan, founder);
     plan.steps.push(facts.era_step(EraChange::StageDone(OperationStage::Ready, String::new())));
     Ok(())
 }

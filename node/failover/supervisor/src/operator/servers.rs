@@ -1,4 +1,8 @@
-//! The commands for one server: `remove`, `reinit`, `replay`, and `role` with a delay.
+//! Plans the commands of `pgraft failover` that concern one server: `remove`, `reinit` (a new base
+//! backup), and `role --delay` and `replay` for a delayed standby.
+//!
+//! A *voter* counts for commits, and the role *copy* is an asynchronous standby. A server's *node*
+//! is its member of the Raft cluster, which runs the failover state machine.
 
 use pgraft_failover::{Command, Epoch, ServerId};
 use pgraft_run_types::delay::{DelayRequest, text};
@@ -10,10 +14,11 @@ use super::plans::{Loss, Plan, Planned, Step, refuse, refuse_after};
 use super::successors::successor;
 use crate::restart::why_needed;
 
-/// A switchover, a change of the role and the removal of the node, as far as each is needed. The
-/// node itself refuses to remove a voter, so old facts do no harm.
+/// Plans a switchover, a change of the role and the removal of the node, as far as each is needed.
+/// The node itself refuses to remove a voter, so outdated facts do no harm.
 pub(super) fn remove(facts: &Facts, name: &str) -> Planned {
-    let (cluster, mut steps) = (&facts.cluster, Vec::new());
+    let cluster = &facts.cluster;
+    let mut steps = Vec::new();
     let Some((&id, _)) = facts.node_names.iter().rfind(|(_, it)| *it == name) else {
         let names = facts.names(facts.nodes.iter().map(|it| it.id));
         return refuse(format!("there is no server {name:?}; use {names}"));
@@ -31,11 +36,11 @@ pub(super) fn remove(facts: &Facts, name: &str) -> Planned {
         steps.extend([Step::Send(Command::MakeCopy(id)), Step::Await(Goal::NoVoter(id))]);
     }
     steps.extend(facts.nodes.iter().any(|it| it.id == id).then_some(Step::RemoveNode(id)));
-    let mut plan = Plan::about(name, steps, Goal::Removed(id));
-    let is_needed = cluster.eras.former.iter().any(|it| it.rule.voters.contains(&id));
-    plan.lose(
+    let mut plan = Plan::for_server(name, steps, Goal::Removed(id));
+    let was_former_voter = cluster.eras.former.iter().any(|it| it.rule.voters.contains(&id));
+    plan.add_loss(
         Loss::WayBack,
-        is_needed.then(|| format!("--undo can no longer use the kept database of {name}")),
+        was_former_voter.then(|| format!("--undo can no longer use the kept database of {name}")),
     );
     Ok(plan)
 }
@@ -47,27 +52,28 @@ fn check_standby(facts: &Facts, id: ServerId) -> Planned<()> {
     refuse(format!("{} is the primary; run `pgraft failover switch` first", facts.name(id)))
 }
 
+/// Plans that a standby replaces its data directory by a base backup.
 pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
     let id = facts.id(name)?;
     check_standby(facts, id)?;
-    // A closed one will do: it may wait for this very standby.
+    // A primary that refuses clients is enough, because it may be waiting for this standby.
     if facts.primary().is_none() {
         return refuse("a copy needs a primary; see `pgraft failover status`");
     }
-    let mut plan = Plan::about(name, vec![Step::Reinit(id)], Goal::Steps);
+    let mut plan = Plan::for_server(name, vec![Step::Reinit(id)], Goal::Steps);
     plan.report
         .push(format!("{name} gets a new copy; `pgraft failover status` shows the progress"));
-    let confirms = |other| {
+    let confirms_commits = |other| {
         let it = facts.status(other);
         it.role == Role::Standby
             && it.open
             && it.health.complete
             && (other == id || !it.wal.catches_up)
     };
-    if let Some(why) = why_needed(&facts.cluster, id, confirms) {
+    if let Some(why) = why_needed(&facts.cluster, id, confirms_commits) {
         plan.report.push(format!("the copy waits, because {why}"));
     }
-    plan.lose(
+    plan.add_loss(
         Loss::Delay,
         facts
             .is_delayed(id)
@@ -76,16 +82,16 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
     Ok(plan)
 }
 
-/// The delayed standby carries the order out, so only a change of the delay needs a majority.
-pub(super) fn delay(facts: &Facts, name: &str, order: &DelayRequest) -> Planned {
+/// Plans a request about a delay. A standby that is delayed already carries it out itself.
+pub(super) fn delay(facts: &Facts, name: &str, request: &DelayRequest) -> Planned {
     let id = match facts.cluster.epoch {
         _ if name == facts.status(facts.own).name => facts.own,
         Epoch(0) => return refuse(format!("this server knows no cluster; run this on {name}")),
         _ => facts.id(name)?,
     };
-    let found = facts.status(id);
-    match (order, found.delay) {
-        _ if found.role == Role::Unknown => refuse(format!("on {name}, {}", found.note)),
+    let standby = facts.status(id);
+    match (request, standby.delay) {
+        _ if standby.role == Role::Unknown => refuse(format!("on {name}, {}", standby.note)),
         (&DelayRequest::Delay { ms, .. }, None) => begin_delay(facts, id, ms),
         (_, None) => refuse(format!(
             "{name} has no delay; see `pgraft failover role {name} copy --delay TIME`"
@@ -95,10 +101,11 @@ pub(super) fn delay(facts: &Facts, name: &str, order: &DelayRequest) -> Planned 
         {
             refuse(why)
         }
-        _ => Ok(Plan::about(name, vec![Step::Delay(id, order.clone())], Goal::Steps)),
+        _ => Ok(Plan::for_server(name, vec![Step::Delay(id, request.clone())], Goal::Steps)),
     }
 }
 
+/// Plans the delay of a standby that has none. All servers must run a release that knows delays.
 fn begin_delay(facts: &Facts, id: ServerId, ms: u64) -> Planned {
     check_standby(facts, id)?;
     let is_old_machine = facts.cluster.sites.is_unsupported;
@@ -110,7 +117,7 @@ fn begin_delay(facts: &Facts, id: ServerId, ms: u64) -> Planned {
     }
     let mut steps = Vec::from_iter(is_old_machine.then_some(Step::UpgradeMachine));
     steps.push(Step::Send(Command::Delay(id, ms)));
-    Ok(Plan::about(&facts.name(id), steps, Goal::Delayed(id, ms)))
+    Ok(Plan::for_server(&facts.name(id), steps, Goal::Delayed(id, ms)))
 }
 
 /// Whether a standby with this delay, held or not, may get another delay. The standby repeats the

@@ -1,4 +1,8 @@
-//! `switch --site` and `rejoin`.
+//! Plans two commands for a cluster at several sites, such as regions.
+//!
+//! `switch --site` moves the primary and the voters (the servers that count for commits) to another
+//! site, without a loss. `rejoin` admits the servers that a *take-over* has left out, when the
+//! survivors of a disaster formed a new Raft cluster.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +15,12 @@ use super::goal::{Goal, SITE_MS};
 use super::plans::{Plan, Planned, Step, refuse, refuse_after};
 use super::successors;
 
-/// A move begins when its successor lacks less WAL. The primary then waits for the rest.
+/// A move begins only when the next primary lags by less than this. The old primary then waits for
+/// the rest.
 const LAG_BYTES_MAX: u64 = 32 << 20;
 
-/// The site that an operator has named.
-fn site(cluster: &Cluster, typed: &str) -> Planned<String> {
+/// Normalizes the name of a site, and refuses one that no server has.
+fn parse_site(cluster: &Cluster, typed: &str) -> Planned<String> {
     let site = typed.trim().to_lowercase();
     let mut known = BTreeSet::from_iter(cluster.members.keys().map(|id| cluster.site_of(*id)));
     known.remove("");
@@ -31,12 +36,14 @@ fn site(cluster: &Cluster, typed: &str) -> Planned<String> {
     }
 }
 
+/// Plans `switch --site`.
 pub(super) fn move_to(facts: &Facts, typed: &str) -> Planned {
-    let (cluster, site) = (&facts.cluster, site(&facts.cluster, typed)?);
-    let (voters, mut plan) =
-        (cluster.voters_at(&site), Plan { goal: Goal::Site(site.clone()), ..Plan::default() });
+    let cluster = &facts.cluster;
+    let site = parse_site(&facts.cluster, typed)?;
+    let voters = cluster.voters_at(&site);
+    let mut plan = Plan { goal: Goal::Site(site.clone()), ..Plan::default() };
     if cluster.site_of(cluster.primary) == site {
-        plan.steps = bring_voters_home(cluster, &voters);
+        plan.steps = move_voters_to_primary(cluster, &voters);
         return Ok(plan);
     } else if let Some(id) = cluster.rule.voters.iter().find(|id| cluster.site_of(**id).is_empty())
     {
@@ -45,32 +52,31 @@ pub(super) fn move_to(facts: &Facts, typed: &str) -> Planned {
     } else if let Some(advice) = advice(facts) {
         return refuse(format!("a move needs a primary, but {}", advice.text));
     }
-    let successor = choose(facts, &site, &voters)?;
+    let successor = choose_successor(facts, &site, &voters)?;
     let change = SiteChange::Move { epoch: cluster.epoch, successor, voters };
     plan.steps = vec![Step::Send(Command::Site(change)), Step::Await(Goal::Serves(successor))];
     Ok(plan)
 }
 
-/// The primary can have come to its site without the voters, for example in a failover.
-fn bring_voters_home(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Vec<Step> {
-    let far = Vec::from_iter(
+/// The steps that replace the voters at other sites by `voters`. The primary can have come to its
+/// site without them, for example in a failover.
+fn move_voters_to_primary(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Vec<Step> {
+    let remote = Vec::from_iter(
         cluster.wanted_voters.iter().copied().filter(|id| cluster.is_at_other_site(*id)),
     );
-    if far.is_empty() {
+    if remote.is_empty() {
         return Vec::new();
     }
-    let (new, old) = (
-        (voters - &cluster.wanted_voters).into_iter().map(Command::MakeVoter),
-        far.into_iter().map(Command::MakeCopy),
-    );
+    let new = (voters - &cluster.wanted_voters).into_iter().map(Command::MakeVoter);
+    let old = remote.into_iter().map(Command::MakeCopy);
     new.chain(old).map(Step::Send).collect()
 }
 
-/// A server of the site that is near enough to become the primary.
-fn choose(facts: &Facts, site: &str, voters: &BTreeSet<ServerId>) -> Planned<ServerId> {
+/// Chooses the next primary among the future voters. A majority of them must be healthy standbys.
+fn choose_successor(facts: &Facts, site: &str, voters: &BTreeSet<ServerId>) -> Planned<ServerId> {
     let needed = QuorumRule::majority(voters.clone()).standbys + 1;
-    let there = facts.servers.iter().filter(|it| voters.contains(&it.id));
-    let (able, other): (Vec<&ServerStatus>, _) = there
+    let at_site = facts.servers.iter().filter(|it| voters.contains(&it.id));
+    let (able, unable): (Vec<&ServerStatus>, _) = at_site
         .partition(|it| it.health.fit && it.role == Role::Standby && it.wal.lag_bytes.is_some());
     let best = successors::best(facts, &able);
     let Some(ServerStatus { id, name, wal: WalStatus { lag_bytes, .. }, .. }) =
@@ -79,7 +85,7 @@ fn choose(facts: &Facts, site: &str, voters: &BTreeSet<ServerId>) -> Planned<Ser
         // After the return of the line, the standbys need a moment to follow again.
         let are_alive = voters.iter().filter(|id| facts.answers(**id)).count() >= needed;
         let patience_ms = if are_alive { facts.cluster.failover_after_ms * 3 } else { 0 };
-        let why = String::from_iter(other.iter().map(|it| match it.note.as_str() {
+        let why = String::from_iter(unable.iter().map(|it| match it.note.as_str() {
             "" => format!("; {} does not follow the primary", it.name),
             note => format!("; on {}, {note}", it.name),
         }));
@@ -98,11 +104,12 @@ fn choose(facts: &Facts, site: &str, voters: &BTreeSet<ServerId>) -> Planned<Ser
     refuse_after(SITE_MS, text)
 }
 
+/// Plans `rejoin` for the named servers, and for all servers of the site `at`.
 pub(super) fn rejoin(facts: &Facts, names: &[String], at: Option<&str>) -> Planned {
     let cluster = &facts.cluster;
     let mut ids = names.iter().map(|name| facts.id(name)).collect::<Planned<BTreeSet<_>>>()?;
     if let Some(typed) = at {
-        ids.extend(cluster.servers_at(&site(cluster, typed)?));
+        ids.extend(cluster.servers_at(&parse_site(cluster, typed)?));
     }
     let Some(take_over) = cluster.sites.generation.take_overs.last() else {
         return refuse("no site has taken over, so no server needs this; just start the servers");
@@ -113,5 +120,5 @@ pub(super) fn rejoin(facts: &Facts, names: &[String], at: Option<&str>) -> Plann
         take_over.timeline
     );
     let steps = vec![Step::Send(Command::Site(SiteChange::Admit(ids.clone())))];
-    Ok(Plan { steps, ..Plan::saying(saved, Goal::Rejoined(ids)) })
+    Ok(Plan { steps, ..Plan::with_report(saved, Goal::Rejoined(ids)) })
 }

@@ -1,4 +1,7 @@
-//! Which standby a planned change makes the primary, and what that change waits for.
+//! Chooses the standby that becomes the primary in a switchover (the *successor*), and explains
+//! what a requested switchover waits for. The old primary serves on while the successor replays its
+//! WAL and gets the replication slots. Only a *voter* (a synchronous standby) that is *fit*
+//! (healthy enough to be promoted) is chosen.
 
 use pgraft_failover::ServerId;
 use pgraft_run_types::status::{Role, ServerStatus};
@@ -10,48 +13,53 @@ use crate::slots::MissingSlots;
 /// A standby loses its preference if it has this much more WAL to replay than another one.
 pub(crate) const BACKLOG_BYTES: u64 = 64 << 20;
 
-/// The standby for a switchover within the site.
+/// Chooses the standby for a switchover within the site. `requested` is the operator's choice.
 ///
 /// # Errors
 /// Why there is none.
-pub fn successor(facts: &Facts, wished: Option<ServerId>) -> Result<&ServerStatus, String> {
+pub fn successor(facts: &Facts, requested: Option<ServerId>) -> Result<&ServerStatus, String> {
     let cluster = &facts.cluster;
     if let Some(advice) = advice(facts) {
         return Err(format!("a switchover needs a primary, but {}", advice.text));
-    } else if let Some(id) = wished.filter(|id| cluster.is_remote_standby(*id)) {
-        let (name, site) = (facts.name(id), cluster.site_of(id));
+    } else if let Some(id) = requested.filter(|id| cluster.is_remote_standby(*id)) {
+        let name = facts.name(id);
+        let site = cluster.site_of(id);
         return Err(format!(
             "{name} is at another site; run `pgraft failover switch --site {site}`"
         ));
     }
-    let mut asked = facts.servers.iter().filter(|it| wished.is_none_or(|id| id == it.id));
+    let mut candidates = facts.servers.iter().filter(|it| requested.is_none_or(|id| id == it.id));
     let is_able = |it: &&ServerStatus| {
         cluster.rule.voters.contains(&it.id) && it.health.fit && it.role == Role::Standby
     };
-    best(facts, &Vec::from_iter(asked.clone().filter(is_able))).ok_or_else(|| {
+    best(facts, &Vec::from_iter(candidates.clone().filter(is_able))).ok_or_else(|| {
         let who =
-            wished.map_or("no server can".to_owned(), |id| format!("{} cannot", facts.name(id)));
-        let why = asked.find(|it| it.health.drifted).map(|it| reason(it, it.health.failures));
+            requested.map_or("no server can".to_owned(), |id| format!("{} cannot", facts.name(id)));
+        let why = candidates.find(|it| it.health.drifted).map(|it| reason(it, it.health.failures));
         let why = why.unwrap_or_else(|| "see `pgraft failover status`".to_owned());
         format!("{who} take over now: this needs a standby that is a voter and fit; {why}")
     })
 }
 
-/// The standby for which the primary must wait least.
+/// Chooses the standby for which the primary must wait least. The criteria are, in this order: it
+/// has the logical slots, the operator prefers it, it is at the primary's site, and its lag.
 pub(super) fn best<'a>(facts: &Facts, able: &[&'a ServerStatus]) -> Option<&'a ServerStatus> {
     let lag = |it: &ServerStatus| it.wal.lag_bytes.unwrap_or(u64::MAX);
-    let (cluster, least) = (&facts.cluster, able.iter().map(|it| lag(it)).min()?);
+    let cluster = &facts.cluster;
+    let least_lag = able.iter().map(|it| lag(it)).min()?;
     able.iter().copied().min_by_key(|it| {
         let lacks_slots = MissingSlots::of(it, &facts.servers).is_some_and(|it| it.needs_reader());
-        let is_preferred = cluster.preferred == Some(it.id) && lag(it) - least < BACKLOG_BYTES;
+        let is_preferred = cluster.preferred == Some(it.id) && lag(it) - least_lag < BACKLOG_BYTES;
         (lacks_slots, !is_preferred, cluster.is_at_other_site(it.id), lag(it))
     })
 }
 
 /// Why the primary does not hand over to this server, as far as the status shows it.
 pub fn hindrance(facts: &Facts, id: ServerId) -> Option<String> {
-    let (cluster, mut successor) = (&facts.cluster, facts.status(id));
-    let primary = facts.serving().filter(|it| it.id != id && successor.role == Role::Standby)?;
+    let cluster = &facts.cluster;
+    let mut successor = facts.status(id);
+    let primary =
+        facts.serving_primary().filter(|it| it.id != id && successor.role == Role::Standby)?;
     let backlog = |it: &ServerStatus| {
         let megabytes = it.wal.lag_bytes.map(|bytes| bytes >> 20).filter(|it| *it > 0)?;
         Some(format!("{} has {megabytes} MB of WAL to replay", it.name))
@@ -62,14 +70,15 @@ pub fn hindrance(facts: &Facts, id: ServerId) -> Option<String> {
     // Release 1.2.0 does not list its logical slots. Only the primary asks for them.
     let verb = if successor.slots.failover.is_some() { "lacks" } else { "may lack" };
     successor.slots.failover.get_or_insert_default();
-    let lack = MissingSlots::between(primary, &successor);
-    parts.extend(lack.map(|it| format!("{} {verb} {it}", successor.name)));
+    let missing_slots = MissingSlots::between(primary, &successor);
+    parts.extend(missing_slots.map(|it| format!("{} {verb} {it}", successor.name)));
     (!parts.is_empty()).then(|| parts.join(", and "))
 }
 
 /// The state of a requested switchover, while the primary still serves.
 pub fn switchover(facts: &Facts) -> Option<String> {
-    let (id, primary) = (facts.cluster.successor?, &facts.serving()?.name);
+    let id = facts.cluster.successor?;
+    let primary = &facts.serving_primary()?.name;
     let text = format!("{primary} serves on until {} can take over", facts.name(id));
     Some(hindrance(facts, id).map_or(text.clone(), |why| format!("{text}: {why}")))
 }

@@ -1,4 +1,11 @@
-//! `take-over`: the servers that answer form a new cluster of nodes, without the others.
+//! Plans `pgraft failover take-over`: after the loss of a majority or of a site, the surviving
+//! servers form a new Raft cluster without the others. [`crate::take_over`] chooses the servers.
+//! This file gathers its input, words its objections, and reports what will be lost.
+//!
+//! The *founder* has the newest Raft state (the *keys*), and bootstraps the new cluster. The
+//! *furthest* server has the most WAL. If no server runs the cluster's database, a *kept* one is
+//! used, which a restore or an upgrade (a change of the *era*) has left stopped. A *replaced*
+//! server has not joined the cluster of an earlier take-over. A *pulse* is the primary's heartbeat.
 
 use std::collections::BTreeMap;
 
@@ -7,37 +14,43 @@ use pgraft_run_types::status::{MembershipStatus, Role, ServerStatus};
 
 use super::advice::advice;
 use super::discard::{self, DiscardKind};
-use super::facts::{Facts, Inquiry, TakeOverReport, end_of};
+use super::facts::{Facts, Inquiry, TakeOverReport, wal_end};
 use super::goal::Goal;
 use super::plans::{Loss, Plan, Planned, Step, refuse, refuse_after};
 use super::questions::Answers;
 use super::remedies;
-use super::rescue::text_of;
+use super::rescue::position_text;
 use crate::take_over::{self, Candidate, Objection, has_rejoined};
 
+/// Plans the take-over. Without `lose_commits`, it refuses with the report and the losses.
 pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
-    check(facts)?;
-    let (cluster, admitted) = (&facts.cluster, &facts.cluster.sites.generation.admitted);
-    let open = facts.answering().filter(|it| !it.membership.replaced || admitted.contains(&it.id));
-    let all = facts.ask(open.map(|it| it.id), Inquiry::TakeOverReport)?;
-    if let Some(why) = facts.problems(&all).first() {
+    check_preconditions(facts)?;
+    let cluster = &facts.cluster;
+    let admitted = &facts.cluster.sites.generation.admitted;
+    let eligible =
+        facts.answering().filter(|it| !it.membership.replaced || admitted.contains(&it.id));
+    let answers = facts.ask(eligible.map(|it| it.id), Inquiry::TakeOverReport)?;
+    if let Some(why) = facts.problems(&answers).first() {
         return refuse(format!("a server has not said what it has; {why}"));
     }
-    let mut estates = BTreeMap::from_iter(all.keys().map(|id| (*id, estate(facts, &all, *id))));
-    let kept = facts.kept_era().filter(|_| estates.values().all(|it| !it.has_leader));
+    let mut candidates =
+        BTreeMap::from_iter(answers.keys().map(|id| (*id, candidate(facts, &answers, *id))));
+    let kept = facts.kept_era().filter(|_| candidates.values().all(|it| !it.has_leader));
     if let Some(era) = kept {
-        let keeping = facts.keeping(era).map(|it| it.id);
+        let keeping = facts.servers_keeping(era).map(|it| it.id);
         for (id, found) in facts.ask(keeping, Inquiry::Undo(era.clone()))? {
             let end = found.former_end.filter(|_| found.has_former);
-            estates.entry(id).and_modify(|it| it.end = end);
+            candidates.entry(id).and_modify(|it| it.end = end);
         }
     }
     let choose = |cluster| {
-        take_over::plan(cluster, facts.own, &estates, facts.now_us)
-            .or_else(|why| object(facts, why))
+        take_over::plan(cluster, facts.own, &candidates, facts.now_us)
+            .or_else(|why| explain_objection(facts, why))
     };
-    // The gap begins above the archive's last timeline, or a recovery could follow that one.
-    let (furthest, mut known) = (choose(cluster)?.furthest, cluster.clone());
+    // The new timeline must lie above the archive's last one, or a recovery could follow that one.
+    // So the servers are chosen again, after the furthest one has looked into the archive.
+    let furthest = choose(cluster)?.furthest;
+    let mut known = cluster.clone();
     if kept.is_none() {
         let later = facts.ask([furthest], Inquiry::ArchiveEnd)?[&furthest].later_timeline;
         known.discards.last_foreign_timeline =
@@ -46,29 +59,39 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     let chosen = choose(&known)?;
     let former_era = kept.map(|it| it.number).filter(|it| *it != cluster.eras.current.number);
     let found = Step::Found { founder: chosen.founder, change: chosen.change.clone(), former_era };
-    let (best, end) = (facts.status(chosen.furthest), estates[&chosen.furthest].end);
-    let mut plan = Plan::about(&best.name, vec![found], Goal::TakenOver(facts.now_us));
+    let best = facts.status(chosen.furthest);
+    let end = candidates[&chosen.furthest].end;
+    let mut plan = Plan::for_server(&best.name, vec![found], Goal::TakenOver(facts.now_us));
     let end = end.unwrap_or_default();
-    plan.report.push(format!("furthest server  {}, at {}", best.name, text_of(end)));
+    plan.report.push(format!("furthest server  {}, at {}", best.name, position_text(end)));
     let lost = match kept {
         Some(era) => describe_kept(facts, era.number, &mut plan),
-        None => describe_running(facts, &all, &best, &mut plan)?,
+        None => describe_running(facts, &answers, &best, &mut plan)?,
     };
-    plan.report.push(match all[&chosen.founder].take_over.keys_age_ms {
+    plan.report.push(match answers[&chosen.founder].take_over.keys_age_ms {
         Some(ms) => format!("keys as of       {} s ago", ms / 1_000),
         None => format!("keys as of       the last change on {}", facts.name(chosen.founder)),
     });
     describe_others(facts, &chosen, &mut plan);
-    name_further(facts, &if kept.is_some() { ServerStatus::default() } else { best }, &mut plan);
-    discard::add(facts, &mut plan, DiscardKind::Appointment, format!("lost             {lost}"))?;
+    // Any running server of the current era is further than a kept database.
+    let baseline = if kept.is_some() { ServerStatus::default() } else { best };
+    warn_of_more_wal(facts, &baseline, &mut plan);
+    discard::add_losses(
+        facts,
+        &mut plan,
+        DiscardKind::Appointment,
+        format!("lost             {lost}"),
+    )?;
     let text = "the last restore or upgrade can no longer be undone";
-    let loses_way_back = cluster.eras.former.is_some() && former_era.is_none();
-    plan.lose(Loss::WayBack, loses_way_back.then(|| text.to_owned()));
+    let loses_undo = cluster.eras.former.is_some() && former_era.is_none();
+    plan.add_loss(Loss::WayBack, loses_undo.then(|| text.to_owned()));
     plan.refuse_unless(lose_commits)
 }
 
-fn check(facts: &Facts) -> Planned<()> {
-    let (cluster, own) = (&facts.cluster, facts.status(facts.own));
+/// Refuses if this server cannot begin a take-over, or if a running server's WAL is unknown.
+fn check_preconditions(facts: &Facts) -> Planned<()> {
+    let cluster = &facts.cluster;
+    let own = facts.status(facts.own);
     let is_admitted = cluster.sites.generation.admitted.contains(&own.id);
     if own.membership.replaced
         && !(is_admitted && advice(facts).is_some_and(|it| !it.remedies.is_empty()))
@@ -94,10 +117,13 @@ fn check(facts: &Facts) -> Planned<()> {
     ))
 }
 
-fn estate(facts: &Facts, all: &Answers<'_>, id: ServerId) -> Candidate {
-    let (cluster, status) = (&facts.cluster, facts.status(id));
-    let TakeOverReport { last_pulse, applied, has_leader, .. } = all[&id].take_over;
-    let lacks_majority = facts.lacks_majority() && all.values().all(|it| !it.take_over.has_leader);
+/// Summarizes what a server could contribute, from its status and its answer.
+fn candidate(facts: &Facts, answers: &Answers<'_>, id: ServerId) -> Candidate {
+    let cluster = &facts.cluster;
+    let status = facts.status(id);
+    let TakeOverReport { last_pulse, applied, has_leader, .. } = answers[&id].take_over;
+    let lacks_majority =
+        facts.lacks_majority() && answers.values().all(|it| !it.take_over.has_leader);
     // A primary that has lost its standbys or its nodes is one of the survivors.
     let survives = |it: &ServerStatus| {
         it.role == Role::Primary
@@ -116,7 +142,7 @@ fn estate(facts: &Facts, all: &Answers<'_>, id: ServerId) -> Candidate {
             }),
         },
         is_primary: status.role == Role::Primary,
-        end: end_of(&status).filter(|_| facts.has_database(&status)),
+        end: wal_end(&status).filter(|_| facts.has_database(&status)),
         is_complete: status.health.complete,
         is_joining: status.membership.replaced,
         is_fit: status.health.fit,
@@ -125,12 +151,14 @@ fn estate(facts: &Facts, all: &Answers<'_>, id: ServerId) -> Candidate {
     }
 }
 
-fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
+/// Turns an objection into a refusal with its remedy.
+fn explain_objection<T>(facts: &Facts, why: Objection) -> Planned<T> {
     let cluster = &facts.cluster;
     match why {
         Objection::Primary(id) => {
             let hears = matches!(facts.status(id).role, Role::Standby | Role::Waiting);
-            let (name, verb) = (facts.name(id), if hears { "hears" } else { "is" });
+            let name = facts.name(id);
+            let verb = if hears { "hears" } else { "is" };
             let remedy = match facts.primary().filter(|it| it.id != facts.own) {
                 Some(it) if facts.lacks_majority() => format!("run this command on {}", it.name),
                 _ if cluster.is_at_other_site(facts.own) => {
@@ -166,9 +194,11 @@ fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
     }
 }
 
-/// Returns how far the archive takes the WAL of this server.
+/// If the archive continues the WAL of `best`, adds a first step that fetches the rest. Returns the
+/// LSN that the server will then have.
 fn use_archive(facts: &Facts, best: &ServerStatus, plan: &mut Plan) -> Planned<Lsn> {
-    let (id, own) = (best.id, best.wal.flush_lsn.unwrap_or(Lsn::INVALID));
+    let id = best.id;
+    let own = best.wal.flush_lsn.unwrap_or(Lsn::INVALID);
     let found = facts.ask([id], Inquiry::ArchiveEnd)?[&id];
     // A primary has all of its timeline, and nothing else may write into its WAL.
     let end = found.end.filter(|end| *end > own && best.role != Role::Primary);
@@ -186,7 +216,7 @@ fn use_archive(facts: &Facts, best: &ServerStatus, plan: &mut Plan) -> Planned<L
              recovery_target_timeline = {it} gets its commits"
         )
     };
-    plan.lose(Loss::SavableCommits, found.later_timeline.map(text));
+    plan.add_loss(Loss::SavableCommits, found.later_timeline.map(text));
     Ok(end.unwrap_or(own))
 }
 
@@ -213,7 +243,7 @@ fn describe_kept(facts: &Facts, era: Era, plan: &mut Plan) -> String {
 /// Says which database is used, and returns a lower bound of what it lacks.
 fn describe_running(
     facts: &Facts,
-    all: &Answers<'_>,
+    answers: &Answers<'_>,
     best @ ServerStatus { name, .. }: &ServerStatus,
     plan: &mut Plan,
 ) -> Planned<String> {
@@ -224,17 +254,17 @@ fn describe_running(
         use_archive(facts, best, plan)?;
         return Ok(format!("no commit of {name}, but all commits of a later primary"));
     }
-    let pulses = || all.values().filter_map(|it| it.take_over.last_pulse);
-    plan.report.push(match all[&best.id].take_over.last_commit.as_str() {
+    let pulses = || answers.values().filter_map(|it| it.take_over.last_pulse);
+    plan.report.push(match answers[&best.id].take_over.last_commit.as_str() {
         "" => "its last commit  none since its start".to_owned(),
         time => format!("its last commit  {time}"),
     });
-    plan.report.push(match pulses().map(|it| it.1).min() {
+    plan.report.push(match pulses().map(|(_, age_ms)| age_ms).min() {
         Some(ms) => format!("last pulse       {} s ago", ms / 1_000),
         None => "last pulse       unknown, because pgraft run has started since".to_owned(),
     });
     let reached = use_archive(facts, best, plan)?;
-    let ends = facts.answering().filter_map(end_of).chain(pulses().map(|it| it.0));
+    let ends = facts.answering().filter_map(wal_end).chain(pulses().map(|(end, _)| end));
     let missing = ends.max().unwrap_or_default().lsn.bytes_since(reached);
     let last = match pulses().next() {
         _ if Some(reached) > best.wal.flush_lsn => "the archive's end",
@@ -245,8 +275,9 @@ fn describe_running(
 }
 
 /// Names the servers and witnesses that do not take part.
-fn describe_others(facts: &Facts, it: &take_over::TakeOverPlan, plan: &mut Plan) {
-    let (members, admitted) = (&facts.cluster.members, &it.generation.admitted);
+fn describe_others(facts: &Facts, chosen: &take_over::TakeOverPlan, plan: &mut Plan) {
+    let members = &facts.cluster.members;
+    let admitted = &chosen.generation.admitted;
     let line = |title: &str, ids: Vec<ServerId>, advice: &str| {
         (!ids.is_empty()).then(|| format!("{title:16} {}{advice}", facts.names(ids)))
     };
@@ -259,23 +290,27 @@ fn describe_others(facts: &Facts, it: &take_over::TakeOverPlan, plan: &mut Plan)
 
     let advice = ", until they reach this cluster; keep them stopped";
     let text = line("can still commit", absent, advice);
-    plan.lose(Loss::FutureCommits, text.unwrap_or("can still commit no known server".to_owned()));
+    plan.add_loss(
+        Loss::FutureCommits,
+        text.unwrap_or("can still commit no known server".to_owned()),
+    );
     let is_silent = |id: &ServerId| {
-        *id != it.furthest && !facts.is_delayed(*id) && end_of(&facts.status(*id)).is_none()
+        *id != chosen.furthest && !facts.is_delayed(*id) && wal_end(&facts.status(*id)).is_none()
     };
     let silent = admitted.iter().copied().filter(is_silent).collect();
-    plan.lose(
+    plan.add_loss(
         Loss::SavableCommits,
         line("may have more", silent, "; start them first, if you can"),
     );
 }
 
-fn name_further(facts: &Facts, best: &ServerStatus, plan: &mut Plan) {
+/// Warns if a server that the take-over does not use has more WAL than `best`.
+fn warn_of_more_wal(facts: &Facts, best: &ServerStatus, plan: &mut Plan) {
     if let Some(ServerStatus { name, membership: MembershipStatus { replaced, .. }, .. }) =
         facts.further_than(best)
     {
         let command = if *replaced { "`pgraft failover abandon`" } else { "the command" };
         let text = format!("more WAL         on {name}; to keep it, run {command} there instead");
-        plan.lose(Loss::SavableCommits, text);
+        plan.add_loss(Loss::SavableCommits, text);
     }
 }

@@ -1,4 +1,10 @@
-//! When a command has succeeded. Only facts decide this, and no answer to a step.
+//! Decides whether an operator's command has reached its [`Goal`]. After the command's steps, the
+//! caller repeatedly gathers the status of all servers, and calls [`GoalWatch::check`]. Only these
+//! facts count, and never the reply to a step.
+//!
+//! An *operation* is a restore, a major upgrade or an undo, and an *era* is the database that
+//! results from it. A server is *replaced* if the survivors of a disaster have formed a new Raft
+//! cluster (a *take-over*), which it has not joined.
 
 use std::collections::BTreeSet;
 
@@ -16,9 +22,10 @@ use crate::votes;
 
 enum GoalState {
     Reached(String),
-    /// The text is the error if the time runs out.
+    /// The command waits. If the time runs out, it fails with this text.
     Pending(String),
-    /// The text names what remains if the time runs out. The manual calls that a success.
+    /// The main effect is reached, and the command waits for the rest. If the time runs out, it
+    /// succeeds with this text, which names what remains.
     Incomplete(String),
     Failed(String),
 }
@@ -27,7 +34,8 @@ enum GoalState {
 #[derive(Clone, Debug)]
 pub struct GoalWatch {
     goal: Goal,
-    /// When a server was last busy.
+    /// The age of the wait when a switchover, a base backup or a rewind was last seen. The time
+    /// limit counts from then.
     busy_ms: u64,
     /// The servers that have shown a sign of life.
     heard: BTreeSet<ServerId>,
@@ -42,11 +50,11 @@ impl GoalWatch {
     /// Judges the facts at this age of the wait. They must be newer than the last step.
     pub fn check(&mut self, facts: &Facts, age_ms: u64) -> CommandProgress {
         let cluster = &facts.cluster;
-        let fills = |it: &ServerStatus| {
+        let resyncs = |it: &ServerStatus| {
             matches!(it.role, Role::Copying | Role::Rewinding) && !it.health.failing
         };
         if facts.primary().is_some()
-            && (cluster.successor.is_some() || facts.servers.iter().any(fills))
+            && (cluster.successor.is_some() || facts.servers.iter().any(resyncs))
         {
             self.busy_ms = age_ms;
         }
@@ -63,17 +71,17 @@ impl GoalWatch {
             {
                 GoalState::Failed("another command has replaced this operation".to_owned())
             }
-            Goal::Restored(era) => return arrival::of(facts, era),
-            Goal::Era { era, .. } => return arrival::with_step(facts, era),
-            Goal::Finished(_) => return arrival::of_finish(facts),
-            Goal::Rest => return arrival::of(facts, cluster.eras.current.number),
-            Goal::Serves(id) => chosen(facts, id),
+            Goal::Restored(era) => return arrival::progress(facts, era),
+            Goal::Era { era, .. } => return arrival::progress_with_step(facts, era),
+            Goal::Finished(_) => return arrival::finish_progress(facts),
+            Goal::Rest => return arrival::progress(facts, cluster.eras.current.number),
+            Goal::Serves(id) => serves_as_primary(facts, id),
             Goal::Replaced(id) if id == cluster.primary => {
                 let why = successor(facts, None).ok().and_then(|it| hindrance(facts, it.id));
                 let why = why.unwrap_or_else(|| "try again".to_owned());
                 GoalState::Pending(format!("{} has not handed over; {why}", facts.name(id)))
             }
-            Goal::Replaced(_) => serves(facts),
+            Goal::Replaced(_) => primary_serves(facts),
             Goal::Site(ref site) => at_site(facts, site),
             Goal::Rejoined(ref ids) => self.rejoined(facts, ids, age_ms),
             Goal::NoVoter(id) => no_voter(facts, id),
@@ -106,6 +114,7 @@ impl GoalWatch {
         }
     }
 
+    /// The goal is reached when each of these servers has caught up, or seems to be down.
     fn rejoined(&self, facts: &Facts, ids: &BTreeSet<ServerId>, age_ms: u64) -> GoalState {
         let mut servers = facts.servers.iter().filter(|it| ids.contains(&it.id));
         let is_back = |it: &ServerStatus| it.works() && !it.is_behind(&facts.servers);
@@ -125,9 +134,10 @@ impl GoalWatch {
     }
 }
 
-fn serves(facts: &Facts) -> GoalState {
+/// The goal is reached when the appointed primary takes commits.
+fn primary_serves(facts: &Facts) -> GoalState {
     let name = facts.name(facts.cluster.primary);
-    if arrival::settled(facts).is_some() {
+    if arrival::settled_primary(facts).is_some() {
         return GoalState::Reached(format!("{name} is the primary"));
     }
     let why = advice(facts)
@@ -135,12 +145,15 @@ fn serves(facts: &Facts) -> GoalState {
     GoalState::Pending(format!("{name} is chosen, but takes no commits yet; {why}"))
 }
 
-fn chosen(facts: &Facts, id: ServerId) -> GoalState {
-    let (cluster, it) = (&facts.cluster, facts.status(id));
-    let (name, primary) = (&it.name, facts.name(cluster.primary));
+/// The goal is reached when this server is the primary, and takes commits.
+fn serves_as_primary(facts: &Facts, id: ServerId) -> GoalState {
+    let cluster = &facts.cluster;
+    let it = facts.status(id);
+    let name = &it.name;
+    let primary = facts.name(cluster.primary);
     let why = hindrance(facts, id).unwrap_or_else(|| reason(&it, it.health.failures));
     match cluster.successor {
-        _ if cluster.primary == id => serves(facts),
+        _ if cluster.primary == id => primary_serves(facts),
         Some(successor) if successor == id => {
             GoalState::Pending(format!("{name} has not taken over yet; {why}"))
         }
@@ -150,20 +163,24 @@ fn chosen(facts: &Facts, id: ServerId) -> GoalState {
     }
 }
 
+/// The goal is reached when this server has joined the take-over `id`, and a primary serves.
 fn taken_over(facts: &Facts, id: u64) -> GoalState {
     let own = facts.status(facts.own);
     match facts.cluster.sites.generation.take_overs.iter().any(|it| it.id == id) {
-        true if !own.membership.replaced => serves(facts),
+        true if !own.membership.replaced => primary_serves(facts),
         _ => GoalState::Pending(advice(facts).map_or(own.note, |it| it.text)),
     }
 }
 
+/// The goal is reached when the primary, the voters and the Raft votes are at this site, and the
+/// connection pools have resumed.
 fn at_site(facts: &Facts, site: &str) -> GoalState {
-    let (cluster, name) = (&facts.cluster, facts.name(facts.cluster.primary));
+    let cluster = &facts.cluster;
+    let name = facts.name(facts.cluster.primary);
     if cluster.site_of(cluster.primary) != site {
         return GoalState::Failed(format!("a failover has ended the move; {name} is the primary"));
-    } else if facts.serving().is_none() {
-        return serves(facts);
+    } else if facts.serving_primary().is_none() {
+        return primary_serves(facts);
     }
     let voters = facts.names(cluster.rule.voters.iter().copied());
     let mut text = format!("{name} at site {site} is the primary\nvoters: {voters}");
@@ -173,15 +190,10 @@ fn at_site(facts: &Facts, site: &str) -> GoalState {
         text += &format!("\nswitchover_command has not succeeded on {failed}; see the logs");
     }
     let voting = BTreeSet::from_iter(facts.nodes.iter().filter(|it| it.votes).map(|it| it.id));
-    let has_votes = !voting.is_empty() && voting == votes::wanted(cluster, &facts.nodes);
-    if cluster
-        .rule
-        .voters
-        .iter()
-        .chain(&cluster.wanted_voters)
-        .any(|id| cluster.is_at_other_site(*id))
-        || !has_votes
-    {
+    let have_votes_moved = !voting.is_empty() && voting == votes::wanted(cluster, &facts.nodes);
+    let mut all_voters = cluster.rule.voters.iter().chain(&cluster.wanted_voters);
+    let has_remote_voter = all_voters.any(|id| cluster.is_at_other_site(*id));
+    if has_remote_voter || !have_votes_moved {
         return GoalState::Incomplete(format!(
             "{text}\nthe other site still has votes; they move when all servers at site {site} run"
         ));
@@ -193,6 +205,7 @@ fn at_site(facts: &Facts, site: &str) -> GoalState {
     }
 }
 
+/// The goal is reached when this server no longer counts for commits.
 fn no_voter(facts: &Facts, id: ServerId) -> GoalState {
     let name = facts.name(id);
     if facts.cluster.primary == id {
@@ -207,16 +220,17 @@ fn no_voter(facts: &Facts, id: ServerId) -> GoalState {
     ))
 }
 
+/// The goal is reached when this server replays with a delay of `ms`.
 fn delayed(facts: &Facts, id: ServerId, ms: u64) -> GoalState {
-    let now @ ServerStatus { name, .. } = &facts.status(id);
-    if ms == 0 && now.delay.is_none() {
+    let server @ ServerStatus { name, .. } = &facts.status(id);
+    if ms == 0 && server.delay.is_none() {
         return GoalState::Reached(format!("{name} is a copy without a delay"));
-    } else if now.open && now.delay.is_some_and(|it| it.ms == ms && it.replayed_us > 0) {
+    } else if server.open && server.delay.is_some_and(|it| it.ms == ms && it.replayed_us > 0) {
         return GoalState::Reached(format!("{name} is a copy with a delay of {}", delay::text(ms)));
     }
     let why = match facts.cluster.rule.voters.contains(&id) {
         true => "it stays a voter until enough other voters are near".to_owned(),
-        false => reason(now, now.health.failures),
+        false => reason(server, server.health.failures),
     };
     GoalState::Pending(format!("the delay is registered, but {name} is not ready: {why}"))
 }
