@@ -1,4 +1,6 @@
-//! `pgraft failover`: sends a request to the control socket of `pgraft run`, and prints the answer.
+//! The subcommands of `pgraft failover`. Each sends a request to the control socket of `pgraft
+//! run`, the program that supervises the local PostgreSQL server, and prints the answer. Commands
+//! that need several requests have their own modules, which share the functions here.
 
 mod abandon;
 mod delay;
@@ -29,13 +31,16 @@ use super::{Connection, Error};
 const PROMOTION_TIME: Duration = Duration::from_secs(15 * 60);
 /// Least time to wait for another change. `pgraft run` explains a missing majority before it ends.
 const CHANGE_TIME: Duration = Duration::from_secs(30);
-/// The same for a restart or a trial of settings, which `pgraft run` ends before.
+/// Least time to wait for a restart or a trial of settings. `pgraft run` gives up earlier.
 pub(super) const JOB_TIME: Duration = Duration::from_mins(25);
-/// The rehearsal of a large schema takes long.
+/// Least time to wait for the checks and steps of a command. The checks of an upgrade load the
+/// whole schema into the new version.
 const CHECK_TIME: Duration = Duration::from_mins(65);
-/// The usual limit of `status --wait`, the limit of each question, and the pause between two.
+/// The default limit of `status --wait`, and the limit of the wait after a take-over.
 const WAIT_TIME: Duration = Duration::from_secs(180);
+/// The limit of one request for the status.
 const QUESTION_TIME: Duration = Duration::from_secs(3);
+/// The pause between two such requests.
 const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
@@ -175,7 +180,7 @@ pub(super) enum Until {
 
 pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {
     let (request, time) = match command {
-        Command::Status { wait: Some(until) } => return wait(connection, until),
+        Command::Status { wait: Some(until) } => return wait_for_status(connection, until),
         Command::Status { wait: None } => (Request::Servers, QUESTION_TIME),
         Command::Switch { site: Some(site), .. } => (Request::Move(site), PROMOTION_TIME),
         Command::TakeOver { lose_commits } => return take_over::run(connection, lose_commits),
@@ -213,12 +218,13 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
 pub(super) const OLDER_RUN: &str =
     "the running `pgraft run` is older than this command; restart its service";
 
-/// A refusal is an error.
+/// Sends a request, and waits for `time` or `--timeout`, whichever is longer. A refusal is an
+/// error.
 fn send(connection: &Connection, request: &Request, time: Duration) -> Result<Response, Error> {
     let time = time.max(Duration::from_millis(connection.timeout.into()));
     let answer = match request {
         Request::Switch { .. } | Request::Move(_) | Request::Remove(_) => {
-            switchover::attend(connection, request, time)
+            switchover::ask_with_progress(connection, request, time)
         }
         _ => ask(&connection.socket, request, time),
     };
@@ -235,16 +241,18 @@ fn unexpected(response: &Response) -> Error {
     Error::Other(format!("`pgraft run` answered {response:?}"))
 }
 
+/// Sends a request that is answered with JSON data, and parses that.
 pub(super) fn data<T: serde::de::DeserializeOwned>(
     connection: &Connection,
     request: &Request,
 ) -> Result<T, Error> {
-    parsed(&send(connection, request, CHANGE_TIME)?)
+    parse_data(&send(connection, request, CHANGE_TIME)?)
 }
 
-/// Returns when the steps of a request are done.
+/// Lets `pgraft run` take the steps of a request, without waiting for their result. `consent` is
+/// null, or comes from an earlier answer whose losses the operator has accepted.
 fn begin(connection: &Connection, request: Request, consent: Value) -> Result<Begun, Error> {
-    parsed(&send(connection, &Request::Begin(request.into(), consent), CHECK_TIME)?)
+    parse_data(&send(connection, &Request::Begin(request.into(), consent), CHECK_TIME)?)
 }
 
 /// Fails unless the person at the terminal agrees.
@@ -257,13 +265,14 @@ fn confirm() -> Result<(), Error> {
     }
 }
 
-fn parsed<T: serde::de::DeserializeOwned>(response: &Response) -> Result<T, Error> {
+fn parse_data<T: serde::de::DeserializeOwned>(response: &Response) -> Result<T, Error> {
     match response {
         all @ Response::Data(data) => T::deserialize(data).map_err(|_| unexpected(all)),
         other => Err(unexpected(other)),
     }
 }
 
+/// Sends a request, and prints the answer.
 pub(super) fn carry_out(
     connection: &Connection,
     request: &Request,
@@ -279,7 +288,8 @@ pub(super) fn carry_out(
     Ok(())
 }
 
-fn wait(connection: &Connection, until: Until) -> Result<(), Error> {
+/// Runs `status --wait`: polls the status until the condition holds, and prints it.
+fn wait_for_status(connection: &Connection, until: Until) -> Result<(), Error> {
     let limit = if connection.has_timeout {
         Duration::from_millis(connection.timeout.into())
     } else {
@@ -346,6 +356,7 @@ fn ask(socket: &Path, request: &Request, time: Duration) -> Result<Response, Str
     })
 }
 
+/// Formats rows as aligned columns below their titles.
 pub(super) fn table<const N: usize>(
     titles: [&str; N],
     rows: impl Iterator<Item = [String; N]>,

@@ -1,5 +1,7 @@
-//! The health checks for load balancers. They have the paths and parameters of Patroni's, so that
-//! the configuration of a load balancer can stay.
+//! The HTTP health checks for load balancers: which path asks for which condition, and whether a
+//! server's status meets it. The paths and parameters are Patroni's, so that the configuration of a
+//! load balancer can stay. A server is *open* while it serves clients. An *abandoned* one has left
+//! its cluster, and runs as an ordinary primary.
 
 use pgraft_core::settings::units;
 use pgraft_run_types::status::{Role, ServerStatus};
@@ -23,9 +25,17 @@ pub(super) enum Check {
 /// The standbys that a check accepts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Standbys {
+    /// The largest allowed lag of the replay, in bytes.
     lag_max: Option<u64>,
-    /// Only voters, or only copies.
-    voter: Option<bool>,
+    kind: StandbyKind,
+}
+
+/// Selects standbys by whether they are voters, which count for commits.
+#[derive(Clone, Copy, Debug)]
+enum StandbyKind {
+    Any,
+    Synchronous,
+    Asynchronous,
 }
 
 impl Standbys {
@@ -33,32 +43,41 @@ impl Standbys {
     /// has not caught up since it was created, restored or rewound, so its data can have any age.
     fn include(self, server: &ServerStatus) -> bool {
         let is_near = |max| server.wal.lag_bytes.is_some_and(|lag| lag <= max);
+        let has_current_data =
+            server.works() && server.wal.fresh != Some(false) && server.delay.is_none();
+        let is_of_kind = match self.kind {
+            StandbyKind::Any => true,
+            StandbyKind::Synchronous => server.membership.voter,
+            StandbyKind::Asynchronous => !server.membership.voter,
+        };
         matches!(server.role, Role::Standby | Role::Waiting)
-            && (server.works() && server.wal.fresh != Some(false) && server.delay.is_none())
+            && has_current_data
             && self.lag_max.is_none_or(is_near)
-            && self.voter.is_none_or(|voter| voter == server.membership.voter)
+            && is_of_kind
     }
 }
 
 impl Check {
-    /// `None` if the path is no check.
+    /// The check that a URL asks for. Returns `None` if the path is no health check.
     ///
     /// # Errors
     /// If a parameter is invalid, or selects servers by something that pgraft does not know.
     pub(super) fn parse(path: &str, query: &str) -> Result<Option<Check>, String> {
-        let standbys = |voter| lag_max(query).map(|lag_max| Standbys { lag_max, voter });
+        let standbys = |kind| lag_max(query).map(|lag_max| Standbys { lag_max, kind });
         Ok(Some(match path.trim_end_matches('/') {
             "" | "/primary" | "/master" | "/leader" | "/read-write" => Check::Primary,
-            "/replica" | "/replicas" => Check::Replica(standbys(None)?),
-            "/quorum" | "/sync" | "/synchronous" => Check::Replica(standbys(Some(true))?),
-            "/async" | "/asynchronous" => Check::Replica(standbys(Some(false))?),
-            "/read-only" => Check::Readable(standbys(None)?),
+            "/replica" | "/replicas" => Check::Replica(standbys(StandbyKind::Any)?),
+            "/quorum" | "/sync" | "/synchronous" => {
+                Check::Replica(standbys(StandbyKind::Synchronous)?)
+            }
+            "/async" | "/asynchronous" => Check::Replica(standbys(StandbyKind::Asynchronous)?),
+            "/read-only" => Check::Readable(standbys(StandbyKind::Any)?),
             "/read-only-quorum" | "/read-only-sync" | "/read-only-synchronous" => {
-                Check::Readable(standbys(Some(true))?)
+                Check::Readable(standbys(StandbyKind::Synchronous)?)
             }
             "/readiness" => {
                 let lag_max = lag_max(query)?.or(Some(READY_LAG_BYTES));
-                Check::Readable(Standbys { lag_max, voter: None })
+                Check::Readable(Standbys { lag_max, kind: StandbyKind::Any })
             }
             "/standby-leader" | "/standby_leader" => Check::StandbyLeader,
             "/health" => Check::Running,

@@ -1,8 +1,8 @@
 //! Serves `--http-address` of `pgraft run`: the health checks in `health`, Patroni's other paths in
 //! `patroni`, and the metrics.
 //!
-//! It has a thread of its own. Each answer comes from the control socket, so no health check needs
-//! the node.
+//! It has a thread of its own. Each answer comes from the control socket of `pgraft run`, so no
+//! health check needs the server's Raft node.
 #![warn(missing_docs)]
 
 mod health;
@@ -31,7 +31,7 @@ use health::Check;
 
 const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 const SILENT: &str = "pgraft run is starting, or does not answer";
-/// Connections at the same time. Clients must not use up the file descriptors that the gate needs.
+/// The limit for open connections, so that clients leave file descriptors for the replication.
 const CONNECTIONS_MAX: usize = 256;
 /// A connection carries one request, and is closed after this time.
 const CONNECTION_TIME: Duration = Duration::from_secs(5);
@@ -56,23 +56,24 @@ pub fn serve(listener: std::net::TcpListener, data_dir: PathBuf) -> io::Result<(
 }
 
 async fn accept(listener: TcpListener, data_dir: Arc<Path>) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;
             continue;
         };
         let data_dir = Arc::clone(&data_dir);
         tokio::spawn(async move {
-            let _answered_or_gone = timeout(CONNECTION_TIME, converse(stream, &data_dir)).await;
-            drop(place);
+            let _answered_or_gone =
+                timeout(CONNECTION_TIME, serve_connection(stream, &data_dir)).await;
+            drop(permit);
         });
     }
 }
 
 /// For `option httpchk OPTIONS/master`, without a space, HAProxy sends `OPTIONS OPTIONS/master`.
 /// Patroni accepts this, so many configurations have it.
-fn corrected(request_line: Vec<u8>) -> Vec<u8> {
+fn correct_request_line(request_line: Vec<u8>) -> Vec<u8> {
     let starts = ["OPTIONS OPTIONS/", "OPTIONS GET/", "OPTIONS HEAD/"];
     match starts.iter().find_map(|start| request_line.strip_prefix(start.as_bytes())) {
         Some(rest) => [b"OPTIONS /".as_slice(), rest].concat(),
@@ -80,11 +81,13 @@ fn corrected(request_line: Vec<u8>) -> Vec<u8> {
     }
 }
 
-async fn converse(stream: TcpStream, data_dir: &Path) -> io::Result<()> {
+/// Serves one request. It reads the first line itself, to correct it before hyper parses it.
+async fn serve_connection(stream: TcpStream, data_dir: &Path) -> io::Result<()> {
     let (reader, writer) = stream.into_split();
-    let (mut reader, mut line) = (BufReader::new(reader), Vec::new());
+    let mut reader = BufReader::new(reader);
+    let mut line = Vec::new();
     (&mut reader).take(REQUEST_BYTES_MAX as u64).read_until(b'\n', &mut line).await?;
-    let stream = tokio::io::join(io::Cursor::new(corrected(line)).chain(reader), writer);
+    let stream = tokio::io::join(io::Cursor::new(correct_request_line(line)).chain(reader), writer);
     let service = service_fn(|request: Request<_>| async move {
         let (head, _) = request.into_parts();
         Ok::<_, Infallible>(answer(&head.method, &head.uri, data_dir).await)
@@ -108,7 +111,7 @@ async fn get(uri: &Uri, data_dir: &Path) -> Response<String> {
     let path = uri.path().trim_end_matches('/');
     let check = match Check::parse(path, uri.query().unwrap_or_default()) {
         Ok(None) if ["/cluster", "/config", "/history"].contains(&path) => {
-            let body = about_cluster(path, data_dir).await;
+            let body = cluster_json(path, data_dir).await;
             return body
                 .map_or_else(|| error(UNAVAILABLE, SILENT), |it| as_json(StatusCode::OK, &it));
         }
@@ -136,16 +139,19 @@ async fn get(uri: &Uri, data_dir: &Path) -> Response<String> {
     }
 }
 
-async fn about_cluster(path: &str, data_dir: &Path) -> Option<Value> {
+/// The body for `/cluster`, `/config` or `/history`. Returns `None` without a usable answer.
+async fn cluster_json(path: &str, data_dir: &Path) -> Option<Value> {
     // These ask the node or the other servers, and must leave threads for the health checks.
-    static TURNS: Semaphore = Semaphore::const_new(THREADS_MAX / 2);
+    static PERMITS: Semaphore = Semaphore::const_new(THREADS_MAX / 2);
     let request = match path {
         "/cluster" => control::Request::Servers,
         "/config" => control::Request::Config(config::ConfigRequest::Show),
         _ => control::Request::History,
     };
-    let (turn, data_dir) = (TURNS.acquire().await, data_dir.to_owned());
-    let ask = move || (control::ask(&data_dir, &request, CONNECTION_TIME / 2), turn).0;
+    let permit = PERMITS.acquire().await;
+    let data_dir = data_dir.to_owned();
+    // The closure owns the permit, because its thread stays busy even if the client leaves.
+    let ask = move || (control::ask(&data_dir, &request, CONNECTION_TIME / 2), permit).0;
     Some(match tokio::task::spawn_blocking(ask).await.ok()?.ok()? {
         control::Response::Servers(overview) => patroni::cluster(&overview),
         control::Response::Data(it) if path == "/config" => patroni::config(&from_value(it).ok()?),
@@ -198,8 +204,11 @@ mod tests {
 
     /// Answers as an open standby.
     fn answer_as_standby(socket: &UnixListener) {
-        let (role, lag_bytes) = (Role::Standby, Some(2048));
-        let (name, open, fit) = ("b".to_owned(), true, true);
+        let role = Role::Standby;
+        let lag_bytes = Some(2048);
+        let name = "b".to_owned();
+        let open = true;
+        let fit = true;
         let own = ServerStatus {
             name,
             role,
@@ -230,7 +239,8 @@ mod tests {
     #[test]
     fn each_method_gets_the_status_and_only_get_a_body() {
         let folder = tempfile::tempdir().unwrap();
-        let (address, socket) = (start(folder.path()), control_socket(folder.path()));
+        let address = start(folder.path());
+        let socket = control_socket(folder.path());
         std::thread::spawn(move || answer_as_standby(&socket));
         let _silent_client = std::net::TcpStream::connect(address).unwrap();
         for (path, status, text) in [

@@ -1,4 +1,8 @@
-//! The answers of Patroni's paths for reading. Everybody can read them, so they have no secret.
+//! Renders pgraft's status as the JSON of Patroni's read-only REST API, so that tools for Patroni
+//! keep working. These paths need no login, so the answers contain no secret.
+//!
+//! A server is *open* while it serves clients, and a *voter* counts for commits. An *abandoned*
+//! server has left its cluster, and runs as an ordinary primary.
 
 use pgraft_failover::Appointment;
 use pgraft_run_types::config::{AcceptedSettings, RULES};
@@ -28,32 +32,34 @@ fn is_streaming(server: &ServerStatus) -> bool {
 }
 
 /// Patroni leaves out what is false or unknown, and programs test for the presence.
-fn compact(mut object: Value) -> Value {
+fn without_empty_fields(mut object: Value) -> Value {
     if let Some(fields) = object.as_object_mut() {
         fields.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)));
     }
     object
 }
 
-/// For `/patroni`.
+/// The body of `/patroni`, which describes this server.
 pub(super) fn server(overview: &Overview, own: &ServerStatus) -> Value {
-    let (postgres, leads) = (&own.postgres, is_primary(own));
-    let xlog = match leads {
+    let postgres = &own.postgres;
+    let is_leader = is_primary(own);
+    let xlog = match is_leader {
         true => json!({ "location": own.wal.flush_lsn }),
-        false => {
-            json!({ "received_location": own.wal.flush_lsn, "replayed_location": own.wal.replay_lsn })
-        }
+        false => json!({
+            "received_location": own.wal.flush_lsn,
+            "replayed_location": own.wal.replay_lsn,
+        }),
     };
     let known = Some(postgres).filter(|it| it.version > 0);
-    compact(json!({
+    without_empty_fields(json!({
         "state": state(own),
-        "role": if leads { "primary" } else { "replica" },
+        "role": if is_leader { "primary" } else { "replica" },
         "postmaster_start_time": known.map(|it| time_text(it.started_ms).replace('T', " ")),
         "server_version": known.map(|it| it.version),
         "xlog": xlog,
         "timeline": own.wal.timeline,
         "replication_state": is_streaming(own).then_some("streaming"),
-        "quorum_standby": own.membership.voter && !leads,
+        "quorum_standby": own.membership.voter && !is_leader,
         "cluster_unlocked": own.wal.lag_bytes.is_none(),
         "pause": overview.paused,
         "pending_restart": !postgres.pending_restart.is_empty(),
@@ -62,48 +68,55 @@ pub(super) fn server(overview: &Overview, own: &ServerStatus) -> Value {
     }))
 }
 
-/// The body of a health check. Where both have a field, ours counts.
+/// The body of a health check: Patroni's fields and pgraft's status. If both have a field, pgraft's
+/// value is used.
 pub(super) fn health(overview: &Overview, own: &ServerStatus) -> Value {
     let both = [server(overview, own), json!(own)];
     Value::Object(both.iter().filter_map(Value::as_object).flat_map(Map::clone).collect())
 }
 
-/// For `/cluster`.
+/// The body of `/cluster`, which lists all servers.
 pub(super) fn cluster(overview: &Overview) -> Value {
-    let member = |it: &ServerStatus| {
-        let host = if it.process.host.contains(':') {
-            format!("[{}]", it.process.host)
+    let member = |server: &ServerStatus| {
+        let host = if server.process.host.contains(':') {
+            format!("[{}]", server.process.host)
         } else {
-            it.process.host.clone()
+            server.process.host.clone()
         };
-        let leads = is_primary(it) && (it.open || overview.primary.as_ref() == Some(&it.name));
+        let is_leader =
+            is_primary(server) && (server.open || overview.primary.as_ref() == Some(&server.name));
         // The primary knows the lag of a dead server, but check_patroni then needs its timeline.
-        let lag =
-            it.wal.timeline.and(it.wal.lag_bytes).map_or(json!("unknown"), |bytes| json!(bytes));
-        let mut fields = compact(json!({
-            "name": it.name,
-            "role": if leads { "leader" } else if it.membership.voter { "quorum_standby" } else { "replica" },
-            "state": if is_streaming(it) { "streaming" } else { state(it) },
-            "api_url": it.process.http_port.map(|port| format!("http://{host}:{port}/patroni")),
-            "host": it.process.host,
-            "port": Some(it.postgres.port).filter(|port| *port > 0),
-            "lag": (!leads).then_some(lag),
-            "lsn": it.wal.flush_lsn.map(|lsn| lsn.to_string()),
-            "pending_restart": !it.postgres.pending_restart.is_empty(),
+        let lag = server
+            .wal
+            .timeline
+            .and(server.wal.lag_bytes)
+            .map_or(json!("unknown"), |bytes| json!(bytes));
+        let standby_role = if server.membership.voter { "quorum_standby" } else { "replica" };
+        let mut fields = without_empty_fields(json!({
+            "name": server.name,
+            "role": if is_leader { "leader" } else { standby_role },
+            "state": if is_streaming(server) { "streaming" } else { state(server) },
+            "api_url": server.process.http_port.map(|port| format!("http://{host}:{port}/patroni")),
+            "host": server.process.host,
+            "port": Some(server.postgres.port).filter(|port| *port > 0),
+            "lag": (!is_leader).then_some(lag),
+            "lsn": server.wal.flush_lsn.map(|lsn| lsn.to_string()),
+            "pending_restart": !server.postgres.pending_restart.is_empty(),
         }));
         // check_patroni reads it also for a server that is down.
-        fields["timeline"] = json!(it.wal.timeline);
+        fields["timeline"] = json!(server.wal.timeline);
         fields
     };
-    let named = overview.servers.iter().find(|it| it.running);
-    compact(json!({
+    let named = overview.servers.iter().find(|server| server.running);
+    without_empty_fields(json!({
         "members": Vec::from_iter(overview.servers.iter().map(member)),
-        "scope": named.map(|it| it.postgres.scope()),
+        "scope": named.map(|server| server.postgres.scope()),
         "pause": overview.paused,
     }))
 }
 
-/// For `/config`. The version makes the text change with a hidden value, too.
+/// The body of `/config`. Commands and the settings of extensions can contain passwords, and are
+/// hidden. The version is included, so that the text also changes when a hidden value does.
 pub(super) fn config(AcceptedSettings { version, settings }: &AcceptedSettings) -> Value {
     let values = settings.iter().filter(|(name, _)| !RULES.contains(&name.as_str()));
     let values = values.map(|(name, value)| {

@@ -1,20 +1,21 @@
-//! Serves the control socket, and the requests of the other servers.
+//! Serves the control socket, the Unix socket on which `pgraft run` answers the command line, SQL
+//! functions and monitoring. Each connection carries one request, which this file passes to a
+//! module. [`Parts`] holds the components of the running program.
 //!
 //! * `status`: what the servers do, and why there is no primary
 //! * `plans`: carries out the commands that `pgraft_supervisor::operator` plans
-//! * `delay`,  `leaving`: the steps that one server takes, and `release`
+//! * `delay`: the commands for a delayed standby
+//! * `leaving`: `release` and `abandon`, with which a server leaves its cluster
 //! * `operator`: the commands that lose nothing
-//! * `peers`: the port of the gate
+//! * `peers`: the requests of the other servers, which arrive over TCP
 //! * `settings`: the commands for the settings of the cluster, and for restarts
 
 mod delay;
-
 mod leaving;
 mod operator;
 pub(crate) mod peers;
 mod plans;
 mod settings;
-
 mod status;
 
 use std::time::Duration;
@@ -29,24 +30,28 @@ use crate::error::{Result, retryable};
 use crate::link::protocol::Link;
 use crate::parts::Parts;
 
+/// The pause after a connection could not be accepted.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Answers each connection in a task of its own, until the program ends.
 pub(crate) async fn serve(parts: &'static Parts, listener: UnixListener) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
         let mut link = Link::over(stream);
         spawn_local(async move {
-            let response = attend(parts, &mut link).await;
+            let response = handle_request(parts, &mut link).await;
             let response = response.unwrap_or_else(|why| Response::Refused(why.to_string()));
             let _client_has_left = link.send(&response).await;
         });
     }
 }
 
-/// The checks for an upgrade take long, and nothing shows or cancels them. So no upgrade may begin
-/// after its command has ended.
-async fn attend(parts: &'static Parts, link: &mut Link) -> Result<Response> {
+/// Reads a request, and computes its response. A request for a major upgrade is dropped if the
+/// client disconnects: its checks take long, and nothing else shows or cancels them.
+async fn handle_request(parts: &'static Parts, link: &mut Link) -> Result<Response> {
     let request = link.receive().await?;
     let inner = if let Request::Begin(inner, _) = &request { &**inner } else { &request };
     let needs_client = matches!(inner, Request::Era(Upgrade { .. }));
@@ -63,19 +68,16 @@ async fn respond(parts: &'static Parts, request: Request) -> Result<Response> {
         Request::Servers => Ok(Response::Servers(status::all(parts, status::ANSWER_LIMIT).await)),
         Request::Own => Ok(Response::Servers(status::overview(hub, vec![status::own(parts)]))),
         Request::Switch { to, wait } => operator::switch(parts, to.as_deref(), wait).await,
-
         Request::Pause => operator::pause(hub, true).await,
         Request::Resume => operator::pause(hub, false).await,
         Request::Role { name, is_voter } => operator::role(hub, &name, is_voter).await,
-
         Request::Prefer(name) => operator::prefer(hub, name).await,
-
         Request::Pending => settings::pending(parts).await,
         Request::Restart(name) => settings::restart(parts, &name).await,
         Request::Config(request) => settings::respond(parts, request).await,
         Request::Begin(request, consent) => Box::pin(plans::begin(parts, &request, consent)).await,
-        Request::Watch(goal) => Ok(plans::look(parts, plans::parse(goal)?).await),
-        Request::Era(Progress) => Ok(plans::look(parts, Goal::Rest).await),
+        Request::Watch(goal) => Ok(plans::progress(parts, plans::parse(goal)?).await),
+        Request::Era(Progress) => Ok(plans::progress(parts, Goal::Rest).await),
         Request::History => {
             let history = hub.node.query(pgraft_failover::Query::History).await?;
             Ok(Response::Data(history.unwrap_or_else(|| serde_json::json!([]))))

@@ -1,5 +1,9 @@
-//! The decisions of `pgraft failover restart`: when to wait, when to restart the next server, and
-//! when to stop. [`RestartRound`] has the order. The caller does all I/O, and reads the clock.
+//! The decisions of `pgraft failover restart`, which restarts PostgreSQL on one server at a time:
+//! when to wait, when to restart the next server, and when to stop. [`RestartRound`] chooses the
+//! order. The caller does all I/O, and reads the clock.
+//!
+//! All servers must work before each restart. Only an asynchronous standby (the role `copy`) is
+//! skipped after a short time, because commits do not depend on it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,16 +14,17 @@ use pgraft_supervisor::restart::{RestartAction, RestartRound};
 
 use crate::link::status::seen;
 
-/// How long to wait for a server that does not answer, and for a copy.
+/// How long to wait for a server that does not answer, and for an asynchronous standby.
 const SILENCE_TIME: Duration = Duration::from_secs(5);
-/// How long to wait for a server that answers: before the first restart, and after each one.
+/// How long to wait before the first restart for a server that answers, but does not work.
 const FIRST_TIME: Duration = Duration::from_secs(30);
+/// How long to wait for such a server after each restart.
 const RETURN_TIME: Duration = Duration::from_mins(15);
 
 /// What the caller does before it asks again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RollingAction {
-    /// Nothing.
+    /// It asks again at once.
     Ask,
     /// It pauses, and shows the text, if any.
     Wait(Option<String>),
@@ -35,16 +40,23 @@ pub struct RollingRestart {
     only_pending: bool,
     /// `None` until all servers have worked.
     round: Option<RestartRound>,
-    /// The ids and the names.
-    restarted: Vec<(u64, String)>,
+    restarted: Vec<RestartedServer>,
     wait: Wait,
 }
 
-/// The time from one restart until all servers work.
+#[derive(Debug)]
+struct RestartedServer {
+    id: u64,
+    name: String,
+}
+
+/// The state of the wait from one restart until all servers work.
 #[derive(Debug, Default)]
 struct Wait {
+    /// Whether all servers worked in the last answer, so that the next question is for their
+    /// pending restarts.
     asks_pending: bool,
-    /// The last answer of each server. A busy one can miss a question.
+    /// When each server has last answered, by its id. A busy one can miss a question.
     heard: BTreeMap<u64, Duration>,
     /// The server that was last reported as late.
     told: Option<u64>,
@@ -63,10 +75,11 @@ impl RollingRestart {
 
     /// The names of the servers, in the order of their restarts.
     pub fn restarted(&self) -> Vec<&str> {
-        self.restarted.iter().map(|(_, name)| name.as_str()).collect()
+        self.restarted.iter().map(|server| server.name.as_str()).collect()
     }
 
-    /// `now` is the time since the beginning, or since the last restart.
+    /// Decides the next action from the answer to [`question`](Self::question). `now` is the time
+    /// since the beginning, or since the last restart.
     ///
     /// # Errors
     /// The reason why no further server may restart.
@@ -76,7 +89,7 @@ impl RollingRestart {
             return Ok(action);
         }
         let find = |id| overview.servers.iter().find(|it| it.id == id);
-        let last = self.restarted.last().and_then(|(id, _)| find(*id));
+        let last = self.restarted.last().and_then(|server| find(server.id));
         if let Some(ServerStatus { name, settings: SettingsStatus { failed: true, .. }, .. }) = last
         {
             return Err(format!("{name} has older settings; see `pgraft config show --diff`"));
@@ -85,8 +98,11 @@ impl RollingRestart {
         let round =
             self.round.get_or_insert_with(|| RestartRound::new(due.map(|it| it.id).collect()));
         let next = round.next(&seen(overview)).and_then(|(id, step)| Some((find(id)?, step)));
-        let Some((server, step)) = next else { return Ok(RollingAction::Finish(result(overview))) };
-        let (name, pending) = (&server.name, server.postgres.pending_restart.join(", "));
+        let Some((server, step)) = next else {
+            return Ok(RollingAction::Finish(final_message(overview)));
+        };
+        let name = &server.name;
+        let pending = server.postgres.pending_restart.join(", ");
         let (request, how) = match step {
             RestartAction::Restart => (Request::Restart(name.clone()), ""),
             RestartAction::Switch => {
@@ -96,7 +112,7 @@ impl RollingRestart {
                 return Err(format!("a restart of {name} has not changed {pending}; see its log"));
             }
         };
-        self.restarted.push((server.id, name.clone()));
+        self.restarted.push(RestartedServer { id: server.id, name: name.clone() });
         self.wait = Wait::default();
         let why = if pending.is_empty() { pending } else { format!(", for {pending}") };
         let text = format!("restarting the {} {name}{how}{why}", server.role.name());
@@ -114,21 +130,22 @@ impl Wait {
     ) -> Result<Option<RollingAction>, String> {
         let answering = overview.servers.iter().filter(|it| it.role != Role::Unknown);
         self.heard.extend(answering.map(|it| (it.id, now)));
-        let (has_asked, is_late) = (self.asks_pending, now > SILENCE_TIME);
-        let absent = overview.servers.iter().zip(seen(overview)).filter(|(it, seen)| {
+        let has_asked = self.asks_pending;
+        let is_late = now > SILENCE_TIME;
+        let unready = overview.servers.iter().zip(seen(overview)).filter(|(it, seen)| {
             // Readers should find one standby. But one that cannot keep up must not stop the round.
-            let is_closed = it.wal.fresh == Some(false) && !is_late;
+            let is_stale = it.wal.fresh == Some(false) && !is_late;
             let is_given_up = it.membership.copy && (it.role == Role::Unknown || is_late);
-            (!seen.works || is_closed || (has_asked && it.postgres.version == 0)) && !is_given_up
+            let is_pending_unknown = has_asked && it.postgres.version == 0;
+            (!seen.works || is_stale || is_pending_unknown) && !is_given_up
         });
         // A server can be unable to catch up because another one does not work.
-        let absent = absent.min_by_key(|(it, _)| it.wal.catches_up);
-        self.asks_pending = absent.is_none();
-        let Some((ServerStatus { id, name, role, note, wal: WalStatus { catches_up, .. }, .. }, _)) =
-            absent
-        else {
+        let unready = unready.min_by_key(|(it, _)| it.wal.catches_up);
+        self.asks_pending = unready.is_none();
+        let Some((server, _)) = unready else {
             return Ok((!has_asked).then_some(RollingAction::Ask));
         };
+        let ServerStatus { id, name, role, note, wal: WalStatus { catches_up, .. }, .. } = server;
         let is_only_behind = *catches_up && note.is_empty();
         let state = match note.as_str() {
             _ if is_only_behind => "it catches up",
@@ -141,18 +158,18 @@ impl Wait {
         if now > limit || now > self.heard.get(id).copied().unwrap_or_default() + SILENCE_TIME {
             return Err(format!("{name} does not work ({state}); repair or remove it first"));
         }
-        let is_news = is_late && self.told.replace(*id) != Some(*id);
-        Ok(Some(RollingAction::Wait(is_news.then(|| format!("waiting for {name} ({state})")))))
+        let must_report = is_late && self.told.replace(*id) != Some(*id);
+        Ok(Some(RollingAction::Wait(must_report.then(|| format!("waiting for {name} ({state})")))))
     }
 }
 
-fn result(overview: &Overview) -> String {
-    let absent = overview
+fn final_message(overview: &Overview) -> String {
+    let unready = overview
         .servers
         .iter()
         .zip(seen(overview))
         .filter(|(it, seen)| it.membership.copy && !seen.works);
-    match Vec::from_iter(absent.map(|(it, _)| it.name.as_str())).join(", ").as_str() {
+    match Vec::from_iter(unready.map(|(it, _)| it.name.as_str())).join(", ").as_str() {
         "" => "all servers work, and no restart is pending".to_owned(),
         names => format!(
             "these copies do not work, and may still need a restart: {names}\nall other servers \

@@ -1,4 +1,5 @@
-//! `pgraft failover abandon`. A person at a terminal first sees its losses.
+//! `pgraft failover abandon`, which makes this server an ordinary one outside of its cluster. A
+//! person at a terminal first sees what can be lost, and must agree.
 
 use std::io::IsTerminal;
 
@@ -19,7 +20,8 @@ pub(super) fn run(connection: &Connection) -> Result<(), Error> {
             println!("{}", begin(connection, Request::Abandon, shown.consent)?.message);
             Ok(())
         }
-        // An emergency is no time for a restart of the service.
+        // An older `pgraft run` cannot list the losses. A general warning replaces them, so that
+        // nobody must restart the service in an emergency.
         Err(Error::Other(why)) if why == OLDER_RUN => {
             eprintln!("this server will leave its cluster, and may lack acknowledged commits");
             confirm().and_then(|()| carry_out(connection, &Request::Abandon, PROMOTION_TIME))

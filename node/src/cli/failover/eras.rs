@@ -1,4 +1,6 @@
-//! `pgraft failover restore` and `upgrade`. The cluster does the work, and the command follows it.
+//! `pgraft failover restore` and `upgrade`: their flags, and the requests that these become. Both
+//! commands replace the cluster's database, which begins a new *era*. The servers do the work, also
+//! if the command is interrupted; the command only begins it, and prints its progress.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -9,7 +11,7 @@ use pgraft_run_types::control::{self, Begun};
 use pgraft_run_types::eras::{CommandProgress, EraRequest, is_label};
 use serde_json::{Value, json};
 
-use super::steps::{Shown, bar};
+use super::steps::{ProgressPrinter, progress_bar};
 use super::{Connection, Error, begin, confirm, data};
 
 const PAUSE: Duration = Duration::from_millis(500);
@@ -72,6 +74,13 @@ struct Shared {
     lose_commits: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EraCommand {
+    Restore,
+    Upgrade,
+}
+
+/// Makes a path absolute, because `pgraft run` has another working directory.
 fn absolute(path: &PathBuf) -> Result<String, Error> {
     let text = std::path::absolute(path).ok().and_then(|it| it.into_os_string().into_string().ok());
     text.ok_or_else(|| Error::Other(format!("{} is no path in UTF-8; rename it", path.display())))
@@ -93,20 +102,25 @@ pub(super) fn restore(connection: &Connection, arguments: Restore) -> Result<(),
             check,
             lose_commits: shared.lose_commits,
         }),
-        None => shared.run(connection, false),
+        None => shared.run(connection, EraCommand::Restore),
     }
 }
 
 pub(super) fn upgrade(connection: &Connection, arguments: &Upgrade) -> Result<(), Error> {
-    let Some(bindir) = &arguments.bindir else { return arguments.shared.run(connection, true) };
-    let (Shared { alone, check, .. }, bindir) = (&arguments.shared, absolute(bindir)?);
-    say(connection, "each server tries the new version; the cluster goes on serving");
+    let Some(bindir) = &arguments.bindir else {
+        return arguments.shared.run(connection, EraCommand::Upgrade);
+    };
+    let Shared { alone, check, .. } = &arguments.shared;
+    let bindir = absolute(bindir)?;
+    print_message(connection, "each server tries the new version; the cluster goes on serving");
     let rehearsal = !arguments.no_rehearsal;
     carry_out(connection, EraRequest::Upgrade { bindir, alone: *alone, check: *check, rehearsal })
 }
 
 impl Shared {
-    fn run(&self, connection: &Connection, of_upgrade: bool) -> Result<(), Error> {
+    /// Runs `--undo`, `--finish` or `--cancel` of this command.
+    fn run(&self, connection: &Connection, command: EraCommand) -> Result<(), Error> {
+        let of_upgrade = command == EraCommand::Upgrade;
         if self.undo {
             let lose_commits = self.lose_commits;
             return self.confirm(connection, |check| EraRequest::Undo {
@@ -124,13 +138,14 @@ impl Shared {
         carry_out(connection, EraRequest::Cancel { of_upgrade })
     }
 
-    /// First says what a request loses. A person at a terminal must then agree.
+    /// Sends a request twice: as a check that says what it loses, and then for real. In between, a
+    /// person at a terminal must agree. The argument of `request` is true for the check.
     fn confirm(
         &self,
         connection: &Connection,
         request: impl Fn(bool) -> EraRequest,
     ) -> Result<(), Error> {
-        let shown = tell(connection, request(true))?;
+        let shown = begin_and_print(connection, request(true))?;
         if self.check {
             return Ok(());
         } else if std::io::stdin().is_terminal() && !self.lose_commits {
@@ -141,22 +156,24 @@ impl Shared {
     }
 }
 
-fn say(connection: &Connection, message: &str) {
+fn print_message(connection: &Connection, message: &str) {
     connection.print(&json!({ "message": message.trim() }), message);
 }
 
-fn tell(connection: &Connection, request: EraRequest) -> Result<Begun, Error> {
+fn begin_and_print(connection: &Connection, request: EraRequest) -> Result<Begun, Error> {
     let begun = begin(connection, control::Request::Era(request), Value::Null)?;
-    say(connection, &begun.message);
+    print_message(connection, &begun.message);
     Ok(begun)
 }
 
 fn carry_out(connection: &Connection, request: EraRequest) -> Result<(), Error> {
-    follow(connection, &tell(connection, request)?.goal)
+    follow(connection, &begin_and_print(connection, request)?.goal)
 }
 
+/// Polls and prints the progress until the cluster has reached the goal, or has failed.
 fn follow(connection: &Connection, goal: &Value) -> Result<(), Error> {
-    let (mut shown, began) = (Shown::default(), tokio::time::Instant::now());
+    let mut printer = ProgressPrinter::default();
+    let began = tokio::time::Instant::now();
     let has_bar = !connection.json && std::io::stderr().is_terminal();
     let draw = |text: &str| {
         if has_bar {
@@ -166,17 +183,20 @@ fn follow(connection: &Connection, goal: &Value) -> Result<(), Error> {
     loop {
         let lost =
             |why| Error::Other(format!("{why}. The work goes on; see `pgraft failover status`"));
-        let now = data(connection, &control::Request::Watch(goal.clone()));
+        let progress = data(connection, &control::Request::Watch(goal.clone()));
         draw("");
-        let now: CommandProgress = now.map_err(lost)?;
-        if let Some(why) = now.failure {
+        let progress: CommandProgress = progress.map_err(lost)?;
+        if let Some(why) = progress.failure {
             return Err(Error::Other(why));
         }
-        shown.new_lines(&now, connection.json).iter().for_each(|line| say(connection, line));
-        if !now.is_running {
+        printer
+            .new_lines(&progress, connection.json)
+            .iter()
+            .for_each(|line| print_message(connection, line));
+        if !progress.is_running {
             break;
         }
-        draw(&bar(&now, began.elapsed().as_secs()));
+        draw(&progress_bar(&progress, began.elapsed().as_secs()));
         std::thread::sleep(PAUSE);
     }
     Ok(())

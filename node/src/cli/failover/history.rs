@@ -1,4 +1,5 @@
-//! `pgraft failover history`.
+//! `pgraft failover history`: prints a row for each change of the primary (an *appointment*). The
+//! *epoch* is a number that grows with each of them.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! `pgraft failover remove`.
+//! `pgraft failover remove`. If a server removes itself, its `pgraft run` can end before it
+//! answers. This command then recognizes the success by a file in the node's data directory.
 
 use pgraft_run_types::control::{Request, Response};
 use serde_json::json;

@@ -1,5 +1,6 @@
-//! `pgraft failover restart`. The servers finish each step by themselves, so this command can end
-//! at any time.
+//! `pgraft failover restart`, which restarts PostgreSQL on one server at a time. [`RollingRestart`]
+//! decides each step, and this file sends the requests and prints. The servers finish each step by
+//! themselves, so the command can be interrupted at any time.
 
 use pgraft_run::rolling::{RollingAction, RollingRestart};
 use pgraft_run_types::control::Response;
@@ -15,7 +16,8 @@ fn stopped(why: impl std::fmt::Display) -> Error {
 
 pub(super) fn run(connection: &Connection, only_pending: bool) -> Result<(), Error> {
     let tell = |text: &str| if connection.json { eprintln!("{text}") } else { println!("{text}") };
-    let (mut rolling, mut began) = (RollingRestart::new(only_pending), Instant::now());
+    let mut rolling = RollingRestart::new(only_pending);
+    let mut began = Instant::now();
     loop {
         let overview = match send(connection, &rolling.question(), JOB_TIME)? {
             Response::Servers(overview) => overview,

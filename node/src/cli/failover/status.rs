@@ -1,4 +1,9 @@
-//! The text of `pgraft failover status`.
+//! Formats the output of `pgraft failover status`: some lines about the cluster, and a table with a
+//! row for each server.
+//!
+//! The *epoch* grows with each choice of a primary. A server is *open* if it serves clients, a
+//! *voter* if it counts for commits, *fit* if it can be promoted, *blank* if it may have lost
+//! commits, and *fresh* if its reads see every acknowledged commit.
 
 use std::time::Duration;
 
@@ -51,29 +56,27 @@ pub(super) fn text(overview: &Overview) -> String {
     lines.extend(overview.switchover.iter().map(|text| format!("switchover       {text}")));
     lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
     lines.push(String::new());
-    let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];
-    lines.push(
-        match overview
-            .servers
-            .iter()
-            .all(|it| it.membership.site.is_empty() && it.membership.zone.is_empty())
-        {
-            true => table(titles, overview.servers.iter().map(row)),
-            false => {
-                let rows = overview.servers.iter().map(|it| {
-                    let names = [&it.membership.site, &it.membership.zone]
-                        .map(|it| if it.is_empty() { "-" } else { it });
-                    with_place(row(it), names.map(str::to_owned))
-                });
-                table(with_place(titles, ["site", "zone"]), rows)
-            }
-        },
-    );
+    lines.push(server_table(&overview.servers));
     lines.join("\n")
 }
 
+/// The table has columns for the site and the zone only if a server names one.
+fn server_table(servers: &[ServerStatus]) -> String {
+    let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];
+    if servers.iter().all(|it| it.membership.site.is_empty() && it.membership.zone.is_empty()) {
+        return table(titles, servers.iter().map(row));
+    }
+    let rows = servers.iter().map(|server| {
+        let names = [&server.membership.site, &server.membership.zone]
+            .map(|name| if name.is_empty() { "-" } else { name });
+        with_place(row(server), names.map(str::to_owned))
+    });
+    table(with_place(titles, ["site", "zone"]), rows)
+}
+
+/// Says which versions of pgraft run, if they differ.
 fn versions(overview: &Overview) -> Option<String> {
-    // Such a release also drops the versions from the answers of the other servers.
+    // A release that reports no version also drops it from the answers of the other servers.
     if overview.servers.iter().all(|it| it.process.pgraft_version.is_none()) {
         let own = pgraft_version::NUMBER;
         return Some(format!("differ: this command has {own}, and its server runs {UNREPORTED}"));
@@ -87,7 +90,7 @@ fn with_place<T>(row: [T; 9], [site, zone]: [T; 2]) -> [T; 11] {
 }
 
 fn row(server: &ServerStatus) -> [String; 9] {
-    let yes = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
+    let yes_or_no = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let is_unfit = !server.health.fit && !server.health.blank && server.note.is_empty();
     let delay = server
@@ -121,14 +124,15 @@ fn row(server: &ServerStatus) -> [String; 9] {
     ];
     let seconds =
         server.wal.lag_seconds.filter(|it| *it >= LAG_SECONDS_MIN).map(|it| format!("{it} s"));
-    let lag = Vec::from_iter(server.wal.lag_bytes.map(size).into_iter().chain(seconds));
-    let notes: Vec<&str> = notes.iter().filter(|(is_so, _)| *is_so).map(|note| note.1).collect();
+    let lag = Vec::from_iter(server.wal.lag_bytes.map(pretty_size).into_iter().chain(seconds));
+    let notes: Vec<&str> =
+        notes.iter().filter(|(is_so, _)| *is_so).map(|(_, note)| *note).collect();
     [
         server.id.to_string(),
         server.name.clone(),
         server.role.name().to_owned(),
-        yes(server.open),
-        yes(server.membership.voter),
+        yes_or_no(server.open),
+        yes_or_no(server.membership.voter),
         or_dash(server.wal.timeline.map(|timeline| timeline.to_string())),
         or_dash(server.wal.flush_lsn.map(|lsn| lsn.to_string())),
         or_dash((!lag.is_empty()).then(|| lag.join(", "))),
@@ -137,7 +141,7 @@ fn row(server: &ServerStatus) -> [String; 9] {
 }
 
 /// As PostgreSQL's `pg_size_pretty`.
-fn size(mut bytes: u64) -> String {
+fn pretty_size(mut bytes: u64) -> String {
     for unit in ["bytes", "kB", "MB"] {
         if bytes < 10 * 1024 {
             return format!("{bytes} {unit}");

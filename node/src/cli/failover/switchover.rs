@@ -1,4 +1,6 @@
-//! Accompanies a request that can make a switchover. Its remarks go to the standard error.
+//! Sends a request that can cause a switchover, and meanwhile prints to the standard error what the
+//! switchover waits for. The old primary serves on until its successor has caught up, which can
+//! take any time, so the command's time limit does not run during that wait.
 
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
@@ -10,8 +12,9 @@ use tokio::time::Instant;
 use super::{QUESTION_TIME, ask};
 use crate::Connection;
 
-/// The time between two looks at the status, and the least time between two remarks.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// The time between two requests for the status.
+const POLL_EVERY: Duration = Duration::from_secs(2);
+/// The least time between two printed remarks.
 const REMARK_EVERY: Duration = Duration::from_secs(10);
 const NO_LIMIT: Duration = Duration::from_hours(365 * 24);
 
@@ -22,35 +25,40 @@ fn overview(connection: &Connection) -> Overview {
     }
 }
 
-/// Names the slots that the request takes away from their readers.
-fn announce(overview: &Overview, request: &Request) {
-    for it in overview.servers.iter().filter(|it| it.role == Role::Primary) {
+/// Warns of the logical slots that the next primary will not have, if the request changes the
+/// primary.
+fn warn_of_local_slots(overview: &Overview, request: &Request) {
+    for primary in overview.servers.iter().filter(|primary| primary.role == Role::Primary) {
         let stays = match request {
-            Request::Switch { to, .. } => to.as_ref() == Some(&it.name),
-            Request::Move(site) => *site == it.membership.site,
-            Request::Remove(name) => *name != it.name,
+            Request::Switch { to, .. } => to.as_ref() == Some(&primary.name),
+            Request::Move(site) => *site == primary.membership.site,
+            Request::Remove(name) => *name != primary.name,
             _ => true,
         };
-        if !stays && !it.slots.local.is_empty() {
-            let (name, slots) = (&it.name, it.slots.local.join(", "));
+        if !stays && !primary.slots.local.is_empty() {
+            let name = &primary.name;
+            let slots = primary.slots.local.join(", ");
             eprintln!("these logical slots lack the option failover, and stay on {name}: {slots}");
         }
     }
 }
 
 /// Like [`ask`], but no time counts while the primary serves on and waits for its successor.
-pub(super) fn attend(
+pub(super) fn ask_with_progress(
     connection: &Connection,
     request: &Request,
     time: Duration,
 ) -> Result<Response, String> {
-    announce(&overview(connection), request);
-    let (socket, request, (sender, answer)) =
-        (connection.socket.clone(), request.clone(), channel());
+    warn_of_local_slots(&overview(connection), request);
+    let socket = connection.socket.clone();
+    let request = request.clone();
+    let (sender, answer) = channel();
     std::thread::spawn(move || _ = sender.send(ask(&socket, &request, NO_LIMIT)));
-    let (mut since, mut remark_due, mut remark) = (Instant::now(), Instant::now(), String::new());
+    let mut since = Instant::now();
+    let mut remark_due = Instant::now();
+    let mut remark = String::new();
     while since.elapsed() < time {
-        match answer.recv_timeout(LOOK_EVERY) {
+        match answer.recv_timeout(POLL_EVERY) {
             Ok(result) => return result,
             Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => {}

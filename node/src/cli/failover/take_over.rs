@@ -1,5 +1,6 @@
-//! `pgraft failover take-over`. The `pgraft run` that accepts the request starts again in its
-//! course, so this command watches the result.
+//! `pgraft failover take-over`, with which the surviving servers form a new Raft cluster after the
+//! loss of a majority or of a site. `pgraft run` restarts during a take-over. So this command polls
+//! until a server takes commits, and tolerates failed connections meanwhile.
 
 use pgraft_run_types::control::{Begun, Request};
 use pgraft_run_types::eras::CommandProgress;

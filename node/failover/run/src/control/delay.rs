@@ -1,7 +1,13 @@
-//! Carries out the orders for a delayed standby, on that server.
+//! Carries out `pgraft failover replay` and changes of the delay, on the delayed standby itself.
+//!
+//! That server's gate (its replication proxy, `parts.gateway`) stores the primary's WAL, and
+//! releases it to PostgreSQL by a [`DelaySchedule`]. A *hold* is an LSN at which the replay stops.
+//! A request changes the schedule, and then waits until the [`Keeper`], which has the state of this
+//! server, shows the effect.
 
 use std::time::Duration;
 
+use pgraft_failover::Lsn;
 use pgraft_run_types::delay::{DelayRequest, text};
 use pgraft_supervisor::delay::DelaySchedule;
 use pgraft_supervisor::keeper::Keeper;
@@ -16,10 +22,18 @@ use crate::parts::Parts;
 /// How long a command waits for a start of PostgreSQL, or for a replay that stands still.
 const LIMIT: Duration = Duration::from_secs(30);
 
-pub(super) async fn carry_out(parts: &Parts, order: DelayRequest) -> Result<String> {
+/// Where a request has stopped the replay.
+struct HoldPoint {
+    lsn: Lsn,
+    /// False if the standby may lack commits from before the requested target.
+    has_all_commits: bool,
+}
+
+/// Carries out the request, and returns the message for the operator.
+pub(super) async fn carry_out(parts: &Parts, request: DelayRequest) -> Result<String> {
     let hub = parts.hub;
     let name = &hub.options.name;
-    let lsn = match order {
+    let HoldPoint { lsn, has_all_commits } = match request {
         DelayRequest::Delay { ms, apply } => return change_delay(parts, ms, apply).await,
         DelayRequest::Resume => {
             let resume = |it: &mut DelaySchedule, _: &Store| Ok((it.hold.take(), it.delay_ms));
@@ -27,71 +41,75 @@ pub(super) async fn carry_out(parts: &Parts, order: DelayRequest) -> Result<Stri
             let state = if hold.is_some() { "is no longer held" } else { "was not held" };
             return Ok(format!("{name} {state}, and replays all that is older than {}", text(ms)));
         }
-        DelayRequest::Hold => (delayed::hold(parts.config, parts.gateway, None).await?, true),
+        DelayRequest::Hold => {
+            let lsn = delayed::hold(parts.config, parts.gateway, None).await?;
+            HoldPoint { lsn, has_all_commits: true }
+        }
         DelayRequest::To(to) => {
             if !hub.wait_at_most(LIMIT, Keeper::replays_late).await && hub.instance().is_none() {
-                return retryable(format!("PostgreSQL does not run; {}", own_trouble(parts)));
+                return retryable(format!("PostgreSQL does not run; {}", own_problem(parts)));
             }
-            let (cut, is_sure) = delayed::find_readable(
-                hub,
-                parts.staging,
-                times::target(parts.config, &to).await?.0,
-            )
-            .await?;
+            let (target, _) = times::target(parts.config, &to).await?;
+            let (end, has_all_commits) = delayed::find_readable(hub, parts.staging, target).await?;
             let advance = move |it: &mut DelaySchedule, _: &Store| match &mut it.hold {
-                Some(hold) if it.released <= cut.lsn => {
-                    *hold = cut.lsn;
+                Some(hold) if it.released <= end.lsn => {
+                    *hold = end.lsn;
                     Ok(())
                 }
                 _ => retryable("another command has moved the replay meanwhile"),
             };
-            parts.gateway.change_schedule(advance).await.map(|()| (cut.lsn, is_sure))?
+            parts.gateway.change_schedule(advance).await?;
+            HoldPoint { lsn: end.lsn, has_all_commits }
         }
     };
-    let ((lsn, is_sure), hold) = (lsn, || parts.gateway.store.schedule().and_then(|it| it.hold));
-    let shows = |keeper: &Keeper| {
+    let hold = || parts.gateway.store.schedule().and_then(|it| it.hold);
+    let has_reached_hold = |keeper: &Keeper| {
         let commit_us = parts.gateway.store.schedule().map(|it| it.commit_us);
         keeper.replays_late()
             && Some(keeper.replayed()) >= hold()
             && parts.gateway.delay().map(|it| it.replayed_us) == commit_us
     };
-    let waited = await_replay(parts, shows).await;
+    let waited = await_replay(parts, has_reached_hold).await;
     waited.or_else(|why| retryable(format!("the hold at {lsn} is stored, but {why}")))?;
     let (Some(lsn), Some(delay)) = (hold(), parts.gateway.delay()) else {
         return retryable("another command has ended the hold");
     };
     let time = times::text(parts.config, delay.replayed_us).await?;
-    let doubt = if is_sure { "" } else { "; it has stored no later commit, and can lack some" };
+    let doubt =
+        if has_all_commits { "" } else { "; it has stored no later commit, and can lack some" };
     Ok(format!("{name} is held at {lsn}, and has replayed up to {time}{doubt}"))
 }
 
-fn own_trouble(parts: &Parts) -> String {
+fn own_problem(parts: &Parts) -> String {
     let own = status::own(parts);
     reason(&own, own.health.failures)
 }
 
-/// Waits as long as the replay moves.
+/// Waits until `is_done`. Fails if the replay makes no progress for [`LIMIT`].
 async fn await_replay(parts: &Parts, is_done: impl Fn(&Keeper) -> bool) -> Result<()> {
     let hub = parts.hub;
     let mut before = None;
     while !hub.wait_at_most(LIMIT, &is_done).await {
         let now = Some(hub.keeper().replayed());
         if std::mem::replace(&mut before, now) == now {
-            return retryable(format!("the replay stands; {}", own_trouble(parts)));
+            return retryable(format!("the replay stands; {}", own_problem(parts)));
         }
     }
     Ok(())
 }
 
+/// Sets the delay to `ms`, where 0 ends it. A shorter delay needs `apply`.
 async fn change_delay(parts: &Parts, ms: u64, apply: bool) -> Result<String> {
     let hub = parts.hub;
     let name = hub.options.name.clone();
-    let change = move |it: &mut DelaySchedule, _: &Store| {
-        check_delay(&name, (it.delay_ms, it.hold.is_some()), ms, apply).or_else(retryable)?;
-        it.delay_ms = ms;
-        Ok(if it.hold.is_some() { ", and is still held" } else { "" })
+    let change = move |schedule: &mut DelaySchedule, _: &Store| {
+        check_delay(&name, (schedule.delay_ms, schedule.hold.is_some()), ms, apply)
+            .or_else(retryable)?;
+        schedule.delay_ms = ms;
+        Ok(if schedule.hold.is_some() { ", and is still held" } else { "" })
     };
-    let (held, name) = (parts.gateway.change_schedule(change).await?, &hub.options.name);
+    let held = parts.gateway.change_schedule(change).await?;
+    let name = &hub.options.name;
     if ms > 0 {
         hub.wait_at_most(LIMIT, |keeper| keeper.registered_delay_ms() == Some(ms)).await;
         return Ok(format!("{name} is a copy with a delay of {}{held}", text(ms)));

@@ -1,5 +1,9 @@
-//! `pgraft failover release` and `abandon`. The first refuses unless the data directory has every
-//! commit, and no other server can take commits.
+//! Carries out the two commands with which this server leaves its cluster for good.
+//!
+//! `pgraft failover release` stops PostgreSQL, and leaves an ordinary data directory. It refuses
+//! unless that directory has every commit, and no other server can take commits. `abandon` lets
+//! PostgreSQL serve alone, although it may lack commits. The [`Keeper`], which makes the decisions
+//! of this server, directs the work; this file sends it the request, and waits.
 
 use std::time::Duration;
 
@@ -10,7 +14,7 @@ use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::{Keeper, KeeperRequest};
 use tokio::time::{Instant, sleep};
 
-use super::operator::{HAND_OVER_MAX, current, done, pursue};
+use super::operator::{HAND_OVER_MAX, done, read_cluster, request_and_wait};
 use super::status;
 use crate::discards::is_held_alone;
 use crate::error::{Result, retryable};
@@ -25,18 +29,19 @@ const RETRY: Duration = Duration::from_millis(100);
 
 pub(super) async fn release(parts: &'static Parts) -> Result<Response> {
     let hub = parts.hub;
-    let (name, pgdata) = (&hub.options.name, hub.options.pgdata.display());
+    let name = &hub.options.name;
+    let pgdata = hub.options.pgdata.display();
     if hub.keeper().final_phase() == Some(Phase::Abandoned) {
         return retryable(format!("{name} has abandoned its cluster; just stop `pgraft run`"));
     }
     if is_released(&hub.keeper()) {
         return done(format!("{name} is released already"), Some(name));
     }
-    let cluster = current(hub).await?;
+    let cluster = read_cluster(hub).await?;
     let is_primary = hub.keeper().id() == Some(cluster.primary);
     let (role, result) = match is_primary {
-        true => ("primary", primary(parts, &cluster).await),
-        false => ("standby", standby(parts, &cluster).await),
+        true => ("primary", release_primary(parts, &cluster).await),
+        false => ("standby", release_standby(parts, &cluster).await),
     };
     result.or_else(|why| retryable(format!("{name} is not released: {why}")))?;
     done(format!("{name} is released: {pgdata} is a stopped {role} with all commits"), Some(name))
@@ -46,7 +51,8 @@ fn is_released(keeper: &Keeper) -> bool {
     keeper.phase() == Phase::Released
 }
 
-async fn primary(parts: &Parts, cluster: &Cluster) -> Result<()> {
+/// Releases the primary, and then waits until the cluster shows that failover is paused.
+async fn release_primary(parts: &Parts, cluster: &Cluster) -> Result<()> {
     let hub = parts.hub;
     if hub.keeper().phase() == Phase::Primary {
         // The checkpoint of the shutdown is then short.
@@ -59,13 +65,16 @@ async fn primary(parts: &Parts, cluster: &Cluster) -> Result<()> {
     let streams =
         |id: &u64| parts.gateway.followers().get(id).is_some_and(|it| it.stream.is_some());
     let streaming = cluster.members.keys().copied().filter(streams).collect();
-    pursue(parts, KeeperRequest::ReleasePrimary(streaming), HAND_OVER_MAX, is_released).await?;
+    request_and_wait(parts, KeeperRequest::ReleasePrimary(streaming), HAND_OVER_MAX, is_released)
+        .await?;
     hub.wait_at_most(ANSWER_LIMIT, |keeper| keeper.cluster().is_some_and(|it| it.paused)).await;
     Ok(())
 }
 
-async fn standby(parts: &Parts, cluster: &Cluster) -> Result<()> {
-    let (began, mut primary) = (Instant::now(), status::of(parts, cluster.primary).await);
+/// Releases a standby when it has all WAL of the primary, which must be released already.
+async fn release_standby(parts: &Parts, cluster: &Cluster) -> Result<()> {
+    let began = Instant::now();
+    let mut primary = status::of(parts, cluster.primary).await;
     while primary.role == Role::Unknown && began.elapsed() < ANSWER_LIMIT {
         sleep(RETRY).await;
         primary = status::of(parts, cluster.primary).await;
@@ -79,7 +88,7 @@ async fn standby(parts: &Parts, cluster: &Cluster) -> Result<()> {
              run` running"
         ));
     };
-    pursue(
+    request_and_wait(
         parts,
         KeeperRequest::ReleaseStandby(Position { timeline, lsn }),
         HAND_OVER_MAX,
@@ -88,12 +97,13 @@ async fn standby(parts: &Parts, cluster: &Cluster) -> Result<()> {
     .await
 }
 
+/// Leaves the cluster, and waits until PostgreSQL serves as an ordinary server.
 pub(super) async fn abandon(parts: &Parts) -> Result<()> {
     let hub = parts.hub;
     let serves = |keeper: &Keeper| {
         keeper.phase() == Phase::Abandoned && serves_alone(hub) && !is_held_alone(hub)
     };
-    match pursue(parts, KeeperRequest::Abandon, HAND_OVER_MAX, serves).await {
+    match request_and_wait(parts, KeeperRequest::Abandon, HAND_OVER_MAX, serves).await {
         Err(why) if hub.keeper().final_phase().is_some() => {
             let name = &hub.options.name;
             retryable(format!("{name} has left its cluster, but does not serve: {why}"))

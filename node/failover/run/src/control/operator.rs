@@ -1,4 +1,9 @@
-//! The commands that lose nothing: switchovers, pauses, roles and preferences.
+//! Carries out the operator's commands that lose nothing: `switch`, `pause`, `resume`, `role` and
+//! `prefer`. Each sends a command through Raft to the failover state machine, and waits for its
+//! effect. The other commands share the functions for sending and waiting.
+//!
+//! The [`Keeper`] makes the decisions of this server, and has its view of the cluster. The [`Hub`]
+//! gives access to the keeper and to the Raft node.
 
 use std::time::Duration;
 
@@ -20,18 +25,20 @@ use crate::steps;
 
 /// How long a command waits for its visible result, after it has taken effect.
 pub(super) const RESULT_LIMIT: Duration = Duration::from_secs(20);
-/// A checkpoint can take minutes.
+/// How long a primary may need to stop. Its checkpoint can take minutes.
 pub(super) const HAND_OVER_MAX: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(20);
 
+/// The response for a success. `name` is the server that the command has selected or changed.
 pub(super) fn done(message: impl Into<String>, name: Option<&str>) -> Result<Response> {
     Ok(Response::Done { message: message.into(), name: name.map(str::to_owned) })
 }
 
-pub(super) async fn current(hub: &Hub) -> Result<Cluster> {
+/// Reads the state of the cluster linearizably, which needs a majority of the nodes.
+pub(super) async fn read_cluster(hub: &Hub) -> Result<Cluster> {
     let read = read_linearizably(hub, REQUEST_LIMIT).await;
-    let refusal = |trouble| format!("this needs a majority of the nodes: {trouble}");
-    read.or_else(|trouble| retryable(hub.take_over_state().unwrap_or_else(|| refusal(trouble))))?;
+    let refusal = |error| format!("this needs a majority of the nodes: {error}");
+    read.or_else(|error| retryable(hub.take_over_state().unwrap_or_else(|| refusal(error))))?;
     let cluster = hub.keeper().cluster().cloned();
     cluster.map_or_else(|| retryable("the cluster is not founded yet; start its first server"), Ok)
 }
@@ -40,41 +47,47 @@ pub(super) fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId> {
     operator::id_of(cluster, name).or_else(retryable)
 }
 
-/// Returns when this server sees the effect.
+/// Sends a command to the state machine, and waits a limited time until this server sees its
+/// effect.
 pub(super) async fn send(hub: &Hub, command: &Command) -> Result<()> {
     let index = hub.node.command(command).await?;
     hub.wait_at_most(RESULT_LIMIT, |keeper| keeper.raft_index() >= index).await;
     Ok(())
 }
 
-/// Gives the keeper a goal. Waits until it is reached, or a step on the way fails or hangs.
-pub(super) async fn pursue(
+/// Sends a request to the keeper. Waits until `is_reached`, or until a step fails or hangs.
+pub(super) async fn request_and_wait(
     parts: &Parts,
-    goal: KeeperRequest,
+    request: KeeperRequest,
     limit: Duration,
     is_reached: impl Fn(&Keeper) -> bool,
 ) -> Result<()> {
     let hub = parts.hub;
-    let (before, began) = (hub.keeper().last_failure().0, Instant::now());
-    hub.request(goal)?;
+    let (failures_before, _) = hub.keeper().last_failure();
+    let began = Instant::now();
+    hub.request(request)?;
     let result = |keeper: &Keeper| match keeper.last_failure() {
         _ if is_reached(keeper) => Some(Ok(())),
-        (count, why) if count > before => Some(retryable(why)),
+        (count, why) if count > failures_before => Some(retryable(why)),
         _ if began.elapsed() > limit
             || (began.elapsed() > RESULT_LIMIT / 2 && steps::stuck().is_some()) =>
         {
-            Some(retryable(format!("the work goes on; {}", reason(&status::own(parts), before))))
+            Some(retryable(format!(
+                "the work goes on; {}",
+                reason(&status::own(parts), failures_before)
+            )))
         }
         _ => None,
     };
     hub.wait_for(result).await
 }
 
-/// `before` is the status of the server before it was chosen.
+/// Waits until the chosen server takes commits. `before` is its status from before the switchover,
+/// so that only new failures count.
 async fn until_it_serves(parts: &'static Parts, before: &ServerStatus) -> Result<()> {
     let hub = parts.hub;
-    let (ServerStatus { id, name, health: HealthStatus { failures, .. }, .. }, began) =
-        (before, Instant::now());
+    let ServerStatus { id, name, health: HealthStatus { failures, .. }, .. } = before;
+    let began = Instant::now();
     loop {
         let now = status::of(parts, *id).await;
         if now.open && matches!(now.role, Role::Primary | Role::Abandoned) {
@@ -98,20 +111,22 @@ async fn until_it_serves(parts: &'static Parts, before: &ServerStatus) -> Result
     }
 }
 
+/// Makes a switchover to the server `to`, or to the best standby. With `wait`, it answers only when
+/// that server takes commits.
 pub(super) async fn switch(
     parts: &'static Parts,
     to: Option<&str>,
     wait: bool,
 ) -> Result<Response> {
     let hub = parts.hub;
-    let cluster = current(hub).await?;
+    let cluster = read_cluster(hub).await?;
     let facts = status::facts(parts, status::COMMAND_LIMIT).await;
-    let wished = to.map(|name| id_of(&cluster, name)).transpose()?;
-    if wished == Some(cluster.primary) && operator::advice(&facts).is_none() {
+    let requested = to.map(|name| id_of(&cluster, name)).transpose()?;
+    if requested == Some(cluster.primary) && operator::advice(&facts).is_none() {
         return done(format!("{} is the primary already", to.unwrap_or_default()), to);
     }
     let chosen @ ServerStatus { id, name, .. } =
-        operator::successor(&facts, wished).or_else(retryable)?;
+        operator::successor(&facts, requested).or_else(retryable)?;
     let epoch = cluster.epoch;
     if !wait {
         hub.node.command(&Command::Switch { epoch, to: Some(*id) }).await?;
@@ -128,33 +143,23 @@ pub(super) async fn switch(
         }
     }
     until_it_serves(parts, chosen).await?;
-    done(
-        format!(
-            "{name} is the primary{}",
-            until_pools_resume(
-                parts,
-                facts.servers.iter().filter(|it| !cluster.is_remote_standby(it.id))
-            )
-            .await
-        ),
-        Some(name),
-    )
+    let nearby = facts.servers.iter().filter(|it| !cluster.is_remote_standby(it.id));
+    let pool_warning = until_pools_resume(parts, nearby).await;
+    done(format!("{name} is the primary{pool_warning}"), Some(name))
 }
 
-/// Returns a warning if one does not.
+/// Waits until `switchover_command` has resumed the connection pool of each server. Returns a
+/// warning to append to the message, which is empty if all have succeeded.
 async fn until_pools_resume(parts: &Parts, servers: impl Iterator<Item = &ServerStatus>) -> String {
     let mut warning = String::new();
     for ServerStatus { id, name, .. } in servers.filter(|it| it.role != Role::Unknown) {
         let wait = async {
             loop {
-                match status::of(parts, *id).await {
-                    ServerStatus { pool: PoolStatus { waits: true, .. }, .. } => {
-                        sleep(POLL * 5).await
-                    }
-                    ServerStatus { pool: PoolStatus { failure: pool_failure, .. }, .. } => {
-                        break pool_failure;
-                    }
+                let PoolStatus { waits, failure } = status::of(parts, *id).await.pool;
+                if !waits {
+                    break failure;
                 }
+                sleep(POLL * 5).await;
             }
         };
         let text = |what| format!(", but switchover_command has not {what} on {name}; see its log");
@@ -168,13 +173,14 @@ async fn until_pools_resume(parts: &Parts, servers: impl Iterator<Item = &Server
 }
 
 pub(super) async fn pause(hub: &Hub, paused: bool) -> Result<Response> {
-    current(hub).await?;
+    read_cluster(hub).await?;
     send(hub, &Command::Pause(paused)).await?;
     done(if paused { "failover is paused" } else { "failover is automatic" }, None)
 }
 
+/// Makes a server a voter, which counts for commits, or an asynchronous standby (a `copy`).
 pub(super) async fn role(hub: &Hub, name: &str, is_voter: bool) -> Result<Response> {
-    let cluster = current(hub).await?;
+    let cluster = read_cluster(hub).await?;
     let id = id_of(&cluster, name)?;
     if id == cluster.primary && !is_voter {
         return retryable(format!("{name} is the primary; run `pgraft failover switch` first"));
@@ -196,15 +202,17 @@ pub(super) async fn role(hub: &Hub, name: &str, is_voter: bool) -> Result<Respon
     }
 }
 
+/// Names the server that becomes the primary if several have the same WAL.
 pub(super) async fn prefer(hub: &Hub, name: Option<String>) -> Result<Response> {
-    let (cluster, name) = (current(hub).await?, name.as_deref());
+    let cluster = read_cluster(hub).await?;
+    let name = name.as_deref();
     send(hub, &Command::Prefer(name.map(|name| id_of(&cluster, name)).transpose()?)).await?;
     done(format!("{} is preferred", name.unwrap_or("no server")), name)
 }
 
-/// Returns when the wish survives a crash.
-pub(super) async fn order_copy(parts: &Parts) -> Result<()> {
-    pursue(parts, KeeperRequest::Reinit, RESULT_LIMIT / 4, |keeper| {
+/// Asks the keeper for a new base backup, and returns when that request survives a crash.
+pub(super) async fn request_reinit(parts: &Parts) -> Result<()> {
+    request_and_wait(parts, KeeperRequest::Reinit, RESULT_LIMIT / 4, |keeper| {
         keeper.has_stored_request(PendingRequest::Reinit)
     })
     .await

@@ -1,4 +1,9 @@
-//! Answers the requests of the other servers.
+//! Answers the other servers on the TCP port of this server's gate (its replication proxy).
+//!
+//! Each connection begins with a greeting that names its [`Purpose`]. Connections for heartbeats
+//! (*pulses*), WAL, read leases and PostgreSQL's tools go to the primary's side of the gate. Most
+//! others get one [`Reply`]. The [`Hub`] gives access to the *keeper*, which makes the decisions of
+//! this server.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -24,23 +29,25 @@ use crate::scope::run_blocking;
 use crate::sql::{self, FLUSH};
 use crate::{directory, files, succession};
 
-const RETRY: Duration = Duration::from_millis(50);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The limit for connections that are open at the same time. Each needs two file descriptors.
 const CONNECTIONS_MAX: usize = 256;
 
+/// Answers each connection in a task of its own. Connections beyond the limit are closed.
 pub(crate) async fn serve(parts: &'static Parts, listener: TcpListener) {
+    // Each task holds a clone, so the reference count tells the number of connections.
     let connections = Rc::new(());
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
-            sleep(RETRY).await;
+            sleep(ACCEPT_PAUSE).await;
             continue;
         };
         let counted = Rc::clone(&connections);
         if Rc::strong_count(&counted) <= CONNECTIONS_MAX {
             spawn_local(async move {
-                // The other side logs it.
-                if let Err(trouble) = answer(parts, stream).await {
-                    tracing::debug!(%peer, "a connection to the gate has ended: {trouble}");
+                // The other server reports the error, so a debug line is enough here.
+                if let Err(error) = answer(parts, stream).await {
+                    tracing::debug!(%peer, "a connection to the gate has ended: {error}");
                 }
                 drop(counted);
             });
@@ -58,7 +65,8 @@ async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
         | Purpose::Tool { epoch, .. } => {
             return lead::serve(hub, parts.gateway, link, from, epoch, purpose).await;
         }
-        Purpose::Size => size(hub).await,
+        Purpose::Size => measure_data_directory(hub).await,
+        // A standby asks whether it may take its base backup now.
         Purpose::CopyTurn => match hub.request(KeeperRequest::CopyTurn(from)) {
             Ok(()) => Reply::Accepted,
             Err(why) => Reply::Wait(why.to_string()),
@@ -66,29 +74,34 @@ async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
         Purpose::Archive => return segments::fetch(hub, parts.archive, link, from).await,
         Purpose::Segment(wanted) => return sources::send(hub.options, link, wanted).await,
         Purpose::Flush => reply_to(sql::run(hub, FLUSH).await),
+        // A switch of the segment moves the end of the WAL towards this LSN.
         Purpose::Approach(lsn) => {
             let is_before = format!("pg_current_wal_insert_lsn() < '{lsn}'");
             let switch = format!("SELECT pg_switch_wal() WHERE {is_before}; {FLUSH}");
             reply_to(sql::run(hub, &switch).await)
         }
-        Purpose::Reinit => reply_to(operator::order_copy(parts).await),
+        Purpose::Reinit => reply_to(operator::request_reinit(parts).await),
+        // The plan of an operator's command, such as a restore, needs facts from this server.
         Purpose::Era(inquiry) => Reply::Findings(
             preflight::answer(hub, parts.check_results, parts.staging, inquiry).await.into(),
         ),
         Purpose::TakeOverReport => {
             Reply::TakeOverReport(preflight::take_over_report(hub, parts.check_results).await)
         }
+        // In a take-over, this server bootstraps the new Raft cluster of the survivors.
         Purpose::Found(change) => {
             reply_to(succession::begin_founding(hub, parts.take_over, change, None).await)
         }
         Purpose::FoundInEra { change, era } => {
             reply_to(succession::begin_founding(hub, parts.take_over, change, Some(era)).await)
         }
-        Purpose::Delay(order) => {
-            let done = super::delay::carry_out(parts, order).await;
+        Purpose::Delay(request) => {
+            let done = super::delay::carry_out(parts, request).await;
             done.map_or_else(|why| Reply::Refused(why.to_string()), Reply::Done)
         }
+        // `pgraft config` compares the settings of the servers.
         Purpose::Values => Reply::Values(inspection::everything(hub, parts.config).await),
+        // A switchover pauses the connection pool. The connection ends when that is done.
         Purpose::Pause(at) => {
             pool::ask(hub, at);
             link.send(&Reply::Accepted).await?;
@@ -104,8 +117,11 @@ fn reply_to(done: Result<()>) -> Reply {
     done.map_or_else(|why| Reply::Refused(why.to_string()), |()| Reply::Accepted)
 }
 
-async fn size(hub: &Hub) -> Reply {
-    let (pgdata, major) = (hub.options.pgdata.clone(), hub.programs.major());
+/// Tells a standby what it must know before a base backup of this primary: the size of the data
+/// directory without its WAL, its tablespaces, and the files that cannot be read.
+async fn measure_data_directory(hub: &Hub) -> Reply {
+    let pgdata = hub.options.pgdata.clone();
+    let major = hub.programs.major();
     let measure = move || {
         directory::repair_version(&pgdata, major)?;
         let layout = Layout::of(&pgdata, 0)?;
@@ -123,8 +139,8 @@ async fn size(hub: &Hub) -> Reply {
         Result::Ok(CopySize { bytes: sizes.sum(), tablespaces, links, unreadable })
     };
     let refuse = |why| Reply::Refused(format!("on {}, {why}", hub.options.name));
-    let leads = hub.keeper().gate_leads();
-    match leads {
+    let is_primary = hub.keeper().gate_leads();
+    match is_primary {
         true => run_blocking(measure).await.map_or_else(refuse, Reply::Size),
         false => Reply::Refused("it is not the primary now".to_owned()),
     }

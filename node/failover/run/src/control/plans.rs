@@ -1,4 +1,10 @@
-//! Gathers what the plan of a command asks for, carries its steps out, and watches its goal.
+//! Does the I/O for the operator's commands that can lose something, such as `force`, `restore` and
+//! `take-over`. [`operator::plan`] makes all decisions. This file gathers the facts that it needs,
+//! asks other servers its questions, carries out the steps of the plan, and waits for the plan's
+//! goal.
+//!
+//! `Request::Era` is a restore or a major upgrade. In a take-over, one surviving server (the
+//! *founder*) bootstraps a new Raft cluster. The *keeper* has this server's view of the cluster.
 
 use std::time::Duration;
 
@@ -12,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{Instant, sleep};
 
-use super::operator::{RESULT_LIMIT, current, done, order_copy, send};
+use super::operator::{RESULT_LIMIT, done, read_cluster, request_reinit, send};
 use super::{delay, leaving, status};
 use crate::eras::preflight;
 use crate::error::{Result, retryable};
@@ -21,7 +27,9 @@ use crate::parts::Parts;
 use crate::scope::with_timeout;
 use crate::succession;
 
+/// How long a server may need for a simple question.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
+/// How long it may need for a question that tests an upgrade, or uses the WAL archive.
 const WORK_LIMIT: Duration = Duration::from_mins(60);
 /// How long the founder of a take-over may need for the snapshot of its node.
 const SNAPSHOT_LIMIT: Duration = Duration::from_mins(10);
@@ -40,7 +48,7 @@ pub(super) async fn respond(parts: &'static Parts, request: &Request) -> Result<
     let (mut plan, _) = carry_out(parts, request, None).await?;
     if !matches!(request, Request::Era(_) | Request::TakeOver { .. }) {
         let with_losses = |why| retryable(format!("{why}\n{}", plan.message()).trim_end());
-        let end = reach(parts, plan.goal.clone()).await.or_else(with_losses)?;
+        let end = await_goal(parts, plan.goal.clone()).await.or_else(with_losses)?;
         plan.report.splice(..0, end.lines);
         plan.name = end.name.or(plan.name);
     }
@@ -58,7 +66,8 @@ pub(super) async fn begin(
     Ok(Response::Data(json!(begun)))
 }
 
-pub(super) async fn look(parts: &'static Parts, goal: Goal) -> Response {
+/// Reports once how far the cluster is from a goal. The client repeats the request.
+pub(super) async fn progress(parts: &'static Parts, goal: Goal) -> Response {
     Response::Data(json!(GoalWatch::new(goal).check(&facts(parts).await, 0)))
 }
 
@@ -66,8 +75,10 @@ async fn facts(parts: &'static Parts) -> Facts {
     status::facts(parts, status::COMMAND_LIMIT).await
 }
 
-async fn reach(parts: &'static Parts, goal: Goal) -> Result<CommandProgress> {
-    let (mut watch, began) = (GoalWatch::new(goal.clone()), Instant::now());
+/// Polls the cluster until the goal is reached, or has failed.
+async fn await_goal(parts: &'static Parts, goal: Goal) -> Result<CommandProgress> {
+    let mut watch = GoalWatch::new(goal.clone());
+    let began = Instant::now();
     if goal == Goal::Steps {
         return Ok(CommandProgress::default());
     }
@@ -80,6 +91,8 @@ async fn reach(parts: &'static Parts, goal: Goal) -> Result<CommandProgress> {
     }
 }
 
+/// Plans a request, and executes its steps. `consent` limits the losses to those that the operator
+/// has seen. Returns the plan, and the consent with which a client can agree to it.
 async fn carry_out(
     parts: &'static Parts,
     request: &Request,
@@ -88,7 +101,7 @@ async fn carry_out(
     let hub = parts.hub;
     let gather = async || {
         if operator::needs_majority(request) {
-            current(hub).await?;
+            read_cluster(hub).await?;
         }
         let mut facts = facts(parts).await;
         if let Request::Era(_) = request {
@@ -96,7 +109,8 @@ async fn carry_out(
         }
         Result::Ok(facts)
     };
-    let (mut facts, began) = (gather().await?, Instant::now());
+    let mut facts = gather().await?;
+    let began = Instant::now();
     let mut plan = loop {
         match operator::plan(request, consent.as_ref(), &facts) {
             Ok(plan) => break plan,
@@ -117,32 +131,32 @@ async fn carry_out(
         }
     };
     for step in plan.steps.clone() {
-        plan.report.extend(Box::pin(take(parts, step)).await?);
+        plan.report.extend(Box::pin(execute_step(parts, step)).await?);
     }
     let consent = plan.consent(&facts.cluster.eras);
     Ok((plan, consent))
 }
 
+/// Asks one server, which can be this one. A failure becomes a problem in the findings.
 async fn inquire(
     parts: &'static Parts,
     id: ServerId,
     inquiry: Inquiry,
 ) -> (ServerId, Inquiry, Findings) {
-    let Parts { hub, links, check_results: observations, staging, .. } = *parts;
-    let limit = if let Inquiry::Upgrade { .. }
-    | Inquiry::ArchiveRest { .. }
-    | Inquiry::ArchiveEnd
-    | Inquiry::CatchUp(_) = inquiry
-    {
-        WORK_LIMIT
-    } else {
-        ANSWER_LIMIT
-    };
+    let Parts { hub, links, check_results, staging, .. } = *parts;
+    let is_slow = matches!(
+        inquiry,
+        Inquiry::Upgrade { .. }
+            | Inquiry::ArchiveRest { .. }
+            | Inquiry::ArchiveEnd
+            | Inquiry::CatchUp(_)
+    );
+    let limit = if is_slow { WORK_LIMIT } else { ANSWER_LIMIT };
     let answer = async {
         if hub.keeper().id().unwrap_or_default() == id {
             // A rehearsal must remove its files, also if nobody waits for it any more.
             let answer =
-                spawn_local(preflight::answer(hub, observations, staging, inquiry.clone()));
+                spawn_local(preflight::answer(hub, check_results, staging, inquiry.clone()));
             return answer.await.or_else(|why| retryable(why.to_string()));
         }
         let purpose = if inquiry == Inquiry::TakeOverReport {
@@ -150,10 +164,11 @@ async fn inquire(
         } else {
             Purpose::Era(inquiry.clone())
         };
-        match dial(hub, links, id, purpose).await?.1 {
+        let (_, reply) = dial(hub, links, id, purpose).await?;
+        match reply {
             Reply::Findings(found) => Ok(*found),
-            Reply::TakeOverReport(legacy) => {
-                Ok(Findings { take_over: legacy, ..Findings::default() })
+            Reply::TakeOverReport(report) => {
+                Ok(Findings { take_over: report, ..Findings::default() })
             }
             other => retryable(format!("it has answered {other:?}")),
         }
@@ -163,11 +178,11 @@ async fn inquire(
     (id, inquiry, found)
 }
 
-/// Returns a further line for the operator.
-async fn take(parts: &'static Parts, step: Step) -> Result<Option<String>> {
+/// Executes one step. Returns a further line for the operator, if the step has one.
+async fn execute_step(parts: &'static Parts, step: Step) -> Result<Option<String>> {
     let hub = parts.hub;
     let own = hub.keeper().id().unwrap_or_default();
-    let order = async |id, limit, purpose| {
+    let request_on = async |id, limit, purpose| {
         let name = hub.keeper().name_of(id);
         with_timeout(limit, dial(hub, parts.links, id, purpose)).await.map(drop).or_else(|why| {
             retryable(format!("{name} has not accepted: {why}; see `pgraft failover status` there"))
@@ -176,17 +191,17 @@ async fn take(parts: &'static Parts, step: Step) -> Result<Option<String>> {
     match step {
         Step::Send(command) => send(hub, &command).await?,
         Step::UpgradeMachine => hub.node.install(&hub.options.upgrade).await?,
-        Step::Await(goal) => _ = reach(parts, goal).await?,
-        Step::Reinit(id) if id == own => order_copy(parts).await?,
-        Step::Reinit(id) => order(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
+        Step::Await(goal) => _ = await_goal(parts, goal).await?,
+        Step::Reinit(id) if id == own => request_reinit(parts).await?,
+        Step::Reinit(id) => request_on(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
         Step::Found { founder, change, former_era } => match former_era {
             _ if founder == own => {
                 succession::begin_founding(hub, parts.take_over, change, former_era).await?
             }
             Some(era) => {
-                order(founder, SNAPSHOT_LIMIT, Purpose::FoundInEra { change, era }).await?
+                request_on(founder, SNAPSHOT_LIMIT, Purpose::FoundInEra { change, era }).await?
             }
-            None => order(founder, SNAPSHOT_LIMIT, Purpose::Found(change)).await?,
+            None => request_on(founder, SNAPSHOT_LIMIT, Purpose::Found(change)).await?,
         },
         Step::CatchUp(id, end) => {
             let (.., Findings { end, problems, .. }) =
@@ -200,11 +215,12 @@ async fn take(parts: &'static Parts, step: Step) -> Result<Option<String>> {
         }
         Step::Abandon => leaving::abandon(parts).await?,
         Step::RemoveNode(id) => hub.node.remove(id, RESULT_LIMIT).await?,
-        Step::Delay(id, order) if id == own => {
-            return delay::carry_out(parts, order).await.map(Some);
+        Step::Delay(id, request) if id == own => {
+            return delay::carry_out(parts, request).await.map(Some);
         }
-        Step::Delay(id, order) => {
-            match dial(hub, parts.links, id, Purpose::Delay(order)).await?.1 {
+        Step::Delay(id, request) => {
+            let (_, reply) = dial(hub, parts.links, id, Purpose::Delay(request)).await?;
+            match reply {
                 Reply::Done(message) => return Ok(Some(message)),
                 other => return retryable(format!("the delayed standby has answered {other:?}")),
             }

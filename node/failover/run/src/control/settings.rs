@@ -1,4 +1,10 @@
-//! The commands of `pgraft config`, and the restart of one server.
+//! Carries out the commands of `pgraft config`, and the restart of one server.
+//!
+//! The failover state machine stores numbered *versions* of the cluster's PostgreSQL settings. A
+//! new version first gets a *trial* on one server, and is then accepted for all or rejected. A
+//! trial or a restart is a *task*, of which one runs at a time. This file sends the command that
+//! begins a task, and waits until the *keeper*, which has this server's view of the state machine,
+//! shows its end.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +23,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::operator::{current, done, id_of, send};
+use super::operator::{done, id_of, read_cluster, send};
 use super::status;
 use crate::config::inspection::{self, CLUSTER};
 use crate::config::{self, Configuration, writing};
@@ -31,14 +37,23 @@ use crate::parts::Parts;
 use crate::postgres::programs::Programs;
 use crate::scope::with_timeout;
 
-/// The primary ends a job before this time.
-const JOB_LIMIT: Duration = Duration::from_mins(20);
-const SPREAD_LIMIT: Duration = Duration::from_secs(10);
+/// How long a command waits for a task. The primary ends each task before this time.
+const TASK_LIMIT: Duration = Duration::from_mins(20);
+/// How long a command waits until a change has reached all servers.
+const ROLLOUT_LIMIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
 /// Ends the author of a version that a rollback has made.
 const BY_ROLLBACK: &str = " (rollback)";
 const OLD_MACHINE: &str =
     "this needs the present release on all servers; upgrade and start them, and wait a minute";
+
+/// Whether one server must try a new version before all servers get it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TrialPolicy {
+    Always,
+    /// For settings that were accepted before, and may be needed to bring servers back.
+    IfAllServersWork,
+}
 
 pub(super) async fn respond(parts: &'static Parts, request: ConfigRequest) -> Result<Response> {
     let hub = parts.hub;
@@ -68,15 +83,15 @@ pub(super) async fn respond(parts: &'static Parts, request: ConfigRequest) -> Re
         }
         ConfigRequest::History => json!(history(hub).await?),
         ConfigRequest::Change { changes, base, is_import, author } => {
-            let plan = plan(hub).await?;
-            if base.is_some_and(|base| base != plan.accepted) {
+            let state = idle_state(hub).await?;
+            if base.is_some_and(|base| base != state.accepted) {
                 return retryable("somebody has changed the settings meanwhile; try again");
             }
-            let mut settings = config::settings(hub, parts.config, plan.accepted).await?;
+            let mut settings = config::settings(hub, parts.config, state.accepted).await?;
             let skipped =
-                change(hub.options, hub.programs, &mut settings, changes, is_import).await?;
+                apply_changes(hub.options, hub.programs, &mut settings, changes, is_import).await?;
             let author = format!("{author} on {}", hub.options.name);
-            return match propose(parts, &plan, settings, author, false).await {
+            return match propose(parts, &state, settings, author, TrialPolicy::Always).await {
                 Ok(text) => done(skipped + &text, None),
                 Err(why) => retryable(format!("{skipped}{why}")),
             };
@@ -87,23 +102,30 @@ pub(super) async fn respond(parts: &'static Parts, request: ConfigRequest) -> Re
     }))
 }
 
-/// Needs only a majority of the nodes, because the present version may keep all servers down.
+/// Proposes the settings of the version `to`, or of the previous accepted one. This needs only a
+/// majority of the nodes, because the present version may keep all servers down.
 async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Result<String> {
     let hub = parts.hub;
-    current(hub).await?;
+    read_cluster(hub).await?;
     let before = hub.keeper().settings_state().clone();
-    // Otherwise only a primary ends the job of a server that is down.
-    if let Some(job) = &before.task
+    // Otherwise only a primary ends the task of a server that is down.
+    if let Some(task) = &before.task
         && status::all(parts, status::COMMAND_LIMIT).await.problem.is_some()
     {
         let verdict = TaskResult::Bad("a rollback has ended it".to_owned());
-        let order =
-            SettingsCommand::Finish { job: before.task_number, server: job.server, verdict };
-        send(hub, &Command::Order(order)).await?;
+        let command =
+            SettingsCommand::Finish { job: before.task_number, server: task.server, verdict };
+        send(hub, &Command::Order(command)).await?;
     }
-    let (plan, mut entries) = (plan(hub).await?, history(hub).await?);
-    let (is_guess, accepted) = (to.is_none(), plan.accepted);
-    if is_guess && before.is_trying() && plan.task.is_none() && accepted == before.accepted {
+    let state = idle_state(hub).await?;
+    let mut entries = history(hub).await?;
+    let is_default_target = to.is_none();
+    let accepted = state.accepted;
+    if is_default_target
+        && before.is_trying()
+        && state.task.is_none()
+        && accepted == before.accepted
+    {
         return Ok(format!(
             "version {} was on trial, and is taken back; the version is still {accepted}",
             before.newest
@@ -111,8 +133,9 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
     }
     let is_repeated =
         entries.iter().any(|it| it.version == accepted && it.author.ends_with(BY_ROLLBACK));
-    entries.retain(|it| it.version < plan.accepted && it.reason.is_none());
-    let first = (plan.newest <= VERSIONS_MAX).then_some(0);
+    entries.retain(|it| it.version < state.accepted && it.reason.is_none());
+    // Version 0 has no settings. It is the fallback while the history is complete.
+    let first = (state.newest <= VERSIONS_MAX).then_some(0);
     let Some(to) = to.or(entries.last().map(|it| it.version)).or(first) else {
         return retryable("no earlier version is kept; see `pgraft config history`");
     };
@@ -121,32 +144,38 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
     let changed = changes(&config::settings(hub, parts.config, accepted).await?, &settings);
     let names = Vec::from_iter(changed.keys().cloned()).join(", ");
     // This may be a retry. It must not bring back the wrong version without a trial.
-    let may_be_retry = is_guess && is_repeated;
+    let may_be_retry = is_default_target && is_repeated;
     let author = format!("{author} on {}{BY_ROLLBACK}", hub.options.name);
-    let text = propose(parts, &plan, settings, author, was_accepted && !may_be_retry).await?;
+    let trial = match was_accepted && !may_be_retry {
+        true => TrialPolicy::IfAllServersWork,
+        false => TrialPolicy::Always,
+    };
+    let text = propose(parts, &state, settings, author, trial).await?;
     Ok(match changed.is_empty() {
         true => text,
         false => format!("{text}\nthe rollback to version {to} has changed {names}"),
     })
 }
 
-/// The plan when no job runs. A command that was interrupted may have left one.
-async fn plan(hub: &Hub) -> Result<SettingsState> {
-    current(hub).await?;
-    if !hub.wait_at_most(SPREAD_LIMIT, |keeper| !keeper.is_old_machine()).await {
+/// Reads the settings state, after waiting up to a minute for the end of a running task. A command
+/// that was interrupted may have left one.
+async fn idle_state(hub: &Hub) -> Result<SettingsState> {
+    read_cluster(hub).await?;
+    if !hub.wait_at_most(ROLLOUT_LIMIT, |keeper| !keeper.is_old_machine()).await {
         return retryable(OLD_MACHINE);
     }
-    hub.wait_at_most(SPREAD_LIMIT * 6, |keeper| keeper.settings_state().task.is_none()).await;
+    hub.wait_at_most(ROLLOUT_LIMIT * 6, |keeper| keeper.settings_state().task.is_none()).await;
     Ok(hub.keeper().settings_state().clone())
 }
 
-/// Returns a line for each setting that an import leaves out.
-async fn change(
+/// Applies the changes to `all`. An import skips invalid settings instead of failing. Returns a
+/// line for each change that was left out.
+async fn apply_changes(
     options: &Options,
     programs: &Programs,
     all: &mut Settings,
     new: Changes,
-    skips: bool,
+    is_import: bool,
 ) -> Result<String> {
     let mut skipped = String::new();
     for (name, value) in new {
@@ -157,14 +186,15 @@ async fn change(
             }
             continue;
         };
-        let (mut objection, one) = (writing::objection(&name, &value), [(name, value)].into());
+        let mut objection = writing::objection(&name, &value);
+        let one = [(name, value)].into();
         // Patroni ignores what this version of PostgreSQL does not know.
-        if skips && objection.is_none() {
+        if is_import && objection.is_none() {
             let checked = writing::check_new(programs, options, &one).await;
             objection = checked.err().map(|why| why.to_string());
         }
         match objection {
-            Some(why) if skips => skipped += &format!("skipped: {why}\n"),
+            Some(why) if is_import => skipped += &format!("skipped: {why}\n"),
             Some(why) => return retryable(why),
             None => all.extend(one),
         }
@@ -172,68 +202,68 @@ async fn change(
     Ok(skipped)
 }
 
-async fn run_job(hub: &Hub, plan: &SettingsState, order: SettingsCommand) -> Result<SettingsState> {
+/// Sends a command that begins a task, and returns the settings state after the end of that task.
+async fn run_task(
+    hub: &Hub,
+    state: &SettingsState,
+    command: SettingsCommand,
+) -> Result<SettingsState> {
     let unknown =
         "the outcome is not known yet; see `pgraft failover status` and `pgraft config history`";
-    send(hub, &Command::Order(order)).await?;
+    send(hub, &Command::Order(command)).await?;
     let ended = hub.wait_for(|keeper| {
         let now = keeper.settings_state();
-        (now.task_number > plan.task_number + u64::from(now.task.is_some())).then(|| now.clone())
+        (now.task_number > state.task_number + u64::from(now.task.is_some())).then(|| now.clone())
     });
-    tokio::time::timeout(JOB_LIMIT, ended).await.or_else(|_| retryable(unknown))
+    tokio::time::timeout(TASK_LIMIT, ended).await.or_else(|_| retryable(unknown))
 }
 
-/// Settings that were accepted before get a trial only if all servers work.
+/// Proposes these settings as a new version, and returns the message about the outcome.
 async fn propose(
     parts: &'static Parts,
-    plan: &SettingsState,
+    state: &SettingsState,
     settings: Settings,
     author: String,
-    was_accepted: bool,
+    trial: TrialPolicy,
 ) -> Result<String> {
     let hub = parts.hub;
-    if config::settings(hub, parts.config, plan.accepted).await? == settings {
+    if config::settings(hub, parts.config, state.accepted).await? == settings {
         // A retry must not turn the failure of this version into a success.
-        if status::all(parts, status::COMMAND_LIMIT)
-            .await
-            .servers
-            .iter()
-            .any(|it| it.settings.failed)
-        {
-            await_spread(parts, plan.accepted, true).await?;
+        let servers = status::all(parts, status::COMMAND_LIMIT).await.servers;
+        if servers.iter().any(|it| it.settings.failed) {
+            let is_tried = true;
+            await_rollout(parts, state.accepted, is_tried).await?;
         }
-        return Ok(format!("nothing has changed; the version is {}", plan.accepted));
+        return Ok(format!("nothing has changed; the version is {}", state.accepted));
     }
     let checked = writing::check_new(hub.programs, hub.options, &settings).await;
     checked.or_else(|why| retryable(format!("nothing was changed: {why}")))?;
     let overview = status::all(parts, status::COMMAND_LIMIT).await;
-    let warning = warning(hub, &overview).await.filter(|_| !settings.is_empty());
-    let is_tried = !was_accepted || all_work(&status::seen(&overview));
-    let testers = if is_tried { testers(hub, overview)? } else { Vec::new() };
-    let number = plan.newest + 1;
-    run_job(
-        hub,
-        plan,
-        SettingsCommand::Propose { after: plan.task_number, settings, testers, author },
-    )
-    .await?;
+    let warning = secrets_warning(hub, &overview).await.filter(|_| !settings.is_empty());
+    let is_tried = trial == TrialPolicy::Always || all_work(&status::seen(&overview));
+    let testers = if is_tried { choose_testers(hub, overview)? } else { Vec::new() };
+    let number = state.newest + 1;
+    let command = SettingsCommand::Propose { after: state.task_number, settings, testers, author };
+    run_task(hub, state, command).await?;
     let outcome = match config::version(hub, number).await?.and_then(|it| it.rejection) {
         Some(why) => retryable(format!("version {number} was taken back: {why}")),
-        None => await_spread(parts, number, is_tried).await,
+        None => await_rollout(parts, number, is_tried).await,
     };
     // The history also has the versions that were taken back.
     let warning = warning.map(|text| format!("\n{text}")).unwrap_or_default();
     outcome.map(|text| text + &warning).or_else(|why| retryable(format!("{why}{warning}")))
 }
 
-async fn warning(hub: &Hub, overview: &Overview) -> Option<String> {
+/// Warns if clients of etcd's API could read the settings, with their secrets, without a login.
+async fn secrets_warning(hub: &Hub, overview: &Overview) -> Option<String> {
     let names =
         overview.servers.iter().filter(|it| it.process.serves_etcd).map(|it| it.name.as_str());
     let answer = async { hub.node.connect().await?.ask(login_query(), REQUEST_LIMIT).await };
     snapshot_warning(&Vec::from_iter(names), answer.await.ok())
 }
 
-fn testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
+/// The servers that could try a new version, the best first.
+fn choose_testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
     if let Some(problem) = problem {
         return retryable(format!(
             "without a primary, only `pgraft config rollback VERSION` with an accepted version \
@@ -258,17 +288,21 @@ fn testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) -> Result
     Ok(servers.iter().map(|it| it.id).collect())
 }
 
+/// Waits until the servers have the accepted version `number`, and describes what remains to do.
 /// Without a trial, this also waits for the servers that the version should bring back.
-async fn await_spread(parts: &'static Parts, number: u64, is_tried: bool) -> Result<String> {
+async fn await_rollout(parts: &'static Parts, number: u64, is_tried: bool) -> Result<String> {
     let hub = parts.hub;
-    let has_it = |it: &ServerStatus| it.settings.version >= Some(number) && it.postgres.version > 0;
+    let has_version =
+        |it: &ServerStatus| it.settings.version >= Some(number) && it.postgres.version > 0;
     let is_absent = |it: &ServerStatus| if is_tried { !it.open } else { it.role == Role::Unknown };
-    let (began, limit) = (Instant::now(), SPREAD_LIMIT * if is_tried { 1 } else { 3 });
+    let began = Instant::now();
+    let limit = ROLLOUT_LIMIT * if is_tried { 1 } else { 3 };
     let servers = loop {
         // Until a server has heard of this version, it reports the failure of the one before.
         sleep(POLL).await;
         let servers = status::all(parts, status::COMMAND_LIMIT).await.servers;
-        let are_done = servers.iter().all(|it| has_it(it) || it.settings.failed || is_absent(it));
+        let are_done =
+            servers.iter().all(|it| has_version(it) || it.settings.failed || is_absent(it));
         if are_done || began.elapsed() > limit {
             break servers;
         }
@@ -288,7 +322,7 @@ async fn await_spread(parts: &'static Parts, number: u64, is_tried: bool) -> Res
     for it in servers.iter().filter(|it| has_failed && it.settings.failed && !it.open) {
         text += &format!("\n{} admits no clients", it.name);
     }
-    let late = servers.iter().filter(|it| !(has_it(it) || (it.settings.failed && has_failed)));
+    let late = servers.iter().filter(|it| !(has_version(it) || (it.settings.failed && has_failed)));
     let late = Vec::from_iter(late.map(|it| &*it.name)).join(", ");
     if !late.is_empty() {
         text += &format!("\nit has not yet reached {late}");
@@ -319,16 +353,16 @@ fn grouped(
     groups.into_iter().map(|(list, names)| (list, names.join(", "))).collect()
 }
 
+/// Restarts PostgreSQL on the named server as a task, and waits for the result.
 pub(super) async fn restart(parts: &Parts, name: &str) -> Result<Response> {
     let hub = parts.hub;
-    let (id, plan) = (id_of(&current(hub).await?, name)?, plan(hub).await?);
+    let id = id_of(&read_cluster(hub).await?, name)?;
+    let state = idle_state(hub).await?;
     let before = status::of(parts, id).await.health.failures;
-    match run_job(hub, &plan, SettingsCommand::Restart { after: plan.task_number, server: id })
-        .await?
-        .failure
-    {
+    let command = SettingsCommand::Restart { after: state.task_number, server: id };
+    match run_task(hub, &state, command).await?.failure {
         Some(mut why) => {
-            // An appointment ends the job without knowing the cause.
+            // An appointment ends the task without knowing the cause.
             if !why.starts_with(&format!("on {name},")) {
                 why += &format!(
                     "; {}",
@@ -344,36 +378,42 @@ pub(super) async fn restart(parts: &Parts, name: &str) -> Result<Response> {
 /// The status, in which no pending restart is missing. It is refused if a restart would fail.
 pub(super) async fn pending(parts: &'static Parts) -> Result<Response> {
     let hub = parts.hub;
-    plan(hub).await?;
+    idle_state(hub).await?;
     let cluster = hub.keeper().cluster().cloned();
-    // A far copy restarts last, and is then checked again.
-    let is_far = |name: &str| {
+    // A remote standby restarts last, and is then checked again.
+    let is_remote = |name: &str| {
         cluster.iter().any(|it| id_of(it, name).is_ok_and(|id| it.is_remote_standby(id)))
     };
     for (name, rows) in ask_all(hub, parts.links, parts.config).await {
-        if let Some(it) = rows.iter().find(|it| it.name == RESTART && !is_far(&name)) {
+        if let Some(it) = rows.iter().find(|it| it.name == RESTART && !is_remote(&name)) {
             return retryable(format!("a restart of {name} would fail: {}", it.source));
         }
     }
     Ok(Response::Servers(status::all(parts, status::COMMAND_LIMIT).await))
 }
 
+/// The versions that the state machine still has, oldest first, each with its changes.
 async fn history(hub: &Hub) -> Result<Vec<HistoryEntry>> {
-    let (plan, mut entries) = (hub.keeper().settings_state().clone(), Vec::new());
-    let (first, mut base) = (plan.newest.saturating_sub(VERSIONS_MAX) + 1, Settings::new());
-    let older = Some(plan.accepted).filter(|accepted| (1..first).contains(accepted));
-    for version in older.into_iter().chain(first..=plan.newest) {
+    let settings_state = hub.keeper().settings_state().clone();
+    let mut entries = Vec::new();
+    let first = settings_state.newest.saturating_sub(VERSIONS_MAX) + 1;
+    let mut base = Settings::new();
+    let older = Some(settings_state.accepted).filter(|accepted| (1..first).contains(accepted));
+    for version in older.into_iter().chain(first..=settings_state.newest) {
         let Some(it) = config::version(hub, version).await? else { continue };
-        let (changes, time) = (changes(&base, &it.settings), time_text(it.time_ms));
+        let changes = changes(&base, &it.settings);
+        let time = time_text(it.time_ms);
         let state = match it.rejection {
             Some(_) => "rejected",
-            None if version > plan.accepted => "on trial",
+            None if version > settings_state.accepted => "on trial",
             None => {
                 base = it.settings;
                 "accepted"
             }
         };
-        let (author, state, reason) = (it.author, state.to_owned(), it.rejection);
+        let author = it.author;
+        let state = state.to_owned();
+        let reason = it.rejection;
         entries.push(HistoryEntry { version, time, author, state, changes, reason });
     }
     Ok(entries)
@@ -385,18 +425,19 @@ async fn ask_all(
     links: &'static Links,
     config: &'static Configuration,
 ) -> BTreeMap<String, Vec<Difference>> {
-    let (mut asked, cluster) = (JoinSet::new(), hub.keeper().cluster().cloned());
+    let mut asked = JoinSet::new();
+    let cluster = hub.keeper().cluster().cloned();
     for (id, member) in cluster.into_iter().flat_map(|it| it.members) {
         asked.spawn_local(async move {
             if hub.keeper().id() == Some(id) {
                 return (member.name, inspection::everything(hub, config).await);
             }
-            let is_far = hub.keeper().is_remote_standby(id);
-            let limit = if is_far { status::COMMAND_LIMIT } else { inspection::LIMIT };
+            let is_remote = hub.keeper().is_remote_standby(id);
+            let limit = if is_remote { status::COMMAND_LIMIT } else { inspection::LIMIT };
             let why = match with_timeout(limit, dial(hub, links, id, Purpose::Values)).await {
                 Ok((_, Reply::Values(rows))) => return (member.name, rows),
                 Ok((_, other)) => format!("it has answered {other:?}"),
-                Err(trouble) => format!("it cannot be reached: {trouble}"),
+                Err(error) => format!("it cannot be reached: {error}"),
             };
             (member.name, vec![inspection::row("version", String::new(), why)])
         });
@@ -406,7 +447,8 @@ async fn ask_all(
 
 /// The rows of each setting that differs, is pending, or does not have the cluster's value.
 fn differences(servers: BTreeMap<String, Vec<Difference>>, shared: &Settings) -> Vec<Difference> {
-    let complete = servers.values().filter(|rows| rows.len() > 1).count();
+    // A server that has not answered has only one row, which gives the reason.
+    let answered = servers.values().filter(|rows| rows.len() > 1).count();
     let mut by_name: BTreeMap<String, Vec<Difference>> = BTreeMap::new();
     for (server, rows) in servers {
         for row in rows {
@@ -414,13 +456,14 @@ fn differences(servers: BTreeMap<String, Vec<Difference>>, shared: &Settings) ->
             rows.push(Difference { server: server.clone(), ..row });
         }
     }
-    let is_odd = |it: &Difference| match it.source.as_str() {
+    let needs_attention = |it: &Difference| match it.source.as_str() {
         source if ["version", RESTART].contains(&&*it.name) => !source.is_empty(),
         CLUSTER => it.pending_restart,
         _ => it.pending_restart || shared.contains_key(&it.name),
     };
     let matters = |rows: &Vec<Difference>| {
-        rows.len() < complete || rows.iter().any(|it| is_odd(it) || it.value != rows[0].value)
+        rows.len() < answered
+            || rows.iter().any(|it| needs_attention(it) || it.value != rows[0].value)
     };
     by_name.into_values().filter(matters).flatten().collect()
 }

@@ -1,4 +1,11 @@
-//! What the servers do, and why there is no primary.
+//! Builds the status of this server ([`own`]), the facts from which the operator's commands are
+//! planned ([`facts`]), and the overview that `pgraft failover status` shows ([`all`]).
+//!
+//! The values come from the [`Keeper`], which makes the decisions of this server; from its *gate*,
+//! the replication proxy, which *leads* on the primary; from the *fence*, the lease without which
+//! PostgreSQL refuses clients; and from its Raft *node*. An *era* is one database of the cluster; a
+//! restore or a major upgrade begins the next. A *blank* server may have lost commits, and a *fit*
+//! one can be promoted.
 
 use std::time::Duration;
 
@@ -36,9 +43,11 @@ const NAMED_MAX: usize = 3;
 const REPLACED: &str =
     "PostgreSQL runs programs that were replaced (run `pgraft failover restart`)";
 
+/// The status of this server. A delayed standby reports the WAL that its gate has stored, because
+/// PostgreSQL gets that WAL only later.
 pub(crate) fn own(parts: &Parts) -> ServerStatus {
     let hub = parts.hub;
-    let own = as_ordinary(parts);
+    let own = own_without_delay(parts);
     let Some(delay) = parts.gateway.delay() else { return own };
     let stored =
         parts.gateway.store.schedule().map(|it| it.end()).filter(|it| it.lsn > Lsn::INVALID);
@@ -65,10 +74,12 @@ pub(crate) fn own(parts: &Parts) -> ServerStatus {
     }
 }
 
-fn as_ordinary(parts: &Parts) -> ServerStatus {
+/// The status of this server, without the corrections for a delayed standby.
+fn own_without_delay(parts: &Parts) -> ServerStatus {
     let hub = parts.hub;
     let keeper = hub.keeper();
-    let (role, is_stuck) = (keeper.role(), keeper.is_stuck());
+    let role = keeper.role();
+    let is_stuck = keeper.is_stuck();
     // PostgreSQL itself takes no connections before its recovery is consistent.
     let open = match role {
         Role::Primary => hub.fence.is_open() && keeper.takes_commits(),
@@ -76,7 +87,7 @@ fn as_ordinary(parts: &Parts) -> ServerStatus {
         _ => hub.fence.is_open() && !is_stuck && is_ready(&hub.options.pgdata),
     };
     let mut remarks =
-        vec![condition(hub, parts.jobs, &keeper, is_stuck, open), parts.jobs.progress()];
+        vec![condition_note(hub, parts.jobs, &keeper, is_stuck, open), parts.jobs.progress()];
     remarks.extend(keeper.failures().map(str::to_owned).chain(steps::slow()));
     let defects = parts.check_results.defects();
     remarks.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
@@ -88,7 +99,7 @@ fn as_ordinary(parts: &Parts) -> ServerStatus {
     }));
     remarks.extend(parts.check_results.runs_replaced_programs().then(|| REPLACED.to_owned()));
     remarks.extend(parts.check_results.warning().filter(|_| open));
-    // It can end with a command for the shell, so nothing may follow it.
+    // This remark can end with a command for the shell, so nothing may follow it.
     remarks.push(parts.staging.doing());
     remarks.retain(|part| !part.is_empty());
     let details = details(parts, &keeper);
@@ -123,24 +134,17 @@ fn as_ordinary(parts: &Parts) -> ServerStatus {
 }
 
 /// Why this server is not fit or not open, apart from the failures of steps.
-fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> String {
-    let (role, notes) = (keeper.role(), keeper.persistent_state());
-    let why = match (notes.condition, keeper.contents()) {
+fn condition_note(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> String {
+    let role = keeper.role();
+    let state = keeper.persistent_state();
+    let why = match (state.condition, keeper.contents()) {
         _ if let Some(text) = hub.take_over_state().filter(|_| role != Role::Abandoned) => {
             return text;
         }
         _ if let Some(why) = keeper.promotion_obstacle().filter(|_| hub.instance().is_some()) => {
             why
         }
-        _ if role == Role::Abandoned
-            && notes.archived.is_some()
-            && archive::marks(hub).is_some() =>
-        {
-            "it has abandoned its cluster, and still archives the cluster's last files"
-        }
-        _ if role == Role::Abandoned => {
-            "it has abandoned its cluster, and runs as an ordinary server"
-        }
+        _ if role == Role::Abandoned => abandoned_note(hub, keeper),
         _ if role == Role::Released => "its data directory is released, and only its node runs",
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
         _ if let Some(why) = keeper.wal_damage() => why,
@@ -153,7 +157,7 @@ fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool
             );
         }
         _ if keeper.changes_database() => "it changes its database",
-        _ if notes.pending_request == Some(PendingRequest::Reinit) => {
+        _ if state.pending_request == Some(PendingRequest::Reinit) => {
             "it is to be replaced by a copy (reinit)"
         }
         _ if keeper.passes_appointment_on() => {
@@ -161,7 +165,7 @@ fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool
         }
         _ if role == Role::Waiting
             && keeper.defers_to_others()
-            && notes.failed_appointments > 0 =>
+            && state.failed_appointments > 0 =>
         {
             "it took no commits after its last appointment, and lets the others try first"
         }
@@ -171,7 +175,7 @@ fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool
         }
         _ if is_stuck && keeper.failures().next().is_some() => "it stores no WAL",
         _ if is_stuck => "it stores no WAL; see its log, and check its disk",
-        _ if keeper.was_pgdata_missing() && notes.marker.starts > 0 => {
+        _ if keeper.was_pgdata_missing() && state.marker.starts > 0 => {
             "its data directory or its WAL is missing; mount the disk, or wait for a copy"
         }
         (PgdataCondition::Promoted, _) => {
@@ -197,9 +201,21 @@ fn condition(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool
     why.to_owned()
 }
 
+/// The note of a server that has left its cluster with `pgraft failover abandon`.
+fn abandoned_note(hub: &Hub, keeper: &Keeper) -> &'static str {
+    if keeper.persistent_state().archived.is_some() && archive::marks(hub).is_some() {
+        "it has abandoned its cluster, and still archives the cluster's last files"
+    } else {
+        "it has abandoned its cluster, and runs as an ordinary server"
+    }
+}
+
+/// The fields that describe this server's process, location, lag, settings and connection pool.
 fn details(parts: &Parts, keeper: &Keeper) -> ServerStatus {
     let hub = parts.hub;
-    let (options, rollout, last) = (hub.options, keeper.rollout(), hub.last_instance());
+    let options = hub.options;
+    let rollout = keeper.rollout();
+    let last = hub.last_instance();
     let is_reader =
         hub.has_fresh_reads() && !keeper.gate_leads() && keeper.phase() != Phase::Abandoned;
     let postgres = parts.config.facts();
@@ -224,7 +240,7 @@ fn details(parts: &Parts, keeper: &Keeper) -> ServerStatus {
         wal: WalStatus {
             lag_seconds: lag_ms(keeper).map(|ms| ms / 1_000),
             standbys: if keeper.gate_leads() {
-                standbys(parts.gateway, keeper)
+                standby_lags(parts.gateway, keeper)
             } else {
                 Vec::new()
             },
@@ -250,6 +266,8 @@ fn details(parts: &Parts, keeper: &Keeper) -> ServerStatus {
     }
 }
 
+/// The age of the oldest WAL that this server has not replayed. If it hears no primary, the lag is
+/// at least the time since the last heartbeat.
 fn lag_ms(keeper: &Keeper) -> Option<u64> {
     if keeper.gate_leads() {
         return Some(0);
@@ -259,14 +277,17 @@ fn lag_ms(keeper: &Keeper) -> Option<u64> {
     Some(if keeper.primary_end().is_some() { behind_ms } else { behind_ms.max(silence_ms) })
 }
 
-fn standbys(gateway: &Gateway, keeper: &Keeper) -> Vec<Lag> {
+/// On the primary: the lag of each other server, by its last report.
+fn standby_lags(gateway: &Gateway, keeper: &Keeper) -> Vec<Lag> {
     let Some(cluster) = keeper.cluster() else { return Vec::new() };
     let others = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
     let lag = |(id, member): (&ServerId, &Member)| {
         let reported = gateway.followers().get(id).map_or(Lsn::INVALID, |it| it.applied);
         let lsn = reported.max(keeper.wal().end().lsn);
-        let (bytes, seconds) = (keeper.flushed().lsn.bytes_since(lsn), keeper.lag_ms(lsn) / 1_000);
-        let (name, site) = (member.name.clone(), cluster.site_of(*id).to_owned());
+        let bytes = keeper.flushed().lsn.bytes_since(lsn);
+        let seconds = keeper.lag_ms(lsn) / 1_000;
+        let name = member.name.clone();
+        let site = cluster.site_of(*id).to_owned();
         Lag { id: *id, name, site, bytes, seconds }
     };
     others.map(lag).collect()
@@ -282,7 +303,8 @@ pub(crate) async fn of(parts: &Parts, id: ServerId) -> ServerStatus {
     }
 }
 
-/// The answers of the servers belong to the same stage of an operation as the state of the machine.
+/// Asks all servers and the own node, and waits at most `limit` for each. It asks again if a
+/// restore or an upgrade has advanced meanwhile, so that all answers belong to the same stage.
 pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
     let hub = parts.hub;
     let ask_node = async || {
@@ -301,7 +323,8 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
             break (servers, node.unwrap_or_default());
         }
     };
-    let (keeper, voters) = (hub.keeper(), Vec::from_iter(report.voters().map(|it| it.id)));
+    let keeper = hub.keeper();
+    let voters = Vec::from_iter(report.voters().map(|it| it.id));
     let nodes = report.current_members().map(|it| RaftMember {
         id: it.id,
         votes: voters.contains(&it.id),
@@ -322,6 +345,8 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
     }
 }
 
+/// The status of all servers, with the reason why none takes commits, or else with the losses of
+/// servers, zones and sites that the cluster would survive.
 pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
     let hub = parts.hub;
     let facts = facts(parts, limit).await;
@@ -333,7 +358,7 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
         let finding = finding.as_deref().unwrap_or("see `pgraft status`");
         problem = Some(format!("this node is excluded: {finding}"));
     } else if is_cut_off {
-        problem = moved(hub).or(problem);
+        problem = changed_address_note(hub).or(problem);
     }
     let mut overview = Overview {
         problem,
@@ -348,40 +373,47 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
         let separator = if own.note.is_empty() { "" } else { "; " };
         own.note = format!("{}{separator}{}", advice.text, own.note);
     }
-    let Facts { cluster, nodes, servers, .. } = &facts;
+
     overview.awaited = Some(vec![hub.options.name.clone()]);
-    if overview.problem.is_none() && !nodes.is_empty() {
-        let current = servers.iter().filter(|it| !it.is_behind(servers));
-        let is_voter = |it: &ServerStatus| cluster.rule.voters.contains(&it.id);
-        let ready = current.clone().filter(|it| it.works() || (it.open && !is_voter(it)));
-        let awaited = losses::awaited(cluster, nodes, &ready.map(|it| it.id).collect());
-        overview.awaited = Some(awaited.iter().map(|id| facts.node_names[id].clone()).collect());
-        let working = current.filter(|it| it.works()).map(|it| it.id).collect();
-        for (loss, is_survived) in losses::judge(cluster, nodes, &working) {
-            if is_survived { &mut overview.survives } else { &mut overview.does_not_survive }
-                .push(loss);
-        }
-        let unplaced =
-            nodes.iter().filter(|it| it.votes && !cluster.sites.places.contains_key(&it.id));
-        let unplaced = unplaced.filter(|_| !cluster.sites.places.is_empty());
-        overview.unplaced = unplaced.map(|it| facts.node_names[&it.id].clone()).collect();
+    if overview.problem.is_none() && !facts.nodes.is_empty() {
+        add_fault_tolerance(&mut overview, &facts);
     }
     overview
 }
 
-fn note_lacking_slots(it: &mut ServerStatus, servers: &[ServerStatus]) {
-    let could_lead = it.role == Role::Standby && it.delay.is_none();
+/// Lists the servers that are not ready yet, and the losses that the cluster would survive.
+fn add_fault_tolerance(overview: &mut Overview, facts: &Facts) {
+    let Facts { cluster, nodes, servers, .. } = facts;
+    let current = servers.iter().filter(|it| !it.is_behind(servers));
+    let is_voter = |it: &ServerStatus| cluster.rule.voters.contains(&it.id);
+    let ready = current.clone().filter(|it| it.works() || (it.open && !is_voter(it)));
+    let awaited = losses::awaited(cluster, nodes, &ready.map(|it| it.id).collect());
+    overview.awaited = Some(awaited.iter().map(|id| facts.node_names[id].clone()).collect());
+    let working = current.filter(|it| it.works()).map(|it| it.id).collect();
+    for (loss, is_survived) in losses::judge(cluster, nodes, &working) {
+        if is_survived { &mut overview.survives } else { &mut overview.does_not_survive }
+            .push(loss);
+    }
+    let unplaced = nodes.iter().filter(|it| it.votes && !cluster.sites.places.contains_key(&it.id));
+    let unplaced = unplaced.filter(|_| !cluster.sites.places.is_empty());
+    overview.unplaced = unplaced.map(|it| facts.node_names[&it.id].clone()).collect();
+}
+
+/// Adds to a standby's note the logical slots that it would lack as the primary.
+fn note_lacking_slots(server: &mut ServerStatus, servers: &[ServerStatus]) {
+    let could_be_promoted = server.role == Role::Standby && server.delay.is_none();
     if let Some(lack) =
-        MissingSlots::of(it, servers).filter(|lack| could_lead && lack.needs_reader())
+        MissingSlots::of(server, servers).filter(|lack| could_be_promoted && lack.needs_reader())
     {
-        let separator = if it.note.is_empty() { "" } else { "; " };
-        it.note = format!("it lacks {lack}{separator}{}", it.note);
+        let separator = if server.note.is_empty() { "" } else { "; " };
+        server.note = format!("it lacks {lack}{separator}{}", server.note);
     }
 }
 
 /// Why the others do not find this server, if it has another address than they know.
-fn moved(hub: &Hub) -> Option<String> {
-    let (keeper, now) = (hub.keeper(), &hub.options.advertised_gate_address);
+fn changed_address_note(hub: &Hub) -> Option<String> {
+    let keeper = hub.keeper();
+    let now = &hub.options.advertised_gate_address;
     let known = &keeper.cluster()?.members.get(&keeper.id()?)?.gate;
     (known != now).then(|| {
         format!(
