@@ -1,5 +1,10 @@
-//! The model of the I/O of `pgraft run`: gives the shipped keeper its events, and carries out its
-//! orders.
+//! Simulates one process of `pgraft run`. The real keeper makes all decisions of the server,
+//! without I/O. This driver gives the keeper its events in each tick, and carries out its orders on
+//! the simulated [`World`]: it runs jobs, writes the persistent state, and sends messages.
+//!
+//! The gate is the server's replication proxy, and a pulse is the primary's heartbeat. On a busy
+//! day, which is one kind of run, replay, disks and links take time. In a take-over, the surviving
+//! servers found a new Raft cluster without a lost majority.
 
 mod archive;
 mod damage;
@@ -11,7 +16,7 @@ mod jobs;
 mod lead;
 mod pool;
 mod reads;
-mod refill;
+mod resync;
 mod settings;
 mod timed;
 
@@ -26,7 +31,7 @@ use pgraft_supervisor::pool::PoolCall;
 use pgraft_supervisor::rollout::TaskWatchdog;
 use pgraft_supervisor::{Contents, Effects, Gate, Input, Probe, STEP_MS_MAX};
 
-use self::jobs::Work;
+use self::jobs::SimulatedJob;
 use crate::host::Process;
 use crate::injection::Request;
 use crate::network::{LOG, Message};
@@ -34,11 +39,29 @@ use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 use crate::sites;
 use crate::world::connections::Purpose;
-use crate::world::{Transition, World};
+use crate::world::{TakeOverRole, World};
 
+/// The server that bootstraps the cluster.
 const FOUNDER: ServerId = 0;
+/// The interval of the pulses, and of the other periodic tasks.
 const PULSE_MS: u32 = 100;
 const NS_PER_MS: u64 = 1_000_000;
+/// How long a replaced server needs to write a take-over to disk.
+const STORE_TAKE_OVER_MS: u64 = 3_000;
+
+/// An event that a slow check reports late, possibly after PostgreSQL has restarted.
+struct LateEvent {
+    /// The job that had started the observed PostgreSQL.
+    start: JobId,
+    event: PostgresEvent,
+    due_ms: u64,
+}
+
+/// A write of the keeper's persistent state that has not ended yet.
+struct StateWrite {
+    state: PersistentState,
+    due_ms: u64,
+}
 
 /// One process. All times are on the server's own clock.
 #[derive(Default)]
@@ -50,33 +73,34 @@ pub(crate) struct Driver {
     slept_ms: u64,
     next_pulse_ms: u64,
     /// The jobs that run. Without a planted bug, there is at most one.
-    work: Vec<Work>,
-    /// The notes that are being written, and when that ends.
-    storing: Option<(PersistentState, u64)>,
-    /// The start of the PostgreSQL that runs.
+    jobs: Vec<SimulatedJob>,
+    state_write: Option<StateWrite>,
+    /// The job that has started PostgreSQL, or `None` while PostgreSQL does not run.
     postgres: Option<JobId>,
-    /// What a slow duty has seen, and when it reports that.
-    late: Option<(JobId, PostgresEvent, u64)>,
+    late_event: Option<LateEvent>,
+    /// Whether the primary has made the checkpoint that `pg_rewind` needs after a promotion.
     is_checkpointed: bool,
     /// On the primary: the position that each standby has reported last.
     standbys: BTreeMap<ServerId, Position>,
-    /// The last timeline whose forks the machine knew.
-    reported: Timeline,
-    patience: TaskWatchdog,
+    /// The last timeline whose history the failover state machine is known to have.
+    reported_timeline: Timeline,
+    /// On the primary: gives up a restart or a trial of settings that does not end.
+    task_watchdog: TaskWatchdog,
     archiving: archive::Archiving,
-    borrowing: reads::Borrowing,
-    /// The running command for the pool, and its end.
-    call: Option<(PoolCall, u64)>,
-    /// The last message instead of a pulse.
-    sign: Option<Input>,
-    /// After the news of a take-over: when the note about it is on disk.
+    lease_client: reads::LeaseClient,
+    /// The running command for the connection pool, and the time at which it ends.
+    pool_call: Option<(PoolCall, u64)>,
+    /// The last message that this server has sent instead of pulses, such as its resignation.
+    announcement: Option<Input>,
+    /// When this process shuts down, after it has learned of a take-over.
     replaced_until_ms: Option<u64>,
-    /// The part in a take-over with which this process has started.
-    transition: Option<(Generation, Transition)>,
+    /// The take-over during which this process has started, and the server's role in it.
+    transition: Option<(Generation, TakeOverRole)>,
     is_readable: bool,
-    /// These two matter only on a busy day.
-    pulses: follow::Dial,
-    timed: timed::Timed,
+    /// On a busy day: the attempts to open the connection for pulses.
+    pulse_dial: follow::Dial,
+    /// On a busy day: the state of the running PostgreSQL.
+    timed: timed::TimedPostgres,
 }
 
 impl Process for Driver {
@@ -84,14 +108,14 @@ impl Process for Driver {
         if world.server(self.id).is_off {
             return;
         } else if std::mem::take(&mut world.server_mut(self.id).loses_disk) {
-            world.restore(self.id, true);
+            world.empty_pgdata(self.id);
             *self = Driver::new(world, self.id);
         }
         if world.bug == Some(PlantedBug::SleepUnnoticed) && !self.keeper.gate_leads() {
             self.slept_ms += u64::from(self.age_ms(world, self.now_ms).saturating_sub(STEP_MS_MAX));
         }
         self.now_ms = world.clock_ms(self.id);
-        self.tell(world, Event::Tick);
+        self.handle(world, Event::Tick);
         if world.has_operator && self.keeper.id().is_none() {
             self.read_node(world);
         }
@@ -102,41 +126,41 @@ impl Process for Driver {
             self.on_request(world, request);
         }
         if self.replaced_until_ms.is_some_and(|it| it <= self.now_ms) {
-            self.tell(world, Event::Requested(KeeperRequest::ShutDown(Vec::new())));
+            self.handle(world, Event::Requested(KeeperRequest::ShutDown(Vec::new())));
         }
-        self.advance_storing(world);
-        self.advance_work(world);
+        self.finish_state_write(world);
+        self.advance_jobs(world);
         if world.is_busy {
-            self.pass_time(world);
+            self.tick_busy_day(world);
         } else {
             self.commit(world);
         }
-        self.borrow(world);
-        self.tend_pool(world);
+        self.request_read_lease(world);
+        self.advance_pool_call(world);
         let is_due = self.next_pulse_ms <= self.now_ms;
-        self.send_sign(world, is_due);
+        self.send_announcement(world, is_due);
         if is_due {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
             let defects = world.server(self.id).defect.into_iter().collect();
-            self.compare(world, DriftEvent::Own(defects, true));
+            self.on_drift(world, DriftEvent::Own(defects, true));
             if !world.is_busy {
                 self.probe(world);
                 self.watch_replay(world);
             }
             self.report_forks(world);
-            self.work_beside(world);
+            self.advance_era_operation(world);
             self.send_pulses(world);
-            self.follow_plan(world, PULSE_MS);
+            self.advance_settings(world, PULSE_MS);
             if world.has_operator {
                 self.do_duties(world);
             }
         }
         if world.has_operator && world.now_ms.is_multiple_of(crate::operator::POLL_MS) {
-            self.publish(world);
+            self.publish_status(world);
         }
         if let Some(result) = self.keeper.exit_result() {
-            world.note(format_args!("server {} ends with {result:?}", self.id));
-            world.check_end(self.id, result.is_ok(), self.postgres.is_some());
+            world.trace(format_args!("server {} ends with {result:?}", self.id));
+            world.check_exit(self.id, result.is_ok(), self.postgres.is_some());
             *self = Driver::new(world, self.id);
         }
     }
@@ -147,7 +171,8 @@ impl Driver {
     pub(crate) fn new(world: &mut World, id: ServerId) -> Driver {
         world.stop_postgres(id);
         world.mail.reset_connections(id);
-        let (now_ms, first_run) = (world.clock_ms(id), world.draw(0..=u64::MAX));
+        let now_ms = world.clock_ms(id);
+        let first_run = world.draw(0..=u64::MAX);
         let place = if world.has_sites {
             sites::place(id)
         } else {
@@ -156,7 +181,7 @@ impl Driver {
         let joins_as_voter = world.bug == Some(PlantedBug::FarServersVote);
         let gate = format!("server{}:7002", world.address_of(id));
         let server = world.server_mut(id);
-        server.files.may_be_copied |= server.notes.condition == PgdataCondition::Ruined;
+        server.files.may_be_copied |= server.persistent.condition == PgdataCondition::Ruined;
         server.is_down = false;
         let name = format!("server{id}");
         let setup = Setup {
@@ -169,28 +194,30 @@ impl Driver {
             joins_as_voter,
             ..Setup::default()
         };
-        let mut keeper = Keeper::new(setup, server.notes, server.stored_settings, now_ms);
-        if let Some(reach) = server.reach.filter(|_| world.bug != Some(PlantedBug::OnlyNotes)) {
-            keeper.restore_watermark(reach);
+        let mut keeper = Keeper::new(setup, server.persistent, server.stored_settings, now_ms);
+        if let Some(watermark) =
+            server.watermark.filter(|_| world.bug != Some(PlantedBug::OnlyNotes))
+        {
+            keeper.restore_watermark(watermark);
         }
         Driver { id, keeper, now_ms, ..Driver::default() }
     }
 
     fn on_request(&mut self, world: &mut World, request: Request) {
-        world.note(format_args!("server {} gets {request:?}", self.id));
+        world.trace(format_args!("server {} gets {request:?}", self.id));
         let standbys = self.standbys.keys().copied().collect();
         let released = self.keeper.cluster().and_then(|it| world.server(it.primary).files.released);
-        let goal = match request {
+        let keeper_request = match request {
             Request::Crash => return *self = Driver::new(world, self.id),
             Request::CrashOfPostgres => {
-                self.see(world, PostgresEvent::Exited("it has crashed".to_owned()));
+                self.on_postgres_event(world, PostgresEvent::Exited("it has crashed".to_owned()));
                 return self.end_postgres(world);
             }
             Request::Replaced if self.keeper.final_phase().is_some() => return,
             Request::Replaced => {
-                self.replaced_until_ms = Some(self.now_ms + 3_000);
+                self.replaced_until_ms = Some(self.now_ms + STORE_TAKE_OVER_MS);
                 if world.bug != Some(PlantedBug::ReplacedEndsCleanly) {
-                    return self.tell(world, Event::Observed(Observation::Replaced));
+                    return self.handle(world, Event::Observed(Observation::Replaced));
                 }
                 KeeperRequest::ShutDown(Vec::new())
             }
@@ -201,26 +228,33 @@ impl Driver {
             Request::Abandon => KeeperRequest::Abandon,
             Request::End => KeeperRequest::ShutDown(standbys),
         };
-        self.tell(world, Event::Requested(goal));
+        self.handle(world, Event::Requested(keeper_request));
     }
 
+    /// Reports the health probes that succeed. It also reports one event after a random delay,
+    /// because the keeper must ignore events of an earlier start of PostgreSQL.
     fn probe(&mut self, world: &mut World) {
         let probes = if world.server(self.id).postgres_hangs {
             &[Probe::Disk, Probe::Tables][..]
         } else {
             &Probe::ALL
         };
-        probes.iter().for_each(|probe| self.see(world, PostgresEvent::ProbeSucceeded(*probe)));
-        if let Some((start, fact, _)) = self.late.take_if(|(.., due_ms)| *due_ms <= self.now_ms) {
+        probes
+            .iter()
+            .for_each(|probe| self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(*probe)));
+        if let Some(LateEvent { start, event, .. }) =
+            self.late_event.take_if(|late| late.due_ms <= self.now_ms)
+        {
             let relabeled = self.postgres.filter(|_| world.bug == Some(PlantedBug::OldFactsKept));
-            self.tell(world, Event::Postgres(relabeled.unwrap_or(start), fact));
+            self.handle(world, Event::Postgres(relabeled.unwrap_or(start), event));
         }
-        if let (None, Some(start)) = (&self.late, self.postgres) {
-            let fact = match self.keeper.gate_leads() && world.one_in(2) {
+        if let (None, Some(start)) = (&self.late_event, self.postgres) {
+            let event = match self.keeper.gate_leads() && world.one_in(2) {
                 true => PostgresEvent::Promoted,
                 false => PostgresEvent::Reached(world.data(self.id).end()),
             };
-            self.late = Some((start, fact, self.now_ms + world.draw(0..=1_500)));
+            self.late_event =
+                Some(LateEvent { start, event, due_ms: self.now_ms + world.draw(0..=1_500) });
         }
     }
 
@@ -228,7 +262,8 @@ impl Driver {
         u32::try_from(world.clock_ms(self.id) - since_ms).expect("a run is short")
     }
 
-    fn observed(&self, world: &World, mut cluster: Cluster) -> Cluster {
+    /// Returns `cluster` unchanged, unless a planted bug lets the server choose its own timeline.
+    fn cluster_with_bug(&self, world: &World, mut cluster: Cluster) -> Cluster {
         let server = world.server(self.id);
         if let (Some(PlantedBug::OwnTimeline), Some(data)) = (world.bug, &server.data) {
             let is_promoted = matches!(server.gate, Gate::Lead { .. });
@@ -237,24 +272,27 @@ impl Driver {
         cluster
     }
 
-    fn see(&mut self, world: &mut World, fact: PostgresEvent) {
-        if let Some(start) = self.postgres.filter(|_| !world.bug.is_some_and(|it| it.hides(&fact)))
+    fn on_postgres_event(&mut self, world: &mut World, event: PostgresEvent) {
+        if let Some(start) = self.postgres.filter(|_| !world.bug.is_some_and(|it| it.hides(&event)))
         {
-            self.tell(world, Event::Postgres(start, fact));
+            self.handle(world, Event::Postgres(start, event));
         }
     }
 
-    fn step(&mut self, world: &mut World, input: Input) {
-        self.tell(world, Event::Protocol(input));
+    fn on_input(&mut self, world: &mut World, input: Input) {
+        self.handle(world, Event::Protocol(input));
     }
 
-    fn tell(&mut self, world: &mut World, event: Event) {
-        let _applied = self.answer(world, event);
+    fn handle(&mut self, world: &mut World, event: Event) {
+        let _applied = self.step_keeper(world, event);
     }
 
-    fn answer(&mut self, world: &mut World, event: Event) -> Effects {
+    /// Gives the keeper an event, and carries out its orders. Returns the effects, which are
+    /// already applied, so that the caller can send the replies in them.
+    fn step_keeper(&mut self, world: &mut World, event: Event) -> Effects {
+        let orders = self.keeper.step(self.now_ms - self.slept_ms, event);
         let Orders {
-            watermark: reach,
+            watermark,
             effects,
             store,
             cancel,
@@ -262,12 +300,12 @@ impl Driver {
             commands,
             log,
             refusal,
-            transition: row,
-        } = self.keeper.step(self.now_ms - self.slept_ms, event);
-        if reach.is_some() {
-            world.server_mut(self.id).reach = reach;
+            transition: job_pair,
+        } = orders;
+        if watermark.is_some() {
+            world.server_mut(self.id).watermark = watermark;
         }
-        self.apply(world, &effects);
+        self.apply_effects(world, &effects);
         let Effects { gate, is_readable, lease_ms, fresh_ms, .. } = effects;
         let is_open = gate != Gate::Closed || is_readable || lease_ms + fresh_ms > 0;
         let job = begin.map(|(_, job)| job).filter(|job| !matches!(job, Job::Stop(_)));
@@ -278,83 +316,87 @@ impl Driver {
         let lines = log.into_iter().map(|(LogLine::Info(text) | LogLine::Warning(text))| text);
         for line in lines.chain(refusal) {
             world.server_mut(self.id).owes_copy &= !line.starts_with("reinit has failed");
-            world.note(format_args!("server {}: {line}", self.id));
+            world.trace(format_args!("server {}: {line}", self.id));
         }
-        world.outcome.rows.extend(row.map(|(from, to)| (from.name(), to.name())));
+        world.outcome.rows.extend(job_pair.map(|(from, to)| (from.name(), to.name())));
         commands.into_iter().for_each(|it| world.mail.send(self.id, LOG, Message::Command(it)));
-        begin.into_iter().for_each(|(id, job)| self.begin_work(world, id, job));
-        cancel.into_iter().for_each(|id| self.cancel_work(world, id));
-        if let Some(notes) = store {
+        begin.into_iter().for_each(|(id, job)| self.begin_job(world, id, job));
+        cancel.into_iter().for_each(|id| self.cancel_job(world, id));
+        if let Some(state) = store {
             let is_early = world.bug == Some(PlantedBug::JobBeforeNotes);
             let longest_ms =
                 if is_early || (world.one_in(40) && !world.is_busy) { 1_000 } else { 0 };
-            self.storing = Some((notes, self.now_ms + world.draw(0..=longest_ms)));
+            self.state_write =
+                Some(StateWrite { state, due_ms: self.now_ms + world.draw(0..=longest_ms) });
             if is_early {
-                self.tell(world, Event::StateStored(Ok(())));
+                self.handle(world, Event::StateStored(Ok(())));
             }
         }
         effects
     }
 
-    /// A write that fails may have reached the disk.
-    fn advance_storing(&mut self, world: &mut World) {
-        let Some((mut notes, _)) =
-            self.storing.take_if(|(_, due_ms)| world.has_synced(self.id, *due_ms))
+    /// Ends the write of the persistent state if it is due. A write that fails may still have
+    /// reached the disk.
+    fn finish_state_write(&mut self, world: &mut World) {
+        let Some(StateWrite { mut state, .. }) =
+            self.state_write.take_if(|write| world.has_synced(self.id, write.due_ms))
         else {
             return;
         };
-        notes.pending_request.take_if(|_| world.bug == Some(PlantedBug::WishNotStored));
-        let (fails, had_wish) = (
-            world.has_faults && world.one_in(100),
-            self.keeper.has_stored_request(PendingRequest::Reinit),
-        );
+        state.pending_request.take_if(|_| world.bug == Some(PlantedBug::WishNotStored));
+        let fails = world.has_faults && world.one_in(100);
+        let had_reinit = self.keeper.has_stored_request(PendingRequest::Reinit);
         if !fails || world.one_in(2) {
             let server = world.server_mut(self.id);
-            server.notes = notes;
-            server.is_restored &= notes.contents == Contents::Complete;
-            server.files.may_be_copied |= notes.pending_request.is_some()
-                || (fails && notes.condition != PgdataCondition::Usable);
+            server.persistent = state;
+            server.is_restored &= state.contents == Contents::Complete;
+            server.files.may_be_copied |= state.pending_request.is_some()
+                || (fails && state.condition != PgdataCondition::Usable);
             server.files.is_copy &= self.keeper.persistent_state().contents != Contents::Complete;
         }
         if world.bug != Some(PlantedBug::JobBeforeNotes) {
-            self.tell(
+            self.handle(
                 world,
                 Event::StateStored(if fails { Err("I/O error".into()) } else { Ok(()) }),
             );
         }
         world.server_mut(self.id).owes_copy |=
-            !had_wish && self.keeper.has_stored_request(PendingRequest::Reinit);
+            !had_reinit && self.keeper.has_stored_request(PendingRequest::Reinit);
     }
 
-    fn apply(&mut self, world: &mut World, effects: &Effects) {
+    /// Sets the gate and the leases as the keeper has ordered, and acknowledges confirmed commits.
+    fn apply_effects(&mut self, world: &mut World, effects: &Effects) {
         // The clients of the simulation read only with a lease. The models check all standbys.
         self.apply_leases(world, effects);
-        let Effects { gate, lease_ms, confirmed, pulse_reply: answer, .. } = *effects;
-        let (id, had_lease, bug) = (self.id, world.has_lease(self.id), world.bug);
+        let Effects { gate, lease_ms, confirmed, pulse_reply, .. } = *effects;
+        let id = self.id;
+        let had_lease = world.has_lease(self.id);
+        let bug = world.bug;
         if world.server(id).gate != gate {
-            world.note(format_args!("the gate of server {id} is {gate:?}"));
+            world.trace(format_args!("the gate of server {id} is {gate:?}"));
             world.hang_up(id, Purpose::Wal);
         }
         let server = world.server_mut(id);
         let open_until_ms = self.now_ms + u64::from(lease_ms);
-        server.open_until_ms = match (bug, lease_ms) {
+        server.lease_until_ms = match (bug, lease_ms) {
             (Some(PlantedBug::LongLease), 1..) => open_until_ms + 2_000,
             (Some(PlantedBug::NoMarginForClocks), 1..) => {
                 open_until_ms + u64::from(self.keeper.failover_after_ms() / 5)
             }
             (Some(PlantedBug::LongLease | PlantedBug::NoMarginForClocks), 0) => {
-                server.open_until_ms
+                server.lease_until_ms
             }
             _ => open_until_ms,
         };
-        (server.gate, self.is_readable) = (gate, effects.is_readable);
-        if answer.is_some_and(|it| it.caught_up) || lease_ms > 0 {
+        server.gate = gate;
+        self.is_readable = effects.is_readable;
+        if pulse_reply.is_some_and(|it| it.caught_up) || lease_ms > 0 {
             server.files.has_worked = true;
             server.files.may_be_copied &=
-                server.notes.pending_request.is_some() || server.files.lacks_new_wal;
+                server.persistent.pending_request.is_some() || server.files.lacks_new_wal;
         }
         if lease_ms > 0 && !had_lease {
-            world.note(format_args!("server {id} opens"));
+            world.trace(format_args!("server {id} opens"));
             world.check_lease(id);
         }
         if let (Gate::Lead { epoch }, Some(confirmed)) = (gate, confirmed) {

@@ -1,5 +1,7 @@
-//! The faults and the operator's commands. They are drawn during the run, so that they can aim at
-//! the present primary.
+//! Begins and ends random faults: broken links, crashes, lost disks and frozen processes. It also
+//! sends routine commands, such as switchovers and new settings. All are drawn during the run, so
+//! that they can aim at the present primary. The host `LOG` stands for the Raft log, and an epoch
+//! is one choice of a primary.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -17,12 +19,13 @@ use crate::network::LOG;
 use crate::outcome::Event;
 use crate::restart::Restart;
 use crate::sites;
-use crate::world::{Version, World};
+use crate::world::{SettingsEffect, StreamFault, World};
 
 /// The longest delay of a message on a healthy link. Most take a fifth of it.
 pub(crate) const LATENCY_MAX: Duration = Duration::from_millis(40);
 const SLOW_LATENCY_MAX: Duration = Duration::from_secs(3);
 
+/// What a faulty link does with messages.
 #[derive(Clone, Copy, Debug)]
 enum Link {
     /// Drops messages in both directions.
@@ -55,11 +58,14 @@ enum Fault {
     Freeze(ServerId),
     /// Suspends a server's PostgreSQL.
     Hang(ServerId),
+    /// The Raft log applies each command after a random delay.
     LateLog,
+    /// The operator pauses the automatic failover.
     Pause,
 }
 
 impl Fault {
+    /// The pairs of hosts that a `Links` fault separates, each with the lower id first.
     fn pairs(&self) -> impl Iterator<Item = (ServerId, ServerId)> {
         let links = if let Fault::Links(_, id, others) = self { Some((*id, others)) } else { None };
         links.into_iter().flat_map(|(a, others)| others.iter().map(move |b| (a.min(*b), a.max(*b))))
@@ -79,8 +85,10 @@ impl Fault {
 pub(crate) struct Faults {
     /// The faults in effect, and the times at which they end.
     active: Vec<(u64, Fault)>,
+    /// When the next fault is drawn.
     next_ms: u64,
     epoch: Epoch,
+    /// The rolling restart in progress.
     restart: Option<Restart>,
     pub(crate) has_changed_limits: bool,
 }
@@ -103,6 +111,7 @@ impl Faults {
         }
     }
 
+    /// Draws the next fault and the time of its end, if one is due. A command takes effect at once.
     fn draw(&mut self, world: &mut World) -> Option<(u64, Fault)> {
         let (epoch, primary) = world.cluster().map_or((Epoch(0), 0), |it| (it.epoch, it.primary));
         // The moments around a promotion are short, so chance alone would rarely hit them.
@@ -120,10 +129,11 @@ impl Faults {
         let any = world.draw(0..=world.ids().end - 1);
         let id = world.pick(&[primary, any]);
         if world.one_in(6) {
-            begin_job(world, primary, any);
+            begin_settings_task(world, primary, any);
         } else if world.one_in(30) {
             world.limits = Limits([world.draw(0..=2), world.draw(0..=2)]);
-            (self.restart, self.has_changed_limits) = (Some(Restart::begin(world)), true);
+            self.restart = Some(Restart::begin(world));
+            self.has_changed_limits = true;
         }
         if world.has_moves && world.one_in(3) {
             sites::begin_move(world);
@@ -159,11 +169,13 @@ impl Faults {
     }
 }
 
+/// Blocks a standby's WAL stream, crashes PostgreSQL, or asks for a `reinit` or a shutdown.
 fn disturb(world: &mut World, id: ServerId) {
     let request = world.pick(&[Request::CrashOfPostgres, Request::Reinit, Request::End]);
-    let (loses_wal, server) = (world.one_in(2), world.server_mut(id));
+    let loses_wal = world.one_in(2);
+    let server = world.server_mut(id);
     match server.gate {
-        Gate::Follow { .. } if loses_wal => world.block_stream(id, false),
+        Gate::Follow { .. } if loses_wal => world.block_stream(id, StreamFault::WithError),
         _ => server.request = Some(request),
     }
 }
@@ -190,16 +202,19 @@ fn draw_restore(world: &mut World, id: ServerId) -> Fault {
     }
 }
 
-/// A restart, or new settings. The next fault begins at the same time.
-fn begin_job(world: &mut World, primary: ServerId, server: ServerId) {
-    use Version::{Harmless, NeedsStart, ShutsOut, Unstartable};
-    let (after, number) = (world.state.plan.task_number, world.state.plan.newest + 1);
+/// Orders a restart, or a trial of new settings. The next fault begins at the same time.
+fn begin_settings_task(world: &mut World, primary: ServerId, server: ServerId) {
+    use SettingsEffect::{Harmless, NeedsStart, ShutsOut, Unstartable};
+    let after = world.machine.settings.task_number;
+    let number = world.machine.settings.newest + 1;
     if server == primary || world.one_in(5) {
         return log::apply(world, Command::Order(SettingsCommand::Restart { after, server }));
     }
     let version = world.pick(&[Harmless, NeedsStart, ShutsOut, Unstartable]);
-    world.versions.insert(number, (version, server));
-    let (settings, testers, author) = ([].into(), vec![server], format!("{version:?}"));
+    world.settings_versions.insert(number, (version, server));
+    let settings = [].into();
+    let testers = vec![server];
+    let author = format!("{version:?}");
     log::apply(
         world,
         Command::Order(SettingsCommand::Propose { after, settings, testers, author }),
@@ -229,7 +244,7 @@ fn operate(world: &mut World, epoch: Epoch, id: ServerId) {
 
 fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
     let world = &mut *shared.borrow_mut();
-    world.note(format_args!("fault: {fault:?}"));
+    world.trace(format_args!("fault: {fault:?}"));
     world.nodes.cuts.extend(fault.pairs());
     match *fault {
         Fault::Links(link, ..) | Fault::Line(link, ..) => {
@@ -245,8 +260,9 @@ fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
         }
         Fault::Crash(id) => {
             crash(sim, world, id);
-            let (loses_power, server) = (world.now_ms.is_multiple_of(20), world.server_mut(id));
-            server.reach.take_if(|_| loses_power && server.files.tables.is_none());
+            let loses_power = world.now_ms.is_multiple_of(20);
+            let server = world.server_mut(id);
+            server.watermark.take_if(|_| loses_power && server.files.tables.is_none());
         }
         Fault::Damage(id) => {
             world.count(Event::Restore);
@@ -255,7 +271,7 @@ fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
         }
         Fault::Restore { id, is_empty } => {
             crash(sim, world, id);
-            world.restore(id, is_empty);
+            world.replace_pgdata(id, is_empty);
         }
         Fault::Freeze(id) => world.frozen.extend([id]),
         Fault::Hang(id) => world.server_mut(id).postgres_hangs = true,
@@ -270,10 +286,10 @@ pub(crate) fn crash(sim: &mut Sim<'_>, world: &mut World, id: ServerId) {
     world.stop_postgres(id);
 }
 
-/// Also ends other faults of the same link, host or kind.
+/// Repairs a fault. This also ends other faults of the same link, host or kind.
 fn end(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
     let mut world = shared.borrow_mut();
-    world.note(format_args!("repaired: {fault:?}"));
+    world.trace(format_args!("repaired: {fault:?}"));
     fault.pairs().for_each(|it| _ = world.nodes.cuts.remove(&it));
     match *fault {
         Fault::Links(..) | Fault::Line(..) => {
@@ -286,7 +302,7 @@ fn end(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
         Fault::Crash(id) | Fault::Damage(id) | Fault::Restore { id, .. }
             if !sim.is_host_running(address(id)) =>
         {
-            // The new process borrows it.
+            // The new process borrows the world.
             drop(world);
             sim.bounce(address(id));
         }

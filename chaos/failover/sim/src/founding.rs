@@ -1,8 +1,11 @@
-//! Clusters begin with one, two or three members and grow. Servers lose either folder or both, and
-//! keep their settings. The shipped `pgraft-founding` makes each decision about a founding.
+//! A small simulation of its own checks the founding (bootstrap) of clusters: a server that has
+//! lost its files must not begin a second cluster by accident.
+//!
+//! Clusters begin with one, two or three members and grow. Servers lose their Raft log, their data
+//! directory or both, and keep their settings. The real `pgraft-founding` makes each decision.
 //!
 //! There can be any number of clusters. In exchange, an election, a failover and a copy each take
-//! one step, all members of a cluster know the same members, and no keeper runs.
+//! one step, all members of a cluster know the same members, and no failover code runs.
 
 mod checker;
 mod operator;
@@ -34,7 +37,7 @@ pub(crate) fn simulate(world: &mut World) {
     for _ in 0..ACTIONS {
         state.act();
         let steps = state.world.pick(&[0, 1, 3, FOUNDING_STEPS]);
-        state.pass(steps);
+        state.run_steps(steps);
         if !state.world.outcome.violations.is_empty() {
             return;
         }
@@ -46,7 +49,7 @@ pub(crate) fn simulate(world: &mut World) {
 }
 
 impl State<'_> {
-    fn pass(&mut self, steps: u64) {
+    fn run_steps(&mut self, steps: u64) {
         for _ in 0..steps {
             self.world.now_ms += STEP_MS;
             (0..SERVERS).for_each(|id| self.advance(id));
@@ -54,7 +57,7 @@ impl State<'_> {
     }
 
     fn expect_commits(&mut self, id: usize, after: &str) {
-        self.pass(FOUNDING_STEPS);
+        self.run_steps(FOUNDING_STEPS);
         if self.cluster_of(id).is_none_or(|it| self.clusters[it].acknowledged.is_none()) {
             self.world.violate(Property::Progress, &format!("no commit follows {after}"));
         }

@@ -1,4 +1,6 @@
-//! The loop that each host of turmoil runs.
+//! The loop that each host of the network simulator turmoil runs. In each tick, it gives the
+//! arrived messages to the host's process, and sends the new ones. A datagram carries only the
+//! number of its message, so nothing is serialized.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
@@ -38,7 +40,8 @@ pub(crate) async fn serve(
         if world.frozen.contains(&id) {
             continue;
         }
-        let (mut inbox, mut number) = (Vec::new(), 0_usize.to_le_bytes());
+        let mut inbox = Vec::new();
+        let mut number = 0_usize.to_le_bytes();
         while socket.try_recv_from(&mut number).is_ok() {
             inbox.extend(world.mail.receive(id, usize::from_le_bytes(number)));
         }

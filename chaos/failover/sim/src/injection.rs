@@ -1,4 +1,5 @@
-//! What can happen to a server while one of its jobs runs.
+//! The faults and requests that the simulation aims at one server. Tests inject them while a job
+//! runs: one step of `pgraft run`, such as a start, a promotion or a rewind.
 
 /// Something that reaches a server from outside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +18,7 @@ pub enum Request {
     Release,
     /// `pgraft failover abandon`.
     Abandon,
-    /// The news of a take-over. The program then ends, and starts again.
+    /// The server learns that others have taken the cluster over. It then ends, and starts again.
     Replaced,
 }
 
@@ -33,7 +34,8 @@ pub enum Injection {
 }
 
 impl Injection {
-    /// Those for every job. After a release and after `abandon`, the cluster does not recover.
+    /// The injections that tests aim at every job. Random faults use only the first six; after a
+    /// release and after `abandon`, the cluster does not recover.
     pub const ALL: [Injection; 9] = [
         Injection::Failure,
         Injection::Request(Request::Crash),
@@ -49,10 +51,11 @@ impl Injection {
 
 /// A fault of one server that no restart removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Lasting {
+pub(crate) enum LastingFault {
     /// As the primary, it sends pulses, but no WAL.
     Barren,
     /// Each job with this name fails.
     Fails(String),
+    /// Each job with this name hangs.
     Hangs(String),
 }

@@ -1,5 +1,7 @@
-//! Simulates the failover of PostgreSQL: the shipped keeper on two, three or five hosts of
-//! turmoil, and the decisions of the shipped state machine on one more. A seed determines a run.
+//! Simulates the failover of PostgreSQL in the network simulator turmoil. Each server's host runs
+//! the real keeper, which makes the server's decisions and orders *jobs*, such as a promotion. One
+//! more host runs the real failover state machine. The I/O is modelled, including the gate
+//! (replication proxy) and its pulses (heartbeats). A seed determines a run.
 //!
 //! A run begins with empty disks. Then faults overlap each other while clients commit and an
 //! operator changes roles and switches over. At last all faults end, and the cluster must recover.

@@ -1,6 +1,7 @@
-//! Two settings like `max_connections`.
+//! Models the settings that must be at least as high on a standby as on its primary, such as
+//! `max_connections`. There are two, so that one change can raise one and lower the other.
 
-/// A standby needs at least the values of its primary.
+/// The values of the two settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Limits(pub(crate) [u64; 2]);
 

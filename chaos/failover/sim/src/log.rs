@@ -1,4 +1,8 @@
-//! The Raft log with the state machine `failover`, as one host.
+//! One host stands for the Raft log of all nodes. It applies the servers' commands with the real
+//! failover state machine, which appoints the primary, and sends each new state to the servers.
+//!
+//! An epoch is one appointment. An era is one database of the cluster; a restore or a major upgrade
+//! begins the next.
 
 use std::rc::Rc;
 
@@ -9,7 +13,7 @@ use pgraft_failover::{
 use pgraft_supervisor::keeper::JobId;
 
 use crate::host::Process;
-use crate::network::{LOG, Message, State};
+use crate::network::{LOG, MachineState, Message};
 use crate::outcome::{Event, Property};
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
@@ -25,19 +29,21 @@ pub(crate) struct Log {
     pending: Vec<(u64, Command)>,
     announced_index: u64,
     announced_ms: u64,
-    /// The last take-over.
-    rank: (usize, u64),
+    /// Identifies the last take-over. Each founds a new Raft cluster, so pending commands are lost.
+    generation_rank: (usize, u64),
 }
 
 impl Process for Log {
     fn tick(&mut self, world: &mut World, inbox: Vec<(ServerId, Message)>) {
         let now_ms = world.now_ms;
-        if std::mem::replace(&mut self.rank, world.rank()) != self.rank {
+        if std::mem::replace(&mut self.generation_rank, world.generation_rank())
+            != self.generation_rank
+        {
             self.pending.clear();
         }
         for (from, message) in inbox {
             match message {
-                _ if !world.has_log(from) => {}
+                _ if !world.reaches_log(from) => {}
                 Message::Command(command) => {
                     let delay_ms = if world.is_log_late { world.draw(0..=DELAY_MS_MAX) } else { 0 };
                     self.pending.push((now_ms + delay_ms, command));
@@ -49,25 +55,26 @@ impl Process for Log {
         for (_, command) in self.pending.extract_if(.., |(due_ms, _)| *due_ms <= now_ms) {
             apply(world, command);
         }
-        if self.announced_index < world.state.index || self.announced_ms + REPEAT_MS <= now_ms {
-            (self.announced_index, self.announced_ms) = (world.state.index, now_ms);
+        if self.announced_index < world.machine.index || self.announced_ms + REPEAT_MS <= now_ms {
+            self.announced_index = world.machine.index;
+            self.announced_ms = now_ms;
             world.ids().for_each(|to| send_state(world, to, None));
         }
     }
 }
 
 fn send_state(world: &mut World, to: ServerId, job: Option<JobId>) {
-    if world.has_log(to) {
-        world.mail.send(LOG, to, Message::State { state: world.state.clone(), job });
+    if world.reaches_log(to) {
+        world.mail.send(LOG, to, Message::State { state: world.machine.clone(), job });
     }
 }
 
 /// Lets a command take effect now.
 pub(crate) fn apply(world: &mut World, command: Command) {
-    let before = world.state.cluster.clone();
-    let mut plan = world.state.plan.clone();
+    let before = world.machine.cluster.clone();
+    let mut settings = world.machine.settings.clone();
     if let Command::Order(order) = &command {
-        let _refused = plan.apply(order);
+        let _refused = settings.apply(order);
     }
     if let (Command::Forks(ForkReport { from, era, forks }), Some(cluster)) = (&command, &before) {
         for claim @ (timeline, _) in forks {
@@ -75,31 +82,35 @@ pub(crate) fn apply(world: &mut World, command: Command) {
         }
     }
     match decide_with_bug(world.bug, before.as_deref().cloned(), command.clone()) {
-        Ok(after) if before.as_deref() == Some(&after) && plan == world.state.plan => {}
+        Ok(after) if before.as_deref() == Some(&after) && settings == world.machine.settings => {}
         Ok(after) => {
-            world.note(format_args!("the log applies {command:?}"));
+            world.trace(format_args!("the log applies {command:?}"));
             world.note_appointment(&command, &after);
             if let Some(before) = before {
                 count_changes(world, &before, &after);
                 if before.epoch != after.epoch {
-                    plan.on_appointment(before.primary, after.primary);
+                    settings.on_appointment(before.primary, after.primary);
                 }
             }
-            if world.state.plan.is_trying() && !plan.is_trying() {
-                world.count(if plan.failure.is_some() {
+            if world.machine.settings.is_trying() && !settings.is_trying() {
+                world.count(if settings.failure.is_some() {
                     Event::TakenBack
                 } else {
                     Event::Accepted
                 });
             }
-            world.state =
-                State { plan, index: world.state.index + 1, cluster: Some(Rc::new(after)) };
+            world.machine = MachineState {
+                settings,
+                index: world.machine.index + 1,
+                cluster: Some(Rc::new(after)),
+            };
         }
         Err(Refusal::Stale { .. }) => world.count(Event::StaleStatement),
-        Err(refusal) => world.note(format_args!("the log refuses {command:?}: {refusal}")),
+        Err(refusal) => world.trace(format_args!("the log refuses {command:?}: {refusal}")),
     }
 }
 
+/// Counts the events that lie between two states, and tells the checks of a change of the era.
 fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
     if after.eras.current.number != before.eras.current.number {
         world.change_era(before, after);
@@ -130,10 +141,10 @@ fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
         } else {
             AppointmentReason::Restore
         };
-        world.history.push(Appointment { reason, ..Appointment::default() });
+        world.era_appointments.push(Appointment { reason, ..Appointment::default() });
     }
     if after.epoch > before.epoch {
-        world.note(format_args!("server {} is appointed in epoch {}", after.primary, after.epoch));
+        world.trace(format_args!("server {} is appointed in epoch {}", after.primary, after.epoch));
         if before.successor == Some(after.primary) {
             world.count(Event::Switchover);
         } else if before.primary != after.primary {
@@ -148,6 +159,7 @@ fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
     }
 }
 
+/// Runs the real machine. A planted bug falsifies its input.
 fn decide_with_bug(
     bug: Option<PlantedBug>,
     mut before: Option<Cluster>,

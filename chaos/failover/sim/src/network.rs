@@ -1,4 +1,6 @@
-//! The messages between the hosts.
+//! The messages between the simulated hosts, and the store that holds them on their way. The hosts
+//! are the servers, and one that stands for the Raft log with the failover state machine. A job is
+//! one step of a server, such as a rewind, and an epoch is one choice of a primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,18 +19,26 @@ pub(crate) const LOG: ServerId = 9;
 
 /// A state of the machine, and the number of commands that led to it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct MachineState {
     pub(crate) index: u64,
     pub(crate) cluster: Option<Rc<Cluster>>,
-    pub(crate) plan: SettingsState,
+    pub(crate) settings: SettingsState,
 }
 
 /// The report of a WAL receiver.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct ReceiverReport {
     pub(crate) written: Lsn,
     pub(crate) flushed: Position,
     pub(crate) applied: Lsn,
+}
+
+/// The source of a rewind or a base backup.
+#[derive(Debug)]
+pub(crate) struct PrimaryData {
+    pub(crate) data: Data,
+    /// Whether the primary has made a checkpoint since its promotion, which `pg_rewind` needs.
+    pub(crate) is_checkpointed: bool,
 }
 
 #[derive(Debug)]
@@ -38,10 +48,10 @@ pub(crate) enum Message {
     Read(JobId),
     /// From the log. It names the job if it answers a read.
     State {
-        state: State,
+        state: MachineState,
         job: Option<JobId>,
     },
-    /// `sent_ms` is the time on the primary's clock. The answer repeats it.
+    /// The primary's heartbeat. `sent_ms` is the time on its clock, which the reply repeats.
     Pulse {
         pulse: Pulse,
         defects: Option<BTreeSet<u32>>,
@@ -50,12 +60,12 @@ pub(crate) enum Message {
         limits: Limits,
         progress: Activity,
     },
-    /// What a primary says instead of pulses.
-    Sign(Input),
+    /// Replaces the pulses while the sender is being promoted, or when it resigns.
+    Announcement(Input),
     /// Asks a server to pause its pool.
-    Pause(PrimaryTime),
-    Answer {
-        answer: PulseReply,
+    PausePool(PrimaryTime),
+    PulseReply {
+        reply: PulseReply,
         is_intact: bool,
         is_blank: bool,
         progress: Activity,
@@ -70,22 +80,22 @@ pub(crate) enum Message {
         epoch: Epoch,
         position: Position,
     },
-    /// Replaces `Flushed` on a busy day.
-    Report(Report),
-    /// `loan` stands for the connection.
-    Ask {
+    /// Replaces `Flushed` in runs in which replay and disks take time.
+    Report(ReceiverReport),
+    /// A standby asks for a read lease. The grant repeats the id `connection`.
+    LeaseRequest {
         epoch: Epoch,
-        loan: u64,
-        ask: LeaseRequest,
+        connection: u64,
+        request: LeaseRequest,
     },
-    Offer {
-        loan: u64,
-        offer: LeaseGrant,
+    LeaseGrant {
+        connection: u64,
+        grant: LeaseGrant,
     },
     /// Asks the primary for its data directory, for this job.
     Fetch(JobId),
-    /// The answer, and whether the primary has made its checkpoint.
-    Fetched(JobId, Data, bool),
+    /// The reply to `Fetch`.
+    Fetched(JobId, PrimaryData),
 }
 
 #[derive(Debug)]

@@ -1,5 +1,6 @@
-//! An operator who sends random commands through the shipped plans, and never waits for the cluster
-//! to settle. Afterwards, the operator does only what the status advises.
+//! A simulated operator sends random `pgraft failover` commands, and never waits for the cluster to
+//! settle. The real code turns each command into a plan: its steps, losses and goal. After the
+//! faults, the operator does only what the status advises.
 //!
 //! * `requests`: draws the commands, and the disasters
 //! * `survivors`: lost majorities, and servers that return or join again
@@ -31,9 +32,10 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
+    /// Injects faults, sometimes begins a command, and advances the running ones.
     pub(crate) fn act(&mut self, world: &mut World) {
-        requests::strike(world);
-        self.survivors.strike(world);
+        requests::inject_faults(world);
+        self.survivors.inject_faults(world);
         // With a slow start, the next command would nearly always come first.
         let is_waiting = world.servers.iter().any(|it| it.is_slow) && !world.one_in(20);
         if let Some(on) = any_server(world).filter(|_| world.one_in(8) && !is_waiting) {
@@ -43,15 +45,17 @@ impl Operator {
         self.advance(world);
     }
 
-    /// Returns whether the request has a plan.
+    /// Begins a command on the server `on`. Returns false if the command is refused.
     fn send(&mut self, world: &mut World, on: ServerId, request: Request) -> bool {
         Command::begin(world, on, request).map(|it| self.commands.push(it)).is_some()
     }
 
+    /// Advances the running commands, and completes the removal of a Raft node when it is due.
     fn advance(&mut self, world: &mut World) {
         self.commands.retain_mut(|it| it.advance(world));
         self.survivors.check(world);
-        let (now_ms, has_log) = (world.now_ms, world.ids().any(|id| world.has_log(id)));
+        let now_ms = world.now_ms;
+        let has_log = world.ids().any(|id| world.reaches_log(id));
         if let Some((id, _)) = world.nodes.leaving.take_if(|it| it.1 <= now_ms && has_log) {
             world.nodes.votes.remove(&id);
             world.nodes.removed.insert(id);

@@ -1,4 +1,6 @@
-//! The result of a run.
+//! The result of a simulated run: the violated properties, the counts of notable events, and a
+//! trace. Tests also read from it which jobs (steps of a server, such as a rewind) and decisions
+//! the run has reached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -59,7 +61,7 @@ pub enum Property {
     RestoreComplete,
     /// A command ends, and its goal holds if it reports a success.
     GoalHolds,
-    /// Whoever follows the status gets a primary, with all commits that could be saved.
+    /// An operator who follows the status gets a primary, with all commits that could be saved.
     AdviceWorks,
     /// A disturbance of three quarters of `failover_after` causes no failover, restart or copy.
     ShortIsHarmless,
@@ -143,7 +145,7 @@ pub enum Event {
     Damage,
     /// A version of the settings has passed its trial.
     Accepted,
-    /// One has not.
+    /// A version of the settings has failed its trial.
     TakenBack,
     /// A standby has got a read lease after a time without one.
     Fresh,
@@ -155,11 +157,11 @@ pub enum Event {
     End,
     /// The primary was released.
     Release,
-    /// It has abandoned the cluster.
+    /// The primary has abandoned the cluster.
     Abandon,
     /// The cluster was restored or upgraded.
     NewEra,
-    /// It has returned to its former database.
+    /// The cluster has returned to its former database.
     Undo,
     /// A voter has got a fault that stays.
     LastingFault,
@@ -213,7 +215,7 @@ pub struct Outcome {
     pub events: BTreeMap<Event, u64>,
     /// The names of the jobs that have begun, in order.
     pub jobs: Vec<String>,
-    /// The rows of the keeper's table that were used: a job, and the next one.
+    /// Each pair of a job and its successor that has occurred.
     pub rows: BTreeSet<(String, String)>,
     /// The places in the source of the refusals that were reached.
     pub refusals: BTreeSet<(&'static str, u32)>,

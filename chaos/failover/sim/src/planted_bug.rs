@@ -1,5 +1,11 @@
-//! Planted bugs in what surrounds the keeper and the machine, which are always the shipped
-//! ones.
+//! Bugs that tests plant to prove that the simulation finds them. They are in the simulated I/O,
+//! because the keeper (the decisions of one server, without I/O) and the failover state machine are
+//! always the real ones.
+//!
+//! A standby *leaves* a silent primary: it closes its gate (replication proxy), and sends the
+//! machine a *statement* with the end of its WAL. A *ticket* makes a statement valid only once. A
+//! *founder* bootstraps a cluster. In a take-over, the surviving servers found a new Raft cluster
+//! without a lost majority.
 
 use pgraft_supervisor::keeper::PostgresEvent;
 
@@ -26,7 +32,8 @@ pub enum PlantedBug {
     WalNotCompared,
     /// A server takes a damaged record for the end of its WAL.
     DamageIsEnd,
-    /// A new process knows only the position in its notes.
+    /// A new process ignores the flush watermark, and knows only the older position in its
+    /// persistent state.
     OnlyNotes,
     /// No history file is compared with the machine.
     HistoryUnchecked,
@@ -62,13 +69,13 @@ pub enum PlantedBug {
     OneAttempt,
     /// A standby closes its gate although it still has WAL to replay.
     BacklogUnseen,
-    /// It seems to have such WAL for ever.
+    /// A standby seems to have unreplayed WAL for ever.
     EndlessBacklog,
     /// Before a planned change, WAL that a standby has flushed counts as replayed.
     FlushedIsApplied,
     /// A server that waits for its disk counts as stuck.
     DiskWaitUnseen,
-    /// So does one that fetches the start of its segment again.
+    /// A standby that fetches the start of its segment again counts as stuck.
     ArrivalUnseen,
     /// No start lies between the creation of a missing folder and the copy.
     FolderOnlyByCopy,
@@ -76,7 +83,7 @@ pub enum PlantedBug {
     ShutdownAlwaysWrites,
     /// A closed primary does not ask the voters for their timelines.
     VotersNotAsked,
-    /// It takes a silent voter to be on its own.
+    /// A closed primary assumes that a silent voter is still on the primary's timeline.
     SilenceIsAnswer,
     /// A rewind that fails without a change is repeated for ever.
     EndlessRewinds,
@@ -84,7 +91,7 @@ pub enum PlantedBug {
     CanceledJobGoesOn,
     /// A rewind that fails makes a copy by itself.
     JobCallsAnother,
-    /// A job begins before the notes are on disk.
+    /// A job begins before the persistent state is on disk.
     JobBeforeNotes,
     /// A fact about an earlier start of PostgreSQL counts for the present one.
     OldFactsKept,
@@ -110,13 +117,13 @@ pub enum PlantedBug {
     SlotsSurvive,
     /// A switchover does not ask whether the successor has the logical slots.
     LogicalSlotsIgnored,
-    /// It asks, but does not wait for them.
+    /// A switchover does not wait until the successor has the logical slots.
     SlotsNotAwaited,
     /// Only the primary has slots for the other servers.
     OnlyPrimaryKeepsWal,
-    /// Each start removes these slots.
+    /// Each start removes the slots for the other servers.
     StartDropsSlots,
-    /// An earlier release, which does not advance them, does not remove them either.
+    /// A standby with an earlier release neither advances nor removes the slots for other servers.
     OldReleaseKeepsSlots,
     /// The primary does not list a slot whose file is damaged.
     DamagedSlotUnlisted,
@@ -124,13 +131,13 @@ pub enum PlantedBug {
     NotedSlotsForgotten,
     /// The standbys hear of a slot's first position only at the next checkpoint.
     FirstPositionUntold,
-    /// They hear of it at once, but a crash of the primary loses it.
+    /// A crash of the primary loses a slot's first position, of which the standbys have heard.
     FirstPositionUnstored,
-    /// After such a loss, the subscriptions run until they are disabled.
+    /// After a loss of commits, the subscriptions run until they are disabled.
     SubscriptionsRun,
     /// The answer to a question counts for any plan.
     ConsentForgotten,
-    /// A command ends after its steps.
+    /// A command ends after its steps, without waiting for its goal.
     GoalUnwatched,
     /// The status does not say which databases are consistent.
     ConsistencyUnknown,
@@ -151,10 +158,10 @@ pub enum PlantedBug {
 }
 
 impl PlantedBug {
-    /// Whether the driver fails to report this.
-    pub(crate) fn hides(self, fact: &PostgresEvent) -> bool {
+    /// Whether this bug keeps the event from the keeper.
+    pub(crate) fn hides(self, event: &PostgresEvent) -> bool {
         matches!(
-            (self, fact),
+            (self, event),
             (PlantedBug::BacklogUnseen, PostgresEvent::HasUnreplayedWal(_))
                 | (
                     PlantedBug::DiskWaitUnseen,

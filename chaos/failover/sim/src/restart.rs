@@ -1,4 +1,6 @@
-//! The model of `pgraft failover restart`, after a change of two limits like `max_connections`.
+//! Simulates the rolling restart of `pgraft failover restart`, after a change of two limits like
+//! `max_connections`. A standby needs at least its primary's limits, so the order matters. The real
+//! [`RestartRound`] chooses each restart and switchover.
 
 use pgraft_failover::{Command, ServerId, SettingsCommand};
 use pgraft_supervisor::Gate;
@@ -9,14 +11,16 @@ use crate::planted_bug::PlantedBug;
 use crate::world::World;
 
 /// What the servers report.
-pub(crate) fn seen(world: &World) -> Vec<RestartStatus> {
+pub(crate) fn restart_statuses(world: &World) -> Vec<RestartStatus> {
     let Some(cluster) = world.cluster() else { return Vec::new() };
     let (primary, epoch) = (cluster.primary, cluster.epoch);
-    let seen = |id: ServerId| {
-        let (server, is_primary) = (world.server(id), id == primary);
-        let next = if is_primary { world.limits } else { world.limits.at_least(server.needs) };
+    let status = |id: ServerId| {
+        let server = world.server(id);
+        let is_primary = id == primary;
+        let next_limits =
+            if is_primary { world.limits } else { world.limits.at_least(server.required_limits) };
         let follows = server.gate == Gate::Follow { primary, epoch }
-            && server.needs == world.server(primary).limits;
+            && server.required_limits == world.server(primary).limits;
         RestartStatus {
             id,
             is_primary,
@@ -25,11 +29,12 @@ pub(crate) fn seen(world: &World) -> Vec<RestartStatus> {
             is_far: cluster.is_remote_standby(id),
             has_drifted: false,
             works: world.is_usable(id) && if is_primary { world.has_lease(id) } else { follows },
-            is_pending: next != server.limits,
-            lowers: !next.covers(server.limits) && world.bug != Some(PlantedBug::AlwaysSwitch),
+            is_pending: next_limits != server.limits,
+            lowers: !next_limits.covers(server.limits)
+                && world.bug != Some(PlantedBug::AlwaysSwitch),
         }
     };
-    world.ids().map(seen).collect()
+    world.ids().map(status).collect()
 }
 
 /// One run of the command.
@@ -37,15 +42,20 @@ pub(crate) struct Restart(RestartRound);
 
 impl Restart {
     pub(crate) fn begin(world: &mut World) -> Restart {
-        let (limits, only_pending) = (world.limits, world.one_in(2));
-        world.note(format_args!("a rolling restart begins, for {limits:?}"));
+        let limits = world.limits;
+        let only_pending = world.one_in(2);
+        world.trace(format_args!("a rolling restart begins, for {limits:?}"));
         Restart(RestartRound::new(world.ids().filter(|_| !only_pending).collect()))
     }
 
     /// Takes the next step if all servers work. At the end, returns whether nothing is pending.
     pub(crate) fn advance(&mut self, world: &mut World) -> Option<bool> {
-        let (cluster, plan, servers) = (world.cluster()?, &world.state.plan, seen(world));
-        if cluster.successor.is_some() || plan.task.is_some() || servers.iter().any(|it| !it.works)
+        let cluster = world.cluster()?;
+        let settings = &world.machine.settings;
+        let servers = restart_statuses(world);
+        if cluster.successor.is_some()
+            || settings.task.is_some()
+            || servers.iter().any(|it| !it.works)
         {
             return None;
         }
@@ -53,7 +63,7 @@ impl Restart {
             None => return Some(true),
             Some((_, RestartAction::GiveUp)) => return Some(false),
             Some((server, RestartAction::Restart)) => {
-                Command::Order(SettingsCommand::Restart { after: plan.task_number, server })
+                Command::Order(SettingsCommand::Restart { after: settings.task_number, server })
             }
             Some((server, RestartAction::Switch)) => {
                 let to = cluster.rule.voters.iter().copied().find(|id| *id != server);

@@ -1,4 +1,9 @@
-//! One run: first the faults, then the recovery.
+//! Runs the simulation for one seed. An ordinary run has random faults, after which the cluster
+//! must recover. The seed then chooses a last test, such as a rolling restart, a restore, or a
+//! lasting fault of one server.
+//!
+//! Two kinds of runs have their own course: those with a simulated operator, and busy days, on
+//! which replay, disks and links take time.
 
 mod busy;
 mod damage;
@@ -18,12 +23,12 @@ use turmoil::Sim;
 use crate::driver::Driver;
 use crate::faults::{Faults, LATENCY_MAX};
 use crate::host::{TICK_MS, address, serve};
-use crate::injection::{Injection, Lasting, Request};
+use crate::injection::{Injection, LastingFault, Request};
 use crate::log::{self, Log};
 use crate::network::LOG;
 use crate::outcome::{Event, Outcome, Property};
 use crate::planted_bug::PlantedBug;
-use crate::restart::{Restart, seen};
+use crate::restart::{Restart, restart_statuses};
 use crate::world::World;
 use crate::world::disturbance::Disturbance;
 
@@ -40,7 +45,7 @@ pub fn run(seed: u64, bug: Option<PlantedBug>) -> Outcome {
     run_in(World::new(seed, bug), seed)
 }
 
-/// Like [`run`], until the job with this place in [`Outcome::jobs`] begins.
+/// Like [`run`], but `injection` hits the job with the index `place` in [`Outcome::jobs`].
 pub fn run_aimed(
     seed: u64,
     bug: Option<PlantedBug>,
@@ -48,7 +53,7 @@ pub fn run_aimed(
     injection: Injection,
 ) -> Outcome {
     let mut world = World::new(seed, bug);
-    world.aim = Some((place, injection));
+    world.aimed_injection = Some((place, injection));
     run_in(world, seed)
 }
 
@@ -73,7 +78,8 @@ fn run_in(world: World, seed: u64) -> Outcome {
 }
 
 fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
-    let (mut sim, mut faults) = (hosts(seed, shared), Faults::default());
+    let mut sim = hosts(seed, shared);
+    let mut faults = Faults::default();
     if shared.borrow().is_busy {
         return busy::run(&mut sim, shared);
     } else if shared.borrow().has_operator {
@@ -94,7 +100,7 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
     for _ in 0..RECOVERY_MS_MAX / TICK_MS {
         step(&mut sim, shared)?;
         if shared.borrow().is_healthy() {
-            shared.borrow_mut().note(format_args!("the cluster has recovered"));
+            shared.borrow_mut().trace(format_args!("the cluster has recovered"));
             let World { has_sites, has_damage, .. } = *shared.borrow();
             return match seed % 9 {
                 _ if has_sites => drill::run(&mut sim, shared),
@@ -138,7 +144,8 @@ fn restart(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
             return Ok(());
         }
     }
-    let how = format!("the result is {has_succeeded:?}, with {:?}", seen(&shared.borrow()));
+    let how =
+        format!("the result is {has_succeeded:?}, with {:?}", restart_statuses(&shared.borrow()));
     shared.borrow_mut().violate(Property::RollingRestart, &how);
     Ok(())
 }
@@ -167,7 +174,8 @@ fn change_era(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     Ok(())
 }
 
-/// Returns how long the faults last.
+/// Begins a restore or a major upgrade, or undoes the last one. `number` identifies the operation
+/// and its era (the new database). Returns how long the faults last.
 fn begin_operation(world: &mut World, number: Era) -> u64 {
     let Some(Cluster { eras, primary, .. }) = world.cluster().cloned() else { return 0 };
     let (kind, server) = if eras.last_operation > Era(0) {
@@ -186,9 +194,10 @@ fn begin_operation(world: &mut World, number: Era) -> u64 {
         )
     };
     if !matches!(kind, OperationKind::Upgrade { .. }) {
-        world.announce(number.0, vec![pgraft_supervisor::operator::Loss::Commits]);
+        world.announce_losses(number.0, vec![pgraft_supervisor::operator::Loss::Commits]);
     }
-    let (era, is_alone) = (EraInfo { number, ..EraInfo::default() }, world.one_in(3));
+    let era = EraInfo { number, ..EraInfo::default() };
+    let is_alone = world.one_in(3);
     log::apply(
         world,
         Command::Era(
@@ -199,6 +208,7 @@ fn begin_operation(world: &mut World, number: Era) -> u64 {
     world.draw(0..=5_000)
 }
 
+/// Whether a server has left the cluster by a release or `abandon`, which ends a run.
 fn has_left(world: &World) -> bool {
     world.servers.iter().any(|server| server.has_left)
 }
@@ -209,7 +219,8 @@ fn leave(sim: &mut Sim<'_>, shared: &RefCell<World>, request: Request) -> turmoi
     for _ in 0..RECOVERY_MS_MAX / 1_000 {
         {
             let world = &mut *shared.borrow_mut();
-            let (primary, is_done) = (world.cluster().map_or(0, |it| it.primary), has_left(world));
+            let primary = world.cluster().map_or(0, |it| it.primary);
+            let is_done = has_left(world);
             if is_done && rounds_after.next().is_none() {
                 world.count(if request == Request::Release {
                     Event::Release
@@ -238,14 +249,14 @@ fn lasting_fault(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result 
         let to = cluster.rule.voters.iter().copied().find(|id| *id != cluster.primary);
         let name = world.pick(&["Stop", "LowerLimits", "Configure", "ReadWal", "Promote"]);
         let lasting = world.pick(&[
-            Lasting::Barren,
-            Lasting::Fails(name.into()),
-            Lasting::Hangs(name.into()),
+            LastingFault::Barren,
+            LastingFault::Fails(name.into()),
+            LastingFault::Hangs(name.into()),
         ]);
         let id = world.pick(&[cluster.primary, to.unwrap_or_default()]);
-        world.note(format_args!("fault: server {id} stays {lasting:?}"));
+        world.trace(format_args!("fault: server {id} stays {lasting:?}"));
         world.count(Event::LastingFault);
-        world.server_mut(id).lasting = Some(lasting);
+        world.server_mut(id).lasting_fault = Some(lasting);
         match id == cluster.primary && world.one_in(2) {
             true => world.server_mut(id).request = Some(Request::Restart),
             false => log::apply(world, Command::Switch { epoch: cluster.epoch, to }),
@@ -263,7 +274,8 @@ fn lasting_fault(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result 
     Ok(())
 }
 
-/// Some standbys get a defect, and one of them may get more WAL. Then the primary is lost.
+/// Some standbys get a defect, such as a missing library, and may get more WAL than the others.
+/// Then the primary is lost. An intact standby must become the next one, if there is any.
 fn drift(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     let cluster = shared.borrow().cluster().cloned();
     let Some(cluster) = cluster.filter(|it| it.rule.voters.len() > 2) else { return Ok(()) };
@@ -274,7 +286,7 @@ fn drift(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     for (id, server) in (0..).zip(&mut shared.borrow_mut().servers) {
         server.defect = drifted.contains(&id).then_some(2);
     }
-    shared.borrow_mut().note(format_args!("fault: the servers {drifted:?} have a defect"));
+    shared.borrow_mut().trace(format_args!("fault: the servers {drifted:?} have a defect"));
     (0..AFTERMATH_MS * 3 / TICK_MS).try_for_each(|_| step(sim, shared))?;
     if shared.borrow_mut().one_in(2) {
         intact.iter().for_each(|id| sim.partition(address(cluster.primary), address(*id)));

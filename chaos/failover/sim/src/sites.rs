@@ -1,4 +1,5 @@
-//! Runs with two sites: the line between them, and planned moves.
+//! For runs with two sites: says which hosts are at which site, and begins a planned move of the
+//! primary and the voters to the other site. The host `LOG` stands for the Raft majority.
 
 use pgraft_failover::{Cluster, Command, Place, ServerId, SiteChange};
 
@@ -25,7 +26,8 @@ pub(crate) fn begin_move(world: &mut World) -> Option<ServerId> {
     let has_roles = |it: &&Cluster| (&it.wanted_voters | &it.copies).len() == world.servers.len();
     let cluster = world.cluster().filter(has_roles)?;
     let far = world.ids().find(|id| cluster.is_at_other_site(*id))?;
-    let (epoch, voters) = (cluster.epoch, cluster.voters_at(cluster.site_of(far)));
+    let epoch = cluster.epoch;
+    let voters = cluster.voters_at(cluster.site_of(far));
     let successor = world.pick(&Vec::from_iter(voters.iter().copied()));
     log::apply(world, Command::Site(SiteChange::Move { epoch, successor, voters }));
     Some(successor)

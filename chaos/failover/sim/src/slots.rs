@@ -1,8 +1,10 @@
-//! Replication slots through crashes, rewinds, switchovers and changes of the release. The shipped
-//! `pgraft_supervisor::slots` makes each decision about them.
+//! A small simulation of its own takes replication slots through crashes, rewinds, switchovers and
+//! changes of pgraft's release. It checks that each new primary has the slots and their WAL, and
+//! that no slot keeps WAL for ever. The real `pgraft_supervisor::slots` makes each decision.
 //!
 //! Slots have a position in memory and one in their file, and checkpoints remove all WAL that no
-//! slot keeps. In exchange, a failover and a copy each take one step, and no keeper runs.
+//! slot keeps. In exchange, a failover and a copy each take one step, and no other failover
+//! code runs.
 
 mod actions;
 mod driver;
@@ -20,9 +22,9 @@ use crate::world::World;
 const ACTIONS: u32 = 60;
 const STEP_MS: u64 = 1_000;
 /// A standby follows a change of the primary's slots within this number of steps.
-const NEWS_STEPS: u32 = 2;
+const PROPAGATION_STEPS: u32 = 2;
 /// The logical slot.
-const FEED: &str = "feed";
+const LOGICAL_SLOT: &str = "feed";
 
 struct State<'a> {
     world: &'a mut World,
@@ -47,18 +49,19 @@ pub(crate) fn simulate(world: &mut World) {
     let ids = 0..world.draw(3..=5);
     let member = Member { name: String::new(), gate: String::new(), failover_after_ms: 0 };
     let members = ids.clone().map(|id| (id, member.clone())).collect();
-    let (cluster, readers) = (Cluster { members, ..Cluster::default() }, BTreeMap::new());
+    let cluster = Cluster { members, ..Cluster::default() };
+    let readers = BTreeMap::new();
     let servers = ids.map(|id| (id, Server::new())).collect();
     let mut state =
         State { world, cluster, servers, end: Lsn(1), readers, promised_from: Lsn::INVALID };
     state.promote(0);
-    state.pass(NEWS_STEPS);
+    state.run_steps(PROPAGATION_STEPS);
     for _ in 0..ACTIONS {
         if !state.world.outcome.violations.is_empty() {
             return;
         }
         state.act();
-        state.pass(NEWS_STEPS);
+        state.run_steps(PROPAGATION_STEPS);
         state.check_readers();
     }
     state.check_release_of_wal();
@@ -73,50 +76,61 @@ impl State<'_> {
         self.server(self.cluster.primary)
     }
 
-    fn standbys(&self, that_run: bool) -> Vec<ServerId> {
-        let all = self.servers.iter().filter(|(_, it)| it.runs == that_run);
+    fn running_standbys(&self) -> Vec<ServerId> {
+        self.standbys(|server| server.runs)
+    }
+
+    fn stopped_standbys(&self) -> Vec<ServerId> {
+        self.standbys(|server| !server.runs)
+    }
+
+    fn standbys(&self, is_wanted: impl Fn(&Server) -> bool) -> Vec<ServerId> {
+        let all = self.servers.iter().filter(|(_, server)| is_wanted(server));
         all.map(|(id, _)| *id).filter(|id| *id != self.cluster.primary).collect()
     }
 
-    fn has(&self, bug: PlantedBug) -> bool {
+    fn has_bug(&self, bug: PlantedBug) -> bool {
         self.world.bug == Some(bug)
     }
 
-    fn reach(&mut self, decision: &str) {
+    fn record_decision(&mut self, decision: &str) {
         self.world.outcome.plans.insert(format!("Slots {decision}"));
     }
 
-    fn pass(&mut self, steps: u32) {
+    fn run_steps(&mut self, steps: u32) {
         for _ in 0..steps {
             self.world.now_ms += STEP_MS;
             self.end += 1;
             self.primary().postgres.end = self.end;
-            self.follow(self.cluster.primary);
-            for id in self.standbys(true) {
+            self.maintain_slots(self.cluster.primary);
+            for id in self.running_standbys() {
                 self.stream(id);
-                self.follow(id);
+                self.maintain_slots(id);
             }
-            for it in self.servers.values_mut().filter(|it| it.is_old || it.is_tight) {
-                it.answers_from = self.end + 1;
+            for it in self.servers.values_mut().filter(|it| it.runs_old_release || it.is_over_limit)
+            {
+                it.keeps_wal_from = self.end + 1;
             }
-            self.promised_from = self.promised_from.max(self.primary().answers_from);
+            self.promised_from = self.promised_from.max(self.primary().keeps_wal_from);
         }
     }
 
+    /// A standby catches up. It needs a base backup if the primary has removed its next WAL.
     fn stream(&mut self, id: ServerId) {
-        let (needed, end) = (self.server(id).postgres.end, self.end);
+        let needed = self.server(id).postgres.end;
+        let end = self.end;
         if needed < self.primary().postgres.oldest {
             if needed >= self.promised_from {
                 let how = format!("server {id} needs the WAL from {needed:?} on");
                 self.world.violate(Property::AbsentCatchesUp, &how);
             }
-            self.reach("Copy");
-            self.refill(id);
+            self.record_decision("Copy");
+            self.resync(id);
         }
         self.server(id).postgres.end = end;
         self.primary().postgres.read(&pgraft_supervisor::slots::name_for(id));
-        let original = self.primary().postgres.slots.get(FEED).map(|it| it.start);
-        self.server(id).postgres.synchronize(FEED, original);
+        let original = self.primary().postgres.slots.get(LOGICAL_SLOT).map(|it| it.restart_lsn);
+        self.server(id).postgres.synchronize(LOGICAL_SLOT, original);
     }
 
     fn check_readers(&mut self) {
@@ -130,11 +144,12 @@ impl State<'_> {
         }
     }
 
+    /// When all servers run and all readers have caught up, no server may keep old WAL.
     fn check_release_of_wal(&mut self) {
         let end = self.end;
-        self.standbys(false).into_iter().for_each(|id| self.start(id));
+        self.stopped_standbys().into_iter().for_each(|id| self.start(id));
         for _ in 0..3 {
-            self.pass(NEWS_STEPS);
+            self.run_steps(PROPAGATION_STEPS);
             self.readers.clone().into_keys().for_each(|name| self.read(name));
             self.checkpoint();
         }

@@ -1,4 +1,10 @@
-//! All that outlives the crash of a process, and all that the checker looks at.
+//! The state that all simulated hosts share: the servers' disks, the failover state machine, the
+//! true time, the random numbers, and all that the checks look at. It outlives the crash of a
+//! process. The seed chooses the kind of run and the servers.
+//!
+//! The gate is a server's replication proxy, and a job is one step of a server, such as a rewind.
+//! An epoch is one choice of a primary. An era is one database of the cluster; a restore or a major
+//! upgrade begins the next.
 
 pub(crate) mod archive;
 mod checker;
@@ -30,12 +36,12 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use self::checker::Checker;
 use self::disturbance::FAILOVER_AFTER_MS;
-pub(crate) use self::files::{Files, Stage};
-pub(crate) use self::followers::{Change, last, subscription};
-pub(crate) use self::nodes::{Transition, WITNESS};
-use crate::injection::{Injection, Lasting, Request};
+pub(crate) use self::files::{ClearingStage, Files, ReplayDelay};
+pub(crate) use self::followers::{Change, last_change, subscription};
+pub(crate) use self::nodes::{TakeOverRole, WITNESS};
+use crate::injection::{Injection, LastingFault, Request};
 use crate::limits::Limits;
-use crate::network::{Mail, State};
+use crate::network::{MachineState, Mail};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
 
@@ -51,16 +57,39 @@ pub(crate) const SITE_SERVERS: u64 = 3;
 /// fastest; the rest is for the rounding to milliseconds.
 const CLOCK_SPEEDS: [u64; 3] = [900, 1000, 1120];
 
-/// In runs with an operator: the site of each server. The last one is added later.
+/// In runs with an operator: one letter for the site of each server (east, west or none). The last
+/// server is added later.
 const LAYOUTS: [&str; 8] = ["---", "----", "----", "eww", "eewww", "eeeww", "ewwww", "eeewwwe"];
 
 /// What a version of the settings does to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Version {
+pub(crate) enum SettingsEffect {
     Harmless,
     NeedsStart,
+    /// `pgraft run` can no longer connect to PostgreSQL.
     ShutsOut,
     Unstartable,
+}
+
+/// A folder beside the data directory, for the database of another era.
+#[derive(Debug)]
+pub(crate) struct EraFolder {
+    pub(crate) state: PersistentState,
+    /// `None` while the database is in the data directory, or if the server had none.
+    pub(crate) database: Option<(Files, Data)>,
+}
+
+impl EraFolder {
+    pub(crate) fn has_usable_database(&self) -> bool {
+        self.state.is_usable() && self.database.is_some()
+    }
+}
+
+/// Whether a standby whose WAL stream is blocked gets an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StreamFault {
+    WithError,
+    Silent,
 }
 
 /// One computer with PostgreSQL.
@@ -70,27 +99,29 @@ pub(crate) struct Server {
     pub(crate) files: Files,
     pub(crate) backup: Option<(Files, Data)>,
     /// What a copy has moved aside.
-    pub(crate) aside: Option<(Files, Data)>,
-    /// The notes and the files of other eras.
-    pub(crate) shelves: BTreeMap<Era, (PersistentState, Option<(Files, Data)>)>,
-    /// What is stored outside of the data directory.
-    pub(crate) notes: PersistentState,
-    /// What outlasts the process, but no power cut.
-    pub(crate) reach: Option<FlushWatermark>,
+    pub(crate) moved_aside: Option<(Files, Data)>,
+    pub(crate) era_folders: BTreeMap<Era, EraFolder>,
+    /// The state that `pgraft run` stores outside of the data directory.
+    pub(crate) persistent: PersistentState,
+    /// How far the server has flushed. This record survives the process, but no power cut.
+    pub(crate) watermark: Option<FlushWatermark>,
     pub(crate) stored_settings: StoredVersions,
     pub(crate) written_settings: u64,
     /// Whether it has `restore_command` and `copy_command`.
     pub(crate) has_archive: bool,
     /// What reaches it in the next tick.
     pub(crate) request: Option<Request>,
-    pub(crate) lasting: Option<Lasting>,
-    /// What it lacks to serve all databases.
+    pub(crate) lasting_fault: Option<LastingFault>,
+    /// Stands for something that the server lacks to serve all databases, such as a library.
     pub(crate) defect: Option<u32>,
-    /// For the checker: whether its notes do not know of a restore yet, whether it has accepted a
-    /// `reinit`, whether it is released or runs alone, and whose configuration it must have.
+    /// For the checker: whether the data directory was replaced, and the server has not recorded
+    /// that.
     pub(crate) is_restored: bool,
+    /// For the checker: whether the server has accepted a `reinit`, and not finished it.
     pub(crate) owes_copy: bool,
+    /// For the checker: whether the server is released, or runs without the cluster.
     pub(crate) has_left: bool,
+    /// For the checker: the server whose configuration the data directory must have.
     pub(crate) expected_files: Option<ServerId>,
     /// Whether PostgreSQL neither commits nor stores WAL, while `pgraft run` goes on.
     pub(crate) postgres_hangs: bool,
@@ -98,34 +129,39 @@ pub(crate) struct Server {
     pub(crate) lacks_receiver: bool,
     pub(crate) gate: Gate,
     /// The end of the lease, on its own clock.
-    pub(crate) open_until_ms: u64,
-    /// With fresh reads: how far it has replayed, and the end of its read lease.
+    pub(crate) lease_until_ms: u64,
+    /// The replay LSN, or `None` if the server does not offer fresh reads.
     pub(crate) replayed: Option<Lsn>,
-    pub(crate) fresh_until_ms: u64,
+    pub(crate) read_lease_until_ms: u64,
     /// The epoch to whose primary the pool sends its clients.
     pub(crate) pool_leads_to: Option<Epoch>,
-    /// The limits with which PostgreSQL runs, and those in its control file.
+    /// The limits, such as `max_connections`, with which PostgreSQL runs.
     pub(crate) limits: Limits,
-    pub(crate) needs: Limits,
+    /// The limits in the control file, below which a standby does not run.
+    pub(crate) required_limits: Limits,
     pub(crate) failover_after_ms: u32,
     clock_speed: u64,
     pub(crate) pace: pace::Pace,
     // The others matter only in runs with an operator.
     pub(crate) site: &'static str,
-    /// Whether it has crashed, and whether it is not added yet or gone for good.
+    /// Whether the server has crashed, and not started again.
     pub(crate) is_down: bool,
+    /// Whether the server is not added yet, or gone for good.
     pub(crate) is_off: bool,
+    /// Whether the data directory is emptied in the next tick.
     pub(crate) loses_disk: bool,
     /// Whether its last job is a long replay.
     pub(crate) is_slow: bool,
     /// The copy of the machine on its node.
-    pub(crate) node: State,
-    pub(crate) transition: Option<(Generation, Transition)>,
-    /// What it answers.
+    pub(crate) node: MachineState,
+    /// The server's role while survivors take the cluster over without a lost majority.
+    pub(crate) transition: Option<(Generation, TakeOverRole)>,
+    /// The status that the operator's commands get.
     pub(crate) status: pgraft_run_types::status::ServerStatus,
+    /// The primary's position in its last heartbeat, and the milliseconds since then.
     pub(crate) last_pulse: Option<(Position, u64)>,
     /// What it commits next, instead of a client's transaction.
-    pub(crate) statement: Option<Change>,
+    pub(crate) next_change: Option<Change>,
 }
 
 #[derive(Debug)]
@@ -133,39 +169,41 @@ pub(crate) struct World {
     /// The true time.
     pub(crate) now_ms: u64,
     pub(crate) bug: Option<PlantedBug>,
-    /// Whether there are two sites, and whether moves between them begin during the faults.
+    /// Whether there are two sites.
     pub(crate) has_sites: bool,
+    /// Whether planned moves between the sites begin during the faults.
     pub(crate) has_moves: bool,
     pub(crate) has_damage: bool,
+    /// Whether this run is a busy day, on which replay, disks and links take time.
     pub(crate) is_busy: bool,
-    pub(crate) day: day::Day,
+    pub(crate) day: day::BusyDay,
     /// Whether jobs and writes fail at random.
     pub(crate) has_faults: bool,
     /// What happens to the job with this place in [`Outcome::jobs`].
-    pub(crate) aim: Option<(usize, Injection)>,
+    pub(crate) aimed_injection: Option<(usize, Injection)>,
     pub(crate) servers: Vec<Server>,
     /// The hosts whose process is suspended. The PostgreSQL of such a server still answers reads.
     pub(crate) frozen: BTreeSet<ServerId>,
     /// The newest state of the machine.
-    pub(crate) state: State,
+    pub(crate) machine: MachineState,
     pub(crate) forks: BTreeMap<(Era, Timeline), Fork>,
     /// Whether the log holds back commands.
     pub(crate) is_log_late: bool,
     /// Clients commit on each primary in one of so many ticks.
     pub(crate) ticks_per_commit: u64,
     /// The versions of the settings, each with the server that tries it.
-    pub(crate) versions: BTreeMap<u64, (Version, ServerId)>,
+    pub(crate) settings_versions: BTreeMap<u64, (SettingsEffect, ServerId)>,
     /// The limits in the configuration of all servers.
     pub(crate) limits: Limits,
     /// By era: what a restore of the cluster has recovered.
     pub(crate) restored: BTreeMap<Era, Data>,
     /// The restores that the operator has accepted, and has not given up.
-    pub(crate) accepted: BTreeSet<Era>,
+    pub(crate) accepted_restores: BTreeSet<Era>,
     /// The appointments that have begun eras.
-    pub(crate) history: Vec<Appointment>,
+    pub(crate) era_appointments: Vec<Appointment>,
     pub(crate) has_operator: bool,
     /// Until then, no client commits.
-    pub(crate) rest_ms: u64,
+    pub(crate) idle_until_ms: u64,
     pub(crate) archive: archive::Archive,
     pub(crate) nodes: nodes::Nodes,
     pub(crate) followers: followers::Followers,
@@ -188,22 +226,22 @@ impl World {
             has_moves: has_sites && !seed.is_multiple_of(3),
             has_damage: seed >= FIRST_SEED_WITH_SITES && seed % 4 == 1,
             is_busy,
-            day: day::Day::default(),
+            day: day::BusyDay::default(),
             has_faults: !is_busy,
-            aim: None,
+            aimed_injection: None,
             servers: Vec::new(),
             frozen: BTreeSet::new(),
-            state: State::default(),
+            machine: MachineState::default(),
             forks: BTreeMap::new(),
             is_log_late: false,
             ticks_per_commit: 0,
-            versions: [(0, (Version::Harmless, 0))].into(),
+            settings_versions: [(0, (SettingsEffect::Harmless, 0))].into(),
             limits: Limits([1, 1]),
             restored: BTreeMap::new(),
-            accepted: BTreeSet::new(),
-            history: Vec::new(),
+            accepted_restores: BTreeSet::new(),
+            era_appointments: Vec::new(),
             has_operator: seed >= FIRST_SEED_WITH_SITES && seed % 4 == 2,
-            rest_ms: 0,
+            idle_until_ms: 0,
             archive: archive::Archive::default(),
             nodes: nodes::Nodes::default(),
             followers: followers::Followers::default(),
@@ -228,7 +266,7 @@ impl World {
             world.servers.push(Server {
                 has_archive,
                 defect,
-                notes: PersistentState {
+                persistent: PersistentState {
                     marker: Marker { identity: id, starts: 0 },
                     ..PersistentState::default()
                 },
@@ -237,7 +275,7 @@ impl World {
                 failover_after_ms,
                 ..Server::default()
             });
-            world.note(format_args!(
+            world.trace(format_args!(
                 "server {id} has failover_after {failover_after_ms} ms, and its clock counts \
                  {clock_speed} ms in a second"
             ));
@@ -248,7 +286,8 @@ impl World {
 
     fn lay_out(&mut self, layout: &str) {
         for (id, letter) in (0..).zip(layout.chars()) {
-            let (is_spare, server) = (id + 1 == self.ids().end, self.server_mut(id));
+            let is_spare = id + 1 == self.ids().end;
+            let server = self.server_mut(id);
             server.site = match letter {
                 'e' => "east",
                 'w' => "west",
@@ -287,7 +326,7 @@ impl World {
     }
 
     pub(crate) fn cluster(&self) -> Option<&Cluster> {
-        self.state.cluster.as_deref()
+        self.machine.cluster.as_deref()
     }
 
     pub(crate) fn clock_ms(&self, id: ServerId) -> u64 {
@@ -295,53 +334,70 @@ impl World {
     }
 
     pub(crate) fn has_lease(&self, id: ServerId) -> bool {
-        self.server(id).open_until_ms > self.clock_ms(id)
+        self.server(id).lease_until_ms > self.clock_ms(id)
     }
 
-    pub(crate) fn is_fresh(&self, id: ServerId) -> bool {
-        self.server(id).fresh_until_ms > self.clock_ms(id)
+    pub(crate) fn has_read_lease(&self, id: ServerId) -> bool {
+        self.server(id).read_lease_until_ms > self.clock_ms(id)
     }
 
     pub(crate) fn stop_postgres(&mut self, id: ServerId) {
         self.close_connections(id);
         let server = self.server_mut(id);
         server.pace.has_frozen_receiver = false;
-        (server.gate, server.open_until_ms, server.fresh_until_ms) = (Gate::Closed, 0, 0);
+        server.gate = Gate::Closed;
+        server.lease_until_ms = 0;
+        server.read_lease_until_ms = 0;
         server.replayed = server.replayed.map(|_| Lsn::INVALID);
         server.status = pgraft_run_types::status::ServerStatus::default();
     }
 
-    /// A job begins.
+    /// Records that a job begins, and returns the aimed or random fault that hits it.
     pub(crate) fn injection_at(&mut self, job: Job) -> Option<Injection> {
-        let aimed = self.aim.take_if(|(place, _)| *place == self.outcome.jobs.len());
+        let aimed = self.aimed_injection.take_if(|(place, _)| *place == self.outcome.jobs.len());
         self.outcome.jobs.push(job.name());
         let random = (self.has_faults && self.one_in(40)).then(|| self.pick(&Injection::ALL[..6]));
         aimed.map(|(_, injection)| injection).or(random)
     }
 
+    pub(crate) fn empty_pgdata(&mut self, id: ServerId) {
+        self.replace_pgdata(id, true);
+    }
+
     /// Replaces the data directory by a backup, or empties it.
-    pub(crate) fn restore(&mut self, id: ServerId, is_empty: bool) {
+    pub(crate) fn replace_pgdata(&mut self, id: ServerId, is_empty: bool) {
         self.count(Event::Restore);
-        let (is_unnoticed, has_label) = (self.bug == Some(PlantedBug::NeverBlank), self.one_in(2));
+        let is_unnoticed = self.bug == Some(PlantedBug::NeverBlank);
+        let has_backup_label = self.one_in(2);
         let server = self.server_mut(id);
         let (files, data) = server.backup.clone().filter(|_| !is_empty).unzip();
-        // A backup of the present run is older than the last note of the position.
-        server.notes.flushed =
-            server.notes.flushed.max(server.data.as_ref().map(Data::end).unwrap_or_default());
+        // A backup of the present run is older than the last stored flush position.
+        server.persistent.flushed =
+            server.persistent.flushed.max(server.data.as_ref().map(Data::end).unwrap_or_default());
         server.is_restored |= data != server.data;
         let marker = files.and_then(|it| it.marker);
-        server.files = Files { marker, has_label, may_be_copied: true, ..server.files.outside() };
-        (server.data, server.expected_files, server.aside) = (data, None, None);
+        server.files = Files {
+            marker,
+            has_backup_label,
+            may_be_copied: true,
+            ..server.files.without_pgdata()
+        };
+        server.data = data;
+        server.expected_files = None;
+        server.moved_aside = None;
         if is_unnoticed {
-            (server.files.marker, server.files.has_label) = (Some(server.notes.marker), false);
-            (server.notes.flushed, server.reach) = (Position::default(), None);
+            server.files.marker = Some(server.persistent.marker);
+            server.files.has_backup_label = false;
+            server.persistent.flushed = Position::default();
+            server.watermark = None;
         }
     }
 
     /// The WAL of a server that is about to crash ends early. Its tables keep all changes.
     pub(crate) fn damage_wal(&mut self, id: ServerId) {
         self.count(Event::Damage);
-        let (lost, loses_power) = (self.pick(&[1, 2, 5, 40]), self.one_in(2));
+        let lost = self.pick(&[1, 2, 5, 40]);
+        let loses_power = self.one_in(2);
         let server = self.server_mut(id);
         let Some(data) = server.data.as_mut().filter(|_| server.gate != Gate::Closed) else {
             return;
@@ -350,13 +406,16 @@ impl World {
         server.files.may_be_copied = true;
         data.records.truncate(data.records.len().saturating_sub(lost).max(1));
         // The promise excepts a power cut together with damage to the WAL of its last second.
-        server.reach.take_if(|_| loses_power && data.end() < server.notes.flushed);
+        server.watermark.take_if(|_| loses_power && data.end() < server.persistent.flushed);
     }
 
     /// The primary cannot give this standby its next WAL.
-    pub(crate) fn block_stream(&mut self, id: ServerId, is_silent: bool) {
+    pub(crate) fn block_stream(&mut self, id: ServerId, fault: StreamFault) {
+        let is_silent = fault == StreamFault::Silent;
         let files = &mut self.server_mut(id).files;
-        (files.lacks_new_wal, files.may_be_copied, files.gets_no_error) = (true, true, is_silent);
+        files.lacks_new_wal = true;
+        files.may_be_copied = true;
+        files.gets_no_error = is_silent;
     }
 
     pub(crate) fn append(&mut self, id: ServerId, timeline: Timeline, content: u64) {
@@ -383,7 +442,7 @@ impl World {
     }
 
     /// Adds a line to the trace.
-    pub(crate) fn note(&mut self, line: Arguments<'_>) {
+    pub(crate) fn trace(&mut self, line: Arguments<'_>) {
         writeln!(self.outcome.trace, "{:6} ms  {line}", self.now_ms).expect("a string can grow");
     }
 }

@@ -1,4 +1,6 @@
-//! On a busy day, the cluster is no worse than plain replication.
+//! On a busy day (a run in which replay, disks and links take time), a disturbance must cost no
+//! more than with plain replication. The `canary` test plants bugs that cause needless outages,
+//! which the simulation must find.
 
 use pgraft_failover_sim::{
     Disturbance, Event, FIRST_BUSY_SEED, PlantedBug, Property, run, run_disturbed,
@@ -9,7 +11,8 @@ fn seeds() -> impl Iterator<Item = u64> {
 }
 
 fn assert_passes(seed: u64) {
-    let (outcome, repeat) = (run(seed, None), format!("pgraft-chaos failover-sim --seed {seed}"));
+    let outcome = run(seed, None);
+    let repeat = format!("pgraft-chaos failover-sim --seed {seed}");
     assert!(outcome.violations.is_empty(), "{}{repeat}", outcome.trace);
     assert!(outcome.events.contains_key(&Event::Disturbance), "{repeat}");
 }

@@ -1,4 +1,6 @@
-//! The protocol passes the simulation, and every planted bug fails it.
+//! Runs the failover simulation with fixed seeds. The real code must violate no property, also when
+//! a fault is aimed at each kind of job (one step of a server, such as a rewind). Each `canary`
+//! test plants bugs, which the simulation must find.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +25,8 @@ fn the_protocol_is_safe_and_recovers() {
         outcome.events.into_keys()
     };
     let seeds = (0..30).chain(seeds_with_sites().take(8)).chain(seeds_with_damage().take(60));
-    let (mut happened, mut further) = (BTreeSet::from_iter(seeds.flat_map(checked)), 30..400);
+    let mut happened = BTreeSet::from_iter(seeds.flat_map(checked));
+    let mut further = 30..400;
     // Each change of the keeper moves the rare events to other seeds.
     for (event, name) in Event::ALL {
         while !happened.contains(&event)
@@ -34,12 +37,12 @@ fn the_protocol_is_safe_and_recovers() {
     }
 }
 
-/// The manual's diagram of the keeper's table.
+/// Reads the manual's diagram of which job can follow which, as pairs of names.
 fn table() -> BTreeSet<(String, String)> {
     let manual = std::fs::read_to_string("../../../docs/INTERNALS.md").expect("the page exists");
     let lines = manual
         .lines()
-        .skip_while(|it| !it.starts_with("Examine "))
+        .skip_while(|it| !it.starts_with("InspectPgdata "))
         .map_while(|it| it.split_once(" ─▶ "));
     lines
         .flat_map(|(from, all)| all.split(", ").map(|to| (from.trim().to_owned(), to.to_owned())))
@@ -51,8 +54,9 @@ fn inject_everywhere(times: usize) -> BTreeSet<(String, String)> {
     let names = table()
         .into_iter()
         .flat_map(|(from, to)| [from, to])
-        .chain(["Stop", "Prepare", "Drain"].map(String::from));
-    let (mut left, mut rows) = (BTreeMap::from_iter(names.map(|it| (it, times))), BTreeSet::new());
+        .chain(["Stop", "PrepareShutdown", "Drain"].map(String::from));
+    let mut left = BTreeMap::from_iter(names.map(|it| (it, times)));
+    let mut rows = BTreeSet::new();
     for seed in 0..1_000 {
         let jobs = run(seed, None).jobs;
         for (name, left) in left.iter_mut().filter(|(_, left)| **left > 0) {
@@ -81,9 +85,10 @@ fn inject_everywhere(times: usize) -> BTreeSet<(String, String)> {
 
 #[test]
 fn each_job_survives_each_goal_a_failure_and_a_crash() {
-    let (reached, mut listed) = (inject_everywhere(1), table());
+    let reached = inject_everywhere(1);
+    let mut listed = table();
     // Each job can fail, which the diagram shows only if it has no other way.
-    listed.extend(reached.iter().filter(|(_, to)| to == "Examine").cloned());
+    listed.extend(reached.iter().filter(|(_, to)| to == "InspectPgdata").cloned());
     let differences = Vec::from_iter(reached.symmetric_difference(&listed));
     assert!(differences.is_empty(), "only reached or only in the manual: {differences:?}");
 }
@@ -109,10 +114,10 @@ fn canary_a_broken_rule_of_the_keeper_is_found() {
 fn canary_a_broken_rule_of_the_sites_is_found() {
     let mut runs = seeds_with_sites().take(20).map(|it| run(it, Some(PlantedBug::FarServersVote)));
     assert!(runs.any(|it| it.violations.contains_key(&Property::HomeSuffices)));
-    let (bug, news) =
-        (Some(PlantedBug::ReplacedEndsCleanly), Injection::Request(Request::Replaced));
+    let bug = Some(PlantedBug::ReplacedEndsCleanly);
+    let injection = Injection::Request(Request::Replaced);
     let place = run(0, None).jobs.iter().position(|it| it == "Checkpoint").unwrap();
-    assert!(run_aimed(0, bug, place, news).violations.contains_key(&Property::ReplacedCloses));
+    assert!(run_aimed(0, bug, place, injection).violations.contains_key(&Property::ReplacedCloses));
 }
 
 #[test]

@@ -1,5 +1,9 @@
-//! PostgreSQL's archiver, `restore_command` and the transfer of segments, around the shipped
-//! [`ArchiveBacklog`].
+//! Simulates WAL archiving in runs with an operator: PostgreSQL's archiver, `restore_command`, and
+//! the transfer of segments between servers.
+//!
+//! A new primary *inherits* the WAL that its predecessor has not archived. The real
+//! [`ArchiveBacklog`] decides which files it fetches, archives or gives up. A *review* is one round
+//! of this work.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +19,7 @@ use crate::network::{LOG, Message};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
-use crate::world::archive::{Folder, SEGMENT};
+use crate::world::archive::{SEGMENT, WalFolder};
 
 /// The files that the archiver takes between two reviews.
 const BATCH: usize = 20;
@@ -27,83 +31,92 @@ const REVIEWS_MAX: u32 = 100;
 pub(super) struct Archiving {
     timeline: Timeline,
     backlog: ArchiveBacklog,
-    folder: Folder,
+    pg_wal: WalFolder,
     archiver: ArchiverStats,
-    /// PostgreSQL has marked its own segments up to here.
-    marked: Lsn,
+    /// PostgreSQL has marked its own segments as ready up to this LSN.
+    ready_until: Lsn,
     /// Whether `archive_command` fails for an equal file, too.
-    is_strict: bool,
-    /// Whether it hangs at the first own segment, so that the next primary inherits much.
+    refuses_duplicates: bool,
+    /// Whether the archiver hangs at the first own segment, so that the next primary inherits much.
     hangs: bool,
+    /// The number of reviews in a row in which the backlog could have shrunk, but has not.
     idle_reviews: u32,
 }
 
 impl Driver {
-    pub(super) fn tend_archive(&mut self, world: &mut World) {
+    /// A standby learns how far the primary has archived. A primary archives, and reports that.
+    pub(super) fn advance_archiving(&mut self, world: &mut World) {
         if let Gate::Follow { primary, epoch } = self.keeper.gate() {
-            let theirs = world.server(primary);
-            if theirs.gate == (Gate::Lead { epoch }) && world.reaches(self.id, primary) {
-                self.tell(world, Event::Observed(Observation::Archived(theirs.notes.archived)));
+            let primary_server = world.server(primary);
+            if primary_server.gate == (Gate::Lead { epoch }) && world.reaches(self.id, primary) {
+                self.handle(
+                    world,
+                    Event::Observed(Observation::Archived(primary_server.persistent.archived)),
+                );
             }
-            // Its slot is emptied.
+            // Sometimes a standby removes its old WAL, although that may not be archived yet.
             if world.one_in(30) {
                 world.archive.removed.insert(self.id, self.keeper.flushed().lsn);
             }
         } else if self.keeper.gate_leads() && self.postgres.is_some() {
             let others = self.keeper.cluster().into_iter().flat_map(|it| it.members.keys());
             let others = others.copied().filter(|id| *id != self.id).collect();
-            self.archiving.work(world, self.id, &others);
+            self.archiving.review(world, self.id, &others);
             if self.keeper.takes_commits() && !world.is_deposed(self.id) {
                 self.report_archive(world);
             }
         }
     }
 
-    /// A part of the promotion.
-    pub(super) fn inherit(&mut self, world: &mut World, timeline: Timeline) {
-        let (wal, notes) = (self.keeper.wal().clone(), self.keeper.persistent_state());
+    /// Fills the backlog with the unarchived WAL, during the promotion to `timeline`.
+    pub(super) fn inherit_unarchived_wal(&mut self, world: &mut World, timeline: Timeline) {
+        let wal = self.keeper.wal().clone();
+        let state = self.keeper.persistent_state();
         let end = Position { lsn: wal.end().lsn.align_down(SEGMENT), ..wal.end() };
-        let mut from = notes.archived.map_or(end, |it| Position { lsn: it.lsn.min(end.lsn), ..it });
-        if notes.archived.is_none() || !world.archive.backups.contains_key(&notes.era) {
-            world.archive.backups.insert(notes.era, from);
+        let mut from = state.archived.map_or(end, |it| Position { lsn: it.lsn.min(end.lsn), ..it });
+        if state.archived.is_none() || !world.archive.backups.contains_key(&state.era) {
+            world.archive.backups.insert(state.era, from);
         }
-        self.tell(world, Event::Observed(Observation::Archived(Some(from))));
+        self.handle(world, Event::Observed(Observation::Archived(Some(from))));
         if world.bug == Some(PlantedBug::NoPlaceholders) {
             from.timeline = timeline;
         }
-        let mut folder = Folder {
-            marks: [(WalFile::History(timeline), ArchiveStatus::Ready)].into(),
+        let mut folder = WalFolder {
+            statuses: [(WalFile::History(timeline), ArchiveStatus::Ready)].into(),
             first: world.first_kept(self.id).min(end.lsn),
             timelines: wal.0.iter().map(|it| it.timeline).collect(),
-            ..Folder::default()
+            ..WalFolder::default()
         };
         world.archive.removed.insert(self.id, folder.first);
-        let (mut backlog, is_strict) = (ArchiveBacklog::default(), world.one_in(2));
+        let mut backlog = ArchiveBacklog::default();
+        let refuses_duplicates = world.one_in(2);
         let Ok(()) = backlog.inherit(&mut folder, &wal, from, timeline, Timeline(0));
         self.archiving = Archiving {
             timeline,
             backlog,
-            folder,
-            marked: end.lsn,
-            is_strict,
+            pg_wal: folder,
+            ready_until: end.lsn,
+            refuses_duplicates,
             hangs: world.one_in(3),
             ..Archiving::default()
         };
     }
 
+    /// Reports how far the archive is complete. Sometimes it also adds a foreign timeline to the
+    /// archive, and checks that a recovery would still reach this primary.
     fn report_archive(&mut self, world: &mut World) {
-        let Archiving { timeline, ref mut backlog, ref folder, .. } = self.archiving;
+        let Archiving { timeline, ref mut backlog, pg_wal: ref folder, .. } = self.archiving;
         let Ok(archived) =
             backlog.advance(folder, Position { timeline, lsn: self.keeper.commit_lsn() });
         let is_complete = !backlog.has_inherited() && archived.timeline == timeline;
         // The simulated restores read single records instead of files.
-        let lsn = world.archive(self.id, self.keeper.commit_lsn()).lsn.min(archived.lsn);
-        self.tell(
+        let lsn = world.archive_records(self.id, self.keeper.commit_lsn()).lsn.min(archived.lsn);
+        self.handle(
             world,
             Event::Observed(Observation::Archived(Some(Position { lsn, ..archived }))),
         );
         let is_newest = world.cluster().is_some_and(|it| it.timeline == timeline);
-        if !(is_newest && world.archive_works() && world.has_log(self.id) && world.one_in(5)) {
+        if !(is_newest && world.archive_works() && world.reaches_log(self.id) && world.one_in(5)) {
             return;
         }
         let take_over = world.generation(self.id).take_overs.last().map(|it| it.timeline);
@@ -125,23 +138,23 @@ impl Driver {
 }
 
 impl Archiving {
-    fn work(&mut self, world: &mut World, id: ServerId, others: &BTreeSet<ServerId>) {
+    fn review(&mut self, world: &mut World, id: ServerId, others: &BTreeSet<ServerId>) {
         let before = self.backlog.pending().len();
         self.run_archiver(world, id);
-        let Ok(()) = self.backlog.on_archiver_stats(&mut self.folder, self.archiver);
-        let Ok(_) = self.backlog.make_room(&mut self.folder);
+        let Ok(()) = self.backlog.on_archiver_stats(&mut self.pg_wal, self.archiver);
+        let Ok(_) = self.backlog.make_room(&mut self.pg_wal);
         let answering = Vec::from_iter(others.iter().filter(|it| world.reaches(id, **it)));
         answering.iter().for_each(|from| self.fetch(world, **from));
-        if self.folder.free_bytes() == Ok(0) {
+        if self.pg_wal.free_bytes() == Ok(0) {
             world.violate(Property::InheritedWalFits, &format!("the disk of server {id} is full"));
         }
         self.backlog.give_up(others);
         self.look_up(world, id);
         // The status reports a timeline whose number another server has used.
-        let is_able = world.archive_works()
+        let can_progress = world.archive_works()
             && answering.len() == others.len()
             && self.archiver.last_failed != Some(WalFile::History(self.timeline));
-        let is_idle = is_able && before > 0 && before == self.backlog.pending().len();
+        let is_idle = can_progress && before > 0 && before == self.backlog.pending().len();
         self.idle_reviews = if is_idle { self.idle_reviews + 1 } else { 0 };
         if self.idle_reviews > REVIEWS_MAX {
             world.violate(Property::ArchiveLeads, &format!("server {id} keeps {:?}", self.backlog));
@@ -149,53 +162,61 @@ impl Archiving {
     }
 
     fn run_archiver(&mut self, world: &mut World, id: ServerId) {
-        for name in segments(&world.data(id).wal(), self.marked, SEGMENT) {
-            self.folder.marks.insert(name, ArchiveStatus::Ready);
-            self.marked += SEGMENT;
+        for name in segments(&world.data(id).wal(), self.ready_until, SEGMENT) {
+            self.pg_wal.statuses.insert(name, ArchiveStatus::Ready);
+            self.ready_until += SEGMENT;
         }
         for _ in 0..BATCH {
-            let Some(name) = self.folder.next_ready() else { return };
+            let Some(name) = self.pg_wal.next_ready() else { return };
             if self.hangs && name.lsn().is_some() && !self.backlog.has_inherited() {
                 return;
             }
-            let (content, theirs) = (world.content(id, name), world.archive.files.get(&name));
-            if !world.archive_works() || theirs.is_some_and(|it| self.is_strict || *it != content) {
+            let content = world.content(id, name);
+            let in_archive = world.archive.files.get(&name);
+            if !world.archive_works()
+                || in_archive.is_some_and(|it| self.refuses_duplicates || *it != content)
+            {
                 self.archiver.failed_count += 1;
                 self.archiver.last_failed = Some(name);
                 return;
             }
             world.archive.files.insert(name, content);
-            self.folder.marks.insert(name, ArchiveStatus::Done);
+            self.pg_wal.statuses.insert(name, ArchiveStatus::Done);
             self.archiver.archived_count += 1;
         }
     }
 
+    /// Asks another server for the segments that this one lacks, as far as the disk has room.
     fn fetch(&mut self, world: &World, from: ServerId) {
-        let Ok(room) = self.backlog.room(&self.folder);
+        let Ok(room) = self.backlog.room(&self.pg_wal);
         let room = if world.bug == Some(PlantedBug::FetchesAll) { usize::MAX } else { room };
         for name in Vec::from_iter(self.backlog.lacking(from).take(room)) {
             let data = world.server(from).data.as_ref();
             if data.is_some_and(|it| name.is_whole_in(&it.wal(), SEGMENT))
                 && name.lsn() >= Some(world.first_kept(from))
             {
-                self.folder.fetched.insert(name);
+                self.pg_wal.fetched.insert(name);
             }
-            let Ok(()) = self.backlog.note_answer(&mut self.folder, name, from);
+            let Ok(()) = self.backlog.note_answer(&mut self.pg_wal, name, from);
         }
     }
 
+    /// Looks in the archive for the files that this server cannot archive. If one is given up, the
+    /// operator takes a new base backup.
     fn look_up(&mut self, world: &mut World, id: ServerId) {
         while let Some(PendingLookup { name, needs_lookup }) = self.backlog.next_lookup() {
-            let theirs = world.archive.files.get(&name).filter(|_| world.archive_works());
+            let in_archive = world.archive.files.get(&name).filter(|_| world.archive_works());
             let is_found = needs_lookup
-                && theirs.is_some_and(|it| name.lsn().is_none() || *it == world.content(id, name));
+                && in_archive
+                    .is_some_and(|it| name.lsn().is_none() || *it == world.content(id, name));
             let loss = self.backlog.give_up_reason(name).filter(|_| !is_found);
             if loss.is_some() && world.bug != Some(PlantedBug::GapUnreported) {
-                world.note(format_args!("server {id} gives up {name:?}: {loss:?}"));
-                let (era, end) = (world.server(id).notes.era, world.data(id).end());
+                world.trace(format_args!("server {id} gives up {name:?}: {loss:?}"));
+                let era = world.server(id).persistent.era;
+                let end = world.data(id).end();
                 world.archive.backups.insert(era, end);
             }
-            let Ok(()) = self.backlog.note_lookup(&mut self.folder, name, is_found);
+            let Ok(()) = self.backlog.note_lookup(&mut self.pg_wal, name, is_found);
         }
     }
 }

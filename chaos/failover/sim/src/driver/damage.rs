@@ -1,4 +1,6 @@
-//! The duties that notice a replay without progress, and a wrong history file.
+//! Simulates how a server notices damage: it reports a replay that lacks WAL, and compares its
+//! timeline history file with the forks that the failover state machine has recorded. The results
+//! go to the keeper (the decisions of one server, without I/O).
 
 use pgraft_failover::{Command, Fork, ForkReport, Position, Timeline};
 use pgraft_supervisor::history;
@@ -9,8 +11,16 @@ use crate::network::{LOG, Message};
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
 
+/// The history of a server's timeline, from two sources.
+struct Histories {
+    timeline: Timeline,
+    in_file: Vec<Position>,
+    in_machine: Vec<Position>,
+}
+
 impl Driver {
-    /// A standby replays each record at once.
+    /// Reports that the replay waits for WAL. It always does, because this standby replays each
+    /// record at once.
     pub(super) fn watch_replay(&mut self, world: &mut World) {
         let server = world.server(self.id);
         let waits = self.keeper.followed_primary().is_some()
@@ -20,42 +30,48 @@ impl Driver {
         }
         let lsn = world.data(self.id).end().lsn;
         if world.bug != Some(PlantedBug::NeverStarved) {
-            self.see(world, PostgresEvent::LacksWal(lsn));
+            self.on_postgres_event(world, PostgresEvent::LacksWal(lsn));
         }
     }
 
-    /// The timeline, and its history in the file and in the machine.
-    fn histories(&self, world: &World) -> (Timeline, Vec<Position>, Vec<Position>) {
-        let (mut found, era) = (world.wal(self.id).0, self.keeper.persistent_state().era);
-        let timeline = found.pop().unwrap_or_default().timeline;
-        (timeline, found, Fork::history(timeline, |it| world.forks.get(&(era, it)).cloned()))
+    fn histories(&self, world: &World) -> Histories {
+        let mut in_file = world.wal(self.id).0;
+        let era = self.keeper.persistent_state().era;
+        let timeline = in_file.pop().unwrap_or_default().timeline;
+        let in_machine = Fork::history(timeline, |it| world.forks.get(&(era, it)).cloned());
+        Histories { timeline, in_file, in_machine }
     }
 
+    /// Sends the machine the forks of this server's history that it does not know yet.
     pub(super) fn report_forks(&mut self, world: &mut World) {
-        let own = self.keeper.history().filter(|it| world.has_damage && it.0 != self.reported);
+        let own =
+            self.keeper.history().filter(|it| world.has_damage && it.0 != self.reported_timeline);
         let Some((timeline, lines)) = own else { return };
-        let (.., known) = self.histories(world);
-        let (era, forks) =
-            (self.keeper.persistent_state().era, history::unknown(timeline, lines, &known));
-        self.reported = if forks.is_empty() { timeline } else { Timeline(0) };
+        let Histories { in_machine, .. } = self.histories(world);
+        let era = self.keeper.persistent_state().era;
+        let forks = history::unknown(timeline, lines, &in_machine);
+        self.reported_timeline = if forks.is_empty() { timeline } else { Timeline(0) };
         let command = Command::Forks(ForkReport { from: self.id, era, forks });
         world.mail.send(self.id, LOG, Message::Command(command));
     }
 
+    /// The job `ReadWal`: returns the end of the WAL, or corrects a wrong history file and asks for
+    /// a restart.
     pub(super) fn read_wal(&self, world: &mut World) -> JobOutcome {
         if world.server(self.id).files.lacks_checkpoint {
             return JobOutcome::Replayed(EndOfWal::default());
         }
-        let (timeline, found, known) = self.histories(world);
+        let Histories { timeline, in_file, in_machine } = self.histories(world);
         let from_cluster = self.keeper.has_followed(timeline);
-        if let Some(right) = history::corrected(timeline, &found, &known, from_cluster)
+        if let Some(right) = history::corrected(timeline, &in_file, &in_machine, from_cluster)
             && world.bug != Some(PlantedBug::HistoryUnchecked)
         {
             assert!(world.data(self.id).wal().0.starts_with(&right), "the machine has {right:?}");
             world.server_mut(self.id).files.has_wrong_history = false;
             return JobOutcome::NeedsStart;
         }
-        let (wal, is_cut) = (world.wal(self.id), world.bug == Some(PlantedBug::DamageIsEnd));
+        let wal = world.wal(self.id);
+        let is_cut = world.bug == Some(PlantedBug::DamageIsEnd);
         JobOutcome::Replayed(EndOfWal { wal, is_cut, is_consistent: true, ..EndOfWal::default() })
     }
 }

@@ -1,4 +1,11 @@
-//! The duties in runs with an operator: the status, the archive, the votes, and take-overs.
+//! Simulates the periodic tasks of `pgraft run` in runs with an operator. A server publishes its
+//! status, archives WAL, serves logical replication, adjusts the votes of the Raft nodes, and
+//! reacts to take-overs. The real keeper (the decisions of one server, without I/O) says what is
+//! due.
+//!
+//! In a take-over, the surviving servers found a new Raft cluster without a lost majority. A
+//! server's generation lists the take-overs that it knows of. An era is one database of the
+//! cluster; a restore or a major upgrade begins the next.
 
 use std::rc::Rc;
 
@@ -13,63 +20,68 @@ use pgraft_supervisor::votes::{self, VoteChange};
 use super::Driver;
 use crate::injection::Request;
 use crate::log;
-use crate::network::{LOG, Message, State};
+use crate::network::{LOG, MachineState, Message};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
-use crate::world::{self, Transition, World, last, subscription};
+use crate::world::{self, TakeOverRole, World, last_change, subscription};
 
 impl Driver {
-    /// The node has its copy of the machine without a majority.
+    /// Reads the local node's copy of the failover state machine after a start, which needs no
+    /// majority. During a take-over, it prepares the server for its role instead.
     pub(super) fn read_node(&mut self, world: &mut World) {
         let server = world.server_mut(self.id);
-        let (node, newest) =
-            (server.node.clone(), server.data.as_ref().map(|it| it.end().timeline));
-        let Some((new, part)) = server.transition.clone() else {
+        let node = server.node.clone();
+        let newest = server.data.as_ref().map(|it| it.end().timeline);
+        let Some((new, role)) = server.transition.clone() else {
             return self.on_state(world, node);
         };
-        server.files.has_slot &= part == Transition::Closed;
+        server.files.has_logical_slot &= role == TakeOverRole::Closed;
         let former = node.cluster.map(|it| it.sites.generation.clone()).unwrap_or_default();
-        let is_copied = server.files.schedule.is_none()
+        let is_copied = server.files.delay.is_none()
             && needs_copy(&former, newest.unwrap_or(Timeline(0)), &new);
         self.transition = server.transition.clone();
-        self.tell(world, Event::Observed(Observation::Joined(self.id)));
-        if part == Transition::Joining && is_copied {
-            self.tell(world, Event::Requested(KeeperRequest::Reinit));
+        self.handle(world, Event::Observed(Observation::Joined(self.id)));
+        if role == TakeOverRole::Joining && is_copied {
+            self.handle(world, Event::Requested(KeeperRequest::Reinit));
         }
     }
 
-    pub(super) fn publish(&self, world: &mut World) {
-        let (keeper, server) = (&self.keeper, world.server(self.id));
+    /// Stores the status that the operator's commands get from this server.
+    pub(super) fn publish_status(&self, world: &mut World) {
+        let keeper = &self.keeper;
+        let server = world.server(self.id);
         let open = match keeper.phase() {
             Phase::Primary => keeper.takes_commits(),
             Phase::Abandoned => server.has_left,
             _ => self.is_readable && !keeper.is_stuck(),
         };
-        let kept = server.shelves.iter().filter(|(_, it)| it.0.is_usable() && it.1.is_some());
-        let held = server.files.schedule.is_some_and(|it| it.1);
+        let kept = server.era_folders.iter().filter(|(_, it)| it.has_usable_database());
+        let held = server.files.delay.is_some_and(|delay| delay.is_held);
         let replayed_us = keeper.replays_late().into();
         let mut status = keeper.status(ServerStatus {
             running: self.postgres.is_some(),
             open,
             delay: keeper.delay_ms().map(|ms| DelayStatus { ms, held, replayed_us }),
             membership: MembershipStatus {
-                founds: matches!(server.transition, Some((_, Transition::Founding { .. }))),
+                founds: matches!(server.transition, Some((_, TakeOverRole::Founding { .. }))),
                 replaced: server.transition.is_some(),
                 ..MembershipStatus::default()
             },
             eras: EraStatus {
                 kept: kept.map(|it| *it.0).collect(),
-                recorded: Some(server.shelves.keys().copied().collect()),
+                recorded: Some(server.era_folders.keys().copied().collect()),
                 ..EraStatus::default()
             },
             ..ServerStatus::default()
         });
         if status.delay.is_some() {
-            (status.health.blank, status.health.complete) = (false, true);
+            status.health.blank = false;
+            status.health.complete = true;
             status.health.fit = keeper.replays_late() && !status.eras.left_behind;
         }
         let server = world.server_mut(self.id);
-        (server.status, server.last_pulse) = (status, keeper.last_pulse().zip(keeper.silence_ms()));
+        server.status = status;
+        server.last_pulse = keeper.last_pulse().zip(keeper.silence_ms());
     }
 
     pub(super) fn do_duties(&mut self, world: &mut World) {
@@ -80,63 +92,69 @@ impl Driver {
             .is_some_and(|it| world.reaches(self.id, it) && world.server(it).status.running)
             && world.bug != Some(PlantedBug::FounderNotAsked)
         {
-            self.tell(world, Event::Observed(Observation::FounderAnswers));
+            self.handle(world, Event::Observed(Observation::FounderAnswers));
         }
-        let tails = world.tails(self.id).into_iter();
+        let tails = world.wal_tails(self.id).into_iter();
         for command in tails
             .filter_map(|(era, it)| self.keeper.kept_database_command(era, it))
-            .chain(self.settle(world))
+            .chain(self.disable_subscription(world))
         {
             world.mail.send(self.id, LOG, Message::Command(command));
         }
         if self.keeper.replays_late() {
             world.server_mut(self.id).files.has_worked = true;
-            let schedule = &mut world.server_mut(self.id).files.schedule;
-            schedule.take_if(|it| it.0 == 0 && self.keeper.registered_delay_ms().is_none());
-            self.load_schedule(world);
+            let delay = &mut world.server_mut(self.id).files.delay;
+            delay.take_if(|delay| delay.ms == 0 && self.keeper.registered_delay_ms().is_none());
+            self.load_delay(world);
         }
-        self.tend_archive(world);
+        self.advance_archiving(world);
         if let Some(primary) =
             self.keeper.followed_primary().filter(|it| world.reaches(self.id, *it))
         {
-            let has_slot = world.server(primary).files.has_slot;
+            let has_slot = world.server(primary).files.has_logical_slot;
             if self.keeper.has_caught_up() && world.has_lease(primary) && world.one_in(5) {
-                world.server_mut(self.id).files.has_slot = has_slot;
+                world.server_mut(self.id).files.has_logical_slot = has_slot;
             }
         } else if self.keeper.takes_commits() && !world.is_deposed(self.id) {
-            world.replicate(self.id, self.keeper.commit_lsn());
-            if world.has_log(self.id) && world.one_in(5) {
+            world.replicate_logically(self.id, self.keeper.commit_lsn());
+            if world.reaches_log(self.id) && world.one_in(5) {
                 self.adjust_nodes(world);
             }
         }
     }
 
-    /// Disables the subscription, and waits for the quorum.
-    fn settle(&self, world: &mut World) -> Option<Command> {
-        let (command, data) = (self.keeper.subscriptions_disabled_command()?, world.data(self.id));
+    /// Disables the subscription after commits were discarded. Returns the command that reports
+    /// this, as soon as the quorum has the change.
+    fn disable_subscription(&self, world: &mut World) -> Option<Command> {
+        let command = self.keeper.subscriptions_disabled_command()?;
+        let data = world.data(self.id);
         if subscription(data).is_some() {
-            world.server_mut(self.id).statement = Some(world::Change::Unsubscribe);
+            world.server_mut(self.id).next_change = Some(world::Change::Unsubscribe);
             return None;
         }
-        let is_safe = last(data, world::Change::Unsubscribe, Lsn::MAX)
+        let is_safe = last_change(data, world::Change::Unsubscribe, Lsn::MAX)
             .is_none_or(|it| it.end.lsn <= self.keeper.commit_lsn());
         world.server_mut(self.id).files.holds_subscriptions &= !is_safe;
         is_safe.then_some(command)
     }
 
-    /// What `Configure`, `Promote` and `Abandon` do after a discard.
-    pub(super) fn stop_followers(&self, world: &mut World) {
-        let (bug, files) = (world.bug, &mut world.server_mut(self.id).files);
-        files.has_slot &= !self.keeper.drops_slots() || bug == Some(PlantedBug::SlotsSurvive);
+    /// Drops the logical slot and holds the subscription, if commits were discarded.
+    pub(super) fn stop_logical_replication(&self, world: &mut World) {
+        let bug = world.bug;
+        let files = &mut world.server_mut(self.id).files;
+        files.has_logical_slot &=
+            !self.keeper.drops_slots() || bug == Some(PlantedBug::SlotsSurvive);
         files.holds_subscriptions =
             self.keeper.holds_subscriptions() && bug != Some(PlantedBug::SubscriptionsRun);
     }
 
-    pub(super) fn load_schedule(&mut self, world: &mut World) {
-        let ms = world.server(self.id).files.schedule.map(|it| it.0);
-        self.tell(world, Event::Observed(Observation::Delayed(ms)));
+    /// Tells the keeper the replay delay that is stored in the data directory.
+    pub(super) fn load_delay(&mut self, world: &mut World) {
+        let ms = world.server(self.id).files.delay.map(|delay| delay.ms);
+        self.handle(world, Event::Observed(Observation::Delayed(ms)));
     }
 
+    /// On the primary: adds or removes one vote, and checks that its own site keeps the majority.
     fn adjust_nodes(&self, world: &mut World) {
         let Some(cluster) = self.keeper.cluster().filter(|_| world.nodes.leaving.is_none()) else {
             return;
@@ -149,56 +167,61 @@ impl Driver {
             Some(VoteChange::Demote(id)) => (id, false),
             None => return,
         };
-        let suffices = |world: &World| {
+        let site_has_majority = |world: &World| {
             let voting = world.nodes_of(self.id).filter(|it| it.votes);
             2 * voting.clone().filter(|it| !cluster.is_at_other_site(it.id)).count()
                 > voting.count()
         };
-        let did_suffice = suffices(world);
-        world.note(format_args!("node {id} has a vote: {votes}"));
+        let had_majority = site_has_majority(world);
+        world.trace(format_args!("node {id} has a vote: {votes}"));
         world.nodes.votes.insert(id, votes);
-        if did_suffice && !suffices(world) && cluster.is_copy(id) {
+        if had_majority && !site_has_majority(world) && cluster.is_copy(id) {
             world
                 .violate(Property::HomeSuffices, &format!("the votes are {:?}", world.nodes.votes));
         }
     }
 
+    /// Learns of take-overs from the other servers, and ends this process if its role changes. On
+    /// the founder of a take-over, it creates the new Raft cluster.
     fn follow_take_overs(&mut self, world: &mut World) {
         let can_hear =
             world.server(self.id).node.cluster.is_some() && self.keeper.final_phase().is_none();
         for from in world.ids().filter(|_| can_hear) {
             let is_closed =
-                matches!(world.server(self.id).transition, Some((_, Transition::Closed)));
-            let part = match react(
+                matches!(world.server(self.id).transition, Some((_, TakeOverRole::Closed)));
+            let role = match react(
                 self.id,
                 world.generation(self.id),
                 is_closed,
                 world.generation(from),
             ) {
-                Some(_) if !world.hears(self.id, from) => continue,
-                Some(Reaction::Close) => Transition::Closed,
-                Some(Reaction::Join) => Transition::Joining,
+                Some(_) if !world.learns_generation(self.id, from) => continue,
+                Some(Reaction::Close) => TakeOverRole::Closed,
+                Some(Reaction::Join) => TakeOverRole::Joining,
                 None => continue,
             };
-            world.server_mut(self.id).transition = Some((world.generation(from).clone(), part));
+            world.server_mut(self.id).transition = Some((world.generation(from).clone(), role));
         }
         world.gather_left_out(self.id);
         match world.server(self.id).transition.clone() {
             _ if self.replaced_until_ms.is_some() => {}
             now if now != self.transition => self.on_request(world, Request::Replaced),
-            Some((new, Transition::Founding { change, former_era }))
-                if new.rank() > world.rank() && world.one_in(5) =>
+            Some((new, TakeOverRole::Founding { change, former_era }))
+                if new.rank() > world.generation_rank() && world.one_in(5) =>
             {
-                let State { cluster, plan, .. } = world.server(self.id).node.clone();
+                let MachineState { cluster, settings, .. } = world.server(self.id).node.clone();
                 let mut cluster = Rc::unwrap_or_clone(cluster.expect("it was planned"));
                 let first = preparation(&cluster, former_era);
                 for command in first.into_iter().chain([Command::Site(change)]) {
                     cluster = decide(Some(cluster), command).expect("it was planned");
                 }
-                world.note(format_args!("server {} founds the cluster of a take-over", self.id));
+                world.trace(format_args!("server {} founds the cluster of a take-over", self.id));
                 world.nodes.votes.iter_mut().for_each(|(id, votes)| *votes = *id == self.id);
-                world.state =
-                    State { index: world.state.index + 1, cluster: Some(Rc::new(cluster)), plan };
+                world.machine = MachineState {
+                    index: world.machine.index + 1,
+                    cluster: Some(Rc::new(cluster)),
+                    settings,
+                };
                 world.discard_as_announced(new.rank().1);
             }
             _ => {}

@@ -1,4 +1,8 @@
-//! What a restore or a major upgrade does to the files, and the work beside the jobs.
+//! Simulates what a restore or a major upgrade does to the files of a server.
+//!
+//! An era is one database of the cluster; a restore or a major upgrade begins the next. A server
+//! keeps the databases of other eras in era folders, beside its data directory. The keeper, which
+//! makes the server's decisions, orders the jobs that move a database between the two.
 
 use pgraft_failover::{
     Command, Era, EraChange, Lsn, OperationKind, OperationStage, RecoveryTarget, UndoLoss,
@@ -11,26 +15,28 @@ use crate::log;
 use crate::network::{LOG, Message};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
-use crate::world::{Files, World};
+use crate::world::{EraFolder, Files, Server, World};
 
 impl Driver {
-    /// Without an operator, each restore is accepted.
-    pub(super) fn work_beside(&self, world: &mut World) {
-        let waste = world
+    /// Deletes an obsolete era folder, and does this server's part of the operation's present
+    /// stage. In a run without an operator, each restore is accepted at once.
+    pub(super) fn advance_era_operation(&self, world: &mut World) {
+        let obsolete = world
             .server(self.id)
-            .shelves
+            .era_folders
             .keys()
             .copied()
             .find(|it| self.keeper.must_delete_era(*it));
-        if let Some(era) = waste {
-            world.server_mut(self.id).shelves.remove(&era);
-            if world.accepted.contains(&era) {
+        if let Some(era) = obsolete {
+            world.server_mut(self.id).era_folders.remove(&era);
+            if world.accepted_restores.contains(&era) {
                 world.violate(Property::KeptUntilFinish, &format!("the restore {era} is deleted"));
             }
         }
-        let Some(it) = self.keeper.staging_operation() else { return };
-        let (era, mut step) = (it.era.number, EraChange::StageDone(it.stage, String::new()));
-        match (&it.kind, it.stage) {
+        let Some(operation) = self.keeper.staging_operation() else { return };
+        let era = operation.era.number;
+        let mut step = EraChange::StageDone(operation.stage, String::new());
+        match (&operation.kind, operation.stage) {
             (_, OperationStage::Ready) if world.has_operator => return,
             (
                 &OperationKind::Restore { target: RecoveryTarget::Lsn(lsn), .. },
@@ -42,35 +48,44 @@ impl Driver {
                 None => step = EraChange::Cancel("the archive lacks the target".to_owned()),
             },
             (OperationKind::Restore { .. }, OperationStage::Accepted) => {
-                self.make(world, era, world.restored[&era].clone())
+                self.create_era_folder(world, era, world.restored[&era].clone())
             }
             _ => {}
         }
         world.mail.send(self.id, LOG, Message::Command(Command::Era(era, step)));
     }
 
-    /// A delayed standby restores from its own WAL.
+    /// Recovers the database up to `lsn`. A delayed standby uses its own WAL instead of the
+    /// archive.
     fn recover(&self, world: &World, lsn: Lsn) -> Option<Data> {
         let cluster = self.keeper.cluster()?;
-        if world.server(self.id).files.schedule.is_some() {
+        if world.server(self.id).files.delay.is_some() {
             let own = world.backup_for(self.id, cluster.eras.current.number)?;
             let records = own.records.get(..usize::try_from(lsn.0).ok()?)?.to_vec();
             return Some(Data { system: own.system, records });
         }
-        // In a rescue, the operator repeats the command with the last target that the error names.
+        // After the faults, the operator accepts the last target that can be reached.
         let found = world.recover(cluster, RecoveryTarget::Lsn(lsn))?;
         (found.is_at_target || !world.has_faults).then_some(found.data)
     }
 
-    fn convert(&self, world: &mut World, number: Era) -> JobOutcome {
+    /// Runs `pg_upgrade` for an upgrade. For an undo that must lose nothing, it checks that no
+    /// client has committed.
+    fn finish_database(&self, world: &mut World, number: Era) -> JobOutcome {
         match self.keeper.operation().map(|it| &it.kind) {
             Some(&OperationKind::Upgrade { links, .. }) => {
-                self.make(world, number, Data { system: number.0, ..world.data(self.id).clone() });
+                self.create_era_folder(
+                    world,
+                    number,
+                    Data { system: number.0, ..world.data(self.id).clone() },
+                );
                 world.note_upgrade(self.id, number);
                 let server = world.server_mut(self.id);
-                if let Some((_, Some((files, _)))) = server.shelves.get_mut(&number) {
-                    (files.has_slot, files.linked) =
-                        (server.files.has_slot, links.then_some(server.notes.era));
+                if let Some(EraFolder { database: Some((files, _)), .. }) =
+                    server.era_folders.get_mut(&number)
+                {
+                    files.has_logical_slot = server.files.has_logical_slot;
+                    files.linked = links.then_some(server.persistent.era);
                 }
                 JobOutcome::SystemId(number.0)
             }
@@ -83,20 +98,25 @@ impl Driver {
         }
     }
 
-    fn make(&self, world: &mut World, era: Era, data: Data) {
-        let notes = self.keeper.state_for_new_era(era, data.system, data.end());
-        let files = Files { marker: Some(notes.marker), ..Files::default() };
-        world.server_mut(self.id).shelves.entry(era).or_insert((notes, Some((files, data))));
+    fn create_era_folder(&self, world: &mut World, era: Era, data: Data) {
+        let state = self.keeper.state_for_new_era(era, data.system, data.end());
+        let files = Files { marker: Some(state.marker), ..Files::default() };
+        world
+            .server_mut(self.id)
+            .era_folders
+            .entry(era)
+            .or_insert(EraFolder { state, database: Some((files, data)) });
     }
 
-    pub(super) fn exchange(&self, world: &mut World, job: Job) -> JobOutcome {
-        self.claim_directory(world);
-        let has_log = world.has_log(self.id);
-        let (era, bug, server) =
-            (self.keeper.persistent_state().era, world.bug, world.server_mut(self.id));
+    pub(super) fn perform_era_job(&self, world: &mut World, job: Job) -> JobOutcome {
+        self.check_pgdata_unused(world);
+        let reaches_log = world.reaches_log(self.id);
+        let era = self.keeper.persistent_state().era;
+        let bug = world.bug;
+        let server = world.server_mut(self.id);
         match job {
-            Job::FinishDatabase(number) => return self.convert(world, number),
-            Job::BeginEra { .. } if !has_log => {
+            Job::FinishDatabase(number) => return self.finish_database(world, number),
+            Job::BeginEra { .. } if !reaches_log => {
                 return JobOutcome::Failed("no majority".to_owned());
             }
             Job::BeginEra { number, epoch, system } => {
@@ -107,46 +127,50 @@ impl Driver {
             }
             Job::SaveEraState(_) => {
                 let is_forgotten = bug == Some(PlantedBug::LinkedFilesCount);
-                let notes = if is_forgotten {
+                let state = if is_forgotten {
                     self.keeper.persistent_state()
                 } else {
                     self.keeper.state_for_era_folder()
                 };
-                server.shelves.insert(era, (notes, None));
-                server.files.saved = server.files.saved.or(server.files.own_files_of);
+                server.era_folders.insert(era, EraFolder { state, database: None });
+                server.files.saved_config_of =
+                    server.files.saved_config_of.or(server.files.config_of);
             }
             Job::MoveEraOut => {
                 let files = server.files;
-                let (_, shelf) = server.shelves.get_mut(&era).expect("`Pack` comes first");
-                *shelf = server.data.take().map(|data| (files, data)).or(shelf.take());
-                server.files = server.files.outside();
+                let EraFolder { database, .. } =
+                    server.era_folders.get_mut(&era).expect("`SaveEraState` comes first");
+                *database = server.data.take().map(|data| (files, data)).or(database.take());
+                server.files = server.files.without_pgdata();
             }
-            _ => {
-                let found = server.shelves.get_mut(&era).map(|(notes, it)| (*notes, it.take()));
-                let (notes, content) = found.unzip();
-                if let Some((files, data)) = content.flatten() {
-                    let Files { saved, clearing, old, .. } = server.files;
-                    server.files = Files {
-                        saved,
-                        clearing,
-                        old,
-                        own_files_of: saved,
-                        may_be_copied: true,
-                        ..files
-                    };
-                    // The two versions share their files.
-                    let linked =
-                        server.files.linked.take().and_then(|it| server.shelves.get_mut(&it));
-                    linked
-                        .and_then(|it| it.1.as_mut())
-                        .into_iter()
-                        .for_each(|it| it.0.is_mixed = true);
-                    server.data = Some(data);
-                }
-                server.owes_copy = false;
-                return JobOutcome::EraMovedIn(notes);
-            }
+            _ => return move_era_in(server, era),
         }
         JobOutcome::Done
     }
+}
+
+/// Makes the database in an era folder the data directory, if the server has one for `era`.
+fn move_era_in(server: &mut Server, era: Era) -> JobOutcome {
+    let found =
+        server.era_folders.get_mut(&era).map(|folder| (folder.state, folder.database.take()));
+    let (state, content) = found.unzip();
+    if let Some((files, data)) = content.flatten() {
+        let Files { saved_config_of, clearing, old_files_worked, .. } = server.files;
+        server.files = Files {
+            saved_config_of,
+            clearing,
+            old_files_worked,
+            config_of: saved_config_of,
+            may_be_copied: true,
+            ..files
+        };
+        // The new version now changes the files that it shares with the old one.
+        let linked = server.files.linked.take().and_then(|it| server.era_folders.get_mut(&it));
+        if let Some((old_files, _)) = linked.and_then(|folder| folder.database.as_mut()) {
+            old_files.is_mixed = true;
+        }
+        server.data = Some(data);
+    }
+    server.owes_copy = false;
+    JobOutcome::EraMovedIn(state)
 }

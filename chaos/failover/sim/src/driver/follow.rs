@@ -1,4 +1,9 @@
-//! On a busy day: the connections and the WAL receiver of a standby. The model of `gate::follow`.
+//! Simulates a standby's side of replication on a busy day (a run in which replay, disks and links
+//! take time). The standby has two TCP connections to the primary: one for pulses (heartbeats), and
+//! one for its WAL receiver. It opens both, and replaces them when they fall silent.
+//!
+//! This is the model of `gate::follow` in `pgraft run`; the gate is the replication proxy. The
+//! events go to the keeper (the decisions of one server, without I/O).
 
 use std::time::Duration;
 
@@ -11,15 +16,16 @@ use pgraft_transport::attempts::{OPEN_MAX, pause};
 
 use super::Driver;
 use crate::host::TICK_MS;
-use crate::network::{Message, Report};
+use crate::network::{Message, ReceiverReport};
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
-use crate::world::connections::{Attempt, Purpose, Stage};
+use crate::world::connections::{Attempt, ConnectionStage, Purpose};
 
 /// The pause after a connection has failed.
 const RETRY_MS: u64 = 50;
-/// As in `gate::traffic`.
+/// Arriving WAL counts as progress when its stream is this old, as in the real gate.
 const LASTING_MS: u64 = 2_000;
+/// A WAL receiver that sends no report for this time counts as blocked.
 const SILENT_MS_MAX: u64 = 3_000;
 /// `wal_receiver_status_interval`
 const STATUS_MS: u64 = 1_000;
@@ -28,13 +34,15 @@ fn millis(duration: Duration) -> u64 {
     duration.as_millis().try_into().expect("a run is short")
 }
 
-/// The wish for a connection to a primary.
+/// The overlapping attempts to connect to the primary of one epoch (one choice of a primary).
 #[derive(Default)]
 pub(super) struct Dial {
     epoch: Epoch,
-    /// When the first dial and the present one begin, and the next attempt.
+    /// When the first round of attempts began. The pauses grow from then on.
     first_ms: u64,
+    /// When the present round begins.
     since_ms: u64,
+    /// When the next attempt begins.
     next_ms: u64,
     attempts: Vec<Attempt>,
 }
@@ -48,7 +56,7 @@ impl Dial {
         *self = Dial { first_ms: self.first_ms.min(at_ms), ..Dial::at(at_ms, self.epoch) };
     }
 
-    /// Returns whether a SYN has arrived.
+    /// Begins an attempt if one is due. Returns whether a SYN has reached the primary.
     fn advance(&mut self, world: &World, from: ServerId, to: ServerId) -> bool {
         let now_ms = world.now_ms;
         let may_overlap = world.bug != Some(PlantedBug::OneAttempt);
@@ -64,6 +72,7 @@ impl Dial {
     }
 }
 
+/// The state of PostgreSQL's WAL receiver.
 #[derive(Default)]
 pub(super) enum Receiver {
     /// PostgreSQL starts one only at the end of its replay.
@@ -79,42 +88,46 @@ pub(super) struct Stream {
     since_ms: u64,
     /// The end of the WAL that it has brought to the disk.
     written: Position,
-    /// The records after that, and since when they wait for the disk.
+    /// The received records that wait for the disk, since `syncs_since_ms`.
     unflushed: Vec<Record>,
     syncs_since_ms: u64,
-    /// Whether WAL has arrived since the last look.
+    /// Whether WAL has arrived since the last check of the traffic.
     has_wal: bool,
-    /// The longest pause of TCP while the primary was silent, and the end of that silence.
+    /// The longest pause between TCP's retransmissions while the primary was silent.
     backoff_ms: u64,
+    /// The last time at which the primary was silent.
     doubted_ms: u64,
-    reported: Report,
+    reported: ReceiverReport,
     reported_ms: u64,
 }
 
 impl Driver {
+    /// Reads the pulses that have arrived. Each one postpones the next attempt to connect.
     pub(super) fn hear_pulses(&mut self, world: &mut World) {
         let Some(cluster) = self.keeper.cluster() else { return };
-        let (id, primary, epoch) = (self.id, cluster.primary, cluster.epoch);
+        let id = self.id;
+        let primary = cluster.primary;
+        let epoch = cluster.epoch;
         let failover_after = Duration::from_millis(cluster.failover_after_ms.into());
         let Redial { after, limit } = Redial::new(failover_after, cluster.is_copy(id));
-        if self.pulses.epoch != epoch || primary == id {
-            self.pulses = Dial::at(self.now_ms, epoch);
+        if self.pulse_dial.epoch != epoch || primary == id {
+            self.pulse_dial = Dial::at(self.now_ms, epoch);
             return world.hang_up(id, Purpose::Pulses);
         }
-        while let Some(message) = world.read(id, id, Purpose::Pulses) {
-            self.pulses = Dial::at(self.now_ms + millis(after), epoch);
+        while let Some(message) = world.read_message(id, id, Purpose::Pulses) {
+            self.pulse_dial = Dial::at(self.now_ms + millis(after), epoch);
             self.on_message(world, primary, message);
         }
-        let dial_ms = self.pulses.since_ms;
+        let dial_ms = self.pulse_dial.since_ms;
         if world.has_ended(id, Purpose::Pulses) || dial_ms + millis(limit) <= self.now_ms {
             world.hang_up(id, Purpose::Pulses);
-            self.pulses.restart(self.now_ms + RETRY_MS);
+            self.pulse_dial.restart(self.now_ms + RETRY_MS);
         } else if world.bug == Some(PlantedBug::OneAttempt) && dial_ms == self.now_ms {
             world.hang_up(id, Purpose::Pulses);
-        } else if self.pulses.advance(world, id, primary) && world.runs(primary) {
+        } else if self.pulse_dial.advance(world, id, primary) && world.runs(primary) {
             // It has listened on the old connection until now.
             world.connect(id, Purpose::Pulses, primary, epoch);
-            self.pulses = Dial::at(self.now_ms + millis(after), epoch);
+            self.pulse_dial = Dial::at(self.now_ms + millis(after), epoch);
         }
     }
 
@@ -132,19 +145,20 @@ impl Driver {
         self.timed.receiver = match std::mem::take(&mut self.timed.receiver) {
             Receiver::Absent if pace.replayed < world.data(id).end().lsn => Receiver::Absent,
             Receiver::Absent => Receiver::Waiting(Dial::default()),
-            Receiver::Waiting(dial) => self.open(world, dial),
+            Receiver::Waiting(dial) => self.open_stream(world, dial),
             Receiver::Streaming(stream) => self.receive(world, stream),
         };
     }
 
-    /// The model of `until_backed_off`.
+    /// Replaces the WAL stream if the primary is back, but TCP would still wait long to retransmit.
     fn watch_backoff(&mut self, world: &mut World) {
         let (Receiver::Streaming(stream), Some(connection)) =
             (&mut self.timed.receiver, world.connection(self.id, Purpose::Wal))
         else {
             return;
         };
-        let (keeper, age_ms) = (&self.keeper, self.now_ms - stream.doubted_ms);
+        let keeper = &self.keeper;
+        let age_ms = self.now_ms - stream.doubted_ms;
         if keeper.doubts_primary() {
             stream.backoff_ms = stream.backoff_ms.max(connection.to_primary.pause_ms);
             stream.doubted_ms = self.now_ms;
@@ -156,37 +170,39 @@ impl Driver {
             false,
         ) && (age_ms <= TICK_MS || keeper.progress() == Activity::Idle)
         {
-            world.note(format_args!("server {} replaces its stream", self.id));
+            world.trace(format_args!("server {} replaces its stream", self.id));
             world.hang_up(self.id, Purpose::Wal);
         }
     }
 
-    /// Called each second.
-    pub(super) fn look_at_traffic(&mut self, world: &mut World) {
+    /// Tells the keeper whether the WAL receiver is blocked or advances. It is called each second.
+    pub(super) fn check_traffic(&mut self, world: &mut World) {
         let is_connected = world.connection(self.id, Purpose::Wal).is_some();
         let (Receiver::Streaming(stream), true) = (&mut self.timed.receiver, is_connected) else {
             return;
         };
         let has_wal = std::mem::take(&mut stream.has_wal);
         if stream.reported_ms.max(stream.since_ms) + SILENT_MS_MAX < self.now_ms {
-            self.see(world, PostgresEvent::Blocked);
+            self.on_postgres_event(world, PostgresEvent::Blocked);
         } else if has_wal && stream.since_ms + LASTING_MS < self.now_ms {
-            self.see(world, PostgresEvent::Advancing);
+            self.on_postgres_event(world, PostgresEvent::Advancing);
         }
     }
 
-    fn open(&mut self, world: &mut World, mut dial: Dial) -> Receiver {
+    /// Connects for WAL. As in PostgreSQL, the stream begins at the start of the last segment.
+    fn open_stream(&mut self, world: &mut World, mut dial: Dial) -> Receiver {
         let Gate::Follow { primary, epoch } = self.keeper.gate() else {
             return Receiver::Waiting(Dial::default());
         };
-        let (id, limit_ms) = (self.id, u64::from(self.keeper.failover_after_ms() * 2));
+        let id = self.id;
+        let limit_ms = u64::from(self.keeper.failover_after_ms() * 2);
         let start = world.segment_start(world.data(id).end().lsn);
         let written = world.data(id).prefix(start).expect("it is before the end").end;
         let has_failed =
             world.has_ended(id, Purpose::Wal) || dial.since_ms + limit_ms <= self.now_ms;
         match world.connection(id, Purpose::Wal) {
             _ if dial.epoch != epoch => dial = Dial::at(self.now_ms, epoch),
-            Some(connection) if connection.stage == Stage::Accepted => {
+            Some(connection) if connection.stage == ConnectionStage::Accepted => {
                 connection.sent = written;
                 let since_ms = self.now_ms;
                 return Receiver::Streaming(Stream { since_ms, written, ..Stream::default() });
@@ -194,7 +210,7 @@ impl Driver {
             _ if has_failed => {
                 world.hang_up(id, Purpose::Wal);
                 dial.restart(self.now_ms + RETRY_MS);
-                self.timed.is_excused = true;
+                self.timed.has_failed_to_connect = true;
             }
             Some(_) => {}
             None => {
@@ -211,7 +227,8 @@ impl Driver {
         let id = self.id;
         if stream.unflushed.is_empty() {
             stream.syncs_since_ms = self.now_ms;
-            while let Some(Message::Wal { records, .. }) = world.read(id, id, Purpose::Wal) {
+            while let Some(Message::Wal { records, .. }) = world.read_message(id, id, Purpose::Wal)
+            {
                 stream.unflushed.extend(records);
                 stream.has_wal = true;
             }
@@ -224,21 +241,23 @@ impl Driver {
             self.receive_wal(world, stream.written, &records);
             stream.written = Position { timeline, lsn: stream.written.lsn + records.len() as u64 };
         }
-        let (flushed, applied) = (world.data(id).end(), world.pace(id).replayed);
-        let report = Report { written: stream.written.lsn, flushed, applied };
+        let flushed = world.data(id).end();
+        let applied = world.pace(id).replayed;
+        let report = ReceiverReport { written: stream.written.lsn, flushed, applied };
         let Some(connection) = world.connection(id, Purpose::Wal) else { return Receiver::Absent };
         // The replay asks for a report when it has used up its WAL.
         if report.written != stream.reported.written
             || (applied != stream.reported.applied && applied == flushed.lsn)
             || stream.reported_ms + STATUS_MS <= self.now_ms
         {
-            (stream.reported, stream.reported_ms) = (report, self.now_ms);
+            stream.reported = report;
+            stream.reported_ms = self.now_ms;
             connection.to_primary.push(Message::Report(report));
             if applied > self.keeper.replayed() {
-                self.see(world, PostgresEvent::Replayed(applied));
+                self.on_postgres_event(world, PostgresEvent::Replayed(applied));
             }
             if flushed > self.keeper.flushed() {
-                self.see(world, PostgresEvent::Flushed(flushed));
+                self.on_postgres_event(world, PostgresEvent::Flushed(flushed));
             }
         }
         Receiver::Streaming(stream)

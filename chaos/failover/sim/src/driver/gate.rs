@@ -1,4 +1,9 @@
-//! Pulses, WAL, and the other messages between the hosts.
+//! Simulates the gate, the replication proxy of a server. It handles each arriving message, sends
+//! WAL and pulses (the primary's heartbeats), and lets clients commit.
+//!
+//! The keeper, which makes the server's decisions, sets the gate to lead or to follow in one epoch
+//! (one choice of a primary). WAL of other epochs is dropped. The host `LOG` stands for the Raft
+//! log, and sends the states of the failover state machine.
 
 use pgraft_failover::{Epoch, Lsn, Position, ServerId};
 use pgraft_model_postgres::Record;
@@ -8,8 +13,8 @@ use pgraft_supervisor::keeper::{
 use pgraft_supervisor::{Gate, Input, Phase, Pulse, Supervisor};
 
 use super::{Driver, NS_PER_MS};
-use crate::injection::Lasting;
-use crate::network::{LOG, Message, State};
+use crate::injection::LastingFault;
+use crate::network::{LOG, MachineState, Message, PrimaryData};
 use crate::planted_bug::PlantedBug;
 use crate::world::connections::Purpose;
 use crate::world::{Change, World};
@@ -20,46 +25,40 @@ pub(super) const RECORDS_MAX: usize = 8;
 impl Driver {
     pub(super) fn on_message(&mut self, world: &mut World, from: ServerId, message: Message) {
         let gate = world.server(self.id).gate;
-        let is_foreign = |id| {
-            world.is_line_cut(id, self.id)
-                || world.generation(id).rank() != world.generation(self.id).rank()
-        };
+
         match message {
-            _ if world.has_operator && from != LOG && is_foreign(from) => {}
-            Message::State { .. } if self.work.iter().any(|it| it.misses_news) => {}
-            Message::State { state, .. } if !self.accepts(world, &state) => {}
+            _ if world.has_operator && from != LOG && self.is_separated(world, from) => {}
+            Message::State { .. } if self.jobs.iter().any(|it| it.misses_log) => {}
+            Message::State { state, .. } if !self.store_on_node(world, &state) => {}
             Message::State { state, job } => {
                 self.on_state(world, state);
-                job.into_iter().for_each(|job| self.on_answer(job, None));
+                job.into_iter().for_each(|job| self.on_job_reply(job, None));
             }
-            Message::Pause(at) => self.tell(world, Event::Observed(Observation::PauseAsked(at))),
+            Message::PausePool(at) => {
+                self.handle(world, Event::Observed(Observation::PauseAsked(at)))
+            }
             Message::Pulse { pulse, defects, sent_ms, serves, limits, progress } => {
-                self.tell(world, Event::Observed(Observation::Progress(from, progress)));
-                defects.into_iter().for_each(|it| self.compare(world, DriftEvent::Primary(it)));
+                self.handle(world, Event::Observed(Observation::Progress(from, progress)));
+                defects.into_iter().for_each(|it| self.on_drift(world, DriftEvent::Primary(it)));
                 if serves {
-                    let served = ServingPrimary {
-                        primary: from,
-                        at: (pulse.epoch, sent_ms * NS_PER_MS),
-                        port: 0,
-                    };
-                    self.tell(world, Event::Observed(Observation::PrimaryServes(served)));
+                    self.on_primary_serves(world, from, pulse.epoch, sent_ms);
                 }
                 if gate == (Gate::Follow { primary: from, epoch: pulse.epoch }) {
                     self.replay_limits(world, limits);
                 }
                 self.on_pulse(world, from, pulse, sent_ms);
             }
-            Message::Answer { answer, is_intact, is_blank, progress, sent_ms } => {
-                self.tell(world, Event::Observed(Observation::Progress(from, progress)));
-                self.tell(world, Event::Observed(Observation::Blank(from, is_blank)));
-                self.compare(world, DriftEvent::Standby(from, is_intact));
+            Message::PulseReply { reply, is_intact, is_blank, progress, sent_ms } => {
+                self.handle(world, Event::Observed(Observation::Progress(from, progress)));
+                self.handle(world, Event::Observed(Observation::Blank(from, is_blank)));
+                self.on_drift(world, DriftEvent::Standby(from, is_intact));
                 let age_ms = self.age_ms(world, sent_ms);
-                self.step(world, Input::PulseAnswered { from, age_ms, answer });
+                self.on_input(world, Input::PulseAnswered { from, age_ms, answer: reply });
             }
             Message::Wal { .. } if world.server(self.id).files.lacks_new_wal => {
                 let error = (!world.server(self.id).files.gets_no_error)
                     .then_some(PostgresEvent::StreamFailed);
-                error.into_iter().for_each(|it| self.see(world, it));
+                error.into_iter().for_each(|it| self.on_postgres_event(world, it));
             }
             Message::Wal { epoch, after, records }
                 if gate == (Gate::Follow { primary: from, epoch })
@@ -68,47 +67,65 @@ impl Driver {
             {
                 let position = world.data(self.id).end();
                 world.mail.send(self.id, from, Message::Flushed { epoch, position });
-                self.see(world, PostgresEvent::Flushed(position));
+                self.on_postgres_event(world, PostgresEvent::Flushed(position));
             }
             Message::Flushed { epoch, position } if gate == (Gate::Lead { epoch }) => {
                 self.standbys.insert(from, position);
                 self.send_wal(world, epoch, from, position);
-                self.step(world, Input::Flushed(from, position));
+                self.on_input(world, Input::Flushed(from, position));
                 self.note_applied(world, from, position.lsn);
-                self.feed_others(world, epoch, from);
+                self.send_wal_to_non_voters(world, epoch, from);
             }
             Message::Report(report) => self.on_report(world, from, report),
-            Message::Ask { epoch, loan, ask } if gate == (Gate::Lead { epoch }) => {
-                self.on_ask(world, from, loan, ask);
+            Message::LeaseRequest { epoch, connection, request }
+                if gate == (Gate::Lead { epoch }) =>
+            {
+                self.on_lease_request(world, from, connection, request);
             }
-            Message::Offer { loan, offer } => self.on_offer(world, loan, offer),
-            Message::Sign(sign) => self.step(world, sign),
+            Message::LeaseGrant { connection, grant } => {
+                self.on_lease_grant(world, connection, grant)
+            }
+            Message::Announcement(announcement) => self.on_input(world, announcement),
             Message::Fetch(job) => self.on_fetch(world, from, job),
-            Message::Fetched(job, data, is_checkpointed) => {
-                self.on_answer(job, Some((data, is_checkpointed)))
-            }
+            Message::Fetched(job, source) => self.on_job_reply(job, Some(source)),
             // The gate refuses it, or it is for an earlier run.
             _ => {}
         }
     }
 
+    /// Whether a cut between the sites, or a take-over, separates this server from another.
+    fn is_separated(&self, world: &World, other: ServerId) -> bool {
+        world.is_line_cut(other, self.id)
+            || world.generation(other).rank() != world.generation(self.id).rank()
+    }
+
+    fn on_primary_serves(&mut self, world: &mut World, from: ServerId, epoch: Epoch, sent_ms: u64) {
+        let serving = ServingPrimary { primary: from, at: (epoch, sent_ms * NS_PER_MS), port: 0 };
+        self.handle(world, Event::Observed(Observation::PrimaryServes(serving)));
+    }
+
+    /// Sends the primary's data directory to a server that wants to rewind or to take a base
+    /// backup.
     fn on_fetch(&self, world: &mut World, from: ServerId, job: JobId) {
         if self.keeper.phase() == Phase::Primary
-            && world.server(from).notes.era == self.keeper.persistent_state().era
+            && world.server(from).persistent.era == self.keeper.persistent_state().era
         {
             let data = world.data(self.id).clone();
-            world.mail.send(self.id, from, Message::Fetched(job, data, self.is_checkpointed));
+            let source = PrimaryData { data, is_checkpointed: self.is_checkpointed };
+            world.mail.send(self.id, from, Message::Fetched(job, source));
         }
     }
 
+    /// Tells the keeper how far a standby has replayed, which matters only before a planned stop.
     pub(super) fn note_applied(&mut self, world: &mut World, from: ServerId, lsn: Lsn) {
         if self.keeper.plans_hand_over() {
-            self.tell(world, Event::Observed(Observation::Applied(from, lsn)));
+            self.handle(world, Event::Observed(Observation::Applied(from, lsn)));
         }
     }
 
-    /// A fresh copy may have waited for the flush of a voter.
-    fn feed_others(&self, world: &mut World, epoch: Epoch, from: ServerId) {
+    /// Sends WAL to the asynchronous standbys with fresh reads. They get only WAL that the quorum
+    /// has, so they may have waited for the flush of the voter `from`.
+    fn send_wal_to_non_voters(&self, world: &mut World, epoch: Epoch, from: ServerId) {
         for (to, position) in &self.standbys {
             if world.server(*to).replayed.is_some()
                 && self.keeper.is_voter(from)
@@ -119,12 +136,13 @@ impl Driver {
         }
     }
 
-    pub(super) fn compare(&mut self, world: &mut World, news: DriftEvent) {
-        self.tell(world, Event::Observed(Observation::Drift(news)));
+    pub(super) fn on_drift(&mut self, world: &mut World, event: DriftEvent) {
+        self.handle(world, Event::Observed(Observation::Drift(event)));
     }
 
-    /// Stores a state on the node. The first state of a take-over's cluster ends the transition.
-    fn accepts(&mut self, world: &mut World, state: &State) -> bool {
+    /// Stores a state on the server's Raft node. During a take-over, which founds a new Raft
+    /// cluster, it returns false until the first state of that cluster arrives.
+    fn store_on_node(&mut self, world: &mut World, state: &MachineState) -> bool {
         let rank = state.cluster.as_ref().map(|it| it.sites.generation.rank()).unwrap_or_default();
         let server = world.server_mut(self.id);
         if server.transition != self.transition
@@ -139,28 +157,36 @@ impl Driver {
         true
     }
 
-    pub(super) fn on_state(&mut self, world: &mut World, state: State) {
+    pub(super) fn on_state(&mut self, world: &mut World, state: MachineState) {
         if self.keeper.id().is_none() {
-            self.tell(world, Event::Observed(Observation::Joined(self.id)));
+            self.handle(world, Event::Observed(Observation::Joined(self.id)));
         }
         if state.index > self.keeper.raft_index() {
-            let cluster = state.cluster.as_deref().map(|it| self.observed(world, it.clone()));
-            self.tell(
+            let cluster =
+                state.cluster.as_deref().map(|it| self.cluster_with_bug(world, it.clone()));
+            self.handle(
                 world,
-                Event::Observed(Observation::ClusterState(state.index, cluster, Some(state.plan))),
+                Event::Observed(Observation::ClusterState(
+                    state.index,
+                    cluster,
+                    Some(state.settings),
+                )),
             );
         }
     }
 
     fn on_pulse(&mut self, world: &mut World, from: ServerId, pulse: Pulse, sent_ms: u64) {
-        if let Some(answer) = self.answer(world, Event::Protocol(Input::Pulse(pulse))).pulse_reply {
+        if let Some(reply) =
+            self.step_keeper(world, Event::Protocol(Input::Pulse(pulse))).pulse_reply
+        {
             let is_intact =
                 self.keeper.is_intact() == Some(true) && world.bug != Some(PlantedBug::NeverIntact);
-            let (is_blank, progress) = (self.keeper.is_blank(), self.keeper.progress());
-            let answer = Message::Answer { answer, is_intact, is_blank, progress, sent_ms };
+            let is_blank = self.keeper.is_blank();
+            let progress = self.keeper.progress();
+            let reply = Message::PulseReply { reply, is_intact, is_blank, progress, sent_ms };
             match world.connection(self.id, Purpose::Pulses) {
-                Some(connection) => connection.to_primary.push(answer),
-                None => world.mail.send(self.id, from, answer),
+                Some(connection) => connection.to_primary.push(reply),
+                None => world.mail.send(self.id, from, reply),
             }
         }
         // The WAL receiver has its own connection, and asks for WAL without an answer, too.
@@ -176,12 +202,12 @@ impl Driver {
     pub(super) fn commit(&mut self, world: &mut World) {
         let Gate::Lead { epoch } = world.server(self.id).gate else { return };
         let works = !self.keeper.is_stopping() && !world.server(self.id).postgres_hangs;
-        let statement = world.server_mut(self.id).statement.take();
+        let statement = world.server_mut(self.id).next_change.take();
         if works
             && (statement.is_some()
-                || (world.one_in(world.ticks_per_commit) && world.rest_ms <= world.now_ms))
+                || (world.one_in(world.ticks_per_commit) && world.idle_until_ms <= world.now_ms))
         {
-            world.write(
+            world.write_record(
                 self.id,
                 world.data(self.id).end().timeline,
                 statement.unwrap_or(Change::Commit),
@@ -189,10 +215,11 @@ impl Driver {
             for (to, position) in &self.standbys {
                 self.send_wal(world, epoch, *to, *position);
             }
-            self.see(world, PostgresEvent::Flushed(world.data(self.id).end()));
+            self.on_postgres_event(world, PostgresEvent::Flushed(world.data(self.id).end()));
         }
     }
 
+    /// The records behind `after` that the standby `to` may get now.
     pub(super) fn sendable(
         &self,
         world: &World,
@@ -208,13 +235,13 @@ impl Driver {
 
     fn send_wal(&self, world: &mut World, epoch: Epoch, to: ServerId, after: Position) {
         let records = self.sendable(world, to, after, RECORDS_MAX);
-        let is_barren = world.server(self.id).lasting == Some(Lasting::Barren);
-        if !records.is_empty() && self.postgres.is_some() && !is_barren {
+        let sends_no_wal = world.server(self.id).lasting_fault == Some(LastingFault::Barren);
+        if !records.is_empty() && self.postgres.is_some() && !sends_no_wal {
             world.mail.send(self.id, to, Message::Wal { epoch, after, records });
         }
     }
 
-    /// Returns whether the WAL has grown.
+    /// Appends the records that continue this server's WAL. Returns whether the WAL has grown.
     pub(super) fn receive_wal(
         &self,
         world: &mut World,
@@ -233,7 +260,8 @@ impl Driver {
 
     pub(super) fn send_pulses(&self, world: &mut World) {
         let Some(pulse) = self.keeper.supervisor().and_then(Supervisor::pulse) else { return };
-        let (serves, limits) = (self.keeper.serving_port().is_some(), world.server(self.id).limits);
+        let serves = self.keeper.serving_port().is_some();
+        let limits = world.server(self.id).limits;
         for to in world.ids().filter(|to| *to != self.id) {
             let pulse = Message::Pulse {
                 pulse: pulse.clone(),
@@ -250,26 +278,28 @@ impl Driver {
     fn send_as_pulse(&self, world: &mut World, to: ServerId, message: Message) {
         if !world.is_busy {
             world.mail.send(self.id, to, message);
-        } else if let Some(connection) = world.served(self.id, to, Purpose::Pulses) {
+        } else if let Some(connection) = world.accepted_connection(self.id, to, Purpose::Pulses) {
             connection.to_standby.push(message);
         }
     }
 
-    /// A resignation is the last message of a connection, so it is not repeated.
-    pub(super) fn send_sign(&mut self, world: &mut World, is_due: bool) {
-        let sign = match (world.bug, self.keeper.announcement()) {
+    /// Tells the standbys that this server is being promoted, or has resigned. A resignation is the
+    /// last message of a connection, so it is not repeated.
+    pub(super) fn send_announcement(&mut self, world: &mut World, is_due: bool) {
+        let announcement = match (world.bug, self.keeper.announcement()) {
             (Some(PlantedBug::HandOverEarly), _) if self.keeper.is_draining() => {
                 Some(Input::Resigned(self.keeper.epoch()))
             }
             (Some(PlantedBug::SilentPromotion), Some(Input::Promoting(_))) => None,
-            (_, sign) => sign,
+            (_, announcement) => announcement,
         };
-        let is_new = std::mem::replace(&mut self.sign, sign.clone()) != sign;
-        if let Some(sign) =
-            sign.filter(|it| is_new || (is_due && matches!(it, Input::Promoting(_))))
+        let is_new =
+            std::mem::replace(&mut self.announcement, announcement.clone()) != announcement;
+        if let Some(announcement) =
+            announcement.filter(|it| is_new || (is_due && matches!(it, Input::Promoting(_))))
         {
             for to in world.ids().filter(|to| *to != self.id) {
-                self.send_as_pulse(world, to, Message::Sign(sign.clone()));
+                self.send_as_pulse(world, to, Message::Announcement(announcement.clone()));
             }
         }
     }

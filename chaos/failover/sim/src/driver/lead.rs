@@ -1,4 +1,9 @@
-//! On a busy day: the connections of the primary, and its clients. The model of `gate::lead`.
+//! Simulates the primary on a busy day (a run in which replay, disks and links take time). It
+//! accepts the standbys' connections for WAL and pulses (heartbeats), sends WAL, and lets clients
+//! commit. It also checks that a replaced primary ends its idle sessions.
+//!
+//! This is the model of `gate::lead` in `pgraft run`; the gate is the replication proxy. The events
+//! go to the keeper (the decisions of one server, without I/O).
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_supervisor::keeper::{Event, Observation, PostgresEvent};
@@ -8,13 +13,13 @@ use super::Driver;
 use super::gate::RECORDS_MAX;
 use super::timed::SECOND_MS;
 use crate::host::TICK_MS;
-use crate::network::{Message, Report};
+use crate::network::{Message, ReceiverReport};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
-use crate::world::connections::{Purpose, Stage};
+use crate::world::connections::{ConnectionStage, Purpose};
 use crate::world::{Change, World};
 
-/// Each waits for its commit before it sends the next.
+/// The number of clients. Each waits for its commit before it sends the next.
 const CLIENTS: u64 = 4;
 /// The number of messages that fill the buffers of a connection.
 const WINDOW: usize = 16;
@@ -23,74 +28,82 @@ const OVERLAP_MS_MAX: u64 = 6_000;
 
 impl Driver {
     pub(super) fn serve_standbys(&mut self, world: &mut World) {
-        for of in world.ids() {
+        for standby in world.ids() {
             for purpose in [Purpose::Pulses, Purpose::Wal] {
-                self.accept_or_close(world, of, purpose);
-                while world.served(self.id, of, purpose).is_some()
-                    && let Some(message) = world.read(self.id, of, purpose)
+                self.accept_or_close(world, standby, purpose);
+                while world.accepted_connection(self.id, standby, purpose).is_some()
+                    && let Some(message) = world.read_message(self.id, standby, purpose)
                 {
-                    self.on_message(world, of, message);
+                    self.on_message(world, standby, message);
                 }
             }
-            self.run_sender(world, of);
+            self.run_sender(world, standby);
         }
     }
 
-    fn accept_or_close(&mut self, world: &mut World, of: ServerId, purpose: Purpose) {
-        let (keeper, hangs) = (&self.keeper, world.server(self.id).postgres_hangs);
-        let Some(it) = world.connection(of, purpose).filter(|it| it.primary == self.id) else {
+    fn accept_or_close(&mut self, world: &mut World, standby: ServerId, purpose: Purpose) {
+        let keeper = &self.keeper;
+        let hangs = world.server(self.id).postgres_hangs;
+        let Some(connection) =
+            world.connection(standby, purpose).filter(|connection| connection.primary == self.id)
+        else {
             return;
         };
-        let leads = keeper.gate() == Gate::Lead { epoch: it.epoch };
+        let leads = keeper.gate() == Gate::Lead { epoch: connection.epoch };
         let (is_ready, is_over) = match purpose {
             Purpose::Pulses => (
-                leads || keeper.announcement() == Some(Input::Promoting(it.epoch)),
-                keeper.epoch() != it.epoch || self.sign == Some(Input::Resigned(it.epoch)),
+                leads || keeper.announcement() == Some(Input::Promoting(connection.epoch)),
+                keeper.epoch() != connection.epoch
+                    || self.announcement == Some(Input::Resigned(connection.epoch)),
             ),
             Purpose::Wal => (
                 leads && !hangs && !keeper.is_stopping(),
                 !leads
                     || self.postgres.is_none()
-                    || (keeper.is_stopping() && !keeper.shutdown_awaits(of)),
+                    || (keeper.is_stopping() && !keeper.shutdown_awaits(standby)),
             ),
         };
-        let is_late = it.since_ms + u64::from(keeper.failover_after_ms() / 4) < self.now_ms;
-        match it.stage {
-            Stage::Asked if is_ready => {
-                it.stage = Stage::Accepted;
+        let is_late = connection.since_ms + u64::from(keeper.failover_after_ms() / 4) < self.now_ms;
+        match connection.stage {
+            ConnectionStage::Asked if is_ready => {
+                connection.stage = ConnectionStage::Accepted;
                 self.send_pulses(world);
             }
-            Stage::Asked if is_late => it.stage = Stage::Closed,
-            Stage::Accepted if is_over => it.stage = Stage::Closed,
+            ConnectionStage::Asked if is_late => connection.stage = ConnectionStage::Closed,
+            ConnectionStage::Accepted if is_over => connection.stage = ConnectionStage::Closed,
             _ => {}
         }
     }
 
+    /// The WAL sender: sends the next records if the link is free and the buffers have room.
     fn run_sender(&self, world: &mut World, to: ServerId) {
-        let (link_ms, hangs) = (world.pace(to).link_ms, world.server(self.id).postgres_hangs);
-        let Some(it) = world.served(self.id, to, Purpose::Wal) else { return };
-        if hangs || self.now_ms < it.free_ms || it.to_standby.len() >= WINDOW {
+        let link_ms = world.pace(to).link_ms;
+        let hangs = world.server(self.id).postgres_hangs;
+        let Some(connection) = world.accepted_connection(self.id, to, Purpose::Wal) else { return };
+        if hangs || self.now_ms < connection.free_ms || connection.to_standby.len() >= WINDOW {
             return;
         }
-        let (epoch, after) = (it.epoch, it.sent);
+        let (epoch, after) = (connection.epoch, connection.sent);
         let records = self.sendable(world, to, after, if link_ms > 0 { 1 } else { RECORDS_MAX });
-        if let (Some(last), Some(it)) = (records.last(), world.connection(to, Purpose::Wal)) {
-            it.sent = Position { timeline: last.timeline, lsn: after.lsn + records.len() as u64 };
-            it.free_ms = self.now_ms + link_ms;
-            it.to_standby.push(Message::Wal { epoch, after, records });
+        if let (Some(last), Some(connection)) = (records.last(), world.connection(to, Purpose::Wal))
+        {
+            connection.sent =
+                Position { timeline: last.timeline, lsn: after.lsn + records.len() as u64 };
+            connection.free_ms = self.now_ms + link_ms;
+            connection.to_standby.push(Message::Wal { epoch, after, records });
         }
     }
 
-    pub(super) fn on_report(&mut self, world: &mut World, from: ServerId, report: Report) {
-        let Report { flushed, applied, .. } = report;
+    pub(super) fn on_report(&mut self, world: &mut World, from: ServerId, report: ReceiverReport) {
+        let ReceiverReport { flushed, applied, .. } = report;
         if flushed.timeline != self.keeper.flushed().timeline {
-            return self.step(world, Input::Flushed(from, flushed));
+            return self.on_input(world, Input::Flushed(from, flushed));
         }
         if self.standbys.insert(from, flushed) < Some(flushed) {
-            self.step(world, Input::Flushed(from, flushed));
+            self.on_input(world, Input::Flushed(from, flushed));
         }
         if self.keeper.read_lease_ms() > 0 {
-            self.step(world, Input::Replayed(from, applied));
+            self.on_input(world, Input::Replayed(from, applied));
         }
         let is_confused = world.bug == Some(PlantedBug::FlushedIsApplied);
         self.note_applied(world, from, if is_confused { flushed.lsn } else { applied });
@@ -98,26 +111,27 @@ impl Driver {
 
     /// A shutdown waits until each standby that is connected has all WAL.
     pub(super) fn has_sent_all(&self, world: &mut World) -> bool {
-        world.ids().all(|of| {
-            world.served(self.id, of, Purpose::Wal).is_none()
-                || self.standbys.get(&of) == Some(&world.data(self.id).end())
+        world.ids().all(|standby| {
+            world.accepted_connection(self.id, standby, Purpose::Wal).is_none()
+                || self.standbys.get(&standby) == Some(&world.data(self.id).end())
         })
     }
 
     pub(super) fn serve_clients(&mut self, world: &mut World) {
         if self.keeper.serving_port().is_some()
             && self.keeper.flushed().lsn < self.keeper.commit_lsn() + CLIENTS
-            && world.rest_ms <= world.now_ms
+            && world.idle_until_ms <= world.now_ms
             && world.now_ms.is_multiple_of(world.ticks_per_commit * TICK_MS)
         {
             self.timed.commit_ms.get_or_insert(self.now_ms);
         }
-        if self.timed.commit_ms.take_if(|it| world.has_synced(self.id, *it)).is_some() {
+        if self.timed.commit_ms.take_if(|since_ms| world.has_synced(self.id, *since_ms)).is_some() {
             self.flush(world, Change::Commit);
         }
     }
 
-    /// A closed primary asks the voters for their timelines.
+    /// A primary without a lease asks the voters for their timelines, to learn whether it is
+    /// replaced. It must end its idle sessions neither too early nor too late.
     pub(super) fn watch_sessions(&mut self, world: &mut World) {
         let asks = self.is_every(SECOND_MS) && world.bug != Some(PlantedBug::VotersNotAsked);
         for server in if asks { self.keeper.voters_to_ask() } else { Vec::new() } {
@@ -129,7 +143,7 @@ impl Driver {
             };
             if let Some(data) = source.and_then(|id| world.server(id).data.as_ref()) {
                 let timeline = data.end().timeline;
-                self.tell(world, Event::Observed(Observation::OnTimeline { server, timeline }));
+                self.handle(world, Event::Observed(Observation::OnTimeline { server, timeline }));
             }
         }
         if self.keeper.ends_idle_sessions() {
@@ -153,8 +167,8 @@ impl Driver {
 
     fn flush(&mut self, world: &mut World, change: Change) {
         if self.keeper.gate_leads() && !self.keeper.is_stopping() {
-            world.write(self.id, world.data(self.id).end().timeline, change);
-            self.see(world, PostgresEvent::Flushed(world.data(self.id).end()));
+            world.write_record(self.id, world.data(self.id).end().timeline, change);
+            self.on_postgres_event(world, PostgresEvent::Flushed(world.data(self.id).end()));
         }
     }
 }

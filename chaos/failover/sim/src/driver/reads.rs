@@ -1,4 +1,9 @@
-//! Read leases and read indexes.
+//! Simulates fresh reads on a standby, which must show each acknowledged commit.
+//!
+//! The standby regularly asks the primary for a read lease. While that lasts, the primary
+//! acknowledges only commits that the standby has replayed. Without a lease, the reply serves as a
+//! read index, as in Raft. The keeper (the decisions of one server) runs the protocol; this file
+//! carries its messages, and calls the checks.
 
 use pgraft_failover::{Epoch, ServerId};
 use pgraft_supervisor::keeper::Event::Protocol;
@@ -11,19 +16,23 @@ use crate::outcome::Event;
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
 
-/// The connection of a standby.
+/// The connection on which a standby requests read leases.
 #[derive(Default)]
-pub(super) struct Borrowing {
-    loan: u64,
-    /// When the unanswered question was sent.
-    asked_ms: Option<u64>,
+pub(super) struct LeaseClient {
+    /// A random id of the connection, or 0 before the first request.
+    connection: u64,
+    /// When the unanswered request was sent.
+    requested_ms: Option<u64>,
+    /// When the next request is sent.
     due_ms: u64,
     /// Until then, the operator has turned the lease off.
     declines_until_ms: u64,
 }
 
 impl Driver {
-    pub(super) fn borrow(&mut self, world: &mut World) {
+    /// Advances the replay, and sends a request if one is due. After an unanswered request, it
+    /// opens a new connection. Half of all connections decline leases in their first second.
+    pub(super) fn request_read_lease(&mut self, world: &mut World) {
         let server = world.server(self.id);
         let (Gate::Follow { primary, epoch }, Some(mut lsn)) = (server.gate, server.replayed)
         else {
@@ -34,65 +43,80 @@ impl Driver {
             world.server_mut(self.id).replayed = Some(lsn);
         }
         if world.one_in(1_000) {
-            self.give_back(world, primary, epoch);
+            self.return_read_lease(world, primary, epoch);
         }
-        if self.now_ms < self.borrowing.due_ms {
+        if self.now_ms < self.lease_client.due_ms {
             return;
         }
-        if self.borrowing.asked_ms.replace(self.now_ms).is_some() || self.borrowing.loan == 0 {
-            self.borrowing.loan = world.draw(1..=u64::MAX);
-            self.borrowing.declines_until_ms = self.now_ms + self.borrowing.loan % 2 * 1_000;
+        if self.lease_client.requested_ms.replace(self.now_ms).is_some()
+            || self.lease_client.connection == 0
+        {
+            self.lease_client.connection = world.draw(1..=u64::MAX);
+            self.lease_client.declines_until_ms =
+                self.now_ms + self.lease_client.connection % 2 * 1_000;
         }
-        self.borrowing.due_ms = self.now_ms + u64::from(LOAN_MS);
-        self.step(world, Input::Replayed(self.id, lsn));
-        let declines_lease = self.now_ms < self.borrowing.declines_until_ms;
-        self.step(world, Input::RequestingLease { at: world.acknowledgements(), declines_lease });
-        let ask = self.keeper.supervisor().expect("it follows").lease_request();
-        world.mail.send(self.id, primary, Message::Ask { epoch, loan: self.borrowing.loan, ask });
-    }
-
-    /// The operator turns fresh reads off for a moment.
-    fn give_back(&mut self, world: &mut World, primary: ServerId, epoch: Epoch) {
-        if world.bug != Some(PlantedBug::ReturnedLeaseKept) {
-            self.step(world, Input::FreshReadsOff);
-        }
-        let loan = std::mem::take(&mut self.borrowing).loan;
-        self.borrowing.due_ms = self.now_ms + world.draw(0..=u64::from(LOAN_MS));
+        self.lease_client.due_ms = self.now_ms + u64::from(LOAN_MS);
+        self.on_input(world, Input::Replayed(self.id, lsn));
+        let declines_lease = self.now_ms < self.lease_client.declines_until_ms;
+        self.on_input(
+            world,
+            Input::RequestingLease { at: world.acknowledgements(), declines_lease },
+        );
+        let request = self.keeper.supervisor().expect("it follows").lease_request();
         world.mail.send(
             self.id,
             primary,
-            Message::Ask { epoch, loan, ask: LeaseRequest::default() },
+            Message::LeaseRequest { epoch, connection: self.lease_client.connection, request },
         );
     }
 
-    pub(super) fn on_ask(
+    /// The operator turns fresh reads off for a moment.
+    fn return_read_lease(&mut self, world: &mut World, primary: ServerId, epoch: Epoch) {
+        if world.bug != Some(PlantedBug::ReturnedLeaseKept) {
+            self.on_input(world, Input::FreshReadsOff);
+        }
+        let connection = std::mem::take(&mut self.lease_client).connection;
+        self.lease_client.due_ms = self.now_ms + world.draw(0..=u64::from(LOAN_MS));
+        world.mail.send(
+            self.id,
+            primary,
+            Message::LeaseRequest { epoch, connection, request: LeaseRequest::default() },
+        );
+    }
+
+    pub(super) fn on_lease_request(
         &mut self,
         world: &mut World,
         from: ServerId,
-        loan: u64,
-        ask: LeaseRequest,
+        connection: u64,
+        request: LeaseRequest,
     ) {
-        let effects = self.answer(world, Protocol(Input::LeaseRequested((from, loan), ask)));
-        let Some(offer) = effects.lease_grant else { return };
-        world.mail.send(self.id, from, Message::Offer { loan, offer });
+        let effects =
+            self.step_keeper(world, Protocol(Input::LeaseRequested((from, connection), request)));
+        let Some(grant) = effects.lease_grant else { return };
+        world.mail.send(self.id, from, Message::LeaseGrant { connection, grant });
     }
 
-    pub(super) fn on_offer(&mut self, world: &mut World, loan: u64, offer: LeaseGrant) {
-        if let Some(asked_ms) = self.borrowing.asked_ms.take_if(|_| self.borrowing.loan == loan) {
-            self.borrowing.due_ms = self.now_ms + u64::from(ASK_MS);
+    pub(super) fn on_lease_grant(&mut self, world: &mut World, connection: u64, grant: LeaseGrant) {
+        if let Some(asked_ms) =
+            self.lease_client.requested_ms.take_if(|_| self.lease_client.connection == connection)
+        {
+            self.lease_client.due_ms = self.now_ms + u64::from(ASK_MS);
             if world.bug == Some(PlantedBug::IndexTimedAtAnswer) {
                 let at = world.acknowledgements();
-                self.step(world, Input::RequestingLease { at, declines_lease: true });
+                self.on_input(world, Input::RequestingLease { at, declines_lease: true });
             }
-            self.step(world, Input::LeaseGranted(offer, self.age_ms(world, asked_ms)));
+            self.on_input(world, Input::LeaseGranted(grant, self.age_ms(world, asked_ms)));
         }
     }
 
+    /// Records the end of the read lease, and checks that the standby's reads are not stale.
     pub(super) fn apply_leases(&self, world: &mut World, effects: &Effects) {
-        let (was_fresh, server) = (world.is_fresh(self.id), world.server_mut(self.id));
-        server.fresh_until_ms = self.now_ms + u64::from(effects.fresh_ms);
+        let was_fresh = world.has_read_lease(self.id);
+        let server = world.server_mut(self.id);
+        server.read_lease_until_ms = self.now_ms + u64::from(effects.fresh_ms);
 
-        world.check_covered(self.id, effects.covered);
+        world.check_read_index(self.id, effects.covered);
         if effects.fresh_ms > 0 && !was_fresh {
             world.count(Event::Fresh);
             world.check_read(self.id);

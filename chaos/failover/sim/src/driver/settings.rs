@@ -1,4 +1,6 @@
-//! The settings of the cluster, and restarts.
+//! Simulates how a server tries, stores or rolls back a version of the cluster's PostgreSQL
+//! settings, and restarts on request. The failover state machine holds the versions and at most one
+//! such task. The keeper, which makes the server's decisions, chooses the next action.
 
 use pgraft_failover::{Command, TaskResult};
 use pgraft_supervisor::Gate;
@@ -10,53 +12,67 @@ use super::Driver;
 use crate::limits::Limits;
 use crate::network::{LOG, Message};
 use crate::planted_bug::PlantedBug;
-use crate::restart::seen;
-use crate::world::{Version, World};
+use crate::restart::restart_statuses;
+use crate::world::{SettingsEffect, World};
 
 impl Driver {
-    /// A standby starts again if its primary has higher limits.
+    /// A standby restarts if its primary has higher limits, such as `max_connections`.
     pub(super) fn replay_limits(&mut self, world: &mut World, limits: Limits) {
-        world.server_mut(self.id).needs = limits;
+        world.server_mut(self.id).required_limits = limits;
         if !world.server(self.id).limits.covers(limits) {
-            self.see(world, PostgresEvent::NeedsStart("the primary has higher limits"));
+            self.on_postgres_event(
+                world,
+                PostgresEvent::NeedsStart("the primary has higher limits"),
+            );
         }
     }
 
-    /// `ms` is the time since the last call.
-    pub(super) fn follow_plan(&mut self, world: &mut World, ms: u32) {
-        let (id, plan) = (self.id, &self.keeper.settings_state().clone());
+    /// Carries out the next action. The primary also gives up a task that takes too long.
+    pub(super) fn advance_settings(&mut self, world: &mut World, elapsed_ms: u32) {
+        let id = self.id;
+        let settings = &self.keeper.settings_state().clone();
         let leads = matches!(world.server(id).gate, Gate::Lead { .. });
-        if let Some(job) = plan.task.as_ref().filter(|_| leads)
-            && let Some(order) =
-                self.patience.on_elapsed(plan, ms, world.server(job.server).gate != Gate::Closed)
+        if let Some(task) = settings.task.as_ref().filter(|_| leads)
+            && let Some(command) = self.task_watchdog.on_elapsed(
+                settings,
+                elapsed_ms,
+                world.server(task.server).gate != Gate::Closed,
+            )
         {
-            world.mail.send(id, LOG, Message::Command(Command::Order(order)));
+            world.mail.send(id, LOG, Message::Command(Command::Order(command)));
         }
-        let needed = self.keeper.cluster().map_or(0, |it| it.rule.standbys);
+        let standbys_needed = self.keeper.cluster().map_or(0, |it| it.rule.standbys);
         match self.keeper.settings_step().filter(|_| self.postgres.is_some()) {
             Some(RolloutAction::Verify(number)) => {
-                let (version, _) = world.versions[&number];
-                let verdict = match version {
-                    Version::ShutsOut => TaskResult::Bad("it shuts the driver out".to_owned()),
+                let (version, _) = world.settings_versions[&number];
+                let result = match version {
+                    SettingsEffect::ShutsOut => {
+                        TaskResult::Bad("it shuts the driver out".to_owned())
+                    }
                     _ => TaskResult::Good,
                 };
-                let starts =
-                    version != Version::Harmless && world.bug != Some(PlantedBug::NoTrialStart);
-                self.note(world, SettingsEvent::Written(number));
-                self.note(world, SettingsEvent::Verified(number, verdict, starts));
+                let needs_start = version != SettingsEffect::Harmless
+                    && world.bug != Some(PlantedBug::NoTrialStart);
+                self.on_settings_event(world, SettingsEvent::Written(number));
+                self.on_settings_event(world, SettingsEvent::Verified(number, result, needs_start));
             }
             Some(RolloutAction::RollBack(number)) => {
-                self.note(world, SettingsEvent::Written(number))
+                self.on_settings_event(world, SettingsEvent::Written(number))
             }
             Some(RolloutAction::Store(stored)) => {
                 world.server_mut(id).stored_settings = stored;
-                self.note(world, SettingsEvent::Stored(stored));
+                self.on_settings_event(world, SettingsEvent::Stored(stored));
             }
-            Some(RolloutAction::Restart) if !leads && !can_spare(&seen(world), id, needed) => {
-                self.note(world, SettingsEvent::Obstacle(plan.clone(), "it is needed".to_owned()));
+            Some(RolloutAction::Restart)
+                if !leads && !can_spare(&restart_statuses(world), id, standbys_needed) =>
+            {
+                self.on_settings_event(
+                    world,
+                    SettingsEvent::Obstacle(settings.clone(), "it is needed".to_owned()),
+                );
             }
             Some(RolloutAction::Restart) => {
-                self.tell(world, Event::Requested(KeeperRequest::Restart))
+                self.handle(world, Event::Requested(KeeperRequest::Restart))
             }
             Some(RolloutAction::Report(it)) => {
                 world.mail.send(id, LOG, Message::Command(Command::Order(it)))
@@ -67,7 +83,7 @@ impl Driver {
         world.check_settings(id);
     }
 
-    fn note(&mut self, world: &mut World, news: SettingsEvent) {
-        self.tell(world, Event::Observed(Observation::Settings(news)));
+    fn on_settings_event(&mut self, world: &mut World, event: SettingsEvent) {
+        self.handle(world, Event::Observed(Observation::Settings(event)));
     }
 }

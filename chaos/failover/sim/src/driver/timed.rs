@@ -1,4 +1,6 @@
-//! On a busy day: a PostgreSQL whose replay and disk take time, and what the duties see of it.
+//! Simulates PostgreSQL on a busy day (a run in which replay, disks and links take time), and the
+//! periodic checks with which `pgraft run` watches it. From their results, the keeper (the
+//! decisions of one server, without I/O) must tell a slow server from a stuck one.
 
 use pgraft_failover::{Epoch, Lsn};
 use pgraft_supervisor::keeper::{Event, Job, Observation, PostgresEvent, StopMode};
@@ -18,31 +20,35 @@ const REPLAY_RECORDS: u64 = 8;
 const REPLAY_POLL_MS: u64 = 200;
 const BACKLOG_POLL_MS: u64 = 20;
 pub(super) const SECOND_MS: u64 = 1_000;
-/// A fast shutdown becomes an immediate one after this time, and that sends SIGKILL after the next.
+/// A fast shutdown becomes an immediate one after this time.
 const FAST_STOP_MS: u64 = 60_000;
+/// An immediate shutdown sends SIGKILL after this time.
 const SIGKILL_MS: u64 = 5_000;
 
-/// What ends with the process of PostgreSQL.
+/// The state of a running PostgreSQL. It is reset when the process ends.
 #[derive(Default)]
-pub(super) struct Timed {
+pub(super) struct TimedPostgres {
     pub(super) receiver: Receiver,
     /// The epoch in which it was promoted.
     pub(super) promoted_in: Option<Epoch>,
-    /// Since when a commit and the probe wait for the disk, and the replay works on its record.
+    /// Since when a commit waits for the disk.
     pub(super) commit_ms: Option<u64>,
+    /// Since when the health probe waits for the disk.
     probe_ms: Option<u64>,
+    /// Since when the replay works on its present record.
     record_ms: u64,
     /// How long this primary has kept its idle sessions while another one was open.
     pub(super) overlap_ms: u64,
-    /// Where the duty and `ReadWal` have last seen the replay.
+    /// The replay LSN at the last periodic check.
     watched: Lsn,
+    /// The replay LSN at the last poll of the job `ReadWal`.
     polled: Lsn,
-    /// Whether a connection has failed since that look.
-    pub(super) is_excused: bool,
+    /// Whether a connection has failed since the last periodic check, which explains a lack of WAL.
+    pub(super) has_failed_to_connect: bool,
 }
 
 impl Driver {
-    pub(super) fn pass_time(&mut self, world: &mut World) {
+    pub(super) fn tick_busy_day(&mut self, world: &mut World) {
         self.hear_pulses(world);
         if self.postgres.is_some() && !world.server(self.id).postgres_hangs {
             if self.timed.promoted_in.is_some() {
@@ -60,39 +66,42 @@ impl Driver {
         if self.postgres.is_some() {
             self.probe_disk(world);
             if self.is_every(SECOND_MS) {
-                self.look_at_traffic(world);
-                self.look_at_shutdown(world);
+                self.check_traffic(world);
+                self.check_shutdown(world);
             }
             if !world.server(self.id).postgres_hangs {
                 self.probe_postgres(world);
-                self.look_at_replay(world);
+                self.check_replay(world);
                 self.watch_silence(world);
             }
         }
-        let mut writes = self.timed.probe_ms.iter().chain(self.storing.iter().map(|it| &it.1));
+        let mut writes =
+            self.timed.probe_ms.iter().chain(self.state_write.iter().map(|it| &it.due_ms));
         if self.is_every(SECOND_MS) && writes.any(|since_ms| since_ms + STUCK_MS < self.now_ms) {
-            self.tell(world, Event::Observed(Observation::Stuck("a write hangs".to_owned())));
+            self.handle(world, Event::Observed(Observation::Stuck("a write hangs".to_owned())));
         }
     }
 
-    /// Each server has its own rhythm.
+    /// True once in `ms` milliseconds. Each server has another offset, so they do not act together.
     pub(super) fn is_every(&self, ms: u64) -> bool {
         (self.now_ms + self.id * 370).is_multiple_of(ms)
     }
 
     fn replay(&mut self, world: &mut World) {
-        let (pace, end) = (world.pace(self.id), world.data(self.id).end().lsn);
+        let pace = world.pace(self.id);
+        let end = world.data(self.id).end().lsn;
         if pace.replayed == end || pace.sync_ms == STALLED || self.keeper.is_stopping() {
             self.timed.record_ms = self.now_ms;
         } else if self.timed.record_ms + pace.replay_ms <= self.now_ms {
             let next = end.min(pace.replayed + if pace.replay_ms > 0 { 1 } else { REPLAY_RECORDS });
             if pace.lacks_folder_at.is_some_and(|lsn| lsn <= next) {
                 if self.keeper.has_failed_to_start() {
-                    self.see(world, PostgresEvent::ReplayFailed);
+                    self.on_postgres_event(world, PostgresEvent::ReplayFailed);
                 }
                 return self.on_request(world, Request::CrashOfPostgres);
             }
-            (world.server_mut(self.id).pace.replayed, self.timed.record_ms) = (next, self.now_ms);
+            world.server_mut(self.id).pace.replayed = next;
+            self.timed.record_ms = self.now_ms;
         }
     }
 
@@ -100,71 +109,76 @@ impl Driver {
         if self.is_every(SECOND_MS) {
             self.timed.probe_ms.get_or_insert(self.now_ms);
             // The tables have no disk of their own.
-            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Tables));
+            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Tables));
         }
         if self.timed.probe_ms.take_if(|it| world.has_synced(self.id, *it)).is_some() {
-            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Disk));
+            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Disk));
         } else if self.is_every(PROBE_MS.into())
             && self.timed.probe_ms.is_some_and(|it| it < self.now_ms)
         {
-            self.see(world, PostgresEvent::AwaitsDisk(Probe::Disk));
+            self.on_postgres_event(world, PostgresEvent::AwaitsDisk(Probe::Disk));
         }
     }
 
-    fn look_at_shutdown(&mut self, world: &mut World) {
+    /// Reports a clean shutdown that still writes to a slow disk as progress.
+    fn check_shutdown(&mut self, world: &mut World) {
         let writes =
             world.pace(self.id).sync_ms > 0 || world.bug == Some(PlantedBug::ShutdownAlwaysWrites);
         if writes && matches!(self.keeper.job(), Some(Job::Stop(how)) if how != StopMode::Immediate)
         {
-            self.see(world, PostgresEvent::Advancing);
+            self.on_postgres_event(world, PostgresEvent::Advancing);
         }
     }
 
-    /// The model of `duties::silence`.
+    /// While the primary is silent, reports the two reasons to keep following it: unreplayed WAL,
+    /// and a Raft node without a majority.
     fn watch_silence(&mut self, world: &mut World) {
         if self.is_every(BACKLOG_POLL_MS) && self.keeper.doubts_primary() {
             let is_behind = world.pace(self.id).replayed < self.keeper.flushed().lsn
                 || world.bug == Some(PlantedBug::EndlessBacklog);
             if !is_behind && world.is_cut_off(self.id) {
-                self.tell(world, Event::Observed(Observation::CutOff));
+                self.handle(world, Event::Observed(Observation::CutOff));
             }
-            self.see(world, PostgresEvent::HasUnreplayedWal(is_behind));
+            self.on_postgres_event(world, PostgresEvent::HasUnreplayedWal(is_behind));
         }
     }
 
     fn probe_postgres(&mut self, world: &mut World) {
         if self.is_every(PROBE_MS.into()) && self.keeper.gate() != Gate::Closed {
-            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Postmaster));
-            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Fork));
+            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Postmaster));
+            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Fork));
         }
         if self.is_every(SECOND_MS / 10) && self.keeper.gate_leads() {
-            self.see(world, PostgresEvent::ProbeSucceeded(Probe::Counter));
+            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Counter));
         }
     }
 
-    /// The model of `duties::replay`, and of the wait in `read_wal`.
-    fn look_at_replay(&mut self, world: &mut World) {
-        let (lsn, data) = (world.pace(self.id).replayed, world.data(self.id));
+    /// Reports a replay that stands still without a good reason: it is blocked, or lacks WAL.
+    fn check_replay(&mut self, world: &mut World) {
+        let lsn = world.pace(self.id).replayed;
+        let data = world.data(self.id);
         let Some(replayed) = data.prefix(lsn).filter(|_| self.timed.promoted_in.is_none()) else {
             return;
         };
-        let (has_record, mut is_unexcused) = (lsn < data.end().lsn, false);
+        let has_record = lsn < data.end().lsn;
+        let mut is_stuck = false;
         if self.is_every(SECOND_MS) {
-            self.see(world, PostgresEvent::Reached(replayed.end));
+            self.on_postgres_event(world, PostgresEvent::Reached(replayed.end));
             let end = self.keeper.primary_end().unwrap_or_default();
-            let awaits = std::mem::take(&mut self.timed.is_excused) || self.keeper.flushed() >= end;
-            let stands = std::mem::replace(&mut self.timed.watched, lsn) == lsn;
-            is_unexcused = stands
+            let awaits_primary = std::mem::take(&mut self.timed.has_failed_to_connect)
+                || self.keeper.flushed() >= end;
+            let stands_still = std::mem::replace(&mut self.timed.watched, lsn) == lsn;
+            is_stuck = stands_still
                 && lsn < end.lsn
                 && self.keeper.followed_primary().is_some()
-                && (has_record || !awaits);
+                && (has_record || !awaits_primary);
         }
         if self.is_every(REPLAY_POLL_MS) && self.keeper.job() == Some(Job::ReadWal) {
-            let stands = std::mem::replace(&mut self.timed.polled, lsn) == lsn;
-            is_unexcused = stands && !matches!(self.timed.receiver, Receiver::Waiting(_));
+            let stands_still = std::mem::replace(&mut self.timed.polled, lsn) == lsn;
+            is_stuck = stands_still && !matches!(self.timed.receiver, Receiver::Waiting(_));
         }
-        if is_unexcused {
-            self.see(
+        if is_stuck {
+            self.on_postgres_event(
                 world,
                 if has_record { PostgresEvent::Blocked } else { PostgresEvent::LacksWal(lsn) },
             );
@@ -186,8 +200,8 @@ impl Driver {
         }
     }
 
-    /// What a job does besides its effects in all runs.
-    pub(super) fn perform_in_time(&mut self, world: &mut World, job: Job) {
+    /// Applies the effects that a job has only on a busy day.
+    pub(super) fn perform_on_busy_day(&mut self, world: &mut World, job: Job) {
         match job {
             Job::Start(_) => {
                 let restartpoint = world.pace(self.id).replayed.min(world.data(self.id).end().lsn);

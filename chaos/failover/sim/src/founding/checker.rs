@@ -1,4 +1,6 @@
-//! Checks foundings against what has really happened, and not against the files of the servers.
+//! The checks of the simulation of foundings (bootstraps). A second cluster may begin only if an
+//! operator's command has announced it, or if its founder could not know of the first. The checks
+//! use what has really happened, and not the files of the servers.
 
 use super::state::{STEP_MS, State};
 use crate::outcome::Property;
@@ -7,17 +9,20 @@ impl State<'_> {
     /// Whether a server reaches another cluster that has a database, and has it as a member.
     pub(super) fn is_contacted(&self, id: usize) -> bool {
         let own = self.cluster_of(id);
-        self.reached(id).filter_map(|(_, it)| it.cluster).any(|number| {
+        self.reachable_nodes(id).filter_map(|(_, it)| it.cluster).any(|number| {
             let other = &self.clusters[number];
             Some(number) != own && other.primary.is_some() && other.members.contains_key(&id)
         })
     }
 
+    /// Server `id` becomes the first primary of cluster `number`. It must not know of an earlier
+    /// cluster, nor lack commits that another first member has.
     pub(super) fn check_founding(&mut self, id: usize, number: usize) {
         let is_announced = std::mem::take(&mut self.servers[id].is_announced)
             || self.clusters[number].genesis.snapshot.is_some();
         self.clusters[number].is_announced = is_announced;
-        let (server, first) = (&self.servers[id], &self.clusters[number].genesis.members);
+        let server = &self.servers[id];
+        let first = &self.clusters[number].genesis.members;
         let process = server.process.unwrap_or_default();
         let was_reached =
             u64::from(process.contacts) * STEP_MS >= process.age_ms.min(pgraft_founding::LISTEN_MS);
@@ -37,8 +42,10 @@ impl State<'_> {
         }
     }
 
+    /// A cluster of one that began by accident must stop committing once its former cluster calls.
     pub(super) fn check_commit(&mut self, id: usize, number: usize) {
-        let (cluster, process) = (&self.clusters[number], self.servers[id].process);
+        let cluster = &self.clusters[number];
+        let process = self.servers[id].process;
         // A process that has just started may not have been called yet.
         let was_called =
             process.is_some_and(|it| it.contacts > 0 && it.age_ms >= pgraft_founding::LISTEN_MS);
@@ -48,6 +55,7 @@ impl State<'_> {
         }
     }
 
+    /// A server is excluded. That must not happen in a cluster that has grown, or was restored.
     pub(super) fn check_closing(&mut self, id: usize) {
         let cluster = self.cluster_of(id).map(|it| &self.clusters[it]);
         if cluster.is_some_and(|it| it.members.len() > 1 || it.genesis.snapshot.is_some()) {

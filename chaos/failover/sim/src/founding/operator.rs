@@ -1,4 +1,6 @@
-//! The faults, and an operator who changes settings only where the manual says so.
+//! The random actions in the simulation of foundings (bootstraps): faults, and an operator who
+//! changes settings only where the manual says so. A server has two folders: `data_dir` with its
+//! Raft log, and `pgdata` with its database.
 
 use pgraft_failover::Timeline;
 use pgraft_founding::{Files, Origin};
@@ -26,6 +28,7 @@ enum Action {
     RestoreSnapshot,
 }
 
+/// An action that is listed several times is drawn more often.
 const ACTIONS: [Action; 18] = {
     use Action::*;
     [
@@ -52,15 +55,16 @@ const ACTIONS: [Action; 18] = {
 
 impl State<'_> {
     pub(super) fn act(&mut self) {
-        let (action, id) = (self.world.pick(&ACTIONS), self.world.pick(&[0, 0, 0, 1, 1, 2, 3, 4]));
+        let action = self.world.pick(&ACTIONS);
+        let id = self.world.pick(&[0, 0, 0, 1, 1, 2, 3, 4]);
         let list = Vec::from_iter((id..id + self.world.pick(&[1, 2, 3])).map(|it| it % SERVERS));
-        self.world.note(format_args!("{action:?} on server {id}, with the list {list:?}"));
+        self.world.trace(format_args!("{action:?} on server {id}, with the list {list:?}"));
         match action {
             Action::Stop => self.servers[id].process = None,
             Action::Repair => {
                 for server in &mut self.servers {
-                    (server.side, server.process) =
-                        (false, Some(server.process.unwrap_or_default()));
+                    server.side = false;
+                    server.process = Some(server.process.unwrap_or_default());
                 }
             }
             Action::Cut => list.into_iter().for_each(|it| self.servers[it].side ^= true),
@@ -91,11 +95,14 @@ impl State<'_> {
 
     fn lose_data_dir(&mut self, id: usize) {
         let server = &mut self.servers[id];
-        (server.node, server.is_excluded, server.process) = (None, false, Some(Process::default()));
+        server.node = None;
+        server.is_excluded = false;
+        server.process = Some(Process::default());
     }
 
     fn replace_pgdata(&mut self, id: usize, pgdata: Option<Pgdata>) {
-        (self.servers[id].pgdata, self.servers[id].process) = (pgdata, Some(Process::default()));
+        self.servers[id].pgdata = pgdata;
+        self.servers[id].process = Some(Process::default());
     }
 
     fn lose_both(&mut self, id: usize) {
@@ -128,6 +135,8 @@ impl State<'_> {
         }
     }
 
+    /// `pgraft member rejoin`: a server without a working node joins the newest cluster that lists
+    /// it.
     fn rejoin(&mut self, id: usize) {
         let accepts = |it: &usize| {
             self.clusters[*it].members.contains_key(&id) && self.majority(id, *it).is_some()
@@ -143,7 +152,8 @@ impl State<'_> {
         let content = self.random();
         let Some(pgdata) = &mut self.servers[id].pgdata else { return };
         pgdata.data.append(pgdata.data.end().timeline + ABANDON_GAP, content);
-        (pgdata.files, pgdata.cluster) = (Files { is_released: true, ..Files::default() }, None);
+        pgdata.files = Files { is_released: true, ..Files::default() };
+        pgdata.cluster = None;
         self.servers[id].is_announced = true;
         for &member in list {
             self.servers[member].first_members = list.to_vec();
@@ -154,6 +164,7 @@ impl State<'_> {
         }
     }
 
+    /// The operator begins a new cluster on these servers, from a Raft snapshot.
     fn restore_snapshot(&mut self, list: &[usize]) {
         let genesis = Genesis { members: list.to_vec(), snapshot: Some(self.random()) };
         for &id in list {

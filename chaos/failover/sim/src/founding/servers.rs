@@ -1,4 +1,10 @@
-//! One step of a server: it hears calls, asks `decide`, and carries the decision out.
+//! One step of a server in the simulation of foundings (bootstraps). The server creates its Raft
+//! node, takes part in the first election, founds the database, and then commits. At each stage,
+//! the real `decide` says whether it may go on.
+//!
+//! A *call* is a connection from a node that has this server as a member, so it can reveal an
+//! earlier cluster. A *genesis* is the first state of a Raft cluster, and an *incarnation*
+//! identifies one set of a node's files.
 
 use pgraft_founding::{
     Call, Caller, Database, Decision, Facts, Files, FirstMember, LISTEN_MS, Origin, Past, Position,
@@ -38,13 +44,15 @@ impl State<'_> {
         let past = if is_forgotten { Origin::Settings } else { node.origin }.past_of_node();
         let call = call.filter(|_| !self.has_bug(PlantedBug::CallsIgnored));
         match (self.decide(id, stage, past, call), node.cluster) {
-            (Decision::Refuse(_), _) => self.close(id),
+            (Decision::Refuse(_), _) => self.exclude(id),
             (_, None) => self.elect(id, &node.genesis),
             (_, Some(it)) if self.clusters[it].primary.is_some() => self.commit(id, it),
             (_, Some(it)) => self.found_database(id, it, node.origin, process.call),
         }
     }
 
+    /// Asks the real `decide`, and records the kind of decision, so that a test sees which are
+    /// reached.
     fn decide<'a>(
         &mut self,
         id: usize,
@@ -80,9 +88,9 @@ impl State<'_> {
             Some(cluster) => self.clusters[cluster].members.get(&member).copied(),
             None => node.genesis.members.contains(&member).then_some(0),
         };
-        let calls = self.reached(id).filter_map(|(from, caller)| {
-            let (called, has_same_genesis) =
-                (incarnation_at(caller, id)?, caller.genesis == genesis);
+        let calls = self.reachable_nodes(id).filter_map(|(from, caller)| {
+            let called = incarnation_at(caller, id)?;
+            let has_same_genesis = caller.genesis == genesis;
             if has_same_genesis && own.is_some_and(|it| incarnation_at(it, from).is_some()) {
                 return None;
             }
@@ -102,33 +110,37 @@ impl State<'_> {
     }
 
     fn start_node(&mut self, id: usize, call: Option<Call>) {
-        let (genesis, past) = (self.genesis(id), self.files(id).into());
+        let genesis = self.genesis(id);
+        let past = self.files(id).into();
         let stage = Stage::Node { first_members: genesis.members.len(), has_failover: true };
         match self.decide(id, stage, past, call) {
             Decision::Found => self.create_node(id, genesis, Origin::of(past)),
             Decision::Join => {
                 let expects = |it: &usize| self.clusters[*it].members.get(&id) == Some(&0);
-                let cluster = self.reached(id).filter_map(|(_, it)| it.cluster).find(expects);
+                let cluster =
+                    self.reachable_nodes(id).filter_map(|(_, it)| it.cluster).find(expects);
                 cluster.into_iter().for_each(|it| self.join(id, it));
             }
-            Decision::Refuse(Refusal::Called) => self.close(id),
+            Decision::Refuse(Refusal::Called) => self.exclude(id),
             Decision::Wait(_) | Decision::Refuse(Refusal::NoConsent) => {}
         }
     }
 
-    fn close(&mut self, id: usize) {
-        self.world.note(format_args!("server {id} is excluded"));
+    fn exclude(&mut self, id: usize) {
+        self.world.trace(format_args!("server {id} is excluded"));
         self.check_closing(id);
-        (self.servers[id].is_excluded, self.servers[id].process) = (true, Some(Process::default()));
+        self.servers[id].is_excluded = true;
+        self.servers[id].process = Some(Process::default());
     }
 
+    /// Enters the cluster of the nodes with the same genesis, or begins it if they are a majority.
     fn elect(&mut self, id: usize, genesis: &Genesis) {
         let is_peer =
             |(id, it): &(usize, &Node)| it.genesis == *genesis && genesis.members.contains(id);
-        let peers = Vec::from_iter(self.reached(id).filter(is_peer).map(|(id, _)| id));
+        let peers = Vec::from_iter(self.reachable_nodes(id).filter(is_peer).map(|(id, _)| id));
         match peers.iter().find_map(|it| self.cluster_of(*it)) {
-            Some(it) if self.clusters[it].members[&id] == 0 => self.announce(id, it),
-            Some(_) => self.close(id),
+            Some(it) if self.clusters[it].members[&id] == 0 => self.enter_cluster(id, it),
+            Some(_) => self.exclude(id),
             None if 2 * peers.len() > genesis.members.len() => {
                 let members = genesis.members.iter().map(|id| (*id, 0)).collect();
                 self.clusters.push(Cluster {
@@ -136,7 +148,7 @@ impl State<'_> {
                     members,
                     ..Cluster::default()
                 });
-                peers.into_iter().for_each(|id| self.announce(id, self.clusters.len() - 1));
+                peers.into_iter().for_each(|id| self.enter_cluster(id, self.clusters.len() - 1));
             }
             None => {}
         }
@@ -152,11 +164,12 @@ impl State<'_> {
         let ends =
             data.wal().0.into_iter().map(|it| Position { timeline: it.timeline.0, lsn: it.lsn.0 });
         let mut forks = Vec::from_iter(ends);
-        let (end, is_managed) =
-            (forks.pop().unwrap_or_default(), files.is_marked || files.is_released);
+        let end = forks.pop().unwrap_or_default();
+        let is_managed = files.is_marked || files.is_released;
         Database::Present { system: data.system, end, is_managed, forks }
     }
 
+    /// Makes this server the first primary of a cluster, if `decide` allows that.
     fn found_database(&mut self, id: usize, cluster: usize, origin: Origin, call: Option<Call>) {
         let Some(present) = self.majority(id, cluster) else { return };
         let others = self.clusters[cluster].genesis.members.iter().filter(|it| **it != id);
@@ -164,17 +177,17 @@ impl State<'_> {
             name: it.to_string(),
             database: present.contains(it).then(|| self.database(*it)),
         }));
-        let (is_founder, own) =
-            (self.servers[id].first_members.first() == Some(&id), self.database(id));
+        let is_founder = self.servers[id].first_members.first() == Some(&id);
+        let own = self.database(id);
         let stage = Stage::Database { is_founder, own: &own, others: &others };
         if self.decide(id, stage, origin.past_of_database(self.files(id)), call) != Decision::Found
         {
             return;
         }
-        self.world.note(format_args!("server {id} founds cluster {cluster} with {own:?}"));
+        self.world.trace(format_args!("server {id} founds cluster {cluster} with {own:?}"));
         self.check_founding(id, cluster);
-        let (data, keeps_consent) =
-            (Data::create(self.random()), self.has_bug(PlantedBug::ConsentKept));
+        let data = Data::create(self.random());
+        let keeps_consent = self.has_bug(PlantedBug::ConsentKept);
         let new = Pgdata { data, files: Files::default(), cluster: None, was_shared: false };
         let pgdata = self.servers[id].pgdata.get_or_insert(new);
         pgdata.files.is_released &= keeps_consent;
@@ -186,7 +199,8 @@ impl State<'_> {
     /// A server with all commits leads, unless it reaches a primary that has them.
     fn commit(&mut self, id: usize, number: usize) {
         let Some(present) = self.majority(id, number) else { return };
-        let (content, cluster) = (self.random(), &self.clusters[number]);
+        let content = self.random();
+        let cluster = &self.clusters[number];
         let can_lead = |id: usize| {
             let has_all =
                 |it: &Pgdata| cluster.acknowledged.is_none_or(|all| it.data.contains(all));
@@ -197,14 +211,16 @@ impl State<'_> {
         }
         self.check_commit(id, number);
         let origin = self.node(id).map(|it| it.origin).unwrap_or_default();
-        let (cluster, own) = (&mut self.clusters[number], self.servers[id].pgdata.as_mut());
+        let cluster = &mut self.clusters[number];
+        let own = self.servers[id].pgdata.as_mut();
         let own = own.expect("it can lead");
         cluster.timeline += u32::from(cluster.primary.replace(id) != Some(id));
         own.data.append(cluster.timeline, content);
         cluster.acknowledged = Some(own.data.all());
         let was_alone = origin.is_alone(cluster.members.len());
         own.files = Files { is_marked: true, is_backup: false, was_alone, ..own.files };
-        (own.cluster, own.was_shared) = (Some(number), own.was_shared || cluster.members.len() > 1);
+        own.cluster = Some(number);
+        own.was_shared = own.was_shared || cluster.members.len() > 1;
         let copy = own.clone();
         present.into_iter().for_each(|it| self.servers[it].pgdata = Some(copy.clone()));
     }

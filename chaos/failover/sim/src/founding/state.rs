@@ -1,4 +1,5 @@
-//! The servers with their settings and folders, and the clusters that they have begun.
+//! The state of the simulation of foundings (bootstraps): the servers with their settings and
+//! folders, and the clusters that they have begun. Both are identified by their indexes.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +13,7 @@ pub(super) const SERVERS: usize = 5;
 /// Each node calls its missing members once in a step.
 pub(super) const STEP_MS: u64 = 500;
 
+/// The first state of a Raft cluster. Only nodes with the same genesis elect a leader together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Genesis {
     pub(super) members: Vec<usize>,
@@ -22,6 +24,7 @@ pub(super) struct Genesis {
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) genesis: Genesis,
+    /// A random number that tells these files from earlier ones of the same member.
     pub(super) incarnation: u64,
     pub(super) origin: Origin,
     /// `None` before the first election.
@@ -32,8 +35,9 @@ pub(super) struct Node {
 pub(super) struct Pgdata {
     pub(super) data: Data,
     pub(super) files: Files,
-    /// For the checker: the last cluster that has used it, and whether any had a second member.
+    /// For the checker: the last cluster that has used this data directory.
     pub(super) cluster: Option<usize>,
+    /// For the checker: whether a cluster with several members has ever used it.
     pub(super) was_shared: bool,
 }
 
@@ -42,6 +46,7 @@ pub(super) struct Server {
     /// `initial_cluster`; empty with `initial_cluster_state = existing`.
     pub(super) first_members: Vec<usize>,
     pub(super) node: Option<Node>,
+    /// Whether the server takes no part in any cluster until it joins anew.
     pub(super) is_excluded: bool,
     pub(super) pgdata: Option<Pgdata>,
     pub(super) process: Option<Process>,
@@ -54,6 +59,7 @@ pub(super) struct Server {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Process {
     pub(super) age_ms: u64,
+    /// The strongest sign of an earlier cluster that another node's connection has given.
     pub(super) call: Option<Call>,
     /// For the checker: the steps in which an earlier cluster of this server has reached it.
     pub(super) contacts: u32,
@@ -62,7 +68,7 @@ pub(super) struct Process {
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
     pub(super) genesis: Genesis,
-    /// With their incarnations; 0 for a member that has never run.
+    /// The incarnation of each member; 0 for a member that has never run.
     pub(super) members: BTreeMap<usize, u64>,
     pub(super) primary: Option<usize>,
     pub(super) timeline: Timeline,
@@ -82,7 +88,7 @@ pub(super) struct State<'a> {
 impl<'a> State<'a> {
     pub(super) fn new(world: &'a mut World) -> State<'a> {
         let first = Vec::from_iter(0..world.pick(&[1, 1, 2, 3]));
-        world.note(format_args!("other servers begin with the first members {first:?}"));
+        world.trace(format_args!("other servers begin with the first members {first:?}"));
         let servers = std::array::from_fn(|id| Server {
             first_members: if first.contains(&id) { first.clone() } else { Vec::new() },
             process: Some(Process::default()),
@@ -106,24 +112,25 @@ impl<'a> State<'a> {
     }
 
     /// The nodes that a server reaches, including its own.
-    pub(super) fn reached(&self, own: usize) -> impl Iterator<Item = (usize, &Node)> {
+    pub(super) fn reachable_nodes(&self, own: usize) -> impl Iterator<Item = (usize, &Node)> {
         let near = (0..SERVERS).filter(move |id| self.servers[*id].side == self.servers[own].side);
         near.filter_map(|id| Some((id, self.node(id)?)))
     }
 
     /// The members of a cluster that a server reaches, if they are a majority.
     pub(super) fn majority(&self, own: usize, cluster: usize) -> Option<Vec<usize>> {
-        let members = self.reached(own).filter(|(_, it)| it.cluster == Some(cluster));
+        let members = self.reachable_nodes(own).filter(|(_, it)| it.cluster == Some(cluster));
         let members = Vec::from_iter(members.map(|(id, _)| id));
         (2 * members.len() > self.clusters[cluster].members.len()).then_some(members)
     }
 
     pub(super) fn create_node(&mut self, id: usize, genesis: Genesis, origin: Origin) {
         let node = Node { genesis, incarnation: self.random(), origin, cluster: None };
-        (self.servers[id].node, self.servers[id].is_excluded) = (Some(node), false);
+        self.servers[id].node = Some(node);
+        self.servers[id].is_excluded = false;
     }
 
-    pub(super) fn announce(&mut self, id: usize, cluster: usize) {
+    pub(super) fn enter_cluster(&mut self, id: usize, cluster: usize) {
         let node = self.servers[id].node.as_mut().expect("it was created");
         node.cluster = Some(cluster);
         self.clusters[cluster].members.insert(id, node.incarnation);
@@ -133,6 +140,6 @@ impl<'a> State<'a> {
         let genesis = self.clusters[cluster].genesis.clone();
         let origin = if genesis.snapshot.is_some() { Origin::Operator } else { Origin::Unknown };
         self.create_node(id, genesis, origin);
-        self.announce(id, cluster);
+        self.enter_cluster(id, cluster);
     }
 }

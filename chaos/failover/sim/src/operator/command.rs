@@ -1,5 +1,9 @@
-//! One command: the model of how `pgraft run` carries it out, and the checks of what its plan has
-//! promised.
+//! Simulates how `pgraft run` carries out one command of the operator. The real code makes the
+//! plan: its steps, the losses to which the operator must consent, and a goal. This file performs
+//! the steps and waits for the goal. It checks that the command does no more than was shown, and
+//! that a reported success is true.
+//!
+//! An era is one database of the cluster; a restore or a major upgrade begins the next.
 
 use pgraft_failover::{self as machine, Epoch, Era, ServerId, SiteChange};
 use pgraft_run_types::control::Request;
@@ -12,15 +16,18 @@ use crate::injection;
 use crate::log;
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
-use crate::world::{Transition, World};
+use crate::world::{TakeOverRole, World};
 
 pub(super) struct Command {
+    /// The server on which the command runs.
     on: ServerId,
     pub(super) request: Request,
     /// The plan that the operator has seen. Its steps are those that are left.
     plan: Plan,
-    /// While the operator thinks: the consent, and the last operation at the question.
+    /// While the command waits for the operator's confirmation: the consent that it asks for, and
+    /// the last restore or upgrade at that time.
     question: Option<(Consent, Era)>,
+    /// The goal that the command waits for, and since when.
     watch: Option<(GoalWatch, u64)>,
     due_ms: u64,
 }
@@ -31,6 +38,7 @@ fn kind(value: &impl std::fmt::Debug) -> String {
     text.chars().take_while(char::is_ascii_alphabetic).collect()
 }
 
+/// Plans a request, and answers the planner's inquiries to servers. Returns `None` for a refusal.
 fn plan(
     world: &mut World,
     on: ServerId,
@@ -44,7 +52,7 @@ fn plan(
     loop {
         match operator::plan(request, consent, &facts) {
             Ok(plan) => {
-                world.note(format_args!("on server {on}, {request:?}: {:?}", plan.message()));
+                world.trace(format_args!("on server {on}, {request:?}: {:?}", plan.message()));
                 let parts =
                     plan.steps.iter().map(kind).chain(plan.losses.iter().map(|it| kind(&it.0)));
                 world.outcome.plans.extend(parts.map(|part| format!("{} {part}", kind(request))));
@@ -57,7 +65,7 @@ fn plan(
                     .extend(ids.into_iter().map(|id| (id, it.clone(), answer(world, id, &it))));
             }
             Err(NoPlan::Refused(it)) => {
-                world.note(format_args!("on server {on}, {request:?} is refused: {:?}", it.text));
+                world.trace(format_args!("on server {on}, {request:?} is refused: {:?}", it.text));
                 world.outcome.refusals.insert((it.rule.file(), it.rule.line()));
                 return None;
             }
@@ -111,23 +119,23 @@ impl Command {
             Some(Step::Await(goal)) => goal,
             Some(step) => {
                 self.plan.steps.remove(0);
-                return self.take(world, step);
+                return self.perform_step(world, step);
             }
         };
         let (watch, since_ms) =
             self.watch.get_or_insert_with(|| (GoalWatch::new(goal), world.now_ms));
-        let now = watch.check(&gather(world, self.on), world.now_ms - *since_ms);
-        if now.failure.is_some() || now.is_running {
-            return now.failure.is_none();
+        let progress = watch.check(&gather(world, self.on), world.now_ms - *since_ms);
+        if progress.failure.is_some() || progress.is_running {
+            return progress.failure.is_none();
         } else if !self.plan.steps.is_empty() {
             self.plan.steps.remove(0);
             self.watch = None;
             return true;
         }
-        world.note(format_args!("{:?} has succeeded: {:?}", self.request, now.lines));
+        world.trace(format_args!("{:?} has succeeded: {:?}", self.request, progress.lines));
         world.outcome.plans.insert(format!("{} succeeds", kind(&self.request)));
         // A server without a majority reports what it has seen last.
-        if world.has_log(self.on) && !self.holds(world, &now.lines.concat()) {
+        if world.reaches_log(self.on) && !self.goal_holds(world, &progress.lines.concat()) {
             world.violate(
                 Property::GoalHolds,
                 &format!("{:?} has reported a success", self.request),
@@ -137,10 +145,10 @@ impl Command {
     }
 
     /// Returns whether the step has succeeded.
-    fn take(&self, world: &mut World, step: Step) -> bool {
+    fn perform_step(&self, world: &mut World, step: Step) -> bool {
         let losses = Vec::from_iter(self.plan.losses.iter().map(|it| it.0));
         match step {
-            Step::Send(_) | Step::RemoveNode(_) if !world.has_log(self.on) => return false,
+            Step::Send(_) | Step::RemoveNode(_) if !world.reaches_log(self.on) => return false,
             Step::Reinit(id) | Step::Delay(id, _) | Step::Found { founder: id, .. }
                 if !world.reaches(self.on, id) =>
             {
@@ -149,10 +157,10 @@ impl Command {
             Step::Send(command) => return self.send(world, command, losses),
             Step::Reinit(id) => world.server_mut(id).request = Some(injection::Request::Reinit),
             Step::Abandon => world.server_mut(self.on).request = Some(injection::Request::Abandon),
-            Step::Delay(id, order) => match (order, &mut world.server_mut(id).files.schedule) {
+            Step::Delay(id, request) => match (request, &mut world.server_mut(id).files.delay) {
                 (_, None) => return false,
-                (DelayRequest::Delay { ms, .. }, Some(it)) => it.0 = ms,
-                (order, Some(it)) => it.1 = order != DelayRequest::Resume,
+                (DelayRequest::Delay { ms, .. }, Some(delay)) => delay.ms = ms,
+                (request, Some(delay)) => delay.is_held = request != DelayRequest::Resume,
             },
             Step::Found {
                 founder: id,
@@ -162,10 +170,10 @@ impl Command {
                 if generation.rank().0 <= world.generation(id).rank().0 {
                     return false;
                 }
-                world.announce(generation.rank().1, losses);
+                world.announce_losses(generation.rank().1, losses);
                 world.server_mut(id).transition = Some((
                     generation.clone(),
-                    Transition::Founding { change: change.clone(), former_era },
+                    TakeOverRole::Founding { change: change.clone(), former_era },
                 ));
             }
             Step::CatchUp(id, end) => world.catch_up(id, end),
@@ -174,8 +182,9 @@ impl Command {
                 let rest = world.nodes_of(self.on).filter(|it| it.votes && it.id != id);
                 let has_majority =
                     2 * rest.clone().filter(|it| it.is_reached).count() > rest.count();
-                let counts = world.cluster().is_some_and(|it| it.rule.voters.contains(&id));
-                if !has_majority || counts || world.nodes.leaving.is_some() {
+                let counts_for_commits =
+                    world.cluster().is_some_and(|it| it.rule.voters.contains(&id));
+                if !has_majority || counts_for_commits || world.nodes.leaving.is_some() {
                     return false;
                 }
                 world.nodes.leaving = Some((id, world.now_ms + world.draw(0..=500)));
@@ -185,8 +194,10 @@ impl Command {
         true
     }
 
+    /// Applies a command to the failover state machine, and tells the checks which losses the
+    /// operator has accepted. Returns false if the machine refuses it.
     fn send(&self, world: &mut World, command: machine::Command, losses: Vec<Loss>) -> bool {
-        let Some(before) = world.state.cluster.clone() else { return false };
+        let Some(before) = world.machine.cluster.clone() else { return false };
         let Ok(after) = machine::decide(Some((*before).clone()), command.clone()) else {
             return false;
         };
@@ -195,27 +206,28 @@ impl Command {
                 world.check_finish(&before.eras.kept, self.plan.loses(Loss::UnarchivedWal));
             }
             machine::Command::Era(..) | machine::Command::Discard(_) => {
-                world.announce(after.eras.last_operation.0, losses.clone())
+                world.announce_losses(after.eras.last_operation.0, losses.clone())
             }
             _ => {}
         }
-        world.accepted.retain(|era| !after.eras.is_obsolete(*era));
-        world.accepted.extend(
+        world.accepted_restores.retain(|era| !after.eras.is_obsolete(*era));
+        world.accepted_restores.extend(
             matches!(self.request, Request::Era(EraRequest::Accept { .. }))
                 .then_some(after.eras.last_operation),
         );
         log::apply(world, command.clone());
         if let machine::Command::Force(_) = command {
-            world.announce(world.now_ms, losses);
+            world.announce_losses(world.now_ms, losses);
             world.discard_as_announced(world.now_ms);
         }
         true
     }
 
     /// Whether the world is as an operator expects after this success.
-    fn holds(&self, world: &World, said: &str) -> bool {
+    fn goal_holds(&self, world: &World, output: &str) -> bool {
         let Some(cluster) = world.cluster() else { return true };
-        let (eras, primary) = (&cluster.eras, world.server(cluster.primary));
+        let eras = &cluster.eras;
+        let primary = world.server(cluster.primary);
         let serves =
             primary.status.open && matches!(primary.gate, pgraft_supervisor::Gate::Lead { .. });
         match (&self.request, &self.plan.goal) {
@@ -227,18 +239,20 @@ impl Command {
             (Request::Move(site), _) => {
                 let are_there = cluster.rule.voters.iter().all(|id| world.server(*id).site == site);
                 primary.site == site
-                    && ((serves && are_there) || said.contains("the other site still has"))
+                    && ((serves && are_there) || output.contains("the other site still has"))
             }
             (Request::Era(EraRequest::Finish { .. }), _) => {
                 let reached = cluster.members.keys().filter(|id| world.reaches(self.on, **id));
                 let mut servers =
                     reached.map(|id| world.server(*id)).filter(|it| it.transition.is_none());
                 servers.all(|it| {
-                    it.shelves.iter().all(|(era, it)| it.1.is_none() || !eras.is_obsolete(*era))
+                    it.era_folders
+                        .iter()
+                        .all(|(era, folder)| folder.database.is_none() || !eras.is_obsolete(*era))
                 })
             }
             (_, Goal::Era { era, .. }) => {
-                serves && [eras.current.number, primary.notes.era] == [*era; 2]
+                serves && [eras.current.number, primary.persistent.era] == [*era; 2]
             }
             _ => true,
         }

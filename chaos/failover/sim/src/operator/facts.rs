@@ -1,4 +1,5 @@
-//! What the simulated servers answer.
+//! Builds the input for the real planner of the operator's commands from the simulated world: the
+//! status of the cluster as one server sees it, and the servers' answers to further inquiries.
 
 use pgraft_failover::{Lsn, RecoveryTarget, ServerId};
 use pgraft_run_types::status::ServerStatus;
@@ -9,17 +10,20 @@ use pgraft_supervisor::take_over::has_rejoined;
 use crate::planted_bug::PlantedBug;
 use crate::world::{World, subscription};
 
+/// The major version of PostgreSQL before any upgrade.
 pub(super) const FIRST_MAJOR: u32 = 17;
 
 pub(super) fn name(id: ServerId) -> String {
     format!("server{id}")
 }
 
+/// Collects what the server `own` can find out. Without a Raft majority, it has only its own node's
+/// copy of the cluster's state.
 pub(super) fn gather(world: &World, own: ServerId) -> Facts {
     let server = world.server(own);
     let has_node = server.transition.is_none();
-    let has_leader = has_node && world.has_log(own);
-    let state = if has_leader { &world.state } else { &server.node };
+    let has_leader = has_node && world.reaches_log(own);
+    let state = if has_leader { &world.machine } else { &server.node };
     let mut cluster = state.cluster.as_deref().cloned().unwrap_or_default();
     if !has_node {
         cluster.sites.generation = world.generation(own).clone();
@@ -47,7 +51,7 @@ pub(super) fn gather(world: &World, own: ServerId) -> Facts {
     Facts {
         own,
         now_us: world.now_ms * 1_000,
-        history: world.history.clone(),
+        history: world.era_appointments.clone(),
         servers: ids.map(status).collect(),
         nodes: world.nodes_of(own).filter(|_| has_node).collect(),
         node_names: nodes.map(|id| (*id, name(*id))).collect(),
@@ -59,13 +63,17 @@ pub(super) fn gather(world: &World, own: ServerId) -> Facts {
     }
 }
 
+/// The answer of server `id` to an inquiry. During the faults, it sometimes fails.
 pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Findings {
-    let (fails, mut found) = (world.has_faults && world.one_in(30), Findings::default());
+    let fails = world.has_faults && world.one_in(30);
+    let mut found = Findings::default();
     let server = world.server(id);
     match inquiry {
         _ if fails => found.problems.push("I/O error".to_owned()),
         Inquiry::Slots | Inquiry::Upgrade { .. } => {
-            found.slots.extend(server.files.has_slot.then(|| ("feed".to_owned(), true, true)));
+            found
+                .slots
+                .extend(server.files.has_logical_slot.then(|| ("feed".to_owned(), true, true)));
             found
                 .subscriptions
                 .extend(server.data.as_ref().and_then(subscription).map(|_| "orders".into()));
@@ -73,26 +81,29 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
         Inquiry::SwitchWal => found.end = server.status.wal.flush_lsn,
         Inquiry::Restore => {}
         Inquiry::Undo(era) => {
-            match server.shelves.get(&era.number) {
-                _ if server.notes.era == era.number => found.note_former(server.notes, true),
-                Some((notes, files)) => found.note_former(*notes, files.is_some()),
+            match server.era_folders.get(&era.number) {
+                _ if server.persistent.era == era.number => {
+                    found.note_former(server.persistent, true)
+                }
+                Some(folder) => found.note_former(folder.state, folder.database.is_some()),
                 None => {}
             }
             found.is_unchanged = world.has_lease(id)
                 && (world.is_unchanged(id) || world.bug == Some(PlantedBug::UndoUnchecked));
         }
-        Inquiry::WalTails => (found.wal_tails, found.archiver) = (world.tails(id), Some(false)),
+        Inquiry::WalTails => (found.wal_tails, found.archiver) = (world.wal_tails(id), Some(false)),
         &Inquiry::ArchiveRest { era, with_last, .. } => {
-            found.wal_tails = world.tails(id);
+            found.wal_tails = world.wal_tails(id);
             let archived = world.archive_rest(id, era, with_last);
             found.wal_tails.entry(era).and_modify(|it| it.archived = archived.or(it.archived));
         }
         Inquiry::ArchiveEnd | Inquiry::CatchUp(_) => {
-            found.end = world.archived_sequel(id).map(|it| it.end().lsn)
+            found.end = world.archived_continuation(id).map(|it| it.end().lsn)
         }
         Inquiry::TakeOverReport => {
-            let (last_pulse, applied, has_leader) =
-                (server.last_pulse, server.node.index, world.has_log(id));
+            let last_pulse = server.last_pulse;
+            let applied = server.node.index;
+            let has_leader = world.reaches_log(id);
             found.take_over =
                 TakeOverReport { last_pulse, applied, has_leader, ..TakeOverReport::default() };
         }

@@ -1,4 +1,6 @@
-//! The random commands of the operator, and the faults that only these runs have.
+//! Draws the random commands of the simulated operator, and the faults that only runs with an
+//! operator have, such as the loss of a site or an outage of the archive. The ranges in each
+//! `match` are the weights of the choices. The last server is a spare one, which is added later.
 
 use pgraft_failover::{AppointmentReason, Cluster, OperationStage};
 use pgraft_run_types::control::Request;
@@ -6,7 +8,7 @@ use pgraft_run_types::delay::DelayRequest;
 use pgraft_run_types::eras::EraRequest;
 
 use super::facts::{FIRST_MAJOR, name};
-use crate::world::{Change, Transition, WITNESS, World, subscription};
+use crate::world::{Change, TakeOverRole, WITNESS, World, subscription};
 
 /// Most commands fit the state of the cluster, so that a run gets far.
 pub(super) fn draw(world: &mut World) -> Request {
@@ -40,10 +42,13 @@ pub(super) fn draw(world: &mut World) -> Request {
     }
 }
 
+/// Draws a command that begins, accepts, undoes or finishes a restore or a major upgrade.
 fn draw_era(world: &mut World, cluster: &Cluster, name: String, lose_commits: bool) -> EraRequest {
-    let (eras, alone, check) = (&cluster.eras, world.one_in(3), false);
+    let eras = &cluster.eras;
+    let alone = world.one_in(3);
+    let check = false;
     let was_upgrade = world
-        .history
+        .era_appointments
         .iter()
         .rfind(|it| it.reason != AppointmentReason::Undo)
         .is_some_and(|it| it.reason == AppointmentReason::Upgrade);
@@ -69,14 +74,16 @@ fn draw_era(world: &mut World, cluster: &Cluster, name: String, lose_commits: bo
     }
 }
 
-pub(super) fn strike(world: &mut World) {
-    let Some(cluster) = world.state.cluster.clone().filter(|it| it.members.len() > 1) else {
+/// Sometimes injects a fault, adds the spare server, or sets up logical replication.
+pub(super) fn inject_faults(world: &mut World) {
+    let Some(cluster) = world.machine.cluster.clone().filter(|it| it.members.len() > 1) else {
         return;
     };
-    let (any, until_ms) =
-        (world.draw(0..=world.ids().end - 1), world.now_ms + world.draw(0..=20_000));
-    let (id, spare) = (world.pick(&[cluster.primary, any]), world.ids().end - 1);
-    let founds = matches!(world.server(any).transition, Some((_, Transition::Founding { .. })));
+    let any = world.draw(0..=world.ids().end - 1);
+    let until_ms = world.now_ms + world.draw(0..=20_000);
+    let id = world.pick(&[cluster.primary, any]);
+    let spare = world.ids().end - 1;
+    let founds = matches!(world.server(any).transition, Some((_, TakeOverRole::Founding { .. })));
     match world.draw(0..=2_999) {
         2_800.. if founds => world.switch_off(any),
         0..=1 => world.switch_off(id),
@@ -91,15 +98,17 @@ pub(super) fn strike(world: &mut World) {
         300..=303 => {
             (0..spare).filter(|it| *it != any).for_each(|it| world.server_mut(it).loses_disk = true)
         }
-        3..=8 => world.nodes.line_ms = until_ms,
-        9..=16 => world.followers.outage_ms = until_ms,
-        17..=24 => world.rest_ms = until_ms,
-        25..=28 if world.server(spare).node.index == 0 && world.has_log(id) => {
-            world.note(format_args!("server {spare} is added"));
+        3..=8 => world.nodes.line_cut_until_ms = until_ms,
+        9..=16 => world.followers.outage_until_ms = until_ms,
+        17..=24 => world.idle_until_ms = until_ms,
+        25..=28 if world.server(spare).node.index == 0 && world.reaches_log(id) => {
+            world.trace(format_args!("server {spare} is added"));
             world.nodes.votes.insert(spare, false);
             world.server_mut(spare).is_off = world.nodes.removed.contains(&spare);
         }
-        29..=228 if world.has_lease(id) && !world.is_deposed(id) => subscribe(world, id),
+        29..=228 if world.has_lease(id) && !world.is_deposed(id) => {
+            restart_logical_replication(world, id)
+        }
         _ => {}
     }
 }
@@ -107,16 +116,16 @@ pub(super) fn strike(world: &mut World) {
 /// One computer and all data directories are lost.
 fn lose_storage(world: &mut World, lost: u64) {
     world.switch_off(lost);
-    world.note(format_args!("fault: all data directories are emptied"));
+    world.trace(format_args!("fault: all data directories are emptied"));
     world.servers.iter_mut().for_each(|it| it.loses_disk = true);
 }
 
 /// Creates a subscriber or a subscription again, with a new copy of the tables.
-fn subscribe(world: &mut World, primary: u64) {
-    if !world.server(primary).files.has_slot {
-        world.server_mut(primary).files.has_slot = true;
+fn restart_logical_replication(world: &mut World, primary: u64) {
+    if !world.server(primary).files.has_logical_slot {
+        world.server_mut(primary).files.has_logical_slot = true;
         world.followers.subscriber = None;
     } else if subscription(world.data(primary)).is_none() {
-        world.server_mut(primary).statement = Some(Change::Subscribe);
+        world.server_mut(primary).next_change = Some(Change::Subscribe);
     }
 }

@@ -1,4 +1,9 @@
-//! After the faults, the operator does only what the status advises.
+//! The last part of a run with an operator. The faults have ended, and the operator does only what
+//! `pgraft failover status` advises. This must lead to a primary in time, with all acknowledged
+//! commits that could still be saved.
+//!
+//! A *closed* server is one that the others have left out when they took the cluster over. An era
+//! folder holds a database from before or after a restore or a major upgrade.
 
 use pgraft_failover::{Command, OperationStage, ServerId};
 use pgraft_model_postgres::Prefix;
@@ -10,11 +15,11 @@ use super::facts::gather;
 use super::{Operator, any_server};
 use crate::log;
 use crate::outcome::Property;
-use crate::world::{Transition, World};
+use crate::world::{EraFolder, TakeOverRole, World};
 
 /// The time between two looks at the status.
 const LOOK_MS: u64 = 10_000;
-/// A slow start takes 80 s.
+/// The time limit of the rescue. It allows for several slow starts of 80 s.
 const RESCUE_MS_MAX: u64 = 400_000;
 
 pub(crate) struct Rescue {
@@ -22,15 +27,17 @@ pub(crate) struct Rescue {
     since_ms: u64,
     /// The last acknowledged commit that a running server had at the first advice with a loss.
     savable: Option<Prefix>,
-    last: String,
+    last_advice: String,
 }
 
 impl Rescue {
     pub(crate) fn begin(operator: Operator, world: &mut World) -> Rescue {
-        world.note(format_args!("the faults end"));
-        (world.has_faults, world.rest_ms, world.nodes.line_ms, world.followers.outage_ms) =
-            (false, 0, 0, 0);
-        Rescue { operator, since_ms: world.now_ms, savable: None, last: String::new() }
+        world.trace(format_args!("the faults end"));
+        world.has_faults = false;
+        world.idle_until_ms = 0;
+        world.nodes.line_cut_until_ms = 0;
+        world.followers.outage_until_ms = 0;
+        Rescue { operator, since_ms: world.now_ms, savable: None, last_advice: String::new() }
     }
 
     /// Returns whether the run goes on.
@@ -44,19 +51,21 @@ impl Rescue {
         else {
             return false;
         };
-        // The keys must work, too.
-        let works = |id| world.has_lease(id) && world.has_log(id);
+        // The primary must also reach a Raft majority, which the key-value store needs.
+        let works = |id| world.has_lease(id) && world.reaches_log(id);
         let serves = |id: &ServerId| world.runs(*id) && (works(*id) || world.server(*id).has_left);
-        let (primary, waiting) = (world.ids().find(serves), self.operator.commands.first());
+        let primary = world.ids().find(serves);
+        let waiting = self.operator.commands.first();
         match (
             primary,
-            waiting.filter(|_| primary.is_some_and(|id| world.has_log(id) && world.has_lease(id))),
+            waiting
+                .filter(|_| primary.is_some_and(|id| world.reaches_log(id) && world.has_lease(id))),
         ) {
             (Some(id), None) => {
                 if self.savable.is_some_and(|it| !world.data(id).contains(it)) {
                     world.violate(
                         Property::AdviceWorks,
-                        &format!("commits could be saved: {}", self.last),
+                        &format!("commits could be saved: {}", self.last_advice),
                     );
                 }
                 return false;
@@ -65,7 +74,7 @@ impl Rescue {
                 world.violate(Property::GoalHolds, &format!("{:?} never ends", it.request));
             }
             (Some(id), Some(_)) => {
-                // The waiting command says so.
+                // A waiting command advises to cancel an operation whose server is gone.
                 let running = world.cluster().and_then(|it| it.eras.operation.clone());
                 if running.is_some_and(|it| {
                     !world.runs(it.server) && it.stage < OperationStage::StopPrimary
@@ -77,13 +86,16 @@ impl Rescue {
                     );
                 }
             }
-            (None, _) if age_ms > RESCUE_MS_MAX => world.violate(Property::AdviceWorks, &self.last),
-            (None, _) => self.follow(world, on),
+            (None, _) if age_ms > RESCUE_MS_MAX => {
+                world.violate(Property::AdviceWorks, &self.last_advice)
+            }
+            (None, _) => self.follow_advice(world, on),
         }
         true
     }
 
-    fn follow(&mut self, world: &mut World, on: ServerId) {
+    /// Reads the status on the server `on`, and runs the first advised command that is not refused.
+    fn follow_advice(&mut self, world: &mut World, on: ServerId) {
         let facts = gather(world, on);
         let advice = advice(&facts).or_else(|| advice_for_nodes(&facts));
         let Some(advice) =
@@ -91,10 +103,10 @@ impl Rescue {
         else {
             return;
         };
-        world.note(format_args!("the status of server {on}: {}", advice.text));
-        self.last = advice.text;
+        world.trace(format_args!("the status of server {on}: {}", advice.text));
+        self.last_advice = advice.text;
         // A closed server does not know those that were added since. The operator does.
-        let is_closed = |id| matches!(world.server(id).transition, Some((_, Transition::Closed)));
+        let is_closed = |id| matches!(world.server(id).transition, Some((_, TakeOverRole::Closed)));
         let is_new =
             |id| world.runs(id) && world.server(id).status.health.consistent && !is_closed(id);
         if is_closed(on) && world.ids().any(is_new) {
@@ -103,7 +115,7 @@ impl Rescue {
         let id = |name: &str| id_of(&facts.cluster, name).expect("the advice names members");
         // The advice can ask the operator to compare the archive with a closed server.
         let closed = advice.remedies.iter().find(|it| it.1 == Request::Abandon);
-        let closed = closed.filter(|_| self.last.contains("if the archive ends before"));
+        let closed = closed.filter(|_| self.last_advice.contains("if the archive ends before"));
         let closed_end = closed.and_then(|it| world.server(it.0).status.wal.flush_lsn);
         for (on, mut request) in advice.remedies {
             self.savable = self.savable.or_else(|| world.savable());
@@ -120,9 +132,12 @@ impl Rescue {
                     *to = backup.end().lsn.0.to_string();
                 }
                 // The refusal on a delayed standby asks for this.
-                Request::Abandon => {
-                    world.server_mut(on).files.schedule.iter_mut().for_each(|it| it.1 = true)
-                }
+                Request::Abandon => world
+                    .server_mut(on)
+                    .files
+                    .delay
+                    .iter_mut()
+                    .for_each(|delay| delay.is_held = true),
                 _ => {}
             }
             if self.operator.send(world, on, request) {
@@ -136,15 +151,16 @@ impl Rescue {
 /// needs a new cluster.
 fn has_database(world: &World) -> bool {
     let Some(cluster) = world.cluster() else { return false };
-    let (eras, former) = (&cluster.eras, cluster.eras.former.as_ref().map(|it| it.era.number));
+    let eras = &cluster.eras;
+    let former = cluster.eras.former.as_ref().map(|it| it.era.number);
     cluster.members.keys().filter(|id| world.runs(**id)).any(|id| {
         let server = world.server(*id);
         let kept = former
-            .and_then(|it| server.shelves.get(&it))
-            .is_some_and(|it| it.0.is_usable() && it.1.is_some());
+            .and_then(|it| server.era_folders.get(&it))
+            .is_some_and(EraFolder::has_usable_database);
         let has_backup = world.followers.backups.contains_key(&eras.current.number);
-        let is_closed = matches!(server.transition, Some((_, Transition::Closed)));
+        let is_closed = matches!(server.transition, Some((_, TakeOverRole::Closed)));
         let can_take_over = kept && !is_closed && !cluster.sites.delays.contains_key(id);
-        server.status.running || can_take_over || (world.has_log(*id) && (kept || has_backup))
+        server.status.running || can_take_over || (world.reaches_log(*id) && (kept || has_backup))
     })
 }

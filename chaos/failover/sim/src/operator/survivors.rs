@@ -1,4 +1,8 @@
-//! The loss of a majority, the removal and the return of the lost servers, and `member rejoin`.
+//! Simulates the loss of a majority in runs with an operator. The survivors *take over*: they found
+//! a new Raft cluster, whose generation has a higher rank. The operator removes the lost servers.
+//! Some of these return later, and must then learn that they are replaced.
+//!
+//! This file also simulates `pgraft member rejoin` of a server that has lost its Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +27,8 @@ pub(super) struct Survivors {
 }
 
 impl Survivors {
-    pub(super) fn strike(&mut self, world: &mut World) {
-        let Some(cluster) = world.state.cluster.clone().filter(|it| it.members.len() > 1) else {
+    pub(super) fn inject_faults(&mut self, world: &mut World) {
+        let Some(cluster) = world.machine.cluster.clone().filter(|it| it.members.len() > 1) else {
             return;
         };
         let any = world.pick(&Vec::from_iter(cluster.members.keys().copied()));
@@ -39,14 +43,15 @@ impl Survivors {
         }
         for id in self.lost.clone() {
             // Two take-overs that know nothing of each other use the same timelines.
-            let is_replaced = world.generation(id).rank() < world.rank()
+            let is_replaced = world.generation(id).rank() < world.generation_rank()
                 && world.has_lease(cluster.primary)
                 && !world.is_line_cut(id, cluster.primary);
             let is_removed = !cluster.members.contains_key(&id);
             if is_replaced && world.one_in(if is_removed { 30 } else { 300 }) {
-                world.note(format_args!("server {id} starts again"));
+                world.trace(format_args!("server {id} starts again"));
                 let server = world.server_mut(id);
-                (server.is_off, server.request) = (false, Some(injection::Request::Crash));
+                server.is_off = false;
+                server.request = Some(injection::Request::Crash);
                 self.lost.remove(&id);
                 self.returned.insert(id, world.now_ms);
             }
@@ -54,7 +59,7 @@ impl Survivors {
     }
 
     fn lose_majority(&mut self, world: &mut World, survivor: ServerId) {
-        world.note(format_args!("fault: server {survivor} loses its majority"));
+        world.trace(format_args!("fault: server {survivor} loses its majority"));
         world.nodes.is_witness_lost = true;
         for id in world.ids().filter(|id| *id != survivor) {
             if !world.server(id).is_off && !world.one_in(5) {
@@ -67,7 +72,7 @@ impl Survivors {
     /// Now and then, the next command of the manual's procedure.
     pub(super) fn draw(&self, world: &mut World, on: ServerId) -> Option<Request> {
         let lost = self.lost.iter().find(|id| !world.nodes.removed.contains(id))?;
-        world.one_in(4).then(|| match world.has_log(on) {
+        world.one_in(4).then(|| match world.reaches_log(on) {
             true => Request::Remove(name(*lost)),
             false => Request::TakeOver { lose_commits: true },
         })
@@ -81,7 +86,8 @@ impl Survivors {
                     && world.reaches(other, id)
                     && world.generation(id).rank() < world.generation(other).rank()
             };
-            let (server, is_replaced) = (world.server(id), world.ids().any(replaces));
+            let server = world.server(id);
+            let is_replaced = world.ids().any(replaces);
             let is_out = server.transition.is_some() || server.files.is_abandoned;
             if !is_replaced || is_out {
                 *since_ms = world.now_ms;
@@ -95,19 +101,21 @@ impl Survivors {
 /// A server loses its `data_dir`, and runs `member rejoin`. A host of the simulation has one id, so
 /// the spare host gets the address and the data directory.
 fn rejoin(world: &mut World, old: ServerId) {
-    let (new, server) = (world.ids().end - 1, world.server(old));
+    let new = world.ids().end - 1;
+    let server = world.server(old);
     let others = world.nodes_of(old).filter(|it| it.votes && it.id != old);
     let is_accepted = 2 * others.clone().filter(|it| it.is_reached).count() > others.count() + 1;
     let is_free = !world.nodes.votes.contains_key(&new) && !world.nodes.removed.contains(&new);
     let is_whole = server.status.health.consistent
-        && server.notes.condition == PgdataCondition::Usable
-        && world.cluster().is_some_and(|it| it.eras.current.number == server.notes.era);
-    if !(is_accepted && is_free && is_whole && world.has_log(old)) {
+        && server.persistent.condition == PgdataCondition::Usable
+        && world.cluster().is_some_and(|it| it.eras.current.number == server.persistent.era);
+    if !(is_accepted && is_free && is_whole && world.reaches_log(old)) {
         return;
     }
     let (data, site) = (server.data.clone(), server.site);
-    let files = Files { own_files_of: Some(new), saved: None, may_be_copied: true, ..server.files };
-    world.note(format_args!("fault: server {old} loses its data_dir, and joins again as {new}"));
+    let files =
+        Files { config_of: Some(new), saved_config_of: None, may_be_copied: true, ..server.files };
+    world.trace(format_args!("fault: server {old} loses its data_dir, and joins again as {new}"));
     world.count(crate::Event::Restore);
     world.switch_off(old);
     let votes = world.nodes.votes.remove(&old).unwrap_or(false);
@@ -115,6 +123,9 @@ fn rejoin(world: &mut World, old: ServerId) {
     world.nodes.removed.insert(old);
     world.nodes.former_ids.insert(new, old);
     let server = world.server_mut(new);
-    (server.data, server.files, server.site) = (data, files, site);
-    (server.is_off, server.request) = (false, Some(injection::Request::Crash));
+    server.data = data;
+    server.files = files;
+    server.site = site;
+    server.is_off = false;
+    server.request = Some(injection::Request::Crash);
 }

@@ -1,4 +1,6 @@
-//! A busy day: one disturbance after another hits a healthy cluster, and at last several at once.
+//! Runs a busy day (a run in which replay, disks and links take time). One disturbance after
+//! another hits a healthy cluster, and the world checks how long each interrupts the commits. At
+//! last several overlap. An [`Episode`] is one disturbance with its servers and its duration.
 
 use std::cell::RefCell;
 
@@ -11,7 +13,7 @@ use crate::injection::Request;
 use crate::log;
 use crate::outcome::{Event, Property};
 use crate::world::World;
-use crate::world::connections::{Purpose, Stage};
+use crate::world::connections::{ConnectionStage, Purpose};
 use crate::world::disturbance::{Disturbance, Episode};
 use crate::world::pace::STALLED;
 
@@ -19,6 +21,13 @@ const EPISODES: u32 = 3;
 const OVERLAPPING: u32 = 5;
 /// A late reaction within this time still belongs to its disturbance.
 const CALM_MS: u64 = 2_500;
+
+/// Whether a fault begins or ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Switch {
+    On,
+    Off,
+}
 
 struct Run<'a, 'b> {
     sim: &'a mut Sim<'b>,
@@ -46,7 +55,7 @@ pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result
 }
 
 impl Run<'_, '_> {
-    fn pass(&mut self, ms: u64) -> turmoil::Result {
+    fn run_for(&mut self, ms: u64) -> turmoil::Result {
         for _ in 0..ms / TICK_MS {
             step(self.sim, self.shared)?;
             self.shared.borrow_mut().check_service(TICK_MS);
@@ -54,16 +63,16 @@ impl Run<'_, '_> {
         Ok(())
     }
 
-    fn pass_up_to(&mut self, ms: u64) -> turmoil::Result {
+    fn run_for_up_to(&mut self, ms: u64) -> turmoil::Result {
         let ms = self.shared.borrow_mut().draw(0..=ms);
-        self.pass(ms)
+        self.run_for(ms)
     }
 
     fn recover(&mut self) -> turmoil::Result {
         for _ in 0..RECOVERY_MS_MAX / TICK_MS {
-            self.pass(TICK_MS)?;
+            self.run_for(TICK_MS)?;
             if self.shared.borrow().is_healthy() {
-                return self.pass(CALM_MS);
+                return self.run_for(CALM_MS);
             }
         }
         let how = format!("the machine has {:?}", self.shared.borrow().cluster());
@@ -71,29 +80,36 @@ impl Run<'_, '_> {
         Ok(())
     }
 
+    /// Runs one episode until the cluster has recovered. Its slow replay, if it has one, begins
+    /// before the disturbance, and can end before or after it.
     fn disturb(&mut self, episode: Episode) -> turmoil::Result {
-        self.hold_replay(&episode, true);
-        self.pass_up_to(if episode.backlog.is_some() { 4_000 } else { 1_000 })?;
+        self.set_slow_replay(&episode, Switch::On);
+        self.run_for_up_to(if episode.backlog.is_some() { 4_000 } else { 1_000 })?;
         if episode.kind == Disturbance::Stall && !episode.is_short() {
             // Shared storage does not stop at one moment, so WAL still reaches the receivers.
             let hit = episode.hit.iter().copied().filter(|id| *id != episode.primary).collect();
-            self.set(&Episode { hit, ..episode.clone() }, true);
-            self.pass_up_to(300)?;
+            self.set_disturbance(&Episode { hit, ..episode.clone() }, Switch::On);
+            self.run_for_up_to(300)?;
         }
-        self.shared.borrow_mut().promise(Some(episode.clone()));
-        self.set(&episode, true);
+        self.shared.borrow_mut().watch_episode(Some(episode.clone()));
+        self.set_disturbance(&episode, Switch::On);
         let backlog_ms = episode.backlog.as_ref().map_or(0, |it| it.lasts_ms);
         let first_ms = backlog_ms.min(episode.lasts_ms);
-        self.pass(first_ms)?;
-        self.hold_replay(&episode, first_ms < backlog_ms);
-        self.pass(episode.lasts_ms - first_ms)?;
+        self.run_for(first_ms)?;
+        self.set_slow_replay(
+            &episode,
+            if first_ms < backlog_ms { Switch::On } else { Switch::Off },
+        );
+        self.run_for(episode.lasts_ms - first_ms)?;
         if self.shared.borrow().servers.iter().any(|it| it.pace.has_frozen_receiver) {
-            self.shared.borrow_mut().break_promise(Property::Progress, "the receiver stays frozen");
+            self.shared
+                .borrow_mut()
+                .violate_in_episode(Property::Progress, "the receiver stays frozen");
         }
-        self.set(&episode, false);
-        self.pass(backlog_ms - first_ms)?;
-        self.hold_replay(&episode, false);
-        self.pass(CALM_MS)?;
+        self.set_disturbance(&episode, Switch::Off);
+        self.run_for(backlog_ms - first_ms)?;
+        self.set_slow_replay(&episode, Switch::Off);
+        self.run_for(CALM_MS)?;
         self.recover()?;
         let world = &mut *self.shared.borrow_mut();
         let is_done = |it: &pgraft_failover::Cluster| it.epoch > episode.epoch;
@@ -101,64 +117,67 @@ impl Run<'_, '_> {
             && episode.backlog.is_none()
             && !world.cluster().is_some_and(is_done)
         {
-            world.break_promise(Property::ChecksFirst, "it is refused without a reason");
+            world.violate_in_episode(Property::ChecksFirst, "it is refused without a reason");
         }
-        world.promise(None);
+        world.watch_episode(None);
         Ok(())
     }
 
-    /// Only safety and the recovery are promised.
+    /// Runs several episodes at once. Only safety and the recovery are checked.
     fn overlap(&mut self) -> turmoil::Result {
         let mut active = Vec::new();
         for turn in 0.. {
             if turn < OVERLAPPING {
                 let episode = Episode::draw(&mut self.shared.borrow_mut());
-                self.hold_replay(&episode, true);
-                self.set(&episode, true);
+                self.set_slow_replay(&episode, Switch::On);
+                self.set_disturbance(&episode, Switch::On);
                 active.push(episode);
             } else if active.is_empty() {
                 break;
             }
-            self.pass_up_to(5_000)?;
+            self.run_for_up_to(5_000)?;
             for episode in active.extract_if(.., |_| self.shared.borrow_mut().one_in(2)) {
-                self.set(&episode, false);
-                self.hold_replay(&episode, false);
+                self.set_disturbance(&episode, Switch::Off);
+                self.set_slow_replay(&episode, Switch::Off);
             }
         }
         self.recover()
     }
 
-    fn hold_replay(&self, episode: &Episode, is_on: bool) {
+    /// Slows the replay of the episode's standbys down, or restores its speed.
+    fn set_slow_replay(&self, episode: &Episode, switch: Switch) {
+        let is_on = switch == Switch::On;
         let (Some(backlog), world) = (&episode.backlog, &mut *self.shared.borrow_mut()) else {
             return;
         };
         let replay_ms = if is_on { backlog.replay_ms } else { 0 };
         for &id in &backlog.standbys {
             if std::mem::replace(&mut world.server_mut(id).pace.replay_ms, replay_ms) != replay_ms {
-                world.note(format_args!("server {id} replays a record in {replay_ms} ms"));
+                world.trace(format_args!("server {id} replays a record in {replay_ms} ms"));
             }
         }
     }
 
     /// Begins or ends a disturbance.
-    fn set(&mut self, episode: &Episode, is_on: bool) {
+    fn set_disturbance(&mut self, episode: &Episode, switch: Switch) {
+        let is_on = switch == Switch::On;
         let mut world = self.shared.borrow_mut();
         let &Episode { kind, primary, epoch, .. } = episode;
         if is_on {
-            world.note(format_args!("fault: {episode:?}"));
+            world.trace(format_args!("fault: {episode:?}"));
             world.count(Event::Disturbance);
         } else {
-            world.note(format_args!("repaired: {kind:?} of {:?}", episode.hit));
+            world.trace(format_args!("repaired: {kind:?} of {:?}", episode.hit));
         }
         if episode.is_idle {
-            world.rest_ms = if is_on { u64::MAX } else { world.now_ms + 1_000 };
+            world.idle_until_ms = if is_on { u64::MAX } else { world.now_ms + 1_000 };
         }
         let ends = world.servers.iter().filter_map(|it| Some(it.data.as_ref()?.end().lsn));
-        let (next_lsn, slow_ms) =
-            (ends.max().unwrap_or(Lsn::INVALID) + 1, world.pick(&[100, 400, 800]));
+        let next_lsn = ends.max().unwrap_or(Lsn::INVALID) + 1;
+        let slow_ms = world.pick(&[100, 400, 800]);
         let while_on = |ms| if is_on { ms } else { 0 };
         for &id in &episode.hit {
-            let streams = world.served(primary, id, Purpose::Wal).is_some();
+            let streams = world.accepted_connection(primary, id, Purpose::Wal).is_some();
             let server = world.server_mut(id);
             match kind {
                 Disturbance::Gap | Disturbance::Death => server.pace.is_cut = is_on,
@@ -169,7 +188,7 @@ impl Run<'_, '_> {
                 Disturbance::SlowLink => {
                     server.pace.link_ms = while_on(slow_ms);
                     let stream = world.connection(id, Purpose::Wal).filter(|_| is_on);
-                    stream.into_iter().for_each(|it| it.stage = Stage::Closed);
+                    stream.into_iter().for_each(|it| it.stage = ConnectionStage::Closed);
                 }
                 Disturbance::FrozenReceiver => server.pace.has_frozen_receiver = is_on && streams,
                 Disturbance::MissingFolder => {
@@ -186,7 +205,7 @@ impl Run<'_, '_> {
         if kind == Disturbance::Death && is_on {
             crate::faults::crash(self.sim, &mut world, primary);
         } else if kind == Disturbance::Death {
-            // The new process borrows it.
+            // The new process borrows the world.
             drop(world);
             self.sim.bounce(address(primary));
         }

@@ -1,4 +1,7 @@
-//! One server of a healthy cluster is damaged, at the moment at which the cluster needs it most.
+//! The last test of a run with damaged files. In a healthy cluster of three, one standby falls
+//! behind, so that the other is the only possible successor. Then a server is damaged, and the
+//! primary crashes. A standby must become the primary, unless the successor's WAL is damaged, and
+//! all must recover when the old primary returns.
 
 use std::cell::RefCell;
 
@@ -8,7 +11,7 @@ use turmoil::Sim;
 use super::{PAUSE_MS_MAX, has_left, step};
 use crate::host::{TICK_MS, address};
 use crate::outcome::Property;
-use crate::world::World;
+use crate::world::{StreamFault, World};
 
 /// The time for all remedies of a stuck standby.
 const REPAIR_MS_MAX: u64 = 120_000;
@@ -39,14 +42,17 @@ const ALL: [Damage; 7] = [
     Damage::Copy,
 ];
 
-struct Run<'a, 'b>(&'a mut Sim<'b>, &'a RefCell<World>);
+struct Run<'a, 'b> {
+    sim: &'a mut Sim<'b>,
+    shared: &'a RefCell<World>,
+}
 
 impl Run<'_, '_> {
     /// Returns whether the condition came true in time.
     fn until(&mut self, ms: u64, holds: impl Fn(&World) -> bool) -> turmoil::Result<bool> {
         for _ in 0..ms / TICK_MS {
-            step(self.0, self.1)?;
-            if holds(&self.1.borrow()) || has_left(&self.1.borrow()) {
+            step(self.sim, self.shared)?;
+            if holds(&self.shared.borrow()) || has_left(&self.shared.borrow()) {
                 return Ok(true);
             }
         }
@@ -54,73 +60,81 @@ impl Run<'_, '_> {
     }
 
     fn crash(&mut self, id: ServerId) {
-        self.0.crash(address(id));
-        self.1.borrow_mut().stop_postgres(id);
+        self.sim.crash(address(id));
+        self.shared.borrow_mut().stop_postgres(id);
     }
 
     fn start(&mut self, id: ServerId) {
-        if !self.0.is_host_running(address(id)) {
-            self.0.bounce(address(id));
+        if !self.sim.is_host_running(address(id)) {
+            self.sim.bounce(address(id));
         }
     }
 
     /// Leaves the primary stopped, and the third server without the last commits.
-    fn strike(&mut self, damage: Damage, [a, b, c]: [ServerId; 3]) -> turmoil::Result {
-        self.0.partition(address(a), address(c));
+    fn inject(
+        &mut self,
+        damage: Damage,
+        [primary, successor, third]: [ServerId; 3],
+    ) -> turmoil::Result {
+        self.sim.partition(address(primary), address(third));
         self.until(700, |_| false)?;
         match damage {
             Damage::Wal { of_primary } => {
-                let id = if of_primary { a } else { b };
-                self.1.borrow_mut().damage_wal(id);
+                let id = if of_primary { primary } else { successor };
+                self.shared.borrow_mut().damage_wal(id);
                 self.crash(id);
             }
             Damage::History => {
-                self.1.borrow_mut().server_mut(b).files.has_wrong_history = true;
-                self.crash(b);
+                self.shared.borrow_mut().server_mut(successor).files.has_wrong_history = true;
+                self.crash(successor);
             }
             Damage::Programs => {
-                self.1.borrow_mut().servers.iter_mut().for_each(|it| it.lacks_receiver = true);
+                self.shared.borrow_mut().servers.iter_mut().for_each(|it| it.lacks_receiver = true);
             }
-            Damage::Stream => self.1.borrow_mut().block_stream(c, true),
+            Damage::Stream => self.shared.borrow_mut().block_stream(third, StreamFault::Silent),
             Damage::Replay => {
-                self.crash(c);
-                self.start(c);
-                let world = &mut *self.1.borrow_mut();
-                let files = &mut world.server_mut(c).files;
-                (files.fails_in_replay, files.may_be_copied) = (true, true);
+                self.crash(third);
+                self.start(third);
+                let world = &mut *self.shared.borrow_mut();
+                let files = &mut world.server_mut(third).files;
+                files.fails_in_replay = true;
+                files.may_be_copied = true;
             }
             Damage::Copy => {
-                self.1.borrow_mut().block_stream(b, false);
-                self.until(PAUSE_MS_MAX, |world| world.server(b).data.is_none())?;
+                self.shared.borrow_mut().block_stream(successor, StreamFault::WithError);
+                self.until(PAUSE_MS_MAX, |world| world.server(successor).data.is_none())?;
             }
         }
-        self.crash(a);
-        self.0.release(address(a), address(c));
-        self.start(b);
+        self.crash(primary);
+        self.sim.release(address(primary), address(third));
+        self.start(successor);
         Ok(())
     }
 }
 
 pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
-    let mut run = Run(sim, shared);
+    let mut run = Run { sim, shared };
     // A command from the first part of the run can take effect late.
     run.until(5_000, |_| false)?;
     run.until(PAUSE_MS_MAX, World::is_healthy)?;
     let Some(cluster) = shared.borrow().cluster().cloned() else { return Ok(()) };
-    let a = cluster.primary;
-    let [b, c] = Vec::from_iter(cluster.rule.voters.into_iter().filter(|id| *id != a))[..] else {
+    let primary = cluster.primary;
+    let [successor, third] =
+        Vec::from_iter(cluster.rule.voters.into_iter().filter(|id| *id != primary))[..]
+    else {
         return Ok(());
     };
     let damage = shared.borrow_mut().pick(&ALL);
-    shared.borrow_mut().note(format_args!("fault: {damage:?}, with the successor {b}"));
-    run.strike(damage, [a, b, c])?;
+    shared.borrow_mut().trace(format_args!("fault: {damage:?}, with the successor {successor}"));
+    run.inject(damage, [primary, successor, third])?;
     let needs_copy = matches!(damage, Damage::Stream | Damage::Replay);
     let limit_ms = if needs_copy { REPAIR_MS_MAX } else { PAUSE_MS_MAX };
-    let is_open = run.until(limit_ms, |world| world.has_lease(b) || world.has_lease(c))?;
+    let is_open =
+        run.until(limit_ms, |world| world.has_lease(successor) || world.has_lease(third))?;
     if !is_open && damage != (Damage::Wal { of_primary: false }) {
         shared.borrow_mut().violate(Property::OthersTakeOver, &format!("after {damage:?}"));
     }
-    run.start(a);
+    run.start(primary);
     if !run.until(REPAIR_MS_MAX, World::is_healthy)? {
         shared.borrow_mut().violate(Property::Progress, &format!("after {damage:?}"));
     }

@@ -1,4 +1,6 @@
-//! What a cluster with two sites must do after the faults.
+//! The last test of a run with two sites. The primary's site (*home*) must go on committing without
+//! the other site and without one of its own three servers. After the repair, a planned move must
+//! bring all voters to the other site, and a second one must bring them back.
 
 use std::cell::RefCell;
 
@@ -19,7 +21,7 @@ pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result
     let (home, far) = sides(&shared.borrow());
     let links = || home.iter().flat_map(|a| far.iter().map(|b| (address(*a), address(*b))));
     let lost = shared.borrow_mut().pick(&home[..3]);
-    shared.borrow_mut().note(format_args!("fault: the line is cut, and server {lost} crashes"));
+    shared.borrow_mut().trace(format_args!("fault: the line is cut, and server {lost} crashes"));
     links().for_each(|(a, b)| sim.partition(a, b));
     sim.crash(address(lost));
     shared.borrow_mut().stop_postgres(lost);
@@ -49,6 +51,7 @@ pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result
     Ok(())
 }
 
+/// Runs until `is_done` holds. If that takes too long, it violates `property` and returns false.
 fn until(
     sim: &mut Sim<'_>,
     shared: &RefCell<World>,

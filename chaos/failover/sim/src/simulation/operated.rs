@@ -1,4 +1,6 @@
-//! A run with an operator. Times with the usual faults alternate with calm ones.
+//! A run in which a simulated operator sends random commands, while times with faults alternate
+//! with calm ones. Then all faults end, and the operator follows the advice of the status until the
+//! cluster has a primary.
 
 use std::cell::RefCell;
 
@@ -13,15 +15,16 @@ use crate::world::World;
 const COMMANDS_MS: u64 = 100_000;
 
 pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
-    let (mut faults, mut operator) = (Faults::default(), Operator::default());
-    let pass = |sim: &mut Sim<'_>| -> turmoil::Result<bool> {
+    let mut faults = Faults::default();
+    let mut operator = Operator::default();
+    let run_until_poll = |sim: &mut Sim<'_>| -> turmoil::Result<bool> {
         (0..POLL_MS / TICK_MS).try_for_each(|_| step(sim, shared))?;
         Ok(shared.borrow().outcome.violations.is_empty())
     };
     shared.borrow_mut().has_faults = false;
     for _ in 0..COMMANDS_MS / POLL_MS {
         faults.advance(sim, shared);
-        if !pass(sim)? || super::has_left(&shared.borrow()) {
+        if !run_until_poll(sim)? || super::has_left(&shared.borrow()) {
             return Ok(());
         }
         let world = &mut *shared.borrow_mut();
@@ -30,6 +33,6 @@ pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result
     }
     faults.end_until(sim, shared, u64::MAX);
     let mut rescue = Rescue::begin(operator, &mut shared.borrow_mut());
-    while pass(sim)? && rescue.advance(&mut shared.borrow_mut()) {}
+    while run_until_poll(sim)? && rescue.advance(&mut shared.borrow_mut()) {}
     Ok(())
 }

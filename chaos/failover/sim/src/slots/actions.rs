@@ -1,15 +1,16 @@
-//! What the operator, the readers and the faults do.
+//! The random actions in the simulation of replication slots: the operator creates and drops slots,
+//! their readers advance them, servers stop and start, and the primary changes.
 
 use pgraft_failover::{Lsn, ServerId};
 use pgraft_supervisor::slots::{
     HandOverDecision, PATIENCE_MS, SlotKind, SlotWait, SuccessorView, SwitchoverReason, name_for,
 };
 
-use super::{FEED, NEWS_STEPS, STEP_MS, State};
+use super::{LOGICAL_SLOT, PROPAGATION_STEPS, STEP_MS, State};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 
-const NAMES: [&str; 3] = ["backup", "stream", FEED];
+const NAMES: [&str; 3] = ["backup", "stream", LOGICAL_SLOT];
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
@@ -21,9 +22,12 @@ enum Action {
     Stop,
     Start,
     Rewind,
+    /// A standby restarts with the present release of pgraft, or with an earlier one.
     ChangeRelease,
+    /// A standby's slot for a stopped server exceeds its limit, and gives its WAL up.
     PassLimit,
     Failover,
+    /// The primary crashes, and is promoted again.
     CrashAndReturn,
     Switch,
 }
@@ -35,16 +39,18 @@ impl State<'_> {
             true => &[Drop, Damage, Rewind, ChangeRelease, PassLimit, CrashAndReturn],
             false => &[Create, Read, Checkpoint, Stop, Start, Failover, Switch],
         };
-        let (action, name) = (self.world.pick(choices), self.world.pick(&NAMES));
-        let (running, absent) = (self.standbys(true), self.standbys(false));
+        let action = self.world.pick(choices);
+        let name = self.world.pick(&NAMES);
+        let running = self.running_standbys();
+        let absent = self.stopped_standbys();
         let id = self.world.pick(&running);
-        self.world.note(format_args!("at {:?}: {action:?} (server {id}, {name})", self.end));
+        self.world.trace(format_args!("at {:?}: {action:?} (server {id}, {name})", self.end));
         match action {
             Create => self.create(name),
             Read => {
                 self.read(name);
                 if self.world.one_in(3) {
-                    self.pass(NEWS_STEPS);
+                    self.run_steps(PROPAGATION_STEPS);
                     self.fail_over(self.cluster.primary);
                 }
             }
@@ -52,7 +58,7 @@ impl State<'_> {
                 self.readers.remove(name);
                 self.primary().postgres.slots.remove(name);
             }
-            Damage if name != FEED => self.primary().postgres.damage(name),
+            Damage if name != LOGICAL_SLOT => self.primary().postgres.damage(name),
             Checkpoint => self.checkpoint(),
             Stop if running.len() > 1 => self.server(id).stop(),
             Start if !absent.is_empty() => {
@@ -60,19 +66,19 @@ impl State<'_> {
                 self.start(id);
             }
             Rewind => {
-                self.refill(id);
+                self.resync(id);
                 if self.world.one_in(3) {
                     self.fail_over(id);
                 }
             }
             ChangeRelease => {
                 self.server(id).stop();
-                self.server(id).is_old = self.world.one_in(3);
+                self.server(id).runs_old_release = self.world.one_in(3);
                 self.start(id);
             }
-            PassLimit if !absent.is_empty() && !self.server(id).is_old => {
+            PassLimit if !absent.is_empty() && !self.server(id).runs_old_release => {
                 self.server(id).postgres.move_slot(&name_for(absent[0]), Lsn::INVALID);
-                self.server(id).is_tight = true;
+                self.server(id).is_over_limit = true;
             }
             Failover => self.fail_over(id),
             CrashAndReturn => self.fail_over(self.cluster.primary),
@@ -87,7 +93,7 @@ impl State<'_> {
     }
 
     fn create(&mut self, name: &'static str) {
-        let kind = if name == FEED { SlotKind::Failover } else { SlotKind::Physical };
+        let kind = if name == LOGICAL_SLOT { SlotKind::Failover } else { SlotKind::Physical };
         let keeps_wal = self.world.one_in(3);
         self.primary().postgres.create(name, kind, keeps_wal);
         self.readers.entry(name).or_default();
@@ -99,10 +105,10 @@ impl State<'_> {
     }
 
     pub(super) fn checkpoint(&mut self) {
-        let all_run = self.standbys(false).is_empty();
+        let all_run = self.stopped_standbys().is_empty();
         for server in self.servers.values_mut().filter(|it| it.runs) {
             server.postgres.checkpoint();
-            server.is_tight &= !all_run;
+            server.is_over_limit &= !all_run;
         }
     }
 
@@ -110,7 +116,7 @@ impl State<'_> {
     fn replace_primary(&mut self, by: ServerId) {
         let old = self.cluster.primary;
         self.primary().stop();
-        if by == old || self.standbys(true).len() < 2 || self.world.one_in(2) {
+        if by == old || self.running_standbys().len() < 2 || self.world.one_in(2) {
             self.start(old);
         }
         self.promote(by);
@@ -119,11 +125,13 @@ impl State<'_> {
     /// A failure may lose the logical slot.
     fn fail_over(&mut self, to: ServerId) {
         self.replace_primary(to);
-        if !self.primary().postgres.slots.contains_key(FEED) {
-            self.readers.remove(FEED);
+        if !self.primary().postgres.slots.contains_key(LOGICAL_SLOT) {
+            self.readers.remove(LOGICAL_SLOT);
         }
     }
 
+    /// A switchover. The real [`SlotWait`] waits until the successor has the logical slot. It may
+    /// give up only if the slot's reader is idle and no other standby can be chosen.
     fn switch(&mut self, mut to: ServerId) {
         let motive = self.world.pick(&[
             SwitchoverReason::Command,
@@ -131,21 +139,28 @@ impl State<'_> {
             SwitchoverReason::Stop,
         ]);
         let reads_at_ms = self.world.pick(&[Some(STEP_MS), Some(PATIENCE_MS / 2), None]);
-        let patience_ms = if self.has(PlantedBug::SlotsNotAwaited) { 0 } else { PATIENCE_MS };
+        let patience_ms = if self.has_bug(PlantedBug::SlotsNotAwaited) { 0 } else { PATIENCE_MS };
         let mut wait = SlotWait::new(patience_ms);
         for age_ms in (0..=2 * PATIENCE_MS / STEP_MS).map(|it| it * STEP_MS) {
             if reads_at_ms == Some(age_ms) {
-                self.read(FEED);
+                self.read(LOGICAL_SLOT);
             }
-            let (own, successor) = (&self.status(self.cluster.primary), &self.status(to));
-            let others = &Vec::from_iter(self.standbys(true).into_iter().map(|id| self.status(id)));
-            let read = self.primary().postgres.slots.get(FEED).map_or(Lsn::INVALID, |it| it.start);
-            let verdict =
+            let own = &self.status(self.cluster.primary);
+            let successor = &self.status(to);
+            let others =
+                &Vec::from_iter(self.running_standbys().into_iter().map(|id| self.status(id)));
+            let read = self
+                .primary()
+                .postgres
+                .slots
+                .get(LOGICAL_SLOT)
+                .map_or(Lsn::INVALID, |it| it.restart_lsn);
+            let decision =
                 wait.judge(SuccessorView { motive, own, successor, others, read }, age_ms);
-            self.reach(format!("{verdict:?}").split('(').next().unwrap_or_default());
+            self.record_decision(format!("{decision:?}").split('(').next().unwrap_or_default());
             let has_other = others.iter().any(|it| it.slots.failover == own.slots.failover);
-            match verdict {
-                HandOverDecision::Wait(_) => self.pass(1),
+            match decision {
+                HandOverDecision::Wait(_) => self.run_steps(1),
                 HandOverDecision::Choose(other) => to = other,
                 HandOverDecision::Go => return self.replace_primary(to),
                 _ if reads_at_ms.is_some()

@@ -1,4 +1,6 @@
-//! The model of how `pgraft run` carries out the decisions about slots.
+//! In the simulation of replication slots, this models how `pgraft run` carries out the real
+//! decisions. The primary lists its slots in its heartbeats. Each standby keeps duplicates of them,
+//! so that it has the slots and their WAL after a promotion.
 
 use std::collections::BTreeSet;
 
@@ -19,15 +21,18 @@ pub(super) struct Server {
     pub(super) postgres: Postgres,
     pub(super) runs: bool,
     /// Whether it runs release 1.2.0, whose standbys have no slots for servers.
-    pub(super) is_old: bool,
+    pub(super) runs_old_release: bool,
     /// Whether the slot for a server has passed its limit here.
-    pub(super) is_tight: bool,
-    /// It could not keep older WAL.
-    pub(super) answers_from: Lsn,
-    noted: BTreeSet<String>,
+    pub(super) is_over_limit: bool,
+    /// The server has had no chance to keep WAL before this LSN.
+    pub(super) keeps_wal_from: Lsn,
+    /// The names of the operator's slots. They are stored outside of the data directory, and so
+    /// survive a rewind.
+    remembered_slots: BTreeSet<String>,
     duplicates: Duplicates,
-    /// On the primary: what its pulses say.
+    /// On the primary: the slots that it reports to the standbys.
     listing: Option<SlotListing>,
+    /// Whether `pgraft run` has read the replay LSN since the start.
     knows_replay: bool,
 }
 
@@ -36,10 +41,10 @@ impl Server {
         Server {
             postgres: Postgres::at(Lsn(1)),
             runs: true,
-            is_old: false,
-            is_tight: false,
-            answers_from: Lsn::INVALID,
-            noted: BTreeSet::new(),
+            runs_old_release: false,
+            is_over_limit: false,
+            keeps_wal_from: Lsn::INVALID,
+            remembered_slots: BTreeSet::new(),
             duplicates: Duplicates::default(),
             listing: None,
             knows_replay: false,
@@ -49,46 +54,52 @@ impl Server {
     pub(super) fn stop(&mut self) {
         self.postgres.crash();
         self.duplicates = Duplicates::default();
-        (self.runs, self.listing, self.knows_replay) = (false, None, false);
+        self.runs = false;
+        self.listing = None;
+        self.knows_replay = false;
     }
 }
 
 impl State<'_> {
     pub(super) fn start(&mut self, id: ServerId) {
-        let follows = (!self.server(id).is_old || self.has(PlantedBug::OldReleaseKeepsSlots))
-            && !self.has(PlantedBug::StartDropsSlots);
-        let (launch, server) = (SlotPolicy { archives: false, follows }, self.server(id));
+        let follows = (!self.server(id).runs_old_release
+            || self.has_bug(PlantedBug::OldReleaseKeepsSlots))
+            && !self.has_bug(PlantedBug::StartDropsSlots);
+        let policy = SlotPolicy { archives: false, follows };
+        let server = self.server(id);
         let files = server.postgres.files();
-        server.postgres.slots.retain(|name, _| launch.keeps(name, files.0[name]));
+        server.postgres.slots.retain(|name, _| policy.keeps(name, files.0[name]));
         server.runs = true;
     }
 
     /// A rewind or a copy.
-    pub(super) fn refill(&mut self, id: ServerId) {
+    pub(super) fn resync(&mut self, id: ServerId) {
         let (end, server) = (self.end, self.server(id));
         server.stop();
-        (server.postgres, server.answers_from) = (Postgres::at(end), end);
+        server.postgres = Postgres::at(end);
+        server.keeps_wal_from = end;
         self.start(id);
     }
 
     pub(super) fn promote(&mut self, id: ServerId) {
-        self.world.note(format_args!("server {id} is promoted at {:?}", self.end));
+        self.world.trace(format_args!("server {id} is promoted at {:?}", self.end));
         self.cluster.primary = id;
-        self.promised_from = self.promised_from.max(self.primary().answers_from);
+        self.promised_from = self.promised_from.max(self.primary().keeps_wal_from);
         let mut wanted = slots::for_standbys(&self.cluster, id);
-        let forgets = self.has(PlantedBug::NotedSlotsForgotten);
-        let Server { postgres, noted, .. } = self.server(id);
+        let forgets = self.has_bug(PlantedBug::NotedSlotsForgotten);
+        let Server { postgres, remembered_slots, .. } = self.server(id);
         postgres.drop_temporary();
         let existing = Vec::from_iter(postgres.slots.keys().cloned());
         slots::obsolete(&existing, &wanted).iter().for_each(|it| _ = postgres.slots.remove(it));
-        wanted.extend(slots::missing(noted, &existing).into_iter().filter(|_| !forgets));
+        wanted.extend(slots::missing(remembered_slots, &existing).into_iter().filter(|_| !forgets));
         wanted.iter().for_each(|name| _ = postgres.create(name, SlotKind::Physical, true));
     }
 
     pub(super) fn status(&self, id: ServerId) -> ServerStatus {
         let postgres = &self.servers[&id].postgres;
-        let (files, end) = (postgres.files(), Some(postgres.end));
-        let hides = self.has(PlantedBug::LogicalSlotsIgnored);
+        let files = postgres.files();
+        let end = Some(postgres.end);
+        let hides = self.has_bug(PlantedBug::LogicalSlotsIgnored);
         ServerStatus {
             id,
             health: HealthStatus { fit: true, ..HealthStatus::default() },
@@ -102,11 +113,13 @@ impl State<'_> {
         }
     }
 
-    fn list(&mut self, id: ServerId) -> Option<SlotListing> {
-        let (leads, bug) = (id == self.cluster.primary, self.world.bug);
+    /// Reads a server's slots from their files, and from memory where these do not suffice.
+    fn list_slots(&mut self, id: ServerId) -> Option<SlotListing> {
+        let leads = id == self.cluster.primary;
+        let bug = self.world.bug;
         let server = self.server(id);
-        let (mut files, before) =
-            (server.postgres.files(), server.listing.clone().unwrap_or_default());
+        let mut files = server.postgres.files();
+        let before = server.listing.clone().unwrap_or_default();
         files.0.retain(|_, it| it.is_some() || bug != Some(PlantedBug::DamagedSlotUnlisted));
         let asks = files.needs_memory(leads && bug != Some(PlantedBug::FirstPositionUntold));
         let own = files.listing(asks.then(|| server.postgres.memory()).as_ref(), &before)?;
@@ -117,20 +130,24 @@ impl State<'_> {
                 server.postgres.checkpoint();
             }
             let listing = server.listing.insert(own.clone());
-            if server.is_old || bug == Some(PlantedBug::OnlyPrimaryKeepsWal) {
+            if server.runs_old_release || bug == Some(PlantedBug::OnlyPrimaryKeepsWal) {
                 listing.servers.clear();
             }
         }
         Some(own)
     }
 
-    pub(super) fn follow(&mut self, id: ServerId) {
-        let Some((own, primary)) = self.list(id).zip(self.primary().listing.clone()) else {
+    /// Creates, advances and drops the slots of a server, to match the primary's listing.
+    pub(super) fn maintain_slots(&mut self, id: ServerId) {
+        let Some((own, primary)) = self.list_slots(id).zip(self.primary().listing.clone()) else {
             return;
         };
-        let (leads, reserved) = (id == self.cluster.primary, self.servers.len() - 1);
+        let leads = id == self.cluster.primary;
+        let reserved = self.servers.len() - 1;
         let is_early = self.world.one_in(2);
-        let Server { postgres, duplicates, noted, is_old, knows_replay, .. } = self.server(id);
+        let Server {
+            postgres, duplicates, remembered_slots, runs_old_release, knows_replay, ..
+        } = self.server(id);
         let knows_replay = std::mem::replace(knows_replay, true);
         let view = SlotView {
             id,
@@ -146,12 +163,13 @@ impl State<'_> {
         if !duplicates.are_due(&view) {
             return;
         }
-        let mut changes = if *is_old { Vec::new() } else { duplicates.for_servers(&view, LIMIT) };
-        changes.extend(view.for_users(noted, LIMIT));
+        let mut changes =
+            if *runs_old_release { Vec::new() } else { duplicates.for_servers(&view, LIMIT) };
+        changes.extend(view.for_users(remembered_slots, LIMIT));
         for change in changes {
             match change {
                 SlotChange::Drop(name) => _ = postgres.slots.remove(&name).expect("it exists"),
-                SlotChange::Note(names) => *noted = names,
+                SlotChange::Note(names) => *remembered_slots = names,
                 SlotChange::Move { name, lsn } => postgres.move_slot(&name, lsn),
             }
         }

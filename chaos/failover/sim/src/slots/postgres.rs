@@ -1,4 +1,6 @@
-//! What PostgreSQL does with slots and old WAL.
+//! Models what PostgreSQL does with replication slots and old WAL. A slot advances in memory. A
+//! checkpoint writes it to its file, and removes the WAL that no slot keeps. A crash sets the slot
+//! back to its file. A slot with an invalid LSN keeps no WAL.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +10,10 @@ use pgraft_supervisor::slots::{SlotFiles, SlotKind, SlotPositions, StoredSlot};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     kind: SlotKind,
-    /// The position in memory, and that in the file.
-    pub(super) start: Lsn,
-    stored: Lsn,
+    /// The LSN in memory.
+    pub(super) restart_lsn: Lsn,
+    /// The LSN in the slot's file.
+    stored_lsn: Lsn,
     is_damaged: bool,
 }
 
@@ -31,43 +34,46 @@ impl Postgres {
 
     pub(super) fn files(&self) -> SlotFiles {
         let file = |it: &Slot| {
-            (!it.is_damaged).then_some(StoredSlot { kind: it.kind, restart_lsn: it.stored })
+            (!it.is_damaged).then_some(StoredSlot { kind: it.kind, restart_lsn: it.stored_lsn })
         };
         SlotFiles(self.slots.iter().map(|(name, it)| (name.clone(), file(it))).collect())
     }
 
     pub(super) fn memory(&self) -> SlotPositions {
         let physical = self.slots.iter().filter(|(_, it)| it.kind == SlotKind::Physical);
-        physical.map(|(name, it)| (name.clone(), it.start)).collect()
+        physical.map(|(name, it)| (name.clone(), it.restart_lsn)).collect()
     }
 
     /// Does nothing if the slot exists.
     pub(super) fn create(&mut self, name: &str, kind: SlotKind, keeps_wal: bool) -> &mut Slot {
-        let start = match kind {
+        let restart_lsn = match kind {
             SlotKind::Physical if keeps_wal => self.redo,
             SlotKind::Physical => Lsn::INVALID,
             _ => self.end,
         };
-        let new = Slot { kind, start, stored: start, is_damaged: false };
+        let new = Slot { kind, restart_lsn, stored_lsn: restart_lsn, is_damaged: false };
         self.slots.entry(name.to_owned()).or_insert(new)
     }
 
+    /// Advances a physical slot. The slot is created anew if it must begin or cease to keep WAL.
     pub(super) fn move_slot(&mut self, name: &str, lsn: Lsn) {
-        self.slots
-            .retain(|other, it| other != name || (it.start > Lsn::INVALID) == (lsn > Lsn::INVALID));
+        self.slots.retain(|other, it| {
+            other != name || (it.restart_lsn > Lsn::INVALID) == (lsn > Lsn::INVALID)
+        });
         let slot = self.create(name, SlotKind::Physical, lsn > Lsn::INVALID);
-        slot.start = slot.start.max(lsn);
+        slot.restart_lsn = slot.restart_lsn.max(lsn);
     }
 
+    /// The reader of a slot consumes all WAL.
     pub(super) fn read(&mut self, name: &str) {
         if let Some(slot) = self.slots.get_mut(name) {
-            slot.start = self.end;
+            slot.restart_lsn = self.end;
         }
     }
 
     pub(super) fn damage(&mut self, name: &str) {
         if let Some(slot) = self.slots.get_mut(name) {
-            slot.is_damaged = slot.stored > Lsn::INVALID;
+            slot.is_damaged = slot.stored_lsn > Lsn::INVALID;
         }
     }
 
@@ -78,8 +84,10 @@ impl Postgres {
             return;
         };
         let copy = self.create(name, SlotKind::Useless, true);
-        if copy.start <= lsn {
-            (copy.kind, copy.start, copy.stored) = (SlotKind::Failover, lsn, lsn);
+        if copy.restart_lsn <= lsn {
+            copy.kind = SlotKind::Failover;
+            copy.restart_lsn = lsn;
+            copy.stored_lsn = lsn;
         }
     }
 
@@ -89,14 +97,18 @@ impl Postgres {
 
     pub(super) fn checkpoint(&mut self) {
         self.redo = self.end;
-        self.slots.values_mut().for_each(|it| (it.stored, it.is_damaged) = (it.start, false));
-        let kept = self.slots.values().map(|it| it.start).filter(|it| *it > Lsn::INVALID);
+        self.slots
+            .values_mut()
+            .for_each(|it| (it.stored_lsn, it.is_damaged) = (it.restart_lsn, false));
+        let kept = self.slots.values().map(|it| it.restart_lsn).filter(|it| *it > Lsn::INVALID);
         self.oldest = self.oldest.max(kept.fold(self.redo, Lsn::min));
     }
 
     /// The operator repairs damaged files before the next start.
     pub(super) fn crash(&mut self) {
         self.drop_temporary();
-        self.slots.values_mut().for_each(|it| (it.start, it.is_damaged) = (it.stored, false));
+        self.slots
+            .values_mut()
+            .for_each(|it| (it.restart_lsn, it.is_damaged) = (it.stored_lsn, false));
     }
 }

@@ -1,5 +1,9 @@
-//! The files in the WAL archive and in each `pg_wal`, and the check that a recovery reaches the
-//! primary.
+//! Models the files in the WAL archive and in a primary's `pg_wal`, and checks that a recovery to
+//! the timeline `latest` reaches the primary. An LSN counts records.
+//!
+//! PostgreSQL's search for `latest` ends at the first missing history file, so a primary archives a
+//! *placeholder* for each skipped timeline. An era is one database of the cluster; a restore or a
+//! major upgrade begins the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -37,21 +41,22 @@ pub(crate) struct Archive {
 
 /// The `pg_wal` of a primary.
 #[derive(Debug, Default)]
-pub(crate) struct Folder {
-    pub(crate) marks: BTreeMap<WalFile, ArchiveStatus>,
+pub(crate) struct WalFolder {
+    pub(crate) statuses: BTreeMap<WalFile, ArchiveStatus>,
     pub(crate) fetched: BTreeSet<WalFile>,
-    /// It has the segments from here on, and the real history files of these timelines.
+    /// The folder has all segments from this LSN on.
     pub(crate) first: Lsn,
+    /// The timelines whose history files are real, and no placeholders.
     pub(crate) timelines: BTreeSet<Timeline>,
 }
 
-impl Folder {
+impl WalFolder {
     pub(crate) fn next_ready(&self) -> Option<WalFile> {
-        self.marks.iter().find(|it| *it.1 == ArchiveStatus::Ready).map(|it| *it.0)
+        self.statuses.iter().find(|it| *it.1 == ArchiveStatus::Ready).map(|it| *it.0)
     }
 }
 
-impl PgWal for Folder {
+impl PgWal for WalFolder {
     type Error = Infallible;
 
     fn segment_bytes(&self) -> u64 {
@@ -75,12 +80,12 @@ impl PgWal for Folder {
     }
 
     fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Infallible> {
-        Ok(self.marks.get(&name).copied())
+        Ok(self.statuses.get(&name).copied())
     }
 
     fn set_mark(&mut self, name: WalFile, mark: Option<ArchiveStatus>) -> Result<(), Infallible> {
-        self.marks.remove(&name);
-        self.marks.extend(mark.map(|it| (name, it)));
+        self.statuses.remove(&name);
+        self.statuses.extend(mark.map(|it| (name, it)));
         Ok(())
     }
 
@@ -92,9 +97,10 @@ impl PgWal for Folder {
 
 impl World {
     pub(crate) fn archive_works(&self) -> bool {
-        self.followers.outage_ms <= self.now_ms
+        self.followers.outage_until_ms <= self.now_ms
     }
 
+    /// The content that a WAL file has on this server.
     pub(crate) fn content(&self, id: ServerId, name: WalFile) -> Content {
         match name {
             WalFile::Segment(start) => Content::Segment(self.data(id).prefix(start.lsn + SEGMENT)),
@@ -110,6 +116,7 @@ impl World {
         self.archive.removed.get(&id).map_or(Lsn::INVALID, |lsn| lsn.align_down(SEGMENT))
     }
 
+    /// Reads the history files that the real search for other servers' timelines asks for.
     pub(crate) fn search_archive(&self, own: Timeline, known: Timeline) -> TimelineSearch {
         let mut search = TimelineSearch::new(own, known);
         while let Some(Content::History(lines)) =
@@ -129,7 +136,7 @@ impl World {
 
     /// A server outside of the cluster begins a timeline, and archives its history file.
     pub(crate) fn begin_elsewhere(&mut self, parent: Timeline, timeline: Timeline) {
-        self.note(format_args!("another server begins timeline {timeline}"));
+        self.trace(format_args!("another server begins timeline {timeline}"));
         let history = Content::History(vec![Position { timeline: parent, lsn: Lsn::INVALID }]);
         self.archive.files.entry(WalFile::History(timeline)).or_insert(history);
     }
@@ -137,18 +144,19 @@ impl World {
     /// The site that a take-over has replaced on this timeline appoints another primary.
     pub(crate) fn fail_over_at_old_site(&mut self, replaced: Timeline) {
         let own = self.archive.of_old_sites.last().map_or(replaced, |it| replaced.max(*it));
-        let (search, passes) =
-            (self.search_archive(own, own), self.bug == Some(PlantedBug::OldSitePasses));
+        let search = self.search_archive(own, own);
+        let passes = self.bug == Some(PlantedBug::OldSitePasses);
         let timeline = if passes { search.last() } else { search.taken() } + 1;
         self.archive.of_old_sites.insert(timeline);
         self.begin_elsewhere(own, timeline);
     }
 
-    /// This primary has no inherited file left, and calls the archive complete up to `archived`.
-    /// Its status `warns` of another server's timeline, or does not.
+    /// Checks a primary's claim that the archive is complete up to `archived`. `warns` says whether
+    /// its status warns of another server's timeline, which a recovery may then follow.
     pub(crate) fn check_recovery(&mut self, id: ServerId, archived: Position, warns: bool) {
-        let backup = self.archive.backups[&self.server(id).notes.era];
-        let (latest, wal) = (self.latest(backup.timeline), self.data(id).wal().until(archived.lsn));
+        let backup = self.archive.backups[&self.server(id).persistent.era];
+        let latest = self.latest(backup.timeline);
+        let wal = self.data(id).wal().until(archived.lsn);
         let mut needed =
             segments(&wal, backup.lsn, SEGMENT).chain([WalFile::History(archived.timeline)]);
         let lacking = needed.find(|it| self.archive.files.get(it) != Some(&self.content(id, *it)));

@@ -1,5 +1,10 @@
 //! Checks the properties. It is told of each record, promotion, acknowledgement and lease when it
 //! happens, so that no violation can begin and end between two checks.
+//!
+//! The main properties are that no acknowledged commit is lost, that no read is stale, and that
+//! only one primary has a lease. An epoch is one choice of a primary. An era is one database of the
+//! cluster; a restore or a major upgrade begins the next. A primary is *deposed* if the operator
+//! has replaced it by force, and has given up its further commits.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +12,7 @@ use pgraft_failover::{Epoch, Era, Lsn, Position, QuorumRule, ServerId};
 use pgraft_model_postgres::{Data, Prefix};
 use pgraft_supervisor::{Contents, Gate};
 
-use super::{Server, Version, World};
+use super::{Server, SettingsEffect, World};
 use crate::outcome::{Event, Property};
 
 #[derive(Debug, Default)]
@@ -24,15 +29,19 @@ pub(super) struct Checker {
 }
 
 impl World {
+    /// Records the first violation of a property.
     pub(crate) fn violate(&mut self, property: Property, how: &str) {
         if !self.outcome.violations.contains_key(&property) {
-            self.note(format_args!("VIOLATED: {property}: {how}"));
+            self.trace(format_args!("VIOLATED: {property}: {how}"));
             self.outcome.violations.insert(property, format!("at {} ms, {how}", self.now_ms));
         }
     }
 
+    /// Checks a new record: all servers must have the same WAL up to its position, and the tables
+    /// must have no changes of other WAL.
     pub(crate) fn check_append(&mut self, id: ServerId) {
-        let (system, all) = (self.data(id).system, self.data(id).all());
+        let system = self.data(id).system;
+        let all = self.data(id).all();
         let tables = self.server_mut(id).files.tables.take_if(|it| it.end <= all.end);
         if tables.is_some_and(|it| !self.data(id).contains(it)) {
             self.violate(Property::WholeFiles, &format!("server {id} has changes of lost WAL"));
@@ -44,7 +53,7 @@ impl World {
     }
 
     /// From now on, each primary must have these commits instead of all acknowledged ones.
-    pub(super) fn owe(&mut self, commits: BTreeMap<Epoch, Prefix>) {
+    pub(super) fn require_commits(&mut self, commits: BTreeMap<Epoch, Prefix>) {
         let Checker { acknowledged, history, began_with, .. } = &mut self.checker;
         *acknowledged = commits;
         let first = std::mem::take(began_with).into_values().find_map(|data| data.prefix(Lsn(1)));
@@ -54,7 +63,7 @@ impl World {
     pub(crate) fn check_promotion(&mut self, id: ServerId, epoch: Epoch) {
         // A promotion can end after the cluster has given its database up.
         let era = self.cluster().map_or(Era(0), |it| it.eras.current.number);
-        if epoch < self.discards.first_epoch || self.server(id).notes.era != era {
+        if epoch < self.discards.first_epoch || self.server(id).persistent.era != era {
             return;
         }
         self.checker.began_with.insert(epoch, self.data(id).clone());
@@ -87,22 +96,29 @@ impl World {
     }
 
     pub(crate) fn check_settings(&mut self, id: ServerId) {
-        let is_bad = |it| matches!(self.versions[&it].0, Version::ShutsOut | Version::Unstartable);
-        let (written, stored) = (self.server(id).written_settings, self.server(id).stored_settings);
-        if is_bad(stored.good) || (is_bad(written) && self.versions[&written].1 != id) {
+        let is_bad = |it| {
+            matches!(
+                self.settings_versions[&it].0,
+                SettingsEffect::ShutsOut | SettingsEffect::Unstartable
+            )
+        };
+        let written = self.server(id).written_settings;
+        let stored = self.server(id).stored_settings;
+        if is_bad(stored.good) || (is_bad(written) && self.settings_versions[&written].1 != id) {
             let how = format!("server {id} has version {written}, and {stored:?}");
             self.violate(Property::NoBadSettings, &how);
         }
     }
 
     /// The program ends. After a refusal, the operator empties the data directory.
-    pub(crate) fn check_end(&mut self, id: ServerId, is_planned: bool, has_postgres: bool) {
-        let is_excused = (self.outcome.events.contains_key(&Event::Restore) || self.rank().0 > 0)
+    pub(crate) fn check_exit(&mut self, id: ServerId, is_planned: bool, has_postgres: bool) {
+        let is_excused = (self.outcome.events.contains_key(&Event::Restore)
+            || self.generation_rank().0 > 0)
             && !self.is_usable(id);
         if has_postgres || !(is_planned || is_excused) {
             self.violate(Property::Progress, &format!("server {id} has ended"));
         }
-        if is_planned { self.count(Event::End) } else { self.restore(id, true) }
+        if is_planned { self.count(Event::End) } else { self.empty_pgdata(id) }
     }
 
     pub(crate) fn check_limits(&mut self) {
@@ -126,6 +142,8 @@ impl World {
         self.check_read(id);
     }
 
+    /// The primary of the later epoch must have begun with all that the earlier one has
+    /// acknowledged.
     fn check_succession(&mut self, earlier: Epoch, later: Epoch) {
         if let Some(&prefix) = self.checker.acknowledged.get(&earlier)
             && self.checker.began_with.get(&later).is_some_and(|data| !data.contains(prefix))
@@ -136,13 +154,16 @@ impl World {
         }
     }
 
+    /// A server that answers reads must show each acknowledged commit.
     pub(crate) fn check_read(&mut self, id: ServerId) {
         let mut acknowledged = self.checker.acknowledged.values();
-        let replayed = self.server(id).replayed.filter(|_| self.is_fresh(id));
+        let replayed = self.server(id).replayed.filter(|_| self.has_read_lease(id));
         let lacks = |it: &&Prefix| {
             !self.data(id).contains(**it) || replayed.is_some_and(|lsn| lsn < it.end.lsn)
         };
-        if (self.has_lease(id) || self.is_fresh(id) || self.server(id).files.released.is_some())
+        if (self.has_lease(id)
+            || self.has_read_lease(id)
+            || self.server(id).files.released.is_some())
             && !self.is_deposed(id)
             && let Some(missing) = acknowledged.find(lacks)
         {
@@ -151,13 +172,13 @@ impl World {
         }
     }
 
-    /// The clock for read indexes.
+    /// The number of acknowledgements so far. It also serves as the clock for read indexes.
     pub(crate) fn acknowledgements(&self) -> u64 {
         self.checker.history.len() as u64
     }
 
     /// A standby answers the reads that began after this number of acknowledgements.
-    pub(crate) fn check_covered(&mut self, id: ServerId, covered: u64) {
+    pub(crate) fn check_read_index(&mut self, id: ServerId, covered: u64) {
         let count = usize::try_from(covered).expect("it was a length");
         let Some(&needed) = self.checker.history[..count].last() else { return };
         if !self.data(id).contains(needed) || self.server(id).replayed < Some(needed.end.lsn) {
@@ -181,10 +202,10 @@ impl World {
                 && server.limits.covers(self.server(primary).limits)
                 && (id == primary
                     || server.replayed.is_none()
-                    || self.is_fresh(id)
+                    || self.has_read_lease(id)
                     || cluster.is_remote_standby(id))
                 && [server.written_settings, server.stored_settings.good]
-                    == [self.state.plan.accepted; 2]
+                    == [self.machine.settings.accepted; 2]
                 && self.data(id).all() == acknowledged
                 && cluster.members.contains_key(&id)
         };
@@ -194,7 +215,7 @@ impl World {
             && cluster.rule == QuorumRule::majority(voters.collect())
             && !cluster.paused
             && cluster.eras.operation.is_none()
-            && self.state.plan.task.is_none()
+            && self.machine.settings.task.is_none()
             && cluster.successor.is_none()
             && cluster.sites.moving.is_none()
     }
@@ -209,12 +230,13 @@ impl World {
         }
     }
 
+    /// Whether the server has an undamaged and complete database of this cluster, and keeps it.
     pub(crate) fn is_usable(&self, id: ServerId) -> bool {
         let server = self.server(id);
-        server.notes.contents == Contents::Complete
+        server.persistent.contents == Contents::Complete
             && server.files.tables.is_none()
             && !server.owes_copy
-            && server.notes.pending_request.is_none()
+            && server.persistent.pending_request.is_none()
             && (!server.is_restored || server.gate != Gate::Closed)
             && server.data.as_ref().map(|data| data.system) == self.cluster().map(|it| it.system_id)
     }

@@ -1,4 +1,6 @@
-//! On a busy day, pulses and WAL use TCP: in order, and with growing pauses after a lost packet.
+//! Models TCP for a busy day (a run in which replay, disks and links take time). Each standby opens
+//! one connection to the primary for pulses (heartbeats), and one for WAL. Messages arrive in
+//! order, and the pauses between retransmissions grow while packets are lost.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,8 +9,9 @@ use pgraft_failover::{Epoch, Position, ServerId};
 use super::World;
 use crate::network::Message;
 
-/// Linux repeats a lost packet after this time, and a lost SYN after the second.
+/// Linux first repeats a lost packet after this time.
 const RETRANSMISSION_MS: u64 = 200;
+/// Linux first repeats a lost SYN after this time.
 const SYN_MS: u64 = 1_000;
 /// The longest pause from Linux 6.15 on.
 const PAUSE_MS_MAX: u64 = 1_000;
@@ -19,14 +22,14 @@ pub(crate) enum Purpose {
     Wal,
 }
 
-/// By the standby that has opened it.
+/// The connections, by the standby that has opened each.
 pub(crate) type Connections = BTreeMap<(ServerId, Purpose), Connection>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum ConnectionStage {
     Asked,
     Accepted,
-    /// By the primary. The standby still gets what is on its way.
+    /// The primary has closed the connection. The standby still gets what is on its way.
     Closed,
 }
 
@@ -35,11 +38,12 @@ pub(crate) struct Connection {
     pub(crate) primary: ServerId,
     pub(crate) epoch: Epoch,
     pub(crate) since_ms: u64,
-    pub(crate) stage: Stage,
+    pub(crate) stage: ConnectionStage,
     pub(crate) to_standby: Queue,
     pub(crate) to_primary: Queue,
-    /// For WAL: the last record that was sent, and when the link is free again.
+    /// The last WAL record that was sent.
     pub(crate) sent: Position,
+    /// When the link can take more WAL.
     pub(crate) free_ms: u64,
 }
 
@@ -48,8 +52,9 @@ pub(crate) struct Connection {
 pub(crate) struct Queue {
     messages: VecDeque<Message>,
     lost_since_ms: Option<u64>,
+    /// The time of the next retransmission.
     retry_ms: u64,
-    /// The length of the pause that ends then.
+    /// The length of the pause before that retransmission.
     pub(crate) pause_ms: u64,
 }
 
@@ -102,61 +107,72 @@ impl Attempt {
 }
 
 impl World {
-    pub(crate) fn connection(&mut self, of: ServerId, purpose: Purpose) -> Option<&mut Connection> {
-        self.day.connections.get_mut(&(of, purpose))
-    }
-
-    /// The same, if this primary serves it.
-    pub(crate) fn served(
+    pub(crate) fn connection(
         &mut self,
-        primary: ServerId,
-        of: ServerId,
+        standby: ServerId,
         purpose: Purpose,
     ) -> Option<&mut Connection> {
-        self.connection(of, purpose)
-            .filter(|it| (it.primary, it.stage) == (primary, Stage::Accepted))
+        self.day.connections.get_mut(&(standby, purpose))
+    }
+
+    /// The connection of a standby, if this primary has accepted it and not closed it.
+    pub(crate) fn accepted_connection(
+        &mut self,
+        primary: ServerId,
+        standby: ServerId,
+        purpose: Purpose,
+    ) -> Option<&mut Connection> {
+        self.connection(standby, purpose)
+            .filter(|it| (it.primary, it.stage) == (primary, ConnectionStage::Accepted))
     }
 
     pub(crate) fn connect(
         &mut self,
-        of: ServerId,
+        standby: ServerId,
         purpose: Purpose,
         primary: ServerId,
         epoch: Epoch,
     ) {
-        let (since_ms, stage) = (self.now_ms, Stage::Asked);
+        let since_ms = self.now_ms;
+        let stage = ConnectionStage::Asked;
         let (to_standby, to_primary, sent, free_ms) = Default::default();
         let new =
             Connection { primary, epoch, since_ms, stage, to_standby, to_primary, sent, free_ms };
-        self.day.connections.insert((of, purpose), new);
+        self.day.connections.insert((standby, purpose), new);
     }
 
-    pub(crate) fn hang_up(&mut self, of: ServerId, purpose: Purpose) {
-        self.day.connections.remove(&(of, purpose));
+    pub(crate) fn hang_up(&mut self, standby: ServerId, purpose: Purpose) {
+        self.day.connections.remove(&(standby, purpose));
     }
 
     /// The next message for `id`, which is at one end of a connection.
-    pub(crate) fn read(&mut self, id: ServerId, of: ServerId, purpose: Purpose) -> Option<Message> {
-        let primary = self.connection(of, purpose)?.primary;
-        let (now_ms, is_lost) = (self.now_ms, self.loses_packets(of, primary));
+    pub(crate) fn read_message(
+        &mut self,
+        id: ServerId,
+        standby: ServerId,
+        purpose: Purpose,
+    ) -> Option<Message> {
+        let primary = self.connection(standby, purpose)?.primary;
+        let now_ms = self.now_ms;
+        let is_lost = self.loses_packets(standby, primary);
         let pause_ms_max = if self.day.has_old_kernel { u64::MAX } else { PAUSE_MS_MAX };
-        let Connection { to_standby, to_primary, .. } = self.connection(of, purpose)?;
-        if id == of { to_standby } else { to_primary }.pop(now_ms, is_lost, pause_ms_max)
+        let Connection { to_standby, to_primary, .. } = self.connection(standby, purpose)?;
+        if id == standby { to_standby } else { to_primary }.pop(now_ms, is_lost, pause_ms_max)
     }
 
     /// Whether the standby has read to the end of its connection.
-    pub(crate) fn has_ended(&self, of: ServerId, purpose: Purpose) -> bool {
-        self.day.connections.get(&(of, purpose)).is_some_and(|it| {
-            it.stage == Stage::Closed
+    pub(crate) fn has_ended(&self, standby: ServerId, purpose: Purpose) -> bool {
+        self.day.connections.get(&(standby, purpose)).is_some_and(|it| {
+            it.stage == ConnectionStage::Closed
                 && it.to_standby.len() == 0
-                && !self.loses_packets(of, it.primary)
+                && !self.loses_packets(standby, it.primary)
         })
     }
 
-    /// A process has ended.
+    /// Closes the connections of a process that has ended.
     pub(super) fn close_connections(&mut self, id: ServerId) {
-        self.day.connections.retain(|(of, _), _| *of != id);
+        self.day.connections.retain(|(standby, _), _| *standby != id);
         let served = self.day.connections.values_mut().filter(|it| it.primary == id);
-        served.for_each(|it| it.stage = Stage::Closed);
+        served.for_each(|it| it.stage = ConnectionStage::Closed);
     }
 }

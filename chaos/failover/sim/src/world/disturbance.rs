@@ -1,4 +1,6 @@
-//! What happens on a busy day, and what the cluster may do about it.
+//! Draws the disturbances of a busy day (a run in which replay, disks and links take time), and
+//! says which of them justify a failover. An appointment is the choice of a new primary, and begins
+//! an epoch.
 
 use pgraft_failover::{Epoch, ServerId};
 
@@ -17,11 +19,11 @@ const FROZEN_MS: u64 = 35_000;
 pub enum Disturbance {
     /// The network of some servers loses all packets.
     Gap,
-    /// Their computers pause.
+    /// The computers of some servers pause.
     Pause,
-    /// Their disks take no write.
+    /// The disks of some servers take no write.
     Stall,
-    /// Their disks are slow.
+    /// The disks of some servers are slow.
     SlowDisk,
     /// The links to some standbys are slow, and their streams begin anew.
     SlowLink,
@@ -35,7 +37,7 @@ pub enum Disturbance {
     Restart,
     /// The primary loses its power.
     Death,
-    /// Its PostgreSQL hangs.
+    /// The primary's PostgreSQL hangs.
     Hang,
 }
 
@@ -60,17 +62,19 @@ impl Disturbance {
 #[derive(Clone, Debug)]
 pub(crate) struct Backlog {
     pub(crate) standbys: Vec<ServerId>,
+    /// The time that the replay of one record takes.
     pub(crate) replay_ms: u64,
-    /// From the start of the disturbance.
+    /// How long the replay stays slow after the start of the disturbance.
     pub(crate) lasts_ms: u64,
 }
 
-/// One disturbance.
+/// One disturbance, with the primary and the epoch at its start.
 #[derive(Clone, Debug)]
 pub(crate) struct Episode {
     pub(crate) kind: Disturbance,
     pub(crate) primary: ServerId,
     pub(crate) epoch: Epoch,
+    /// The servers that are disturbed. For a switchover, this is the successor.
     pub(crate) hit: Vec<ServerId>,
     pub(crate) lasts_ms: u64,
     pub(crate) backlog: Option<Backlog>,
@@ -85,15 +89,16 @@ impl Episode {
         let kinds = if world.one_in(2) { &[Gap, Pause, Stall][..] } else { &Disturbance::ALL };
         let kind = world.pick(kinds);
         let standbys = Vec::from_iter(world.ids().filter(|id| *id != primary));
-        let some = |world: &mut World| {
-            let (one, are_all) = (world.pick(&standbys), world.one_in(2));
+        let some_standbys = |world: &mut World| {
+            let one = world.pick(&standbys);
+            let are_all = world.one_in(2);
             let is_hit = |id: &ServerId| are_all || *id == one || world.one_in(3);
             Vec::from_iter(standbys.iter().copied().filter(is_hit))
         };
         let hit = match (kind, world.draw(0..=2)) {
             (FrozenReceiver | MissingFolder | Switchover, _) => vec![world.pick(&standbys)],
-            (SlowLink, _) | (Gap | Pause | Stall | SlowDisk, 0) => some(world),
-            (Gap | Pause | Stall | SlowDisk, 1) => [vec![primary], some(world)].concat(),
+            (SlowLink, _) | (Gap | Pause | Stall | SlowDisk, 0) => some_standbys(world),
+            (Gap | Pause | Stall | SlowDisk, 1) => [vec![primary], some_standbys(world)].concat(),
             _ => vec![primary],
         };
         let range = match kind {
@@ -108,7 +113,7 @@ impl Episode {
         let lasts_ms = world.draw(range);
         let has_backlog = !matches!(kind, FrozenReceiver | MissingFolder) && !world.one_in(3);
         let backlog = has_backlog.then(|| Backlog {
-            standbys: some(world),
+            standbys: some_standbys(world),
             replay_ms: world.pick(&[STALLED, STALLED, 150, 600]),
             lasts_ms: world.pick(&[lasts_ms / 2, lasts_ms + 6_000, lasts_ms + 15_000]),
         });

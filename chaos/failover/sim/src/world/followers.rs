@@ -1,5 +1,9 @@
-//! What follows the database from outside: the archive with its backups, a subscriber, and the
-//! publisher of a subscription.
+//! Models the systems outside of the cluster that depend on its commits: the WAL archive with its
+//! backups, a logical subscriber, and the publisher of the cluster's own subscription. It checks
+//! that logical replication skips nothing after a loss of commits.
+//!
+//! An LSN counts records, and a record's random content identifies it. An era is one database of
+//! the cluster; a restore or a major upgrade begins the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +11,7 @@ use pgraft_failover::{Era, Lsn, Position, ServerId, Timeline, WalTail};
 use pgraft_model_postgres::{Data, Prefix, lsn_after};
 use pgraft_supervisor::Gate;
 
-use super::World;
+use super::{EraFolder, World};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 
@@ -20,13 +24,14 @@ pub(crate) enum Change {
     /// A record of PostgreSQL itself.
     Nothing,
     Commit,
-    /// The subscription of the cluster is created again, or disabled.
+    /// The subscription of the cluster is created again.
     Subscribe,
+    /// The subscription is disabled.
     Unsubscribe,
 }
 
 /// The WAL up to the last such change at or before `lsn`.
-pub(crate) fn last(data: &Data, change: Change, lsn: Lsn) -> Option<Prefix> {
+pub(crate) fn last_change(data: &Data, change: Change, lsn: Lsn) -> Option<Prefix> {
     let records = data.records.iter().take(usize::try_from(lsn.0).unwrap_or(usize::MAX));
     let place = records.enumerate().skip(1).rfind(|(_, it)| it.content % 4 == change as u64)?.0;
     data.prefix(lsn_after(place + 1))
@@ -34,7 +39,7 @@ pub(crate) fn last(data: &Data, change: Change, lsn: Lsn) -> Option<Prefix> {
 
 /// The beginning of the subscription, if it is enabled.
 pub(crate) fn subscription(data: &Data) -> Option<Lsn> {
-    let lsn = |change| last(data, change, Lsn::MAX).map(|it| it.end.lsn);
+    let lsn = |change| last_change(data, change, Lsn::MAX).map(|it| it.end.lsn);
     lsn(Change::Subscribe).filter(|it| Some(*it) > lsn(Change::Unsubscribe))
 }
 
@@ -45,25 +50,27 @@ pub(crate) struct Followers {
     /// By era: what its backup and the archive can restore.
     pub(crate) backups: BTreeMap<Era, Data>,
     /// Until then, the archive takes no files.
-    pub(crate) outage_ms: u64,
-    /// The last commit that the subscriber has got, and that the publisher has been told of.
+    pub(crate) outage_until_ms: u64,
+    /// The last commit that the subscriber has got.
     pub(crate) subscriber: Option<Prefix>,
+    /// For each subscription: the last commit that it has confirmed to its publisher.
     publisher: BTreeMap<u64, Prefix>,
 }
 
 impl World {
-    pub(crate) fn write(&mut self, id: ServerId, timeline: Timeline, change: Change) {
+    pub(crate) fn write_record(&mut self, id: ServerId, timeline: Timeline, change: Change) {
         let content = self.draw(0..=u64::MAX) / 4 * 4 + change as u64;
         self.append(id, timeline, content);
     }
 
     /// Archives the whole files of a primary. Returns how far the archive is complete.
-    pub(crate) fn archive(&mut self, id: ServerId, confirmed: Lsn) -> Position {
-        let (era, data) = (self.server(id).notes.era, self.data(id));
+    pub(crate) fn archive_records(&mut self, id: ServerId, confirmed: Lsn) -> Position {
+        let era = self.server(id).persistent.era;
+        let data = self.data(id);
         let end = usize::try_from(confirmed.0).expect("a run is short") / SEGMENT * SEGMENT;
         let is_new =
             end > 0 && self.followers.backups.get(&era).is_none_or(|it| it.records.len() != end);
-        if is_new && self.followers.outage_ms <= self.now_ms {
+        if is_new && self.followers.outage_until_ms <= self.now_ms {
             let whole = Data { system: data.system, records: data.records[..end].to_vec() };
             self.store_in_archive(&whole);
             self.followers.backups.insert(era, whole);
@@ -79,45 +86,51 @@ impl World {
         let own = server
             .data
             .as_ref()
-            .filter(|_| server.files.schedule.is_some() && server.notes.era == era);
+            .filter(|_| server.files.delay.is_some() && server.persistent.era == era);
         own.or(self.followers.backups.get(&era))
     }
 
     /// The archived WAL, if it continues the timeline of a server that follows no primary.
-    pub(crate) fn archived_sequel(&self, id: ServerId) -> Option<&Data> {
-        let server = Some(self.server(id))
-            .filter(|it| it.gate == Gate::Closed && self.followers.outage_ms <= self.now_ms)?;
-        let (own, all) = (server.data.as_ref()?, self.followers.backups.get(&server.notes.era)?);
+    pub(crate) fn archived_continuation(&self, id: ServerId) -> Option<&Data> {
+        let server = Some(self.server(id)).filter(|it| {
+            it.gate == Gate::Closed && self.followers.outage_until_ms <= self.now_ms
+        })?;
+        let own = server.data.as_ref()?;
+        let all = self.followers.backups.get(&server.persistent.era)?;
         (all.records.starts_with(&own.records) && all.end().timeline == own.end().timeline)
             .then_some(all)
     }
 
+    /// Replays archived WAL on a server, up to `end`.
     pub(crate) fn catch_up(&mut self, id: ServerId, end: Lsn) {
-        let Some(all) = self.archived_sequel(id).cloned() else { return };
+        let Some(all) = self.archived_continuation(id).cloned() else { return };
         for (record, _) in all.records.iter().zip(0..end.0).skip(self.data(id).records.len()) {
             self.append(id, all.end().timeline, record.content);
         }
     }
 
     /// The ends of the databases that a server keeps.
-    pub(crate) fn tails(&self, id: ServerId) -> BTreeMap<Era, WalTail> {
-        let all = self.server(id).shelves.iter().filter_map(|(era, (notes, kept))| {
-            let (end, archived) =
-                (kept.as_ref()?.1.end(), Some(notes.archived.map_or(Lsn::INVALID, |it| it.lsn)));
-            Some((*era, WalTail { end, archived, is_whole: notes.is_usable() }))
-        });
+    pub(crate) fn wal_tails(&self, id: ServerId) -> BTreeMap<Era, WalTail> {
+        let all = self.server(id).era_folders.iter().filter_map(
+            |(era, EraFolder { state, database })| {
+                let end = database.as_ref()?.1.end();
+                let archived = Some(state.archived.map_or(Lsn::INVALID, |it| it.lsn));
+                Some((*era, WalTail { end, archived, is_whole: state.is_usable() }))
+            },
+        );
         all.collect()
     }
 
-    /// Archives a kept database, and returns how far.
+    /// Archives the WAL in an era folder, and returns how far. `with_last` includes the unfinished
+    /// last segment.
     pub(crate) fn archive_rest(&mut self, id: ServerId, era: Era, with_last: bool) -> Option<Lsn> {
-        let (_, mut data) = self.server(id).shelves.get(&era)?.1.clone()?;
+        let (_, mut data) = self.server(id).era_folders.get(&era)?.database.clone()?;
         data.records.truncate(if with_last {
             usize::MAX
         } else {
             data.records.len() / SEGMENT * SEGMENT
         });
-        if self.followers.outage_ms <= self.now_ms {
+        if self.followers.outage_until_ms <= self.now_ms {
             self.store_in_archive(&data);
         } else if self.bug != Some(PlantedBug::ArchiveBelieved) {
             return None;
@@ -125,20 +138,22 @@ impl World {
         Some(lsn_after(data.records.len()))
     }
 
+    /// Adds the records from the end backwards, until one is archived already.
     fn store_in_archive(&mut self, data: &Data) {
         data.records.iter().rev().all(|it| self.followers.archived.insert(it.content));
     }
 
     /// The subscriber and the subscription go on behind their positions, whatever the server has.
-    pub(crate) fn replicate(&mut self, id: ServerId, confirmed: Lsn) {
-        let (data, files) = (self.data(id), self.server(id).files);
-        let (end, skips) =
-            (last(data, Change::Commit, confirmed), |it: &Prefix| !data.contains(*it));
+    pub(crate) fn replicate_logically(&mut self, id: ServerId, confirmed: Lsn) {
+        let data = self.data(id);
+        let files = self.server(id).files;
+        let end = last_change(data, Change::Commit, confirmed);
+        let skips = |it: &Prefix| !data.contains(*it);
         let begun = subscription(data).filter(|_| !files.holds_subscriptions);
         let name = begun
             .map(|lsn| data.records[usize::try_from(lsn.0).expect("it was a place") - 1].content);
         let misses = name.and_then(|it| self.followers.publisher.get(&it)).is_some_and(skips);
-        if files.has_slot && self.followers.subscriber.as_ref().is_some_and(skips) {
+        if files.has_logical_slot && self.followers.subscriber.as_ref().is_some_and(skips) {
             self.violate(
                 Property::SubscriberRight,
                 &format!("the subscriber of server {id} skips commits"),
@@ -149,7 +164,8 @@ impl World {
                 &format!("the subscription of server {id} skips rows"),
             );
         }
-        self.followers.subscriber = end.filter(|_| files.has_slot).or(self.followers.subscriber);
+        self.followers.subscriber =
+            end.filter(|_| files.has_logical_slot).or(self.followers.subscriber);
         self.followers.publisher.extend(name.zip(end));
     }
 }

@@ -1,5 +1,9 @@
-//! In runs with an operator: which servers reach each other, which nodes vote, and take-overs. A
-//! server has the log only while it reaches a majority of the votes.
+//! Models the Raft nodes in runs with an operator: which servers reach each other, and which nodes
+//! vote. A server can use the Raft log only while it reaches a majority of the votes.
+//!
+//! In a take-over, the surviving servers found a new Raft cluster without a lost majority. A
+//! *generation* lists the take-overs so far, and a later one has a higher rank. The servers that a
+//! take-over has left out must learn of it, and close.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,22 +25,27 @@ pub(crate) struct Nodes {
     /// The node whose removal has begun, and when it ends.
     pub(crate) leaving: Option<(ServerId, u64)>,
     pub(crate) removed: BTreeSet<ServerId>,
-    /// The links with a fault, and when the line between the sites is repaired.
+    /// The links with a fault, each with the lower id first.
     pub(crate) cuts: BTreeSet<(ServerId, ServerId)>,
-    pub(crate) line_ms: u64,
+    /// When the line between the sites is repaired.
+    pub(crate) line_cut_until_ms: u64,
     pub(crate) is_witness_lost: bool,
     /// For a server that has joined again: its id before.
     pub(crate) former_ids: BTreeMap<ServerId, ServerId>,
-    /// What each server has stored.
+    /// For each server: the left-out servers that it knows of, and must tell of the take-over.
     left_out: BTreeMap<ServerId, LeftOut>,
 }
 
-/// The part of a server in a take-over, until its node is in the new cluster.
+/// The role of a server in a take-over, until its node is in the new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Transition {
+pub(crate) enum TakeOverRole {
+    /// The server is left out, and refuses clients.
     Closed,
     Joining,
-    Founding { change: SiteChange, former_era: Option<Era> },
+    Founding {
+        change: SiteChange,
+        former_era: Option<Era>,
+    },
 }
 
 impl World {
@@ -48,7 +57,7 @@ impl World {
     }
 
     pub(crate) fn is_line_cut(&self, a: ServerId, b: ServerId) -> bool {
-        self.now_ms < self.nodes.line_ms && self.server(a).site != self.server(b).site
+        self.now_ms < self.nodes.line_cut_until_ms && self.server(a).site != self.server(b).site
     }
 
     pub(crate) fn reaches(&self, a: ServerId, b: ServerId) -> bool {
@@ -76,8 +85,9 @@ impl World {
     }
 
     /// Whether a server learns the generation of another, because one of them calls the other.
-    pub(crate) fn hears(&self, id: ServerId, from: ServerId) -> bool {
-        let (theirs, left_out) = (self.members_of(from), self.nodes.left_out.get(&from));
+    pub(crate) fn learns_generation(&self, id: ServerId, from: ServerId) -> bool {
+        let theirs = self.members_of(from);
+        let left_out = self.nodes.left_out.get(&from);
         let is_called = || left_out.iter().flat_map(|it| it.removed(theirs)).any(|it| it.id == id);
         let calls = self.members_of(id).contains_key(&self.address_of(from));
         let tells_removed = self.bug != Some(PlantedBug::RemovedNotTold);
@@ -85,10 +95,11 @@ impl World {
             && (theirs.contains_key(&id) || (tells_removed && (calls || is_called())))
     }
 
-    /// A server adds those of its own take-over, and those of the members that call it.
+    /// A server learns of left-out servers from its own take-over, and from the members that call
+    /// it.
     pub(crate) fn gather_left_out(&mut self, id: ServerId) {
         let mut all = self.nodes.left_out.remove(&id).unwrap_or_default();
-        if self.server(id).transition.as_ref().is_some_and(|it| it.1 != Transition::Closed) {
+        if self.server(id).transition.as_ref().is_some_and(|it| it.1 != TakeOverRole::Closed) {
             all.merge(&LeftOut::of(self.members_of(id), self.generation(id)));
         }
         let callers = self.members_of(id).keys().filter(|from| self.reaches(id, **from));
@@ -96,28 +107,31 @@ impl World {
         self.nodes.left_out.insert(id, all);
     }
 
-    pub(crate) fn rank(&self) -> (usize, u64) {
+    /// The rank of the newest generation. Its first part is the number of take-overs.
+    pub(crate) fn generation_rank(&self) -> (usize, u64) {
         self.cluster().map(|it| it.sites.generation.rank()).unwrap_or_default()
     }
 
     /// Whether a node is in the cluster of the log, or is about to join it.
-    fn belongs(&self, id: ServerId) -> bool {
+    fn is_in_newest_cluster(&self, id: ServerId) -> bool {
         if id == WITNESS {
-            return self.rank().0 == 0;
+            return self.generation_rank().0 == 0;
         }
-        let is_closed = matches!(self.server(id).transition, Some((_, Transition::Closed)));
-        self.server(id).node.index == 0 || (!is_closed && self.generation(id).rank() == self.rank())
+        let is_closed = matches!(self.server(id).transition, Some((_, TakeOverRole::Closed)));
+        self.server(id).node.index == 0
+            || (!is_closed && self.generation(id).rank() == self.generation_rank())
     }
 
+    /// All Raft members, as the server `own` sees them.
     pub(crate) fn nodes_of(&self, own: ServerId) -> impl Iterator<Item = RaftMember> + Clone {
         self.nodes.votes.iter().map(move |(&id, &votes)| RaftMember {
             id,
             votes,
-            is_reached: self.reaches(own, id) && self.belongs(id),
+            is_reached: self.reaches(own, id) && self.is_in_newest_cluster(id),
         })
     }
 
-    pub(crate) fn has_log(&self, id: ServerId) -> bool {
+    pub(crate) fn reaches_log(&self, id: ServerId) -> bool {
         if self.is_busy {
             return self.has_working_nodes(id);
         }
@@ -125,7 +139,7 @@ impl World {
         let has_majority =
             || 2 * voting.clone().filter(|it| it.is_reached).count() > voting.count();
         !self.has_operator
-            || (self.belongs(id)
+            || (self.is_in_newest_cluster(id)
                 && !self.nodes.removed.contains(&id)
                 && !self.nodes.cuts.contains(&(id, LOG))
                 && has_majority())
@@ -133,7 +147,7 @@ impl World {
 
     /// The server never runs again.
     pub(crate) fn switch_off(&mut self, id: ServerId) {
-        self.note(format_args!("server {id} is gone for good"));
+        self.trace(format_args!("server {id} is gone for good"));
         self.server_mut(id).is_off = true;
         self.stop_postgres(id);
     }

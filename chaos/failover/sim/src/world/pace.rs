@@ -1,4 +1,6 @@
-//! On a busy day: how fast the parts of each server work.
+//! The speed of each server's replay, disk and network, and whether its Raft node can then reach a
+//! majority. Only a busy day (a run in which replay, disks and links take time) changes the
+//! defaults. An LSN counts records.
 
 use pgraft_failover::{Lsn, ServerId};
 
@@ -13,8 +15,9 @@ pub(crate) const STALLED: u64 = u64::MAX / 2;
 /// The default is a server for which nothing waits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pace {
-    /// The time that one record needs in the replay, and on the link to this server.
+    /// The time that the replay of one record takes.
     pub(crate) replay_ms: u64,
+    /// The time that one record needs on the link to this server.
     pub(crate) link_ms: u64,
     /// The time for one write to its disk.
     pub(crate) sync_ms: u64,
@@ -48,7 +51,8 @@ impl World {
         lsn - lsn.bytes_since(*switch) % SEGMENT_RECORDS
     }
 
-    /// A node shares the computer, the network and the disk of its server. Two have a witness.
+    /// Whether this server's node is in a majority that can write. A node shares the computer, the
+    /// network and the disk of its server.
     pub(super) fn has_working_nodes(&self, id: ServerId) -> bool {
         self.is_in_majority(id, |pace| !pace.is_cut && pace.sync_ms != STALLED)
     }
@@ -57,6 +61,7 @@ impl World {
         !self.is_in_majority(id, |pace| !pace.is_cut)
     }
 
+    /// Half of the servers suffice, because a cluster of two also has a witness.
     fn is_in_majority(&self, id: ServerId, counts: impl Fn(Pace) -> bool) -> bool {
         let works = |id: &ServerId| self.runs(*id) && counts(self.pace(*id));
         works(&id) && 2 * self.ids().filter(works).count() >= self.servers.len()

@@ -1,4 +1,7 @@
-//! Checks that the cluster is no worse than plain replication during one disturbance.
+//! Checks that the cluster is no worse than plain replication during one disturbance, which an
+//! [`Episode`] describes. No server may be stopped or copied without need, a working primary must
+//! stay, a dead one must be replaced in time, and commits must continue soon afterwards. An epoch
+//! is one choice of a primary.
 
 use pgraft_failover::{Epoch, ServerId};
 use pgraft_supervisor::keeper::{Job, StopMode};
@@ -10,15 +13,16 @@ use crate::outcome::Property;
 
 /// How long commits may wait after a disturbance, and during a planned change.
 const WAIT_MS_MAX: u64 = 2_000;
-/// The time from the end of the standbys' patience to the first commit of the new primary.
+/// The time from the end of `failover_after` to the first commit of the new primary.
 const APPOINTMENT_MS: u64 = 1_000;
-/// How long a primary may need to notice that its PostgreSQL hangs, and that its disk does.
+/// How long a primary may need to notice that its PostgreSQL hangs.
 const HANG_MS: u64 = 2_500;
+/// How long a primary may need to notice that its disk hangs.
 const DISK_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Promise {
-    /// There is none while disturbances overlap.
+pub(crate) struct EpisodeWatch {
+    /// The watched disturbance. It is `None` between disturbances, and while they overlap.
     episode: Option<Episode>,
     end_ms: u64,
     acknowledgements: u64,
@@ -27,15 +31,21 @@ pub(crate) struct Promise {
 }
 
 impl World {
-    pub(crate) fn promise(&mut self, episode: Option<Episode>) {
+    pub(crate) fn watch_episode(&mut self, episode: Option<Episode>) {
         let end_ms = self.now_ms + episode.as_ref().map_or(0, |it| it.lasts_ms);
-        self.day.promise = Promise { episode, end_ms, ..Promise::default() };
+        self.day.episode_watch = EpisodeWatch { episode, end_ms, ..EpisodeWatch::default() };
     }
 
-    /// A job begins. `promoted_in` is the epoch in which its PostgreSQL became the primary.
-    pub(crate) fn check_remedy(&mut self, id: ServerId, job: Job, promoted_in: Option<Epoch>) {
+    /// Checks that the disturbance justifies a job that begins, such as a stop. `promoted_in` is
+    /// the epoch in which the server's PostgreSQL became the primary.
+    pub(crate) fn check_job_is_needed(
+        &mut self,
+        id: ServerId,
+        job: Job,
+        promoted_in: Option<Epoch>,
+    ) {
         use Disturbance::{FrozenReceiver, MissingFolder};
-        let Some(episode) = &self.day.promise.episode else { return };
+        let Some(episode) = &self.day.episode_watch.episode else { return };
         let epoch = self.cluster().map_or(Epoch(0), |it| it.epoch);
         let is_allowed = match (job, promoted_in) {
             (Job::ClearFolders(_), _) => false,
@@ -51,13 +61,16 @@ impl World {
             _ => true,
         };
         if !is_allowed {
-            self.break_promise(Property::SlowIsNotStuck, &format!("server {id} begins {job:?}"));
+            self.violate_in_episode(
+                Property::SlowIsNotStuck,
+                &format!("server {id} begins {job:?}"),
+            );
         }
     }
 
-    /// A primary ends its idle sessions.
+    /// A primary may end its idle sessions only if it is replaced, or cannot reach its quorum.
     pub(crate) fn check_end_of_sessions(&mut self, id: ServerId) {
-        let Some(episode) = &self.day.promise.episode else { return };
+        let Some(episode) = &self.day.episode_watch.episode else { return };
         let hides_quorum = match episode.kind {
             Disturbance::Gap => episode.hit.contains(&id) || !episode.spares_a_quorum(self),
             Disturbance::Pause => !episode.hit.contains(&id) && !episode.spares_a_quorum(self),
@@ -65,31 +78,38 @@ impl World {
         };
         let is_replaced = self.cluster().is_some_and(|it| it.primary != id);
         if episode.is_short() || !(hides_quorum || is_replaced) {
-            self.break_promise(Property::SessionsEnd, &format!("server {id} ends them early"));
+            self.violate_in_episode(Property::SessionsEnd, &format!("server {id} ends them early"));
         }
     }
 
-    /// Called in each tick.
+    /// Checks in each tick that the primary is not replaced without need, and that commits
+    /// continue.
     pub(crate) fn check_service(&mut self, tick_ms: u64) {
-        let (count, is_open) = (self.acknowledgements(), self.ids().any(|id| self.has_lease(id)));
-        let Promise { episode: Some(episode), end_ms, .. } = &self.day.promise else { return };
+        let count = self.acknowledgements();
+        let is_open = self.ids().any(|id| self.has_lease(id));
+        let EpisodeWatch { episode: Some(episode), end_ms, .. } = &self.day.episode_watch else {
+            return;
+        };
         let is_replaced = self.cluster().is_some_and(|it| it.epoch != episode.epoch);
         let may_be_replaced = episode.is_planned() || episode.silences_primary(self);
         if is_replaced && (episode.is_short() || !may_be_replaced) {
-            return self.break_promise(Property::PrimaryKept, "the primary is given up");
+            return self.violate_in_episode(Property::PrimaryKept, "the primary is given up");
         }
         let is_over = *end_ms <= self.now_ms;
         let limit = if is_over { self.limit_after(episode) } else { self.limit_during(episode) };
-        let promise = &mut self.day.promise;
-        let has_committed = std::mem::replace(&mut promise.acknowledgements, count) != count;
-        let has_just_ended = is_over && self.now_ms < promise.end_ms + tick_ms;
+        let watch = &mut self.day.episode_watch;
+        let has_committed = std::mem::replace(&mut watch.acknowledgements, count) != count;
+        let has_just_ended = is_over && self.now_ms < watch.end_ms + tick_ms;
         match limit.filter(|_| !(has_just_ended || (has_committed && is_open))) {
-            None => promise.waited_ms = 0,
-            Some((_, limit_ms)) if promise.waited_ms < limit_ms => promise.waited_ms += tick_ms,
-            Some((property, ms)) => self.break_promise(property, &format!("no commit for {ms} ms")),
+            None => watch.waited_ms = 0,
+            Some((_, limit_ms)) if watch.waited_ms < limit_ms => watch.waited_ms += tick_ms,
+            Some((property, ms)) => {
+                self.violate_in_episode(property, &format!("no commit for {ms} ms"))
+            }
         }
     }
 
+    /// How long commits may wait during the disturbance, and the property that sets this limit.
     fn limit_during(&self, episode: &Episode) -> Option<(Property, u64)> {
         let noticed_ms = match episode.kind {
             Disturbance::Hang => HANG_MS,
@@ -102,8 +122,9 @@ impl World {
         is_due.then_some((Property::FastFailover, limit_ms))
     }
 
+    /// How long commits may wait after the disturbance, and the property that sets this limit.
     fn limit_after(&self, episode: &Episode) -> Option<(Property, u64)> {
-        // Plain replication waits for these two, too.
+        // Plain replication waits for TCP, too, and for the replay before a new stream.
         let mut streams = self.day.connections.iter().filter(|((_, it), _)| *it == Purpose::Wal);
         let keeps_streams = self.day.has_old_kernel && episode.backlog.is_some();
         let awaits_tcp = keeps_streams
@@ -122,8 +143,10 @@ impl World {
         self.servers.iter().any(|it| it.pace.replay_ms > 0)
     }
 
-    pub(crate) fn break_promise(&mut self, property: Property, how: &str) {
-        let Some(episode) = &self.day.promise.episode else { return self.violate(property, how) };
+    pub(crate) fn violate_in_episode(&mut self, property: Property, how: &str) {
+        let Some(episode) = &self.day.episode_watch.episode else {
+            return self.violate(property, how);
+        };
         let property = if episode.is_short() { Property::ShortIsHarmless } else { property };
         self.violate(
             property,

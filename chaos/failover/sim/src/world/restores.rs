@@ -1,5 +1,7 @@
-//! Restores from base backups, the archive and the servers' WAL, with the shipped choices. Checks
-//! that a restore finds each acknowledged commit that still exists.
+//! Simulates point-in-time restores from base backups, the archive and the servers' WAL. The real
+//! [`Restore`] chooses the backup, and the *path*: the timelines that lead to the target. At each
+//! appointment of a primary, which begins an epoch, this file checks that a restore finds the last
+//! acknowledged commits that still exist. An LSN counts records.
 
 use std::collections::BTreeMap;
 
@@ -17,16 +19,18 @@ use super::{Change, World};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 
-/// The number of records in a segment, between two backups, and during a backup.
+/// The number of records in a segment.
 const SEGMENT: u64 = super::followers::SEGMENT as u64;
+/// The number of records between two base backups.
 const BACKUP_INTERVAL: u64 = 13;
+/// The number of records that are written during a base backup.
 const BACKUP_LENGTH: u64 = 3;
 /// A check restores the last commit of each of so many epochs.
 const CHECKED_EPOCHS: usize = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Restores {
-    /// The rows of the machine.
+    /// The history of appointments, as the failover state machine records it.
     appointments: Vec<Appointment>,
     backups: Vec<Backup>,
     /// By name: the WAL up to the end of each backup.
@@ -34,7 +38,7 @@ pub(super) struct Restores {
     /// By content: when each record was written. Each record and each appointment takes 1 ms.
     times_us: BTreeMap<u64, u64>,
     clock_ms: u64,
-    /// By epoch.
+    /// The last acknowledged commit of each epoch.
     last_commits: BTreeMap<Epoch, Commit>,
 }
 
@@ -44,7 +48,7 @@ struct Commit {
     time_us: u64,
 }
 
-/// The archive of an era, or a folder of a server.
+/// A place that has WAL: the archive of one database, or a folder of a server.
 struct Source<'a> {
     data: &'a Data,
     wal: WalHistory,
@@ -56,7 +60,7 @@ pub(crate) struct Recovered {
     pub(crate) is_at_target: bool,
 }
 
-fn place(lsn: Lsn) -> usize {
+fn record_index(lsn: Lsn) -> usize {
     usize::try_from(lsn.0).unwrap_or(usize::MAX)
 }
 
@@ -69,7 +73,7 @@ impl Source<'_> {
     /// The record after `lsn`, in a segment with the name of this timeline.
     fn record(&self, timeline: Timeline, lsn: Lsn) -> Option<Record> {
         let fork = self.history(timeline)?.last().map_or(Lsn::INVALID, |it| it.lsn);
-        let record = *self.data.records.get(place(lsn))?;
+        let record = *self.data.records.get(record_index(lsn))?;
         (fork.segment_number(SEGMENT) <= lsn.segment_number(SEGMENT) && record.timeline <= timeline)
             .then_some(record)
     }
@@ -116,10 +120,11 @@ impl World {
         self.restores.times_us.insert(content, self.restores.clock_ms * 1_000);
         let lsn = self.data(id).end().lsn;
         if lsn == Lsn(2) || lsn.is_multiple_of(BACKUP_INTERVAL) {
-            let (data, name) = (self.data(id).clone(), content.to_string());
+            let data = self.data(id).clone();
+            let name = content.to_string();
             let start =
                 data.prefix(lsn.saturating_sub(BACKUP_LENGTH).max(Lsn(1))).expect("it is early");
-            let first = data.records[place(start.end.lsn)];
+            let first = data.records[record_index(start.end.lsn)];
             let (start, start_us) = (start.end, self.time_us(first));
             self.restores.contents.insert(name.clone(), data);
             self.restores.backups.push(Backup { name, start, start_us, has_errors: false });
@@ -134,7 +139,7 @@ impl World {
     pub(super) fn note_restorable(&mut self, id: ServerId, epoch: Epoch, wal: Prefix) {
         let is_present = |it: &Cluster| it.epoch == epoch && it.timeline == wal.end.timeline;
         if self.has_operator && self.cluster().is_some_and(is_present) {
-            let time_us = self.time_us(self.data(id).records[place(wal.end.lsn - 1)]);
+            let time_us = self.time_us(self.data(id).records[record_index(wal.end.lsn - 1)]);
             self.restores.last_commits.insert(epoch, Commit { wal, time_us });
         }
     }
@@ -142,7 +147,7 @@ impl World {
     /// The machine is about to get the state `after`. A new timeline has no file yet, as after
     /// a failed promotion, so this is the moment for a check.
     pub(crate) fn note_appointment(&mut self, command: &Command, after: &Cluster) {
-        let before = self.state.cluster.clone();
+        let before = self.machine.cluster.clone();
         // A new Raft cluster begins with an older state, or with none.
         let known = before.as_ref().map_or(Epoch(0), |it| it.epoch);
         self.restores.appointments.retain(|it| it.epoch <= known);
@@ -173,7 +178,11 @@ impl World {
     fn sources(&self) -> Vec<Source<'_>> {
         let servers = self.ids().filter(|id| self.runs(*id)).map(|id| self.server(id));
         let folders = servers.flat_map(|server| {
-            let kept = server.shelves.values().flat_map(|(_, it)| it).chain(&server.aside);
+            let kept = server
+                .era_folders
+                .values()
+                .flat_map(|folder| &folder.database)
+                .chain(&server.moved_aside);
             kept.map(|(_, data)| data).chain(&server.data)
         });
         let all = self.followers.backups.values().chain(folders);
@@ -182,20 +191,23 @@ impl World {
 
     /// What `pgraft failover restore --to` recovers.
     pub(crate) fn recover(&self, cluster: &Cluster, target: RecoveryTarget) -> Option<Recovered> {
-        let (appointments, mut sources) = (self.restores.appointments.clone(), self.sources());
+        let appointments = self.restores.appointments.clone();
+        let mut sources = self.sources();
         let restore = Restore { target, appointments, timeline: cluster.timeline };
         let first = find_path(&restore, Branch::Discarded, &sources)?;
         for backup in restore.backups(&first, &self.restores.backups) {
-            let (mut branch, mut path) = (Branch::Discarded, first.clone());
+            let mut branch = Branch::Discarded;
+            let mut path = first.clone();
             while path.leads_to(backup.start) {
                 let content = &self.restores.contents[&backup.name];
-                let records = content.records[..place(backup.start.lsn)].to_vec();
+                let records = content.records[..record_index(backup.start.lsn)].to_vec();
                 let mut data = Data { system: cluster.system_id, records };
                 // A finished backup has the WAL that makes it consistent.
                 sources.push(Source { data: content, wal: content.wal() });
                 let is_at_target = self.replay(&mut data, &path, target, &sources);
                 sources.pop();
-                let (end_lsn, is_consistent) = (data.end().lsn, data.contains(content.all()));
+                let end_lsn = data.end().lsn;
+                let is_consistent = data.contains(content.all());
                 let wal = Shortfall { end_lsn, cut_lsn: end_lsn, is_consistent };
                 match (!is_at_target).then(|| restore.fallback(branch, &path, backup, wal)) {
                     None if !is_consistent => break,
@@ -211,7 +223,7 @@ impl World {
         None
     }
 
-    /// Returns whether the WAL shows that the target is reached.
+    /// Appends the WAL along `path` to `data`. Returns whether the target is reached.
     fn replay(
         &self,
         data: &mut Data,
@@ -235,6 +247,8 @@ impl World {
         false
     }
 
+    /// Reads the record after `lsn`. If the segment has a fork, the parent timeline's file serves
+    /// too.
     fn next_record(&self, path: &WalHistory, lsn: Lsn, sources: &[Source<'_>]) -> Option<Record> {
         let start = lsn.align_down(SEGMENT);
         let owner = path.0.iter().copied().find(|it| it.lsn >= start + SEGMENT);
