@@ -1,5 +1,7 @@
-//! Models of the failover of PostgreSQL: the shipped supervisor on each server, the decisions of
-//! the shipped state machine, and a PostgreSQL whose WAL is a list of records.
+//! Model checking of the failover of PostgreSQL. Each server runs the real *supervisor*, which
+//! implements the protocol without I/O, and the real failover state machine appoints the primary.
+//! PostgreSQL's WAL is a list of records. A *pulse* is the primary's heartbeat, and a *blank*
+//! server is one that may have lost commits.
 //!
 //! Commands reach the log late, in any order or never. A server can be restarted between any two
 //! steps, also in a rewind, and be restored from an older copy or lose its disk. Pulses, WAL and

@@ -30,12 +30,16 @@ pub struct Prefix {
 /// A data directory. It has at least one record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Data {
+    /// PostgreSQL's system identifier.
     pub system: u64,
     pub records: Vec<Record>,
 }
 
+/// An odd constant that spreads the bits of a digest: 2^64 divided by the golden ratio.
+const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// The number of records up to this LSN.
-fn place(lsn: Lsn) -> usize {
+fn record_count(lsn: Lsn) -> usize {
     usize::try_from(lsn.0).expect("a place in the list")
 }
 
@@ -45,6 +49,7 @@ pub fn lsn_after(records: usize) -> Lsn {
 }
 
 impl Data {
+    /// What `initdb` does.
     pub fn create(system: u64) -> Data {
         Data {
             system,
@@ -53,16 +58,18 @@ impl Data {
     }
 
     pub fn append(&mut self, timeline: Timeline, content: u64) {
-        let digest = (self.all().digest ^ content).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let digest = (self.all().digest ^ content).wrapping_mul(HASH_MULTIPLIER);
         self.records.push(Record { timeline, content, digest: digest.rotate_left(31) });
     }
 
     /// The records up to this LSN, if it has them.
     pub fn prefix(&self, lsn: Lsn) -> Option<Prefix> {
-        let &Record { timeline, digest, .. } = self.records.get(place(lsn).checked_sub(1)?)?;
+        let &Record { timeline, digest, .. } =
+            self.records.get(record_count(lsn).checked_sub(1)?)?;
         Some(Prefix { end: Position { timeline, lsn }, digest })
     }
 
+    /// The prefix that covers the whole WAL.
     pub fn all(&self) -> Prefix {
         self.prefix(lsn_after(self.records.len())).expect("it has a record")
     }
@@ -75,6 +82,7 @@ impl Data {
         self.prefix(prefix.end.lsn) == Some(prefix)
     }
 
+    /// The end of each timeline in this WAL.
     pub fn wal(&self) -> WalHistory {
         let mut lsn = Lsn::INVALID;
         let timelines = self.records.chunk_by(|a, b| a.timeline == b.timeline);
@@ -88,13 +96,13 @@ impl Data {
     /// The records that follow a position. Like PostgreSQL, it compares timelines, not contents.
     pub fn after(&self, position: Position) -> &[Record] {
         match self.prefix(position.lsn) {
-            Some(prefix) if prefix.end == position => &self.records[place(position.lsn)..],
+            Some(prefix) if prefix.end == position => &self.records[record_count(position.lsn)..],
             _ => &[],
         }
     }
 
     /// What `pg_rewind` does. It also copies the source's WAL, which is streamed here instead.
     pub fn rewind_to(&mut self, source: &Data) {
-        self.records.truncate(place(self.wal().shared_with(&source.wal()).lsn));
+        self.records.truncate(record_count(self.wal().shared_with(&source.wal()).lsn));
     }
 }

@@ -1,4 +1,10 @@
-//! The modelled driver of a supervisor: starts a server, and carries out effects and tasks.
+//! Models the I/O around the real supervisor, which implements one server's part of the failover
+//! protocol. This file starts a server, applies the supervisor's effects, performs its tasks, such
+//! as a promotion or a rewind, and injects the faults of disks.
+//!
+//! The gate is the server's replication proxy. A *run* is one start of a server, and an epoch is
+//! one choice of a primary. A server whose `contents` are `None` is *blank*: it may have lost
+//! commits.
 
 use pgraft_failover::{Lsn, Position, ServerId};
 use pgraft_model_postgres::Data;
@@ -8,22 +14,23 @@ use pgraft_supervisor::{
 };
 
 use super::planted_bug::PlantedBug;
-use super::server::{Lost, Server};
-use super::world::{FAILOVER_AFTER_MS, Scope, World, sender};
+use super::server::{LostWal, Release, Server};
+use super::world::{Crash, FAILOVER_AFTER_MS, Scope, World, sender};
 
 impl World {
-    pub(super) fn finish(&mut self, scope: &Scope, id: ServerId) {
+    /// Performs the server's pending task. A task that stops PostgreSQL ends with a new start.
+    pub(super) fn finish_task(&mut self, scope: &Scope, id: ServerId) {
         let server = self.server_mut(id);
         let Some(task) = server.task.take() else { return };
         match task {
             Task::ReadWal => {
                 let wal = server.read_early.take().unwrap_or_else(|| server.wal());
-                let input = match server.lost.filter(|lost| wal.end() < lost.noted) {
+                let input = match server.lost.filter(|lost| wal.end() < lost.remembered) {
                     Some(_) if scope.bug == Some(PlantedBug::DamageIsEnd) => Input::WalRead(wal),
                     Some(lost)
                         if lost.is_exact || scope.bug == Some(PlantedBug::OldNoteTrusted) =>
                     {
-                        Input::WalDamaged(wal, WalDamage::Before(lost.noted))
+                        Input::WalDamaged(wal, WalDamage::Before(lost.remembered))
                     }
                     Some(_) => Input::WalDamaged(wal, WalDamage::Unbounded),
                     None => Input::WalRead(wal),
@@ -56,27 +63,28 @@ impl World {
             Task::InitDb => server.data = Some(Data::create(server.run)),
             Task::BaseBackup(from) | Task::Rewind(from) => {
                 let kept = server.lost.filter(|_| scope.bug == Some(PlantedBug::TablesKept));
-                self.fetch_data(id, from, task);
+                self.resync(id, from, task);
                 let server = self.server_mut(id);
                 let is_foreign =
-                    |it: &Lost| server.data.iter().any(|data| !data.contains(it.tables));
+                    |it: &LostWal| server.data.iter().any(|data| !data.contains(it.tables));
                 server.lost = server.lost.or(kept.filter(is_foreign));
             }
         }
         self.start(scope, id);
     }
 
-    /// A copy or a rewind fails if its source is no primary any more.
-    fn fetch_data(&mut self, id: ServerId, from: ServerId, task: Task) {
+    /// Takes a base backup, or rewinds. The data directory is lost if the source cannot be reached,
+    /// or is no primary any more.
+    fn resync(&mut self, id: ServerId, from: ServerId, task: Task) {
         let source = self.server(from).clone();
-        let is_reached = self.line.joins(id, from);
+        let is_reached = self.line.connects(id, from);
         let server = self.server_mut(id);
         if server.unmounted.take().is_some() {
             server.contents = None;
         }
         if let Some(lost) = server.lost.take_if(|_| matches!(task, Task::BaseBackup(_))) {
             server.contents =
-                server.contents.filter(|_| lost.is_exact).map(|it| it.given_up(lost.noted));
+                server.contents.filter(|_| lost.is_exact).map(|it| it.given_up(lost.remembered));
         }
         let from = source
             .data
@@ -91,6 +99,7 @@ impl World {
         }
     }
 
+    /// Restarts the server without its last record, or with an empty disk.
     pub(super) fn restore(&mut self, scope: &Scope, id: ServerId, is_empty: bool) {
         let server = self.server_mut(id);
         if let Some(data) = server.data.as_mut().filter(|_| !is_empty) {
@@ -109,14 +118,15 @@ impl World {
         self.start(scope, id);
     }
 
-    /// A record is damaged, and the server starts again. After a power cut, its note of the
-    /// position lacks the last record, and the damage lies before that record.
-    pub(super) fn damage(&mut self, scope: &Scope, id: ServerId, is_exact: bool) {
+    /// Damages a record, and restarts the server. After a power cut, the remembered flush position
+    /// lacks the last record, and the damage lies before that record.
+    pub(super) fn damage(&mut self, scope: &Scope, id: ServerId, crash: Crash) {
+        let is_exact = crash == Crash::Kill;
         let server = self.server_mut(id);
         let data = server.data.as_mut().expect("it has records");
         let tables = data.all();
         data.records.truncate(data.records.len() - usize::from(!is_exact));
-        server.lost = Some(Lost { tables, noted: data.end(), is_exact });
+        server.lost = Some(LostWal { tables, remembered: data.end(), is_exact });
         data.records.pop();
         self.start(scope, id);
     }
@@ -133,33 +143,40 @@ impl World {
         let server = self.server_mut(id);
         if let Gate::Lead { epoch } = server.gate {
             (server.supervisor, server.task, server.gate, server.lease_ms) = Default::default();
-            (server.release, self.handed_over) = (Some((epoch, false)), Some(epoch));
+            server.release = Some(Release { epoch, is_complete: false });
+            self.handed_over = Some(epoch);
             return;
         }
-        let (epoch, _) = server.release.expect("it has stopped");
+        let Release { epoch, .. } = server.release.expect("it has stopped");
         match self.cluster.as_ref().and_then(|cluster| release::last_command(cluster, epoch)) {
             Some(command) => self.apply(scope, command),
             None => return self.start(scope, id),
         }
-        self.server_mut(id).release = Some((epoch, true));
+        self.server_mut(id).release = Some(Release { epoch, is_complete: true });
     }
 
+    /// Begins a new run, which keeps only what is on disk. An interrupted rewind ruins the data.
     pub(super) fn start(&mut self, scope: &Scope, id: ServerId) {
         let cluster = self.cluster.clone();
         let server = self.server_mut(id);
         if matches!(server.task, Some(Task::Rewind(_))) {
             server.data = None;
         }
-        self.exchange(scope, id);
+        self.switch_era(scope, id);
         let server = self.server_mut(id);
-        let (era, shelves) = (server.era, std::mem::take(&mut server.shelves));
-        let (system, contents, run) = (server.system(), server.contents, server.run + 1);
-        let (data, unmounted) = (server.data.take(), server.unmounted.take());
+        let era = server.era;
+        let era_folders = std::mem::take(&mut server.era_folders);
+        let system = server.system();
+        let contents = server.contents;
+        let run = server.run + 1;
+        let data = server.data.take();
+        let unmounted = server.unmounted.take();
         let voters = (0..scope.voters).collect();
         let config = Config { id, founder: 0, voters, failover_after_ms: FAILOVER_AFTER_MS };
-        let lent_ms = if scope.bug == Some(PlantedBug::LoanForgotten) { 0 } else { server.lent_ms };
+        let granted_lease_ms =
+            if scope.bug == Some(PlantedBug::LoanForgotten) { 0 } else { server.granted_lease_ms };
         let start = RunStart {
-            read_lease_ms: lent_ms,
+            read_lease_ms: granted_lease_ms,
             run,
             system_id: system,
             contents: contents.filter(|_| unmounted.is_none()).unwrap_or(Contents::Blank),
@@ -171,14 +188,14 @@ impl World {
         let supervisor = Some(supervisor);
         *server = Server {
             era,
-            shelves,
+            era_folders,
             data,
             lost: server.lost,
             unmounted,
             contents,
             run,
             supervisor,
-            lent_ms,
+            granted_lease_ms,
             ..Server::default()
         };
         self.carry_out(scope, id, effects);
@@ -187,8 +204,8 @@ impl World {
         }
     }
 
-    /// A standby asks for a read lease or a read index, and gets the offer.
-    pub(super) fn borrow(&mut self, scope: &Scope, id: ServerId) {
+    /// A standby asks for a read lease or a read index, and gets the primary's reply at once.
+    pub(super) fn request_read_lease(&mut self, scope: &Scope, id: ServerId) {
         let server = self.server(id);
         let (Gate::Follow { primary, epoch }, run) = (server.gate, server.run) else { return };
         let is_assumed = scope.bug == Some(PlantedBug::ReplayAssumed);
@@ -200,26 +217,28 @@ impl World {
         // The number of acknowledged records serves as the clock.
         let at = self.acknowledged().len() as u64;
         self.step(scope, id, Input::RequestingLease { at, declines_lease: scope.declines_lease });
-        let ask =
+        let request =
             self.server(id).supervisor.as_ref().map(Supervisor::lease_request).unwrap_or_default();
-        let effects = self.effects(primary, Input::LeaseRequested((id, run), ask));
-        let mut offer = effects.lease_grant.expect("a primary answers");
+        let effects = self.step_supervisor(primary, Input::LeaseRequested((id, run), request));
+        let mut grant = effects.lease_grant.expect("a primary answers");
         if scope.bug == Some(PlantedBug::IndexWithoutLease) {
-            offer.ms = offer.ms.max(INDEX_MS);
+            grant.ms = grant.ms.max(INDEX_MS);
         }
         self.carry_out(scope, primary, effects);
-        self.step(scope, id, Input::LeaseGranted(offer, 0));
+        self.step(scope, id, Input::LeaseGranted(grant, 0));
     }
 
-    pub(super) fn effects(&mut self, id: ServerId, input: Input) -> Effects {
+    pub(super) fn step_supervisor(&mut self, id: ServerId, input: Input) -> Effects {
         self.server_mut(id).supervisor.as_mut().map(|it| it.step(input)).unwrap_or_default()
     }
 
     pub(super) fn step(&mut self, scope: &Scope, id: ServerId, input: Input) {
-        let effects = self.effects(id, input);
+        let effects = self.step_supervisor(id, input);
         self.carry_out(scope, id, effects);
     }
 
+    /// Applies the effects of one step. Outside of random walks, a quick task ends in the same
+    /// step, which keeps the number of states small.
     pub(super) fn carry_out(&mut self, scope: &Scope, id: ServerId, effects: Effects) {
         let Effects { gate, lease_ms, is_readable, confirmed, contents, task, command, .. } =
             effects;
@@ -235,9 +254,9 @@ impl World {
             _ => lease_ms,
         };
         server.is_readable = is_readable || scope.bug == Some(PlantedBug::OpenWhenFollowing);
-        (server.fresh_ms, server.lent_ms) =
-            (effects.fresh_ms, effects.read_lease_ms.unwrap_or(server.lent_ms));
-        server.covered = usize::try_from(effects.covered).expect("it was a length");
+        server.read_lease_ms = effects.fresh_ms;
+        server.granted_lease_ms = effects.read_lease_ms.unwrap_or(server.granted_lease_ms);
+        server.read_index = usize::try_from(effects.covered).expect("it was a length");
         server.contents = contents.or(server.contents);
         server.task = task.or(server.task);
         let is_quick = server.read_early.is_none()
@@ -266,7 +285,7 @@ impl World {
             self.commands.sort_by_key(sender);
         }
         if is_quick && !scope.is_walk {
-            self.finish(scope, id);
+            self.finish_task(scope, id);
         }
     }
 }

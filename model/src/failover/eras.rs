@@ -1,4 +1,7 @@
-//! Restores and major upgrades: the seal of the primary, and the exchange of the data directories.
+//! Models restores and major upgrades. An era is one database of the cluster; a restore or a major
+//! upgrade begins the next. The primary stops, and reports that to the failover state machine. Each
+//! server then moves its data directory into an era folder, and takes the database of the new era.
+//! An *undo* returns to the former era.
 
 use pgraft_failover::{
     Command, Era, EraChange, EraInfo, Lsn, OperationKind, OperationStage, RecoveryTarget, ServerId,
@@ -9,30 +12,33 @@ use pgraft_supervisor::keeper::UnstartableServer;
 use pgraft_supervisor::{Contents, Gate, Task};
 
 use super::planted_bug::PlantedBug;
-use super::server::Server;
+use super::server::{EraFolder, Server};
 use super::world::{Scope, World};
 
 /// The number of the new era. It is also the first record of a restored database, and the system
 /// identifier of an upgraded one, which has the same records as before.
-pub(super) const NEW: Era = Era(99);
+pub(super) const NEW_ERA: Era = Era(99);
 
-fn begin(known: Era, present: Era, kind: OperationKind, server: ServerId) -> Command {
-    let [present, era] =
-        [present, known + NEW.0].map(|number| EraInfo { number, ..EraInfo::default() });
-    Command::Era(known, EraChange::Begin { era, kind, server, is_alone: false, present })
+/// The command that begins an operation on `server`, while the cluster is in the era `present`.
+fn begin(last_operation: Era, present: Era, kind: OperationKind, server: ServerId) -> Command {
+    let [present, era] = [present, last_operation + NEW_ERA.0]
+        .map(|number| EraInfo { number, ..EraInfo::default() });
+    Command::Era(last_operation, EraChange::Begin { era, kind, server, is_alone: false, present })
 }
 
-fn pass(stage: OperationStage) -> Command {
-    Command::Era(NEW, EraChange::StageDone(stage, String::new()))
+fn stage_done(stage: OperationStage) -> Command {
+    Command::Era(NEW_ERA, EraChange::StageDone(stage, String::new()))
 }
 
+/// The commands that bring a major upgrade to the point at which the primary must stop.
 pub(super) fn upgrade() -> Vec<Command> {
     vec![
         begin(Era(0), Era(0), OperationKind::Upgrade { links: true, slots: Vec::new() }, 0),
-        pass(OperationStage::Preparing),
+        stage_done(OperationStage::Preparing),
     ]
 }
 
+/// The commands that bring a restore on server 1 to the point at which the primary must stop.
 pub(super) fn restore() -> Vec<Command> {
     let first = begin(
         Era(0),
@@ -42,23 +48,25 @@ pub(super) fn restore() -> Vec<Command> {
     );
     vec![
         first,
-        pass(OperationStage::Preparing),
-        pass(OperationStage::Ready),
-        pass(OperationStage::Accepted),
+        stage_done(OperationStage::Preparing),
+        stage_done(OperationStage::Ready),
+        stage_done(OperationStage::Accepted),
     ]
 }
 
 pub(super) fn undo() -> Command {
-    begin(NEW, NEW, OperationKind::Undo(UndoLoss::Commits), 0)
+    begin(NEW_ERA, NEW_ERA, OperationKind::Undo(UndoLoss::Commits), 0)
 }
 
+/// A second undo, which returns to the new era.
 pub(super) fn take_back() -> Command {
-    begin(NEW + NEW.0, Era(0), OperationKind::Undo(UndoLoss::Commits), 1)
+    begin(NEW_ERA + NEW_ERA.0, Era(0), OperationKind::Undo(UndoLoss::Commits), 1)
 }
 
-/// A restored database and the one before it owe each other no commits.
+/// Whether both WALs are of the restored database, or neither is. Only then must one have the
+/// commits of the other.
 pub(super) fn are_related(one: &[Record], other: &[Record]) -> bool {
-    let is_restored = |it: &[Record]| it.first().is_some_and(|first| first.content == NEW.0);
+    let is_restored = |it: &[Record]| it.first().is_some_and(|first| first.content == NEW_ERA.0);
     is_restored(one) == is_restored(other)
 }
 
@@ -67,8 +75,8 @@ impl World {
         self.cluster.as_ref()?.eras.stage()
     }
 
-    /// The primary stops and sends its seal. It can start again before the seal arrives.
-    pub(super) fn seal(&mut self, scope: &Scope, id: ServerId) {
+    /// The primary stops, and reports that. It can start again before the report arrives.
+    pub(super) fn stop_for_era(&mut self, scope: &Scope, id: ServerId) {
         let operation = self.cluster.as_ref().and_then(|it| it.eras.operation.clone());
         let server = self.server_mut(id);
         let (Gate::Lead { epoch }, Some(it), Some(mut data)) =
@@ -77,8 +85,11 @@ impl World {
             return;
         };
         if let OperationKind::Upgrade { .. } = it.kind {
-            data.system = NEW.0;
-            server.shelves.insert(NEW, (Some(data.clone()), Some(Contents::Complete)));
+            data.system = NEW_ERA.0;
+            server.era_folders.insert(
+                NEW_ERA,
+                EraFolder { data: Some(data.clone()), contents: Some(Contents::Complete) },
+            );
         }
         if scope.bug != Some(PlantedBug::SealBeforeStop) {
             (server.supervisor, server.gate, server.lease_ms) = Default::default();
@@ -91,10 +102,10 @@ impl World {
         }
     }
 
-    /// The founder gives the new database up.
-    pub(super) fn object(&mut self, scope: &Scope) {
+    /// The first primary of the new era gives up waiting for a quorum.
+    pub(super) fn give_up_era(&mut self, scope: &Scope) {
         let founder = self.cluster.as_ref().map_or(0, |it| it.primary);
-        self.apply(scope, Command::Era(NEW, EraChange::GiveUpWaiting(founder, String::new())));
+        self.apply(scope, Command::Era(NEW_ERA, EraChange::GiveUpWaiting(founder, String::new())));
     }
 
     pub(super) fn can_break(&self, scope: &Scope, id: ServerId) -> bool {
@@ -102,6 +113,7 @@ impl World {
         scope.breaks && runs && self.stage() == Some(OperationStage::StopPrimary)
     }
 
+    /// PostgreSQL ends, and cannot start with its present files.
     pub(super) fn break_down(&mut self, id: ServerId) {
         self.budget.restarts -= 1;
         let server = self.server_mut(id);
@@ -109,35 +121,49 @@ impl World {
         server.broken_ms = Some(0);
     }
 
-    pub(super) fn retry(&mut self, scope: &Scope, id: ServerId) {
-        let &Server { broken_ms: Some(ms), run, lent_ms, .. } = self.server(id) else { return };
+    /// A server that cannot start reports that it has left the primary, so that the operation can
+    /// go on. It starts when the operation no longer waits for the primary's stop.
+    pub(super) fn retry_start(&mut self, scope: &Scope, id: ServerId) {
+        let &Server { broken_ms: Some(ms), run, granted_lease_ms: lent_ms, .. } = self.server(id)
+        else {
+            return;
+        };
         let Some(cluster) =
             self.cluster.as_ref().filter(|_| self.stage() == Some(OperationStage::StopPrimary))
         else {
             return self.start(scope, id);
         };
-        let absent_ms = if scope.bug == Some(PlantedBug::BrokenLeavesAtOnce) { !0 } else { ms };
+        let absent_ms =
+            if scope.bug == Some(PlantedBug::BrokenLeavesAtOnce) { u32::MAX } else { ms };
         let command = UnstartableServer { id, run, absent_ms, lent_ms }.command(cluster);
         let new = command.filter(|it| !self.commands.contains(it));
         self.commands.extend(new);
     }
 
     /// Before a start: takes the database of the cluster's era.
-    pub(super) fn exchange(&mut self, scope: &Scope, id: ServerId) {
+    pub(super) fn switch_era(&mut self, scope: &Scope, id: ServerId) {
         let is_other =
             |it: &&pgraft_failover::Cluster| it.eras.current.number != self.server(id).era;
         let Some(cluster) = self.cluster.as_ref().filter(is_other).cloned() else { return };
-        let (era, server) = (cluster.eras.current.number, self.server_mut(id));
-        let mut own = (server.data.take(), server.contents);
+        let era = cluster.eras.current.number;
+        let server = self.server_mut(id);
+        let mut own = EraFolder { data: server.data.take(), contents: server.contents };
         if cluster.eras.former.iter().any(|it| it.is_linked && it.primary == id) {
             // The new version changes the files.
-            own.0.iter_mut().for_each(|data| data.records.truncate(1));
-            own = if scope.bug == Some(PlantedBug::LinkedFilesCount) { own } else { (None, None) };
+            own.data.iter_mut().for_each(|data| data.records.truncate(1));
+            own = if scope.bug == Some(PlantedBug::LinkedFilesCount) {
+                own
+            } else {
+                EraFolder::default()
+            };
         }
-        server.shelves.insert(std::mem::replace(&mut server.era, era), own);
-        let restored = (cluster.primary == id && era == NEW).then(|| {
-            (Data { system: cluster.system_id, ..Data::create(NEW.0) }, Contents::Complete)
+        server.era_folders.insert(std::mem::replace(&mut server.era, era), own);
+        let restored = (cluster.primary == id && era == NEW_ERA).then(|| {
+            (Data { system: cluster.system_id, ..Data::create(NEW_ERA.0) }, Contents::Complete)
         });
-        (server.data, server.contents) = server.shelves.remove(&era).unwrap_or(restored.unzip());
+        (server.data, server.contents) = server
+            .era_folders
+            .remove(&era)
+            .map_or(restored.unzip(), |folder| (folder.data, folder.contents));
     }
 }

@@ -1,5 +1,11 @@
-//! The list of the models: small scopes that are searched breadth first, random walks through large
-//! ones, and one canary for each planted bug.
+//! Lists the models of the failover. A [`Scope`] says which faults and commands can happen in a
+//! model. Small scopes are searched breadth first, and large ones by random walks. A *canary* has a
+//! planted bug, and must violate a given property.
+//!
+//! In a *silence*, `failover_after` passes without a heartbeat. A *copy* is an asynchronous
+//! standby, and a *far* one is at another site. A standby with *fresh* reads must show each
+//! acknowledged commit. An era is one database of the cluster; a restore or a major upgrade begins
+//! the next.
 
 use pgraft_failover::Command::{Enlist, MakeCopy, MakeVoter, Pause, Prefer, Register, Switch};
 use pgraft_failover::{Epoch, Member};
@@ -107,7 +113,7 @@ pub fn models() -> Vec<ListedModel> {
         "read", "the position is read before the gate closes", ReadBeforeClosing, NO_LOSS, silence;
         "second", "the second best is appointed", SecondBest, NO_LOSS, silence;
         "few", "one voter too few has left", TooFewLeft, NO_LOSS, silence;
-        "timeline", "PostgreSQL chooses the timeline", OwnTimeline, ONE_CONTENT, twice;
+        "timeline", "PostgreSQL chooses the timeline", OwnTimeline, ONE_CONTENT, two_silences;
         "checkpoint", "no checkpoint before a rewind", NoCheckpoint, PROGRESS, recovering;
         "cancel", "a client can cancel the wait of its commit", CancelAllowed, NO_LOSS, silence;
         "lease", "the lease is longer than the silence", LongLease, NO_STALE_READ, silence;
@@ -119,10 +125,10 @@ pub fn models() -> Vec<ListedModel> {
         "index", "a deposed primary gives a read index", IndexWithoutLease, COVERED, index;
         "copy", "a fresh copy gets WAL before the quorum", CopyAhead, NO_VANISHING, fresh_copy;
     };
-    [holding, canaries, of_damage(), of_eras(), of_sites()].concat()
+    [holding, canaries, damage_models(), era_models(), site_models()].concat()
 }
 
-fn of_damage() -> Vec<ListedModel> {
+fn damage_models() -> Vec<ListedModel> {
     let holding = holding! {
         "damage", "a commit, a silence, and a server with a damaged record",
             Bounds::to_depth(3, 8), damage, [];
@@ -138,7 +144,7 @@ fn of_damage() -> Vec<ListedModel> {
     [holding, canaries].concat()
 }
 
-fn of_eras() -> Vec<ListedModel> {
+fn era_models() -> Vec<ListedModel> {
     let holding = holding! {
         "upgrade", "a commit, and a major upgrade that races with a restart or is given up",
             Bounds::to_depth(3, 11), upgrade, [];
@@ -164,7 +170,7 @@ fn of_eras() -> Vec<ListedModel> {
     [holding, canaries].concat()
 }
 
-fn of_sites() -> Vec<ListedModel> {
+fn site_models() -> Vec<ListedModel> {
     let walks = |servers, states| Bounds::walks(servers, 300, states, 1);
     let holding = holding! {
         "far", "a copy at another site, a commit, and a silence",
@@ -184,7 +190,7 @@ fn of_sites() -> Vec<ListedModel> {
         "take-over-walks", "more of these walks, without the check of progress",
             walks(6, 6_000), taking_over_safely, [Rejoined];
         "take-over-late", "the replaced site has used more timelines than were skipped",
-            walks(6, 2_000), leaping, [Rejoined];
+            walks(6, 2_000), exceeding_gap, [Rejoined];
     };
     // With these seeds, an early walk finds the bug.
     let long = |seed| Bounds::walks(6, 300, 200_000, seed);
@@ -196,7 +202,7 @@ fn of_sites() -> Vec<ListedModel> {
         "furthest", "a take-over does not wait for the furthest copy",
             FurthestNotAwaited, NO_LOSS, taking_over_safely, long(11);
         "rival", "a server rejoins with a rival timeline",
-            RivalTimelineKept, ONE_SITE, leaping, long(1);
+            RivalTimelineKept, ONE_SITE, exceeding_gap, long(1);
     };
     [holding, canaries].concat()
 }
@@ -217,7 +223,7 @@ fn far_cut(servers: u64) -> Scope {
 fn far_switch(servers: u64) -> Scope {
     let orders = vec![Switch { epoch: Epoch(1), to: Some(1) }];
     let sites = Sites { begins_cut: true, ..Sites::default() };
-    at_sites(sites, Scope { orders, ..scope(servers, 1, 0, 0, 0) })
+    at_sites(sites, Scope { orders, ..scope(servers, Budget { commits: 1, ..NOTHING }) })
 }
 
 fn far_walks(servers: u64) -> Scope {
@@ -242,21 +248,22 @@ fn taking_over_safely(servers: u64) -> Scope {
     Scope { checks_progress: false, ..taking_over(servers) }
 }
 
-fn leaping(servers: u64) -> Scope {
+fn exceeding_gap(servers: u64) -> Scope {
     at_sites(
-        Sites { takes_over: true, leaps: true, is_calm: true, ..Sites::default() },
+        Sites { takes_over: true, exceeds_gap: true, is_calm: true, ..Sites::default() },
         moving(servers),
     )
 }
 
 fn upgrade(servers: u64) -> Scope {
-    Scope { operation: eras::upgrade(), ..scope(servers, 1, 0, 0, 0) }
+    Scope { operation: eras::upgrade(), ..scope(servers, Budget { commits: 1, ..NOTHING }) }
 }
 
 fn upgrade_walks(servers: u64) -> Scope {
     Scope { operation: eras::upgrade(), orders: Vec::new(), ..progress(servers) }
 }
 
+/// A restore of the whole cluster. In contrast, [`restore`] sets back the disk of one server.
 fn set_back(servers: u64) -> Scope {
     Scope { operation: eras::restore(), ..silence(servers) }
 }
@@ -266,7 +273,11 @@ fn set_back_walks(servers: u64) -> Scope {
 }
 
 fn broken(servers: u64) -> Scope {
-    Scope { operation: eras::restore(), breaks: true, ..scope(servers, 0, 0, 2, 0) }
+    Scope {
+        operation: eras::restore(),
+        breaks: true,
+        ..scope(servers, Budget { restarts: 2, ..NOTHING })
+    }
 }
 
 fn broken_walks(servers: u64) -> Scope {
@@ -277,13 +288,17 @@ fn taken_back(servers: u64) -> Scope {
     Scope { begins_undone: true, orders: vec![eras::take_back()], ..broken_walks(servers) }
 }
 
-fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) -> Scope {
+/// A budget without commits and faults.
+const NOTHING: Budget = Budget { commits: 0, silences: 0, restarts: 0, restores: 0 };
+
+/// A running cluster in which all servers are voters, and no operator acts.
+fn scope(servers: u64, budget: Budget) -> Scope {
     Scope {
         servers,
         voters: servers,
         from_empty: false,
         begins_forked: false,
-        budget: Budget { commits, silences, restarts, restores },
+        budget,
         orders: Vec::new(),
         operation: Vec::new(),
         begins_undone: false,
@@ -300,7 +315,7 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
 }
 
 fn silence(servers: u64) -> Scope {
-    scope(servers, 1, 1, 0, 0)
+    scope(servers, Budget { commits: 1, silences: 1, ..NOTHING })
 }
 
 /// The fork needs exactly three servers.
@@ -308,16 +323,20 @@ fn forked(_servers: u64) -> Scope {
     Scope { begins_forked: true, ..silence(3) }
 }
 
-fn twice(servers: u64) -> Scope {
-    scope(servers, 0, 2, 0, 0)
+fn two_silences(servers: u64) -> Scope {
+    scope(servers, Budget { silences: 2, ..NOTHING })
 }
 
 fn restart(servers: u64) -> Scope {
-    Scope { orders: vec![Prefer(Some(1))], checks_progress: true, ..scope(servers, 1, 0, 1, 0) }
+    Scope {
+        orders: vec![Prefer(Some(1))],
+        checks_progress: true,
+        ..scope(servers, Budget { commits: 1, restarts: 1, ..NOTHING })
+    }
 }
 
 fn restore(servers: u64) -> Scope {
-    scope(servers, 1, 1, 0, 1)
+    scope(servers, Budget { commits: 1, silences: 1, restores: 1, ..NOTHING })
 }
 
 fn damage(servers: u64) -> Scope {
@@ -329,11 +348,11 @@ fn damage_walks(servers: u64) -> Scope {
 }
 
 fn wipe(servers: u64) -> Scope {
-    scope(servers, 0, 0, 0, 1)
+    scope(servers, Budget { restores: 1, ..NOTHING })
 }
 
 fn two(servers: u64) -> Scope {
-    scope(servers, 2, 2, 0, 0)
+    scope(servers, Budget { commits: 2, silences: 2, ..NOTHING })
 }
 
 fn recovering(servers: u64) -> Scope {
@@ -350,15 +369,16 @@ fn replace(servers: u64) -> Scope {
 }
 
 fn switch(servers: u64) -> Scope {
-    let (last, failover_after_ms) = (servers - 1, FAILOVER_AFTER_MS);
+    let last = servers - 1;
+    let failover_after_ms = FAILOVER_AFTER_MS;
     let member = Member { name: String::new(), gate: String::new(), failover_after_ms };
     let orders =
         vec![Register(last, member), Enlist(last), Switch { epoch: Epoch(1), to: Some(1) }];
-    Scope { voters: last, orders, ..scope(servers, 1, 0, 0, 0) }
+    Scope { voters: last, orders, ..scope(servers, Budget { commits: 1, ..NOTHING }) }
 }
 
 fn release(servers: u64) -> Scope {
-    Scope { releases: true, ..scope(servers, 1, 0, 0, 0) }
+    Scope { releases: true, ..scope(servers, Budget { commits: 1, ..NOTHING }) }
 }
 
 fn fresh(scope: Scope) -> Scope {
@@ -370,13 +390,13 @@ fn fresh_silence(servers: u64) -> Scope {
 }
 
 fn fresh_restart(servers: u64) -> Scope {
-    fresh(scope(servers, 1, 0, 1, 0))
+    fresh(scope(servers, Budget { commits: 1, restarts: 1, ..NOTHING }))
 }
 
 /// The reader is a copy, so the others can appoint without it.
 fn fresh_switch(servers: u64) -> Scope {
     let orders = vec![Switch { epoch: Epoch(1), to: Some(1) }];
-    Scope { voters: servers - 1, orders, ..fresh(scope(servers, 1, 0, 0, 0)) }
+    Scope { voters: servers - 1, orders, ..fresh(scope(servers, Budget { commits: 1, ..NOTHING })) }
 }
 
 fn fresh_copy(servers: u64) -> Scope {
@@ -384,7 +404,11 @@ fn fresh_copy(servers: u64) -> Scope {
 }
 
 fn index(servers: u64) -> Scope {
-    Scope { voters: servers - 1, declines_lease: true, ..fresh(scope(servers, 0, 1, 0, 0)) }
+    Scope {
+        voters: servers - 1,
+        declines_lease: true,
+        ..fresh(scope(servers, Budget { silences: 1, ..NOTHING }))
+    }
 }
 
 fn all_fresh(servers: u64) -> Scope {
@@ -392,12 +416,20 @@ fn all_fresh(servers: u64) -> Scope {
 }
 
 fn founding(servers: u64) -> Scope {
-    Scope { from_empty: true, checks_progress: true, ..scope(servers, 1, 0, 1, 1) }
+    Scope {
+        from_empty: true,
+        checks_progress: true,
+        ..scope(servers, Budget { commits: 1, restarts: 1, restores: 1, ..NOTHING })
+    }
 }
 
 fn everything(servers: u64) -> Scope {
     let orders = vec![Prefer(Some(1)), Pause(true), Pause(false)];
-    Scope { is_walk: true, orders, ..scope(servers, 100, 100, 100, 3) }
+    Scope {
+        is_walk: true,
+        orders,
+        ..scope(servers, Budget { commits: 100, silences: 100, restarts: 100, restores: 3 })
+    }
 }
 
 fn changing(servers: u64) -> Scope {

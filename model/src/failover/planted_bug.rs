@@ -1,5 +1,11 @@
-//! Planted bugs in what surrounds the supervisor and the machine, which are always the shipped
-//! ones. Each breaks one rule of the protocol.
+//! Bugs that the canary models plant, to prove that the model checker finds them. Each breaks one
+//! rule of the protocol. They are in the modelled I/O, because the supervisor (one server's part of
+//! the protocol) and the failover state machine are always the real ones.
+//!
+//! A standby *leaves* a silent primary: it closes its gate (replication proxy), and sends the
+//! machine a *statement* with the end of its WAL. A *ticket* makes a statement valid only once. A
+//! *copy* is an asynchronous standby. An era is one database of the cluster; a restore or a major
+//! upgrade begins the next. A *founder* is the first primary of a cluster or an era.
 
 /// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,7 +18,7 @@ pub(super) enum PlantedBug {
     DamageIsEnd,
     /// A server with damaged WAL fetches only the WAL of the primary, and keeps its tables.
     TablesKept,
-    /// After a power cut, a server with damaged WAL counts with its last note of the position.
+    /// After a power cut, a server with damaged WAL counts with its outdated flush position.
     OldNoteTrusted,
     /// A restored primary continues as the primary.
     PrimaryContinues,
@@ -54,7 +60,7 @@ pub(super) enum PlantedBug {
     LinkedFilesCount,
     /// The founder of an era opens before a standby has its database.
     FounderOpensAlone,
-    /// A server that cannot start leaves before its promises have ended.
+    /// A server that cannot start leaves while leases can still depend on it.
     BrokenLeavesAtOnce,
     /// The nodes of far copies still have their votes.
     FarNodesVote,

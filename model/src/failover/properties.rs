@@ -1,14 +1,20 @@
-//! The model for stateright, and what must hold in it.
+//! Connects the model of the failover to the model checker stateright. It builds the first state,
+//! and defines what must always hold and which events a search must reach. To check progress, a
+//! copy of each state runs with only the *fair* actions, which happen when nothing fails.
+//!
+//! Server 0 is the *founder*, the first primary. A primary is *open* while it has a lease. An epoch
+//! is one choice of a primary, and the *line* is the network between two sites. An era is one
+//! database of the cluster; a restore or a major upgrade begins the next.
 
 use pgraft_failover::{Cluster, Epoch, Lsn, OperationStage, QuorumRule};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Contents, Gate, HealthProblems, RESEND_MS, Task};
 use stateright::{Model, Property};
 
-use super::eras::{self, NEW, are_related};
+use super::eras::{self, NEW_ERA, are_related};
 use super::planted_bug::PlantedBug;
-use super::server::Server;
-use super::world::{Action, Budget, COMMITS, Scope, Sites, World, sender};
+use super::server::{Release, Server};
+use super::world::{Action, Budget, FIRST_COMMIT, Knowledge, Scope, Sites, World, sender};
 
 pub(super) const NO_LOSS: &str = "every later primary has each acknowledged commit";
 pub(super) const ONE_CONTENT: &str = "no timeline has two contents";
@@ -47,8 +53,9 @@ pub(super) enum Event {
     RuleChanged,
     Founded,
     Released,
-    /// A server takes commits in a new era, or in the first one again.
+    /// A server takes commits in a new era.
     NewEra,
+    /// A server takes commits in the first era again.
     Undone,
     /// A server that cannot start has left its primary.
     LeftBroken,
@@ -77,11 +84,17 @@ impl Model for Failover {
             fork(&self.scope, &mut world);
         }
         for id in self.scope.readers.iter().copied().filter(|id| *id > 0) {
-            for action in [Action::Replay(id), Action::Borrow(id), Action::Borrow(id)] {
+            for action in
+                [Action::Replay(id), Action::RequestReadLease(id), Action::RequestReadLease(id)]
+            {
                 world.act(&self.scope, action);
             }
-            assert_eq!(world.server(id).fresh_ms == 0, self.scope.declines_lease, "server {id}");
-            assert!(world.server(id).covered > 0, "server {id} has no read index");
+            assert_eq!(
+                world.server(id).read_lease_ms == 0,
+                self.scope.declines_lease,
+                "server {id}"
+            );
+            assert!(world.server(id).read_index > 0, "server {id} has no read index");
         }
         self.scope.operation.iter().for_each(|it| world.apply(&self.scope, it.clone()));
         if self.scope.begins_undone {
@@ -120,14 +133,15 @@ impl Model for Failover {
         ];
         if !self.scope.readers.is_empty() {
             properties.push(Property::always(FRESH, |_, world: &World| {
-                let mut fresh = world.servers.iter().filter(|server| server.fresh_ms > 0);
+                let mut fresh = world.servers.iter().filter(|server| server.read_lease_ms > 0);
                 fresh.all(|it| has_acknowledged(world, &it.records()[..it.replayed], Epoch::MAX))
             }));
             properties.push(Property::always(COVERED, |_, world: &World| {
-                let mut readers = world.servers.iter().filter(|server| server.covered > 0);
+                let mut readers = world.servers.iter().filter(|server| server.read_index > 0);
                 let acknowledged = world.acknowledged();
-                readers
-                    .all(|it| it.records()[..it.replayed].starts_with(&acknowledged[..it.covered]))
+                readers.all(|it| {
+                    it.records()[..it.replayed].starts_with(&acknowledged[..it.read_index])
+                })
             }));
         }
         // A search ends at its first violation, and the other bugs must lose a commit.
@@ -139,7 +153,9 @@ impl Model for Failover {
         }
         if self.scope.releases {
             properties.push(Property::always(LAST_PRIMARY, |_, world: &World| {
-                let Some((epoch, true)) = world.servers[0].release else { return true };
+                let Some(Release { epoch, is_complete: true }) = world.servers[0].release else {
+                    return true;
+                };
                 world.cluster.as_ref().is_some_and(|cluster| cluster.epoch == epoch)
             }));
         }
@@ -152,7 +168,7 @@ impl Model for Failover {
             }));
         }
         if self.scope.sites.is_some() {
-            properties.extend(of_sites(&self.scope));
+            properties.extend(site_properties(&self.scope));
         } else if self.scope.checks_progress {
             properties.push(Property::always(PROGRESS, |model: &Failover, world: &World| {
                 let mut world = world.clone();
@@ -160,12 +176,12 @@ impl Model for Failover {
             }));
         }
         properties.extend(self.events.iter().map(|event| event.property()));
-        properties.extend(uses_of(self.scope.budget));
+        properties.extend(budget_properties(self.scope.budget));
         properties
     }
 }
 
-fn of_sites(scope: &Scope) -> impl Iterator<Item = Property<Failover>> {
+fn site_properties(scope: &Scope) -> impl Iterator<Item = Property<Failover>> {
     let Sites { moves, takes_over, .. } = scope.sites.unwrap_or_default();
     let always = |is_due: bool, name, holds: fn(&Failover, &World) -> bool| {
         is_due.then(|| Property::always(name, holds))
@@ -173,7 +189,7 @@ fn of_sites(scope: &Scope) -> impl Iterator<Item = Property<Failover>> {
     let properties = [
         always(!moves && !takes_over, CONFIRMED, |_, it| it.copies_have_only_confirmed_wal()),
         always(scope.checks_progress && !takes_over, CUT, |model, world| {
-            world.clone().survives_cut(&model.scope, true)
+            world.clone().survives_cut(&model.scope, Knowledge::Newest)
         }),
         always(scope.checks_progress, ONE_SITE, |model, world| {
             let mut world = world.clone();
@@ -184,14 +200,14 @@ fn of_sites(scope: &Scope) -> impl Iterator<Item = Property<Failover>> {
 }
 
 /// A search must reach a commit and each kind of fault, if its scope allows them.
-fn uses_of(budget: Budget) -> impl Iterator<Item = Property<Failover>> {
+fn budget_properties(budget: Budget) -> impl Iterator<Item = Property<Failover>> {
     let Budget { commits, silences, restarts, restores } = budget;
     let used = |count: u8, name, holds: fn(&Failover, &World) -> bool| {
         (count > 0).then(|| Property::sometimes(name, holds))
     };
     let uses = [
         used(commits, "a commit is acknowledged", |_, world| {
-            world.acknowledged().iter().any(|record| record.content >= COMMITS)
+            world.acknowledged().iter().any(|record| record.content >= FIRST_COMMIT)
         }),
         used(silences, "a silence", |it, world| world.budget.silences < it.scope.budget.silences),
         used(restarts, "a restart", |it, world| world.budget.restarts < it.scope.budget.restarts),
@@ -216,24 +232,25 @@ impl Event {
                 is_alone && world.servers.iter().any(lacks)
             }),
             Event::RuleChanged => Property::sometimes("the voters change", |model, world| {
-                let (Failover { scope, .. }, World { cluster, orders_done, .. }) = (model, world);
+                let Failover { scope, .. } = model;
+                let World { cluster, orders_done, .. } = world;
                 let is_obeyed =
                     cluster.as_ref().is_some_and(|it| it.rule.voters == it.wanted_voters);
                 is_obeyed && *orders_done == scope.orders.len()
             }),
             Event::Released => {
                 Property::sometimes("the founder is released", |_, world: &World| {
-                    matches!(world.servers[0].release, Some((_, true)))
+                    matches!(world.servers[0].release, Some(Release { is_complete: true, .. }))
                 })
             }
             Event::NewEra => Property::sometimes("a new database opens", |_, world: &World| {
-                world.servers.iter().any(|it| it.lease_ms > 0 && it.era == NEW)
+                world.servers.iter().any(|it| it.lease_ms > 0 && it.era == NEW_ERA)
             }),
             Event::Undone => {
                 Property::sometimes("the old database opens again", |_, world: &World| {
                     world.servers[1..]
                         .iter()
-                        .any(|it| it.lease_ms > 0 && it.shelves.contains_key(&NEW))
+                        .any(|it| it.lease_ms > 0 && it.era_folders.contains_key(&NEW_ERA))
                 })
             }
             Event::LeftBroken => {
@@ -243,7 +260,7 @@ impl Event {
             }
             Event::MovedBack => Property::sometimes("a move leads back", |_, world: &World| {
                 let is_home = world.cluster.iter().all(|it| !world.line.is_far(it.primary));
-                world.line.has_turned && is_home && world.is_at_one_site()
+                world.line.has_begun_move_back && is_home && world.is_at_one_site()
             }),
             Event::Stranded => Property::sometimes(
                 "a cut would close both sites",
@@ -252,7 +269,7 @@ impl Event {
                         it.rule.voters == it.wanted_voters && !world.is_at_one_site()
                     };
                     world.cluster.iter().any(is_new)
-                        && !world.clone().survives_cut(&model.scope, false)
+                        && !world.clone().survives_cut(&model.scope, Knowledge::Unchanged)
                 },
             ),
             Event::Rejoined => {
@@ -291,6 +308,7 @@ fn loses_nothing(world: &World) -> bool {
         })
 }
 
+/// Whether each primary began with all that standbys have shown their clients in earlier epochs.
 fn keeps_what_was_shown(world: &World) -> bool {
     world.epochs.iter().all(|(number, later)| {
         world.epochs.range(..number).all(|(_, it)| continues(&later.began_with, &it.shown))
@@ -321,7 +339,7 @@ fn fork(scope: &Scope, world: &mut World) {
     for (isolated, primary, epoch) in [(0, 1, Epoch(2)), (1, 0, Epoch(3))] {
         world.isolated = Some(isolated);
         let is_promoted = (0..ROUNDS_MAX).any(|_| {
-            world.pass(scope, RESEND_MS / 2);
+            world.advance_time(scope, RESEND_MS / 2);
             world.fair_actions(&mut actions);
             actions.drain(..).for_each(|action| world.act(scope, action));
             world.server(primary).gate == Gate::Lead { epoch }
@@ -337,7 +355,7 @@ fn undo(scope: &Scope, world: &mut World) {
     world.act(scope, Action::Commit(1));
     assert!(recover(scope, world), "the commit was not acknowledged: {world:?}");
     world.apply(scope, eras::undo());
-    world.act(scope, Action::Seal(1));
+    world.act(scope, Action::StopForEra(1));
     world.apply(scope, world.commands[0].clone());
 }
 
@@ -345,7 +363,8 @@ fn undo(scope: &Scope, world: &mut World) {
 fn recover(scope: &Scope, world: &mut World) -> bool {
     world.isolated = None;
     world.reunite(scope);
-    (0..scope.servers).for_each(|id| world.act(scope, Action::Ail(id, HealthProblems::default())));
+    (0..scope.servers)
+        .for_each(|id| world.act(scope, Action::SetHealth(id, HealthProblems::default())));
     let mut actions = Vec::new();
     // A standby gets one record in a round.
     let records: usize = world.servers.iter().map(|server| server.records().len()).sum();
@@ -355,11 +374,12 @@ fn recover(scope: &Scope, world: &mut World) -> bool {
         if is_healthy(world) {
             return true;
         }
-        world.pass(scope, RESEND_MS / 2);
+        world.advance_time(scope, RESEND_MS / 2);
     }
     false
 }
 
+/// Whether the primary has acknowledged all its WAL, all others have it, and no change is pending.
 fn is_healthy(world: &World) -> bool {
     let Some(cluster) = &world.cluster else { return false };
     let primary = world.server(cluster.primary);

@@ -1,4 +1,8 @@
-//! One modelled server: PostgreSQL's WAL, the gate, and the real supervisor.
+//! The state of one server in the models of the failover: PostgreSQL's WAL, the gate (replication
+//! proxy), the leases, and the real supervisor, which implements the protocol without I/O.
+//!
+//! An epoch is one choice of a primary. An era is one database of the cluster; a restore or a major
+//! upgrade begins the next.
 
 use std::collections::BTreeMap;
 
@@ -6,48 +10,66 @@ use pgraft_failover::{Epoch, Era, Position, Timeline};
 use pgraft_model_postgres::{Data, Prefix, Record};
 use pgraft_supervisor::{Contents, Gate, Supervisor, Task, WalHistory};
 
-/// What remains of the WAL after a damaged record.
+/// The traces of WAL that a server has lost by a damaged record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Lost {
+pub(super) struct LostWal {
     /// The records whose changes are in the tables.
     pub(super) tables: Prefix,
-    /// The position that the server remembers, and whether it was the end.
-    pub(super) noted: Position,
+    /// The flush position that the server has stored.
+    pub(super) remembered: Position,
+    /// Whether that position was the true end of the WAL. After a power cut, it is too low.
     pub(super) is_exact: bool,
+}
+
+/// A primary has stopped in `epoch` for `pgraft failover release`, which ends the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Release {
+    pub(super) epoch: Epoch,
+    pub(super) is_complete: bool,
+}
+
+/// The database of another era, which a server keeps beside its data directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct EraFolder {
+    pub(super) data: Option<Data>,
+    pub(super) contents: Option<Contents>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Server {
     pub(super) data: Option<Data>,
-    pub(super) lost: Option<Lost>,
-    /// What is stored outside of the data directory.
+    pub(super) lost: Option<LostWal>,
+    /// Whether the server has all commits that it has confirmed. This is stored outside of the data
+    /// directory; `None` means that it may have lost some.
     pub(super) contents: Option<Contents>,
     /// The data on a disk that is not mounted yet.
     pub(super) unmounted: Option<Data>,
-    /// The epoch in which it has stopped for its release, and whether that is complete.
-    pub(super) release: Option<(Epoch, bool)>,
-    /// The era of its data, and the data of other eras.
+    pub(super) release: Option<Release>,
+    /// The era of `data`.
     pub(super) era: Era,
-    pub(super) shelves: BTreeMap<Era, (Option<Data>, Option<Contents>)>,
+    pub(super) era_folders: BTreeMap<Era, EraFolder>,
+    /// The number of starts so far.
     pub(super) run: u64,
     /// How long its PostgreSQL has failed to start.
     pub(super) broken_ms: Option<u32>,
     pub(super) gate: Gate,
-    /// How long the fence still admits clients.
+    /// How long a primary still admits clients.
     pub(super) lease_ms: u32,
-    /// Whether the fence admits clients to a standby.
+    /// Whether a standby admits clients.
     pub(super) is_readable: bool,
-    /// With fresh reads: the number of replayed records, the read lease, and the longest loan.
+    /// The number of replayed records. It matters only for read leases and read indexes.
     pub(super) replayed: usize,
-    pub(super) fresh_ms: u32,
-    pub(super) lent_ms: u32,
+    /// How long the read lease of this standby still lasts.
+    pub(super) read_lease_ms: u32,
+    /// How long the longest read lease that this primary has granted still lasts.
+    pub(super) granted_lease_ms: u32,
     /// It answers the reads that began when this number of records was acknowledged.
-    pub(super) covered: usize,
+    pub(super) read_index: usize,
     pub(super) is_checkpointed: bool,
     pub(super) task: Option<Task>,
     /// The WAL as it was read too early, with a planted bug.
     pub(super) read_early: Option<WalHistory>,
-    /// A state of the machine that is on its way to the supervisor.
+    /// A state of the failover state machine that is on its way to the supervisor.
     pub(super) fetched: Option<pgraft_failover::Cluster>,
     /// `None` before the first start, and during and after a release.
     pub(super) supervisor: Option<Supervisor>,

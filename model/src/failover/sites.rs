@@ -1,8 +1,10 @@
-//! Two sites: the line between them, the votes of their nodes, planned moves and a take-over.
+//! Models two sites: the *line* (the network between them), the votes of their Raft nodes, planned
+//! moves of the primary, and a take-over, in which one site continues without the other.
 //!
-//! The first voters are at one site, and the copies at the other. While the line is cut, only a
-//! site with a majority of the votes has the log. After a take-over, the replaced site goes on as a
-//! second world. All servers of the site that takes over close in one step.
+//! The first voters are at one site, and the *copies* (asynchronous standbys) at the other. While
+//! the line is cut, only a site with a majority of the votes can change the failover state machine.
+//! A take-over restarts the servers of its site in one step, and skips a *gap* of timelines. The
+//! replaced site goes on as a second [`World`], until its servers rejoin.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,9 @@ use pgraft_supervisor::{Contents, Gate, HealthProblems, RESEND_MS, Task};
 use super::planted_bug::PlantedBug;
 use super::properties::FAIR_WEIGHT;
 use super::server::Server;
-use super::world::{Action, EpochInfo, FAILOVER_AFTER_MS, Line, Scope, SiteAction, World};
+use super::world::{
+    Action, EpochInfo, FAILOVER_AFTER_MS, Knowledge, Line, Scope, SiteAction, World,
+};
 
 /// Rounds of `RESEND_MS` in which a site must open after a cut.
 const ROUNDS_MAX: u32 = 40;
@@ -57,18 +61,20 @@ impl World {
         }
     }
 
+    /// The change of a Raft vote that the primary would make now.
     pub(super) fn next_vote(&self) -> Option<VoteChange> {
         let cluster = self.cluster.as_ref().filter(|_| self.line.first_far > 0)?;
         let node = |id| {
-            let is_reached = self.line.joins(cluster.primary, id) && self.isolated != Some(id);
+            let is_reached = self.line.connects(cluster.primary, id) && self.isolated != Some(id);
             RaftMember { id, votes: self.line.votes.contains(&id), is_reached }
         };
         let is_open = self.server(cluster.primary).lease_ms > 0;
         votes::next(cluster, &Vec::from_iter(self.ids().map(node)))
-            .filter(|_| is_open && self.line.has_log(cluster.primary))
+            .filter(|_| is_open && self.line.reaches_log(cluster.primary))
     }
 
-    /// Leaves out the actions without an effect, because a walk would try each of their copies.
+    /// Adds each action that happens without faults many times, so that a random walk prefers it.
+    /// Actions without an effect are left out, because a walk would try each repetition.
     pub(super) fn weighted_fair_actions(&self, scope: &Scope, actions: &mut Vec<Action>) {
         let mut fair = Vec::new();
         self.fair_actions(&mut fair);
@@ -137,46 +143,46 @@ impl World {
 
     fn begin_move(&mut self, scope: &Scope, successor: ServerId) {
         let cluster = self.machine();
-        let (epoch, voters) = (cluster.epoch, cluster.voters_at(cluster.site_of(successor)));
-        self.line.has_turned |= !self.line.is_far(successor);
+        let epoch = cluster.epoch;
+        let voters = cluster.voters_at(cluster.site_of(successor));
+        self.line.has_begun_move_back |= !self.line.is_far(successor);
         self.apply(scope, Command::Site(SiteChange::Move { epoch, successor, voters }));
         if let (Some(PlantedBug::MoveForgotten), Some(it)) = (scope.bug, &mut self.cluster) {
             it.sites.moving = None;
         }
     }
 
+    /// The site of the server `own` takes over, unless the real plan refuses.
     fn take_over(&mut self, scope: &Scope, own: ServerId) {
-        let (heirs, has_leader) = (self.site_with(own), self.line.has_log(own));
+        let survivors = self.site_with(own);
+        let has_leader = self.line.reaches_log(own);
         let known = self.line.cut.as_deref().filter(|_| !has_leader).unwrap_or(self.machine());
         let complete = |id: &ServerId| {
             let server = self.server(*id);
             server.data.as_ref().filter(|_| server.contents == Some(Contents::Complete))
         };
-        let estate = |id: &ServerId| {
+        let candidate = |id: &ServerId| {
             let Server { gate, task, .. } = self.server(*id);
-            let knows_primary = *gate != Gate::Closed || matches!(task, Some(Task::Promote(_)));
-            let end = complete(id).map(|data| data.end());
-            (
-                *id,
-                Candidate {
-                    is_complete: true,
-                    is_joining: false,
-                    is_primary: false,
-                    knows_primary,
-                    end,
-                    is_fit: true,
-                    applied: 1,
-                    has_leader,
-                },
-            )
+            Candidate {
+                is_complete: true,
+                is_joining: false,
+                is_primary: false,
+                knows_primary: *gate != Gate::Closed || matches!(task, Some(Task::Promote(_))),
+                end: complete(id).map(|data| data.end()),
+                is_fit: true,
+                applied: 1,
+                has_leader,
+            }
         };
-        let estates = heirs.iter().map(estate).collect();
-        let Ok(plan) = take_over::plan(known, own, &estates, 1) else { return };
+        let candidates = survivors.iter().map(|id| (*id, candidate(id))).collect();
+        let Ok(plan) = take_over::plan(known, own, &candidates, 1) else { return };
         // What the command has promised takes the place of all earlier commits.
-        let furthest = heirs.iter().filter_map(complete).max_by_key(|data| data.end());
+        let furthest = survivors.iter().filter_map(complete).max_by_key(|data| data.end());
         let acknowledged = furthest.expect("the plan has one").records.clone();
         let (known, mut old) = (known.clone(), self.clone());
-        (self.cluster, self.commands, self.handed_over) = (Some(known), Vec::new(), None);
+        self.cluster = Some(known);
+        self.commands = Vec::new();
+        self.handed_over = None;
         self.epochs = [(Epoch(1), EpochInfo { acknowledged, ..EpochInfo::default() })].into();
         self.apply(scope, Command::Site(plan.change));
         let cluster = self.cluster.as_mut().expect("it is founded");
@@ -192,20 +198,24 @@ impl World {
             }
             _ => {}
         }
-        if let Some(it) = old.cluster.as_mut().filter(|_| scope.sites.is_some_and(|it| it.leaps)) {
+        if let Some(it) =
+            old.cluster.as_mut().filter(|_| scope.sites.is_some_and(|it| it.exceeds_gap))
+        {
             it.timeline += TAKE_OVER_GAP + 1;
             it.epoch += u64::from(TAKE_OVER_GAP + 1);
             it.servers.clear();
         }
         for id in self.ids() {
-            if heirs.contains(&id) {
+            if survivors.contains(&id) {
                 old.remove(id);
                 self.start(scope, id);
             } else {
                 self.remove(id);
             }
         }
-        (self.line.cut, self.line.votes, self.line.old) = (None, heirs, Some(Box::new(old)));
+        self.line.cut = None;
+        self.line.votes = survivors;
+        self.line.old = Some(Box::new(old));
         self.show_old_data(scope);
     }
 
@@ -214,9 +224,11 @@ impl World {
         std::mem::take(self.server_mut(id))
     }
 
-    /// Within the gap, the timelines of both worlds are compared.
+    /// Copies the replaced site's WAL into this world, so that the check of the timelines covers
+    /// both. It does not if that site has exceeded the gap.
     fn show_old_data(&mut self, scope: &Scope) {
-        let Some(old) = self.line.old.as_ref().filter(|_| scope.sites.is_some_and(|it| !it.leaps))
+        let Some(old) =
+            self.line.old.as_ref().filter(|_| scope.sites.is_some_and(|it| !it.exceeds_gap))
         else {
             return;
         };
@@ -226,7 +238,8 @@ impl World {
 
     fn rejoin(&mut self, scope: &Scope, id: ServerId) {
         let old = self.line.old.as_mut().expect("a site has taken over");
-        let (mut server, own) = (old.remove(id), old.machine().sites.generation.clone());
+        let mut server = old.remove(id);
+        let own = old.machine().sites.generation.clone();
         let newest = server.wal().end().timeline;
         if take_over::needs_copy(&own, newest, &self.machine().sites.generation)
             && scope.bug != Some(PlantedBug::RivalTimelineKept)
@@ -252,14 +265,14 @@ impl World {
             && self.line.has_majority(cluster.primary)
     }
 
-    /// Cuts the line for good, and ends all other faults. Returns whether a site opens if it must.
-    /// With `is_informed`, each server has first seen the newest state of the machine.
-    pub(super) fn survives_cut(mut self, scope: &Scope, is_informed: bool) -> bool {
+    /// Cuts the line for good, and ends all other faults. Returns whether a site takes commits, or
+    /// has a valid reason not to.
+    pub(super) fn survives_cut(mut self, scope: &Scope, knowledge: Knowledge) -> bool {
         self.isolated = None;
         for id in self.ids() {
-            self.act(scope, Action::Ail(id, HealthProblems::default()));
+            self.act(scope, Action::SetHealth(id, HealthProblems::default()));
             self.server_mut(id).fetched = None;
-            if is_informed {
+            if knowledge == Knowledge::Newest {
                 self.act(scope, Action::Observe(id));
             }
         }
@@ -275,7 +288,7 @@ impl World {
             let acknowledged = self.acknowledged();
             let is_open =
                 self.servers.iter().any(|it| it.lease_ms > 0 && it.records() == acknowledged);
-            self.pass(scope, RESEND_MS);
+            self.advance_time(scope, RESEND_MS);
             // By then, all leases from before the cut have ended.
             is_open && round >= (FAILOVER_AFTER_MS / RESEND_MS) as usize
         }) || self.has_lost_too_many()
@@ -287,15 +300,17 @@ impl World {
         let follows = |id: &&ServerId| self.server(**id).gate == Gate::Follow { primary, epoch };
         let is_whole = self.server(primary).gate == Gate::Lead { epoch }
             && rule.voters.iter().filter(follows).count() >= rule.standbys;
-        rule.voters.is_subset(&self.site_with(primary)) && !self.line.has_log(primary) && !is_whole
+        rule.voters.is_subset(&self.site_with(primary))
+            && !self.line.reaches_log(primary)
+            && !is_whole
     }
 
     /// Rewinds that lose their source are further faults, as they are at a single site.
     fn has_lost_too_many(&self) -> bool {
         let QuorumRule { voters, standbys } = &self.machine().rule;
         let is_unusable = |id| self.server(id).contents != Some(Contents::Complete);
-        let lost = voters.iter().filter(|id| !self.line.has_log(**id) || is_unusable(**id));
-        voters.iter().any(|id| self.line.has_log(*id) && is_unusable(*id))
+        let lost = voters.iter().filter(|id| !self.line.reaches_log(**id) || is_unusable(**id));
+        voters.iter().any(|id| self.line.reaches_log(*id) && is_unusable(*id))
             && lost.count() > *standbys
     }
 

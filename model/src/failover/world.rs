@@ -1,4 +1,11 @@
-//! The servers and the log, and all that can happen to them.
+//! The state of a model of the failover, and the actions that change it. A [`World`] has the
+//! servers, the failover state machine, which stands for the Raft log, and what each primary has
+//! acknowledged. A [`Scope`] limits the actions.
+//!
+//! Each server runs the real supervisor, which implements the protocol, and sets its gate
+//! (replication proxy). A pulse is the primary's heartbeat, an epoch is one choice of a primary,
+//! and a *copy* is an asynchronous standby. A *blank* server may have lost commits. An era is one
+//! database of the cluster; a restore or a major upgrade begins the next.
 
 mod line;
 
@@ -10,15 +17,15 @@ use pgraft_failover::{
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Contents, Gate, HealthProblems, Input, Supervisor};
 
-pub(super) use self::line::{Line, SiteAction, Sites};
+pub(super) use self::line::{Knowledge, Line, SiteAction, Sites};
 use super::planted_bug::PlantedBug;
-use super::server::Server;
+use super::server::{Release, Server};
 
 pub(super) const FAILOVER_AFTER_MS: u32 = 2_000;
-/// The content of commits begins here. That of a promotion is the id of its server.
-pub(super) const COMMITS: u64 = 100;
+/// The content of the first commit record. A promotion's record has the id of its server instead.
+pub(super) const FIRST_COMMIT: u64 = 100;
 
-/// What may happen in a model. Server 0 is the founder.
+/// What may happen in a model. Server 0 is the founder, which bootstraps the cluster.
 #[derive(Clone, Debug)]
 pub(super) struct Scope {
     pub(super) servers: u64,
@@ -62,6 +69,13 @@ pub(super) struct Budget {
     pub(super) restores: u8,
 }
 
+/// How a server goes down. A power cut also loses the newest stored flush position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Crash {
+    Kill,
+    PowerCut,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// A client commits on this primary, and waits.
@@ -70,9 +84,9 @@ pub(super) enum Action {
     Cancel(ServerId),
     /// A standby gets one record, and confirms it.
     Stream(ServerId),
-    /// A standby with fresh reads replays its WAL, or asks for a lease.
+    /// A standby with fresh reads replays its WAL.
     Replay(ServerId),
-    Borrow(ServerId),
+    RequestReadLease(ServerId),
     /// A pulse goes from the first server to the second.
     Pulse(ServerId, ServerId),
     /// The time `failover_after_ms` passes.
@@ -84,30 +98,31 @@ pub(super) enum Action {
     /// The next step of the release of a primary.
     Release(ServerId),
     /// The primary stops for a restore or an upgrade.
-    Seal(ServerId),
+    StopForEra(ServerId),
     /// The founder of the new era gives up before it opens.
-    Object,
+    GiveUpEra,
     /// PostgreSQL ends, and does not start again until the operation has replaced its files.
     Break(ServerId),
-    /// Such a server leaves as a blank one, or starts with the other database.
+    /// A broken server reports that it is blank, or starts with the other database.
     Retry(ServerId),
     /// A server starts before its disk is mounted.
     Unmount(ServerId),
     Mount(ServerId),
     /// A standby learns that its primary has stopped, and does not wait for the silence.
-    Told(ServerId, Epoch),
+    HearResignation(ServerId, Epoch),
     /// The health of a server changes.
-    Ail(ServerId, HealthProblems),
+    SetHealth(ServerId, HealthProblems),
     /// A server reads the machine, but does not act on it yet.
     Fetch(ServerId),
+    /// A server acts on the state that it has fetched, or else on the newest one.
     Observe(ServerId),
     /// The task of a server is done.
     Finish(ServerId),
     Restart(ServerId),
     /// A server is restarted without its last record.
     Restore(ServerId),
-    /// A server is restarted with a damaged record: after a kill, or else after a power cut.
-    Damage(ServerId, bool),
+    /// A server crashes, and restarts with a damaged record.
+    Damage(ServerId, Crash),
     /// A server is restarted with empty disks.
     Wipe(ServerId),
     /// A server is cut off from the others and from the log, or nobody is.
@@ -170,8 +185,8 @@ impl World {
         let is_connected = |id| self.isolated != Some(id);
         let commands = self.commands.iter().filter(|command| is_connected(sender(command)));
         let commands = commands.filter(|command| match (command, &self.cluster) {
-            (Command::Switch { .. }, Some(cluster)) => self.line.has_log(cluster.primary),
-            _ => self.line.has_log(sender(command)),
+            (Command::Switch { .. }, Some(cluster)) => self.line.reaches_log(cluster.primary),
+            _ => self.line.reaches_log(sender(command)),
         });
         actions.extend(commands.cloned().map(Action::Apply));
         actions.extend(self.next_vote().map(|_| Action::Site(SiteAction::Vote)));
@@ -181,21 +196,22 @@ impl World {
             if !is_connected(id) {
                 continue;
             }
-            actions.extend(self.line.has_log(id).then_some(Action::Observe(id)));
+            actions.extend(self.line.reaches_log(id).then_some(Action::Observe(id)));
             actions.extend(server.broken_ms.map(|_| Action::Retry(id)));
             match server.gate {
                 Gate::Follow { primary, .. }
-                    if is_connected(primary) && self.line.joins(id, primary) =>
+                    if is_connected(primary) && self.line.connects(id, primary) =>
                 {
                     actions.push(Action::Stream(id));
                 }
                 Gate::Lead { .. } => {
                     actions.extend(
                         (self.stage() == Some(OperationStage::StopPrimary))
-                            .then_some(Action::Seal(id)),
+                            .then_some(Action::StopForEra(id)),
                     );
                     let others = (0..self.servers.len() as u64).filter(|to| *to != id);
-                    let others = others.filter(|to| is_connected(*to) && self.line.joins(id, *to));
+                    let others =
+                        others.filter(|to| is_connected(*to) && self.line.connects(id, *to));
                     actions.extend(others.map(|to| Action::Pulse(id, to)));
                 }
                 Gate::Closed | Gate::Follow { .. } => {}
@@ -213,7 +229,7 @@ impl World {
         };
         add(silences > 0, 12, Action::Silence);
         add(self.orders_done < scope.orders.len() && self.cluster.is_some(), 2, Action::Order);
-        add(self.stage() == Some(OperationStage::AwaitingQuorum), 4, Action::Object);
+        add(self.stage() == Some(OperationStage::AwaitingQuorum), 4, Action::GiveUpEra);
         add(self.isolated.is_some(), 2, Action::Isolate(None));
         // One lost disk is repaired before the next one is lost.
         let is_blank = |server: &Server| server.contents.is_none() || server.unmounted.is_some();
@@ -228,19 +244,25 @@ impl World {
                     add(scope.releases && epoch == Epoch(1), 1, Action::Release(id))
                 }
                 Gate::Follow { primary, epoch } => {
-                    let may_resign = self.server(primary).lent_ms == 0
+                    let may_resign = self.server(primary).granted_lease_ms == 0
                         || scope.bug == Some(PlantedBug::ResignedWithLoan);
-                    add(self.handed_over == Some(epoch) && may_resign, 4, Action::Told(id, epoch));
+                    add(
+                        self.handed_over == Some(epoch) && may_resign,
+                        4,
+                        Action::HearResignation(id, epoch),
+                    );
                     add(scope.readers.contains(&id), 40, Action::Replay(id));
                     add(
                         scope.readers.contains(&id) && self.isolated != Some(id),
                         60,
-                        Action::Borrow(id),
+                        Action::RequestReadLease(id),
                     );
                 }
-                Gate::Closed => {
-                    add(matches!(server.release, Some((_, false))), 1, Action::Release(id))
-                }
+                Gate::Closed => add(
+                    matches!(server.release, Some(Release { is_complete: false, .. })),
+                    1,
+                    Action::Release(id),
+                ),
             }
             let is_idle = server.data.is_some() && server.task.is_none();
             add(scope.is_walk && may_restore && is_idle, 1, Action::Unmount(id));
@@ -252,15 +274,23 @@ impl World {
             add(scope.is_walk, 3, Action::Isolate(Some(id)));
             let well = HealthProblems::default();
             let ill = HealthProblems { hangs: leads, stores_nothing: !leads, ..well };
-            add(scope.is_walk, 1, Action::Ail(id, ill));
-            add(scope.is_walk, 1, Action::Ail(id, HealthProblems { cannot_lead: true, ..well }));
-            add(scope.is_walk, 1, Action::Ail(id, HealthProblems { cannot_leave: true, ..well }));
-            add(scope.is_walk, 6, Action::Ail(id, well));
+            add(scope.is_walk, 1, Action::SetHealth(id, ill));
+            add(
+                scope.is_walk,
+                1,
+                Action::SetHealth(id, HealthProblems { cannot_lead: true, ..well }),
+            );
+            add(
+                scope.is_walk,
+                1,
+                Action::SetHealth(id, HealthProblems { cannot_leave: true, ..well }),
+            );
+            add(scope.is_walk, 6, Action::SetHealth(id, well));
             add(restarts > 0, 2, Action::Restart(id));
             add(restarts > 0 && self.can_break(scope, id), 40, Action::Break(id));
             add(may_restore && server.records().len() > 1, 1, Action::Restore(id));
-            add(may_damage && server.records().len() > 1, 4, Action::Damage(id, true));
-            add(may_damage && server.records().len() > 2, 4, Action::Damage(id, false));
+            add(may_damage && server.records().len() > 1, 4, Action::Damage(id, Crash::Kill));
+            add(may_damage && server.records().len() > 2, 4, Action::Damage(id, Crash::PowerCut));
             add(may_restore && server.system().is_some(), 1, Action::Wipe(id));
         }
     }
@@ -271,39 +301,39 @@ impl World {
             Action::Cancel(id) => self.acknowledge(id, self.server(id).wal().end().lsn),
             Action::Stream(id) => self.stream(scope, id),
             Action::Replay(id) => self.server_mut(id).replayed = self.server(id).records().len(),
-            Action::Borrow(id) => self.borrow(scope, id),
+            Action::RequestReadLease(id) => self.request_read_lease(scope, id),
             Action::Pulse(from, to) => self.pulse(scope, from, to),
             Action::Silence => {
                 self.budget.silences -= 1;
-                self.pass(scope, FAILOVER_AFTER_MS);
+                self.advance_time(scope, FAILOVER_AFTER_MS);
             }
             Action::Apply(command) => self.apply(scope, command),
             Action::Order => self.order(scope),
             Action::Release(id) => self.release(scope, id),
-            Action::Seal(id) => self.seal(scope, id),
-            Action::Object => self.object(scope),
+            Action::StopForEra(id) => self.stop_for_era(scope, id),
+            Action::GiveUpEra => self.give_up_era(scope),
             Action::Break(id) => self.break_down(id),
-            Action::Retry(id) => self.retry(scope, id),
+            Action::Retry(id) => self.retry_start(scope, id),
             Action::Unmount(id) => {
                 self.budget.restores -= 1;
                 self.remount(scope, id);
             }
             Action::Mount(id) if self.server(id).unmounted.is_none() => {}
             Action::Mount(id) => self.remount(scope, id),
-            Action::Told(id, epoch) => self.step(scope, id, Input::Resigned(epoch)),
-            Action::Ail(id, ailments) => self.step(scope, id, Input::Health(ailments)),
+            Action::HearResignation(id, epoch) => self.step(scope, id, Input::Resigned(epoch)),
+            Action::SetHealth(id, problems) => self.step(scope, id, Input::Health(problems)),
             Action::Fetch(id) => self.server_mut(id).fetched = self.cluster.clone(),
             Action::Observe(id) => self.observe(scope, id),
-            Action::Finish(id) => self.finish(scope, id),
+            Action::Finish(id) => self.finish_task(scope, id),
             Action::Isolate(id) => self.isolated = id,
             Action::Site(action) => self.act_at_sites(scope, action),
             Action::Restart(id) => {
                 self.budget.restarts -= 1;
                 self.start(scope, id);
             }
-            Action::Damage(id, is_exact) => {
+            Action::Damage(id, crash) => {
                 self.budget.restores -= 1;
-                self.damage(scope, id, is_exact);
+                self.damage(scope, id, crash);
             }
             Action::Restore(id) | Action::Wipe(id) => {
                 self.budget.restores -= 1;
@@ -312,24 +342,25 @@ impl World {
         }
     }
 
-    pub(super) fn pass(&mut self, scope: &Scope, ms: u32) {
+    pub(super) fn advance_time(&mut self, scope: &Scope, ms: u32) {
         for id in 0..scope.servers {
             let server = self.server_mut(id);
             server.lease_ms = server.lease_ms.saturating_sub(ms);
-            server.lent_ms = server.lent_ms.saturating_sub(ms);
+            server.granted_lease_ms = server.granted_lease_ms.saturating_sub(ms);
             server.broken_ms = server.broken_ms.map(|it| (it + ms).min(3 * FAILOVER_AFTER_MS));
             self.step(scope, id, Input::Elapsed(ms));
         }
     }
 
     fn commit(&mut self, scope: &Scope, id: ServerId) {
-        let content = COMMITS + u64::from(scope.budget.commits - self.budget.commits);
+        let content = FIRST_COMMIT + u64::from(scope.budget.commits - self.budget.commits);
         self.budget.commits -= 1;
         let server = self.server_mut(id);
         server.append(server.wal().end().timeline, content);
         self.step(scope, id, Input::Flushed(id, self.server(id).wal().end()));
     }
 
+    /// Records that this primary has acknowledged its WAL up to `lsn`.
     pub(super) fn acknowledge(&mut self, id: ServerId, lsn: Lsn) {
         let server = self.server(id);
         let Gate::Lead { epoch } = server.gate else { panic!("server {id} is not the primary") };
@@ -353,7 +384,7 @@ impl World {
         let is_voter = self.cluster.iter().any(|it| it.rule.voters.contains(&id));
         let is_new =
             |it: &EpochInfo| server.records().len() > it.acknowledged.len().max(it.shown.len());
-        let answers = server.fresh_ms > 0 || server.covered > 0;
+        let answers = server.read_lease_ms > 0 || server.read_index > 0;
         let is_fresh_copy = answers && !is_voter && scope.orders.is_empty();
         if (is_fresh_copy || (scope.servers <= 3 && is_voter))
             && server.is_readable
@@ -368,7 +399,8 @@ impl World {
         if self.server(primary).gate != (Gate::Lead { epoch }) {
             return;
         }
-        let (source, end) = (self.server(primary).data.as_ref(), self.server(id).wal().end());
+        let source = self.server(primary).data.as_ref();
+        let end = self.server(id).wal().end();
         let next = source.and_then(|data| data.after(end).first().copied());
         let may_send =
             self.server(primary).supervisor.iter().all(|it| it.may_send(id, end.lsn + 1));
@@ -388,7 +420,7 @@ impl World {
             return;
         };
         let pulse = Input::Pulse(pulse.clone());
-        let effects = self.effects(to, pulse);
+        let effects = self.step_supervisor(to, pulse);
         let answer = effects.pulse_reply;
         self.carry_out(scope, to, effects);
         if let Some(answer) = answer {
@@ -396,6 +428,7 @@ impl World {
         }
     }
 
+    /// Applies a command with the real machine. A planted bug falsifies its input.
     pub(super) fn apply(&mut self, scope: &Scope, mut command: Command) {
         self.commands.retain(|other| *other != command);
         let mut before = self.cluster.clone();
@@ -417,7 +450,7 @@ impl World {
         }
         let Ok(mut after) = decide(before, command) else { return };
         after.rule.standbys -= extra_standbys;
-        // These would be refused. Without them, fewer states differ.
+        // Commands that would now be refused are dropped, so that fewer states differ.
         self.commands.retain(|other| match other {
             Command::State { .. } if scope.bug == Some(PlantedBug::TicketIgnored) => true,
             Command::State { from, ticket, .. } => *ticket == after.ticket(*from),
@@ -449,6 +482,7 @@ impl World {
     }
 }
 
+/// The server that has sent a statement about itself. All other commands count as from server 0.
 pub(super) fn sender(command: &Command) -> ServerId {
     match command {
         Command::State { from, .. } => *from,
