@@ -1,12 +1,14 @@
 //! Keeps the WAL archive complete across failovers.
 //!
 //! PostgreSQL archives only the WAL that it has written as the primary, so what a failed primary
-//! had not archived would be missing for ever. Therefore the pulses say how far the archive is
-//! complete, and every server keeps the later WAL in a slot. A new primary *inherits* these files,
-//! and the history files of skipped timelines: it marks them for PostgreSQL's archiver, which takes
-//! the oldest first. The other servers send it those that it lacks (`segments`).
+//! had not archived would be missing for ever. Therefore the primary's *pulses* (heartbeats) say
+//! how far the archive is complete, and every server keeps the later WAL in a slot. A new primary
+//! *inherits* these files, and the history files of skipped timelines. They form its *backlog*, and
+//! get the status `.ready` for PostgreSQL's archiver, which takes the oldest first. The other
+//! servers send the primary those that it lacks (`segments`).
 //!
-//! An abandoned server does the same. [`pgraft_supervisor::archive`] makes the decisions.
+//! An *abandoned* server, which has left its cluster to run alone, also inherits its files.
+//! [`pgraft_supervisor::archive`] decides; this file has the state and the periodic work.
 
 pub(crate) mod faults;
 mod inherit;
@@ -45,7 +47,7 @@ use crate::sql::{self, ARCHIVE_SLOT as SLOT};
 
 const LIMIT: Duration = Duration::from_secs(10);
 
-const ARCHIVER: &str = "SELECT archived_count, failed_count, last_failed_wal,
+const ARCHIVER_STATS_SQL: &str = "SELECT archived_count, failed_count, last_failed_wal,
     concat(current_setting('archive_command'), current_setting('archive_library', true)) <> ''
     FROM pg_stat_archiver";
 
@@ -58,24 +60,41 @@ pub(crate) struct Archive {
     slots: &'static Slots,
     backlog: RefCell<ArchiveBacklog>,
     /// Held while the backlog is changed.
-    marking: Mutex<()>,
+    backlog_lock: Mutex<()>,
     /// How long the oldest file has waited for the archiver.
     delay: Cell<Duration>,
-    /// Whether the history file of its own timeline waits.
+    /// Whether the history file of this server's timeline still waits for the archiver.
     lacks_history: Cell<bool>,
+    /// A timeline that another server has put into the archive, and that a recovery would follow.
     foreign: Cell<Option<ForeignTimeline>>,
-    /// In any role: a file that this server has given up.
+    /// A file that this server has given up archiving. It stays known when the role changes.
     gap: RefCell<Option<String>>,
     /// Held while a standby sends files for the archive.
-    incoming: Mutex<()>,
+    transfer_lock: Mutex<()>,
     /// Held while `restore_command` runs.
-    fetching: Mutex<()>,
+    restore_lock: Mutex<()>,
     /// On a standby: since when the primary lacks files for the archive, which it may have.
-    asked_for_wal: Cell<Option<Instant>>,
+    wal_requested_since: Cell<Option<Instant>>,
     /// Whether this standby has some of these files, for which the primary has no room yet.
     owes_wal: Cell<Option<bool>>,
-    /// The epoch of the last pulse if the primary's archiver works, and whether it lacked files.
-    heir: Cell<Option<(Epoch, bool)>>,
+    /// The sender of the last pulse, if its archiver works.
+    successor: Cell<Option<ArchivingPrimary>>,
+}
+
+/// A primary to which a former primary may leave its unarchived files.
+#[derive(Clone, Copy)]
+struct ArchivingPrimary {
+    epoch: Epoch,
+    /// Whether that primary lacks files that this server may have.
+    lacks_wal: bool,
+}
+
+/// The last change of the slot that keeps the unarchived WAL.
+#[derive(PartialEq)]
+pub(crate) struct ArchiveSlotState {
+    postmaster: u32,
+    /// `None` if the slot was dropped.
+    lsn: Option<Lsn>,
 }
 
 impl Archive {
@@ -93,16 +112,16 @@ impl Archive {
             history,
             slots,
             backlog: RefCell::default(),
-            marking: Mutex::default(),
+            backlog_lock: Mutex::default(),
             delay: Cell::default(),
             lacks_history: Cell::default(),
             foreign: Cell::default(),
             gap: RefCell::default(),
-            incoming: Mutex::default(),
-            fetching: Mutex::default(),
-            asked_for_wal: Cell::default(),
+            transfer_lock: Mutex::default(),
+            restore_lock: Mutex::default(),
+            wal_requested_since: Cell::default(),
             owes_wal: Cell::default(),
-            heir: Cell::default(),
+            successor: Cell::default(),
         }
     }
 
@@ -112,8 +131,8 @@ impl Archive {
         if writes { self.delay.get() } else { Duration::ZERO }
     }
 
-    /// A new timeline begins.
-    fn forget(&self) {
+    /// Resets the state when this server begins a new timeline.
+    fn reset(&self) {
         self.backlog.take();
         self.delay.take();
         self.foreign.take();
@@ -133,16 +152,16 @@ impl ArchiveInPulses for Archive {
     /// This must precede [`Slots::note_listing`], because it compares the epoch with that of the
     /// previous listing.
     fn on_pulse(&self, epoch: Epoch, lacks_wal: bool, archives: bool) {
-        let goes_on = lacks_wal && self.slots.listed_epoch() == epoch;
-        let since = self.asked_for_wal.get().filter(|_| goes_on);
-        self.asked_for_wal.set(since.or_else(|| lacks_wal.then(Instant::now)));
-        self.owes_wal.set(self.owes_wal.get().filter(|_| goes_on));
-        self.heir.set(archives.then_some((epoch, lacks_wal)));
+        let is_same_request = lacks_wal && self.slots.listed_epoch() == epoch;
+        let since = self.wal_requested_since.get().filter(|_| is_same_request);
+        self.wal_requested_since.set(since.or_else(|| lacks_wal.then(Instant::now)));
+        self.owes_wal.set(self.owes_wal.get().filter(|_| is_same_request));
+        self.successor.set(archives.then_some(ArchivingPrimary { epoch, lacks_wal }));
     }
 }
 
-/// The marks of this server, if it runs with `archive_mode = on`. With `always`, each standby
-/// archives all WAL by itself.
+/// This server's `pg_wal`, if it runs with `archive_mode = on`. With `always`, each standby
+/// archives all WAL by itself, so nothing is inherited.
 pub(crate) fn marks(hub: &Hub) -> Option<WalFolder> {
     let instance = hub.last_instance().filter(|it| it.configured.archives())?;
     Some(WalFolder::new(&hub.options.pgdata, instance.segment_bytes))
@@ -158,23 +177,25 @@ fn own_timeline(hub: &Hub) -> Option<Timeline> {
     hub.instance().filter(|_| writes)?.own_timeline.get()
 }
 
-/// Changes the backlog and the marks, on another thread.
+/// Changes the backlog and the files in `archive_status`, on another thread.
 async fn change_backlog<T: Send + 'static>(
     options: &Options,
     archive: &Archive,
     segment_bytes: u64,
     change: impl FnOnce(&mut ArchiveBacklog, &mut WalFolder) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let _turn = archive.marking.lock().await;
+    let _guard = archive.backlog_lock.lock().await;
     let mut backlog = archive.backlog.borrow().clone();
-    let mut marks = WalFolder::new(&options.pgdata, segment_bytes);
-    let (result, backlog) = run_blocking(move || (change(&mut backlog, &mut marks), backlog)).await;
+    let mut pg_wal = WalFolder::new(&options.pgdata, segment_bytes);
+    let (result, backlog) =
+        run_blocking(move || (change(&mut backlog, &mut pg_wal), backlog)).await;
     archive.backlog.replace(backlog);
     result
 }
 
 async fn wake_archiver(hub: &Hub, archive: &Archive) -> Result<()> {
-    let (_turn, postmaster) = (archive.marking.lock().await, hub.running_instance()?.pid);
+    let _guard = archive.backlog_lock.lock().await;
+    let postmaster = hub.running_instance()?.pid;
     if archive.backlog.borrow_mut().take_wake_up() {
         let archivers = run_blocking(move || process_tree::children(postmaster, "archiver")).await;
         archivers.into_iter().for_each(|pid| process_tree::signal(pid, Signal::USR1));
@@ -182,25 +203,28 @@ async fn wake_archiver(hub: &Hub, archive: &Archive) -> Result<()> {
     Ok(())
 }
 
-/// On the primary, and after `abandon`: follows the archiver.
+/// On a primary or an abandoned server: advances the backlog, and notes how far the archive is
+/// complete.
 pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
-    let (instance, is_alone) = (hub.running_instance()?, is_alone(hub));
+    let instance = hub.running_instance()?;
+    let is_alone = is_alone(hub);
     if is_alone && own_timeline(hub).is_none() && instance.configured.get("archive_mode") != "off" {
         inherit::after_leaving(hub, archive).await?;
     }
     let Some(timeline) = own_timeline(hub) else { return Ok(()) };
     let has_inherited = archive.backlog.borrow().has_inherited();
-    let reviewed = if has_inherited { review(hub, archive, is_alone).await } else { Ok(()) };
-    let confirmed = Position { timeline, lsn: *hub.released().borrow() };
-    let advance = move |backlog: &mut ArchiveBacklog, marks: &mut WalFolder| {
-        Ok((backlog.advance(marks, confirmed)?, marks.mark(WalFile::History(timeline))?))
+    let reviewed =
+        if has_inherited { review_backlog(hub, archive, is_alone).await } else { Ok(()) };
+    let confirmed = Position { timeline, lsn: *hub.released_lsn().borrow() };
+    let advance = move |backlog: &mut ArchiveBacklog, pg_wal: &mut WalFolder| {
+        Ok((backlog.advance(pg_wal, confirmed)?, pg_wal.mark(WalFile::History(timeline))?))
     };
     let (archived, history) =
         change_backlog(hub.options, archive, instance.segment_bytes, advance).await?;
     archive.lacks_history.set(history == Some(ArchiveStatus::Ready));
     // An abandoned server keeps its slot only for the inherited files.
     if is_alone && !has_inherited && hub.keeper().persistent_state().archived.is_some() {
-        sql::run(hub, &dropping_slot()).await?;
+        sql::run(hub, &drop_slot_sql()).await?;
         hub.observe(Observation::Archived(None));
     } else if hub.keeper().phase() == Phase::Primary
         && confirmed.lsn > Lsn::INVALID
@@ -211,23 +235,26 @@ pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
     reviewed
 }
 
-async fn review(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<()> {
-    let row = with_timeout(LIMIT, sql::read_as(hub, "database", ARCHIVER)).await?;
+/// Gives the backlog the archiver's statistics, frees space if the disk is nearly full, and gives
+/// up the files that no server has. Fails while the archive waits for absent servers.
+async fn review_backlog(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<()> {
+    let row = with_timeout(LIMIT, sql::read_as(hub, "database", ARCHIVER_STATS_SQL)).await?;
     let members = hub.keeper().cluster().filter(|_| !is_alone).map(|it| it.members.clone());
     let mut others = BTreeSet::from_iter(members.unwrap_or_default().into_keys());
     others.retain(|id| Some(*id) != hub.keeper().id());
-    let review = move |backlog: &mut ArchiveBacklog, marks: &mut WalFolder| {
+    let review = move |backlog: &mut ArchiveBacklog, pg_wal: &mut WalFolder| {
         if let [archived, failed, name, has_command] = &row[..] {
             let [archived_count, failed_count] =
                 [archived, failed].map(|it| it.parse().unwrap_or(0));
-            let (last_failed, is_off) = (marks.parse(name), has_command != "t");
+            let last_failed = pg_wal.parse(name);
+            let is_off = has_command != "t";
             backlog.on_archiver_stats(
-                marks,
+                pg_wal,
                 ArchiverStats { archived_count, failed_count, last_failed, is_off },
             )?;
         }
-        let has_room = backlog.room(marks)? > 0;
-        if let count @ 1.. = backlog.make_room(marks)? {
+        let has_room = backlog.room(pg_wal)? > 0;
+        if let count @ 1.. = backlog.make_room(pg_wal)? {
             tracing::warn!(
                 "the disk of the WAL is nearly full, so {count} unarchived files from other \
                  servers are removed; they are fetched again when there is room"
@@ -235,25 +262,26 @@ async fn review(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<()> {
         }
         Ok((backlog.give_up(&others), has_room))
     };
-    let lacking =
+    let (count, has_room) =
         change_backlog(hub.options, archive, hub.running_instance()?.segment_bytes, review).await?;
     wake_archiver(hub, archive).await?;
-    match lacking {
-        (count @ 1.., true) => retryable(format!(
+    if count > 0 && has_room {
+        return retryable(format!(
             "the archive waits for absent servers, which may have {count} of its files"
-        )),
-        _ => Ok(()),
+        ));
     }
+    Ok(())
 }
 
-fn dropping_slot() -> String {
+fn drop_slot_sql() -> String {
     format!(
         "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
           WHERE slot_name = '{SLOT}'"
     )
 }
 
-/// PostgreSQL marks each file that waits for the archiver. A standby can have old marks.
+/// Reads the record of a gap again, and measures the age of the oldest `.ready` file. A standby
+/// does not measure, because it can have such files from its time as the primary.
 pub(crate) async fn measure_delay(hub: &Hub, archive: &Archive) -> Result<()> {
     faults::read_gap(hub.options, archive).await?;
     if !hub.keeper().gate_leads() && !is_alone(hub) {
@@ -262,22 +290,22 @@ pub(crate) async fn measure_delay(hub: &Hub, archive: &Archive) -> Result<()> {
     let folder = hub.options.pgdata.join("pg_wal/archive_status");
     let longest = move || {
         let names = files::names(&folder).unwrap_or_default().into_iter();
-        let marks = names.filter(|name| name.ends_with(".ready"));
+        let ready = names.filter(|name| name.ends_with(".ready"));
         let age = |name: String| folder.join(name).metadata().ok()?.modified().ok()?.elapsed().ok();
-        marks.filter_map(age).max().unwrap_or_default()
+        ready.filter_map(age).max().unwrap_or_default()
     };
     archive.delay.set(run_blocking(longest).await);
     Ok(())
 }
 
-/// Moves the slot to the end of the archive. `kept` is the process and the position of the last
-/// time.
+/// Moves the slot that keeps the unarchived WAL to the end of the archive, or drops it if no end is
+/// known. `kept` remembers the last change, so that it is not repeated.
 pub(crate) async fn keep_wal(
     hub: &Hub,
     archive: &Archive,
-    kept: &mut Option<(u32, Option<Lsn>)>,
+    kept: &mut Option<ArchiveSlotState>,
 ) -> Result<()> {
-    let (Some(process), Some(marks)) = (hub.instance(), marks(hub)) else {
+    let (Some(instance), Some(pg_wal)) = (hub.instance(), marks(hub)) else {
         return Ok(());
     };
     let wanted = {
@@ -288,15 +316,16 @@ pub(crate) async fn keep_wal(
         keeper.persistent_state().archived.map(|it| match keeper.replayed() {
             _ if keeper.gate_leads() => archive.backlog.borrow().slot_position(it.lsn),
             // The slot of a standby cannot pass its replay.
-            end => it.lsn.min(end.align_down(marks.segment_bytes)),
+            end => it.lsn.min(end.align_down(pg_wal.segment_bytes)),
         })
     };
-    if *kept == Some((process.pid, wanted)) {
+    let state = Some(ArchiveSlotState { postmaster: instance.pid, lsn: wanted });
+    if *kept == state {
         return Ok(());
     }
     let statements =
-        wanted.map_or_else(dropping_slot, |lsn| sql::moving_slot(SLOT, lsn.max(Lsn(1))));
+        wanted.map_or_else(drop_slot_sql, |lsn| sql::moving_slot(SLOT, lsn.max(Lsn(1))));
     sql::run(hub, &statements).await?;
-    *kept = Some((process.pid, wanted));
+    *kept = state;
     Ok(())
 }

@@ -1,5 +1,9 @@
-//! Stops the subscriptions of this cluster after a loss of commits. Their publishers never send
-//! again what a lost commit has confirmed.
+//! Disables this cluster's logical subscriptions after commits were discarded, for example by a
+//! forced promotion. A publisher never sends again what a lost commit has confirmed, so the
+//! subscriber would silently miss changes.
+//!
+//! First a marker file *holds* the subscriptions: while it exists, the extension lets none connect.
+//! When the server takes writes, they are disabled in the catalog, and the file is removed.
 
 use pgraft_run_types::fence::DISCARDED;
 use pgraft_supervisor::Phase;
@@ -12,7 +16,8 @@ use crate::rhythm::SECOND;
 use crate::scope::run_blocking;
 use crate::{files, sql};
 
-/// The catalog is shared, whereas `ALTER SUBSCRIPTION` would need a login to each database.
+/// Updates the shared catalog directly, because `ALTER SUBSCRIPTION` needs a login to each
+/// database.
 const DISABLE: &str = "SET synchronous_commit = on;
     WITH disabled AS (UPDATE pg_subscription SET subenabled = false WHERE subenabled RETURNING *)
     SELECT coalesce(string_agg(subname, ', '), '') FROM disabled";
@@ -28,11 +33,14 @@ pub(crate) async fn hold_subscriptions(options: &Options, holds: bool) -> Result
     .await
 }
 
+/// Whether this server has left its cluster with `abandon`, and may still have the marker file.
 pub(crate) fn is_held_alone(hub: &Hub) -> bool {
     hub.keeper().phase() == Phase::Abandoned
         && files::exists(&hub.options.pgdata.join(DISCARDED)) != Ok(false)
 }
 
+/// Runs periodically. If it is due, disables the subscriptions and removes the marker file. A
+/// member of a cluster then tells the failover state machine that this is done.
 pub(crate) async fn settle(hub: &Hub) -> Result<()> {
     let command = hub.keeper().subscriptions_disabled_command();
     if command.is_none() && !(is_held_alone(hub) && serves_alone(hub)) {

@@ -1,4 +1,7 @@
-//! The gate: all replication passes through it, so closing it is exact.
+//! The gate is the replication proxy of a server. All replication passes through it, so a standby
+//! confirms no more WAL from the moment at which its gate closes. The gates also exchange *pulses*,
+//! the primary's heartbeats. This file has the gate's state, starts its tasks, and copies the bytes
+//! between a local socket and the connection to another gate.
 //!
 //! ```text
 //! standby                                                         primary
@@ -15,6 +18,7 @@
 //! * `incoming_wal`: keeps the primary's damaged WAL away from a standby
 //! * `traffic`: whether WAL arrives, and whether the receiver works
 //! * `socket`: the connections to PostgreSQL, with few wake-ups
+//! * `tags`: the type bytes of PostgreSQL's messages
 
 mod counter;
 pub(crate) mod delay;
@@ -24,6 +28,7 @@ mod incoming_wal;
 pub(crate) mod lead;
 mod reads;
 mod socket;
+mod tags;
 mod traffic;
 
 use std::cell::{Cell, Ref, RefCell};
@@ -46,7 +51,7 @@ use crate::link::protocol::{self, PIECE_BYTES};
 use crate::replay::ReplayWatch;
 use crate::slots::Slots;
 
-/// After a shorter read, nothing more has arrived.
+/// A read of fewer bytes shows that no more data is waiting.
 const LONG_READ_BYTES: usize = 8 << 10;
 /// The pause after a connection has failed.
 const RETRY: Duration = Duration::from_millis(50);
@@ -58,17 +63,19 @@ pub(crate) struct Gateway {
     slots: &'static Slots,
     replay: &'static ReplayWatch,
     archive: &'static dyn ArchiveInPulses,
+    /// On the primary: the standbys that have connected since the promotion.
     followers: RefCell<BTreeMap<ServerId, Follower>>,
-    /// On the primary: the position that enough voters have replayed.
+    /// On the primary: the LSN that enough voters have replayed for `remote_apply`.
     applied: watch::Sender<Lsn>,
     /// Whether a WAL receiver is connected.
     has_receiver: Cell<bool>,
-    /// The PostgreSQL server whose WAL receiver waits for the gate to open.
+    /// The pid of the postmaster whose WAL receiver waits for the gate to open.
     receiver_of: Cell<Option<u32>>,
-    /// The bytes that tools have fetched.
+    /// The number of bytes that tools, such as `pg_basebackup`, have received from the primary.
     fetched: Cell<u64>,
     /// The start of the last record that has arrived damaged.
     refused: Cell<Option<Lsn>>,
+    /// On a delayed standby: the WAL that has arrived, and the schedule of its replay.
     pub(crate) store: &'static delay::Store,
     delayed: delay::DelayProgress,
 }
@@ -76,12 +83,13 @@ pub(crate) struct Gateway {
 /// What the primary knows about a standby.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Follower {
-    /// Identifies the connection of its WAL receiver.
+    /// A random number that identifies the current connection of the standby's WAL receiver.
     pub(crate) stream: Option<u64>,
-    /// The process of its WAL sender.
+    /// The pid of the WAL sender that serves the standby.
     pub(crate) sender: i32,
     flushed: Lsn,
     pub(crate) applied: Lsn,
+    /// Whether the standby has a connection pool that must pause for a switchover.
     pub(crate) has_pool: bool,
 }
 
@@ -122,81 +130,86 @@ impl Gateway {
         self.fetched.get()
     }
 
-    fn follower<T>(&self, id: ServerId, change: impl FnOnce(&mut Follower) -> T) -> T {
+    /// Calls `change` with the entry of a standby, which is created if it is missing.
+    fn with_standby<T>(&self, id: ServerId, change: impl FnOnce(&mut Follower) -> T) -> T {
         change(self.followers.borrow_mut().entry(id).or_default())
     }
 }
 
+/// The Unix sockets to which the local WAL receiver and tools connect instead of the primary.
 pub(crate) struct GateListeners {
     pub(crate) receiver: UnixListener,
     pub(crate) tools: UnixListener,
 }
 
+/// Starts the gate's tasks. Each waits until the server has the role that needs it.
 pub(crate) fn start(
     tasks: &mut JoinSet<()>,
     hub: &'static Hub,
     gateway: &'static Gateway,
-    entrances: GateListeners,
+    listeners: GateListeners,
 ) {
-    tasks.spawn_local(follow::hurry_replay(hub, gateway));
-    tasks.spawn_local(counter::count(hub, gateway));
-    tasks.spawn_local(reads::borrow(hub, gateway.links));
+    tasks.spawn_local(follow::keep_replay_awake(hub, gateway));
+    tasks.spawn_local(counter::keep_connected(hub, gateway));
+    tasks.spawn_local(reads::request_leases(hub, gateway.links));
     tasks.spawn_local(delay::serve(hub, gateway));
-    tasks.spawn_local(follow::hear_pulses(hub, gateway));
-    tasks.spawn_local(follow::serve_receiver(hub, gateway, entrances.receiver));
-    tasks.spawn_local(follow::serve_tools(hub, gateway, entrances.tools));
+    tasks.spawn_local(follow::receive_pulses(hub, gateway));
+    tasks.spawn_local(follow::serve_receiver(hub, gateway, listeners.receiver));
+    tasks.spawn_local(follow::serve_tools(hub, gateway, listeners.tools));
 }
 
-/// What happens to a piece of a stream.
-enum Passage {
+/// What the proxy does with a *piece*: the bytes of one read, which need not be whole messages.
+enum PieceAction {
     Pass,
     Replace(Vec<u8>),
-    /// It consists of whole messages that the other side does not need.
+    /// Drops the piece, which consists of whole messages that the other side does not need.
     Skip,
     End,
 }
 
-/// Copies both directions until one ends. The functions decide about each piece.
-async fn carry(
+/// Copies both directions until one ends. `outward` decides about each piece from the local
+/// process, and `inward` about each piece from the other gate.
+async fn relay(
     local: UnixStream,
     link: protocol::Link,
-    outward: impl AsyncFnMut(&[u8]) -> Passage,
-    inward: impl AsyncFnMut(&[u8]) -> Passage,
+    outward: impl AsyncFnMut(&[u8]) -> PieceAction,
+    inward: impl AsyncFnMut(&[u8]) -> PieceAction,
 ) -> Result<()> {
     // A WAL receiver syncs its file whenever it finds the socket empty.
     SockRef::from(&local).set_send_buffer_size(16 * PIECE_BYTES)?;
-    let ((from_local, to_local), (from_link, to_link)) =
-        (socket::split(local)?, tokio::io::split(link.0));
+    let (from_local, to_local) = socket::split(local)?;
+    let (from_link, to_link) = tokio::io::split(link.0);
     tokio::select! {
         biased;
-        ended = copy(from_link, to_local, inward) => ended,
-        ended = copy(from_local, to_link, outward) => ended,
+        ended = copy_pieces(from_link, to_local, inward) => ended,
+        ended = copy_pieces(from_local, to_link, outward) => ended,
     }
 }
 
-async fn copy(
+async fn copy_pieces(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    mut decide: impl AsyncFnMut(&[u8]) -> Passage,
+    mut decide: impl AsyncFnMut(&[u8]) -> PieceAction,
 ) -> Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
     loop {
         let length = read_available(&mut from, &mut buffer).await?;
-        match if length == 0 { Passage::End } else { decide(&buffer[..length]).await } {
-            Passage::Pass => to.write_all(&buffer[..length]).await?,
-            Passage::Replace(other) => to.write_all(&other).await?,
-            Passage::Skip => continue,
-            Passage::End => return Ok(()),
+        match if length == 0 { PieceAction::End } else { decide(&buffer[..length]).await } {
+            PieceAction::Pass => to.write_all(&buffer[..length]).await?,
+            PieceAction::Replace(other) => to.write_all(&other).await?,
+            PieceAction::Skip => continue,
+            PieceAction::End => return Ok(()),
         }
         to.flush().await?;
     }
 }
 
-/// TLS returns one record at a time, and each write wakes the next process.
+/// Reads all data that has arrived. TLS returns one record at a time, and to forward each record by
+/// itself would wake the receiving process more often.
 async fn read_available(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> Result<usize> {
     let mut length = from.read(buffer).await?;
     while (LONG_READ_BYTES..buffer.len()).contains(&length) {
-        // The next read reports the end again.
+        // An error or the end of the stream is ignored here, because the next read repeats it.
         tokio::select! {
             biased;
             Ok(more @ 1..) = from.read(&mut buffer[length..]) => length += more,

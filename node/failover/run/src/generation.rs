@@ -1,5 +1,9 @@
-//! The files of a server that has heard of a take-over. Its record exists until the node has joined
-//! the new cluster; from then on, the state machine knows the generation.
+//! The files of a server that has learned of a *take-over*, in which the survivors of a disaster
+//! form a new Raft cluster. A cluster's *generation* lists its take-overs.
+//!
+//! The [`TakeOverRecord`] says what this server's Raft node does at its next start. It exists until
+//! the node has joined the new cluster; from then on, the failover state machine knows the
+//! generation. The other files are a snapshot of the node, and the list of the servers left out.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,16 +17,19 @@ use crate::error::Result;
 use crate::files;
 use crate::options::Options;
 
+/// A take-over, and what the server must know about its cluster while it has no node to ask.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 pub(crate) struct TakeOverRecord {
     pub(crate) generation: Generation,
     pub(crate) stage: TakeOverStage,
-    /// What this server knew before. It has no node meanwhile that it could ask.
+    /// This server's generation before the take-over.
     pub(crate) former: Generation,
     pub(crate) id: ServerId,
+    /// PostgreSQL's system identifier.
     pub(crate) system: u64,
     pub(crate) members: BTreeMap<ServerId, Member>,
-    /// The last state of the machine, and whether that had a version before 1.3.
+    /// The last state of the state machine, with three parts that are stored separately: its eras,
+    /// its sites, and whether the machine had a version before 1.3.
     #[serde(default)]
     pub(crate) machine: Option<(Cluster, Box<Eras>, Box<Sites>, bool)>,
 }
@@ -31,21 +38,24 @@ pub(crate) struct TakeOverRecord {
 /// another take-over if the founder is lost.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct SnapshotInfo {
+    /// The Raft index that the node had applied.
     pub(crate) applied: u64,
+    /// The name and the address of each node.
     pub(crate) nodes: BTreeMap<ServerId, (String, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TakeOverStage {
-    /// It waits for `pgraft failover rejoin`.
+    /// The server was left out. It refuses clients, and waits for `pgraft failover rejoin`.
     Closed,
+    /// The server's node joins the new cluster.
     Joining,
     /// Its node founds the new cluster, and adds these nodes, each with its name and address.
     Founding {
         change: SiteChange,
         nodes: BTreeMap<ServerId, (String, String)>,
-        /// The era to which the cluster returns first.
+        /// The database from before a restore or major upgrade, if the cluster first returns to it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         former_era: Option<Era>,
     },
@@ -79,14 +89,14 @@ impl TakeOverRecord {
 
     /// The cluster from which a further take-over would begin.
     pub(crate) fn cluster(&self) -> Cluster {
-        let (cluster, eras, sites, is_old) = self.machine.clone().unwrap_or_default();
+        let (cluster, eras, sites, is_old_machine) = self.machine.clone().unwrap_or_default();
         let mut cluster = Cluster { eras, sites, members: self.members.clone(), ..cluster };
-        (cluster.sites.generation, cluster.discards.is_unsupported) =
-            (self.generation.clone(), is_old);
+        cluster.sites.generation = self.generation.clone();
+        cluster.discards.is_unsupported = is_old_machine;
         cluster
     }
 
-    /// For the status and the log.
+    /// Describes the stage for the status and the log.
     pub(crate) fn text(&self) -> String {
         let site = self.generation.take_overs.last().map_or("", |it| &it.site);
         let who =
@@ -106,16 +116,16 @@ impl TakeOverRecord {
     }
 }
 
-fn file(options: &Options) -> PathBuf {
+fn record_file(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("take-over")
 }
 
 pub(crate) fn snapshot(options: &Options) -> PathBuf {
-    files::with_suffix(&file(options), ".snapshot")
+    files::with_suffix(&record_file(options), ".snapshot")
 }
 
 pub(crate) fn keys_file(options: &Options) -> PathBuf {
-    files::with_suffix(&file(options), ".keys")
+    files::with_suffix(&record_file(options), ".keys")
 }
 
 pub(crate) fn keys(options: &Options) -> Result<Option<SnapshotInfo>> {
@@ -131,12 +141,18 @@ pub(crate) fn left_out(options: &Options) -> Result<LeftOut> {
 }
 
 pub(crate) fn read(options: &Options) -> Result<Option<TakeOverRecord>> {
-    files::load(&file(options), "remove it while this server reaches the site that has taken over")
+    files::load(
+        &record_file(options),
+        "remove it while this server reaches the site that has taken over",
+    )
 }
 
+/// Stores the record. `None` removes it, together with the snapshot.
 pub(crate) fn write(options: &Options, record: Option<&TakeOverRecord>) -> Result<()> {
     match record {
-        Some(record) => files::store(&file(options), record),
-        None => [file, keys_file, snapshot].iter().try_for_each(|it| files::remove(&it(options))),
+        Some(record) => files::store(&record_file(options), record),
+        None => {
+            [record_file, keys_file, snapshot].iter().try_for_each(|it| files::remove(&it(options)))
+        }
     }
 }

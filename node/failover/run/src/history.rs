@@ -1,8 +1,11 @@
-//! Checks the history files against the forks in the state machine, and reports new forks to it.
+//! Repairs PostgreSQL's timeline history files. The failover state machine in Raft records each
+//! *fork*: the position at which a timeline ends and the next begins, which is one line of such a
+//! file. This module compares the files with those forks, and reports new forks to the machine. The
+//! forks are kept per *era*: one database of the cluster, until a restore or major upgrade.
 //!
-//! PostgreSQL never changes such a file, and does not miss it. But at a promotion it copies the
-//! file into the next history. With other lines, the other servers would take their own WAL for
-//! that of another cluster.
+//! PostgreSQL never changes such a file, and does not notice if it is missing. But a promotion
+//! copies the file into the next history. With wrong lines, the other servers would take their own
+//! WAL for that of another cluster.
 
 use std::cell::RefCell;
 
@@ -16,8 +19,13 @@ use crate::postgres::timelines::TimelineFiles;
 use crate::rhythm::SECOND;
 use crate::scope::{run_blocking, with_timeout};
 
-/// An era and a timeline, with its history.
-type TimelineForks = ((Era, Timeline), Vec<Position>);
+/// The lines of the history file of one timeline.
+#[derive(Default)]
+struct TimelineForks {
+    era: Era,
+    timeline: Timeline,
+    lines: Vec<Position>,
+}
 
 /// What this server has last exchanged with the state machine about the history of timelines.
 #[derive(Default)]
@@ -25,7 +33,7 @@ pub(crate) struct History {
     /// The last whole history that was read from the machine.
     forks: RefCell<TimelineForks>,
     /// The last forks that were reported to the machine.
-    claimed: RefCell<Option<ForkReport>>,
+    reported: RefCell<Option<ForkReport>>,
 }
 
 /// The last lines of a history that the own node knows; `None` if its machine records no forks.
@@ -35,7 +43,7 @@ pub(crate) async fn known(
     timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
     let era = hub.keeper().persistent_state().era;
-    known_in(hub, history, era, timeline).await
+    read_forks(hub, history, era, timeline).await
 }
 
 /// The whole history of a timeline of any era, if the machine knows that it has begun.
@@ -44,20 +52,17 @@ pub(crate) async fn whole(
     history: &History,
     timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
-    let era_of = |it: &Cluster| {
-        it.discards
-            .era_ends
-            .range(timeline..)
-            .next()
-            .map_or(it.eras.current.number, |(_, it)| it.era)
+    let era_of = |cluster: &Cluster| {
+        let next_end = cluster.discards.era_ends.range(timeline..).next();
+        next_end.map_or(cluster.eras.current.number, |(_, end)| end.era)
     };
     let era = hub.keeper().cluster().map_or(Era(0), era_of);
-    Ok(known_in(hub, history, era, timeline).await?.filter(|it| is_whole(it)))
+    Ok(read_forks(hub, history, era, timeline).await?.filter(|it| is_whole(it)))
 }
 
-/// A timeline that this database has skipped can have commits of another one, whose restore needs
-/// the real history in the archive. A standby would follow that history, so only a primary does
-/// this.
+/// Writes the real history in place of the *placeholder*, the file without a fork that a skipped
+/// timeline gets. Another era can have commits on that timeline, and their restore needs the real
+/// history in the archive. A standby would follow that history, so only a primary does this.
 pub(crate) async fn replace_placeholder(
     options: &Options,
     timeline: Timeline,
@@ -71,32 +76,33 @@ pub(crate) async fn replace_placeholder(
     .await
 }
 
-async fn known_in(
+/// Reads a history from the cache, or else from the machine, in pages from the newest fork back.
+async fn read_forks(
     hub: &Hub,
     history: &History,
     era: Era,
     timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
     let mut lines = Vec::<Position>::new();
-    if history.forks.borrow().0 == (era, timeline) {
-        return Ok(Some(history.forks.borrow().1.clone()));
+    if history.forks.borrow().era == era && history.forks.borrow().timeline == timeline {
+        return Ok(Some(history.forks.borrow().lines.clone()));
     }
     loop {
         let query = Query::Forks(era, lines.first().map_or(timeline, |it| it.timeline));
         let older: Option<Vec<Position>> = with_timeout(SECOND, hub.node.query(query)).await?;
         let Some(older) = older else { return Ok(None) };
-        let is_all = older.len() < FORKS_MAX;
+        let is_last_page = older.len() < FORKS_MAX;
         lines.splice(..0, older);
         if is_whole(&lines) {
-            history.forks.replace(((era, timeline), lines.clone()));
+            history.forks.replace(TimelineForks { era, timeline, lines: lines.clone() });
         }
-        if is_all {
+        if is_last_page {
             return Ok(Some(lines));
         }
     }
 }
 
-/// Returns whether the file of this timeline was wrong.
+/// Rewrites a history file if it disagrees with the `known` lines. Returns whether it was wrong.
 pub(crate) async fn correct(hub: &Hub, timeline: Timeline, known: Vec<Position>) -> Result<bool> {
     let timelines = TimelineFiles::of(&hub.options.pgdata);
     let from_cluster = hub.keeper().has_followed(timeline);
@@ -116,30 +122,31 @@ pub(crate) async fn correct(hub: &Hub, timeline: Timeline, known: Vec<Position>)
     .await
 }
 
-/// The lines of the machine, unless the keeper has more that agree with them.
+/// The machine's lines, unless this server has a longer history in memory that ends with them.
 pub(crate) fn best(hub: &Hub, timeline: Timeline, known: Option<Vec<Position>>) -> Vec<Position> {
     let (keeper, known) = (hub.keeper(), known.unwrap_or_default());
     let own = keeper.history().filter(|(of, lines)| *of == timeline && lines.ends_with(&known));
     own.map_or(known, |(_, lines)| lines.to_vec())
 }
 
-/// Runs once a second, and at once for a new timeline. No report comes from a file, because the
-/// machine would make its damage a fact for all servers.
+/// Reports the forks that the machine lacks, and repairs the current history file. Runs once a
+/// second, and at once for a new timeline. The report never comes from a file, because the machine
+/// would make its damage a fact for all servers.
 pub(crate) async fn keep(hub: &Hub, history: &History, last: &mut Timeline) -> Result<()> {
     hub.wait_at_most(SECOND, |it| it.history().is_some_and(|(timeline, _)| timeline != *last))
         .await;
     let own = hub.keeper().history().map(|(timeline, lines)| (timeline, lines.to_vec()));
     let Some(((timeline, lines), from)) = own.zip(hub.keeper().id()) else { return Ok(()) };
     *last = timeline;
-    // Another duty reports a node that does not answer.
+    // Another periodic check reports a node that does not answer.
     let known = known(hub, history, timeline).await.ok().flatten();
     let forks = known.as_ref().map(|it| unknown(timeline, &lines, it)).unwrap_or_default();
-    let claim = ForkReport { from, era: hub.keeper().persistent_state().era, forks };
-    if !claim.forks.is_empty()
-        && history.claimed.borrow().as_ref() != Some(&claim)
-        && hub.node.command(&Command::Forks(claim.clone())).await.is_ok()
+    let report = ForkReport { from, era: hub.keeper().persistent_state().era, forks };
+    if !report.forks.is_empty()
+        && history.reported.borrow().as_ref() != Some(&report)
+        && hub.node.command(&Command::Forks(report.clone())).await.is_ok()
     {
-        history.claimed.replace(Some(claim));
+        history.reported.replace(Some(report));
     }
     correct(hub, timeline, best(hub, timeline, known)).await.map(drop)
 }

@@ -1,5 +1,10 @@
-//! Holds the [`Keeper`]. Each event reaches it through [`Hub::handle`], which changes gate and fence
-//! before anything else can happen. All other code can only read the keeper.
+//! The hub connects the [`Keeper`], which makes this server's decisions without I/O, with the tasks
+//! that do the I/O. The tasks report events here, and wait for conditions on the keeper's state,
+//! which they can only read.
+//!
+//! Each event passes through [`Hub::handle`]. Before any other task runs, that call changes the
+//! state of the *gate* (the replication proxy), and of the *fence*: shared memory that tells
+//! PostgreSQL's backends whether they may serve clients. Orders that take time are queued.
 
 mod leases;
 mod succession;
@@ -33,7 +38,7 @@ use crate::{files, scope, state_files};
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
 
-/// What does not change.
+/// The values of the hub that are fixed when `pgraft run` starts.
 pub(crate) struct Surroundings {
     pub(crate) options: Options,
     pub(crate) programs: Programs,
@@ -43,18 +48,27 @@ pub(crate) struct Surroundings {
     pub(crate) memory: OwnedFd,
 }
 
-/// The orders that take time, apart from jobs.
-enum Errand {
+/// An order of the keeper that runs in the background: a write of its persistent state, or a
+/// command for the failover state machine in Raft.
+enum QueuedOrder {
     Store(PersistentState),
     Submit(Command),
 }
 
-pub(crate) struct Errands(UnboundedReceiver<Errand>);
+pub(crate) struct Errands(UnboundedReceiver<QueuedOrder>);
 
-/// The right to change the two values that the hub reads, and that higher layers own.
+/// The senders of two values that other modules set and the hub reads: the last start of
+/// PostgreSQL, and the setting for fresh reads on standbys.
 pub(crate) struct Inputs {
     pub(crate) instance: watch::Sender<Option<Rc<Instance>>>,
     pub(crate) fresh_reads: watch::Sender<Option<bool>>,
+}
+
+/// What the keeper answers to an event.
+struct EventOutcome {
+    effects: Effects,
+    /// Why the keeper has refused the event, if that was a request.
+    refusal: Option<String>,
 }
 
 /// The keeper, and what nearly all work needs: the options, the node and the running PostgreSQL.
@@ -71,18 +85,20 @@ pub(crate) struct Hub {
     /// The name of the connection that is PostgreSQL's only synchronous standby.
     pub(crate) counter_name: String,
     keeper: RefCell<Keeper>,
-    /// The time of its last step.
+    /// The time of the keeper's last step.
     time_ms: Cell<u64>,
     changed: watch::Sender<()>,
-    errands: UnboundedSender<Errand>,
-    /// The last job that it has ordered, and whether it has canceled that job.
+    queue: UnboundedSender<QueuedOrder>,
+    /// The last job that the keeper has ordered, such as a promotion, and whether it is canceled.
     job: Cell<Option<(JobId, Job, bool)>>,
     /// The commits up to this position may be acknowledged.
     released: watch::Sender<Lsn>,
     /// How far the WAL is flushed: on the primary by the quorum, and otherwise by this server.
     durable: watch::Sender<Lsn>,
-    delay: Cell<ReplayDelay>,
-    record: RefCell<Option<TakeOverRecord>>,
+    replay_delay: Cell<ReplayDelay>,
+    /// Exists while this server's node is outside of the cluster that a take-over has formed.
+    take_over: RefCell<Option<TakeOverRecord>>,
+    /// Holds the flush watermark, by which a later start notices that flushed WAL is missing.
     watermark_file: RefCell<state_files::WatermarkFile>,
     must_restart: Cell<bool>,
     instance: watch::Receiver<Option<Rc<Instance>>>,
@@ -94,10 +110,10 @@ impl Hub {
         surroundings: Surroundings,
         keeper: Keeper,
         record: Option<TakeOverRecord>,
-        reach: state_files::WatermarkFile,
+        watermark_file: state_files::WatermarkFile,
     ) -> (Hub, Inputs, Errands) {
         let (instance, fresh_reads) = (watch::Sender::default(), watch::Sender::default());
-        let (errands, receiver) = unbounded_channel();
+        let (queue, receiver) = unbounded_channel();
         let Surroundings { options, programs, sockets, fence, memory } = surroundings;
         let hub = Hub {
             node: NodeClient::in_folder(&options.data_dir),
@@ -110,13 +126,13 @@ impl Hub {
             keeper: RefCell::new(keeper),
             time_ms: Cell::new(now_ns() / NS_PER_MS),
             changed: watch::Sender::default(),
-            errands,
+            queue,
             job: Cell::default(),
             released: watch::Sender::default(),
             durable: watch::Sender::default(),
-            delay: Cell::default(),
-            record: RefCell::new(record),
-            watermark_file: RefCell::new(reach),
+            replay_delay: Cell::default(),
+            take_over: RefCell::new(record),
+            watermark_file: RefCell::new(watermark_file),
             must_restart: Cell::default(),
             instance: instance.subscribe(),
             fresh_reads: fresh_reads.subscribe(),
@@ -134,6 +150,7 @@ impl Hub {
         self.instance.borrow().clone()
     }
 
+    /// The running PostgreSQL, if there is one.
     pub(crate) fn instance(&self) -> Option<Rc<Instance>> {
         self.last_instance().filter(|instance| !instance.has_exited())
     }
@@ -142,11 +159,13 @@ impl Hub {
         self.instance().map_or_else(|| retryable("PostgreSQL does not run"), Ok)
     }
 
-    /// Repairs the file in memory. Fails if only the notes have the position of the WAL.
+    /// Repairs the file of the flush watermark. Fails if only the persistent state has that
+    /// position.
     pub(crate) fn check_watermark_file(&self) -> Result<()> {
         self.watermark_file.borrow_mut().renew()
     }
 
+    /// The last job that the keeper has ordered, and whether it is canceled.
     pub(crate) fn ordered_job(&self) -> Option<(JobId, Job, bool)> {
         self.job.get()
     }
@@ -184,17 +203,19 @@ impl Hub {
         tokio::time::timeout(limit, self.wait_until(check)).await.is_ok()
     }
 
+    /// Gives the keeper an input of the failover protocol, such as a standby's flush report.
     pub(crate) fn on_input(&self, input: Input) {
         self.notify(Event::Protocol(input));
     }
 
-    /// For an input that gets an answer.
+    /// Like [`Hub::on_input`], but returns the effects, which contain the reply to the sender.
     pub(crate) fn answer_input(&self, input: Input) -> Effects {
-        self.handle(Event::Protocol(input)).0
+        self.handle(Event::Protocol(input)).effects
     }
 
-    /// For the answer to a message that was sent at this time. `input` gets its age. The clock is
-    /// read only once, because otherwise a pause of this process could make a lease longer.
+    /// Gives the keeper the answer to a message that was sent at `sent_ns`. `input` gets the age of
+    /// that message in milliseconds. The clock is read only once, because otherwise a pause of this
+    /// process could make a lease longer.
     pub(crate) fn on_aged_input(&self, sent_ns: u64, input: impl FnOnce(u32) -> Input) {
         let now_ns = now_ns();
         let age_ms = now_ns.saturating_sub(sent_ns).div_ceil(NS_PER_MS);
@@ -202,34 +223,36 @@ impl Hub {
             self.handle_at(now_ns, Event::Protocol(input(age_ms.try_into().unwrap_or(u32::MAX))));
     }
 
-    pub(crate) fn on_postgres_event(&self, instance: &Instance, fact: PostgresEvent) {
-        self.notify(Event::Postgres(instance.id, fact));
+    pub(crate) fn on_postgres_event(&self, instance: &Instance, event: PostgresEvent) {
+        self.notify(Event::Postgres(instance.id, event));
     }
 
-    pub(crate) fn observe(&self, news: Observation) {
-        self.notify(Event::Observed(news));
+    pub(crate) fn observe(&self, observation: Observation) {
+        self.notify(Event::Observed(observation));
     }
 
     /// Shows a failure in the log and in the status, until the same work succeeds.
     pub(crate) fn report_result(&self, work: &'static str, result: Result<()>) {
-        self.observe(Observation::WorkResult(work, result.map_err(|trouble| trouble.to_string())));
+        self.observe(Observation::WorkResult(work, result.map_err(|error| error.to_string())));
     }
 
-    pub(crate) fn request(&self, goal: KeeperRequest) -> Result<()> {
-        self.handle(Event::Requested(goal)).1.map_or(Ok(()), retryable)
+    /// Asks the keeper for an action, such as a shutdown. Fails with the reason if it refuses.
+    pub(crate) fn request(&self, request: KeeperRequest) -> Result<()> {
+        self.handle(Event::Requested(request)).refusal.map_or(Ok(()), retryable)
     }
 
     pub(crate) fn notify(&self, event: Event) {
         let _applied = self.handle(event);
     }
 
-    /// Returns the effects, and why a goal is refused.
-    fn handle(&self, event: Event) -> (Effects, Option<String>) {
+    /// Runs one step of the keeper, and carries out or queues its orders.
+    fn handle(&self, event: Event) -> EventOutcome {
         self.handle_at(now_ns(), event)
     }
 
-    fn handle_at(&self, now_ns: u64, event: Event) -> (Effects, Option<String>) {
-        // The others notice these at the next tick, unless they change something important.
+    fn handle_at(&self, now_ns: u64, event: Event) -> EventOutcome {
+        // These events wake the waiting tasks only if they change something important. Otherwise
+        // the tasks notice them at the next tick.
         let is_quiet = event.is_frequent()
             || matches!(
                 event,
@@ -246,7 +269,7 @@ impl Hub {
         let before = important(&self.keeper());
         self.time_ms.set(now_ns / NS_PER_MS);
         let Orders {
-            watermark: reach,
+            watermark,
             effects,
             store,
             cancel,
@@ -256,17 +279,22 @@ impl Hub {
             refusal,
             transition: _,
         } = self.keeper.borrow_mut().step(self.time_ms.get(), event);
-        if let Some(reach) = reach {
-            self.watermark_file.borrow_mut().set(reach);
+        if let Some(watermark) = watermark {
+            self.watermark_file.borrow_mut().set(watermark);
         }
         self.set_fence(&effects);
-        self.release(effects.confirmed.unwrap_or_default().lsn);
-        let last = self.job.get().map(|(id, job, was)| (id, job, was || cancel == Some(id)));
+        self.release_commits(effects.confirmed.unwrap_or_default().lsn);
+        let last = self
+            .job
+            .get()
+            .map(|(id, job, is_canceled)| (id, job, is_canceled || cancel == Some(id)));
         self.job.set(begin.map(|(id, job)| (id, job, false)).or(last));
-        for errand in
-            store.map(Errand::Store).into_iter().chain(commands.into_iter().map(Errand::Submit))
+        for order in store
+            .map(QueuedOrder::Store)
+            .into_iter()
+            .chain(commands.into_iter().map(QueuedOrder::Submit))
         {
-            let _driver_has_ended = self.errands.send(errand);
+            let _driver_has_ended = self.queue.send(order);
         }
         for line in log {
             match line {
@@ -277,31 +305,32 @@ impl Hub {
         if !is_quiet || important(&self.keeper()) != before {
             self.wake();
         }
-        (effects, refusal)
+        EventOutcome { effects, refusal }
     }
 
-    /// Writes the notes, and sends the commands.
-    pub(crate) async fn run_errands(&'static self, Errands(mut errands): Errands) {
-        while let Some(errand) = errands.recv().await {
-            match errand {
-                Errand::Store(notes) => spawn_local(self.store(notes)),
-                Errand::Submit(command) => spawn_local(self.submit(command)),
+    /// Writes the persistent state and submits the commands, each in a task of its own.
+    pub(crate) async fn run_errands(&'static self, Errands(mut queue): Errands) {
+        while let Some(order) = queue.recv().await {
+            match order {
+                QueuedOrder::Store(state) => spawn_local(self.store(state)),
+                QueuedOrder::Submit(command) => spawn_local(self.submit(command)),
             };
         }
     }
 
-    async fn store(&self, notes: PersistentState) {
+    async fn store(&self, state: PersistentState) {
         let folder = self.options.data_dir.join(FOLDER);
         let is_delayed = self.keeper().delay_ms().is_some();
-        let write = scope::run_blocking(move || state_files::write_for(&folder, notes, is_delayed));
+        let write = scope::run_blocking(move || state_files::write_for(&folder, state, is_delayed));
         let result = scope::named(PersistentState::DESCRIPTION, write).await;
         if result.is_ok() {
-            self.watermark_file.borrow_mut().note_stored(notes);
+            self.watermark_file.borrow_mut().note_stored(state);
         }
-        self.notify(Event::StateStored(result.map_err(|trouble| trouble.to_string())));
+        self.notify(Event::StateStored(result.map_err(|error| error.to_string())));
     }
 
-    /// The outcome shows in the state of the machine. It is usual that a statement is refused.
+    /// Sends a command to the state machine, in whose state the keeper later sees the outcome.
+    /// Refusals are normal, so only a failed registration is reported.
     async fn submit(&self, command: Command) {
         tracing::debug!(?command, "statement");
         let result = self.node.command(&command).await.map(drop);

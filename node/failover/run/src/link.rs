@@ -1,4 +1,6 @@
-//! The connections between the servers.
+//! The connections between the servers, which run from one *gate* (replication proxy) to another,
+//! apart from those of the Raft nodes. This file holds their shared state, and reloads the
+//! certificates.
 //!
 //! * `protocol`: their messages, and how one begins
 //! * `peers`: who may have one
@@ -27,11 +29,14 @@ use crate::scope::run_blocking;
 pub(crate) struct Links {
     hub: &'static Hub,
     tls: RefCell<Option<Tls>>,
+    /// When the certificates of the Raft node expire, in seconds since 1970.
     expiry_of_node: Cell<Option<i64>>,
     /// Remembers the addresses of the other gates.
     resolver: pgraft_transport::Tcp,
     /// The open connections with other gates.
     peers: Peers,
+    /// The servers without which the survivors of a disaster have formed a new cluster (a
+    /// take-over). Their addresses are kept, so that they can be told to close when they return.
     left_out: RefCell<LeftOut>,
 }
 
@@ -63,21 +68,23 @@ impl Links {
     pub(crate) fn use_certificates(&self, new: Tls) -> std::result::Result<(), pgraft_tls::Error> {
         self.tls().map_or(Ok(()), |old| new.check_replaces(&old, &self.hub.options.name))?;
         self.tls.replace(Some(new));
-        self.peers.doubt();
+        self.peers.invalidate_checks();
         Ok(())
     }
 
+    /// Loads the certificates again if their files have changed.
     pub(crate) async fn reload_certificates(&self) -> Result<()> {
         let Some(old) = self.tls() else { return Ok(()) };
-        let kept = |why| Error::Retryable(format!("{why}; the gate keeps its certificates"));
+        let to_error = |why| Error::Retryable(format!("{why}; the gate keeps its certificates"));
         let read = move || old.is_outdated()?.then(|| Tls::load(old.files().clone())).transpose();
         // A reload of the settings can have chosen other files meanwhile.
         let is_wanted = |new: &Tls| self.tls().is_some_and(|it| it.files() == new.files());
-        let new = run_blocking(read).await.map_err(kept)?.filter(is_wanted);
-        new.map_or(Ok(()), |new| self.use_certificates(new)).map_err(kept)
+        let new = run_blocking(read).await.map_err(to_error)?.filter(is_wanted);
+        new.map_or(Ok(()), |new| self.use_certificates(new)).map_err(to_error)
     }
 
-    /// Only the node knows the certificate for the clients of etcd.
+    /// Updates the expiry of the node's certificates. Only the node knows the one for etcd's
+    /// clients.
     pub(crate) async fn ask_node_for_expiry(&self) {
         if let Ok(report) = self.hub.node.report(Op::Status).await {
             self.expiry_of_node.set(report.certificate_expires());
@@ -90,8 +97,10 @@ impl Links {
         own.into_iter().chain(self.expiry_of_node.get()).min()
     }
 
+    /// Ends the connections of servers that are no longer members, or no longer trusted.
     pub(crate) fn check_peers(&self) {
-        self.peers.check(&self.hub.known_members().unwrap_or_default().1, self.tls().as_ref());
+        let (_, members) = self.hub.known_members().unwrap_or_default();
+        self.peers.check(&members, self.tls().as_ref());
     }
 
     /// Looks up the names of all gates in advance, because DNS may fail together with the primary.

@@ -1,4 +1,7 @@
-//! Watches how far PostgreSQL has come, and notices a replay that cannot go on.
+//! Checks PostgreSQL's replay once a second, and reports to the *keeper*, which makes this server's
+//! decisions: how far the replay has come, whether it has paused or ended, and why it stands still.
+//! A replay that lacks WAL may need the archive or a resync, whereas one that is only blocked needs
+//! neither.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -22,16 +25,18 @@ use crate::scope::run_blocking;
 
 const REPORT_LIMIT: Duration = Duration::from_secs(1);
 
-/// What the gate tells the watch over the replay.
+/// What the gate (the replication proxy) tells the check of the replay.
 #[derive(Default)]
 pub(crate) struct ReplayWatch {
-    /// Since the last look at the replay: whether the primary has refused a connection.
-    is_excused: Cell<bool>,
+    /// Whether a connection to the primary has failed or was refused since the last check.
+    was_refused: Cell<bool>,
 }
 
 impl ReplayWatch {
-    pub(crate) fn excuse_replay(&self) {
-        self.is_excused.set(true);
+    /// Notes that the primary gives no stream now, so that a lack of WAL is not this standby's
+    /// fault.
+    pub(crate) fn note_refused_stream(&self) {
+        self.was_refused.set(true);
     }
 }
 
@@ -65,11 +70,14 @@ pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> 
     } else if !hub.keeper().gate_leads() {
         hub.on_postgres_event(&instance, PostgresEvent::Promoted);
     }
-    let (is_excused, end) =
-        (replay.is_excused.take(), hub.keeper().primary_end().unwrap_or_default());
-    let stands = std::mem::replace(before, report.replayed) == report.replayed;
-    if stands && report.replayed < end.lsn && hub.keeper().followed_primary().is_some() {
-        let awaits_primary = is_excused || hub.keeper().flushed() >= end;
+    let was_refused = replay.was_refused.take();
+    let primary_end = hub.keeper().primary_end().unwrap_or_default();
+    let stands_still = std::mem::replace(before, report.replayed) == report.replayed;
+    if stands_still
+        && report.replayed < primary_end.lsn
+        && hub.keeper().followed_primary().is_some()
+    {
+        let awaits_primary = was_refused || hub.keeper().flushed() >= primary_end;
         report_if_starved(hub, &instance, &report, awaits_primary).await?;
     }
     if report.paused
@@ -97,8 +105,8 @@ pub(crate) async fn needs_higher_settings(
     Ok(instance.configured.raised(Some(&control)) != instance.raised)
 }
 
-/// Whether the disk has records of a newer timeline, at whose beginning the replay stands.
-/// `gate/fork.rs` explains how this happens.
+/// Whether the disk has records of a newer timeline, at whose beginning the replay stands. This
+/// happens if the old timeline ends inside of a record, for whose rest PostgreSQL keeps waiting.
 pub(crate) fn waits_at_fork(
     options: &Options,
     instance: &Instance,
@@ -108,8 +116,9 @@ pub(crate) fn waits_at_fork(
     TimelineFiles::of(&options.pgdata).continues_at(replayed(report), sizes)
 }
 
-/// For a replay that has not moved. If the next record is on the disk, PostgreSQL is only busy, or
-/// waits for a query. `awaits_primary` says that the stream brings all WAL that there is.
+/// Finds out why the replay has not moved, and tells the keeper. If the next record is on the disk,
+/// PostgreSQL is only busy, or waits for a query. `awaits_primary` says that the primary has no
+/// more WAL or gives no stream, so that it is normal to need more.
 pub(crate) async fn report_if_starved(
     hub: &Hub,
     instance: &Instance,
@@ -123,23 +132,32 @@ pub(crate) async fn report_if_starved(
     } else if report.paused || !report.in_recovery || report.replayed == Lsn::INVALID {
         return Ok(());
     }
-    let (end, flushed, sizes) = (replayed(report), hub.keeper().flushed(), instance.wal_sizes());
+    let end = replayed(report);
+    let flushed = hub.keeper().flushed();
+    let sizes @ (segment_bytes, _) = instance.wal_sizes();
     let pgdata = &hub.options.pgdata;
     let follows = hub.keeper().followed_primary().is_some();
-    let look = move || {
+    let diagnose = move || {
         let timelines = TimelineFiles::of(pgdata);
         let needs_more = flushed.lsn <= end.lsn || timelines.is_cut(end, flushed, sizes)?;
-        let is_held_up = (follows && files::is_full(&pgdata.join(WAL), 2 * sizes.0)?)
-            || timelines.can_replay_after(end, sizes)?;
-        // The library for the stream of a later minor release may not load into this process.
-        let has_cause = !needs_more || (!follows && is_replaced(pid));
-        Result::Ok(match (is_held_up, needs_more && awaits_primary, has_cause) {
-            (true, ..) => vec![PostgresEvent::Blocked],
-            (_, true, _) => Vec::new(),
-            (.., true) => vec![PostgresEvent::LacksWal(end.lsn), PostgresEvent::StreamFailed],
-            (.., false) => vec![PostgresEvent::LacksWal(end.lsn)],
+        let is_disk_full = follows && files::is_full(&pgdata.join(WAL), 2 * segment_bytes)?;
+        let is_blocked = is_disk_full || timelines.can_replay_after(end, sizes)?;
+        // Streaming cannot help if the next record has arrived but cannot be replayed. It can also
+        // fail after a minor upgrade, whose WAL receiver library may not load into the old process.
+        let has_stream_failed = !needs_more || (!follows && is_replaced(pid));
+        Result::Ok(if is_blocked {
+            vec![PostgresEvent::Blocked]
+        } else if needs_more && awaits_primary {
+            Vec::new()
+        } else if has_stream_failed {
+            vec![PostgresEvent::LacksWal(end.lsn), PostgresEvent::StreamFailed]
+        } else {
+            vec![PostgresEvent::LacksWal(end.lsn)]
         })
     };
-    run_blocking(look).await?.into_iter().for_each(|fact| hub.on_postgres_event(instance, fact));
+    run_blocking(diagnose)
+        .await?
+        .into_iter()
+        .for_each(|event| hub.on_postgres_event(instance, event));
     Ok(())
 }

@@ -1,5 +1,8 @@
-//! Lists the replication slots, and keeps the duplicates of a standby.
-//! [`pgraft_supervisor::slots`] decides.
+//! Lets replication slots survive a change of the primary. Once a second, each server reads its
+//! slots. The primary sends the *listing* of its physical slots in its pulses (heartbeats), and
+//! each standby creates, advances and drops *duplicates* of them. PostgreSQL synchronizes logical
+//! slots itself; this file only helps where that stalls. [`pgraft_supervisor::slots`] makes the
+//! decisions. An *epoch* is the term of one primary.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -23,7 +26,7 @@ use crate::scope::{run_blocking, with_timeout};
 use crate::{files, sql};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// For statements that hold up a promotion, or the news about other slots.
+/// The limit for statements that delay a promotion, or the listing of the other slots.
 const SHORT_LIMIT: Duration = Duration::from_secs(3);
 const REMEDY: &str =
     "repair the file or drop the slot on this server, or PostgreSQL cannot start again";
@@ -35,10 +38,22 @@ const IN_MEMORY: &str = "
 /// The last known replication slots of the primary and of this server.
 pub(crate) struct Slots {
     hub: &'static Hub,
-    /// An epoch, and the physical slots of its primary.
-    of_primary: RefCell<(Epoch, Option<SlotListing>)>,
-    /// A process of PostgreSQL, and the names of the operator's slots on its disk.
-    on_disk: RefCell<(u32, Names)>,
+    of_primary: RefCell<PrimarySlots>,
+    on_disk: RefCell<SlotsOnDisk>,
+}
+
+/// The physical slots of the primary of an epoch.
+#[derive(Default)]
+struct PrimarySlots {
+    epoch: Epoch,
+    listing: Option<SlotListing>,
+}
+
+/// The operator's slots on this server's disk, read while the postmaster had this pid.
+#[derive(Clone, Default)]
+struct SlotsOnDisk {
+    pid: u32,
+    names: Names,
 }
 
 impl Slots {
@@ -48,26 +63,27 @@ impl Slots {
 
     /// Remembers the physical slots of the primary of this epoch.
     pub(crate) fn note_listing(&self, epoch: Epoch, listing: Option<SlotListing>) {
-        self.of_primary.replace((epoch, listing));
+        self.of_primary.replace(PrimarySlots { epoch, listing });
     }
 
     /// The epoch of the primary whose slots were noted last.
     pub(crate) fn listed_epoch(&self) -> Epoch {
-        self.of_primary.borrow().0
+        self.of_primary.borrow().epoch
     }
 
+    /// The last listing, if it is from the current primary.
     pub(crate) fn primary_slots(&self) -> Option<SlotListing> {
-        let (epoch, slots) = &*self.of_primary.borrow();
-        slots.clone().filter(|_| *epoch == self.hub.keeper().epoch())
+        let PrimarySlots { epoch, listing } = &*self.of_primary.borrow();
+        listing.clone().filter(|_| *epoch == self.hub.keeper().epoch())
     }
 
-    /// `None` until they have been read during this run of PostgreSQL.
+    /// The operator's slots on this server. `None` until they are read after PostgreSQL's start.
     pub(crate) fn slot_names(&self) -> Option<Names> {
-        let (pid, names) = self.on_disk.borrow().clone();
+        let SlotsOnDisk { pid, names } = self.on_disk.borrow().clone();
         self.hub.instance().is_some_and(|it| it.pid == pid).then_some(names)
     }
 
-    /// The physical ones.
+    /// The names of the operator's physical slots on this server.
     pub(crate) fn own_slots(&self) -> Vec<String> {
         self.slot_names().unwrap_or_default().physical
     }
@@ -89,9 +105,11 @@ impl Names {
     }
 }
 
-/// Also returns the error of the first damaged file. Our other slots are only counted.
+/// Reads the files of the operator's slots, and of those that keep WAL for other servers. Any other
+/// slot is listed only by its name. Also returns the error of the first damaged file.
 pub(crate) fn read(pgdata: &Path) -> Result<(SlotFiles, Result<()>)> {
-    let (mut all, mut damage) = (SlotFiles::default(), Ok(()));
+    let mut all = SlotFiles::default();
+    let mut damage = Ok(());
     for name in logical::folders(pgdata)? {
         let remedy = match slots::server_of(&name) {
             Some(_) => "the next start replaces it",
@@ -113,7 +131,7 @@ pub(crate) fn read(pgdata: &Path) -> Result<(SlotFiles, Result<()>)> {
     Ok((all, damage))
 }
 
-async fn in_memory(hub: &Hub) -> Result<SlotPositions> {
+async fn positions_in_memory(hub: &Hub) -> Result<SlotPositions> {
     sql::query_json(hub, None, IN_MEMORY).await?.or_else(|it| retryable(it.text))
 }
 
@@ -128,12 +146,13 @@ pub(crate) fn copies_in(path: &Path) -> Result<BTreeSet<String>> {
     Ok(text.lines().map(str::to_owned).collect())
 }
 
-/// The file with the last [`SlotChange::Note`].
+/// The file that lists which of the operator's slots this server keeps as duplicates.
 pub(crate) fn list_of_copies(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("slots")
 }
 
-/// On a promoted server, before its first pulse.
+/// Creates the listed duplicates that do not exist. Runs on a promoted server before its first
+/// pulse.
 pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
     let (pgdata, path) = (hub.options.pgdata.clone(), list_of_copies(hub.options));
     let (noted, own) = run_blocking(move || (copies_in(&path), logical::folders(&pgdata))).await;
@@ -153,40 +172,43 @@ pub(crate) struct Followed {
     duplicates: Duplicates,
 }
 
-/// A damaged file is reported, but the slots still follow the primary.
+/// Reads this server's slots, publishes them if it is the primary, and updates the duplicates. A
+/// damaged file is reported, but the slots still follow the primary.
 pub(crate) async fn follow(hub: &Hub, slots: &Slots, followed: &mut Followed) -> Result<()> {
-    let Some(process) = hub.instance() else { return Ok(()) };
-    if followed.pid != process.pid {
-        *followed = Followed { pid: process.pid, ..Followed::default() };
+    let Some(instance) = hub.instance() else { return Ok(()) };
+    if followed.pid != instance.pid {
+        *followed = Followed { pid: instance.pid, ..Followed::default() };
     }
-    let turn = || (hub.keeper().epoch(), hub.keeper().phase());
-    let (pgdata, (epoch, phase)) = (&hub.options.pgdata, turn());
-    let (leads, id) = (phase == Phase::Primary, hub.keeper().id().unwrap_or_default());
+    let tenure = || (hub.keeper().epoch(), hub.keeper().phase());
+    let pgdata = &hub.options.pgdata;
+    let (epoch, phase) = tenure();
+    let leads = phase == Phase::Primary;
+    let id = hub.keeper().id().unwrap_or_default();
     let (files, damage) = run_blocking(|| read(pgdata)).await?;
     let limit = if files.is_damaged() { LIMIT } else { SHORT_LIMIT };
     let memory = match files.needs_memory(leads) {
-        true => with_timeout(limit, in_memory(hub)).await.ok(),
+        true => with_timeout(limit, positions_in_memory(hub)).await.ok(),
         false => None,
     };
     let before = slots.primary_slots().filter(|_| leads).unwrap_or_default();
     let Some(own) = files.listing(memory.as_ref(), &before) else { return damage };
     let names = Names { physical: own.users.keys().cloned().collect(), ..Names::of(&files) };
-    slots.on_disk.replace((process.pid, names));
+    slots.on_disk.replace(SlotsOnDisk { pid: instance.pid, names });
     if leads {
         if files.needs_checkpoint(&own, &before) {
             let _goes_on = with_timeout(SHORT_LIMIT, sql::run(hub, "CHECKPOINT")).await;
         }
         slots.note_listing(epoch, Some(own.clone()));
-    } else if process.configured.moves_slots()
+    } else if instance.configured.moves_slots()
         && hub.keeper().cluster().is_some_and(|it| it.successor == Some(id))
     {
-        // The primary can wait for this worker, which sleeps for up to 30 seconds.
-        for pid in process_tree::children(process.pid, "slotsync") {
+        // A switchover to this standby can wait for the worker, which sleeps for up to 30 seconds.
+        for pid in process_tree::children(instance.pid, "slotsync") {
             process_tree::signal(pid, Signal::USR1);
         }
     }
     let Some(primary) = slots.primary_slots() else { return damage };
-    let others = files.0.keys().filter(|it| !slots::is_ours(it)).count();
+    let foreign_count = files.0.keys().filter(|it| !slots::is_ours(it)).count();
     let view = SlotView {
         id,
         leads,
@@ -196,20 +218,21 @@ pub(crate) async fn follow(hub: &Hub, slots: &Slots, followed: &mut Followed) ->
         own,
         primary,
         used: files.0.len(),
-        needed: others + sql::reserved_slots(hub, &process.configured),
+        needed: foreign_count + sql::reserved_slots(hub, &instance.configured),
     };
-    let is_able = || leads || (phase == Phase::Standby && process_tree::is_ready(pgdata));
-    if !followed.duplicates.are_due(&view) || !is_able() {
+    let can_change_slots = || leads || (phase == Phase::Standby && process_tree::is_ready(pgdata));
+    if !followed.duplicates.are_due(&view) || !can_change_slots() {
         return damage;
     }
     tokio::select! {
         biased;
-        () = hub.wait_until(|_| turn() != (epoch, phase)) => damage,
-        updated = update(hub, &view, &mut followed.duplicates) => damage.and(updated),
+        () = hub.wait_until(|_| tenure() != (epoch, phase)) => damage,
+        updated = update_duplicates(hub, &view, &mut followed.duplicates) => damage.and(updated),
     }
 }
 
-async fn update(hub: &Hub, view: &SlotView, duplicates: &mut Duplicates) -> Result<()> {
+/// Updates the duplicates of the other servers' slots, and then those of the operator's slots.
+async fn update_duplicates(hub: &Hub, view: &SlotView, duplicates: &mut Duplicates) -> Result<()> {
     let mut limit = usize::MAX;
     if view.needs_limit() {
         let text = sql::row(hub, "SHOW max_replication_slots").await?.concat();

@@ -1,5 +1,9 @@
-//! A server's part in a take-over: stores what it has heard, tells the others, and founds the new
-//! cluster if it was chosen for that.
+//! A server's tasks in a *take-over*, in which the operator lets the survivors of a disaster form a
+//! new Raft cluster. A cluster's *generation* lists its take-overs.
+//!
+//! Each server writes to disk what it has learned of a take-over (its *record*), and sends its
+//! generation to the others, so that replaced servers close. One chosen server *founds*
+//! (bootstraps) the new cluster from a snapshot of its Raft node.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -31,7 +35,7 @@ use crate::scope::{named, run_blocking, with_timeout};
 const WORK: &str = "the note about the take-over";
 /// A server could have been set back to a snapshot of its disks, so each is told again and again.
 const REPEAT: Duration = Duration::from_secs(30);
-/// With the pause of the duty, a silent server is called once a second.
+/// Together with the caller's own pause, this makes one call a second to a silent server.
 const RETRY: Duration = Duration::from_millis(800);
 /// The request that has begun a take-over gets this time for its answer.
 const LAST_ANSWER: Duration = Duration::from_millis(200);
@@ -43,13 +47,16 @@ pub(crate) struct TakeOverState {
     founding: Mutex<()>,
 }
 
-/// Keeps the file equal to the record, and ends the driver when a new record is on disk.
+/// Keeps the file equal to the record in memory. When a new record is on disk, it requests a
+/// shutdown, after which `pgraft run` starts again with that record.
 pub(crate) async fn keep_record(hub: &'static Hub) {
-    let (options, mut stored) = (hub.options, hub.take_over_record());
+    let options = hub.options;
+    let mut stored = hub.take_over_record();
     if let Some(record) = &stored {
         tracing::warn!("{}", record.text());
         hub.observe(Observation::Joined(record.id));
-        // In doubt, a server is copied, but a delayed one keeps its files.
+        // If both sides may have used one timeline number, a rewind is unsafe. In doubt, the server
+        // takes a base backup, but a delayed standby keeps its files.
         let newest = TimelineFiles::of(&options.pgdata).newest().unwrap_or(Timeline::MAX);
         let is_delayed = files::exists(&options.pgdata.join(SCHEDULE)) != Ok(false);
         if record.stage == TakeOverStage::Joining
@@ -61,17 +68,18 @@ pub(crate) async fn keep_record(hub: &'static Hub) {
     }
     loop {
         hub.wait_until(|_| hub.take_over_record() != stored).await;
-        let (record, copy) = (hub.take_over_record(), hub.take_over_record());
+        let record = hub.take_over_record();
+        let to_write = record.clone();
         if stored.is_none()
             && record.iter().any(|it| it.stage == TakeOverStage::Joining)
-            && let Err(why) = named(WORK, save_keys(hub)).await
+            && let Err(why) = named(WORK, save_node_snapshot(hub)).await
         {
             tracing::warn!(
                 "this server could not repeat the take-over, because its keys are not saved: {why}"
             );
         }
         let written =
-            named(WORK, run_blocking(move || generation::write(options, copy.as_ref()))).await;
+            named(WORK, run_blocking(move || generation::write(options, to_write.as_ref()))).await;
         let pause = if written.is_ok() { LAST_ANSWER } else { SECOND };
         stored = if written.is_ok() { record } else { stored };
         hub.report_result(WORK, written);
@@ -82,7 +90,7 @@ pub(crate) async fn keep_record(hub: &'static Hub) {
     }
 }
 
-/// Keeps the list of the servers that were left out, also across restarts.
+/// Merges the list of the servers that take-overs have left out with its file, in both directions.
 pub(crate) async fn keep_left_out(hub: &'static Hub, links: &'static Links) {
     const WORK: &str = "the note about the replaced servers";
     let options = hub.options;
@@ -120,30 +128,32 @@ pub(crate) struct TakeOverNotifier {
 }
 
 impl TakeOverNotifier {
+    /// Contacts each member and each removed server whose call is due.
     pub(crate) async fn call(&mut self, hub: &'static Hub, links: &'static Links) {
         let (generation, left_out) = (hub.generation(), links.left_out());
-        let members = hub.known_members().unwrap_or_default().1;
+        let (_, members) = hub.known_members().unwrap_or_default();
         if (&generation, &left_out) != (&self.generation, &self.left_out) {
             self.due.clear();
         }
         let changed = members.iter().filter(|(id, it)| self.members.get(id) != Some(it));
         changed.for_each(|(_, it)| _ = self.due.remove(&it.gate));
         (self.generation, self.left_out, self.members) = (generation, left_out, members);
-        let (mut calls, now) = (JoinSet::new(), Instant::now());
+        let mut calls = JoinSet::new();
+        let now = Instant::now();
         let is_due = |it: &Member| {
             it.gate != hub.options.advertised_gate_address
                 && self.due.get(&it.gate).is_none_or(|due| *due <= now)
         };
         for (&id, member) in self.members.iter().filter(|(_, it)| is_due(it)) {
             let gate = member.gate.clone();
-            calls.spawn_local(async move { (compare_with(hub, links, id).await, gate) });
+            calls.spawn_local(async move { (exchange_generation(hub, links, id).await, gate) });
         }
-        for it in self.left_out.removed(&self.members).into_iter().filter(|it| is_due(&it.member)) {
+        for removed in
+            self.left_out.removed(&self.members).into_iter().filter(|it| is_due(&it.member))
+        {
             calls.spawn_local(async move {
-                (
-                    with_timeout(SECOND * 2, tell_removed(hub, links, &it)).await.is_ok(),
-                    it.member.gate,
-                )
+                let told = with_timeout(SECOND * 2, tell_removed(hub, links, &removed)).await;
+                (told.is_ok(), removed.member.gate)
             });
         }
         for (has_answered, gate) in calls.join_all().await {
@@ -154,7 +164,7 @@ impl TakeOverNotifier {
 }
 
 /// Returns whether the member is known to have this server's generation.
-async fn compare_with(hub: &Hub, links: &Links, id: ServerId) -> bool {
+async fn exchange_generation(hub: &Hub, links: &Links, id: ServerId) -> bool {
     // Only nodes of one cluster connect. So a healthy cluster with nothing to tell needs no calls.
     if hub.generation().take_overs.is_empty() {
         let report = with_timeout(SECOND, hub.node.report(Op::Status)).await.unwrap_or_default();
@@ -165,8 +175,11 @@ async fn compare_with(hub: &Hub, links: &Links, id: ServerId) -> bool {
     status::ask(hub, links, id, SECOND).await.role != Role::Unknown
 }
 
-async fn save_keys(hub: &Hub) -> Result<()> {
-    let (options, report) = (hub.options, hub.node.report(Op::Status).await);
+/// Saves a snapshot of the Raft node, from which a new cluster can be founded. Its description is
+/// removed first and written last, so it exists only beside a whole snapshot.
+async fn save_node_snapshot(hub: &Hub) -> Result<()> {
+    let options = hub.options;
+    let report = hub.node.report(Op::Status).await;
     run_blocking(move || {
         let report = files::remove(&generation::keys_file(options)).and(report)?;
         let path = generation::snapshot(options);
@@ -192,23 +205,28 @@ async fn save_keys(hub: &Hub) -> Result<()> {
     .await
 }
 
-/// The take-over has begun when this returns, and goes on after a crash.
+/// Records on disk that this server founds the new cluster, so that the take-over goes on after a
+/// crash. With `former_era`, the cluster returns to its database from before a restore or upgrade.
 pub(crate) async fn begin_founding(
     hub: &Hub,
-    succession: &TakeOverState,
+    state: &TakeOverState,
     change: SiteChange,
     former_era: Option<Era>,
 ) -> Result<()> {
     let SiteChange::TakeOver { generation, .. } = change.clone() else {
         return retryable("this is no take-over");
     };
-    let is_new = || match generation.rank().0 > hub.generation().rank().0 && !hub.must_restart() {
-        true => Ok(()),
-        false => retryable("another take-over came first"),
-    };
-    let (_turn, options) = (succession.founding.lock().await, hub.options);
-    if is_new().map(|()| hub.take_over_record())?.is_none() {
-        save_keys(hub).await?;
+    // A rank begins with the number of take-overs. Another one can arrive during each `await`.
+    let check_is_newest =
+        || match generation.rank().0 > hub.generation().rank().0 && !hub.must_restart() {
+            true => Ok(()),
+            false => retryable("another take-over came first"),
+        };
+    let _guard = state.founding.lock().await;
+    let options = hub.options;
+    check_is_newest()?;
+    if hub.take_over_record().is_none() {
+        save_node_snapshot(hub).await?;
     }
     let stage = generation::keys(options)?.map(|it| TakeOverStage::Founding {
         change,
@@ -218,16 +236,18 @@ pub(crate) async fn begin_founding(
     let Some(record) = stage.and_then(|it| hub.new_take_over_record(generation.clone(), it)) else {
         return retryable("this server does not know its cluster yet; try again");
     };
-    let stored = is_new().map(|()| record.clone())?;
+    check_is_newest()?;
+    let stored = record.clone();
     // No other server may hear of it before it is on disk, because they would wait for this one.
     run_blocking(move || generation::write(options, Some(&stored))).await?;
-    if is_new().is_ok() {
+    if check_is_newest().is_ok() {
         hub.set_take_over_record(record);
     }
     Ok(())
 }
 
-/// Adds the other nodes under their old ids, and then makes the take-over in the machine.
+/// On the founder, after its restart: adds the other nodes under their old ids, and then records
+/// the take-over in the failover state machine. Does nothing on other servers.
 pub(crate) async fn found(hub: &Hub) -> Result<()> {
     let record = hub.take_over_record().filter(|_| !hub.must_restart());
     let Some(TakeOverRecord {
@@ -245,8 +265,8 @@ pub(crate) async fn found(hub: &Hub) -> Result<()> {
         if report.name_of(id).is_none() {
             hub.node.change_members(&Membership::Add { id, name, address }).await?;
         }
-        // The leader would otherwise give it a vote as soon as it returns. The primary gives the
-        // vote back only to a node that the machine knows.
+        // A node that is left out is demoted, or the leader would give it a vote as soon as it
+        // returns. The primary gives the vote back only to a node that the machine knows.
         let is_known = cluster.members.contains_key(&id) || cluster.sites.places.contains_key(&id);
         if is_known && !generation.admitted.contains(&id) {
             hub.node.change_members(&Membership::Demote { id }).await?;

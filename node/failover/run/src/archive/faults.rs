@@ -1,4 +1,7 @@
-//! Says why a recovery from the archive would not reach the primary's timeline.
+//! Says in the status why a recovery from the WAL archive would not reach the primary's timeline:
+//! the archive has a *gap* (a file that this server has given up archiving), a file from before the
+//! promotion is still waiting, or another server has archived a timeline that a recovery would
+//! follow. A gap is recorded on disk.
 
 use std::path::PathBuf;
 
@@ -13,22 +16,27 @@ use crate::options::Options;
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::scope::run_blocking;
 
-/// It names a file that was given up. Only the operator knows when no backup needs that any more.
+/// The file that names the last gap. The operator removes it, because only the operator knows when
+/// no backup needs the missing WAL any more.
 fn gap_file(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("archive-gap")
 }
 
-pub(super) async fn record(
+/// Logs and records that the WAL file `name` is given up. If the archive has refused it, and there
+/// is no `restore_command` to check with, it is probably archived already, and only a warning is
+/// logged.
+pub(super) async fn record_gap(
     options: &Options,
     archive: &Archive,
     name: &str,
-    loss: GiveUpReason,
+    reason: GiveUpReason,
 ) -> Result<()> {
-    let why = match loss {
+    let why = match reason {
         GiveUpReason::Missing => "no server has",
         GiveUpReason::Refused => "the archive takes other files, but not",
     };
-    if loss == GiveUpReason::Refused && archive.config.setting("restore_command").await?.is_empty()
+    if reason == GiveUpReason::Refused
+        && archive.config.setting("restore_command").await?.is_empty()
     {
         tracing::warn!(
             "{why} {name}; probably a former primary has archived it. If not, make a base backup"
@@ -41,6 +49,7 @@ pub(super) async fn record(
     read_gap(options, archive).await
 }
 
+/// Loads the recorded gap, or forgets it if the operator has removed the file.
 pub(super) async fn read_gap(options: &Options, archive: &Archive) -> Result<()> {
     let file = gap_file(options);
     let text = run_blocking(move || files::text(&file)).await?;
@@ -50,18 +59,18 @@ pub(super) async fn read_gap(options: &Options, archive: &Archive) -> Result<()>
 
 /// The notes for the status. There is none if the archive leads to the primary.
 pub(crate) fn all(hub: &Hub, archive: &Archive) -> Vec<String> {
-    let mut all = Vec::from_iter(archive.gap.borrow().as_ref().map(|name| {
+    let mut faults = Vec::from_iter(archive.gap.borrow().as_ref().map(|name| {
         let file = gap_file(hub.options);
         format!("the archive may lack {name} (make a base backup, then remove {})", file.display())
     }));
-    let Some((own, instance)) = own_timeline(hub).zip(hub.instance()) else { return all };
+    let Some((own, instance)) = own_timeline(hub).zip(hub.instance()) else { return faults };
     let backlog = archive.backlog.borrow();
     let history = archive.lacks_history.get().then_some(WalFile::History(own));
-    all.extend(backlog.pending().chain(history).next().map(|first| {
+    faults.extend(backlog.pending().chain(history).next().map(|first| {
         let first = WalFolder::new(&hub.options.pgdata, instance.segment_bytes).file_name(first);
         format!("a recovery does not reach timeline {own} until the archive has {first}")
     }));
-    all.extend(archive.foreign.get().map(|foreign| match foreign {
+    faults.extend(archive.foreign.get().map(|foreign| match foreign {
         ForeignTimeline::Passable(last) if hub.keeper().gate_leads() => format!(
             "a recovery from the archive follows timeline {last} of another server (end that \
              server's archiving, then run `pgraft failover switch` or `pgraft failover restart`)"
@@ -76,5 +85,5 @@ pub(crate) fn all(hub: &Hub, archive: &Archive) -> Vec<String> {
              of the archive)"
         ),
     }));
-    all
+    faults
 }

@@ -1,5 +1,11 @@
-//! Gives the backlog its files when a server begins a timeline: by a failover, by a take-over, or
-//! by `abandon`.
+//! Finds the files that a server must archive for its predecessors when it begins a timeline, and
+//! puts them into its *backlog*. PostgreSQL itself would archive only the new timeline.
+//!
+//! These files are the unarchived segments, and a *placeholder* history file for each skipped
+//! timeline, because a recovery stops searching at the first missing number. Many numbers are
+//! skipped by a *take-over*, in which the survivors of a disaster form a new cluster, and by
+//! `abandon`, with which one server leaves its cluster. A file that the archive may have already is
+//! first looked up with `restore_command`.
 
 use std::time::Duration;
 
@@ -24,60 +30,67 @@ use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 
 /// How long a take-over or `abandon` waits for the archive.
-pub(super) const BRIEF: Duration = Duration::from_secs(5);
+pub(super) const LOOKUP_LIMIT: Duration = Duration::from_secs(5);
 
-/// Prepares the archiver's marks for a promotion that begins this timeline.
+/// Fills the backlog, and prepares `archive_status`, before the promotion that begins `timeline`.
 pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) -> Result<()> {
-    let (instance, wal) = (hub.running_instance()?, hub.keeper().wal().clone());
-    let (bytes, fork) = (instance.segment_bytes, wal.end());
-    let end = Position { lsn: fork.lsn.align_down(bytes), ..fork };
-    archive.forget();
+    let instance = hub.running_instance()?;
+    let wal = hub.keeper().wal().clone();
+    let segment_bytes = instance.segment_bytes;
+    let fork = wal.end();
+    let end = Position { lsn: fork.lsn.align_down(segment_bytes), ..fork };
+    archive.reset();
     let known =
         hub.keeper().persistent_state().archived.filter(|_| hub.keeper().epoch() > Epoch(1));
+    // The archive is complete up to `from`. The cluster's first primary (epoch 1) has no record of
+    // that position. Era 0 is the original database, before any restore or major upgrade.
     let from = match (marks(hub), known) {
         (None, _) => None,
         (_, Some(known)) => Some(Position { lsn: known.lsn.min(end.lsn), ..known }),
-        (Some(marks), None) if hub.keeper().persistent_state().era == Era(0) => {
-            Some(reached_earlier(hub.options, archive.config, &marks, end).await?)
+        (Some(pg_wal), None) if hub.keeper().persistent_state().era == Era(0) => {
+            Some(estimate_archive_end(hub.options, archive.config, &pg_wal, end).await?)
         }
-        (Some(marks), None) => Some(marks.ready()?.into_iter().fold(end, WalFile::limit)),
+        (Some(pg_wal), None) => Some(pg_wal.ready()?.into_iter().fold(end, WalFile::limit)),
     };
-    // The next step erases what the marks say, and a power cut can follow it.
+    // The position must be on disk first, because the next step overwrites the archive status from
+    // which it may be derived, and a power cut can follow.
     hub.observe(Observation::Archived(from));
     if instance.configured.get("archive_mode") == "off" {
         return Ok(());
     } else if from.is_some()
-        && !hub.wait_at_most(LIMIT, |it| it.has_stored(|notes| notes.archived == from)).await
+        && !hub.wait_at_most(LIMIT, |it| it.has_stored(|state| state.archived == from)).await
     {
         return retryable("the end of the archive cannot be noted");
     }
     instance.own_timeline.set(Some(timeline));
-    let doubted = if known.is_none() { end.timeline } else { Timeline(0) };
-    change_backlog(hub.options, archive, bytes, move |backlog, marks| {
+    let uncertain_timeline = if known.is_none() { end.timeline } else { Timeline(0) };
+    change_backlog(hub.options, archive, segment_bytes, move |backlog, pg_wal| {
         if from.is_some() {
-            marks.set_all_done(end)?;
+            pg_wal.set_all_done(end)?;
         }
-        backlog.inherit(marks, &wal, from.unwrap_or(end), timeline, doubted)?;
-        marks.sync()
+        backlog.inherit(pg_wal, &wal, from.unwrap_or(end), timeline, uncertain_timeline)?;
+        pg_wal.sync()
     })
     .await?;
     if hub.keeper().cluster().is_some_and(|it| replacing(it, end.timeline).is_some()) {
-        mark_gap(hub, archive, bytes).await;
+        queue_placeholders(hub, archive, segment_bytes).await;
     }
     Ok(())
 }
 
-/// How far the archive is complete for a founder, which has only the files of its earlier life.
-/// The marks can lack files that were set aside, and the timeline of a restore by hand.
-async fn reached_earlier(
+/// Estimates how far the archive is complete, from the files of a data directory that is older than
+/// its cluster. The `.ready` files are not enough: they can omit files that were set aside, and the
+/// timeline of a manual restore.
+async fn estimate_archive_end(
     options: &Options,
     config: &dyn ReadSettings,
-    marks: &WalFolder,
+    pg_wal: &WalFolder,
     end: Position,
 ) -> Result<Position> {
-    let (pgdata, mut from) = (&options.pgdata, end);
+    let pgdata = &options.pgdata;
+    let mut from = end;
     if let Some(lsn) = logical::stored_start(pgdata, SLOT)? {
-        from.lsn = end.lsn.min(lsn.align_down(marks.segment_bytes));
+        from.lsn = end.lsn.min(lsn.align_down(pg_wal.segment_bytes));
     }
     if config.setting("restore_command").await?.is_empty() {
         // Nothing can be looked up, so only the placeholders of the last gap are offered.
@@ -86,12 +99,12 @@ async fn reached_earlier(
             parent.filter(|it| *it + TAKE_OVER_GAP <= end.timeline).unwrap_or(end.timeline);
     } else {
         while from.timeline > Timeline(1)
-            && files::exists(&marks.path(WalFile::History(from.timeline)))?
+            && files::exists(&pg_wal.path(WalFile::History(from.timeline)))?
         {
             from.timeline -= 1;
         }
     }
-    Ok(marks.ready()?.into_iter().fold(from, WalFile::limit))
+    Ok(pg_wal.ready()?.into_iter().fold(from, WalFile::limit))
 }
 
 /// Before the start at which an abandoned server leaves this timeline. The end of its WAL is not
@@ -100,36 +113,37 @@ pub(crate) async fn before_leaving(
     hub: &Hub,
     archive: &Archive,
     timeline: Timeline,
-    bytes: u64,
+    segment_bytes: u64,
 ) -> Result<()> {
-    archive.forget();
+    archive.reset();
     if archive.config.setting("archive_mode").await? != "off" {
         let from = Position { timeline, lsn: Lsn::INVALID };
         let next = TimelineFiles::of(&hub.options.pgdata).newest()? + 1;
         let wal = WalHistory::default();
-        change_backlog(hub.options, archive, bytes, move |it, marks| {
-            it.inherit(marks, &wal, from, next, Timeline(0))
+        change_backlog(hub.options, archive, segment_bytes, move |backlog, pg_wal| {
+            backlog.inherit(pg_wal, &wal, from, next, Timeline(0))
         })
         .await?;
-        mark_gap(hub, archive, bytes).await;
+        queue_placeholders(hub, archive, segment_bytes).await;
     }
     Ok(())
 }
 
-/// After each start of an abandoned server.
+/// Fills the backlog after each start of an abandoned server, from its newest history file.
 pub(super) async fn after_leaving(hub: &Hub, archive: &Archive) -> Result<()> {
-    let (instance, timelines) = (hub.running_instance()?, TimelineFiles::of(&hub.options.pgdata));
+    let instance = hub.running_instance()?;
+    let timelines = TimelineFiles::of(&hub.options.pgdata);
     let known = hub.keeper().persistent_state().archived.filter(|_| instance.configured.archives());
     let timeline =
-        change_backlog(hub.options, archive, instance.segment_bytes, move |backlog, marks| {
+        change_backlog(hub.options, archive, instance.segment_bytes, move |backlog, pg_wal| {
             let timeline = timelines.newest()?;
             let wal = WalHistory(timelines.history(timeline)?);
             let Some(mut from) = wal.0.last().copied() else { return Ok(timeline) };
-            while marks.is_done(WalFile::History(from.timeline + 1))? {
+            while pg_wal.is_done(WalFile::History(from.timeline + 1))? {
                 from.timeline += 1;
             }
-            backlog.inherit(marks, &wal, known.unwrap_or(from), timeline, Timeline(0))?;
-            marks.sync().map(|()| timeline)
+            backlog.inherit(pg_wal, &wal, known.unwrap_or(from), timeline, Timeline(0))?;
+            pg_wal.sync().map(|()| timeline)
         });
     instance.own_timeline.set(Some(timeline.await?));
     Ok(())
@@ -137,18 +151,22 @@ pub(super) async fn after_leaving(hub: &Hub, archive: &Archive) -> Result<()> {
 
 /// Marks the placeholders before the archiver starts, so that it takes them before any WAL of the
 /// new timeline. [`look_up`] does what is left.
-async fn mark_gap(hub: &Hub, archive: &Archive, bytes: u64) {
-    let deadline = Instant::now() + BRIEF;
-    while let Some(doubt @ PendingLookup { name: WalFile::History(timeline), .. }) =
-        next_doubt(archive)
+async fn queue_placeholders(hub: &Hub, archive: &Archive, segment_bytes: u64) {
+    let deadline = Instant::now() + LOOKUP_LIMIT;
+    while let Some(pending @ PendingLookup { name: WalFile::History(timeline), .. }) =
+        next_lookup(archive)
     {
-        let Ok(is_found) = timeout_at(deadline, is_archived(hub, archive, bytes, doubt)).await
+        let Ok(is_found) =
+            timeout_at(deadline, is_archived(hub, archive, segment_bytes, pending)).await
         else {
             return tracing::warn!("the archive is slow, so the new timeline begins without it");
         };
         // Only a primary may write the real history in the place of a placeholder.
         let is_real = !is_found && real_history(hub, archive.history, timeline).await != Ok(None);
-        if is_real || note_lookup(hub.options, archive, bytes, doubt.name, is_found).await.is_err()
+        if is_real
+            || note_lookup(hub.options, archive, segment_bytes, pending.name, is_found)
+                .await
+                .is_err()
         {
             return;
         }
@@ -157,26 +175,27 @@ async fn mark_gap(hub: &Hub, archive: &Archive, bytes: u64) {
 
 /// Asks the archive for the files that it may have already. A new primary begins at once.
 pub(crate) async fn look_up(hub: &Hub, archive: &Archive) -> Result<()> {
-    let due = || next_doubt(archive).filter(|_| own_timeline(hub).is_some());
+    let due = || next_lookup(archive).filter(|_| own_timeline(hub).is_some());
     hub.wait_until(|_| due().is_some()).await;
-    let bytes = hub.running_instance()?.segment_bytes;
-    while let Some(doubt) = due() {
-        let is_found = is_archived(hub, archive, bytes, doubt).await;
-        if let (WalFile::History(timeline), false) = (doubt.name, is_found)
+    let segment_bytes = hub.running_instance()?.segment_bytes;
+    while let Some(pending) = due() {
+        let is_found = is_archived(hub, archive, segment_bytes, pending).await;
+        if let (WalFile::History(timeline), false) = (pending.name, is_found)
             && let Some(lines) = real_history(hub, archive.history, timeline).await?
         {
             history::replace_placeholder(hub.options, timeline, lines).await?;
         }
-        note_lookup(hub.options, archive, bytes, doubt.name, is_found).await?;
+        note_lookup(hub.options, archive, segment_bytes, pending.name, is_found).await?;
     }
     wake_archiver(hub, archive).await
 }
 
-fn next_doubt(archive: &Archive) -> Option<PendingLookup> {
+fn next_lookup(archive: &Archive) -> Option<PendingLookup> {
     archive.backlog.borrow().next_lookup()
 }
 
-/// An abandoned server does not depend on its node.
+/// The history of a skipped timeline, if the failover state machine knows that it was really used.
+/// An abandoned server does not ask, because it must not depend on its Raft node.
 async fn real_history(
     hub: &Hub,
     history: &History,
@@ -186,47 +205,51 @@ async fn real_history(
     if has_left { Ok(None) } else { history::whole(hub, history, timeline).await }
 }
 
-/// To offer the archive a file again is harmless, so a failure does not stop the work.
+/// Whether a lookup is needed and finds the file. A failure counts as "not found", because it is
+/// harmless to offer the archive a file again.
 async fn is_archived(
     hub: &Hub,
     archive: &Archive,
-    bytes: u64,
+    segment_bytes: u64,
     PendingLookup { name, needs_lookup }: PendingLookup,
 ) -> bool {
-    let (pgdata, marks) = (&hub.options.pgdata, WalFolder::new(&hub.options.pgdata, bytes));
+    let pgdata = &hub.options.pgdata;
+    let pg_wal = WalFolder::new(pgdata, segment_bytes);
     needs_lookup
-        && lookup::is_archived(hub, archive, pgdata, &marks, name, Lsn::MAX).await.unwrap_or_else(
+        && lookup::is_archived(hub, archive, pgdata, &pg_wal, name, Lsn::MAX).await.unwrap_or_else(
             |why| {
                 tracing::warn!(
                     "the search for {} in the archive has failed: {why}",
-                    marks.file_name(name)
+                    pg_wal.file_name(name)
                 );
                 false
             },
         )
 }
 
+/// Gives the backlog the result of a lookup. Records a gap if a file that was given up is not
+/// found.
 async fn note_lookup(
     options: &Options,
     archive: &Archive,
-    bytes: u64,
+    segment_bytes: u64,
     name: WalFile,
     is_found: bool,
 ) -> Result<()> {
-    let loss = archive.backlog.borrow().give_up_reason(name);
-    if let Some(loss) = loss.filter(|_| !is_found) {
-        faults::record(
+    let reason = archive.backlog.borrow().give_up_reason(name);
+    if let Some(reason) = reason.filter(|_| !is_found) {
+        faults::record_gap(
             options,
             archive,
-            &WalFolder::new(&options.pgdata, bytes).file_name(name),
-            loss,
+            &WalFolder::new(&options.pgdata, segment_bytes).file_name(name),
+            reason,
         )
         .await?;
     }
     // A file that has been given up meanwhile gets another lookup.
-    change_backlog(options, archive, bytes, move |it, marks| {
-        match it.give_up_reason(name) == loss {
-            true => it.note_lookup(marks, name, is_found),
+    change_backlog(options, archive, segment_bytes, move |backlog, pg_wal| {
+        match backlog.give_up_reason(name) == reason {
+            true => backlog.note_lookup(pg_wal, name, is_found),
             false => Ok(()),
         }
     })

@@ -1,4 +1,5 @@
-//! Asks the archive with `restore_command` whether it has a file.
+//! Reads the WAL archive by running the operator's `restore_command`, as PostgreSQL would. That is
+//! the only general way to learn whether the archive has a file, and which timelines it has.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -20,7 +21,7 @@ use crate::postgres::timelines::parse_history;
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::scope::{run_blocking, with_timeout};
 
-/// The name that PostgreSQL gives `restore_command`. A primary does not use it.
+/// The path to which PostgreSQL lets `restore_command` write. A primary does not use it.
 pub(crate) const INCOMING: &str = "pg_wal/RECOVERYXLOG";
 const TIMELINES_MAX: u32 = 400;
 const ENDLESS: &str =
@@ -35,9 +36,9 @@ pub(crate) fn command(
     name: &str,
     path: &str,
 ) -> Command {
-    let fill =
+    let substitute =
         |part: &str| part.replace("%f", name).replace("%p", path).replace("%r", &"0".repeat(24));
-    let line = Vec::from_iter(setting.split("%%").map(fill)).join("%");
+    let line = Vec::from_iter(setting.split("%%").map(substitute)).join("%");
     let mut command = match pgbackrest::command(programs, setting, "archive-get", pgdata) {
         Some(mut command) => {
             command.arg(name).arg(pgdata.join(path));
@@ -52,8 +53,9 @@ pub(crate) fn command(
     command
 }
 
-/// pgBackRest finds the archive by the control file. If a kept database has lost it, the present
-/// one stands in. pgBackRest refuses a segment of another system or version.
+/// The data directory in which to run the command. pgBackRest finds the archive by `pg_control`. If
+/// `pgdata`, which can be a database kept from before a restore or upgrade, has lost that file, the
+/// current data directory is used. pgBackRest refuses a segment of another system or version.
 pub(crate) fn with_control_file<'a>(options: &'a Options, pgdata: &'a Path) -> Result<&'a Path> {
     let has_it = files::exists(&pgdata.join("global/pg_control"))?;
     Ok(if has_it { pgdata } else { &options.pgdata })
@@ -67,21 +69,22 @@ pub(crate) async fn fetch(
     name: &str,
 ) -> Result<Option<Vec<u8>>> {
     let pgdata = with_control_file(hub.options, pgdata)?;
-    let (setting, incoming) =
-        (archive.config.setting("restore_command").await?, pgdata.join(INCOMING));
+    let setting = archive.config.setting("restore_command").await?;
+    let incoming = pgdata.join(INCOMING);
     if setting.is_empty() {
         return Ok(None);
     }
-    let (_turn, remains) = (archive.fetching.lock().await, incoming.clone());
-    run_blocking(move || files::remove(&remains)).await?;
+    let _guard = archive.restore_lock.lock().await;
+    let leftover = incoming.clone();
+    run_blocking(move || files::remove(&leftover)).await?;
     let mut command = command(hub.programs, &setting, pgdata, name, INCOMING);
     let is_fetched =
         with_timeout(LIMIT, run_tool("restore_command", command.stderr(Stdio::null())))
             .await
             .is_ok();
     run_blocking(move || {
-        let theirs = files::read(&incoming)?.filter(|it| is_fetched && !it.is_empty());
-        files::remove(&incoming).map(|()| theirs)
+        let archived = files::read(&incoming)?.filter(|it| is_fetched && !it.is_empty());
+        files::remove(&incoming).map(|()| archived)
     })
     .await
 }
@@ -103,6 +106,7 @@ pub(super) async fn history(
     Ok(content.map(|it| parse_history(&String::from_utf8_lossy(&it))))
 }
 
+/// Gives `search` the history files that it asks for, until the archive lacks one.
 pub(super) async fn search(
     hub: &Hub,
     archive: &Archive,
@@ -126,7 +130,8 @@ pub(crate) async fn last_timeline(
     known: Timeline,
     limit: Duration,
 ) -> Result<Timeline> {
-    let (pgdata, mut last) = (&hub.options.pgdata, known);
+    let pgdata = &hub.options.pgdata;
+    let mut last = known;
     let mut search = EndSearch::new(u64::from(known.0) + 1);
     while let Some(wanted) = search.wanted() {
         let timeline = u32::try_from(wanted).map(Timeline).or(retryable(ENDLESS))?;
@@ -138,25 +143,27 @@ pub(crate) async fn last_timeline(
     Ok(last)
 }
 
-/// A segment must be equal to ours up to the position `end`, unless we lack it. Any history file
-/// will do, because it only has to keep the numbers of the timelines free of gaps: that of the
-/// present timeline lists all its ancestors.
+/// Whether the archive has this file. A segment must have its full size, and equal the local one up
+/// to `end`, if there is a local one. A history file may have any content, because it only has to
+/// keep the timeline numbers free of gaps: the current timeline's file lists all its ancestors.
 pub(crate) async fn is_archived(
     hub: &Hub,
     archive: &Archive,
     pgdata: &Path,
-    marks: &WalFolder,
+    pg_wal: &WalFolder,
     name: WalFile,
     end: Lsn,
 ) -> Result<bool> {
-    let Some(theirs) = fetch(hub, archive, pgdata, &marks.file_name(name)).await? else {
+    let Some(archived) = fetch(hub, archive, pgdata, &pg_wal.file_name(name)).await? else {
         return Ok(false);
     };
-    let (own, is_full) = (marks.path(name), theirs.len() as u64 == marks.segment_bytes);
+    let local_path = pg_wal.path(name);
+    let is_full = archived.len() as u64 == pg_wal.segment_bytes;
     let WalFile::Segment(start) = name else { return Ok(true) };
-    let length = usize::try_from(end - start.lsn).unwrap_or(usize::MAX).min(theirs.len());
+    let length = usize::try_from(end - start.lsn).unwrap_or(usize::MAX).min(archived.len());
     run_blocking(move || {
-        Ok(is_full && files::read(&own)?.is_none_or(|it| it.starts_with(&theirs[..length])))
+        Ok(is_full
+            && files::read(&local_path)?.is_none_or(|it| it.starts_with(&archived[..length])))
     })
     .await
 }

@@ -1,5 +1,7 @@
-//! Finds the timelines that other servers have begun in the archive, for example in the test of a
-//! backup. A recovery follows them, and the archive would refuse a second use of their numbers.
+//! Finds the timelines that other servers have begun in the WAL archive, for example in the test of
+//! a backup. A recovery follows them, and the archive would refuse a second use of their numbers.
+//! So they are shown in the status, and reported to the failover state machine, which assigns the
+//! timeline of each new primary.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,11 +17,20 @@ use crate::postgres::timelines::TimelineFiles;
 use crate::scope::{run_blocking, with_timeout};
 use crate::slots::Slots;
 
-const PAUSE: Duration = Duration::from_secs(30);
+const SEARCH_EVERY: Duration = Duration::from_secs(30);
 /// How long a planned change of the primary waits for the archive.
-const BRIEF: Duration = Duration::from_secs(3);
+const SWITCHOVER_LIMIT: Duration = Duration::from_secs(3);
 
-/// `pgdata` is any data directory of the cluster's database. `None` if there is no archive to ask.
+/// The circumstances of the last search. A change of the timeline or the slots causes a new one.
+#[derive(Clone, Copy)]
+pub(crate) struct LastTimelineSearch {
+    timeline: Timeline,
+    slot_count: usize,
+    at: Instant,
+}
+
+/// Reads the archive's history files after the known timelines. `pgdata` is any data directory of
+/// the cluster's database. `None` if there is no archive to ask.
 async fn search(
     hub: &Hub,
     archive: &Archive,
@@ -34,8 +45,11 @@ async fn search(
     lookup::search(hub, archive, pgdata, &mut search).await.map(|()| Some(search))
 }
 
+/// Tells the state machine the last timeline in the archive, and whether promotions may skip a
+/// number.
 async fn report(hub: &Hub, slots: &Slots, search: Option<&TimelineSearch>) -> Result<()> {
-    // A program that streams the WAL gets no placeholders.
+    // A skipped number needs a placeholder history file in the archive. A program that streams the
+    // WAL through a slot, such as `pg_receivewal`, would not get that file.
     let skips_one = search.is_some() && super::marks(hub).is_some() && slots.own_slots().is_empty();
     let command = hub
         .keeper()
@@ -46,23 +60,26 @@ async fn report(hub: &Hub, slots: &Slots, search: Option<&TimelineSearch>) -> Re
     }
 }
 
+/// Searches and reports before a planned change of the primary. A failure is only logged.
 pub(crate) async fn ask_briefly(hub: &Hub, archive: &Archive, pgdata: &Path) {
     let Some(known) = hub.keeper().last_taken_timeline() else { return };
     let ask = async {
         report(hub, archive.slots, search(hub, archive, pgdata, known).await?.as_ref()).await
     };
-    if let Err(why) = with_timeout(BRIEF, ask).await {
+    if let Err(why) = with_timeout(SWITCHOVER_LIMIT, ask).await {
         tracing::warn!("the archive has not said which timelines it has: {why}");
     }
 }
 
-/// The timeline for `abandon`. It leaves the gap of a take-over, in which the others can go on.
+/// The timeline for a server that leaves its cluster with `abandon`. It lies far beyond all known
+/// ones, so that the remaining servers can use the numbers in between.
 pub(crate) async fn after_gap(hub: &Hub, archive: &Archive) -> Result<Timeline> {
     let pgdata = &hub.options.pgdata;
     let known = hub.last_cluster().as_ref().map_or(Timeline(0), last_known_timeline);
     let known = run_blocking(|| TimelineFiles::of(pgdata).newest()).await?.max(known);
-    let last =
-        lookup::last_timeline(hub, archive, known, inherit::BRIEF).await.unwrap_or_else(|why| {
+    let last = lookup::last_timeline(hub, archive, known, inherit::LOOKUP_LIMIT)
+        .await
+        .unwrap_or_else(|why| {
             tracing::warn!("the archive has not said which timelines it has: {why}");
             known
         });
@@ -72,24 +89,31 @@ pub(crate) async fn after_gap(hub: &Hub, archive: &Archive) -> Result<Timeline> 
 /// Whether the archive has another history file for the own timeline.
 async fn is_used_twice(hub: &Hub, archive: &Archive, own: Timeline) -> Result<bool> {
     let pgdata = &hub.options.pgdata;
-    let Some(theirs) = lookup::history(hub, archive, pgdata, own).await? else { return Ok(false) };
-    Ok(run_blocking(move || TimelineFiles::of(pgdata).fork(own)).await? != theirs.last().copied())
+    let Some(archived) = lookup::history(hub, archive, pgdata, own).await? else {
+        return Ok(false);
+    };
+    Ok(run_blocking(move || TimelineFiles::of(pgdata).fork(own)).await? != archived.last().copied())
 }
 
-/// `last` has the timeline, the number of slots and the time of the last search.
+/// Repeats the search periodically on a primary, and on a server that has left its cluster.
 pub(crate) async fn watch(
     hub: &Hub,
     archive: &Archive,
-    last: &mut Option<((Timeline, usize), Instant)>,
+    last: &mut Option<LastTimelineSearch>,
 ) -> Result<()> {
     let is_member = hub.keeper().final_phase().is_none();
     let own = match hub.keeper() {
-        it if is_member => it.cluster().filter(|_| it.takes_commits()).map(|it| it.timeline),
+        keeper if is_member => {
+            keeper.cluster().filter(|_| keeper.takes_commits()).map(|it| it.timeline)
+        }
         _ => own_timeline(hub),
     };
     let Some(own) = own else { return Ok(()) };
-    let now = (own, archive.slots.own_slots().len());
-    if last.is_some_and(|(then, at)| then == now && at.elapsed() <= PAUSE) {
+    let slot_count = archive.slots.own_slots().len();
+    let is_current = |last: LastTimelineSearch| {
+        last.timeline == own && last.slot_count == slot_count && last.at.elapsed() <= SEARCH_EVERY
+    };
+    if last.is_some_and(is_current) {
         return Ok(());
     }
     let search = search(hub, archive, &hub.options.pgdata, own).await?;
@@ -106,5 +130,7 @@ pub(crate) async fn watch(
     {
         tracing::warn!("another server has archived timeline {it}; see `pgraft failover status`");
     }
-    reported.map(|()| *last = Some((now, Instant::now())))
+    reported.map(|()| {
+        *last = Some(LastTimelineSearch { timeline: own, slot_count, at: Instant::now() });
+    })
 }

@@ -1,5 +1,10 @@
-//! Brings the primary the files of WAL that it must archive, and does not have. The primary
-//! takes only as many as it has room for, and the other server keeps the rest meanwhile.
+//! Both ends of the transfer of unarchived WAL files to a new primary, which must archive what its
+//! predecessor has not, but may lack these files.
+//!
+//! The primary's heartbeats ask another server to connect. The primary then names as many files as
+//! it has room for. For each, the other server sends the length (or `null`), the content, and
+//! whether that content is valid. Finally the primary names a sample of the files that it still
+//! lacks. A server that has one of them *owes* WAL, and keeps it meanwhile.
 
 use std::fs::File;
 use std::io::Read;
@@ -10,7 +15,7 @@ use pgraft_failover::{Lsn, Position, ServerId, Timeline};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
-use super::Archive;
+use super::{Archive, ArchivingPrimary};
 use crate::error::{AtPath, Result, retryable};
 use crate::hub::Hub;
 use crate::link::protocol::{Link, Purpose, Reply, dial};
@@ -26,11 +31,12 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// The name in `pg_wal` of the file that arrives.
 const INCOMING: &str = "pgraft.incoming";
 
+/// Runs periodically on a standby, and sends files if the primary has asked for them.
 pub(crate) async fn offer_if_asked(hub: &Hub, archive: &Archive) -> Result<()> {
-    // Before a run has begun, this server does not know its WAL.
+    // This server knows the end of its WAL only after PostgreSQL has started and read it.
     let can_answer = hub.keeper().has_run()
         && hub.keeper().primary_end().is_some()
-        && archive.asked_for_wal.get().is_some();
+        && archive.wal_requested_since.get().is_some();
     let primary = hub.keeper().cluster().map(|cluster| cluster.primary);
     match primary.filter(|primary| can_answer && Some(*primary) != hub.keeper().id()) {
         Some(primary) => offer_flushed(hub, archive, primary).await,
@@ -40,12 +46,12 @@ pub(crate) async fn offer_if_asked(hub: &Hub, archive: &Archive) -> Result<()> {
 
 /// Whether this server must keep its old WAL, of which it may have the last copy.
 pub(crate) fn must_keep(hub: &Hub, archive: &Archive) -> bool {
-    let waited_ms = archive.asked_for_wal.get().map(|it| it.elapsed().as_millis());
+    let waited_ms = archive.wal_requested_since.get().map(|it| it.elapsed().as_millis());
     archive.owes_wal.get() != Some(false)
         && waited_ms.is_some_and(|ms| hub.keeper().keeps_owed_wal(ms.try_into().unwrap_or(0)))
 }
 
-/// For the status.
+/// The remark in the status of a server that owes WAL.
 pub(crate) fn note(hub: &Hub, archive: &Archive) -> Option<String> {
     (archive.owes_wal.get() == Some(true) && must_keep(hub, archive)).then(|| {
         format!(
@@ -56,7 +62,8 @@ pub(crate) fn note(hub: &Hub, archive: &Archive) -> Option<String> {
     })
 }
 
-/// Before a rewind or a copy, which removes the files from `pg_wal`.
+/// Sends the files before a rewind or base backup removes them from `pg_wal`. Waits for the primary
+/// to have room, as long as this server must keep them.
 pub(crate) async fn offer(hub: &Hub, archive: &Archive, primary: ServerId) -> Result<()> {
     loop {
         offer_flushed(hub, archive, primary).await?;
@@ -82,7 +89,9 @@ pub(crate) async fn send_to_successor(
     archive: &Archive,
     timeline: Timeline,
 ) -> Result<bool> {
-    let Some(((epoch, lacks_wal), marks)) = archive.heir.get().zip(archive::marks(hub)) else {
+    let Some((ArchivingPrimary { epoch, lacks_wal }, pg_wal)) =
+        archive.successor.get().zip(archive::marks(hub))
+    else {
         return Ok(false);
     };
     let Some((primary, wal)) = hub.keeper().successor(epoch) else { return Ok(false) };
@@ -93,22 +102,23 @@ pub(crate) async fn send_to_successor(
     }
     // As a standby, this server would delete the files beyond this limit.
     let kept_mb = hub.running_instance()?.configured.get("max_slot_wal_keep_size").parse::<u64>();
-    let kept = kept_mb.map_or(u64::MAX, |it| (it << 20) / marks.segment_bytes);
+    let kept_segments = kept_mb.map_or(u64::MAX, |it| (it << 20) / pg_wal.segment_bytes);
     run_blocking(move || {
-        let waiting = marks.ready()?;
-        Ok((1..kept).contains(&(waiting.len() as u64))
-            && waiting.iter().all(|it| it.is_whole_in(&wal, marks.segment_bytes)))
+        let waiting = pg_wal.ready()?;
+        Ok((1..kept_segments).contains(&(waiting.len() as u64))
+            && waiting.iter().all(|it| it.is_whole_in(&wal, pg_wal.segment_bytes)))
     })
     .await
 }
 
-/// Answers each name with the length of the file and its content, or with nothing.
+/// Sends the requested files that are whole in this server's WAL up to `end`, until the primary
+/// requests no more.
 async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Position) -> Result<()> {
-    let Some(marks) = archive::marks(hub) else {
+    let Some(pg_wal) = archive::marks(hub) else {
         return Ok(());
     };
     let wal = TimelineFiles::of(&hub.options.pgdata).wal(end)?;
-    let is_whole = |name: &WalFile| name.is_whole_in(&wal, marks.segment_bytes);
+    let is_whole = |name: &WalFile| name.is_whole_in(&wal, pg_wal.segment_bytes);
     loop {
         let (mut link, reply) =
             with_timeout(LIMIT, dial(hub, archive.links, primary, Purpose::Archive)).await?;
@@ -116,15 +126,15 @@ async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Posit
             return retryable(format!("the primary has answered {reply:?}"));
         };
         for name in &names {
-            let path = marks.path(*name);
+            let path = pg_wal.path(*name);
             let file = files::open(&path).ok().flatten().filter(|_| is_whole(name));
             let length =
                 file.as_ref().map(File::metadata).transpose().at(&path)?.map(|it| it.len());
             link.send(&length).await?;
             if let Some(file) = file {
-                send(&mut link, file).await?;
+                send_file(&mut link, file).await?;
             }
-            // A checkpoint may have used the file again meanwhile.
+            // A checkpoint may have recycled the file meanwhile, which makes the content invalid.
             link.send(&(length.is_some() && files::exists(&path)?)).await?;
         }
         // A primary of release 1.2 takes all files, and names no rest.
@@ -133,14 +143,15 @@ async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Posit
             _ => Vec::new(),
         };
         if names.is_empty() {
-            let has = |it: &WalFile| is_whole(it) && files::exists(&marks.path(*it)) != Ok(false);
-            archive.owes_wal.set(Some(rest.iter().any(has)));
+            let can_send =
+                |it: &WalFile| is_whole(it) && files::exists(&pg_wal.path(*it)) != Ok(false);
+            archive.owes_wal.set(Some(rest.iter().any(can_send)));
             return Ok(());
         }
     }
 }
 
-async fn send(link: &mut Link, mut file: File) -> Result<()> {
+async fn send_file(link: &mut Link, mut file: File) -> Result<()> {
     loop {
         let (read, piece);
         (read, file, piece) = run_blocking(move || {
@@ -168,35 +179,37 @@ pub(crate) async fn fetch(
     };
     hub.report_result(
         WORK,
-        instance.while_running(WORK, fetch_all(hub, archive, link, from)).await.unwrap_or(Ok(())),
+        instance.while_running(WORK, fetch_batch(hub, archive, link, from)).await.unwrap_or(Ok(())),
     );
     Ok(())
 }
 
-async fn fetch_all(hub: &Hub, archive: &Archive, mut link: Link, from: ServerId) -> Result<()> {
-    let _turn = archive.incoming.lock().await;
-    let bytes = hub.running_instance()?.segment_bytes;
+/// Receives one batch of files, and installs the valid ones in `pg_wal`.
+async fn fetch_batch(hub: &Hub, archive: &Archive, mut link: Link, from: ServerId) -> Result<()> {
+    let _guard = archive.transfer_lock.lock().await;
+    let segment_bytes = hub.running_instance()?.segment_bytes;
     let room =
-        archive::change_backlog(hub.options, archive, bytes, |it, marks| it.room(marks)).await?;
+        archive::change_backlog(hub.options, archive, segment_bytes, |it, pg_wal| it.room(pg_wal))
+            .await?;
     let lacking = |count| Vec::from_iter(archive.backlog.borrow().lacking(from).take(count));
     let names = lacking(room.min(NAMES_MAX));
     link.send(&Reply::Lacking(names.clone())).await?;
     let incoming = hub.options.pgdata.join("pg_wal").join(INCOMING);
     for name in names {
         if let Some(length) = with_timeout(LIMIT, link.receive()).await? {
-            receive(&mut link, &incoming, length).await?;
+            receive_file(&mut link, &incoming, length).await?;
         }
         let is_whole: bool = with_timeout(LIMIT, link.receive()).await?;
         if !hub.keeper().gate_leads() {
             return Ok(());
         }
         let incoming = incoming.clone();
-        archive::change_backlog(hub.options, archive, bytes, move |backlog, marks| {
+        archive::change_backlog(hub.options, archive, segment_bytes, move |backlog, pg_wal| {
             // A lookup may have found it in the archive meanwhile.
             if is_whole && backlog.lacking(from).any(|it| it == name) {
-                files::install(&incoming, &marks.path(name))?;
+                files::install(&incoming, &pg_wal.path(name))?;
             }
-            backlog.note_answer(marks, name, from)
+            backlog.note_answer(pg_wal, name, from)
         })
         .await?;
     }
@@ -206,7 +219,7 @@ async fn fetch_all(hub: &Hub, archive: &Archive, mut link: Link, from: ServerId)
     link.send(&Reply::Lacking(sample.copied().collect())).await
 }
 
-async fn receive(link: &mut Link, path: &Path, mut length: u64) -> Result<()> {
+async fn receive_file(link: &mut Link, path: &Path, mut length: u64) -> Result<()> {
     let file = path.to_owned();
     run_blocking(move || files::write(&file, "")).await?;
     while length > 0 {

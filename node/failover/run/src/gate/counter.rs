@@ -1,6 +1,10 @@
-//! The counting connection. For PostgreSQL, it is the only synchronous standby. It reports as
-//! flushed what the supervisor has confirmed, and PostgreSQL then acknowledges these commits. So
-//! the voters can change without a change of PostgreSQL's settings.
+//! The *counting connection*: a local replication connection from the primary's gate (the
+//! replication proxy), which PostgreSQL takes for its only synchronous standby.
+//!
+//! The *keeper*, which makes this server's decisions, counts the reports of the real standbys. This
+//! connection reports as flushed the LSN that the keeper has released, and PostgreSQL then
+//! acknowledges the commits up to it. So the voters can change without a change of PostgreSQL's
+//! settings.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +15,7 @@ use pgraft_supervisor::{Phase, Probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{MissedTickBehavior, interval_at, sleep};
 
-use super::{Gateway, PIECE_BYTES, RETRY, socket};
+use super::{Gateway, PIECE_BYTES, RETRY, socket, tags};
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::instance::Instance;
@@ -23,12 +27,13 @@ use crate::{rhythm, sql};
 const REPEAT_EVERY: Duration = Duration::from_millis(100);
 const WORK: &str = "the release of commits";
 
-pub(super) async fn count(hub: &'static Hub, gateway: &'static Gateway) {
+/// Keeps the counting connection open whenever this server is the primary.
+pub(super) async fn keep_connected(hub: &'static Hub, gateway: &'static Gateway) {
     loop {
         let instance = hub.wait_for(|it| hub.instance().filter(|_| it.gate_leads())).await;
         let attempts = async {
             loop {
-                hub.report_result(WORK, report(hub, gateway, &instance).await);
+                hub.report_result(WORK, send_reports(hub, gateway, &instance).await);
                 sleep(RETRY).await;
             }
         };
@@ -44,7 +49,8 @@ pub(super) async fn count(hub: &'static Hub, gateway: &'static Gateway) {
     }
 }
 
-async fn report(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()> {
+/// Opens the counting connection, and sends status updates on it until it fails.
+async fn send_reports(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()> {
     let pairs = [
         ("replication", "true"),
         ("application_name", &hub.counter_name),
@@ -55,7 +61,7 @@ async fn report(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()>
     let Some(end) = identity.get(2).and_then(|text| Lsn::parse(text)) else {
         return retryable(format!("IDENTIFY_SYSTEM has answered {identity:?}"));
     };
-    note_own(hub, gateway, instance, end);
+    note_own_flush(hub, gateway, instance, end);
     let mut slot = String::new();
     if instance.configured.moves_slots() {
         let creation = format!("CREATE_REPLICATION_SLOT {CONFIRMED_SLOT} TEMPORARY PHYSICAL");
@@ -65,31 +71,34 @@ async fn report(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()>
     let start = format!("START_REPLICATION {slot}PHYSICAL {end}");
     wire::send_query(&mut stream, &start).await?;
     let (mut reader, mut writer) = socket::split(stream)?;
-    let (mut buffer, mut scanner) = (vec![0; PIECE_BYTES], Scanner::default());
-    let (mut confirmed, mut applied) = (hub.released(), gateway.applied.subscribe());
+    let mut buffer = vec![0; PIECE_BYTES];
+    let mut scanner = Scanner::default();
+    let (mut confirmed, mut applied) = (hub.released_lsn(), gateway.applied.subscribe());
     let first = rhythm::next(REPEAT_EVERY) - REPEAT_EVERY;
-    let (mut times, mut is_new) = (interval_at(first, REPEAT_EVERY), true);
-    times.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut ticks = interval_at(first, REPEAT_EVERY);
+    let mut is_probe_due = true;
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         let mut message: fn(Lsn, Lsn) -> Vec<u8> = wire::progress_message;
         tokio::select! {
             biased;
             _ = confirmed.changed() => {}
             _ = applied.changed() => {}
-            _ = times.tick() => (message, is_new) = (wire::progress_question as _, true),
+            _ = ticks.tick() => (message, is_probe_due) = (wire::progress_question as _, true),
             length = reader.read(&mut buffer) => {
-                let asks = scan(hub, gateway, instance, &mut scanner, &buffer[..length?])?;
-                // The WAL sender also answers the repeated reports, so each commit need not count.
-                if std::mem::take(&mut is_new) {
+                let wants_reply = scan(hub, gateway, instance, &mut scanner, &buffer[..length?])?;
+                // An answer proves that the WAL sender works. One proof per tick is enough.
+                if std::mem::take(&mut is_probe_due) {
                     hub.on_postgres_event(instance, PostgresEvent::ProbeSucceeded(Probe::Counter));
                     hub.report_result(WORK, Ok(()));
                 }
-                if !asks {
+                if !wants_reply {
                     continue;
                 }
             }
         }
-        // WAL that a standby must confirm passes `lead` first, which notes its position.
+        // WAL that a standby must confirm passes through the gate, which notes its LSN. The WAL
+        // sender of this connection then need not announce each flush.
         let needs_standby = hub.keeper().cluster().is_some_and(|it| it.rule.standbys > 0);
         hub.fence.counts_quietly.store(needs_standby, Ordering::Relaxed);
         let (flushed, applied) = (*confirmed.borrow_and_update(), *applied.borrow_and_update());
@@ -108,32 +117,35 @@ fn scan(
     if piece.is_empty() {
         return retryable("PostgreSQL has closed the counting connection");
     }
-    let (mut flushed, mut result) = (None, Ok(false));
+    let mut flushed = None;
+    let mut result = Ok(false);
     scanner.scan(piece, |kind, body| match (kind, body) {
-        (b'd', [b'w', ..]) => flushed = wire::lsn_at(body, 9),
-        (b'd', [b'k', .., asks]) => {
-            flushed = flushed.max(wire::lsn_at(body, 1));
-            result.iter_mut().for_each(|it| *it |= *asks == 1);
+        (tags::COPY_DATA, [tags::XLOG_DATA, ..]) => {
+            flushed = wire::lsn_at(body, tags::XLOG_DATA_WAL_END_AT);
         }
-        (b'E', _) => result = retryable(wire::field(body, b'M')),
+        (tags::COPY_DATA, [tags::KEEPALIVE, .., wants_reply]) => {
+            flushed = flushed.max(wire::lsn_at(body, tags::KEEPALIVE_WAL_END_AT));
+            result.iter_mut().for_each(|it| *it |= *wants_reply == 1);
+        }
+        (tags::ERROR_RESPONSE, _) => result = retryable(wire::field(body, tags::FIELD_MESSAGE)),
         _ => {}
     });
 
-    flushed.into_iter().for_each(|flushed| note_own(hub, gateway, instance, flushed));
+    flushed.into_iter().for_each(|flushed| note_own_flush(hub, gateway, instance, flushed));
     result
 }
 
-/// The primary has flushed its WAL at least up to this position.
-pub(super) fn note_own(hub: &Hub, gateway: &Gateway, instance: &Instance, lsn: Lsn) {
+/// Tells the keeper that the primary has flushed its own WAL at least up to `lsn`.
+pub(super) fn note_own_flush(hub: &Hub, gateway: &Gateway, instance: &Instance, lsn: Lsn) {
     let before = hub.keeper().flushed();
     if lsn > before.lsn && hub.keeper().gate_leads() {
         hub.on_postgres_event(instance, PostgresEvent::Flushed(Position { lsn, ..before }));
-        note_applied(hub, gateway);
+        update_quorum_replay(hub, gateway);
     }
 }
 
-/// For `synchronous_commit = remote_apply`: the position that enough voters have replayed.
-pub(super) fn note_applied(hub: &Hub, gateway: &Gateway) {
+/// Computes the LSN that enough voters have replayed, for `synchronous_commit = remote_apply`.
+pub(super) fn update_quorum_replay(hub: &Hub, gateway: &Gateway) {
     let (keeper, followers) = (hub.keeper(), gateway.followers());
     let Some(rule) = keeper.cluster().map(|cluster| &cluster.rule) else {
         return;
@@ -142,8 +154,9 @@ pub(super) fn note_applied(hub: &Hub, gateway: &Gateway) {
     let applied = voters.map(|voter| voter.applied);
     let is_enough = |at: &Lsn| applied.clone().filter(|other| other >= at).count() >= rule.standbys;
     let reached = applied.clone().chain([Lsn::MAX]).filter(is_enough).max().unwrap_or(Lsn::INVALID);
-    // Under load, the next confirmation carries it.
-    let flushed = *hub.released().borrow();
+    // Only a replay that reaches the released LSN causes a report of its own. Under load, the
+    // report of the next flush carries the new value.
+    let flushed = *hub.released_lsn().borrow();
     gateway.applied.send_if_modified(|applied| {
         std::mem::replace(applied, reached) < flushed && reached >= flushed
     });

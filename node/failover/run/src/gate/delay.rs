@@ -1,4 +1,7 @@
-//! The gate of a delayed standby. [`DelaySchedule`] decides.
+//! The gate (the replication proxy) of a delayed standby. It stores the primary's WAL at once, and
+//! *releases* it to PostgreSQL when the delay has passed. [`DelaySchedule`] decides which WAL is
+//! due; the operator can also *hold* the replay. This file runs the loop that releases the WAL, and
+//! describes the delay for the status.
 //!
 //! ```text
 //! WAL receiver ◀─ feed ◀─ store ◀─ receive ══ TLS ══ lead :primary
@@ -35,28 +38,41 @@ use crate::transactions;
 const WORK: &str = "the delayed replay";
 const POLL: Duration = Duration::from_millis(100);
 
+/// What the status shows about the delayed replay.
 #[derive(Default)]
 pub(super) struct DelayProgress {
     /// The time of the last replayed commit.
     replayed_us: Cell<u64>,
-    /// Why it stores no WAL although there is a primary, with the remedy.
+    /// Why the standby stores no WAL although there is a primary, with the remedy. Otherwise empty.
     obstacle: RefCell<String>,
 }
 
+/// The part of the stored WAL in which the end of the next release is searched.
+#[derive(Clone, Copy, PartialEq)]
+struct ReleaseRange {
+    released: Lsn,
+    /// How far the WAL is due, and the target that selects a record before that LSN.
+    due: Option<(Lsn, RecoveryTarget)>,
+}
+
 impl Gateway {
-    /// Reads the schedule of the data directory. With `begins`, a new delay gets one.
-    pub(crate) async fn load_schedule(&self, begins: bool) -> Result<()> {
-        let (store, new_ms) = (self.store, self.hub.keeper().delay_ms().filter(|_| begins));
+    /// Reads the schedule of the data directory. With `may_create`, a delayed standby that has no
+    /// schedule yet gets one.
+    pub(crate) async fn load_schedule(&self, may_create: bool) -> Result<()> {
+        let store = self.store;
+        let new_ms = self.hub.keeper().delay_ms().filter(|_| may_create);
         let loaded = run_blocking(move || store.load(new_ms)).await;
         self.report_schedule();
         loaded
     }
 
+    /// Changes the schedule and writes it to disk, on another thread.
     pub(crate) async fn change_schedule<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut DelaySchedule, &Store) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (store, before) = (self.store, self.store.delay_ms());
+        let store = self.store;
+        let before = store.delay_ms();
         let result = run_blocking(move || store.change(|it| change(it, store))).await;
         if store.delay_ms() != before {
             self.report_schedule();
@@ -64,6 +80,7 @@ impl Gateway {
         result
     }
 
+    /// Tells the keeper, which makes this server's decisions, the delay that is on disk.
     fn report_schedule(&self) {
         self.hub.observe(Observation::Delayed(self.store.delay_ms()));
     }
@@ -76,14 +93,15 @@ impl Gateway {
 
     /// Why a delayed standby cannot keep up with the cluster, with the remedy.
     pub(crate) fn delay_obstacle(&self) -> Option<String> {
-        let (keeper, reinit) = (self.hub.keeper(), self.reinit_advice());
-        let is_other = keeper.is_in_other_era()
+        let keeper = self.hub.keeper();
+        let reinit = self.reinit_advice();
+        let has_other_database = keeper.is_in_other_era()
             || keeper
                 .cluster()
                 .is_some_and(|it| it.system_id != keeper.persistent_state().system_id);
         if keeper.is_stranded() {
             Some(format!("its data directory cannot be started; {reinit}"))
-        } else if is_other {
+        } else if has_other_database {
             keeper.replays_late().then(|| format!("{OTHER_DATABASE}; {reinit}"))
         } else {
             Some(self.delayed.obstacle.borrow().clone()).filter(|it| !it.is_empty())
@@ -108,14 +126,15 @@ impl Gateway {
     }
 }
 
+/// Receives and releases WAL whenever PostgreSQL runs as a delayed standby.
 pub(super) async fn serve(hub: &'static Hub, gateway: &'static Gateway) {
     loop {
         let instance = hub.wait_for(|it| hub.instance().filter(|_| it.replays_late())).await;
         let work = async {
-            begin(hub, gateway, &instance).await?;
+            begin_store(hub, gateway, &instance).await?;
             tokio::select! {
                 () = receive::run(hub, gateway, &instance) => Ok(()),
-                () = release(hub, gateway, &instance) => Ok(()),
+                () = keep_releasing(hub, gateway, &instance) => Ok(()),
             }
         };
         tokio::select! {
@@ -130,21 +149,22 @@ pub(super) async fn serve(hub: &'static Hub, gateway: &'static Gateway) {
     }
 }
 
-/// The store begins with the segment in which PostgreSQL's own WAL ends.
-async fn begin(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()> {
-    let (wal, sizes) = (hub.keeper().wal().clone(), instance.wal_sizes());
+/// If PostgreSQL's own WAL goes beyond the released WAL, begins the store with its last segment.
+async fn begin_store(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()> {
+    let wal = hub.keeper().wal().clone();
+    let (segment_bytes, _) = instance.wal_sizes();
     let now_us = transactions::now().as_micros().try_into().unwrap_or(0);
-    let begin = move |it: &mut DelaySchedule, store: &Store| {
-        if wal.end().lsn > it.released {
-            store.adopt(wal.end(), sizes.0)?;
-            it.begin(wal, now_us);
+    let begin = move |schedule: &mut DelaySchedule, store: &Store| {
+        if wal.end().lsn > schedule.released {
+            store.copy_last_segment(wal.end(), segment_bytes)?;
+            schedule.begin(wal, now_us);
         }
         Ok(())
     };
     gateway.change_schedule(begin).await
 }
 
-async fn release(hub: &Hub, gateway: &Gateway, instance: &Instance) {
+async fn keep_releasing(hub: &Hub, gateway: &Gateway, instance: &Instance) {
     let mut searched = None;
     loop {
         hub.report_result(WORK, release_next(hub, gateway, instance, &mut searched).await);
@@ -152,37 +172,43 @@ async fn release(hub: &Hub, gateway: &Gateway, instance: &Instance) {
     }
 }
 
-/// Releases more WAL when PostgreSQL has replayed the last. `searched` is the last range in which
-/// nothing could be released.
+/// Releases the next batch of WAL if PostgreSQL has replayed the previous one. Removes the store
+/// when the delay has been turned off, and nothing is left to release. `searched` is the last range
+/// in which nothing could be released, so that it is not read again.
 async fn release_next(
     hub: &Hub,
     gateway: &Gateway,
     instance: &Instance,
-    searched: &mut Option<(Lsn, Option<(Lsn, RecoveryTarget)>)>,
+    searched: &mut Option<ReleaseRange>,
 ) -> Result<()> {
-    let (at, sizes, known) =
-        (replayed(&instance.wal_report(false).await?), instance.wal_sizes(), *searched);
-    hub.on_postgres_event(instance, PostgresEvent::Replayed(at.lsn));
-    let step = move |it: &mut DelaySchedule, store: &Store| {
-        let (before, shown_us) = (it.released, (at.lsn >= it.released).then_some(it.commit_us));
-        let range = (before, it.due());
-        if shown_us.is_some() {
-            store.remove_before(at.lsn, sizes.0)?;
-            if let Some((until, target)) = range.1.filter(|_| known != Some(range)) {
-                let cut = store.cut(it, sizes, (until, target), BATCH_BYTES)?.0;
-                (it.released, it.commit_us) = (cut.lsn, cut.commit_us.unwrap_or(it.commit_us));
+    let replay_end = replayed(&instance.wal_report(false).await?);
+    let sizes @ (segment_bytes, _) = instance.wal_sizes();
+    let last_searched = *searched;
+    hub.on_postgres_event(instance, PostgresEvent::Replayed(replay_end.lsn));
+    let step = move |schedule: &mut DelaySchedule, store: &Store| {
+        let is_replayed = replay_end.lsn >= schedule.released;
+        let replayed_us = is_replayed.then_some(schedule.commit_us);
+        let range = ReleaseRange { released: schedule.released, due: schedule.due() };
+        if is_replayed {
+            store.remove_before(replay_end.lsn, segment_bytes)?;
+            if let Some((until, target)) = range.due.filter(|_| last_searched != Some(range)) {
+                let (cut, _) = store.cut(schedule, sizes, (until, target), BATCH_BYTES)?;
+                (schedule.released, schedule.commit_us) =
+                    (cut.lsn, cut.commit_us.unwrap_or(schedule.commit_us));
             }
         }
-        Ok((shown_us, (shown_us.is_some() && it.released == before).then_some(range)))
+        let found_nothing = is_replayed && schedule.released == range.released;
+        Ok((replayed_us, found_nothing.then_some(range)))
     };
-    let shown_us;
-    (shown_us, *searched) = gateway.change_schedule(step).await?;
-    shown_us.into_iter().for_each(|us| gateway.delayed.replayed_us.set(us));
-    let is_free = |it: &Keeper| it.cluster().is_some() && it.registered_delay_ms().is_none();
-    let is_over = gateway.store.delay_ms() == Some(0) && is_free(&hub.keeper());
-    if let Some((released, _)) = searched.filter(|_| is_over) {
+    let replayed_us;
+    (replayed_us, *searched) = gateway.change_schedule(step).await?;
+    replayed_us.into_iter().for_each(|us| gateway.delayed.replayed_us.set(us));
+    let has_no_registered_delay =
+        |it: &Keeper| it.cluster().is_some() && it.registered_delay_ms().is_none();
+    let is_over = gateway.store.delay_ms() == Some(0) && has_no_registered_delay(&hub.keeper());
+    if let Some(ReleaseRange { released, .. }) = searched.filter(|_| is_over) {
         let store = gateway.store;
-        let removed = run_blocking(move || store.end_at(released)).await;
+        let removed = run_blocking(move || store.remove_if_unchanged(released)).await;
         gateway.report_schedule();
         removed?;
     }

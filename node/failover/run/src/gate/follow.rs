@@ -1,5 +1,10 @@
-//! The gate of a standby: hears the pulses, and leads the WAL receiver and the tools to the
-//! primary.
+//! The standby's side of the gate, the proxy through which all replication passes.
+//!
+//! It receives and answers the primary's *pulses* (heartbeats). It also forwards three kinds of
+//! local connections to the primary: the WAL receiver, the worker that synchronizes logical slots,
+//! and tools such as `pg_rewind`. The *keeper*, which makes this server's decisions and is reached
+//! through the hub, learns what passes, and opens or closes the gate for the WAL receiver. Each
+//! connection belongs to one *epoch*, the term of one primary.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -20,7 +25,7 @@ use tokio::time::sleep;
 
 use super::incoming_wal::IncomingWal;
 use super::traffic::Traffic;
-use super::{Gateway, Passage, RETRY, carry, delay, fork};
+use super::{Gateway, PieceAction, RETRY, delay, fork, relay, tags};
 use crate::error::{Error, RepeatedWarning, Result, retryable};
 use crate::hub::Hub;
 use crate::instance::Instance;
@@ -34,10 +39,10 @@ use crate::replay::ReplayWatch;
 use crate::scope::with_timeout;
 
 const WORK: &str = "the stream of WAL from the primary";
-/// The SQLSTATE of an error that a copy would get, too.
+/// The SQLSTATE `object_in_use`. A resync would not cure it, so it is no failure of the stream.
 const SLOT_IN_USE: &str = "55006";
-const TOOL_WAITS: Duration = Duration::from_secs(30);
-const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
+const TOOL_DIAL_LIMIT: Duration = Duration::from_secs(30);
+const SLOT_WORKER_LIMIT: Duration = Duration::from_secs(60);
 
 /// The primary and its epoch, if it is another server and both have registered.
 fn other_primary(keeper: &Keeper) -> Option<(ServerId, Epoch)> {
@@ -46,18 +51,19 @@ fn other_primary(keeper: &Keeper) -> Option<(ServerId, Epoch)> {
     (cluster.primary != id && are_registered).then_some((cluster.primary, cluster.epoch))
 }
 
-fn is_copy(keeper: &Keeper) -> bool {
+fn is_async_standby(keeper: &Keeper) -> bool {
     keeper.cluster().zip(keeper.id()).is_some_and(|(it, id)| it.is_copy(id))
 }
 
-pub(super) async fn hear_pulses(hub: &'static Hub, gateway: &'static Gateway) {
+/// Keeps a connection for pulses to the current primary, whenever that is another server.
+pub(super) async fn receive_pulses(hub: &'static Hub, gateway: &'static Gateway) {
     let mut failures = RepeatedWarning::default();
     loop {
         let (primary, epoch) = hub.wait_for(other_primary).await;
         let ended = tokio::select! {
             biased;
             () = hub.wait_until(|keeper| keeper.epoch() != epoch) => continue,
-            ended = hear(hub, gateway, primary, epoch, &mut failures) => ended,
+            ended = answer_pulses(hub, gateway, primary, epoch, &mut failures) => ended,
         };
         if let Err(Error::Fatal(why)) = &ended {
             hub.observe(Observation::Fatal(why.clone()));
@@ -92,14 +98,15 @@ async fn next_message(
     }
 }
 
-async fn hear(
+/// Connects to the primary, and handles its messages until it resigns or the connection fails.
+async fn answer_pulses(
     hub: &Hub,
     gateway: &Gateway,
     from: ServerId,
     epoch: Epoch,
     failures: &mut RepeatedWarning,
 ) -> Result<()> {
-    let redial = || Redial::new(hub.failover_after(), is_copy(&hub.keeper()));
+    let redial = || Redial::new(hub.failover_after(), is_async_standby(&hub.keeper()));
     let connect = async || Ok(dial(hub, gateway.links, from, Purpose::Pulses { epoch }).await?.0);
     let mut link = with_timeout(redial().limit, connect()).await?;
     let mut history = Vec::new();
@@ -146,10 +153,10 @@ async fn hear(
                     let is_intact = hub.keeper().is_intact();
                     let is_blank = hub.keeper().is_blank();
                     let progress = hub.keeper().progress();
-                    let answered =
+                    let answer =
                         PulseAnswer { sent_ns, caught_up, has_pool, is_intact, is_blank, progress };
                     // A primary that has closed the connection may have resigned before.
-                    let _next_receive_fails = with_timeout(limit, link.send(&answered)).await;
+                    let _next_receive_fails = with_timeout(limit, link.send(&answer)).await;
                 }
             }
             FromPrimary::Promoting => hub.on_input(Input::Promoting(epoch)),
@@ -162,52 +169,63 @@ async fn hear(
     }
 }
 
-/// The WAL receiver connects here, and so does the worker that copies logical slots.
+/// Accepts the connections of the WAL receiver, and of the worker that synchronizes logical slots.
 pub(super) async fn serve_receiver(
     hub: &'static Hub,
     gateway: &'static Gateway,
     listener: UnixListener,
 ) {
     // PostgreSQL has one WAL receiver at a time.
-    let receiver = Rc::new(Mutex::new(()));
+    let receiver_lock = Rc::new(Mutex::new(()));
     loop {
         let Ok((mut local, _)) = listener.accept().await else {
             sleep(RETRY).await;
             continue;
         };
-        let receiver = Rc::clone(&receiver);
+        let receiver_lock = Rc::clone(&receiver_lock);
         spawn_local(async move {
-            let parent = local.peer_cred().ok().and_then(|peer| parent_of(peer.pid()?));
+            let postmaster = local.peer_cred().ok().and_then(|peer| parent_of(peer.pid()?));
             match wire::read_startup(&mut local).await {
                 Ok(parameters) if parameters.contains_key("replication") => {
-                    let _turn = receiver.lock().await;
-                    lead_receiver(hub, gateway, local, parent).await;
+                    let _guard = receiver_lock.lock().await;
+                    proxy_receiver(hub, gateway, local, postmaster).await;
                 }
-                Ok(parameters) => lead_slot_worker(hub, gateway, local, parameters).await,
+                Ok(parameters) => proxy_slot_worker(hub, gateway, local, parameters).await,
                 Err(_) => {}
             }
         });
     }
 }
 
-async fn lead_receiver(
+/// Where a WAL receiver gets its WAL.
+enum ReceiverSource {
+    /// The primary sends it over `link`, as long as the gate stays in this state.
+    Primary { link: Link, gate: Gate },
+    /// This is a delayed standby, which has stored the WAL earlier.
+    DelayStore,
+}
+
+/// Lets a WAL receiver wait until there is a source of WAL, and then connects the two.
+async fn proxy_receiver(
     hub: &Hub,
     gateway: &Gateway,
     mut receiver: UnixStream,
-    parent: Option<u32>,
+    postmaster: Option<u32>,
 ) {
-    gateway.receiver_of.set(parent);
-    note_receiver(hub, gateway, true);
-    let opened = tokio::select! {
+    gateway.receiver_of.set(postmaster);
+    set_receiver_connected(hub, gateway, true);
+    let source = tokio::select! {
         biased;
         _ended = receiver.read_u8() => None,
-        opened = open(hub, gateway.links, gateway.replay) => Some(Some(opened)),
-        () = hub.wait_until(Keeper::replays_late) => Some(None),
+        (link, gate) = connect_when_open(hub, gateway.links, gateway.replay) => {
+            Some(ReceiverSource::Primary { link, gate })
+        }
+        () = hub.wait_until(Keeper::replays_late) => Some(ReceiverSource::DelayStore),
     };
     gateway.receiver_of.take();
-    if let (Some(None), Some(instance)) = (&opened, hub.instance()) {
+    if let (Some(ReceiverSource::DelayStore), Some(instance)) = (&source, hub.instance()) {
         let _logged_by_the_receiver = delay::feed::serve(hub, gateway, &instance, receiver).await;
-    } else if let Some(Some((link, gate))) = opened {
+    } else if let Some(ReceiverSource::Primary { link, gate }) = source {
         tokio::select! {
             biased;
             () = hub.wait_until(|keeper| keeper.gate() != gate) => {}
@@ -217,47 +235,51 @@ async fn lead_receiver(
             _logged_by_the_receiver = receive_wal(hub, gateway, receiver, link, gate) => {}
         }
     }
-    note_receiver(hub, gateway, false);
+    set_receiver_connected(hub, gateway, false);
 }
 
-/// Returns when the primary is back after a gap, and a new stream would work sooner than this one.
+/// Returns when the primary is reachable again after an outage, and a new stream would work sooner
+/// than the present one. `backoff` reads the stream's TCP retransmission timeout.
 async fn until_backed_off(hub: &Hub, backoff: impl Fn() -> Duration) {
     loop {
         hub.wait_until(Keeper::doubts_primary).await;
-        let mut longest = Duration::ZERO;
+        let mut longest_backoff = Duration::ZERO;
         while !hub.wait_at_most(RETRY, |it| !it.doubts_primary()).await {
-            longest = longest.max(backoff());
+            longest_backoff = longest_backoff.max(backoff());
         }
-        let is_due = |it: &Keeper| replaces_stream(longest, it.has_backlog(), is_copy(it));
-        // A backlog can end before the pause does. The primary would then take itself for stuck.
-        let has_run_dry = |it: &Keeper| is_due(it) && it.progress() == keeper::Activity::Idle;
+        let is_due =
+            |it: &Keeper| replaces_stream(longest_backoff, it.has_backlog(), is_async_standby(it));
+        // The standby can finish the WAL that it has before TCP retransmits. The primary would then
+        // see no progress, and conclude that it is stuck itself.
+        let is_due_and_idle = |it: &Keeper| is_due(it) && it.progress() == keeper::Activity::Idle;
         let is_due_now = is_due(&hub.keeper());
-        if is_due_now || hub.wait_at_most(longest, has_run_dry).await {
+        if is_due_now || hub.wait_at_most(longest_backoff, is_due_and_idle).await {
             return;
         }
     }
 }
 
-/// A promotion waits for this worker, so it must not wait for a primary that is gone. It logs a
+/// Forwards the connection of the slot synchronization worker while the gate is open. A promotion
+/// waits for this worker, so it must not wait for a primary that is gone. The worker logs a
 /// failure, and starts again after some seconds.
-async fn lead_slot_worker(
+async fn proxy_slot_worker(
     hub: &Hub,
     gateway: &Gateway,
     worker: UnixStream,
     parameters: Parameters,
 ) {
     let follows = |keeper: &Keeper| matches!(keeper.gate(), Gate::Follow { .. });
-    if hub.wait_at_most(SLOT_WORKER_WAITS, |it| follows(it) || !it.phase().is_steady()).await {
+    if hub.wait_at_most(SLOT_WORKER_LIMIT, |it| follows(it) || !it.phase().is_steady()).await {
         tokio::select! {
             biased;
             () = hub.wait_until(|keeper| !follows(keeper)) => {}
-            _logged_by_the_worker = lead_tool(hub, gateway, worker, parameters) => {}
+            _logged_by_the_worker = proxy_tool(hub, gateway, worker, parameters) => {}
         }
     }
 }
 
 /// Waits until the gate is open and the primary has accepted.
-async fn open(hub: &Hub, links: &Links, replay: &ReplayWatch) -> (Link, Gate) {
+async fn connect_when_open(hub: &Hub, links: &Links, replay: &ReplayWatch) -> (Link, Gate) {
     loop {
         let (gate, primary, epoch) = hub
             .wait_for(|keeper| match keeper.gate() {
@@ -266,15 +288,16 @@ async fn open(hub: &Hub, links: &Links, replay: &ReplayWatch) -> (Link, Gate) {
             })
             .await;
         let limit = hub.failover_after() * 2;
+        let purpose = Purpose::Wal { epoch };
         let dialed = tokio::select! {
             biased;
             () = hub.wait_until(|keeper| keeper.gate() != gate) => continue,
-            dialed = with_timeout(limit, dial(hub, links, primary, Purpose::Wal { epoch })) => dialed,
+            dialed = with_timeout(limit, dial(hub, links, primary, purpose)) => dialed,
         };
         match dialed {
             Ok((link, _)) => return (link, gate),
             Err(why) => {
-                replay.excuse_replay();
+                replay.note_refused_stream();
                 hub.report_result(WORK, Err(why));
             }
         }
@@ -282,6 +305,8 @@ async fn open(hub: &Hub, links: &Links, replay: &ReplayWatch) -> (Link, Gate) {
     }
 }
 
+/// Forwards WAL to the receiver, and its reports to the primary. Nothing passes once the state of
+/// the gate differs from `gate`. A damaged record ends the stream before the receiver gets it.
 async fn receive_wal(
     hub: &Hub,
     gateway: &Gateway,
@@ -289,89 +314,97 @@ async fn receive_wal(
     link: Link,
     gate: Gate,
 ) -> Result<()> {
-    let (instance, mut is_new) = (hub.running_instance()?, true);
+    let instance = hub.running_instance()?;
+    let mut is_new = true;
     local.write_all(LOGGED_IN).await?;
     let (mut receiver, mut sender) = (ReceiverScanner::default(), Scanner::default());
-    let (inflow, traffic) = (Cell::new(None), Traffic::default());
-    let if_open = |passage| if hub.keeper().gate() == gate { passage } else { Passage::End };
+    let incoming_wal = Cell::new(None);
+    let traffic = Traffic::default();
+    let if_open = |action| if hub.keeper().gate() == gate { action } else { PieceAction::End };
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
-            let checked = check_request(hub, gateway, gate, piece, &inflow).await;
+            let checked = check_request(hub, gateway, gate, piece, &incoming_wal).await;
             let failed = |why| {
                 hub.report_result(WORK, Err(why));
-                Passage::End
+                PieceAction::End
             };
             return if_open(checked.unwrap_or_else(failed));
         };
         traffic.on_report();
         // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
-        let is_early =
-            !note_progress(hub, &instance, progress) && progress.has_more && progress.is_alone;
-        if_open(if is_early { Passage::Skip } else { Passage::Pass })
+        let is_awaited = note_progress(hub, &instance, progress);
+        let is_early = !is_awaited && progress.has_more && progress.is_alone;
+        if_open(if is_early { PieceAction::Skip } else { PieceAction::Pass })
     };
     let inward = async |piece: &[u8]| {
         sender.scan(piece, |kind, body| match kind {
-            b'd' if gateway.refused.get() < Some(hub.keeper().replayed())
-                && std::mem::take(&mut is_new) =>
+            // The stream counts as working once the replay has passed the last damaged record.
+            tags::COPY_DATA
+                if gateway.refused.get() < Some(hub.keeper().replayed())
+                    && std::mem::take(&mut is_new) =>
             {
                 hub.report_result(WORK, Ok(()))
             }
-            b'E' => {
-                match wire::field(body, b'C') == SLOT_IN_USE {
-                    true => gateway.replay.excuse_replay(),
+            tags::ERROR_RESPONSE => {
+                match wire::field(body, tags::FIELD_SQLSTATE) == SLOT_IN_USE {
+                    true => gateway.replay.note_refused_stream(),
                     false => hub.on_postgres_event(&instance, PostgresEvent::StreamFailed),
                 }
-                hub.report_result(WORK, retryable(wire::field(body, b'M')));
+                hub.report_result(WORK, retryable(wire::field(body, tags::FIELD_MESSAGE)));
             }
             // At the end of a timeline, the receiver stays and waits for the replay.
-            b'c' | b'W' => {
-                traffic.set_streaming(kind == b'W');
-                note_receiver(hub, gateway, kind == b'W');
+            tags::COPY_DONE | tags::COPY_BOTH_RESPONSE => {
+                traffic.set_streaming(kind == tags::COPY_BOTH_RESPONSE);
+                set_receiver_connected(hub, gateway, kind == tags::COPY_BOTH_RESPONSE);
             }
             _ => {}
         });
         traffic.on_arrival(piece);
-        let Some(mut own) = inflow.take() else { return if_open(Passage::Pass) };
-        let kept = own.keep(piece).await;
-        if let Some(lsn) = own.damaged {
+        let Some(mut incoming) = incoming_wal.take() else { return if_open(PieceAction::Pass) };
+        let replacement = incoming.keep(piece).await;
+        if let Some(lsn) = incoming.damaged {
             gateway.refused.set(Some(lsn));
             hub.on_postgres_event(&instance, PostgresEvent::StreamFailed);
             let why = format!("its record at {lsn} is damaged; check its disk");
             hub.report_result(WORK, retryable(why));
             sleep(RETRY * 10).await;
-            return Passage::End;
+            return PieceAction::End;
         }
-        inflow.set(Some(own));
-        if_open(kept.map_or(Passage::Pass, Passage::Replace))
+        incoming_wal.set(Some(incoming));
+        if_open(replacement.map_or(PieceAction::Pass, PieceAction::Replace))
     };
     tokio::select! {
         biased;
-        ended = carry(local, link, outward, inward) => ended,
-        never = traffic.watch(|fact| hub.on_postgres_event(&instance, fact)) => never,
+        ended = relay(local, link, outward, inward) => ended,
+        never = traffic.watch(|event| hub.on_postgres_event(&instance, event)) => never,
     }
 }
 
+/// If the piece is `START_REPLICATION`, prepares the validation of the new stream. Changes the
+/// start LSN if the stream would leave a gap, or continue a record that may be damaged.
 async fn check_request(
     hub: &Hub,
     gateway: &Gateway,
     gate: Gate,
     piece: &[u8],
-    inflow: &Cell<Option<IncomingWal>>,
-) -> Result<Passage> {
+    incoming_wal: &Cell<Option<IncomingWal>>,
+) -> Result<PieceAction> {
     let (Gate::Follow { primary, .. }, Some(request)) = (gate, StreamRequest::in_piece(piece))
     else {
-        return Ok(Passage::Pass);
+        return Ok(PieceAction::Pass);
     };
-    let corrected = fork::corrected(hub, gateway.links, primary, &request).await?;
+    let corrected = fork::corrected_start(hub, gateway.links, primary, &request).await?;
     let lsn = corrected.unwrap_or(request.start.lsn);
-    let (new, instead) = IncomingWal::of(hub, gateway, Position { lsn, ..request.start }).await?;
-    inflow.set(Some(new));
-    Ok(instead
+    let (new, before_damage) =
+        IncomingWal::of(hub, gateway, Position { lsn, ..request.start }).await?;
+    incoming_wal.set(Some(new));
+    Ok(before_damage
         .or(corrected)
-        .map_or(Passage::Pass, |lsn| Passage::Replace(request.starting_at(lsn))))
+        .map_or(PieceAction::Pass, |lsn| PieceAction::Replace(request.starting_at(lsn))))
 }
 
-/// Returns whether commits may wait for this report.
+/// Tells the keeper how far the standby has flushed and replayed. Returns whether commits on the
+/// primary may be waiting for this report.
 fn note_progress(hub: &Hub, instance: &Instance, progress: StandbyStatusUpdate) -> bool {
     let position = Position { timeline: progress.timeline, lsn: progress.flushed };
     let has_replayed = progress.applied > hub.keeper().replayed();
@@ -391,29 +424,31 @@ fn note_progress(hub: &Hub, instance: &Instance, progress: StandbyStatusUpdate) 
     has_flushed || is_awaited
 }
 
-fn note_receiver(hub: &Hub, gateway: &Gateway, is_connected: bool) {
+fn set_receiver_connected(hub: &Hub, gateway: &Gateway, is_connected: bool) {
     gateway.has_receiver.set(is_connected);
     hub.wake();
 }
 
-/// Without a WAL receiver, the replay sleeps for `wal_retrieve_retry_interval`, which would delay a
-/// takeover. That setting is also the pause of a failing subscription, so it must stay as it is.
-/// SIGUSR2 ends the sleep, and does nothing else without the file `promote`.
-pub(super) async fn hurry_replay(hub: &'static Hub, gateway: &'static Gateway) {
-    let mut replay = None;
+/// Wakes the startup process repeatedly while there is no WAL receiver. It would otherwise sleep
+/// for `wal_retrieve_retry_interval`, and delay a failover. That setting is also the pause of a
+/// failing subscription, so it must stay as it is. SIGUSR2 ends the sleep, and does nothing else
+/// without the file `promote`.
+pub(super) async fn keep_replay_awake(hub: &'static Hub, gateway: &'static Gateway) {
+    let mut startup_pid = None;
     loop {
-        let sleeps = |it: &Keeper| {
-            matches!(it.phase(), Phase::Waiting | Phase::Standby) && !gateway.has_receiver.get()
+        let sleeps = |keeper: &Keeper| {
+            matches!(keeper.phase(), Phase::Waiting | Phase::Standby) && !gateway.has_receiver.get()
         };
-        let pid = hub.wait_for(|it| Some(hub.instance().filter(|_| sleeps(it))?.pid)).await;
-        replay = replay.filter(|known| parent_of(*known) == Some(pid));
-        replay = replay.or_else(|| process_tree::children(pid, "startup").first().copied());
-        replay.into_iter().for_each(|pid| process_tree::signal(pid, Signal::USR2));
+        let pid = hub.wait_for(|keeper| Some(hub.instance().filter(|_| sleeps(keeper))?.pid)).await;
+        startup_pid = startup_pid.filter(|known| parent_of(*known) == Some(pid));
+        startup_pid =
+            startup_pid.or_else(|| process_tree::children(pid, "startup").first().copied());
+        startup_pid.into_iter().for_each(|pid| process_tree::signal(pid, Signal::USR2));
         sleep(RETRY / 2).await;
     }
 }
 
-/// Tools need no open gate, because their reports do not count.
+/// Accepts the connections of tools. They need no open gate, because they confirm no commits.
 pub(super) async fn serve_tools(
     hub: &'static Hub,
     gateway: &'static Gateway,
@@ -426,14 +461,15 @@ pub(super) async fn serve_tools(
         };
         spawn_local(async move {
             let Ok(parameters) = wire::read_startup(&mut tool).await else { return };
-            if let Err(trouble) = lead_tool(hub, gateway, tool, parameters).await {
-                tracing::warn!("a tool cannot reach the primary: {trouble}");
+            if let Err(error) = proxy_tool(hub, gateway, tool, parameters).await {
+                tracing::warn!("a tool cannot reach the primary: {error}");
             }
         });
     }
 }
 
-async fn lead_tool(
+/// Forwards a connection to the primary until it ends, or until another primary is appointed.
+async fn proxy_tool(
     hub: &Hub,
     gateway: &Gateway,
     mut tool: UnixStream,
@@ -444,15 +480,17 @@ async fn lead_tool(
         return retryable("there is none");
     };
     let dialed = dial(hub, gateway.links, primary, Purpose::Tool { epoch, parameters });
-    let (link, _) = with_timeout(TOOL_WAITS, dialed).await?;
+    let (link, _) = with_timeout(TOOL_DIAL_LIMIT, dialed).await?;
     tool.write_all(LOGGED_IN).await?;
     let count = async |piece: &[u8]| {
         gateway.fetched.update(|bytes| bytes + piece.len() as u64);
-        Passage::Pass
+        PieceAction::Pass
     };
     tokio::select! {
-        () = hub.wait_until(|keeper| keeper.epoch() != epoch) => retryable("another one is appointed"),
-        _logged_by_the_tool = carry(tool, link, async |_| Passage::Pass, count) => Ok(()),
+        () = hub.wait_until(|keeper| keeper.epoch() != epoch) => {
+            retryable("another one is appointed")
+        }
+        _logged_by_the_tool = relay(tool, link, async |_| PieceAction::Pass, count) => Ok(()),
     }
 }
 

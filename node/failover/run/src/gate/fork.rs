@@ -1,8 +1,10 @@
-//! Gets a standby past the place where a new timeline begins.
+//! Gets a standby past a *fork*, the LSN at which a new timeline begins. The gate (the replication
+//! proxy) calls this for each `START_REPLICATION` of the standby's WAL receiver.
 //!
 //! The old timeline can end inside of a record. If its next part belongs to the next segment,
 //! PostgreSQL keeps waiting for that part, and asks for the new timeline from there. An idle
 //! primary refuses this. A busy one leaves a gap in the standby's WAL, whose reports still count.
+//! So the stream is made to begin with the segment of the fork.
 
 use std::time::Duration;
 
@@ -17,10 +19,11 @@ use crate::postgres::wire::StreamRequest;
 use crate::replay::replayed;
 use crate::scope::with_timeout;
 
+/// How long the primary may take to switch to the segment that the standby has asked for.
 const SWITCHING_LIMIT: Duration = Duration::from_secs(2);
 
 /// Where the stream must begin, if the request of the WAL receiver would leave a gap.
-pub(crate) async fn corrected(
+pub(crate) async fn corrected_start(
     hub: &Hub,
     links: &Links,
     primary: ServerId,
@@ -29,21 +32,22 @@ pub(crate) async fn corrected(
     let Position { timeline, lsn } = request.start;
     let fork = TimelineFiles::of(&hub.options.pgdata).fork(timeline)?;
     let fork = fork.filter(|it| it.lsn < lsn && hub.keeper().wal().end() <= *it);
-    let (Some(fork), Some(process)) = (fork, hub.instance()) else { return Ok(None) };
-    if replayed(&process.wal_report(false).await?) != fork {
+    let (Some(fork), Some(instance)) = (fork, hub.instance()) else { return Ok(None) };
+    if replayed(&instance.wal_report(false).await?) != fork {
         return Ok(None);
     }
     tracing::info!("timeline {} ends inside of a record, which is left out", fork.timeline);
-    // The replay gives up the record when it sees the first page of that segment.
-    let segment_bytes = process.segment_bytes;
+    // The replay gives up the incomplete record when it sees the first page of the requested
+    // segment. So the primary is asked to switch segments until that page exists.
+    let segment_bytes = instance.segment_bytes;
     let switches = async {
         for _ in fork.lsn.segment_number(segment_bytes)..lsn.segment_number(segment_bytes) {
             dial(hub, links, primary, Purpose::Approach(lsn)).await?;
         }
         Ok(())
     };
-    if let Err(trouble) = with_timeout(SWITCHING_LIMIT, switches).await {
-        tracing::warn!("the primary has not begun a new segment: {trouble}");
+    if let Err(error) = with_timeout(SWITCHING_LIMIT, switches).await {
+        tracing::warn!("the primary has not begun a new segment: {error}");
     }
     Ok(Some(fork.lsn.align_down(segment_bytes)))
 }

@@ -1,4 +1,9 @@
-//! The gate of the primary: sends pulses and WAL, and counts what the standbys have flushed.
+//! The primary's side of the gate, the proxy through which all replication passes.
+//!
+//! It serves the connections of the standbys' gates: it sends *pulses* (heartbeats), and connects
+//! WAL receivers and tools to PostgreSQL. It passes the standbys' flush reports to the *keeper*,
+//! which makes this server's decisions, among them which commits have a quorum. Each connection
+//! belongs to one *epoch*, the term of one primary.
 
 use std::time::Duration;
 
@@ -9,7 +14,7 @@ use pgraft_supervisor::{Gate, Input, PulseReply};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Gateway, Passage, carry, counter, reads};
+use super::{Gateway, PieceAction, counter, reads, relay, tags};
 use crate::error::Result;
 use crate::hub::{Hub, NS_PER_MS};
 use crate::interfaces::ArchiveInPulses;
@@ -33,57 +38,61 @@ pub(crate) async fn serve(
     purpose: Purpose,
 ) -> Result<()> {
     // A standby can learn of the appointment before the promotion.
-    let (gate, limit) = (Gate::Lead { epoch }, hub.failover_after() / 4);
+    let gate = Gate::Lead { epoch };
+    let limit = hub.failover_after() / 4;
     let wants_pulses = matches!(purpose, Purpose::Pulses { .. });
-    let is_ready = |it: &Keeper| {
-        it.gate() == gate || (wants_pulses && it.announcement() == Some(Input::Promoting(epoch)))
+    let is_ready = |keeper: &Keeper| {
+        keeper.gate() == gate
+            || (wants_pulses && keeper.announcement() == Some(Input::Promoting(epoch)))
     };
     if !hub.wait_at_most(limit, is_ready).await {
         return link.send(&Reply::Refused("it is not the primary now".to_owned())).await;
     }
     match purpose {
         Purpose::Wal { .. } => send_wal(hub, gateway, link, from, gate).await,
-        Purpose::Reads { .. } => reads::lend(hub, link, from, gate).await,
+        Purpose::Reads { .. } => reads::grant_leases(hub, link, from, gate).await,
         Purpose::Tool { mut parameters, .. } => {
             // Otherwise a running statement would outlive its connection.
             parameters.extend(wire::parameters(&[("client_connection_check_interval", "1s")]));
-            let all = async |_: &[u8]| Passage::Pass;
+            let pass_all = async |_: &[u8]| PieceAction::Pass;
             let must_end = hub.wait_until(|keeper| keeper.gate() != gate || keeper.is_stopping());
             tokio::select! {
                 biased;
                 () = must_end => Ok(()),
-                ended = pass(hub, gateway, link, from, parameters, all, all) => ended,
+                ended = proxy(hub, gateway, link, from, parameters, pass_all, pass_all) => ended,
             }
         }
         _ => send_pulses(hub, gateway, link, from, epoch).await,
     }
 }
 
-/// Connects the other side with PostgreSQL.
-async fn pass(
+/// Logs in to the local PostgreSQL for the other server, and then copies both directions. `outward`
+/// decides about the bytes from PostgreSQL, and `inward` about those from the other server.
+async fn proxy(
     hub: &Hub,
     gateway: &Gateway,
     mut link: Link,
     from: ServerId,
     parameters: Parameters,
-    outward: impl AsyncFnMut(&[u8]) -> Passage,
-    inward: impl AsyncFnMut(&[u8]) -> Passage,
+    outward: impl AsyncFnMut(&[u8]) -> PieceAction,
+    inward: impl AsyncFnMut(&[u8]) -> PieceAction,
 ) -> Result<()> {
     sql::prepare_slot(hub, from).await;
     let is_receiver = parameters.get("application_name") == Some(&hub.keeper().name_of(from));
     let local = match sql::log_in(hub, parameters).await {
         Ok(local) => local,
-        Err(trouble) => return link.send(&Reply::Refused(trouble.to_string())).await,
+        Err(error) => return link.send(&Reply::Refused(error.to_string())).await,
     };
     link.send(&Reply::Accepted).await?;
     link.0.write_all(&local.greeting).await?;
     link.0.flush().await?;
     if is_receiver {
-        gateway.follower(from, |it| it.sender = local.pid);
+        gateway.with_standby(from, |it| it.sender = local.pid);
     }
-    carry(local.stream, link, outward, inward).await
+    relay(local.stream, link, outward, inward).await
 }
 
+/// Connects a standby's WAL receiver to a WAL sender, and reads the LSNs in both directions.
 async fn send_wal(
     hub: &Hub,
     gateway: &Gateway,
@@ -91,66 +100,70 @@ async fn send_wal(
     from: ServerId,
     gate: Gate,
 ) -> Result<()> {
-    // An earlier connection of this standby would keep its slot.
+    // The new id ends an earlier connection of this standby, which would keep its slot in use.
     let stream = Some(files::random());
     let instance = hub.running_instance()?;
-    gateway.follower(from, |it| it.stream = stream);
+    gateway.with_standby(from, |it| it.stream = stream);
     hub.wake();
     let is_current = || gateway.followers().get(&from).is_some_and(|it| it.stream == stream);
     // A shutdown waits until each standby that is connected has all WAL.
-    let delays = |keeper: &Keeper| keeper.is_stopping() && !keeper.shutdown_awaits(from);
-    let must_end = hub.wait_until(|it| it.gate() != gate || !is_current() || delays(it));
+    let delays_shutdown = |keeper: &Keeper| keeper.is_stopping() && !keeper.shutdown_awaits(from);
+    let must_end = hub.wait_until(|it| it.gate() != gate || !is_current() || delays_shutdown(it));
     let name = hub.keeper().name_of(from);
     let parameters = wire::parameters(&[("replication", "true"), ("application_name", &name)]);
-    let (mut receiver, mut passed_ns) = (ReceiverScanner::default(), 0);
+    let mut receiver = ReceiverScanner::default();
+    let mut last_report_ns = 0;
     let mut sender = Scanner::default();
     // A receiver uses only whole messages, and each has the end of the primary's flushed WAL.
     let outward = async |piece: &[u8]| {
         let mut end = None;
         sender.scan(piece, |kind, body| {
-            end = end.max(wire::lsn_at(body, 9).filter(|_| kind == b'd' && body[0] == b'w'));
+            let wal_end = wire::lsn_at(body, tags::XLOG_DATA_WAL_END_AT);
+            let is_wal = || kind == tags::COPY_DATA && body[0] == tags::XLOG_DATA;
+            end = end.max(wal_end.filter(|_| is_wal()));
         });
         if let Some(end) = end {
-            counter::note_own(hub, gateway, &instance, end);
+            counter::note_own_flush(hub, gateway, &instance, end);
             reads::until_sendable(hub, from, end).await;
         }
-        Passage::Pass
+        PieceAction::Pass
     };
     let inward = async |piece: &[u8]| {
-        let Some(progress) = receiver.scan(piece) else { return Passage::Pass };
+        let Some(progress) = receiver.scan(piece) else { return PieceAction::Pass };
         note_progress(hub, gateway, from, progress);
         if progress.is_alone
-            && now_ns() - passed_ns < REPORT_EVERY_NS
+            && now_ns() - last_report_ns < REPORT_EVERY_NS
             && !hub.keeper().is_stopping()
         {
-            return Passage::Skip;
+            return PieceAction::Skip;
         }
-        passed_ns = now_ns();
-        Passage::Pass
+        last_report_ns = now_ns();
+        PieceAction::Pass
     };
     let ended = tokio::select! {
         biased;
         () = must_end => Ok(()),
-        ended = pass(hub, gateway, link, from, parameters, outward, inward) => ended,
+        ended = proxy(hub, gateway, link, from, parameters, outward, inward) => ended,
     };
     if is_current() {
-        gateway.follower(from, |it| it.stream = None);
+        gateway.with_standby(from, |it| it.stream = None);
         hub.wake();
     }
     ended
 }
 
+/// Tells the keeper how far a standby has flushed and replayed.
 fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: StandbyStatusUpdate) {
     let StandbyStatusUpdate { timeline, flushed, applied, .. } = progress;
     let report = Input::Flushed(from, Position { timeline, lsn: flushed });
     if timeline != hub.keeper().flushed().timeline {
-        // It counts for no commit, but shows that the standby gets on.
+        // A report from another timeline confirms no commit, but shows that the standby advances.
         return hub.on_input(report);
     } else if flushed > hub.keeper().flushed().lsn {
         // This gate has not sent that WAL. A standby that got it by a rewind repeats its report.
         return;
     }
-    let before = gateway.follower(from, |follower| {
+    let before = gateway.with_standby(from, |follower| {
         follower.applied = applied;
         std::mem::replace(&mut follower.flushed, flushed)
     });
@@ -163,11 +176,12 @@ fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: Standby
     if hub.keeper().plans_hand_over() {
         hub.observe(Observation::Applied(from, applied));
     }
-    counter::note_applied(hub, gateway);
+    counter::update_quorum_replay(hub, gateway);
 }
 
-/// Repeats what the keeper says instead of pulses. Returns whether the pulses begin.
-async fn send_signs(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<bool> {
+/// While there are no pulses, tells the standby that the promotion is running, and finally that
+/// this server has resigned, if it has. Returns whether it is now the primary of `epoch`.
+async fn announce_until_leading(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<bool> {
     let is_over =
         |it: &Keeper| it.epoch() != epoch || it.announcement() == Some(Input::Resigned(epoch));
     while !hub.wait_at_most(PULSE_EVERY, |it| it.gate_leads() || is_over(it)).await {
@@ -181,6 +195,7 @@ async fn send_signs(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<bool> {
     link.send(&FromPrimary::Resigned).await.map(|()| false)
 }
 
+/// Sends pulses to a standby, and reads its answers, while this server is the primary of `epoch`.
 async fn send_pulses(
     hub: &Hub,
     gateway: &Gateway,
@@ -189,39 +204,41 @@ async fn send_pulses(
     epoch: Epoch,
 ) -> Result<()> {
     link.send(&Reply::Accepted).await?;
-    if !send_signs(hub, &mut link, epoch).await? {
+    if !announce_until_leading(hub, &mut link, epoch).await? {
         return Ok(());
     }
     // The WAL that was read before the promotion ends where the new timeline begins.
     let history = hub.keeper().wal().0.clone();
     link.send(&FromPrimary::History(history)).await?;
-    let (mut due, mut served_at) = (Instant::now(), None);
+    let mut due = Instant::now();
+    let mut announced_port = None;
     let mut urgent_until = Some(due + PULSE_EVERY * 5);
     loop {
         tokio::select! {
             biased;
             () = hub.wait_until(|keeper| keeper.gate() != Gate::Lead { epoch }) => {
-                return send_signs(hub, &mut link, epoch).await.map(drop);
+                return announce_until_leading(hub, &mut link, epoch).await.map(drop);
             }
             () = link.readable() => {
                 note_answer(hub, gateway, to, epoch, &link.receive().await?);
                 urgent_until = None;
                 continue;
             }
-            () = hub.wait_until(|keeper| keeper.serving_port() != served_at) => {}
+            () = hub.wait_until(|keeper| keeper.serving_port() != announced_port) => {}
             () = sleep_until(due) => {}
         }
-        served_at = hub.keeper().serving_port();
-        // The writers wait for the first answer, which the standby gives only when it follows.
-        let is_urgent = served_at.is_none() && Some(Instant::now()) < urgent_until;
+        announced_port = hub.keeper().serving_port();
+        // Clients of a new primary wait for the first answer, which the standby gives only once it
+        // follows this primary. So the first pulses are more frequent.
+        let is_urgent = announced_port.is_none() && Some(Instant::now()) < urgent_until;
         due = rhythm::next(if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY });
-        if let Some(pulse) = pulse(hub, gateway.slots, gateway.archive, to) {
+        if let Some(pulse) = next_pulse(hub, gateway.slots, gateway.archive, to) {
             link.send(&pulse).await?;
         }
     }
 }
 
-fn pulse(
+fn next_pulse(
     hub: &Hub,
     slots: &Slots,
     archive: &dyn ArchiveInPulses,
@@ -245,6 +262,8 @@ fn pulse(
     })
 }
 
+/// Passes a standby's answer to the keeper. The primary's lease counts from the sending of the
+/// pulse.
 fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: Epoch, answered: &PulseAnswer) {
     let PulseAnswer { sent_ns, caught_up, has_pool, is_intact, is_blank, progress } = *answered;
     hub.observe(Observation::Progress(from, progress));
@@ -252,8 +271,8 @@ fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: Epoch, answe
     if let Some(is_intact) = is_intact {
         hub.observe(Observation::Drift(DriftEvent::Standby(from, is_intact)));
     }
-    gateway.follower(from, |it| it.has_pool = has_pool);
-    hub.observe(Observation::Applied(from, gateway.follower(from, |it| it.applied)));
+    gateway.with_standby(from, |it| it.has_pool = has_pool);
+    hub.observe(Observation::Applied(from, gateway.with_standby(from, |it| it.applied)));
     let answer = PulseReply { epoch, caught_up };
     hub.on_aged_input(sent_ns, |age_ms| Input::PulseAnswered { from, age_ms, answer });
 }

@@ -1,4 +1,5 @@
-//! A Unix socket to PostgreSQL for the streams on which commits wait.
+//! A Unix socket between the gate (the replication proxy) and PostgreSQL, for the streams on which
+//! commits wait.
 //!
 //! Linux reports free room each time the other side reads. Tokio's socket always listens for these
 //! reports, so each message that the gate writes would wake the gate again, and take the core from
@@ -17,20 +18,21 @@ pub(super) struct Reader(AsyncFd<UnixStream>);
 
 pub(super) struct Writer {
     socket: UnixStream,
+    /// The registration for write readiness, which exists only while the socket is full.
     full: Option<AsyncFd<UnixStream>>,
 }
 
 pub(super) fn split(stream: tokio::net::UnixStream) -> io::Result<(Reader, Writer)> {
     let socket = stream.into_std()?;
-    let reader = watch(&socket, Interest::READABLE)?;
+    let reader = register(&socket, Interest::READABLE)?;
     Ok((Reader(reader), Writer { socket, full: None }))
 }
 
 #[expect(unsafe_code, reason = "tokio has no safe way to wait for only one direction")]
-fn watch(socket: &UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
-    let own = socket.try_clone()?;
+fn register(socket: &UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
+    let duplicate = socket.try_clone()?;
     // SAFETY: the result owns the new descriptor, which nothing closes or replaces.
-    Ok(unsafe { AsyncFd::register_with_interest(own, interest) }?)
+    Ok(unsafe { AsyncFd::register_with_interest(duplicate, interest) }?)
 }
 
 impl AsyncRead for Reader {
@@ -68,7 +70,7 @@ impl AsyncWrite for Writer {
             }
             let full = match self.full.take() {
                 Some(full) => full,
-                None => watch(&self.socket, Interest::WRITABLE)?,
+                None => register(&self.socket, Interest::WRITABLE)?,
             };
             ready!(self.full.insert(full).poll_write_ready(context))?.clear_ready();
         }

@@ -1,4 +1,9 @@
-//! What this server knows of take-overs, and of the other servers while it has no node.
+//! What this server knows of take-overs, and how it reacts when it learns of one.
+//!
+//! In a *take-over*, the operator lets the surviving servers form a new Raft cluster without the
+//! lost majority. A cluster's *generation* lists its take-overs. A server that learns of a later
+//! generation either joins the new cluster or closes. Until its Raft node has joined, a
+//! [`TakeOverRecord`] stands in for the failover state machine, for example as the list of members.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +16,12 @@ use crate::generation::{TakeOverRecord, TakeOverStage};
 
 impl Hub {
     pub(crate) fn take_over_record(&self) -> Option<TakeOverRecord> {
-        self.record.borrow().clone()
+        self.take_over.borrow().clone()
     }
 
     /// The state of a server whose node is not in the cluster of the last take-over.
     pub(crate) fn take_over_state(&self) -> Option<String> {
-        self.record.borrow().as_ref().map(TakeOverRecord::text)
+        self.take_over.borrow().as_ref().map(TakeOverRecord::text)
     }
 
     /// Whether the driver and the node must start again, because the record has changed.
@@ -25,14 +30,14 @@ impl Hub {
     }
 
     pub(crate) fn generation(&self) -> Generation {
-        let recorded = self.record.borrow().as_ref().map(|it| it.generation.clone());
+        let recorded = self.take_over.borrow().as_ref().map(|it| it.generation.clone());
         let known = || self.keeper().cluster().map(|it| it.sites.generation.clone());
         recorded.or_else(known).unwrap_or_default()
     }
 
     /// The system identifier, and the servers that may use the gate.
     pub(crate) fn known_members(&self) -> Option<(u64, BTreeMap<ServerId, Member>)> {
-        let recorded = self.record.borrow().as_ref().map(|it| (it.system, it.members.clone()));
+        let recorded = self.take_over.borrow().as_ref().map(|it| (it.system, it.members.clone()));
         recorded.or_else(|| self.keeper().cluster().map(|it| (it.system_id, it.members.clone())))
     }
 
@@ -42,16 +47,19 @@ impl Hub {
     }
 
     pub(crate) fn member(&self, id: ServerId) -> Option<Member> {
-        self.known_members()?.1.remove(&id)
+        let (_, mut members) = self.known_members()?;
+        members.remove(&id)
     }
 
-    /// A member has told of this generation. If it is news, gate and fence close in this call.
+    /// Handles the generation that another server has sent. If it replaces this server's own,
+    /// replication and the service of clients stop within this call.
     pub(crate) fn on_generation(&self, heard: &Generation) {
         if self.last_cluster().is_some_and(|it| predates(heard, &it)) {
             return;
         }
         let is_closed =
-            self.record.borrow().as_ref().is_some_and(|it| it.stage == TakeOverStage::Closed);
+            self.take_over.borrow().as_ref().is_some_and(|it| it.stage == TakeOverStage::Closed);
+        // A server that has left its cluster for good ignores take-overs.
         let id = self.keeper().id().filter(|_| self.keeper().final_phase().is_none());
         let stage = match id.and_then(|id| react(id, &self.generation(), is_closed, heard)) {
             Some(Reaction::Close) => TakeOverStage::Closed,
@@ -63,36 +71,40 @@ impl Hub {
         }
     }
 
+    /// Builds a record from the previous one, or else from the state machine. `None` if this server
+    /// does not know its cluster yet.
     pub(crate) fn new_take_over_record(
         &self,
         generation: Generation,
         stage: TakeOverStage,
     ) -> Option<TakeOverRecord> {
         let former = self.take_over_record().map_or_else(|| self.generation(), |it| it.former);
-        let ((system, members), id) = (self.known_members()?, self.keeper().id()?);
-        let parts = |it: &Cluster| {
+        let (system, members) = self.known_members()?;
+        let id = self.keeper().id()?;
+        let machine_state = |it: &Cluster| {
             (it.clone(), it.eras.clone(), it.sites.clone(), it.discards.is_unsupported)
         };
         let machine = self
             .take_over_record()
-            .map_or_else(|| self.keeper().cluster().map(parts), |it| it.machine);
+            .map_or_else(|| self.keeper().cluster().map(machine_state), |it| it.machine);
         Some(TakeOverRecord { generation, stage, former, id, system, members, machine })
     }
 
+    /// Closes this server. Another task writes the record to disk, and then causes the restart.
     pub(crate) fn set_take_over_record(&self, record: TakeOverRecord) {
         tracing::warn!("{}", record.text());
-        self.record.replace(Some(record));
+        self.take_over.replace(Some(record));
         self.must_restart.set(true);
         self.observe(Observation::Replaced);
     }
 
-    /// Whether the keeper may see this state of the node's machine. The first such state ends the
-    /// record.
+    /// Whether this server may act on a state that it has read from its node. With a record, the
+    /// state must have reached the record's generation; the first such state removes the record.
     pub(crate) fn accepts(&self, cluster: Option<&Cluster>) -> bool {
         let rank = cluster.map(|it| it.sites.generation.rank());
         let is_done =
             |it: &mut TakeOverRecord| rank >= Some(it.generation.rank()) && !self.must_restart();
-        self.record.borrow_mut().take_if(is_done);
-        self.record.borrow().is_none()
+        self.take_over.borrow_mut().take_if(is_done);
+        self.take_over.borrow().is_none()
     }
 }

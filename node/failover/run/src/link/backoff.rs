@@ -1,5 +1,6 @@
-//! TCP doubles its pause after each lost packet, so a connection can stay silent after a gap for as
-//! long as the gap has lasted.
+//! Limits and reads TCP's retransmission timeout on the connections between the servers. TCP
+//! doubles this pause after each lost packet, so after a network outage, a connection can stay
+//! silent for as long as the outage has lasted.
 #![expect(unsafe_code, reason = "socket2 lacks these options")]
 
 use std::net::TcpStream;
@@ -22,8 +23,9 @@ pub(super) fn limit(socket: &Socket) {
     };
 }
 
-/// The present pause, if a packet and its repetition are lost. One can just be late on a slow line.
-pub(super) fn pause(socket: &TcpStream) -> Option<Duration> {
+/// The retransmission timeout, if a packet has been retransmitted more than once. A single
+/// retransmission can just mean that the line is slow.
+pub(super) fn retransmission_timeout(socket: &TcpStream) -> Option<Duration> {
     let (socket, mut size) = (socket.as_raw_fd(), socklen_t::try_from(size_of::<tcp_info>()).ok()?);
     // SAFETY: zeros are valid, and stay after an error. The call writes at most `size` bytes.
     let info = unsafe {

@@ -1,4 +1,5 @@
-//! The Unix sockets at which PostgreSQL's programs on this server reach the primary.
+//! The Unix sockets at which PostgreSQL's programs on this server reach the primary. The gate (the
+//! replication proxy) listens on them, and forwards each connection to the current primary.
 
 use std::path::PathBuf;
 
@@ -19,7 +20,8 @@ pub(crate) fn socket(hub: &Hub, port: u16) -> PathBuf {
 /// The connection string with which a program of this server reaches the primary.
 pub(crate) fn connection_string(hub: &Hub, port: u16) -> String {
     let folder = hub.sockets.join(FOLDER);
-    // The primary's gate chooses the role. The options replace those of the environment.
+    // The primary's gate chooses the role. The options replace those of the environment. Each line
+    // has the first major version whose libpq knows its options, or 0 for all versions.
     let fixed = [
         ("user=pgraft sslmode=disable gssencmode=disable target_session_attrs=any", 0),
         ("hostaddr='' options='' requirepeer='' sslrootcert='' channel_binding=disable", 0),
@@ -27,7 +29,7 @@ pub(crate) fn connection_string(hub: &Hub, port: u16) -> String {
         ("sslnegotiation=postgres", 17),
         ("min_protocol_version=3.0 max_protocol_version=3.0", 18),
     ];
-    let fixed = fixed.iter().filter(|(_, first)| hub.programs.major() >= *first);
+    let fixed = fixed.iter().filter(|(_, first_major)| hub.programs.major() >= *first_major);
     let fixed = Vec::from_iter(fixed.map(|(options, _)| *options)).join(" ");
     let database = sql::database().replace('\\', "\\\\").replace('\'', "\\'");
     format!("host={} port={port} dbname='{database}' {fixed}", folder.display())

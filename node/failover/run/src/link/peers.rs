@@ -15,7 +15,7 @@ pub(crate) struct Peer {
     pub(super) id: ServerId,
     pub(super) certificate: Option<Certificate>,
     pub(super) is_inbound: bool,
-    /// A second handle of the connection.
+    /// A second handle of the connection, with which a check can shut it down.
     pub(super) socket: TcpStream,
 }
 
@@ -29,12 +29,14 @@ impl Peer {
         })
     }
 
-    /// Why it has no right to the connection now.
+    /// Why the peer may not have a connection now. `member` is the registration of the server that
+    /// it claims to be. Without TLS, any member is accepted.
     pub(super) fn refusal(&self, member: Option<&Member>, tls: Option<&Tls>) -> Option<String> {
         let Some(member) = member else {
             return Some(format!("server {} is not a member", self.id));
         };
-        let (tls, name) = (tls?, &member.name);
+        let tls = tls?;
+        let name = &member.name;
         match &self.certificate {
             None => Some(format!("{name} has shown no certificate")),
             Some(it) if name.is_empty() || !it.is_of_member(name, &member.gate) => {
@@ -52,12 +54,14 @@ impl Peer {
     }
 }
 
+/// The other sides of all open connections between this server and the others.
 #[derive(Default)]
 pub(crate) struct Peers {
+    /// The peers that have passed a check.
     open: RefCell<Vec<Weak<Peer>>>,
-    /// Those that no check has seen yet.
+    /// The peers that no check has seen yet.
     new: RefCell<Vec<Weak<Peer>>>,
-    /// The members at the last check, unless a certificate is newer.
+    /// The members at the last check. `None` if this server's certificates have changed since.
     checked: RefCell<Option<BTreeMap<ServerId, Member>>>,
 }
 
@@ -70,14 +74,16 @@ impl Peers {
     }
 
     /// Makes the next check verify all peers.
-    pub(super) fn doubt(&self) {
+    pub(super) fn invalidate_checks(&self) {
         self.checked.take();
     }
 
     /// Ends the connections that would be refused now.
     pub(crate) fn check(&self, members: &BTreeMap<ServerId, Member>, tls: Option<&Tls>) {
-        // The verification of the signatures would be a tenth of the work of an idle gate.
-        let (mut open, mut due) = (self.open.borrow_mut(), self.new.take());
+        // A peer is verified again only if the members or the certificates have changed. Otherwise
+        // the signatures would be a tenth of the work of an idle replication proxy.
+        let mut open = self.open.borrow_mut();
+        let mut due = self.new.take();
         if self.checked.replace(Some(members.clone())).as_ref() != Some(members) {
             due.append(&mut open);
         }

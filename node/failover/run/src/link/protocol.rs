@@ -1,5 +1,11 @@
-//! The connections between two gates. Messages are lines of JSON. A connection begins with a
-//! [`Hello`] and its [`Reply`]; what follows depends on the [`Purpose`].
+//! The protocol between two *gates*, the replication proxies of the servers: its messages, and both
+//! sides of the handshake. Messages are lines of JSON. A connection begins with a [`Hello`] and its
+//! [`Reply`]; what follows depends on the [`Purpose`].
+//!
+//! An *epoch* is the term of one primary, and a *pulse* is its heartbeat. An *era* is one database
+//! of the cluster; a restore or major upgrade begins the next. In a *take-over*, the survivors of a
+//! disaster form a new Raft cluster. The *generation* lists a cluster's take-overs. Each handshake
+//! compares the generations, and so a server learns that it has been replaced.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,10 +58,11 @@ struct Hello {
     purpose: Purpose,
     #[serde(default)]
     generation: Generation,
-    /// Releases up to 1.2.0 do not send it.
+    /// The servers that take-overs have left out. Releases up to 1.2.0 do not send them.
     #[serde(default)]
     left_out: LeftOut,
-    /// That of the sender's cluster. Those releases do not send it either.
+    /// The timeline on which the sender's cluster was bootstrapped, which tells two clusters of one
+    /// database apart. Releases up to 1.2.0 do not send it.
     #[serde(default)]
     first_timeline: Option<Timeline>,
 }
@@ -65,8 +72,9 @@ impl Hello {
         let Some(((system, _), from)) = hub.known_members().zip(hub.keeper().id()) else {
             return retryable("this server does not know its cluster yet");
         };
-        let (major, generation, left_out) =
-            (hub.programs.major(), hub.generation(), links.left_out());
+        let major = hub.programs.major();
+        let generation = hub.generation();
+        let left_out = links.left_out();
         let first_timeline = hub.last_cluster().as_ref().and_then(first_timeline);
         Ok(Hello {
             version: VERSION,
@@ -88,45 +96,48 @@ impl Hello {
     }
 }
 
+/// What the server that opens a connection wants.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Purpose {
     /// The primary sends each [`FromPrimary`], and the standby each [`PulseAnswer`].
     Pulses { epoch: Epoch },
-    /// PostgreSQL's protocol after the login, for the WAL receiver. Its reports count.
+    /// PostgreSQL's protocol after the login, for the WAL receiver, whose reports confirm commits.
     Wal { epoch: Epoch },
     /// PostgreSQL's protocol after the login, for a tool.
     Tool { epoch: Epoch, parameters: Parameters },
-    /// The standby sends `[wants, replayed]`, and the primary answers `[ms, released, waiting]`.
+    /// Requests read leases. The standby sends `[wants_lease, replayed]`, and the primary answers
+    /// `[ms, released, waiting]`.
     Reads { epoch: Epoch },
     /// Asks for [`Reply::Size`].
     Size,
-    /// Asks for the turn to copy the primary. [`Reply::Wait`] refuses it.
+    /// Asks for permission to take a base backup now. [`Reply::Wait`] refuses it.
     CopyTurn,
     /// Asks the primary to flush its WAL.
     Flush,
-    /// The same, after a switch to the next segment if the WAL ends before this position.
+    /// Asks the primary to flush its WAL, after a segment switch if the WAL ends before this LSN.
     Approach(Lsn),
     /// Asks for [`Reply::Status`].
     Status,
     /// Asks for [`Reply::Lacking`], and sends these files.
     Archive,
-    /// Asks a standby to replace its data directory by a copy.
+    /// Asks a standby to replace its data directory by a base backup.
     Reinit,
     /// Asks for [`Reply::Values`].
     Values,
     /// Asks a server to pause its pool. It closes the connection when that is done.
     Pause(pgraft_supervisor::pool::PrimaryTime),
-    /// Asks for [`Reply::Findings`].
+    /// Asks a question for an operator's command, such as a restore. [`Reply::Findings`] answers
+    /// it.
     Era(Inquiry),
-    /// Asks a delayed standby for [`Reply::Done`].
+    /// Gives a delayed standby a command about its replay. [`Reply::Done`] answers it.
     Delay(pgraft_run_types::delay::DelayRequest),
     /// Asks for [`Reply::TakeOverReport`].
     #[serde(rename = "legacy")]
     TakeOverReport,
     /// Asks a server to found the cluster of this take-over.
     Found(SiteChange),
-    /// The same, with the database of this former era. Releases up to 1.2.0 refuse it.
+    /// Like `Found`, but with the database of this former era. Releases up to 1.2.0 refuse it.
     FoundInEra { change: SiteChange, era: Era },
     /// Asks for each copy of a segment. `true` precedes a content, and `false` follows the last.
     Segment(Segment),
@@ -141,6 +152,18 @@ pub(crate) struct Segment {
 }
 
 impl Purpose {
+    /// Whether the command for a take-over needs this request.
+    fn is_for_take_over(&self) -> bool {
+        matches!(
+            self,
+            Purpose::TakeOverReport
+                | Purpose::Found(_)
+                | Purpose::FoundInEra { .. }
+                | Purpose::Era(Inquiry::Undo(_))
+                | Purpose::Era(Inquiry::Slots | Inquiry::ArchiveEnd | Inquiry::CatchUp(_))
+        )
+    }
+
     /// Whether it makes sense between servers with different databases.
     fn spans_eras(&self) -> bool {
         matches!(
@@ -180,6 +203,7 @@ pub(crate) enum Reply {
     Replaced(Generation),
 }
 
+/// The primary's messages on a connection for [`Purpose::Pulses`].
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FromPrimary {
@@ -189,9 +213,10 @@ pub(crate) enum FromPrimary {
     History(Vec<Position>),
     Pulse {
         sent_ns: u64,
+        /// The end of the primary's WAL.
         end: Position,
         checkpointed: bool,
-        /// A primary of release 486c60c does not send it.
+        /// Whether a quorum has a record of the primary's own timeline. Release 486c60c omits it.
         #[serde(default)]
         is_established: bool,
         /// How far the WAL archive is complete, if there is one.
@@ -206,24 +231,25 @@ pub(crate) enum FromPrimary {
         /// The port of PostgreSQL, while it takes new transactions.
         #[serde(default)]
         serves_at: Option<u16>,
-        /// The numbers of its defects, if it serves and knows them.
+        /// The codes of the primary's defects, which the standby compares with its own. `None`
+        /// unless the primary serves and knows them.
         #[serde(default)]
         defects: Option<BTreeSet<u32>>,
         /// How far a quorum has its WAL.
         #[serde(default)]
         confirmed: Lsn,
-        /// Releases up to 1.2.0 do not send it.
+        /// Whether the primary makes progress. Releases up to 1.2.0 do not send it.
         #[serde(default)]
         progress: Activity,
     },
-    /// The last message: the fence is closed, and stays so in this epoch.
+    /// The last message: the primary refuses clients, and will do so for the rest of this epoch.
     Resigned,
 }
 
-/// What a copy of the data directory needs.
+/// The space and the folders that a base backup of the primary needs.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct CopySize {
-    /// Without the WAL and the tablespaces.
+    /// The size of the data directory without the WAL and the tablespaces.
     pub(crate) bytes: u64,
     /// The folders of the tablespaces.
     pub(crate) tablespaces: Vec<PathBuf>,
@@ -235,9 +261,10 @@ pub(crate) struct CopySize {
     pub(crate) unreadable: (Option<String>, Option<String>),
 }
 
+/// A standby's answer to a pulse.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct PulseAnswer {
-    /// That of the pulse.
+    /// Repeats the time in the pulse, from which the primary counts its lease.
     pub(crate) sent_ns: u64,
     pub(crate) caught_up: bool,
     /// Whether it wants [`Purpose::Pause`].
@@ -246,10 +273,11 @@ pub(crate) struct PulseAnswer {
     /// Whether nothing speaks against it as the primary. Releases up to 3509273 do not send it.
     #[serde(default)]
     pub(crate) is_intact: Option<bool>,
+    /// Whether the standby may have lost commits, and so does not count until it has caught up.
     /// Releases up to 1.1.0 do not send it.
     #[serde(default)]
     pub(crate) is_blank: bool,
-    /// Releases up to 1.2.0 do not send it.
+    /// Whether the standby makes progress. Releases up to 1.2.0 do not send it.
     #[serde(default)]
     pub(crate) progress: Activity,
 }
@@ -268,7 +296,11 @@ impl Link {
     /// Returns a function that reads the pause of TCP between repetitions of a lost packet.
     pub(crate) fn backoff(&self) -> impl Fn() -> Duration + use<> {
         let peer = self.1.clone();
-        move || peer.as_ref().and_then(|it| backoff::pause(&it.socket)).unwrap_or_default()
+        move || {
+            peer.as_ref()
+                .and_then(|it| backoff::retransmission_timeout(&it.socket))
+                .unwrap_or_default()
+        }
     }
 
     pub(crate) async fn send(&mut self, message: &impl Serialize) -> Result<()> {
@@ -293,7 +325,8 @@ impl Link {
     }
 }
 
-fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
+/// Sets the TCP options. Refuses an unencrypted connection unless it is on loopback.
+fn configure_socket(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
     let peer = stream.peer_addr()?;
     if !is_encrypted && !peer.ip().to_canonical().is_loopback() {
         return retryable(format!("{peer} is not loopback, and this server has no certificates"));
@@ -313,12 +346,12 @@ pub(crate) async fn dial(
     to: ServerId,
     purpose: Purpose,
 ) -> Result<(Link, Reply)> {
-    dial_noting(hub, links, to, purpose, &Cell::default()).await
+    dial_timed(hub, links, to, purpose, &Cell::default()).await
 }
 
 /// Like [`dial`]. `round_trip` is set when the gate has accepted the connection. That tells a
 /// server which refuses, is slow or is far away from one that may be gone.
-pub(super) async fn dial_noting(
+pub(super) async fn dial_timed(
     hub: &Hub,
     links: &Links,
     to: ServerId,
@@ -368,6 +401,7 @@ pub(crate) async fn tell_removed(
     }
 }
 
+/// Opens a connection, and checks that the certificate of the other side is that of `member`.
 async fn connect(
     links: &Links,
     to: ServerId,
@@ -382,13 +416,15 @@ async fn connect(
     let reached = reached.await.or_else(|error| retryable(format!("{}: {error}", member.gate)))?;
     round_trip.set(Some(reached.round_trip));
     let stream = reached.stream;
-    tune(&stream, tls.is_some())?;
+    configure_socket(&stream, tls.is_some())?;
     let socket = SockRef::from(&stream).try_clone()?.into();
     let (link, certificate) = match &tls {
         Some(tls) => {
             // TLS would read 4 kB at a time.
             let stream = BufReader::with_capacity(PIECE_BYTES, stream);
-            tls.connect(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?
+            tls.connect(stream)
+                .await
+                .map(|(it, certificate)| (Link::over(it), Some(certificate)))?
         }
         None => (Link::over(stream), None),
     };
@@ -406,18 +442,21 @@ pub(crate) async fn greet(
     stream: TcpStream,
 ) -> Result<(Link, ServerId, Purpose)> {
     let tls = links.tls();
-    tune(&stream, tls.is_some())?;
+    configure_socket(&stream, tls.is_some())?;
     let socket = SockRef::from(&stream).try_clone()?.into();
     let greeting = async {
         let (mut link, certificate) = match tls {
-            Some(tls) => tls.accept(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?,
+            Some(tls) => tls
+                .accept(stream)
+                .await
+                .map(|(it, certificate)| (Link::over(it), Some(certificate)))?,
             None => (Link::over(stream), None),
         };
         let hello: Hello = link.receive().await?;
         // The sender can see its registration before this server does.
         hub.wait_at_most(REGISTRATION_LIMIT, |_| hub.member(hello.from).is_some()).await;
         let peer = Peer { id: hello.from, certificate, is_inbound: true, socket };
-        if is_successor(hub, links, &hello, &peer).await {
+        if brings_trusted_generation(hub, links, &hello, &peer).await {
             hub.on_generation(&hello.generation);
         }
         let Some(refusal) = refusal(hub, links, &hello, &peer) else {
@@ -431,34 +470,41 @@ pub(crate) async fn greet(
     with_timeout(HELLO_LIMIT, greeting).await
 }
 
-/// Whether the sender has news of a take-over. The new site can have replaced all servers that this
-/// one knows, so any server of the cluster's authority is believed, except for a removed one.
-async fn is_successor(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> bool {
-    let (system, new) = (hub.known_members().unwrap_or_default().0, &hello.generation);
-    let is_news = *new != hub.generation()
+/// Whether the sender has another generation, and can be trusted with it. The new site can have
+/// replaced all servers that this one knows, so any server with a certificate of the cluster's
+/// authority is believed, except for a removed one.
+async fn brings_trusted_generation(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> bool {
+    let (system, _) = hub.known_members().unwrap_or_default();
+    let new = &hello.generation;
+    let is_relevant = *new != hub.generation()
         && hello.version == VERSION
         && Some(hello.to) == hub.keeper().id()
         && (system == hello.system || new.take_overs.iter().any(|it| it.system == system));
-    if !is_news || hello.is_foreign(hub) || !peer.is_server(links.tls().as_ref()) {
+    if !is_relevant || hello.is_foreign(hub) || !peer.is_server(links.tls().as_ref()) {
         return false;
     }
     let report = with_timeout(REGISTRATION_LIMIT, hub.node.report(Op::Status)).await;
     let members = report.iter().flat_map(|it| &it.members);
-    let same = members
-        .filter(|it| peer.certificate.iter().any(|by| by.is_of_member(&it.name, &it.address)));
+    let sender_nodes = members.filter(|it| {
+        peer.certificate.iter().any(|certificate| certificate.is_of_member(&it.name, &it.address))
+    });
     (report.is_ok() || hub.take_over_state().is_some())
-        && same.max_by_key(|it| it.id).is_none_or(|it| it.role != "gone")
+        && sender_nodes.max_by_key(|it| it.id).is_none_or(|it| it.role != "gone")
 }
 
+/// The reply that rejects a connection, or `None` to accept it. If the sender is a member with a
+/// later generation, this server also reacts to that take-over.
 fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
-    let (own, generation) = (&hub.options.name, hub.generation());
+    let own = &hub.options.name;
+    let generation = hub.generation();
     let refused = |why| Some(Reply::Refused(why));
     let (system, members) = hub.known_members().unwrap_or_default();
     // After a take-over, one site can have upgraded its database without the other.
     let mut take_overs = hello.generation.take_overs.iter().chain(&generation.take_overs);
+    let spans_take_over =
+        || hello.generation.rank() != generation.rank() || hub.take_over_state().is_some();
     let is_related = system == hello.system
-        || (hello.generation.rank() != generation.rank() || hub.take_over_state().is_some())
-            && take_overs.any(|it| [system, hello.system].contains(&it.system));
+        || (spans_take_over() && take_overs.any(|it| [system, hello.system].contains(&it.system)));
     let is_outdated = is_related && hello.generation.rank() < generation.rank();
     let tls = links.tls();
     let tls = tls.as_ref();
@@ -490,24 +536,13 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
         }
         _ => hub.on_generation(&hello.generation),
     }
-    let is_same = hello.generation.rank() == hub.generation().rank();
+    let is_same_generation = hello.generation.rank() == hub.generation().rank();
     match hub.take_over_state() {
         _ if matches!(hello.purpose, Purpose::Status) => None,
         // The founder can be lost, and another take-over must then follow.
-        Some(_)
-            if matches!(
-                hello.purpose,
-                Purpose::TakeOverReport
-                    | Purpose::Found(_)
-                    | Purpose::FoundInEra { .. }
-                    | Purpose::Era(Inquiry::Undo(_))
-                    | Purpose::Era(Inquiry::Slots | Inquiry::ArchiveEnd | Inquiry::CatchUp(_))
-            ) =>
-        {
-            None
-        }
+        Some(_) if hello.purpose.is_for_take_over() => None,
         Some(text) => refused(format!("on {own}, {text}")),
-        None if !is_same => refused(format!("{own} has left its cluster")),
+        None if !is_same_generation => refused(format!("{own} has left its cluster")),
         None if hello.purpose.spans_eras() => None,
         None if hub.keeper().is_in_other_era() => {
             refused(format!("{own} is changing its database"))

@@ -1,4 +1,6 @@
-//! Asks the other servers what they do.
+//! Asks the other servers for their status, and combines the answers with the state of the failover
+//! state machine into an overview of the cluster. `pgraft failover status` shows it, and the
+//! operator's commands decide by it. A server that does not answer gets a status that says why.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -12,32 +14,36 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::Links;
-use super::protocol::{Purpose, Reply, dial_noting};
+use super::protocol::{Purpose, Reply, dial_timed};
 use crate::error::retryable;
 use crate::hub::Hub;
 
-/// A command that acts on the answers must not take a busy server for one that is gone.
+/// How long a command that acts on the answers waits. It must not take a busy server for a dead
+/// one.
 pub(crate) const COMMAND_LIMIT: Duration = Duration::from_secs(2);
-/// How long the status waits, and every command for a far copy.
+/// How long the status display waits for any server, and a command for a standby at another site.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_millis(500);
-/// A server that has accepted the connection gets this many round trips more, up to the time.
-const ROUND_TRIPS: (u32, Duration) = (5, Duration::from_millis(1_200));
+/// A server that has accepted the connection gets this many round trips beyond the limit.
+const EXTRA_ROUND_TRIPS: u32 = 5;
+const EXTRA_WAIT_MAX: Duration = Duration::from_millis(1_200);
 
 pub(crate) const TOO_FEW: &str = "too few standbys answer";
-/// The note of a delayed standby that has kept the database of a former era.
+/// The note of a delayed standby that has kept its database from before a restore or major upgrade.
 pub(crate) const OTHER_DATABASE: &str = "the cluster has another database";
 
-/// Servers up to release 1.1.0 say these things only in other fields and in their note.
-fn completed(mut it: ServerStatus) -> ServerStatus {
-    if it.eras.current.is_none() {
-        it.health.consistent =
-            it.running && it.wal.flush_lsn.is_some() && (it.health.complete || it.open);
-        it.eras.kept = it.eras.recorded.clone().unwrap_or_default();
-        it.health.failing = it.note.contains("has failed");
-        it.eras.left_behind = it.note.contains(OTHER_DATABASE);
-        it.health.lacks_standbys = it.note.starts_with(TOO_FEW);
+/// Derives the fields that servers up to release 1.1.0 do not send, from their other fields and
+/// note.
+fn with_derived_fields(mut status: ServerStatus) -> ServerStatus {
+    if status.eras.current.is_none() {
+        status.health.consistent = status.running
+            && status.wal.flush_lsn.is_some()
+            && (status.health.complete || status.open);
+        status.eras.kept = status.eras.recorded.clone().unwrap_or_default();
+        status.health.failing = status.note.contains("has failed");
+        status.eras.left_behind = status.note.contains(OTHER_DATABASE);
+        status.health.lacks_standbys = status.note.starts_with(TOO_FEW);
     }
-    it
+    status
 }
 
 /// The host of an address, as libpq wants it.
@@ -45,28 +51,30 @@ pub(crate) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
+/// The status of one server. If it does not answer, its role is unknown, and the note has the
+/// reason.
 pub(crate) async fn ask(hub: &Hub, links: &Links, id: ServerId, limit: Duration) -> ServerStatus {
     let round_trip = Cell::new(None::<Duration>);
-    let patience = async {
+    let deadline = async {
         sleep(limit).await;
-        sleep((round_trip.get().unwrap_or_default() * ROUND_TRIPS.0).min(ROUND_TRIPS.1)).await;
+        sleep((round_trip.get().unwrap_or_default() * EXTRA_ROUND_TRIPS).min(EXTRA_WAIT_MAX)).await;
         retryable("no answer in time")
     };
     let answer = tokio::select! {
         biased;
-        answer = dial_noting(hub, links, id, Purpose::Status, &round_trip) => answer,
-        silence = patience => silence,
+        answer = dial_timed(hub, links, id, Purpose::Status, &round_trip) => answer,
+        silence = deadline => silence,
     };
     let is_gone = hub.known_members().is_some_and(|(_, members)| has_rejoined(&members, id));
     let note = match answer {
-        Ok((_, Reply::Status(status))) => return completed(*status),
+        Ok((_, Reply::Status(status))) => return with_derived_fields(*status),
         Ok((_, other)) => format!("it has answered {other:?}"),
         Err(_) if is_gone => "its address belongs to a later member".to_owned(),
-        Err(trouble) => format!("it cannot be reached: {trouble}"),
+        Err(error) => format!("it cannot be reached: {error}"),
     };
     let (name, gate) = hub.member(id).map(|it| (it.name, it.gate)).unzip();
-    let (host, listens) =
-        (host_of(&gate.unwrap_or_default()).to_owned(), round_trip.get().is_some() && !is_gone);
+    let host = host_of(&gate.unwrap_or_default()).to_owned();
+    let listens = round_trip.get().is_some() && !is_gone;
     ServerStatus {
         id,
         name: name.unwrap_or_else(|| hub.keeper().name_of(id)),
@@ -84,13 +92,14 @@ pub(crate) async fn gather(
     limit: Duration,
     own: impl Fn() -> ServerStatus,
 ) -> Vec<ServerStatus> {
-    let (mut asked, own_id) = (JoinSet::new(), hub.keeper().id());
+    let mut asked = JoinSet::new();
+    let own_id = hub.keeper().id();
     let cluster = hub.last_cluster();
     for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
-        let is_neighbour =
+        let is_at_own_site =
             |it: &Cluster| own_id.is_some_and(|own| it.site_of(own) == it.site_of(*id));
         let is_far =
-            cluster.as_ref().is_some_and(|it| it.is_remote_standby(*id) && !is_neighbour(it));
+            cluster.as_ref().is_some_and(|it| it.is_remote_standby(*id) && !is_at_own_site(it));
         let limit = if is_far { ANSWER_LIMIT } else { limit };
         asked.spawn_local(ask(hub, links, *id, limit));
     }
@@ -100,6 +109,8 @@ pub(crate) async fn gather(
     servers
 }
 
+/// Adds what the state machine knows about each server, and the primary's figures for the lag of
+/// those that have not answered.
 pub(crate) fn overview(hub: &Hub, mut servers: Vec<ServerStatus>) -> Overview {
     let keeper = hub.keeper();
     let Some(cluster) = keeper.cluster() else {
@@ -115,8 +126,8 @@ pub(crate) fn overview(hub: &Hub, mut servers: Vec<ServerStatus>) -> Overview {
         }
         let place = cluster.sites.places.get(&status.id).cloned().unwrap_or_default();
         (status.membership.site, status.membership.zone) = (place.site, place.zone);
-        (status.membership.copy, status.membership.remote) =
-            (cluster.is_copy(status.id), cluster.is_remote_standby(status.id));
+        status.membership.copy = cluster.is_copy(status.id);
+        status.membership.remote = cluster.is_remote_standby(status.id);
         status.membership.voter = cluster.rule.voters.contains(&status.id);
         status.membership.preferred = cluster.preferred == Some(status.id);
     }
@@ -133,21 +144,22 @@ pub(crate) fn overview(hub: &Hub, mut servers: Vec<ServerStatus>) -> Overview {
     }
 }
 
-/// The servers, as the rules for restarts see them.
+/// Reduces each status to the facts that decide the order of a rolling restart.
 pub(crate) fn seen(overview: &Overview) -> Vec<RestartStatus> {
-    let seen = |it: &ServerStatus| RestartStatus {
-        id: it.id,
-        is_primary: it.role == Role::Primary,
-        is_voter: it.membership.voter,
-        is_copy: it.membership.copy,
-        is_far: it.membership.remote,
-        has_drifted: it.health.drifted
-            || MissingSlots::of(it, &overview.servers).is_some_and(|it| it.needs_reader()),
-        works: it.works()
-            && matches!(it.role, Role::Primary | Role::Standby)
-            && !it.is_behind(&overview.servers),
-        is_pending: !it.postgres.pending_restart.is_empty(),
-        lowers: it.postgres.lowers,
+    let reduce = |server: &ServerStatus| RestartStatus {
+        id: server.id,
+        is_primary: server.role == Role::Primary,
+        is_voter: server.membership.voter,
+        is_copy: server.membership.copy,
+        is_far: server.membership.remote,
+        has_drifted: server.health.drifted
+            || MissingSlots::of(server, &overview.servers)
+                .is_some_and(|slots| slots.needs_reader()),
+        works: server.works()
+            && matches!(server.role, Role::Primary | Role::Standby)
+            && !server.is_behind(&overview.servers),
+        is_pending: !server.postgres.pending_restart.is_empty(),
+        lowers: server.postgres.lowers,
     };
-    overview.servers.iter().map(seen).collect()
+    overview.servers.iter().map(reduce).collect()
 }

@@ -1,8 +1,12 @@
-//! Answers PostgreSQL's WAL receiver as a primary would, whose WAL ends with the released WAL.
+//! Acts as the WAL sender for the PostgreSQL of a delayed standby.
+//!
+//! Such a standby stores the primary's WAL at once, and *releases* it when the delay has passed.
+//! This file answers the WAL receiver's commands as a primary would whose WAL ends with the
+//! released WAL. So PostgreSQL cannot replay anything early.
 
 use std::time::Duration;
 
-use pgraft_failover::{Lsn, Position, Timeline};
+use pgraft_failover::{Position, Timeline};
 use pgraft_supervisor::WalHistory;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -10,6 +14,7 @@ use tokio::time::timeout;
 
 use super::{Gateway, WORK};
 use crate::error::{Result, retryable};
+use crate::gate::tags;
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::link::protocol::PIECE_BYTES;
@@ -19,44 +24,54 @@ use crate::scope::run_blocking;
 
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
 
-fn released(gateway: &Gateway) -> WalHistory {
-    let schedule = gateway.store.written.borrow();
+/// The timelines of the released WAL, each with its end.
+fn released_wal(gateway: &Gateway) -> WalHistory {
+    let schedule = gateway.store.schedule_on_disk.borrow();
     schedule.as_ref().map_or_else(WalHistory::default, |it| it.wal().until(it.released))
 }
 
+/// Serves a WAL receiver until it disconnects, or PostgreSQL exits.
 pub(crate) async fn serve(
     hub: &Hub,
     gateway: &Gateway,
     instance: &Instance,
     receiver: UnixStream,
 ) -> Result<()> {
-    instance.while_running(WORK, answer(hub, gateway, instance, receiver)).await.unwrap_or(Ok(()))
+    instance
+        .while_running(WORK, answer_commands(hub, gateway, instance, receiver))
+        .await
+        .unwrap_or(Ok(()))
 }
 
-async fn answer(
+/// Answers `START_REPLICATION` and `TIMELINE_HISTORY`. Any other query counts as `IDENTIFY_SYSTEM`.
+async fn answer_commands(
     hub: &Hub,
     gateway: &Gateway,
     instance: &Instance,
     mut receiver: UnixStream,
 ) -> Result<()> {
-    hub.wait_until(|keeper| released(gateway).end().lsn >= keeper.wal().end().lsn).await;
+    hub.wait_until(|keeper| released_wal(gateway).end().lsn >= keeper.wal().end().lsn).await;
     let version = format!("server_version\0{}.0\0", hub.programs.major());
-    let ready = message(b'Z', b"I");
-    let greeting = [LOGGED_IN, &message(b'S', version.as_bytes()), &ready].concat();
+    let ready = message(tags::READY_FOR_QUERY, b"I");
+    let greeting =
+        [LOGGED_IN, &message(tags::PARAMETER_STATUS, version.as_bytes()), &ready].concat();
     receiver.write_all(&greeting).await?;
-    while let (b'Q', query) = wire::read_message(&mut receiver).await? {
-        let (wal, text) = (released(gateway), String::from_utf8_lossy(&query));
+    while let (tags::QUERY, query) = wire::read_message(&mut receiver).await? {
+        let wal = released_wal(gateway);
+        let text = String::from_utf8_lossy(&query);
         let history = text.trim_end_matches('\0').strip_prefix("TIMELINE_HISTORY ");
         let mut end = ready.clone();
         let row = if let Some(request) = StreamRequest::parse(&query) {
-            let (next, fork) = stream(hub, gateway, instance, &mut receiver, request.start).await?;
-            // The row and the command each have their own end.
-            end = [message(b'C', b"START_STREAMING\0"), end].concat();
-            vec![next.to_string(), fork.to_string()]
+            let next =
+                stream_timeline(hub, gateway, instance, &mut receiver, request.start).await?;
+            // PostgreSQL sends one CommandComplete for the row, and another for the command.
+            end = [message(tags::COMMAND_COMPLETE, b"START_STREAMING\0"), end].concat();
+            vec![next.timeline.to_string(), next.lsn.to_string()]
         } else if let Some(Ok(timeline)) = history.map(str::parse::<Timeline>) {
             vec![format!("{timeline:08X}.history"), timelines::history_text(&wal, timeline)]
         } else {
-            let (system, end) = (hub.keeper().persistent_state().system_id, wal.end());
+            let system = hub.keeper().persistent_state().system_id;
+            let end = wal.end();
             vec![system.to_string(), end.timeline.to_string(), end.lsn.to_string(), String::new()]
         };
         receiver.write_all(&[wire::result_messages(&row), end].concat()).await?;
@@ -64,54 +79,69 @@ async fn answer(
     Ok(())
 }
 
-/// Sends a timeline. Returns the next one, and its beginning.
-async fn stream(
+/// Streams one timeline, and discards the receiver's reports. Returns the start of the next
+/// timeline.
+async fn stream_timeline(
     hub: &Hub,
     gateway: &Gateway,
     instance: &Instance,
     receiver: &mut UnixStream,
     start: Position,
-) -> Result<(Timeline, Lsn)> {
-    // PostgreSQL can wait for the rest of a record that a new timeline has left out.
-    let (replayed, bytes) = (instance.wal_report(false).await?.replayed, instance.segment_bytes);
-    let lsn = start.lsn.min(replayed.align_down(bytes));
+) -> Result<Position> {
+    // PostgreSQL can wait for the rest of a record that a new timeline has left out. So the stream
+    // begins no later than the segment that is being replayed.
+    let replayed = instance.wal_report(false).await?.replayed;
+    let segment_bytes = instance.segment_bytes;
+    let lsn = start.lsn.min(replayed.align_down(segment_bytes));
     let (mut from, mut to) = receiver.split();
     let reports = async {
-        while wire::read_message(&mut from).await?.0 != b'c' {}
+        while wire::read_message(&mut from).await?.0 != tags::COPY_DONE {}
         Ok(())
     };
-    let wal = send(hub, gateway, &mut to, Position { lsn, ..start }, bytes);
+    let wal = send_released(hub, gateway, &mut to, Position { lsn, ..start }, segment_bytes);
     tokio::try_join!(wal, reports).map(|(next, ())| next)
 }
 
-async fn send(
+/// Sends the WAL of a timeline as it is released, and keepalives in between. Returns the start of
+/// the next timeline.
+async fn send_released(
     hub: &Hub,
     gateway: &Gateway,
     to: &mut (impl AsyncWrite + Unpin),
     Position { timeline, mut lsn }: Position,
     segment_bytes: u64,
-) -> Result<(Timeline, Lsn)> {
-    let (store, mut changes) = (gateway.store, gateway.store.written.subscribe());
-    to.write_all(&message(b'W', &[0; 3])).await?;
+) -> Result<Position> {
+    let store = gateway.store;
+    let mut changes = store.schedule_on_disk.subscribe();
+    to.write_all(&message(tags::COPY_BOTH_RESPONSE, &[0; 3])).await?;
     loop {
-        let wal = released(gateway);
+        let wal = released_wal(gateway);
         let (end, next) = match wal.0.iter().position(|it| it.timeline == timeline) {
-            Some(place) => (wal.0[place].lsn, wal.0.get(place + 1)),
+            Some(index) => (wal.0[index].lsn, wal.0.get(index + 1)),
             None => return retryable(format!("timeline {timeline} is not in the stored WAL")),
         };
-        let numbers = [lsn.0, end.0, 0].map(u64::to_be_bytes);
+        // XLogData (`w`) has the start, the end of the WAL and a time. A keepalive (`k`) has the
+        // last two, and a byte that says whether it wants a reply.
+        let header = [lsn.0, end.0, 0].map(u64::to_be_bytes);
         if lsn < end {
             let length = usize::try_from(end - lsn).map_or(PIECE_BYTES, |it| it.min(PIECE_BYTES));
             let piece = run_blocking(move || store.read(lsn, length, segment_bytes)).await;
             let piece = piece.inspect_err(|why| hub.report_result(WORK, Err(why.clone())))?;
-            to.write_all(&message(b'd', &[b"w", numbers.as_flattened(), &piece].concat())).await?;
+            to.write_all(&message(
+                tags::COPY_DATA,
+                &[b"w", header.as_flattened(), &piece].concat(),
+            ))
+            .await?;
             lsn += piece.len() as u64;
         } else if let Some(next) = next {
-            to.write_all(&message(b'c', b"")).await?;
-            return Ok((next.timeline, end));
+            to.write_all(&message(tags::COPY_DONE, b"")).await?;
+            return Ok(Position { timeline: next.timeline, lsn: end });
         } else {
-            to.write_all(&message(b'd', &[b"k", numbers[1..].as_flattened(), &[0]].concat()))
-                .await?;
+            to.write_all(&message(
+                tags::COPY_DATA,
+                &[b"k", header[1..].as_flattened(), &[0]].concat(),
+            ))
+            .await?;
             let _checked_again = timeout(KEEPALIVE_EVERY, changes.changed()).await;
         }
     }

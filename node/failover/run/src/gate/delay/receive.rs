@@ -1,4 +1,7 @@
-//! Fetches the primary's WAL into the store.
+//! Acts as the WAL receiver of a delayed standby: streams the primary's WAL at once into the
+//! *store*, a folder from which PostgreSQL gets it when the delay has passed. The store's
+//! *schedule* records which WAL it has, and when that arrived. After a failover, the stored WAL
+//! that the new primary lacks is cut off first.
 
 use std::time::Duration;
 
@@ -14,6 +17,7 @@ use super::{Gateway, RETRY, Store};
 use crate::directory::lost_wal;
 use crate::error::{Result, retryable};
 use crate::files::{self, megabytes};
+use crate::gate::tags;
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::link::protocol::{Link, Purpose, dial};
@@ -24,57 +28,69 @@ use crate::sql;
 /// The WAL is written when this much has arrived, or after this time.
 const BUFFER_BYTES: usize = 8 << 20;
 const BUFFER_TIME: Duration = Duration::from_millis(500);
-const PAUSE: Duration = Duration::from_secs(3);
-/// The replay gets a twentieth of the disk, within these limits.
-const RESERVE_BYTES: (u64, u64) = (128 << 20, 1 << 30);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(3);
+/// The store leaves a twentieth of the disk free for the replay, within these limits.
+const RESERVE_BYTES_MIN: u64 = 128 << 20;
+const RESERVE_BYTES_MAX: u64 = 1 << 30;
 
+/// Streams from the current primary for ever. An attempt that fails without a change of the stored
+/// WAL is shown in the status.
 pub(super) async fn run(hub: &Hub, gateway: &Gateway, instance: &Instance) {
     let source = |keeper: &Keeper| {
-        let wants = gateway.store.written.borrow().as_ref().is_some_and(DelaySchedule::wants_wal);
-        keeper.delayed_source().filter(|_| wants).map(|it| (it.0, it.1))
+        let wants =
+            gateway.store.schedule_on_disk.borrow().as_ref().is_some_and(DelaySchedule::wants_wal);
+        keeper.delayed_source().filter(|_| wants).map(|(primary, epoch, _)| (primary, epoch))
     };
     let end = || gateway.store.schedule().map(|it| it.end());
     loop {
         let (primary, epoch) = hub.wait_for(|it| it.primary_end().and(source(it))).await;
         let before = end();
-        let Some(wal) = hub.keeper().delayed_source().map(|it| it.2.clone()) else { continue };
+        let Some(wal) = hub.keeper().delayed_source().map(|(.., wal)| wal.clone()) else {
+            continue;
+        };
         let result = tokio::select! {
             biased;
             () = hub.wait_until(|keeper| source(keeper) != Some((primary, epoch))) => Ok(()),
             result = stream(hub, gateway, instance, (primary, epoch), wal) => result,
         };
-        if let (Err(why), true) = (result, before == end()) {
+        let is_unchanged = before == end();
+        if let Err(why) = result
+            && is_unchanged
+        {
             let text = format!("it stores no WAL: {why}");
             if gateway.delayed.obstacle.replace(text.clone()) != text {
                 tracing::warn!("{text}");
             }
-            hub.wait_at_most(PAUSE, |keeper| keeper.epoch() != epoch).await;
+            hub.wait_at_most(PAUSE_AFTER_FAILURE, |keeper| keeper.epoch() != epoch).await;
         }
         sleep(RETRY).await;
     }
 }
 
-/// Cuts off what the primary lacks, and returns the end of the stored WAL.
-async fn follow(
+/// Cuts off the stored WAL that the primary lacks, after saving it in a separate folder if it has a
+/// whole record. Returns the new end of the stored WAL.
+async fn truncate_to_primary(
     hub: &Hub,
     gateway: &Gateway,
     instance: &Instance,
     primary: WalHistory,
 ) -> Result<Lsn> {
-    let (sizes, own) = (instance.wal_sizes(), gateway.store.schedule().unwrap_or_default().end());
+    let sizes @ (segment_bytes, _) = instance.wal_sizes();
+    let stored_end = gateway.store.schedule().unwrap_or_default().end();
     let take_over =
-        hub.keeper().cluster().and_then(|it| Some(replacing(it, own.timeline)?.timeline));
-    let lost = hub.options.data_dir.join(lost_wal(take_over.unwrap_or(primary.end().timeline)));
-    let follow = move |it: &mut DelaySchedule, store: &Store| {
-        let (old, end) = (it.wal(), it.end().lsn);
-        let followed = it.follow(&primary, |lsn| store.has_record(lsn, end, sizes));
-        if it.end().lsn < end && store.has_record(it.end().lsn, end, sizes) {
-            store.save(&old, it.end().lsn, sizes.0, &lost)?;
+        hub.keeper().cluster().and_then(|it| Some(replacing(it, stored_end.timeline)?.timeline));
+    let lost_folder =
+        hub.options.data_dir.join(lost_wal(take_over.unwrap_or(primary.end().timeline)));
+    let truncate = move |schedule: &mut DelaySchedule, store: &Store| {
+        let (old, old_end) = (schedule.wal(), schedule.end().lsn);
+        let followed = schedule.follow(&primary, |lsn| store.has_record(lsn, old_end, sizes));
+        if schedule.end().lsn < old_end && store.has_record(schedule.end().lsn, old_end, sizes) {
+            store.save_diverged_wal(&old, schedule.end().lsn, segment_bytes, &lost_folder)?;
         }
-        Ok(followed.map(|()| (it.end().lsn, end)))
+        Ok(followed.map(|()| (schedule.end().lsn, old_end)))
     };
     let lacks = |lsn| format!("the primary lacks its WAL after {lsn}");
-    match gateway.change_schedule(follow).await? {
+    match gateway.change_schedule(truncate).await? {
         Ok((end, before)) => {
             if end < before {
                 tracing::info!("the primary lacks the last {} bytes of stored WAL", before - end);
@@ -96,10 +112,10 @@ async fn follow(
 }
 
 fn check_room(store: &Store) -> Result<()> {
-    let (free, all) = files::space(&store.folder)?;
-    let reserve = (all / 20).clamp(RESERVE_BYTES.0, RESERVE_BYTES.1);
+    let (free, total) = files::space(&store.folder)?;
+    let reserve = (total / 20).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
     // Some file systems report no sizes.
-    if free >= reserve || all == 0 {
+    if free >= reserve || total == 0 {
         return Ok(());
     }
     let (folder, reserve) = (store.folder.display(), megabytes(reserve));
@@ -111,7 +127,7 @@ async fn send(link: &mut Link, message: &[u8]) -> Result<()> {
     Ok(link.0.flush().await?)
 }
 
-/// Returns at the end of a timeline.
+/// Streams WAL into the store until its timeline ends. `wal` has the primary's timelines.
 async fn stream(
     hub: &Hub,
     gateway: &Gateway,
@@ -119,30 +135,31 @@ async fn stream(
     (primary, epoch): (ServerId, Epoch),
     wal: WalHistory,
 ) -> Result<()> {
-    let (mut end, bytes) =
-        (follow(hub, gateway, instance, wal.clone()).await?, instance.segment_bytes);
+    let mut end = truncate_to_primary(hub, gateway, instance, wal.clone()).await?;
+    let segment_bytes = instance.segment_bytes;
     let store = gateway.store;
     run_blocking(|| check_room(store)).await?;
     let dialed = dial(hub, gateway.links, primary, Purpose::Wal { epoch });
     let (mut link, _) = with_timeout(hub.failover_after() * 2, dialed).await?;
     // If a timeline ends within a segment, only the file of the next one is sure to exist.
-    let timeline = wal.until(end.align_down(bytes) + bytes).end().timeline;
+    let timeline = wal.until(end.align_down(segment_bytes) + segment_bytes).end().timeline;
     let slot = sql::slot(hub.keeper().id().unwrap_or_default());
     let start = format!("START_REPLICATION SLOT {slot} {end} TIMELINE {timeline}");
     send(&mut link, &wire::query_message(&start)).await?;
-    // The slot can still keep old rows from the time before the delay.
-    send(&mut link, &wire::message(b'd', &[&b"h"[..], &[0; 24]].concat())).await?;
+    // Empty hot standby feedback (`h`) clears the slot's xmin, which can still keep old rows from
+    // the time before the delay.
+    send(&mut link, &wire::message(tags::COPY_DATA, &[&b"h"[..], &[0; 24]].concat())).await?;
     loop {
         let mut buffer = Vec::new();
-        let goes_on = fill(gateway, &mut link, end, &mut buffer).await;
+        let goes_on = fill_buffer(gateway, &mut link, end, &mut buffer).await;
         let (start, wal) = (end, wal.clone());
         end += buffer.len() as u64;
-        let append = move |it: &mut DelaySchedule, store: &Store| {
-            if it.end().lsn != start {
+        let append = move |schedule: &mut DelaySchedule, store: &Store| {
+            if schedule.end().lsn != start {
                 return retryable("the stored WAL has changed");
             }
-            check_room(store).and_then(|()| store.append(start, &buffer, bytes))?;
-            it.on_stored(&wal, end);
+            check_room(store).and_then(|()| store.append(start, &buffer, segment_bytes))?;
+            schedule.on_stored(&wal, end);
             Ok(())
         };
         if start < end {
@@ -158,7 +175,12 @@ async fn stream(
 }
 
 /// Collects the WAL after `start`. Returns whether the stream goes on.
-async fn fill(gateway: &Gateway, link: &mut Link, start: Lsn, wal: &mut Vec<u8>) -> Result<bool> {
+async fn fill_buffer(
+    gateway: &Gateway,
+    link: &mut Link,
+    start: Lsn,
+    wal: &mut Vec<u8>,
+) -> Result<bool> {
     let due = Instant::now() + BUFFER_TIME;
     while wal.len() < BUFFER_BYTES
         && Instant::now() < due
@@ -166,18 +188,20 @@ async fn fill(gateway: &Gateway, link: &mut Link, start: Lsn, wal: &mut Vec<u8>)
     {
         let (kind, body) = wire::read_message(&mut link.0).await?;
         match (kind, body.split_at_checked(wire::WAL_HEADER_BYTES)) {
-            (b'd', Some(([b'w', ..], piece))) => {
-                if wire::lsn_at(&body, 1) != Some(start + wal.len() as u64) {
+            (tags::COPY_DATA, Some(([tags::XLOG_DATA, ..], piece))) => {
+                if wire::lsn_at(&body, tags::XLOG_DATA_START_AT) != Some(start + wal.len() as u64) {
                     return retryable("the primary has sent WAL of another position");
                 }
                 wal.extend_from_slice(piece);
             }
-            (b'E', _) if wire::field(&body, b'C') == wire::UNDEFINED_FILE => {
+            (tags::ERROR_RESPONSE, _)
+                if wire::field(&body, tags::FIELD_SQLSTATE) == wire::UNDEFINED_FILE =>
+            {
                 let advice = gateway.reinit_advice();
                 return retryable(format!("the primary has removed the next segment; {advice}"));
             }
-            (b'E', _) => return retryable(wire::field(&body, b'M')),
-            (b'c' | b'C', _) => return Ok(false),
+            (tags::ERROR_RESPONSE, _) => return retryable(wire::field(&body, tags::FIELD_MESSAGE)),
+            (tags::COPY_DONE | tags::COMMAND_COMPLETE, _) => return Ok(false),
             _ => {}
         }
     }

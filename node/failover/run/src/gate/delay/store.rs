@@ -1,8 +1,12 @@
-//! The files of a delayed standby. They lie in `pg_wal`, so they move with their data directory.
+//! The files in which a delayed standby keeps the primary's WAL until it is *released* to
+//! PostgreSQL for replay. Beside the segments lies the *schedule*, which records how far the WAL is
+//! stored and released, and when it arrived. All lie below `pg_wal`, so they move with their data
+//! directory.
 //!
 //! The WAL is one sequence of bytes, whatever its timelines are, so all segments have the timeline
 //! 0 in their names. Bytes after the end in the schedule mean nothing. All functions that touch a
-//! file must run on another thread than the driver's.
+//! file must run on another thread than the event loop. A parameter `sizes` has the bytes of a WAL
+//! segment and of a WAL page.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -24,6 +28,7 @@ use crate::postgres::records::Reader;
 use crate::postgres::scan::{self, RestoreEnd};
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 
+/// The format of [`DelaySchedule`] on disk.
 #[derive(Deserialize, Serialize)]
 #[serde(remote = "DelaySchedule")]
 struct StoredSchedule {
@@ -37,30 +42,35 @@ struct StoredSchedule {
 }
 
 #[derive(Deserialize, Serialize)]
-struct Content(#[serde(with = "StoredSchedule")] DelaySchedule);
+struct ScheduleFile(#[serde(with = "StoredSchedule")] DelaySchedule);
 
 pub(crate) struct Store {
     pgdata: PathBuf,
     pub(super) folder: PathBuf,
     /// The schedule on disk.
-    pub(super) written: watch::Sender<Option<DelaySchedule>>,
-    /// Held during each change. It has the time up to which the clock of the schedule has counted.
+    pub(super) schedule_on_disk: watch::Sender<Option<DelaySchedule>>,
+    /// The time up to which the schedule's clock has counted. The lock is held during each change.
     counted_ms: Mutex<u64>,
 }
 
 impl Store {
     pub(crate) fn of(pgdata: &Path) -> Store {
-        let (mut folder, (written, counted_ms)) = (pgdata.join(SCHEDULE), Default::default());
+        let mut folder = pgdata.join(SCHEDULE);
         folder.pop();
-        Store { pgdata: pgdata.to_owned(), folder, written, counted_ms }
+        Store {
+            pgdata: pgdata.to_owned(),
+            folder,
+            schedule_on_disk: watch::Sender::default(),
+            counted_ms: Mutex::default(),
+        }
     }
 
     pub(crate) fn schedule(&self) -> Option<DelaySchedule> {
-        self.written.borrow().clone()
+        self.schedule_on_disk.borrow().clone()
     }
 
     pub(super) fn delay_ms(&self) -> Option<u64> {
-        self.written.borrow().as_ref().map(|it| it.delay_ms)
+        self.schedule_on_disk.borrow().as_ref().map(|it| it.delay_ms)
     }
 
     fn lock(&self) -> MutexGuard<'_, u64> {
@@ -68,29 +78,32 @@ impl Store {
     }
 
     fn write(&self, schedule: DelaySchedule) -> Result<()> {
-        let content = Content(schedule);
+        let content = ScheduleFile(schedule);
         files::store(&self.pgdata.join(SCHEDULE), &content)?;
-        self.written.send_replace(Some(content.0));
+        self.schedule_on_disk.send_replace(Some(content.0));
         Ok(())
     }
 
-    /// Reads the schedule. Without one, `new_ms` begins a delay.
+    /// Reads the schedule. If there is none, and `new_ms` is given, creates one with that delay.
     pub(super) fn load(&self, new_ms: Option<u64>) -> Result<()> {
-        let (mut counted_ms, file) = (self.lock(), self.pgdata.join(SCHEDULE));
+        let mut counted_ms = self.lock();
+        let file = self.pgdata.join(SCHEDULE);
         *counted_ms = now_ns() / NS_PER_MS;
-        let found: Option<Content> = never_fatal(files::load(&file, "remove it"))?;
-        self.written.send_replace(found.map(|it| it.0));
+        let found: Option<ScheduleFile> = never_fatal(files::load(&file, "remove it"))?;
+        self.schedule_on_disk.send_replace(found.map(|it| it.0));
         let Some(delay_ms) = new_ms.filter(|_| self.delay_ms().is_none()) else { return Ok(()) };
         files::remove(&self.folder).and_then(|()| files::private_folder(&self.folder))?;
         self.write(DelaySchedule { delay_ms, ..DelaySchedule::default() })
     }
 
-    /// A change takes effect when it is on disk.
+    /// Advances the schedule's clock, and applies `change`. The result takes effect when it is on
+    /// disk.
     pub(super) fn change<T>(
         &self,
         change: impl FnOnce(&mut DelaySchedule) -> Result<T>,
     ) -> Result<T> {
-        let (mut counted_ms, now_ms) = (self.lock(), now_ns() / NS_PER_MS);
+        let mut counted_ms = self.lock();
+        let now_ms = now_ns() / NS_PER_MS;
         let Some(old) = self.schedule() else { return retryable("its delay has not begun") };
         let mut new =
             DelaySchedule { clock_ms: old.clock_ms + (now_ms - *counted_ms), ..old.clone() };
@@ -103,16 +116,16 @@ impl Store {
     }
 
     /// Removes all files, unless a command has changed the schedule since the last release.
-    pub(super) fn end_at(&self, released: Lsn) -> Result<()> {
-        let _turn = self.lock();
+    pub(super) fn remove_if_unchanged(&self, released: Lsn) -> Result<()> {
+        let _guard = self.lock();
         if self.schedule().is_some_and(|it| (it.delay_ms, it.released) == (0, released)) {
             files::discard(&self.folder)?;
-            self.written.send_replace(None);
+            self.schedule_on_disk.send_replace(None);
         }
         Ok(())
     }
 
-    /// The file that has a position.
+    /// The path of the segment that contains `lsn`.
     pub(crate) fn segment(&self, lsn: Lsn, segment_bytes: u64) -> PathBuf {
         let name = WalFile::Segment(Position { timeline: Timeline(0), lsn });
         self.folder.join(WalFolder::new(&self.pgdata, segment_bytes).file_name(name))
@@ -120,17 +133,20 @@ impl Store {
 
     /// Copies the stored WAL after `fork` into a new folder, because it can be the last copy of
     /// acknowledged commits.
-    pub(super) fn save(
+    pub(super) fn save_diverged_wal(
         &self,
         wal: &WalHistory,
         fork: Lsn,
-        bytes: u64,
+        segment_bytes: u64,
         folder: &Path,
     ) -> Result<()> {
-        let (marks, end) = (WalFolder::new(&self.pgdata, bytes), wal.end().lsn);
+        let pg_wal = WalFolder::new(&self.pgdata, segment_bytes);
+        let end = wal.end().lsn;
         if files::exists(folder)? {
             return Ok(());
-        } else if files::space(folder.parent().unwrap_or(folder))?.0 / 2 < end - fork {
+        }
+        let (free_bytes, _) = files::space(folder.parent().unwrap_or(folder))?;
+        if free_bytes / 2 < end - fork {
             return retryable(format!(
                 "{} needs {}",
                 folder.display(),
@@ -139,10 +155,10 @@ impl Store {
         }
         files::replace(folder, |new| {
             files::private_folder(new)?;
-            fork.starts_until(end, bytes).try_for_each(|lsn| {
-                let timeline = wal.until(end.min(lsn + bytes)).end().timeline;
-                let name = marks.file_name(WalFile::Segment(Position { timeline, lsn }));
-                files::copy_tree(&self.segment(lsn, bytes), &new.join(name))
+            fork.starts_until(end, segment_bytes).try_for_each(|lsn| {
+                let timeline = wal.until(end.min(lsn + segment_bytes)).end().timeline;
+                let name = pg_wal.file_name(WalFile::Segment(Position { timeline, lsn }));
+                files::copy_tree(&self.segment(lsn, segment_bytes), &new.join(name))
             })
         })?;
         tracing::warn!("the WAL that the primary lacks is saved in {}", folder.display());
@@ -150,7 +166,7 @@ impl Store {
     }
 
     /// Copies PostgreSQL's own segment in which its WAL ends.
-    pub(super) fn adopt(&self, end: Position, segment_bytes: u64) -> Result<()> {
+    pub(super) fn copy_last_segment(&self, end: Position, segment_bytes: u64) -> Result<()> {
         if end.lsn.is_multiple_of(segment_bytes) {
             return Ok(());
         }
@@ -160,8 +176,8 @@ impl Store {
 
     pub(super) fn append(&self, mut lsn: Lsn, mut wal: &[u8], segment_bytes: u64) -> Result<()> {
         while !wal.is_empty() {
-            let (offset, piece) =
-                (lsn.offset_in(segment_bytes), &wal[..within(lsn, segment_bytes, wal.len())]);
+            let offset = lsn.offset_in(segment_bytes);
+            let piece = &wal[..length_in_segment(lsn, segment_bytes, wal.len())];
             files::write_at(&self.segment(lsn, segment_bytes), segment_bytes, offset, piece)?;
             (lsn, wal) = (lsn + piece.len() as u64, &wal[piece.len()..]);
         }
@@ -171,14 +187,15 @@ impl Store {
     /// Reads at most `length` bytes, up to the end of the segment.
     pub(super) fn read(&self, lsn: Lsn, length: usize, segment_bytes: u64) -> Result<Vec<u8>> {
         let path = self.segment(lsn, segment_bytes);
-        let mut wal = vec![0; within(lsn, segment_bytes, length)];
+        let mut wal = vec![0; length_in_segment(lsn, segment_bytes, length)];
         File::open(&path)
             .and_then(|it| it.read_exact_at(&mut wal, lsn.offset_in(segment_bytes)))
             .at(&path)?;
         Ok(wal)
     }
 
-    /// PostgreSQL asks for a segment from its beginning, so that of `lsn` stays.
+    /// Removes the segments before the one that contains `lsn`, oldest first. That one stays,
+    /// because PostgreSQL asks for a segment from its beginning.
     pub(super) fn remove_before(&self, lsn: Lsn, segment_bytes: u64) -> Result<()> {
         let starts = (0..lsn.segment_number(segment_bytes))
             .rev()
@@ -200,10 +217,13 @@ impl Store {
     /// Whether the record that begins here can be whole before `end`. PostgreSQL ends a message
     /// inside of a record only at the end of a page.
     pub(super) fn has_record(&self, lsn: Lsn, end: Lsn, sizes: (u64, u64)) -> bool {
-        !(end.is_multiple_of(sizes.1) && self.reader(sizes).may_continue(lsn, end))
+        let (_, page_bytes) = sizes;
+        !(end.is_multiple_of(page_bytes) && self.reader(sizes).may_continue(lsn, end))
     }
 
-    /// Calls [`scan::cut_after`] for the WAL that is not released.
+    /// Finds the record boundary up to which more WAL can be released, and says whether the target
+    /// is reached there. `bounds` has the end of the search and the target; see
+    /// [`scan::cut_after`].
     pub(crate) fn cut(
         &self,
         schedule: &DelaySchedule,
@@ -219,7 +239,7 @@ impl Store {
 }
 
 /// How many of `length` bytes from a position on lie in its segment.
-fn within(lsn: Lsn, segment_bytes: u64, length: usize) -> usize {
+fn length_in_segment(lsn: Lsn, segment_bytes: u64, length: usize) -> usize {
     usize::try_from(segment_bytes - lsn.offset_in(segment_bytes))
         .map_or(length, |rest| rest.min(length))
 }
