@@ -1,29 +1,32 @@
-//! A delayed standby has no supervisor. So it states no position and answers no pulse, and nothing
-//! promotes, rewinds or copies it. Only `reinit` and the acceptance of its own restore replace its
-//! data directory.
+//! Runs a *delayed standby*, which replays WAL only after a set time, so that an operator can
+//! recover from a mistake. Such a server has no supervisor, the part that runs the failover
+//! protocol. So it is no candidate in a failover, answers no heartbeat, and is never promoted,
+//! rewound or copied automatically. Only `pgraft failover reinit`, or the acceptance of a restore
+//! that it has made itself, replaces its data directory.
 //!
-//! The machine only begins a delay. From then on, the [`Schedule`](crate::delay::Schedule) in the
-//! data directory decides, so neither an old state of the machine nor a new id can end the delay.
+//! The failover state machine only begins a delay. From then on, the
+//! [`Schedule`](crate::delay::Schedule) that is stored in the data directory decides, so neither an
+//! outdated state of the machine nor a new node id can end the delay.
 
 use pgraft_failover::{Command, Epoch, ServerId};
 
-use super::Keeper;
 use super::job::StopMode;
 use super::persistent_state::PgdataCondition;
+use super::{Keeper, PrimaryWal};
 use crate::wal::WalHistory;
 
 #[derive(Debug, Default)]
 pub(super) struct DelayState {
     /// The delay in the schedule of the data directory, if it has one.
     pub(super) stored_ms: Option<u64>,
-    /// Whether this process has read the machine linearizably.
-    pub(super) is_admitted: bool,
+    /// Whether this process has read the state machine linearizably.
+    pub(super) has_read_cluster: bool,
 }
 
 impl Keeper {
     /// The delay of this server. A server that still counts for commits has none.
     pub fn delay_ms(&self) -> Option<u64> {
-        let may_begin = self.delay.is_admitted && self.id.is_some_and(|id| !self.is_voter(id));
+        let may_begin = self.delay.has_read_cluster && self.id.is_some_and(|id| !self.is_voter(id));
         let delay_ms = self.delay.stored_ms.or(self.registered_delay_ms().filter(|_| may_begin));
         delay_ms.filter(|_| self.final_phase.is_none())
     }
@@ -33,7 +36,7 @@ impl Keeper {
         self.cluster.as_ref()?.sites.delays.get(&self.id?).copied()
     }
 
-    /// Whether PostgreSQL has replayed its own WAL, and now gets the released WAL.
+    /// Whether PostgreSQL runs as a delayed standby, and gets the WAL whose delay has passed.
     pub fn replays_late(&self) -> bool {
         self.run.is_delayed && self.jobs.postgres.is_some()
     }
@@ -45,27 +48,28 @@ impl Keeper {
 
     /// The primary whose WAL a delayed standby can store now, with its epoch and its timelines.
     pub fn delayed_source(&self) -> Option<(ServerId, Epoch, &WalHistory)> {
-        let (cluster, (epoch, wal)) = (self.cluster.as_ref()?, &self.source);
-        let is_same =
+        let cluster = self.cluster.as_ref()?;
+        let PrimaryWal { epoch, history } = &self.primary_wal;
+        let has_same_database =
             cluster.system_id == self.persistent.latest.system_id && !self.is_in_other_era();
-        (is_same && *epoch == cluster.epoch && self.replays_late()).then_some((
-            cluster.primary,
-            *epoch,
-            wal,
-        ))
+        let can_store = has_same_database && *epoch == cluster.epoch && self.replays_late();
+        can_store.then_some((cluster.primary, *epoch, history))
     }
 
-    /// Whether the data directory must make way for that of the cluster's era.
+    /// Whether this server must switch to the database that a restore or a major upgrade has given
+    /// the cluster (its present *era*). A delayed standby keeps its old one until `reinit`.
     pub fn changes_database(&self) -> bool {
-        let notes = self.persistent.latest;
-        let stays = self.delay.stored_ms.is_some()
-            && notes.marker.starts > 0
-            && (notes.next_era, notes.pending_request) == (None, None)
+        let state = self.persistent.latest;
+        let keeps_old_database = self.delay.stored_ms.is_some()
+            && state.marker.starts > 0
+            && state.next_era.is_none()
+            && state.pending_request.is_none()
             && !self.id.is_some_and(|id| self.is_voter(id));
-        self.is_in_other_era() && !stays
+        self.is_in_other_era() && !keeps_old_database
     }
 
-    /// Begins a run without a supervisor, or prepares one. Returns false for an ordinary server.
+    /// Lets the server work as a delayed standby, or first restarts PostgreSQL if the data
+    /// directory has no schedule yet. Returns false if the server must run as an ordinary one.
     pub(super) fn begin_delayed_run(&mut self) -> bool {
         let has_data = self.run.system_id.is_some()
             && self.persistent_state().condition == PgdataCondition::Usable;
@@ -76,10 +80,12 @@ impl Keeper {
             self.start_again(StopMode::Fast);
             return true;
         }
-        // After its delay, it must catch up before it counts.
-        let notes = &mut self.persistent.latest;
-        notes.forget_wal();
-        (notes.is_new_copy, self.run.is_delayed, self.run.caught_up) = (false, true, true);
+        // When the delay ends, the server must catch up before it counts in a failover.
+        let state = &mut self.persistent.latest;
+        state.forget_wal();
+        state.is_new_copy = false;
+        self.run.is_delayed = true;
+        self.run.caught_up = true;
         self.health.on_wal_stored();
         self.on_working();
         true
@@ -88,7 +94,10 @@ impl Keeper {
     /// A delay begins and ends with a start of PostgreSQL.
     pub(super) fn restart_if_delay_changed(&mut self) {
         let why = match self.delay_ms() {
-            _ if self.is_shutting_down() || self.is_leaving() || self.resync.kind.is_some() => {
+            _ if self.is_shutting_down()
+                || self.is_leaving_cluster()
+                || self.resync.kind.is_some() =>
+            {
                 return;
             }
             Some(_) if self.run.supervisor.is_some() && self.jobs.postgres.is_some() => {
@@ -98,13 +107,14 @@ impl Keeper {
             _ if self.replays_late() && self.delay.stored_ms.is_none() => "its delay has ended",
             _ => return,
         };
-        self.inform(format!("this server starts again, because {why}"));
+        self.log_info(format!("this server starts again, because {why}"));
         self.start_again(StopMode::Fast);
     }
 
     /// The command that makes the machine agree with the schedule.
     pub(super) fn delay_registration(&self) -> Option<Command> {
-        let (id, ms) = (self.id?, self.delay.stored_ms.filter(|_| self.run.is_delayed)?);
+        let id = self.id?;
+        let ms = self.delay.stored_ms.filter(|_| self.run.is_delayed)?;
         (self.registered_delay_ms().unwrap_or(0) != ms).then_some(Command::Delay(id, ms))
     }
 }

@@ -1,5 +1,11 @@
-//! A server's part when commits are discarded, whatever the command. A data directory loses its
-//! logical slots before it serves or follows, and the primary disables its subscriptions.
+//! A server's part after a *discard*: an operator's command, such as a forced failover or a
+//! restore, has given up acknowledged commits. Logical replication may already have passed them on.
+//! So each server drops its logical slots before it runs as a primary or standby again, and the
+//! primary disables its subscriptions. The failover state machine identifies a discard by the
+//! timeline that follows it.
+//!
+//! This file also reports to the state machine where a replaced database ends and which timelines
+//! the WAL archive has, and decides how long a standby keeps WAL that the archive lacks.
 
 use pgraft_failover::{Command, DiscardChange, Era, Timeline, WalTail};
 
@@ -9,10 +15,10 @@ use super::persistent_state::PendingRequest;
 
 #[derive(Debug, Default)]
 pub(super) struct DiscardState {
-    /// The last discard that the running job knows.
+    /// The discard for which the running job drops the logical slots, or 0 if there is none.
     timeline: Timeline,
     /// Whether this server took commits until it abandoned its cluster, and so lacks none.
-    pub(super) has_all: bool,
+    pub(super) has_all_commits: bool,
 }
 
 impl Keeper {
@@ -23,7 +29,7 @@ impl Keeper {
     /// Whether the running `Configure`, `Promote` or `Abandon` must drop all logical slots.
     pub fn drops_slots(&self) -> bool {
         match self.job() {
-            Some(Job::Abandon) => !self.discard.has_all,
+            Some(Job::Abandon) => !self.discard.has_all_commits,
             _ => self.persistent.latest.discarded < self.discard.timeline,
         }
     }
@@ -40,64 +46,72 @@ impl Keeper {
         is_due.then(|| Command::Discard(DiscardChange::Settled(self.epoch())))
     }
 
-    /// The command that tells the machine of a kept database, unless the machine knows as much.
+    /// The command that reports the end of the WAL of a former database (an *era*) that this server
+    /// keeps. Returns `None` if the state machine would learn nothing from it.
     pub fn kept_database_command(&self, era: Era, tail: WalTail) -> Option<Command> {
         let (timeline, known) = self.cluster.as_ref()?.discards.ending_of(era)?;
-        let (id, mut new) = (self.id?, known.clone());
-        new.add(id, tail);
-        (new != *known).then_some(Command::Discard(DiscardChange::Kept(id, timeline, tail)))
+        let id = self.id?;
+        let mut updated = known.clone();
+        updated.add(id, tail);
+        (updated != *known).then_some(Command::Discard(DiscardChange::Kept(id, timeline, tail)))
     }
 
-    /// The last timeline of the cluster or of another program, if the machine can record that.
+    /// The highest timeline that the cluster or another program has used. Returns `None` if the
+    /// state machine is too old to record this.
     pub fn last_taken_timeline(&self) -> Option<Timeline> {
         let cluster = self.cluster.as_ref().filter(|it| !it.discards.is_unsupported)?;
         Some(cluster.timeline.max(cluster.discards.last_foreign_timeline))
     }
 
-    /// The command that tells the machine of the archive's timelines, unless it knows as much.
+    /// The command that reports the `last` timeline in the WAL archive, and whether a failover must
+    /// skip a number that another program may take. Returns `None` if the state machine knows both.
     pub fn archive_timelines_command(&self, last: Timeline, skips_one: bool) -> Option<Command> {
-        let taken = if last > self.last_taken_timeline()? { last } else { Timeline(0) };
-        (taken > Timeline(0) || skips_one != self.cluster.as_ref()?.discards.skips_one)
-            .then_some(Command::Discard(DiscardChange::Archive(taken, skips_one)))
+        let foreign_timeline = if last > self.last_taken_timeline()? { last } else { Timeline(0) };
+        (foreign_timeline > Timeline(0) || skips_one != self.cluster.as_ref()?.discards.skips_one)
+            .then_some(Command::Discard(DiscardChange::Archive(foreign_timeline, skips_one)))
     }
 
-    /// Whether this server keeps WAL for which the primary has been asking for this time, although
-    /// that delays its rewind or fills its disk. It does not if commits may be waiting for it.
+    /// Whether this server still keeps the WAL that the primary has been requesting for its archive
+    /// for `asked_ms`. That delays a rewind or fills the disk, so a voter gives the WAL up when
+    /// commits may be waiting for this voter.
     pub fn keeps_owed_wal(&self, asked_ms: u64) -> bool {
-        let pulse_ms = self.last_pulse.map_or(0, |(_, at_ms)| at_ms);
-        let served_ms = self.last_serving.map_or(0, |(_, at_ms)| at_ms);
+        let pulse_ms = self.last_pulse.map_or(0, |it| it.at_ms);
+        let served_ms = self.last_serving.map_or(0, |it| it.at_ms);
+        // For this long since its request, the primary has sent heartbeats but taken no commits.
         let closed_ms =
             pulse_ms.saturating_sub(served_ms.max(self.now_ms.saturating_sub(asked_ms)));
-        let is_needed = self.id.is_some_and(|id| self.is_voter(id))
+        let commits_may_wait = self.id.is_some_and(|id| self.is_voter(id))
             && closed_ms > u64::from(self.failover_after_ms());
-        !is_needed
+        !commits_may_wait
             && !self.gate_leads()
             && self.final_phase.is_none()
             && !self.has_stored_request(PendingRequest::Reinit)
     }
 
-    pub(super) fn begin_discard(&mut self, job: Job) {
-        let can_drop = matches!(
+    /// Called when a job begins. A discard that becomes known during the job needs another job.
+    pub(super) fn choose_discard_for(&mut self, job: Job) {
+        let can_drop_slots = matches!(
             job,
             Job::Configure(StartMode::Standby | StartMode::Archive) | Job::Promote(_)
         );
-        self.discard.timeline = if can_drop { self.last_discard() } else { Timeline(0) };
+        self.discard.timeline = if can_drop_slots { self.last_discard() } else { Timeline(0) };
     }
 
-    /// The running job has succeeded.
+    /// Records that the job which has just succeeded has dropped the logical slots.
     pub(super) fn note_dropped_slots(&mut self) {
         self.persistent.latest.discarded =
             self.persistent.latest.discarded.max(self.discard.timeline);
     }
 
-    /// A running standby cannot drop the slots that it has copied from a primary.
+    /// Restarts a standby after a discard, because a running standby cannot drop the slots that it
+    /// has synchronized from a primary.
     pub(super) fn restart_to_drop_slots(&mut self) {
         let is_standby = self.run.supervisor.is_some()
             && self.jobs.postgres.is_some()
             && self.cluster.as_ref().is_some_and(|it| Some(it.primary) != self.id);
-        let is_free = !self.is_stopping() && self.resync.kind.is_none();
-        if is_standby && is_free && self.persistent.latest.discarded < self.last_discard() {
-            self.inform("starting again without logical slots, because commits were discarded");
+        let may_restart = !self.is_stopping() && self.resync.kind.is_none();
+        if is_standby && may_restart && self.persistent.latest.discarded < self.last_discard() {
+            self.log_info("starting again without logical slots, because commits were discarded");
             self.start_again(StopMode::Fast);
         }
     }

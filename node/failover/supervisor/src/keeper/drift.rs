@@ -1,162 +1,182 @@
-//! Prefers the servers that can serve all that the last primary has served.
+//! Prefers as the primary a server that can serve everything that the last primary has served.
 //!
 //! A *defect* is something that a server lacks, for example a library. A server has *drifted* if it
-//! has a defect that the last serving primary did not have. It then lets the others try first. If
-//! it is appointed nevertheless, it stays closed, and hands over to a voter that has not drifted.
-//! A server that waits for the copy of a `reinit`, or lacks the accepted rules, does the same.
-//! Each wait has a limit, and no rule of the protocol depends on any of this.
+//! has a defect that the last serving primary did not have; otherwise it is *intact*. In a
+//! failover, a drifted server lets the others try first. If it is appointed (chosen as the primary)
+//! nevertheless, it *passes the appointment on*: it stays closed to clients, and makes a switchover
+//! to an intact voter. A server does the same while a `reinit` is pending, or if it could not load
+//! the cluster's *rules* for clients (`pg_hba.conf`).
+//!
+//! Each wait has a limit, and the safety of commits does not depend on this file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Command, Epoch, Lsn, ServerId};
 
-use super::Keeper;
 use super::events::DriftEvent;
 use super::job::{Job, StopMode};
 use super::persistent_state::PendingRequest;
+use super::{Keeper, Timestamped};
 use crate::supervisor::RESEND_MS;
 
 /// How long a primary that could take commits waits for an intact voter to fetch its WAL.
-const DETOUR_MS: u32 = 20_000;
-/// How long the standbys get to prove new rules, before a primary that lacks them hands over.
-const RULES_MS: u64 = 5_000;
+const PASS_ON_WAIT_MS: u32 = 20_000;
+/// How long the standbys get to verify new rules, before a primary that lacks them hands over.
+const RULES_WAIT_MS: u64 = 5_000;
+/// The time until that primary asks for the switchover again.
+const RULES_RETRY_MS: u64 = 6 * RULES_WAIT_MS;
 /// How many appointments in a row a server tries to pass on.
-const DETOURS_MAX: u32 = 2;
+const PASS_ON_ATTEMPTS_MAX: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Drift {
-    own: BTreeSet<u32>,
+    /// This server's defects. A defect has the same number on all servers.
+    own_defects: BTreeSet<u32>,
+    /// Whether the last check for defects has covered all databases.
     has_checked_all: bool,
-    /// Whether that was ever so in this process. Until then, the server may have any defect.
+    /// Whether any check in this process has. Until then, the server may have any defect.
     is_known: bool,
     /// The defects of the last primary that has served.
-    usual: Option<BTreeSet<u32>>,
-    /// For each standby: whether it is intact, and when it has said so.
-    standbys: BTreeMap<ServerId, (bool, u64)>,
+    primary_defects: Option<BTreeSet<u32>>,
+    /// On the primary: whether each standby has last called itself intact.
+    standbys: BTreeMap<ServerId, Timestamped<bool>>,
     /// The epoch that a switchover to this server, or its planned restart, is about to end.
     chosen_in: Option<Epoch>,
-    /// While it passes its appointment on: how long it has waited.
-    detour_ms: Option<u32>,
-    /// The number of such appointments since a server has taken commits.
-    pub(super) detours: u32,
+    /// While this server passes its appointment on: how long it has waited for an intact voter.
+    pass_on_wait_ms: Option<u32>,
+    /// How many appointments it has tried to pass on since any server has taken commits.
+    pub(super) pass_on_attempts: u32,
+    /// The earliest time at which it repeats its request for that switchover.
     next_request_ms: u64,
     /// While PostgreSQL has old rules for clients: when a primary is to hand over.
-    hand_over_ms: Option<u64>,
+    hand_over_at_ms: Option<u64>,
 }
 
-/// A summary of defects that fits into the notes. Rarely, two defects share a bit.
-fn summary(defects: &BTreeSet<u32>) -> u64 {
+/// Folds defects into a bit mask for the persistent state. Rarely, two defects share a bit.
+fn defect_mask(defects: &BTreeSet<u32>) -> u64 {
     defects.iter().fold(0, |bits, defect| bits | 1 << (defect % u64::BITS))
 }
 
 impl Keeper {
     /// Whether this server is known to have a defect that the last primary did not have.
     pub fn has_drifted(&self) -> bool {
-        let is_known = self.drift.usual.is_some() || self.rollout.lacks_rules();
+        let is_known = self.drift.primary_defects.is_some() || self.rollout.lacks_rules();
         is_known && self.is_impaired() && !self.takes_commits()
     }
 
+    /// Whether this server has a new defect, or lacks the rules for clients. Until a primary has
+    /// reported its defects, the stored bit mask stands in for them.
     fn is_impaired(&self) -> bool {
-        let has_more = match &self.drift.usual {
-            Some(usual) => !self.drift.own.is_subset(usual),
-            None => summary(&self.drift.own) & !self.persistent.latest.usual_defects != 0,
+        let has_new_defect = match &self.drift.primary_defects {
+            Some(primary_defects) => !self.drift.own_defects.is_subset(primary_defects),
+            None => {
+                defect_mask(&self.drift.own_defects) & !self.persistent.latest.usual_defects != 0
+            }
         };
-        has_more || self.rollout.lacks_rules()
+        has_new_defect || self.rollout.lacks_rules()
     }
 
-    /// Whether it stays closed because of outdated rules. A primary does not: all could have them.
+    /// Whether this standby refuses clients because its rules for them are outdated. A primary
+    /// stays open, because all servers could have the same problem.
     pub fn shuts_clients_out(&self) -> bool {
         self.rollout.lacks_rules() && !self.gate_leads() && self.final_phase.is_none()
     }
 
-    /// For the answers of a standby: whether nothing speaks against it as the primary, if it knows.
+    /// What a standby answers to heartbeats: whether nothing speaks against it as the primary.
+    /// Returns `None` while it has found nothing, but has not checked all databases.
     pub fn is_intact(&self) -> Option<bool> {
         let is_intact =
             !self.is_impaired() && !self.awaits_reinit() && !self.health_problems().cannot_lead;
         (self.drift.is_known || !is_intact).then_some(is_intact)
     }
 
-    /// For the pulses: the defects of this primary, if it serves and knows all of them.
+    /// What a primary sends in its heartbeats: its defects, if it serves and knows all of them.
     pub fn served_defects(&self) -> Option<BTreeSet<u32>> {
-        (self.takes_commits() && self.drift.has_checked_all).then(|| self.drift.own.clone())
+        (self.takes_commits() && self.drift.has_checked_all).then(|| self.drift.own_defects.clone())
     }
 
     /// Whether this server is appointed, but stays closed to hand over to an intact one.
     pub fn passes_appointment_on(&self) -> bool {
-        self.run.is_appointed && self.drift.detour_ms.is_some()
+        self.run.is_appointed && self.drift.pass_on_wait_ms.is_some()
     }
 
-    pub(super) fn on_drift(&mut self, news: DriftEvent) {
+    pub(super) fn on_drift(&mut self, event: DriftEvent) {
         let drift = &mut self.drift;
-        match news {
-            DriftEvent::Own(defects, all) => {
-                (drift.own, drift.has_checked_all) = (defects, all);
-                drift.is_known |= all;
+        match event {
+            DriftEvent::Own(defects, has_checked_all) => {
+                drift.own_defects = defects;
+                drift.has_checked_all = has_checked_all;
+                drift.is_known |= has_checked_all;
             }
             DriftEvent::OldRules(are_old) => {
-                drift.hand_over_ms =
-                    are_old.then(|| drift.hand_over_ms.unwrap_or(self.now_ms + RULES_MS))
+                drift.hand_over_at_ms =
+                    are_old.then(|| drift.hand_over_at_ms.unwrap_or(self.now_ms + RULES_WAIT_MS))
             }
-            DriftEvent::Primary(defects) => drift.usual = Some(defects),
+            DriftEvent::Primary(defects) => drift.primary_defects = Some(defects),
             DriftEvent::Standby(id, is_intact) => {
-                drift.standbys.insert(id, (is_intact, self.now_ms));
+                drift.standbys.insert(id, Timestamped { value: is_intact, at_ms: self.now_ms });
             }
         }
     }
 
-    /// Whether its defects are a reason to let the others try first.
-    pub(super) fn stands_back(&self) -> bool {
+    /// Whether a pending `reinit` or a defect is a reason to let the others try first. Defects do
+    /// not count if this server was chosen on purpose.
+    pub(super) fn has_reason_to_defer(&self) -> bool {
         self.awaits_reinit() || (self.is_impaired() && self.drift.chosen_in != Some(self.epoch()))
     }
 
-    /// Whether the operator has called its data directory damaged.
+    /// Whether the operator has asked to replace the data directory, which may be damaged.
     pub fn awaits_reinit(&self) -> bool {
         self.persistent.latest.pending_request == Some(PendingRequest::Reinit)
     }
 
-    pub(super) fn note_choice(&mut self) {
+    /// Records whether a switchover or a planned restart is to make this server the primary.
+    pub(super) fn note_planned_appointment(&mut self) {
         let Some(cluster) = &self.cluster else { return };
-        let is_chosen = cluster.successor == self.id || self.tenure.returns;
+        let is_chosen = cluster.successor == self.id || self.tenure.keeps_standbys_waiting;
         self.drift.chosen_in = is_chosen.then_some(cluster.epoch);
     }
 
     /// On the primary: what a standby has recently said about itself.
     pub(super) fn says_intact(&self, id: ServerId) -> Option<bool> {
-        let (is_intact, at_ms) = *self.drift.standbys.get(&id)?;
+        let Timestamped { value: is_intact, at_ms } = *self.drift.standbys.get(&id)?;
         (self.now_ms < at_ms + u64::from(self.failover_after_ms())).then_some(is_intact)
     }
 
-    /// A new primary that can send no WAL starts again, also if no other server could replace it.
+    /// Restarts a new primary that has too few replication slots to get any commit confirmed. It
+    /// does so even if no other server could replace it.
     pub(super) fn on_lack_of_slots(&mut self) {
         if self.gate_leads()
             && self.commit_lsn() == Lsn::INVALID
             && self.tenure_ms() > self.failover_after_ms().into()
         {
-            self.warn("PostgreSQL must start again, with more replication slots");
+            self.log_warning("PostgreSQL must start again, with more replication slots");
             self.start_again(StopMode::Immediate);
         }
     }
 
     /// Whether this standby has a defect, and another voter had none when it last answered.
-    pub(super) fn is_second_best(&self, id: ServerId) -> bool {
+    pub(super) fn has_intact_alternative(&self, id: ServerId) -> bool {
         let mut voters = self.drift.standbys.iter().filter(|(id, _)| self.is_voter(**id));
-        self.says_intact(id) == Some(false) && voters.any(|(_, (is_intact, _))| *is_intact)
+        self.says_intact(id) == Some(false) && voters.any(|(_, is_intact)| is_intact.value)
     }
 
-    /// This server has just been appointed.
-    pub(super) fn consider_detour(&mut self) {
-        let has_choice = self.cluster.iter().any(|it| it.rule.standbys > 0 && !it.paused);
+    /// Decides whether this server passes on the appointment that it has just got.
+    pub(super) fn decide_on_passing_on(&mut self) {
+        let can_fail_over = self.cluster.iter().any(|it| it.rule.standbys > 0 && !it.paused);
         let is_impaired = self.is_impaired() || !self.drift.is_known;
-        let (awaits_reinit, drift) = (self.awaits_reinit(), &mut self.drift);
-        let begins = has_choice
+        let awaits_reinit = self.awaits_reinit();
+        let drift = &mut self.drift;
+        let passes_on = can_fail_over
             && (awaits_reinit || (is_impaired && drift.chosen_in.is_none()))
-            && drift.detours < DETOURS_MAX;
-        drift.detour_ms = begins.then_some(0);
-        drift.detours += u32::from(begins);
+            && drift.pass_on_attempts < PASS_ON_ATTEMPTS_MAX;
+        drift.pass_on_wait_ms = passes_on.then_some(0);
+        drift.pass_on_attempts += u32::from(passes_on);
         drift.standbys.clear();
     }
 
-    /// The voter that could take over at once, and has no defect.
+    /// The best intact voter that could take over at once: the operator's preferred one, or else
+    /// the one with the least WAL to replay.
     fn intact_voter(&self) -> Option<ServerId> {
         let cluster = self.cluster.as_ref()?;
         let ready = cluster.rule.voters.iter().copied().filter(|id| {
@@ -164,33 +184,45 @@ impl Keeper {
                 && self.says_intact(*id) == Some(true)
                 && self.is_nearly_caught_up(*id)
         });
-        ready.min_by_key(|id| (Some(*id) != self.preferred(), self.backlog_of(*id)))
+        ready.min_by_key(|id| {
+            (Some(*id) != self.preferred_successor(), self.replay_backlog_bytes(*id))
+        })
     }
 
+    /// Asks for a switchover if this serving primary could not load new rules for clients.
     fn hand_over_for_rules(&mut self) {
-        let is_due = self.drift.hand_over_ms.is_some_and(|it| it <= self.now_ms)
+        let is_due = self.drift.hand_over_at_ms.is_some_and(|it| it <= self.now_ms)
             && self.rollout.lacks_rules()
             && self.takes_commits();
-        let is_free = self.settings.task.is_none()
+        let may_switch = self.settings.task.is_none()
             && self.cluster.iter().all(|it| !it.paused && it.successor.is_none());
-        if let Some(to) = self.intact_voter().filter(|_| is_due && is_free) {
-            self.warn("this primary hands over, because it lacks the accepted rules for clients");
-            self.drift.hand_over_ms = Some(self.now_ms + 6 * RULES_MS);
+        if let Some(to) = self.intact_voter().filter(|_| is_due && may_switch) {
+            self.log_warning(
+                "this primary hands over, because it lacks the accepted rules for clients",
+            );
+            self.drift.hand_over_at_ms = Some(self.now_ms + RULES_RETRY_MS);
             self.orders.commands.push(Command::Switch { epoch: self.epoch(), to: Some(to) });
         }
     }
 
-    pub(super) fn check_drift(&mut self, ms: u32) {
+    /// Called at each tick. Records the primary's defects, and asks for any switchover that is due.
+    pub(super) fn check_drift(&mut self, elapsed_ms: u32) {
         self.hand_over_for_rules();
         if let Some(defects) = self.served_defects() {
-            self.drift.usual = Some(defects);
+            self.drift.primary_defects = Some(defects);
         }
-        if let Some(usual) = &self.drift.usual {
-            self.persistent.latest.usual_defects = summary(usual);
+        if let Some(primary_defects) = &self.drift.primary_defects {
+            self.persistent.latest.usual_defects = defect_mask(primary_defects);
         }
+        self.advance_passing_on(elapsed_ms);
+    }
+
+    /// Asks for the switchover to an intact voter. The server opens instead if it turns out to be
+    /// intact itself, or if no voter becomes ready in time.
+    fn advance_passing_on(&mut self, elapsed_ms: u32) {
         let has_reason = self.is_impaired() || self.awaits_reinit();
-        self.drift.detour_ms.take_if(|_| self.drift.is_known && !has_reason);
-        let (Some(waited_ms), Some(cluster)) = (self.drift.detour_ms, &self.cluster) else {
+        self.drift.pass_on_wait_ms.take_if(|_| self.drift.is_known && !has_reason);
+        let (Some(waited_ms), Some(cluster)) = (self.drift.pass_on_wait_ms, &self.cluster) else {
             return;
         };
         // Without a lease it is closed anyway, and the steps of a switchover have their own limits.
@@ -201,15 +233,16 @@ impl Keeper {
             return;
         }
         let others = || cluster.rule.voters.iter().copied().filter(|id| Some(*id) != self.id);
-        let has_hope = |id| self.says_intact(id).unwrap_or(waited_ms < cluster.failover_after_ms);
-        if waited_ms > DETOUR_MS || !others().any(has_hope) {
-            self.drift.detour_ms = None;
-            return self.warn(
+        let may_be_intact =
+            |id| self.says_intact(id).unwrap_or(waited_ms < cluster.failover_after_ms);
+        if waited_ms > PASS_ON_WAIT_MS || !others().any(may_be_intact) {
+            self.drift.pass_on_wait_ms = None;
+            return self.log_warning(
                 "this server opens although it may have defects, because no intact one is ready",
             );
         }
         let to = self.intact_voter();
-        self.drift.detour_ms = Some(waited_ms + ms);
+        self.drift.pass_on_wait_ms = Some(waited_ms + elapsed_ms);
         if has_reason
             && to.is_some()
             && cluster.successor.is_none()

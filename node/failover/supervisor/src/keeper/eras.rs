@@ -1,6 +1,13 @@
-//! A server's part in a restore or a major upgrade. One rule covers both, and their undoing: a
-//! server whose database is not that of the cluster's era puts it on a *shelf*, together with its
-//! notes. It then takes the database of that era from its shelf, or else copies the primary.
+//! A server's part in an *operation* that replaces the cluster's database: a restore, a major
+//! upgrade, or the undoing of one. The time in which the cluster uses one database is an *era*.
+//!
+//! The failover state machine records the operation's stage. One server prepares the new database,
+//! the primary stops, and the new era begins. Its primary stays closed to clients until a quorum
+//! has the database; if that fails, the servers ask the state machine to give up.
+//!
+//! Each server follows one rule. If its database is not that of the cluster's era, it moves the
+//! database and its persistent state to an *era folder* beside the data directory. It then moves
+//! the right database in from another era folder, or else takes a base backup of the primary.
 
 use pgraft_failover::{
     Cluster, Command, Era, EraChange, Eras, Fitness, LeaveReport, Operation, OperationKind,
@@ -14,21 +21,24 @@ use crate::directory::{Marker, RepairAttempts};
 use crate::interface::{Contents, Input};
 use crate::phase::Phase;
 
-/// A server gives up a new database that has taken no commits after so many failures of its own, or
-/// when the new primary has not answered for this time. The start after an upgrade has the same
-/// limit. That after a restore has none, because it replays any amount of WAL.
+/// A server gives up a new database that has taken no commits after this many own failures.
 const FAILURES_MAX: u64 = 5;
+/// It also gives up when the new primary has not run for this time. The start after a restore has
+/// no limit, because it can replay any amount of WAL.
 const SILENCE_MS_MAX: u32 = 60_000;
-/// How long the pools stay paused, besides their own limit.
-const PAUSE_MS_MAX: u32 = 600_000;
+/// The longest time for which an operation prolongs the pause of the connection poolers.
+const POOL_PAUSE_MS_MAX: u32 = 600_000;
 
-/// The time from the stop of the primary until the new database takes commits.
+/// Timers for the period from the stop of the primary until the new database takes commits.
 #[derive(Debug, Default)]
 pub(super) struct EraSwitch {
+    /// The time since the operation has asked the primary to stop.
     age_ms: u32,
+    /// How long the new era's primary has given no sign that it runs.
     pub(super) silent_ms: u32,
-    /// How long this server has taken no part in the protocol.
+    /// How long this server has taken no part in the failover protocol, in an operation or not.
     pub(super) absent_ms: u32,
+    /// The number of this server's failures before the new era began.
     failures_before: u64,
 }
 
@@ -37,29 +47,33 @@ pub(super) struct EraSwitch {
 pub struct UnstartableServer {
     /// Its id.
     pub id: ServerId,
-    /// A number for its run.
+    /// The number by which its report identifies a start of PostgreSQL.
     pub run: u64,
     /// How long it has taken no part in the protocol.
     pub absent_ms: u32,
-    /// How long the read leases last that it has given.
+    /// How long the read leases that it has granted to standbys still last.
     pub lent_ms: u32,
 }
 
 impl UnstartableServer {
-    /// Damaged data directories must not hold up the operation that replaces them. When its leases
-    /// and promises are over, such a server states what a blank one would.
+    /// The command by which this server *leaves* the primary as *blank*: it reports that it
+    /// confirms no more WAL, and vouches for none. A restore needs enough such reports, and damaged
+    /// data directories must not hold it up. Returns `None` until all leases have expired.
     pub fn command(self, cluster: &Cluster) -> Option<Command> {
         let UnstartableServer { id: from, run, absent_ms, lent_ms } = self;
-        let it =
+        let operation =
             cluster.eras.operation.as_ref().filter(|it| it.stage == OperationStage::StopPrimary)?;
-        let is_due = matches!(
-            it.kind,
+        let may_lose_commits = matches!(
+            operation.kind,
             OperationKind::Restore { .. } | OperationKind::Undo(UndoLoss::Commits)
-        ) && absent_ms / 2 > cluster.failover_after_ms
+        );
+        let is_due = may_lose_commits
+            && absent_ms / 2 > cluster.failover_after_ms
             && lent_ms == 0
             && cluster.leave_report(from).is_none();
-        let left = LeaveReport { position: Position::default(), fitness: Fitness::Blank, run };
-        let (ticket, statement) = (cluster.ticket(from), Statement::Leave(left));
+        let report = LeaveReport { position: Position::default(), fitness: Fitness::Blank, run };
+        let ticket = cluster.ticket(from);
+        let statement = Statement::Leave(report);
         is_due.then_some(Command::State { from, ticket, statement })
     }
 }
@@ -84,14 +98,15 @@ impl Keeper {
     /// The operation for which this server has work to do beside its jobs. The work of each stage
     /// ends with [`EraChange::StageDone`] or [`EraChange::Cancel`].
     pub fn staging_operation(&self) -> Option<&Operation> {
-        let has_work = |it: &&Operation| match it.stage {
+        let has_work = |operation: &&Operation| match operation.stage {
             OperationStage::Preparing | OperationStage::Ready | OperationStage::Accepted => {
-                Some(it.server) == self.id
+                Some(operation.server) == self.id
             }
             OperationStage::StopPrimary | OperationStage::AwaitingQuorum => false,
             OperationStage::Open => self.takes_commits(),
         };
-        let can_work = !(self.is_in_other_era() || self.is_leaving() || self.is_shutting_down());
+        let can_work =
+            !(self.is_in_other_era() || self.is_leaving_cluster() || self.is_shutting_down());
         self.operation().filter(has_work).filter(|_| can_work)
     }
 
@@ -102,78 +117,90 @@ impl Keeper {
         (Some(founder) != self.id).then_some(founder)
     }
 
-    /// Whether the shelf of this era is to be deleted now.
+    /// Whether the folder of this era is to be deleted now. The era must be obsolete, and a primary
+    /// must serve the present one, unless this is a delayed standby that stays in another era.
     pub fn must_delete_era(&self, era: Era) -> bool {
-        let is_served = self.last_serving_primary().is_some_and(|it| it.at.0 == self.epoch());
-        let stays = !self.changes_database() && era != self.persistent.latest.era;
-        let is_safe = if self.is_in_other_era() { stays } else { is_served };
+        let is_served = self.last_serving_primary().is_some_and(|it| it.epoch() == self.epoch());
+        let keeps_other_database = !self.changes_database() && era != self.persistent.latest.era;
+        let is_safe = if self.is_in_other_era() { keeps_other_database } else { is_served };
         is_safe && self.eras().is_some_and(|eras| eras.is_obsolete(era))
     }
 
     /// The number of the operation for which the primary must stop.
-    pub(super) fn due_operation(&self) -> Option<Era> {
+    pub(super) fn operation_awaiting_stop(&self) -> Option<Era> {
         self.operation()
             .filter(|it| it.stage == OperationStage::StopPrimary)
             .map(|it| it.era.number)
     }
 
-    /// Called before the supervisor sees a new state of the machine.
-    pub(super) fn notice_eras(&mut self, has_changed: bool) {
-        let due = self.due_operation();
-        let is_void =
+    /// Restarts PostgreSQL if the cluster's era has changed, or if the operation for which this
+    /// primary has stopped is canceled. Called for each new state of the state machine.
+    pub(super) fn restart_if_era_changed(&mut self, has_era_changed: bool) {
+        let due = self.operation_awaiting_stop();
+        let is_canceled =
             matches!(self.jobs.current(), Some(Job::FinishDatabase(it)) if Some(it) != due);
         let is_moving = self.persistent.latest.next_era.is_some();
-        if (is_void || (has_changed && !is_moving)) && !self.is_leaving() {
-            self.tenure.returns = false;
+        if (is_canceled || (has_era_changed && !is_moving)) && !self.is_leaving_cluster() {
+            self.tenure.keeps_standbys_waiting = false;
             self.start_again(if self.gate_leads() { StopMode::Immediate } else { StopMode::Fast });
         }
-        if has_changed {
-            (self.handed_over, self.last_pulse) = (None, None);
+        if has_era_changed {
+            self.handed_over = None;
+            self.last_pulse = None;
         }
     }
 
-    pub(super) fn stop_if_due(&mut self) {
-        if self.due_operation().is_some() && self.phase() == Phase::Primary {
+    /// Begins the orderly stop of the primary when an operation needs it.
+    pub(super) fn stop_for_operation_if_due(&mut self) {
+        if self.operation_awaiting_stop().is_some() && self.phase() == Phase::Primary {
             self.step_supervisor(Input::RestartAsPrimary);
         }
     }
 
-    /// Returns whether the pools are to stay paused.
-    pub(super) fn advance_era_switch(&mut self, ms: u32) -> bool {
+    /// Advances the timers at each tick. Returns whether the poolers are to stay paused.
+    pub(super) fn advance_era_switch(&mut self, elapsed_ms: u32) -> bool {
         let stage = self.eras().and_then(Eras::stage);
-        let replays = self.operation().is_some_and(|it| {
+        let replays_restore = self.operation().is_some_and(|it| {
             Some(it.server) == self.id && matches!(it.kind, OperationKind::Restore { .. })
         });
-        let works = self.run.is_counting || replays || self.primary_end().is_some();
-        let (gap, is_closed) =
-            (&mut self.era_switch, stage == Some(OperationStage::AwaitingQuorum));
-        gap.silent_ms = if is_closed && !works { gap.silent_ms.saturating_add(ms) } else { 0 };
-        let is_absent = self.run.supervisor.is_none();
-        gap.absent_ms = if is_absent { gap.absent_ms.saturating_add(ms) } else { 0 };
-        if !is_closed {
-            gap.failures_before = self.failures.count;
-        }
-        gap.age_ms = if stage >= Some(OperationStage::StopPrimary) {
-            gap.age_ms.saturating_add(ms)
+        let new_primary_runs =
+            self.run.receives_confirmations || replays_restore || self.primary_end().is_some();
+        let timers = &mut self.era_switch;
+        let is_closed = stage == Some(OperationStage::AwaitingQuorum);
+        timers.silent_ms = if is_closed && !new_primary_runs {
+            timers.silent_ms.saturating_add(elapsed_ms)
         } else {
             0
         };
-        (1..PAUSE_MS_MAX).contains(&gap.age_ms) && stage != Some(OperationStage::Open)
+        let is_absent = self.run.supervisor.is_none();
+        timers.absent_ms = if is_absent { timers.absent_ms.saturating_add(elapsed_ms) } else { 0 };
+        if !is_closed {
+            timers.failures_before = self.failures.count;
+        }
+        timers.age_ms = if stage >= Some(OperationStage::StopPrimary) {
+            timers.age_ms.saturating_add(elapsed_ms)
+        } else {
+            0
+        };
+        (1..POOL_PAUSE_MS_MAX).contains(&timers.age_ms) && stage != Some(OperationStage::Open)
     }
 
-    /// What this server tells the machine while the new primary is closed.
-    pub(super) fn verdict_on_era(&self) -> Option<Command> {
-        let (id, cluster) = (self.id?, self.cluster.as_ref()?);
-        let it = self.operation().filter(|it| it.stage == OperationStage::AwaitingQuorum)?;
-        let is_alone = it.is_alone || cluster.wanted_voters.iter().all(|voter| *voter == id);
-        let step = if is_alone && self.run.is_counting {
+    /// While the new era's primary is closed: the command that opens it because it needs no
+    /// standby, or the command by which this server gives up waiting for it.
+    pub(super) fn new_era_command(&self) -> Option<Command> {
+        let id = self.id?;
+        let cluster = self.cluster.as_ref()?;
+        let operation = self.operation().filter(|it| it.stage == OperationStage::AwaitingQuorum)?;
+        let is_alone = operation.is_alone || cluster.wanted_voters.iter().all(|voter| *voter == id);
+        let change = if is_alone && self.run.receives_confirmations {
             EraChange::StageDone(OperationStage::AwaitingQuorum, String::new())
-        } else if it.objectors.contains(&id) {
+        } else if operation.objectors.contains(&id) {
             return None;
         } else if self.failures.count >= self.era_switch.failures_before + FAILURES_MAX {
             EraChange::GiveUpWaiting(id, format!("on {}, {}", self.setup.name, self.failures.last))
         } else if self.era_switch.silent_ms > SILENCE_MS_MAX {
-            let (name, seconds) = (self.name_of(it.server), SILENCE_MS_MAX / 1_000);
+            let name = self.name_of(operation.server);
+            let seconds = SILENCE_MS_MAX / 1_000;
             EraChange::GiveUpWaiting(
                 id,
                 format!("{name} has not run the new database for {seconds} s"),
@@ -181,18 +208,21 @@ impl Keeper {
         } else {
             return None;
         };
-        Some(Command::Era(it.era.number, step))
+        Some(Command::Era(operation.era.number, change))
     }
 
-    pub(super) fn leave_if_broken(&self) -> Option<Command> {
+    /// The [`UnstartableServer::command`] of this server, if its PostgreSQL fails to start.
+    pub(super) fn leave_if_unstartable(&self) -> Option<Command> {
         let is_broken = self.run.supervisor.is_none() && self.failures.since_start > 0;
-        let cluster = self.cluster.as_ref().filter(|_| is_broken && !self.is_leaving())?;
-        let (run, absent_ms) = (self.setup.first_run, self.era_switch.absent_ms);
+        let cluster = self.cluster.as_ref().filter(|_| is_broken && !self.is_leaving_cluster())?;
+        let run = self.setup.first_run;
+        let absent_ms = self.era_switch.absent_ms;
         UnstartableServer { id: self.id?, run, absent_ms, lent_ms: self.read_lease_ms() }
             .command(cluster)
     }
 
-    /// A data directory that is half moved must not be examined.
+    /// Puts an interrupted move of files before the inspection of the data directory, which must
+    /// not see a half-moved database.
     pub(super) fn finish_move_first(&mut self) {
         let PersistentState { era, next_era, .. } = self.persistent.latest;
         if let (Some(Job::InspectPgdata), Some(next)) = (self.jobs.next, next_era) {
@@ -202,22 +232,25 @@ impl Keeper {
         }
     }
 
-    /// The own copy of the machine can be behind, so no file is moved on its word alone.
+    /// Stops PostgreSQL, and returns the job for a linearizable read. The local replica of the
+    /// state machine can be behind, so no file is moved before this read.
     pub(super) fn read_cluster_state(&mut self) -> Job {
         self.stop_postgres(StopMode::Fast);
         Job::ReadClusterState
     }
 
+    /// Returns the job that follows a job of an operation. Passes other jobs on to `resync`.
     pub(super) fn after_era_job(&mut self, job: Job, outcome: JobOutcome) -> Option<Job> {
         Some(match (job, outcome) {
             (Job::FinishDatabase(number), JobOutcome::SystemId(system)) => {
                 Job::BeginEra { number, epoch: self.tenure.epoch, system }
             }
             (Job::BeginEra { .. }, JobOutcome::Done) => Job::InspectPgdata,
-            (Job::ReadClusterState, JobOutcome::Done) => self.on_consulted(),
+            (Job::ReadClusterState, JobOutcome::Done) => self.on_cluster_state_read(),
             (Job::SaveEraState(to), JobOutcome::Done) => {
-                let notes = &mut self.persistent.latest;
-                (notes.next_era, notes.condition) = (Some(to), PgdataCondition::Ruined);
+                let state = &mut self.persistent.latest;
+                state.next_era = Some(to);
+                state.condition = PgdataCondition::Ruined;
                 Job::MoveEraOut
             }
             (Job::MoveEraOut, JobOutcome::Done) => {
@@ -225,62 +258,68 @@ impl Keeper {
                 Job::MoveEraIn
             }
             (Job::MoveEraIn, JobOutcome::EraMovedIn(found)) => {
-                self.on_unshelved(found);
+                self.on_era_moved_in(found);
                 Job::InspectPgdata
             }
             (_, outcome) => return self.after_resync_job(job, outcome),
         })
     }
 
-    fn on_consulted(&mut self) -> Job {
-        let (notes, eras) = (self.persistent.latest, self.eras().cloned().unwrap_or_default());
-        // A server that is new in this cluster is blank, whatever its data directory has. But it
-        // can have restored the database of the cluster.
-        let is_new = notes.marker.starts == 0
+    /// Decides after the linearizable read whether the database moves to an era folder.
+    fn on_cluster_state_read(&mut self) -> Job {
+        let state = self.persistent.latest;
+        let eras = self.eras().cloned().unwrap_or_default();
+        // The data of a server that is new in this cluster does not count, and needs no era folder.
+        // The exception is a new primary, which has restored the cluster's database.
+        let is_new = state.marker.starts == 0
             && self.cluster.as_ref().is_none_or(|it| Some(it.primary) != self.id);
-        if is_new || notes.era > eras.last_operation || notes.era == eras.current.number {
+        if is_new || state.era > eras.last_operation || state.era == eras.current.number {
             self.persistent.latest.era = eras.current.number;
             return Job::InspectPgdata;
         }
-        self.inform("the cluster has another database now; keeping this one beside it");
+        self.log_info("the cluster has another database now; keeping this one beside it");
         Job::SaveEraState(eras.current.number)
     }
 
-    /// The notes that [`Job::SaveEraState`] stores for the present data directory.
+    /// The persistent state that [`Job::SaveEraState`] stores with the present database.
     pub fn state_for_era_folder(&self) -> PersistentState {
-        let mut notes = PersistentState { old_files: OldFiles::Unneeded, ..self.persistent.latest };
+        let mut state = PersistentState { old_files: OldFiles::Unneeded, ..self.persistent.latest };
         // The `reinit` of a delayed standby is fulfilled by the change of its database.
-        notes.pending_request.take_if(|_| self.delay.stored_ms.is_some());
+        state.pending_request.take_if(|_| self.delay.stored_ms.is_some());
         let former = self.eras().and_then(|eras| eras.former.as_ref());
-        match former.filter(|it| (it.era.number, Some(it.primary)) == (notes.era, self.id)) {
+        match former.filter(|it| (it.era.number, Some(it.primary)) == (state.era, self.id)) {
             Some(former) if former.is_linked => {
-                // It still counts with its position, so one standby with the same WAL is enough.
-                let contents = notes.contents.given_up(self.confirmed());
-                PersistentState { condition: PgdataCondition::Ruined, contents, ..notes }
+                // `pg_upgrade --link` has made these files unusable. Their WAL position still
+                // counts in an undo, so one standby with the same WAL is enough.
+                let contents = state.contents.given_up(self.exact_flush_position());
+                PersistentState { condition: PgdataCondition::Ruined, contents, ..state }
             }
-            _ => notes,
+            _ => state,
         }
     }
 
-    /// The notes for a database that this server has made. The archive needs none of its WAL, but
-    /// may still lack history files of the present era.
-    pub fn state_for_new_era(&self, era: Era, system: u64, reached: Position) -> PersistentState {
-        let known = self.persistent.latest.archived.map_or(Timeline::MAX, |it| it.timeline);
-        let timeline = self.cluster.as_ref().map(|it| it.timeline.min(known));
-        let archived = timeline.map(|timeline| Position { timeline, ..reached });
-        let (contents, discarded) = (Contents::Complete, self.persistent.latest.discarded);
+    /// The persistent state for a database that this server has made. The archive needs none of its
+    /// WAL, but may still lack history files of the present era.
+    pub fn state_for_new_era(&self, era: Era, system: u64, flushed: Position) -> PersistentState {
+        let archived_timeline =
+            self.persistent.latest.archived.map_or(Timeline::MAX, |it| it.timeline);
+        let timeline = self.cluster.as_ref().map(|it| it.timeline.min(archived_timeline));
+        let archived = timeline.map(|timeline| Position { timeline, ..flushed });
+        let contents = Contents::Complete;
+        let discarded = self.persistent.latest.discarded;
         PersistentState {
             system_id: system,
-            flushed: reached,
+            flushed,
             archived,
             contents,
             discarded,
-            ..self.new_notes(era)
+            ..self.initial_state(era)
         }
     }
 
-    /// With its own identity, a data directory of another era is never taken for this one.
-    fn new_notes(&self, era: Era) -> PersistentState {
+    /// The first state of an era. Its marker differs from those of other eras, so that their data
+    /// directories are never mistaken for each other.
+    fn initial_state(&self, era: Era) -> PersistentState {
         let identity = self.setup.first_run ^ era.0;
         PersistentState {
             marker: Marker { identity, starts: 1 },
@@ -289,16 +328,20 @@ impl Keeper {
         }
     }
 
-    fn on_unshelved(&mut self, found: Option<PersistentState>) {
-        // A copy must not start before it has got the server's own files.
+    /// Adopts the state that was `found` in the era folder, and forgets the former database.
+    fn on_era_moved_in(&mut self, found: Option<PersistentState>) {
+        // Without an era folder, a base backup follows. It must not start before it has got the
+        // server's own configuration files.
         let empty = PersistentState {
             condition: PgdataCondition::Ruined,
-            ..self.new_notes(self.persistent.latest.era)
+            ..self.initial_state(self.persistent.latest.era)
         };
         self.persistent.latest =
             PersistentState { failed_appointments: 0, ..found.unwrap_or(empty) };
-        (self.attempts, self.drift) = (RepairAttempts::default(), Default::default());
-        (self.escalation, self.knows_flush_lsn) = Default::default();
-        self.failures.overcome_all();
+        self.attempts = RepairAttempts::default();
+        self.drift = Default::default();
+        self.escalation = Default::default();
+        self.knows_flush_lsn = false;
+        self.failures.resolve_all();
     }
 }

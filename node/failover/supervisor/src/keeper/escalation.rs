@@ -1,55 +1,74 @@
-//! What a standby does that gets no further, whatever the error is. PostgreSQL repeats its attempt;
-//! then it starts again; then it uses the archive; then the server is copied.
+//! Escalates the remedies for a standby whose replay gets no further, whatever the error is:
 //!
-//! Only the time counts in which the replay is [starved](super::Fact::LacksWal). Without a primary
-//! that has more WAL, PostgreSQL at most starts again.
+//! 1. PostgreSQL repeats its attempt by itself.
+//! 2. PostgreSQL is restarted.
+//! 3. PostgreSQL is restarted with `restore_command`, to fetch WAL from the archive.
+//! 4. The data directory is replaced by a *copy*: a new base backup of the primary.
+//!
+//! Only the time in which the replay [lacks WAL](super::PostgresEvent::LacksWal) counts. Without a
+//! primary that has more WAL, PostgreSQL is at most restarted. On the primary, this file lets one
+//! voter (synchronous standby) take such a copy at a time.
 
 use pgraft_failover::{Lsn, ServerId};
 
 use super::Keeper;
 use super::job::{Job, StartMode, StopMode};
-use super::progress::{SEEN_MS, STUCK_MS};
+use super::progress::{OBSERVATION_VALID_MS, STUCK_MS};
+use super::resync::IfCopyCannotBegin;
 
-/// How long a replay that has used up its WAL may take to say so, and the same with the archive.
+/// How long PostgreSQL may take to ask for more WAL after it has replayed all that it has.
 const END_OF_REPLAY_MS: u32 = 3_000;
-const ARCHIVE_MS: u32 = 60_000;
-/// The time until a restart counts this much more while an error shows that the wait is in vain.
+/// The same limit while PostgreSQL runs with `restore_command`.
+const END_OF_ARCHIVE_REPLAY_MS: u32 = 60_000;
+/// While streaming fails with an error, the restart comes this many times sooner.
 const ERROR_FACTOR: u32 = 3;
-/// With the pauses between them, so many starts take about as long as one remedy.
+/// A copy is due after this many failed replays, which take about as long as one remedy.
 const FAILED_REPLAYS_MAX: u32 = 6;
 /// Each limit doubles when its remedy has not helped, up to this number of times.
 const DOUBLINGS_MAX: u32 = 4;
 /// How long a voter keeps its turn to copy after it has asked for it.
 const COPY_TURN_MS: u64 = 10_000;
 
+/// The primary's permission for one voter to copy it.
+#[derive(Clone, Copy, Debug)]
+struct CopyPermit {
+    voter: ServerId,
+    until_ms: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Escalation {
     /// The furthest replay since the last rewind or copy. To repeat a replay is no progress.
-    replayed: Lsn,
-    /// Where the replay was last seen, and for how long.
-    seen: Lsn,
+    furthest_lsn: Lsn,
+    /// The LSN at which the replay was last seen.
+    last_lsn: Lsn,
+    /// How long the replay has been stuck there since the last remedy.
     stalled_ms: u32,
-    starved_until_ms: u64,
+    /// When the last report that the replay lacks WAL expires.
+    lacks_wal_until_ms: u64,
+    /// When the last report of a streaming error expires.
     failing_until_ms: u64,
+    /// Whether a restart has been tried since the replay last advanced.
     pub(super) has_restarted: bool,
-    /// The copies since the standby last got on, and the starts since a replay last ended.
+    /// The number of copies since the replay last advanced.
     copies: u32,
-    starts: u32,
+    /// The number of restarts since a replay last reached its end.
+    restarts: u32,
     /// How often in a row PostgreSQL has ended in its replay.
     failed_replays: u32,
-    /// Whether a start has followed the preparation of the copy, which creates missing folders.
+    /// Whether [`Self::take_last_start`] has granted its one start.
     has_had_last_start: bool,
-    /// On the primary: the voter that copies it, and the end of that turn.
-    copier: Option<(ServerId, u64)>,
+    /// On the primary: the voter that may copy it now.
+    copy_permit: Option<CopyPermit>,
 }
 
 impl Escalation {
-    pub(super) fn on_starved(&mut self, now_ms: u64) {
-        self.starved_until_ms = now_ms + SEEN_MS;
+    pub(super) fn on_replay_lacks_wal(&mut self, now_ms: u64) {
+        self.lacks_wal_until_ms = now_ms + OBSERVATION_VALID_MS;
     }
 
-    pub(super) fn on_error(&mut self, now_ms: u64) {
-        self.failing_until_ms = now_ms + SEEN_MS;
+    pub(super) fn on_stream_error(&mut self, now_ms: u64) {
+        self.failing_until_ms = now_ms + OBSERVATION_VALID_MS;
     }
 
     pub(super) fn on_failed_replay(&mut self) {
@@ -57,129 +76,164 @@ impl Escalation {
         self.failed_replays += 1;
     }
 
-    /// The archive would have the same record, so a replay that fails needs the last remedy.
+    /// Whether PostgreSQL has exited in its replay so often that only a copy can help. The archive
+    /// is not tried, because it would have the same record.
     pub(super) fn is_copy_due(&self) -> bool {
-        self.failed_replays >= FAILED_REPLAYS_MAX << (self.copies / 2).min(DOUBLINGS_MAX)
+        self.failed_replays >= FAILED_REPLAYS_MAX << self.doublings()
     }
 
-    /// Called when a copy is prepared. Returns whether PostgreSQL first starts once more.
+    /// How often the limits are doubled: once for every two copies that have not helped.
+    fn doublings(&self) -> u32 {
+        (self.copies / 2).min(DOUBLINGS_MAX)
+    }
+
+    /// Returns whether PostgreSQL starts once more before a prepared copy begins. The preparation
+    /// creates missing folders of tablespaces, which may already repair the replay.
     pub(super) fn take_last_start(&mut self) -> bool {
         self.is_copy_due() && !std::mem::replace(&mut self.has_had_last_start, true)
     }
 
     /// Begins to count anew, for the same remedy.
-    fn wait_again(&mut self) {
-        (self.stalled_ms, self.starved_until_ms) = (0, 0);
+    fn reset_stall_timer(&mut self) {
+        self.stalled_ms = 0;
+        self.lacks_wal_until_ms = 0;
     }
 
     pub(super) fn on_end_of_replay(&mut self, lsn: Lsn) {
-        (self.starts, self.failed_replays, self.replayed) = (0, 0, self.replayed.max(lsn));
+        self.restarts = 0;
+        self.failed_replays = 0;
+        self.furthest_lsn = self.furthest_lsn.max(lsn);
     }
 
-    /// Old files that return have had their start.
-    pub(super) fn on_other_files(&mut self, are_old: bool) {
+    /// Called when a rewind or a copy has changed the data directory.
+    pub(super) fn on_files_replaced(&mut self) {
         self.copies += u32::from(std::mem::take(&mut self.failed_replays) > 0);
-        (self.replayed, self.has_restarted) = (Lsn::INVALID, are_old);
+        self.furthest_lsn = Lsn::INVALID;
+        self.has_restarted = false;
+    }
+
+    /// Called when the old files are back after a failed copy. They need no second restart.
+    pub(super) fn on_old_files_restored(&mut self) {
+        self.on_files_replaced();
+        self.has_restarted = true;
     }
 }
 
 impl Keeper {
+    /// Records where the replay stands. Real progress resets the escalation.
     pub(super) fn note_replay(&mut self, lsn: Lsn) {
-        if std::mem::replace(&mut self.escalation.seen, lsn) != lsn {
-            self.run.unended_ms = 0;
-            self.escalation.wait_again();
+        if std::mem::replace(&mut self.escalation.last_lsn, lsn) != lsn {
+            self.run.end_of_replay_wait_ms = 0;
+            self.escalation.reset_stall_timer();
         }
-        if lsn > self.escalation.replayed && self.followed_primary().is_some() {
-            self.escalation = Escalation { replayed: lsn, seen: lsn, ..Escalation::default() };
+        if lsn > self.escalation.furthest_lsn && self.followed_primary().is_some() {
+            self.escalation =
+                Escalation { furthest_lsn: lsn, last_lsn: lsn, ..Escalation::default() };
             self.attempts.after_progress();
             self.on_advance();
         }
     }
 
-    /// `is_withheld` says that the primary keeps its last WAL from this server.
-    pub(super) fn check_replay_progress(&mut self, ms: u32, is_withheld: bool) {
-        let is_stuck = self.now_ms < self.escalation.starved_until_ms && !self.is_only_slow();
-        if !is_stuck || self.is_shutting_down() || self.is_leaving() {
+    /// Called at each tick. `is_withheld` says that the primary does not send its last WAL at the
+    /// moment, so that the standby is not at fault.
+    pub(super) fn check_replay_progress(&mut self, elapsed_ms: u32, is_withheld: bool) {
+        let is_stuck = self.now_ms < self.escalation.lacks_wal_until_ms && !self.is_only_slow();
+        if !is_stuck || self.is_shutting_down() || self.is_leaving_cluster() {
             return;
         }
-        // If the fault is the primary's, it must get the time to step back before any copy begins.
+        // Only a restart is hastened. A faulty primary must get the time to resign before a copy.
         let is_restart_next = !self.escalation.has_restarted || self.followed_primary().is_none();
-        let ms = if is_restart_next && self.now_ms < self.escalation.failing_until_ms {
-            ms * ERROR_FACTOR
+        let elapsed_ms = if is_restart_next && self.now_ms < self.escalation.failing_until_ms {
+            elapsed_ms * ERROR_FACTOR
         } else {
-            ms
+            elapsed_ms
         };
-        let is_behind = self.primary_end().is_some_and(|end| end.lsn > self.escalation.seen);
+        let is_behind = self.primary_end().is_some_and(|end| end.lsn > self.escalation.last_lsn);
         match self.jobs.current() {
-            Some(Job::ReadWal) => self.await_end_of_replay(ms),
+            Some(Job::ReadWal) => self.await_end_of_replay(elapsed_ms),
             None if is_behind && !is_withheld && self.followed_primary().is_some() => {
-                self.climb(ms)
+                self.escalate_if_due(elapsed_ms)
             }
             _ => {}
         }
     }
 
-    /// Nothing reaches the data directory while the gate is closed, so the run goes on.
-    fn await_end_of_replay(&mut self, ms: u32) {
-        let limit_ms = if self.run.restores { ARCHIVE_MS } else { END_OF_REPLAY_MS };
-        self.run.unended_ms += ms;
-        if self.run.unended_ms > limit_ms << self.escalation.starts.min(DOUBLINGS_MAX) {
-            self.warn("PostgreSQL must start again, because it asks the gate for no more WAL");
-            (self.run.unended_ms, self.escalation.starts) = (0, self.escalation.starts + 1);
-            self.escalation.wait_again();
+    /// Restarts PostgreSQL if [`Job::ReadWal`] does not end. The gate (replication proxy) is closed
+    /// and lets no WAL in, so the failover protocol need not know of this restart.
+    fn await_end_of_replay(&mut self, elapsed_ms: u32) {
+        let limit_ms =
+            if self.run.uses_archive { END_OF_ARCHIVE_REPLAY_MS } else { END_OF_REPLAY_MS };
+        self.run.end_of_replay_wait_ms += elapsed_ms;
+        if self.run.end_of_replay_wait_ms > limit_ms << self.escalation.restarts.min(DOUBLINGS_MAX)
+        {
+            self.log_warning(
+                "PostgreSQL must start again, because it asks the gate for no more WAL",
+            );
+            self.run.end_of_replay_wait_ms = 0;
+            self.escalation.restarts += 1;
+            self.escalation.reset_stall_timer();
             self.jobs.stop(StopMode::Immediate);
             self.jobs.replace(Some(Job::Configure(StartMode::Standby)));
         }
     }
 
-    fn climb(&mut self, ms: u32) {
-        self.escalation.stalled_ms += ms;
-        if self.escalation.stalled_ms <= STUCK_MS << (self.escalation.copies / 2).min(DOUBLINGS_MAX)
-        {
+    /// Counts the time without progress, and begins the next remedy when the limit has passed.
+    fn escalate_if_due(&mut self, elapsed_ms: u32) {
+        self.escalation.stalled_ms += elapsed_ms;
+        if self.escalation.stalled_ms <= STUCK_MS << self.escalation.doublings() {
             return;
         }
-        self.escalation.wait_again();
+        self.escalation.reset_stall_timer();
         if std::mem::replace(&mut self.escalation.has_restarted, true) {
             return self.jobs.replace(Some(Job::FindArchive));
         }
-        self.warn("this standby gets no further in the primary's WAL; PostgreSQL starts again");
+        self.log_warning(
+            "this standby gets no further in the primary's WAL; PostgreSQL starts again",
+        );
         self.start_again(StopMode::Fast);
     }
 
-    /// Chooses one of the last two remedies. A start that finds no WAL needs them, too.
-    pub(super) fn on_lack_of_wal(&mut self, has_archive: bool) -> Option<Job> {
+    /// Chooses between the archive and a copy, also for a start that finds no WAL. Returns `None`
+    /// if a copy is needed, but this server follows no primary.
+    pub(super) fn choose_archive_or_copy(&mut self, has_archive: bool) -> Option<Job> {
         if has_archive && self.attempts.try_archive() {
             return Some(self.start_again(StopMode::Fast));
         }
         let primary = self.followed_primary()?;
-        self.warn("this standby gets no further in the primary's WAL, and needs a copy");
+        self.log_warning("this standby gets no further in the primary's WAL, and needs a copy");
         self.escalation.copies += 1;
-        Some(self.begin_copy(primary, true))
+        Some(self.begin_copy(primary, IfCopyCannotBegin::KeepRunning))
     }
 
-    /// Called when a start has failed.
+    /// Called when PostgreSQL has exited. Begins a copy if the replay has failed too often.
     pub(super) fn copy_if_replay_fails(&mut self) {
         let primary = self.cluster.as_ref().map(|it| it.primary).filter(|it| Some(*it) != self.id);
         let is_due = self.escalation.is_copy_due()
             && self.primary_end().is_some()
             && self.delay_ms().is_none()
-            && !(self.is_leaving() || self.is_in_other_era());
+            && !(self.is_leaving_cluster() || self.is_in_other_era());
         if let Some(primary) = primary.filter(|_| is_due) {
-            self.warn(match self.escalation.has_had_last_start {
+            self.log_warning(match self.escalation.has_had_last_start {
                 true => "the replay of this standby fails again and again, so it needs a copy",
                 false => "the replay fails; creating any folder that a tablespace lacks",
             });
-            self.jobs.next = Some(self.begin_copy(primary, false));
+            self.jobs.next = Some(self.begin_copy(primary, IfCopyCannotBegin::Restart));
         }
     }
 
-    /// A fault of the primary must not take all voters away at once.
+    /// On the primary: lets a standby copy it, or returns why the standby must wait. A fault of the
+    /// primary must not make all voters give up their data at once.
     pub(super) fn grant_copy(&mut self, to: ServerId) -> Result<(), String> {
-        match self.escalation.copier.filter(|(id, until_ms)| *id != to && self.now_ms < *until_ms) {
+        match self.escalation.copy_permit.filter(|it| it.voter != to && self.now_ms < it.until_ms) {
             _ if !self.is_voter(to) => {}
-            Some((other, _)) => return Err(format!("{} is copied first", self.name_of(other))),
+            Some(CopyPermit { voter: other, .. }) => {
+                return Err(format!("{} is copied first", self.name_of(other)));
+            }
             None if let Some(why) = self.why_needed(to) => return Err(why),
-            None => self.escalation.copier = Some((to, self.now_ms + COPY_TURN_MS)),
+            None => {
+                self.escalation.copy_permit =
+                    Some(CopyPermit { voter: to, until_ms: self.now_ms + COPY_TURN_MS })
+            }
         }
         Ok(())
     }

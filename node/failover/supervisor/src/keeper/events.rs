@@ -1,4 +1,9 @@
-//! What a keeper is told, and what it tells its driver to do.
+//! The input and the output of the *keeper*, which makes the decisions of one server without I/O.
+//! The *driver* does the I/O: it reports each [`Event`], and carries out the resulting [`Orders`].
+//!
+//! The *gate* is the server's replication proxy. The primary's gate sends *pulses* (heartbeats),
+//! which the standbys answer. The *node* is the server's member of the Raft cluster. It replicates
+//! the failover state machine, which chooses one primary for each *epoch*.
 
 use std::collections::BTreeSet;
 
@@ -26,15 +31,15 @@ pub struct Setup {
     pub pgdata: String,
     /// How long a standby waits for a silent primary.
     pub failover_after_ms: u32,
-    /// Whether it becomes a copy if it has no role yet.
+    /// Whether a server without a role joins as an asynchronous standby.
     pub joins_as_copy: bool,
-    /// Whether it becomes a voter even at another site than the primary.
+    /// Whether it joins as a synchronous standby even at another site than the primary.
     pub joins_as_voter: bool,
     /// Its site and zone.
     pub place: Place,
     /// Whether it can do a [`Job::RunCopyCommand`].
     pub has_copy_command: bool,
-    /// A random number, from which the runs are counted.
+    /// A random number, from which the starts of PostgreSQL get their unique numbers.
     pub first_run: u64,
 }
 
@@ -45,9 +50,9 @@ pub enum Event {
     Tick,
     /// A message of another server.
     Protocol(Input),
-    /// Something about the process of this [`Job::Start`].
+    /// An observation about the PostgreSQL process that this [`Job::Start`] has started.
     Postgres(JobId, PostgresEvent),
-    /// Something that outlasts that process.
+    /// An observation that does not depend on one PostgreSQL process.
     Observed(Observation),
     /// A request. [`Orders::refusal`] has the answer.
     Requested(KeeperRequest),
@@ -75,41 +80,41 @@ impl Event {
 /// What the driver observes while PostgreSQL runs.
 #[derive(Clone, Debug)]
 pub enum PostgresEvent {
-    /// A probe has succeeded.
+    /// A health check has succeeded.
     ProbeSucceeded(Probe),
-    /// The write of this probe has not returned. This and the next three facts are repeated at
-    /// least each second while they hold.
+    /// The write of this health check has not returned. This event and the next three are repeated
+    /// at least each second while they hold.
     AwaitsDisk(Probe),
-    /// A working receiver gets WAL on a lasting stream, or a shutdown writes.
+    /// The WAL receiver gets WAL on a lasting stream, or a shutdown is writing.
     Advancing,
-    /// Its replay stands before a valid record, its disk is full, or its receiver is frozen.
+    /// The replay waits before a valid record, a disk is full, or the WAL receiver is frozen.
     Blocked,
-    /// Whether it has stored a whole record that it has not replayed.
+    /// Whether PostgreSQL has stored a whole record that it has not replayed.
     HasUnreplayedWal(bool),
-    /// It has flushed its WAL up to here.
+    /// PostgreSQL has flushed its WAL up to here.
     Flushed(Position),
-    /// It has replayed its WAL up to here.
+    /// PostgreSQL has replayed its WAL up to here.
     Replayed(Lsn),
     /// Every later replay of its data directory reaches this position.
     Reached(Position),
     /// Its replay stands here, has no valid record to go on with, and gets no WAL. It is not
     /// paused, and its disk is not full. This is repeated at least each second.
     LacksWal(Lsn),
-    /// It has ended with an error in its replay, and no disk is full. `Ended` follows.
+    /// PostgreSQL has ended with an error in its replay, and no disk is full. `Exited` follows.
     ReplayFailed,
-    /// An error keeps it from getting WAL.
+    /// An error keeps PostgreSQL from streaming WAL.
     StreamFailed,
-    /// Why it could not work as the primary, or `None` if it could.
+    /// Why this server could not work as the primary, or `None` if it could.
     Obstacle(Option<String>),
-    /// It has too few replication slots for a primary. Its next start has enough.
+    /// PostgreSQL has too few replication slots for a primary. Its next start has enough.
     LacksSlots,
-    /// It is not in recovery.
+    /// PostgreSQL is not in recovery.
     Promoted,
     /// In a shutdown: the standbys have all its WAL.
     SentAll,
-    /// It must start again, for this reason.
+    /// PostgreSQL must be restarted, for this reason.
     NeedsStart(&'static str),
-    /// It has ended without an order, with this message.
+    /// PostgreSQL has exited although no stop was ordered, with this message.
     Exited(String),
 }
 
@@ -124,6 +129,13 @@ pub struct ServingPrimary {
     pub port: u16,
 }
 
+impl ServingPrimary {
+    pub(super) fn epoch(&self) -> Epoch {
+        let (epoch, _) = self.at;
+        epoch
+    }
+}
+
 /// What the driver observes at any time.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "an event is handled at once, and never stored")]
@@ -132,45 +144,45 @@ pub enum Observation {
     Joined(ServerId),
     /// Whether the node must join anew before it takes part.
     Excluded(bool),
-    /// The state of the machine at this index of the log. Version 1.0 has no plan.
+    /// The state machine's state at this index of the Raft log. Version 1.0 has no settings.
     ClusterState(u64, Option<Cluster>, Option<SettingsState>),
-    /// From a pulse.
+    /// A pulse says that the primary takes new transactions.
     PrimaryServes(ServingPrimary),
     /// From a pulse: how far a quorum has the WAL.
     CommitLsn(Lsn),
     /// How far the WAL archive is complete.
     Archived(Option<Position>),
-    /// The delay in the schedule of the data directory, if it has one.
+    /// The replay delay in milliseconds that the data directory of a delayed standby stores.
     Delayed(Option<u64>),
     /// A disk was mounted at the data directory, or at its WAL.
     DiskAppeared,
-    /// The primary asks for a pause of the pool.
+    /// The primary asks to pause this server's connection pooler.
     PauseAsked(PrimaryTime),
-    /// The command for the pool begins.
+    /// The operator's command that pauses or resumes the pooler has begun.
     PoolCalled,
-    /// The command for the pool has ended, with success or not.
+    /// That command has ended. The flag says whether it has succeeded.
     PoolAnswered(PoolCall, bool),
     /// Without a pulse: the primary of this epoch says that it serves.
     PrimaryFound(Epoch),
-    /// The program ends, so nothing will tell the pool of the next primary.
+    /// `pgraft run` ends, so nothing will tell the pooler of the next primary.
     PoolUnattended,
     /// Progress with the settings of the cluster.
     Settings(SettingsEvent),
     /// What this server or another one lacks.
     Drift(DriftEvent),
-    /// On the primary: whether a standby says that it [is blank](super::Keeper::is_blank).
+    /// On the primary: whether a standby says that it may lack WAL that it has confirmed.
     Blank(ServerId, bool),
-    /// From a pulse or an answer of this server.
+    /// What another server says about its own progress, in a pulse or an answer.
     Progress(ServerId, Activity),
     /// On the primary: how far a standby has replayed.
     Applied(ServerId, Lsn),
     /// The node reaches neither a leader nor a majority. It is repeated.
     CutOff,
-    /// The last result of the named work, which is no job.
+    /// The last result of the named background work.
     WorkResult(&'static str, Result<(), String>),
     /// A write or a program that should be quick has not ended for a long time. It is repeated.
     Stuck(String),
-    /// The server that starts a new database says that its PostgreSQL runs.
+    /// The server that starts a restored or upgraded database says that its PostgreSQL runs.
     FounderAnswers,
     /// One of [`Keeper::voters_to_ask`](super::Keeper::voters_to_ask) has answered.
     OnTimeline {
@@ -179,39 +191,41 @@ pub enum Observation {
         /// The timeline of its flushed WAL, or 0 if it has none.
         timeline: Timeline,
     },
-    /// A take-over has replaced the cluster that this process knows. Nothing is started any more.
+    /// Other servers have formed a new cluster by a take-over. This process starts nothing more.
     Replaced,
     /// Only an operator can help, so `pgraft run` ends.
     Fatal(String),
 }
 
-/// A defect is a number that is the same on all servers which lack the same thing.
+/// An observation about *defects*: things that a server lacks, such as a library. A defect has the
+/// same number on all servers.
 #[derive(Clone, Debug)]
 pub enum DriftEvent {
-    /// Whether PostgreSQL has other rules for clients than the accepted ones.
+    /// Whether PostgreSQL has other rules for clients (`pg_hba.conf`) than the cluster.
     OldRules(bool),
     /// The defects of this server, and whether each database has been checked.
     Own(BTreeSet<u32>, bool),
-    /// From a pulse: those of a primary that serves.
+    /// From a pulse: the defects of the serving primary.
     Primary(BTreeSet<u32>),
-    /// From an answer: whether this standby is intact.
+    /// From an answer: whether this standby could replace the primary without a new defect.
     Standby(ServerId, bool),
 }
 
-/// The results of the steps of a [`Rollout`](crate::rollout::Rollout).
+/// The result of a step of the [`Rollout`](crate::rollout::Rollout), which applies the numbered
+/// versions of the cluster's PostgreSQL settings on this server.
 #[derive(Clone, Debug)]
 pub enum SettingsEvent {
     /// This version has other rules for clients than the last good one.
     NewRules(u64),
     /// PostgreSQL's files get this version.
     Written(u64),
-    /// A version, the result of its proof, and whether only a start can complete the proof.
+    /// A version, the result of its verification, and whether only a start can complete that.
     Verified(u64, TaskResult, bool),
     /// These versions are on disk.
     Stored(StoredVersions),
-    /// A step for this plan has failed.
+    /// A step for this state of the settings has failed, for this reason.
     Obstacle(SettingsState, String),
-    /// The operator may have removed the cause of a failed proof.
+    /// The operator may have removed the cause of a failed verification.
     Reloaded,
     /// The stored versions were those of an earlier cluster, and are deleted.
     Forgotten,
@@ -222,15 +236,16 @@ pub enum SettingsEvent {
 pub enum KeeperRequest {
     /// Restart PostgreSQL in its present role.
     Restart,
-    /// Replace the data directory by a copy.
+    /// Replace the data directory by a new base backup.
     Reinit,
-    /// Give the data directory of this primary back. These standbys get its WAL.
+    /// Stop this primary, and give its data directory back for use without pgraft. These standbys
+    /// are streaming its WAL.
     ReleasePrimary(Vec<ServerId>),
-    /// The same for a standby. The last record of the released primary begins here.
+    /// Release a standby in the same way. The last record of the released primary begins here.
     ReleaseStandby(Position),
-    /// Let this standby copy the primary. It repeats the request while the copy gets on.
+    /// Let this standby take a base backup. It repeats the request while the backup advances.
     CopyTurn(ServerId),
-    /// Run as an ordinary server.
+    /// Leave the cluster, and run as a standalone server.
     Abandon,
     /// End the program. A primary first hands over to one of these standbys, the best first.
     ShutDown(Vec<ServerId>),
@@ -239,7 +254,7 @@ pub enum KeeperRequest {
 /// A message for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogLine {
-    /// Something usual.
+    /// A message about normal operation.
     Info(String),
     /// A failure.
     Warning(String),
@@ -249,22 +264,23 @@ pub enum LogLine {
 #[must_use]
 #[derive(Debug, Default)]
 pub struct Orders {
-    /// Put this where the next process finds it, without a wait for a disk.
+    /// Save this for the next process, without waiting for a sync.
     pub watermark: Option<FlushWatermark>,
-    /// The state of gate and fence, and the answers. It has no contents, task or command.
+    /// What the gate lets through, whether clients are admitted, and the replies to other servers.
+    /// The keeper has already handled the fields `contents`, `task` and `command`.
     pub effects: Effects,
-    /// Write these notes, and send [`Event::StateStored`].
+    /// Write this state to disk, and send [`Event::StateStored`].
     pub store: Option<PersistentState>,
     /// End the running job, and send [`Event::JobDone`].
     pub cancel: Option<JobId>,
     /// Begin this job.
     pub begin: Option<(JobId, Job)>,
-    /// For the state machine. They may be lost, repeated or delayed.
+    /// Send these commands to the state machine. They may be lost, repeated or delayed.
     pub commands: Vec<Command>,
-    /// For the log.
+    /// Write these lines to the log.
     pub log: Vec<LogLine>,
-    /// Why the goal of this event is not accepted.
+    /// Why the request in [`Event::Requested`] is refused, or `None` if it is accepted.
     pub refusal: Option<String>,
-    /// For the tests: the job that has ended, and the one that the table has chosen.
+    /// For the tests: the job that has ended, and the job that follows it.
     pub transition: Option<(Job, Job)>,
 }

@@ -1,8 +1,11 @@
-//! How far the WAL of this server must reach. PostgreSQL takes a damaged record for the end of its
-//! WAL, so only this knowledge tells the two apart.
+//! Remembers how far this server has flushed its WAL, and detects damaged WAL with that. PostgreSQL
+//! takes a damaged record for the end of the WAL, so a server could otherwise report too low a
+//! position in a failover, and acknowledged commits could be lost.
 //!
-//! The position is in the notes within a second, and in a [`FlushWatermark`] before any other server or
-//! client hears of it. A power cut loses the `Reach`, so the position is then only a lower bound.
+//! The position is saved in a [`FlushWatermark`], without a sync, before any other server or client
+//! hears of it. It reaches the synced persistent state within a second. A power cut loses the
+//! watermark, so the stored position is then only a lower bound. The *commit LSN*, up to which a
+//! quorum has had the WAL, is kept in the same way.
 
 use pgraft_failover::{Cluster, Command, Fitness, LeaveReport, Lsn, Position, Statement, Timeline};
 
@@ -12,32 +15,33 @@ use super::persistent_state::{OldFiles, PgdataCondition};
 use crate::directory::Marker;
 use crate::interface::{Contents, Input, WalDamage};
 
-/// The part of the notes that changes with each commit. It outlasts the process without a sync.
+/// The part of the persistent state that changes with each commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlushWatermark {
-    /// The marker in the notes. A rewind, a copy and a new era change it.
+    /// Identifies the data directory and its last start, so an outdated watermark is ignored.
     pub marker: Marker,
-    /// See [`Notes::flushed`](super::Notes::flushed).
+    /// The WAL was flushed up to this position.
     pub flushed: Position,
-    /// See [`Notes::commit_lsn`](super::Notes::commit_lsn).
+    /// A quorum has had the WAL up to here.
     pub commit_lsn: Lsn,
 }
 
 impl Keeper {
-    /// Before the first event: adds the last [`Orders::watermark`](super::Orders::watermark).
-    pub fn restore_watermark(
-        &mut self,
-        FlushWatermark { marker, flushed: reached, commit_lsn: quorum }: FlushWatermark,
-    ) {
-        let notes = &mut self.persistent.latest;
-        if [notes.marker, notes.next_marker()].contains(&marker) {
-            let later = (notes.flushed.timeline, notes.commit_lsn).max((reached.timeline, quorum));
-            (notes.flushed, notes.commit_lsn) = (notes.flushed.max(reached), later.1);
+    /// Merges the watermark of the last process into the state. Called before the first event.
+    pub fn restore_watermark(&mut self, watermark: FlushWatermark) {
+        let FlushWatermark { marker, flushed, commit_lsn } = watermark;
+        let state = &mut self.persistent.latest;
+        if [state.marker, state.next_marker()].contains(&marker) {
+            // The commit LSN of the later timeline wins, even if it is lower.
+            let (_, newest_commit_lsn) =
+                (state.flushed.timeline, state.commit_lsn).max((flushed.timeline, commit_lsn));
+            state.flushed = state.flushed.max(flushed);
+            state.commit_lsn = newest_commit_lsn;
             self.knows_flush_lsn = true;
         }
     }
 
-    /// Whether this server has confirmed nothing after the position in its notes.
+    /// Whether the remembered flush position is exact: this server has confirmed nothing later.
     pub fn knows_flush_lsn(&self) -> bool {
         self.knows_flush_lsn
     }
@@ -47,80 +51,105 @@ impl Keeper {
         self.run.damage.as_deref().filter(|_| self.supervisor().is_none_or(|it| it.is_damaged()))
     }
 
-    /// The running rewind removes WAL that a quorum has confirmed, between these positions.
+    /// The first and last LSN of the WAL that the running rewind removes although a quorum had it.
     pub fn removes_confirmed(&self) -> Option<[Lsn; 2]> {
         Some([self.resync.fork, self.persistent.latest.commit_lsn])
-            .filter(|[fork, quorum]| fork < quorum)
+            .filter(|[fork, commit_lsn]| fork < commit_lsn)
     }
 
-    /// Whether the data directory got this timeline in the cluster, if it has the timeline.
+    /// Whether WAL of this timeline in the data directory is known to come from this cluster.
     pub fn has_followed(&self, timeline: Timeline) -> bool {
-        let notes = self.persistent.latest;
-        (notes.contents != Contents::Blank || notes.is_new_copy)
-            && timeline <= notes.flushed.timeline
+        let state = self.persistent.latest;
+        (state.contents != Contents::Blank || state.is_new_copy)
+            && timeline <= state.flushed.timeline
             && !self.awaits_reinit()
     }
 
     /// The position after which this server has confirmed nothing; the default if it is not known.
-    pub(super) fn confirmed(&self) -> Position {
+    pub(super) fn exact_flush_position(&self) -> Position {
         if self.knows_flush_lsn { self.persistent.latest.flushed } else { Position::default() }
     }
 
-    /// A server that cannot finish its replay still counts for an appointment that others wait for,
-    /// when its leases and promises are over. The next run takes the statement back.
+    /// The command by which a server that cannot finish its replay *leaves* a silent primary: it
+    /// reports its remembered position to the failover state machine, as unfit for promotion. The
+    /// other voters may need this report for a failover. The next successful start takes it back.
     pub(super) fn leave_without_replay(&self) -> Option<Command> {
-        let (from, cluster, notes) = (self.id?, self.cluster.as_ref()?, self.persistent.latest);
-        let is_due = (self.has_failed_to_start() || self.uses_archive())
-            && self.era_switch.absent_ms > cluster.failover_after_ms
-            && (self.read_lease_ms() == 0 && self.primary_end().is_none())
-            && (self.rollback_job().is_some()
-                || (self.knows_flush_lsn && notes.condition == PgdataCondition::Usable))
-            && !(self.is_leaving() || self.is_in_other_era() || self.is_replaced)
-            && cluster.leave_report(from).is_none()
+        let from = self.id?;
+        let cluster = self.cluster.as_ref()?;
+        let state = self.persistent.latest;
+        let cannot_replay = self.has_failed_to_start() || self.uses_archive();
+        let have_leases_expired =
+            self.era_switch.absent_ms > cluster.failover_after_ms && self.read_lease_ms() == 0;
+        let is_primary_silent = self.primary_end().is_none();
+        let knows_position = self.rollback_job().is_some()
+            || (self.knows_flush_lsn && state.condition == PgdataCondition::Usable);
+        let takes_part = !(self.is_leaving_cluster() || self.is_in_other_era() || self.is_replaced);
+        let do_others_wait = cluster.leave_report(from).is_none()
             && cluster.rule.voters.iter().any(|id| cluster.leave_report(*id).is_some());
-        let Contents::Rewound(position) = notes.contents.given_up(notes.flushed) else {
+        let is_due = cannot_replay
+            && have_leases_expired
+            && is_primary_silent
+            && knows_position
+            && takes_part
+            && do_others_wait;
+        let Contents::Rewound(position) = state.contents.given_up(state.flushed) else {
             return None;
         };
-        let left = LeaveReport { position, fitness: Fitness::Unfit, run: self.setup.first_run };
-        let (ticket, statement) = (cluster.ticket(from), Statement::Leave(left));
+        let report = LeaveReport { position, fitness: Fitness::Unfit, run: self.setup.first_run };
+        let ticket = cluster.ticket(from);
+        let statement = Statement::Leave(report);
         is_due.then_some(Command::State { from, ticket, statement })
     }
 
-    /// Returns the input for the supervisor.
+    /// Compares the end of a replay with the remembered position. Returns the input that tells the
+    /// failover protocol where the WAL ends, and whether it is damaged.
     pub(super) fn check_end_of_wal(&mut self, replay: EndOfWal) -> Input {
         let end = replay.wal.end();
         self.persistent.latest.on_flushed(end.max(replay.written), &replay.wal);
-        let found = self.find_damage(&replay);
-        if let Some(why) = found.clone().filter(|_| found != self.run.damage) {
-            self.warn(why);
+        let damage = self.find_damage(&replay);
+        if let Some(why) = damage.clone().filter(|_| damage != self.run.damage) {
+            self.log_warning(why);
         }
-        self.run.damage = found;
+        self.run.damage = damage;
         if self.run.damage.is_some() {
             self.run.flushed = end;
-            let bound = self.knows_flush_lsn.then(|| WalDamage::Before(self.confirmed()));
+            let bound =
+                self.knows_flush_lsn.then(|| WalDamage::Before(self.exact_flush_position()));
             return Input::WalDamaged(replay.wal, bound.unwrap_or(WalDamage::Unbounded));
         }
-        (self.run.flushed, self.knows_flush_lsn) = (self.run.flushed.max(end), true);
-        let notes = &mut self.persistent.latest;
-        let has_all = matches!(notes.contents, Contents::Rewound(kept) if kept <= end);
-        if notes.is_new_copy && replay.is_consistent && has_all && self.run.supervisor.is_none() {
-            // The copy can take the place of the old files before it has caught up.
-            (notes.contents, notes.is_new_copy) = (Contents::Complete, false);
-            notes.old_files = OldFiles::Unneeded;
+        self.run.flushed = self.run.flushed.max(end);
+        self.knows_flush_lsn = true;
+        let state = &mut self.persistent.latest;
+        let has_all_old_wal = matches!(state.contents, Contents::Rewound(kept) if kept <= end);
+        if state.is_new_copy
+            && replay.is_consistent
+            && has_all_old_wal
+            && self.run.supervisor.is_none()
+        {
+            // The new base backup has all WAL of the files that it has replaced. So it can take
+            // their place before it has caught up.
+            state.contents = Contents::Complete;
+            state.is_new_copy = false;
+            state.old_files = OldFiles::Unneeded;
         }
         Input::WalRead(replay.wal)
     }
 
+    /// Returns a message if the WAL ends too early, or if its timeline history is missing.
     fn find_damage(&self, EndOfWal { wal, file, is_cut, .. }: &EndOfWal) -> Option<String> {
-        let (end, reached) = (wal.end(), self.persistent.latest.flushed);
-        // Only the timelines from before the founding can be without a parent.
-        let is_ours = |it: &Cluster| u64::from(end.timeline.0) + it.epoch.0 > it.timeline.0.into();
-        if end < reached && !is_cut {
-            let (end, reached) = (end.lsn, reached.lsn);
-            Some(format!("{file} is damaged: the WAL ends at {end}, but had reached {reached}"))
+        let end = wal.end();
+        let flushed = self.persistent.latest.flushed;
+        // Each epoch (choice of a primary) takes at least one timeline. A timeline that began in
+        // this cluster has a parent, so its history has more than one entry.
+        let began_in_cluster =
+            |it: &Cluster| u64::from(end.timeline.0) + it.epoch.0 > it.timeline.0.into();
+        if end < flushed && !is_cut {
+            let end = end.lsn;
+            let flushed = flushed.lsn;
+            Some(format!("{file} is damaged: the WAL ends at {end}, but had reached {flushed}"))
         } else if wal.0.len() == 1
             && self.has_followed(end.timeline)
-            && self.cluster.as_ref().is_some_and(is_ours)
+            && self.cluster.as_ref().is_some_and(began_in_cluster)
         {
             Some(format!("{}/pg_wal/{:08X}.history is damaged", self.setup.pgdata, end.timeline))
         } else {
@@ -128,40 +157,42 @@ impl Keeper {
         }
     }
 
-    /// This server has flushed more WAL.
+    /// Records that this server has flushed its WAL up to `end`.
     pub(super) fn note_flush(&mut self, mut end: Position) {
-        let mut is_enough = false;
+        let mut completes_quorum = false;
         if let (Some(cluster), Some(_)) = (&self.cluster, self.followed_primary()) {
             // A WAL receiver names a new timeline before it has a record of that timeline.
-            end.timeline = end.timeline.min(self.source.1.timeline_at(end.lsn));
-            is_enough = cluster.rule.standbys == 1 && end.timeline == cluster.timeline;
+            end.timeline = end.timeline.min(self.primary_wal.history.timeline_at(end.lsn));
+            // If a commit needs one standby, this voter and the primary are a quorum.
+            completes_quorum = cluster.rule.standbys == 1 && end.timeline == cluster.timeline;
         }
-        self.persistent.latest.on_flushed(end, &self.source.1);
-        if is_enough && self.id.is_some_and(|id| self.is_voter(id)) {
+        self.persistent.latest.on_flushed(end, &self.primary_wal.history);
+        if completes_quorum && self.id.is_some_and(|id| self.is_voter(id)) {
             self.persistent.latest.commit_lsn = self.persistent.latest.commit_lsn.max(end.lsn);
         }
     }
 
-    /// The primary has said how far a quorum has its WAL.
+    /// Records the primary's commit LSN, as far as this standby has the same WAL.
     pub(super) fn on_commit_lsn(&mut self, lsn: Lsn) {
         if self.followed_primary().is_some()
-            && self.run.flushed.timeline == self.source.1.end().timeline
+            && self.run.flushed.timeline == self.primary_wal.history.end().timeline
         {
-            let quorum = &mut self.persistent.latest.commit_lsn;
-            *quorum = lsn.min(self.run.flushed.lsn).max(*quorum);
+            let commit_lsn = &mut self.persistent.latest.commit_lsn;
+            *commit_lsn = lsn.min(self.run.flushed.lsn).max(*commit_lsn);
         }
     }
 
+    /// Returns the watermark that the driver must save, if it is exact and has changed.
     pub(super) fn changed_watermark(&mut self) -> Option<FlushWatermark> {
         self.persistent.latest.commit_lsn =
             self.persistent.latest.commit_lsn.max(self.commit_lsn());
-        let notes = &self.persistent.latest;
-        let reach = FlushWatermark {
-            marker: notes.marker,
-            flushed: notes.flushed,
-            commit_lsn: notes.commit_lsn,
+        let state = &self.persistent.latest;
+        let watermark = FlushWatermark {
+            marker: state.marker,
+            flushed: state.flushed,
+            commit_lsn: state.commit_lsn,
         };
-        (self.knows_flush_lsn && std::mem::replace(&mut self.watermark, reach) != reach)
-            .then_some(reach)
+        (self.knows_flush_lsn && std::mem::replace(&mut self.watermark, watermark) != watermark)
+            .then_some(watermark)
     }
 }

@@ -1,4 +1,14 @@
-//! The work that a keeper orders, and how it can end.
+//! The *jobs*: the steps of work on PostgreSQL and its files, and their outcomes. The keeper, which
+//! makes a server's decisions, orders one job at a time, and the driver does the I/O.
+//!
+//! - The *gate* is the server's replication proxy.
+//! - The *marker* is a file in the data directory that counts the starts. It reveals a data
+//!   directory that was exchanged, or restored from a backup.
+//! - A *copy* replaces the data directory by a base backup. The *old files* are moved aside first,
+//!   and return if the copy fails.
+//! - A *release* gives the data directory back to the operator, for use without pgraft.
+//! - An *era* is one database of the cluster; a restore or a major upgrade begins the next. A
+//!   server keeps the databases of other eras in *era folders* beside the data directory.
 
 use pgraft_failover::{Epoch, Era, Position, ServerId, Timeline};
 
@@ -6,7 +16,7 @@ use super::persistent_state::PersistentState;
 use crate::directory::{FoundDirectory, Marker, RewindResult};
 use crate::wal::WalHistory;
 
-/// Identifies a job. That of a [`Job::Start`] also identifies the process that it has started.
+/// Identifies a job. The id of a [`Job::Start`] also identifies the process that it has started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobId(pub(super) u64);
 
@@ -15,9 +25,9 @@ pub struct JobId(pub(super) u64);
 pub enum StartMode {
     /// As a standby that gets WAL only through the gate.
     Standby,
-    /// As a standby with `restore_command`. No run begins in this mode.
+    /// As a standby with `restore_command`. The server takes no part in a failover meanwhile.
     Archive,
-    /// As an ordinary server, without gate and fence.
+    /// As a standalone server, which has left its cluster.
     Alone,
 }
 
@@ -37,7 +47,7 @@ pub enum StopMode {
 /// How the folders of a server are emptied for a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clearing {
-    /// The files replace those that an earlier copy has moved aside.
+    /// The files are moved aside, where they replace the old files of an earlier copy.
     MoveAside,
     /// An interrupted `MoveAside` is completed.
     Resume,
@@ -50,15 +60,15 @@ pub enum Clearing {
 pub enum Job {
     /// Look at the data directory.
     InspectPgdata,
-    /// Wait until a linearizable read shows a cluster, or that this server may found one.
+    /// Wait until a linearizable read shows a cluster, or that this server may bootstrap one.
     AwaitCluster,
     /// Sync a data directory that another program has written.
     SyncPgdata,
     /// Write the settings for a start, and the next marker.
     Configure(StartMode),
-    /// Start the process.
+    /// Start PostgreSQL.
     Start(StartMode),
-    /// Wait until all WAL is replayed.
+    /// Wait until all local WAL is replayed, and report where it ends.
     ReadWal,
     /// Find out whether the server has a `restore_command`.
     FindArchive,
@@ -66,29 +76,30 @@ pub enum Job {
     Promote(Timeline),
     /// Create the slots of the standbys, and make a checkpoint.
     Checkpoint,
-    /// Make the coming shutdown short.
+    /// Make a checkpoint, so that the coming shutdown is short.
     PrepareShutdown,
-    /// Pause the pools, hold new transactions back, and let the others end.
+    /// Pause the connection poolers, hold new transactions back, and let the others end.
     Drain,
-    /// End the process, and all other work on it. This job does not fail.
+    /// Stop PostgreSQL, and all other work on it. This job does not fail.
     Stop(StopMode),
-    /// Write lower limits into the WAL of a stopped primary.
+    /// Write lowered settings such as `max_connections` into the WAL of a stopped primary. It
+    /// starts as a standby, which would otherwise refuse the lower values.
     LowerLimits,
     /// Create a data directory.
     InitDb,
-    /// Check that a copy of this server fits.
+    /// Prepare a copy of the given primary, and check that it fits on the disks.
     CheckSpace(ServerId),
-    /// Send this server the WAL that its archive lacks.
+    /// Send the given primary the WAL that its archive lacks.
     SendUnarchivedWal(ServerId),
-    /// Check that this server is still the primary, and look at the own folders.
+    /// Check that the given server is still the primary, and look at the local folders.
     InspectFolders(ServerId),
-    /// Save the server's own files outside of the data directory.
+    /// Save the server's own configuration files outside of the data directory.
     SaveConfig,
-    /// Run `pg_rewind` from this server.
+    /// Run `pg_rewind` from the given primary.
     Rewind(ServerId),
-    /// Empty the folders.
+    /// Empty the data directory, and the folders of the WAL and the tablespaces.
     ClearFolders(Clearing),
-    /// Copy this server with `pg_basebackup`.
+    /// Copy the given primary with `pg_basebackup`.
     BaseBackup(ServerId),
     /// Run the operator's `copy_command`.
     RunCopyCommand,
@@ -98,34 +109,36 @@ pub enum Job {
     RemoveFailedCopy,
     /// Move the old files back, and write the next marker.
     RestoreOldFiles,
-    /// Ask this server to flush the WAL that a rewound server needs to become consistent.
+    /// Ask the given primary to flush the WAL that a rewound server needs to become consistent.
     RequestFlush(ServerId),
-    /// Check the shutdown of the primary of this epoch, and make it the only voter.
+    /// For a release: check the shutdown of this primary, and make it the only voter, so that no
+    /// standby is promoted. The epoch identifies its time as the primary.
     BecomeOnlyVoter(Epoch),
     /// Record the release, at this position.
     Release(Position),
-    /// Remove our files from a released data directory.
+    /// Remove pgraft's files from a released data directory.
     RemoveMarkers,
     /// Record that the server has left its cluster.
     Abandon,
-    /// Do what this operation needs from the stopped primary, for example run `pg_upgrade`.
+    /// Do what the given era needs from the stopped primary, for example run `pg_upgrade`.
     FinishDatabase(Era),
-    /// Tell the machine that the primary has stopped, and read the result.
+    /// Tell the failover state machine that the primary has stopped, and read the result.
     BeginEra {
-        /// The operation.
+        /// The era that begins.
         number: Era,
         /// The epoch of the primary.
         epoch: Epoch,
         /// The system identifier of the new database.
         system: u64,
     },
-    /// Read the machine linearizably.
+    /// Read the failover state machine linearizably.
     ReadClusterState,
-    /// Store the notes and the own files of the data directory, and find the programs for this era.
+    /// Save the persistent state and the configuration files of the present database, and find
+    /// PostgreSQL's programs for the given era.
     SaveEraState(Era),
-    /// Move the data directory to the shelf of its era.
+    /// Move the contents of the data directory to the folder of their era.
     MoveEraOut,
-    /// Fill it from the shelf of the era in the notes, if that exists.
+    /// Fill the data directory from the folder of [`PersistentState::era`], if that exists.
     MoveEraIn,
 }
 
@@ -223,7 +236,8 @@ pub struct EndOfWal {
     pub file: String,
     /// A position up to which the files show that WAL was written; else the default.
     pub written: Position,
-    /// Whether the record is only incomplete: it goes on beyond `written` and [`PersistentState::flushed`].
+    /// Whether that record is only incomplete, not damaged: it goes on beyond `written` and
+    /// [`PersistentState::flushed`].
     pub is_cut: bool,
     /// Whether a data directory that has not caught up could be promoted with this WAL.
     pub is_consistent: bool,
@@ -238,11 +252,12 @@ pub enum JobOutcome {
     Failed(String),
     /// Only an operator can help, so `pgraft run` ends.
     Fatal(String),
-    /// For `Admit` and `ReadWal`: PostgreSQL must start again first.
+    /// For `AwaitCluster` and `ReadWal`: PostgreSQL must start again first.
     NeedsStart,
-    /// For `Examine`.
+    /// For `InspectPgdata`.
     Inspected(InspectedDirectory),
-    /// For `Configure`, `Adopt`, `Return` and `Convert`: the system identifier of the database.
+    /// For `Configure`, `RestoreConfig`, `RestoreOldFiles` and `FinishDatabase`: the system
+    /// identifier of the database.
     SystemId(u64),
     /// For `Configure`, after a failed start: this segment lacks a record of the last checkpoint.
     LacksCheckpoint(String),
@@ -250,20 +265,21 @@ pub enum JobOutcome {
     Started(u16),
     /// For `ReadWal`.
     Replayed(EndOfWal),
-    /// For `Withdraw`, which ends like `Return` if no file had left its place.
+    /// For `RemoveFailedCopy`: whether the old files still lie aside. If no file had left its
+    /// place, that job ends with `SystemId` instead.
     HasOldFiles(bool),
-    /// For `Promote`.
+    /// For `Promote`: the WAL, including the new timeline.
     Promoted(WalHistory),
-    /// For `FindArchive`.
+    /// For `FindArchive`: whether the server has a `restore_command`.
     HasArchive(bool),
     /// For `Promote`: PostgreSQL has begun another timeline, or at another position.
     WrongTimeline,
-    /// For `Survey`.
+    /// For `InspectFolders`.
     Folders(FolderContents),
     /// For `Rewind`: how far it came before this failure.
     NotRewound(RewindResult, String),
-    /// For `Seal`: the start of the last record.
+    /// For `BecomeOnlyVoter`: the start of the last record.
     LastRecord(Position),
-    /// For `Unshelve`: the notes of the shelf.
+    /// For `MoveEraIn`: the persistent state in the era folder, if there was one.
     EraMovedIn(Option<PersistentState>),
 }

@@ -1,4 +1,6 @@
-//! The running job and the next one. A stop of PostgreSQL goes before every other job.
+//! Schedules a server's jobs, the steps of work on PostgreSQL and its files. One job runs, and at
+//! most one waits. A stop of PostgreSQL cancels the running job, and goes before the waiting one. A
+//! canceled job blocks the queue until the driver, which does the I/O, reports its end.
 
 use super::job::{Job, JobId, StopMode};
 
@@ -11,13 +13,14 @@ struct RunningJob {
 
 #[derive(Debug, Default)]
 pub(super) struct JobQueue {
-    /// That of the last job that has begun.
+    /// The id of the last job that has begun.
     pub(super) last: JobId,
     running: Option<RunningJob>,
+    /// Whether the driver has yet to be told that the running job is canceled.
     must_cancel: bool,
-    /// The start whose process may exist.
+    /// The id of the [`Job::Start`] whose PostgreSQL process may still exist.
     pub(super) postgres: Option<JobId>,
-    /// How that process is to be stopped.
+    /// How that process is to be stopped, from the request until the stop has ended.
     pub(super) stop: Option<StopMode>,
     pub(super) next: Option<Job>,
     /// The next job waits until this time.
@@ -34,7 +37,7 @@ impl JobQueue {
         self.running.filter(|it| !it.is_canceled).map(|it| (it.job, it.since_ms))
     }
 
-    /// The job that runs or is next, apart from a stop.
+    /// The waiting job, or else the running one.
     pub(super) fn current(&self) -> Option<Job> {
         self.next.or(self.running().map(|(job, _)| job))
     }
@@ -43,10 +46,11 @@ impl JobQueue {
         self.running.is_some() || self.stop.is_some()
     }
 
-    /// Replaces all work but a stop.
+    /// Cancels the running job unless it is a stop, and makes `next` the waiting job.
     pub(super) fn replace(&mut self, next: Option<Job>) {
         self.cancel_unless(|job| matches!(job, Job::Stop(_)));
-        (self.next, self.due_ms) = (next, 0);
+        self.next = next;
+        self.due_ms = 0;
     }
 
     /// Stops PostgreSQL in this way, or in a harder one that was ordered before.
@@ -59,14 +63,17 @@ impl JobQueue {
     fn cancel_unless(&mut self, stays: impl Fn(Job) -> bool) {
         if let Some(running) = self.running.as_mut().filter(|it| !it.is_canceled && !stays(it.job))
         {
-            (running.is_canceled, self.must_cancel) = (true, true);
+            running.is_canceled = true;
+            self.must_cancel = true;
         }
     }
 
+    /// Returns the job that the driver must cancel, only once.
     pub(super) fn take_cancellation(&mut self) -> Option<JobId> {
         std::mem::take(&mut self.must_cancel).then_some(self.last)
     }
 
+    /// If no job runs, begins a requested stop, or else the waiting job if it is allowed and due.
     pub(super) fn begin(&mut self, now_ms: u64, may_begin_next: bool) -> Option<(JobId, Job)> {
         let job = match self.stop {
             _ if self.running.is_some() => return None,
@@ -81,13 +88,14 @@ impl JobQueue {
         Some((self.last, job))
     }
 
-    /// Returns the job, unless it was canceled.
+    /// Records the end of the running job. Returns that job, unless it was canceled.
     pub(super) fn finish(&mut self, id: JobId) -> Option<Job> {
         assert!(self.running.is_some() && id == self.last, "{id:?} does not run");
         self.must_cancel = false;
         let job = self.running.take().filter(|it| !it.is_canceled)?.job;
         if let Job::Stop(_) = job {
-            (self.postgres, self.stop) = (None, None);
+            self.postgres = None;
+            self.stop = None;
         }
         Some(job)
     }

@@ -1,4 +1,7 @@
-//! What a server stores outside of its data directory, and how much of it is on disk.
+//! What a server remembers about its data directory, in a file outside of it. With this
+//! [`PersistentState`], the server notices after a crash that WAL is missing, or that a rewind or a
+//! *copy* (a new base backup) was interrupted. [`StateWriter`] does no I/O: it decides when the
+//! state is written, and knows which versions a crash could leave on disk.
 
 use pgraft_failover::{Era, Lsn, Position, Timeline};
 
@@ -8,18 +11,18 @@ use crate::wal::WalHistory;
 
 /// The time until a failed write is repeated.
 const RETRY_MS: u64 = 500;
-/// How long a later position waits for its write.
-const POSITION_MS: u64 = 800;
+/// How long a write is put off if only the WAL positions have changed.
+const POSITION_WRITE_DELAY_MS: u64 = 800;
 
 /// Whether the data directory can be started in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PgdataCondition {
-    /// It can.
+    /// The data directory can be started.
     #[default]
     Usable,
-    /// A rewind or a copy has begun and not ended.
+    /// A rewind, a copy or a move of its files has begun and not ended.
     Ruined,
-    /// It was promoted without an appointment, so its timeline is not its own.
+    /// It was promoted against the cluster's choice, so another server may use the same timeline.
     Promoted,
 }
 
@@ -32,10 +35,10 @@ pub enum PendingRequest {
     Release,
 }
 
-/// Where the files are that can return if their copy fails.
+/// Where the files are that a copy replaces. They are kept, so that they can return if it fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OldFiles {
-    /// There are none.
+    /// No files need to return.
     #[default]
     Unneeded,
     /// They are being moved aside.
@@ -49,7 +52,8 @@ pub enum OldFiles {
 /// What survives the end of `pgraft run`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PersistentState {
-    /// The marker of the last start.
+    /// The marker that was written into the data directory for the last start. A data directory
+    /// with another marker was exchanged, or restored from a backup.
     pub marker: Marker,
     /// The system identifier at the last start.
     pub system_id: u64,
@@ -59,11 +63,11 @@ pub struct PersistentState {
     pub flushed: Position,
     /// A quorum has had its WAL up to here.
     pub commit_lsn: Lsn,
-    /// The files that it has replaced.
+    /// Where the files are that the last copy has replaced.
     pub old_files: OldFiles,
-    /// Whether a `reinit` has replaced those files. If they return, it is due again.
+    /// Whether a `reinit` has replaced those files. If they return, the `reinit` is due again.
     pub are_old_files_damaged: bool,
-    /// Whether it can be started.
+    /// Whether the data directory can be started.
     pub condition: PgdataCondition,
     /// Whether it is a copy that has neither caught up nor been promoted.
     pub is_new_copy: bool,
@@ -71,23 +75,25 @@ pub struct PersistentState {
     pub archived: Option<Position>,
     /// What the operator has asked for.
     pub pending_request: Option<PendingRequest>,
-    /// How often this server was appointed since it last knew of a primary that took commits.
+    /// How often this server was chosen as the primary since it last saw any primary take commits.
     pub failed_appointments: u8,
-    /// One bit for each defect of the last primary that has served.
+    /// One bit for each thing, such as a library, that the last serving primary lacked.
     pub usual_defects: u64,
-    /// The era of the data directory.
+    /// Which database of the cluster this is. A restore or a major upgrade begins a new era.
     pub era: Era,
-    /// While its files are moved: the era that it gets. The old files are gone if that is `era`.
+    /// While the databases are exchanged: the era that moves into the data directory. If it equals
+    /// `era`, the former database has already moved out.
     pub next_era: Option<Era>,
-    /// The last [discard](pgraft_failover::Discards::timeline) for which it has lost its slots.
+    /// The timeline of the last [loss of commits](pgraft_failover::Discards::timeline) after which
+    /// this server has dropped its logical slots.
     pub discarded: Timeline,
 }
 
 impl PersistentState {
-    /// The name of their writing in the status.
+    /// What the status calls the writing of this state.
     pub const DESCRIPTION: &str = "the note about the data directory";
 
-    /// The marker that `Configure` and `Adopt` write.
+    /// The marker that the next start, rewind or copy writes into the data directory.
     pub fn next_marker(&self) -> Marker {
         Marker { starts: self.marker.starts + 1, ..self.marker }
     }
@@ -103,37 +109,31 @@ impl PersistentState {
     }
 
     pub(super) fn expected_directory(&self) -> ExpectedDirectory {
-        let PersistentState { marker, system_id: system, contents, flushed: reached, .. } = *self;
-        ExpectedDirectory { marker, system_id: system, contents, flushed: reached }
+        let PersistentState { marker, system_id, contents, flushed, .. } = *self;
+        ExpectedDirectory { marker, system_id, contents, flushed }
     }
 
-    /// Whether a crash that leaves these notes instead of the `wanted` ones does no harm.
-    fn can_stand_for(&self, wanted: &PersistentState) -> bool {
-        let PersistentState {
-            flushed: reached,
-            commit_lsn: quorum,
-            archived,
-            pending_request: wish,
-            failed_appointments: failed_turns,
-            usual_defects,
-            ..
-        } = *wanted;
-        let later = PersistentState {
-            flushed: reached,
-            commit_lsn: quorum,
-            archived,
-            pending_request: wish,
-            failed_appointments: failed_turns,
-            usual_defects,
+    /// Whether a crash that leaves this state on disk instead of the `wanted` one does no harm.
+    fn is_safe_substitute_for(&self, wanted: &PersistentState) -> bool {
+        // Only these fields may be out of date on disk.
+        let updated = PersistentState {
+            flushed: wanted.flushed,
+            commit_lsn: wanted.commit_lsn,
+            archived: wanted.archived,
+            pending_request: wanted.pending_request,
+            failed_appointments: wanted.failed_appointments,
+            usual_defects: wanted.usual_defects,
             ..*self
         };
-        // Without a position, the notes say that a copy has confirmed nothing.
-        let is_first = self.old_files == OldFiles::Aside && self.flushed == Position::default();
-        (self.flushed == reached || (self.flushed < reached && !is_first)) && *wanted == later
+        // A copy without a position claims to have confirmed nothing, so the old files may return.
+        let claims_no_wal =
+            self.old_files == OldFiles::Aside && self.flushed == Position::default();
+        let is_lower_bound = self.flushed < wanted.flushed && !claims_no_wal;
+        (self.flushed == wanted.flushed || is_lower_bound) && *wanted == updated
     }
 
-    /// The WAL is flushed up to `end`. A later timeline of the `history` replaces a cut record, so
-    /// the confirmation of that record no longer counts.
+    /// Records that the WAL is flushed up to `end`. A new timeline overwrites an incomplete last
+    /// record of the old one, so the commit LSN goes back to the fork in `history`.
     pub(super) fn on_flushed(&mut self, end: Position, history: &WalHistory) {
         if end.timeline > self.flushed.timeline
             && let Some(fork) = history.0.iter().find(|it| it.timeline == self.flushed.timeline)
@@ -141,28 +141,36 @@ impl PersistentState {
             self.commit_lsn = self.commit_lsn.min(fork.lsn);
         }
         self.flushed = self.flushed.max(end);
-        if !matches!(self.contents, Contents::Rewound(kept) if self.flushed <= kept) {
+        let old_files_have_all =
+            matches!(self.contents, Contents::Rewound(kept) if self.flushed <= kept);
+        if !old_files_have_all {
             self.old_files = OldFiles::Unneeded;
         }
     }
 
-    /// The data directory may have any WAL.
+    /// Makes the server *blank*: it vouches for no WAL until it has caught up with a primary.
     pub(super) fn forget_wal(&mut self) {
-        (self.contents, self.flushed, self.commit_lsn, self.old_files) = Default::default();
+        self.contents = Contents::Blank;
+        self.flushed = Position::default();
+        self.commit_lsn = Lsn::default();
+        self.old_files = OldFiles::Unneeded;
     }
 }
 
-/// One write runs at a time, and has the newest notes. So an older note never replaces a newer one.
+/// Schedules the writes. One runs at a time, so an older state never replaces a newer one.
 #[derive(Debug, Default)]
 pub(super) struct StateWriter {
+    /// The state in memory.
     pub(super) latest: PersistentState,
+    /// The state of the last successful write.
     pub(super) stored: PersistentState,
-    /// Those of a write that runs or has failed. They may be on disk instead.
+    /// The state of a write that runs or has failed. It may be on disk instead of `stored`.
     uncertain: Option<PersistentState>,
     is_writing: bool,
-    retry_ms: u64,
-    /// When the notes first differed from those of the last write.
-    changed_ms: Option<u64>,
+    /// After a failed write, the next one waits until this time.
+    retry_at_ms: u64,
+    /// When `latest` first differed from the state of the last write.
+    changed_at_ms: Option<u64>,
 }
 
 impl StateWriter {
@@ -170,21 +178,25 @@ impl StateWriter {
         StateWriter { latest: stored, stored, ..StateWriter::default() }
     }
 
-    /// Whether only the positions have grown, and only a moment ago.
-    pub(super) fn can_wait(&mut self, now_ms: u64) -> bool {
-        let (last, PersistentState { flushed: reached, commit_lsn: quorum, .. }) =
-            (self.uncertain.unwrap_or(self.stored), self.latest);
+    /// Whether the write can be put off, because only the WAL positions have grown, a moment ago.
+    pub(super) fn can_defer_write(&mut self, now_ms: u64) -> bool {
+        let last = self.uncertain.unwrap_or(self.stored);
+        let PersistentState { flushed, commit_lsn, .. } = self.latest;
         last != self.latest
-            && now_ms < *self.changed_ms.get_or_insert(now_ms) + POSITION_MS
-            && self.latest == PersistentState { flushed: reached, commit_lsn: quorum, ..last }
-            && self.is_settled()
+            && now_ms < *self.changed_at_ms.get_or_insert(now_ms) + POSITION_WRITE_DELAY_MS
+            && self.latest == PersistentState { flushed, commit_lsn, ..last }
+            && self.is_safely_stored()
     }
 
+    /// Returns the state to write now, if a write is needed and may begin.
     pub(super) fn begin_write(&mut self, now_ms: u64) -> Option<PersistentState> {
-        if self.is_writing || now_ms < self.retry_ms || self.is_on_disk(|it| *it == self.latest) {
+        if self.is_writing || now_ms < self.retry_at_ms || self.is_on_disk(|it| *it == self.latest)
+        {
             return None;
         }
-        (self.is_writing, self.uncertain, self.changed_ms) = (true, Some(self.latest), None);
+        self.is_writing = true;
+        self.uncertain = Some(self.latest);
+        self.changed_at_ms = None;
         self.uncertain
     }
 
@@ -192,7 +204,7 @@ impl StateWriter {
         assert!(std::mem::take(&mut self.is_writing), "nothing was to be stored");
         match self.uncertain.take_if(|_| has_succeeded) {
             Some(written) => self.stored = written,
-            None => self.retry_ms = now_ms + RETRY_MS,
+            None => self.retry_at_ms = now_ms + RETRY_MS,
         }
     }
 
@@ -200,17 +212,17 @@ impl StateWriter {
         self.is_writing
     }
 
-    /// Whether a condition holds for all notes that a crash could leave.
+    /// Whether a condition holds for each state that a crash could leave.
     pub(super) fn is_on_disk(&self, holds: impl Fn(&PersistentState) -> bool) -> bool {
         holds(&self.stored) && self.uncertain.iter().all(holds)
     }
 
-    /// Whether a job may rely on the notes.
-    pub(super) fn is_settled(&self) -> bool {
-        self.is_on_disk(|it| it.can_stand_for(&self.latest))
+    /// Whether enough of the latest state is on disk that work on the data directory may begin.
+    pub(super) fn is_safely_stored(&self) -> bool {
+        self.is_on_disk(|it| it.is_safe_substitute_for(&self.latest))
     }
 
-    /// Whether other servers may rely on them.
+    /// Whether the latest `contents` are on disk, so that other servers may rely on them.
     pub(super) fn has_stored_contents(&self) -> bool {
         self.is_on_disk(|it| it.contents == self.latest.contents)
     }
@@ -222,24 +234,24 @@ mod tests {
 
     #[test]
     fn a_slow_write_cannot_replace_a_later_note() {
-        let (mut ledger, at) =
-            (StateWriter::default(), |lsn| Some(Position { timeline: Timeline(1), lsn }));
-        ledger.latest.archived = at(Lsn(9));
-        assert!(ledger.begin_write(0).is_some());
-        ledger.latest.archived = at(Lsn(5));
-        assert_eq!(ledger.begin_write(0), None);
-        ledger.end_write(0, true);
-        assert_eq!(ledger.begin_write(0).unwrap().archived, at(Lsn(5)));
-        assert!(!ledger.is_on_disk(|it| it.archived == at(Lsn(5))));
-        ledger.end_write(0, true);
-        assert!(ledger.is_on_disk(|it| it.archived == at(Lsn(5))));
+        let mut writer = StateWriter::default();
+        let at = |lsn| Some(Position { timeline: Timeline(1), lsn });
+        writer.latest.archived = at(Lsn(9));
+        assert!(writer.begin_write(0).is_some());
+        writer.latest.archived = at(Lsn(5));
+        assert_eq!(writer.begin_write(0), None);
+        writer.end_write(0, true);
+        assert_eq!(writer.begin_write(0).unwrap().archived, at(Lsn(5)));
+        assert!(!writer.is_on_disk(|it| it.archived == at(Lsn(5))));
+        writer.end_write(0, true);
+        assert!(writer.is_on_disk(|it| it.archived == at(Lsn(5))));
     }
 
     #[test]
     fn a_confirmation_ends_with_its_timeline() {
         let at = |timeline, lsn| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) };
         let history = WalHistory(vec![at(1, 50), at(2, 55), at(3, 70)]);
-        for (reached, quorum, end, expected) in [
+        for (flushed, commit_lsn, end, expected) in [
             (at(1, 90), 90, at(2, 52), 50),
             (at(1, 90), 90, at(3, 60), 50),
             (at(1, 90), 40, at(2, 52), 40),
@@ -247,24 +259,24 @@ mod tests {
             (at(1, 90), 90, at(1, 95), 90),
             (Position::default(), 50, at(1, 20), 50),
         ] {
-            let mut notes = PersistentState {
-                flushed: reached,
-                commit_lsn: Lsn(quorum),
+            let mut state = PersistentState {
+                flushed,
+                commit_lsn: Lsn(commit_lsn),
                 ..PersistentState::default()
             };
-            notes.on_flushed(end, &history);
-            assert_eq!((notes.flushed, notes.commit_lsn), (end, Lsn(expected)), "from {reached:?}");
+            state.on_flushed(end, &history);
+            assert_eq!((state.flushed, state.commit_lsn), (end, Lsn(expected)), "from {flushed:?}");
         }
     }
 
     #[test]
     fn a_failed_write_may_have_reached_the_disk() {
-        let mut ledger = StateWriter::default();
-        ledger.latest.contents = Contents::Complete;
-        assert!(ledger.begin_write(0).is_some());
-        ledger.end_write(0, false);
-        ledger.latest.contents = Contents::Blank;
-        assert!(!ledger.is_settled() && ledger.begin_write(1).is_none());
-        assert_eq!(ledger.begin_write(RETRY_MS), Some(PersistentState::default()));
+        let mut writer = StateWriter::default();
+        writer.latest.contents = Contents::Complete;
+        assert!(writer.begin_write(0).is_some());
+        writer.end_write(0, false);
+        writer.latest.contents = Contents::Blank;
+        assert!(!writer.is_safely_stored() && writer.begin_write(1).is_none());
+        assert_eq!(writer.begin_write(RETRY_MS), Some(PersistentState::default()));
     }
 }

@@ -1,7 +1,13 @@
-//! Tells a slow server from a stuck one. Each remedy that ends PostgreSQL, copies a server or gives
-//! up the primary counts only the time in which this module finds no reason to wait.
+//! Tells a slow server from a stuck one. Each remedy that restarts PostgreSQL, replaces a data
+//! directory or gives up the primary counts only the time in which this module finds no reason to
+//! wait.
 //!
-//! The driver repeats an observation while it holds. So a check that hangs postpones no remedy.
+//! Each server sums up its state as an [`Activity`]. The primary sends it in its *pulses*
+//! (heartbeats), and a standby in its answers. So a primary with a hanging disk gives up only if
+//! enough voters (synchronous standbys) could do better.
+//!
+//! Each observation expires unless the driver, which does the I/O, repeats it. So a check that
+//! hangs postpones no remedy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +21,7 @@ use crate::supervisor::Supervisor;
 /// How long a standby or a shutdown may be stuck before the next remedy.
 pub(super) const STUCK_MS: u32 = 12_000;
 /// How long an observation is valid.
-pub(super) const SEEN_MS: u64 = 1_500;
+pub(super) const OBSERVATION_VALID_MS: u64 = 1_500;
 
 /// What a server says about itself in each pulse or answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -25,7 +31,7 @@ pub enum Activity {
     Advancing,
     /// A write to one of its disks has not returned.
     AwaitsDisk,
-    /// It could use no more WAL, whichever primary sent it.
+    /// Its replay or its WAL receiver is blocked, so another primary would not help it.
     HeldUp,
     /// None of these. It is stuck if it has work to do.
     #[default]
@@ -33,53 +39,67 @@ pub enum Activity {
     Idle,
 }
 
-/// The times until which the observations are valid.
+/// What another server has said about itself, and when that expires.
+#[derive(Debug)]
+struct ReportedActivity {
+    activity: Activity,
+    until_ms: u64,
+}
+
+/// The recent observations. Each `until_ms` field is the time at which one expires.
 #[derive(Debug, Default)]
 pub(super) struct RecentActivity {
-    pub(super) advancing: u64,
-    pub(super) held_up: u64,
-    pub(super) awaits_disk: [u64; Probe::ALL.len()],
-    has_written: u64,
-    pub(super) backlog: u64,
-    pub(super) cut_off: u64,
-    others: BTreeMap<ServerId, (Activity, u64)>,
+    pub(super) advancing_until_ms: u64,
+    pub(super) blocked_until_ms: u64,
+    /// For each health check: its write has not returned.
+    pub(super) awaits_disk_until_ms: [u64; Probe::ALL.len()],
+    /// A slow write of this standby has returned.
+    has_written_until_ms: u64,
+    /// This standby has WAL that it has not replayed.
+    pub(super) backlog_until_ms: u64,
+    /// The Raft node reaches neither a leader nor a majority.
+    pub(super) cut_off_until_ms: u64,
+    others: BTreeMap<ServerId, ReportedActivity>,
     /// The standbys whose wait for their disk has ended during the present stall of this primary.
     recovered: BTreeSet<ServerId>,
     /// How long that stall has lasted.
     stalled_ms: u32,
-    /// The voters that have answered a question. One that is being rewound answers no pulse.
-    pub(super) running: BTreeMap<ServerId, u64>,
+    /// The voters that have answered a direct question, and so are known to run. A voter that is
+    /// being rewound answers no pulse.
+    pub(super) running_until_ms: BTreeMap<ServerId, u64>,
 }
 
 impl Keeper {
-    /// What this server tells the others.
+    /// What this server says about itself in a pulse or an answer.
     pub fn progress(&self) -> Activity {
         let holds = |until_ms: u64| self.now_ms < until_ms;
-        if holds(self.observations.has_written) {
+        if holds(self.activity.has_written_until_ms) {
             Activity::Advancing
-        } else if self.observations.awaits_disk.into_iter().any(holds) {
+        } else if self.activity.awaits_disk_until_ms.into_iter().any(holds) {
             Activity::AwaitsDisk
-        } else if holds(self.observations.advancing) {
+        } else if holds(self.activity.advancing_until_ms) {
             Activity::Advancing
-        } else if holds(self.observations.held_up) {
+        } else if holds(self.activity.blocked_until_ms) {
             Activity::HeldUp
         } else {
             Activity::Idle
         }
     }
 
-    /// With two slow disks, a standby always waits for one. Some answers must show that it gets on.
+    /// Records that a health check has returned. A standby with two slow disks always waits for one
+    /// of them, so it briefly reports `Advancing` after each slow write.
     pub(super) fn on_probe_done(&mut self, probe: Probe) {
         let has_waited =
-            std::mem::take(&mut self.observations.awaits_disk[probe as usize]) > self.now_ms;
+            std::mem::take(&mut self.activity.awaits_disk_until_ms[probe as usize]) > self.now_ms;
         if has_waited && !self.gate_leads() {
-            self.observations.has_written = self.now_ms + u64::from(PROBE_MS);
+            self.activity.has_written_until_ms = self.now_ms + u64::from(PROBE_MS);
         }
     }
 
+    /// Records that PostgreSQL makes progress.
     pub(super) fn on_advance(&mut self) {
-        self.observations.advancing = self.now_ms + SEEN_MS;
-        self.prolong_end();
+        self.activity.advancing_until_ms = self.now_ms + OBSERVATION_VALID_MS;
+        self.extend_shutdown_deadline();
     }
 
     /// Whether a restart of this server would only repeat work, or wait for the same disk.
@@ -87,24 +107,26 @@ impl Keeper {
         matches!(self.progress(), Activity::Advancing | Activity::AwaitsDisk)
     }
 
+    /// Records what another server has said about itself.
     pub(super) fn on_progress_of(&mut self, id: ServerId, progress: Activity) {
         if !self.is_stalled() {
-            self.observations.recovered.clear();
-        } else if self.progress_of(id) == Activity::AwaitsDisk && progress != Activity::AwaitsDisk {
-            self.observations.recovered.insert(id);
+            self.activity.recovered.clear();
+        } else if self.activity_of(id) == Activity::AwaitsDisk && progress != Activity::AwaitsDisk {
+            self.activity.recovered.insert(id);
         }
-        self.observations.others.insert(id, (progress, self.now_ms + SEEN_MS));
+        let report =
+            ReportedActivity { activity: progress, until_ms: self.now_ms + OBSERVATION_VALID_MS };
+        self.activity.others.insert(id, report);
     }
 
     /// What a server has said in a recent pulse or answer.
-    pub(super) fn said_by(&self, id: ServerId) -> Option<Activity> {
-        let said =
-            self.observations.others.get(&id).filter(|(_, until_ms)| self.now_ms < *until_ms);
-        said.map(|(progress, _)| *progress)
+    pub(super) fn reported_activity(&self, id: ServerId) -> Option<Activity> {
+        let report = self.activity.others.get(&id)?;
+        (self.now_ms < report.until_ms).then_some(report.activity)
     }
 
-    fn progress_of(&self, id: ServerId) -> Activity {
-        self.said_by(id).unwrap_or_default()
+    fn activity_of(&self, id: ServerId) -> Activity {
+        self.reported_activity(id).unwrap_or_default()
     }
 
     pub(super) fn other_voters(&self) -> impl Iterator<Item = ServerId> {
@@ -112,13 +134,13 @@ impl Keeper {
         voters.filter(|id| Some(*id) != self.id)
     }
 
-    fn voters_with(&self, progress: Activity) -> usize {
-        self.other_voters().filter(|id| self.progress_of(*id) == progress).count()
+    fn count_voters_with(&self, progress: Activity) -> usize {
+        self.other_voters().filter(|id| self.activity_of(*id) == progress).count()
     }
 
     /// On a standby: whether the primary may be unable to read its WAL for the moment.
     pub(super) fn primary_awaits_disk(&self) -> bool {
-        self.followed_primary().is_some_and(|id| self.progress_of(id) == Activity::AwaitsDisk)
+        self.followed_primary().is_some_and(|id| self.activity_of(id) == Activity::AwaitsDisk)
     }
 
     /// Whether this primary waits for its disk or its postmaster. Its sessions can still work.
@@ -127,64 +149,72 @@ impl Keeper {
             && (self.progress() == Activity::AwaitsDisk || self.health.lacks_only_postmaster())
     }
 
-    /// Whether an operator should hear of that stall.
+    /// Whether this primary has been stalled for so long that the status must show it.
     pub(super) fn has_stalled_for_long(&self) -> bool {
-        self.observations.stalled_ms > STUCK_MS
+        self.activity.stalled_ms > STUCK_MS
     }
 
-    /// The time of a stall counts only while other servers could replace the primary. Standbys with
-    /// slow disks can, but the primary gives up only at a moment at which they do not wait.
-    pub(super) fn advance_health(&mut self, ms: u32, duty: ExpectedWork) {
-        let (mut later, is_stalled) = (self.health.clone(), self.is_stalled());
-        later.on_elapsed(ms, duty);
-        let gives_up = later.failure(self.failover_after_ms()).is_some();
-        if !is_stalled
-            || self.has_replacement(|id| !gives_up && self.observations.recovered.contains(id))
-        {
-            self.health = later;
+    /// Advances the timeouts of the health checks. During a stall, the time counts only while other
+    /// servers could replace the primary. Standbys with slow but working disks can, but the last
+    /// tick, at which the primary gives up, counts only when they are not waiting for their disks.
+    pub(super) fn advance_health(&mut self, elapsed_ms: u32, expected_work: ExpectedWork) {
+        let mut advanced = self.health.clone();
+        let is_stalled = self.is_stalled();
+        advanced.on_elapsed(elapsed_ms, expected_work);
+        let gives_up = advanced.failure(self.failover_after_ms()).is_some();
+        let may_wait = |id: &ServerId| !gives_up && self.activity.recovered.contains(id);
+        if !is_stalled || self.has_replacement(may_wait) {
+            self.health = advanced;
         }
-        self.observations.stalled_ms =
-            if is_stalled { self.observations.stalled_ms.saturating_add(ms) } else { 0 };
+        self.activity.stalled_ms =
+            if is_stalled { self.activity.stalled_ms.saturating_add(elapsed_ms) } else { 0 };
     }
 
-    /// Whether enough voters for a failover run, and do not wait for their disks unless they may.
+    /// Whether enough other voters run for a failover. A voter that waits for its disk counts only
+    /// if `may_wait` allows it.
     fn has_replacement(&self, may_wait: impl Fn(&ServerId) -> bool) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|it| !it.paused) else { return false };
-        let is_able = |id: &ServerId| match self.said_by(*id) {
-            Some(said) => said != Activity::AwaitsDisk || may_wait(id),
+        let is_able = |id: &ServerId| match self.reported_activity(*id) {
+            Some(activity) => activity != Activity::AwaitsDisk || may_wait(id),
             None => {
-                self.observations.running.get(id) > Some(&self.now_ms)
+                self.activity.running_until_ms.get(id) > Some(&self.now_ms)
                     || cluster.leave_report(*id).is_some()
             }
         };
         let able = self.other_voters().filter(is_able).count();
+        // A failover needs all voters but as many as the standbys that a commit needs.
         able + cluster.rule.standbys >= cluster.rule.voters.len()
     }
 
     /// On the primary: whether commits would wait for the standbys under any other primary, too.
     pub(super) fn are_standbys_slow(&self) -> bool {
         let needed = self.cluster.as_ref().map_or(0, |it| it.rule.standbys);
-        self.voters_with(Activity::Advancing) > 0 || self.voters_with(Activity::Idle) < needed
+        self.count_voters_with(Activity::Advancing) > 0
+            || self.count_voters_with(Activity::Idle) < needed
     }
 
-    /// Whether the driver must look for a [backlog](super::Fact::HasUnreplayedWal), and whether its node is
-    /// [cut off](super::News::CutOff).
+    /// Whether the primary has been silent for half of `failover_after`. The driver then checks for
+    /// [unreplayed WAL](super::PostgresEvent::HasUnreplayedWal), and whether the Raft node is [cut
+    /// off](super::Observation::CutOff).
     pub fn doubts_primary(&self) -> bool {
         let limit_ms = self.failover_after_ms() / 2;
-        self.followed_primary().is_some() && self.silence_ms().is_none_or(|ms| ms > limit_ms.into())
+        self.followed_primary().is_some()
+            && self.silence_ms().is_none_or(|elapsed_ms| elapsed_ms > limit_ms.into())
     }
 
-    /// Whether this standby has given up the primary, but cannot state its position yet.
+    /// Whether this standby has given the primary up, but cannot *leave* yet: stop streaming, and
+    /// report the end of its WAL through Raft.
     pub fn waits_to_leave(&self) -> bool {
         self.supervisor().is_some_and(Supervisor::waits_to_leave)
     }
 
-    /// Whether it has been seen to have WAL to replay, since it doubts its primary.
+    /// Whether this standby, which doubts its primary, was recently seen to have WAL to replay.
     pub fn has_backlog(&self) -> bool {
-        self.now_ms < self.observations.backlog
+        self.now_ms < self.activity.backlog_until_ms
     }
 
+    /// Whether this standby could not report the end of its WAL now.
     pub(super) fn cannot_leave(&self) -> bool {
-        self.has_backlog() || self.now_ms < self.observations.cut_off
+        self.has_backlog() || self.now_ms < self.activity.cut_off_until_ms
     }
 }

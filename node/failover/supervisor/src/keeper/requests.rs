@@ -1,4 +1,13 @@
-//! The commands of the operator, and the end of the program.
+//! Accepts or refuses the requests to one server, and ends `pgraft run` in order.
+//!
+//! - *Restart* restarts PostgreSQL in its present role.
+//! - *Reinit* replaces a standby's data directory by a copy (a base backup) of the primary.
+//! - *Release* stops PostgreSQL with all commits, and gives the data directory back to the
+//!   operator.
+//! - *Abandon* makes the server a standalone one at once, even if it lacks commits.
+//! - *Shutdown* ends the process. A primary first tries a switchover.
+//!
+//! An accepted reinit or release is stored on disk, so a crash does not lose it silently.
 
 use pgraft_failover::{Command, Epoch, Position, ServerId};
 
@@ -10,21 +19,22 @@ use crate::interface::Input;
 use crate::phase::Phase;
 use crate::release::has_all;
 
-/// How long the machine may take to show a request for a switchover.
-const REQUEST_MS: u64 = 4_000;
-/// How long a primary that has handed over may take to start again and to state its position. If a
-/// standby is down, the appointment needs that position.
+/// How long the failover state machine may take to show a request for a switchover.
+const SWITCHOVER_REQUEST_MS: u64 = 4_000;
+/// How long a primary that has handed over may take to start again and to report the end of its
+/// WAL. If a standby is down, the successor cannot be chosen without that report.
 const ELECTION_MS: u64 = 10_000;
-/// How long the end waits for a stop without progress, and for work that hangs.
-const END_MS: u64 = 80_000;
-const NOTES: &str = PersistentState::DESCRIPTION;
+/// How long the shutdown waits for a stop without progress, and for work that hangs.
+const SHUTDOWN_MS: u64 = 80_000;
+const STATE_WRITE: &str = PersistentState::DESCRIPTION;
 const SEE_STATUS: &str = "see `pgraft failover status`";
 
+/// How far the shutdown of `pgraft run` has come. Progress extends each deadline `until_ms`.
 #[derive(Clone, Debug)]
 pub(super) enum Shutdown {
-    /// The primary of this epoch hands over first. It gives up at the time, which progress moves.
+    /// The primary waits for its switchover, which ends this epoch (its time as the primary).
     HandingOver { epoch: Epoch, until_ms: u64 },
-    /// No job begins but the stop.
+    /// PostgreSQL stops, and no other job begins. The process then exits with this result.
     Now { result: Result<(), String>, until_ms: u64 },
 }
 
@@ -40,30 +50,32 @@ impl Keeper {
         matches!(self.shutdown, Some(Shutdown::Now { .. }))
     }
 
-    /// Whether it has left the cluster, or is about to.
-    pub(super) fn is_leaving(&self) -> bool {
+    /// Whether this server has been released or has abandoned its cluster, or is about to.
+    pub(super) fn is_leaving_cluster(&self) -> bool {
         self.final_phase.is_some()
             || self.persistent.latest.pending_request == Some(PendingRequest::Release)
             || self.jobs.current() == Some(Job::Abandon)
     }
 
-    /// Whether this wish survives a crash.
-    pub fn has_stored_request(&self, wish: PendingRequest) -> bool {
-        self.persistent.latest.pending_request == Some(wish)
-            && self.persistent.is_on_disk(|it| it.pending_request == Some(wish))
+    /// Whether this request is pending, and would survive a crash.
+    pub fn has_stored_request(&self, request: PendingRequest) -> bool {
+        self.persistent.latest.pending_request == Some(request)
+            && self.persistent.is_on_disk(|it| it.pending_request == Some(request))
     }
 
-    pub(super) fn on_request(&mut self, goal: KeeperRequest) -> Result<(), String> {
+    /// Begins the work for a request, or returns why it is refused. The order of the arms matters:
+    /// a refusal applies to all requests below it.
+    pub(super) fn on_request(&mut self, request: KeeperRequest) -> Result<(), String> {
         let name = self.setup.name.clone();
-        match goal {
+        match request {
             KeeperRequest::CopyTurn(to) => self.grant_copy(to)?,
             KeeperRequest::ShutDown(_) if self.shutdown.is_some() => {}
-            KeeperRequest::ShutDown(standbys) => self.hand_over_and_end(&standbys),
+            KeeperRequest::ShutDown(standbys) => self.hand_over_and_shut_down(&standbys),
             _ if self.shutdown.is_some() => {
                 return Err(format!("{name} is ending; start it again"));
             }
             KeeperRequest::Abandon if self.final_phase == Some(Phase::Abandoned) => {}
-            _ if self.is_leaving() => {
+            _ if self.is_leaving_cluster() => {
                 return Err(format!("{name} has left its cluster, or is leaving it; {SEE_STATUS}"));
             }
             KeeperRequest::ReleasePrimary(_) | KeeperRequest::ReleaseStandby(_)
@@ -79,40 +91,46 @@ impl Keeper {
                 return Err(format!("{name} is no standby; {SEE_STATUS}"));
             }
             KeeperRequest::Reinit => {
-                self.inform("the operator has asked for a new copy");
+                self.log_info("the operator has asked for a new copy");
                 self.persistent.latest.pending_request = Some(PendingRequest::Reinit);
-                // The first look at the files may show that the server has left the cluster.
-                self.resync.is_urgent = self.jobs.current() != Some(Job::InspectPgdata);
+                // The copy may interrupt any job but the inspection of the data directory, which
+                // may show that the server has left the cluster.
+                self.resync.reinit_may_interrupt = self.jobs.current() != Some(Job::InspectPgdata);
             }
             KeeperRequest::ReleasePrimary(streaming) => self.release_primary(&streaming)?,
             KeeperRequest::ReleaseStandby(last_record) => self.release_standby(last_record)?,
-            KeeperRequest::Abandon => {
-                let notes = self.persistent.latest;
-                let is_whole =
-                    notes.condition != PgdataCondition::Ruined && !self.was_pgdata_missing();
-                // A server that has lost its notes can still have the last database.
-                let is_known = notes.marker.starts > 0
-                    || (self.cluster.is_none() && self.run.system_id.is_some());
-                if !is_whole || !is_known || self.phase() == Phase::Copying {
-                    return Err(format!("{name} has no usable data; run this on another server"));
-                }
-                self.warn("this server abandons its cluster");
-                self.discard.has_all = self.takes_commits();
-                self.start_again(StopMode::Fast);
-                (self.persistent.latest.pending_request, self.tenure.returns) = (None, false);
-                self.jobs.next = Some(Job::Abandon);
-            }
+            KeeperRequest::Abandon => self.abandon()?,
         }
         Ok(())
     }
 
+    fn abandon(&mut self) -> Result<(), String> {
+        let name = &self.setup.name;
+        let state = self.persistent.latest;
+        let is_whole = state.condition != PgdataCondition::Ruined && !self.was_pgdata_missing();
+        // A server that has lost its persistent state can still have the last database.
+        let is_known =
+            state.marker.starts > 0 || (self.cluster.is_none() && self.run.system_id.is_some());
+        if !is_whole || !is_known || self.phase() == Phase::Copying {
+            return Err(format!("{name} has no usable data; run this on another server"));
+        }
+        self.log_warning("this server abandons its cluster");
+        self.discard.has_all_commits = self.takes_commits();
+        self.start_again(StopMode::Fast);
+        self.persistent.latest.pending_request = None;
+        self.tenure.keeps_standbys_waiting = false;
+        self.jobs.next = Some(Job::Abandon);
+        Ok(())
+    }
+
+    /// Restarts PostgreSQL, for the operator or for a *trial*: a test of new cluster settings.
     fn restart(&mut self) {
         let is_trial = self.settings.is_trying();
         match self.phase() {
             Phase::Primary => self.step_supervisor(Input::RestartAsPrimary),
             Phase::Standby => {
                 let purpose = if is_trial { " for a trial" } else { "" };
-                self.inform(format!("restarting PostgreSQL{purpose}"));
+                self.log_info(format!("restarting PostgreSQL{purpose}"));
                 self.start_again(StopMode::Fast);
                 if !is_trial {
                     self.rollout.retry();
@@ -122,16 +140,19 @@ impl Keeper {
         }
     }
 
-    /// The shutdown sends the last WAL only to standbys that are near, and nothing sends it later.
-    /// The failover is not paused meanwhile, because a crash would leave it so.
+    /// Begins the release, if all standbys are `streaming` and have nearly caught up. The shutdown
+    /// sends the last WAL only to those, and nothing sends it later. The failover is not paused
+    /// meanwhile, because a crash would leave it paused.
     fn release_primary(&mut self, streaming: &[ServerId]) -> Result<(), String> {
         let Some(cluster) = self.cluster.as_ref().filter(|_| self.phase() == Phase::Primary) else {
             return Err(format!("it takes no commits now; {SEE_STATUS}"));
         };
         let standbys = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
-        let far =
+        let lagging =
             standbys.filter(|(id, _)| !(self.is_nearly_caught_up(**id) && streaming.contains(id)));
-        if let Some((_, member)) = far.clone().find(|it| cluster.sites.delays.contains_key(it.0)) {
+        if let Some((_, member)) =
+            lagging.clone().find(|(id, _)| cluster.sites.delays.contains_key(id))
+        {
             let name = &member.name;
             return Err(format!(
                 "{name} would miss its last commits, because it is a delayed standby; remove it \
@@ -139,18 +160,19 @@ impl Keeper {
                  --delay 0 --apply`"
             ));
         }
-        let far = Vec::from_iter(far.map(|(_, member)| member.name.as_str())).join(" and ");
-        if !far.is_empty() {
+        let names = Vec::from_iter(lagging.map(|(_, member)| member.name.as_str())).join(" and ");
+        if !names.is_empty() {
             return Err(format!(
-                "{far} would miss its last commits; wait until all standbys run and have caught \
+                "{names} would miss its last commits; wait until all standbys run and have caught \
                  up, or remove them from the cluster"
             ));
         }
-        self.stop_and_be_awaited(StopMode::Last);
+        self.stop_without_failover(StopMode::Last);
         self.begin_release(Job::BecomeOnlyVoter(self.epoch()));
         Ok(())
     }
 
+    /// Begins the release, if this standby has the released primary's last record.
     fn release_standby(&mut self, last_record: Position) -> Result<(), String> {
         let end = self.run.flushed;
         if !has_all(end, last_record)
@@ -170,79 +192,98 @@ impl Keeper {
     }
 
     fn begin_release(&mut self, job: Job) {
-        self.inform("PostgreSQL stops for its release");
-        (self.persistent.latest.pending_request, self.jobs.next) =
-            (Some(PendingRequest::Release), Some(job));
+        self.log_info("PostgreSQL stops for its release");
+        self.persistent.latest.pending_request = Some(PendingRequest::Release);
+        self.jobs.next = Some(job);
     }
 
+    /// Handles the end of a write of the persistent state. A new `reinit` that could not be stored
+    /// is dropped, and reported as failed.
     pub(super) fn on_stored(&mut self, result: Result<(), String>) {
         self.persistent.end_write(self.now_ms, result.is_ok());
         if let Err(why) = &result {
             let stored = self.persistent.stored;
             let is_accepted = stored.pending_request.is_some() || stored.keeps_damaged_files();
-            let is_new =
-                |wish: &mut PendingRequest| *wish == PendingRequest::Reinit && !is_accepted;
-            if self.persistent.latest.pending_request.take_if(is_new).is_some() {
+            let is_unstored_reinit =
+                |request: &mut PendingRequest| *request == PendingRequest::Reinit && !is_accepted;
+            if self.persistent.latest.pending_request.take_if(is_unstored_reinit).is_some() {
                 self.record_failure("reinit", why);
-            } else if self.jobs.next.is_some() && !self.persistent.is_settled() {
-                self.on_stuck(format!("{NOTES} has failed: {why}"));
+            } else if self.jobs.next.is_some() && !self.persistent.is_safely_stored() {
+                self.on_stuck(format!("{STATE_WRITE} has failed: {why}"));
             }
         }
-        self.on_work_result(NOTES, result);
+        self.on_work_result(STATE_WRITE, result);
     }
 
-    fn hand_over_and_end(&mut self, standbys: &[ServerId]) {
-        let wishes = self.cluster.iter().filter_map(|it| it.successor).chain(self.preferred());
+    /// Begins the shutdown, with a switchover if a standby can take over. A successor that is
+    /// already chosen comes first, then the preferred server, then `standbys` in their order.
+    fn hand_over_and_shut_down(&mut self, standbys: &[ServerId]) {
+        let favorites =
+            self.cluster.iter().filter_map(|it| it.successor).chain(self.preferred_successor());
         let is_able = |id: &ServerId| self.run.supervisor.iter().any(|it| it.can_succeed(*id));
-        let able = wishes.chain(standbys.iter().copied()).filter(is_able);
+        let able = favorites.chain(standbys.iter().copied()).filter(is_able);
         let to = able.min_by_key(|id| self.says_intact(*id) == Some(false));
-        // A successor opens at once. After a plain stop, it would wait for the intact voter.
-        let to = to.filter(|id| !self.is_second_best(*id));
-        if to.is_none() || self.is_leaving() {
+        // Do not hand over to a standby that lacks a library or the like, if another voter is
+        // intact. A chosen successor opens at once, whereas a failover waits for the intact voter.
+        let to = to.filter(|id| !self.has_intact_alternative(*id));
+        if to.is_none() || self.is_leaving_cluster() {
             return self.shut_down(Ok(()));
         }
         let epoch = self.epoch();
         self.orders.commands.push(Command::Switch { epoch, to });
-        self.shutdown = Some(Shutdown::HandingOver { epoch, until_ms: self.now_ms + REQUEST_MS });
+        self.shutdown =
+            Some(Shutdown::HandingOver { epoch, until_ms: self.now_ms + SWITCHOVER_REQUEST_MS });
     }
 
+    /// Stops PostgreSQL without a switchover, and then ends the process with this result.
     pub(super) fn shut_down(&mut self, result: Result<(), String>) {
         if !self.is_shutting_down() {
             self.stop_postgres(StopMode::Fast);
-            (self.resync.kind, self.tenure.returns) = (None, false);
-            self.shutdown = Some(Shutdown::Now { result, until_ms: self.now_ms + END_MS });
+            self.resync.kind = None;
+            self.tenure.keeps_standbys_waiting = false;
+            self.shutdown = Some(Shutdown::Now { result, until_ms: self.now_ms + SHUTDOWN_MS });
         }
     }
 
-    /// The end of the program would kill a shutdown that still writes.
-    pub(super) fn prolong_end(&mut self) {
+    /// Called when PostgreSQL makes progress. An exit would kill a shutdown that still writes.
+    pub(super) fn extend_shutdown_deadline(&mut self) {
         if let Some(Shutdown::Now { until_ms, .. }) = &mut self.shutdown {
-            *until_ms = self.now_ms + END_MS;
+            *until_ms = self.now_ms + SHUTDOWN_MS;
         }
     }
 
+    /// Begins a pending `reinit`, or continues a shutdown that waits for its switchover.
     pub(super) fn advance_requests(&mut self) {
-        let (epoch, until_ms) = match self.shutdown {
-            None if !self.is_leaving() && !self.is_in_other_era() => {
-                return self.begin_copy_if_due();
+        match self.shutdown {
+            None if !self.is_leaving_cluster() && !self.is_in_other_era() => {
+                self.begin_reinit_if_due()
             }
-            Some(Shutdown::HandingOver { epoch, until_ms }) => (epoch, until_ms),
-            _ => return,
-        };
+            Some(Shutdown::HandingOver { epoch, until_ms }) => {
+                self.await_hand_over(epoch, until_ms)
+            }
+            _ => {}
+        }
+    }
+
+    /// Extends the deadline while the switchover advances, and shuts down at the deadline or
+    /// when another primary is chosen.
+    fn await_hand_over(&mut self, epoch: Epoch, until_ms: u64) {
         let successor = self.cluster.as_ref().and_then(|cluster| cluster.successor);
         let until_ms = match self.jobs.running() {
             Some((Job::Stop(_), since_ms)) if self.handed_over.is_some() => {
-                self.now_ms.min(since_ms + END_MS) + ELECTION_MS
+                self.now_ms.min(since_ms + SHUTDOWN_MS) + ELECTION_MS
             }
             _ if successor.is_some_and(|id| self.is_nearly_caught_up(id)) => {
-                self.now_ms + REQUEST_MS
+                self.now_ms + SWITCHOVER_REQUEST_MS
             }
             _ => until_ms,
         };
         self.shutdown = Some(Shutdown::HandingOver { epoch, until_ms });
         if epoch != self.epoch() || until_ms <= self.now_ms {
             if self.gate_leads() {
-                self.warn("stopping without a switchover, which needs a majority and a standby");
+                self.log_warning(
+                    "stopping without a switchover, which needs a majority and a standby",
+                );
             }
             self.shut_down(Ok(()));
         }

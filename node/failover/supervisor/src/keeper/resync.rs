@@ -1,5 +1,15 @@
-//! The rows of the table for rewinds and copies. Nothing is changed before PostgreSQL has stopped,
-//! the primary has answered after that, and the server's own files are saved.
+//! Resynchronizes a standby with the primary, by `pg_rewind` or by a *copy* (a new base backup).
+//! This file chooses the jobs, which the driver carries out one at a time:
+//!
+//! - Rewind: `SendUnarchivedWal`, stop, `InspectFolders`, `SaveConfig`, `Rewind`, `RestoreConfig`,
+//!   `RequestFlush`.
+//! - Copy: `CheckSpace`, `SendUnarchivedWal`, stop, `InspectFolders`, `SaveConfig`, `ClearFolders`,
+//!   `BaseBackup` or `RunCopyCommand`, `RestoreConfig`.
+//!
+//! No data is changed before PostgreSQL has stopped, the primary has answered after that, and the
+//! server's configuration files are saved. If the primary fails meanwhile, the *appointment* of the
+//! next one may need this server to *leave*: to report the end of its WAL to the failover state
+//! machine. A server that does not know this end is *blank*, and vouches for no WAL.
 
 use pgraft_failover::{
     Command, Fitness, LeaveReport, Lsn, Position, ServerId, Statement, Timeline,
@@ -15,79 +25,95 @@ use crate::phase::Phase;
 /// The time until a running standby tries again to begin a copy.
 const RETRY_MS: u64 = 2_000;
 
+/// What a server does if [`Job::CheckSpace`], the first job of a copy, fails.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum IfCopyCannotBegin {
+    /// It continues as a standby, and tries again later.
+    KeepRunning,
+    /// It stops PostgreSQL and begins anew, as after any failure.
+    #[default]
+    Restart,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Resync {
     /// `Rewinding` or `Copying`, from the decision until the last job.
     pub(super) kind: Option<Phase>,
+    /// The primary from which this server is rewound or copied.
     source: ServerId,
-    /// Whether the supervisor still does its work, and continues if the copy cannot begin.
-    pub(super) run_can_go_on: bool,
+    pub(super) if_copy_cannot_begin: IfCopyCannotBegin,
+    /// Whether the data directory or its WAL was missing when the copy began.
     was_missing: bool,
-    /// Whether the stop was cut short. The next one gets more time, so this rewind does not count.
+    /// Whether the stop was cut short, which can make `pg_rewind` fail. The next stop gets more
+    /// time, so this failure does not count toward the limit of rewinds.
     pub(super) was_hurried: bool,
     folders: FolderContents,
     /// Where the WAL begins that the rewind removes.
     pub(super) fork: Lsn,
     /// How long an unfinished copy has heard no primary.
     pub(super) silent_ms: u32,
-    /// Whether a wish for a copy may interrupt other jobs, and when it is tried again.
-    pub(super) is_urgent: bool,
-    due_ms: u64,
+    /// Whether the copy for the operator's `reinit` may interrupt other jobs.
+    pub(super) reinit_may_interrupt: bool,
+    /// When a postponed copy is tried again.
+    retry_at_ms: u64,
     /// Whether this process has looked at the data directory.
-    pub(super) has_examined: bool,
+    pub(super) has_inspected: bool,
 }
 
 impl Keeper {
-    pub(super) fn begin_copy(&mut self, source: ServerId, run_can_go_on: bool) -> Job {
+    /// Returns the first job of a copy.
+    pub(super) fn begin_copy(&mut self, source: ServerId, fallback: IfCopyCannotBegin) -> Job {
         self.resync.was_missing = self.was_pgdata_missing();
-        (self.resync.kind, self.resync.source) = (Some(Phase::Copying), source);
-        (self.resync.run_can_go_on, self.resync.is_urgent) = (run_can_go_on, false);
+        self.resync.kind = Some(Phase::Copying);
+        self.resync.source = source;
+        self.resync.if_copy_cannot_begin = fallback;
+        self.resync.reinit_may_interrupt = false;
         Job::CheckSpace(source)
     }
 
+    /// Returns the first job of a rewind, or that of a copy if too many rewinds have not helped.
     pub(super) fn begin_rewind(&mut self, source: ServerId) -> Job {
         if !self.attempts.may_rewind() {
-            return self.begin_copy(source, false);
+            return self.begin_copy(source, IfCopyCannotBegin::Restart);
         }
         let name = self.name_of(source);
-        self.inform(format!("rewinding, because this server has WAL that {name} does not have"));
-        (self.resync.kind, self.resync.source) = (Some(Phase::Rewinding), source);
+        self.log_info(format!("rewinding, because this server has WAL that {name} does not have"));
+        self.resync.kind = Some(Phase::Rewinding);
+        self.resync.source = source;
         self.resync.was_hurried = false;
-        self.resync.fork = self.run.wal.shared_with(&self.source.1).lsn;
+        self.resync.fork = self.run.wal.shared_with(&self.primary_wal.history).lsn;
         Job::SendUnarchivedWal(source)
     }
 
-    pub(super) fn postpone(&mut self, job: Job, why: &str) {
+    pub(super) fn postpone_copy(&mut self, job: Job, why: &str) {
         self.record_failure(job.description(), why);
-        (self.resync.kind, self.resync.due_ms) = (None, self.now_ms + RETRY_MS);
+        self.resync.kind = None;
+        self.resync.retry_at_ms = self.now_ms + RETRY_MS;
     }
 
-    /// No other server could take over, so this one has the only data that could be copied.
+    /// Drops a pending `reinit` when this server serves as the primary. No other server could take
+    /// over, so this one has the only data that could be copied.
     pub(super) fn give_up_reinit_if_appointed(&mut self) {
-        if self.takes_commits()
-            && self
-                .persistent
-                .latest
-                .pending_request
-                .take_if(|it| *it == PendingRequest::Reinit)
-                .is_some()
-        {
+        if self.takes_commits() && self.awaits_reinit() {
+            self.persistent.latest.pending_request = None;
             self.record_failure("reinit", "this server has been appointed as the primary");
         }
     }
 
-    /// Begins a copy that the supervisor does not ask for.
-    pub(super) fn begin_copy_if_due(&mut self) {
+    /// Begins the copy for a `reinit`, once the request is on disk and a primary is heard.
+    pub(super) fn begin_reinit_if_due(&mut self) {
         let primary = self.cluster.as_ref().map(|cluster| cluster.primary);
         let source = primary.filter(|it| Some(*it) != self.id && self.primary_end().is_some());
         let Some(source) = source.filter(|_| self.resync.kind != Some(Phase::Copying)) else {
             return;
         };
         let is_idle = self.jobs.current().is_none() && self.has_run();
-        let is_due = is_idle && self.resync.due_ms <= self.now_ms;
-        let may_interrupt = self.resync.is_urgent && self.rollback_job().is_none();
+        let is_due = is_idle && self.resync.retry_at_ms <= self.now_ms;
+        let may_interrupt = self.resync.reinit_may_interrupt && self.rollback_job().is_none();
         if self.has_stored_request(PendingRequest::Reinit) && (is_due || may_interrupt) {
-            let job = self.begin_copy(source, is_idle);
+            let fallback =
+                if is_idle { IfCopyCannotBegin::KeepRunning } else { IfCopyCannotBegin::Restart };
+            let job = self.begin_copy(source, fallback);
             if !is_idle {
                 self.stop_postgres(StopMode::Fast);
             }
@@ -106,35 +132,42 @@ impl Keeper {
             && others.any(|id| cluster.leave_report(*id).is_some())
     }
 
-    /// A server whose files are untouched takes part in that appointment with a new run.
+    /// Gives up a resync that has changed no data yet, if an appointment is due. The server starts
+    /// again, and takes part in that appointment.
     pub(super) fn give_up_silent_source(&mut self) {
-        if let Some(job @ (Job::CheckSpace(_) | Job::SendUnarchivedWal(_) | Job::InspectFolders(_))) =
-            self.job()
-            && self.is_appointment_due()
-        {
-            self.fail(job.description(), "the primary is silent");
+        let Some(job) = self.job() else { return };
+        let is_preparing =
+            matches!(job, Job::CheckSpace(_) | Job::SendUnarchivedWal(_) | Job::InspectFolders(_));
+        if is_preparing && self.is_appointment_due() {
+            self.fail_and_start_again(job.description(), "the primary is silent");
         }
     }
 
-    /// A rewind or a copy can take hours. So the server states at once what the supervisor would
-    /// state after a crash at this moment. The next run takes it back, as that of any earlier run.
+    /// The command by which this server leaves while its files are unusable. A resync can take
+    /// hours, so it reports at once what it would report after a crash: its former position, as
+    /// unfit for promotion. The next start of PostgreSQL takes the report back.
     pub(super) fn leave_during_resync(&self) -> Option<Command> {
-        let (from, cluster) = (self.id?, self.cluster.as_ref()?);
+        let from = self.id?;
+        let cluster = self.cluster.as_ref()?;
         let Contents::Rewound(position) = self.persistent.latest.contents else { return None };
         let is_due = matches!(self.phase(), Phase::Rewinding | Phase::Copying)
-            && self.persistent.is_settled()
+            && self.persistent.is_safely_stored()
             && cluster.leave_report(from).is_none()
             && self.is_appointment_due();
-        // No run has this number.
-        let left = LeaveReport { position, fitness: Fitness::Unfit, run: self.setup.first_run };
-        let (ticket, statement) = (cluster.ticket(from), Statement::Leave(left));
+        // No start of PostgreSQL has the number `first_run`, so none is promoted for this report.
+        let report = LeaveReport { position, fitness: Fitness::Unfit, run: self.setup.first_run };
+        let ticket = cluster.ticket(from);
+        let statement = Statement::Leave(report);
         (is_due && self.persistent.latest.condition == PgdataCondition::Ruined)
             .then_some(Command::State { from, ticket, statement })
     }
 
+    /// Records the outcome of a job, and returns the next job. `None` means that the process ends.
     pub(super) fn after_resync_job(&mut self, job: Job, outcome: JobOutcome) -> Option<Job> {
-        let (source, rewinds) = (self.resync.source, self.resync.kind == Some(Phase::Rewinding));
+        let source = self.resync.source;
+        let rewinds = self.resync.kind == Some(Phase::Rewinding);
         Some(match (job, outcome) {
+            // That job also creates missing tablespace folders, which may repair a failing replay.
             (Job::CheckSpace(_), JobOutcome::Done)
                 if !self.awaits_reinit() && self.escalation.take_last_start() =>
             {
@@ -153,7 +186,7 @@ impl Keeper {
                 if rewinds || (folders.has_data && !is_saved) {
                     Job::SaveConfig
                 } else {
-                    self.clear()
+                    self.give_up_pgdata()
                 }
             }
             (Job::SaveConfig, JobOutcome::Done) if rewinds => {
@@ -161,108 +194,132 @@ impl Keeper {
                 Job::Rewind(source)
             }
             (Job::SaveConfig, JobOutcome::Done) => {
-                (self.resync.folders.is_moving, self.resync.folders.is_moved) = (false, false);
-                self.clear()
+                self.resync.folders.is_moving = false;
+                self.resync.folders.is_moved = false;
+                self.give_up_pgdata()
             }
             (Job::Rewind(_), JobOutcome::Done) => {
                 self.attempts.after_rewind(RewindResult::Done);
                 Job::RestoreConfig
             }
             (Job::Rewind(_), JobOutcome::NotRewound(how_far, why)) => {
-                let mut result = "the data directory will be copied";
-                let is_excused = self.resync.was_hurried && how_far == RewindResult::Unchanged;
-                if is_excused || self.attempts.after_rewind(how_far) {
-                    self.persistent.latest.condition = PgdataCondition::Usable;
-                    result = "nothing was changed";
-                }
-                self.fail(job.description(), &format!("{why}; {result}"))
+                self.on_rewind_failed(job, how_far, &why)
             }
             (Job::RemoveFailedCopy | Job::RestoreOldFiles, outcome) => {
-                // The old files can have missed a discard.
+                // The old files can have logical slots that a loss of commits has made invalid.
                 self.persistent.latest.discarded = Timeline(0);
                 self.after_rollback(outcome)
             }
-            (Job::ClearFolders(_), JobOutcome::Done) => {
-                if self.persistent.latest.old_files == OldFiles::Leaving {
-                    self.persistent.latest.old_files = OldFiles::Aside;
-                }
-                if !(self.may_use_copy_command() && self.attempts.begin_copy()) {
-                    return Some(Job::BaseBackup(source));
-                }
-                // The command fills the data directory itself, and its remains must not be started.
-                self.note_unusable(PgdataCondition::Ruined, Position::default());
-                Job::RunCopyCommand
-            }
+            (Job::ClearFolders(_), JobOutcome::Done) => self.on_folders_cleared(),
             (Job::BaseBackup(_) | Job::RunCopyCommand, JobOutcome::Done) => {
                 self.attempts.after_copy();
                 Job::RestoreConfig
             }
-            (Job::RestoreConfig, JobOutcome::SystemId(system)) if self.refuses_foreign(system) => {
+            (Job::RestoreConfig, JobOutcome::SystemId(system_id))
+                if self.shut_down_if_foreign(system_id) =>
+            {
                 return None;
             }
-            (Job::RestoreConfig, JobOutcome::SystemId(system)) => {
-                self.on_adopted(system, rewinds);
+            (Job::RestoreConfig, JobOutcome::SystemId(system_id)) => {
+                self.on_resync_done(system_id, rewinds);
                 if rewinds { Job::RequestFlush(source) } else { Job::InspectPgdata }
             }
             (_, outcome) => unreachable!("{job:?} cannot end with {outcome:?}"),
         })
     }
 
-    fn on_adopted(&mut self, system: u64, rewinds: bool) {
-        self.note_marked(system);
-        self.escalation.on_other_files(false);
-        let notes = &mut self.persistent.latest;
-        (notes.condition, notes.flushed) = (PgdataCondition::Usable, Position::default());
-        notes.commit_lsn =
-            if rewinds { notes.commit_lsn.min(self.resync.fork) } else { Lsn::INVALID };
-        notes.is_new_copy |= !rewinds;
-        // Even damaged files can have commits that the copy lacks, so they can still return.
-        notes.are_old_files_damaged |= notes.pending_request.take_if(|_| !rewinds).is_some();
-        (self.resync.kind, self.knows_flush_lsn) = (None, true);
+    fn on_rewind_failed(&mut self, job: Job, how_far: RewindResult, why: &str) -> Job {
+        let mut result = "the data directory will be copied";
+        let is_excused = self.resync.was_hurried && how_far == RewindResult::Unchanged;
+        let is_usable = is_excused || self.attempts.after_rewind(how_far);
+        if is_usable {
+            self.persistent.latest.condition = PgdataCondition::Usable;
+            result = "nothing was changed";
+        }
+        self.fail_and_start_again(job.description(), &format!("{why}; {result}"))
     }
 
-    /// After a restore or an upgrade, the newest backup can be that of a former database. The
-    /// command could also delete a shelf inside the folders that it fills.
+    /// Returns the job that fills the empty folders.
+    fn on_folders_cleared(&mut self) -> Job {
+        if self.persistent.latest.old_files == OldFiles::Leaving {
+            self.persistent.latest.old_files = OldFiles::Aside;
+        }
+        let uses_command = self.may_use_copy_command() && self.attempts.begin_copy();
+        if !uses_command {
+            return Job::BaseBackup(self.resync.source);
+        }
+        // The command fills the data directory itself, and its remains must not be started.
+        self.note_unusable(PgdataCondition::Ruined, Position::default());
+        Job::RunCopyCommand
+    }
+
+    /// Records that the rewound or copied data directory can be started.
+    fn on_resync_done(&mut self, system_id: u64, rewinds: bool) {
+        self.note_marker_written(system_id);
+        self.escalation.on_files_replaced();
+        let state = &mut self.persistent.latest;
+        state.condition = PgdataCondition::Usable;
+        state.flushed = Position::default();
+        state.commit_lsn =
+            if rewinds { state.commit_lsn.min(self.resync.fork) } else { Lsn::INVALID };
+        state.is_new_copy |= !rewinds;
+        // A copy fulfills a pending `reinit`. Even the damaged files can have commits that the copy
+        // lacks, so they can still return.
+        let fulfills_reinit = !rewinds && state.pending_request.take().is_some();
+        state.are_old_files_damaged |= fulfills_reinit;
+        self.resync.kind = None;
+        self.knows_flush_lsn = true;
+    }
+
+    /// Whether the operator's `copy_command` may replace `pg_basebackup`. After a restore or an
+    /// upgrade, its newest backup can be that of a former database. The command could also delete a
+    /// former database that is kept inside the folders that it fills.
     fn may_use_copy_command(&self) -> bool {
-        let has_shelves =
+        let has_era_folders =
             self.eras().is_some_and(|eras| eras.operation.is_some() || !eras.kept.is_empty());
-        self.setup.has_copy_command && !has_shelves && self.delay_ms().is_none()
+        self.setup.has_copy_command && !has_era_folders && self.delay_ms().is_none()
     }
 
-    /// Gives the data directory up. Only the files of a copy that never worked are deleted, so that
-    /// they do not replace the server's old data.
-    fn clear(&mut self) -> Job {
-        let (folders, notes) = (self.resync.folders, self.persistent.latest);
-        // A copy without WAL has confirmed nothing.
-        let has_lost_wal = self.resync.was_missing
-            && (notes.old_files, notes.flushed) != (OldFiles::Aside, Position::default());
-        if has_lost_wal || (!folders.has_data && notes.condition == PgdataCondition::Usable) {
+    /// Gives the data directory up, and returns the job that empties it. The files are moved aside.
+    /// Only those of a copy that never worked are deleted, so that they do not displace older data.
+    fn give_up_pgdata(&mut self) -> Job {
+        let folders = self.resync.folders;
+        let state = self.persistent.latest;
+        // A copy that has not flushed any WAL has confirmed nothing, so its loss does no harm.
+        let is_unused_copy =
+            state.old_files == OldFiles::Aside && state.flushed == Position::default();
+        let has_lost_wal = self.resync.was_missing && !is_unused_copy;
+        if has_lost_wal || (!folders.has_data && state.condition == PgdataCondition::Usable) {
             self.make_blank("it or its WAL is missing");
         }
-        let is_usable = notes.condition == PgdataCondition::Usable;
+        let is_usable = state.condition == PgdataCondition::Usable;
         if folders.has_data {
-            if is_usable && !self.knows_flush_lsn && notes.flushed != Position::default() {
+            if is_usable && !self.knows_flush_lsn && state.flushed != Position::default() {
                 self.make_blank("the end of its WAL is not known");
             }
-            let confirmed = if is_usable { self.confirmed() } else { Position::default() };
+            let confirmed =
+                if is_usable { self.exact_flush_position() } else { Position::default() };
             self.note_unusable(PgdataCondition::Ruined, confirmed);
         }
-        // A `Configure` that was cut short may have written the next marker.
-        let is_ours = [notes.marker, notes.next_marker()].map(Some).contains(&folders.marker);
-        let is_useless = notes.is_new_copy && is_ours;
+        // The marker file shows whether this server has last started these files. An interrupted
+        // `Configure` may have written the next marker.
+        let is_ours = [state.marker, state.next_marker()].map(Some).contains(&folders.marker);
+        let is_failed_copy = state.is_new_copy && is_ours;
         let how = match folders {
             FolderContents { is_moving: true, .. } => Clearing::Resume,
-            FolderContents { is_moved: false, has_files: true, .. } if !is_useless => {
+            FolderContents { is_moved: false, has_files: true, .. } if !is_failed_copy => {
                 Clearing::MoveAside
             }
             FolderContents { .. } => Clearing::Remove,
         };
         if how == Clearing::MoveAside {
-            let wanted = &mut self.persistent.latest;
-            let counts = notes.contents == Contents::Complete && wanted.contents != Contents::Blank;
-            let can_return = is_usable && is_ours && counts;
-            wanted.old_files = if can_return { OldFiles::Leaving } else { OldFiles::Unneeded };
-            wanted.are_old_files_damaged = false;
+            // `state` is from before the changes above.
+            let latest = &mut self.persistent.latest;
+            let has_all_commits =
+                state.contents == Contents::Complete && latest.contents != Contents::Blank;
+            let can_return = is_usable && is_ours && has_all_commits;
+            latest.old_files = if can_return { OldFiles::Leaving } else { OldFiles::Unneeded };
+            latest.are_old_files_damaged = false;
         }
         Job::ClearFolders(how)
     }

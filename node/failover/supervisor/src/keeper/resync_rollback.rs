@@ -1,5 +1,8 @@
-//! Brings back the files that a copy has moved aside, if the copy does not get as far as they were.
-//! They are renamed in both directions, so this needs no room and no primary.
+//! Undoes a failed *copy*, the replacement of a standby's data directory by a base backup.
+//!
+//! The copy has moved the old files aside. Until the new files have as much WAL, the old ones may
+//! hold commits that a failover needs. So they return if the copy fails, is interrupted, or loses
+//! its primary. They are only renamed, so the rollback needs no disk space and no primary.
 
 use pgraft_failover::Position;
 
@@ -13,61 +16,71 @@ use crate::interface::Contents;
 const SILENCE_MS_MAX: u32 = 15_000;
 
 impl Keeper {
-    /// The job that must go before all other work on the files.
+    /// The next job of a rollback that is due. It must go before all other work on the files.
     pub(super) fn rollback_job(&self) -> Option<Job> {
-        let notes = self.persistent.latest;
-        match notes.old_files {
-            _ if notes.condition != PgdataCondition::Ruined || notes.next_era.is_some() => None,
+        let state = self.persistent.latest;
+        match state.old_files {
+            _ if state.condition != PgdataCondition::Ruined || state.next_era.is_some() => None,
             OldFiles::Unneeded => None,
             OldFiles::Leaving | OldFiles::Aside => Some(Job::RemoveFailedCopy),
             OldFiles::Returning => Some(Job::RestoreOldFiles),
         }
     }
 
-    /// Without a primary, the old files may be the best that the cluster or the site has.
-    pub(super) fn give_up_unfinished_copy(&mut self, ms: u32) {
-        let notes = self.persistent.latest;
-        let is_useless = match self.job() {
+    /// Called at each tick. Begins a rollback if the primary has been silent for too long, because
+    /// the old files may then be the best that the cluster or the site has.
+    pub(super) fn give_up_unfinished_copy(&mut self, elapsed_ms: u32) {
+        let state = self.persistent.latest;
+        let may_give_up = match self.job() {
             Some(Job::BaseBackup(_) | Job::RunCopyCommand) => true,
+            // The replay may yet show that the copy has all WAL of the old files.
             Some(Job::ReadWal) => false,
+            // A finished copy may go only if it is known to have confirmed no newer WAL.
             _ => {
-                notes.condition == PgdataCondition::Usable
-                    && (self.knows_flush_lsn || notes.flushed == Position::default())
+                state.condition == PgdataCondition::Usable
+                    && (self.knows_flush_lsn || state.flushed == Position::default())
             }
         };
-        if notes.old_files != OldFiles::Aside || self.primary_end().is_some() {
+        if state.old_files != OldFiles::Aside || self.primary_end().is_some() {
             self.resync.silent_ms = 0;
-        } else if is_useless
-            && !(self.is_shutting_down() || self.is_leaving() || self.is_in_other_era())
+        } else if may_give_up
+            && !(self.is_shutting_down() || self.is_leaving_cluster() || self.is_in_other_era())
         {
-            self.resync.silent_ms += ms;
+            self.resync.silent_ms += elapsed_ms;
         }
         if self.resync.silent_ms > SILENCE_MS_MAX {
             self.record_failure(Job::RunCopyCommand.description(), "the primary is silent");
-            (self.resync.silent_ms, self.persistent.latest.condition) =
-                (0, PgdataCondition::Ruined);
+            self.resync.silent_ms = 0;
+            self.persistent.latest.condition = PgdataCondition::Ruined;
             self.start_again(StopMode::Immediate);
         }
     }
 
+    /// Handles the outcome of either job of the rollback, and returns the next job.
     pub(super) fn after_rollback(&mut self, outcome: JobOutcome) -> Job {
+        // During a copy, `Contents::Rewound` holds the end of the old files' WAL.
         match (outcome, self.persistent.latest.contents) {
             (JobOutcome::HasOldFiles(true), Contents::Rewound(_)) => {
                 self.persistent.latest.old_files = OldFiles::Returning;
                 return Job::RestoreOldFiles;
             }
-            (JobOutcome::SystemId(system), Contents::Rewound(kept)) => {
-                self.inform("the copy is not complete, so the old files are in use again");
-                self.note_marked(system);
-                self.escalation.on_other_files(true);
+            // The old files are in their place again.
+            (JobOutcome::SystemId(system_id), Contents::Rewound(old_wal_end)) => {
+                self.log_info("the copy is not complete, so the old files are in use again");
+                self.note_marker_written(system_id);
+                self.escalation.on_old_files_restored();
                 self.attempts.after_rollback();
-                let notes = &mut self.persistent.latest;
-                (notes.condition, notes.contents) = (PgdataCondition::Usable, Contents::Complete);
-                (notes.flushed, notes.is_new_copy, self.knows_flush_lsn) = (kept, false, true);
-                notes.pending_request = notes
+                let state = &mut self.persistent.latest;
+                state.condition = PgdataCondition::Usable;
+                state.contents = Contents::Complete;
+                state.flushed = old_wal_end;
+                state.is_new_copy = false;
+                self.knows_flush_lsn = true;
+                // The operator's `reinit` is not fulfilled, so it is tried again later.
+                state.pending_request = state
                     .pending_request
-                    .or(notes.are_old_files_damaged.then_some(PendingRequest::Reinit));
-                self.resync.is_urgent = false;
+                    .or(state.are_old_files_damaged.then_some(PendingRequest::Reinit));
+                self.resync.reinit_may_interrupt = false;
             }
             _ => {}
         }

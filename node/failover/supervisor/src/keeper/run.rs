@@ -1,14 +1,23 @@
-//! One run of PostgreSQL: gives its supervisor the inputs, and turns its tasks into jobs.
+//! Connects the keeper, which makes all decisions of a server, with the [`Supervisor`], which
+//! implements the failover protocol. A *run* is the life of one supervisor, usually from a start of
+//! PostgreSQL to its stop.
+//!
+//! This file begins and ends runs. It passes the time, the messages of other servers and the events
+//! of PostgreSQL to the supervisor, and turns the supervisor's tasks into jobs for the driver,
+//! which does the I/O. The supervisor controls the *gate*, the server's replication proxy, which is
+//! closed, follows a primary, or leads. A *pulse* is a heartbeat of the primary, and a server is
+//! *appointed* when the cluster chooses it as the primary.
 
 use pgraft_failover::{Command, Lsn, Position, ServerId, Timeline};
 
 use super::events::PostgresEvent;
-use super::failures::START;
+use super::failures::START_STEP;
 use super::job::{Job, StopMode};
 use super::persistent_state::{OldFiles, PgdataCondition};
-use super::progress::SEEN_MS;
-use super::successor::Successor;
-use super::{Keeper, short};
+use super::progress::OBSERVATION_VALID_MS;
+use super::resync::IfCopyCannotBegin;
+use super::successor::SuccessorWait;
+use super::{Keeper, PrimaryWal, saturating_u32};
 use crate::directory::DirectoryVerdict;
 use crate::health::{ExpectedWork, HealthProblems, Probe, STEP_MS_MAX};
 use crate::interface::{Config, Contents, Effects, Gate, Input, RunStart, Task};
@@ -17,33 +26,40 @@ use crate::supervisor::Supervisor;
 use crate::switchover::HandedOver;
 use crate::wal::WalHistory;
 
-/// How long the standbys wait for a shutdown. If they go on without its last WAL, it is rewound.
+/// How long a stopping primary keeps its gate open. If the standbys go on without its last WAL, it
+/// needs a rewind.
 const CLOSING_MS: u64 = 10_000;
+/// A primary that has not been seen to serve for this time is assumed to lack a quorum.
+const SERVING_VALID_MS: u64 = 1_000;
 
-/// What is forgotten when a run ends.
+/// The state of one run and of the start that leads to it. It is reset when the run ends.
 #[derive(Debug, Default)]
 pub(super) struct RunState {
-    /// What the files have shown. The worth is `None` if the notes call them unusable.
+    /// The result of the data directory's inspection; `None` if it is known to be unusable.
     pub(super) verdict: Option<DirectoryVerdict>,
     pub(super) system_id: Option<u64>,
+    /// The position at which a rewound or copied data directory becomes consistent.
     pub(super) consistent_at: Position,
-    /// What the last replay has found.
+    /// Whether the last replay has reached a state in which the server could be promoted.
     pub(super) is_consistent: bool,
     /// Whether PostgreSQL gets WAL from the archive.
-    pub(super) restores: bool,
+    pub(super) uses_archive: bool,
     pub(super) port: u16,
     pub(super) supervisor: Option<Supervisor>,
     /// Whether this is the run of a delayed standby, which has no supervisor.
     pub(super) is_delayed: bool,
-    /// Its last effects, and its command while that waits for the notes.
+    /// The supervisor's last effects.
     pub(super) effects: Effects,
+    /// The supervisor's command, while it waits until the persistent state is on disk.
     pub(super) command: Option<Command>,
+    /// The problems that were last passed to the supervisor.
     health_problems: HealthProblems,
-    /// Whether it has been appointed, and whether PostgreSQL takes the gate's confirmations.
+    /// Whether this server has been appointed in this run.
     pub(super) is_appointed: bool,
-    pub(super) is_counting: bool,
+    /// Whether the connection works through which the gate releases the primary's commits.
+    pub(super) receives_confirmations: bool,
     /// On a primary that stops: the time at which its gate closes.
-    pub(super) closing: Option<u64>,
+    pub(super) gate_closes_at_ms: Option<u64>,
     /// The WAL when it was last read with a closed gate.
     pub(super) wal: WalHistory,
     /// The end of the flushed WAL. No confirmation in this run was for a later position.
@@ -53,33 +69,39 @@ pub(super) struct RunState {
     pub(super) caught_up: bool,
     /// The timeline of the last primary whose pulse it has answered.
     pub(super) followed_timeline: Timeline,
-    /// What the last replay has found wrong.
+    /// The message about damaged WAL that the last replay has found.
     pub(super) damage: Option<String>,
-    /// How long the replay has stood at the end of its WAL without saying so.
-    pub(super) unended_ms: u32,
-    pub(super) successor: Successor,
+    /// How long the replay has stood at the end of its WAL without asking for more.
+    pub(super) end_of_replay_wait_ms: u32,
+    pub(super) successor: SuccessorWait,
 }
 
 impl Keeper {
+    /// Creates the supervisor. PostgreSQL runs by now, unless the data directory is unusable.
     pub(super) fn begin_run(&mut self) {
         let id = self.id.expect("only a member is admitted");
-        // Without a cluster, only the founder is admitted.
+        // Without a cluster, only the server that bootstraps it gets this far.
         let founder = if self.cluster.is_none() { id } else { ServerId::MAX };
-        let (voters, failover_after_ms) = ([id].into(), self.setup.failover_after_ms);
-        let runs = self.jobs.postgres.is_some();
+        let voters = [id].into();
+        let failover_after_ms = self.setup.failover_after_ms;
+        let is_postgres_running = self.jobs.postgres.is_some();
         let start = RunStart {
             run: self.setup.first_run.wrapping_add(self.jobs.last.0),
-            system_id: self.run.system_id.filter(|_| runs),
+            system_id: self.run.system_id.filter(|_| is_postgres_running),
             contents: self.contents(),
-            is_created: self.has_created,
-            consistent_at: if runs { self.run.consistent_at } else { Position::default() },
+            is_created: self.has_run_initdb,
+            consistent_at: if is_postgres_running {
+                self.run.consistent_at
+            } else {
+                Position::default()
+            },
             read_lease_ms: self.read_lease_ms(),
             cluster: self.cluster.clone(),
         };
         let config = Config { id, founder, voters, failover_after_ms };
         let (supervisor, effects) = Supervisor::start(config, start);
         self.run.supervisor = Some(supervisor);
-        self.apply(effects);
+        self.apply_effects(effects);
     }
 
     /// Ends the run and the present job, and stops PostgreSQL. A primary keeps its gate open for a
@@ -91,12 +113,15 @@ impl Keeper {
             return self.end_run();
         }
         let at_ms = if how == StopMode::Last { u64::MAX } else { self.now_ms + CLOSING_MS };
-        self.run.closing = Some(self.run.closing.map_or(at_ms, |earlier| earlier.min(at_ms)));
+        self.run.gate_closes_at_ms =
+            Some(self.run.gate_closes_at_ms.map_or(at_ms, |earlier| earlier.min(at_ms)));
     }
 
+    /// Stops PostgreSQL, gives up any rewind or copy, and queues and returns a start's first job.
     pub(super) fn start_again(&mut self, how: StopMode) -> Job {
         self.stop_postgres(how);
-        (self.resync.kind, self.jobs.next) = (None, Some(Job::InspectPgdata));
+        self.resync.kind = None;
+        self.jobs.next = Some(Job::InspectPgdata);
         Job::InspectPgdata
     }
 
@@ -104,20 +129,23 @@ impl Keeper {
         self.run = RunState::default();
     }
 
-    /// Only a primary can take read leases back. Afterwards, it must wait for their end.
-    pub(super) fn close_if_sent(&mut self) {
+    /// Ends the run of a stopping primary when its WAL is sent or its time is over. In a
+    /// switchover, it first takes back the standbys' read leases, which it could later only wait
+    /// out.
+    pub(super) fn close_gate_if_due(&mut self) {
         let is_due = |at_ms| at_ms <= self.now_ms || self.jobs.postgres.is_none();
-        if self.run.closing.is_some_and(is_due) && !(self.is_draining() && self.read_lease_ms() > 0)
-        {
+        let awaits_read_leases = || self.is_draining() && self.read_lease_ms() > 0;
+        if self.run.gate_closes_at_ms.is_some_and(is_due) && !awaits_read_leases() {
             self.end_run();
         }
     }
 
-    /// A pause of this process is little silence, so a standby that wakes up reads its pulses
-    /// before it leaves.
+    /// Passes the elapsed time to the supervisor. A standby counts little of a suspension of its
+    /// process, so it reads the waiting pulses before it gives the primary up. A primary counts all
+    /// of it, because its lease must expire.
     pub(super) fn advance_clock(&mut self, now_ms: u64) {
         assert!(self.now_ms <= now_ms, "the time went back from {} to {now_ms}", self.now_ms);
-        let ms = short(now_ms - std::mem::replace(&mut self.now_ms, now_ms));
+        let ms = saturating_u32(now_ms - std::mem::replace(&mut self.now_ms, now_ms));
         let limit = if self.gate_leads() { u32::MAX } else { STEP_MS_MAX };
         if ms > limit {
             self.step_supervisor(Input::Suspended);
@@ -127,37 +155,24 @@ impl Keeper {
         }
     }
 
+    /// Advances all timers, and acts on those that have run out.
     pub(super) fn on_tick(&mut self) {
         let before_ms = std::mem::replace(&mut self.ticked_ms, self.now_ms);
-        let ms = short(self.now_ms - before_ms).min(STEP_MS_MAX);
-        let duty = match self.gate() {
-            Gate::Lead { .. } if self.is_stopping() => ExpectedWork::Stop,
-            Gate::Lead { .. } => ExpectedWork::Lead,
-            Gate::Follow { .. } => ExpectedWork::Store,
-            Gate::Closed if matches!(self.job(), Some(Job::FinishDatabase(_))) => {
-                ExpectedWork::Wait
-            }
-            Gate::Closed if self.is_awaited() && self.final_phase.is_none() => {
-                ExpectedWork::Promote
-            }
-            Gate::Closed => ExpectedWork::Wait,
-        };
-        self.advance_health(ms, duty);
+        let ms = saturating_u32(self.now_ms - before_ms).min(STEP_MS_MAX);
+        self.advance_health(ms, self.expected_work());
         if self.advance_era_switch(ms) {
             self.pool.prolong();
         }
         self.pool.on_elapsed(ms);
-        // A primary without a quorum keeps its last WAL from the copies.
-        let is_copy = self.cluster.as_ref().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
-        let is_withheld = self.primary_awaits_disk()
-            || (is_copy && self.last_serving.is_none_or(|(_, at_ms)| at_ms + 1_000 < self.now_ms));
-        let has_all = self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end);
-        if is_withheld || has_all || self.doubts_primary() {
+        let is_withheld = self.is_wal_withheld();
+        let has_all_wal = self.last_pulse.is_some_and(|end| self.run.flushed >= end.value);
+        // A standby that has nothing to store is not stuck.
+        if is_withheld || has_all_wal || self.doubts_primary() {
             self.health.on_wal_stored();
         }
-        if let Some(end) =
-            if self.gate_leads() { Some(self.run.flushed) } else { self.last_pulse() }
-        {
+        let primary_end =
+            if self.gate_leads() { Some(self.run.flushed) } else { self.last_pulse() };
+        if let Some(end) = primary_end {
             self.lag_tracker.note(end.lsn, self.now_ms);
         }
         self.check_drift(ms);
@@ -167,22 +182,50 @@ impl Keeper {
         self.give_up_unfinished_copy(ms);
     }
 
-    pub(super) fn check_health(&mut self) {
-        let mut ailments = self.health_problems();
-        ailments.cannot_lead |= self.defers_to_others();
-        ailments.cannot_lead &= !(self.gate_leads() && self.are_standbys_slow());
-        ailments.cannot_leave = self.cannot_leave();
-        if self.run.supervisor.is_some() && self.run.health_problems != ailments {
-            self.run.health_problems = ailments;
-            self.step_supervisor(Input::Health(ailments));
+    /// The work in which the health checks expect progress now.
+    fn expected_work(&self) -> ExpectedWork {
+        match self.gate() {
+            Gate::Lead { .. } if self.is_stopping() => ExpectedWork::Stop,
+            Gate::Lead { .. } => ExpectedWork::Lead,
+            Gate::Follow { .. } => ExpectedWork::Store,
+            Gate::Closed if matches!(self.job(), Some(Job::FinishDatabase(_))) => {
+                ExpectedWork::Wait
+            }
+            Gate::Closed if self.do_standbys_wait() && self.final_phase.is_none() => {
+                ExpectedWork::Promote
+            }
+            Gate::Closed => ExpectedWork::Wait,
         }
     }
 
+    /// Whether the primary may not be sending its last WAL to this standby. It may wait for its
+    /// disk, and it sends an asynchronous standby only the WAL that a quorum has.
+    fn is_wal_withheld(&self) -> bool {
+        let is_async = self.cluster.as_ref().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
+        let lacks_quorum =
+            self.last_serving.is_none_or(|it| it.at_ms + SERVING_VALID_MS < self.now_ms);
+        self.primary_awaits_disk() || (is_async && lacks_quorum)
+    }
+
+    /// Tells the supervisor when this server's health problems have changed.
+    pub(super) fn check_health(&mut self) {
+        let mut problems = self.health_problems();
+        problems.cannot_lead |= self.defers_to_others();
+        // A primary does not give way to standbys that could do no better.
+        problems.cannot_lead &= !(self.gate_leads() && self.are_standbys_slow());
+        problems.cannot_leave = self.cannot_leave();
+        if self.run.supervisor.is_some() && self.run.health_problems != problems {
+            self.run.health_problems = problems;
+            self.step_supervisor(Input::Health(problems));
+        }
+    }
+
+    /// Records what the keeper needs from another server's message, and passes the message on.
     pub(super) fn on_protocol(&mut self, input: Input) {
         match &input {
             Input::Pulse(pulse) if pulse.epoch == self.epoch() => {
-                self.last_pulse = Some((pulse.wal.end(), self.now_ms));
-                self.source = (pulse.epoch, pulse.wal.clone());
+                self.last_pulse = Some(self.timestamped(pulse.wal.end()));
+                self.primary_wal = PrimaryWal { epoch: pulse.epoch, history: pulse.wal.clone() };
             }
             Input::PulseAnswered { from, .. } => {
                 self.tenure.on_answer(*from, self.now_ms);
@@ -196,21 +239,21 @@ impl Keeper {
         self.step_supervisor(input);
     }
 
-    pub(super) fn on_postgres_event(&mut self, fact: PostgresEvent) {
-        let until_ms = self.now_ms + SEEN_MS;
-        match fact {
+    pub(super) fn on_postgres_event(&mut self, event: PostgresEvent) {
+        let until_ms = self.now_ms + OBSERVATION_VALID_MS;
+        match event {
             PostgresEvent::AwaitsDisk(probe) => {
-                self.observations.awaits_disk[probe as usize] = until_ms
+                self.activity.awaits_disk_until_ms[probe as usize] = until_ms
             }
             PostgresEvent::Advancing => self.on_advance(),
-            PostgresEvent::Blocked => self.observations.held_up = until_ms,
+            PostgresEvent::Blocked => self.activity.blocked_until_ms = until_ms,
             PostgresEvent::HasUnreplayedWal(exists) => {
-                self.observations.backlog = if exists { until_ms } else { 0 }
+                self.activity.backlog_until_ms = if exists { until_ms } else { 0 }
             }
             PostgresEvent::ProbeSucceeded(probe) => {
                 self.on_probe_done(probe);
                 self.health.on_probe_success(probe);
-                self.run.is_counting |= probe == Probe::Counter && self.gate_leads();
+                self.run.receives_confirmations |= probe == Probe::Counter && self.gate_leads();
             }
             PostgresEvent::Flushed(end)
                 if end > self.run.flushed && self.run.supervisor.is_some() =>
@@ -220,15 +263,25 @@ impl Keeper {
                 self.health.on_wal_stored();
                 self.step_supervisor(Input::Flushed(self.id.unwrap_or_default(), end));
             }
-            PostgresEvent::SentAll => self.run.closing = self.run.closing.and(Some(0)),
+            // The gate of a stopping primary may close at once.
+            PostgresEvent::SentAll => {
+                self.run.gate_closes_at_ms = self.run.gate_closes_at_ms.and(Some(0))
+            }
             _ if self.is_stopping() => {}
+            _ => self.on_event_while_running(event),
+        }
+    }
+
+    /// Handles the events that no longer matter once PostgreSQL is being stopped.
+    fn on_event_while_running(&mut self, event: PostgresEvent) {
+        match event {
             PostgresEvent::Replayed(lsn) => {
                 self.run.replayed = lsn;
                 self.note_replay(lsn);
             }
             PostgresEvent::Reached(position) if self.run.is_delayed => self.run.flushed = position,
             PostgresEvent::Reached(position) if self.run.supervisor.is_some() => {
-                self.persistent.latest.on_flushed(position, &self.source.1);
+                self.persistent.latest.on_flushed(position, &self.primary_wal.history);
                 // A standby without a stream has no receiver that would report it.
                 if self.waits_to_leave() {
                     self.run.replayed = position.lsn;
@@ -238,55 +291,67 @@ impl Keeper {
             PostgresEvent::LacksSlots => self.on_lack_of_slots(),
             PostgresEvent::LacksWal(lsn) => {
                 self.note_replay(lsn);
-                self.escalation.on_starved(self.now_ms);
+                self.escalation.on_replay_lacks_wal(self.now_ms);
             }
             PostgresEvent::ReplayFailed => self.escalation.on_failed_replay(),
             PostgresEvent::StreamFailed => {
-                self.observations.advancing = 0;
-                self.escalation.on_error(self.now_ms);
+                self.activity.advancing_until_ms = 0;
+                self.escalation.on_stream_error(self.now_ms);
             }
             PostgresEvent::Obstacle(why) => {
                 if let (None, Some(why)) = (self.promotion_obstacle(), &why) {
-                    self.warn(format!("this server is not fit to be the primary: {why}"));
+                    self.log_warning(format!("this server is not fit to be the primary: {why}"));
                 }
-                self.obstacle = why.map(|why| (why, self.now_ms));
+                self.obstacle = why.map(|why| self.timestamped(why));
             }
             PostgresEvent::Promoted if self.final_phase == Some(Phase::Abandoned) => {
-                self.failures.overcome_all()
+                self.failures.resolve_all()
             }
             PostgresEvent::Promoted if !self.run.is_appointed => {
-                self.note_unusable(PgdataCondition::Promoted, self.confirmed());
-                self.warn(
+                self.note_unusable(PgdataCondition::Promoted, self.exact_flush_position());
+                self.log_warning(
                     "PostgreSQL was promoted without an appointment; this server will be copied \
                      from the primary, unless you run `pgraft failover abandon`",
                 );
-                self.start_later();
+                self.start_again_after_backoff();
             }
             PostgresEvent::NeedsStart(why) => {
-                self.warn(format!("PostgreSQL must start again, because {why}"));
-                self.start_later();
+                self.log_warning(format!("PostgreSQL must start again, because {why}"));
+                self.start_again_after_backoff();
             }
             PostgresEvent::Exited(why) => {
-                self.fail(if self.has_run() { "the server" } else { START }, &why);
+                self.fail_and_start_again(
+                    if self.has_run() { "the server" } else { START_STEP },
+                    &why,
+                );
                 self.copy_if_replay_fails();
             }
             PostgresEvent::Flushed(_) | PostgresEvent::Reached(_) | PostgresEvent::Promoted => {}
+            // `on_postgres_event` has handled these.
+            PostgresEvent::AwaitsDisk(_)
+            | PostgresEvent::Advancing
+            | PostgresEvent::Blocked
+            | PostgresEvent::HasUnreplayedWal(_)
+            | PostgresEvent::ProbeSucceeded(_)
+            | PostgresEvent::SentAll => {}
         }
     }
 
+    /// Gives the supervisor an input. Between two runs, the input is dropped.
     pub(super) fn step_supervisor(&mut self, input: Input) {
         if let Some(effects) = self.run.supervisor.as_mut().map(|it| it.step(input)) {
-            self.apply(effects);
+            self.apply_effects(effects);
         }
     }
 
-    fn apply(&mut self, mut effects: Effects) {
+    /// Records the supervisor's effects, and begins its task.
+    fn apply_effects(&mut self, mut effects: Effects) {
         if effects.gate != self.gate() {
             self.run.caught_up = false;
             if let Gate::Follow { primary, .. } = effects.gate {
-                self.inform(format!("following {}", self.name_of(primary)));
+                self.log_info(format!("following {}", self.name_of(primary)));
             } else if self.followed_primary().is_some() {
-                self.inform("no longer following: the primary is silent or has ended");
+                self.log_info("no longer following: the primary is silent or has ended");
             }
         }
         if let Some(ms) = effects.read_lease_ms {
@@ -299,7 +364,7 @@ impl Keeper {
             self.knows_flush_lsn |= contents == Contents::Complete;
         }
         if effects.pulse_reply.is_some() {
-            self.run.followed_timeline = self.source.1.end().timeline;
+            self.run.followed_timeline = self.primary_wal.history.end().timeline;
         }
         if let Some(answer) = effects.pulse_reply
             && !std::mem::replace(&mut self.run.caught_up, answer.caught_up)
@@ -308,55 +373,57 @@ impl Keeper {
             self.on_working();
         }
         if let Some(Command::Switch { to: None, .. }) = effects.command {
-            self.warn("no switchover, because the successor is silent or too far behind");
+            self.log_warning("no switchover, because the successor is silent or too far behind");
         }
         self.run.command = effects.command.take().or(self.run.command.take());
         let task = effects.task.take();
         self.run.effects = effects;
         match task {
-            Some(_) if self.run.closing.is_some() && self.gate_leads() => {}
-            Some(_) if self.run.closing.is_some() => self.end_run(),
+            // A stopping primary begins no task. Its run ends when the supervisor closes the gate.
+            Some(_) if self.run.gate_closes_at_ms.is_some() && self.gate_leads() => {}
+            Some(_) if self.run.gate_closes_at_ms.is_some() => self.end_run(),
             Some(task) => self.on_task(task),
             None => {}
         }
     }
 
-    /// The server has caught up, or takes commits.
+    /// Resets the counts of failures, because the server has caught up or takes commits.
     pub(super) fn on_working(&mut self) {
         self.attempts.after_catching_up();
         self.tenure.hurried_stops = 0;
-        self.failures.overcome_all();
+        self.failures.resolve_all();
     }
 
+    /// Replaces the present job by the first job of the supervisor's task.
     fn on_task(&mut self, task: Task) {
         self.resync.kind = None;
         let job = match task {
             Task::ReadWal => {
-                self.run.unended_ms = 0;
+                self.run.end_of_replay_wait_ms = 0;
                 Job::ReadWal
             }
             Task::Promote(timeline) => {
                 self.begin_tenure();
-                self.consider_detour();
+                self.decide_on_passing_on();
                 Job::Promote(timeline)
             }
             Task::Checkpoint => Job::Checkpoint,
             Task::PrepareShutdown => Job::PrepareShutdown,
             Task::Drain => Job::Drain,
-            Task::HandOver(_) if let Some(number) = self.due_operation() => {
-                self.inform("PostgreSQL stops, because the cluster gets another database");
-                self.stop_and_be_awaited(StopMode::Fast);
+            Task::HandOver(_) if let Some(number) = self.operation_awaiting_stop() => {
+                self.log_info("PostgreSQL stops, because the cluster gets another database");
+                self.stop_without_failover(StopMode::Fast);
                 Job::FinishDatabase(number)
             }
             Task::HandOver(to) if Some(to) == self.id => {
-                self.inform("restarting PostgreSQL; this server stays the primary");
-                self.stop_and_be_awaited(StopMode::Fast);
+                self.log_info("restarting PostgreSQL; this server stays the primary");
+                self.stop_without_failover(StopMode::Fast);
                 self.rollout.retry();
                 Job::LowerLimits
             }
             Task::HandOver(to) => {
-                self.inform(format!("handing over to {}", self.name_of(to)));
-                self.handed_over = Some((HandedOver::new(self.epoch(), to), self.now_ms));
+                self.log_info(format!("handing over to {}", self.name_of(to)));
+                self.handed_over = Some(self.timestamped(HandedOver::new(self.epoch(), to)));
                 self.persistent.latest.failed_appointments = 0;
                 self.start_again(StopMode::Fast)
             }
@@ -366,9 +433,11 @@ impl Keeper {
                 self.make_blank("it is empty");
                 Job::InitDb
             }
-            Task::BaseBackup(source) => self.begin_copy(source, false),
+            Task::BaseBackup(source) => self.begin_copy(source, IfCopyCannotBegin::Restart),
             Task::Rewind(source) => self.begin_rewind(source),
-            Task::Refuse => return assert!(self.refuses_foreign(self.persistent.latest.system_id)),
+            Task::Refuse => {
+                return assert!(self.shut_down_if_foreign(self.persistent.latest.system_id));
+            }
             Task::RefuseWal => {
                 return self.shut_down(Err(format!(
                     "{} has WAL that was not written in this cluster, and that the primary lacks; \

@@ -1,4 +1,6 @@
-//! The part of a server's status on which the plans of commands depend.
+//! Fills in the fields of a server's status that need no I/O: its role, its WAL positions, and
+//! whether it could become the primary. The operator's commands, such as a switchover, decide by
+//! these fields. They are computed here so that the simulation uses the same code.
 
 use pgraft_failover::{Lsn, Position};
 use pgraft_run_types::status::{EraStatus, HealthStatus, Role, ServerStatus, WalStatus};
@@ -28,13 +30,14 @@ impl Keeper {
         self.contents() == Contents::Blank || self.wal_damage().is_some()
     }
 
-    /// Whether this standby stores no WAL.
+    /// Whether this standby hangs, or stores no WAL although it is behind.
     pub fn is_stuck(&self) -> bool {
-        let ailments = self.health_problems();
-        (ailments.stores_nothing || ailments.hangs) && self.phase() == Phase::Standby
+        let problems = self.health_problems();
+        (problems.stores_nothing || problems.hangs) && self.phase() == Phase::Standby
     }
 
-    /// Why waiting does not make this running server fit, with the failures that it has seen.
+    /// Why this running server cannot become the primary even after a wait, followed by its
+    /// failures.
     pub fn unfit_reason(&self) -> Option<String> {
         let stuck =
             self.is_stuck().then(|| self.failed_probe().unwrap_or("the server stores no WAL"));
@@ -42,67 +45,78 @@ impl Keeper {
         Some(Vec::from_iter([why].into_iter().chain(self.failures())).join("; "))
     }
 
-    /// Whether this standby could not confirm a new commit soon. No commit waits for a copy, so a
-    /// copy must only have caught up once.
+    /// Whether this standby could not confirm a new commit soon. No commit waits for an
+    /// asynchronous standby, so such a standby must only have caught up once.
     fn lacks_wal(&self) -> bool {
-        let is_copy = self.cluster().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
+        let is_async = self.cluster().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
         let is_late = self.lag_ms(self.flushed().lsn) > self.failover_after_ms().into();
-        !self.has_caught_up() || (is_late && !is_copy)
+        !self.has_caught_up() || (is_late && !is_async)
     }
 
-    /// Completes what the driver has `seen` of PostgreSQL.
-    pub fn status(&self, seen: ServerStatus) -> ServerStatus {
-        let (role, contents) = (self.role(), self.contents());
-        let flushed = Some(self.flushed()).filter(|it| *it != Position::default());
+    /// Completes the status, in which the caller has set what it has `observed` of PostgreSQL.
+    pub fn status(&self, observed: ServerStatus) -> ServerStatus {
+        let role = self.role();
+        // An era is one database of the cluster; a restore or a major upgrade begins the next.
         let is_member =
             !self.is_in_other_era() && !matches!(role, Role::Abandoned | Role::Released);
-        let complete = contents == Contents::Complete && self.wal_damage().is_none() && is_member;
-        let is_able = complete
+        let complete =
+            self.contents() == Contents::Complete && self.wal_damage().is_none() && is_member;
+        let can_lead = complete
             && !self.health_problems().cannot_lead
             && !self.is_stuck()
             && !self.awaits_reinit();
-        let lag = |end: Position| end.lsn.bytes_since(self.replayed());
+        // A server has drifted if it lacks something, such as a library, that the primary had.
+        let has_drifted = self.has_drifted();
+        let has_replayed = observed.running && self.run.wal.end().lsn > Lsn::INVALID;
         let failing = self.failures().next().is_some();
-        let is_well = !failing
-            && self.promotion_obstacle().or(self.failed_probe()).is_none()
-            && !self.passes_appointment_on();
+        // A primary that refuses clients without a problem of its own must be lacking standbys.
+        let has_own_problem = failing
+            || self.promotion_obstacle().or(self.failed_probe()).is_some()
+            || self.passes_appointment_on();
         ServerStatus {
             id: self.id.unwrap_or_default(),
             name: self.setup.name.clone(),
             role,
-            wal: WalStatus {
-                timeline: flushed.map(|it| it.timeline),
-                flush_lsn: flushed.map(|it| it.lsn),
-                lag_bytes: if self.gate_leads() {
-                    Some(0)
-                } else {
-                    flushed.and(self.primary_end()).map(lag)
-                },
-                catches_up: self.awaits_reinit()
-                    || (role == Role::Standby && self.delay_ms().is_none() && self.lacks_wal()),
-                ..seen.wal
-            },
+            wal: self.wal_status(observed.wal),
             health: HealthStatus {
                 blank: self.is_blank(),
-                fit: is_able && !self.has_drifted() && !self.has_stalled_for_long(),
-                drifted: is_able && self.has_drifted(),
+                fit: can_lead && !has_drifted && !self.has_stalled_for_long(),
+                drifted: can_lead && has_drifted,
                 complete,
-                consistent: seen.running
-                    && self.run.wal.end().lsn > Lsn::INVALID
+                consistent: has_replayed
                     && !self.changes_database()
-                    && (seen.health.consistent || complete || self.run.is_consistent),
-                lacks_standbys: role == Role::Primary && !seen.open && is_well,
+                    && (observed.health.consistent || complete || self.run.is_consistent),
+                lacks_standbys: role == Role::Primary && !observed.open && !has_own_problem,
                 failing,
                 failures: self.failures.count,
                 last_failure: self.failures.last.clone(),
-                ..seen.health
+                ..observed.health
             },
             eras: EraStatus {
                 current: Some(self.persistent.latest.era),
+                // A delayed standby keeps its database when the cluster gets another one.
                 left_behind: self.is_in_other_era() && !self.changes_database(),
-                ..seen.eras
+                ..observed.eras
             },
-            ..seen
+            ..observed
+        }
+    }
+
+    fn wal_status(&self, observed: WalStatus) -> WalStatus {
+        let flushed = Some(self.flushed()).filter(|it| *it != Position::default());
+        let lag_bytes = if self.gate_leads() {
+            Some(0)
+        } else {
+            flushed.and(self.primary_end()).map(|end| end.lsn.bytes_since(self.replayed()))
+        };
+        let is_behind =
+            self.role() == Role::Standby && self.delay_ms().is_none() && self.lacks_wal();
+        WalStatus {
+            timeline: flushed.map(|it| it.timeline),
+            flush_lsn: flushed.map(|it| it.lsn),
+            lag_bytes,
+            catches_up: self.awaits_reinit() || is_behind,
+            ..observed
         }
     }
 }

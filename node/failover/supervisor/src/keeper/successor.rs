@@ -1,6 +1,11 @@
-//! Before a switchover, the primary serves until the standbys have nearly replayed its WAL. A
-//! server states its position only at the end of its replay, and the writers would wait for that.
-//! A primary that restarts in its role is its own successor.
+//! Keeps the primary serving before a switchover, until the standbys have nearly replayed its WAL.
+//! A standby can be chosen as the primary only at the end of its replay, and the clients would
+//! otherwise wait for that. A primary that restarts in its role is its own successor.
+//!
+//! The wait begins after the checkpoint of [`Job::PrepareShutdown`]. It ends with
+//! [`Input::Prepared`], which lets the supervisor (the failover protocol) go on. If the successor
+//! is silent or the replay does not catch up, the switchover is withdrawn, or the restart is
+//! refused.
 
 use std::collections::BTreeMap;
 
@@ -19,28 +24,33 @@ const LAG_MS: u64 = 500;
 const NO_CLOSER_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Successor {
+pub(super) struct SuccessorWait {
     /// How far each standby has replayed.
-    pub(super) applied: BTreeMap<ServerId, Lsn>,
+    pub(super) replay_lsns: BTreeMap<ServerId, Lsn>,
     wait: Option<ReplayWait>,
+    /// Whether the checkpoint has been repeated after a long wait.
     has_prepared_twice: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct ReplayWait {
-    /// The end of the WAL after the checkpoint, and the time.
+    /// The end of the WAL after the checkpoint.
     checkpoint: Lsn,
+    /// When the wait began.
     since_ms: u64,
-    /// The least WAL that was left to replay, and when.
+    /// The least WAL that was left to replay so far.
     least_bytes: u64,
+    /// When `least_bytes` last decreased.
     closer_ms: u64,
     /// When the successor last answered.
     answered_ms: u64,
+    /// When the command that withdraws the switchover was last sent.
     withdrawn_ms: Option<u64>,
 }
 
 impl Keeper {
-    /// Whether the driver must report how far the standbys have [replayed](super::News::Applied).
+    /// Whether a switchover or a restart is planned, so that the standbys' [replay
+    /// LSNs](super::Observation::Applied) must be reported.
     pub fn plans_hand_over(&self) -> bool {
         self.planned_successor().is_some()
     }
@@ -50,19 +60,21 @@ impl Keeper {
     pub fn must_resume_replay(&self) -> bool {
         let is_voter = self.id.is_some_and(|id| self.is_voter(id));
         let Some(primary) = self.followed_primary().filter(|_| is_voter) else { return false };
-        self.cluster.iter().any(|it| it.successor.is_some())
-            || (self.settings.task.iter().any(|job| job.server == primary)
-                && !self.settings.is_trying())
+        let is_switchover_planned = self.cluster.iter().any(|it| it.successor.is_some());
+        let is_restart_planned = self.settings.task.iter().any(|task| task.server == primary)
+            && !self.settings.is_trying();
+        is_switchover_planned || is_restart_planned
     }
 
-    /// After a restore or an upgrade, the standbys get another database, so nobody waits for them.
+    /// The target of the switchover, or this server if it restarts. A stop for a restore or an
+    /// upgrade has none: the standbys get another database, so their replay does not matter.
     fn planned_successor(&self) -> Option<ServerId> {
         let restarts = self.supervisor().is_some_and(Supervisor::restarts_as_primary)
-            && self.due_operation().is_none();
+            && self.operation_awaiting_stop().is_none();
         self.cluster.as_ref()?.successor.or(self.id.filter(|_| restarts))
     }
 
-    /// [`Job::PrepareShutdown`] is done.
+    /// Begins the wait, when [`Job::PrepareShutdown`] is done.
     pub(super) fn on_prepared(&mut self) {
         self.run.successor.wait = Some(ReplayWait {
             checkpoint: self.run.flushed.lsn,
@@ -74,23 +86,26 @@ impl Keeper {
         });
     }
 
-    /// How far the successor has replayed, and the voters that its appointment and its first commit
-    /// need. This server is one of them after its restart. Nobody waits for a silent one.
+    /// The lowest replay LSN among the successor `to` and the furthest voters that its promotion
+    /// and its first commit need. Voters that are silent or far behind are left out.
     fn replayed_for(&self, cluster: &Cluster, to: ServerId) -> Lsn {
-        let applied = |id| self.run.successor.applied.get(&id).copied().unwrap_or(Lsn::INVALID);
+        let replay_lsn =
+            |id| self.run.successor.replay_lsns.get(&id).copied().unwrap_or(Lsn::INVALID);
         let others =
             cluster.rule.voters.iter().filter(|id| **id != to && self.is_nearly_caught_up(**id));
-        let mut others = Vec::from_iter(others.map(|id| applied(*id)));
+        let mut others = Vec::from_iter(others.map(|id| replay_lsn(*id)));
         others.sort_unstable();
-        let (needed, own) = match to == cluster.primary {
-            true => (cluster.rule.standbys, self.run.flushed.lsn),
-            false => {
-                (cluster.rule.standbys.saturating_sub(self.shutdown.is_none().into()), applied(to))
-            }
+        let (needed, successor_lsn) = if to == cluster.primary {
+            (cluster.rule.standbys, self.run.flushed.lsn)
+        } else {
+            // This server becomes one of the needed standbys, unless its process ends.
+            let rejoins = self.shutdown.is_none();
+            (cluster.rule.standbys.saturating_sub(rejoins.into()), replay_lsn(to))
         };
-        others.into_iter().rev().take(needed).fold(own, Lsn::min)
+        others.into_iter().rev().take(needed).fold(successor_lsn, Lsn::min)
     }
 
+    /// Decides whether the wait goes on, has succeeded, or is given up.
     pub(super) fn await_successor(&mut self) {
         let (Some(mut wait), Some(cluster)) = (self.run.successor.wait.take(), &self.cluster)
         else {
@@ -99,46 +114,53 @@ impl Keeper {
         let Some(to) = self.planned_successor().filter(|_| !self.is_stopping()) else {
             return self.end_wait();
         };
-        let (now_ms, failover_ms) = (self.now_ms, u64::from(cluster.failover_after_ms));
-        let (lsn, waited_ms) = (self.replayed_for(cluster, to), now_ms - wait.since_ms);
-        let bytes = self.run.flushed.lsn.bytes_since(lsn);
-        if bytes < wait.least_bytes {
-            (wait.least_bytes, wait.closer_ms) = (bytes, now_ms);
+        let now_ms = self.now_ms;
+        let failover_ms = u64::from(cluster.failover_after_ms);
+        let lsn = self.replayed_for(cluster, to);
+        let waited_ms = now_ms - wait.since_ms;
+        let backlog_bytes = self.run.flushed.lsn.bytes_since(lsn);
+        if backlog_bytes < wait.least_bytes {
+            wait.least_bytes = backlog_bytes;
+            wait.closer_ms = now_ms;
         }
-        let stays = cluster.successor.is_none();
-        if stays || (self.is_voter(to) && self.supervisor().is_some_and(|it| it.answers(to))) {
+        let is_restart = cluster.successor.is_none();
+        if is_restart || (self.is_voter(to) && self.supervisor().is_some_and(|it| it.answers(to))) {
             wait.answered_ms = now_ms;
         }
         let is_silent = now_ms > wait.answered_ms + failover_ms;
-        let is_near = lsn >= wait.checkpoint
-            && (stays || self.is_nearly_caught_up(to))
-            && self.lag_ms(lsn) <= (LAG_MS + waited_ms / 4).min(failover_ms.max(LAG_MS));
-        let is_in_vain = now_ms > wait.closer_ms + NO_CLOSER_MS;
-        if stays && is_in_vain {
+        let allowed_lag_ms = (LAG_MS + waited_ms / 4).min(failover_ms.max(LAG_MS));
+        let has_caught_up = lsn >= wait.checkpoint
+            && (is_restart || self.is_nearly_caught_up(to))
+            && self.lag_ms(lsn) <= allowed_lag_ms;
+        let is_replay_stuck = now_ms > wait.closer_ms + NO_CLOSER_MS;
+        if is_restart && is_replay_stuck {
             return self.refuse_restart();
-        } else if is_in_vain && !is_silent && self.shutdown.is_some() {
+        } else if is_replay_stuck && !is_silent && self.shutdown.is_some() {
             // A stop cannot be refused, and a failover could choose a server without the slots.
-            self.warn("handing over although the replay of the standbys does not catch up");
+            self.log_warning("handing over although the replay of the standbys does not catch up");
             return self.end_wait();
-        } else if is_silent || is_in_vain {
+        } else if is_silent || is_replay_stuck {
             let why = match is_silent {
                 true => "the successor is silent",
                 false => "the replay of the standbys does not catch up",
             };
-            self.withdraw(&mut wait, why);
-        } else if is_near && waited_ms > failover_ms && !self.run.successor.has_prepared_twice {
+            self.withdraw_switchover(&mut wait, why);
+        } else if has_caught_up && waited_ms > failover_ms && !self.run.successor.has_prepared_twice
+        {
             // The shutdown would have to write all that has changed during the wait.
             self.run.successor.has_prepared_twice = true;
             return self.jobs.replace(Some(Job::PrepareShutdown));
-        } else if is_near {
+        } else if has_caught_up {
             return self.end_wait();
         }
         self.run.successor.wait = Some(wait);
     }
 
-    fn withdraw(&mut self, wait: &mut ReplayWait, why: &str) {
+    /// Asks the failover state machine to cancel the switchover. A command can be lost, so it
+    /// repeats.
+    fn withdraw_switchover(&mut self, wait: &mut ReplayWait, why: &str) {
         if wait.withdrawn_ms.is_none() {
-            self.warn(format!("no switchover, because {why}"));
+            self.log_warning(format!("no switchover, because {why}"));
         }
         if wait.withdrawn_ms.is_none_or(|at_ms| at_ms + u64::from(RESEND_MS) <= self.now_ms) {
             wait.withdrawn_ms = Some(self.now_ms);
@@ -149,14 +171,14 @@ impl Keeper {
     fn refuse_restart(&mut self) {
         let why = "its restart would stop the commits, because the replay of the standbys does not \
                    catch up; cancel any query that holds it up, and try again";
-        self.warn(format!("PostgreSQL keeps running: {why}"));
+        self.log_warning(format!("PostgreSQL keeps running: {why}"));
         self.rollout.on_obstacle(&self.settings, why);
         self.run.supervisor.iter_mut().for_each(Supervisor::give_up_restart);
         self.end_wait();
     }
 
     fn end_wait(&mut self) {
-        self.run.successor = Successor::default();
+        self.run.successor = SuccessorWait::default();
         self.step_supervisor(Input::Prepared);
     }
 }

@@ -1,51 +1,81 @@
-//! A server's time as the primary. These rules look only at results, so they hold for any cause:
+//! Watches a server's *tenure*, its time as the primary. A tenure begins with an *appointment* by
+//! the failover state machine, and each appointment has a new *epoch* number. These rules look only
+//! at results, so they hold for any cause:
 //!
-//! - A primary that gets no commit acknowledged steps back, if another server can do better.
+//! - A primary that gets no commit acknowledged resigns, if another server can do better.
 //! - A server whose last appointment has led to no commits lets the others try first.
-//! - A stop without progress is cut short while no server takes commits, or if it is a remedy.
+//! - A stop of PostgreSQL that makes no progress becomes an immediate one, if no server takes
+//!   commits, or if the stop is to repair a stuck standby.
+//!
+//! This file also decides what the standbys are told while their primary is promoted or restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Epoch, Position, ServerId};
 
-use super::Keeper;
 use super::job::{Job, StopMode};
 use super::progress::STUCK_MS;
+use super::{Keeper, Timestamped};
 use crate::health::Probe;
 use crate::interface::Input;
 use crate::phase::Phase;
 
 /// How long commits may wait for stuck standbys, unless `failover_after` is longer. The fault may
-/// be the primary's, so it acts before they do. The time doubles when stepping back has not helped,
+/// be the primary's, so it acts before they do. The time doubles when resigning has not helped,
 /// because that also interrupts their remedies.
 const STALL_MS: u32 = STUCK_MS - 2_000;
 /// An appointment has succeeded when the primary has taken commits for this time.
-const PROOF_MS: u32 = 2_000;
-/// How long the others get for their appointment. It doubles with each failed turn, four times.
-const YIELD_MS: u32 = 3_000;
+const SUCCESS_AFTER_MS: u32 = 2_000;
+/// How long the others get for their appointment. It doubles with each further failed appointment.
+const DEFER_MS: u32 = 3_000;
+const DEFER_DOUBLINGS_MAX: u8 = 4;
+/// How often the limits for waiting commits and for slow stops can double.
 const DOUBLINGS_MAX: u32 = 8;
 /// How long a report of a stuck step is valid, and how long it is ignored after an appointment.
-const STEP_REPORT_MS: u64 = 3_000;
-const STEP: &str = "the work as the primary";
+const STUCK_REPORT_MS: u64 = 3_000;
+/// With two voters, commits may wait for this many times `failover_after`, because the primary
+/// must first get the time to continue alone.
+const TWO_VOTERS_FACTOR: u32 = 3;
+/// The name under which the status shows a resignation.
+const PRIMARY_STEP: &str = "the work as the primary";
+
+/// What the primary has last heard from a standby.
+#[derive(Debug, Default)]
+struct StandbyContact {
+    flushed: Position,
+    answered_at_ms: u64,
+}
+
+/// How long this server has let the others try in an epoch. A later epoch compares as greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Deferral {
+    epoch: Epoch,
+    waited_ms: u32,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Tenure {
-    /// The last epoch in which this process was appointed, and the time.
+    /// The last epoch in which this process was appointed, or 0.
     pub(super) epoch: Epoch,
+    /// The time of that appointment.
     pub(super) since_ms: u64,
     /// Whether the standbys are to wait although PostgreSQL stops.
-    pub(super) returns: bool,
-    /// For each standby: the end of its WAL, and the time of its last answer.
-    standbys: BTreeMap<ServerId, (Position, u64)>,
+    pub(super) keeps_standbys_waiting: bool,
+    standbys: BTreeMap<ServerId, StandbyContact>,
+    /// The standbys that are *blank*: they may lack WAL that they have confirmed.
     blank: BTreeSet<ServerId>,
+    /// How long commits have waited although the standbys answer.
     stalled_ms: u32,
-    /// How often it has stepped back for that reason since a primary took commits.
+    /// How often this server has resigned for that reason since a primary took commits.
     stalls: u32,
+    /// How long it has taken commits in this tenure.
     served_ms: u32,
+    /// Whether it took commits at the last tick.
     was_open: bool,
-    stuck: Option<(String, u64)>,
-    /// An epoch, and how long this server has let the others try in it.
-    yielded: (Epoch, u32),
+    /// The last report of a write or a program that hangs.
+    stuck_work: Option<Timestamped<String>>,
+    deferral: Deferral,
+    /// How many stops were made immediate since this server last worked in its role.
     pub(super) hurried_stops: u32,
     /// When a stop was last seen to be only slow.
     slow_stop_ms: u64,
@@ -53,7 +83,7 @@ pub(super) struct Tenure {
 
 impl Tenure {
     pub(super) fn on_answer(&mut self, from: ServerId, now_ms: u64) {
-        self.standbys.entry(from).or_default().1 = now_ms;
+        self.standbys.entry(from).or_default().answered_at_ms = now_ms;
     }
 
     pub(super) fn on_blank(&mut self, from: ServerId, is_blank: bool) {
@@ -62,39 +92,45 @@ impl Tenure {
     }
 
     pub(super) fn on_flushed(&mut self, from: ServerId, position: Position) {
-        let (known, _) = self.standbys.entry(from).or_default();
-        if *known < position {
-            (*known, self.stalled_ms) = (position, 0);
+        let standby = self.standbys.entry(from).or_default();
+        if standby.flushed < position {
+            standby.flushed = position;
+            self.stalled_ms = 0;
         }
     }
 }
 
 impl Keeper {
-    /// What a server that sends no pulses tells the standbys of its last epoch as the primary:
-    /// [`Input::Promoting`], [`Input::Resigned`] or nothing.
+    /// What a server that sends no heartbeats tells the standbys of its last tenure.
+    /// [`Input::Promoting`] makes them wait. [`Input::Resigned`] lets them fail over at once, so it
+    /// waits for the end of the read leases that this server has granted. A hung server is silent.
     pub fn announcement(&self) -> Option<Input> {
         let epoch = self.tenure.epoch;
         if epoch == Epoch(0) || self.gate_leads() {
             None
-        } else if self.is_awaited() {
-            (!self.health_problems().hangs && self.stuck().is_none())
+        } else if self.do_standbys_wait() {
+            (!self.health_problems().hangs && self.stuck_work().is_none())
                 .then_some(Input::Promoting(epoch))
         } else {
             (self.read_lease_ms() == 0 || epoch != self.epoch()).then_some(Input::Resigned(epoch))
         }
     }
 
-    pub(super) fn is_awaited(&self) -> bool {
-        self.tenure.epoch == self.epoch() && (self.run.is_appointed || self.tenure.returns)
+    /// Whether the standbys are to wait for this server: it is appointed, or in a planned stop.
+    pub(super) fn do_standbys_wait(&self) -> bool {
+        self.tenure.epoch == self.epoch()
+            && (self.run.is_appointed || self.tenure.keeps_standbys_waiting)
     }
 
-    fn stuck(&self) -> Option<&str> {
-        let (what, at_ms) = self.tenure.stuck.as_ref()?;
-        (self.tenure.since_ms + STEP_REPORT_MS..at_ms + STEP_REPORT_MS)
+    /// The write or program that hangs, if the report of it is valid.
+    fn stuck_work(&self) -> Option<&str> {
+        let Timestamped { value: what, at_ms } = self.tenure.stuck_work.as_ref()?;
+        (self.tenure.since_ms + STUCK_REPORT_MS..at_ms + STUCK_REPORT_MS)
             .contains(&self.now_ms)
             .then_some(what)
     }
 
+    /// Records that a write or a program hangs. If it holds up a requested restart, that fails.
     pub(super) fn on_stuck(&mut self, what: String) {
         use Job::{Configure, InspectPgdata, LowerLimits, ReadWal, Start};
         if let Some(InspectPgdata | Configure(_) | Start(_) | ReadWal | LowerLimits) =
@@ -102,71 +138,84 @@ impl Keeper {
         {
             self.give_up_restart(&what);
         }
-        self.tenure.stuck = Some((what, self.now_ms));
+        self.tenure.stuck_work = Some(self.timestamped(what));
     }
 
     pub(super) fn begin_tenure(&mut self) {
         let stalls = self.tenure.stalls;
         self.tenure =
             Tenure { epoch: self.epoch(), since_ms: self.now_ms, stalls, ..Tenure::default() };
-        (self.run.is_appointed, self.escalation.has_restarted) = (true, false);
-        self.failures.forget_other_work();
-        // It is counted in advance, because the turn can end with a crash.
+        self.run.is_appointed = true;
+        self.escalation.has_restarted = false;
+        self.failures.forget_background_work();
+        // The appointment counts as failed until it has succeeded, because it can end in a crash.
         self.persistent.latest.failed_appointments =
             self.persistent.latest.failed_appointments.saturating_add(1);
     }
 
     /// Stops a primary that no standby is to replace. A crash or a failure ends their wait.
-    pub(super) fn stop_and_be_awaited(&mut self, how: StopMode) {
+    pub(super) fn stop_without_failover(&mut self, how: StopMode) {
         self.stop_postgres(how);
-        (self.tenure.returns, self.persistent.latest.failed_appointments) = (true, 0);
+        self.tenure.keeps_standbys_waiting = true;
+        self.persistent.latest.failed_appointments = 0;
     }
 
-    /// The supervisor has ended the role.
+    /// Restarts as a standby, because the failover protocol has ended this server's tenure.
     pub(super) fn end_tenure(&mut self) {
-        match self.promotion_obstacle().or(self.failed_probe()).or(self.stuck()).map(str::to_owned)
-        {
-            Some(why) => self.step_back(&why),
+        let own_problem = self.promotion_obstacle().or(self.failed_probe()).or(self.stuck_work());
+        match own_problem.map(str::to_owned) {
+            Some(why) => self.resign(&why),
             None => {
-                self.warn("another appointment has ended this server's time as the primary");
+                self.log_warning("another appointment has ended this server's time as the primary");
                 self.start_again(StopMode::Immediate);
             }
         }
     }
 
-    fn step_back(&mut self, why: &str) {
-        self.failures.overcome(STEP);
+    /// Gives up the role of the primary, and counts this appointment as failed.
+    fn resign(&mut self, why: &str) {
+        self.failures.resolve(PRIMARY_STEP);
         let causes = Vec::from_iter([why].into_iter().chain(self.failures()));
-        self.record_failure(STEP, &format!("it resigns, because {}", causes.join("; ")));
+        self.record_failure(PRIMARY_STEP, &format!("it resigns, because {}", causes.join("; ")));
         self.persistent.latest.failed_appointments =
             self.persistent.latest.failed_appointments.max(1);
         // A checkpoint could remove WAL that the rewind needs.
         self.start_again(StopMode::Immediate);
     }
 
-    /// Whether it states its position as unfit, so that another server is appointed if one can be.
+    /// Whether this server reports itself as unfit in a failover, so that another one is appointed
+    /// if possible. It does so for a limited time, after a failed appointment or with a defect.
     pub fn defers_to_others(&self) -> bool {
-        let turns = self.persistent.latest.failed_appointments.max(self.stands_back().into());
-        let (Some(cluster), 1..) = (&self.cluster, turns) else {
+        let failed_appointments =
+            self.persistent.latest.failed_appointments.max(self.has_reason_to_defer().into());
+        let Some(cluster) = self.cluster.as_ref().filter(|_| failed_appointments > 0) else {
             return false;
         };
-        let limit_ms = YIELD_MS << (turns - 1).min(4);
-        let has_choice = cluster.rule.standbys > 0 && !cluster.paused;
-        has_choice && !self.run.is_appointed && self.tenure.yielded < (cluster.epoch, limit_ms)
+        let limit_ms = DEFER_MS << (failed_appointments - 1).min(DEFER_DOUBLINGS_MAX);
+        let can_fail_over = cluster.rule.standbys > 0 && !cluster.paused;
+        let limit = Deferral { epoch: cluster.epoch, waited_ms: limit_ms };
+        can_fail_over && !self.run.is_appointed && self.tenure.deferral < limit
     }
 
-    pub(super) fn check_tenure(&mut self, ms: u32) {
-        self.judge_service(ms);
+    /// Applies the three rules of this module at each tick.
+    pub(super) fn check_tenure(&mut self, elapsed_ms: u32) {
+        self.track_service(elapsed_ms);
         self.hurry_stop();
         let (Some(cluster), Some(id)) = (&self.cluster, self.id) else { return };
+        // The deferral runs from this server's *leave* report, which gives its WAL position for a
+        // failover. It ends at once when all voters have reported, because no better one can come.
         if cluster.leave_report(id).is_some() {
-            let (epoch, so_far_ms) = self.tenure.yielded.max((cluster.epoch, 0));
+            let Deferral { epoch, waited_ms } =
+                self.tenure.deferral.max(Deferral { epoch: cluster.epoch, waited_ms: 0 });
             let all_have_left =
                 cluster.rule.voters.iter().all(|id| cluster.leave_report(*id).is_some());
-            let ms = if all_have_left { u32::MAX } else { ms };
-            self.tenure.yielded = (epoch, so_far_ms.saturating_add(ms));
+            let elapsed_ms = if all_have_left { u32::MAX } else { elapsed_ms };
+            self.tenure.deferral =
+                Deferral { epoch, waited_ms: waited_ms.saturating_add(elapsed_ms) };
         }
-        // A primary with a failed disk gets no answers while its standbys wait to take over.
+        // These two health checks fail only a primary that can be replaced. Older answers count
+        // here, because a primary with a failed disk gets none while its standbys wait to take
+        // over.
         if !self.can_be_replaced(cluster.failover_after_ms + STALL_MS / 2) {
             self.health.on_probe_success(Probe::Tables);
             self.health.on_probe_success(Probe::Fork);
@@ -174,17 +223,16 @@ impl Keeper {
         if self.phase() != Phase::Primary || self.commit_lsn() >= self.run.flushed.lsn {
             self.tenure.stalled_ms = 0;
         } else if self.can_be_replaced(cluster.failover_after_ms) && !self.are_standbys_slow() {
-            self.tenure.stalled_ms += ms;
+            self.tenure.stalled_ms += elapsed_ms;
         }
-        // The primary of two voters must first get the time to continue alone.
-        let factor = if cluster.rule.voters.len() == 2 { 3 } else { 1 };
+        let factor = if cluster.rule.voters.len() == 2 { TWO_VOTERS_FACTOR } else { 1 };
         if self.persistent.latest.failed_appointments == 0 {
             self.tenure.stalls = 0;
         }
         let limit_ms = STALL_MS << self.tenure.stalls.min(DOUBLINGS_MAX);
         if self.tenure.stalled_ms > limit_ms.max(factor * cluster.failover_after_ms) {
             self.tenure.stalls += 1;
-            self.step_back("it gets no commit acknowledged although its standbys answer");
+            self.resign("it gets no commit acknowledged although its standbys answer");
         }
     }
 
@@ -193,31 +241,36 @@ impl Keeper {
     fn can_be_replaced(&self, within_ms: u32) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|it| !it.paused) else { return false };
         let standbys = cluster.rule.voters.iter().filter_map(|id| self.tenure.standbys.get(id));
-        let answering = standbys.filter(|(_, at_ms)| self.now_ms < at_ms + u64::from(within_ms));
+        let answering =
+            standbys.filter(|it| self.now_ms < it.answered_at_ms + u64::from(within_ms));
         answering.count() + cluster.rule.standbys >= cluster.rule.voters.len()
             && cluster.rule.voters.intersection(&self.tenure.blank).count() <= cluster.rule.standbys
     }
 
-    fn judge_service(&mut self, ms: u32) {
+    /// Logs when this primary begins or ceases to take commits, and notes a successful appointment.
+    fn track_service(&mut self, elapsed_ms: u32) {
         let is_open = self.takes_commits();
         match (std::mem::replace(&mut self.tenure.was_open, is_open), is_open) {
             (false, true) => {
-                self.inform("this server is the primary, and takes commits");
+                self.log_info("this server is the primary, and takes commits");
                 self.on_working();
             }
-            (true, true) => self.tenure.served_ms = self.tenure.served_ms.saturating_add(ms),
+            (true, true) => {
+                self.tenure.served_ms = self.tenure.served_ms.saturating_add(elapsed_ms)
+            }
             (true, false) if self.phase() == Phase::Primary => {
                 let why = self.failed_probe().unwrap_or("too few standbys answer");
-                self.warn(format!("the primary is closed, because {why}"));
+                self.log_warning(format!("the primary is closed, because {why}"));
             }
             (_, false) => {}
         }
-        if is_open && self.tenure.served_ms >= PROOF_MS {
+        if is_open && self.tenure.served_ms >= SUCCESS_AFTER_MS {
             self.persistent.latest.failed_appointments = 0;
         }
     }
 
-    /// The limit doubles each time, because a rewind needs one clean shutdown.
+    /// Makes a stop without progress an immediate one. The limit doubles each time, because a
+    /// rewind needs one clean shutdown.
     fn hurry_stop(&mut self) {
         let Some((Job::Stop(StopMode::Fast | StopMode::Patient), since_ms)) = self.jobs.running()
         else {
@@ -228,15 +281,16 @@ impl Keeper {
         }
         // The process that has held up a standby also holds up its shutdown.
         let is_remedy = self.escalation.has_restarted && self.jobs.next == Some(Job::InspectPgdata);
-        let served_ms = self.last_serving.filter(|_| !is_remedy).map_or(0, |(_, at_ms)| at_ms);
-        let is_needed = (is_remedy || self.id.is_some_and(|id| self.is_voter(id)))
+        let served_ms = self.last_serving.filter(|_| !is_remedy).map_or(0, |it| it.at_ms);
+        let is_start_awaited = (is_remedy || self.id.is_some_and(|id| self.is_voter(id)))
             && self.jobs.next.is_some_and(|it| !matches!(it, Job::Release(_)))
             && self.final_phase.is_none();
         let limit_ms = u64::from(STUCK_MS) << self.tenure.hurried_stops.min(DOUBLINGS_MAX);
-        if is_needed
-            && self.now_ms > since_ms.max(served_ms).max(self.tenure.slow_stop_ms) + limit_ms
-        {
-            self.warn("PostgreSQL is slow to stop, and makes no progress; ending it at once");
+        let stuck_since_ms = since_ms.max(served_ms).max(self.tenure.slow_stop_ms);
+        if is_start_awaited && self.now_ms > stuck_since_ms + limit_ms {
+            self.log_warning(
+                "PostgreSQL is slow to stop, and makes no progress; ending it at once",
+            );
             self.tenure.hurried_stops += 1;
             self.resync.was_hurried = self.tenure.hurried_stops <= DOUBLINGS_MAX;
             self.jobs.stop(StopMode::Immediate);

@@ -1,12 +1,20 @@
-//! The job that follows each job and outcome. docs/INTERNALS.md has a diagram of this table, and a
-//! test compares the diagram with the rows that the simulation has reached.
+//! Chooses the job that follows each job and its outcome. A *job* is one step of the work on
+//! PostgreSQL or its files. docs/INTERNALS.md has a table of these transitions, and a test compares
+//! it with those that the simulation has reached. `eras` and `resync` handle their own jobs.
+//!
+//! An ordinary start is `InspectPgdata`, `Configure`, `Start` as a standby, `ReadWal` and
+//! `AwaitCluster`. Then a *run* begins: a supervisor, which implements the failover protocol,
+//! chooses the further jobs. A *marker* file shows whether the data directory is the one that this
+//! server has last started. If it is not, `AwaitCluster` comes first, and the server becomes
+//! *blank*: it vouches for no WAL until it has caught up with a primary.
 
 use pgraft_failover::{Command, Era, EraChange, Position, Timeline};
 
 use super::Keeper;
-use super::failures::START;
+use super::failures::START_STEP;
 use super::job::{EndOfWal, InspectedDirectory, Job, JobOutcome, StartMode, StopMode};
 use super::persistent_state::{OldFiles, PendingRequest, PgdataCondition};
+use super::resync::IfCopyCannotBegin;
 use crate::directory::{DirectoryVerdict, FoundDirectory};
 use crate::interface::{Contents, Input};
 use crate::phase::Phase;
@@ -15,86 +23,54 @@ use crate::wal::WalHistory;
 const CHECKPOINT_RETRY_MS: u64 = 200;
 
 impl Keeper {
-    pub(super) fn on_done(&mut self, job: Job, mut outcome: JobOutcome) {
+    /// Handles the end of a job that was not canceled, and queues the next one.
+    pub(super) fn on_job_done(&mut self, job: Job, mut outcome: JobOutcome) {
         match &outcome {
             JobOutcome::Failed(why) if job.is_optional() => {
                 self.on_work_result(job.description(), Err(why.clone()));
                 outcome = JobOutcome::Done;
             }
             JobOutcome::Failed(_) | JobOutcome::NotRewound(..) => {}
-            _ => self.failures.overcome(job.description()),
+            _ => self.failures.resolve(job.description()),
         }
-        if let Some(next) = self.after(job, outcome) {
-            (self.jobs.next, self.orders.transition) = (Some(next), Some((job, next)));
+        if let Some(next) = self.next_job(job, outcome) {
+            self.jobs.next = Some(next);
+            self.orders.transition = Some((job, next));
         }
     }
 
-    /// `None` leaves the choice to the supervisor, or to the one who has ordered a stop.
-    fn after(&mut self, job: Job, outcome: JobOutcome) -> Option<Job> {
-        use JobOutcome::{Done, Failed, NeedsStart, SystemId};
+    /// Returns the next job. `None` leaves the choice to the supervisor, or to the code that has
+    /// ordered a stop.
+    fn next_job(&mut self, job: Job, outcome: JobOutcome) -> Option<Job> {
+        use JobOutcome::{Done, Failed};
         match (job, outcome) {
-            (Job::Stop(_), _) => self.failures.forget_other_work(),
+            (Job::Stop(_), _) => self.failures.forget_background_work(),
             (_, JobOutcome::Fatal(why)) => self.shut_down(Err(why)),
             (Job::Checkpoint, Failed(why)) => {
                 self.record_failure(job.description(), &why);
                 self.jobs.due_ms = self.now_ms + CHECKPOINT_RETRY_MS;
                 return Some(job);
             }
-            (Job::CheckSpace(_), Failed(why)) if self.resync.run_can_go_on => {
-                self.postpone(job, &why)
+            (Job::CheckSpace(_), Failed(why))
+                if self.resync.if_copy_cannot_begin == IfCopyCannotBegin::KeepRunning =>
+            {
+                self.postpone_copy(job, &why)
             }
             (_, Failed(why)) => return Some(self.on_failed(job, &why)),
 
-            (Job::InspectPgdata, JobOutcome::Inspected(found)) => {
-                return Some(self.on_examined(found));
-            }
-            (Job::AwaitCluster, Done) => return self.on_admitted(),
-            (Job::AwaitCluster, NeedsStart) => return Some(self.start_again(StopMode::Fast)),
-            (Job::SyncPgdata, Done) => return Some(self.first_start()),
-            (Job::Configure(StartMode::Alone), Done) => return Some(Job::Start(StartMode::Alone)),
-            (Job::Configure(mode), SystemId(system)) => {
-                self.note_dropped_slots();
-                self.note_marked(system);
-                return Some(Job::Start(mode));
-            }
-            (Job::Configure(_), JobOutcome::LacksCheckpoint(file)) => {
-                self.record_failure(
-                    START,
-                    &format!("{file} is missing, or its checkpoint is damaged"),
-                );
-                return Some(Job::FindArchive);
-            }
-            (Job::Start(StartMode::Alone), JobOutcome::Started(_)) => {}
-            (Job::Start(mode), JobOutcome::Started(port)) => {
-                (self.run.restores, self.run.port) = (mode == StartMode::Archive, port);
-                return Some(Job::ReadWal);
-            }
-            // Nothing has reached the data directory since the gate closed, so the run goes on.
-            (Job::ReadWal, NeedsStart) => {
-                self.jobs.stop(StopMode::Immediate);
-                return Some(Job::Configure(StartMode::Standby));
-            }
-            (Job::ReadWal, JobOutcome::Replayed(replay)) => return self.on_replayed(replay),
-            (Job::FindArchive, JobOutcome::HasArchive(has)) => {
-                return self.on_lack_of_wal(has).or_else(|| {
-                    self.run.verdict = Some(DirectoryVerdict::Missing);
-                    Some(Job::AwaitCluster)
-                });
-            }
-
             (Job::Promote(_), JobOutcome::Promoted(wal)) => self.on_promoted(wal),
             (Job::Promote(timeline), JobOutcome::WrongTimeline) => {
-                self.note_unusable(PgdataCondition::Promoted, self.confirmed());
+                self.note_unusable(PgdataCondition::Promoted, self.exact_flush_position());
                 let why = format!("PostgreSQL has not begun timeline {timeline} where it should");
-                return Some(self.fail(job.description(), &why));
+                return Some(self.fail_and_start_again(job.description(), &why));
             }
             (Job::Checkpoint, Done) => self.step_supervisor(Input::Checkpointed),
             (Job::PrepareShutdown, Done) => self.on_prepared(),
             (Job::Drain, Done) => self.step_supervisor(Input::Drained),
 
             (Job::InitDb, Done) => {
-                (self.has_created, self.persistent.latest.condition) =
-                    (true, PgdataCondition::Usable);
+                self.has_run_initdb = true;
+                self.persistent.latest.condition = PgdataCondition::Usable;
                 return Some(Job::InspectPgdata);
             }
             (Job::BecomeOnlyVoter(_), JobOutcome::LastRecord(position)) => {
@@ -103,21 +79,64 @@ impl Keeper {
             (Job::LowerLimits | Job::RequestFlush(_) | Job::Release(_) | Job::Abandon, Done) => {
                 return Some(Job::InspectPgdata);
             }
-            (Job::RemoveMarkers, Done) => self.failures.overcome_all(),
-            (_, outcome) => return self.after_era_job(job, outcome),
+            (Job::RemoveMarkers, Done) => self.failures.resolve_all(),
+            (_, outcome) => return self.after_start_job(job, outcome),
         }
         None
     }
 
+    /// Returns the job that follows a step of PostgreSQL's start. Passes other jobs on to `eras`.
+    fn after_start_job(&mut self, job: Job, outcome: JobOutcome) -> Option<Job> {
+        use JobOutcome::{Done, NeedsStart, SystemId};
+        match (job, outcome) {
+            (Job::InspectPgdata, JobOutcome::Inspected(found)) => Some(self.on_inspected(found)),
+            (Job::AwaitCluster, Done) => self.on_cluster_known(),
+            (Job::AwaitCluster, NeedsStart) => Some(self.start_again(StopMode::Fast)),
+            (Job::SyncPgdata, Done) => Some(self.configure_start()),
+            (Job::Configure(StartMode::Alone), Done) => Some(Job::Start(StartMode::Alone)),
+            (Job::Configure(mode), SystemId(system)) => {
+                self.note_dropped_slots();
+                self.note_marker_written(system);
+                Some(Job::Start(mode))
+            }
+            (Job::Configure(_), JobOutcome::LacksCheckpoint(file)) => {
+                let why = format!("{file} is missing, or its checkpoint is damaged");
+                self.record_failure(START_STEP, &why);
+                Some(Job::FindArchive)
+            }
+            (Job::Start(StartMode::Alone), JobOutcome::Started(_)) => None,
+            (Job::Start(mode), JobOutcome::Started(port)) => {
+                self.run.uses_archive = mode == StartMode::Archive;
+                self.run.port = port;
+                Some(Job::ReadWal)
+            }
+            // Replication is blocked during `ReadWal`, so the run can outlast this restart.
+            (Job::ReadWal, NeedsStart) => {
+                self.jobs.stop(StopMode::Immediate);
+                Some(Job::Configure(StartMode::Standby))
+            }
+            (Job::ReadWal, JobOutcome::Replayed(replay)) => self.on_replayed(replay),
+            (Job::FindArchive, JobOutcome::HasArchive(has_archive)) => {
+                self.choose_archive_or_copy(has_archive).or_else(|| {
+                    self.run.verdict = Some(DirectoryVerdict::Missing);
+                    Some(Job::AwaitCluster)
+                })
+            }
+            (_, outcome) => self.after_era_job(job, outcome),
+        }
+    }
+
     fn on_promoted(&mut self, wal: WalHistory) {
-        (self.run.flushed, self.knows_flush_lsn) = (wal.end(), true);
+        self.run.flushed = wal.end();
+        self.knows_flush_lsn = true;
         self.persistent.latest.on_flushed(wal.end(), &wal);
         self.note_dropped_slots();
         self.step_supervisor(Input::Promoted(wal));
     }
 
-    /// The operator has accepted all that the furthest server of a take-over lacks. So that server
-    /// need not have caught up since its last copy.
+    /// Declares the data complete if this server is to be the primary after a *take-over*, in which
+    /// the survivors continue without a lost majority. The operator has accepted the loss of all
+    /// that this server lacks, so it need not have caught up since its last base backup.
     fn accept_take_over(&mut self) {
         let Some(cluster) = self.cluster.as_ref().filter(|it| Some(it.primary) == self.id) else {
             return;
@@ -127,19 +146,22 @@ impl Keeper {
             && self.wal_damage().is_none()
             && last.is_some_and(|it| it.lsn <= self.run.flushed.lsn)
         {
-            let notes = &mut self.persistent.latest;
-            (notes.contents, notes.is_new_copy, notes.old_files) =
-                (Contents::Complete, false, OldFiles::Unneeded);
+            let state = &mut self.persistent.latest;
+            state.contents = Contents::Complete;
+            state.is_new_copy = false;
+            state.old_files = OldFiles::Unneeded;
         }
     }
 
+    /// Begins anew after a failed job. A failed `FinishDatabase` also cancels its restore or
+    /// upgrade.
     fn on_failed(&mut self, job: Job, why: &str) -> Job {
         if let Job::FinishDatabase(number) = job {
             let why = format!("on {}, {why}", self.setup.name);
             self.orders.commands.push(Command::Era(number, EraChange::Cancel(why)));
         }
-        let next = self.fail(job.description(), why);
-        // A restore may be the remedy for this very data directory.
+        let next = self.fail_and_start_again(job.description(), why);
+        // An unreadable data directory must not hold up the restore that replaces it.
         if job == Job::InspectPgdata && self.changes_database() {
             Job::ReadClusterState
         } else {
@@ -147,14 +169,16 @@ impl Keeper {
         }
     }
 
-    fn on_examined(&mut self, directory: InspectedDirectory) -> Job {
-        self.resync.is_urgent |= !std::mem::replace(&mut self.resync.has_examined, true);
-        let (fate, job) = match directory {
-            InspectedDirectory::Empty => return self.on_files(None),
+    fn on_inspected(&mut self, directory: InspectedDirectory) -> Job {
+        // A `reinit` that the last process has left pending may begin after the first inspection.
+        self.resync.reinit_may_interrupt |=
+            !std::mem::replace(&mut self.resync.has_inspected, true);
+        let (final_phase, job) = match directory {
+            InspectedDirectory::Empty => return self.check_pgdata(None),
             InspectedDirectory::Found(found, consistent_at) => {
-                (self.run.system_id, self.run.consistent_at) =
-                    (Some(found.system_id), consistent_at);
-                return self.on_files(Some(found));
+                self.run.system_id = Some(found.system_id);
+                self.run.consistent_at = consistent_at;
+                return self.check_pgdata(Some(found));
             }
             InspectedDirectory::Abandoned => (Phase::Abandoned, Job::Configure(StartMode::Alone)),
             InspectedDirectory::Released(position) => {
@@ -162,75 +186,78 @@ impl Keeper {
                 (Phase::Released, Job::RemoveMarkers)
             }
         };
-        (self.final_phase, self.persistent.latest.pending_request) = (Some(fate), None);
+        self.final_phase = Some(final_phase);
+        self.persistent.latest.pending_request = None;
         job
     }
 
-    /// A data directory that this server does not know is left alone until the cluster is asked.
-    fn on_files(&mut self, found: Option<FoundDirectory>) -> Job {
+    /// Returns the job after the inspection, for a server that is still in its cluster. A data
+    /// directory that this server does not know is left alone until the cluster's state is read.
+    fn check_pgdata(&mut self, found: Option<FoundDirectory>) -> Job {
         self.final_phase = None;
-        if self
-            .persistent
-            .latest
-            .pending_request
-            .take_if(|wish| *wish == PendingRequest::Release)
-            .is_some()
-        {
+        if self.persistent.latest.pending_request == Some(PendingRequest::Release) {
+            self.persistent.latest.pending_request = None;
             self.record_failure(Job::RemoveMarkers.description(), "it was interrupted; try again");
         }
-        let notes = self.persistent.latest;
+        let state = self.persistent.latest;
         if self.changes_database() {
             return self.read_cluster_state();
-        } else if notes.condition != PgdataCondition::Usable {
-            self.note_unusable(notes.condition, Position::default());
+        } else if state.condition != PgdataCondition::Usable {
+            self.note_unusable(state.condition, Position::default());
             return Job::AwaitCluster;
         }
-        self.run.verdict = Some(notes.expected_directory().examine(found));
+        self.run.verdict = Some(state.expected_directory().examine(found));
         if self.run.verdict == Some(DirectoryVerdict::AsExpected) {
-            self.first_start()
+            self.configure_start()
         } else {
             Job::AwaitCluster
         }
     }
 
-    fn first_start(&mut self) -> Job {
+    /// Accepts the data directory, and returns the job that prepares its start.
+    fn configure_start(&mut self) -> Job {
         self.run.verdict = Some(DirectoryVerdict::AsExpected);
-        let restores = self.attempts.begin_start() && self.delay_ms().is_none();
-        Job::Configure(if restores { StartMode::Archive } else { StartMode::Standby })
+        let uses_archive = self.attempts.begin_start() && self.delay_ms().is_none();
+        Job::Configure(if uses_archive { StartMode::Archive } else { StartMode::Standby })
     }
 
-    fn on_admitted(&mut self) -> Option<Job> {
+    /// Called after a linearizable read of the cluster's state. Begins the run, unless the data
+    /// directory or PostgreSQL needs other work first.
+    fn on_cluster_known(&mut self) -> Option<Job> {
         if self.cluster.is_none() {
             self.persistent.latest.era = Era(0);
         }
-        self.delay.is_admitted = true;
+        self.delay.has_read_cluster = true;
         if self.changes_database() {
             return Some(self.read_cluster_state());
-        } else if self
-            .run
-            .system_id
-            .is_some_and(|it| !self.is_in_other_era() && self.refuses_foreign(it))
+        }
+        // A database from before a restore or an upgrade may have another identifier.
+        if let Some(system) = self.run.system_id
+            && !self.is_in_other_era()
+            && self.shut_down_if_foreign(system)
         {
             return None;
         }
         match self.run.verdict {
             Some(DirectoryVerdict::AsExpected) if self.rollout.is_outdated(&self.settings) => {
-                self.inform("starting again, because the settings of the cluster have changed");
+                self.log_info("starting again, because the settings of the cluster have changed");
                 return Some(self.start_again(StopMode::Fast));
             }
             None | Some(DirectoryVerdict::AsExpected | DirectoryVerdict::Missing) => {}
-            Some(worth) => {
-                self.make_blank(if let DirectoryVerdict::Blank(why) = worth {
-                    why
-                } else {
-                    "it has no marker"
-                });
+            Some(verdict) => {
+                let why = match verdict {
+                    DirectoryVerdict::Blank(why) => why,
+                    _ => "it has no marker",
+                };
+                self.make_blank(why);
                 self.persistent.latest.is_new_copy = false;
-                if worth != DirectoryVerdict::RanOutsideCluster || self.cluster.is_none() {
+                if verdict != DirectoryVerdict::RanOutsideCluster || self.cluster.is_none() {
                     // PostgreSQL does not sync files that were shut down cleanly and then copied.
                     return Some(Job::SyncPgdata);
                 }
-                self.inform("the data directory has run outside of the cluster, and needs a copy");
+                self.log_info(
+                    "the data directory has run outside of the cluster, and needs a copy",
+                );
             }
         }
         if !self.begin_delayed_run() {
@@ -240,19 +267,22 @@ impl Keeper {
         None
     }
 
+    /// Called when PostgreSQL has replayed all its WAL, at a start or for the supervisor.
     fn on_replayed(&mut self, replay: EndOfWal) -> Option<Job> {
         let end = replay.wal.end();
         self.escalation.on_end_of_replay(end.lsn);
         self.rollout.on_replayed(&self.settings);
         self.failures.since_start = 0;
-        self.failures.overcome(START);
-        if self.run.restores {
+        self.failures.resolve(START_STEP);
+        if self.run.uses_archive {
+            // `restore_command` would add WAL that the protocol does not know, so start without it.
             self.jobs.stop(StopMode::Fast);
             return Some(Job::Configure(StartMode::Standby));
         }
-        (self.run.wal, self.run.replayed) = (replay.wal.clone(), end.lsn);
+        self.run.wal = replay.wal.clone();
+        self.run.replayed = end.lsn;
         if end == Position::default() && self.run.supervisor.is_none() {
-            self.warn("the data directory lacks the WAL of its checkpoint");
+            self.log_warning("the data directory lacks the WAL of its checkpoint");
             self.jobs.stop(StopMode::Immediate);
             return Some(Job::FindArchive);
         }
@@ -262,27 +292,32 @@ impl Keeper {
             self.step_supervisor(input);
             return None;
         }
-        // A delayed standby needs no majority.
-        (self.delay.stored_ms.is_none() || !self.begin_delayed_run()).then_some(Job::AwaitCluster)
+        // A delayed standby does not wait for the cluster's state, which needs a Raft majority.
+        let runs_delayed = self.delay.stored_ms.is_some() && self.begin_delayed_run();
+        (!runs_delayed).then_some(Job::AwaitCluster)
     }
 
-    pub(super) fn note_marked(&mut self, system: u64) {
-        let notes = &mut self.persistent.latest;
-        (notes.marker, notes.system_id) = (notes.next_marker(), system);
+    pub(super) fn note_marker_written(&mut self, system: u64) {
+        let state = &mut self.persistent.latest;
+        state.marker = state.next_marker();
+        state.system_id = system;
     }
 
-    /// The data directory must be replaced. It counts with all WAL that it has confirmed.
+    /// Records that the data directory must be replaced. In a failover, the server still reports
+    /// the position up to which it has `confirmed` WAL; the default means that this is not known.
     pub(super) fn note_unusable(&mut self, condition: PgdataCondition, confirmed: Position) {
-        let notes = &mut self.persistent.latest;
-        (notes.condition, notes.contents) = (condition, notes.contents.given_up(confirmed));
+        let state = &mut self.persistent.latest;
+        state.condition = condition;
+        state.contents = state.contents.given_up(confirmed);
         if condition == PgdataCondition::Promoted {
-            (notes.is_new_copy, notes.old_files) = (false, OldFiles::Unneeded);
+            state.is_new_copy = false;
+            state.old_files = OldFiles::Unneeded;
         }
     }
 
     pub(super) fn make_blank(&mut self, why: &str) {
         if self.persistent.latest.contents != Contents::Blank {
-            self.warn(format!(
+            self.log_warning(format!(
                 "the data directory may lack commits, because {why}; this server is blank"
             ));
         }
@@ -290,8 +325,8 @@ impl Keeper {
         self.persistent.latest.discarded = Timeline(0);
     }
 
-    /// Ends the program if this is not the system identifier of the cluster.
-    pub(super) fn refuses_foreign(&mut self, system: u64) -> bool {
+    /// Ends the program, and returns true, if this is not the system identifier of the cluster.
+    pub(super) fn shut_down_if_foreign(&mut self, system: u64) -> bool {
         let wanted = self.cluster.as_ref().map_or(system, |cluster| cluster.system_id);
         if wanted != system {
             self.shut_down(Err(format!(

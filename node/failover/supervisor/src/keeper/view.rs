@@ -1,11 +1,19 @@
-//! What the driver can read. All answers are for the time of the last step.
+//! The read-only accessors of the *keeper*, which makes one server's decisions. The driver, which
+//! does the I/O, reads them. All answers are for the time of the keeper's last step.
+//!
+//! - The *machine* is the failover state machine, which the servers' Raft *nodes* replicate. It
+//!   *appoints* one primary for each *epoch*.
+//! - The *gate* is the server's replication proxy. A *pulse* is a heartbeat of the primary.
+//! - A *run* is the time in which one start of PostgreSQL takes part in the cluster. Its
+//!   *supervisor* implements the failover protocol.
 
 use pgraft_failover::{Cluster, Epoch, Lsn, Position, ServerId, SettingsState, Timeline};
 
 use super::events::ServingPrimary;
 use super::job::Job;
 use super::persistent_state::PersistentState;
-use super::{Keeper, short};
+use super::resync::IfCopyCannotBegin;
+use super::{Keeper, Timestamped, saturating_u32};
 use crate::directory::DirectoryVerdict;
 use crate::health::{HealthProblems, Probe};
 use crate::interface::{Contents, Gate};
@@ -15,7 +23,8 @@ use crate::rollout::{Rollout, RolloutAction};
 use crate::supervisor::Supervisor;
 use crate::wal::WalHistory;
 
-/// How long an obstacle is valid. A standby may stop taking the connections that would refute it.
+/// How long a reported obstacle to a promotion is valid. It must expire, because a standby may stop
+/// taking the connections that would show that it is gone.
 const OBSTACLE_MS: u64 = 15_000;
 
 impl Keeper {
@@ -31,7 +40,7 @@ impl Keeper {
 
     /// The index of the log at which the machine was read.
     pub fn raft_index(&self) -> u64 {
-        self.index
+        self.raft_index
     }
 
     /// The state of the machine.
@@ -39,12 +48,12 @@ impl Keeper {
         self.cluster.as_ref()
     }
 
-    /// The settings and jobs in the machine.
+    /// The cluster's PostgreSQL settings in the machine, with any task to test them or to restart.
     pub fn settings_state(&self) -> &SettingsState {
         &self.settings
     }
 
-    /// Whether the machine has version 1.0, which has no plan.
+    /// Whether the machine has version 1.0, which stores no settings.
     pub fn is_old_machine(&self) -> bool {
         self.is_old_machine
     }
@@ -74,9 +83,9 @@ impl Keeper {
     pub fn phase(&self) -> Phase {
         match (self.final_phase, self.resync.kind, self.gate()) {
             _ if self.is_stopping() => Phase::Stopping,
-            // Our files are still in the data directory.
+            // pgraft's files are still in the data directory.
             (Some(Phase::Released), ..) if self.jobs.current().is_some() => Phase::Stopping,
-            (Some(fate), ..) => fate,
+            (Some(final_phase), ..) => final_phase,
             (.., Gate::Lead { .. }) => Phase::Primary,
             (.., Gate::Follow { .. }) if self.waits_to_leave() => Phase::Waiting,
             (.., Gate::Follow { .. }) => Phase::Standby,
@@ -97,23 +106,23 @@ impl Keeper {
         self.jobs.running().map(|(job, _)| job)
     }
 
-    /// Whether the copy that is being prepared waits while another voter is copied.
+    /// Whether the base backup that is being prepared must wait while another voter takes one.
     pub fn needs_turn_to_copy(&self) -> bool {
-        (self.resync.run_can_go_on && self.followed_primary().is_some())
-            || self.escalation.is_copy_due()
+        let keeps_running = self.resync.if_copy_cannot_begin == IfCopyCannotBegin::KeepRunning;
+        (keeps_running && self.followed_primary().is_some()) || self.escalation.is_copy_due()
     }
 
     /// Whether PostgreSQL is being stopped.
     pub fn is_stopping(&self) -> bool {
-        self.jobs.stop.is_some() || self.run.closing.is_some()
+        self.jobs.stop.is_some() || self.run.gate_closes_at_ms.is_some()
     }
 
-    /// The newest notes. They may not be on disk yet.
+    /// The latest persistent state. It may not be on disk yet.
     pub fn persistent_state(&self) -> PersistentState {
         self.persistent.latest
     }
 
-    /// Whether a condition holds for all notes that a crash could leave.
+    /// Whether a condition holds for each persistent state that a crash could leave.
     pub fn has_stored(&self, holds: impl Fn(&PersistentState) -> bool) -> bool {
         self.persistent.is_on_disk(holds)
     }
@@ -127,8 +136,9 @@ impl Keeper {
     pub fn contents(&self) -> Contents {
         let contents = self.persistent.latest.contents;
         match self.was_pgdata_missing() {
+            // Only WAL is missing, and the server still knows how far it had flushed.
             true if self.run.system_id.is_some() && self.knows_flush_lsn => {
-                contents.given_up(self.confirmed())
+                contents.given_up(self.exact_flush_position())
             }
             true => Contents::Blank,
             false => contents,
@@ -160,10 +170,11 @@ impl Keeper {
         if let Gate::Follow { primary, .. } = self.gate() { Some(primary) } else { None }
     }
 
-    /// Whether this primary has a lease, and PostgreSQL gets the confirmations.
+    /// Whether this primary can acknowledge commits: it has a lease from a quorum, the gate can
+    /// release waiting commits, and it neither stops nor stays closed for a better server.
     pub fn takes_commits(&self) -> bool {
         self.run.effects.lease_ms > 0
-            && self.run.is_counting
+            && self.run.receives_confirmations
             && !self.is_stopping()
             && !self.passes_appointment_on()
     }
@@ -175,7 +186,7 @@ impl Keeper {
 
     /// The last primary that took new transactions.
     pub fn last_serving_primary(&self) -> Option<ServingPrimary> {
-        self.last_serving.map(|(served, _)| served)
+        self.last_serving.map(|it| it.value)
     }
 
     /// The time since this server was last appointed.
@@ -193,14 +204,15 @@ impl Keeper {
         self.supervisor().is_some_and(|supervisor| supervisor.is_nearly_caught_up(id))
     }
 
-    /// On a primary that stops: whether its shutdown waits until this standby has all WAL. Writers
-    /// never wait for a copy, which gets the rest from the next primary.
+    /// On a primary that stops: whether its shutdown waits until this standby has all WAL. A
+    /// switchover does not wait for an asynchronous standby, which gets the rest from the
+    /// successor.
     pub fn shutdown_awaits(&self, id: ServerId) -> bool {
-        let is_copy = self.cluster.as_ref().is_some_and(|cluster| cluster.is_copy(id));
-        self.is_nearly_caught_up(id) && !(is_copy && self.is_draining())
+        let is_async = self.cluster.as_ref().is_some_and(|cluster| cluster.is_copy(id));
+        self.is_nearly_caught_up(id) && !(is_async && self.is_draining())
     }
 
-    /// Whether a server is a copy at another site than the primary.
+    /// Whether a server is an asynchronous standby at another site than the primary.
     pub fn is_remote_standby(&self, id: ServerId) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.is_remote_standby(id))
     }
@@ -212,7 +224,7 @@ impl Keeper {
 
     /// The time since the last pulse.
     pub fn silence_ms(&self) -> Option<u64> {
-        self.last_pulse.map(|(_, at_ms)| self.now_ms - at_ms)
+        self.last_pulse.map(|it| self.now_ms - it.at_ms)
     }
 
     /// On the primary: how far enough voters have flushed its WAL.
@@ -220,9 +232,9 @@ impl Keeper {
         self.supervisor().map_or(Lsn::INVALID, Supervisor::commit_lsn)
     }
 
-    /// How long a standby may still rely on a read lease of this server.
+    /// How long a standby may still serve fresh reads under a lease from this server.
     pub fn read_lease_ms(&self) -> u32 {
-        short(self.read_lease_until_ms.saturating_sub(self.now_ms))
+        saturating_u32(self.read_lease_until_ms.saturating_sub(self.now_ms))
     }
 
     /// The WAL when it was last read with a closed gate.
@@ -237,7 +249,7 @@ impl Keeper {
         if self.gate_leads() {
             return Some((timeline, &self.run.wal.0));
         }
-        let (end, history) = self.source.1.0.split_last()?;
+        let (end, history) = self.primary_wal.history.0.split_last()?;
         (end.timeline == timeline && self.run.followed_timeline == timeline)
             .then_some((timeline, history))
     }
@@ -259,22 +271,25 @@ impl Keeper {
 
     /// The end of the primary's WAL in its last pulse.
     pub fn last_pulse(&self) -> Option<Position> {
-        self.last_pulse.map(|(end, _)| end)
+        self.last_pulse.map(|it| it.value)
     }
 
-    /// The same, if the primary has not been silent since then.
+    /// The end of the primary's WAL, or `None` if no pulse has come for `failover_after`.
     pub fn primary_end(&self) -> Option<Position> {
-        let (end, at_ms) = self.last_pulse?;
+        let Timestamped { value: end, at_ms } = self.last_pulse?;
         (self.now_ms < at_ms + u64::from(self.failover_after_ms())).then_some(end)
     }
 
     /// Another server that takes commits in this epoch with this server's database, and its WAL.
     pub fn successor(&self, epoch: Epoch) -> Option<(ServerId, WalHistory)> {
-        let served = self
+        let serving = self
             .last_serving_primary()
-            .filter(|it| it.at.0 == epoch && Some(it.primary) != self.id)?;
-        let is_heard = [self.source.0, self.epoch()] == [epoch; 2] && self.primary_end().is_some();
-        (is_heard && !self.is_in_other_era()).then(|| (served.primary, self.source.1.clone()))
+            .filter(|it| it.epoch() == epoch && Some(it.primary) != self.id)?;
+        let is_heard = self.primary_wal.epoch == epoch
+            && self.epoch() == epoch
+            && self.primary_end().is_some();
+        (is_heard && !self.is_in_other_era())
+            .then(|| (serving.primary, self.primary_wal.history.clone()))
     }
 
     /// What keeps this server from working.
@@ -284,11 +299,11 @@ impl Keeper {
 
     /// Why this server could not work as the primary.
     pub fn promotion_obstacle(&self) -> Option<&str> {
-        let (why, at_ms) = self.obstacle.as_ref()?;
+        let Timestamped { value: why, at_ms } = self.obstacle.as_ref()?;
         (self.now_ms < at_ms + OBSTACLE_MS).then_some(why)
     }
 
-    /// The part of this server that does not answer.
+    /// A message that names the part of this server that fails its health check.
     pub fn failed_probe(&self) -> Option<&'static str> {
         let failed = self.health.failure(self.failover_after_ms()).map(|probe| match probe {
             Probe::Disk => "the disk of the WAL does not answer",
@@ -301,14 +316,14 @@ impl Keeper {
         failed.or(self.has_stalled_for_long().then_some(stall))
     }
 
-    /// The failures that are not overcome, each with its step and its message.
+    /// The messages of the failures that are not resolved yet.
     pub fn failures(&self) -> impl Iterator<Item = &str> {
         self.failures.texts(self.now_ms)
     }
 
     /// Whether PostgreSQL runs with its `restore_command`.
     pub fn uses_archive(&self) -> bool {
-        self.run.restores
+        self.run.uses_archive
     }
 
     /// Whether a start has failed since the last replay.
@@ -321,7 +336,7 @@ impl Keeper {
         (self.failures.count, &self.failures.last)
     }
 
-    /// The state of the pool of connections.
+    /// Whether the connection pooler is paused, or is to be paused or resumed.
     pub fn pool(&self) -> &Pool {
         &self.pool
     }
@@ -331,7 +346,7 @@ impl Keeper {
         &self.rollout
     }
 
-    /// What is to be done for these settings now.
+    /// What the driver must do next to apply the cluster's settings.
     pub fn settings_step(&self) -> Option<RolloutAction> {
         let works = self.phase().is_steady() && self.has_run();
         self.rollout.next(&self.settings, self.id.filter(|_| works)?, self.gate_leads())
