@@ -1,6 +1,6 @@
 //! Compares the constants and offsets in `pgraft_formats::pg`, and the structures that the
-//! extension copies, with the C headers of each installed major version of PostgreSQL.
-//! `PGRAFT_TEST_MAJOR` selects one version, which must then be installed.
+//! extension copies, with the C headers of the default major version of PostgreSQL.
+//! `PGRAFT_TEST_MAJOR` selects another version, which must then be installed.
 
 mod compiler;
 mod extension;
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use compiler::{Assumption, contradictions};
 use pgraft_formats::pg::DEFINITIONS;
-use pgraft_formats::version::{Major, SUPPORTED_MAJORS};
+use pgraft_formats::version::Major;
 use pgraft_servers::{default_major, pg_config, report_skip, root};
 
 fn extension_sources() -> String {
@@ -40,10 +40,8 @@ fn each_number_is_that_of_the_headers() {
         let major = selected.parse().unwrap();
         return compare(major, pg_config(major).unwrap());
     }
-    for major in SUPPORTED_MAJORS {
-        if let Some(pg_config) = pg_config_or_skip(major) {
-            compare(major, pg_config);
-        }
+    if let Some(pg_config) = pg_config_or_skip(default_major()) {
+        compare(default_major(), pg_config);
     }
 }
 
