@@ -233,6 +233,7 @@ fn check_privileges(cluster: &mut Cluster<'_>, a: u64) -> Result<(), String> {
         "TABLE pgraft.config_diff",
         "TABLE pgraft.config_history",
         r#"SELECT pgraft_query('pgraft-failover', '{"version": 1}'::jsonb)"#,
+        r#"SELECT pgraft_query('pgraft-failover', '"whole"'::jsonb)"#,
     ] {
         require_refusal(cluster.sql(a, &format!("SET ROLE pgraft_writer; {statement}")))?;
         let why = require_refusal(cluster.sql(a, &format!("SET ROLE pgraft_admin; {statement}")))?;

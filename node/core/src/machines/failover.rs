@@ -107,5 +107,17 @@ pub(crate) fn check_removal(cluster: &Cluster, member: &Member) -> Result<(), Fa
 /// Whether the answer to this query has no secret.
 pub fn is_public(query: &[u8]) -> bool {
     let query = Encoding::of(query).and_then(|encoding| encoding.decode(query));
-    !matches!(query, Ok(Query::State | Query::All | Query::Version(_)))
+    // There is no wildcard, so that a new query does not compile until it is sorted in here.
+    match query {
+        Ok(Query::Cluster | Query::History | Query::Forks(..)) | Err(_) => true,
+        Ok(Query::State | Query::All | Query::Whole | Query::Version(_)) => false,
+    }
+}
+
+#[test]
+fn queries_with_the_state_of_the_settings_are_secret() {
+    for query in [r#""state""#, r#""all""#, r#""whole""#, r#"{"version": 1}"#] {
+        assert!(!is_public(query.as_bytes()), "{query}");
+    }
+    assert!(is_public(br#""cluster""#));
 }
