@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use pgraft_failover::{Cluster, Generation, Place, Position, ServerId, Timeline};
 use pgraft_supervisor::keeper::{
     DriftEvent, Event, Job, JobId, Keeper, KeeperRequest, LogLine, Observation, Orders,
-    PendingRequest, PersistentState, PgdataCondition, PostgresEvent, Setup,
+    PendingRequest, PersistentState, PgdataCondition, PostgresEvent, Setup, VIOLATED_INVARIANT,
 };
 use pgraft_supervisor::pool::PoolCall;
 use pgraft_supervisor::rollout::TaskWatchdog;
@@ -317,6 +317,9 @@ impl Driver {
         for line in lines.chain(refusal) {
             world.server_mut(self.id).owes_copy &= !line.starts_with("reinit has failed");
             world.trace(format_args!("server {}: {line}", self.id));
+            if line.contains(VIOLATED_INVARIANT) {
+                world.violate(Property::WholeFiles, &line);
+            }
         }
         world.outcome.rows.extend(job_pair.map(|(from, to)| (from.name(), to.name())));
         commands.into_iter().for_each(|it| world.mail.send(self.id, LOG, Message::Command(it)));

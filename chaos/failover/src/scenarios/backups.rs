@@ -73,7 +73,7 @@ impl BackupTool {
         let version = run(std::process::Command::new(&file).arg("version"));
         let minor = version.ok().and_then(|it| it.split('.').nth(1)?.trim().parse::<u32>().ok());
         // Each major version of PostgreSQL, with the least minor version of pgBackRest 2 for it.
-        let needed = [(16, 48), (17, 53), (18, 55)].into_iter().find(|it| it.0 == major);
+        let needed = [(16, 48), (17, 53), (18, 55)].into_iter().rfind(|it| it.0 <= major);
         if minor < Some(needed.map_or(36, |it| it.1)) {
             cluster.is_skipped = true;
             cluster.add_to_report(format!(

@@ -36,6 +36,7 @@ use crate::files;
 use crate::history::History;
 use crate::hub::Hub;
 use crate::interfaces::{ArchiveInPulses, ReadSettings};
+use crate::invariants::require;
 use crate::link::Links;
 use crate::options::Options;
 use crate::postgres::process_tree;
@@ -254,6 +255,7 @@ async fn review_backlog(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<
             )?;
         }
         let has_room = backlog.room(pg_wal)? > 0;
+        require(!backlog.would_remove_own_wal(), "a primary must not remove its own WAL")?;
         if let count @ 1.. = backlog.make_room(pg_wal)? {
             tracing::warn!(
                 "the disk of the WAL is nearly full, so {count} unarchived files from other \

@@ -1,13 +1,20 @@
 //! Runs the [`Job`]s that the keeper, the logic that decides for this server, orders. Only one job
 //! runs at a time, and the keeper can cancel it. Each gets the parts of the driver that it needs.
 
+use pgraft_supervisor::directory::RewindResult;
 use pgraft_supervisor::keeper::{Event, Job, JobId, JobOutcome};
 
 use crate::archive::segments;
+use crate::directory::major_of;
 use crate::error::{Error, Result, never_fatal};
+use crate::files;
+use crate::invariants::require;
 use crate::jobs::{self, admission, era_switch, leaving, promotion, resync, rewind, start, stop};
+use crate::options::Options;
 use crate::parts::Parts;
-use crate::scope::Scope;
+use crate::postgres::own_files;
+use crate::postgres::process_tree::require_stopped;
+use crate::scope::{Scope, run_blocking};
 
 pub(crate) async fn serve(parts: &'static Parts) {
     let Parts { hub, jobs, .. } = *parts;
@@ -21,16 +28,53 @@ pub(crate) async fn serve(parts: &'static Parts) {
             () = hub.wait_until(|_| matches!(hub.ordered_job(), Some((.., true)))) => {
                 Ok(JobOutcome::Done)
             }
-            result = scope.run(job.description(), Box::pin(perform(parts, id, job))) => result,
+            result = scope.run(job.description(), Box::pin(perform_checked(parts, id, job))) => result,
         };
         scope.ended().await;
         jobs.clear_progress();
         last = Some(id);
-        let outcome = result.unwrap_or_else(|trouble| match trouble {
+        let outcome = result.unwrap_or_else(|error| match error {
             Error::Retryable(why) => JobOutcome::Failed(why),
             Error::Fatal(why) => JobOutcome::Fatal(why),
         });
         hub.notify(Event::JobDone(id, outcome));
+    }
+}
+
+/// A job that replaces the database begins only if its invariants hold in the file system.
+async fn perform_checked(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcome> {
+    let options = parts.hub.options;
+    if job.replaces_database()
+        && let Err(error) = run_blocking(move || check_files(options, job)).await
+    {
+        return match job {
+            // The keeper would take any other failure for a half rewound data directory.
+            Job::Rewind(_) => {
+                Ok(JobOutcome::NotRewound(RewindResult::Unconnected, error.to_string()))
+            }
+            _ => never_fatal(Err(error)),
+        };
+    }
+    perform(parts, id, job).await
+}
+
+fn check_files(options: &Options, job: Job) -> Result<()> {
+    // These two wait by themselves until no process uses the data directory.
+    if !matches!(job, Job::RemoveFailedCopy | Job::MoveEraOut) {
+        require_stopped(&options.pgdata)?;
+    }
+    match job {
+        // `pg_rewind` overwrites the configuration with that of the primary.
+        Job::Rewind(_) => require(
+            files::exists(&own_files::saved(options))?,
+            "the server's own configuration must have been saved",
+        ),
+        // After a failure, whatever the data directory contains is deleted.
+        Job::BaseBackup(_) | Job::RunCopyCommand => require(
+            major_of(&options.pgdata)?.is_none(),
+            "the data directory must have been emptied",
+        ),
+        _ => Ok(()),
     }
 }
 

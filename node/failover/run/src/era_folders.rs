@@ -74,9 +74,10 @@ pub(crate) fn delete(options: &Options, era: Era, major: u32) -> Result<()> {
     let era_folder = layout::era_folder(&options.pgdata, era);
     let era_major = major_of(&era_folder)?.unwrap_or(major);
     let era_layout = Layout::of(&era_folder, era_major)?;
+    let live = Layout::recall(options, major)?;
     for (link, folder) in &era_layout.links {
         if layout::live_folder(folder, era).is_some() {
-            files::remove(folder)?;
+            live.remove_unused(folder)?;
         } else if era_major > major && link.starts_with("pg_tblspc") {
             // `pg_upgrade` writes into the folders of the running tablespaces.
             era_layout
@@ -85,11 +86,12 @@ pub(crate) fn delete(options: &Options, era: Era, major: u32) -> Result<()> {
                 .try_for_each(|it| files::remove(&folder.join(it)))?;
         }
     }
-    let folders = Layout::recall(options, major)?.links.into_values();
-    let rest = folders
-        .map(|it| layout::era_folder(&it, era))
+    let rest = live
+        .links
+        .values()
+        .map(|it| layout::era_folder(it, era))
         .chain([era_folder, metadata_folder(options, era)]);
-    rest.into_iter().try_for_each(|it| files::remove(&it))
+    rest.into_iter().try_for_each(|it| live.remove_unused(&it))
 }
 
 fn installations_file(options: &Options) -> PathBuf {

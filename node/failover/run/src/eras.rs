@@ -190,6 +190,7 @@ impl Staging {
 
     async fn delete_era_folder(&self, era: Era) -> Result<PathBuf> {
         let era_folder = self.claim_era_folder(era).await?;
+        self.hub.keeper().check_era_deletion(era).or_else(retryable)?;
         let Hub { options, programs, .. } = *self.hub;
         run_blocking(move || era_folders::delete(options, era, programs.major())).await?;
         Ok(era_folder)

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use pgraft_client::socket::resolved;
 use pgraft_failover::Era;
 use pgraft_run_types::control::FOLDER;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::directory::{NEW, OLD, WAL, contents, is_fixed};
 use crate::error::{Result, never_fatal, retryable};
 use crate::files::{self, LOST};
+use crate::invariants::require;
 use crate::options::Options;
 
 /// The remedy for a failure of [`Layout::check_readable`].
@@ -57,7 +59,7 @@ impl Layout {
             let link = pgdata.join(&name);
             let target =
                 files::link_text(&link)?.map(|it| link.parent().unwrap_or(pgdata).join(it));
-            links.extend(target.map(|it| (name, pgraft_client::socket::resolved(&it))));
+            links.extend(target.map(|it| (name, resolved(&it))));
         }
         Ok(Layout { pgdata: pgdata.to_owned(), major, links })
     }
@@ -195,7 +197,20 @@ impl Layout {
 
     /// Removes what an earlier copy has moved aside.
     pub(crate) fn remove_old_files(&self) -> Result<()> {
-        self.owned_entries()?.iter().try_for_each(|(folder, _)| files::remove(&old_folder(folder)))
+        self.owned_entries()?
+            .iter()
+            .try_for_each(|(folder, _)| self.remove_unused(&old_folder(folder)))
+    }
+
+    /// Removes a folder of another database, unless this database has its WAL or a tablespace in
+    /// it. A link can lead there after an operator has moved or copied folders.
+    pub(crate) fn remove_unused(&self, doomed: &Path) -> Result<()> {
+        for used in self.links.values().chain([&self.pgdata]) {
+            let is_inside = resolved(used).starts_with(resolved(doomed));
+            let rule = format!("{} must not be in use for {}", doomed.display(), used.display());
+            require(!is_inside, &rule)?;
+        }
+        files::remove(doomed)
     }
 
     /// Moves the content of each folder to its `destination`, and corrects the links, so that the
@@ -328,4 +343,29 @@ fn move_back(
 pub(crate) fn identity(folder: &Path) -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     folder.metadata().ok().map(|it| format!("{} {} {}", boot.trim(), it.dev(), it.ino()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn old_files_stay_while_a_link_of_the_database_leads_to_them() {
+        let root = tempfile::tempdir().unwrap();
+        let pgdata = root.path().join("data");
+        fs::create_dir(&pgdata).unwrap();
+        let old_wal = old_folder(&pgdata).join(WAL);
+        fs::create_dir_all(&old_wal).unwrap();
+        std::os::unix::fs::symlink(&old_wal, pgdata.join(WAL)).unwrap();
+
+        let error = Layout::of(&pgdata, 17).unwrap().remove_old_files().unwrap_err();
+        assert!(error.to_string().contains("must not be in use"), "{error}");
+        assert!(old_wal.exists());
+
+        fs::remove_file(pgdata.join(WAL)).unwrap();
+        Layout::of(&pgdata, 17).unwrap().remove_old_files().unwrap();
+        assert!(!old_wal.exists());
+    }
 }

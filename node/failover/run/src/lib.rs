@@ -66,6 +66,7 @@ mod hooks;
 mod hub;
 mod instance;
 mod interfaces;
+mod invariants;
 mod jobs;
 mod layout;
 mod link;

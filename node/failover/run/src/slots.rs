@@ -19,6 +19,7 @@ use rustix::process::Signal;
 
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
+use crate::invariants::require;
 use crate::link::local;
 use crate::options::Options;
 use crate::postgres::{logical, process_tree, wire};
@@ -241,7 +242,10 @@ async fn update_duplicates(hub: &Hub, view: &SlotView, duplicates: &mut Duplicat
     let for_servers = apply(hub, duplicates.for_servers(view, limit)).await;
     let path = list_of_copies(hub.options);
     let noted = run_blocking(move || copies_in(&path)).await?;
-    apply(hub, view.for_users(&noted, limit)).await.and(for_servers)?;
+    let changes = view.for_users(&noted, limit);
+    let drops = changes.iter().any(|it| matches!(it, SlotChange::Drop(_)));
+    require(!(drops && view.leads), "the primary must not drop a slot of the operator")?;
+    apply(hub, changes).await.and(for_servers)?;
     duplicates.on_done(view);
     Ok(())
 }

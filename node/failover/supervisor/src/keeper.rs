@@ -24,6 +24,7 @@
 //! | `job_queue` | the running job and the next one |
 //! | `persistent_state` | what is stored outside of the data directory |
 //! | `transitions`, `resync` | the job that follows each outcome |
+//! | `invariants` | what must hold before a job deletes or replaces data |
 //! | `flush_watermark` | how far the WAL was flushed, which reveals damaged WAL |
 //! | `progress` | whether a server is slow or stuck |
 //! | `escalation` | the remedies for a standby that gets no further |
@@ -47,6 +48,7 @@ mod escalation;
 mod events;
 mod failures;
 mod flush_watermark;
+mod invariants;
 mod job;
 mod job_queue;
 mod observations;
@@ -74,6 +76,7 @@ pub use self::events::{
 };
 use self::failures::Failures;
 pub use self::flush_watermark::FlushWatermark;
+pub use self::invariants::{VIOLATED_INVARIANT, invariant};
 pub use self::job::{
     Clearing, EndOfWal, FolderContents, InspectedDirectory, Job, JobId, JobOutcome, StartMode,
     StopMode,
@@ -247,7 +250,8 @@ impl Keeper {
         if self.jobs.next.is_some() {
             self.advance_wait_after_hand_over();
         }
-        let may_begin = self.jobs.next.is_some_and(|job| self.may_begin(job));
+        let may_begin = self.jobs.next.is_some_and(|job| self.may_begin(job))
+            && self.jobs.due(self.now_ms).is_some_and(|job| self.passes_invariants(job));
         self.orders.begin = self.jobs.begin(self.now_ms, may_begin);
         if let Some((_, Job::Configure(StartMode::Standby | StartMode::Archive))) =
             self.orders.begin

@@ -28,6 +28,9 @@ impl Driver {
             .copied()
             .find(|it| self.keeper.must_delete_era(*it));
         if let Some(era) = obsolete {
+            if let Err(why) = self.keeper.check_era_deletion(era) {
+                world.violate(Property::KeptUntilFinish, &why);
+            }
             world.server_mut(self.id).era_folders.remove(&era);
             if world.accepted_restores.contains(&era) {
                 world.violate(Property::KeptUntilFinish, &format!("the restore {era} is deleted"));

@@ -16,6 +16,7 @@ use crate::directory::WAL;
 use crate::error::{Result, retryable};
 use crate::files::{self, megabytes};
 use crate::hub::Hub;
+use crate::invariants::require;
 use crate::postgres::process_tree;
 use crate::scope::{run_blocking, with_timeout};
 use crate::{rhythm, slots, sql};
@@ -111,6 +112,7 @@ pub(super) async fn limit(
             RetentionAction::Keep => {}
             RetentionAction::Report => holders.push(slot.describe(hub, usage, limits)),
             RetentionAction::Empty => {
+                require(is_ours, "only a slot that pgraft has created may be emptied")?;
                 // The lock also keeps the standby from connecting again.
                 let _guard = instance.slots.lock().await;
                 with_timeout(DROP_LIMIT, empty(hub, &slot.name)).await?;

@@ -28,6 +28,7 @@ use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::link::protocol::Segment;
 use crate::postgres::children::run_tool;
+use crate::postgres::process_tree::require_stopped;
 use crate::postgres::records::Reader;
 use crate::postgres::scan::{Finding, RestoreEnd, Search};
 use crate::postgres::timelines::{TimelineFiles, history_text};
@@ -386,6 +387,7 @@ pub(super) fn truncate_wal(
     path: &WalHistory,
     lsn: Lsn,
 ) -> Result<Timeline> {
+    require_stopped(era_folder)?;
     let index = path.0.partition_point(|end| end.lsn < lsn);
     let (timeline, start) =
         (path.0[index].timeline, (lsn - 1).align_down(wal_folder.segment_bytes));

@@ -30,6 +30,7 @@ use super::{Gateway, RETRY};
 use crate::error::Result;
 use crate::hub::Hub;
 use crate::instance::Instance;
+use crate::invariants::require;
 use crate::link::status::OTHER_DATABASE;
 use crate::replay::replayed;
 use crate::scope::run_blocking;
@@ -190,6 +191,8 @@ async fn release_next(
         let replayed_us = is_replayed.then_some(schedule.commit_us);
         let range = ReleaseRange { released: schedule.released, due: schedule.due() };
         if is_replayed {
+            let kept_from = replay_end.lsn.align_down(segment_bytes);
+            require(kept_from <= schedule.released, "only released WAL may be removed")?;
             store.remove_before(replay_end.lsn, segment_bytes)?;
             if let Some((until, target)) = range.due.filter(|_| last_searched != Some(range)) {
                 let (cut, _) = store.cut(schedule, sizes, (until, target), BATCH_BYTES)?;

@@ -13,6 +13,7 @@ use pgraft_supervisor::slots::{self, SlotKind, SlotPolicy, StoredSlot};
 
 use crate::error::{Result, retryable};
 use crate::files;
+use crate::postgres::process_tree::require_stopped;
 
 /// The first version that copies slots to standbys.
 pub(crate) const FIRST_MAJOR: u32 = 17;
@@ -77,6 +78,7 @@ fn parse(state: &SlotFile) -> Option<StoredSlot> {
 /// Clears `xmin` in the remaining slots for other servers, so that they do not hold back `VACUUM`;
 /// SQL could do that only by dropping them. PostgreSQL must not run.
 pub(crate) fn prune(pgdata: &Path, policy: SlotPolicy) -> Result<()> {
+    require_stopped(pgdata)?;
     for name in folders(pgdata)? {
         let folder = pgdata.join("pg_replslot").join(&name);
         let mut state = SlotFile::default();
@@ -107,6 +109,7 @@ pub(crate) fn stored_start(pgdata: &Path, slot: &str) -> Result<Option<Lsn>> {
 /// leave the server without it for a while, and SQL cannot change the flag. PostgreSQL must not
 /// run.
 pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
+    require_stopped(pgdata)?;
     for (name, state) in state_files(pgdata)? {
         if let Some(SlotFile(bytes)) = state.marked_as_synced() {
             files::write(&pgdata.join("pg_replslot").join(name).join("state"), bytes)?;
@@ -146,6 +149,7 @@ pub(crate) fn drop_all(pgdata: &Path) -> Result<()> {
 }
 
 fn drop_named(pgdata: &Path, names: &[String]) -> Result<()> {
+    require_stopped(pgdata)?;
     names.iter().try_for_each(|name| {
         tracing::warn!("dropping the slot {name}, whose subscriber can be ahead of this server");
         // PostgreSQL removes the remains of a folder with this suffix.

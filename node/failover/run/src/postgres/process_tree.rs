@@ -10,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
 
 use crate::error::{Result, fatal};
+use crate::invariants::require;
 
 /// How long the server of a killed `pgraft run` may take to end.
 const EXIT_LIMIT: Duration = Duration::from_secs(3);
@@ -44,6 +45,12 @@ pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
     // The id can belong to another process by now, and the file can be a copy.
     let its_folder = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
     (its_folder == fs::canonicalize(pgdata).ok()? && is_postgres(pid.into())).then_some(pid)
+}
+
+/// The invariant of each step that edits the files of a data directory.
+pub(crate) fn require_stopped(pgdata: &Path) -> Result<()> {
+    let rule = format!("PostgreSQL must not run in {}", pgdata.display());
+    require(running_in(pgdata).is_none(), &rule)
 }
 
 /// Whether the file of a running program is no longer the one under its name.

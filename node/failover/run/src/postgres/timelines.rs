@@ -17,6 +17,7 @@ use super::records::Reader;
 use super::wal_folder::{WalFile, WalFolder};
 use crate::error::Result;
 use crate::files;
+use crate::postgres::process_tree::require_stopped;
 
 /// The history of a skipped timeline. An empty file would never be archived, and Barman rejects one
 /// without a parent. No server can follow timeline 0.
@@ -167,6 +168,7 @@ impl TimelineFiles {
 
     /// Removes the files of unused timelines. PostgreSQL must not run.
     pub(crate) fn clean(&self, control: &ControlData) -> Result<()> {
+        require_stopped(self.0.parent().expect("pg_wal lies in a data directory"))?;
         while let Some(unused) = self.unused(control)? {
             tracing::info!("removing the files of timeline {unused}, which has no record here");
             for folder in [self.0.join("archive_status"), self.0.clone()] {

@@ -14,12 +14,14 @@ use super::programs::ControlData;
 use super::timelines::TimelineFiles;
 use crate::error::Result;
 use crate::files;
+use crate::postgres::process_tree::require_stopped;
 
 /// The first version that can lose a transaction.
 pub(crate) const FIRST_FAULTY_MAJOR: u32 = 17;
 
 /// PostgreSQL must not run. Returns false if there are files, and `pg_wal` lacks the checkpoint.
 pub(crate) fn remove_early_files(pgdata: &Path, control: &ControlData) -> Result<bool> {
+    require_stopped(pgdata)?;
     let Some(names) = early_files(pgdata, control)? else {
         return Ok(false);
     };

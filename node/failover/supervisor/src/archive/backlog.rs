@@ -252,6 +252,12 @@ impl ArchiveBacklog {
         Ok(count)
     }
 
+    /// Whether a segment that this primary has written and not archived counts as fetched, so that
+    /// [`Self::make_room`] could remove it. That would be a bug.
+    pub fn would_remove_own_wal(&self) -> bool {
+        self.fetched.iter().any(|file| file.lsn() >= Some(self.own_unarchived))
+    }
+
     /// The LSN of the slot that keeps WAL for the archive, which is complete up to `archived`. A
     /// file that only an absent server has must not make the primary fill its disk with archived
     /// WAL.

@@ -73,12 +73,12 @@ impl JobQueue {
         std::mem::take(&mut self.must_cancel).then_some(self.last)
     }
 
-    /// If no job runs, begins a requested stop, or else the waiting job if it is allowed and due.
+    /// If no job runs, begins a requested stop, or else the waiting job if that is allowed.
     pub(super) fn begin(&mut self, now_ms: u64, may_begin_next: bool) -> Option<(JobId, Job)> {
         let job = match self.stop {
             _ if self.running.is_some() => return None,
             Some(how) => Job::Stop(how),
-            None => self.next.take_if(|_| may_begin_next && self.due_ms <= now_ms)?,
+            None => self.next.take_if(|_| may_begin_next)?,
         };
         self.last.0 += 1;
         self.running = Some(RunningJob { job, since_ms: now_ms, is_canceled: false });
@@ -86,6 +86,11 @@ impl JobQueue {
             assert_eq!(self.postgres.replace(self.last), None, "PostgreSQL may still run");
         }
         Some((self.last, job))
+    }
+
+    /// The next job, if its time has come and no other job or stop goes before it.
+    pub(super) fn due(&self, now_ms: u64) -> Option<Job> {
+        self.next.filter(|_| !self.is_busy() && self.due_ms <= now_ms)
     }
 
     /// Records the end of the running job. Returns that job, unless it was canceled.

@@ -47,7 +47,7 @@ pub(super) struct Resync {
     /// Whether the stop was cut short, which can make `pg_rewind` fail. The next stop gets more
     /// time, so this failure does not count toward the limit of rewinds.
     pub(super) was_hurried: bool,
-    folders: FolderContents,
+    pub(super) folders: FolderContents,
     /// Where the WAL begins that the rewind removes.
     pub(super) fork: Lsn,
     /// How long an unfinished copy has heard no primary.
