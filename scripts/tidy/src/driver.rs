@@ -32,7 +32,7 @@ const STEPS: [(&[&str], &[&str]); 5] = [
             "files.rs",
             "steps/faults.rs",
             "postgres/children.rs",
-            "postgres/family.rs",
+            "postgres/process_tree.rs",
         ],
         &["fs::read", "fs::metadata", ".exists()"],
     ),
