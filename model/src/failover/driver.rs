@@ -8,9 +8,10 @@
 
 use pgraft_failover::{Lsn, Position, ServerId};
 use pgraft_model_postgres::Data;
-use pgraft_supervisor::reads::INDEX_MS;
+use pgraft_supervisor::reads::READ_INDEX_MS;
 use pgraft_supervisor::{
-    Config, Contents, Effects, Gate, Input, RunStart, Supervisor, Task, WalDamage, release,
+    Contents, Effects, Gate, Input, RunStart, Supervisor, SupervisorConfig, Task, WalDamage,
+    release,
 };
 
 use super::planted_bug::PlantedBug;
@@ -51,7 +52,7 @@ impl World {
                 server.is_checkpointed = scope.bug != Some(PlantedBug::NoCheckpoint);
                 return self.step(scope, id, Input::Checkpointed);
             }
-            Task::Refuse | Task::RefuseWal => return,
+            Task::RefuseForeignDirectory | Task::RefuseForeignWal => return,
             Task::PrepareShutdown => return self.step(scope, id, Input::Prepared),
             Task::Drain => return self.step(scope, id, Input::Drained),
             Task::HandOver(to) if to == id => {}
@@ -172,7 +173,8 @@ impl World {
         let data = server.data.take();
         let unmounted = server.unmounted.take();
         let voters = (0..scope.voters).collect();
-        let config = Config { id, founder: 0, voters, failover_after_ms: FAILOVER_AFTER_MS };
+        let config =
+            SupervisorConfig { id, founder: 0, voters, failover_after_ms: FAILOVER_AFTER_MS };
         let granted_lease_ms =
             if scope.bug == Some(PlantedBug::LoanForgotten) { 0 } else { server.granted_lease_ms };
         let start = RunStart {
@@ -222,7 +224,7 @@ impl World {
         let effects = self.step_supervisor(primary, Input::LeaseRequested((id, run), request));
         let mut grant = effects.lease_grant.expect("a primary answers");
         if scope.bug == Some(PlantedBug::IndexWithoutLease) {
-            grant.ms = grant.ms.max(INDEX_MS);
+            grant.ms = grant.ms.max(READ_INDEX_MS);
         }
         self.carry_out(scope, primary, effects);
         self.step(scope, id, Input::LeaseGranted(grant, 0));
@@ -256,7 +258,7 @@ impl World {
         server.is_readable = is_readable || scope.bug == Some(PlantedBug::OpenWhenFollowing);
         server.read_lease_ms = effects.fresh_ms;
         server.granted_lease_ms = effects.read_lease_ms.unwrap_or(server.granted_lease_ms);
-        server.read_index = usize::try_from(effects.covered).expect("it was a length");
+        server.read_index = usize::try_from(effects.fresh_as_of).expect("it was a length");
         server.contents = contents.or(server.contents);
         server.task = task.or(server.task);
         let is_quick = server.read_early.is_none()

@@ -135,7 +135,8 @@ impl World {
         };
         let absent_ms =
             if scope.bug == Some(PlantedBug::BrokenLeavesAtOnce) { u32::MAX } else { ms };
-        let command = UnstartableServer { id, run, absent_ms, lent_ms }.command(cluster);
+        let command =
+            UnstartableServer { id, run, absent_ms, read_lease_ms: lent_ms }.leave_command(cluster);
         let new = command.filter(|it| !self.commands.contains(it));
         self.commands.extend(new);
     }

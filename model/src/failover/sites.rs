@@ -66,10 +66,10 @@ impl World {
         let cluster = self.cluster.as_ref().filter(|_| self.line.first_far > 0)?;
         let node = |id| {
             let is_reached = self.line.connects(cluster.primary, id) && self.isolated != Some(id);
-            RaftMember { id, votes: self.line.votes.contains(&id), is_reached }
+            RaftMember { id, has_vote: self.line.votes.contains(&id), is_reached }
         };
         let is_open = self.server(cluster.primary).lease_ms > 0;
-        votes::next(cluster, &Vec::from_iter(self.ids().map(node)))
+        votes::next_change(cluster, &Vec::from_iter(self.ids().map(node)))
             .filter(|_| is_open && self.line.reaches_log(cluster.primary))
     }
 
@@ -241,7 +241,7 @@ impl World {
         let mut server = old.remove(id);
         let own = old.machine().sites.generation.clone();
         let newest = server.wal().end().timeline;
-        if take_over::needs_copy(&own, newest, &self.machine().sites.generation)
+        if take_over::needs_base_backup(&own, newest, &self.machine().sites.generation)
             && scope.bug != Some(PlantedBug::RivalTimelineKept)
         {
             (server.data, server.contents) = (None, None);

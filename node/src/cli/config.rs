@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use pgraft_run_types::config::{
-    self, AcceptedSettings, Changes, Comparison, ConfigRequest, Difference, HistoryEntry, RULES,
+    self, AUTH_FILES, AcceptedSettings, Changes, Comparison, ConfigRequest, Difference,
+    HistoryEntry,
 };
 use pgraft_run_types::control::Request::Config;
 use serde_json::json;
@@ -52,7 +53,7 @@ pub(super) enum Command {
     /// Change the settings in the program that `$VISUAL` or `$EDITOR` names.
     Edit {
         /// Edit these rules instead.
-        #[arg(value_parser = RULES)]
+        #[arg(value_parser = AUTH_FILES)]
         rules: Option<String>,
     },
     /// List the last 100 versions. This needs no majority.
@@ -93,7 +94,7 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             connection.print(&json!(all), &text::history(&all));
         }
         Command::Set { mut values, hba, ident } => {
-            for (name, file) in RULES.into_iter().zip([hba, ident]) {
+            for (name, file) in AUTH_FILES.into_iter().zip([hba, ident]) {
                 values.extend(file.map(|it| read(&it)).transpose()?.map(|it| (name.into(), it)));
             }
             let mut changes = Changes::new();

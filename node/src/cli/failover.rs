@@ -19,7 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
-use pgraft_run_types::control::{self, Begun, Request, Response};
+use pgraft_run_types::control::{self, Request, Response, StartedCommand};
 use pgraft_run_types::delay::DelayRequest;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -251,7 +251,11 @@ pub(super) fn data<T: serde::de::DeserializeOwned>(
 
 /// Lets `pgraft run` take the steps of a request, without waiting for their result. `consent` is
 /// null, or comes from an earlier answer whose losses the operator has accepted.
-fn begin(connection: &Connection, request: Request, consent: Value) -> Result<Begun, Error> {
+fn begin(
+    connection: &Connection,
+    request: Request,
+    consent: Value,
+) -> Result<StartedCommand, Error> {
     parse_data(&send(connection, &Request::Begin(request.into(), consent), CHECK_TIME)?)
 }
 

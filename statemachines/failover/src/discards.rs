@@ -18,7 +18,7 @@ const FOREIGN_TIMELINES_MAX: u32 = 200;
 
 impl EraEnd {
     /// Merges a server's report of where its WAL of this era ends.
-    pub fn add(&mut self, from: ServerId, new: WalTail) {
+    pub fn add_report(&mut self, from: ServerId, new: WalTail) {
         let QuorumRule { voters, standbys } = &self.rule;
         let old = self.tail;
         self.reporters.extend((new.is_whole && voters.contains(&from)).then_some(from));
@@ -39,7 +39,7 @@ impl EraEnd {
 
 impl Discards {
     /// The last timeline and the latest end of an era. After an undo, an era can end again.
-    pub fn ending_of(&self, era: Era) -> Option<(Timeline, &EraEnd)> {
+    pub fn end_of_era(&self, era: Era) -> Option<(Timeline, &EraEnd)> {
         self.era_ends
             .iter()
             .rfind(|(_, end)| end.era == era)
@@ -49,7 +49,7 @@ impl Discards {
 
 impl Cluster {
     /// Whether the primary has yet to disable its subscriptions.
-    pub fn is_unsettled(&self) -> bool {
+    pub fn must_disable_subscriptions(&self) -> bool {
         self.discards.unsettled.contains(&self.eras.current.number)
     }
 }
@@ -92,7 +92,7 @@ pub(crate) fn apply(cluster: &mut Cluster, change: &DiscardChange) -> Result<(),
             discards.skips_one = skips_one;
         }
         DiscardChange::Kept(from, timeline, tail) => {
-            discards.era_ends.entry(timeline).and_modify(|end| end.add(from, tail));
+            discards.era_ends.entry(timeline).and_modify(|end| end.add_report(from, tail));
         }
     }
     Ok(())

@@ -171,7 +171,7 @@ pub(crate) fn on_appointment(cluster: &mut Cluster) {
 fn switch_database(cluster: &mut Cluster, new_system: u64) {
     discards::record_era_end(cluster);
     // An unsettled database has lost commits, and must still disable its subscriptions.
-    let is_unsettled = cluster.is_unsettled();
+    let is_unsettled = cluster.must_disable_subscriptions();
     let Cluster { eras, discards, system_id: system, primary, rule, .. } = cluster;
     let Some(operation) = &mut eras.operation else { return };
 

@@ -82,7 +82,7 @@ pub struct Failover;
 
 impl Machine for Failover {
     const NAME: &'static str = "failover";
-    const VERSION: &'static str = "1.3.0";
+    const VERSION: &'static str = "1.4.0";
     type Config = ();
     type Command = Command;
     type Reply = Epoch;
@@ -101,7 +101,7 @@ impl Machine for Failover {
         let before = CLUSTER.get().map(|it| Cluster { eras, sites, discards, ..it });
         let mut settings = SETTINGS.get().unwrap_or_default();
         let cluster = decide(before.clone(), command.clone())?;
-        let was_trying = settings.is_trying();
+        let was_trying = settings.is_trial_running();
         let has_taken_over = before
             .as_ref()
             .is_some_and(|it| it.sites.generation.rank() != cluster.sites.generation.rank());
@@ -116,7 +116,7 @@ impl Machine for Failover {
             settings.apply(&command)?;
             history::record_settings_command(ctx.time_ms, command, &settings);
         }
-        if was_trying && !settings.is_trying() {
+        if was_trying && !settings.is_trial_running() {
             history::record_end_of_trial(&settings);
         }
         if has_taken_over {

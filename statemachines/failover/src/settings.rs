@@ -48,7 +48,7 @@ impl SettingsState {
     }
 
     /// Whether the newest version is being tried.
-    pub fn is_trying(&self) -> bool {
+    pub fn is_trial_running(&self) -> bool {
         self.task.as_ref().is_some_and(|task| !task.testers.is_empty())
     }
 

@@ -150,13 +150,13 @@ impl Cluster {
     }
 
     /// Whether a server has the role of a copy, and no longer counts for commits.
-    pub fn is_copy(&self, id: ServerId) -> bool {
+    pub fn is_async_standby(&self, id: ServerId) -> bool {
         self.copies.contains(&id) && !self.rule.voters.contains(&id)
     }
 
     /// Whether a server is a copy at another site than the primary.
     pub fn is_remote_standby(&self, id: ServerId) -> bool {
-        self.is_copy(id) && self.is_at_other_site(id)
+        self.is_async_standby(id) && self.is_at_other_site(id)
     }
 
     /// The servers of a site that become voters when it gets the primary. Delayed standbys never

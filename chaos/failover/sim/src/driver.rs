@@ -24,8 +24,8 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Generation, Place, Position, ServerId, Timeline};
 use pgraft_supervisor::keeper::{
-    DriftEvent, Event, Job, JobId, Keeper, KeeperRequest, LogLine, Observation, Orders,
-    PendingRequest, PersistentState, PgdataCondition, PostgresEvent, Setup, VIOLATED_INVARIANT,
+    DriftEvent, Event, Job, JobId, Keeper, KeeperRequest, KeeperSetup, LogLine, Observation,
+    Orders, PendingRequest, PersistentState, PgdataCondition, PostgresEvent, VIOLATED_INVARIANT,
 };
 use pgraft_supervisor::pool::PoolCall;
 use pgraft_supervisor::rollout::TaskWatchdog;
@@ -142,7 +142,7 @@ impl Process for Driver {
         if is_due {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
             let defects = world.server(self.id).defect.into_iter().collect();
-            self.on_drift(world, DriftEvent::Own(defects, true));
+            self.on_drift(world, DriftEvent::OwnDefects(defects, true));
             if !world.is_busy {
                 self.probe(world);
                 self.watch_replay(world);
@@ -184,15 +184,15 @@ impl Driver {
         server.files.may_be_copied |= server.persistent.condition == PgdataCondition::Ruined;
         server.is_down = false;
         let name = format!("server{id}");
-        let setup = Setup {
-            gate,
+        let setup = KeeperSetup {
+            gate_address: gate,
             name,
             failover_after_ms: server.failover_after_ms,
             has_copy_command: server.has_archive,
             first_run,
             place,
             joins_as_voter,
-            ..Setup::default()
+            ..KeeperSetup::default()
         };
         let mut keeper = Keeper::new(setup, server.persistent, server.stored_settings, now_ms);
         if let Some(watermark) =
@@ -217,7 +217,7 @@ impl Driver {
             Request::Replaced => {
                 self.replaced_until_ms = Some(self.now_ms + STORE_TAKE_OVER_MS);
                 if world.bug != Some(PlantedBug::ReplacedEndsCleanly) {
-                    return self.handle(world, Event::Observed(Observation::Replaced));
+                    return self.handle(world, Event::Observed(Observation::ClusterReplaced));
                 }
                 KeeperRequest::ShutDown(Vec::new())
             }
@@ -235,7 +235,7 @@ impl Driver {
     /// because the keeper must ignore events of an earlier start of PostgreSQL.
     fn probe(&mut self, world: &mut World) {
         let probes = if world.server(self.id).postgres_hangs {
-            &[Probe::Disk, Probe::Tables][..]
+            &[Probe::WalDisk, Probe::DataDisks][..]
         } else {
             &Probe::ALL
         };
@@ -251,7 +251,7 @@ impl Driver {
         if let (None, Some(start)) = (&self.late_event, self.postgres) {
             let event = match self.keeper.gate_leads() && world.one_in(2) {
                 true => PostgresEvent::Promoted,
-                false => PostgresEvent::Reached(world.data(self.id).end()),
+                false => PostgresEvent::ReplayableUpTo(world.data(self.id).end()),
             };
             self.late_event =
                 Some(LateEvent { start, event, due_ms: self.now_ms + world.draw(0..=1_500) });

@@ -92,7 +92,7 @@ pub(crate) fn apply(world: &mut World, command: Command) {
                     settings.on_appointment(before.primary, after.primary);
                 }
             }
-            if world.machine.settings.is_trying() && !settings.is_trying() {
+            if world.machine.settings.is_trial_running() && !settings.is_trial_running() {
                 world.count(if settings.failure.is_some() {
                     Event::TakenBack
                 } else {

@@ -25,12 +25,12 @@ pub(crate) fn restart_statuses(world: &World) -> Vec<RestartStatus> {
             id,
             is_primary,
             is_voter: cluster.rule.voters.contains(&id),
-            is_copy: cluster.is_copy(id),
-            is_far: cluster.is_remote_standby(id),
+            is_async_standby: cluster.is_async_standby(id),
+            is_remote: cluster.is_remote_standby(id),
             has_drifted: false,
             works: world.is_usable(id) && if is_primary { world.has_lease(id) } else { follows },
-            is_pending: next_limits != server.limits,
-            lowers: !next_limits.covers(server.limits)
+            has_pending_restart: next_limits != server.limits,
+            lowers_limit: !next_limits.covers(server.limits)
                 && world.bug != Some(PlantedBug::AlwaysSwitch),
         }
     };
@@ -65,7 +65,7 @@ impl Restart {
             Some((server, RestartAction::Restart)) => {
                 Command::Order(SettingsCommand::Restart { after: settings.task_number, server })
             }
-            Some((server, RestartAction::Switch)) => {
+            Some((server, RestartAction::Switchover)) => {
                 let to = cluster.rule.voters.iter().copied().find(|id| *id != server);
                 Command::Switch { epoch: cluster.epoch, to }
             }

@@ -13,13 +13,14 @@ const PLANS: [&str; 14] = [
     "Upgrade Send LogicalSlots UnloggedTables Delay",
     "Undo Send Commits FutureCommits SavableCommits LogicalSlots Subscriptions",
     "Cancel Send Commits",
-    "Finish Send UnarchivedWal WayBack",
+    "Finish Send UnarchivedWal Undo",
     "Force Send Commits FutureCommits LogicalSlots Subscriptions",
     "Abandon Abandon Commits FutureCommits SavableCommits LogicalSlots Subscriptions",
-    "TakeOver Found Commits FutureCommits SavableCommits LogicalSlots Subscriptions WayBack",
+    "TakeOver BootstrapTakeOver Commits FutureCommits SavableCommits LogicalSlots \
+     Subscriptions Undo",
     "Rejoin Send",
     "Move Send Await",
-    "Remove Send Await RemoveNode WayBack",
+    "Remove Send Await RemoveNode Undo",
     "Reinit Reinit Delay",
     "Delay Send Delay",
 ];

@@ -55,12 +55,12 @@ impl ControlData {
     }
 
     /// The system identifier.
-    pub fn system(&self) -> u64 {
+    pub fn system_id(&self) -> u64 {
         self.number("Database system identifier")
     }
 
     /// The sizes of a segment and of a page of the WAL.
-    pub fn sizes(&self) -> (u64, u64) {
+    pub fn wal_sizes(&self) -> (u64, u64) {
         (self.number("Bytes per WAL segment"), self.number("WAL block size"))
     }
 
@@ -78,7 +78,7 @@ impl ControlData {
     }
 
     /// `minRecoveryPoint`, which recovery must reach. Timeline and LSN are 0 if there is none.
-    pub fn consistent_at(&self) -> Position {
+    pub fn min_recovery_point(&self) -> Position {
         let timeline = self
             .number("Min recovery ending loc's timeline")
             .try_into()
@@ -89,6 +89,6 @@ impl ControlData {
     /// The latest timeline that recovery must reach.
     pub fn timeline(&self) -> Timeline {
         let checkpoint = self.number("Latest checkpoint's TimeLineID").try_into().unwrap_or(1);
-        self.consistent_at().timeline.max(Timeline(checkpoint))
+        self.min_recovery_point().timeline.max(Timeline(checkpoint))
     }
 }

@@ -5,7 +5,7 @@
 //! server has left its cluster, and runs as an ordinary primary.
 
 use pgraft_failover::Appointment;
-use pgraft_run_types::config::{AcceptedSettings, RULES};
+use pgraft_run_types::config::{AUTH_FILES, AcceptedSettings};
 use pgraft_run_types::control::time_text;
 use pgraft_run_types::status::{Overview, Role, ServerStatus};
 use serde_json::{Map, Value, json};
@@ -118,7 +118,7 @@ pub(super) fn cluster(overview: &Overview) -> Value {
 /// The body of `/config`. Commands and the settings of extensions can contain passwords, and are
 /// hidden. The version is included, so that the text also changes when a hidden value does.
 pub(super) fn config(AcceptedSettings { version, settings }: &AcceptedSettings) -> Value {
-    let values = settings.iter().filter(|(name, _)| !RULES.contains(&name.as_str()));
+    let values = settings.iter().filter(|(name, _)| !AUTH_FILES.contains(&name.as_str()));
     let values = values.map(|(name, value)| {
         let is_secret = name.contains('.') || name.ends_with("command");
         (name.clone(), json!(if is_secret { "(hidden)" } else { value }))

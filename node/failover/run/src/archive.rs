@@ -11,9 +11,9 @@
 //! [`pgraft_supervisor::archive`] decides; this file has the state and the periodic work.
 
 pub(crate) mod faults;
+pub(crate) mod foreign_timelines;
 mod inherit;
 pub(crate) mod lookup;
-pub(crate) mod numbers;
 pub(crate) mod segments;
 
 use std::cell::{Cell, RefCell};
@@ -23,7 +23,7 @@ use std::time::Duration;
 use pgraft_failover::{Epoch, Lsn, Position, ServerId, Timeline};
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::archive::{
-    ArchiveBacklog, ArchiveStatus, ArchiverStats, ForeignTimeline, PgWal,
+    ArchiveBacklog, ArchiveStatus, ArchiverStats, ForeignTimeline, PgWalFolder,
 };
 use pgraft_supervisor::keeper::Observation;
 use rustix::process::Signal;
@@ -147,7 +147,7 @@ impl ArchiveInPulses for Archive {
     }
 
     fn archives(&self) -> bool {
-        marks(self.hub).is_some() && self.backlog.borrow().archiver_works()
+        pg_wal_if_archiving(self.hub).is_some() && self.backlog.borrow().archiver_works()
     }
 
     /// This must precede [`Slots::note_listing`], because it compares the epoch with that of the
@@ -163,7 +163,7 @@ impl ArchiveInPulses for Archive {
 
 /// This server's `pg_wal`, if it runs with `archive_mode = on`. With `always`, each standby
 /// archives all WAL by itself, so nothing is inherited.
-pub(crate) fn marks(hub: &Hub) -> Option<WalFolder> {
+pub(crate) fn pg_wal_if_archiving(hub: &Hub) -> Option<WalFolder> {
     let instance = hub.last_instance().filter(|it| it.configured.archives())?;
     Some(WalFolder::new(&hub.options.pgdata, instance.segment_bytes))
 }
@@ -218,7 +218,10 @@ pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
         if has_inherited { review_backlog(hub, archive, is_alone).await } else { Ok(()) };
     let confirmed = Position { timeline, lsn: *hub.released_lsn().borrow() };
     let advance = move |backlog: &mut ArchiveBacklog, pg_wal: &mut WalFolder| {
-        Ok((backlog.advance(pg_wal, confirmed)?, pg_wal.mark(WalFile::History(timeline))?))
+        Ok((
+            backlog.advance_archive_end(pg_wal, confirmed)?,
+            pg_wal.mark(WalFile::History(timeline))?,
+        ))
     };
     let (archived, history) =
         change_backlog(hub.options, archive, instance.segment_bytes, advance).await?;
@@ -254,7 +257,7 @@ async fn review_backlog(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<
                 ArchiverStats { archived_count, failed_count, last_failed, is_off },
             )?;
         }
-        let has_room = backlog.room(pg_wal)? > 0;
+        let has_room = backlog.fetchable_segments(pg_wal)? > 0;
         require(!backlog.would_remove_own_wal(), "a primary must not remove its own WAL")?;
         if let count @ 1.. = backlog.make_room(pg_wal)? {
             tracing::warn!(
@@ -262,7 +265,7 @@ async fn review_backlog(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<
                  servers are removed; they are fetched again when there is room"
             );
         }
-        Ok((backlog.give_up(&others), has_room))
+        Ok((backlog.give_up_missing(&others), has_room))
     };
     let (count, has_room) =
         change_backlog(hub.options, archive, hub.running_instance()?.segment_bytes, review).await?;
@@ -302,12 +305,12 @@ pub(crate) async fn measure_delay(hub: &Hub, archive: &Archive) -> Result<()> {
 
 /// Moves the slot that keeps the unarchived WAL to the end of the archive, or drops it if no end is
 /// known. `kept` remembers the last change, so that it is not repeated.
-pub(crate) async fn keep_wal(
+pub(crate) async fn advance_slot(
     hub: &Hub,
     archive: &Archive,
     kept: &mut Option<ArchiveSlotState>,
 ) -> Result<()> {
-    let (Some(instance), Some(pg_wal)) = (hub.instance(), marks(hub)) else {
+    let (Some(instance), Some(pg_wal)) = (hub.instance(), pg_wal_if_archiving(hub)) else {
         return Ok(());
     };
     let wanted = {
@@ -316,7 +319,7 @@ pub(crate) async fn keep_wal(
             return Ok(());
         }
         keeper.persistent_state().archived.map(|it| match keeper.replayed() {
-            _ if keeper.gate_leads() => archive.backlog.borrow().slot_position(it.lsn),
+            _ if keeper.gate_leads() => archive.backlog.borrow().slot_lsn(it.lsn),
             // The slot of a standby cannot pass its replay.
             end => it.lsn.min(end.align_down(pg_wal.segment_bytes)),
         })
@@ -325,8 +328,8 @@ pub(crate) async fn keep_wal(
     if *kept == state {
         return Ok(());
     }
-    let statements =
-        wanted.map_or_else(drop_slot_sql, |lsn| sql::moving_slot(SLOT, lsn.max(Lsn(1))));
+    let statements = wanted
+        .map_or_else(drop_slot_sql, |lsn| sql::advance_slot_statements(SLOT, lsn.max(Lsn(1))));
     sql::run(hub, &statements).await?;
     *kept = state;
     Ok(())

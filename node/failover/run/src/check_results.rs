@@ -14,15 +14,15 @@ pub(crate) struct CheckResults {
     /// What this server lacks to serve all databases as the primary, such as a library.
     pub(crate) defects: RefCell<Vec<Defect>>,
     /// Descriptions of the replication slots that retain much WAL or many dead rows.
-    pub(crate) holders: RefCell<Vec<String>>,
+    pub(crate) slot_warnings: RefCell<Vec<String>>,
     /// A folder that preserves WAL with acknowledged commits, which a rewind has removed.
     pub(crate) removed_wal: RefCell<Option<String>>,
     /// The Raft node's warning that its settings would bootstrap a second cluster.
     pub(crate) warning: RefCell<Option<String>>,
     /// The pid of the postmaster, if its executable has been replaced on disk since its start.
-    pub(crate) runs_replaced: Cell<Option<u32>>,
+    pub(crate) replaced_pid: Cell<Option<u32>>,
     /// When the Raft node last reached a leader.
-    pub(crate) led_at: Cell<Option<Instant>>,
+    pub(crate) leader_seen_at: Cell<Option<Instant>>,
 }
 
 impl CheckResults {
@@ -30,11 +30,11 @@ impl CheckResults {
         CheckResults {
             hub,
             defects: RefCell::default(),
-            holders: RefCell::default(),
+            slot_warnings: RefCell::default(),
             removed_wal: RefCell::default(),
             warning: RefCell::default(),
-            runs_replaced: Cell::default(),
-            led_at: Cell::default(),
+            replaced_pid: Cell::default(),
+            leader_seen_at: Cell::default(),
         }
     }
 
@@ -42,8 +42,8 @@ impl CheckResults {
         self.defects.borrow().clone()
     }
 
-    pub(crate) fn holders(&self) -> Vec<String> {
-        self.holders.borrow().clone()
+    pub(crate) fn slot_warnings(&self) -> Vec<String> {
+        self.slot_warnings.borrow().clone()
     }
 
     pub(crate) fn removed_wal(&self) -> Option<String> {
@@ -55,10 +55,10 @@ impl CheckResults {
     }
 
     pub(crate) fn runs_replaced_programs(&self) -> bool {
-        self.hub.instance().is_some_and(|it| Some(it.pid) == self.runs_replaced.get())
+        self.hub.instance().is_some_and(|it| Some(it.pid) == self.replaced_pid.get())
     }
 
-    pub(crate) fn led_at(&self) -> Option<Instant> {
-        self.led_at.get()
+    pub(crate) fn leader_seen_at(&self) -> Option<Instant> {
+        self.leader_seen_at.get()
     }
 }

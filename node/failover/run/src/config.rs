@@ -24,7 +24,7 @@ pub(crate) mod writing;
 use std::cell::RefCell;
 
 use pgraft_failover::{Query, Settings, SettingsVersion};
-use pgraft_run_types::config::RULES;
+use pgraft_run_types::config::AUTH_FILES;
 use pgraft_run_types::status::PostgresStatus;
 use pgraft_supervisor::keeper::{Event, Observation, SettingsEvent};
 use pgraft_supervisor::rollout::StoredVersions;
@@ -76,22 +76,23 @@ impl Configuration {
     }
 
     /// The value of a setting in the written version.
-    pub(crate) fn shared_value(&self, name: &str) -> Option<String> {
+    pub(crate) fn cluster_value(&self, name: &str) -> Option<String> {
         self.known.borrow().versions.get(&self.hub.keeper().rollout().written)?.get(name).cloned()
     }
 
     /// The value of a setting in this server's files, or else in the cluster's settings. If the
     /// data directory is empty, the spare copy of the files and the accepted version are used.
     pub(crate) async fn setting(&self, name: &str) -> Result<String> {
-        let own = writing::configured(self.hub.programs, self.hub.options, name).await?;
+        let own = writing::configured_value(self.hub.programs, self.hub.options, name).await?;
         if major_of(&self.hub.options.pgdata)?.is_some() {
             return Ok(if own.is_empty() {
-                self.shared_value(name).unwrap_or_default()
+                self.cluster_value(name).unwrap_or_default()
             } else {
                 own
             });
         }
-        let own = writing::spare(self.hub.programs, self.hub.options, name).await.unwrap_or(own);
+        let own =
+            writing::spare_value(self.hub.programs, self.hub.options, name).await.unwrap_or(own);
         if !own.is_empty() {
             return Ok(own);
         }
@@ -107,7 +108,7 @@ impl Configuration {
 
     /// PostgreSQL's part of the status. It lists the settings of a failed version as not in force,
     /// even without an inspection.
-    pub(crate) fn facts(&self) -> PostgresStatus {
+    pub(crate) fn postgres_status(&self) -> PostgresStatus {
         let mut status = self.inspected().unwrap_or_default();
         let failed = self.known.borrow().failed_changes(&self.hub.keeper()).unwrap_or_default();
         status.not_in_force.extend(failed.into_keys());
@@ -154,7 +155,7 @@ async fn write(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let known = config.known.borrow().clone();
     let rollout = hub.keeper().rollout().clone();
     let good = known.versions[&rollout.stored.good].clone();
-    if RULES.iter().any(|name| settings.get(*name) != good.get(*name)) {
+    if AUTH_FILES.iter().any(|name| settings.get(*name) != good.get(*name)) {
         config.notify_keeper(SettingsEvent::NewRules(number));
     }
     if !known.is_stored && number == 0 {
@@ -164,7 +165,7 @@ async fn write(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     }
     // A start with older values must not bring back older permissions.
     if number < rollout.stored.good {
-        let is_rules = |name: &str| RULES.contains(&name);
+        let is_rules = |name: &str| AUTH_FILES.contains(&name);
         settings.retain(|name, _| !is_rules(name));
         settings.extend(good.into_iter().filter(|(name, _)| is_rules(name)));
     }
@@ -172,7 +173,7 @@ async fn write(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     writing::check(hub.programs, hub.options, &settings).await?;
     let is_empty = settings.is_empty();
     let pgdata = hub.options.pgdata.clone();
-    let sharing = RULES.map(|name| known.sharing(&rollout, name, settings.get(name)));
+    let sharing = AUTH_FILES.map(|name| known.sharing(&rollout, name, settings.get(name)));
     let main_file = writing::write(hub.programs, hub.options, &settings, sharing).await?;
     config.known.borrow_mut().main_file = Some(main_file.clone());
     config.known.borrow_mut().in_files = settings;

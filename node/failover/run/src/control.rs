@@ -77,7 +77,7 @@ async fn respond(parts: &'static Parts, request: Request) -> Result<Response> {
         Request::Config(request) => settings::respond(parts, request).await,
         Request::Begin(request, consent) => Box::pin(plans::begin(parts, &request, consent)).await,
         Request::Watch(goal) => Ok(plans::progress(parts, plans::parse(goal)?).await),
-        Request::Era(Progress) => Ok(plans::progress(parts, Goal::Rest).await),
+        Request::Era(Progress) => Ok(plans::progress(parts, Goal::OperationIdle).await),
         Request::History => {
             let history = hub.node.query(pgraft_failover::Query::History).await?;
             Ok(Response::Data(history.unwrap_or_else(|| serde_json::json!([]))))

@@ -14,7 +14,7 @@ use pgraft_run_types::control::FOLDER;
 pub(crate) use pgraft_run_types::fence::ABANDONED;
 
 use crate::error::{AtPath, Result, fatal};
-use crate::files::{self, LOST};
+use crate::files::{self, LOST_AND_FOUND};
 
 /// The subfolder that is being filled.
 pub(crate) const NEW: &str = "pgraft.new";
@@ -24,13 +24,13 @@ pub(crate) const READY: &str = "pgraft.ready";
 pub(crate) const OLD: &str = "pgraft.old";
 pub(crate) const WAL: &str = "pg_wal";
 /// The data directory is that of a delayed standby while this file exists.
-pub(crate) const SCHEDULE: &str = "pg_wal/pgraft.delayed/schedule";
+pub(crate) const DELAY_SCHEDULE: &str = "pg_wal/pgraft.delayed/schedule";
 /// The prefix of a folder, under pgraft's `data_dir`, that keeps WAL which a quorum had confirmed
 /// and a rewind has removed.
 pub(crate) const REMOVED_WAL: &str = "removed-wal-";
 
 /// The folder in `data_dir` that keeps the WAL which a change to `timeline` has given up.
-pub(crate) fn lost_wal(timeline: Timeline) -> String {
+pub(crate) fn lost_wal_folder(timeline: Timeline) -> String {
     format!("{FOLDER}/lost-wal-{timeline}")
 }
 
@@ -39,14 +39,16 @@ pub(crate) fn lost_wal(timeline: Timeline) -> String {
 pub(crate) fn contents(pgdata: &Path) -> Result<Vec<String>> {
     let mut names = files::names(pgdata)?;
     let lacks_wal = names.iter().any(|it| it == WAL) && contents(&pgdata.join(WAL))?.is_empty();
-    names.retain(|it| !([NEW, READY, OLD, LOST].contains(&&**it) || (it == WAL && lacks_wal)));
-    names.retain(|name| !is_fixed(pgdata, name));
+    names.retain(|it| {
+        !([NEW, READY, OLD, LOST_AND_FOUND].contains(&&**it) || (it == WAL && lacks_wal))
+    });
+    names.retain(|name| !is_immovable(pgdata, name));
     Ok(names)
 }
 
 /// Whether this is a folder of another user, for example with keys, that can be neither moved nor
 /// emptied. It stays in its place during a copy.
-pub(crate) fn is_fixed(pgdata: &Path, name: &str) -> bool {
+pub(crate) fn is_immovable(pgdata: &Path, name: &str) -> bool {
     fn is_foreign_and_read_only(folder: &Path) -> bool {
         let inner =
             || files::names(folder).unwrap_or_default().into_iter().map(|it| folder.join(it));
@@ -59,10 +61,10 @@ pub(crate) fn is_fixed(pgdata: &Path, name: &str) -> bool {
 }
 
 /// Moves the content of [`READY`] up into the data directory, if there is any. It can be repeated.
-pub(crate) fn finish(pgdata: &Path) -> Result<()> {
+pub(crate) fn move_ready_content_up(pgdata: &Path) -> Result<()> {
     let ready = pgdata.join(READY);
     for name in files::names(&ready)? {
-        if name != LOST && !is_fixed(pgdata, &name) {
+        if name != LOST_AND_FOUND && !is_immovable(pgdata, &name) {
             files::move_tree(&ready.join(&name), &pgdata.join(name))?;
         }
     }
@@ -123,7 +125,7 @@ pub(crate) fn repair_version(pgdata: &Path, major: u32) -> Result<()> {
 }
 
 /// When `pg_control` was last written.
-pub(crate) fn control_written(pgdata: &Path) -> Result<Option<SystemTime>> {
+pub(crate) fn control_file_mtime(pgdata: &Path) -> Result<Option<SystemTime>> {
     Ok(files::metadata(&pgdata.join("global/pg_control"))?.and_then(|it| it.modified().ok()))
 }
 

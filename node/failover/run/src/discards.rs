@@ -11,8 +11,8 @@ use pgraft_supervisor::Phase;
 use crate::error::Result;
 use crate::hub::Hub;
 use crate::options::Options;
+use crate::periods::SECOND;
 use crate::replay::serves_alone;
-use crate::rhythm::SECOND;
 use crate::scope::run_blocking;
 use crate::{files, sql};
 
@@ -34,16 +34,16 @@ pub(crate) async fn hold_subscriptions(options: &Options, holds: bool) -> Result
 }
 
 /// Whether this server has left its cluster with `abandon`, and may still have the marker file.
-pub(crate) fn is_held_alone(hub: &Hub) -> bool {
+pub(crate) fn is_held_after_abandon(hub: &Hub) -> bool {
     hub.keeper().phase() == Phase::Abandoned
         && files::exists(&hub.options.pgdata.join(DISCARDED)) != Ok(false)
 }
 
 /// Runs periodically. If it is due, disables the subscriptions and removes the marker file. A
 /// member of a cluster then tells the failover state machine that this is done.
-pub(crate) async fn settle(hub: &Hub) -> Result<()> {
+pub(crate) async fn disable_subscriptions(hub: &Hub) -> Result<()> {
     let command = hub.keeper().subscriptions_disabled_command();
-    if command.is_none() && !(is_held_alone(hub) && serves_alone(hub)) {
+    if command.is_none() && !(is_held_after_abandon(hub) && serves_alone(hub)) {
         return Ok(());
     }
     let names = sql::row(hub, DISABLE).await?.concat();

@@ -50,7 +50,7 @@ async fn perform_checked(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcom
         return match job {
             // The keeper would take any other failure for a half rewound data directory.
             Job::Rewind(_) => {
-                Ok(JobOutcome::NotRewound(RewindResult::Unconnected, error.to_string()))
+                Ok(JobOutcome::RewindFailed(RewindResult::Unconnected, error.to_string()))
             }
             _ => never_fatal(Err(error)),
         };
@@ -66,7 +66,7 @@ fn check_files(options: &Options, job: Job) -> Result<()> {
     match job {
         // `pg_rewind` overwrites the configuration with that of the primary.
         Job::Rewind(_) => require(
-            files::exists(&own_files::saved(options))?,
+            files::exists(&own_files::saved_folder(options))?,
             "the server's own configuration must have been saved",
         ),
         // After a failure, whatever the data directory contains is deleted.
@@ -83,9 +83,9 @@ async fn perform(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcome> {
     let done = |()| JobOutcome::Done;
     match job {
         Job::InspectPgdata => {
-            admission::examine(hub, gateway, jobs).await.map(JobOutcome::Inspected)
+            admission::inspect_pgdata(hub, gateway, jobs).await.map(JobOutcome::Inspected)
         }
-        Job::AwaitCluster => admission::admit(hub, config, jobs).await,
+        Job::AwaitCluster => admission::await_cluster(hub, config, jobs).await,
         Job::SyncPgdata => hub.programs.sync(&hub.options.pgdata).await.map(done),
         Job::Configure(mode) => start::configure(hub, config, history, gateway, jobs, mode).await,
         Job::Start(_) => start::start(hub, archive, jobs, id).await.map(JobOutcome::Started),
@@ -96,43 +96,48 @@ async fn perform(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcome> {
         Job::ReadWal => promotion::read_wal(hub, history, gateway, jobs).await,
         Job::Promote(timeline) => promotion::promote(hub, archive, jobs, timeline).await,
         Job::Checkpoint => promotion::checkpoint(hub).await.map(done),
-        Job::PrepareShutdown => jobs::prepare(hub, links, archive, jobs).await.map(done),
+        Job::PrepareShutdown => jobs::prepare_shutdown(hub, links, archive, jobs).await.map(done),
         Job::Drain => jobs::drain(hub, links, gateway, jobs).await.map(done),
         Job::Stop(how) => {
             stop::stop(hub, archive, gateway, jobs, how).await;
             Ok(JobOutcome::Done)
         }
-        Job::InitDb => resync::create(hub, jobs).await.map(done),
-        Job::CheckSpace(primary) => resync::measure(hub, links, primary).await.map(done),
-        Job::SendUnarchivedWal(primary) => segments::offer(hub, archive, primary).await.map(done),
+        Job::InitDb => resync::init_db(hub, jobs).await.map(done),
+        Job::CheckSpace(primary) => resync::check_space(hub, links, primary).await.map(done),
+        Job::SendUnarchivedWal(primary) => {
+            segments::offer_before_resync(hub, archive, primary).await.map(done)
+        }
         Job::InspectFolders(primary) => {
-            resync::survey(hub, links, jobs, primary).await.map(JobOutcome::Folders)
+            resync::inspect_folders(hub, links, jobs, primary).await.map(JobOutcome::Folders)
         }
-        Job::SaveConfig => resync::save(hub.options).await.map(done),
-        Job::ClearFolders(how) => resync::clear(hub.options, jobs, how).await.map(done),
+        Job::SaveConfig => resync::save_config(hub.options).await.map(done),
+        Job::ClearFolders(how) => resync::clear_folders(hub.options, jobs, how).await.map(done),
         Job::BaseBackup(primary) => {
-            resync::copy(hub, links, gateway, jobs, primary).await.map(done)
+            resync::base_backup(hub, links, gateway, jobs, primary).await.map(done)
         }
-        Job::RunCopyCommand => resync::restore(hub, links, gateway, jobs).await.map(done),
-        Job::RestoreConfig => resync::adopt(hub).await.map(JobOutcome::SystemId),
-        Job::RemoveFailedCopy => resync::withdraw(hub, jobs).await,
-        Job::RestoreOldFiles => resync::bring_back(hub).await,
+        Job::RunCopyCommand => resync::run_copy_command(hub, links, gateway, jobs).await.map(done),
+        Job::RestoreConfig => resync::restore_config(hub).await.map(JobOutcome::SystemId),
+        Job::RemoveFailedCopy => resync::remove_failed_copy(hub, jobs).await,
+        Job::RestoreOldFiles => resync::restore_old_files(hub).await,
         Job::Rewind(_) => Ok(rewind::rewind(hub, jobs).await),
-        Job::RequestFlush(primary) => rewind::flush(hub, links, primary).await.map(done),
-        Job::BecomeOnlyVoter(epoch) => leaving::seal(hub, epoch).await.map(JobOutcome::LastRecord),
+        Job::RequestFlush(primary) => rewind::request_flush(hub, links, primary).await.map(done),
+        Job::BecomeOnlyVoter(epoch) => {
+            leaving::become_only_voter(hub, epoch).await.map(JobOutcome::LastRecord)
+        }
         Job::Release(position) => leaving::record_release(hub.options, position).await.map(done),
-        Job::RemoveMarkers => leaving::unmark(hub.options).await.map(done),
+        Job::RemoveMarkers => leaving::remove_markers(hub.options).await.map(done),
         // A server that cannot do its part must stay, because the operation may be undone.
         Job::FinishDatabase(_) => {
-            never_fatal(era_switch::convert(hub, staging, jobs).await).map(JobOutcome::SystemId)
+            never_fatal(era_switch::finish_database(hub, staging, jobs).await)
+                .map(JobOutcome::SystemId)
         }
         Job::BeginEra { number, epoch, system } => {
-            era_switch::refound(hub, number, epoch, system).await.map(done)
+            era_switch::begin_era(hub, number, epoch, system).await.map(done)
         }
-        Job::ReadClusterState => era_switch::consult(hub).await.map(done),
-        Job::SaveEraState(_) => never_fatal(era_switch::pack(hub, jobs).await).map(done),
-        Job::MoveEraOut => era_switch::shelve(hub, jobs).await.map(done),
-        Job::MoveEraIn => era_switch::unshelve(hub).await.map(JobOutcome::EraMovedIn),
+        Job::ReadClusterState => era_switch::read_cluster_state(hub).await.map(done),
+        Job::SaveEraState(_) => never_fatal(era_switch::save_era_state(hub, jobs).await).map(done),
+        Job::MoveEraOut => era_switch::move_era_out(hub, jobs).await.map(done),
+        Job::MoveEraIn => era_switch::move_era_in(hub).await.map(JobOutcome::EraMovedIn),
         Job::Abandon => leaving::abandon(hub, archive).await.map(done),
     }
 }

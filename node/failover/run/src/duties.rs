@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Command, Epoch, Lsn, ServerId, Timeline};
-use pgraft_run_types::config::RULES;
+use pgraft_run_types::config::AUTH_FILES;
 use pgraft_supervisor::PROBE_MS;
 use pgraft_supervisor::keeper::{DriftEvent, Event, Observation};
 use pgraft_supervisor::leadership::LeadershipTransfer;
@@ -38,11 +38,11 @@ use crate::link::{Links, status};
 use crate::node::reaches_leader;
 use crate::options::Options;
 use crate::parts::Parts;
-use crate::postgres::spare_files::{self, Copied};
+use crate::periods::{self, SECOND};
+use crate::postgres::spare_files::{self, SpareCopy};
 use crate::replay::{self, ReplayWatch};
-use crate::rhythm::{self, SECOND};
 use crate::scope::run_blocking;
-use crate::{discards, founding, machine, slots, sql, steps, succession};
+use crate::{discards, founding, machine, slots, sql, steps, take_over};
 
 const TICK: Duration = Duration::from_millis(50);
 
@@ -57,7 +57,7 @@ impl Schedule<'_> {
         self.tasks.spawn_local(async move {
             loop {
                 duty().await;
-                sleep_until(rhythm::next(period)).await;
+                sleep_until(periods::next(period)).await;
             }
         });
     }
@@ -87,7 +87,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
     let mut schedule = Schedule { tasks, hub };
     schedule.always(TICK, async move || hub.notify(Event::Tick));
     schedule.always(SECOND, async move || {
-        steps::stuck().into_iter().for_each(|it| hub.observe(Observation::Stuck(it)))
+        steps::stuck().into_iter().for_each(|it| hub.observe(Observation::WorkHangs(it)))
     });
     schedule.always(SECOND, async move || links.check_peers());
     schedule.always(SECOND, async move || sessions::ask_voters(hub, links));
@@ -105,13 +105,13 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
     start_probes(&mut schedule, hub, replay);
     let mut timeline = Timeline(0);
     schedule.while_postgres_runs(TICK, "the check of the history file", async move || {
-        history::keep(hub, history, &mut timeline).await
+        history::report_and_repair(hub, history, &mut timeline).await
     });
     schedule.while_postgres_runs(SECOND * 2, "the upgrade of the machine", async move || {
         upgrade_machine(hub, links, history).await
     });
     schedule.while_postgres_runs(SECOND * 2, "the check of the programs", async move || {
-        probes::programs(hub, check_results).await
+        probes::detect_replaced_programs(hub, check_results).await
     });
     schedule.while_postgres_runs(SECOND * 2, "the check of the members", async move || {
         follow_members(hub, check_results).await
@@ -119,7 +119,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
     start_settings(&mut schedule, hub, links, config);
     start_sites(&mut schedule, hub, links, check_results);
     schedule.while_postgres_runs(SECOND / 4, "the stop of the subscriptions", async move || {
-        discards::settle(hub).await
+        discards::disable_subscriptions(hub).await
     });
     schedule.always(SECOND, async move || ask_founder(hub, links).await);
     let mut survey = defects::Survey::default();
@@ -131,10 +131,10 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
         retention::limit(hub, archive, check_results, &mut last_query).await
     });
 
-    let mut followed = slots::Followed::default();
+    let mut followed = slots::SlotSyncState::default();
     let mut epoch = Epoch(0);
     schedule.while_postgres_runs(SECOND, "the copying of physical slots", async move || {
-        slots::follow(hub, slots, &mut followed).await
+        slots::synchronize(hub, slots, &mut followed).await
     });
     schedule.while_postgres_runs(SECOND, "the advance of logical slots", async move || {
         slots::advance_originals(hub, &mut epoch).await
@@ -145,22 +145,24 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
 fn start_probes(schedule: &mut Schedule<'_>, hub: &'static Hub, replay: &'static ReplayWatch) {
     let probe_period = Duration::from_millis(PROBE_MS.into());
     schedule.while_postgres_runs(TICK, "the wait for the end of PostgreSQL", async move || {
-        probes::await_end(hub).await
+        probes::await_exit(hub).await
     });
     schedule.while_postgres_runs(probe_period, "the probe of PostgreSQL", async move || {
-        probes::postmaster(hub).await
+        probes::probe_postmaster(hub).await
     });
     schedule.while_postgres_runs(SECOND, "the probe of the disk", async move || {
-        probes::disk(hub).await
+        probes::probe_wal_disk(hub).await
     });
-    schedule.while_postgres_runs(SECOND, probes::TABLES, async move || probes::tables(hub).await);
+    schedule.while_postgres_runs(SECOND, probes::TABLES, async move || {
+        probes::probe_table_disks(hub).await
+    });
     schedule.while_postgres_runs(SECOND, "the probe for a shutdown", async move || {
-        probes::shutdown(hub).await
+        probes::detect_shutdown(hub).await
     });
     let mut last_success = None;
     let mut replayed = Lsn::INVALID;
     schedule.while_postgres_runs(SECOND, "the check of the server", async move || {
-        probes::prove_readiness(hub, &mut last_success).await
+        probes::check_readiness(hub, &mut last_success).await
     });
     schedule.while_postgres_runs(SECOND, "the note of the position", async move || {
         replay::watch(hub, replay, &mut replayed).await
@@ -178,10 +180,10 @@ fn start_archive(schedule: &mut Schedule<'_>, hub: &'static Hub, archive: &'stat
     schedule.while_postgres_runs(
         SECOND,
         "the search for timelines in the archive",
-        async move || archive::numbers::watch(hub, archive, &mut reported).await,
+        async move || archive::foreign_timelines::watch(hub, archive, &mut reported).await,
     );
     schedule.while_postgres_runs(SECOND, "the advance of the archive's slot", async move || {
-        archive::keep_wal(hub, archive, &mut kept).await
+        archive::advance_slot(hub, archive, &mut kept).await
     });
     schedule.while_postgres_runs(SECOND, "the archiving of inherited files", async move || {
         archive::watch(hub, archive).await
@@ -203,7 +205,7 @@ fn start_settings(
     let mut watchdog = TaskWatchdog::default();
     let mut last_refresh = inspection::LastRefresh { fingerprint: Vec::new(), at: Instant::now() };
     schedule.while_postgres_runs(TICK, "the change of settings or restart", async move || {
-        rollout::follow_plan(hub, config).await
+        rollout::run_actions(hub, config).await
     });
     schedule.while_postgres_runs(SECOND, "the oversight of the settings", async move || {
         rollout::oversee(hub, links, &mut watchdog).await
@@ -213,14 +215,18 @@ fn start_settings(
         "the inclusion of the cluster's settings",
         async move || rollout::keep_included(hub, config).await,
     );
-    let mut copied = Copied::default();
+    let mut copied = SpareCopy::default();
     schedule.while_postgres_runs(SECOND, "the copy of the configuration files", async move || {
         let (options, before) = (hub.options, copied.clone());
         let are_moved = are_files_moved(hub.options, config).await?;
         run_blocking(move || before.refresh(options, are_moved)).await.map(|now| copied = now)
     });
     schedule.always(SECOND, async move || {
-        let are_old = config.facts().not_in_force.iter().any(|it| RULES.contains(&it.as_str()));
+        let are_old = config
+            .postgres_status()
+            .not_in_force
+            .iter()
+            .any(|it| AUTH_FILES.contains(&it.as_str()));
         hub.observe(Observation::Drift(DriftEvent::OldRules(are_old)));
     });
     schedule.while_postgres_runs(SECOND, "the search for pending restarts", async move || {
@@ -246,12 +252,12 @@ fn start_sites(
     links: &'static Links,
     check_results: &'static CheckResults,
 ) {
-    let mut notifier = succession::TakeOverNotifier::default();
-    schedule.tasks.spawn_local(succession::keep_left_out(hub, links));
-    schedule.tasks.spawn_local(succession::keep_record(hub));
-    schedule.always(SECOND / 4, async move || notifier.call(hub, links).await);
+    let mut notifier = take_over::TakeOverNotifier::default();
+    schedule.tasks.spawn_local(take_over::persist_left_out(hub, links));
+    schedule.tasks.spawn_local(take_over::persist_record(hub));
+    schedule.always(SECOND / 4, async move || notifier.notify_due(hub, links).await);
     schedule.always(SECOND / 4, async move || {
-        hub.report_result("the founding of the new cluster", succession::found(hub).await);
+        hub.report_result("the founding of the new cluster", take_over::finish_founding(hub).await);
     });
     let mut failures = RepeatedWarning::default();
     schedule.always(SECOND, async move || {
@@ -265,11 +271,11 @@ fn start_sites(
 /// While this server waits for another one to start a restored or upgraded database, tells the
 /// keeper that the other's PostgreSQL runs.
 async fn ask_founder(hub: &Hub, links: &Links) {
-    let founder = hub.keeper().awaited_founder();
+    let founder = hub.keeper().awaited_era_primary();
     if let Some(id) = founder
         && status::ask(hub, links, id, status::COMMAND_LIMIT).await.running
     {
-        hub.observe(Observation::FounderAnswers);
+        hub.observe(Observation::EraPrimaryRuns);
     }
 }
 
@@ -290,11 +296,11 @@ async fn follow_members(hub: &Hub, check_results: &CheckResults) -> Result<()> {
     for id in known.filter(|id| node(*id).map_or(is_current, |it| it.role == "gone")) {
         let index = hub.node.command(&Command::Forget(id)).await?;
         hub.wait_at_most(SECOND, |keeper| keeper.raft_index() >= index).await;
-        sql::keep_slots(hub).await;
+        sql::sync_standby_slots(hub).await;
     }
     let (pgdata, marker) = (&hub.options.pgdata, hub.keeper().persistent_state().marker);
     run_blocking(move || {
-        founding::note_members(pgdata, marker.identity, &report, cluster.members.len())
+        founding::record_if_alone(pgdata, marker.identity, &report, cluster.members.len())
     })
     .await
 }
@@ -304,7 +310,9 @@ async fn follow_members(hub: &Hub, check_results: &CheckResults) -> Result<()> {
 async fn upgrade_machine(hub: &Hub, links: &Links, history: &History) -> Result<()> {
     let cluster = hub.keeper().cluster().filter(|_| hub.keeper().gate_leads()).cloned();
     match cluster.filter(|it| !it.sites.is_unsupported) {
-        Some(cluster) if history::known(hub, history, cluster.timeline).await == Ok(None) => {
+        Some(cluster)
+            if history::recorded_forks(hub, history, cluster.timeline).await == Ok(None) =>
+        {
             votes::upgrade_machine(hub, links, &cluster).await
         }
         _ => Ok(()),

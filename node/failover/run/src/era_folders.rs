@@ -33,7 +33,7 @@ pub(crate) fn metadata_folder(options: &Options, era: Era) -> PathBuf {
 }
 
 /// The eras that have a metadata folder.
-pub(crate) fn all(options: &Options) -> Result<Vec<Era>> {
+pub(crate) fn recorded_eras(options: &Options) -> Result<Vec<Era>> {
     Ok(files::names(&metadata_root(options))?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
@@ -51,9 +51,9 @@ pub(crate) fn has_files(options: &Options, era: Era) -> Result<bool> {
 
 /// Finds an era folder that lies inside a folder of the running database, as it does under a mount
 /// point. `pg_rewind` would delete it. A database that is ruined anyway does not count.
-pub(crate) fn inner_part(options: &Options) -> Result<Option<PathBuf>> {
+pub(crate) fn nested_era_folder(options: &Options) -> Result<Option<PathBuf>> {
     let is_ruined = |it: PersistentState| it.condition == PgdataCondition::Ruined;
-    let mut eras = all(options)?;
+    let mut eras = recorded_eras(options)?;
     eras.retain(|era| !stored_state(options, *era).ok().flatten().is_some_and(is_ruined));
     let folders = Layout::of(&options.pgdata, 0)?.links.into_values();
     Ok(folders.chain([options.pgdata.clone()]).find_map(|folder| {
@@ -74,7 +74,7 @@ pub(crate) fn delete(options: &Options, era: Era, major: u32) -> Result<()> {
     let era_folder = layout::era_folder(&options.pgdata, era);
     let era_major = major_of(&era_folder)?.unwrap_or(major);
     let era_layout = Layout::of(&era_folder, era_major)?;
-    let live = Layout::recall(options, major)?;
+    let live = Layout::with_stored_links(options, major)?;
     for (link, folder) in &era_layout.links {
         if layout::live_folder(folder, era).is_some() {
             live.remove_unused(folder)?;
@@ -108,7 +108,7 @@ pub(crate) fn store_installations(options: &Options, all: &Installations) -> Res
 
 /// Finds the programs for an era. If its installation is `known`, the configured `bindir` is used
 /// only if it has that major version, and otherwise the recorded folder.
-pub(crate) async fn programs(
+pub(crate) async fn find_programs(
     options: &Options,
     known: Option<&(u32, PathBuf)>,
 ) -> Result<Programs> {

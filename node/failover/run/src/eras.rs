@@ -13,15 +13,15 @@
 //! * `tails`: the last WAL of the kept databases
 //! * `times`: reads and writes times in the zone of the server's log
 //! * `upgrade`, `upgrade_check`: run `pg_upgrade`, and find out beforehand whether it would work
-//! * `preflight`, `checks`: answer the requests of an operator's command, and check its conditions
+//! * `inquiries`, `checks`: answer the requests of an operator's command, and check its conditions
 
 mod archive;
 mod backups;
 mod catch_up;
 pub(crate) mod checks;
 pub(crate) mod delayed;
+pub(crate) mod inquiries;
 mod manifest;
-pub(crate) mod preflight;
 mod restore;
 pub(crate) mod sources;
 mod tails;
@@ -50,7 +50,7 @@ use crate::hub::Hub;
 use crate::link::Links;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
-use crate::postgres::children::{self, WRITER, run_server};
+use crate::postgres::children::{self, WRITER_VARIABLE, run_server};
 use crate::postgres::process_tree;
 use crate::scope::{self, Scope, run_blocking};
 use crate::slots::Slots;
@@ -74,7 +74,7 @@ pub(crate) struct Staging {
     archive: &'static Archive,
     gateway: &'static Gateway,
     /// The text for the status that says what the operation is doing.
-    doing: RefCell<String>,
+    progress: RefCell<String>,
     /// The eras for which this server has a folder, complete or not.
     recorded: RefCell<Vec<Era>>,
     /// The recorded eras whose database is complete and could be started.
@@ -88,7 +88,7 @@ pub(crate) struct Staging {
     upgrade_command: Cell<Option<(Era, Command)>>,
     /// Allows one piece of work on era folders at a time, because all share
     /// [`Staging::socket_folder`].
-    turn: Mutex<()>,
+    work_lock: Mutex<()>,
 }
 
 impl Staging {
@@ -109,21 +109,21 @@ impl Staging {
             slots,
             archive,
             gateway,
-            doing: RefCell::default(),
+            progress: RefCell::default(),
             recorded: RefCell::default(),
             usable: RefCell::default(),
             cannot_delete: Cell::default(),
             tails: RefCell::default(),
             upgrade_command: Cell::default(),
-            turn: Mutex::default(),
+            work_lock: Mutex::default(),
         }
     }
 
-    pub(crate) fn shelves(&self) -> Vec<Era> {
+    pub(crate) fn recorded_eras(&self) -> Vec<Era> {
         self.recorded.borrow().clone()
     }
 
-    pub(crate) fn usable_shelves(&self) -> Vec<Era> {
+    pub(crate) fn usable_eras(&self) -> Vec<Era> {
         self.usable.borrow().clone()
     }
 
@@ -135,7 +135,7 @@ impl Staging {
     /// ends of their WAL to the state machine.
     async fn maintain_era_folders(&self) -> Result<()> {
         let (options, mut deleted) = (self.hub.options, Ok(()));
-        let all = run_blocking(|| era_folders::all(options)).await?;
+        let all = run_blocking(|| era_folders::recorded_eras(options)).await?;
         self.recorded.replace(all.clone());
         for era in all.iter().filter(|era| self.hub.keeper().must_delete_era(**era)) {
             deleted = deleted
@@ -153,8 +153,8 @@ impl Staging {
         tails::report(self.hub, self).await
     }
 
-    pub(crate) fn doing(&self) -> String {
-        self.doing.borrow().clone()
+    pub(crate) fn progress(&self) -> String {
+        self.progress.borrow().clone()
     }
 
     /// The folder for the socket and the `pg_hba.conf` of a second server. Only this user can enter
@@ -164,12 +164,15 @@ impl Staging {
     }
 
     fn writer_id(&self) -> String {
-        format!("{} beside", layout::identity(&self.hub.options.data_dir).unwrap_or_default())
+        format!(
+            "{} beside",
+            layout::folder_identity(&self.hub.options.data_dir).unwrap_or_default()
+        )
     }
 
     /// Tags a program that writes into an era folder, so that `claim_era_folder` can end it.
     fn as_writer<'a>(&self, command: &'a mut Command) -> &'a mut Command {
-        command.env(WRITER, self.writer_id()).stderr(Stdio::piped())
+        command.env(WRITER_VARIABLE, self.writer_id()).stderr(Stdio::piped())
     }
 
     /// Ends the programs of earlier work, resets the socket folder, and returns the era folder's
@@ -177,11 +180,12 @@ impl Staging {
     async fn claim_era_folder(&self, era: Era) -> Result<PathBuf> {
         let (id, era_folder) =
             (self.writer_id(), layout::era_folder(&self.hub.options.pgdata, era));
-        run_blocking(move || children::end_all(None, Some(&id))).await;
+        run_blocking(move || children::kill_all(None, Some(&id))).await;
         process_tree::wait_until_unused(&era_folder).await?;
         let socket_folder = self.socket_folder();
         run_blocking(move || {
-            files::remove(&socket_folder).and_then(|()| files::private_folder(&socket_folder))?;
+            files::remove(&socket_folder)
+                .and_then(|()| files::create_private_folder(&socket_folder))?;
             files::write(&socket_folder.join("hba"), "local all all trust\n")
         })
         .await?;
@@ -203,7 +207,8 @@ impl Staging {
             self.delete_era_folder(era).await?,
         ];
         let era_folder = folders[1].clone();
-        run_blocking(move || folders.iter().try_for_each(|it| files::private_folder(it))).await?;
+        run_blocking(move || folders.iter().try_for_each(|it| files::create_private_folder(it)))
+            .await?;
         Ok(era_folder)
     }
 
@@ -271,7 +276,7 @@ impl Staging {
 pub(crate) async fn serve(hub: &'static Hub, staging: &'static Staging) {
     loop {
         hub.wait_at_most(RETRY_INTERVAL, |keeper| keeper.staging_operation().is_some()).await;
-        let _turn = staging.turn.lock().await;
+        let _turn = staging.work_lock.lock().await;
         hub.report_result(
             LISTING_ACTIVITY,
             scope::named(LISTING_ACTIVITY, staging.maintain_era_folders()).await,
@@ -301,7 +306,7 @@ pub(crate) async fn serve(hub: &'static Hub, staging: &'static Staging) {
             () = scope.run(name, Box::pin(run_stage(hub, staging, &operation))) => {}
         }
         scope.ended().await;
-        staging.doing.take();
+        staging.progress.take();
     }
 }
 

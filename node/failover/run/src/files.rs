@@ -23,7 +23,7 @@ use crate::error::{AtPath, Result};
 use crate::{scope, steps};
 
 /// The folder that a file system has at its top.
-pub(crate) const LOST: &str = "lost+found";
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// Gives a finished file, link or folder its name. Its content reaches the disk first.
 #[track_caller]
@@ -145,7 +145,7 @@ pub(crate) fn append(path: &Path, content: &[u8]) -> Result<()> {
 /// Renames an empty file, such as one in `archive_status`, or else creates `to`. A power cut may
 /// undo this.
 #[track_caller]
-pub(crate) fn move_mark(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn rename_or_create(from: &Path, to: &Path) -> Result<()> {
     steps::file("write", to, || fs::rename(from, to).or_else(|_| File::create(to).map(drop)).at(to))
 }
 
@@ -246,8 +246,9 @@ pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
             }
         }
         if is_folder(from) {
-            private_folder(to)?;
-            let names = Vec::from_iter(names(from)?.into_iter().filter(|name| name != LOST));
+            create_private_folder(to)?;
+            let names =
+                Vec::from_iter(names(from)?.into_iter().filter(|name| name != LOST_AND_FOUND));
             move_names(from, &names, to)?;
         } else {
             replace(to, |temporary| copy_tree(from, temporary))?;
@@ -261,7 +262,7 @@ pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
 pub(crate) fn clear(path: &Path) -> Result<()> {
     steps::file("remove", path, || {
         if fs::remove_dir(path).is_err_and(|error| error.kind() == ErrorKind::ResourceBusy) {
-            let mut names = names(path)?.into_iter().filter(|name| name != LOST);
+            let mut names = names(path)?.into_iter().filter(|name| name != LOST_AND_FOUND);
             return names.try_for_each(|name| remove(&path.join(name)));
         }
         remove(path).and(sync_parent(path))
@@ -335,7 +336,7 @@ pub(crate) fn discard(path: &Path) -> Result<()> {
 
 /// Creates a folder that only this user can enter, if it does not exist.
 #[track_caller]
-pub(crate) fn private_folder(path: &Path) -> Result<()> {
+pub(crate) fn create_private_folder(path: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     let missing: Vec<&Path> = path.ancestors().take_while(|folder| !folder.exists()).collect();
     if path.is_dir() {
@@ -432,9 +433,9 @@ mod tests {
     fn a_copy_replaces_a_whole_folder() {
         let folder = tempfile::tempdir().unwrap();
         let [from, to] = ["from", "to"].map(|name| folder.path().join(name));
-        private_folder(&from.join("inner")).unwrap();
+        create_private_folder(&from.join("inner")).unwrap();
         symlink("absent", from.join("inner/link")).unwrap();
-        private_folder(&to.join("old")).unwrap();
+        create_private_folder(&to.join("old")).unwrap();
         replace(&to, |temporary| copy_tree(&from, temporary)).unwrap();
         assert_eq!(names(&to).unwrap(), ["inner"]);
         assert_eq!(fs::read_link(to.join("inner/link")).unwrap(), Path::new("absent"));

@@ -22,11 +22,11 @@ use crate::options::Options;
 use crate::postgres::programs::{ControlData, Programs};
 use crate::postgres::scan::end_of_records;
 use crate::postgres::timelines::TimelineFiles;
-use crate::state_files::found_in;
+use crate::state_files::describe_pgdata;
 
 /// What the files in this data directory show about an earlier cluster.
 pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
-    let found = found_in(pgdata, 0)?;
+    let found = describe_pgdata(pgdata, 0)?;
     let has = |name| files::exists(&pgdata.join(name));
     let alone = files::text(&pgdata.join(ALONE))?;
     Ok(Files {
@@ -39,7 +39,7 @@ pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
 
 /// Like [`files_in`], without the marker that an unfinished founding has written.
 pub(crate) fn files_before_founding(pgdata: &Path, state: PersistentState) -> Result<Files> {
-    let identity = found_in(pgdata, 0)?.marker.map(|it| it.identity);
+    let identity = describe_pgdata(pgdata, 0)?.marker.map(|it| it.identity);
     let is_unfinished = identity == Some(state.marker.identity) && state.commit_lsn == Lsn::INVALID;
     files_in(pgdata).map(|it| Files { is_marked: it.is_marked && !is_unfinished, ..it })
 }
@@ -51,7 +51,7 @@ pub(crate) fn record_release(pgdata: &Path) -> Result<()> {
 }
 
 /// Removes the operator's consent, which counts for only one founding.
-pub(crate) fn use_consent(pgdata: &Path) -> Result<()> {
+pub(crate) fn remove_consent(pgdata: &Path) -> Result<()> {
     [ABANDONED, RELEASED].into_iter().try_for_each(|name| remove(pgdata, name))
 }
 
@@ -78,7 +78,7 @@ fn has_identity(alone: &str, identity: u64) -> bool {
 
 /// Records whether this server could found its cluster again without an operator. A node that has
 /// just started can know fewer members than there are `servers`.
-pub(crate) fn note_members(
+pub(crate) fn record_if_alone(
     pgdata: &Path,
     identity: u64,
     node: &NodeStatus,
@@ -126,7 +126,7 @@ pub(crate) async fn database(
             (state.system_id, state.flushed)
         } else {
             let control = programs.control_data(pgdata).await?;
-            (control.system(), end_of_wal(pgdata, &control)?)
+            (control.system_id(), end_of_wal(pgdata, &control)?)
         };
         let has = |name| files::exists(&pgdata.join(name));
         let is_managed = has(MARKER)? || has(ABANDONED)?;
@@ -149,7 +149,7 @@ fn end_of_wal(pgdata: &Path, control: &ControlData) -> Result<Position> {
     let checkpoint = control.checkpoint_lsn();
     let end_of = |timeline, from| {
         let (lsn, _) =
-            end_of_records(timelines.reader(timeline, control.sizes())?, from, Lsn::INVALID)?;
+            end_of_records(timelines.reader(timeline, control.wal_sizes())?, from, Lsn::INVALID)?;
         Result::Ok(Position { timeline, lsn })
     };
     for timeline in (oldest + 1).through(timelines.newest()?).rev() {
@@ -160,5 +160,5 @@ fn end_of_wal(pgdata: &Path, control: &ControlData) -> Result<Position> {
             return Ok(end);
         }
     }
-    Ok(end_of(oldest, checkpoint)?.max(control.consistent_at()))
+    Ok(end_of(oldest, checkpoint)?.max(control.min_recovery_point()))
 }

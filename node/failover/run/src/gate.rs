@@ -64,29 +64,29 @@ pub(crate) struct Gateway {
     replay: &'static ReplayWatch,
     archive: &'static dyn ArchiveInPulses,
     /// On the primary: the standbys that have connected since the promotion.
-    followers: RefCell<BTreeMap<ServerId, Follower>>,
+    standbys: RefCell<BTreeMap<ServerId, ConnectedStandby>>,
     /// On the primary: the LSN that enough voters have replayed for `remote_apply`.
     applied: watch::Sender<Lsn>,
     /// Whether a WAL receiver is connected.
     has_receiver: Cell<bool>,
     /// The pid of the postmaster whose WAL receiver waits for the gate to open.
-    receiver_of: Cell<Option<u32>>,
+    waiting_postmaster: Cell<Option<u32>>,
     /// The number of bytes that tools, such as `pg_basebackup`, have received from the primary.
-    fetched: Cell<u64>,
+    fetched_bytes: Cell<u64>,
     /// The start of the last record that has arrived damaged.
-    refused: Cell<Option<Lsn>>,
+    damaged_record: Cell<Option<Lsn>>,
     /// On a delayed standby: the WAL that has arrived, and the schedule of its replay.
-    pub(crate) store: &'static delay::Store,
+    pub(crate) store: &'static delay::DelayStore,
     delayed: delay::DelayProgress,
 }
 
 /// What the primary knows about a standby.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Follower {
+pub(crate) struct ConnectedStandby {
     /// A random number that identifies the current connection of the standby's WAL receiver.
-    pub(crate) stream: Option<u64>,
+    pub(crate) stream_id: Option<u64>,
     /// The pid of the WAL sender that serves the standby.
-    pub(crate) sender: i32,
+    pub(crate) sender_pid: i32,
     flushed: Lsn,
     pub(crate) applied: Lsn,
     /// Whether the standby has a connection pool that must pause for a switchover.
@@ -107,32 +107,32 @@ impl Gateway {
             slots,
             replay,
             archive,
-            followers: RefCell::default(),
+            standbys: RefCell::default(),
             applied: watch::Sender::default(),
             has_receiver: Cell::default(),
-            receiver_of: Cell::default(),
-            fetched: Cell::default(),
-            refused: Cell::default(),
-            store: Box::leak(Box::new(delay::Store::of(&hub.options.pgdata))),
+            waiting_postmaster: Cell::default(),
+            fetched_bytes: Cell::default(),
+            damaged_record: Cell::default(),
+            store: Box::leak(Box::new(delay::DelayStore::of(&hub.options.pgdata))),
             delayed: delay::DelayProgress::default(),
         }
     }
 
-    pub(crate) fn followers(&self) -> Ref<'_, BTreeMap<ServerId, Follower>> {
-        self.followers.borrow()
+    pub(crate) fn standbys(&self) -> Ref<'_, BTreeMap<ServerId, ConnectedStandby>> {
+        self.standbys.borrow()
     }
 
-    pub(crate) fn receiver_of(&self) -> Option<u32> {
-        self.receiver_of.get()
+    pub(crate) fn waiting_postmaster(&self) -> Option<u32> {
+        self.waiting_postmaster.get()
     }
 
-    pub(crate) fn fetched(&self) -> u64 {
-        self.fetched.get()
+    pub(crate) fn fetched_bytes(&self) -> u64 {
+        self.fetched_bytes.get()
     }
 
     /// Calls `change` with the entry of a standby, which is created if it is missing.
-    fn with_standby<T>(&self, id: ServerId, change: impl FnOnce(&mut Follower) -> T) -> T {
-        change(self.followers.borrow_mut().entry(id).or_default())
+    fn with_standby<T>(&self, id: ServerId, change: impl FnOnce(&mut ConnectedStandby) -> T) -> T {
+        change(self.standbys.borrow_mut().entry(id).or_default())
     }
 }
 

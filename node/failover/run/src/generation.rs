@@ -34,7 +34,7 @@ pub(crate) struct TakeOverRecord {
     pub(crate) machine: Option<(Cluster, Box<Eras>, Box<Sites>, bool)>,
 }
 
-/// Describes the [`snapshot`] of the node. Each server of the site makes one, so that it can begin
+/// Describes the [`snapshot_file`] of the node. Each server of the site makes one, so that it can begin
 /// another take-over if the founder is lost.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct SnapshotInfo {
@@ -82,7 +82,7 @@ impl TakeOverRecord {
             TakeOverStage::Joining => NodeStart::Join(take_over),
             TakeOverStage::Founding { nodes, .. } => {
                 let (_, address) = nodes.get(&self.id).cloned().unwrap_or_default();
-                NodeStart::Found(take_over, (self.id, address), snapshot(options))
+                NodeStart::Found(take_over, (self.id, address), snapshot_file(options))
             }
         }
     }
@@ -120,16 +120,16 @@ fn record_file(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("take-over")
 }
 
-pub(crate) fn snapshot(options: &Options) -> PathBuf {
+pub(crate) fn snapshot_file(options: &Options) -> PathBuf {
     files::with_suffix(&record_file(options), ".snapshot")
 }
 
-pub(crate) fn keys_file(options: &Options) -> PathBuf {
+pub(crate) fn snapshot_info_file(options: &Options) -> PathBuf {
     files::with_suffix(&record_file(options), ".keys")
 }
 
-pub(crate) fn keys(options: &Options) -> Result<Option<SnapshotInfo>> {
-    files::load(&keys_file(options), "remove it")
+pub(crate) fn snapshot_info(options: &Options) -> Result<Option<SnapshotInfo>> {
+    files::load(&snapshot_info_file(options), "remove it")
 }
 
 pub(crate) fn left_out_file(options: &Options) -> PathBuf {
@@ -151,8 +151,8 @@ pub(crate) fn read(options: &Options) -> Result<Option<TakeOverRecord>> {
 pub(crate) fn write(options: &Options, record: Option<&TakeOverRecord>) -> Result<()> {
     match record {
         Some(record) => files::store(&record_file(options), record),
-        None => {
-            [record_file, keys_file, snapshot].iter().try_for_each(|it| files::remove(&it(options)))
-        }
+        None => [record_file, snapshot_info_file, snapshot_file]
+            .iter()
+            .try_for_each(|it| files::remove(&it(options))),
     }
 }

@@ -10,13 +10,13 @@
 use std::cell::RefCell;
 
 use pgraft_failover::{Cluster, Command, Era, FORKS_MAX, ForkReport, Position, Query, Timeline};
-use pgraft_supervisor::history::{corrected, is_whole, unknown};
+use pgraft_supervisor::history::{corrected, is_complete, unreported_forks};
 
 use crate::error::Result;
 use crate::hub::Hub;
 use crate::options::Options;
+use crate::periods::SECOND;
 use crate::postgres::timelines::TimelineFiles;
-use crate::rhythm::SECOND;
 use crate::scope::{run_blocking, with_timeout};
 
 /// The lines of the history file of one timeline.
@@ -37,7 +37,7 @@ pub(crate) struct History {
 }
 
 /// The last lines of a history that the own node knows; `None` if its machine records no forks.
-pub(crate) async fn known(
+pub(crate) async fn recorded_forks(
     hub: &Hub,
     history: &History,
     timeline: Timeline,
@@ -47,7 +47,7 @@ pub(crate) async fn known(
 }
 
 /// The whole history of a timeline of any era, if the machine knows that it has begun.
-pub(crate) async fn whole(
+pub(crate) async fn whole_history(
     hub: &Hub,
     history: &History,
     timeline: Timeline,
@@ -57,7 +57,7 @@ pub(crate) async fn whole(
         next_end.map_or(cluster.eras.current.number, |(_, end)| end.era)
     };
     let era = hub.keeper().cluster().map_or(Era(0), era_of);
-    Ok(read_forks(hub, history, era, timeline).await?.filter(|it| is_whole(it)))
+    Ok(read_forks(hub, history, era, timeline).await?.filter(|it| is_complete(it)))
 }
 
 /// Writes the real history in place of the *placeholder*, the file without a fork that a skipped
@@ -93,7 +93,7 @@ async fn read_forks(
         let Some(older) = older else { return Ok(None) };
         let is_last_page = older.len() < FORKS_MAX;
         lines.splice(..0, older);
-        if is_whole(&lines) {
+        if is_complete(&lines) {
             history.forks.replace(TimelineForks { era, timeline, lines: lines.clone() });
         }
         if is_last_page {
@@ -103,9 +103,13 @@ async fn read_forks(
 }
 
 /// Rewrites a history file if it disagrees with the `known` lines. Returns whether it was wrong.
-pub(crate) async fn correct(hub: &Hub, timeline: Timeline, known: Vec<Position>) -> Result<bool> {
+pub(crate) async fn repair_file(
+    hub: &Hub,
+    timeline: Timeline,
+    known: Vec<Position>,
+) -> Result<bool> {
     let timelines = TimelineFiles::of(&hub.options.pgdata);
-    let from_cluster = hub.keeper().has_followed(timeline);
+    let from_cluster = hub.keeper().has_followed_timeline(timeline);
     run_blocking(move || {
         let found = timelines.history(timeline);
         let lines = found.as_deref().unwrap_or_default();
@@ -123,24 +127,35 @@ pub(crate) async fn correct(hub: &Hub, timeline: Timeline, known: Vec<Position>)
 }
 
 /// The machine's lines, unless this server has a longer history in memory that ends with them.
-pub(crate) fn best(hub: &Hub, timeline: Timeline, known: Option<Vec<Position>>) -> Vec<Position> {
+pub(crate) fn longest_history(
+    hub: &Hub,
+    timeline: Timeline,
+    known: Option<Vec<Position>>,
+) -> Vec<Position> {
     let (keeper, known) = (hub.keeper(), known.unwrap_or_default());
-    let own = keeper.history().filter(|(of, lines)| *of == timeline && lines.ends_with(&known));
+    let own =
+        keeper.timeline_history().filter(|(of, lines)| *of == timeline && lines.ends_with(&known));
     own.map_or(known, |(_, lines)| lines.to_vec())
 }
 
 /// Reports the forks that the machine lacks, and repairs the current history file. Runs once a
 /// second, and at once for a new timeline. The report never comes from a file, because the machine
 /// would make its damage a fact for all servers.
-pub(crate) async fn keep(hub: &Hub, history: &History, last: &mut Timeline) -> Result<()> {
-    hub.wait_at_most(SECOND, |it| it.history().is_some_and(|(timeline, _)| timeline != *last))
-        .await;
-    let own = hub.keeper().history().map(|(timeline, lines)| (timeline, lines.to_vec()));
+pub(crate) async fn report_and_repair(
+    hub: &Hub,
+    history: &History,
+    last: &mut Timeline,
+) -> Result<()> {
+    hub.wait_at_most(SECOND, |it| {
+        it.timeline_history().is_some_and(|(timeline, _)| timeline != *last)
+    })
+    .await;
+    let own = hub.keeper().timeline_history().map(|(timeline, lines)| (timeline, lines.to_vec()));
     let Some(((timeline, lines), from)) = own.zip(hub.keeper().id()) else { return Ok(()) };
     *last = timeline;
     // Another periodic check reports a node that does not answer.
-    let known = known(hub, history, timeline).await.ok().flatten();
-    let forks = known.as_ref().map(|it| unknown(timeline, &lines, it)).unwrap_or_default();
+    let known = recorded_forks(hub, history, timeline).await.ok().flatten();
+    let forks = known.as_ref().map(|it| unreported_forks(timeline, &lines, it)).unwrap_or_default();
     let report = ForkReport { from, era: hub.keeper().persistent_state().era, forks };
     if !report.forks.is_empty()
         && history.reported.borrow().as_ref() != Some(&report)
@@ -148,5 +163,5 @@ pub(crate) async fn keep(hub: &Hub, history: &History, last: &mut Timeline) -> R
     {
         history.reported.replace(Some(report));
     }
-    correct(hub, timeline, best(hub, timeline, known)).await.map(drop)
+    repair_file(hub, timeline, longest_history(hub, timeline, known)).await.map(drop)
 }

@@ -7,7 +7,7 @@
 //! PostgreSQL's backends whether they may serve clients. Orders that take time are queued.
 
 mod leases;
-mod succession;
+mod take_over;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::os::fd::OwnedFd;
@@ -39,7 +39,7 @@ use crate::{files, scope, state_files};
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
 
 /// The values of the hub that are fixed when `pgraft run` starts.
-pub(crate) struct Surroundings {
+pub(crate) struct HubSetup {
     pub(crate) options: Options,
     pub(crate) programs: Programs,
     /// The folder of the Unix sockets.
@@ -55,11 +55,11 @@ enum QueuedOrder {
     Submit(Command),
 }
 
-pub(crate) struct Errands(UnboundedReceiver<QueuedOrder>);
+pub(crate) struct OrderQueue(UnboundedReceiver<QueuedOrder>);
 
 /// The senders of two values that other modules set and the hub reads: the last start of
 /// PostgreSQL, and the setting for fresh reads on standbys.
-pub(crate) struct Inputs {
+pub(crate) struct HubSenders {
     pub(crate) instance: watch::Sender<Option<Rc<Instance>>>,
     pub(crate) fresh_reads: watch::Sender<Option<bool>>,
 }
@@ -80,7 +80,7 @@ pub(crate) struct Hub {
     pub(crate) sockets: &'static Path,
     pub(crate) fence: &'static Fence,
     /// The shared memory that contains the fence.
-    pub(crate) memory: OwnedFd,
+    pub(crate) fence_memory: OwnedFd,
     pub(crate) node: NodeClient,
     /// The name of the connection that is PostgreSQL's only synchronous standby.
     pub(crate) counter_name: String,
@@ -107,21 +107,21 @@ pub(crate) struct Hub {
 
 impl Hub {
     pub(crate) fn new(
-        surroundings: Surroundings,
+        surroundings: HubSetup,
         keeper: Keeper,
         record: Option<TakeOverRecord>,
         watermark_file: state_files::WatermarkFile,
-    ) -> (Hub, Inputs, Errands) {
+    ) -> (Hub, HubSenders, OrderQueue) {
         let (instance, fresh_reads) = (watch::Sender::default(), watch::Sender::default());
         let (queue, receiver) = unbounded_channel();
-        let Surroundings { options, programs, sockets, fence, memory } = surroundings;
+        let HubSetup { options, programs, sockets, fence, memory } = surroundings;
         let hub = Hub {
             node: NodeClient::in_folder(&options.data_dir),
             options: Box::leak(Box::new(options)),
             programs: Box::leak(Box::new(programs)),
             sockets: Box::leak(sockets.into_boxed_path()),
             fence,
-            memory,
+            fence_memory: memory,
             counter_name: format!("pgraft_{:016x}", files::random()),
             keeper: RefCell::new(keeper),
             time_ms: Cell::new(now_ns() / NS_PER_MS),
@@ -137,7 +137,7 @@ impl Hub {
             instance: instance.subscribe(),
             fresh_reads: fresh_reads.subscribe(),
         };
-        (hub, Inputs { instance, fresh_reads }, Errands(receiver))
+        (hub, HubSenders { instance, fresh_reads }, OrderQueue(receiver))
     }
 
     /// The result must be dropped before the next `await` or event.
@@ -265,7 +265,7 @@ impl Hub {
                 )
             );
         let important =
-            |it: &Keeper| (it.gate(), it.serving_port(), it.pool().next(), self.job.get());
+            |it: &Keeper| (it.gate(), it.serving_port(), it.pool().next_call(), self.job.get());
         let before = important(&self.keeper());
         self.time_ms.set(now_ns / NS_PER_MS);
         let Orders {
@@ -309,7 +309,7 @@ impl Hub {
     }
 
     /// Writes the persistent state and submits the commands, each in a task of its own.
-    pub(crate) async fn run_errands(&'static self, Errands(mut queue): Errands) {
+    pub(crate) async fn run_queued_orders(&'static self, OrderQueue(mut queue): OrderQueue) {
         while let Some(order) = queue.recv().await {
             match order {
                 QueuedOrder::Store(state) => spawn_local(self.store(state)),
@@ -324,7 +324,7 @@ impl Hub {
         let write = scope::run_blocking(move || state_files::write_for(&folder, state, is_delayed));
         let result = scope::named(PersistentState::DESCRIPTION, write).await;
         if result.is_ok() {
-            self.watermark_file.borrow_mut().note_stored(state);
+            self.watermark_file.borrow_mut().on_state_stored(state);
         }
         self.notify(Event::StateStored(result.map_err(|error| error.to_string())));
     }

@@ -31,7 +31,7 @@ pub(crate) struct Instance {
     /// The operator's settings at the start.
     pub(crate) configured: ConfiguredSettings,
     /// The limits, such as `max_connections`, that pgraft has set higher than configured.
-    pub(crate) raised: Vec<(&'static str, String)>,
+    pub(crate) raised_limits: Vec<(&'static str, String)>,
     /// The sizes of a WAL segment and a WAL page.
     pub(crate) segment_bytes: u64,
     pub(crate) page_bytes: u64,
@@ -42,9 +42,9 @@ pub(crate) struct Instance {
     /// The role and the database of the last successful login.
     pub(crate) login: RefCell<Option<(String, String)>>,
     /// Held while a replication slot is created or dropped.
-    pub(crate) slots: Mutex<()>,
+    pub(crate) slots_lock: Mutex<()>,
     /// The session that the periodic checks share.
-    pub(crate) checks: Mutex<Option<CachedSession>>,
+    pub(crate) cached_session: Mutex<Option<CachedSession>>,
     /// When the postmaster has last taken a connection of a check.
     pub(crate) connected_at: Cell<Option<Instant>>,
     /// The timeline of its promotion, if it archives as the primary.
@@ -71,20 +71,20 @@ impl Instance {
         previous: Option<&Instance>,
     ) -> Instance {
         let raised = configured.raised(Some(&control));
-        let (segment_bytes, page_bytes) = control.sizes();
+        let (segment_bytes, page_bytes) = control.wal_sizes();
         let login = previous.map(|it| it.login.clone()).unwrap_or_default();
         Instance {
             id,
             process,
             configured,
-            raised,
+            raised_limits: raised,
             segment_bytes,
             page_bytes,
             follows_crash: control.text("Database cluster state") == "in production",
             control_written,
             login,
-            slots: Mutex::default(),
-            checks: Mutex::default(),
+            slots_lock: Mutex::default(),
+            cached_session: Mutex::default(),
             connected_at: Cell::default(),
             own_timeline: Cell::default(),
             reloads: Cell::default(),

@@ -26,7 +26,7 @@ use std::cell::{Cell, RefCell};
 use std::process::Stdio;
 use std::rc::Rc;
 
-use pgraft_supervisor::slots::PATIENCE_MS;
+use pgraft_supervisor::slots::SLOT_WAIT_MS;
 use tokio::process::Command;
 use tokio::sync::watch;
 
@@ -37,7 +37,7 @@ use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::layout;
 use crate::link::Links;
-use crate::postgres::children::{self, WRITER};
+use crate::postgres::children::{self, WRITER_VARIABLE};
 use crate::postgres::process_tree;
 use crate::scope::run_blocking;
 
@@ -86,34 +86,34 @@ impl Jobs {
     /// Identifies the programs that write into this server's data directory, also across restarts
     /// of `pgraft run`.
     fn writer_id(&self) -> String {
-        layout::identity(&self.hub.options.data_dir)
+        layout::folder_identity(&self.hub.options.data_dir)
             .unwrap_or_else(|| self.hub.counter_name.clone())
     }
 
     /// Tags a program that writes into the data directory, so that `claim_directory` can end it.
     fn as_writer<'a>(&self, command: &'a mut Command) -> &'a mut Command {
-        command.env(WRITER, self.writer_id()).stderr(Stdio::piped())
+        command.env(WRITER_VARIABLE, self.writer_id()).stderr(Stdio::piped())
     }
 
     /// Ends the tagged programs, also those of a killed `pgraft run`, and waits until no process
     /// uses the data directory.
     async fn claim_directory(&self) -> Result<()> {
         let id = self.writer_id();
-        run_blocking(move || children::end_all(None, Some(&id))).await;
+        run_blocking(move || children::kill_all(None, Some(&id))).await;
         process_tree::wait_until_unused(&self.hub.options.pgdata).await
     }
 }
 
 /// Waits until the successor, if there is one, has the replication slots. Then makes a checkpoint,
 /// so that the shutdown is short.
-pub(crate) async fn prepare(
+pub(crate) async fn prepare_shutdown(
     hub: &Hub,
     links: &Links,
     archive: &Archive,
     jobs: &Jobs,
 ) -> Result<()> {
     jobs.approved.set(jobs.approved.take().filter(slots::ApprovedSwitchover::is_for_stop));
-    match slots::await_successor(hub, links, jobs, PATIENCE_MS).await {
+    match slots::await_successor(hub, links, jobs, SLOT_WAIT_MS).await {
         Ok(slots::WaitOutcome::Withdrawn) => Ok(()),
         checked => checked.and(stop::prepare(hub, archive).await),
     }

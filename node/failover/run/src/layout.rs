@@ -18,9 +18,9 @@ use pgraft_failover::Era;
 use pgraft_run_types::control::FOLDER;
 use serde::{Deserialize, Serialize};
 
-use crate::directory::{NEW, OLD, WAL, contents, is_fixed};
+use crate::directory::{NEW, OLD, WAL, contents, is_immovable};
 use crate::error::{Result, never_fatal, retryable};
-use crate::files::{self, LOST};
+use crate::files::{self, LOST_AND_FOUND};
 use crate::invariants::require;
 use crate::options::Options;
 
@@ -79,14 +79,14 @@ impl Layout {
     }
 
     /// Where the database of another era has the content of a linked folder.
-    pub(crate) fn place(&self, folder: &Path, era: Era) -> PathBuf {
+    pub(crate) fn folder_in_era(&self, folder: &Path, era: Era) -> PathBuf {
         let inside =
             folder.strip_prefix(&self.pgdata).map(|it| era_folder(&self.pgdata, era).join(it));
         inside.unwrap_or_else(|_| era_folder(folder, era))
     }
 
     /// Like [`Layout::of`], with the links that an emptied or half moved data directory had.
-    pub(crate) fn recall(options: &Options, major: u32) -> Result<Layout> {
+    pub(crate) fn with_stored_links(options: &Options, major: u32) -> Result<Layout> {
         let mut layout = Layout::of(&options.pgdata, major)?;
         let stored = Layout::stored(options)?;
         if (&stored.pgdata, stored.major) == (&layout.pgdata, major) {
@@ -132,7 +132,7 @@ impl Layout {
     /// fail at it. `fsck` creates it again if it needs it.
     pub(crate) fn remove_lost_and_found(&self) {
         for lost in self.links.values().chain([&self.pgdata, &self.pgdata.join(WAL)]) {
-            let lost = lost.join(LOST);
+            let lost = lost.join(LOST_AND_FOUND);
             if files::names(&lost).is_err() {
                 match (files::remove_empty(&lost), lost.display()) {
                     (Ok(()), lost) => tracing::info!("removed the empty folder {lost}"),
@@ -144,7 +144,8 @@ impl Layout {
 
     /// Fails at a file outside of `pg_wal` at which a copy of this server would fail.
     pub(crate) fn check_readable(&self, depth: u32) -> Result<()> {
-        let is_left_out = |name: &str| [WAL, LOST].contains(&name) || name.starts_with("pgsql_tmp");
+        let is_left_out =
+            |name: &str| [WAL, LOST_AND_FOUND].contains(&name) || name.starts_with("pgsql_tmp");
         let tablespaces =
             self.links.iter().filter(|(link, _)| *link != WAL).map(|(_, folder)| folder);
         tablespaces
@@ -155,7 +156,7 @@ impl Layout {
     /// Fails at an unreadable file in `pg_wal`, which a rewind reads, unlike a base backup.
     pub(crate) fn check_wal_readable(&self) -> Result<()> {
         let inner = self.pgdata.join(WAL);
-        let is_left_out = |name: &str| name == LOST || name.starts_with("pgsql_tmp");
+        let is_left_out = |name: &str| name == LOST_AND_FOUND || name.starts_with("pgsql_tmp");
         files::check_readable(self.links.get(WAL).unwrap_or(&inner), 1, is_left_out)
     }
 
@@ -220,7 +221,7 @@ impl Layout {
             self.owned_entries()?.into_iter().filter(|(_, names)| !names.is_empty())
         {
             let old = destination(folder);
-            files::private_folder(&old)?;
+            files::create_private_folder(&old)?;
             files::move_names(folder, &names, &old)?;
             tracing::info!("the old files are in {}", old.display());
         }
@@ -240,7 +241,7 @@ impl Layout {
 
     /// Moves up what `pg_basebackup` has written to a subfolder of each folder, and corrects the
     /// links in the `new` data directory.
-    pub(crate) fn publish(&self, new: &Path) -> Result<()> {
+    pub(crate) fn move_new_content_up(&self, new: &Path) -> Result<()> {
         for (link, folder) in self.links.iter().filter(|(link, _)| new.join(link).is_symlink()) {
             // A primary of release 486c60c does not tell its links, so they have no subfolder.
             if !files::exists(&folder.join(NEW))? {
@@ -301,7 +302,7 @@ pub(crate) fn move_era_in(pgdata: &Path, era: Era) -> Result<()> {
 }
 
 /// Moves the files back that were moved aside for a copy. It can be repeated.
-pub(crate) fn bring_back_old(pgdata: &Path) -> Result<()> {
+pub(crate) fn move_old_files_back(pgdata: &Path) -> Result<()> {
     let suffixes = || [format!("/{OLD}/pgsql_tmp"), ".pgraft-old".to_owned()];
     // The content of each linked folder is still aside, or back already. Otherwise its disk is
     // missing.
@@ -333,14 +334,16 @@ fn move_back(
                 .and_then(|()| files::link(&kept_pgdata.join(link), &live))?;
         }
     }
-    for name in files::names(&kept_pgdata)?.iter().filter(|it| *it == OLD || is_fixed(pgdata, it)) {
+    for name in
+        files::names(&kept_pgdata)?.iter().filter(|it| *it == OLD || is_immovable(pgdata, it))
+    {
         files::remove(&kept_pgdata.join(name))?;
     }
     move_if_present(&kept_pgdata, pgdata)
 }
 
 /// Tells a folder from one with the same path on another computer, or in another container.
-pub(crate) fn identity(folder: &Path) -> Option<String> {
+pub(crate) fn folder_identity(folder: &Path) -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     folder.metadata().ok().map(|it| format!("{} {} {}", boot.trim(), it.dev(), it.ino()))
 }

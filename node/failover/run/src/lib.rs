@@ -25,7 +25,7 @@
 //! | `config` | `Configuration` | the settings for the whole cluster, and restarts |
 //! | `slots` | `Slots` | the replication slots that follow the primary |
 //! | `history` | `History` | the history files of the timelines |
-//! | `succession` | `Succession` | take-overs |
+//! | `take_over` | `Succession` | take-overs |
 //! | `discards` | | the subscriptions after a loss of commits |
 //! | `replay` | `ReplayWatch` | how far the replay has come |
 //! | `check_results` | `Observations` | the results of the periodic checks, for the status |
@@ -41,7 +41,7 @@
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
 //! | `interfaces` | | what the gate, the archive and the settings need from each other |
-//! | `rhythm` | | the common clock of repeated work |
+//! | `periods` | | the common clock of repeated work |
 //! | `files`, `steps`, `scope` | | changes of files, and what each work is doing |
 //! | `options`, `error` | | settings and errors |
 #![warn(missing_docs)]
@@ -74,17 +74,17 @@ mod machine;
 mod node;
 mod options;
 mod parts;
+mod periods;
 mod postgres;
 mod preparation;
 mod replay;
-mod rhythm;
 pub mod rolling;
 mod scope;
 mod slots;
 mod sql;
 mod state_files;
 mod steps;
-mod succession;
+mod take_over;
 mod transactions;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -220,7 +220,7 @@ fn drive(
         spawn_local(obey_signals(hub, links, gateway, reloads));
         // A panic in one of these must end all. PostgreSQL ends with this thread.
         let mut tasks = tokio::task::JoinSet::new();
-        tasks.spawn_local(hub.run_errands(listeners.errands));
+        tasks.spawn_local(hub.run_queued_orders(listeners.errands));
         tasks.spawn_local(dispatch::serve(parts));
         tasks.spawn_local(eras::serve(hub, staging));
         tasks.spawn_local(machine::observe(hub));
@@ -260,9 +260,9 @@ async fn obey_signals(
             hub.observe(Observation::Settings(SettingsEvent::Reloaded));
         }
     }
-    let mut standbys = Vec::from_iter(gateway.followers().keys().copied());
+    let mut standbys = Vec::from_iter(gateway.standbys().keys().copied());
     let is_elsewhere = |id| hub.keeper().cluster().is_some_and(|it| it.is_at_other_site(id));
     standbys
-        .sort_by_key(|id| (is_elsewhere(*id), std::cmp::Reverse(gateway.followers()[id].applied)));
+        .sort_by_key(|id| (is_elsewhere(*id), std::cmp::Reverse(gateway.standbys()[id].applied)));
     let _never_refused = hub.request(KeeperRequest::ShutDown(standbys));
 }

@@ -36,7 +36,7 @@ pub(crate) async fn read_linearizably(hub: &Hub, limit: Duration) -> Result<()> 
     let stale = false;
     let reading = async { hub.node.connect().await?.read(stale, limit).await }.await;
     let result = reading.map(|reading| _ = give_to_keeper(hub, reading));
-    hub.take_over_state().map_or(result, retryable)
+    hub.take_over_text().map_or(result, retryable)
 }
 
 /// Brings the leadership to a new primary, and away from a closed one.
@@ -63,13 +63,16 @@ pub(crate) async fn move_leadership(hub: &Hub, transfer: &mut LeadershipTransfer
 async fn take_leadership(hub: &Hub, transfer: &mut LeadershipTransfer) -> Result<()> {
     let epoch = hub.keeper().epoch();
     let after_ms = hub.keeper().failover_after_ms();
-    let is_harmless = LeadershipTransfer::is_harmless(hub.options.election_timeout_ms, after_ms);
-    if !(is_harmless && hub.keeper().serving_port().is_some() && transfer.is_open(epoch)) {
+    let is_harmless =
+        LeadershipTransfer::may_primary_lead(hub.options.election_timeout_ms, after_ms);
+    if !(is_harmless && hub.keeper().serving_port().is_some() && transfer.is_checking(epoch)) {
         return Ok(());
     }
     let mut connection = hub.node.connect().await?;
     let report = connection.report(Op::Status).await?;
-    if report.leader_id != 0 && transfer.look(epoch, report.term, report.state == State::Leader) {
+    if report.leader_id != 0
+        && transfer.on_leader_check(epoch, report.term, report.state == State::Leader)
+    {
         connection.ask(Op::Transfer { to: report.node_id }, REQUEST_LIMIT).await?;
         tracing::info!("the leadership of the nodes has followed the primary");
     }
@@ -81,7 +84,7 @@ pub(crate) async fn observe(hub: &'static Hub) {
     let mut last_answer = Instant::now();
     loop {
         let result = follow(hub, &mut last_answer).await;
-        if last_answer.elapsed() > REPORT_AFTER && hub.take_over_state().is_none() {
+        if last_answer.elapsed() > REPORT_AFTER && hub.take_over_text().is_none() {
             hub.report_result(WORK, result);
         }
         sleep(RETRY).await;
@@ -118,7 +121,7 @@ async fn follow(hub: &Hub, last_answer: &mut Instant) -> Result<()> {
 
 /// Returns whether the cluster's state has changed. A state from before a take-over is ignored.
 fn give_to_keeper(hub: &Hub, ClusterReading { index, cluster, settings }: ClusterReading) -> bool {
-    if !hub.accepts(cluster.as_ref()) {
+    if !hub.accept_cluster_state(cluster.as_ref()) {
         return false;
     }
     let is_new = hub.keeper().cluster() != cluster.as_ref();

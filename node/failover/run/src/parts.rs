@@ -13,12 +13,12 @@ use crate::config::versions::KnownVersions;
 use crate::eras::Staging;
 use crate::gate::Gateway;
 use crate::history::History;
-use crate::hub::{Hub, Inputs};
+use crate::hub::{Hub, HubSenders};
 use crate::jobs::Jobs;
 use crate::link::Links;
 use crate::replay::ReplayWatch;
 use crate::slots::Slots;
-use crate::succession::TakeOverState;
+use crate::take_over::TakeOverState;
 
 /// All parts of the driver.
 pub(crate) struct Parts {
@@ -51,7 +51,7 @@ pub(crate) struct Parts {
 impl Parts {
     pub(crate) fn create(
         hub: Hub,
-        inputs: Inputs,
+        inputs: HubSenders,
         tls: Option<Tls>,
         versions: KnownVersions,
     ) -> &'static Parts {

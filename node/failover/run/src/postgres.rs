@@ -19,13 +19,12 @@
 //! * `records`: reads the records of the WAL
 //! * `scan`: searches them for the target of a restore, and for changes
 //! * `two_phase`: the files of prepared transactions
-//! * `logical`: logical replication slots that follow the primary
+//! * `slot_files`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
 
 pub(crate) mod children;
 mod defaults;
 mod exit_reason;
-pub(crate) mod logical;
 pub(crate) mod needs;
 pub(crate) mod own_files;
 pub(crate) mod pgbackrest;
@@ -37,6 +36,7 @@ pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod scan;
 pub(crate) mod settings;
+pub(crate) mod slot_files;
 pub(crate) mod spare_files;
 pub(crate) mod timelines;
 pub(crate) mod two_phase;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use pgraft_client::socket::resolved;
 use pgraft_run_types::control::{self, FOLDER};
 use pgraft_run_types::fence::{Fence, now_ns};
-use pgraft_supervisor::keeper::{Keeper, PersistentState, PgdataCondition, Setup};
+use pgraft_supervisor::keeper::{Keeper, KeeperSetup, PersistentState, PgdataCondition};
 use pgraft_tls::Tls;
 use rustix::fs::MemfdFlags;
 use tokio::net::{TcpListener, UnixListener, lookup_host};
@@ -23,12 +23,12 @@ use crate::config::writing;
 use crate::error::{AtPath, Error, Result, fatal};
 use crate::gate::GateListeners;
 use crate::generation::{self, TakeOverStage};
-use crate::hub::{Errands, Hub, NS_PER_MS, Surroundings};
+use crate::hub::{Hub, HubSetup, NS_PER_MS, OrderQueue};
 use crate::link::local;
 use crate::options::Options;
 use crate::parts::Parts;
 use crate::postgres::programs::Programs;
-use crate::postgres::{children, logical, process_tree, recovery};
+use crate::postgres::{children, process_tree, recovery, slot_files};
 use crate::{directory, era_folders, files, layout, state_files};
 
 /// The longest path of a folder whose sockets fit into an address.
@@ -37,7 +37,7 @@ const FOLDER_BYTES_MAX: usize = 80;
 /// The sources of requests, each of which gets a task.
 pub(crate) struct Listeners {
     /// The queue of the hub's background work.
-    pub(crate) errands: Errands,
+    pub(crate) errands: OrderQueue,
     /// Takes the connections of other servers.
     pub(crate) network: TcpListener,
     /// Takes the connections of the local WAL receiver, and of tools such as `pg_rewind`.
@@ -61,7 +61,7 @@ pub(crate) async fn check(
     let state = state_files::read(&options.data_dir.join(FOLDER))?;
     // Each era (the database after a restore or a major upgrade) can have its own programs.
     let programs =
-        era_folders::programs(options, era_folders::installations(options)?.get(&state.era))
+        era_folders::find_programs(options, era_folders::installations(options)?.get(&state.era))
             .await?;
     if files::exists(&options.pgdata.join(directory::READY))? {
         // A finished copy is only partly moved into the data directory. The first job moves the
@@ -97,7 +97,7 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
     if network.is_ok() {
         // The free address shows that no other `pgraft run` serves here. Its programs can have
         // outlived it, such as the server that `pg_upgrade` starts.
-        children::end_all(None, layout::identity(&options.data_dir).as_deref());
+        children::kill_all(None, layout::folder_identity(&options.data_dir).as_deref());
     }
     process_tree::wait_until_unused(&options.pgdata).await?;
     let network = network.or_else(|error| {
@@ -107,9 +107,9 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
     if take_over.as_ref().is_some_and(|it| it.stage != TakeOverStage::Closed) {
         // A take-over after a lost majority can lose commits that logical slots have passed on. A
         // failover state machine before version 1.3 does not record this, so they are dropped here.
-        logical::drop_all(&options.pgdata)?;
+        slot_files::drop_logical_slots(&options.pgdata)?;
     }
-    files::private_folder(&folder.join(local::FOLDER))?;
+    files::create_private_folder(&folder.join(local::FOLDER))?;
     if state.marker.starts == 0 {
         // The identity is stored before any file in the data directory gets it.
         let _repeated_by_the_keeper = state_files::create(&folder, state);
@@ -128,7 +128,7 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
     let watermark_file = state_files::WatermarkFile::open(&options, state);
     watermark_file.get().into_iter().for_each(|it| keeper.restore_watermark(it));
     let (hub, inputs, errands) = Hub::new(
-        Surroundings { options, programs, sockets, fence, memory },
+        HubSetup { options, programs, sockets, fence, memory },
         keeper,
         take_over,
         watermark_file,
@@ -138,13 +138,13 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
     Ok((parts, Listeners { errands, network, gate, control }))
 }
 
-fn keeper_setup(options: &Options) -> Setup {
-    Setup {
+fn keeper_setup(options: &Options) -> KeeperSetup {
+    KeeperSetup {
         name: options.name.clone(),
-        gate: options.advertised_gate_address.clone(),
+        gate_address: options.advertised_gate_address.clone(),
         pgdata: options.pgdata.display().to_string(),
         failover_after_ms: options.failover_after_ms,
-        joins_as_copy: options.joins_as_copy,
+        joins_as_async_standby: options.joins_as_copy,
         joins_as_voter: options.joins_as_voter,
         place: options.place.clone(),
         has_copy_command: options.copy_command.is_some(),

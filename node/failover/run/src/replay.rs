@@ -66,27 +66,27 @@ pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> 
         return Ok(());
     };
     if report.in_recovery {
-        hub.on_postgres_event(&instance, PostgresEvent::Reached(replayed(&report)));
+        hub.on_postgres_event(&instance, PostgresEvent::ReplayableUpTo(replayed(&report)));
     } else if !hub.keeper().gate_leads() {
         hub.on_postgres_event(&instance, PostgresEvent::Promoted);
     }
     let was_refused = replay.was_refused.take();
-    let primary_end = hub.keeper().primary_end().unwrap_or_default();
+    let primary_end = hub.keeper().live_primary_wal_end().unwrap_or_default();
     let stands_still = std::mem::replace(before, report.replayed) == report.replayed;
     if stands_still
         && report.replayed < primary_end.lsn
         && hub.keeper().followed_primary().is_some()
     {
         let awaits_primary = was_refused || hub.keeper().flushed() >= primary_end;
-        report_if_starved(hub, &instance, &report, awaits_primary).await?;
+        diagnose_standstill(hub, &instance, &report, awaits_primary).await?;
     }
     if report.paused
-        && (hub.keeper().gate() != Gate::Closed || hub.keeper().replays_late())
+        && (hub.keeper().gate() != Gate::Closed || hub.keeper().runs_as_delayed_standby())
         && needs_higher_settings(hub.options, hub.programs, &instance).await?
     {
         hub.on_postgres_event(
             &instance,
-            PostgresEvent::NeedsStart("the primary has a higher setting"),
+            PostgresEvent::NeedsRestart("the primary has a higher setting"),
         );
     } else if report.paused && hub.keeper().must_resume_replay() {
         tracing::warn!("resuming the paused replay, because the primary is about to change");
@@ -102,7 +102,7 @@ pub(crate) async fn needs_higher_settings(
     instance: &Instance,
 ) -> Result<bool> {
     let control = programs.control_data(&options.pgdata).await?;
-    Ok(instance.configured.raised(Some(&control)) != instance.raised)
+    Ok(instance.configured.raised(Some(&control)) != instance.raised_limits)
 }
 
 /// Whether the disk has records of a newer timeline, at whose beginning the replay stands. This
@@ -119,7 +119,7 @@ pub(crate) fn waits_at_fork(
 /// Finds out why the replay has not moved, and tells the keeper. If the next record is on the disk,
 /// PostgreSQL is only busy, or waits for a query. `awaits_primary` says that the primary has no
 /// more WAL or gives no stream, so that it is normal to need more.
-pub(crate) async fn report_if_starved(
+pub(crate) async fn diagnose_standstill(
     hub: &Hub,
     instance: &Instance,
     report: &WalReport,
@@ -139,7 +139,8 @@ pub(crate) async fn report_if_starved(
     let follows = hub.keeper().followed_primary().is_some();
     let diagnose = move || {
         let timelines = TimelineFiles::of(pgdata);
-        let needs_more = flushed.lsn <= end.lsn || timelines.is_cut(end, flushed, sizes)?;
+        let needs_more =
+            flushed.lsn <= end.lsn || timelines.has_only_partial_record(end, flushed, sizes)?;
         let is_disk_full = follows && files::is_full(&pgdata.join(WAL), 2 * segment_bytes)?;
         let is_blocked = is_disk_full || timelines.can_replay_after(end, sizes)?;
         // Streaming cannot help if the next record has arrived but cannot be replayed. It can also

@@ -12,7 +12,7 @@ use pgraft_run_types::control::Request;
 use pgraft_run_types::status::{Overview, Role, ServerStatus, SettingsStatus, WalStatus};
 use pgraft_supervisor::restart::{RestartAction, RestartRound};
 
-use crate::link::status::seen;
+use crate::link::status::restart_statuses;
 
 /// How long to wait for a server that does not answer, and for an asynchronous standby.
 const SILENCE_TIME: Duration = Duration::from_secs(5);
@@ -97,7 +97,8 @@ impl RollingRestart {
         let due = overview.servers.iter().filter(|it| !self.only_pending || it.settings.failed);
         let round =
             self.round.get_or_insert_with(|| RestartRound::new(due.map(|it| it.id).collect()));
-        let next = round.next(&seen(overview)).and_then(|(id, step)| Some((find(id)?, step)));
+        let next =
+            round.next(&restart_statuses(overview)).and_then(|(id, step)| Some((find(id)?, step)));
         let Some((server, step)) = next else {
             return Ok(RollingAction::Finish(final_message(overview)));
         };
@@ -105,7 +106,7 @@ impl RollingRestart {
         let pending = server.postgres.pending_restart.join(", ");
         let (request, how) = match step {
             RestartAction::Restart => (Request::Restart(name.clone()), ""),
-            RestartAction::Switch => {
+            RestartAction::Switchover => {
                 (Request::Switch { to: None, wait: true }, " with a switchover")
             }
             RestartAction::GiveUp => {
@@ -132,13 +133,14 @@ impl Wait {
         self.heard.extend(answering.map(|it| (it.id, now)));
         let has_asked = self.asks_pending;
         let is_late = now > SILENCE_TIME;
-        let unready = overview.servers.iter().zip(seen(overview)).filter(|(it, seen)| {
-            // Readers should find one standby. But one that cannot keep up must not stop the round.
-            let is_stale = it.wal.fresh == Some(false) && !is_late;
-            let is_given_up = it.membership.copy && (it.role == Role::Unknown || is_late);
-            let is_pending_unknown = has_asked && it.postgres.version == 0;
-            (!seen.works || is_stale || is_pending_unknown) && !is_given_up
-        });
+        let unready =
+            overview.servers.iter().zip(restart_statuses(overview)).filter(|(it, seen)| {
+                // Readers should find one standby. But one that cannot keep up must not stop the round.
+                let is_stale = it.wal.fresh == Some(false) && !is_late;
+                let is_given_up = it.membership.copy && (it.role == Role::Unknown || is_late);
+                let is_pending_unknown = has_asked && it.postgres.version == 0;
+                (!seen.works || is_stale || is_pending_unknown) && !is_given_up
+            });
         // A server can be unable to catch up because another one does not work.
         let unready = unready.min_by_key(|(it, _)| it.wal.catches_up);
         self.asks_pending = unready.is_none();
@@ -167,7 +169,7 @@ fn final_message(overview: &Overview) -> String {
     let unready = overview
         .servers
         .iter()
-        .zip(seen(overview))
+        .zip(restart_statuses(overview))
         .filter(|(it, seen)| it.membership.copy && !seen.works);
     match Vec::from_iter(unready.map(|(it, _)| it.name.as_str())).join(", ").as_str() {
         "" => "all servers work, and no restart is pending".to_owned(),

@@ -22,7 +22,7 @@ use crate::hub::Hub;
 use crate::invariants::require;
 use crate::link::local;
 use crate::options::Options;
-use crate::postgres::{logical, process_tree, wire};
+use crate::postgres::{process_tree, slot_files, wire};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{files, sql};
 
@@ -54,7 +54,7 @@ struct PrimarySlots {
 #[derive(Clone, Default)]
 struct SlotsOnDisk {
     pid: u32,
-    names: Names,
+    names: UserSlotNames,
 }
 
 impl Slots {
@@ -79,30 +79,30 @@ impl Slots {
     }
 
     /// The operator's slots on this server. `None` until they are read after PostgreSQL's start.
-    pub(crate) fn slot_names(&self) -> Option<Names> {
+    pub(crate) fn slot_names(&self) -> Option<UserSlotNames> {
         let SlotsOnDisk { pid, names } = self.on_disk.borrow().clone();
         self.hub.instance().is_some_and(|it| it.pid == pid).then_some(names)
     }
 
     /// The names of the operator's physical slots on this server.
-    pub(crate) fn own_slots(&self) -> Vec<String> {
+    pub(crate) fn physical_slot_names(&self) -> Vec<String> {
         self.slot_names().unwrap_or_default().physical
     }
 }
 
 /// The operator's slots on this server, by their [`SlotKind`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Names {
+pub(crate) struct UserSlotNames {
     pub(crate) physical: Vec<String>,
     pub(crate) failover: Vec<String>,
     pub(crate) local: Vec<String>,
 }
 
-impl Names {
-    pub(crate) fn of(files: &SlotFiles) -> Names {
+impl UserSlotNames {
+    pub(crate) fn of(files: &SlotFiles) -> UserSlotNames {
         let [physical, failover, local] =
             [SlotKind::Physical, SlotKind::Failover, SlotKind::Local].map(|it| files.names(it));
-        Names { physical, failover, local }
+        UserSlotNames { physical, failover, local }
     }
 }
 
@@ -111,16 +111,16 @@ impl Names {
 pub(crate) fn read(pgdata: &Path) -> Result<(SlotFiles, Result<()>)> {
     let mut all = SlotFiles::default();
     let mut damage = Ok(());
-    for name in logical::folders(pgdata)? {
+    for name in slot_files::all_slot_names(pgdata)? {
         let remedy = match slots::server_of(&name) {
             Some(_) => "the next start replaces it",
-            None if slots::is_users(&name) => REMEDY,
+            None if slots::is_user_slot(&name) => REMEDY,
             None => {
                 all.0.insert(name, None);
                 continue;
             }
         };
-        match logical::stored(pgdata, &name) {
+        match slot_files::read_slot(pgdata, &name) {
             Ok(None) => {}
             Ok(stored) => _ = all.0.insert(name, stored),
             Err(why) => {
@@ -140,45 +140,52 @@ fn takes_sql(hub: &Hub) -> bool {
     hub.keeper().has_caught_up() && process_tree::is_ready(&hub.options.pgdata)
 }
 
-/// The names in [`list_of_copies`]. A damaged list names no slot, so none is dropped because of it.
-pub(crate) fn copies_in(path: &Path) -> Result<BTreeSet<String>> {
+/// The names in [`duplicates_file`]. A damaged list names no slot, so none is dropped because of it.
+pub(crate) fn read_duplicate_names(path: &Path) -> Result<BTreeSet<String>> {
     let bytes = files::read(path)?.unwrap_or_default();
     let text = String::from_utf8_lossy(files::unseal(&bytes).unwrap_or_default());
     Ok(text.lines().map(str::to_owned).collect())
 }
 
 /// The file that lists which of the operator's slots this server keeps as duplicates.
-pub(crate) fn list_of_copies(options: &Options) -> PathBuf {
+pub(crate) fn duplicates_file(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("slots")
 }
 
 /// Creates the listed duplicates that do not exist. Runs on a promoted server before its first
 /// pulse.
 pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
-    let (pgdata, path) = (hub.options.pgdata.clone(), list_of_copies(hub.options));
-    let (noted, own) = run_blocking(move || (copies_in(&path), logical::folders(&pgdata))).await;
+    let (pgdata, path) = (hub.options.pgdata.clone(), duplicates_file(hub.options));
+    let (noted, own) =
+        run_blocking(move || (read_duplicate_names(&path), slot_files::all_slot_names(&pgdata)))
+            .await;
     let missing = slots::missing(&noted?, &own?);
     if !missing.is_empty() {
-        let statements = Vec::from_iter(missing.iter().map(|name| sql::moving_slot(name, Lsn(1))));
+        let statements =
+            Vec::from_iter(missing.iter().map(|name| sql::advance_slot_statements(name, Lsn(1))));
         with_timeout(SHORT_LIMIT, sql::run(hub, &statements.join(";"))).await?;
         tracing::warn!("created lost slots again, without their older WAL: {}", missing.join(", "));
     }
     Ok(())
 }
 
-/// What [`follow`] remembers about one process of PostgreSQL.
+/// What [`synchronize`] remembers about one process of PostgreSQL.
 #[derive(Default)]
-pub(crate) struct Followed {
+pub(crate) struct SlotSyncState {
     pid: u32,
     duplicates: Duplicates,
 }
 
 /// Reads this server's slots, publishes them if it is the primary, and updates the duplicates. A
 /// damaged file is reported, but the slots still follow the primary.
-pub(crate) async fn follow(hub: &Hub, slots: &Slots, followed: &mut Followed) -> Result<()> {
+pub(crate) async fn synchronize(
+    hub: &Hub,
+    slots: &Slots,
+    followed: &mut SlotSyncState,
+) -> Result<()> {
     let Some(instance) = hub.instance() else { return Ok(()) };
     if followed.pid != instance.pid {
-        *followed = Followed { pid: instance.pid, ..Followed::default() };
+        *followed = SlotSyncState { pid: instance.pid, ..SlotSyncState::default() };
     }
     let tenure = || (hub.keeper().epoch(), hub.keeper().phase());
     let pgdata = &hub.options.pgdata;
@@ -187,20 +194,23 @@ pub(crate) async fn follow(hub: &Hub, slots: &Slots, followed: &mut Followed) ->
     let id = hub.keeper().id().unwrap_or_default();
     let (files, damage) = run_blocking(|| read(pgdata)).await?;
     let limit = if files.is_damaged() { LIMIT } else { SHORT_LIMIT };
-    let memory = match files.needs_memory(leads) {
+    let memory = match files.needs_query(leads) {
         true => with_timeout(limit, positions_in_memory(hub)).await.ok(),
         false => None,
     };
     let before = slots.primary_slots().filter(|_| leads).unwrap_or_default();
     let Some(own) = files.listing(memory.as_ref(), &before) else { return damage };
-    let names = Names { physical: own.users.keys().cloned().collect(), ..Names::of(&files) };
+    let names = UserSlotNames {
+        physical: own.users.keys().cloned().collect(),
+        ..UserSlotNames::of(&files)
+    };
     slots.on_disk.replace(SlotsOnDisk { pid: instance.pid, names });
     if leads {
         if files.needs_checkpoint(&own, &before) {
             let _goes_on = with_timeout(SHORT_LIMIT, sql::run(hub, "CHECKPOINT")).await;
         }
         slots.note_listing(epoch, Some(own.clone()));
-    } else if instance.configured.moves_slots()
+    } else if instance.configured.has_failover_slots()
         && hub.keeper().cluster().is_some_and(|it| it.successor == Some(id))
     {
         // A switchover to this standby can wait for the worker, which sleeps for up to 30 seconds.
@@ -209,10 +219,10 @@ pub(crate) async fn follow(hub: &Hub, slots: &Slots, followed: &mut Followed) ->
         }
     }
     let Some(primary) = slots.primary_slots() else { return damage };
-    let foreign_count = files.0.keys().filter(|it| !slots::is_ours(it)).count();
+    let foreign_count = files.0.keys().filter(|it| !slots::is_pgraft_slot(it)).count();
     let view = SlotView {
         id,
-        leads,
+        is_primary: leads,
         has_caught_up: hub.keeper().has_caught_up(),
         is_delayed: hub.keeper().delay_ms().is_some(),
         replayed: hub.keeper().replayed(),
@@ -239,12 +249,12 @@ async fn update_duplicates(hub: &Hub, view: &SlotView, duplicates: &mut Duplicat
         let text = sql::row(hub, "SHOW max_replication_slots").await?.concat();
         limit = text.parse().unwrap_or(limit);
     }
-    let for_servers = apply(hub, duplicates.for_servers(view, limit)).await;
-    let path = list_of_copies(hub.options);
-    let noted = run_blocking(move || copies_in(&path)).await?;
-    let changes = view.for_users(&noted, limit);
+    let for_servers = apply(hub, duplicates.server_slot_changes(view, limit)).await;
+    let path = duplicates_file(hub.options);
+    let noted = run_blocking(move || read_duplicate_names(&path)).await?;
+    let changes = view.user_slot_changes(&noted, limit);
     let drops = changes.iter().any(|it| matches!(it, SlotChange::Drop(_)));
-    require(!(drops && view.leads), "the primary must not drop a slot of the operator")?;
+    require(!(drops && view.is_primary), "the primary must not drop a slot of the operator")?;
     apply(hub, changes).await.and(for_servers)?;
     duplicates.on_done(view);
     Ok(())
@@ -256,11 +266,13 @@ async fn apply(hub: &Hub, changes: Vec<SlotChange>) -> Result<()> {
             SlotChange::Drop(name) => {
                 sql::run(hub, &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
             }
-            SlotChange::Note(names) => {
-                let (path, list) = (list_of_copies(hub.options), Vec::from_iter(names).join("\n"));
+            SlotChange::RecordNames(names) => {
+                let (path, list) = (duplicates_file(hub.options), Vec::from_iter(names).join("\n"));
                 run_blocking(move || files::write(&path, files::seal(list.as_bytes()))).await?;
             }
-            SlotChange::Move { name, lsn } => sql::run(hub, &sql::moving_slot(&name, lsn)).await?,
+            SlotChange::Move { name, lsn } => {
+                sql::run(hub, &sql::advance_slot_statements(&name, lsn)).await?
+            }
         }
     }
     Ok(())
@@ -271,7 +283,7 @@ async fn apply(hub: &Hub, changes: Vec<SlotChange>) -> Result<()> {
 /// original may advance to it. `done` is the last epoch in which no copy was ahead.
 pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()> {
     let epoch = hub.keeper().epoch();
-    let moves = hub.running_instance()?.configured.moves_slots();
+    let moves = hub.running_instance()?.configured.has_failover_slots();
     if *done == epoch || !moves || !takes_sql(hub) {
         return Ok(());
     }

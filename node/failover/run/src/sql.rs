@@ -21,10 +21,10 @@ use crate::error::{Error, Result, retryable};
 use crate::files;
 use crate::hub::Hub;
 use crate::instance::{CachedSession, Instance};
-use crate::postgres::logical;
 use crate::postgres::programs::Programs;
 use crate::postgres::settings::ConfiguredSettings;
-use crate::postgres::wire::{self, Parameters, PgResult, Session};
+use crate::postgres::slot_files;
+use crate::postgres::wire::{self, Parameters, PgResult, PgSession};
 use crate::scope::{self, with_timeout};
 
 /// The value of the connection parameter `replication` for a session without a database.
@@ -91,24 +91,24 @@ pub(crate) fn database() -> String {
 }
 
 /// The roles and databases with which a login is tried.
-pub(crate) fn logins() -> Vec<(String, String)> {
+pub(crate) fn login_candidates() -> Vec<(String, String)> {
     let users = std::env::var("PGUSER").map_or_else(|_| usual_users(), |user| vec![user]);
     let databases = [database(), "template1".to_owned()].into_iter();
     databases.flat_map(|it| users.iter().map(move |user| (user.clone(), it.clone()))).collect()
 }
 
 /// The [`SESSION_SETTINGS`] that this version of PostgreSQL knows.
-pub(crate) fn neutral(programs: &Programs) -> Parameters {
+pub(crate) fn session_settings(programs: &Programs) -> Parameters {
     let known = SESSION_SETTINGS.iter().filter(|(.., first)| programs.major() >= *first);
     known.map(|(name, it, _)| ((*name).to_owned(), (*it).to_owned())).collect()
 }
 
 /// Logs in as the superuser. If all logins are refused, the server is reported as unfit for a
 /// promotion.
-pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<Session> {
+pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<PgSession> {
     let instance = hub.running_instance()?;
-    parameters.extend(neutral(hub.programs));
-    let mut logins = logins();
+    parameters.extend(session_settings(hub.programs));
+    let mut logins = login_candidates();
     // The usual login is tried first. A tool such as `pg_rewind` prefers only the usual role: it
     // can stay for long, and a session in template1 prevents CREATE DATABASE.
     let usual = instance.login.borrow().clone();
@@ -138,7 +138,7 @@ pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<Sess
          role and database",
         failures.join("; ")
     );
-    hub.on_postgres_event(&instance, PostgresEvent::Obstacle(Some(why.clone())));
+    hub.on_postgres_event(&instance, PostgresEvent::PromotionObstacle(Some(why.clone())));
     retryable(why)
 }
 
@@ -189,9 +189,9 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
     let (user, usual) = instance.login.borrow().clone().unwrap_or_default();
     let is_usual = database.is_none_or(|it| it == usual);
     // A check that hangs must not hold up the others.
-    let lock = timeout(SESSION_REUSE * 10, instance.checks.lock());
+    let lock = timeout(SESSION_REUSE * 10, instance.cached_session.lock());
     let mut cache = if is_usual { lock.await.ok() } else { None };
-    let mut parameters = neutral(hub.programs);
+    let mut parameters = session_settings(hub.programs);
     parameters.extend(wire::parameters(&[
         ("user", &user),
         ("database", database.unwrap_or(&usual)),
@@ -235,7 +235,7 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
 /// Closes the cached session when it expires.
 async fn close_at(instance: Rc<Instance>, time: Instant) {
     sleep_until(time).await;
-    let session = instance.checks.lock().await.take_if(|it| it.until <= time);
+    let session = instance.cached_session.lock().await.take_if(|it| it.until <= time);
     if let Some(session) = session {
         wire::close(session.stream).await;
     }
@@ -266,7 +266,7 @@ pub(crate) async fn values_of_server(hub: &Hub, names: &[String]) -> Result<Vec<
 pub(crate) async fn try_login_with(hub: &Hub, name: &str, value: &str) -> Result<()> {
     let instance = hub.running_instance()?;
     let (user, database) = instance.login.borrow().clone().unwrap_or_default();
-    let mut without = neutral(hub.programs);
+    let mut without = session_settings(hub.programs);
     without.extend(wire::parameters(&[("user", &user), ("database", &database)]));
     let mut with = without.clone();
     with.extend(wire::parameters(&[(name, value)]));
@@ -285,36 +285,41 @@ pub(crate) async fn try_login_with(hub: &Hub, name: &str, value: &str) -> Result
 }
 
 /// The number of the other servers.
-pub(crate) fn standbys(hub: &Hub) -> usize {
+pub(crate) fn standby_count(hub: &Hub) -> usize {
     hub.keeper().cluster().map_or(0, |it| it.members.len().saturating_sub(1))
 }
 
 /// The number of slots that pgraft needs on a primary: one per standby, one for the archive, and
 /// one if logical slots follow the primary.
 pub(crate) fn reserved_slots(hub: &Hub, configured: &ConfiguredSettings) -> usize {
-    standbys(hub) + usize::from(configured.archives()) + usize::from(configured.moves_slots())
+    standby_count(hub)
+        + usize::from(configured.archives())
+        + usize::from(configured.has_failover_slots())
 }
 
 /// The lowest `max_replication_slots` for a start. A primary without enough slots could send no
 /// WAL, and it may be the only server with all commits.
-pub(crate) fn least_slots(hub: &Hub, configured: &ConfiguredSettings) -> Result<u64> {
+pub(crate) fn min_slots(hub: &Hub, configured: &ConfiguredSettings) -> Result<u64> {
     let pgdata = &hub.options.pgdata;
     let needed = other_slots(pgdata)?.len() + reserved_slots(hub, configured);
-    Ok(needed.max(logical::folders(pgdata)?.len()) as u64)
+    Ok(needed.max(slot_files::all_slot_names(pgdata)?.len()) as u64)
 }
 
 /// The names of the slots that are not pgraft's own.
 pub(crate) fn other_slots(pgdata: &Path) -> Result<Vec<String>> {
-    Ok(logical::folders(pgdata)?.into_iter().filter(|it| !slots::is_ours(it)).collect())
+    Ok(slot_files::all_slot_names(pgdata)?
+        .into_iter()
+        .filter(|it| !slots::is_pgraft_slot(it))
+        .collect())
 }
 
 /// Makes sure that exactly the other registered servers have slots. A failure is only reported,
 /// so it stops no standby that has its slot. This needs no database, and waits for no lock.
-pub(crate) async fn keep_slots(hub: &Hub) {
+pub(crate) async fn sync_standby_slots(hub: &Hub) {
     let own = hub.keeper().id().unwrap_or_default();
     let wanted = hub.keeper().cluster().map(|it| slots::for_standbys(it, own));
     let Some(wanted) = wanted else { return };
-    let existing = logical::folders(&hub.options.pgdata).unwrap_or_default();
+    let existing = slot_files::all_slot_names(&hub.options.pgdata).unwrap_or_default();
     let unwanted = slots::obsolete(&existing, &wanted);
     let (drops, creations) = (
         unwanted.iter().map(|it| (it, SlotGoal::Absent)),
@@ -336,8 +341,8 @@ enum SlotGoal {
 /// commits do not wait for the slots of many asynchronous standbys.
 async fn set_slot(hub: &Hub, name: &String, goal: SlotGoal) -> Result<()> {
     let Some(instance) = hub.instance() else { return Ok(()) };
-    let _guard = instance.slots.lock().await;
-    let command = match (logical::folders(&hub.options.pgdata)?.contains(name), goal) {
+    let _guard = instance.slots_lock.lock().await;
+    let command = match (slot_files::all_slot_names(&hub.options.pgdata)?.contains(name), goal) {
         (false, SlotGoal::Present) => {
             format!("CREATE_REPLICATION_SLOT {name} PHYSICAL RESERVE_WAL")
         }
@@ -363,7 +368,7 @@ pub(crate) async fn prepare_slot(hub: &Hub, id: ServerId) {
         const WORK: &str = "the renewal of a standby's slot";
         let renewal = scope::named(WORK, run(hub, &statement));
         hub.report_result(WORK, timeout(RENEWAL_LIMIT, renewal).await.unwrap_or(Ok(())));
-        return keep_slots(hub).await;
+        return sync_standby_slots(hub).await;
     }
     if let failed @ Err(_) = set_slot(hub, &slot(id), SlotGoal::Present).await {
         hub.report_result(SLOTS_WORK, failed);
@@ -373,7 +378,7 @@ pub(crate) async fn prepare_slot(hub: &Hub, id: ServerId) {
 /// The statements that make a physical slot keep the WAL from `lsn` on, or none if that is invalid.
 /// A slot that has passed `max_slot_wal_keep_size` is created again. So is one with an `xmin` from
 /// this server's time as the primary, which would keep old rows for ever.
-pub(crate) fn moving_slot(name: &str, lsn: Lsn) -> String {
+pub(crate) fn advance_slot_statements(name: &str, lsn: Lsn) -> String {
     let from_slot = format!("FROM pg_replication_slots WHERE slot_name = '{name}'");
     let keeps = lsn > Lsn::INVALID;
     let idle = "AND NOT active AND slot_type = 'physical'";

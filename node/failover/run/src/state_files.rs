@@ -71,11 +71,11 @@ struct StateFile {
 /// an index into this table, so the order must stay.
 const OLD_FILES: [(OldFiles, bool); 6] = [
     (OldFiles::Unneeded, false),
-    (OldFiles::Leaving, false),
+    (OldFiles::MovingAside, false),
     (OldFiles::Aside, false),
-    (OldFiles::Returning, false),
+    (OldFiles::MovingBack, false),
     (OldFiles::Aside, true),
-    (OldFiles::Returning, true),
+    (OldFiles::MovingBack, true),
 ];
 
 const REQUEST_NAMES: [(PendingRequest, &str); 2] =
@@ -125,13 +125,13 @@ pub(crate) fn read(folder: &Path) -> Result<PersistentState> {
         archived: file.archived,
         pending_request: request.map(|(request, _)| *request),
         failed_appointments: file.failed_appointments,
-        usual_defects: file.usual_defects,
+        primary_defect_mask: file.usual_defects,
         commit_lsn,
         old_files,
         are_old_files_damaged,
         era,
         next_era,
-        discarded,
+        slots_dropped_for: discarded,
     })
 }
 
@@ -164,9 +164,9 @@ pub(crate) fn write_for(folder: &Path, state: PersistentState, is_delayed: bool)
             .find(|(request, _)| Some(*request) == state.pending_request)
             .map(|(_, name)| (*name).to_owned()),
         failed_appointments: state.failed_appointments,
-        usual_defects: state.usual_defects,
+        usual_defects: state.primary_defect_mask,
         era: (state.era, state.next_era),
-        more: (state.commit_lsn, old_files, state.discarded),
+        more: (state.commit_lsn, old_files, state.slots_dropped_for),
     };
     let json = serde_json::to_string(&file).expect("all keys are strings");
     let padded = format!("{json:0$}", FILE_BYTES - SEAL_BYTES);
@@ -231,7 +231,7 @@ impl WatermarkFile {
     }
 
     /// Records that this state has been written to the state file.
-    pub(crate) fn note_stored(&mut self, state: PersistentState) {
+    pub(crate) fn on_state_stored(&mut self, state: PersistentState) {
         self.stored = progress(state);
         if let Some(watermark) = self.get() {
             self.set(watermark);
@@ -246,7 +246,7 @@ pub(crate) fn write_marker(pgdata: &Path, Marker { identity, starts }: Marker) -
 }
 
 /// Reads the marker and the recovery files of a data directory. `system_id` is only passed on.
-pub(crate) fn found_in(pgdata: &Path, system_id: u64) -> Result<FoundDirectory> {
+pub(crate) fn describe_pgdata(pgdata: &Path, system_id: u64) -> Result<FoundDirectory> {
     let marker = files::read(&pgdata.join(MARKER))?.map(|bytes| {
         let text = String::from_utf8_lossy(&bytes);
         let number = |at| text.split_whitespace().nth(at).and_then(|it| it.parse().ok());
@@ -272,7 +272,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let marker = read(folder.path()).unwrap().next_marker();
         write_marker(folder.path(), marker).unwrap();
-        assert_eq!((found_in(folder.path(), 7).unwrap().marker, marker.starts), (Some(marker), 1));
+        assert_eq!(
+            (describe_pgdata(folder.path(), 7).unwrap().marker, marker.starts),
+            (Some(marker), 1)
+        );
     }
 
     #[test]
@@ -289,13 +292,13 @@ mod tests {
             archived: Some(flushed),
             pending_request: Some(PendingRequest::Release),
             failed_appointments: u8::MAX,
-            usual_defects: u64::MAX,
+            primary_defect_mask: u64::MAX,
             commit_lsn: flushed.lsn,
-            old_files: OldFiles::Returning,
+            old_files: OldFiles::MovingBack,
             are_old_files_damaged: true,
             era: Era(99_991_231_235_959),
             next_era: Some(Era(99_991_231_235_959)),
-            discarded: Timeline::MAX,
+            slots_dropped_for: Timeline::MAX,
         };
         write(folder.path(), largest).unwrap();
         assert_eq!(fs::read(folder.path().join(STATE_FILE)).unwrap().len(), FILE_BYTES);

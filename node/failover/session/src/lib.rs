@@ -24,7 +24,7 @@ use protocol::frontend::{
 
 /// Why a statement gets no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ReadRefusal {
     /// The standby stays behind. Only this refusal ends the session.
     Behind,
     /// The replay waits for this transaction.
@@ -56,7 +56,7 @@ pub enum Verdict {
     /// Like `Renew`, but the statement fails if the catalog has changed since it was planned.
     RenewAndCheckCatalog,
     /// The statement fails.
-    Refuse(Refusal),
+    Refuse(ReadRefusal),
 }
 
 /// Whether the present message has a proof.
@@ -71,7 +71,7 @@ enum Proof {
     /// The statement runs, so a new snapshot is not covered.
     Used,
     /// The wait has failed, so a statement that reads gets this refusal.
-    Failed(Refusal),
+    Failed(ReadRefusal),
 }
 
 /// The state of a session.
@@ -115,7 +115,7 @@ impl Session {
     }
 
     /// The wait for a proof is over.
-    pub fn on_waited(&mut self, result: Result<(), Refusal>) {
+    pub fn on_waited(&mut self, result: Result<(), ReadRefusal>) {
         self.proof = result.map_or_else(Proof::Failed, |()| Proof::Held);
     }
 
@@ -123,9 +123,9 @@ impl Session {
     ///
     /// # Errors
     /// If it was canceled while it waited.
-    pub fn on_run(&mut self) -> Result<(), Refusal> {
+    pub fn on_run(&mut self) -> Result<(), ReadRefusal> {
         match std::mem::replace(&mut self.proof, Proof::Used) {
-            Proof::Failed(refusal @ (Refusal::Canceled | Refusal::Timeout)) => Err(refusal),
+            Proof::Failed(refusal @ (ReadRefusal::Canceled | ReadRefusal::Timeout)) => Err(refusal),
             _ => Ok(()),
         }
     }
@@ -151,7 +151,7 @@ impl Session {
         match (mark, self.proof) {
             (Some(Mark::Fresh), _) | (None, Proof::Held) => Verdict::Fresh,
             (_, Proof::Failed(refusal)) => Verdict::Refuse(refusal),
-            (Some(Mark::Old), _) => Verdict::Refuse(Refusal::Outdated),
+            (Some(Mark::Old), _) => Verdict::Refuse(ReadRefusal::Outdated),
             _ if is_leased() => Verdict::Fresh,
             (None, Proof::Used) => Verdict::Renew,
             (None, Proof::Missing | Proof::Needless) => Verdict::RenewAndCheckCatalog,
@@ -174,10 +174,10 @@ impl Session {
 
     /// The refusal that must replace an answer from the catalog, such as "no such table", because
     /// the catalog can be old. Returns `None` if the answer may be sent.
-    pub fn catalog_refusal(&self, is_leased: impl FnOnce() -> bool) -> Option<Refusal> {
+    pub fn catalog_refusal(&self, is_leased: impl FnOnce() -> bool) -> Option<ReadRefusal> {
         match self.proof {
             Proof::Held | Proof::Needless | Proof::Used => None,
-            Proof::Missing => (!is_leased()).then_some(Refusal::Behind),
+            Proof::Missing => (!is_leased()).then_some(ReadRefusal::Behind),
             Proof::Failed(refusal) => Some(refusal),
         }
     }
@@ -217,13 +217,13 @@ mod tests {
         let mut session = Session::UNKNOWN;
         session.on_waited(Ok(()));
         assert_eq!(session.judge(None, || false), Verdict::Fresh);
-        assert_eq!(session.judge(Some(Mark::Old), || true), Verdict::Refuse(Refusal::Outdated));
+        assert_eq!(session.judge(Some(Mark::Old), || true), Verdict::Refuse(ReadRefusal::Outdated));
         session.on_run().unwrap();
         assert_eq!(session.judge(Some(Mark::Fresh), || false), Verdict::Fresh);
         assert_eq!(session.judge(None, || false), Verdict::Renew);
         assert_eq!(session.judge(None, || true), Verdict::Fresh);
         assert_eq!(session.catalog_refusal(|| false), None);
         session.on_end();
-        assert_eq!(session.catalog_refusal(|| false), Some(Refusal::Behind));
+        assert_eq!(session.catalog_refusal(|| false), Some(ReadRefusal::Behind));
     }
 }

@@ -35,7 +35,7 @@ pub enum WalFile {
 impl WalFile {
     /// Lowers the end of an archive that lacks this file. An archive that ends at a position has
     /// the history files up to its timeline, and the WAL before its `lsn`.
-    pub fn limit(end: Position, lacking: WalFile) -> Position {
+    pub fn limit_archive_end(end: Position, lacking: WalFile) -> Position {
         match lacking {
             WalFile::History(timeline) => {
                 Position { timeline: end.timeline.min(timeline - 1), ..end }
@@ -46,7 +46,7 @@ impl WalFile {
 
     /// Whether a server with this WAL has the whole content of the file, if it has the file.
     pub fn is_whole_in(self, wal: &WalHistory, segment_bytes: u64) -> bool {
-        self.lsn().is_none_or(|lsn| segments(wal, lsn, segment_bytes).next() == Some(self))
+        self.lsn().is_none_or(|lsn| whole_segments(wal, lsn, segment_bytes).next() == Some(self))
     }
 
     /// Where a segment begins.
@@ -57,7 +57,7 @@ impl WalFile {
 
 /// The whole segments of this WAL from a position on. If a timeline ends within a segment, only the
 /// file of the next timeline is whole.
-pub fn segments(wal: &WalHistory, from: Lsn, bytes: u64) -> impl Iterator<Item = WalFile> {
+pub fn whole_segments(wal: &WalHistory, from: Lsn, bytes: u64) -> impl Iterator<Item = WalFile> {
     (from.segment_number(bytes)..wal.end().lsn.segment_number(bytes)).filter_map(move |number| {
         let timeline = wal.0.iter().find(|end| end.lsn.segment_number(bytes) > number)?.timeline;
         Some(WalFile::Segment(Position { timeline, lsn: Lsn::of_segment(number, bytes) }))
@@ -82,7 +82,7 @@ pub enum ArchiveStatus {
 }
 
 /// The folder `pg_wal`, which the driver provides.
-pub trait PgWal {
+pub trait PgWalFolder {
     /// A failure of the disk.
     type Error;
 

@@ -126,7 +126,7 @@ impl DelaySchedule {
 
     /// How far the WAL may be released now, and the target that selects a record before that. The
     /// usual release ends with a commit, so that no `DROP` is half done.
-    pub fn due(&self) -> Option<(Lsn, RecoveryTarget)> {
+    pub fn due_release(&self) -> Option<(Lsn, RecoveryTarget)> {
         let (lsn, target) = match self.hold.or((self.delay_ms == 0).then_some(self.end().lsn)) {
             Some(lsn) => (lsn.min(self.end().lsn), RecoveryTarget::Lsn(lsn)),
             None => {

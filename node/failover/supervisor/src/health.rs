@@ -20,13 +20,13 @@ const PROMOTION_TIMEOUT_MS: u32 = 60_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
     /// The disk of the WAL syncs a file.
-    Disk,
+    WalDisk,
     /// PostgreSQL reacts to a new connection.
     Postmaster,
     /// The WAL sender answers through which pgraft lets PostgreSQL acknowledge commits.
-    Counter,
+    WalSender,
     /// Each other disk of the database syncs a file.
-    Tables,
+    DataDisks,
     /// The postmaster starts a process for a new connection.
     Fork,
 }
@@ -34,7 +34,7 @@ pub enum Probe {
 impl Probe {
     /// All of them.
     pub const ALL: [Probe; 5] =
-        [Probe::Disk, Probe::Postmaster, Probe::Counter, Probe::Tables, Probe::Fork];
+        [Probe::WalDisk, Probe::Postmaster, Probe::WalSender, Probe::DataDisks, Probe::Fork];
 }
 
 /// What keeps a server from working.
@@ -115,20 +115,20 @@ impl Health {
         let frozen_ms = failover_after_ms + PROBE_MS;
         // If two processes are silent, PostgreSQL is frozen and not just busy, so it fails sooner.
         if disk > PROBE_TIMEOUT_MS {
-            Some(Probe::Disk)
+            Some(Probe::WalDisk)
         } else if postmaster > PROBE_TIMEOUT_MS
             || postmaster.min(wal_sender) > frozen_ms
             || self.promoting_ms > PROMOTION_TIMEOUT_MS
         {
             Some(Probe::Postmaster)
         } else if tables > PROBE_TIMEOUT_MS {
-            Some(Probe::Tables)
+            Some(Probe::DataDisks)
         } else if fork > PROBE_TIMEOUT_MS {
             Some(Probe::Fork)
         } else {
             // The WAL sender may only wait for one of the others.
             let is_alone = disk.max(postmaster) < SLOW_MS;
-            (wal_sender > PROBE_TIMEOUT_MS.max(frozen_ms) && is_alone).then_some(Probe::Counter)
+            (wal_sender > PROBE_TIMEOUT_MS.max(frozen_ms) && is_alone).then_some(Probe::WalSender)
         }
     }
 
@@ -139,8 +139,8 @@ impl Health {
         HealthProblems {
             cannot_lead,
             stores_nothing: self.behind_ms > STORING_TIMEOUT_MS.max(failover_after_ms),
-            hangs: failure.is_some_and(|it| it != Probe::Counter),
-            cannot_release_commits: failure == Some(Probe::Counter),
+            hangs: failure.is_some_and(|it| it != Probe::WalSender),
+            cannot_release_commits: failure == Some(Probe::WalSender),
             cannot_leave: false,
         }
     }
@@ -148,7 +148,7 @@ impl Health {
 
 #[cfg(test)]
 mod tests {
-    use super::Probe::{Counter, Disk, Postmaster};
+    use super::Probe::{Postmaster, WalDisk, WalSender};
     use super::*;
 
     fn first_failure(work: ExpectedWork, answering: &[Probe]) -> Option<(u32, Probe)> {
@@ -157,7 +157,7 @@ mod tests {
             health.on_elapsed(100, work);
             answering
                 .iter()
-                .chain(&[Probe::Tables, Probe::Fork])
+                .chain(&[Probe::DataDisks, Probe::Fork])
                 .for_each(|probe| health.on_probe_success(*probe));
             Some((tenths, health.failure(2_000)?))
         })
@@ -165,11 +165,17 @@ mod tests {
 
     #[test]
     fn a_frozen_server_fails_sooner_than_a_busy_part() {
-        assert_eq!(first_failure(ExpectedWork::Lead, &[Disk]), Some((26, Postmaster)));
-        assert_eq!(first_failure(ExpectedWork::Lead, &[Disk, Counter]), Some((101, Postmaster)));
-        assert_eq!(first_failure(ExpectedWork::Lead, &[Disk, Postmaster]), Some((101, Counter)));
-        assert_eq!(first_failure(ExpectedWork::Lead, &[Postmaster]), Some((101, Disk)));
-        assert_eq!(first_failure(ExpectedWork::Stop, &[Disk, Postmaster]), None);
+        assert_eq!(first_failure(ExpectedWork::Lead, &[WalDisk]), Some((26, Postmaster)));
+        assert_eq!(
+            first_failure(ExpectedWork::Lead, &[WalDisk, WalSender]),
+            Some((101, Postmaster))
+        );
+        assert_eq!(
+            first_failure(ExpectedWork::Lead, &[WalDisk, Postmaster]),
+            Some((101, WalSender))
+        );
+        assert_eq!(first_failure(ExpectedWork::Lead, &[Postmaster]), Some((101, WalDisk)));
+        assert_eq!(first_failure(ExpectedWork::Stop, &[WalDisk, Postmaster]), None);
         assert_eq!(first_failure(ExpectedWork::Promote, &Probe::ALL), Some((601, Postmaster)));
         assert_eq!(first_failure(ExpectedWork::Store, &[]), Some((101, Postmaster)));
     }

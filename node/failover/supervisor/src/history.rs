@@ -7,7 +7,7 @@
 use pgraft_failover::{FORKS_MAX, Position, Timeline};
 
 /// Whether a history reaches back to the first timeline.
-pub fn is_whole(history: &[Position]) -> bool {
+pub fn is_complete(history: &[Position]) -> bool {
     history.first().is_some_and(|first| first.timeline == Timeline(1))
 }
 
@@ -30,13 +30,13 @@ pub fn corrected(
     let older = found.iter().take_while(|end| end.timeline < oldest);
     let corrected = Vec::from_iter(older.chain(known).copied());
     let is_valid = is_valid(found, timeline);
-    let may_replace = if is_valid { from_cluster } else { is_whole(&corrected) };
+    let may_replace = if is_valid { from_cluster } else { is_complete(&corrected) };
     (may_replace && corrected != found).then_some(corrected)
 }
 
 /// The newest forks of the `found` history that the machine does not know yet, each as a timeline
 /// and the end of its parent. A history that contradicts the `known` lines gives none.
-pub fn unknown(
+pub fn unreported_forks(
     timeline: Timeline,
     found: &[Position],
     known: &[Position],
@@ -85,10 +85,10 @@ mod tests {
     fn a_server_reports_only_what_continues_the_known_forks() {
         let found = ends(&[(1, 5), (3, 8)]);
         assert_eq!(
-            unknown(Timeline(4), &found, &[]),
+            unreported_forks(Timeline(4), &found, &[]),
             [(Timeline(4), found[1]), (Timeline(3), found[0])]
         );
-        assert_eq!(unknown(Timeline(4), &found, &found[1..]), [(Timeline(3), found[0])]);
-        assert_eq!(unknown(Timeline(4), &found, &ends(&[(3, 9)])), []);
+        assert_eq!(unreported_forks(Timeline(4), &found, &found[1..]), [(Timeline(3), found[0])]);
+        assert_eq!(unreported_forks(Timeline(4), &found, &ends(&[(3, 9)])), []);
     }
 }

@@ -16,7 +16,7 @@ use crate::wal::WalHistory;
 
 /// The settings of one server. All but `id` matter only for the bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Config {
+pub struct SupervisorConfig {
     /// This server.
     pub id: ServerId,
     /// The first primary, whose data the others copy.
@@ -124,7 +124,7 @@ pub enum Input {
     Replayed(ServerId, Lsn),
     /// This standby is about to ask for a read lease. The next `LeaseGranted` is the answer.
     RequestingLease {
-        /// The time on any clock of the driver, for [`Effects::covered`].
+        /// The time on any clock of the driver, for [`Effects::fresh_as_of`].
         at: u64,
         /// Whether it wants only read indexes, so that no commit waits for it.
         declines_lease: bool,
@@ -202,9 +202,9 @@ pub enum Task {
     /// Run `pg_rewind` from this server.
     Rewind(ServerId),
     /// Leave the data directory alone and end, because it belongs to another cluster.
-    Refuse,
+    RefuseForeignDirectory,
     /// Leave the data directory alone and end, because it has commits from outside of the cluster.
-    RefuseWal,
+    RefuseForeignWal,
 }
 
 /// What the driver must do after an input, in the order of the fields.
@@ -221,7 +221,7 @@ pub struct Effects {
     pub fresh_ms: u32,
     /// This standby has replayed all commits that were acknowledged before this time, which is 0 or
     /// from an [`Input::RequestingLease`].
-    pub covered: u64,
+    pub fresh_as_of: u64,
     /// On the primary: how long a standby may rely on a read lease. The driver sends no
     /// [`Input::Resigned`] before, even if the run ends.
     pub read_lease_ms: Option<u32>,

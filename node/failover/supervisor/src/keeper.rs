@@ -71,8 +71,8 @@ use pgraft_failover::{Cluster, Command, Epoch, Position, ServerId, SettingsState
 use self::drift::Drift;
 pub use self::eras::UnstartableServer;
 pub use self::events::{
-    DriftEvent, Event, KeeperRequest, LogLine, Observation, Orders, PostgresEvent, ServingPrimary,
-    SettingsEvent, Setup,
+    DriftEvent, Event, KeeperRequest, KeeperSetup, LogLine, Observation, Orders, PostgresEvent,
+    ServingPrimary, SettingsEvent,
 };
 use self::failures::Failures;
 pub use self::flush_watermark::FlushWatermark;
@@ -95,7 +95,7 @@ use crate::interface::Effects;
 use crate::lag::LagTracker;
 use crate::phase::Phase;
 use crate::pool::Pool;
-use crate::reads::LOAN_MS;
+use crate::reads::READ_LEASE_MS_MAX;
 use crate::rollout::{Rollout, StoredVersions};
 use crate::switchover::HandedOver;
 use crate::wal::WalHistory;
@@ -117,7 +117,7 @@ struct PrimaryWal {
 /// The state from which one process `pgraft run` makes all its decisions.
 #[derive(Debug, Default)]
 pub struct Keeper {
-    setup: Setup,
+    setup: KeeperSetup,
     now_ms: u64,
     /// The time of the last [`Event::Tick`].
     ticked_ms: u64,
@@ -187,7 +187,7 @@ pub struct Keeper {
 impl Keeper {
     /// Creates the keeper of a new process, from the state that the last process has stored.
     pub fn new(
-        setup: Setup,
+        setup: KeeperSetup,
         state: PersistentState,
         settings: StoredVersions,
         now_ms: u64,
@@ -199,7 +199,7 @@ impl Keeper {
             jobs: JobQueue::beginning_with(Job::InspectPgdata),
             persistent: StateWriter::new(state),
             // The last process may have been the primary, and may have granted a read lease.
-            read_lease_until_ms: now_ms + u64::from(LOAN_MS),
+            read_lease_until_ms: now_ms + u64::from(READ_LEASE_MS_MAX),
             rollout: Rollout::new(settings),
             ..Keeper::default()
         }
@@ -256,7 +256,8 @@ impl Keeper {
         if let Some((_, Job::Configure(StartMode::Standby | StartMode::Archive))) =
             self.orders.begin
         {
-            let version = self.rollout.for_start(&self.settings, self.id.unwrap_or_default());
+            let version =
+                self.rollout.version_for_start(&self.settings, self.id.unwrap_or_default());
             self.rollout.on_starting(version);
         }
         if let Some((_, job)) = self.orders.begin {
@@ -270,7 +271,7 @@ impl Keeper {
         let pulse_reply = self.run.effects.pulse_reply.take();
         let lease_grant = self.run.effects.lease_grant.take();
         let mut effects = Effects { lease_grant, ..self.run.effects.clone() };
-        effects.is_readable |= self.replays_late();
+        effects.is_readable |= self.runs_as_delayed_standby();
         // Others rely on what this server says about its data, so that must be on disk first.
         if self.persistent.has_stored_contents() {
             effects.pulse_reply = pulse_reply;

@@ -26,7 +26,7 @@ pub(crate) struct LagTracker {
 
 impl LagTracker {
     /// Records that the WAL ends at `lsn` now. A rewind or a restore can move that end back.
-    pub(crate) fn note(&mut self, lsn: Lsn, now_ms: u64) {
+    pub(crate) fn record(&mut self, lsn: Lsn, now_ms: u64) {
         let index = self.samples.partition_point(|sample| sample.lsn < lsn);
         let at_ms = self.samples.get(index).map_or(now_ms, |sample| sample.at_ms);
         self.samples.truncate(index);
@@ -61,7 +61,7 @@ mod tests {
     #[test]
     fn the_age_is_never_too_low_and_at_most_a_tenth_too_high() {
         let (mut tracker, now_ms) = (LagTracker::default(), 300_000);
-        (1..=now_ms / 50).for_each(|tick| tracker.note(Lsn(tick * 50), tick * 50));
+        (1..=now_ms / 50).for_each(|tick| tracker.record(Lsn(tick * 50), tick * 50));
         assert_eq!(
             (tracker.samples.len(), tracker.age_ms(Lsn(now_ms), now_ms + 9)),
             (SAMPLES_MAX, 0)
@@ -70,7 +70,7 @@ mod tests {
             let found = tracker.age_ms(Lsn(now_ms - age_ms - 1), now_ms);
             assert!((age_ms..=age_ms + age_ms / 10).contains(&found), "{age_ms}: {found}");
         }
-        tracker.note(Lsn(7), now_ms);
+        tracker.record(Lsn(7), now_ms);
         assert_eq!((tracker.samples.len(), tracker.age_ms(Lsn(7), now_ms)), (1, 0));
     }
 }

@@ -35,12 +35,12 @@ pub struct LeadershipTransfer {
 impl LeadershipTransfer {
     /// Whether the primary may also be the leader. The nodes must replace a failed leader before
     /// the standbys need one, also if the first election has no winner.
-    pub fn is_harmless(election_timeout_ms: u64, failover_after_ms: u32) -> bool {
+    pub fn may_primary_lead(election_timeout_ms: u64, failover_after_ms: u32) -> bool {
         2 * election_timeout_ms <= u64::from(failover_after_ms)
     }
 
     /// Whether the primary of this epoch still checks who leads.
-    pub fn is_open(&self, epoch: Epoch) -> bool {
+    pub fn is_checking(&self, epoch: Epoch) -> bool {
         self.epoch != epoch || self.checks < CHECKS_MAX
     }
 
@@ -62,7 +62,7 @@ impl LeadershipTransfer {
     }
 
     /// Records a check in a term that has a leader. Returns whether to ask for a transfer.
-    pub fn look(&mut self, epoch: Epoch, term: u64, is_leader: bool) -> bool {
+    pub fn on_leader_check(&mut self, epoch: Epoch, term: u64, is_leader: bool) -> bool {
         if self.epoch != epoch || self.checks < CHECKS_MIN {
             let checks = if self.epoch == epoch { self.checks } else { 0 };
             // A former primary that stops hands its leadership over in these first moments.
@@ -81,17 +81,17 @@ mod tests {
     #[test]
     fn a_primary_asks_until_the_leader_has_moved_once() {
         let mut transfer = LeadershipTransfer::default();
-        let asks = [4, 5, 5, 6, 6].map(|term| transfer.look(Epoch(1), term, false));
+        let asks = [4, 5, 5, 6, 6].map(|term| transfer.on_leader_check(Epoch(1), term, false));
         assert_eq!(asks, [false, true, true, false, false]);
-        assert!(!transfer.is_open(Epoch(1)) && transfer.is_open(Epoch(2)));
+        assert!(!transfer.is_checking(Epoch(1)) && transfer.is_checking(Epoch(2)));
         assert!(
-            !transfer.look(Epoch(2), 6, true)
-                && !transfer.look(Epoch(2), 7, false)
-                && !transfer.is_open(Epoch(2))
+            !transfer.on_leader_check(Epoch(2), 6, true)
+                && !transfer.on_leader_check(Epoch(2), 7, false)
+                && !transfer.is_checking(Epoch(2))
         );
         assert!(
-            LeadershipTransfer::is_harmless(1_000, 2_000)
-                && !LeadershipTransfer::is_harmless(1_000, 1_999)
+            LeadershipTransfer::may_primary_lead(1_000, 2_000)
+                && !LeadershipTransfer::may_primary_lead(1_000, 1_999)
         );
     }
 

@@ -77,7 +77,7 @@ mod wal;
 
 pub use health::{ExpectedWork, Health, HealthProblems, PROBE_MS, Probe, STEP_MS_MAX};
 pub use interface::{
-    Config, Contents, Effects, Gate, Input, Pulse, PulseReply, RunStart, Task, WalDamage,
+    Contents, Effects, Gate, Input, Pulse, PulseReply, RunStart, SupervisorConfig, Task, WalDamage,
 };
 pub use phase::Phase;
 pub use supervisor::{RESEND_MS, Supervisor};

@@ -14,7 +14,7 @@ use crate::votes::RaftMember;
 /// For each kind of loss: its name, and whether it is survived on top of the present failures.
 /// `working` are the servers that have caught up. A node that has not named its site or zone counts
 /// as lost with each one.
-pub fn judge(
+pub fn survived_losses(
     cluster: &Cluster,
     nodes: &[RaftMember],
     working: &BTreeSet<ServerId>,
@@ -44,7 +44,7 @@ pub fn judge(
 }
 
 /// The nodes and servers that do not have their roles yet, or do not work.
-pub fn awaited(
+pub fn unready_nodes(
     cluster: &Cluster,
     nodes: &[RaftMember],
     working: &BTreeSet<ServerId>,
@@ -55,7 +55,7 @@ pub fn awaited(
         id if !cluster.members.contains_key(&id) => node.is_reached && cluster.members.len() > 1,
         id if !(node.is_reached && working.contains(&id)) => false,
         id if voters.contains(&id) => id == cluster.primary || *standbys > 0,
-        id => cluster.is_copy(id) || voters.len() >= VOTERS_MAX,
+        id => cluster.is_async_standby(id) || voters.len() >= VOTERS_MAX,
     };
     nodes.iter().filter(|node| !is_ready(node)).map(|node| node.id).collect()
 }
@@ -67,7 +67,7 @@ fn survives(
     working: &BTreeSet<ServerId>,
     is_lost: &dyn Fn(ServerId) -> bool,
 ) -> bool {
-    let voting = nodes.iter().filter(|it| it.votes);
+    let voting = nodes.iter().filter(|it| it.has_vote);
     let nodes_left = voting.clone().filter(|it| it.is_reached && !is_lost(it.id)).count();
     let QuorumRule { voters, standbys } = &cluster.rule;
     let voters_left = voters.iter().filter(|id| working.contains(id) && !is_lost(**id)).count();

@@ -44,16 +44,16 @@ use pgraft_run_types::delay::DelayRequest;
 use pgraft_run_types::eras::EraRequest;
 
 pub use self::advice::{advice, advice_for_nodes};
-pub use self::facts::{Facts, Findings, Inquiry, TakeOverReport, id_of, reason};
+pub use self::facts::{Facts, Findings, Inquiry, TakeOverReport, failure_reason, server_id};
 pub use self::goal::Goal;
-pub use self::plans::{Consent, Loss, NoPlan, Plan, PlanRefusal, Step};
+pub use self::plans::{Consent, Loss, NoPlan, Plan, PlanRefusal, PlanStep};
 use self::plans::{Planned, refuse};
-pub use self::progress::operation;
+pub use self::progress::operation_text;
 pub use self::remedies::Advice;
 use self::rescue::AbandonMode;
 pub use self::servers::check_delay;
 pub(crate) use self::successors::BACKLOG_BYTES;
-pub use self::successors::{hindrance, successor, switchover};
+pub use self::successors::{successor, switchover_obstacle, switchover_text};
 pub use self::watch::GoalWatch;
 
 /// Whether the facts for a request must come from a linearizable read.
@@ -113,7 +113,7 @@ fn plan_era(request: &EraRequest, facts: &Facts) -> Planned {
         Progress => Ok(Plan::default()),
     }?;
     Ok(if request.is_check() {
-        Plan { steps: Vec::new(), goal: Goal::Steps, ..plan }
+        Plan { steps: Vec::new(), goal: Goal::StepsDone, ..plan }
     } else {
         plan
     })

@@ -59,7 +59,7 @@ impl Pool {
     }
 
     /// The primary asks for a pause.
-    pub fn ask(&mut self, at: PrimaryTime) {
+    pub fn on_pause_requested(&mut self, at: PrimaryTime) {
         self.pause_requested_at = self.pause_requested_at.max(at);
         self.pause_age_ms = 0;
         self.retry_ms = 0;
@@ -67,7 +67,7 @@ impl Pool {
     }
 
     /// Restarts the time limit of a pause, while a restore or an upgrade keeps the primary stopped.
-    pub(crate) fn prolong(&mut self) {
+    pub(crate) fn prolong_pause(&mut self) {
         if self.pause_age_ms < PAUSE_MS_MAX {
             self.pause_age_ms = 0;
         }
@@ -89,7 +89,7 @@ impl Pool {
     }
 
     /// Whether the driver should ask the appointed primary whether it serves.
-    pub fn needs_news(&self) -> bool {
+    pub fn should_ask_primary(&self) -> bool {
         self.silent_ms >= PULSE_MS_MAX
     }
 
@@ -99,7 +99,7 @@ impl Pool {
     }
 
     /// The call that is due.
-    pub fn next(&self) -> Option<PoolCall> {
+    pub fn next_call(&self) -> Option<PoolCall> {
         let (pause_epoch, _) = self.pause_requested_at;
         let wants_pause = pause_epoch > Epoch(0) && self.pause_requested_at >= self.served_at;
         let wanted = match self.served_at {
@@ -115,12 +115,12 @@ impl Pool {
     }
 
     /// A call begins. From now on, it may have had any effect.
-    pub fn begin(&mut self) {
+    pub fn on_call_started(&mut self) {
         self.done = None;
     }
 
     /// A call has ended. A pause is not repeated, because the switchover goes on without it.
-    pub fn end(&mut self, call: PoolCall, has_succeeded: bool) {
+    pub fn on_call_ended(&mut self, call: PoolCall, has_succeeded: bool) {
         match call {
             PoolCall::Pause(_) => self.pause_has_failed = !has_succeeded,
             PoolCall::Resume(_) => self.resume_has_failed = !has_succeeded,
@@ -133,7 +133,7 @@ impl Pool {
 
     /// Whether the pool may be paused, or point to a former primary.
     pub fn is_waiting(&self) -> bool {
-        !matches!(self.done, Some(PoolCall::Resume(_))) || self.next().is_some()
+        !matches!(self.done, Some(PoolCall::Resume(_))) || self.next_call().is_some()
     }
 }
 
@@ -149,14 +149,14 @@ mod tests {
             let (mut pool, mut is_paused) = (Pool::default(), true);
             for now in 1..=8 {
                 let event = if now > 6 { now - 3 } else { u64::from(events % 6) };
-                match (event, pool.next()) {
-                    (0, _) => pool.ask((Epoch(1), now)),
+                match (event, pool.next_call()) {
+                    (0, _) => pool.on_pause_requested((Epoch(1), now)),
                     (1, _) => pool.on_served((Epoch(1), now)),
                     (2, _) => pool.on_served((Epoch(2), now)),
                     (3 | 5, Some(call)) => {
-                        pool.begin();
+                        pool.on_call_started();
                         is_paused = matches!(call, PoolCall::Pause(_)) || (is_paused && event == 3);
-                        pool.end(call, event == 5);
+                        pool.on_call_ended(call, event == 5);
                     }
                     (4, _) => pool.on_elapsed(PAUSE_MS_MAX),
                     _ => {}
@@ -173,31 +173,31 @@ mod tests {
         pool.on_served((Epoch(3), 50));
         pool.on_elapsed(SILENCE_MS_MAX);
         pool.on_served((Epoch(2), 60));
-        assert_eq!(pool.next(), Some(PoolCall::Resume(None)));
+        assert_eq!(pool.next_call(), Some(PoolCall::Resume(None)));
         pool.on_served((Epoch(3), 0));
-        assert_eq!(pool.next(), Some(PoolCall::Resume(Some(Epoch(3)))));
+        assert_eq!(pool.next_call(), Some(PoolCall::Resume(Some(Epoch(3)))));
         pool.on_ending();
-        assert_eq!(pool.next(), Some(PoolCall::Resume(None)));
+        assert_eq!(pool.next_call(), Some(PoolCall::Resume(None)));
     }
 
     #[test]
     fn a_pause_that_is_killed_has_failed() {
         let mut pool = Pool::default();
-        pool.ask((Epoch(3), 50));
-        pool.end(PoolCall::Resume(Some(Epoch(4))), true);
+        pool.on_pause_requested((Epoch(3), 50));
+        pool.on_call_ended(PoolCall::Resume(Some(Epoch(4))), true);
         assert_eq!(pool.failure(), Some("pause"));
-        pool.ask((Epoch(4), 50));
-        pool.end(PoolCall::Pause((Epoch(4), 50)), true);
+        pool.on_pause_requested((Epoch(4), 50));
+        pool.on_call_ended(PoolCall::Pause((Epoch(4), 50)), true);
         assert_eq!(pool.failure(), None);
     }
 
     #[test]
     fn only_a_later_pulse_ends_the_pause() {
         let mut pool = Pool::default();
-        pool.ask((Epoch(3), 50));
+        pool.on_pause_requested((Epoch(3), 50));
         pool.on_served((Epoch(3), 49));
-        assert_eq!(pool.next(), Some(PoolCall::Pause((Epoch(3), 50))));
+        assert_eq!(pool.next_call(), Some(PoolCall::Pause((Epoch(3), 50))));
         pool.on_served((Epoch(4), 1));
-        assert_eq!(pool.next(), Some(PoolCall::Resume(Some(Epoch(4)))));
+        assert_eq!(pool.next_call(), Some(PoolCall::Resume(Some(Epoch(4)))));
     }
 }

@@ -141,7 +141,7 @@ impl Primary {
     pub(crate) fn may_send(&self, cluster: &Cluster, to: ServerId, lsn: Lsn) -> bool {
         let has_fresh_reads =
             self.standbys.get(&to).is_some_and(|it| it.sent_unconfirmed.is_some());
-        let waits = (has_fresh_reads && is_non_voter(cluster, to)) || cluster.is_copy(to);
+        let waits = (has_fresh_reads && is_non_voter(cluster, to)) || cluster.is_async_standby(to);
         !waits || self.confirmed.is_some_and(|it| it.lsn >= lsn)
     }
 
@@ -190,7 +190,7 @@ impl Primary {
 
     /// Whether all standbys but the copies have this WAL.
     pub(crate) fn all_have(&self, cluster: &Cluster, end: Position) -> bool {
-        self.standbys.keys().all(|id| cluster.is_copy(*id) || self.has_flushed(*id, end))
+        self.standbys.keys().all(|id| cluster.is_async_standby(*id) || self.has_flushed(*id, end))
     }
 
     /// Whether enough standbys were storing WAL when they last answered.

@@ -22,9 +22,9 @@ use pgraft_failover::{Epoch, Lsn, ServerId};
 
 /// The longest read lease as the primary counts it, and so the longest pause of the commits for a
 /// standby that is gone.
-pub const LOAN_MS: u32 = 750;
+pub const READ_LEASE_MS_MAX: u32 = 750;
 /// The longest time from a grant to the next request.
-pub const ASK_MS: u32 = 25;
+pub const LEASE_REQUEST_MS: u32 = 25;
 /// A standby gives its lease back if commits wait longer for it.
 const LAG_MS_MAX: u32 = 90;
 /// After that, the standby is on probation: it must keep up for this time before it asks again.
@@ -33,7 +33,7 @@ const PROBATION_MS_MIN: u32 = 500;
 const PROBATION_MS_MAX: u32 = 16_000;
 /// A grant of this length is only a read index. It is over before it arrives, so standbys of
 /// release 3509273 ignore it.
-pub const INDEX_MS: u32 = 1;
+pub const READ_INDEX_MS: u32 = 1;
 /// A standby that replays nothing forgets the oldest read indexes. A later one covers their times.
 const INDEXES_MAX: usize = 4096;
 
@@ -51,7 +51,7 @@ pub struct LeaseRequest {
 pub struct LeaseGrant {
     /// The primary's epoch, which is like a term of Raft.
     pub epoch: Epoch,
-    /// The length of the lease, or [`INDEX_MS`]. With 0, the grant promises nothing.
+    /// The length of the lease, or [`READ_INDEX_MS`]. With 0, the grant promises nothing.
     pub ms: u32,
     /// Commits up to here may have been acknowledged. The lease begins when this is replayed.
     pub released: Lsn,
@@ -99,9 +99,9 @@ impl GrantedLeases {
     pub(crate) fn grant(&mut self, to: LeaseHolder, request: LeaseRequest, own_ms: u32) -> u32 {
         let old = self.all.remove(&to).unwrap_or_default();
         if !request.wants_lease {
-            return own_ms.min(INDEX_MS);
+            return own_ms.min(READ_INDEX_MS);
         }
-        let ms = own_ms.min(LOAN_MS);
+        let ms = own_ms.min(READ_LEASE_MS_MAX);
         let remaining_ms = old.remaining_ms.max(ms);
         if remaining_ms > 0 {
             let replayed = old.replayed.max(request.replayed);
@@ -158,9 +158,11 @@ impl StandbyLease {
 
     pub(crate) fn on_elapsed(&mut self, ms: u32) {
         self.lease_ms = self.lease_ms.saturating_sub(ms);
-        self.silence_ms = self.silence_ms.saturating_add(ms).min(LOAN_MS);
+        self.silence_ms = self.silence_ms.saturating_add(ms).min(READ_LEASE_MS_MAX);
         self.waiting.values_mut().for_each(|age_ms| *age_ms = age_ms.saturating_add(ms));
-        if self.silence_ms == LOAN_MS || self.waiting.values().any(|age_ms| *age_ms > LAG_MS_MAX) {
+        if self.silence_ms == READ_LEASE_MS_MAX
+            || self.waiting.values().any(|age_ms| *age_ms > LAG_MS_MAX)
+        {
             self.fall_behind();
         } else if self.keeps_up && self.probation_ms > 0 {
             self.steady_ms = self.steady_ms.saturating_add(ms);
@@ -194,13 +196,13 @@ impl StandbyLease {
             *self = StandbyLease { replayed: self.replayed, ..StandbyLease::default() };
             return;
         };
-        if let Some(at) = self.requested_at.take().filter(|_| grant.ms >= INDEX_MS) {
+        if let Some(at) = self.requested_at.take().filter(|_| grant.ms >= READ_INDEX_MS) {
             self.indexes.insert(grant.released, at);
             if self.indexes.len() > INDEXES_MAX {
                 self.indexes.pop_first();
             }
         }
-        if self.request().wants_lease && grant.ms > age_ms.max(INDEX_MS) {
+        if self.request().wants_lease && grant.ms > age_ms.max(READ_INDEX_MS) {
             (self.lease_ms, self.released) = (grant.ms - age_ms, grant.released);
         }
         self.silence_ms = 0;
@@ -237,7 +239,7 @@ mod tests {
             granted.on_elapsed(1);
             standby.on_elapsed(1);
             standby.on_replayed(if replays(now) { Lsn(now) } else { Lsn::INVALID });
-            if now % u64::from(ASK_MS) == 0 && is_reached(now) {
+            if now % u64::from(LEASE_REQUEST_MS) == 0 && is_reached(now) {
                 let (ms, released) =
                     (granted.grant((1, 0), standby.request(), 1_600), granted.released);
                 standby.on_grant(

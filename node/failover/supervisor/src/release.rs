@@ -20,6 +20,6 @@ pub fn last_command(cluster: &Cluster, epoch: Epoch) -> Option<Command> {
 
 /// Whether a standby whose WAL has this end may be released. The last record of the released
 /// primary begins at `last_record`.
-pub fn has_all(end: Position, last_record: Position) -> bool {
+pub fn has_all_wal(end: Position, last_record: Position) -> bool {
     end > last_record
 }

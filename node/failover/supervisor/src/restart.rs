@@ -22,17 +22,17 @@ pub struct RestartStatus {
     /// Whether it counts for commits.
     pub is_voter: bool,
     /// Whether it has the role of a copy.
-    pub is_copy: bool,
+    pub is_async_standby: bool,
     /// Whether it is a copy at another site.
-    pub is_far: bool,
+    pub is_remote: bool,
     /// Whether it serves clients, and has caught up.
     pub works: bool,
     /// Whether it differs so much from the primary that a switchover to it is refused.
     pub has_drifted: bool,
     /// Whether a restart would change a setting.
-    pub is_pending: bool,
+    pub has_pending_restart: bool,
     /// Whether a restart would lower one of the limits.
-    pub lowers: bool,
+    pub lowers_limit: bool,
 }
 
 /// Whether the cluster takes commits while this standby restarts. The primary of two voters
@@ -66,7 +66,8 @@ pub fn why_needed(
 
 /// Whether there is a primary, and every server but the asynchronous standbys works.
 pub fn all_work(servers: &[RestartStatus]) -> bool {
-    servers.iter().any(|it| it.is_primary) && servers.iter().all(|it| it.works || it.is_copy)
+    servers.iter().any(|it| it.is_primary)
+        && servers.iter().all(|it| it.works || it.is_async_standby)
 }
 
 /// What to do with a server.
@@ -75,7 +76,7 @@ pub enum RestartAction {
     /// It restarts, and keeps its role.
     Restart,
     /// This primary makes a switchover, and so restarts.
-    Switch,
+    Switchover,
     /// Its last restart has changed nothing, so another one is useless.
     GiveUp,
 }
@@ -98,17 +99,18 @@ impl RestartRound {
     /// The next server and its action, or `None` at the end. [`all_work`] must be true. The caller
     /// carries the action out, or ends the round.
     pub fn next(&mut self, servers: &[RestartStatus]) -> Option<(ServerId, RestartAction)> {
-        let due = servers.iter().filter(|it| it.is_pending || self.forced.contains(&it.id));
+        let due =
+            servers.iter().filter(|it| it.has_pending_restart || self.forced.contains(&it.id));
         let next = due
-            .filter(|it| it.works || !it.is_copy)
-            .min_by_key(|it| (it.is_far, it.is_primary, it.is_voter))?;
+            .filter(|it| it.works || !it.is_async_standby)
+            .min_by_key(|it| (it.is_remote, it.is_primary, it.is_voter))?;
         self.forced.remove(&next.id);
         let is_new = self.tried.insert((next.id, servers.to_vec()));
         let has_successor =
             servers.iter().any(|it| it.is_voter && !it.is_primary && !it.has_drifted);
-        let action = match next.is_primary && has_successor && !next.lowers {
+        let action = match next.is_primary && has_successor && !next.lowers_limit {
             _ if !is_new => RestartAction::GiveUp,
-            true => RestartAction::Switch,
+            true => RestartAction::Switchover,
             false => RestartAction::Restart,
         };
         Some((next.id, action))
@@ -119,7 +121,7 @@ impl RestartRound {
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::RestartAction::{GiveUp, Restart, Switch};
+    use super::RestartAction::{GiveUp, Restart, Switchover};
     use super::*;
 
     /// Three servers run with two limits of 5, and get these values.
@@ -134,16 +136,16 @@ mod tests {
                 is_primary: id == primary,
                 is_voter: true,
                 works: true,
-                is_pending: next(id) != running[&id],
-                lowers: (0..2).any(|at| next(id)[at] < running[&id][at]),
+                has_pending_restart: next(id) != running[&id],
+                lowers_limit: (0..2).any(|at| next(id)[at] < running[&id][at]),
                 ..RestartStatus::default()
             });
             let Some((id, step)) = round.next(&seen) else {
                 assert!(running.values().all(|it| *it == wanted));
                 return steps;
             };
-            running.insert(id, if step == Switch { as_standby } else { next(id) });
-            primary += u64::from(step == Switch);
+            running.insert(id, if step == Switchover { as_standby } else { next(id) });
+            primary += u64::from(step == Switchover);
             assert!(running.values().all(|it| (0..2).all(|at| it[at] >= running[&primary][at])));
             steps.push((id, step));
         }
@@ -152,16 +154,19 @@ mod tests {
     #[test]
     fn no_standby_ever_has_a_lower_limit_than_the_primary() {
         assert_eq!(steps([5, 5], &[]), []);
-        assert_eq!(steps([5, 5], &[0, 1, 2]), [(1, Restart), (2, Restart), (0, Switch)]);
-        assert_eq!(steps([6, 5], &[]), [(1, Restart), (2, Restart), (0, Switch)]);
+        assert_eq!(steps([5, 5], &[0, 1, 2]), [(1, Restart), (2, Restart), (0, Switchover)]);
+        assert_eq!(steps([6, 5], &[]), [(1, Restart), (2, Restart), (0, Switchover)]);
         assert_eq!(steps([4, 5], &[]), [0, 1, 2].map(|id| (id, Restart)));
         assert_eq!(steps([4, 6], &[]), [1, 2, 0, 1, 2].map(|id| (id, Restart)));
     }
 
     #[test]
     fn a_restart_that_has_changed_nothing_is_not_repeated() {
-        let servers =
-            [RestartStatus { is_primary: true, is_pending: true, ..RestartStatus::default() }];
+        let servers = [RestartStatus {
+            is_primary: true,
+            has_pending_restart: true,
+            ..RestartStatus::default()
+        }];
         let mut round = RestartRound::new(BTreeSet::new());
         assert_eq!([(); 2].map(|()| round.next(&servers)), [Some((0, Restart)), Some((0, GiveUp))]);
     }
@@ -178,7 +183,8 @@ mod tests {
 
     #[test]
     fn far_copies_come_last_and_only_if_they_work() {
-        let far = RestartStatus { is_copy: true, is_far: true, ..RestartStatus::default() };
+        let far =
+            RestartStatus { is_async_standby: true, is_remote: true, ..RestartStatus::default() };
         let primary = RestartStatus {
             id: 2,
             is_primary: true,

@@ -52,7 +52,7 @@ pub enum RetentionAction {
 impl RetentionLimits {
     /// Decides about one slot. A slot of pgraft may keep as much WAL as the disk still has free
     /// space. The slots of users are only reported.
-    pub fn judge(self, slot: SlotUsage) -> RetentionAction {
+    pub fn action_for(self, slot: SlotUsage) -> RetentionAction {
         let bytes = slot.bytes.filter(|bytes| *bytes > self.kept_bytes).unwrap_or(0);
         // A standby that only restarts is not far behind.
         let is_absent = !slot.is_active && (bytes > 0 || slot.bytes.is_none());
@@ -83,18 +83,21 @@ mod tests {
 
     #[test]
     fn the_limit_follows_the_free_space_and_spares_the_slots_of_users() {
-        assert_eq!([50, 100, 101].map(|it| LIMITS.judge(ours(it))), [Keep, Report, Empty]);
-        assert_eq!(LIMITS.judge(SlotUsage { is_active: true, ..ours(101) }), Empty);
-        assert_eq!(LIMITS.judge(SlotUsage { is_ours: false, age: 9_999, ..ours(999) }), Report);
+        assert_eq!([50, 100, 101].map(|it| LIMITS.action_for(ours(it))), [Keep, Report, Empty]);
+        assert_eq!(LIMITS.action_for(SlotUsage { is_active: true, ..ours(101) }), Empty);
+        assert_eq!(
+            LIMITS.action_for(SlotUsage { is_ours: false, age: 9_999, ..ours(999) }),
+            Report
+        );
         let full = RetentionLimits { free_bytes: 0, ..LIMITS };
-        assert_eq!([10, 11].map(|it| full.judge(ours(it))), [Keep, Empty]);
+        assert_eq!([10, 11].map(|it| full.action_for(ours(it))), [Keep, Empty]);
     }
 
     #[test]
     fn a_duplicate_is_named_only_if_the_disk_is_tight() {
         let judge = |free_bytes, is_duplicate| {
             RetentionLimits { free_bytes, ..LIMITS }
-                .judge(SlotUsage { is_duplicate, ..ours(2 << 30) })
+                .action_for(SlotUsage { is_duplicate, ..ours(2 << 30) })
         };
         assert_eq!([false, true].map(|it| judge(9 << 30, it)), [Report, Keep]);
         assert_eq!(judge(3 << 30, true), Report);
@@ -103,9 +106,9 @@ mod tests {
     #[test]
     fn only_an_absent_standby_loses_its_old_rows() {
         let aged = |age| SlotUsage { age, ..ours(11) };
-        assert_eq!([10, 1_000, 1_001].map(|it| LIMITS.judge(aged(it))), [Keep, Report, Empty]);
-        assert_eq!(LIMITS.judge(SlotUsage { bytes: None, ..aged(1_001) }), Empty);
-        assert_eq!(LIMITS.judge(SlotUsage { bytes: Some(1), ..aged(1_001) }), Report);
-        assert_eq!(LIMITS.judge(SlotUsage { is_active: true, ..aged(1_001) }), Report);
+        assert_eq!([10, 1_000, 1_001].map(|it| LIMITS.action_for(aged(it))), [Keep, Report, Empty]);
+        assert_eq!(LIMITS.action_for(SlotUsage { bytes: None, ..aged(1_001) }), Empty);
+        assert_eq!(LIMITS.action_for(SlotUsage { bytes: Some(1), ..aged(1_001) }), Report);
+        assert_eq!(LIMITS.action_for(SlotUsage { is_active: true, ..aged(1_001) }), Report);
     }
 }

@@ -111,7 +111,7 @@ impl Rollout {
     }
 
     /// Whether the authentication rules are outdated by a failure. A new attempt does not end this.
-    pub fn lacks_rules(&self) -> bool {
+    pub fn lacks_auth_rules(&self) -> bool {
         self.missed_rules > Some(self.stored.good)
     }
 
@@ -121,8 +121,8 @@ impl Rollout {
         self.with_new_rules.insert(version);
     }
 
-    /// Updates [`Self::lacks_rules`] after a verification or a start.
-    pub(crate) fn judge_rules(&mut self, settings: &SettingsState) {
+    /// Updates [`Self::lacks_auth_rules`] after a verification or a start.
+    pub(crate) fn update_missed_rules(&mut self, settings: &SettingsState) {
         if self.failure(settings.accepted).is_some() {
             self.missed_rules = self.with_new_rules.get(&settings.accepted).copied();
         }
@@ -148,7 +148,7 @@ impl Rollout {
     }
 
     /// The version for the next start. If the older one fails, too, the newer one is tried again.
-    pub fn for_start(&self, settings: &SettingsState, id: ServerId) -> u64 {
+    pub fn version_for_start(&self, settings: &SettingsState, id: ServerId) -> u64 {
         if self.falls_back() { self.stored.started } else { self.wanted_version(settings, id) }
     }
 
@@ -182,7 +182,7 @@ impl Rollout {
         self.running = Some(Started { version: written, task_number: settings.task_number });
         self.is_starting = false;
         self.failed_starts = 0;
-        self.judge_rules(settings);
+        self.update_missed_rules(settings);
     }
 
     /// PostgreSQL has ended with this error. It counts only during a start.
@@ -200,7 +200,7 @@ impl Rollout {
     /// Whether a server that has just started should start again, for a version that it has missed.
     pub fn is_outdated(&self, settings: &SettingsState) -> bool {
         // Until a failed trial has ended, each start uses the last good version.
-        let is_held = settings.is_trying() && self.failure(settings.newest).is_some();
+        let is_held = settings.is_trial_running() && self.failure(settings.newest).is_some();
         settings.accepted > self.written && self.failure(settings.accepted).is_none() && !is_held
     }
 
@@ -210,7 +210,7 @@ impl Rollout {
     }
 
     /// An action has failed. The task ends, so that nobody waits for this server.
-    pub fn on_obstacle(&mut self, settings: &SettingsState, why: &str) {
+    pub fn on_action_failed(&mut self, settings: &SettingsState, why: &str) {
         self.failed_task =
             Some(FailedTask { task_number: settings.task_number, error: why.to_owned() });
     }
@@ -222,7 +222,7 @@ impl Rollout {
 
     /// The next action. The server writes the wanted version, stores it if it is accepted, and then
     /// does its part in the task. A primary never restarts for a trial.
-    pub fn next(
+    pub fn next_action(
         &self,
         settings: &SettingsState,
         id: ServerId,
@@ -256,7 +256,7 @@ impl Rollout {
         let (verdict, restarts) = match (self.failure(settings.version_for(id)), verification) {
             _ if !is_own_task => return None,
             // The task is a restart.
-            (why, _) if !settings.is_trying() => {
+            (why, _) if !settings.is_trial_running() => {
                 (why.map_or(TaskResult::Good, failed), task_at_start < settings.task_number)
             }
             // The trial has failed. A standby that has started with that version must get rid of
@@ -320,16 +320,20 @@ mod tests {
             let mut rollout = Rollout::default();
             rollout.on_new_rules(with_rules);
             rollout.on_verified(2, failed("a file is missing"), false);
-            rollout.judge_rules(&SettingsState { accepted, newest: 2, ..SettingsState::default() });
+            rollout.update_missed_rules(&SettingsState {
+                accepted,
+                newest: 2,
+                ..SettingsState::default()
+            });
             rollout.retry();
-            rollout.judge_rules(&SettingsState {
+            rollout.update_missed_rules(&SettingsState {
                 accepted: 3,
                 newest: 3,
                 ..SettingsState::default()
             });
-            assert_eq!(rollout.lacks_rules(), lacks);
+            assert_eq!(rollout.lacks_auth_rules(), lacks);
             rollout.stored.good = 3;
-            assert!(!rollout.lacks_rules());
+            assert!(!rollout.lacks_auth_rules());
         }
     }
 
@@ -340,9 +344,11 @@ mod tests {
             SettingsState { accepted: 1, newest: 2, task: trial, ..SettingsState::default() };
         let mut rollout = Rollout::default();
         rollout.on_verified(2, failed("a file is missing"), false);
-        rollout.on_starting(rollout.for_start(&settings, 1));
+        rollout.on_starting(rollout.version_for_start(&settings, 1));
         rollout.on_replayed(&settings);
-        assert!(settings.is_trying() && rollout.written == 0 && !rollout.is_outdated(&settings));
+        assert!(
+            settings.is_trial_running() && rollout.written == 0 && !rollout.is_outdated(&settings)
+        );
         assert!(rollout.is_outdated(&SettingsState { task: None, ..settings }));
     }
 
@@ -352,11 +358,11 @@ mod tests {
         for failures in 0..10 {
             let mut rollout = Rollout::new(StoredVersions { good: 1, started: 0 });
             for _ in 0..failures {
-                rollout.on_starting(rollout.for_start(&settings, 1));
+                rollout.on_starting(rollout.version_for_start(&settings, 1));
                 rollout.on_failed_run("wrong permissions");
                 assert_eq!(rollout.failure(1), None);
             }
-            rollout.on_starting(rollout.for_start(&settings, 1));
+            rollout.on_starting(rollout.version_for_start(&settings, 1));
             rollout.on_replayed(&settings);
             assert_eq!(rollout.failure(1).is_some(), failures == FAILED_STARTS_MAX);
         }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::duplicates::{Duplicates, SlotChange, SlotView};
 pub use self::hand_over::{
-    HandOverDecision, MissingSlots, PATIENCE_MS, SlotWait, SuccessorView, SwitchoverReason,
+    HandOverDecision, MissingSlots, SLOT_WAIT_MS, SlotWait, SuccessorView, SwitchoverReason,
 };
 
 const PREFIX: &str = "pgraft_";
@@ -46,12 +46,12 @@ pub fn server_of(name: &str) -> Option<ServerId> {
 }
 
 /// Whether pgraft needs a slot with this name for itself.
-pub fn is_ours(name: &str) -> bool {
+pub fn is_pgraft_slot(name: &str) -> bool {
     [ARCHIVE, CONFIRMED].contains(&name) || server_of(name).is_some()
 }
 
 /// Whether a slot with this name belongs to a program of the operator.
-pub fn is_users(name: &str) -> bool {
+pub fn is_user_slot(name: &str) -> bool {
     !name.starts_with(PREFIX) && name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
 }
 
@@ -100,18 +100,18 @@ impl SlotFiles {
 
     fn positions(&self, kind: SlotKind) -> SlotPositions {
         let intact = self.0.iter().filter_map(|(name, slot)| Some((name, (*slot)?)));
-        let wanted = intact.filter(|(name, slot)| is_users(name) && slot.kind == kind);
+        let wanted = intact.filter(|(name, slot)| is_user_slot(name) && slot.kind == kind);
         wanted.map(|(name, slot)| (name.clone(), slot.restart_lsn)).collect()
     }
 
     /// Whether a slot of the operator has a damaged file.
     pub fn is_damaged(&self) -> bool {
-        self.0.iter().any(|(name, it)| is_users(name) && it.is_none())
+        self.0.iter().any(|(name, it)| is_user_slot(name) && it.is_none())
     }
 
     /// Whether PostgreSQL must be asked for the listing. A slot can get its first position from its
     /// reader, and its file has none until the next checkpoint.
-    pub fn needs_memory(&self, is_primary: bool) -> bool {
+    pub fn needs_query(&self, is_primary: bool) -> bool {
         self.is_damaged()
             || (is_primary
                 && self.positions(SlotKind::Physical).values().any(|it| *it == Lsn::INVALID))
@@ -127,7 +127,7 @@ impl SlotFiles {
     ) -> Option<SlotListing> {
         let mut users =
             if self.is_damaged() { memory?.clone() } else { self.positions(SlotKind::Physical) };
-        users.retain(|name, _| is_users(name));
+        users.retain(|name, _| is_user_slot(name));
         for (name, lsn) in users.iter_mut().filter(|(_, lsn)| **lsn == Lsn::INVALID) {
             *lsn = memory.unwrap_or(&before.users).get(name).copied().unwrap_or(Lsn::INVALID);
         }
@@ -186,5 +186,5 @@ pub fn obsolete(existing: &[String], wanted: &[String]) -> Vec<String> {
 /// The duplicates that a promoted server has recorded but lacks, as after a rewind or a base
 /// backup. It creates them before its first pulse. Otherwise the standbys would drop theirs, too.
 pub fn missing(recorded: &BTreeSet<String>, existing: &[String]) -> Vec<String> {
-    recorded.iter().filter(|it| is_users(it) && !existing.contains(it)).cloned().collect()
+    recorded.iter().filter(|it| is_user_slot(it) && !existing.contains(it)).cloned().collect()
 }

@@ -15,7 +15,7 @@ use pgraft_failover::{
 
 use crate::health::HealthProblems;
 use crate::interface::{
-    Config, Contents, Effects, Gate, Input, Pulse, PulseReply, RunStart, Task, WalDamage,
+    Contents, Effects, Gate, Input, Pulse, PulseReply, RunStart, SupervisorConfig, Task, WalDamage,
 };
 use crate::primary::Primary;
 use crate::reads::{LeaseRequest, StandbyLease};
@@ -53,7 +53,7 @@ struct SentCommand {
 /// The decisions for one run of one PostgreSQL server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Supervisor {
-    config: Config,
+    config: SupervisorConfig,
     run: u64,
     /// PostgreSQL's system identifier, or `None` without a usable data directory.
     system_id: Option<u64>,
@@ -88,7 +88,7 @@ pub struct Supervisor {
 
 impl Supervisor {
     /// Begins a run. The silence begins now, because the previous run may have answered a pulse.
-    pub fn start(config: Config, start: RunStart) -> (Supervisor, Effects) {
+    pub fn start(config: SupervisorConfig, start: RunStart) -> (Supervisor, Effects) {
         let RunStart {
             run,
             system_id,
@@ -366,7 +366,7 @@ impl Supervisor {
         let must_leave = self.is_primary_silent(&cluster) || primary_has_left;
         match &mut self.role {
             SupervisorRole::Ending => {}
-            _ if is_foreign => self.end_run(Task::Refuse, &mut effects),
+            _ if is_foreign => self.end_run(Task::RefuseForeignDirectory, &mut effects),
             SupervisorRole::ReadingWal | SupervisorRole::Promoting => {}
             // The primary may return. To open a closed gate needs the whole replay and a majority.
             SupervisorRole::Following(_) if cannot_leave && !primary_has_left => {}
@@ -412,7 +412,7 @@ impl Supervisor {
         effects.is_readable =
             self.is_readable && cluster.eras.stage() != Some(OperationStage::AwaitingQuorum);
         effects.fresh_ms = self.standby_lease.as_ref().map_or(0, StandbyLease::fresh_ms);
-        effects.covered = self.standby_lease.as_ref().map_or(0, |lease| lease.covered);
+        effects.fresh_as_of = self.standby_lease.as_ref().map_or(0, |lease| lease.covered);
         effects.assert_consistent();
         self.cluster = Some(cluster);
         effects
@@ -465,7 +465,7 @@ impl Supervisor {
             // The tables can have changes of the lost WAL, which no rewind would find.
             self.end_run(Task::BaseBackup(cluster.primary), effects);
         } else if is_from_outside {
-            self.end_run(Task::RefuseWal, effects);
+            self.end_run(Task::RefuseForeignWal, effects);
         } else if self.system_id.is_none() || needed.is_some_and(|it| !pulse.wal.leads_to(it)) {
             self.end_run(Task::BaseBackup(cluster.primary), effects);
         } else if shared != wal.end() && is_other_timeline {
@@ -520,7 +520,7 @@ impl Supervisor {
 
     /// On the founder (the first primary): runs `initdb` if necessary, then creates the cluster.
     fn bootstrap(&mut self, effects: &mut Effects) {
-        let Config { id, founder, ref voters, failover_after_ms } = self.config;
+        let SupervisorConfig { id, founder, ref voters, failover_after_ms } = self.config;
         match (&self.role, self.system_id) {
             (SupervisorRole::Closed(_), None) if id == founder => {
                 self.end_run(Task::InitDb, effects)

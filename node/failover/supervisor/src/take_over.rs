@@ -138,7 +138,7 @@ pub fn plan(
 
 /// The commands that the founder sends before the take-over, and again after a crash. They return
 /// to the database of `former_era`, if there is one. No server acts on the states in between.
-pub fn preparation(cluster: &Cluster, former_era: Option<Era>) -> Vec<Command> {
+pub fn preparing_commands(cluster: &Cluster, former_era: Option<Era>) -> Vec<Command> {
     let eras = &cluster.eras;
     // A restore can have been accepted without these servers, so the others must keep its database.
     let restore =
@@ -241,13 +241,13 @@ pub fn first_timeline(cluster: &Cluster) -> Option<Timeline> {
 
 /// Whether a server with this [`first_timeline`] comes from another founding of the same database.
 /// The take-overs of one cluster do not concern the other.
-pub fn is_founded_apart(theirs: Option<Timeline>, cluster: &Cluster) -> bool {
+pub fn is_other_bootstrap(theirs: Option<Timeline>, cluster: &Cluster) -> bool {
     theirs.zip(first_timeline(cluster)).is_some_and(|(theirs, own)| theirs != own)
 }
 
 /// Whether these take-overs have happened before the founding. This tells an earlier cluster of
 /// release 1.2.0, which does not name its first timeline.
-pub fn predates(heard: &Generation, cluster: &Cluster) -> bool {
+pub fn predates_bootstrap(heard: &Generation, cluster: &Cluster) -> bool {
     heard.take_overs.first().is_some_and(|it| Some(it.timeline.into()) < first_timeline(cluster))
 }
 
@@ -268,12 +268,12 @@ pub fn react(
 
 /// Whether a server of the generation `own` with this newest timeline must be copied instead of
 /// rewound. Both sites may have given that number to a timeline, which no program would notice.
-pub fn needs_copy(own: &Generation, newest: Timeline, new: &Generation) -> bool {
+pub fn needs_base_backup(own: &Generation, newest: Timeline, new: &Generation) -> bool {
     new.first_after(own).is_some_and(|it| newest >= it.timeline)
 }
 
 /// The take-over that has given up the WAL of a server with this newest timeline. That WAL can
 /// contain acknowledged commits, and so is saved before a rewind.
-pub fn replacing(cluster: &Cluster, newest: Timeline) -> Option<&TakeOver> {
+pub fn discarding_take_over(cluster: &Cluster, newest: Timeline) -> Option<&TakeOver> {
     cluster.sites.generation.take_overs.iter().find(|it| newest < it.timeline)
 }

@@ -1,4 +1,4 @@
-//! Decides which nodes vote in Raft. Once a second, the primary makes the [`next`] change.
+//! Decides which nodes vote in Raft. Once a second, the primary makes the [`next_change`] change.
 //!
 //! A voting node at another site makes the primary's site depend on the link between them. So the
 //! node of a *copy* (an asynchronous standby), or a remote *witness* (a node without PostgreSQL),
@@ -18,7 +18,7 @@ pub struct RaftMember {
     /// Its id.
     pub id: ServerId,
     /// Whether it has a vote now.
-    pub votes: bool,
+    pub has_vote: bool,
     /// Whether the local node has a connection to it.
     pub is_reached: bool,
 }
@@ -39,7 +39,7 @@ fn can_be_spared(cluster: &Cluster, id: ServerId) -> bool {
     if cluster.members.contains_key(&id) {
         // A new server at another site is about to become a copy.
         let counts = cluster.wanted_voters.contains(&id) || cluster.rule.voters.contains(&id);
-        let is_copy = cluster.is_copy(id) || (cluster.is_at_other_site(id) && !counts);
+        let is_copy = cluster.is_async_standby(id) || (cluster.is_at_other_site(id) && !counts);
         return is_copy && (!site.is_empty() || cluster.sites.joined_as_copies.contains(&id));
     }
     // With voters at several sites, a witness at a further one decides which of them goes on.
@@ -50,11 +50,11 @@ fn can_be_spared(cluster: &Cluster, id: ServerId) -> bool {
 /// The nodes that should vote. A learner of which the failover knows nothing is left alone.
 pub fn wanted(cluster: &Cluster, nodes: &[RaftMember]) -> BTreeSet<ServerId> {
     let is_known = |id| cluster.members.contains_key(&id) || cluster.sites.places.contains_key(&id);
-    let nodes = nodes.iter().filter(|it| it.votes || is_known(it.id));
+    let nodes = nodes.iter().filter(|it| it.has_vote || is_known(it.id));
     let (mut spare, needed): (Vec<&RaftMember>, _) =
         nodes.partition(|it| can_be_spared(cluster, it.id));
     let mut wanted = BTreeSet::from_iter(needed.iter().map(|it| it.id));
-    spare.sort_by_key(|it| (cluster.is_at_other_site(it.id), !it.is_reached, !it.votes));
+    spare.sort_by_key(|it| (cluster.is_at_other_site(it.id), !it.is_reached, !it.has_vote));
     for RaftMember { id, .. } in spare {
         // A remote node may break a tie between two at the primary's site, but never outvote them.
         if wanted.len() == VOTES_MIN - 1
@@ -67,7 +67,7 @@ pub fn wanted(cluster: &Cluster, nodes: &[RaftMember]) -> BTreeSet<ServerId> {
 }
 
 /// The next change. After each one, the nodes that are reached still are a majority.
-pub fn next(cluster: &Cluster, nodes: &[RaftMember]) -> Option<VoteChange> {
+pub fn next_change(cluster: &Cluster, nodes: &[RaftMember]) -> Option<VoteChange> {
     // No vote changes while the primary moves to another site. The successor of a failed move still
     // counts for commits for a moment, and must get no vote for that.
     let lingers = |it: &SiteMove| !(&it.voters - &it.former).is_disjoint(&cluster.rule.voters);
@@ -76,13 +76,14 @@ pub fn next(cluster: &Cluster, nodes: &[RaftMember]) -> Option<VoteChange> {
     }
     let wanted = wanted(cluster, nodes);
     let is_remote = |node: &RaftMember| cluster.is_at_other_site(node.id);
-    let voting = nodes.iter().filter(|node| node.votes);
+    let voting = nodes.iter().filter(|node| node.has_vote);
     let votes = voting.clone().count();
     let reached_votes = voting.clone().filter(|node| node.is_reached).count();
     let local_votes = voting.clone().filter(|node| !is_remote(node)).count();
 
     let to_demote = voting.filter(|it| !wanted.contains(&it.id)).min_by_key(|it| it.is_reached);
-    let lacking = nodes.iter().filter(|it| wanted.contains(&it.id) && !it.votes && it.is_reached);
+    let lacking =
+        nodes.iter().filter(|it| wanted.contains(&it.id) && !it.has_vote && it.is_reached);
     let to_promote = lacking.min_by_key(|node| (node.id != cluster.primary, is_remote(node)));
     // If one remote node replaces another, the old one may go first. With two remote votes, the
     // primary's site would depend on the link.

@@ -8,8 +8,8 @@ use std::convert::Infallible;
 use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::archive::{
-    ArchiveBacklog, ArchiveStatus, ArchiverStats, EndSearch, ForeignTimeline, GiveUpReason, PgWal,
-    TimelineSearch, WalFile,
+    ArchiveBacklog, ArchiveStatus, ArchiverStats, EndSearch, ForeignTimeline, GiveUpReason,
+    PgWalFolder, TimelineSearch, WalFile,
 };
 
 /// A `pg_wal` in memory. Each file has the size 1, and each history file is a placeholder.
@@ -18,7 +18,7 @@ struct Folder {
     size: u64,
 }
 
-impl PgWal for Folder {
+impl PgWalFolder for Folder {
     type Error = Infallible;
 
     fn segment_bytes(&self) -> u64 {
@@ -112,24 +112,24 @@ impl Primary {
         let mut count = 0;
         while let Some(it) = self.backlog.next_lookup() {
             let is_found = it.needs_lookup && archived.contains(&it.name);
-            let Ok(()) = self.backlog.note_lookup(&mut self.folder, it.name, is_found);
+            let Ok(()) = self.backlog.on_lookup_result(&mut self.folder, it.name, is_found);
             count += usize::from(it.needs_lookup);
         }
         count
     }
 
     fn fetch(&mut self) -> usize {
-        let Ok(room) = self.backlog.room(&self.folder);
+        let Ok(room) = self.backlog.fetchable_segments(&self.folder);
         let names = Vec::from_iter(self.backlog.lacking(1).take(room));
         for name in &names {
             self.folder.files.insert(*name, None);
-            let Ok(()) = self.backlog.note_answer(&mut self.folder, *name, 1);
+            let Ok(()) = self.backlog.on_fetch_result(&mut self.folder, *name, 1);
         }
         names.len()
     }
 
     fn archived(&mut self) -> Position {
-        let Ok(end) = self.backlog.advance(&self.folder, at(self.timeline.0, 500));
+        let Ok(end) = self.backlog.advance_archive_end(&self.folder, at(self.timeline.0, 500));
         end
     }
 }
@@ -186,10 +186,10 @@ fn a_gap_needs_few_lookups_and_replaces_no_history_in_the_archive() {
 #[test]
 fn a_lacking_file_is_given_up_only_if_no_server_has_it() {
     let mut it = Primary::new(1, false, Timeline(3));
-    let Ok(()) = it.backlog.note_answer(&mut it.folder, old_segment(0), 2);
+    let Ok(()) = it.backlog.on_fetch_result(&mut it.folder, old_segment(0), 2);
     assert_eq!([2, 3].map(|id| it.backlog.lacking(id).count()), [0, 1]);
-    assert_eq!(it.backlog.give_up(&BTreeSet::from([2, 3])), 1);
-    assert_eq!(it.backlog.give_up(&BTreeSet::from([2])), 0);
+    assert_eq!(it.backlog.give_up_missing(&BTreeSet::from([2, 3])), 1);
+    assert_eq!(it.backlog.give_up_missing(&BTreeSet::from([2])), 0);
     assert_eq!(
         (it.backlog.give_up_reason(old_segment(0)), it.archived().lsn),
         (Some(GiveUpReason::Missing), Lsn(0))
@@ -206,7 +206,7 @@ fn an_absent_server_holds_up_neither_files_that_it_has_archived_nor_the_slot() {
     for (size, position) in [(1_000, 2), (900, 500)] {
         it.folder.size = size;
         assert_eq!(it.backlog.make_room(&mut it.folder), Ok(0));
-        assert_eq!(it.backlog.slot_position(Lsn(2)), Lsn(position));
+        assert_eq!(it.backlog.slot_lsn(Lsn(2)), Lsn(position));
     }
 }
 
@@ -258,9 +258,13 @@ fn the_next_primary_passes_all_timelines_but_those_of_a_take_over() {
             let mut search = TimelineSearch::new(Timeline(200), Timeline(known));
             while search.wanted() <= Timeline(last) {
                 let parent = real.iter().find(|it| Timeline(it.0) == search.wanted());
-                search.note(parent.map(|it| at(it.1, 1)).as_slice());
+                search.on_history_found(parent.map(|it| at(it.1, 1)).as_slice());
             }
-            assert_eq!((search.taken(), search.foreign()), (Timeline(taken), foreign), "{real:?}");
+            assert_eq!(
+                (search.timeline_to_pass(), search.foreign()),
+                (Timeline(taken), foreign),
+                "{real:?}"
+            );
         }
     }
 }
@@ -270,7 +274,7 @@ fn the_end_of_two_gaps_is_found_with_few_lookups() {
     for end in 5..250 {
         let (mut search, mut lookups) = (EndSearch::new(5), 0);
         while let Some(number) = search.wanted() {
-            search.note(number < end);
+            search.on_lookup_result(number < end);
             lookups += 1;
         }
         assert!(search.end() == end && lookups <= 15, "{search:?} after {lookups} for {end}");

@@ -64,7 +64,7 @@ impl World {
 
     /// Stores the schedule, and replays the released WAL. Returns the guarantee that is broken.
     fn save_and_replay(&mut self) -> Result<(), &'static str> {
-        self.memory.released = self.memory.due().map_or(self.memory.released, |it| it.0);
+        self.memory.released = self.memory.due_release().map_or(self.memory.released, |it| it.0);
         if self.memory.must_replace(&self.disk) {
             self.disk = self.memory.clone();
             self.disk.hold.take_if(|_| self.bug == Some(PlantedBug::HoldNotStored));

@@ -16,7 +16,8 @@ use pgraft_run_types::status::ServerStatus;
 use pgraft_supervisor::directory::FoundDirectory;
 use pgraft_supervisor::keeper::{
     Activity, Clearing, DriftEvent, EndOfWal, Event, FolderContents, InspectedDirectory, Job,
-    JobId, JobOutcome, Keeper, KeeperRequest, Observation, PersistentState, PostgresEvent, Setup,
+    JobId, JobOutcome, Keeper, KeeperRequest, KeeperSetup, Observation, PersistentState,
+    PostgresEvent,
 };
 use pgraft_supervisor::{Contents, Input, Probe, Pulse, WalHistory};
 
@@ -106,7 +107,7 @@ fn cluster_event(cluster: Cluster) -> Event {
 }
 
 fn start_standby(state: PersistentState) -> Keeper {
-    let setup = Setup { has_copy_command: true, ..Setup::default() };
+    let setup = KeeperSetup { has_copy_command: true, ..KeeperSetup::default() };
     let mut keeper = Keeper::new(setup, state, Default::default(), 0);
     send(&mut keeper, cluster_event(first_cluster()));
     send(&mut keeper, Event::Observed(Observation::Joined(1)));
@@ -149,12 +150,12 @@ fn catch_up(keeper: &mut Keeper) {
 fn a_new_process_opens_only_when_it_knows_that_it_has_no_new_defect() {
     for (defects, stays_closed) in [(vec![], false), (vec![3], false), (vec![3, 4], true)] {
         // The last primary had defect 3, too.
-        let state = PersistentState { usual_defects: 1 << 3, ..PersistentState::default() };
+        let state = PersistentState { primary_defect_mask: 1 << 3, ..PersistentState::default() };
         let keeper = &mut start_primary(state);
         send(keeper, Event::Tick);
         assert!(keeper.passes_appointment_on() && keeper.is_intact().is_none());
         let has_checked_all = true;
-        let check = DriftEvent::Own(defects.into_iter().collect(), has_checked_all);
+        let check = DriftEvent::OwnDefects(defects.into_iter().collect(), has_checked_all);
         send(keeper, Event::Observed(Observation::Drift(check)));
         send(keeper, Event::Tick);
         assert_eq!(keeper.passes_appointment_on(), stays_closed);
@@ -240,7 +241,7 @@ fn a_failed_copy_command_is_not_repeated_because_the_old_files_have_caught_up() 
 fn only_a_command_replaces_a_delayed_standby_whatever_the_machine_says() {
     for (delay_ms, expected) in [(None, Some(Job::Rewind(0))), (Some(9), None)] {
         let keeper = &mut start_standby(PersistentState::default());
-        send(keeper, Event::Observed(Observation::Delayed(delay_ms)));
+        send(keeper, Event::Observed(Observation::StoredDelay(delay_ms)));
         send(keeper, cluster_event(Cluster { epoch: Epoch(3), ..first_cluster() }));
         let wal = WalHistory(vec![
             Position { lsn: Lsn(4), ..WAL_END },
@@ -251,7 +252,9 @@ fn only_a_command_replaces_a_delayed_standby_whatever_the_machine_says() {
             |job: Job| matches!(job, Job::Rewind(_) | Job::BaseBackup(_) | Job::RunCopyCommand);
         assert_eq!(send_until(keeper, Event::Protocol(Input::Pulse(pulse)), is_resync), expected);
         if delay_ms.is_some() {
-            assert!(keeper.replays_late() && keeper.step(0, Event::Tick).effects.is_readable);
+            assert!(
+                keeper.runs_as_delayed_standby() && keeper.step(0, Event::Tick).effects.is_readable
+            );
             assert_eq!(
                 send_until(keeper, Event::Requested(KeeperRequest::Reinit), is_resync),
                 Some(Job::BaseBackup(0))
@@ -315,8 +318,8 @@ fn idle_sessions_end_only_on_a_primary_that_may_have_been_replaced() {
 
 #[test]
 fn a_stalled_primary_falls_silent_only_for_a_standby_that_can_write() {
-    let slow_disk = PostgresEvent::AwaitsDisk(Probe::Disk);
-    let hung_postmaster = PostgresEvent::ProbeSucceeded(Probe::Counter);
+    let slow_disk = PostgresEvent::AwaitsDisk(Probe::WalDisk);
+    let hung_postmaster = PostgresEvent::ProbeSucceeded(Probe::WalSender);
     // Each case has the primary's repeated event, the time between two writes of the standby if
     // that runs, and whether the primary stops its pulses. If only the `Counter` check succeeds,
     // the postmaster hangs.
@@ -335,7 +338,7 @@ fn a_stalled_primary_falls_silent_only_for_a_standby_that_can_write() {
             _ = keeper.step(ms, Event::Postgres(STARTED.get(), event.clone()));
             if let Some(every) = write_ms {
                 let progress = if ms % every == 0 { Activity::Idle } else { Activity::AwaitsDisk };
-                _ = keeper.step(ms, Event::Observed(Observation::Progress(0, progress)));
+                _ = keeper.step(ms, Event::Observed(Observation::PeerActivity(0, progress)));
             }
             _ = keeper.step(ms, Event::Tick);
         }
@@ -353,14 +356,14 @@ fn a_stalled_primary_falls_silent_only_for_a_standby_that_can_write() {
 fn a_standby_with_two_slow_disks_shows_each_finished_write() {
     let keeper = &mut start_standby(PersistentState::default());
     for (ms, event, expected) in [
-        (0, PostgresEvent::AwaitsDisk(Probe::Tables), Activity::AwaitsDisk),
-        (100, PostgresEvent::ProbeSucceeded(Probe::Disk), Activity::AwaitsDisk),
-        (200, PostgresEvent::AwaitsDisk(Probe::Disk), Activity::AwaitsDisk),
-        (300, PostgresEvent::ProbeSucceeded(Probe::Disk), Activity::Advancing),
-        (500, PostgresEvent::AwaitsDisk(Probe::Tables), Activity::Advancing),
-        (1_000, PostgresEvent::AwaitsDisk(Probe::Tables), Activity::AwaitsDisk),
+        (0, PostgresEvent::AwaitsDisk(Probe::DataDisks), Activity::AwaitsDisk),
+        (100, PostgresEvent::ProbeSucceeded(Probe::WalDisk), Activity::AwaitsDisk),
+        (200, PostgresEvent::AwaitsDisk(Probe::WalDisk), Activity::AwaitsDisk),
+        (300, PostgresEvent::ProbeSucceeded(Probe::WalDisk), Activity::Advancing),
+        (500, PostgresEvent::AwaitsDisk(Probe::DataDisks), Activity::Advancing),
+        (1_000, PostgresEvent::AwaitsDisk(Probe::DataDisks), Activity::AwaitsDisk),
     ] {
         _ = keeper.step(ms, Event::Postgres(STARTED.get(), event));
-        assert_eq!(keeper.progress(), expected, "at {ms}");
+        assert_eq!(keeper.activity(), expected, "at {ms}");
     }
 }

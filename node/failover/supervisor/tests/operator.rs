@@ -15,7 +15,7 @@ use pgraft_run_types::control::Request;
 use pgraft_run_types::status::{EraStatus, Role, ServerStatus};
 use pgraft_supervisor::operator::{
     Facts, Findings, Goal, GoalWatch, Inquiry, NoPlan, advice, advice_for_nodes, plan, successor,
-    switchover,
+    switchover_text,
 };
 use pgraft_supervisor::votes::RaftMember;
 
@@ -30,7 +30,7 @@ const TAKE_OVER: &str = r#"{"take_over": {"lose_commits": true}}"#;
 /// A cluster after an upgrade. n0 is the primary, n1 gets the commands, and n3 is an asynchronous
 /// standby at another site.
 fn facts() -> Facts {
-    let mut facts = Facts { own: 1, has_leader: true, ..Facts::default() };
+    let mut facts = Facts { own_id: 1, has_leader: true, ..Facts::default() };
     let it = &mut facts.cluster;
     let rule = QuorumRule::majority([0, 1, 2].into());
     (it.epoch, it.timeline, it.copies, it.wanted_voters, it.rule) =
@@ -186,7 +186,7 @@ fn only_the_furthest_server_archives_an_unfinished_file() {
     assert_plan(
         without(facts(), &[1, 2, 3]),
         FINISH,
-        |_, _, it| it.archiver = Some(false),
+        |_, _, it| it.uses_pgbackrest = Some(false),
         &["refused", "can lack"],
     );
 }
@@ -314,7 +314,7 @@ fn a_take_over_uses_the_archive_but_does_not_need_it() {
             );
         };
         assert_plan(
-            Facts { own: 3, ..without(facts(), &[0, 1, 2]) },
+            Facts { own_id: 3, ..without(facts(), &[0, 1, 2]) },
             request,
             answer,
             &["planned", words],
@@ -327,7 +327,7 @@ fn after_a_cut_in_a_move_each_site_says_where_to_continue() {
     let mut east = without(facts(), &[0, 3]);
     let mut west = without(facts(), &[0, 1, 2]);
     (east.cluster.primary, east.cluster.rule) = (3, QuorumRule::majority([3].into()));
-    (west.cluster.primary, west.own, west.has_leader) = (3, 3, false);
+    (west.cluster.primary, west.own_id, west.has_leader) = (3, 3, false);
     west.cluster.sites.moving = Some(pgraft_failover::SiteMove {
         successor: 3,
         voters: [3].into(),
@@ -383,9 +383,9 @@ fn the_advice_says_when_a_closed_server_has_more_than_the_archive() {
 
 /// Without sites. The witness n4 is lost, too.
 fn survivors(own: u64, lost: &[usize]) -> Facts {
-    let mut facts = Facts { own, has_leader: false, ..without(facts(), lost) };
+    let mut facts = Facts { own_id: own, has_leader: false, ..without(facts(), lost) };
     facts.cluster.sites.places.clear();
-    facts.nodes.extend((0..5).map(|id| RaftMember { id, votes: true, is_reached: id == own }));
+    facts.nodes.extend((0..5).map(|id| RaftMember { id, has_vote: true, is_reached: id == own }));
     facts.node_names.insert(4, "n4".into());
     facts
 }
@@ -480,7 +480,10 @@ fn a_command_waits_while_its_request_stands_and_names_the_backlog() {
         (Some(100 << 20), Some(7 << 20));
     let why = "n1 has 100 MB of WAL to replay, and the voter n2 has 7 MB of WAL to replay";
     facts.cluster.successor = Some(1);
-    assert_eq!(switchover(&facts), Some(format!("n0 serves on until n1 can take over: {why}")));
+    assert_eq!(
+        switchover_text(&facts),
+        Some(format!("n0 serves on until n1 can take over: {why}"))
+    );
     assert!(watch.check(&facts, 9_000_000).is_running);
     facts.cluster.successor = None;
     assert!(watch.check(&facts, 9_000_001).failure.unwrap().ends_with(why));

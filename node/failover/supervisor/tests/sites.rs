@@ -14,8 +14,8 @@ use pgraft_failover::{
 };
 use pgraft_supervisor::losses;
 use pgraft_supervisor::take_over::{
-    Candidate, LeftOut, Objection, Reaction, first_timeline, is_founded_apart, needs_copy, plan,
-    predates, preparation, react,
+    Candidate, LeftOut, Objection, Reaction, first_timeline, is_other_bootstrap, needs_base_backup,
+    plan, predates_bootstrap, preparing_commands, react,
 };
 use pgraft_supervisor::votes::{self, RaftMember, VoteChange};
 
@@ -42,12 +42,12 @@ fn cluster(layout: &str) -> Cluster {
 /// The arguments have one bit for each node.
 fn nodes(layout: &str, votes: u64, reached: u64) -> Vec<RaftMember> {
     let node =
-        |id| RaftMember { id, votes: votes >> id & 1 == 1, is_reached: reached >> id & 1 == 1 };
+        |id| RaftMember { id, has_vote: votes >> id & 1 == 1, is_reached: reached >> id & 1 == 1 };
     (0..layout.split(' ').count() as u64).map(node).collect()
 }
 
 fn has_majority(nodes: &[RaftMember]) -> bool {
-    let voting = nodes.iter().filter(|it| it.votes);
+    let voting = nodes.iter().filter(|it| it.has_vote);
     2 * voting.clone().filter(|it| it.is_reached).count() > voting.count()
 }
 
@@ -55,12 +55,12 @@ fn has_majority(nodes: &[RaftMember]) -> bool {
 fn settle(cluster: &Cluster, nodes: &mut [RaftMember]) -> Vec<ServerId> {
     let before = nodes.to_vec();
     for _ in 0..=nodes.len() {
-        let (id, votes) = match votes::next(cluster, nodes) {
+        let (id, votes) = match votes::next_change(cluster, nodes) {
             Some(VoteChange::Promote(id)) => (id, true),
             Some(VoteChange::Demote(id)) => (id, false),
-            None => return nodes.iter().filter(|it| it.votes).map(|it| it.id).collect(),
+            None => return nodes.iter().filter(|it| it.has_vote).map(|it| it.id).collect(),
         };
-        nodes.iter_mut().filter(|it| it.id == id).for_each(|it| it.votes = votes);
+        nodes.iter_mut().filter(|it| it.id == id).for_each(|it| it.has_vote = votes);
         assert!(has_majority(nodes), "from {before:?} to {nodes:?} in {cluster:?}");
     }
     panic!("the changes do not end, from {before:?} in {cluster:?}");
@@ -127,7 +127,8 @@ fn the_status_names_the_losses_that_are_not_survived() {
         settle(&cluster, &mut nodes);
         nodes.iter_mut().for_each(|it| it.is_reached = Some(it.id) != down);
         let working = cluster.members.keys().copied().filter(|id| Some(*id) != down).collect();
-        let fatal = losses::judge(&cluster, &nodes, &working).into_iter().filter(|it| !it.1);
+        let fatal =
+            losses::survived_losses(&cluster, &nodes, &working).into_iter().filter(|it| !it.1);
         assert_eq!(Vec::from_iter(fatal.map(|it| it.0)).join(", "), expected, "{layout}");
     }
 }
@@ -189,18 +190,27 @@ fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
 
     // Only a cluster that was founded after a take-over ignores it, however old another one is.
     let timeline = later.take_overs[0].timeline + 11;
-    assert!(predates(&later, &Cluster { timeline, epoch: Epoch(1), ..Cluster::default() }));
+    assert!(predates_bootstrap(
+        &later,
+        &Cluster { timeline, epoch: Epoch(1), ..Cluster::default() }
+    ));
     let epoch = Epoch(timeline.0.into()) - 1;
-    assert!(!predates(&later, &Cluster { timeline, epoch, ..Cluster::default() }));
+    assert!(!predates_bootstrap(&later, &Cluster { timeline, epoch, ..Cluster::default() }));
     let timeline = Timeline(2) + TAKE_OVER_GAP;
-    assert!(!needs_copy(first, timeline - 1, &later) && needs_copy(first, timeline, &later));
-    assert!(needs_copy(&earlier, timeline + 2, &later) && !needs_copy(&later, timeline, &later));
+    assert!(
+        !needs_base_backup(first, timeline - 1, &later)
+            && needs_base_backup(first, timeline, &later)
+    );
+    assert!(
+        needs_base_backup(&earlier, timeline + 2, &later)
+            && !needs_base_backup(&later, timeline, &later)
+    );
 }
 
 #[test]
 fn a_wait_for_all_ends_when_each_server_has_its_role() {
     let awaited = |it: &Cluster, reached, working: &[u64]| {
-        losses::awaited(it, &nodes("v v v", 7, reached), &working.iter().copied().collect())
+        losses::unready_nodes(it, &nodes("v v v", 7, reached), &working.iter().copied().collect())
     };
     for layout in ["v v v", "v v w", "v c c"] {
         assert_eq!(awaited(&cluster(layout), 7, &[0, 1, 2]), [0_u64; 0], "{layout}");
@@ -215,12 +225,12 @@ fn a_wait_for_all_ends_when_each_server_has_its_role() {
 fn a_cluster_from_an_older_backup_is_told_from_the_one_that_has_taken_over() {
     let at = |timeline, epoch| Cluster { timeline, epoch, ..Cluster::default() };
     let taken_over = first_timeline(&at(Timeline(104), Epoch(103)));
-    assert!(is_founded_apart(taken_over, &at(Timeline(12), Epoch(1))));
-    assert!(!is_founded_apart(taken_over, &at(Timeline(12), Epoch(11))));
+    assert!(is_other_bootstrap(taken_over, &at(Timeline(12), Epoch(1))));
+    assert!(!is_other_bootstrap(taken_over, &at(Timeline(12), Epoch(11))));
     // In doubt a server closes, so that there are never two writers.
     assert!(
-        !is_founded_apart(None, &at(Timeline(12), Epoch(1)))
-            && !is_founded_apart(taken_over, &at(Timeline(0), Epoch(0)))
+        !is_other_bootstrap(None, &at(Timeline(12), Epoch(1)))
+            && !is_other_bootstrap(taken_over, &at(Timeline(0), Epoch(0)))
     );
 }
 
@@ -264,13 +274,13 @@ fn a_take_over_returns_to_the_former_database_from_each_stage_and_keeps_the_othe
         });
         // The founder crashes after each command.
         for _ in 0..5 {
-            if let Some(command) = preparation(&it, Some(Era(0))).into_iter().next() {
+            if let Some(command) = preparing_commands(&it, Some(Era(0))).into_iter().next() {
                 it = decide(Some(it), command).unwrap();
             }
         }
         assert_eq!((it.eras.current.number, it.system_id), (Era(0), 3), "{stage:?}");
         assert!(
-            !it.eras.is_obsolete(Era(9)) && preparation(&it, Some(Era(0))).is_empty(),
+            !it.eras.is_obsolete(Era(9)) && preparing_commands(&it, Some(Era(0))).is_empty(),
             "{stage:?}"
         );
     }
@@ -284,7 +294,7 @@ fn a_take_over_keeps_a_restore_that_the_others_can_have_accepted() {
         EraChange::Begin { era, kind, server: 0, is_alone: false, present: EraInfo::default() };
     let mut it = decide(Some(it), Command::Era(Era(0), begin)).unwrap();
     let change = plan(&it, 1, &candidates(&[(1, 5, 1)]), 1).unwrap().change;
-    for command in preparation(&it, None).into_iter().chain([Command::Site(change)]) {
+    for command in preparing_commands(&it, None).into_iter().chain([Command::Site(change)]) {
         it = decide(Some(it), command).unwrap();
     }
     assert_eq!(

@@ -10,16 +10,16 @@ use pgraft_client::rpc::{Answer, Op};
 use serde::{Deserialize, Serialize};
 
 /// The values with these names are the whole text of `pg_hba.conf` and of `pg_ident.conf`.
-pub const RULES: [&str; 2] = ["pg_hba", "pg_ident"];
-/// In a [`Difference`] of the [`RULES`], a line that begins like this is a remark, not a rule.
-pub const RULES_NOTE: &str = "# ";
+pub const AUTH_FILES: [&str; 2] = ["pg_hba", "pg_ident"];
+/// In a [`Difference`] of the [`AUTH_FILES`], a line that begins like this is a remark, not a rule.
+pub const AUTH_FILE_REMARK: &str = "# ";
 /// The only setting that is for `pgraft run`, and not for PostgreSQL.
 pub const FRESH_READS: &str = "fresh_reads";
 /// The name of a [`Difference`] whose source says why the server would not start again.
 pub const RESTART: &str = "restart";
 
 /// The values by their names, which are in lower case.
-pub type Settings = BTreeMap<String, String>;
+pub use pgraft_failover::Settings;
 /// New values. `None` removes one.
 pub type Changes = BTreeMap<String, Option<String>>;
 
@@ -69,7 +69,7 @@ pub struct AcceptedSettings {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Difference {
-    /// The setting, one of [`RULES`], `version`, or [`RESTART`].
+    /// The setting, one of [`AUTH_FILES`], `version`, or [`RESTART`].
     pub name: String,
     /// The name of the server.
     pub server: String,
@@ -153,9 +153,9 @@ pub fn line(name: &str, value: &str) -> String {
     format!("{name} = '{}'", escaped.collect::<String>())
 }
 
-/// All settings but the [`RULES`], as a configuration file.
+/// All settings but the [`AUTH_FILES`], as a configuration file.
 pub fn text(settings: &Settings) -> String {
-    let values = settings.iter().filter(|(name, _)| !RULES.contains(&name.as_str()));
+    let values = settings.iter().filter(|(name, _)| !AUTH_FILES.contains(&name.as_str()));
     values.map(|(name, value)| line(name, value) + "\n").collect()
 }
 

@@ -107,10 +107,10 @@ pub enum Request {
     },
     /// Removes a server or a witness.
     Remove(String),
-    /// Carries out the steps of a request, and answers with [`Begun`]. The value is `null`, or the
+    /// Carries out the steps of a request, and answers with [`StartedCommand`]. The value is `null`, or the
     /// consent to a plan that was shown. A plan with other losses is then refused.
     Begin(Box<Request>, serde_json::Value),
-    /// Asks for the [progress](crate::eras::CommandProgress) towards this [`Begun::goal`].
+    /// Asks for the [progress](crate::eras::CommandProgress) towards this [`StartedCommand::goal`].
     Watch(serde_json::Value),
 }
 
@@ -151,7 +151,7 @@ pub enum Response {
 /// The answer to [`Request::Begin`].
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Begun {
+pub struct StartedCommand {
     /// What the plan does and loses.
     pub message: String,
     /// The client sends this value in a second [`Request::Begin`] to agree to these losses.

@@ -36,7 +36,7 @@ pub struct DelayStatus {
 }
 
 /// A delay as `--delay` accepts it, for example `1h30min`.
-pub fn text(mut ms: u64) -> String {
+pub fn delay_text(mut ms: u64) -> String {
     let mut text = String::new();
     for (name, unit) in [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)] {
         text.extend((ms >= unit).then(|| format!("{}{name}", ms / unit)));

@@ -67,7 +67,7 @@ pub struct CommandProgress {
 }
 
 /// Whether a value of `from` is a label of pgBackRest, such as `20260131-093000F`.
-pub fn is_label(from: &str) -> bool {
+pub fn is_pgbackrest_label(from: &str) -> bool {
     let shape = from.replace(|it: char| it.is_ascii_digit(), "0");
     matches!(
         shape.strip_prefix("00000000-000000F"),

@@ -160,7 +160,7 @@ pub struct WalStatus {
     /// is at least the time since the primary's last heartbeat.
     pub lag_seconds: Option<u64>,
     /// On the primary: the lag of each other server, also of one that is cut off.
-    pub standbys: Vec<Lag>,
+    pub standbys: Vec<StandbyLag>,
     /// Whether it is a standby that has yet to store the WAL that the primary had when this server
     /// began to follow it, or a voter that lacks WAL older than `failover_after`. A delayed standby
     /// is neither. Also true while any server awaits a `reinit`. Always false up to release 1.1.0.
@@ -296,7 +296,7 @@ pub struct ProcessStatus {
 /// counts from the promotion.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Lag {
+pub struct StandbyLag {
     /// The id of the standby.
     pub id: u64,
     /// Its name.

@@ -1,7 +1,7 @@
 //! The metrics of `pgraft run`.
 
 use pgraft_run_types::Lsn;
-use pgraft_run_types::status::{Defect, Lag, Overview, Role, ServerStatus};
+use pgraft_run_types::status::{Defect, Overview, Role, ServerStatus, StandbyLag};
 
 use super::{Metric, Number, gauge, number};
 
@@ -85,8 +85,9 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
 }
 
 fn of_lag(server: &ServerStatus) -> Vec<Metric> {
-    let of_standbys = |name, help, value: fn(&Lag) -> u64| {
-        let labels = |it: &Lag| vec![("standby", it.name.clone()), ("site", it.site.clone())];
+    let of_standbys = |name, help, value: fn(&StandbyLag) -> u64| {
+        let labels =
+            |it: &StandbyLag| vec![("standby", it.name.clone()), ("site", it.site.clone())];
         let samples =
             server.wal.standbys.iter().map(|it| (labels(it), number(value(it)))).collect();
         (!server.wal.standbys.is_empty()).then_some(Metric { name, help, samples })

@@ -11,7 +11,7 @@ use pgraft_monitor::{Measurements, Node, Question, RequestKind, routes};
 use pgraft_run_types::Epoch;
 use pgraft_run_types::control::{self, Request, Response};
 use pgraft_run_types::status::{
-    HealthStatus, Lag, MembershipStatus, Overview, Role, ServerStatus, WalStatus,
+    HealthStatus, MembershipStatus, Overview, Role, ServerStatus, StandbyLag, WalStatus,
 };
 use serde_json::{Value, json};
 
@@ -113,7 +113,7 @@ pub(crate) fn sample_servers() -> Overview {
             fresh_delay_us: Some(500_000),
             lag_bytes: Some(if id == 1 { 52_000 } else { 0 }),
             lag_seconds: Some(u64::from(id == 1)),
-            standbys: vec![Lag { name: "node4".to_owned(), ..Lag::default() }],
+            standbys: vec![StandbyLag { name: "node4".to_owned(), ..StandbyLag::default() }],
             ..WalStatus::default()
         },
         ..ServerStatus::default()

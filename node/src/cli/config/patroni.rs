@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_run_types::config::{Changes, RULES};
+use pgraft_run_types::config::{AUTH_FILES, Changes};
 use serde_json::value::RawValue;
 use yaml_rust2::parser::{Event, MarkedEventReceiver, Parser};
 use yaml_rust2::scanner::{Marker, TScalarStyle};
@@ -75,7 +75,7 @@ pub(super) fn read(text: &str, with_rules: bool) -> Result<Found, String> {
     let (section, mut changes, mut ignored) = (&root["postgresql"], Changes::new(), Vec::new());
     for (name, value) in entries(&section["parameters"]) {
         let name = name.trim().to_lowercase();
-        if LOCAL.contains(&&*name) || RULES.contains(&&*name) || value.is_null() {
+        if LOCAL.contains(&&*name) || AUTH_FILES.contains(&&*name) || value.is_null() {
             ignored.push(name);
             continue;
         }
@@ -86,14 +86,14 @@ pub(super) fn read(text: &str, with_rules: bool) -> Result<Found, String> {
         }
     }
     for (name, value) in entries(root) {
-        if name == "parameters" || RULES.contains(&name) {
+        if name == "parameters" || AUTH_FILES.contains(&name) {
             ignored.push(format!("{name} (move it below postgresql)"));
         } else if name != "postgresql" || !value.is_hash() {
             ignored.push(name.to_owned());
         }
     }
     for (name, value) in entries(section) {
-        match value.as_vec().filter(|lines| RULES.contains(&name) && !lines.is_empty()) {
+        match value.as_vec().filter(|lines| AUTH_FILES.contains(&name) && !lines.is_empty()) {
             Some(lines) if with_rules => {
                 let lines = lines.iter().map(|line| Some(format!("{}\n", line.as_str()?)));
                 let text = Option::<String>::from_iter(lines);

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use pgraft_run_types::config::{
-    self, AcceptedSettings, Difference, HistoryEntry, RESTART, RULES, RULES_NOTE,
+    self, AUTH_FILE_REMARK, AUTH_FILES, AcceptedSettings, Difference, HistoryEntry, RESTART,
 };
 
 use crate::failover::table;
 
 pub(super) fn accepted(AcceptedSettings { version, settings }: &AcceptedSettings) -> String {
-    let shared = RULES.iter().filter(|name| settings.contains_key(**name));
+    let shared = AUTH_FILES.iter().filter(|name| settings.contains_key(**name));
     let shared = shared.map(|it| format!("# {it}.conf is shared; see `pgraft config show {it}`\n"));
     format!("# version {version}\n{}{}", String::from_iter(shared), config::text(settings))
 }
@@ -22,7 +22,7 @@ fn one_line(text: &str) -> String {
 /// The rules that another server lacks. The order matters, too.
 fn own_rules(of: &Difference, all: &[Difference]) -> String {
     fn rules(of: &Difference) -> Vec<&str> {
-        of.value.lines().filter(|line| !line.starts_with(RULES_NOTE)).collect()
+        of.value.lines().filter(|line| !line.starts_with(AUTH_FILE_REMARK)).collect()
     }
     let (lines, others) = (rules(of), all.iter().filter(|it| it.name == of.name));
     let others = Vec::from_iter(others.map(rules));
@@ -32,7 +32,7 @@ fn own_rules(of: &Difference, all: &[Difference]) -> String {
     let order = if is_reordered { " in another order" } else { "" };
     let own = String::from_iter(own.map(|line| format!(", with \"{line}\"")));
     let text = format!("{} rules{order}{own}", lines.len());
-    match of.value.lines().find_map(|line| line.strip_prefix(RULES_NOTE)) {
+    match of.value.lines().find_map(|line| line.strip_prefix(AUTH_FILE_REMARK)) {
         Some(note) if lines.is_empty() => note.to_owned(),
         Some(note) => format!("{text}; {note}"),
         None => text,
@@ -44,7 +44,7 @@ pub(super) fn differences(all: &[Difference]) -> String {
         return "all servers have the same settings, and no restart is pending".to_owned();
     }
     let rows = all.iter().map(|it| {
-        let value = if RULES.contains(&&*it.name) { &own_rules(it, all) } else { &it.value };
+        let value = if AUTH_FILES.contains(&&*it.name) { &own_rules(it, all) } else { &it.value };
         let restart = if it.pending_restart { "pending" } else { "" };
         [&it.name, &it.server, value, restart, &it.source].map(one_line)
     });
@@ -85,7 +85,7 @@ pub(super) fn history(all: &[HistoryEntry]) -> String {
     let rows = all.iter().map(|it| {
         let changes = it.changes.iter().map(|(name, value)| match value {
             None => format!("reset {name}"),
-            Some(_) if RULES.contains(&name.as_str()) => format!("new {name}"),
+            Some(_) if AUTH_FILES.contains(&name.as_str()) => format!("new {name}"),
             Some(value) => config::line(name, value),
         });
         let reason = it.reason.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();

@@ -54,7 +54,7 @@ mod tests {
             assert!(parse(text).is_err(), "{text}");
         }
         for text in ["90m", "1.5h", "1 hour 30 minutes", "5400 secs"] {
-            assert_eq!(parse(text).map(pgraft_run_types::delay::text).unwrap(), "1h30min");
+            assert_eq!(parse(text).map(pgraft_run_types::delay::delay_text).unwrap(), "1h30min");
         }
     }
 }

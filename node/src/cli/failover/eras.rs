@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use pgraft_run_types::control::{self, Begun};
-use pgraft_run_types::eras::{CommandProgress, EraRequest, is_label};
+use pgraft_run_types::control::{self, StartedCommand};
+use pgraft_run_types::eras::{CommandProgress, EraRequest, is_pgbackrest_label};
 use serde_json::{Value, json};
 
 use super::steps::{ProgressPrinter, progress_bar};
@@ -93,7 +93,8 @@ pub(super) fn restore(connection: &Connection, arguments: Restore) -> Result<(),
             "--to loses nothing; give --alone, --check and --lose-commits with --accept".to_owned(),
         )),
         Some(to) => {
-            let label = from.as_ref().and_then(|it| it.to_str()).filter(|it| is_label(it));
+            let label =
+                from.as_ref().and_then(|it| it.to_str()).filter(|it| is_pgbackrest_label(it));
             let from = label.map(str::to_owned).or(from.as_ref().map(absolute).transpose()?);
             carry_out(connection, EraRequest::Restore { to, on, from })
         }
@@ -160,7 +161,7 @@ fn print_message(connection: &Connection, message: &str) {
     connection.print(&json!({ "message": message.trim() }), message);
 }
 
-fn begin_and_print(connection: &Connection, request: EraRequest) -> Result<Begun, Error> {
+fn begin_and_print(connection: &Connection, request: EraRequest) -> Result<StartedCommand, Error> {
     let begun = begin(connection, control::Request::Era(request), Value::Null)?;
     print_message(connection, &begun.message);
     Ok(begun)

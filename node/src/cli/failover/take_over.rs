@@ -2,7 +2,7 @@
 //! loss of a majority or of a site. `pgraft run` restarts during a take-over. So this command polls
 //! until a server takes commits, and tolerates failed connections meanwhile.
 
-use pgraft_run_types::control::{Begun, Request};
+use pgraft_run_types::control::{Request, StartedCommand};
 use pgraft_run_types::eras::CommandProgress;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -11,7 +11,7 @@ use super::{PAUSE, WAIT_TIME, begin, data};
 use crate::{Connection, Error};
 
 pub(super) fn run(connection: &Connection, lose_commits: bool) -> Result<(), Error> {
-    let Begun { message: loss, goal, .. } =
+    let StartedCommand { message: loss, goal, .. } =
         begin(connection, Request::TakeOver { lose_commits }, Value::Null)?;
     if !connection.json {
         println!("{loss}");

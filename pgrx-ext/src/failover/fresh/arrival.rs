@@ -27,7 +27,7 @@ use pgraft_fresh_session::protocol::backend::{
     COMMAND_COMPLETE, EMPTY_QUERY_RESPONSE, ERROR_RESPONSE, PORTAL_SUSPENDED, READY_FOR_QUERY,
 };
 use pgraft_fresh_session::protocol::frontend::{BIND, PARSE, QUERY};
-use pgraft_fresh_session::{Refusal, Session};
+use pgraft_fresh_session::{ReadRefusal, Session};
 use pgraft_run_types::fence::Fence;
 
 use super::snapshot::{self, Snapshot};
@@ -132,7 +132,7 @@ fn send_held_error(error: &HeldError) {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     let invalidations = || unsafe { pg_sys::SharedInvalidMessageCounter };
     if check::catalog_refusal().is_none() && error.invalidations != invalidations() {
-        state::update_session(|session| session.on_waited(Err(Refusal::Outdated)));
+        state::update_session(|session| session.on_waited(Err(ReadRefusal::Outdated)));
     }
     port::send(ERROR_RESPONSE, &error.body);
 }
@@ -292,7 +292,7 @@ extern "C-unwind" fn wait_for_proof(fence: &Fence, portal: FinishedPortal) {
     let limit = if is_shorter { statement_timeout } else { settings::timeout() };
     let result = match wait::for_proof(fence, limit, interrupts::process_while_waiting) {
         // A client with a short timeout must also leave a standby that stays behind.
-        Err(Refusal::Behind) if is_shorter && fence.keeps_up() => Err(Refusal::Timeout),
+        Err(ReadRefusal::Behind) if is_shorter && fence.keeps_up() => Err(ReadRefusal::Timeout),
         result => result,
     };
     state::update_session(|session| session.on_waited(result));

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::pg_sys::{NodeTag, QueryDesc};
 use pgrx::prelude::*;
 
-use pgraft_fresh_session::{Mark, Refusal, Session, Verdict};
+use pgraft_fresh_session::{Mark, ReadRefusal, Session, Verdict};
 use pgraft_run_types::fence::Fence;
 
 use super::snapshot::{self, Snapshot};
@@ -142,7 +142,7 @@ pub(crate) fn before_description() {
 }
 
 /// The error that must replace an answer from the catalog, because the catalog can be old.
-pub(crate) fn catalog_refusal() -> Option<Refusal> {
+pub(crate) fn catalog_refusal() -> Option<ReadRefusal> {
     let fence = state::fence()?;
     state::session().catalog_refusal(|| state::is_leased(fence)).filter(|_| needs_newest_catalog())
 }
@@ -207,7 +207,7 @@ extern "C-unwind" fn wait_and_renew(
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     let has_read = !matches!(catalog, CatalogUse::Unused) && unsafe { pg_sys::FirstSnapshotSet };
     if checks_catalog && has_read && state::has_catalog_changed() {
-        refusal::raise(&Refusal::Outdated);
+        refusal::raise(&ReadRefusal::Outdated);
     }
     if state::has_catalog_changed() {
         state::outdate_plans();

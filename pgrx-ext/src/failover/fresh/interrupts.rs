@@ -3,13 +3,13 @@
 //!
 //! Between two messages, PostgreSQL does not know that the session is idle, and an error would be
 //! an answer for which the client has not asked. So a cancel or a recovery conflict is not raised
-//! there. It is returned as a [`Refusal`], and becomes the error of the request later.
+//! there. It is returned as a [`ReadRefusal`], and becomes the error of the request later.
 //!
 //! The flags are plain variables of PostgreSQL, which signal handlers set.
 
 use pgrx::prelude::*;
 
-use pgraft_fresh_session::Refusal;
+use pgraft_fresh_session::ReadRefusal;
 
 /// Runs `work` while query cancels are held off. Any other error ends the session.
 pub(super) fn with_cancels_held(work: impl FnOnce()) {
@@ -72,7 +72,7 @@ pub(super) fn without_earlier_cancel(work: impl FnOnce()) {
 /// Processes interrupts for a request that has arrived, inside of [`with_cancels_held`]. The
 /// session is no longer idle, so its idle timeouts are dropped. Returns the error that the request
 /// must get.
-pub(super) fn process_while_waiting() -> Result<(), Refusal> {
+pub(super) fn process_while_waiting() -> Result<(), ReadRefusal> {
     // SAFETY: called on PostgreSQL's thread.
     let is_canceled = unsafe {
         (&raw mut pg_sys::IdleSessionTimeoutPending).write_volatile(0);
@@ -80,9 +80,9 @@ pub(super) fn process_while_waiting() -> Result<(), Refusal> {
         (&raw const pg_sys::QueryCancelPending).read_volatile() != 0
     };
     if !process_while_idle() && catch_recovery_conflict() {
-        return Err(Refusal::BlocksReplay);
+        return Err(ReadRefusal::BlocksReplay);
     }
-    if is_canceled { Err(Refusal::Canceled) } else { Ok(()) }
+    if is_canceled { Err(ReadRefusal::Canceled) } else { Ok(()) }
 }
 
 /// Lets PostgreSQL raise the error of a pending recovery conflict, catches it, and returns whether
@@ -103,7 +103,7 @@ fn catch_recovery_conflict() -> bool {
 }
 
 /// Processes interrupts in a statement or a login, where they may raise an error.
-pub(super) fn process_normally() -> Result<(), Refusal> {
+pub(super) fn process_normally() -> Result<(), ReadRefusal> {
     crate::user_code::check_for_interrupts();
     // SAFETY: in a transaction, it only reads changes of the catalog.
     unsafe { pg_sys::ProcessCatchupInterrupt() };

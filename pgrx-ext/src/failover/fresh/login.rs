@@ -17,7 +17,7 @@ use std::time::Duration;
 use pgrx::pg_sys::SysCacheIdentifier::{AUTHMEMROLEMEM, AUTHOID};
 use pgrx::prelude::*;
 
-use pgraft_fresh_session::Refusal;
+use pgraft_fresh_session::ReadRefusal;
 
 use super::{interrupts, refusal, settings, state, wait};
 
@@ -75,8 +75,8 @@ pub(crate) fn hold(kind: u8, body: &[u8]) {
 }
 
 /// The error that must replace the result of the login, if there is one.
-pub(crate) fn pending_refusal() -> Option<Refusal> {
-    (is_held() && !settings::allows_old_reads()).then_some(Refusal::Behind)
+pub(crate) fn pending_refusal() -> Option<ReadRefusal> {
+    (is_held() && !settings::allows_old_reads()).then_some(ReadRefusal::Behind)
 }
 
 /// Ends the session, or returns the messages that were held back.

@@ -17,7 +17,7 @@ use std::sync::OnceLock;
 use pgrx::pg_sys::{List, ParamListInfo, PlannedStmt, Query, QueryDesc};
 use pgrx::prelude::*;
 
-use pgraft_fresh_session::Refusal;
+use pgraft_fresh_session::ReadRefusal;
 
 use super::{login, refusal, state};
 
@@ -137,14 +137,14 @@ pub(super) unsafe fn keep_current(
         let Some((origin, facts)) = found else {
             check();
             return if state::plan_generation() != generation_before {
-                refusal::raise(&Refusal::Outdated)
+                refusal::raise(&ReadRefusal::Outdated)
             };
         };
         let names_before = facts.names.take().or_else(|| waits.then(|| hash_names(origin.query)));
         check();
         if facts.generation != state::plan_generation() {
             if names_before.is_some_and(|it| it != hash_names(origin.query)) {
-                refusal::raise(&Refusal::Outdated);
+                refusal::raise(&ReadRefusal::Outdated);
             }
             origin.successor = plan_again(&*query, flags, origin.query, facts);
             (*query).plannedstmt = origin.successor;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use pgrx::prelude::*;
 
-use pgraft_fresh_session::Refusal;
+use pgraft_fresh_session::ReadRefusal;
 use pgraft_run_types::fence::{Fence, now_ns};
 
 use crate::failover::closed::PAUSE;
@@ -26,8 +26,8 @@ const BLOCKING_MAX: Duration = Duration::from_millis(250);
 pub(super) fn for_proof(
     fence: &Fence,
     limit: Duration,
-    on_interrupts: fn() -> Result<(), Refusal>,
-) -> Result<(), Refusal> {
+    on_interrupts: fn() -> Result<(), ReadRefusal>,
+) -> Result<(), ReadRefusal> {
     let began = Instant::now();
     let wanted_ns = now_ns();
     let mut last_unblocked = began;
@@ -36,12 +36,12 @@ pub(super) fn for_proof(
     unsafe { pg_sys::InvalidateCatalogSnapshot() };
     while !fence.covers(wanted_ns) {
         if began.elapsed() >= limit || !has_postmaster() {
-            return Err(Refusal::Behind);
+            return Err(ReadRefusal::Behind);
         }
         if !blocks_replay() {
             last_unblocked = Instant::now();
         } else if last_unblocked.elapsed() >= BLOCKING_MAX {
-            return Err(Refusal::BlocksReplay);
+            return Err(ReadRefusal::BlocksReplay);
         }
         fence.wanted.advance(wanted_ns);
         report_wait_event(pg_sys::PG_WAIT_EXTENSION);

@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use pgraft_failover::{Lsn, Position, ServerId, TAKE_OVER_GAP, Timeline};
 use pgraft_supervisor::Gate;
 use pgraft_supervisor::archive::{
-    ArchiveBacklog, ArchiveStatus, ArchiverStats, PendingLookup, PgWal, WalFile, segments,
+    ArchiveBacklog, ArchiveStatus, ArchiverStats, PendingLookup, PgWalFolder, WalFile,
+    whole_segments,
 };
 use pgraft_supervisor::keeper::{Event, Observation};
 
@@ -106,8 +107,8 @@ impl Driver {
     /// archive, and checks that a recovery would still reach this primary.
     fn report_archive(&mut self, world: &mut World) {
         let Archiving { timeline, ref mut backlog, pg_wal: ref folder, .. } = self.archiving;
-        let Ok(archived) =
-            backlog.advance(folder, Position { timeline, lsn: self.keeper.commit_lsn() });
+        let Ok(archived) = backlog
+            .advance_archive_end(folder, Position { timeline, lsn: self.keeper.commit_lsn() });
         let is_complete = !backlog.has_inherited() && archived.timeline == timeline;
         // The simulated restores read single records instead of files.
         let lsn = world.archive_records(self.id, self.keeper.commit_lsn()).lsn.min(archived.lsn);
@@ -131,7 +132,9 @@ impl Driver {
         if is_complete {
             world.check_recovery(self.id, archived, search.foreign().is_some());
         }
-        if let Some(command) = self.keeper.archive_timelines_command(search.taken(), true) {
+        if let Some(command) =
+            self.keeper.archive_timelines_command(search.timeline_to_pass(), true)
+        {
             world.mail.send(self.id, LOG, Message::Command(command));
         }
     }
@@ -148,7 +151,7 @@ impl Archiving {
         if self.pg_wal.free_bytes() == Ok(0) {
             world.violate(Property::InheritedWalFits, &format!("the disk of server {id} is full"));
         }
-        self.backlog.give_up(others);
+        self.backlog.give_up_missing(others);
         self.look_up(world, id);
         // The status reports a timeline whose number another server has used.
         let can_progress = world.archive_works()
@@ -162,7 +165,7 @@ impl Archiving {
     }
 
     fn run_archiver(&mut self, world: &mut World, id: ServerId) {
-        for name in segments(&world.data(id).wal(), self.ready_until, SEGMENT) {
+        for name in whole_segments(&world.data(id).wal(), self.ready_until, SEGMENT) {
             self.pg_wal.statuses.insert(name, ArchiveStatus::Ready);
             self.ready_until += SEGMENT;
         }
@@ -188,7 +191,7 @@ impl Archiving {
 
     /// Asks another server for the segments that this one lacks, as far as the disk has room.
     fn fetch(&mut self, world: &World, from: ServerId) {
-        let Ok(room) = self.backlog.room(&self.pg_wal);
+        let Ok(room) = self.backlog.fetchable_segments(&self.pg_wal);
         let room = if world.bug == Some(PlantedBug::FetchesAll) { usize::MAX } else { room };
         for name in Vec::from_iter(self.backlog.lacking(from).take(room)) {
             let data = world.server(from).data.as_ref();
@@ -197,7 +200,7 @@ impl Archiving {
             {
                 self.pg_wal.fetched.insert(name);
             }
-            let Ok(()) = self.backlog.note_answer(&mut self.pg_wal, name, from);
+            let Ok(()) = self.backlog.on_fetch_result(&mut self.pg_wal, name, from);
         }
     }
 
@@ -216,7 +219,7 @@ impl Archiving {
                 let end = world.data(id).end();
                 world.archive.backups.insert(era, end);
             }
-            let Ok(()) = self.backlog.note_lookup(&mut self.pg_wal, name, is_found);
+            let Ok(()) = self.backlog.on_lookup_result(&mut self.pg_wal, name, is_found);
         }
     }
 }

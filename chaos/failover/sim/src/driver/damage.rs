@@ -24,7 +24,7 @@ impl Driver {
     pub(super) fn watch_replay(&mut self, world: &mut World) {
         let server = world.server(self.id);
         let waits = self.keeper.followed_primary().is_some()
-            || (server.lacks_receiver && self.keeper.job() == Some(Job::ReadWal));
+            || (server.lacks_receiver && self.keeper.running_job() == Some(Job::ReadWal));
         if !waits || self.postgres.is_none() || server.postgres_hangs {
             return;
         }
@@ -44,12 +44,14 @@ impl Driver {
 
     /// Sends the machine the forks of this server's history that it does not know yet.
     pub(super) fn report_forks(&mut self, world: &mut World) {
-        let own =
-            self.keeper.history().filter(|it| world.has_damage && it.0 != self.reported_timeline);
+        let own = self
+            .keeper
+            .timeline_history()
+            .filter(|it| world.has_damage && it.0 != self.reported_timeline);
         let Some((timeline, lines)) = own else { return };
         let Histories { in_machine, .. } = self.histories(world);
         let era = self.keeper.persistent_state().era;
-        let forks = history::unknown(timeline, lines, &in_machine);
+        let forks = history::unreported_forks(timeline, lines, &in_machine);
         self.reported_timeline = if forks.is_empty() { timeline } else { Timeline(0) };
         let command = Command::Forks(ForkReport { from: self.id, era, forks });
         world.mail.send(self.id, LOG, Message::Command(command));
@@ -62,16 +64,21 @@ impl Driver {
             return JobOutcome::Replayed(EndOfWal::default());
         }
         let Histories { timeline, in_file, in_machine } = self.histories(world);
-        let from_cluster = self.keeper.has_followed(timeline);
+        let from_cluster = self.keeper.has_followed_timeline(timeline);
         if let Some(right) = history::corrected(timeline, &in_file, &in_machine, from_cluster)
             && world.bug != Some(PlantedBug::HistoryUnchecked)
         {
             assert!(world.data(self.id).wal().0.starts_with(&right), "the machine has {right:?}");
             world.server_mut(self.id).files.has_wrong_history = false;
-            return JobOutcome::NeedsStart;
+            return JobOutcome::NeedsRestart;
         }
         let wal = world.wal(self.id);
         let is_cut = world.bug == Some(PlantedBug::DamageIsEnd);
-        JobOutcome::Replayed(EndOfWal { wal, is_cut, is_consistent: true, ..EndOfWal::default() })
+        JobOutcome::Replayed(EndOfWal {
+            wal,
+            is_record_incomplete: is_cut,
+            is_consistent: true,
+            ..EndOfWal::default()
+        })
     }
 }

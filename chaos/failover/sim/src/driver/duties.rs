@@ -14,7 +14,7 @@ use pgraft_run_types::delay::DelayStatus;
 use pgraft_run_types::status::{EraStatus, MembershipStatus, ServerStatus};
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::{Event, KeeperRequest, Observation};
-use pgraft_supervisor::take_over::{Reaction, needs_copy, preparation, react};
+use pgraft_supervisor::take_over::{Reaction, needs_base_backup, preparing_commands, react};
 use pgraft_supervisor::votes::{self, VoteChange};
 
 use super::Driver;
@@ -38,7 +38,7 @@ impl Driver {
         server.files.has_logical_slot &= role == TakeOverRole::Closed;
         let former = node.cluster.map(|it| it.sites.generation.clone()).unwrap_or_default();
         let is_copied = server.files.delay.is_none()
-            && needs_copy(&former, newest.unwrap_or(Timeline(0)), &new);
+            && needs_base_backup(&former, newest.unwrap_or(Timeline(0)), &new);
         self.transition = server.transition.clone();
         self.handle(world, Event::Observed(Observation::Joined(self.id)));
         if role == TakeOverRole::Joining && is_copied {
@@ -57,7 +57,7 @@ impl Driver {
         };
         let kept = server.era_folders.iter().filter(|(_, it)| it.has_usable_database());
         let held = server.files.delay.is_some_and(|delay| delay.is_held);
-        let replayed_us = keeper.replays_late().into();
+        let replayed_us = keeper.runs_as_delayed_standby().into();
         let mut status = keeper.status(ServerStatus {
             running: self.postgres.is_some(),
             open,
@@ -77,22 +77,22 @@ impl Driver {
         if status.delay.is_some() {
             status.health.blank = false;
             status.health.complete = true;
-            status.health.fit = keeper.replays_late() && !status.eras.left_behind;
+            status.health.fit = keeper.runs_as_delayed_standby() && !status.eras.left_behind;
         }
         let server = world.server_mut(self.id);
         server.status = status;
-        server.last_pulse = keeper.last_pulse().zip(keeper.silence_ms());
+        server.last_pulse = keeper.wal_end_in_last_pulse().zip(keeper.primary_silence_ms());
     }
 
     pub(super) fn do_duties(&mut self, world: &mut World) {
         self.follow_take_overs(world);
         if self
             .keeper
-            .awaited_founder()
+            .awaited_era_primary()
             .is_some_and(|it| world.reaches(self.id, it) && world.server(it).status.running)
             && world.bug != Some(PlantedBug::FounderNotAsked)
         {
-            self.handle(world, Event::Observed(Observation::FounderAnswers));
+            self.handle(world, Event::Observed(Observation::EraPrimaryRuns));
         }
         let tails = world.wal_tails(self.id).into_iter();
         for command in tails
@@ -101,7 +101,7 @@ impl Driver {
         {
             world.mail.send(self.id, LOG, Message::Command(command));
         }
-        if self.keeper.replays_late() {
+        if self.keeper.runs_as_delayed_standby() {
             world.server_mut(self.id).files.has_worked = true;
             let delay = &mut world.server_mut(self.id).files.delay;
             delay.take_if(|delay| delay.ms == 0 && self.keeper.registered_delay_ms().is_none());
@@ -143,15 +143,15 @@ impl Driver {
         let bug = world.bug;
         let files = &mut world.server_mut(self.id).files;
         files.has_logical_slot &=
-            !self.keeper.drops_slots() || bug == Some(PlantedBug::SlotsSurvive);
+            !self.keeper.must_drop_logical_slots() || bug == Some(PlantedBug::SlotsSurvive);
         files.holds_subscriptions =
-            self.keeper.holds_subscriptions() && bug != Some(PlantedBug::SubscriptionsRun);
+            self.keeper.must_block_subscriptions() && bug != Some(PlantedBug::SubscriptionsRun);
     }
 
     /// Tells the keeper the replay delay that is stored in the data directory.
     pub(super) fn load_delay(&mut self, world: &mut World) {
         let ms = world.server(self.id).files.delay.map(|delay| delay.ms);
-        self.handle(world, Event::Observed(Observation::Delayed(ms)));
+        self.handle(world, Event::Observed(Observation::StoredDelay(ms)));
     }
 
     /// On the primary: adds or removes one vote, and checks that its own site keeps the majority.
@@ -162,20 +162,21 @@ impl Driver {
         if let Some(id) = cluster.members.keys().find(|id| world.nodes.removed.contains(id)) {
             log::apply(world, Command::Forget(*id));
         }
-        let (id, votes) = match votes::next(cluster, &Vec::from_iter(world.nodes_of(self.id))) {
-            Some(VoteChange::Promote(id)) => (id, true),
-            Some(VoteChange::Demote(id)) => (id, false),
-            None => return,
-        };
+        let (id, votes) =
+            match votes::next_change(cluster, &Vec::from_iter(world.nodes_of(self.id))) {
+                Some(VoteChange::Promote(id)) => (id, true),
+                Some(VoteChange::Demote(id)) => (id, false),
+                None => return,
+            };
         let site_has_majority = |world: &World| {
-            let voting = world.nodes_of(self.id).filter(|it| it.votes);
+            let voting = world.nodes_of(self.id).filter(|it| it.has_vote);
             2 * voting.clone().filter(|it| !cluster.is_at_other_site(it.id)).count()
                 > voting.count()
         };
         let had_majority = site_has_majority(world);
         world.trace(format_args!("node {id} has a vote: {votes}"));
         world.nodes.votes.insert(id, votes);
-        if had_majority && !site_has_majority(world) && cluster.is_copy(id) {
+        if had_majority && !site_has_majority(world) && cluster.is_async_standby(id) {
             world
                 .violate(Property::HomeSuffices, &format!("the votes are {:?}", world.nodes.votes));
         }
@@ -211,7 +212,7 @@ impl Driver {
             {
                 let MachineState { cluster, settings, .. } = world.server(self.id).node.clone();
                 let mut cluster = Rc::unwrap_or_clone(cluster.expect("it was planned"));
-                let first = preparation(&cluster, former_era);
+                let first = preparing_commands(&cluster, former_era);
                 for command in first.into_iter().chain([Command::Site(change)]) {
                     cluster = decide(Some(cluster), command).expect("it was planned");
                 }

@@ -109,7 +109,7 @@ impl Driver {
         let primary = cluster.primary;
         let epoch = cluster.epoch;
         let failover_after = Duration::from_millis(cluster.failover_after_ms.into());
-        let Redial { after, limit } = Redial::new(failover_after, cluster.is_copy(id));
+        let Redial { after, limit } = Redial::new(failover_after, cluster.is_async_standby(id));
         if self.pulse_dial.epoch != epoch || primary == id {
             self.pulse_dial = Dial::at(self.now_ms, epoch);
             return world.hang_up(id, Purpose::Pulses);
@@ -166,9 +166,9 @@ impl Driver {
             stream.backoff_ms = 0;
         } else if replaces_stream(
             Duration::from_millis(stream.backoff_ms),
-            keeper.has_backlog(),
+            keeper.has_unreplayed_wal(),
             false,
-        ) && (age_ms <= TICK_MS || keeper.progress() == Activity::Idle)
+        ) && (age_ms <= TICK_MS || keeper.activity() == Activity::Idle)
         {
             world.trace(format_args!("server {} replaces its stream", self.id));
             world.hang_up(self.id, Purpose::Wal);

@@ -38,8 +38,10 @@ impl Driver {
                 self.handle(world, Event::Observed(Observation::PauseAsked(at)))
             }
             Message::Pulse { pulse, defects, sent_ms, serves, limits, progress } => {
-                self.handle(world, Event::Observed(Observation::Progress(from, progress)));
-                defects.into_iter().for_each(|it| self.on_drift(world, DriftEvent::Primary(it)));
+                self.handle(world, Event::Observed(Observation::PeerActivity(from, progress)));
+                defects
+                    .into_iter()
+                    .for_each(|it| self.on_drift(world, DriftEvent::PrimaryDefects(it)));
                 if serves {
                     self.on_primary_serves(world, from, pulse.epoch, sent_ms);
                 }
@@ -49,9 +51,9 @@ impl Driver {
                 self.on_pulse(world, from, pulse, sent_ms);
             }
             Message::PulseReply { reply, is_intact, is_blank, progress, sent_ms } => {
-                self.handle(world, Event::Observed(Observation::Progress(from, progress)));
-                self.handle(world, Event::Observed(Observation::Blank(from, is_blank)));
-                self.on_drift(world, DriftEvent::Standby(from, is_intact));
+                self.handle(world, Event::Observed(Observation::PeerActivity(from, progress)));
+                self.handle(world, Event::Observed(Observation::StandbyBlank(from, is_blank)));
+                self.on_drift(world, DriftEvent::StandbyIntact(from, is_intact));
                 let age_ms = self.age_ms(world, sent_ms);
                 self.on_input(world, Input::PulseAnswered { from, age_ms, answer: reply });
             }
@@ -119,7 +121,7 @@ impl Driver {
     /// Tells the keeper how far a standby has replayed, which matters only before a planned stop.
     pub(super) fn note_applied(&mut self, world: &mut World, from: ServerId, lsn: Lsn) {
         if self.keeper.plans_hand_over() {
-            self.handle(world, Event::Observed(Observation::Applied(from, lsn)));
+            self.handle(world, Event::Observed(Observation::StandbyReplayed(from, lsn)));
         }
     }
 
@@ -182,7 +184,7 @@ impl Driver {
             let is_intact =
                 self.keeper.is_intact() == Some(true) && world.bug != Some(PlantedBug::NeverIntact);
             let is_blank = self.keeper.is_blank();
-            let progress = self.keeper.progress();
+            let progress = self.keeper.activity();
             let reply = Message::PulseReply { reply, is_intact, is_blank, progress, sent_ms };
             match world.connection(self.id, Purpose::Pulses) {
                 Some(connection) => connection.to_primary.push(reply),
@@ -269,7 +271,7 @@ impl Driver {
                 sent_ms: self.now_ms,
                 serves,
                 limits,
-                progress: self.keeper.progress(),
+                progress: self.keeper.activity(),
             };
             self.send_as_pulse(world, to, pulse);
         }

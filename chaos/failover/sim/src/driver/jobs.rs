@@ -153,18 +153,19 @@ impl Driver {
             .as_ref()
             .is_some_and(|it| *it == LastingFault::Hangs(work.job.name()));
         match work.job {
-            Job::Stop(how) if how == StopMode::Immediate || self.keeper.job().is_none() => {}
+            Job::Stop(how) if how == StopMode::Immediate || self.keeper.running_job().is_none() => {
+            }
             Job::Stop(_) if hangs || server.postgres_hangs => return,
-            Job::ReadWal if server.files.fails_in_replay && self.keeper.job().is_some() => {
+            Job::ReadWal if server.files.fails_in_replay && self.keeper.running_job().is_some() => {
                 self.on_postgres_event(world, PostgresEvent::ReplayFailed);
                 return self.on_request(world, Request::CrashOfPostgres);
             }
-            Job::ReadWal if server.lacks_receiver && self.keeper.job().is_some() => return,
+            Job::ReadWal if server.lacks_receiver && self.keeper.running_job().is_some() => return,
             _ if hangs && age_ms < STUCK_MS => return,
             _ if hangs => {
                 work.due_ms = self.now_ms + 1_000;
                 return self
-                    .handle(world, Event::Observed(Observation::Stuck("it hangs".to_owned())));
+                    .handle(world, Event::Observed(Observation::WorkHangs("it hangs".to_owned())));
             }
             Job::AwaitCluster | Job::ReadClusterState if work.awaits_reply => {
                 work.due_ms = self.now_ms + u64::from(RESEND_MS);
@@ -176,7 +177,7 @@ impl Driver {
         let SimulatedJob { id, job, source, awaits_reply, fails, is_forgotten, .. } =
             self.jobs.remove(index);
         let outcome = match job {
-            Job::Stop(_) if self.keeper.job().is_none() => JobOutcome::Done,
+            Job::Stop(_) if self.keeper.running_job().is_none() => JobOutcome::Done,
             Job::Stop(how) => self.stop(world, how),
             Job::Rewind(_) => self.rewind(world, source.filter(|_| !fails)),
             _ if fails || awaits_reply => JobOutcome::Failed("I/O error".to_owned()),
@@ -208,8 +209,8 @@ impl Driver {
             Job::InspectPgdata => {
                 return JobOutcome::Inspected(inspect_pgdata(server.data.as_ref(), &server.files));
             }
-            Job::AwaitCluster | Job::ReadWal if has_rare_fault => return JobOutcome::NeedsStart,
-            Job::Configure(StartMode::Alone) => {}
+            Job::AwaitCluster | Job::ReadWal if has_rare_fault => return JobOutcome::NeedsRestart,
+            Job::Configure(StartMode::Standalone) => {}
             Job::Configure(StartMode::Standby)
                 if server.files.lacks_checkpoint && self.keeper.has_failed_to_start() =>
             {
@@ -290,21 +291,21 @@ impl Driver {
             let how = format!("server {} starts with {:?}", self.id, world.server(self.id).files);
             world.violate(Property::WholeFiles, &how);
         }
-        if version == SettingsEffect::Unstartable && mode != StartMode::Alone {
+        if version == SettingsEffect::Unstartable && mode != StartMode::Standalone {
             return JobOutcome::Failed("a setting is wrong".to_owned());
         }
         let server = world.server_mut(self.id);
         server.files.config_of = Some(self.id);
         server.expected_files = Some(self.id);
         server.limits = limits.at_least(server.required_limits);
-        server.has_left = mode == StartMode::Alone;
+        server.has_left = mode == StartMode::Standalone;
         server.files.has_backup_label = false;
         server.files.is_shut_down = false;
         server.files.lacks_checkpoint &= !archive_has_wal;
         server.files.lacks_new_wal &= !archive_has_wal;
         server.lacks_receiver = false;
         self.postgres = Some(id);
-        if world.has_operator && mode == StartMode::Alone {
+        if world.has_operator && mode == StartMode::Standalone {
             world.replicate_logically(self.id, Lsn::INVALID);
         }
         JobOutcome::Started(0)
@@ -316,20 +317,22 @@ impl Driver {
         timeline: Timeline,
         has_rare_fault: bool,
     ) -> JobOutcome {
-        if has_rare_fault && self.keeper.job().is_some() && !world.needs_an_operator(Some(self.id))
+        if has_rare_fault
+            && self.keeper.running_job().is_some()
+            && !world.needs_an_operator(Some(self.id))
         {
             world.count(outcome::Event::Restore);
             world.server_mut(self.id).files.may_be_copied = true;
             return JobOutcome::WrongTimeline;
         }
-        if world.has_operator && self.keeper.job().is_some() {
+        if world.has_operator && self.keeper.running_job().is_some() {
             self.inherit_unarchived_wal(world, timeline);
         }
         world.write_record(self.id, timeline, Change::Nothing);
         let server = world.server_mut(self.id);
         server.required_limits = server.limits;
         server.files.lacks_new_wal = false;
-        if self.keeper.job().is_some() {
+        if self.keeper.running_job().is_some() {
             world.check_promotion(self.id, self.keeper.epoch());
         }
         JobOutcome::Promoted(world.wal(self.id))
@@ -338,7 +341,7 @@ impl Driver {
     fn stop(&mut self, world: &mut World, how: StopMode) -> JobOutcome {
         let is_clean = how != StopMode::Immediate && self.postgres.is_some();
         world.server_mut(self.id).files.is_shut_down = is_clean;
-        self.on_postgres_event(world, PostgresEvent::SentAll);
+        self.on_postgres_event(world, PostgresEvent::SentAllWal);
         self.end_postgres(world);
         JobOutcome::Done
     }

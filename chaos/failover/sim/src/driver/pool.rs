@@ -24,7 +24,7 @@ impl Driver {
 
     /// Cancels a pause that is no longer wanted, ends a call that is due, or begins the next one.
     pub(super) fn advance_pool_call(&mut self, world: &mut World) {
-        match (self.pool_call, self.keeper.pool().next()) {
+        match (self.pool_call, self.keeper.pool().next_call()) {
             (Some((call @ PoolCall::Pause(_), _)), next) if next != Some(call) => {
                 self.pool_call = None
             }

@@ -7,7 +7,7 @@
 
 use pgraft_failover::{Epoch, ServerId};
 use pgraft_supervisor::keeper::Event::Protocol;
-use pgraft_supervisor::reads::{ASK_MS, LOAN_MS, LeaseGrant, LeaseRequest};
+use pgraft_supervisor::reads::{LEASE_REQUEST_MS, LeaseGrant, LeaseRequest, READ_LEASE_MS_MAX};
 use pgraft_supervisor::{Effects, Gate, Input};
 
 use super::Driver;
@@ -55,7 +55,7 @@ impl Driver {
             self.lease_client.declines_until_ms =
                 self.now_ms + self.lease_client.connection % 2 * 1_000;
         }
-        self.lease_client.due_ms = self.now_ms + u64::from(LOAN_MS);
+        self.lease_client.due_ms = self.now_ms + u64::from(READ_LEASE_MS_MAX);
         self.on_input(world, Input::Replayed(self.id, lsn));
         let declines_lease = self.now_ms < self.lease_client.declines_until_ms;
         self.on_input(
@@ -76,7 +76,7 @@ impl Driver {
             self.on_input(world, Input::FreshReadsOff);
         }
         let connection = std::mem::take(&mut self.lease_client).connection;
-        self.lease_client.due_ms = self.now_ms + world.draw(0..=u64::from(LOAN_MS));
+        self.lease_client.due_ms = self.now_ms + world.draw(0..=u64::from(READ_LEASE_MS_MAX));
         world.mail.send(
             self.id,
             primary,
@@ -101,7 +101,7 @@ impl Driver {
         if let Some(asked_ms) =
             self.lease_client.requested_ms.take_if(|_| self.lease_client.connection == connection)
         {
-            self.lease_client.due_ms = self.now_ms + u64::from(ASK_MS);
+            self.lease_client.due_ms = self.now_ms + u64::from(LEASE_REQUEST_MS);
             if world.bug == Some(PlantedBug::IndexTimedAtAnswer) {
                 let at = world.acknowledgements();
                 self.on_input(world, Input::RequestingLease { at, declines_lease: true });
@@ -116,7 +116,7 @@ impl Driver {
         let server = world.server_mut(self.id);
         server.read_lease_until_ms = self.now_ms + u64::from(effects.fresh_ms);
 
-        world.check_read_index(self.id, effects.covered);
+        world.check_read_index(self.id, effects.fresh_as_of);
         if effects.fresh_ms > 0 && !was_fresh {
             world.count(Event::Fresh);
             world.check_read(self.id);

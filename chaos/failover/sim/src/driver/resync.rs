@@ -78,9 +78,9 @@ impl Driver {
         let bug = world.bug;
         let server = world.server_mut(self.id);
         let files = &mut server.files;
-        let failure = |it| JobOutcome::NotRewound(it, "error".to_owned());
+        let failure = |it| JobOutcome::RewindFailed(it, "error".to_owned());
         files.lacks_old_wal |= loses_wal;
-        files.may_be_copied |= files.lacks_old_wal || self.keeper.job().is_none();
+        files.may_be_copied |= files.lacks_old_wal || self.keeper.running_job().is_none();
         files.is_mixed = source.is_none() && is_broken;
         match (source, &mut server.data) {
             (None, _) if is_broken => {
@@ -137,7 +137,7 @@ impl Driver {
                     has_data,
                     has_files: has_data,
                     marker: files.marker,
-                    is_saved: files.saved_config_of.is_some() || files.clearing.is_some(),
+                    has_saved_config: files.saved_config_of.is_some() || files.clearing.is_some(),
                     is_moving: files.clearing == Some(ClearingStage::Moving),
                     is_moved: files.clearing == Some(ClearingStage::Moved)
                         && files.old_files_worked.is_some(),
@@ -181,7 +181,7 @@ impl Driver {
 
     /// Removes a failed base backup, or moves the old files back.
     fn roll_back_resync(&self, world: &mut World, job: Job) -> JobOutcome {
-        let is_leaving = self.keeper.persistent_state().old_files == OldFiles::Leaving;
+        let is_leaving = self.keeper.persistent_state().old_files == OldFiles::MovingAside;
         let bug = world.bug;
         if job == Job::RemoveFailedCopy && !is_leaving {
             self.check_deletion(world);

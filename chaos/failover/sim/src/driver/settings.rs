@@ -22,7 +22,7 @@ impl Driver {
         if !world.server(self.id).limits.covers(limits) {
             self.on_postgres_event(
                 world,
-                PostgresEvent::NeedsStart("the primary has higher limits"),
+                PostgresEvent::NeedsRestart("the primary has higher limits"),
             );
         }
     }
@@ -42,7 +42,7 @@ impl Driver {
             world.mail.send(id, LOG, Message::Command(Command::Order(command)));
         }
         let standbys_needed = self.keeper.cluster().map_or(0, |it| it.rule.standbys);
-        match self.keeper.settings_step().filter(|_| self.postgres.is_some()) {
+        match self.keeper.next_settings_action().filter(|_| self.postgres.is_some()) {
             Some(RolloutAction::Verify(number)) => {
                 let (version, _) = world.settings_versions[&number];
                 let result = match version {

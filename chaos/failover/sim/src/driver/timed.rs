@@ -78,7 +78,7 @@ impl Driver {
         let mut writes =
             self.timed.probe_ms.iter().chain(self.state_write.iter().map(|it| &it.due_ms));
         if self.is_every(SECOND_MS) && writes.any(|since_ms| since_ms + STUCK_MS < self.now_ms) {
-            self.handle(world, Event::Observed(Observation::Stuck("a write hangs".to_owned())));
+            self.handle(world, Event::Observed(Observation::WorkHangs("a write hangs".to_owned())));
         }
     }
 
@@ -109,14 +109,14 @@ impl Driver {
         if self.is_every(SECOND_MS) {
             self.timed.probe_ms.get_or_insert(self.now_ms);
             // The tables have no disk of their own.
-            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Tables));
+            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::DataDisks));
         }
         if self.timed.probe_ms.take_if(|it| world.has_synced(self.id, *it)).is_some() {
-            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Disk));
+            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::WalDisk));
         } else if self.is_every(PROBE_MS.into())
             && self.timed.probe_ms.is_some_and(|it| it < self.now_ms)
         {
-            self.on_postgres_event(world, PostgresEvent::AwaitsDisk(Probe::Disk));
+            self.on_postgres_event(world, PostgresEvent::AwaitsDisk(Probe::WalDisk));
         }
     }
 
@@ -124,7 +124,8 @@ impl Driver {
     fn check_shutdown(&mut self, world: &mut World) {
         let writes =
             world.pace(self.id).sync_ms > 0 || world.bug == Some(PlantedBug::ShutdownAlwaysWrites);
-        if writes && matches!(self.keeper.job(), Some(Job::Stop(how)) if how != StopMode::Immediate)
+        if writes
+            && matches!(self.keeper.running_job(), Some(Job::Stop(how)) if how != StopMode::Immediate)
         {
             self.on_postgres_event(world, PostgresEvent::Advancing);
         }
@@ -137,7 +138,7 @@ impl Driver {
             let is_behind = world.pace(self.id).replayed < self.keeper.flushed().lsn
                 || world.bug == Some(PlantedBug::EndlessBacklog);
             if !is_behind && world.is_cut_off(self.id) {
-                self.handle(world, Event::Observed(Observation::CutOff));
+                self.handle(world, Event::Observed(Observation::NodeCutOff));
             }
             self.on_postgres_event(world, PostgresEvent::HasUnreplayedWal(is_behind));
         }
@@ -149,7 +150,7 @@ impl Driver {
             self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Fork));
         }
         if self.is_every(SECOND_MS / 10) && self.keeper.gate_leads() {
-            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Counter));
+            self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::WalSender));
         }
     }
 
@@ -163,8 +164,8 @@ impl Driver {
         let has_record = lsn < data.end().lsn;
         let mut is_stuck = false;
         if self.is_every(SECOND_MS) {
-            self.on_postgres_event(world, PostgresEvent::Reached(replayed.end));
-            let end = self.keeper.primary_end().unwrap_or_default();
+            self.on_postgres_event(world, PostgresEvent::ReplayableUpTo(replayed.end));
+            let end = self.keeper.live_primary_wal_end().unwrap_or_default();
             let awaits_primary = std::mem::take(&mut self.timed.has_failed_to_connect)
                 || self.keeper.flushed() >= end;
             let stands_still = std::mem::replace(&mut self.timed.watched, lsn) == lsn;
@@ -173,7 +174,7 @@ impl Driver {
                 && self.keeper.followed_primary().is_some()
                 && (has_record || !awaits_primary);
         }
-        if self.is_every(REPLAY_POLL_MS) && self.keeper.job() == Some(Job::ReadWal) {
+        if self.is_every(REPLAY_POLL_MS) && self.keeper.running_job() == Some(Job::ReadWal) {
             let stands_still = std::mem::replace(&mut self.timed.polled, lsn) == lsn;
             is_stuck = stands_still && !matches!(self.timed.receiver, Receiver::Waiting(_));
         }
@@ -190,7 +191,7 @@ impl Driver {
         let is_frozen = world.pace(self.id).has_frozen_receiver;
         match job {
             Job::AwaitCluster | Job::ReadClusterState | Job::Drain | Job::FindArchive => false,
-            Job::ReadWal | Job::Stop(_) if self.keeper.job().is_none() => false,
+            Job::ReadWal | Job::Stop(_) if self.keeper.running_job().is_none() => false,
             Job::ReadWal => !matches!(self.timed.receiver, Receiver::Waiting(_)),
             _ if !world.has_synced(self.id, since_ms) => true,
             Job::Stop(StopMode::Immediate) => is_frozen && self.now_ms < since_ms + SIGKILL_MS,

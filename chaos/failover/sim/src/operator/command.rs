@@ -9,7 +9,7 @@ use pgraft_failover::{self as machine, Epoch, Era, ServerId, SiteChange};
 use pgraft_run_types::control::Request;
 use pgraft_run_types::delay::DelayRequest;
 use pgraft_run_types::eras::EraRequest;
-use pgraft_supervisor::operator::{self, Consent, Goal, GoalWatch, Loss, NoPlan, Plan, Step};
+use pgraft_supervisor::operator::{self, Consent, Goal, GoalWatch, Loss, NoPlan, Plan, PlanStep};
 
 use super::facts::{answer, gather};
 use crate::injection;
@@ -114,9 +114,9 @@ impl Command {
             return true;
         }
         let goal = match self.plan.steps.first().cloned() {
-            None if world.bug == Some(PlantedBug::GoalUnwatched) => Goal::Steps,
+            None if world.bug == Some(PlantedBug::GoalUnwatched) => Goal::StepsDone,
             None => self.plan.goal.clone(),
-            Some(Step::Await(goal)) => goal,
+            Some(PlanStep::Await(goal)) => goal,
             Some(step) => {
                 self.plan.steps.remove(0);
                 return self.perform_step(world, step);
@@ -145,24 +145,32 @@ impl Command {
     }
 
     /// Returns whether the step has succeeded.
-    fn perform_step(&self, world: &mut World, step: Step) -> bool {
+    fn perform_step(&self, world: &mut World, step: PlanStep) -> bool {
         let losses = Vec::from_iter(self.plan.losses.iter().map(|it| it.0));
         match step {
-            Step::Send(_) | Step::RemoveNode(_) if !world.reaches_log(self.on) => return false,
-            Step::Reinit(id) | Step::Delay(id, _) | Step::Found { founder: id, .. }
+            PlanStep::Send(_) | PlanStep::RemoveNode(_) if !world.reaches_log(self.on) => {
+                return false;
+            }
+            PlanStep::Reinit(id)
+            | PlanStep::Delay(id, _)
+            | PlanStep::BootstrapTakeOver { founder: id, .. }
                 if !world.reaches(self.on, id) =>
             {
                 return false;
             }
-            Step::Send(command) => return self.send(world, command, losses),
-            Step::Reinit(id) => world.server_mut(id).request = Some(injection::Request::Reinit),
-            Step::Abandon => world.server_mut(self.on).request = Some(injection::Request::Abandon),
-            Step::Delay(id, request) => match (request, &mut world.server_mut(id).files.delay) {
-                (_, None) => return false,
-                (DelayRequest::Delay { ms, .. }, Some(delay)) => delay.ms = ms,
-                (request, Some(delay)) => delay.is_held = request != DelayRequest::Resume,
-            },
-            Step::Found {
+            PlanStep::Send(command) => return self.send(world, command, losses),
+            PlanStep::Reinit(id) => world.server_mut(id).request = Some(injection::Request::Reinit),
+            PlanStep::Abandon => {
+                world.server_mut(self.on).request = Some(injection::Request::Abandon)
+            }
+            PlanStep::Delay(id, request) => {
+                match (request, &mut world.server_mut(id).files.delay) {
+                    (_, None) => return false,
+                    (DelayRequest::Delay { ms, .. }, Some(delay)) => delay.ms = ms,
+                    (request, Some(delay)) => delay.is_held = request != DelayRequest::Resume,
+                }
+            }
+            PlanStep::BootstrapTakeOver {
                 founder: id,
                 change: ref change @ SiteChange::TakeOver { ref generation, .. },
                 former_era,
@@ -176,10 +184,10 @@ impl Command {
                     TakeOverRole::Founding { change: change.clone(), former_era },
                 ));
             }
-            Step::CatchUp(id, end) => world.catch_up(id, end),
-            Step::RemoveNode(id) => {
+            PlanStep::FetchArchivedWal(id, end) => world.catch_up(id, end),
+            PlanStep::RemoveNode(id) => {
                 // The node makes these checks itself.
-                let rest = world.nodes_of(self.on).filter(|it| it.votes && it.id != id);
+                let rest = world.nodes_of(self.on).filter(|it| it.has_vote && it.id != id);
                 let has_majority =
                     2 * rest.clone().filter(|it| it.is_reached).count() > rest.count();
                 let counts_for_commits =
@@ -189,7 +197,9 @@ impl Command {
                 }
                 world.nodes.leaving = Some((id, world.now_ms + world.draw(0..=500)));
             }
-            Step::Found { .. } | Step::UpgradeMachine | Step::Await(_) => unreachable!("{step:?}"),
+            PlanStep::BootstrapTakeOver { .. } | PlanStep::UpgradeMachine | PlanStep::Await(_) => {
+                unreachable!("{step:?}")
+            }
         }
         true
     }

@@ -49,7 +49,7 @@ pub(super) fn gather(world: &World, own: ServerId) -> Facts {
     let ids = world.ids().filter(|id| *id == own || cluster.members.contains_key(id));
     let nodes = world.nodes.votes.keys().chain(&world.nodes.removed);
     Facts {
-        own,
+        own_id: own,
         now_us: world.now_ms * 1_000,
         history: world.era_appointments.clone(),
         servers: ids.map(status).collect(),
@@ -83,15 +83,17 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
         Inquiry::Undo(era) => {
             match server.era_folders.get(&era.number) {
                 _ if server.persistent.era == era.number => {
-                    found.note_former(server.persistent, true)
+                    found.set_former_database(server.persistent, true)
                 }
-                Some(folder) => found.note_former(folder.state, folder.database.is_some()),
+                Some(folder) => found.set_former_database(folder.state, folder.database.is_some()),
                 None => {}
             }
             found.is_unchanged = world.has_lease(id)
                 && (world.is_unchanged(id) || world.bug == Some(PlantedBug::UndoUnchecked));
         }
-        Inquiry::WalTails => (found.wal_tails, found.archiver) = (world.wal_tails(id), Some(false)),
+        Inquiry::WalTails => {
+            (found.wal_tails, found.uses_pgbackrest) = (world.wal_tails(id), Some(false))
+        }
         &Inquiry::ArchiveRest { era, with_last, .. } => {
             found.wal_tails = world.wal_tails(id);
             let archived = world.archive_rest(id, era, with_last);

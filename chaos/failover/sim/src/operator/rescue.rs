@@ -9,7 +9,7 @@ use pgraft_failover::{Command, OperationStage, ServerId};
 use pgraft_model_postgres::Prefix;
 use pgraft_run_types::control::Request;
 use pgraft_run_types::eras::EraRequest;
-use pgraft_supervisor::operator::{advice, advice_for_nodes, id_of};
+use pgraft_supervisor::operator::{advice, advice_for_nodes, server_id};
 
 use super::facts::gather;
 use super::{Operator, any_server};
@@ -112,7 +112,7 @@ impl Rescue {
         if is_closed(on) && world.ids().any(is_new) {
             return;
         }
-        let id = |name: &str| id_of(&facts.cluster, name).expect("the advice names members");
+        let id = |name: &str| server_id(&facts.cluster, name).expect("the advice names members");
         // The advice can ask the operator to compare the archive with a closed server.
         let closed = advice.remedies.iter().find(|it| it.1 == Request::Abandon);
         let closed = closed.filter(|_| self.last_advice.contains("if the archive ends before"));

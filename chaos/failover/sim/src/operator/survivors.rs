@@ -103,7 +103,7 @@ impl Survivors {
 fn rejoin(world: &mut World, old: ServerId) {
     let new = world.ids().end - 1;
     let server = world.server(old);
-    let others = world.nodes_of(old).filter(|it| it.votes && it.id != old);
+    let others = world.nodes_of(old).filter(|it| it.has_vote && it.id != old);
     let is_accepted = 2 * others.clone().filter(|it| it.is_reached).count() > others.count() + 1;
     let is_free = !world.nodes.votes.contains_key(&new) && !world.nodes.removed.contains(&new);
     let is_whole = server.status.health.consistent

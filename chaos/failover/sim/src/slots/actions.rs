@@ -3,7 +3,7 @@
 
 use pgraft_failover::{Lsn, ServerId};
 use pgraft_supervisor::slots::{
-    HandOverDecision, PATIENCE_MS, SlotKind, SlotWait, SuccessorView, SwitchoverReason, name_for,
+    HandOverDecision, SLOT_WAIT_MS, SlotKind, SlotWait, SuccessorView, SwitchoverReason, name_for,
 };
 
 use super::{LOGICAL_SLOT, PROPAGATION_STEPS, STEP_MS, State};
@@ -135,13 +135,13 @@ impl State<'_> {
     fn switch(&mut self, mut to: ServerId) {
         let motive = self.world.pick(&[
             SwitchoverReason::Command,
-            SwitchoverReason::Rules,
+            SwitchoverReason::AuthRules,
             SwitchoverReason::Stop,
         ]);
-        let reads_at_ms = self.world.pick(&[Some(STEP_MS), Some(PATIENCE_MS / 2), None]);
-        let patience_ms = if self.has_bug(PlantedBug::SlotsNotAwaited) { 0 } else { PATIENCE_MS };
+        let reads_at_ms = self.world.pick(&[Some(STEP_MS), Some(SLOT_WAIT_MS / 2), None]);
+        let patience_ms = if self.has_bug(PlantedBug::SlotsNotAwaited) { 0 } else { SLOT_WAIT_MS };
         let mut wait = SlotWait::new(patience_ms);
-        for age_ms in (0..=2 * PATIENCE_MS / STEP_MS).map(|it| it * STEP_MS) {
+        for age_ms in (0..=2 * SLOT_WAIT_MS / STEP_MS).map(|it| it * STEP_MS) {
             if reads_at_ms == Some(age_ms) {
                 self.read(LOGICAL_SLOT);
             }
@@ -155,8 +155,10 @@ impl State<'_> {
                 .slots
                 .get(LOGICAL_SLOT)
                 .map_or(Lsn::INVALID, |it| it.restart_lsn);
-            let decision =
-                wait.judge(SuccessorView { motive, own, successor, others, read }, age_ms);
+            let decision = wait.decide(
+                SuccessorView { reason: motive, own, successor, others, confirmed_flush_lsn: read },
+                age_ms,
+            );
             self.record_decision(format!("{decision:?}").split('(').next().unwrap_or_default());
             let has_other = others.iter().any(|it| it.slots.failover == own.slots.failover);
             match decision {

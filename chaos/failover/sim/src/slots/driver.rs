@@ -105,7 +105,11 @@ impl State<'_> {
             health: HealthStatus { fit: true, ..HealthStatus::default() },
             wal: WalStatus { flush_lsn: end, replay_lsn: end, ..WalStatus::default() },
             slots: SlotStatus {
-                physical: postgres.memory().into_keys().filter(|it| slots::is_users(it)).collect(),
+                physical: postgres
+                    .memory()
+                    .into_keys()
+                    .filter(|it| slots::is_user_slot(it))
+                    .collect(),
                 failover: Some(if hides { Vec::new() } else { files.names(SlotKind::Failover) }),
                 ..SlotStatus::default()
             },
@@ -121,7 +125,7 @@ impl State<'_> {
         let mut files = server.postgres.files();
         let before = server.listing.clone().unwrap_or_default();
         files.0.retain(|_, it| it.is_some() || bug != Some(PlantedBug::DamagedSlotUnlisted));
-        let asks = files.needs_memory(leads && bug != Some(PlantedBug::FirstPositionUntold));
+        let asks = files.needs_query(leads && bug != Some(PlantedBug::FirstPositionUntold));
         let own = files.listing(asks.then(|| server.postgres.memory()).as_ref(), &before)?;
         if leads {
             if files.needs_checkpoint(&own, &before)
@@ -151,25 +155,29 @@ impl State<'_> {
         let knows_replay = std::mem::replace(knows_replay, true);
         let view = SlotView {
             id,
-            leads,
+            is_primary: leads,
             has_caught_up: knows_replay || is_early,
             is_delayed: false,
             replayed: if knows_replay { postgres.end } else { Lsn::INVALID },
             own,
             primary,
             used: postgres.slots.len(),
-            needed: reserved + postgres.slots.keys().filter(|it| !slots::is_ours(it)).count(),
+            needed: reserved
+                + postgres.slots.keys().filter(|it| !slots::is_pgraft_slot(it)).count(),
         };
         if !duplicates.are_due(&view) {
             return;
         }
-        let mut changes =
-            if *runs_old_release { Vec::new() } else { duplicates.for_servers(&view, LIMIT) };
-        changes.extend(view.for_users(remembered_slots, LIMIT));
+        let mut changes = if *runs_old_release {
+            Vec::new()
+        } else {
+            duplicates.server_slot_changes(&view, LIMIT)
+        };
+        changes.extend(view.user_slot_changes(remembered_slots, LIMIT));
         for change in changes {
             match change {
                 SlotChange::Drop(name) => _ = postgres.slots.remove(&name).expect("it exists"),
-                SlotChange::Note(names) => *remembered_slots = names,
+                SlotChange::RecordNames(names) => *remembered_slots = names,
                 SlotChange::Move { name, lsn } => postgres.move_slot(&name, lsn),
             }
         }

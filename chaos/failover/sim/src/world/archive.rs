@@ -10,7 +10,9 @@ use std::convert::Infallible;
 
 use pgraft_failover::{Era, Lsn, Position, ServerId, Timeline};
 use pgraft_model_postgres::Prefix;
-use pgraft_supervisor::archive::{ArchiveStatus, PgWal, TimelineSearch, WalFile, segments};
+use pgraft_supervisor::archive::{
+    ArchiveStatus, PgWalFolder, TimelineSearch, WalFile, whole_segments,
+};
 
 use super::World;
 use crate::outcome::Property;
@@ -56,7 +58,7 @@ impl WalFolder {
     }
 }
 
-impl PgWal for WalFolder {
+impl PgWalFolder for WalFolder {
     type Error = Infallible;
 
     fn segment_bytes(&self) -> u64 {
@@ -122,7 +124,7 @@ impl World {
         while let Some(Content::History(lines)) =
             self.archive.files.get(&WalFile::History(search.wanted()))
         {
-            search.note(lines);
+            search.on_history_found(lines);
         }
         search
     }
@@ -146,7 +148,7 @@ impl World {
         let own = self.archive.of_old_sites.last().map_or(replaced, |it| replaced.max(*it));
         let search = self.search_archive(own, own);
         let passes = self.bug == Some(PlantedBug::OldSitePasses);
-        let timeline = if passes { search.last() } else { search.taken() } + 1;
+        let timeline = if passes { search.last() } else { search.timeline_to_pass() } + 1;
         self.archive.of_old_sites.insert(timeline);
         self.begin_elsewhere(own, timeline);
     }
@@ -158,7 +160,7 @@ impl World {
         let latest = self.latest(backup.timeline);
         let wal = self.data(id).wal().until(archived.lsn);
         let mut needed =
-            segments(&wal, backup.lsn, SEGMENT).chain([WalFile::History(archived.timeline)]);
+            whole_segments(&wal, backup.lsn, SEGMENT).chain([WalFile::History(archived.timeline)]);
         let lacking = needed.find(|it| self.archive.files.get(it) != Some(&self.content(id, *it)));
         let is_excused =
             warns && latest > archived.timeline && !self.archive.of_old_sites.contains(&latest);

@@ -126,7 +126,7 @@ impl World {
     pub(crate) fn nodes_of(&self, own: ServerId) -> impl Iterator<Item = RaftMember> + Clone {
         self.nodes.votes.iter().map(move |(&id, &votes)| RaftMember {
             id,
-            votes,
+            has_vote: votes,
             is_reached: self.reaches(own, id) && self.is_in_newest_cluster(id),
         })
     }
@@ -135,7 +135,7 @@ impl World {
         if self.is_busy {
             return self.has_working_nodes(id);
         }
-        let voting = self.nodes_of(id).filter(|it| it.votes);
+        let voting = self.nodes_of(id).filter(|it| it.has_vote);
         let has_majority =
             || 2 * voting.clone().filter(|it| it.is_reached).count() > voting.count();
         !self.has_operator

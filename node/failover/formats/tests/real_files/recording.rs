@@ -190,7 +190,7 @@ impl Recording {
     /// Streams the WAL in pieces. Returns the start of the first record that does not pass.
     pub(crate) fn first_invalid_in_stream(&self, wal: &Pages, piece_bytes: usize) -> Option<Lsn> {
         let expected = ExpectedPages {
-            system_identifier: self.control.system(),
+            system_identifier: self.control.system_id(),
             sizes: SIZES,
             timeline: Timeline(1),
             ..ExpectedPages::default()

@@ -58,7 +58,7 @@ pub(super) async fn read_gap(options: &Options, archive: &Archive) -> Result<()>
 }
 
 /// The notes for the status. There is none if the archive leads to the primary.
-pub(crate) fn all(hub: &Hub, archive: &Archive) -> Vec<String> {
+pub(crate) fn status_notes(hub: &Hub, archive: &Archive) -> Vec<String> {
     let mut faults = Vec::from_iter(archive.gap.borrow().as_ref().map(|name| {
         let file = gap_file(hub.options);
         format!("the archive may lack {name} (make a base backup, then remove {})", file.display())

@@ -13,11 +13,12 @@ use pgraft_failover::{Epoch, Era, Lsn, Position, TAKE_OVER_GAP, Timeline};
 use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::archive::PendingLookup;
 use pgraft_supervisor::keeper::Observation;
-use pgraft_supervisor::take_over::replacing;
+use pgraft_supervisor::take_over::discarding_take_over;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Archive, LIMIT, SLOT, change_backlog, faults, lookup, marks, own_timeline, wake_archiver,
+    Archive, LIMIT, SLOT, change_backlog, faults, lookup, own_timeline, pg_wal_if_archiving,
+    wake_archiver,
 };
 use crate::error::{Result, retryable};
 use crate::files;
@@ -25,7 +26,7 @@ use crate::history::{self, History};
 use crate::hub::Hub;
 use crate::interfaces::ReadSettings;
 use crate::options::Options;
-use crate::postgres::logical;
+use crate::postgres::slot_files;
 use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 
@@ -44,13 +45,15 @@ pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) ->
         hub.keeper().persistent_state().archived.filter(|_| hub.keeper().epoch() > Epoch(1));
     // The archive is complete up to `from`. The cluster's first primary (epoch 1) has no record of
     // that position. Era 0 is the original database, before any restore or major upgrade.
-    let from = match (marks(hub), known) {
+    let from = match (pg_wal_if_archiving(hub), known) {
         (None, _) => None,
         (_, Some(known)) => Some(Position { lsn: known.lsn.min(end.lsn), ..known }),
         (Some(pg_wal), None) if hub.keeper().persistent_state().era == Era(0) => {
             Some(estimate_archive_end(hub.options, archive.config, &pg_wal, end).await?)
         }
-        (Some(pg_wal), None) => Some(pg_wal.ready()?.into_iter().fold(end, WalFile::limit)),
+        (Some(pg_wal), None) => {
+            Some(pg_wal.ready()?.into_iter().fold(end, WalFile::limit_archive_end))
+        }
     };
     // The position must be on disk first, because the next step overwrites the archive status from
     // which it may be derived, and a power cut can follow.
@@ -72,7 +75,7 @@ pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) ->
         pg_wal.sync()
     })
     .await?;
-    if hub.keeper().cluster().is_some_and(|it| replacing(it, end.timeline).is_some()) {
+    if hub.keeper().cluster().is_some_and(|it| discarding_take_over(it, end.timeline).is_some()) {
         queue_placeholders(hub, archive, segment_bytes).await;
     }
     Ok(())
@@ -89,7 +92,7 @@ async fn estimate_archive_end(
 ) -> Result<Position> {
     let pgdata = &options.pgdata;
     let mut from = end;
-    if let Some(lsn) = logical::stored_start(pgdata, SLOT)? {
+    if let Some(lsn) = slot_files::stored_restart_lsn(pgdata, SLOT)? {
         from.lsn = end.lsn.min(lsn.align_down(pg_wal.segment_bytes));
     }
     if config.setting("restore_command").await?.is_empty() {
@@ -104,7 +107,7 @@ async fn estimate_archive_end(
             from.timeline -= 1;
         }
     }
-    Ok(pg_wal.ready()?.into_iter().fold(from, WalFile::limit))
+    Ok(pg_wal.ready()?.into_iter().fold(from, WalFile::limit_archive_end))
 }
 
 /// Before the start at which an abandoned server leaves this timeline. The end of its WAL is not
@@ -202,7 +205,7 @@ async fn real_history(
     timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
     let has_left = hub.keeper().final_phase().is_some();
-    if has_left { Ok(None) } else { history::whole(hub, history, timeline).await }
+    if has_left { Ok(None) } else { history::whole_history(hub, history, timeline).await }
 }
 
 /// Whether a lookup is needed and finds the file. A failure counts as "not found", because it is
@@ -249,7 +252,7 @@ async fn note_lookup(
     // A file that has been given up meanwhile gets another lookup.
     change_backlog(options, archive, segment_bytes, move |backlog, pg_wal| {
         match backlog.give_up_reason(name) == reason {
-            true => backlog.note_lookup(pg_wal, name, is_found),
+            true => backlog.on_lookup_result(pg_wal, name, is_found),
             false => Ok(()),
         }
     })

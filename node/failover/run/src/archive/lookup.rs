@@ -56,7 +56,10 @@ pub(crate) fn command(
 /// The data directory in which to run the command. pgBackRest finds the archive by `pg_control`. If
 /// `pgdata`, which can be a database kept from before a restore or upgrade, has lost that file, the
 /// current data directory is used. pgBackRest refuses a segment of another system or version.
-pub(crate) fn with_control_file<'a>(options: &'a Options, pgdata: &'a Path) -> Result<&'a Path> {
+pub(crate) fn directory_with_control_file<'a>(
+    options: &'a Options,
+    pgdata: &'a Path,
+) -> Result<&'a Path> {
     let has_it = files::exists(&pgdata.join("global/pg_control"))?;
     Ok(if has_it { pgdata } else { &options.pgdata })
 }
@@ -68,7 +71,7 @@ pub(crate) async fn fetch(
     pgdata: &Path,
     name: &str,
 ) -> Result<Option<Vec<u8>>> {
-    let pgdata = with_control_file(hub.options, pgdata)?;
+    let pgdata = directory_with_control_file(hub.options, pgdata)?;
     let setting = archive.config.setting("restore_command").await?;
     let incoming = pgdata.join(INCOMING);
     if setting.is_empty() {
@@ -115,7 +118,7 @@ pub(super) async fn search(
 ) -> Result<()> {
     for _ in 0..TIMELINES_MAX {
         match history(hub, archive, pgdata, search.wanted()).await? {
-            Some(lines) => search.note(&lines),
+            Some(lines) => search.on_history_found(&lines),
             None => return Ok(()),
         }
     }
@@ -137,7 +140,7 @@ pub(crate) async fn last_timeline(
         let timeline = u32::try_from(wanted).map(Timeline).or(retryable(ENDLESS))?;
         let is_found =
             with_timeout(limit, history(hub, archive, pgdata, timeline)).await?.is_some();
-        search.note(is_found);
+        search.on_lookup_result(is_found);
         last = if is_found { timeline } else { last };
     }
     Ok(last)

@@ -19,9 +19,9 @@ use super::{Archive, ArchivingPrimary};
 use crate::error::{AtPath, Result, retryable};
 use crate::hub::Hub;
 use crate::link::protocol::{Link, Purpose, Reply, dial};
+use crate::periods::SECOND;
 use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::wal_folder::WalFile;
-use crate::rhythm::SECOND;
 use crate::scope::{run_blocking, with_timeout};
 use crate::{archive, files};
 
@@ -34,8 +34,8 @@ const INCOMING: &str = "pgraft.incoming";
 /// Runs periodically on a standby, and sends files if the primary has asked for them.
 pub(crate) async fn offer_if_asked(hub: &Hub, archive: &Archive) -> Result<()> {
     // This server knows the end of its WAL only after PostgreSQL has started and read it.
-    let can_answer = hub.keeper().has_run()
-        && hub.keeper().primary_end().is_some()
+    let can_answer = hub.keeper().has_active_run()
+        && hub.keeper().live_primary_wal_end().is_some()
         && archive.wal_requested_since.get().is_some();
     let primary = hub.keeper().cluster().map(|cluster| cluster.primary);
     match primary.filter(|primary| can_answer && Some(*primary) != hub.keeper().id()) {
@@ -45,15 +45,15 @@ pub(crate) async fn offer_if_asked(hub: &Hub, archive: &Archive) -> Result<()> {
 }
 
 /// Whether this server must keep its old WAL, of which it may have the last copy.
-pub(crate) fn must_keep(hub: &Hub, archive: &Archive) -> bool {
+pub(crate) fn must_keep_wal(hub: &Hub, archive: &Archive) -> bool {
     let waited_ms = archive.wal_requested_since.get().map(|it| it.elapsed().as_millis());
     archive.owes_wal.get() != Some(false)
-        && waited_ms.is_some_and(|ms| hub.keeper().keeps_owed_wal(ms.try_into().unwrap_or(0)))
+        && waited_ms.is_some_and(|ms| hub.keeper().keeps_unarchived_wal(ms.try_into().unwrap_or(0)))
 }
 
 /// The remark in the status of a server that owes WAL.
-pub(crate) fn note(hub: &Hub, archive: &Archive) -> Option<String> {
-    (archive.owes_wal.get() == Some(true) && must_keep(hub, archive)).then(|| {
+pub(crate) fn status_note(hub: &Hub, archive: &Archive) -> Option<String> {
+    (archive.owes_wal.get() == Some(true) && must_keep_wal(hub, archive)).then(|| {
         format!(
             "it keeps unarchived WAL for which the primary has no room (repair the archive, make \
              room there, or give this WAL up with `pgraft failover reinit {}`)",
@@ -64,12 +64,16 @@ pub(crate) fn note(hub: &Hub, archive: &Archive) -> Option<String> {
 
 /// Sends the files before a rewind or base backup removes them from `pg_wal`. Waits for the primary
 /// to have room, as long as this server must keep them.
-pub(crate) async fn offer(hub: &Hub, archive: &Archive, primary: ServerId) -> Result<()> {
+pub(crate) async fn offer_before_resync(
+    hub: &Hub,
+    archive: &Archive,
+    primary: ServerId,
+) -> Result<()> {
     loop {
         offer_flushed(hub, archive, primary).await?;
         if archive.owes_wal.get() != Some(true) {
             return Ok(());
-        } else if !must_keep(hub, archive) {
+        } else if !must_keep_wal(hub, archive) {
             tracing::warn!("giving up unarchived WAL for which the primary has no room");
             return Ok(());
         }
@@ -90,11 +94,11 @@ pub(crate) async fn send_to_successor(
     timeline: Timeline,
 ) -> Result<bool> {
     let Some((ArchivingPrimary { epoch, lacks_wal }, pg_wal)) =
-        archive.successor.get().zip(archive::marks(hub))
+        archive.successor.get().zip(archive::pg_wal_if_archiving(hub))
     else {
         return Ok(false);
     };
-    let Some((primary, wal)) = hub.keeper().successor(epoch) else { return Ok(false) };
+    let Some((primary, wal)) = hub.keeper().other_serving_primary(epoch) else { return Ok(false) };
     if lacks_wal {
         // This server has written all that any history has of its timeline.
         offer_until(hub, archive, primary, Position { timeline, lsn: Lsn::MAX }).await?;
@@ -114,10 +118,10 @@ pub(crate) async fn send_to_successor(
 /// Sends the requested files that are whole in this server's WAL up to `end`, until the primary
 /// requests no more.
 async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Position) -> Result<()> {
-    let Some(pg_wal) = archive::marks(hub) else {
+    let Some(pg_wal) = archive::pg_wal_if_archiving(hub) else {
         return Ok(());
     };
-    let wal = TimelineFiles::of(&hub.options.pgdata).wal(end)?;
+    let wal = TimelineFiles::of(&hub.options.pgdata).wal_history(end)?;
     let is_whole = |name: &WalFile| name.is_whole_in(&wal, pg_wal.segment_bytes);
     loop {
         let (mut link, reply) =
@@ -188,9 +192,10 @@ pub(crate) async fn fetch(
 async fn fetch_batch(hub: &Hub, archive: &Archive, mut link: Link, from: ServerId) -> Result<()> {
     let _guard = archive.transfer_lock.lock().await;
     let segment_bytes = hub.running_instance()?.segment_bytes;
-    let room =
-        archive::change_backlog(hub.options, archive, segment_bytes, |it, pg_wal| it.room(pg_wal))
-            .await?;
+    let room = archive::change_backlog(hub.options, archive, segment_bytes, |it, pg_wal| {
+        it.fetchable_segments(pg_wal)
+    })
+    .await?;
     let lacking = |count| Vec::from_iter(archive.backlog.borrow().lacking(from).take(count));
     let names = lacking(room.min(NAMES_MAX));
     link.send(&Reply::Lacking(names.clone())).await?;
@@ -209,7 +214,7 @@ async fn fetch_batch(hub: &Hub, archive: &Archive, mut link: Link, from: ServerI
             if is_whole && backlog.lacking(from).any(|it| it == name) {
                 files::install(&incoming, &pg_wal.path(name))?;
             }
-            backlog.note_answer(pg_wal, name, from)
+            backlog.on_fetch_result(pg_wal, name, from)
         })
         .await?;
     }

@@ -12,7 +12,7 @@ use pgraft_run_types::config::{Changes, Settings};
 use pgraft_run_types::control::FOLDER;
 
 use super::trial_start;
-use super::writing::{FILE, configured};
+use super::writing::{CLUSTER_FILE, configured_value};
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::layout::Layout;
@@ -87,7 +87,7 @@ pub(super) async fn after_reload(hub: &Hub, settings: &Settings, changed: &Chang
     let mut queries = vec![format!(
         "SELECT format('invalid value %L for %s', f.setting, f.name) FROM pg_file_settings f
            LEFT JOIN pg_settings s ON lower(s.name) = f.name
-          WHERE f.sourcefile LIKE '%/{FILE}' AND error IS NOT NULL AND pending_restart IS NOT TRUE"
+          WHERE f.sourcefile LIKE '%/{CLUSTER_FILE}' AND error IS NOT NULL AND pending_restart IS NOT TRUE"
     )];
     for view @ RuleView { name, first_major, .. } in RULE_VIEWS {
         let is_affected = settings.contains_key(name) || changed.contains_key(name);
@@ -102,7 +102,7 @@ pub(super) async fn after_reload(hub: &Hub, settings: &Settings, changed: &Chang
     if let Some(why) = sql::row(hub, &(statements + &queries.join(" UNION ALL "))).await?.pop() {
         return retryable(why);
     } else if changed.contains_key("hot_standby")
-        && configured(programs, options, "hot_standby").await? == "off"
+        && configured_value(programs, options, "hot_standby").await? == "off"
     {
         return retryable("its own files have hot_standby = off; remove that line first");
     }
@@ -117,7 +117,7 @@ pub(super) async fn after_reload(hub: &Hub, settings: &Settings, changed: &Chang
             .map_or(Ok(()), retryable)?;
     }
     let with_tls = changed.keys().any(|name| name.starts_with("ssl"));
-    trial_start::objection(programs, options, with_tls).await?.map_or(Ok(()), retryable)
+    trial_start::failure_reason(programs, options, with_tls).await?.map_or(Ok(()), retryable)
 }
 
 /// Why PostgreSQL would not come back from a restart with its present files.
@@ -130,7 +130,7 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
     if let Some(name) = ok_or_report(hub, missing_library(hub, &next).await).flatten() {
         return Some(format!("the library {name} is missing; install it, or correct {PRELOAD}"));
     }
-    if let Some(path) = ok_or_report(hub, configured(programs, options, "hba_file").await)
+    if let Some(path) = ok_or_report(hub, configured_value(programs, options, "hba_file").await)
         && let Err(why) = std::fs::File::open(&path)
     {
         return Some(format!("{path} cannot be read: {why}; repair the file or its permissions"));
@@ -165,7 +165,7 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
     let row = ok_or_report(hub, sql::row(hub, &queries.join(" UNION ALL ")).await);
     match row.unwrap_or_default().pop() {
         Some(why) => Some(why),
-        None => ok_or_report(hub, trial_start::objection(programs, options, true).await)?,
+        None => ok_or_report(hub, trial_start::failure_reason(programs, options, true).await)?,
     }
 }
 
@@ -184,7 +184,7 @@ fn lack_of_workers(hub: &Hub, next: &ConfiguredSettings) -> Option<String> {
 /// start uses none of these folders.
 async fn unusable_folder(hub: &Hub, next: &ConfiguredSettings) -> Option<String> {
     let (programs, options) = (hub.programs, hub.options);
-    let setting = async |name| ok_or_report(hub, configured(programs, options, name).await);
+    let setting = async |name| ok_or_report(hub, configured_value(programs, options, name).await);
     let sockets = list_items(next.get("unix_socket_directories")).map(str::trim);
     let sockets = sockets.map(|it| it.trim_matches('"')).filter(|it| it.starts_with('/'));
     let mut folders = Vec::from_iter(sockets.map(PathBuf::from));
@@ -225,7 +225,7 @@ fn check_folder(folder: &Path) -> Result<()> {
 async fn missing_library(hub: &Hub, next: &ConfiguredSettings) -> Result<Option<String>> {
     const LIBDIR: &str = "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'";
     let libdir = sql::row(hub, LIBDIR).await?.concat();
-    let path = configured(hub.programs, hub.options, "dynamic_library_path").await?;
+    let path = configured_value(hub.programs, hub.options, "dynamic_library_path").await?;
     let (pgdata, major) = (hub.options.pgdata.clone(), hub.programs.major());
     let list = with_pgraft(next.get(PRELOAD));
     let search = move || {

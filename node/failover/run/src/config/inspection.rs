@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pgraft_run_types::config::{Difference, FRESH_READS, RESTART, RULES, RULES_NOTE};
+use pgraft_run_types::config::{AUTH_FILE_REMARK, AUTH_FILES, Difference, FRESH_READS, RESTART};
 use pgraft_run_types::status::PostgresStatus;
 use tokio::time::Instant;
 
 use super::versions::Inspection;
-use super::writing::{self, FILE, OWN};
+use super::writing::{self, CLUSTER_FILE, PER_SERVER_SETTINGS};
 use super::{Configuration, checks, rules_in_force};
 use crate::error::{Error, Result, retryable};
 use crate::hub::Hub;
@@ -21,16 +21,16 @@ use crate::options::Options;
 use crate::postgres::process_tree::is_ready;
 use crate::postgres::settings::{ConfiguredSettings, PRELOAD, with_pgraft};
 use crate::scope::with_timeout;
-use crate::{files, rhythm, sql};
+use crate::{files, periods, sql};
 
 /// How long a query about the settings may take.
-pub(crate) const LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const QUERY_LIMIT: Duration = Duration::from_secs(10);
 /// The source of a value that comes from the cluster's settings.
-pub(crate) const CLUSTER: &str = "cluster";
+pub(crate) const CLUSTER_SOURCE: &str = "cluster";
 const ALTER_SYSTEM: &str = "ALTER SYSTEM";
 const POSTGRES_OPTIONS: &str = "postgres_options";
 /// The sources that outrank the cluster's settings.
-pub(super) const OVERRULING: [&str; 2] = [ALTER_SYSTEM, POSTGRES_OPTIONS];
+pub(super) const OVERRULING_SOURCES: [&str; 2] = [ALTER_SYSTEM, POSTGRES_OPTIONS];
 /// The source of a value that `pgraft run` itself puts on PostgreSQL's command line.
 const PGRAFT_RUN: &str = "pgraft run";
 
@@ -63,13 +63,13 @@ pub(crate) async fn inspect(
 ) -> Result<(Values, SessionSettings)> {
     let instance = hub.running_instance()?;
     let generation = instance.config_generation();
-    let row = with_timeout(LIMIT, sql::row(hub, VALUES_QUERY)).await?;
+    let row = with_timeout(QUERY_LIMIT, sql::row(hub, VALUES_QUERY)).await?;
     let [started, reloaded, json, session_settings] =
         <[String; 4]>::try_from(row).unwrap_or_default();
     let rows: Vec<Difference> = serde_json::from_str(&json).map_err(std::io::Error::from)?;
     let session_settings = serde_json::from_str(&session_settings).map_err(std::io::Error::from)?;
     let mut values = Values::from_iter(rows.into_iter().map(|it| (it.name.clone(), it)));
-    values.retain(|name, _| !OWN.contains(&name.as_str()));
+    values.retain(|name, _| !PER_SERVER_SETTINGS.contains(&name.as_str()));
     let unchanged = Some(instance.configured.clone()).filter(|_| reloaded == "f");
     let new = match unchanged {
         Some(configured) => configured,
@@ -117,15 +117,15 @@ async fn compare_with_next_start(
     let mut lowers = false;
     let control_of_standby = Some(&control).filter(|_| !keeper.gate_leads());
     let mut limits = BTreeMap::from(new.limits(control_of_standby));
-    let slots = sql::least_slots(hub, new)?;
+    let slots = sql::min_slots(hub, new)?;
     limits.entry("max_replication_slots").and_modify(|it| *it = slots.max(*it));
     for Difference { name, value, source, pending_restart, .. } in values.values_mut() {
         let name = name.as_str();
         let is_ours = before.contains_key(name)
             || name == "restore_command"
-            || instance.raised.iter().any(|(raised, _)| *raised == name);
+            || instance.raised_limits.iter().any(|(raised, _)| *raised == name);
         *source = match source.rsplit('/').next().unwrap_or_default() {
-            FILE => CLUSTER,
+            CLUSTER_FILE => CLUSTER_SOURCE,
             "postgresql.auto.conf" => ALTER_SYSTEM,
             "command line" if is_ours => PGRAFT_RUN,
             "command line" => POSTGRES_OPTIONS,
@@ -156,16 +156,16 @@ async fn attribute_to_cluster(
     values: &mut Values,
 ) -> Result<()> {
     for setting in values.values_mut().filter(|setting| setting.source == PGRAFT_RUN) {
-        let Some(shared) = config.shared_value(&setting.name) else {
+        let Some(shared) = config.cluster_value(&setting.name) else {
             continue;
         };
         let shared = match setting.name.as_str() {
             PRELOAD => with_pgraft(&shared),
             "unix_socket_directories" | "restore_command" => shared,
-            name => writing::configured(hub.programs, hub.options, name).await?,
+            name => writing::configured_value(hub.programs, hub.options, name).await?,
         };
         if shared.trim() == setting.value.trim() {
-            CLUSTER.clone_into(&mut setting.source);
+            CLUSTER_SOURCE.clone_into(&mut setting.source);
         }
     }
     Ok(())
@@ -174,18 +174,18 @@ async fn attribute_to_cluster(
 /// The cluster's settings that are overruled on this server, except those that wait for a restart.
 async fn not_in_force(hub: &Hub, config: &Configuration, values: &Values) -> Result<Vec<String>> {
     let known = config.known.borrow().clone();
-    let shares_rules = RULES.iter().any(|name| known.in_files.contains_key(*name));
+    let shares_rules = AUTH_FILES.iter().any(|name| known.in_files.contains_key(*name));
     let rules = if shares_rules { rules(hub, config).await? } else { Vec::new() };
     let others = Vec::from_iter(rules.into_iter().map(|it| it.0).chain([fresh_reads(hub, config)]));
     let is_in_force = |name: &String| {
         let row = values.get(name).or(others.iter().find(|it| it.name == *name));
-        row.is_some_and(|it| it.source == CLUSTER || it.pending_restart)
+        row.is_some_and(|it| it.source == CLUSTER_SOURCE || it.pending_restart)
     };
     Ok(known.in_files.keys().filter(|it| !is_in_force(it)).cloned().collect())
 }
 
 /// All that can differ between the servers: the settings, the rules, and the version.
-pub(crate) async fn everything(hub: &Hub, config: &Configuration) -> Vec<Difference> {
+pub(crate) async fn comparison_rows(hub: &Hub, config: &Configuration) -> Vec<Difference> {
     let (rows, error) = match values_and_rules(hub, config).await {
         Ok(rows) => (rows, None),
         Err(error) => (Vec::new(), Some(error.to_string())),
@@ -205,7 +205,7 @@ pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
 /// Also adds a row if a restart would fail.
 async fn values_and_rules(hub: &Hub, config: &Configuration) -> Result<Vec<Difference>> {
     let (mut values, session_settings) = inspect(hub, config).await?;
-    let shown = with_timeout(LIMIT, sql::values_of_server(hub, &session_settings)).await;
+    let shown = with_timeout(QUERY_LIMIT, sql::values_of_server(hub, &session_settings)).await;
     let shown =
         shown.unwrap_or_else(|why| vec![unreadable(hub.options, &why); session_settings.len()]);
     for (name, value) in session_settings.into_iter().zip(shown) {
@@ -215,10 +215,10 @@ async fn values_and_rules(hub: &Hub, config: &Configuration) -> Result<Vec<Diffe
     let obstacle = obstacle.map(|why| row(RESTART, "would fail".to_owned(), why));
     let mut all = Vec::from_iter(values.into_values());
     for (mut file, path) in rules(hub, config).await? {
-        if !file.value.starts_with(RULES_NOTE) {
+        if !file.value.starts_with(AUTH_FILE_REMARK) {
             let text = rules_in_force::describe(hub, &file.name, &path, &file.value).await;
-            file.value =
-                text.unwrap_or_else(|why| RULES_NOTE.to_owned() + &unreadable(hub.options, &why));
+            file.value = text
+                .unwrap_or_else(|why| AUTH_FILE_REMARK.to_owned() + &unreadable(hub.options, &why));
         }
         all.push(file);
     }
@@ -232,15 +232,15 @@ fn unreadable(options: &Options, why: &Error) -> String {
 
 /// The row and the path of each file of rules.
 async fn rules(hub: &Hub, config: &Configuration) -> Result<Vec<(Difference, PathBuf)>> {
-    let [_, rules @ ..] = writing::places(hub.programs, hub.options).await?;
-    let rules = rules.iter().zip(RULES).map(|(path, name)| {
+    let [_, rules @ ..] = writing::config_paths(hub.programs, hub.options).await?;
+    let rules = rules.iter().zip(AUTH_FILES).map(|(path, name)| {
         let shared = config.known.borrow().in_files.get(name).map(|it| without_comments(it));
         let rules = match files::text(path) {
             Ok(text) => without_comments(&text),
-            Err(why) => RULES_NOTE.to_owned() + &unreadable(hub.options, &why),
+            Err(why) => AUTH_FILE_REMARK.to_owned() + &unreadable(hub.options, &why),
         };
         let is_shared = shared.as_ref() == Some(&rules);
-        let source = if is_shared { CLUSTER.to_owned() } else { path.display().to_string() };
+        let source = if is_shared { CLUSTER_SOURCE.to_owned() } else { path.display().to_string() };
         (row(name, rules, source), path.clone())
     });
     Ok(rules.collect())
@@ -248,7 +248,7 @@ async fn rules(hub: &Hub, config: &Configuration) -> Result<Vec<(Difference, Pat
 
 /// The row for `fresh_reads`, which is a setting of pgraft that PostgreSQL does not show.
 fn fresh_reads(hub: &Hub, config: &Configuration) -> Difference {
-    let shared = config.fresh_reads.borrow().map(|_| CLUSTER);
+    let shared = config.fresh_reads.borrow().map(|_| CLUSTER_SOURCE);
     let source =
         hub.options.fresh_reads.map(|_| "settings of pgraft run").or(shared).unwrap_or("default");
     let value = if hub.has_fresh_reads() { "on" } else { "off" };
@@ -282,12 +282,12 @@ pub(crate) async fn refresh(
     // The probe for readiness reports a failed login.
     if !is_open
         || hub.keeper().promotion_obstacle().is_some()
-        || !checked_at.is_none_or(rhythm::is_due)
+        || !checked_at.is_none_or(periods::is_due)
     {
         return Ok(());
     }
     let fingerprint =
-        with_timeout(LIMIT, sql::query_json::<Vec<String>>(hub, None, FINGERPRINT)).await?;
+        with_timeout(QUERY_LIMIT, sql::query_json::<Vec<String>>(hub, None, FINGERPRINT)).await?;
     let mut fingerprint = fingerprint.or_else(|it| retryable(it.text))?;
     fingerprint.push(hub.keeper().epoch().to_string());
     if checked_at.is_none() || fingerprint != last.fingerprint {

@@ -17,9 +17,9 @@ use pgraft_supervisor::restart::can_spare;
 use pgraft_supervisor::rollout::{RolloutAction, TaskWatchdog};
 use tokio::time::{sleep, timeout};
 
-use super::inspection::{self, LIMIT, OVERRULING};
+use super::inspection::{self, OVERRULING_SOURCES, QUERY_LIMIT};
 use super::versions::{HBA, RescuedHba};
-use super::writing::{self, FILE};
+use super::writing::{self, CLUSTER_FILE};
 use super::{Configuration, checks};
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
@@ -44,10 +44,10 @@ fn is_possible(hub: &Hub, keeper: &Keeper, action: &RolloutAction) -> bool {
 }
 
 /// Carries out the keeper's actions for as long as PostgreSQL runs.
-pub(crate) async fn follow_plan(hub: &'static Hub, config: &'static Configuration) -> Result<()> {
+pub(crate) async fn run_actions(hub: &'static Hub, config: &'static Configuration) -> Result<()> {
     loop {
         let action = hub
-            .wait_for(|it| it.settings_step().filter(|action| is_possible(hub, it, action)))
+            .wait_for(|it| it.next_settings_action().filter(|action| is_possible(hub, it, action)))
             .await;
         let state = hub.keeper().settings_state().clone();
         let result = match action.clone() {
@@ -66,14 +66,16 @@ pub(crate) async fn follow_plan(hub: &'static Hub, config: &'static Configuratio
         }
         let pause = if result.is_ok() { RETRY } else { RETRY * 10 };
         hub.report_result(scope::current().work, result);
-        hub.wait_at_most(pause, |keeper| keeper.settings_step().as_ref() != Some(&action)).await;
+        hub.wait_at_most(pause, |keeper| keeper.next_settings_action().as_ref() != Some(&action))
+            .await;
     }
 }
 
 /// Writes a version into PostgreSQL's files, and signals a reload.
 async fn reload(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let _guard = config.writing.lock().await;
-    let Some(instance) = hub.instance().filter(|_| hub.keeper().settings_step().is_some()) else {
+    let Some(instance) = hub.instance().filter(|_| hub.keeper().next_settings_action().is_some())
+    else {
         return retryable("PostgreSQL has stopped");
     };
     tracing::info!("loading version {number} of the cluster's settings");
@@ -97,7 +99,7 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let new = super::settings(hub, config, number).await?;
     let changed = changes(&old, &new);
     let check = async || {
-        with_timeout(LIMIT * 2, checks::after_reload(hub, &new, &changed)).await?;
+        with_timeout(QUERY_LIMIT * 2, checks::after_reload(hub, &new, &changed)).await?;
         Result::Ok(inspection::inspect(hub, config).await?.0)
     };
     let verification = async {
@@ -121,7 +123,8 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
         }
         Ok(mut values) => {
             values.retain(|name, _| changed.contains_key(name));
-            let is_overruled = values.values().any(|it| OVERRULING.contains(&it.source.as_str()));
+            let is_overruled =
+                values.values().any(|it| OVERRULING_SOURCES.contains(&it.source.as_str()));
             let is_risky = |name: &String| CHECKED_AT_START.iter().any(|it| name.starts_with(it));
             let needs_start = values.values().any(|it| it.pending_restart || is_risky(&it.name));
             (if is_overruled { TaskResult::Overruled } else { TaskResult::Good }, needs_start)
@@ -150,7 +153,7 @@ async fn rescue_hba(hub: &Hub, config: &Configuration, number: u64, rules: &str)
     let only_hba = Settings::from([(HBA.to_owned(), rules.to_owned())]);
     let verification = async {
         reload(hub, config, good).await?;
-        with_timeout(LIMIT * 2, checks::after_reload(hub, &only_hba, &Changes::new())).await
+        with_timeout(QUERY_LIMIT * 2, checks::after_reload(hub, &only_hba, &Changes::new())).await
     };
     if let Err(why) = verification.await {
         tracing::warn!("{HBA} of version {number} does not work by itself either: {why}");
@@ -163,13 +166,13 @@ async fn rescue_hba(hub: &Hub, config: &Configuration, number: u64, rules: &str)
 /// Asks the keeper for a restart, unless PostgreSQL would not come back, or the commits need this
 /// standby.
 async fn restart(hub: &'static Hub, links: &'static Links) -> Result<()> {
-    let is_due = |keeper: &Keeper| keeper.settings_step() == Some(RolloutAction::Restart);
-    if let Ok(Some(why)) = timeout(LIMIT, checks::before_restart(hub)).await {
+    let is_due = |keeper: &Keeper| keeper.next_settings_action() == Some(RolloutAction::Restart);
+    if let Ok(Some(why)) = timeout(QUERY_LIMIT, checks::before_restart(hub)).await {
         return retryable(why);
     }
     if !hub.keeper().gate_leads() {
         // A restartpoint now shortens the standby's shutdown.
-        let checkpoint = with_timeout(LIMIT * 30, sql::run(hub, "CHECKPOINT")).await;
+        let checkpoint = with_timeout(QUERY_LIMIT * 30, sql::run(hub, "CHECKPOINT")).await;
         let drained = transactions::await_running(hub).await;
         hub.report_result("the checkpoint before the restart", checkpoint.and(drained));
         if !can_be_spared(hub, links).await {
@@ -188,12 +191,12 @@ async fn restart(hub: &'static Hub, links: &'static Links) -> Result<()> {
 async fn can_be_spared(hub: &'static Hub, links: &'static Links) -> bool {
     for _ in 0..ATTEMPTS {
         let id = hub.keeper().id().unwrap_or_default();
-        let all = status::gather(hub, links, COMMAND_LIMIT, || ServerStatus {
+        let all = status::ask_all(hub, links, COMMAND_LIMIT, || ServerStatus {
             id,
             ..ServerStatus::default()
         });
         let overview = status::overview(hub, all.await);
-        if can_spare(&status::seen(&overview), id, overview.standbys_needed) {
+        if can_spare(&status::restart_statuses(&overview), id, overview.standbys_needed) {
             return true;
         }
         sleep(RETRY * 5).await;
@@ -215,11 +218,11 @@ async fn report(hub: &Hub, mut command: SettingsCommand) -> Result<()> {
     };
     match &mut command {
         SettingsCommand::Finish { verdict: TaskResult::Bad(why), .. } => {
-            hub.wait_at_most(LIMIT, is_back).await;
+            hub.wait_at_most(QUERY_LIMIT, is_back).await;
             *why = format!("on {}, {why}", hub.options.name);
         }
         SettingsCommand::Finish { verdict, .. } if !hub.wait_at_most(RETRY, is_back).await => {
-            hub.wait_at_most(LIMIT, |it| it.unfit_reason().is_none()).await;
+            hub.wait_at_most(QUERY_LIMIT, |it| it.unfit_reason().is_none()).await;
             let Some(why) = hub.keeper().unfit_reason() else { return Ok(()) };
             *verdict = TaskResult::Bad(format!("on {}, {why}", hub.options.name));
         }
@@ -232,13 +235,14 @@ async fn report(hub: &Hub, mut command: SettingsCommand) -> Result<()> {
 /// end of the main configuration file, which Ansible and similar programs write anew.
 pub(crate) async fn keep_included(hub: &Hub, config: &Configuration) -> Result<()> {
     let _guard = config.writing.lock().await;
-    let ours = hub.options.pgdata.join(FILE);
+    let ours = hub.options.pgdata.join(CLUSTER_FILE);
     if hub.keeper().phase().is_steady()
         && run_blocking(move || crate::files::open(&ours).is_err()).await
     {
         // With an unreadable file, no other server could be rewound or copied from this one.
         let written = hub.keeper().rollout().written;
-        writing::write_own(hub.options, &super::settings(hub, config, written).await?).await?;
+        writing::write_cluster_file(hub.options, &super::settings(hub, config, written).await?)
+            .await?;
     }
     let main = config.known.borrow().main_file.clone();
     let pgdata = hub.options.pgdata.clone();
@@ -254,7 +258,9 @@ pub(crate) async fn keep_included(hub: &Hub, config: &Configuration) -> Result<(
         Result::Ok(main.metadata().is_ok_and(is_at_rest) && writing::include(&main, &pgdata)?)
     };
     if run_blocking(include).await? && is_ready(&hub.options.pgdata) {
-        tracing::info!("the main configuration file includes {FILE} in its last line again");
+        tracing::info!(
+            "the main configuration file includes {CLUSTER_FILE} in its last line again"
+        );
         instance.reload();
     }
     Ok(())
@@ -278,7 +284,7 @@ pub(crate) async fn oversee(hub: &Hub, links: &Links, watchdog: &mut TaskWatchdo
         if let Err(error) = hub.node.install(&hub.options.upgrade).await {
             tracing::warn!("the machine of the failover cannot be upgraded yet: {error}");
             // Each attempt writes the machine's WebAssembly module into the Raft log.
-            hub.wait_at_most(LIMIT * 6, |keeper| !keeper.is_old_machine()).await;
+            hub.wait_at_most(QUERY_LIMIT * 6, |keeper| !keeper.is_old_machine()).await;
         }
         None
     } else if let Some(task) = &state.task {

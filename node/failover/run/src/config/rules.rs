@@ -12,11 +12,11 @@ use crate::error::Result;
 use crate::files::{self, read};
 
 /// The first line of a shared file, by which it is recognized.
-pub(super) const HEAD: &str = "# pgraft run writes this file. Change it with `pgraft config`.\n";
+pub(super) const HEADER: &str = "# pgraft run writes this file. Change it with `pgraft config`.\n";
 
 /// What the versions of the settings say about one file.
 #[derive(Default)]
-pub(super) struct Sharing {
+pub(super) struct RulesUpdate {
     /// The rules to write. `None` brings the server's own rules back.
     pub(super) wanted: Option<String>,
     /// Whether the last version that has worked here shares the file.
@@ -25,11 +25,11 @@ pub(super) struct Sharing {
     pub(super) known: Vec<String>,
 }
 
-impl Sharing {
+impl RulesUpdate {
     pub(super) fn write(&self, path: &Path) -> Result<()> {
         let own_file = path.with_extension("own.conf");
         let old = read(path)?;
-        let shared_rules = old.as_deref().and_then(without_head);
+        let shared_rules = old.as_deref().and_then(without_header);
         // An edit can remove the header line. `NAME.own.conf` alone proves nothing, because a
         // rewind can bring that file from the primary.
         let is_shared = shared_rules.is_some() || (self.was_shared && files::exists(&own_file)?);
@@ -43,7 +43,7 @@ impl Sharing {
                     keep_edited_copy(&own_file, path)?;
                     copy(path, &own_file)?;
                 }
-                files::update(path, format!("{HEAD}{rules}").as_bytes())
+                files::update(path, format!("{HEADER}{rules}").as_bytes())
             }
             (None, true) => {
                 files::write(path, read(&own_file)?.or(shared_rules).unwrap_or_default())?;
@@ -54,10 +54,10 @@ impl Sharing {
     }
 }
 
-/// The text without the line [`HEAD`]; `None` if it has no such line.
-pub(super) fn without_head(text: &[u8]) -> Option<Vec<u8>> {
+/// The text without the line [`HEADER`]; `None` if it has no such line.
+pub(super) fn without_header(text: &[u8]) -> Option<Vec<u8>> {
     let lines = text.split_inclusive(|byte| *byte == b'\n');
-    let rest = Vec::from_iter(lines.filter(|it| it.trim_ascii() != HEAD.trim().as_bytes()));
+    let rest = Vec::from_iter(lines.filter(|it| it.trim_ascii() != HEADER.trim().as_bytes()));
     Some(rest.concat()).filter(|rest| rest.len() < text.len())
 }
 
@@ -86,14 +86,14 @@ mod tests {
 
     fn write(path: &Path, wanted: Option<&str>, was_shared: bool) {
         let known = ["first", "second"].map(str::to_owned).into();
-        Sharing { wanted: wanted.map(str::to_owned), was_shared, known }.write(path).unwrap();
-        let expected = wanted.map_or("own".to_owned(), |rules| format!("{HEAD}{rules}"));
+        RulesUpdate { wanted: wanted.map(str::to_owned), was_shared, known }.write(path).unwrap();
+        let expected = wanted.map_or("own".to_owned(), |rules| format!("{HEADER}{rules}"));
         assert_eq!(fs::read_to_string(path).unwrap(), expected);
     }
 
     #[test]
     fn the_own_rules_return_after_any_edit_and_the_edit_is_kept() {
-        let shared = format!("{HEAD}first");
+        let shared = format!("{HEADER}first");
         let edits = [&shared, &format!("top\n{shared}"), &format!("{shared}\nend"), "anew", ""];
         for (edit, next) in edits.iter().flat_map(|it| [(it, Some("second")), (it, None)]) {
             let folder = tempfile::tempdir().unwrap();

@@ -5,7 +5,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use pgraft_run_types::config::{RULES, RULES_NOTE};
+use pgraft_run_types::config::{AUTH_FILE_REMARK, AUTH_FILES};
 
 use crate::error::{AtPath, Result};
 use crate::hub::Hub;
@@ -28,7 +28,7 @@ const IDENT_MAJOR: u32 = 15;
 pub(super) async fn describe(hub: &Hub, name: &str, path: &Path, text: &str) -> Result<String> {
     let mut text = text.to_owned();
     let mut paths = vec![path.to_owned()];
-    let is_hba = name == RULES[0];
+    let is_hba = name == AUTH_FILES[0];
     let names_files = text.lines().any(|it| it.starts_with("include") || it.contains('@'));
     if names_files && (is_hba || hub.programs.major() >= IDENT_MAJOR) {
         let (view, columns) = if is_hba { HBA_VIEW } else { IDENT_VIEW };
@@ -50,7 +50,8 @@ pub(super) async fn describe(hub: &Hub, name: &str, path: &Path, text: &str) -> 
     }
     let is_newer = format!("SELECT {changed_us} > extract(epoch FROM pg_conf_load_time()) * 1e6");
     if sql::row(hub, &is_newer).await? == ["t"] {
-        text += &format!("\n{RULES_NOTE}changed on {} since its last reload", hub.options.name);
+        text +=
+            &format!("\n{AUTH_FILE_REMARK}changed on {} since its last reload", hub.options.name);
     }
     Ok(text.trim_start().to_owned())
 }

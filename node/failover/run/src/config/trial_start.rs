@@ -6,11 +6,11 @@ use std::path::Path;
 use pgraft_run_types::control::FOLDER;
 use tokio::process::Command;
 
-use super::writing::configured;
+use super::writing::configured_value;
 use crate::error::{Result, retryable};
 use crate::files::{self, TempPath};
 use crate::options::Options;
-use crate::postgres::children::ask;
+use crate::postgres::children::capture;
 use crate::postgres::programs::Programs;
 use crate::scope::run_blocking;
 
@@ -48,20 +48,20 @@ const PASSED: &str = "no socket created for listening";
 
 /// PostgreSQL's reason why it would not start; `None` if it would. An error means that the trial
 /// itself has failed. `with_tls` includes the certificates in the trial.
-pub(super) async fn objection(
+pub(super) async fn failure_reason(
     programs: &Programs,
     options: &Options,
     with_tls: bool,
 ) -> Result<Option<String>> {
     let mut command = programs.tool("postgres");
-    let main_file = configured(programs, options, "config_file").await?;
+    let main_file = configured_value(programs, options, "config_file").await?;
     command
         .args(&options.postgres_options)
         .args(ISOLATING_OPTIONS)
         .arg(format!("--config_file={main_file}"));
-    if with_tls && configured(programs, options, "ssl").await? == "on" {
+    if with_tls && configured_value(programs, options, "ssl").await? == "on" {
         for name in TLS_FILES {
-            let value = configured(programs, options, name).await?;
+            let value = configured_value(programs, options, name).await?;
             let path = options.pgdata.join(&value);
             command.args((!value.is_empty()).then(|| format!("--{name}={}", path.display())));
             // A person may have to type the passphrase.
@@ -87,7 +87,7 @@ async fn run_in_folder(
     command.arg("-D").arg(&folder).arg(format!("--data_directory={}", folder.display()));
     let fill = move || {
         for name in ["global", "pg_dynshmem", "pg_notify"] {
-            files::private_folder(&folder.join(name))?;
+            files::create_private_folder(&folder.join(name))?;
         }
         let mut names =
             COPIED_FILES.iter().filter(|name| files::exists(&pgdata.join(name)) != Ok(false));
@@ -95,7 +95,7 @@ async fn run_in_folder(
             .try_for_each(|it| files::append(&folder.join(it), &files::required(&pgdata.join(it))?))
     };
     run_blocking(fill).await?;
-    let output = ask(&mut command).await?;
+    let output = capture(&mut command).await?;
     let text = String::from_utf8_lossy(&output.stderr);
     let why =
         text.lines().find_map(|it| it.strip_prefix("FATAL:  ").or(it.strip_prefix("postgres: ")));

@@ -15,11 +15,11 @@ use pgraft_supervisor::keeper::{JobId, Keeper};
 use pgraft_supervisor::rollout::{Rollout, StoredVersions};
 use serde::{Deserialize, Serialize};
 
-use super::rules::Sharing;
+use super::rules::RulesUpdate;
 use crate::files;
 use crate::options::Options;
 
-pub(super) const HBA: &str = config::RULES[0];
+pub(super) const HBA: &str = config::AUTH_FILES[0];
 
 /// The JSON on disk. Each pair is the number of a version and its settings.
 #[derive(Deserialize, Serialize)]
@@ -125,12 +125,12 @@ impl KnownVersions {
         rollout: &Rollout,
         name: &str,
         wanted: Option<&String>,
-    ) -> Option<Sharing> {
+    ) -> Option<RulesUpdate> {
         if rollout.has_failed_start() && wanted.is_some() && wanted == self.in_files.get(name) {
             return None;
         }
         let known = self.versions.values().chain([&self.in_files]);
-        Some(Sharing {
+        Some(RulesUpdate {
             wanted: wanted.cloned(),
             was_shared: self.versions[&rollout.stored.good].contains_key(name),
             known: known.filter_map(|it| it.get(name).cloned()).collect(),

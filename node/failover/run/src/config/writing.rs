@@ -8,24 +8,26 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use pgraft_client::socket::resolved;
-use pgraft_run_types::config::{self, FRESH_READS, RULES, Settings};
+use pgraft_run_types::config::{self, AUTH_FILES, FRESH_READS, Settings};
 use pgraft_run_types::control::FOLDER;
 
-use super::rules::{HEAD, Sharing, without_head};
+use super::rules::{HEADER, RulesUpdate, without_header};
 use crate::error::{AtPath, Result, retryable};
 use crate::files::{self, TempPath};
 use crate::options::Options;
-use crate::postgres::children::{ask, output};
+use crate::postgres::children::{capture, output};
 use crate::postgres::programs::Programs;
-use crate::postgres::settings::{ConfiguredSettings, FIXED, PRELOAD, show, with_pgraft};
+use crate::postgres::settings::{
+    ConfiguredSettings, FIXED_SETTINGS, PRELOAD, show_command, with_pgraft,
+};
 use crate::postgres::spare_files;
 use crate::scope::run_blocking;
 
-pub(super) const FILE: &str = "pgraft.cluster.conf";
+pub(super) const CLUSTER_FILE: &str = "pgraft.cluster.conf";
 /// Turns a setting of pgraft into a comment, because PostgreSQL must not read it.
 const PGRAFT_ONLY_PREFIX: &str = "\n# for pgraft run: ";
-/// The settings that `pgraft run` gives each server, besides [`FIXED`].
-pub(super) const OWN: [&str; 8] = [
+/// The settings that `pgraft run` gives each server, besides [`FIXED_SETTINGS`].
+pub(super) const PER_SERVER_SETTINGS: [&str; 8] = [
     "config_file",
     "hba_file",
     "ident_file",
@@ -37,7 +39,7 @@ pub(super) const OWN: [&str; 8] = [
 ];
 
 /// Why the cluster cannot have this setting.
-pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
+pub(crate) fn refusal_reason(name: &str, value: &str) -> Option<String> {
     let is_identifier = |part: &str| {
         part.starts_with(|c: char| c.is_alphabetic() || c == '_')
             && part.chars().all(|c| c.is_alphanumeric() || c == '_')
@@ -53,22 +55,24 @@ pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
         FRESH_READS if config::parse_bool(value).is_none() => {
             format!("{name} is {value:?}; use on or off")
         }
-        _ if OWN.contains(&name) => format!("each server has its own {name}; leave it out"),
+        _ if PER_SERVER_SETTINGS.contains(&name) => {
+            format!("each server has its own {name}; leave it out")
+        }
         _ => {
-            let (_, fixed) = FIXED.iter().find(|(known, _)| *known == name)?;
+            let (_, fixed) = FIXED_SETTINGS.iter().find(|(known, _)| *known == name)?;
             format!("pgraft run always sets {name} = '{fixed}'; leave it out")
         }
     })
 }
 
-/// The content of [`FILE`].
+/// The content of [`CLUSTER_FILE`].
 fn text(settings: &Settings) -> String {
     let mut values = settings.clone();
     values.entry(PRELOAD.to_owned()).and_modify(|list| *list = with_pgraft(list));
     let ours = values
         .remove(FRESH_READS)
         .map(|it| format!("{PGRAFT_ONLY_PREFIX}{}\n", config::line(FRESH_READS, &it)));
-    HEAD.to_owned() + &config::text(&values) + &ours.unwrap_or_default()
+    HEADER.to_owned() + &config::text(&values) + &ours.unwrap_or_default()
 }
 
 /// Lets PostgreSQL read the names and values, without a server.
@@ -95,14 +99,14 @@ pub(crate) async fn check_new(
 }
 
 /// Checks the operator's configuration files at the start of `pgraft run`, and restores lost ones
-/// from their spare copy. An error in [`FILE`] is ignored: its rollback needs the Raft node to run.
+/// from their spare copy. An error in [`CLUSTER_FILE`] is ignored: its rollback needs the Raft node to run.
 pub(crate) async fn check_own_files(programs: &Programs, options: &Options) -> Result<()> {
     if ConfiguredSettings::read(programs, options).await.is_ok() {
         return Ok(());
     }
     spare_files::put_back(options)?;
     match ConfiguredSettings::read(programs, options).await {
-        Err(why) if !why.to_string().contains(FILE) => Err(why),
+        Err(why) if !why.to_string().contains(CLUSTER_FILE) => Err(why),
         _ => Ok(()),
     }
 }
@@ -123,7 +127,7 @@ async fn normalized(
     let mut command = programs.tool("postgres");
     command.args(["-C", name, "-D", "/", "--log_line_prefix="]);
     command.args(["--log_min_messages=warning", "--lc_messages=C", "--log_destination=stderr"]);
-    let answer = ask(command.arg(format!("--config_file={}", path.display()))).await?;
+    let answer = capture(command.arg(format!("--config_file={}", path.display()))).await?;
     if !answer.status.success() {
         let errors = String::from_utf8_lossy(&answer.stderr);
         let lines = errors.lines().filter(|line| !line.ends_with("contains errors"));
@@ -136,44 +140,48 @@ async fn normalized(
 }
 
 /// The value that the server's files and `postgres_options` give a setting.
-pub(super) async fn configured(
+pub(super) async fn configured_value(
     programs: &Programs,
     options: &Options,
     name: &str,
 ) -> Result<String> {
-    output(&mut show(programs, &options.pgdata, &options.postgres_options, name)).await
+    output(&mut show_command(programs, &options.pgdata, &options.postgres_options, name)).await
 }
 
-/// Like [`configured`] after the loss of the data directory: reads the spare copy of the files.
-pub(super) async fn spare(programs: &Programs, options: &Options, name: &str) -> Option<String> {
-    let folder = spare_files::substitute(options).ok()??;
+/// Like [`configured_value`] after the loss of the data directory: reads the spare copy of the files.
+pub(super) async fn spare_value(
+    programs: &Programs,
+    options: &Options,
+    name: &str,
+) -> Option<String> {
+    let folder = spare_files::folder_if_pgdata_lost(options).ok()??;
     let mut command = programs.command("postgres");
     command.args(["-C", name, "-D"]).arg(&folder).args(&options.postgres_options);
     output(command.arg(format!("--data_directory={}", folder.display()))).await.ok()
 }
 
 /// The paths of `postgresql.conf`, `pg_hba.conf` and `pg_ident.conf`.
-pub(super) async fn places(programs: &Programs, options: &Options) -> Result<[PathBuf; 3]> {
-    let path_of = async |name| configured(programs, options, name).await.map(PathBuf::from);
+pub(super) async fn config_paths(programs: &Programs, options: &Options) -> Result<[PathBuf; 3]> {
+    let path_of = async |name| configured_value(programs, options, name).await.map(PathBuf::from);
     Ok(tokio::try_join!(path_of("config_file"), path_of("hba_file"), path_of("ident_file"))?.into())
 }
 
-/// Writes only [`FILE`].
-pub(super) async fn write_own(options: &Options, settings: &Settings) -> Result<()> {
-    let (ours, text) = (options.pgdata.join(FILE), text(settings));
+/// Writes only [`CLUSTER_FILE`].
+pub(super) async fn write_cluster_file(options: &Options, settings: &Settings) -> Result<()> {
+    let (ours, text) = (options.pgdata.join(CLUSTER_FILE), text(settings));
     run_blocking(move || files::update(&ours, text.as_bytes())).await
 }
 
-/// Writes [`FILE`], and `pg_hba.conf` and `pg_ident.conf` as `sharing` says. Returns the path of
+/// Writes [`CLUSTER_FILE`], and `pg_hba.conf` and `pg_ident.conf` as `sharing` says. Returns the path of
 /// the main configuration file.
 pub(super) async fn write(
     programs: &Programs,
     options: &Options,
     settings: &Settings,
-    sharing: [Option<Sharing>; 2],
+    sharing: [Option<RulesUpdate>; 2],
 ) -> Result<PathBuf> {
-    write_own(options, settings).await?;
-    let [main, rules @ ..] = places(programs, options).await?;
+    write_cluster_file(options, settings).await?;
+    let [main, rules @ ..] = config_paths(programs, options).await?;
     run_blocking(move || {
         rules
             .iter()
@@ -184,10 +192,10 @@ pub(super) async fn write(
     .await
 }
 
-/// Makes the line that includes [`FILE`] the last one of `main`. Returns whether that changed it.
+/// Makes the line that includes [`CLUSTER_FILE`] the last one of `main`. Returns whether that changed it.
 pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
     let is_inside = main.parent().is_some_and(|folder| resolved(folder) == pgdata);
-    let ours = if is_inside { FILE.into() } else { pgdata.join(FILE) };
+    let ours = if is_inside { CLUSTER_FILE.into() } else { pgdata.join(CLUSTER_FILE) };
     let wanted = config::line("include_if_exists", &ours.to_string_lossy());
     let text = files::required(main)?;
     let lines = || text.split_inclusive(|byte| *byte == b'\n');
@@ -207,19 +215,19 @@ pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
 
 /// The settings that the data directory had in an earlier cluster.
 pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<Settings> {
-    let text = files::text(&options.pgdata.join(FILE))?;
+    let text = files::text(&options.pgdata.join(CLUSTER_FILE))?;
     if text.is_empty() {
         return Ok(Settings::new());
     }
     let mut settings = config::parse(&text.replace(PGRAFT_ONLY_PREFIX, "\n")).or_else(retryable)?;
-    let [main, rules @ ..] = places(programs, options).await?;
+    let [main, rules @ ..] = config_paths(programs, options).await?;
     // A file that is no longer included is obsolete. Patroni, for example, rewrites the main file.
-    if !String::from_utf8_lossy(&files::required(&main)?).contains(FILE) {
-        let path = options.pgdata.join(FILE);
+    if !String::from_utf8_lossy(&files::required(&main)?).contains(CLUSTER_FILE) {
+        let path = options.pgdata.join(CLUSTER_FILE);
         return run_blocking(move || files::remove(&path)).await.map(|()| Settings::new());
     }
-    for (path, name) in rules.iter().zip(RULES) {
-        let text = without_head(&files::read(path)?.unwrap_or_default());
+    for (path, name) in rules.iter().zip(AUTH_FILES) {
+        let text = without_header(&files::read(path)?.unwrap_or_default());
         settings.extend(text.and_then(|it| Some((name.to_owned(), String::from_utf8(it).ok()?))));
     }
     Ok(settings)

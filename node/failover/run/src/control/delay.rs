@@ -8,15 +8,15 @@
 use std::time::Duration;
 
 use pgraft_failover::Lsn;
-use pgraft_run_types::delay::{DelayRequest, text};
+use pgraft_run_types::delay::{DelayRequest, delay_text};
 use pgraft_supervisor::delay::DelaySchedule;
 use pgraft_supervisor::keeper::Keeper;
-use pgraft_supervisor::operator::{check_delay, reason};
+use pgraft_supervisor::operator::{check_delay, failure_reason};
 
 use super::status;
 use crate::eras::{delayed, times};
 use crate::error::{Result, retryable};
-use crate::gate::delay::Store;
+use crate::gate::delay::DelayStore;
 use crate::parts::Parts;
 
 /// How long a command waits for a start of PostgreSQL, or for a replay that stands still.
@@ -36,22 +36,27 @@ pub(super) async fn carry_out(parts: &Parts, request: DelayRequest) -> Result<St
     let HoldPoint { lsn, has_all_commits } = match request {
         DelayRequest::Delay { ms, apply } => return change_delay(parts, ms, apply).await,
         DelayRequest::Resume => {
-            let resume = |it: &mut DelaySchedule, _: &Store| Ok((it.hold.take(), it.delay_ms));
+            let resume = |it: &mut DelaySchedule, _: &DelayStore| Ok((it.hold.take(), it.delay_ms));
             let (hold, ms) = parts.gateway.change_schedule(resume).await?;
             let state = if hold.is_some() { "is no longer held" } else { "was not held" };
-            return Ok(format!("{name} {state}, and replays all that is older than {}", text(ms)));
+            return Ok(format!(
+                "{name} {state}, and replays all that is older than {}",
+                delay_text(ms)
+            ));
         }
         DelayRequest::Hold => {
             let lsn = delayed::hold(parts.config, parts.gateway, None).await?;
             HoldPoint { lsn, has_all_commits: true }
         }
         DelayRequest::To(to) => {
-            if !hub.wait_at_most(LIMIT, Keeper::replays_late).await && hub.instance().is_none() {
+            if !hub.wait_at_most(LIMIT, Keeper::runs_as_delayed_standby).await
+                && hub.instance().is_none()
+            {
                 return retryable(format!("PostgreSQL does not run; {}", own_problem(parts)));
             }
-            let (target, _) = times::target(parts.config, &to).await?;
+            let (target, _) = times::parse_target(parts.config, &to).await?;
             let (end, has_all_commits) = delayed::find_readable(hub, parts.staging, target).await?;
-            let advance = move |it: &mut DelaySchedule, _: &Store| match &mut it.hold {
+            let advance = move |it: &mut DelaySchedule, _: &DelayStore| match &mut it.hold {
                 Some(hold) if it.released <= end.lsn => {
                     *hold = end.lsn;
                     Ok(())
@@ -65,16 +70,16 @@ pub(super) async fn carry_out(parts: &Parts, request: DelayRequest) -> Result<St
     let hold = || parts.gateway.store.schedule().and_then(|it| it.hold);
     let has_reached_hold = |keeper: &Keeper| {
         let commit_us = parts.gateway.store.schedule().map(|it| it.commit_us);
-        keeper.replays_late()
+        keeper.runs_as_delayed_standby()
             && Some(keeper.replayed()) >= hold()
-            && parts.gateway.delay().map(|it| it.replayed_us) == commit_us
+            && parts.gateway.delay_status().map(|it| it.replayed_us) == commit_us
     };
     let waited = await_replay(parts, has_reached_hold).await;
     waited.or_else(|why| retryable(format!("the hold at {lsn} is stored, but {why}")))?;
-    let (Some(lsn), Some(delay)) = (hold(), parts.gateway.delay()) else {
+    let (Some(lsn), Some(delay)) = (hold(), parts.gateway.delay_status()) else {
         return retryable("another command has ended the hold");
     };
-    let time = times::text(parts.config, delay.replayed_us).await?;
+    let time = times::format_time(parts.config, delay.replayed_us).await?;
     let doubt =
         if has_all_commits { "" } else { "; it has stored no later commit, and can lack some" };
     Ok(format!("{name} is held at {lsn}, and has replayed up to {time}{doubt}"))
@@ -82,7 +87,7 @@ pub(super) async fn carry_out(parts: &Parts, request: DelayRequest) -> Result<St
 
 fn own_problem(parts: &Parts) -> String {
     let own = status::own(parts);
-    reason(&own, own.health.failures)
+    failure_reason(&own, own.health.failures)
 }
 
 /// Waits until `is_done`. Fails if the replay makes no progress for [`LIMIT`].
@@ -102,7 +107,7 @@ async fn await_replay(parts: &Parts, is_done: impl Fn(&Keeper) -> bool) -> Resul
 async fn change_delay(parts: &Parts, ms: u64, apply: bool) -> Result<String> {
     let hub = parts.hub;
     let name = hub.options.name.clone();
-    let change = move |schedule: &mut DelaySchedule, _: &Store| {
+    let change = move |schedule: &mut DelaySchedule, _: &DelayStore| {
         check_delay(&name, (schedule.delay_ms, schedule.hold.is_some()), ms, apply)
             .or_else(retryable)?;
         schedule.delay_ms = ms;
@@ -112,7 +117,7 @@ async fn change_delay(parts: &Parts, ms: u64, apply: bool) -> Result<String> {
     let name = &hub.options.name;
     if ms > 0 {
         hub.wait_at_most(LIMIT, |keeper| keeper.registered_delay_ms() == Some(ms)).await;
-        return Ok(format!("{name} is a copy with a delay of {}{held}", text(ms)));
+        return Ok(format!("{name} is a copy with a delay of {}{held}", delay_text(ms)));
     }
     let has_ended = |keeper: &Keeper| keeper.delay_ms().is_none() && keeper.has_caught_up();
     await_replay(parts, has_ended).await.map(|()| format!("{name} is a copy without a delay"))

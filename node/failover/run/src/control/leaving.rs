@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::operator::{HAND_OVER_MAX, done, read_cluster, request_and_wait};
 use super::status;
-use crate::discards::is_held_alone;
+use crate::discards::is_held_after_abandon;
 use crate::error::{Result, retryable};
 use crate::parts::Parts;
 use crate::replay::serves_alone;
@@ -63,7 +63,7 @@ async fn release_primary(parts: &Parts, cluster: &Cluster) -> Result<()> {
         result.or_else(|why| retryable(format!("{WORK} has failed: {why}")))?;
     }
     let streams =
-        |id: &u64| parts.gateway.followers().get(id).is_some_and(|it| it.stream.is_some());
+        |id: &u64| parts.gateway.standbys().get(id).is_some_and(|it| it.stream_id.is_some());
     let streaming = cluster.members.keys().copied().filter(streams).collect();
     request_and_wait(parts, KeeperRequest::ReleasePrimary(streaming), HAND_OVER_MAX, is_released)
         .await?;
@@ -101,7 +101,7 @@ async fn release_standby(parts: &Parts, cluster: &Cluster) -> Result<()> {
 pub(super) async fn abandon(parts: &Parts) -> Result<()> {
     let hub = parts.hub;
     let serves = |keeper: &Keeper| {
-        keeper.phase() == Phase::Abandoned && serves_alone(hub) && !is_held_alone(hub)
+        keeper.phase() == Phase::Abandoned && serves_alone(hub) && !is_held_after_abandon(hub)
     };
     match request_and_wait(parts, KeeperRequest::Abandon, HAND_OVER_MAX, serves).await {
         Err(why) if hub.keeper().final_phase().is_some() => {

@@ -12,7 +12,7 @@ use pgraft_run_types::control::Response;
 use pgraft_run_types::delay;
 use pgraft_run_types::status::{HealthStatus, PoolStatus, Role, ServerStatus};
 use pgraft_supervisor::keeper::{Keeper, KeeperRequest, PendingRequest};
-use pgraft_supervisor::operator::{self, reason};
+use pgraft_supervisor::operator::{self, failure_reason};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::status;
@@ -38,13 +38,13 @@ pub(super) fn done(message: impl Into<String>, name: Option<&str>) -> Result<Res
 pub(super) async fn read_cluster(hub: &Hub) -> Result<Cluster> {
     let read = read_linearizably(hub, REQUEST_LIMIT).await;
     let refusal = |error| format!("this needs a majority of the nodes: {error}");
-    read.or_else(|error| retryable(hub.take_over_state().unwrap_or_else(|| refusal(error))))?;
+    read.or_else(|error| retryable(hub.take_over_text().unwrap_or_else(|| refusal(error))))?;
     let cluster = hub.keeper().cluster().cloned();
     cluster.map_or_else(|| retryable("the cluster is not founded yet; start its first server"), Ok)
 }
 
 pub(super) fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId> {
-    operator::id_of(cluster, name).or_else(retryable)
+    operator::server_id(cluster, name).or_else(retryable)
 }
 
 /// Sends a command to the state machine, and waits a limited time until this server sees its
@@ -74,7 +74,7 @@ pub(super) async fn request_and_wait(
         {
             Some(retryable(format!(
                 "the work goes on; {}",
-                reason(&status::own(parts), failures_before)
+                failure_reason(&status::own(parts), failures_before)
             )))
         }
         _ => None,
@@ -96,11 +96,11 @@ async fn until_it_serves(parts: &'static Parts, before: &ServerStatus) -> Result
         let primary = hub.keeper().cluster().map_or(0, |cluster| cluster.primary);
         let has_failed =
             now.health.failures > *failures && !matches!(now.role, Role::Primary | Role::Promoting);
-        let why = reason(&now, *failures);
+        let why = failure_reason(&now, *failures);
         if primary != *id {
             let primary = hub.keeper().name_of(primary);
             let facts = status::facts(parts, status::COMMAND_LIMIT).await;
-            let why = operator::hindrance(&facts, *id).unwrap_or(why);
+            let why = operator::switchover_obstacle(&facts, *id).unwrap_or(why);
             return retryable(format!(
                 "{name} has not taken over; {primary} is the primary; {why}"
             ));
@@ -137,7 +137,7 @@ pub(super) async fn switch(
     // A primary that serves on withdraws the request itself, if the successor comes no closer.
     while !hub.wait_at_most(HAND_OVER_MAX, is_decided).await {
         let facts = status::facts(parts, status::COMMAND_LIMIT).await;
-        if !facts.has_leader || operator::switchover(&facts).is_none() {
+        if !facts.has_leader || operator::switchover_text(&facts).is_none() {
             hub.wait_at_most(HAND_OVER_MAX, is_decided).await;
             break;
         }
@@ -187,7 +187,7 @@ pub(super) async fn role(hub: &Hub, name: &str, is_voter: bool) -> Result<Respon
     }
     if let Some(ms) = cluster.sites.delays.get(&id) {
         let end = format!("`pgraft failover role {name} copy --delay 0` ends it");
-        let kept = format!("{name} keeps its delay of {}; {end}", delay::text(*ms));
+        let kept = format!("{name} keeps its delay of {}; {end}", delay::delay_text(*ms));
         return if is_voter { retryable(kept) } else { done(kept, Some(name)) };
     }
     let (command, role) = match is_voter {

@@ -17,17 +17,17 @@ use tokio::time::sleep;
 use super::{operator, status};
 use crate::archive::segments;
 use crate::config::inspection;
-use crate::eras::{preflight, sources};
+use crate::eras::{inquiries, sources};
 use crate::error::Result;
 use crate::gate::lead;
 use crate::hooks::pool;
 use crate::hub::Hub;
 use crate::layout::{self, Layout};
-use crate::link::protocol::{CopySize, Purpose, Reply, greet};
+use crate::link::protocol::{CopySize, Purpose, Reply, accept_link};
 use crate::parts::Parts;
 use crate::scope::run_blocking;
 use crate::sql::{self, FLUSH};
-use crate::{directory, files, succession};
+use crate::{directory, files, take_over};
 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The limit for connections that are open at the same time. Each needs two file descriptors.
@@ -57,7 +57,7 @@ pub(crate) async fn serve(parts: &'static Parts, listener: TcpListener) {
 
 async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
     let hub = parts.hub;
-    let (mut link, from, purpose) = greet(hub, parts.links, stream).await?;
+    let (mut link, from, purpose) = accept_link(hub, parts.links, stream).await?;
     let reply = match purpose {
         Purpose::Pulses { epoch }
         | Purpose::Wal { epoch }
@@ -67,7 +67,7 @@ async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
         }
         Purpose::Size => measure_data_directory(hub).await,
         // A standby asks whether it may take its base backup now.
-        Purpose::CopyTurn => match hub.request(KeeperRequest::CopyTurn(from)) {
+        Purpose::CopyTurn => match hub.request(KeeperRequest::PermitBaseBackup(from)) {
             Ok(()) => Reply::Accepted,
             Err(why) => Reply::Wait(why.to_string()),
         },
@@ -83,29 +83,29 @@ async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
         Purpose::Reinit => reply_to(operator::request_reinit(parts).await),
         // The plan of an operator's command, such as a restore, needs facts from this server.
         Purpose::Era(inquiry) => Reply::Findings(
-            preflight::answer(hub, parts.check_results, parts.staging, inquiry).await.into(),
+            inquiries::answer(hub, parts.check_results, parts.staging, inquiry).await.into(),
         ),
         Purpose::TakeOverReport => {
-            Reply::TakeOverReport(preflight::take_over_report(hub, parts.check_results).await)
+            Reply::TakeOverReport(inquiries::take_over_report(hub, parts.check_results).await)
         }
         // In a take-over, this server bootstraps the new Raft cluster of the survivors.
         Purpose::Found(change) => {
-            reply_to(succession::begin_founding(hub, parts.take_over, change, None).await)
+            reply_to(take_over::begin_founding(hub, parts.take_over, change, None).await)
         }
         Purpose::FoundInEra { change, era } => {
-            reply_to(succession::begin_founding(hub, parts.take_over, change, Some(era)).await)
+            reply_to(take_over::begin_founding(hub, parts.take_over, change, Some(era)).await)
         }
         Purpose::Delay(request) => {
             let done = super::delay::carry_out(parts, request).await;
             done.map_or_else(|why| Reply::Refused(why.to_string()), Reply::Done)
         }
         // `pgraft config` compares the settings of the servers.
-        Purpose::Values => Reply::Values(inspection::everything(hub, parts.config).await),
+        Purpose::Values => Reply::Values(inspection::comparison_rows(hub, parts.config).await),
         // A switchover pauses the connection pool. The connection ends when that is done.
         Purpose::Pause(at) => {
-            pool::ask(hub, at);
+            pool::request_pause(hub, at);
             link.send(&Reply::Accepted).await?;
-            pool::until_done(hub).await;
+            pool::await_pause(hub).await;
             return Ok(());
         }
         Purpose::Status => Reply::Status(status::own(parts).into()),
@@ -131,7 +131,7 @@ async fn measure_data_directory(hub: &Hub) -> Reply {
         let mut links = BTreeMap::new();
         for (link, folder) in layout.links.into_iter().filter(|(link, _)| link != directory::WAL) {
             let text = files::link_text(&pgdata.join(&link))?;
-            links.extend(text.map(|text| (link, (text, layout::identity(&folder)))));
+            links.extend(text.map(|text| (link, (text, layout::folder_identity(&folder)))));
         }
         let names = directory::contents(&pgdata)?.into_iter();
         let sizes = names.filter(|it| it != directory::WAL).map(|it| files::size(&pgdata.join(it)));

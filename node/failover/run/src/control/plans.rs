@@ -9,10 +9,10 @@
 use std::time::Duration;
 
 use pgraft_failover::{Query, ServerId};
-use pgraft_run_types::control::{Begun, Request, Response};
+use pgraft_run_types::control::{Request, Response, StartedCommand};
 use pgraft_run_types::eras::CommandProgress;
 use pgraft_supervisor::operator::{
-    self, Consent, Facts, Findings, Goal, GoalWatch, Inquiry, NoPlan, Plan, Step,
+    self, Consent, Facts, Findings, Goal, GoalWatch, Inquiry, NoPlan, Plan, PlanStep,
 };
 use serde_json::{Value, json};
 use tokio::task::{JoinSet, spawn_local};
@@ -20,12 +20,12 @@ use tokio::time::{Instant, sleep};
 
 use super::operator::{RESULT_LIMIT, done, read_cluster, request_reinit, send};
 use super::{delay, leaving, status};
-use crate::eras::preflight;
+use crate::eras::inquiries;
 use crate::error::{Result, retryable};
 use crate::link::protocol::{Purpose, Reply, dial};
 use crate::parts::Parts;
 use crate::scope::with_timeout;
-use crate::succession;
+use crate::take_over;
 
 /// How long a server may need for a simple question.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
@@ -62,7 +62,8 @@ pub(super) async fn begin(
     consent: Value,
 ) -> Result<Response> {
     let (plan, consent) = carry_out(parts, request, parse(consent)?).await?;
-    let begun = Begun { message: plan.message(), consent: json!(consent), goal: json!(plan.goal) };
+    let begun =
+        StartedCommand { message: plan.message(), consent: json!(consent), goal: json!(plan.goal) };
     Ok(Response::Data(json!(begun)))
 }
 
@@ -79,7 +80,7 @@ async fn facts(parts: &'static Parts) -> Facts {
 async fn await_goal(parts: &'static Parts, goal: Goal) -> Result<CommandProgress> {
     let mut watch = GoalWatch::new(goal.clone());
     let began = Instant::now();
-    if goal == Goal::Steps {
+    if goal == Goal::StepsDone {
         return Ok(CommandProgress::default());
     }
     loop {
@@ -121,7 +122,7 @@ async fn carry_out(
                 }
                 facts.answers.extend(asked.join_all().await);
             }
-            Err(NoPlan::Refused(it)) if it.patience_ms <= age_ms(began) => {
+            Err(NoPlan::Refused(it)) if it.retry_for_ms <= age_ms(began) => {
                 return retryable(it.text);
             }
             Err(NoPlan::Refused(_)) => {
@@ -156,7 +157,7 @@ async fn inquire(
         if hub.keeper().id().unwrap_or_default() == id {
             // A rehearsal must remove its files, also if nobody waits for it any more.
             let answer =
-                spawn_local(preflight::answer(hub, check_results, staging, inquiry.clone()));
+                spawn_local(inquiries::answer(hub, check_results, staging, inquiry.clone()));
             return answer.await.or_else(|why| retryable(why.to_string()));
         }
         let purpose = if inquiry == Inquiry::TakeOverReport {
@@ -179,7 +180,7 @@ async fn inquire(
 }
 
 /// Executes one step. Returns a further line for the operator, if the step has one.
-async fn execute_step(parts: &'static Parts, step: Step) -> Result<Option<String>> {
+async fn execute_step(parts: &'static Parts, step: PlanStep) -> Result<Option<String>> {
     let hub = parts.hub;
     let own = hub.keeper().id().unwrap_or_default();
     let request_on = async |id, limit, purpose| {
@@ -189,21 +190,21 @@ async fn execute_step(parts: &'static Parts, step: Step) -> Result<Option<String
         })
     };
     match step {
-        Step::Send(command) => send(hub, &command).await?,
-        Step::UpgradeMachine => hub.node.install(&hub.options.upgrade).await?,
-        Step::Await(goal) => _ = await_goal(parts, goal).await?,
-        Step::Reinit(id) if id == own => request_reinit(parts).await?,
-        Step::Reinit(id) => request_on(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
-        Step::Found { founder, change, former_era } => match former_era {
+        PlanStep::Send(command) => send(hub, &command).await?,
+        PlanStep::UpgradeMachine => hub.node.install(&hub.options.upgrade).await?,
+        PlanStep::Await(goal) => _ = await_goal(parts, goal).await?,
+        PlanStep::Reinit(id) if id == own => request_reinit(parts).await?,
+        PlanStep::Reinit(id) => request_on(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
+        PlanStep::BootstrapTakeOver { founder, change, former_era } => match former_era {
             _ if founder == own => {
-                succession::begin_founding(hub, parts.take_over, change, former_era).await?
+                take_over::begin_founding(hub, parts.take_over, change, former_era).await?
             }
             Some(era) => {
                 request_on(founder, SNAPSHOT_LIMIT, Purpose::FoundInEra { change, era }).await?
             }
             None => request_on(founder, SNAPSHOT_LIMIT, Purpose::Found(change)).await?,
         },
-        Step::CatchUp(id, end) => {
+        PlanStep::FetchArchivedWal(id, end) => {
             let (.., Findings { end, problems, .. }) =
                 inquire(parts, id, Inquiry::CatchUp(end)).await;
             let end = end.map_or("an unknown position".to_owned(), |lsn| lsn.to_string());
@@ -213,12 +214,12 @@ async fn execute_step(parts: &'static Parts, step: Step) -> Result<Option<String
                 String::from_iter(problems.iter().map(short))
             )));
         }
-        Step::Abandon => leaving::abandon(parts).await?,
-        Step::RemoveNode(id) => hub.node.remove(id, RESULT_LIMIT).await?,
-        Step::Delay(id, request) if id == own => {
+        PlanStep::Abandon => leaving::abandon(parts).await?,
+        PlanStep::RemoveNode(id) => hub.node.remove(id, RESULT_LIMIT).await?,
+        PlanStep::Delay(id, request) if id == own => {
             return delay::carry_out(parts, request).await.map(Some);
         }
-        Step::Delay(id, request) => {
+        PlanStep::Delay(id, request) => {
             let (_, reply) = dial(hub, parts.links, id, Purpose::Delay(request)).await?;
             match reply {
                 Reply::Done(message) => return Ok(Some(message)),

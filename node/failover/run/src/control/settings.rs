@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 
 use super::operator::{done, id_of, read_cluster, send};
 use super::status;
-use crate::config::inspection::{self, CLUSTER};
+use crate::config::inspection::{self, CLUSTER_SOURCE};
 use crate::config::{self, Configuration, writing};
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
@@ -122,7 +122,7 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
     let is_default_target = to.is_none();
     let accepted = state.accepted;
     if is_default_target
-        && before.is_trying()
+        && before.is_trial_running()
         && state.task.is_none()
         && accepted == before.accepted
     {
@@ -186,7 +186,7 @@ async fn apply_changes(
             }
             continue;
         };
-        let mut objection = writing::objection(&name, &value);
+        let mut objection = writing::refusal_reason(&name, &value);
         let one = [(name, value)].into();
         // Patroni ignores what this version of PostgreSQL does not know.
         if is_import && objection.is_none() {
@@ -240,7 +240,7 @@ async fn propose(
     checked.or_else(|why| retryable(format!("nothing was changed: {why}")))?;
     let overview = status::all(parts, status::COMMAND_LIMIT).await;
     let warning = secrets_warning(hub, &overview).await.filter(|_| !settings.is_empty());
-    let is_tried = trial == TrialPolicy::Always || all_work(&status::seen(&overview));
+    let is_tried = trial == TrialPolicy::Always || all_work(&status::restart_statuses(&overview));
     let testers = if is_tried { choose_testers(hub, overview)? } else { Vec::new() };
     let number = state.newest + 1;
     let command = SettingsCommand::Propose { after: state.task_number, settings, testers, author };
@@ -366,7 +366,10 @@ pub(super) async fn restart(parts: &Parts, name: &str) -> Result<Response> {
             if !why.starts_with(&format!("on {name},")) {
                 why += &format!(
                     "; {}",
-                    pgraft_supervisor::operator::reason(&status::of(parts, id).await, before)
+                    pgraft_supervisor::operator::failure_reason(
+                        &status::of(parts, id).await,
+                        before
+                    )
                 );
             }
             retryable(format!("the restart of {name} has failed: {why}"))
@@ -430,10 +433,10 @@ async fn ask_all(
     for (id, member) in cluster.into_iter().flat_map(|it| it.members) {
         asked.spawn_local(async move {
             if hub.keeper().id() == Some(id) {
-                return (member.name, inspection::everything(hub, config).await);
+                return (member.name, inspection::comparison_rows(hub, config).await);
             }
             let is_remote = hub.keeper().is_remote_standby(id);
-            let limit = if is_remote { status::COMMAND_LIMIT } else { inspection::LIMIT };
+            let limit = if is_remote { status::COMMAND_LIMIT } else { inspection::QUERY_LIMIT };
             let why = match with_timeout(limit, dial(hub, links, id, Purpose::Values)).await {
                 Ok((_, Reply::Values(rows))) => return (member.name, rows),
                 Ok((_, other)) => format!("it has answered {other:?}"),
@@ -458,7 +461,7 @@ fn differences(servers: BTreeMap<String, Vec<Difference>>, shared: &Settings) ->
     }
     let needs_attention = |it: &Difference| match it.source.as_str() {
         source if ["version", RESTART].contains(&&*it.name) => !source.is_empty(),
-        CLUSTER => it.pending_restart,
+        CLUSTER_SOURCE => it.pending_restart,
         _ => it.pending_restart || shared.contains_key(&it.name),
     };
     let matters = |rows: &Vec<Difference>| {

@@ -1,5 +1,5 @@
 //! Builds the status of this server ([`own`]), the facts from which the operator's commands are
-//! planned ([`facts`]), and the overview that `pgraft failover status` shows ([`all`]).
+//! planned ([`facts`]), and the overview that `pgraft failover status` shows ([`status_notes`]).
 //!
 //! The values come from the [`Keeper`], which makes the decisions of this server; from its *gate*,
 //! the replication proxy, which *leads* on the primary; from the *fence*, the lease without which
@@ -12,8 +12,9 @@ use std::time::Duration;
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Era, Lsn, Member, Place, Query, ServerId};
 use pgraft_run_types::status::{
-    ArchiverStatus, EraStatus, HealthStatus, Lag, MembershipStatus, Overview, PoolStatus,
-    PostgresStatus, ProcessStatus, Role, ServerStatus, SettingsStatus, SlotStatus, WalStatus,
+    ArchiverStatus, EraStatus, HealthStatus, MembershipStatus, Overview, PoolStatus,
+    PostgresStatus, ProcessStatus, Role, ServerStatus, SettingsStatus, SlotStatus, StandbyLag,
+    WalStatus,
 };
 use pgraft_run_types::versions;
 use pgraft_supervisor::keeper::{Keeper, PendingRequest, PgdataCondition};
@@ -29,8 +30,8 @@ use crate::generation::TakeOverStage;
 use crate::hooks::pool;
 use crate::hub::Hub;
 use crate::jobs::Jobs;
-pub(super) use crate::link::status::{ANSWER_LIMIT, COMMAND_LIMIT, overview, seen};
-use crate::link::status::{TOO_FEW, ask, gather, host_of};
+pub(super) use crate::link::status::{ANSWER_LIMIT, COMMAND_LIMIT, overview, restart_statuses};
+use crate::link::status::{TOO_FEW_STANDBYS, ask, ask_all, host_of};
 use crate::node::reaches_leader;
 use crate::parts::Parts;
 use crate::postgres::process_tree::is_ready;
@@ -48,12 +49,12 @@ const REPLACED: &str =
 pub(crate) fn own(parts: &Parts) -> ServerStatus {
     let hub = parts.hub;
     let own = own_without_delay(parts);
-    let Some(delay) = parts.gateway.delay() else { return own };
+    let Some(delay) = parts.gateway.delay_status() else { return own };
     let stored =
         parts.gateway.store.schedule().map(|it| it.end()).filter(|it| it.lsn > Lsn::INVALID);
     let mut remarks = parts.gateway.delay_note();
     remarks.extend(Some(own.note).filter(|it| !it.is_empty()));
-    let replays = hub.keeper().replays_late() && delay.replayed_us > 0;
+    let replays = hub.keeper().runs_as_delayed_standby() && delay.replayed_us > 0;
     ServerStatus {
         delay: Some(delay),
         note: remarks.join("; "),
@@ -91,16 +92,16 @@ fn own_without_delay(parts: &Parts) -> ServerStatus {
     remarks.extend(keeper.failures().map(str::to_owned).chain(steps::slow()));
     let defects = parts.check_results.defects();
     remarks.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
-    remarks.extend(parts.check_results.holders().into_iter().take(NAMED_MAX));
-    let faults = archive::faults::all(hub, parts.archive);
-    remarks.extend(faults.iter().cloned().chain(segments::note(hub, parts.archive)));
+    remarks.extend(parts.check_results.slot_warnings().into_iter().take(NAMED_MAX));
+    let faults = archive::faults::status_notes(hub, parts.archive);
+    remarks.extend(faults.iter().cloned().chain(segments::status_note(hub, parts.archive)));
     remarks.extend(parts.check_results.removed_wal().map(|folder| {
         format!("a rewind has removed confirmed commits (examine {folder}, then remove it)")
     }));
     remarks.extend(parts.check_results.runs_replaced_programs().then(|| REPLACED.to_owned()));
     remarks.extend(parts.check_results.warning().filter(|_| open));
     // This remark can end with a command for the shell, so nothing may follow it.
-    remarks.push(parts.staging.doing());
+    remarks.push(parts.staging.progress());
     remarks.retain(|part| !part.is_empty());
     let details = details(parts, &keeper);
     keeper.status(ServerStatus {
@@ -109,13 +110,13 @@ fn own_without_delay(parts: &Parts) -> ServerStatus {
         note: remarks.join("; "),
         health: HealthStatus { defects, consistent: open, ..details.health },
         eras: EraStatus {
-            recorded: Some(parts.staging.shelves()),
-            kept: parts.staging.usable_shelves(),
+            recorded: Some(parts.staging.recorded_eras()),
+            kept: parts.staging.usable_eras(),
             cannot_delete: parts.staging.cannot_delete(),
             ..details.eras
         },
         slots: SlotStatus {
-            physical: parts.slots.own_slots(),
+            physical: parts.slots.physical_slot_names(),
             failover: parts.slots.slot_names().map(|it| it.failover),
             local: parts.slots.slot_names().unwrap_or_default().local,
         },
@@ -138,7 +139,7 @@ fn condition_note(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open:
     let role = keeper.role();
     let state = keeper.persistent_state();
     let why = match (state.condition, keeper.contents()) {
-        _ if let Some(text) = hub.take_over_state().filter(|_| role != Role::Abandoned) => {
+        _ if let Some(text) = hub.take_over_text().filter(|_| role != Role::Abandoned) => {
             return text;
         }
         _ if let Some(why) = keeper.promotion_obstacle().filter(|_| hub.instance().is_some()) => {
@@ -149,14 +150,14 @@ fn condition_note(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open:
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
         _ if let Some(why) = keeper.wal_damage() => why,
         _ if !jobs.progress().is_empty() => "",
-        _ if keeper.waits_to_leave() && keeper.has_backlog() => {
+        _ if keeper.waits_to_leave() && keeper.has_unreplayed_wal() => {
             let rest = megabytes(keeper.flushed().lsn.bytes_since(keeper.replayed()));
             return format!(
                 "PostgreSQL replays its WAL, with up to {rest} to go; if a query holds it up, \
                  cancel that query"
             );
         }
-        _ if keeper.changes_database() => "it changes its database",
+        _ if keeper.must_switch_database() => "it changes its database",
         _ if state.pending_request == Some(PendingRequest::Reinit) => {
             "it is to be replaced by a copy (reinit)"
         }
@@ -186,8 +187,10 @@ fn condition_note(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open:
             "it is new or restored, and has not caught up with a primary"
         }
         (_, Contents::Rewound(_)) => "it is rewound or copied, and has not caught up yet",
-        _ if role == Role::Primary && !open && keeper.failures().next().is_none() => TOO_FEW,
-        _ if keeper.shuts_clients_out() => {
+        _ if role == Role::Primary && !open && keeper.failures().next().is_none() => {
+            TOO_FEW_STANDBYS
+        }
+        _ if keeper.is_closed_for_outdated_rules() => {
             "it lacks the accepted rules for clients; remove the cause, and restart its pgraft run"
         }
         _ if keeper.has_drifted() => "it takes over only if no intact server can",
@@ -203,7 +206,7 @@ fn condition_note(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open:
 
 /// The note of a server that has left its cluster with `pgraft failover abandon`.
 fn abandoned_note(hub: &Hub, keeper: &Keeper) -> &'static str {
-    if keeper.persistent_state().archived.is_some() && archive::marks(hub).is_some() {
+    if keeper.persistent_state().archived.is_some() && archive::pg_wal_if_archiving(hub).is_some() {
         "it has abandoned its cluster, and still archives the cluster's last files"
     } else {
         "it has abandoned its cluster, and runs as an ordinary server"
@@ -218,7 +221,7 @@ fn details(parts: &Parts, keeper: &Keeper) -> ServerStatus {
     let last = hub.last_instance();
     let is_reader =
         hub.has_fresh_reads() && !keeper.gate_leads() && keeper.phase() != Phase::Abandoned;
-    let postgres = parts.config.facts();
+    let postgres = parts.config.postgres_status();
     let cluster_name = last.as_ref().map_or("", |it| it.configured.get("cluster_name")).to_owned();
     ServerStatus {
         postgres: PostgresStatus { port: last.map_or(0, |it| it.port()), cluster_name, ..postgres },
@@ -234,7 +237,7 @@ fn details(parts: &Parts, keeper: &Keeper) -> ServerStatus {
         membership: MembershipStatus {
             site: options.place.site.clone(),
             zone: options.place.zone.clone(),
-            replaced: hub.take_over_state().is_some(),
+            replaced: hub.take_over_text().is_some(),
             ..MembershipStatus::default()
         },
         wal: WalStatus {
@@ -272,23 +275,27 @@ fn lag_ms(keeper: &Keeper) -> Option<u64> {
     if keeper.gate_leads() {
         return Some(0);
     }
-    let silence_ms = keeper.silence_ms()?;
+    let silence_ms = keeper.primary_silence_ms()?;
     let behind_ms = keeper.lag_ms(Some(keeper.replayed()).filter(|lsn| *lsn > Lsn::INVALID)?);
-    Some(if keeper.primary_end().is_some() { behind_ms } else { behind_ms.max(silence_ms) })
+    Some(if keeper.live_primary_wal_end().is_some() {
+        behind_ms
+    } else {
+        behind_ms.max(silence_ms)
+    })
 }
 
 /// On the primary: the lag of each other server, by its last report.
-fn standby_lags(gateway: &Gateway, keeper: &Keeper) -> Vec<Lag> {
+fn standby_lags(gateway: &Gateway, keeper: &Keeper) -> Vec<StandbyLag> {
     let Some(cluster) = keeper.cluster() else { return Vec::new() };
     let others = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
     let lag = |(id, member): (&ServerId, &Member)| {
-        let reported = gateway.followers().get(id).map_or(Lsn::INVALID, |it| it.applied);
+        let reported = gateway.standbys().get(id).map_or(Lsn::INVALID, |it| it.applied);
         let lsn = reported.max(keeper.wal().end().lsn);
         let bytes = keeper.flushed().lsn.bytes_since(lsn);
         let seconds = keeper.lag_ms(lsn) / 1_000;
         let name = member.name.clone();
         let site = cluster.site_of(*id).to_owned();
-        Lag { id: *id, name, site, bytes, seconds }
+        StandbyLag { id: *id, name, site, bytes, seconds }
     };
     others.map(lag).collect()
 }
@@ -316,7 +323,7 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
     let (servers, (report, history)) = loop {
         let before = hub.keeper().eras().cloned();
         let (servers, node) = tokio::join!(
-            gather(hub, parts.links, limit, || own(parts)),
+            ask_all(hub, parts.links, limit, || own(parts)),
             with_timeout(limit, ask_node())
         );
         if before.as_ref() == hub.keeper().eras() {
@@ -327,11 +334,11 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
     let voters = Vec::from_iter(report.voters().map(|it| it.id));
     let nodes = report.current_members().map(|it| RaftMember {
         id: it.id,
-        votes: voters.contains(&it.id),
+        has_vote: voters.contains(&it.id),
         is_reached: report.can_reach(it),
     });
     Facts {
-        own: keeper.id().unwrap_or_default(),
+        own_id: keeper.id().unwrap_or_default(),
         now_us: u64::try_from(transactions::now().as_micros()).unwrap_or(0),
         cluster: hub.last_cluster().unwrap_or_default(),
         history,
@@ -339,7 +346,7 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
         nodes: nodes.collect(),
         node_names: report.members.iter().map(|it| (it.id, it.name.clone())).collect(),
         has_leader: reaches_leader(&report),
-        last_pulse: keeper.last_pulse().zip(keeper.silence_ms()),
+        last_pulse: keeper.wal_end_in_last_pulse().zip(keeper.primary_silence_ms()),
         programs: (hub.programs.major(), hub.programs.bindir().display().to_string()),
         answers: Vec::new(),
     }
@@ -351,7 +358,7 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
     let hub = parts.hub;
     let facts = facts(parts, limit).await;
     let mut problem = operator::advice(&facts).map(|it| it.text);
-    let is_cut_off = problem.is_some() && !facts.has_leader && hub.take_over_state().is_none();
+    let is_cut_off = problem.is_some() && !facts.has_leader && hub.take_over_text().is_none();
     if is_cut_off && hub.keeper().is_excluded() {
         let report = with_timeout(ANSWER_LIMIT, hub.node.report(Op::Status)).await;
         let finding = report.ok().and_then(|it| it.finding);
@@ -362,13 +369,13 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
     }
     let mut overview = Overview {
         problem,
-        operation: operator::operation(&facts),
-        switchover: operator::switchover(&facts),
+        operation: operator::operation_text(&facts),
+        switchover: operator::switchover_text(&facts),
         mixed_versions: versions::mixed(&facts.servers),
         ..overview(hub, facts.servers.clone())
     };
     overview.servers.iter_mut().for_each(|it| note_lacking_slots(it, &facts.servers));
-    let own = overview.servers.iter_mut().find(|it| it.id == facts.own);
+    let own = overview.servers.iter_mut().find(|it| it.id == facts.own_id);
     if let Some((own, advice)) = own.zip(operator::advice_for_nodes(&facts)) {
         let separator = if own.note.is_empty() { "" } else { "; " };
         own.note = format!("{}{separator}{}", advice.text, own.note);
@@ -387,14 +394,15 @@ fn add_fault_tolerance(overview: &mut Overview, facts: &Facts) {
     let current = servers.iter().filter(|it| !it.is_behind(servers));
     let is_voter = |it: &ServerStatus| cluster.rule.voters.contains(&it.id);
     let ready = current.clone().filter(|it| it.works() || (it.open && !is_voter(it)));
-    let awaited = losses::awaited(cluster, nodes, &ready.map(|it| it.id).collect());
+    let awaited = losses::unready_nodes(cluster, nodes, &ready.map(|it| it.id).collect());
     overview.awaited = Some(awaited.iter().map(|id| facts.node_names[id].clone()).collect());
     let working = current.filter(|it| it.works()).map(|it| it.id).collect();
-    for (loss, is_survived) in losses::judge(cluster, nodes, &working) {
+    for (loss, is_survived) in losses::survived_losses(cluster, nodes, &working) {
         if is_survived { &mut overview.survives } else { &mut overview.does_not_survive }
             .push(loss);
     }
-    let unplaced = nodes.iter().filter(|it| it.votes && !cluster.sites.places.contains_key(&it.id));
+    let unplaced =
+        nodes.iter().filter(|it| it.has_vote && !cluster.sites.places.contains_key(&it.id));
     let unplaced = unplaced.filter(|_| !cluster.sites.places.is_empty());
     overview.unplaced = unplaced.map(|it| facts.node_names[&it.id].clone()).collect();
 }

@@ -21,10 +21,10 @@ use crate::error::{Error, Result, retryable};
 use crate::hub::Hub;
 use crate::layout::{Layout, MAKE_READABLE};
 use crate::options::Options;
+use crate::periods::{self, ROUND, SECOND};
 use crate::postgres::needs::{DatabaseNeeds, Mismatch, ServerNeeds, is_older, library_files};
 use crate::postgres::process_tree;
 use crate::postgres::programs::Programs;
-use crate::rhythm::{self, ROUND, SECOND};
 use crate::scope::run_blocking;
 use crate::slots::Slots;
 use crate::{files, sql};
@@ -146,7 +146,7 @@ pub(super) async fn check(
     due.retain(|(_, it)| it.due <= Some(Instant::now()));
     due.sort_by_key(|(_, it)| it.due);
     let fingerprint = survey.server.as_ref().map(|it| it.fingerprint.clone());
-    if survey.sample_due.replace(rhythm::next(SAMPLE_EVERY)) > Some(Instant::now()) {
+    if survey.sample_due.replace(periods::next(SAMPLE_EVERY)) > Some(Instant::now()) {
         due.retain(|(_, it)| it.fingerprint != fingerprint);
     }
     let urgent = due.partition_point(|(_, database)| database.due.is_none());
@@ -159,7 +159,7 @@ pub(super) async fn check(
 
 impl DatabaseCheck {
     async fn visit(&mut self, hub: &Hub, name: &str, fingerprint: Option<String>) -> Result<()> {
-        self.due = Some(rhythm::next(if self.is_visited { ROUND } else { SECOND }));
+        self.due = Some(periods::next(if self.is_visited { ROUND } else { SECOND }));
         self.fingerprint = None;
         match sql::query_json(hub, Some(name), &DatabaseNeeds::query(hub.programs.major())).await {
             Ok(Ok(needs)) => {
@@ -184,7 +184,7 @@ impl DatabaseCheck {
             Err(error) => return Err(error),
         }
         self.is_visited = true;
-        self.due = self.due.max(Some(rhythm::next(ROUND)));
+        self.due = self.due.max(Some(periods::next(ROUND)));
         Ok(())
     }
 }
@@ -227,7 +227,7 @@ impl Survey {
             Err(why) if why.is_in(&BUSY) => return Ok(()),
             Err(why) => return retryable(why.text),
         }
-        self.due = Some(rhythm::next(ROUND));
+        self.due = Some(periods::next(ROUND));
         Ok(())
     }
 
@@ -250,7 +250,7 @@ impl Survey {
             tracing::warn!("{}", new.text);
         }
         let is_complete = self.databases.values().all(|it| it.is_visited);
-        hub.observe(Observation::Drift(DriftEvent::Own(
+        hub.observe(Observation::Drift(DriftEvent::OwnDefects(
             defects.0.into_keys().collect(),
             is_complete,
         )));
@@ -308,7 +308,7 @@ async fn find_shortages(
         );
         defects.add("slots", "", text);
     }
-    let needed = sql::standbys(hub) + OWN_SENDERS;
+    let needed = sql::standby_count(hub) + OWN_SENDERS;
     if needed > server.senders {
         let text = format!(
             "as the primary it needs {needed} WAL senders, but {} are free (raise max_wal_senders, \

@@ -23,9 +23,9 @@ use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::layout::Layout;
+use crate::periods::{self, SECOND};
 use crate::postgres::needs::FINGERPRINT;
 use crate::postgres::{process_tree, wire};
-use crate::rhythm::{self, SECOND};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{directory, files, sql};
 
@@ -40,7 +40,7 @@ const OVERRULED: &str = "SELECT string_agg(name, ', ') FROM pg_settings s JOIN (
      WHERE source = 'command line' AND f.setting NOT IN (s.setting, current_setting(name))
        AND name NOT IN ('shared_preload_libraries', 'unix_socket_directories', 'restore_command')";
 
-/// The last success of [`prove_readiness`].
+/// The last success of [`check_readiness`].
 pub(super) struct ReadinessCheck {
     /// Identifies the start and the reload of PostgreSQL.
     generation: (JobId, u64),
@@ -52,7 +52,7 @@ pub(super) struct ReadinessCheck {
 /// Checks that nothing would prevent a promotion: the data directory is complete, and pgraft can
 /// log in. After a start or a reload, it warns of overruled settings. Finally it stores the layout
 /// of the data directory.
-pub(super) async fn prove_readiness(
+pub(super) async fn check_readiness(
     hub: &Hub,
     last_success: &mut Option<ReadinessCheck>,
 ) -> Result<()> {
@@ -65,7 +65,7 @@ pub(super) async fn prove_readiness(
     };
     let (complete, takes_connections, layout) = run_blocking(inspect).await?;
     if let Err(why) = complete {
-        hub.on_postgres_event(&instance, PostgresEvent::Obstacle(Some(why.to_string())));
+        hub.on_postgres_event(&instance, PostgresEvent::PromotionObstacle(Some(why.to_string())));
         return Ok(());
     }
     let generation = instance.config_generation();
@@ -73,7 +73,7 @@ pub(super) async fn prove_readiness(
     let last = last
         .filter(|it| it.generation == generation && hub.keeper().promotion_obstacle().is_none());
     let is_new = last.is_none();
-    let is_due = last.is_none_or(|it| rhythm::is_due(it.at));
+    let is_due = last.is_none_or(|it| periods::is_due(it.at));
     if !takes_connections || !hub.keeper().phase().is_steady() || !is_due {
         return Ok(());
     }
@@ -100,7 +100,7 @@ pub(super) async fn prove_readiness(
         Err(_) if hub.keeper().promotion_obstacle().is_some() => return Ok(()),
         row => row?,
     };
-    hub.on_postgres_event(&instance, PostgresEvent::Obstacle(None));
+    hub.on_postgres_event(&instance, PostgresEvent::PromotionObstacle(None));
     *last_success = Some(ReadinessCheck { generation, at: Instant::now(), fingerprint });
     if let Some(names) = row.first().filter(|names| is_new && !names.is_empty()) {
         tracing::warn!("pgraft run or postgres_options overrule the files' value of {names}");
@@ -109,7 +109,7 @@ pub(super) async fn prove_readiness(
 }
 
 /// Waits until PostgreSQL exits, and reports why. Also reports if a start has failed in the replay.
-pub(super) async fn await_end(hub: &Hub) -> Result<()> {
+pub(super) async fn await_exit(hub: &Hub) -> Result<()> {
     let instance = hub.running_instance()?;
     let why = instance.exit_reason().await;
     let pgdata = &hub.options.pgdata;
@@ -135,12 +135,12 @@ fn has_tried_replay(pgdata: &Path, since: Option<SystemTime>, segment_bytes: u64
             return Ok(false);
         }
     }
-    Ok(directory::control_written(pgdata)? != since)
+    Ok(directory::control_file_mtime(pgdata)? != since)
 }
 
 /// Reports a shutdown by another program as an exit. During a smart shutdown, PostgreSQL answers
 /// but admits nobody until the last session has ended.
-pub(super) async fn shutdown(hub: &Hub) -> Result<()> {
+pub(super) async fn detect_shutdown(hub: &Hub) -> Result<()> {
     let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
     if run_blocking(|| process_tree::is_stopping(pgdata)).await {
         hub.on_postgres_event(
@@ -152,10 +152,13 @@ pub(super) async fn shutdown(hub: &Hub) -> Result<()> {
 }
 
 /// Records whether PostgreSQL's executable has been replaced since its start.
-pub(super) async fn programs(hub: &Hub, check_results: &CheckResults) -> Result<()> {
+pub(super) async fn detect_replaced_programs(
+    hub: &Hub,
+    check_results: &CheckResults,
+) -> Result<()> {
     let pid = hub.running_instance()?.pid;
     let is_replaced = run_blocking(move || process_tree::is_replaced(pid)).await;
-    check_results.runs_replaced.set(is_replaced.then_some(pid));
+    check_results.replaced_pid.set(is_replaced.then_some(pid));
     Ok(())
 }
 
@@ -180,7 +183,7 @@ async fn watch_write(
 }
 
 /// Writes to the disk of the WAL, unless this server has left the cluster.
-pub(super) async fn disk(hub: &Hub) -> Result<()> {
+pub(super) async fn probe_wal_disk(hub: &Hub) -> Result<()> {
     let Some(instance) = hub.instance().filter(|_| hub.keeper().final_phase().is_none()) else {
         return Ok(());
     };
@@ -188,7 +191,7 @@ pub(super) async fn disk(hub: &Hub) -> Result<()> {
     watch_write(
         hub,
         &instance,
-        Probe::Disk,
+        Probe::WalDisk,
         run_blocking(move || files::overwrite(&path, b"probe\n")),
     )
     .await
@@ -196,7 +199,7 @@ pub(super) async fn disk(hub: &Hub) -> Result<()> {
 
 /// Writes once a second to each disk of the tables that is not also the WAL's disk. Returns, and so
 /// closes its files, when the state of the gate changes.
-pub(super) async fn tables(hub: &Hub) -> Result<()> {
+pub(super) async fn probe_table_disks(hub: &Hub) -> Result<()> {
     let pgdata = &hub.options.pgdata;
     let mut open = BTreeMap::new();
     let gate = Some(hub.keeper().gate()).filter(|it| *it != Gate::Closed);
@@ -208,8 +211,8 @@ pub(super) async fn tables(hub: &Hub) -> Result<()> {
                 run_blocking(move || (write_to_disks(pgdata, &mut taken), taken)).await;
             result
         };
-        hub.report_result(TABLES, watch_write(hub, &instance, Probe::Tables, work).await);
-        sleep_until(rhythm::next(SECOND)).await;
+        hub.report_result(TABLES, watch_write(hub, &instance, Probe::DataDisks, work).await);
+        sleep_until(periods::next(SECOND)).await;
     }
     Ok(())
 }
@@ -239,7 +242,7 @@ fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> 
 /// Checks that the postmaster answers and can fork. Each connection starts a process, and can write
 /// to the log. So after a recent connection, it is enough that the kernel shows the postmaster
 /// waiting for the next one.
-pub(super) async fn postmaster(hub: &Hub) -> Result<()> {
+pub(super) async fn probe_postmaster(hub: &Hub) -> Result<()> {
     let Some(instance) = hub.instance().filter(|_| hub.keeper().gate() != Gate::Closed) else {
         return Ok(());
     };
@@ -247,12 +250,14 @@ pub(super) async fn postmaster(hub: &Hub) -> Result<()> {
         // It may be taking the login of a check.
         sleep_until(Instant::now() + TICK).await;
     }
-    let is_recent = |at: Instant| at.elapsed() < rhythm::ROUND + SECOND;
+    let is_recent = |at: Instant| at.elapsed() < periods::ROUND + SECOND;
     let seems_alive = instance.connected_at.get().is_some_and(is_recent)
         && process_tree::is_listening(instance.pid);
     if !seems_alive {
         instance.connected_at.take();
-        let Ok(Ok(has_forked)) = timeout(ANSWER_LIMIT, wire::reacts(&instance.socket)).await else {
+        let Ok(Ok(has_forked)) =
+            timeout(ANSWER_LIMIT, wire::postmaster_reacts(&instance.socket)).await
+        else {
             return Ok(());
         };
         instance.connected_at.set(has_forked.then(Instant::now));

@@ -19,7 +19,7 @@ use crate::hub::Hub;
 use crate::invariants::require;
 use crate::postgres::process_tree;
 use crate::scope::{run_blocking, with_timeout};
-use crate::{rhythm, slots, sql};
+use crate::{periods, slots, sql};
 
 const DROP_LIMIT: Duration = Duration::from_secs(5);
 const QUERY: &str = "SELECT json_build_array(pg_size_bytes(current_setting('wal_keep_size')),
@@ -63,9 +63,9 @@ pub(super) async fn limit(
 ) -> Result<()> {
     let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
     let wal = pgdata.join(WAL);
-    let list = slots::list_of_copies(hub.options);
+    let list = slots::duplicates_file(hub.options);
     let read_files = move || {
-        let copies = slots::copies_in(&list)?;
+        let copies = slots::read_duplicate_names(&list)?;
         Result::Ok((
             files::space(&wal)?,
             files::names(&wal)?.len(),
@@ -79,9 +79,9 @@ pub(super) async fn limit(
     let phase = hub.keeper().phase();
     let is_space_low = wal_files as u64 * instance.segment_bytes > free_bytes / 2;
     if !is_ready || !phase.is_steady() {
-        check_results.holders.take();
+        check_results.slot_warnings.take();
         return Ok(());
-    } else if !is_space_low && !rhythm::is_due(*last_query) {
+    } else if !is_space_low && !periods::is_due(*last_query) {
         return Ok(());
     }
     *last_query = Instant::now();
@@ -100,7 +100,7 @@ pub(super) async fn limit(
         let (end, is_ours) = match hub.keeper() {
             keeper if keeper.gate_leads() => (keeper.commit_lsn(), slot.standby().is_some()),
             keeper if slot.name == sql::ARCHIVE_SLOT => {
-                (keeper.replayed(), !segments::must_keep(hub, archive))
+                (keeper.replayed(), !segments::must_keep_wal(hub, archive))
             }
             keeper => (keeper.replayed(), is_copy),
         };
@@ -108,20 +108,20 @@ pub(super) async fn limit(
         let is_duplicate = is_copy && !hub.keeper().gate_leads();
         let usage =
             SlotUsage { bytes, age: slot.age, is_active: slot.active, is_ours, is_duplicate };
-        match limits.judge(usage) {
+        match limits.action_for(usage) {
             RetentionAction::Keep => {}
             RetentionAction::Report => holders.push(slot.describe(hub, usage, limits)),
             RetentionAction::Empty => {
                 require(is_ours, "only a slot that pgraft has created may be emptied")?;
                 // The lock also keeps the standby from connecting again.
-                let _guard = instance.slots.lock().await;
+                let _guard = instance.slots_lock.lock().await;
                 with_timeout(DROP_LIMIT, empty(hub, &slot.name)).await?;
                 tracing::warn!("emptied a slot, because {}", slot.describe(hub, usage, limits));
                 has_emptied = true;
             }
         }
     }
-    check_results.holders.replace(holders);
+    check_results.slot_warnings.replace(holders);
     // Only a checkpoint removes the WAL that is no longer retained.
     if has_emptied { sql::run(hub, "CHECKPOINT").await } else { Ok(()) }
 }

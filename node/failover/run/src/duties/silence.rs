@@ -15,9 +15,9 @@ use crate::error::Result;
 use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::node::reaches_leader;
+use crate::periods::SECOND;
 use crate::postgres::timelines::TimelineFiles;
 use crate::replay::{needs_higher_settings, replayed};
-use crate::rhythm::SECOND;
 use crate::scope::{run_blocking, with_timeout};
 
 /// This is short, because a failover waits until the received WAL is replayed.
@@ -37,7 +37,7 @@ pub(super) async fn watch(hub: &Hub) -> Result<()> {
     while hub.keeper().doubts_primary() {
         let replay = replay_progress(hub, &instance).await?;
         if replay == ReplayProgress::AtEnd && is_cut_off(hub).await {
-            hub.observe(Observation::CutOff);
+            hub.observe(Observation::NodeCutOff);
         }
         hub.on_postgres_event(
             &instance,
@@ -45,7 +45,7 @@ pub(super) async fn watch(hub: &Hub) -> Result<()> {
         );
         let limit_ms = u64::from(hub.keeper().failover_after_ms());
         let is_urgent =
-            replay == ReplayProgress::Behind || hub.keeper().silence_ms() < Some(limit_ms);
+            replay == ReplayProgress::Behind || hub.keeper().primary_silence_ms() < Some(limit_ms);
         sleep(if is_urgent { BACKLOG_POLL } else { SECOND / 4 }).await;
     }
     Ok(())
@@ -69,7 +69,7 @@ async fn replay_progress(hub: &Hub, instance: &Instance) -> Result<ReplayProgres
     }
     let timelines = TimelineFiles::of(&hub.options.pgdata);
     run_blocking(move || {
-        Ok(if timelines.is_cut(end, flushed, sizes)? {
+        Ok(if timelines.has_only_partial_record(end, flushed, sizes)? {
             ReplayProgress::AtEnd
         } else if timelines.can_replay_after(end, sizes)? {
             ReplayProgress::Behind

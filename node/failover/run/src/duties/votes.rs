@@ -17,14 +17,17 @@ use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::status::{self, COMMAND_LIMIT};
 use crate::node::{REQUEST_LIMIT, reaches_leader};
-use crate::rhythm::SECOND;
+use crate::periods::SECOND;
 
 /// The members in a report; `None` while one of them changes its role.
 pub(crate) fn nodes(report: &Report) -> Option<Vec<RaftMember>> {
     let node = |it: &Member| {
-        let node =
-            RaftMember { id: it.id, votes: it.role == "voter", is_reached: report.can_reach(it) };
-        (node.votes || it.role == "learner").then_some(node)
+        let node = RaftMember {
+            id: it.id,
+            has_vote: it.role == "voter",
+            is_reached: report.can_reach(it),
+        };
+        (node.has_vote || it.role == "learner").then_some(node)
     };
     report.current_members().map(node).collect()
 }
@@ -38,7 +41,7 @@ pub(super) async fn adjust(hub: &Hub, links: &Links, check_results: &CheckResult
         let Some(cluster) = cluster else { break };
         let Ok(report) = hub.node.report(Op::Status).await else { break };
         if reaches_leader(&report) {
-            check_results.led_at.set(Some(Instant::now()));
+            check_results.leader_seen_at.set(Some(Instant::now()));
         }
         if !(reaches_leader(&report) && hub.keeper().takes_commits()) {
             break;
@@ -46,7 +49,7 @@ pub(super) async fn adjust(hub: &Hub, links: &Links, check_results: &CheckResult
             return upgrade_machine(hub, links, &cluster).await;
         }
         let Some(nodes) = nodes(&report) else { break };
-        let (id, command, text) = match votes::next(&cluster, &nodes) {
+        let (id, command, text) = match votes::next_change(&cluster, &nodes) {
             Some(VoteChange::Promote(id)) => (id, Command::Promote { id }, "gets a vote"),
             Some(VoteChange::Demote(id)) => (id, Command::Demote { id }, "loses its vote"),
             None => break,

@@ -2,7 +2,7 @@
 //! directory) that has the base backup, and truncates it at the target. PostgreSQL cannot replay
 //! what it lacks, so no setting and no restart lets the database pass the target.
 //!
-//! Each segment comes from the archive or, failing that, from a server. A [`Search`] reads the
+//! Each segment comes from the archive or, failing that, from a server. A [`TargetSearch`] reads the
 //! records as they arrive, and finds the *cut*: the LSN at which the restore ends. The *path* is
 //! the chain of timelines that leads to the target. Where a forced promotion has discarded commits,
 //! there are two paths, and a [`Branch`] selects one. An era is one database of the cluster; a
@@ -26,11 +26,11 @@ use crate::archive::lookup::{self, INCOMING};
 use crate::directory::WAL;
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
-use crate::link::protocol::Segment;
+use crate::link::protocol::SegmentRequest;
 use crate::postgres::children::run_tool;
 use crate::postgres::process_tree::require_stopped;
-use crate::postgres::records::Reader;
-use crate::postgres::scan::{Finding, RestoreEnd, Search};
+use crate::postgres::records::WalReader;
+use crate::postgres::scan::{RestoreEnd, TargetSearch, TargetSearchOutcome};
 use crate::postgres::timelines::{TimelineFiles, history_text};
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::scope::run_blocking;
@@ -71,7 +71,7 @@ impl WalFetcher<'_> {
         &self,
         wal_folder: &WalFolder,
         name: WalFile,
-        wanted: Option<Segment>,
+        wanted: Option<SegmentRequest>,
     ) -> Result<()> {
         let file_name = wal_folder.file_name(name);
         let file = wal_folder.path(name);
@@ -84,8 +84,9 @@ impl WalFetcher<'_> {
             lookup::command(self.hub.programs, &self.restore_command, pgdata, &file_name, &to);
         command.current_dir(self.era_folder);
         let fetched = run_tool("restore_command", self.staging.as_writer(&mut command)).await;
-        let fits =
-            move |it: Vec<u8>| wanted.map_or(!it.is_empty(), |wanted| sources::fits(wanted, &it));
+        let fits = move |it: Vec<u8>| {
+            wanted.map_or(!it.is_empty(), |wanted| sources::is_wanted_segment(wanted, &it))
+        };
         run_blocking(move || match fetched {
             // The archiver may have written only a part so far.
             Ok(()) if !files::read(&incoming)?.is_some_and(fits) => {
@@ -105,7 +106,7 @@ impl WalFetcher<'_> {
     /// The timelines that lead to the target.
     pub(super) async fn path(&self, branch: Branch) -> Result<WalHistory> {
         let (mut search, folder) = (self.restore.path(branch), self.era_folder.join(WAL));
-        run_blocking(move || files::private_folder(&folder)).await?;
+        run_blocking(move || files::create_private_folder(&folder)).await?;
         loop {
             let timeline = search.wanted();
             let history = self.history(timeline).await?;
@@ -126,7 +127,9 @@ impl WalFetcher<'_> {
     /// Returns the forks in the history of a timeline. Asks the failover state machine, this
     /// server's data directory, and then the archive. The inner error is that of `restore_command`.
     async fn history(&self, timeline: Timeline) -> Result<Result<Vec<Position>>> {
-        if let Some(forks) = history::whole(self.hub, self.staging.history, timeline).await? {
+        if let Some(forks) =
+            history::whole_history(self.hub, self.staging.history, timeline).await?
+        {
             return Ok(Ok(forks));
         }
         let own = TimelineFiles::of(&self.hub.options.pgdata).history(timeline)?;
@@ -149,44 +152,51 @@ impl WalFetcher<'_> {
     ) -> Result<Option<(Timeline, RestoreEnd)>> {
         let (start, target) = (origin.start.lsn, self.restore.target);
         let control = self.hub.programs.control_data(self.era_folder).await?;
-        let wal_folder = WalFolder::new(self.era_folder, control.sizes().0);
+        let wal_folder = WalFolder::new(self.era_folder, control.wal_sizes().0);
         let label =
             String::from_utf8_lossy(&files::required(&self.era_folder.join(LABEL))?).into_owned();
         let is_of_standby = backups::label_field(&label, "BACKUP FROM") == Some("standby");
         let needs_commit = self.may_precede_backup(&label).await;
-        let reader = Reader::new(self.era_folder.join(WAL), path.clone(), control.sizes());
-        let backup = (start, is_of_standby.then(|| control.consistent_at().lsn));
-        let mut search = Search::new(reader, target, backup);
+        let reader = WalReader::new(self.era_folder.join(WAL), path.clone(), control.wal_sizes());
+        let backup = (start, is_of_standby.then(|| control.min_recovery_point().lsn));
+        let mut search = TargetSearch::new(reader, target, backup);
         let (last, fork) = (self.restore.last_of_era(), self.restore.discarded(branch));
         let mut why = String::new();
         // These are the fetched segments that the search has not passed, as a record can span
         // several.
-        let mut unread: Vec<Segment> = Vec::new();
+        let mut unread: Vec<SegmentRequest> = Vec::new();
         for name in wal_folder.segments(path, start) {
             let WalFile::Segment(start) = name else { continue };
             self.staging
-                .doing
+                .progress
                 .replace(format!("fetching {} for the restore", wal_folder.file_name(name)));
             let finding;
-            let wanted =
-                Segment { system: control.system(), start, bytes: wal_folder.segment_bytes };
-            unread.retain(|it| search.at < it.start.lsn + it.bytes);
+            let wanted = SegmentRequest {
+                system: control.system_id(),
+                start,
+                bytes: wal_folder.segment_bytes,
+            };
+            unread.retain(|it| search.next_lsn < it.start.lsn + it.bytes);
             (search, finding) =
                 self.search_segment(search, &wal_folder, path, (&unread, wanted)).await?;
             unread.push(wanted);
             // No later commit can prove a target at the end of an era.
             let tail = self.era_end(last).map(|it| it.tail).filter(|_| fork.is_none());
-            let is_at_end = tail.is_some_and(|it| it.is_whole && it.end.lsn <= search.at);
-            let is_undecided = matches!(finding, Err(_) | Ok(Finding::NeedsMore));
-            match if is_undecided && is_at_end { Ok(search.end()) } else { finding } {
+            let is_at_end = tail.is_some_and(|it| it.is_whole && it.end.lsn <= search.next_lsn);
+            let is_undecided = matches!(finding, Err(_) | Ok(TargetSearchOutcome::NeedsMoreWal));
+            match if is_undecided && is_at_end { Ok(search.finish()) } else { finding } {
                 Err(error) => why = error.to_string(),
-                Ok(Finding::NeedsMore) => continue,
-                Ok(Finding::TooNew) => return Ok(None),
-                Ok(Finding::Reached) if needs_commit && search.cut.commit_us.is_none() => {
+                Ok(TargetSearchOutcome::NeedsMoreWal) => continue,
+                Ok(TargetSearchOutcome::BackupTooNew) => return Ok(None),
+                Ok(TargetSearchOutcome::Reached)
+                    if needs_commit && search.cut.commit_us.is_none() =>
+                {
                     return Ok(None);
                 }
-                Ok(Finding::Reached) => return self.end_at(wal_folder, path, search.cut).await,
-                Ok(Finding::NewTablespace) => {
+                Ok(TargetSearchOutcome::Reached) => {
+                    return self.end_at(wal_folder, path, search.cut).await;
+                }
+                Ok(TargetSearchOutcome::NewTablespace) => {
                     why = "a tablespace was created then, so a later target needs a later backup"
                         .to_owned()
                 }
@@ -198,7 +208,7 @@ impl WalFetcher<'_> {
             return self.end_at(wal_folder, path, search.cut).await;
         }
         let wal = Shortfall {
-            end_lsn: search.at,
+            end_lsn: search.next_lsn,
             cut_lsn: search.cut.lsn,
             is_consistent: search.is_consistent(),
         };
@@ -243,7 +253,7 @@ impl WalFetcher<'_> {
 
     /// Tells the operator how far a restore can reach. An LSN would refer to the present database,
     /// so only a time is named for a former one.
-    async fn describe_last_target(&self, search: &Search, is_former: bool) -> Result<String> {
+    async fn describe_last_target(&self, search: &TargetSearch, is_former: bool) -> Result<String> {
         let lsn = search.cut.lsn.to_string();
         let last = match search.cut.commit_us {
             _ if !search.is_consistent() => {
@@ -252,12 +262,12 @@ impl WalFetcher<'_> {
             None if is_former => return Ok("the WAL has no commit after the backup".to_owned()),
             None => lsn,
             Some(us) if is_former => {
-                times::text(self.staging.config, us).await? + ", in a former database"
+                times::format_time(self.staging.config, us).await? + ", in a former database"
             }
             Some(us) => {
                 format!(
                     "{lsn}, after the commit of {}",
-                    times::text(self.staging.config, us).await?
+                    times::format_time(self.staging.config, us).await?
                 )
             }
         };
@@ -269,7 +279,7 @@ impl WalFetcher<'_> {
     fn other_sources(
         &self,
         path: &WalHistory,
-        Segment { start, bytes, .. }: Segment,
+        SegmentRequest { start, bytes, .. }: SegmentRequest,
     ) -> Vec<SegmentSource> {
         let mut ids = Vec::from_iter(self.hub.known_members().unwrap_or_default().1.into_keys());
         ids.sort_by_key(|id| Some(*id) != self.hub.keeper().id());
@@ -283,11 +293,11 @@ impl WalFetcher<'_> {
     async fn copies(
         &self,
         wal_folder: &WalFolder,
-        wanted: Segment,
+        wanted: SegmentRequest,
         source: SegmentSource,
     ) -> Result<Vec<Vec<u8>>> {
         let start = Position { timeline: source.end.timeline, ..wanted.start };
-        let (wanted, name) = (Segment { start, ..wanted }, WalFile::Segment(start));
+        let (wanted, name) = (SegmentRequest { start, ..wanted }, WalFile::Segment(start));
         let mut all = match source.server {
             Some(id) => {
                 sources::copies(self.hub, self.staging.links, id, wanted).await.unwrap_or_default()
@@ -297,7 +307,7 @@ impl WalFetcher<'_> {
                     timeout(ARCHIVER_LIMIT, self.fetch(wal_folder, name, Some(wanted))).await;
                 let file = wal_folder.path(name);
                 let content = run_blocking(move || files::read(&file)).await?;
-                Vec::from_iter(content.filter(|it| sources::fits(wanted, it)))
+                Vec::from_iter(content.filter(|it| sources::is_wanted_segment(wanted, it)))
             }
         };
         let valid = usize::try_from(source.end.lsn - start.lsn).unwrap_or(usize::MAX);
@@ -310,15 +320,16 @@ impl WalFetcher<'_> {
     /// inner error says why no copy was good.
     async fn search_segment(
         &self,
-        mut search: Search,
+        mut search: TargetSearch,
         wal_folder: &WalFolder,
         path: &WalHistory,
-        segments @ (_, wanted): (&[Segment], Segment),
-    ) -> Result<(Search, Result<Finding>)> {
+        segments @ (_, wanted): (&[SegmentRequest], SegmentRequest),
+    ) -> Result<(TargetSearch, Result<TargetSearchOutcome>)> {
         let (start, began) = (wanted.start, Instant::now());
         let name = WalFile::Segment(start);
         let awaits_archiving = |keeper: &Keeper| {
-            let end = keeper.primary_end().or(keeper.gate_leads().then(|| keeper.flushed()));
+            let end =
+                keeper.live_primary_wal_end().or(keeper.gate_leads().then(|| keeper.flushed()));
             keeper.persistent_state().archived.is_some_and(|it| it.lsn <= start.lsn)
                 && end.is_some_and(|end| start.lsn < end.lsn)
         };
@@ -337,9 +348,13 @@ impl WalFetcher<'_> {
             let (mut other_sources, mut copies) = (other_sources.iter(), Vec::new());
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
-                    let valid_up_to =
-                        if search.at > search.backup.0 { search.at } else { Lsn::INVALID };
-                    sources::extend(wal_folder.path(name), start, valid_up_to, content).await?;
+                    let valid_up_to = if search.next_lsn > search.backup.0 {
+                        search.next_lsn
+                    } else {
+                        Lsn::INVALID
+                    };
+                    sources::write_segment_from(wal_folder.path(name), start, valid_up_to, content)
+                        .await?;
                     (search, finding) = sources::advance(
                         self.hub,
                         self.staging.links,
@@ -348,13 +363,13 @@ impl WalFetcher<'_> {
                         segments,
                     )
                     .await?;
-                } else if let Some(source) = other_sources.find(|it| search.at < it.end.lsn) {
+                } else if let Some(source) = other_sources.find(|it| search.next_lsn < it.end.lsn) {
                     copies = self.copies(wal_folder, wanted, *source).await?;
                 } else {
                     break;
                 }
             }
-            let (file, lsn) = (wal_folder.file_name(name), search.at);
+            let (file, lsn) = (wal_folder.file_name(name), search.next_lsn);
             if !is_archived && (!may_come || fetched.is_ok()) {
                 self.first_missing_file.set(self.first_missing_file.take().or(Some(file.clone())));
             }
@@ -407,6 +422,6 @@ pub(super) fn truncate_wal(
     for &Position { timeline, .. } in &path.0[1..=index] {
         files::write(&wal_folder.path(WalFile::History(timeline)), history_text(path, timeline))?;
     }
-    TimelineFiles::of(era_folder).skip(Timeline(1), timeline)?;
+    TimelineFiles::of(era_folder).write_placeholders(Timeline(1), timeline)?;
     wal_folder.set_all_done(last).map(|()| timeline)
 }

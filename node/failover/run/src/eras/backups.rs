@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use pgraft_client::socket::resolved;
 use pgraft_failover::{Era, Lsn, Position, Timeline};
-use pgraft_run_types::eras::is_label;
+use pgraft_run_types::eras::is_pgbackrest_label;
 use pgraft_supervisor::restore::Backup;
 use serde_json::Value;
 use tokio::process::Command;
@@ -140,14 +140,14 @@ pub(super) async fn list(
     from: Option<&str>,
 ) -> Result<(Vec<Backup>, Option<Error>)> {
     let (mut all, mut unreadable) = (Vec::new(), None);
-    if let Some(from) = from.filter(|it| !is_label(it)).map(Path::new) {
+    if let Some(from) = from.filter(|it| !is_pgbackrest_label(it)).map(Path::new) {
         if from.is_file() {
             return retryable(format!(
                 "{} is a file; name a folder that has it as base.tar, base.tar.gz or similar",
                 from.display()
             ));
         }
-        let names = files::names(from)?.into_iter().filter(|it| it != files::LOST);
+        let names = files::names(from)?.into_iter().filter(|it| it != files::LOST_AND_FOUND);
         for folder in names.map(|it| from.join(it)).filter(|it| !it.is_file()).chain([from.into()])
         {
             let (label, name) = match label_of(&folder).await {
@@ -208,7 +208,7 @@ pub(super) fn start_of(label: &str) -> Option<Position> {
 /// the running server.
 pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<'_>) -> Result<()> {
     let (pgdata, live_layout) =
-        (&hub.options.pgdata, Layout::recall(hub.options, hub.programs.major())?);
+        (&hub.options.pgdata, Layout::with_stored_links(hub.options, hub.programs.major())?);
     let era_folder = layout::era_folder(pgdata, era);
     // Chooses the folder for a tablespace. `former` is its location at the time of the backup.
     let place = |oid: &str, former: Option<&str>| {
@@ -217,7 +217,7 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
             .get(&format!("{TABLESPACES}/{oid}"))
             .cloned()
             .or(former.map(PathBuf::from));
-        live_layout.place(
+        live_layout.folder_in_era(
             &live_folder
                 .unwrap_or_else(|| files::with_suffix(pgdata, &format!(".tablespace-{oid}"))),
             era,
@@ -241,7 +241,7 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
     } else {
         copy_running_server(hub, staging, &era_folder, |oid| place(oid, None)).await?;
     }
-    let wal = live_layout.links.get(WAL).map(|folder| live_layout.place(folder, era));
+    let wal = live_layout.links.get(WAL).map(|folder| live_layout.folder_in_era(folder, era));
     run_blocking(move || {
         let belongs_to_era =
             |it: &Path| it.starts_with(&era_folder) || layout::live_folder(it, era).is_some();
@@ -253,9 +253,11 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
         [TABLESPACE_MAP, "recovery.signal", "pg_replslot"]
             .iter()
             .try_for_each(|it| files::remove(&era_folder.join(it)))?;
-        MAY_BE_EMPTY.split(' ').try_for_each(|it| files::private_folder(&era_folder.join(it)))?;
+        MAY_BE_EMPTY
+            .split(' ')
+            .try_for_each(|it| files::create_private_folder(&era_folder.join(it)))?;
         let Some(wal) = wal else { return Ok(()) };
-        files::private_folder(&wal)?;
+        files::create_private_folder(&wal)?;
         files::move_tree(&era_folder.join(WAL), &wal)?;
         files::link(&era_folder.join(WAL), &wal)
     })
@@ -319,9 +321,9 @@ async fn copy_from_folder(
         };
         let (folder, tablespaces) = (to.clone(), era_folder.join(TABLESPACES));
         run_blocking(move || {
-            files::private_folder(&tablespaces)?;
+            files::create_private_folder(&tablespaces)?;
             link.iter().try_for_each(|link| files::link(link, &folder))?;
-            files::private_folder(&folder)
+            files::create_private_folder(&folder)
         })
         .await?;
         let (name, mut command) = if source.is_file() {
@@ -333,7 +335,7 @@ async fn copy_from_folder(
             command.arg("-C");
         } else {
             let mut names = files::names(&source)?;
-            names.retain(|it| ![WAL, TABLESPACES, files::LOST].contains(&&**it));
+            names.retain(|it| ![WAL, TABLESPACES, files::LOST_AND_FOUND].contains(&&**it));
             // A link to a log or a key can lead nowhere on this server.
             names.retain(|it| !matches!(source.join(it).try_exists(), Ok(false)));
             if names.is_empty() {

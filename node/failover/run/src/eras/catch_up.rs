@@ -17,8 +17,8 @@ use crate::archive::lookup;
 use crate::directory::WAL;
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
-use crate::link::protocol::Segment;
-use crate::postgres::records::Reader;
+use crate::link::protocol::SegmentRequest;
+use crate::postgres::records::WalReader;
 use crate::postgres::scan;
 use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::wal_folder::{WalFile, WalFolder};
@@ -46,12 +46,12 @@ impl Continuation<'_> {
         let pgdata = &hub.options.pgdata;
         let replayed = replay::replayed(&hub.running_instance()?.wal_report(false).await?);
         let timeline = hub.last_cluster().map_or(Timeline(0), |it| it.timeline);
-        let forks = history::whole(hub, staging.history, timeline).await.ok().flatten();
+        let forks = history::whole_history(hub, staging.history, timeline).await.ok().flatten();
         let path =
             forks.map(|it| WalHistory([it, vec![Position { timeline, lsn: Lsn::MAX }]].concat()));
         let path = path
             .filter(|it| it.leads_to(replayed))
-            .unwrap_or(TimelineFiles::of(pgdata).wal(replayed)?.until(Lsn::MAX));
+            .unwrap_or(TimelineFiles::of(pgdata).wal_history(replayed)?.until(Lsn::MAX));
         Ok(Continuation {
             hub,
             staging,
@@ -70,7 +70,7 @@ impl Continuation<'_> {
             return Ok(None);
         };
         let wanted =
-            Segment { system: self.hub.keeper().persistent_state().system_id, start, bytes };
+            SegmentRequest { system: self.hub.keeper().persistent_state().system_id, start, bytes };
         let content = lookup::fetch(
             self.hub,
             self.staging.archive,
@@ -78,7 +78,7 @@ impl Continuation<'_> {
             &wal_folder.file_name(name),
         )
         .await?;
-        Ok(content.filter(|it| sources::fits(wanted, it)).map(|it| (start, it)))
+        Ok(content.filter(|it| sources::is_wanted_segment(wanted, it)).map(|it| (start, it)))
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) async fn find_archive_end(
     findings.end = Some(Lsn::INVALID);
     while let Some(number) = search.wanted() {
         let is_found = with_timeout(LOOKUP_TIMEOUT, continuation.fetch(number)).await?.is_some();
-        search.note(is_found);
+        search.on_lookup_result(is_found);
         if is_found {
             findings.end = Some(Lsn::of_segment(search.end(), bytes));
         }
@@ -134,7 +134,7 @@ pub(super) async fn fetch(
         };
         if files::is_full(&pgdata.join(WAL), SPARE_SEGMENTS * segment_bytes)? {
             return retryable("the disk of pg_wal is full");
-        } else if hub.keeper().primary_end().is_some() {
+        } else if hub.keeper().live_primary_wal_end().is_some() {
             return retryable("the primary answers again");
         }
         let path = path.until(start.lsn + segment_bytes);
@@ -144,15 +144,20 @@ pub(super) async fn fetch(
         } else {
             Lsn::INVALID
         };
-        sources::extend(wal_folder.path(WalFile::Segment(start)), start, keep_up_to, content)
-            .await?;
+        sources::write_segment_from(
+            wal_folder.path(WalFile::Segment(start)),
+            start,
+            keep_up_to,
+            content,
+        )
+        .await?;
         let is_whole;
         (valid_end, is_whole) = run_blocking(move || {
             if !is_same_timeline && let Some((last, forks)) = path.0.split_last() {
                 TimelineFiles::of(pgdata).write_history(last.timeline, forks)?;
             }
             scan::end_of_records(
-                Reader::new(pgdata.join(WAL), path, sizes),
+                WalReader::new(pgdata.join(WAL), path, sizes),
                 valid_end,
                 start.lsn + segment_bytes,
             )

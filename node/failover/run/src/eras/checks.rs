@@ -30,15 +30,15 @@ pub(crate) async fn is_unchanged(options: &Options, programs: &Programs) -> Resu
     let control = programs.control_data(&options.pgdata).await?;
     let timelines = TimelineFiles::of(&options.pgdata);
     let end = Position { timeline: timelines.newest()?, lsn: control.checkpoint_lsn() };
-    let reader = timelines.reader(end.timeline, control.sizes())?;
+    let reader = timelines.reader(end.timeline, control.wal_sizes())?;
     // The first timeline is that of `pg_upgrade`. Clients can write only after its end.
-    let start = timelines.wal(end)?.0[0].lsn;
+    let start = timelines.wal_history(end)?.0[0].lsn;
     run_blocking(move || scan::is_unchanged(reader, start, end.lsn)).await
 }
 
 /// Fails if the folders to which the present database would move already contain files.
 pub(crate) fn check_era_folder_is_free(hub: &Hub) -> Result<()> {
-    let live_layout = Layout::recall(hub.options, hub.programs.major())?;
+    let live_layout = Layout::with_stored_links(hub.options, hub.programs.major())?;
     let era = hub.keeper().persistent_state().era;
     for folder in live_layout
         .links

@@ -21,12 +21,12 @@ use crate::directory::WAL;
 use crate::error::{Result, retryable};
 use crate::files;
 use crate::gate::Gateway;
-use crate::gate::delay::Store;
+use crate::gate::delay::DelayStore;
 use crate::hub::Hub;
 use crate::link::protocol::{Purpose, dial};
 use crate::link::{Links, status};
-use crate::postgres::records::Reader;
-use crate::postgres::scan::{Finding, RestoreEnd, Search};
+use crate::postgres::records::WalReader;
+use crate::postgres::scan::{RestoreEnd, TargetSearch, TargetSearchOutcome};
 use crate::postgres::wal_folder::WalFolder;
 use crate::scope::{run_blocking, with_timeout};
 
@@ -48,7 +48,7 @@ pub(crate) async fn hold(
     gateway: &Gateway,
     target: Option<RecoveryTarget>,
 ) -> Result<Lsn> {
-    let hold = move |schedule: &mut DelaySchedule, _: &Store| match target {
+    let hold = move |schedule: &mut DelaySchedule, _: &DelayStore| match target {
         _ if schedule.delay_ms == 0 => retryable("its delay ends; set a new one with --delay"),
         Some(target) if schedule.has_passed(target) => {
             Ok(Err((schedule.released, schedule.commit_us)))
@@ -59,7 +59,7 @@ pub(crate) async fn hold(
         Ok(lsn) => Ok(lsn),
         Err((lsn, us)) => retryable(format!(
             "the replay has passed the target, and stands at {} ({}); restore a backup instead",
-            times::text(config, us).await?,
+            times::format_time(config, us).await?,
             lsn
         )),
     }
@@ -82,8 +82,10 @@ async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<Fo
                 (cut.lsn, cut.commit_us.unwrap_or(schedule.commit_us));
         }
         let earlier_us = schedule.commit_us;
-        let (mut cut, is_proven) =
-            run_blocking(move || store.cut(&schedule, sizes, (end.lsn, target), u64::MAX)).await?;
+        let (mut cut, is_proven) = run_blocking(move || {
+            store.find_release_end(&schedule, sizes, (end.lsn, target), u64::MAX)
+        })
+        .await?;
         cut.commit_us.get_or_insert(earlier_us);
         known = cut.before_lock.is_none().then_some((end.timeline, cut));
         Result::Ok(FoundCut { cut, is_proven })
@@ -117,7 +119,7 @@ pub(crate) async fn find_readable(
     let rest = DelaySchedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
     // Every commit lies after time 0, so this search tells whether any commit follows the cut.
     let later = run_blocking(move || {
-        store.cut(&rest, sizes, (rest.end().lsn, RecoveryTarget::Time(0)), u64::MAX)
+        store.find_release_end(&rest, sizes, (rest.end().lsn, RecoveryTarget::Time(0)), u64::MAX)
     })
     .await;
     let alternative = match (later, target) {
@@ -140,12 +142,12 @@ async fn last_target_if_in_future(
 ) -> Result<Option<String>> {
     let end = |keeper: &Keeper| {
         let stored = staging.gateway.store.schedule().unwrap_or_default().end();
-        stored.max(keeper.primary_end().unwrap_or_default()).lsn
+        stored.max(keeper.live_primary_wal_end().unwrap_or_default()).lsn
     };
     let last = || end(&hub.keeper());
     match target {
         RecoveryTarget::Time(us) => match times::parse(staging.config, "now").await? {
-            now if us > now => times::text(staging.config, now).await.map(Some),
+            now if us > now => times::format_time(staging.config, now).await.map(Some),
             _ => Ok(None),
         },
         RecoveryTarget::Lsn(lsn) => {
@@ -162,7 +164,8 @@ async fn last_target_if_in_future(
 /// deposed.
 async fn commit_on_primary(hub: &Hub, links: &Links) -> bool {
     // A primary that is known to be silent is not waited for.
-    let primary = hub.keeper().primary_end().and(hub.keeper().cluster().map(|it| it.primary));
+    let primary =
+        hub.keeper().live_primary_wal_end().and(hub.keeper().cluster().map(|it| it.primary));
     let Some(primary) = primary else { return false };
     let server = status::ask(hub, links, primary, ARRIVAL_LIMIT).await;
     server.role == Role::Primary
@@ -178,20 +181,23 @@ pub(super) async fn build(
     era: Era,
     target: RecoveryTarget,
 ) -> Result<(Timeline, RestoreEnd)> {
-    hub.wait_until(|keeper| keeper.replays_late() || keeper.is_stranded()).await;
+    hub.wait_until(|keeper| {
+        keeper.runs_as_delayed_standby() || keeper.is_unstartable_delayed_standby()
+    })
+    .await;
     let FoundCut { cut, is_proven } = find(hub, staging, target).await?;
     if !is_proven {
         let lsn = cut.lsn;
         return retryable(format!("the stored WAL ends before the target; the last one is {lsn}"));
     }
     let (era_folder, store) = (staging.new_era_folder(era).await?, staging.gateway.store);
-    staging.doing.replace("copying this server for the restore".to_owned());
+    staging.progress.replace("copying this server for the restore".to_owned());
     backups::fill(hub, staging, era, Source::RunningServer).await?;
     let (control, label) = (hub.programs.control_data(&era_folder).await?, era_folder.join(LABEL));
     let start = backups::start_of(&String::from_utf8_lossy(&files::required(&label)?))
         .unwrap_or_default()
         .lsn;
-    let sizes = control.sizes();
+    let sizes = control.wal_sizes();
     let path = store.schedule().unwrap_or_default().wal().until(Lsn::MAX);
     let [live_wal, wal_folder] =
         [&hub.options.pgdata, &era_folder].map(|it| WalFolder::new(it, sizes.0));
@@ -199,20 +205,20 @@ pub(super) async fn build(
         let starts = start.starts_until(cut.lsn, sizes.0);
         for (name, lsn) in wal_folder.segments(&path, start).zip(starts) {
             let from =
-                Some(store.segment(lsn, sizes.0)).filter(|it| files::exists(it) != Ok(false));
+                Some(store.segment_path(lsn, sizes.0)).filter(|it| files::exists(it) != Ok(false));
             let from = from.unwrap_or_else(|| live_wal.path(name));
             files::replace(&wal_folder.path(name), |to| files::copy_tree(&from, to))?;
         }
-        let reader = Reader::new(era_folder.join(WAL), path.clone(), sizes);
+        let reader = WalReader::new(era_folder.join(WAL), path.clone(), sizes);
         let target = RecoveryTarget::Lsn(cut.lsn);
-        let backup = (start, Some(control.consistent_at().lsn));
-        let mut search = Search::new(reader, target, backup);
+        let backup = (start, Some(control.min_recovery_point().lsn));
+        let mut search = TargetSearch::new(reader, target, backup);
         match search.advance()? {
-            Finding::Reached => {
+            TargetSearchOutcome::Reached => {
                 let cut = RestoreEnd { commit_us: cut.commit_us, ..search.cut };
                 Ok((truncate_wal(&era_folder, &wal_folder, &path, cut.lsn)?, cut))
             }
-            Finding::NewTablespace => retryable(
+            TargetSearchOutcome::NewTablespace => retryable(
                 "a tablespace was created after the last checkpoint that this server has replayed; \
                  choose an earlier target, or first advance it with `pgraft failover replay`",
             ),

@@ -66,7 +66,7 @@ pub(super) async fn verify(
     if !files::exists(&programs.bindir().join(TOOL))? {
         return Ok(Some(format!("{TOOL} is not installed")));
     }
-    staging.doing.replace(format!("verifying the backup {} for the restore", backup.name));
+    staging.progress.replace(format!("verifying the backup {} for the restore", backup.name));
     let mut command = programs.tool(TOOL);
     // The search for the target checks each record of the WAL.
     command.args(["--no-parse-wal", "--exit-on-error", "--quiet", "--manifest-path"]).arg(file);

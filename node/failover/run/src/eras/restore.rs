@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use pgraft_failover::{
     Era, EraChange, Operation, OperationStage, Position, Query, RecoveryTarget, Timeline,
 };
-use pgraft_run_types::eras::is_label;
+use pgraft_run_types::eras::is_pgbackrest_label;
 use pgraft_supervisor::restore::{Backup, Branch, Restore};
 use tokio::time::sleep;
 
 use super::archive::WalFetcher;
 use super::backups::{self, Source};
 use super::{POLL_INTERVAL, PORT, Staging, delayed, manifest, times};
-use crate::archive::numbers;
+use crate::archive::foreign_timelines;
 use crate::directory::major_of;
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
@@ -26,7 +26,7 @@ use crate::layout::Layout;
 use crate::options::Options;
 use crate::postgres::programs::Programs;
 use crate::postgres::scan::RestoreEnd;
-use crate::postgres::settings::{AT_LEAST, PRELOAD, without_pgraft};
+use crate::postgres::settings::{PRELOAD, RAISED_LIMITS, without_pgraft};
 use crate::postgres::{recovery, spare_files, two_phase, wire};
 use crate::scope::run_blocking;
 use crate::{era_folders, files, sql};
@@ -59,7 +59,7 @@ pub(super) async fn run(
         let (timeline, cut) = match files::load(&cut_file, "begin the restore again")? {
             Some(known) => known,
             None => {
-                let found = match (from, staging.gateway.delay()) {
+                let found = match (from, staging.gateway.delay_status()) {
                     (None, Some(_)) => delayed::build(hub, staging, era, target).await?,
                     _ => build_from_backup(hub, staging, era, target, from).await?,
                 };
@@ -76,8 +76,8 @@ pub(super) async fn run(
         end = work => end?,
         full = fail_when_disk_is_full(hub.options) => return full,
     };
-    numbers::ask_briefly(hub, staging.archive, &era_folder).await;
-    let system = hub.programs.control_data(&era_folder).await?.system();
+    foreign_timelines::search_and_report(hub, staging.archive, &era_folder).await;
+    let system = hub.programs.control_data(&era_folder).await?.system_id();
     let state = hub.keeper().state_for_new_era(era, system, end);
     run_blocking(move || {
         let [used, hidden] = AUTO_CONF_NAMES.map(|name| era_folder.join(name));
@@ -102,7 +102,7 @@ async fn prepare_start(programs: &Programs, era_folder: &Path) -> Result<()> {
         let [used, hidden] = AUTO_CONF_NAMES.map(|name| folder.join(name));
         files::append(&used, b"").and_then(|()| files::rename(&used, &hidden))?;
         recovery::clean_backup(&folder)?;
-        two_phase::remove_early_files(&folder, &control)?;
+        two_phase::remove_files_after_checkpoint(&folder, &control)?;
         files::write(&folder.join("standby.signal"), "")
     })
     .await?;
@@ -168,7 +168,8 @@ async fn build_from_backup(
             "{place} has no full base backup of the database that ran at the target{skipped}"
         ));
     };
-    let (time, lsn) = (times::text(staging.config, oldest.start_us).await?, oldest.start.lsn);
+    let (time, lsn) =
+        (times::format_time(staging.config, oldest.start_us).await?, oldest.start.lsn);
     let range = format!(
         "the first target is the end of the backup {}, which began {time} at {lsn}{skipped}",
         oldest.name
@@ -179,8 +180,14 @@ async fn build_from_backup(
             Some(older) => format!("; for an older one, use --from {}", older.name),
             None => "; to use another one, name it with --from".to_owned(),
         };
-        if let Err(why) =
-            copy_and_check(hub, staging, era, backup, from.is_some_and(|it| !is_label(it))).await
+        if let Err(why) = copy_and_check(
+            hub,
+            staging,
+            era,
+            backup,
+            from.is_some_and(|it| !is_pgbackrest_label(it)),
+        )
+        .await
         {
             return retryable(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
         }
@@ -215,7 +222,7 @@ async fn copy_and_check(
     is_folder: bool,
 ) -> Result<()> {
     let (era_folder, major) = (staging.new_era_folder(era).await?, hub.programs.major());
-    staging.doing.replace(format!("copying the backup {} for the restore", backup.name));
+    staging.progress.replace(format!("copying the backup {} for the restore", backup.name));
     let source = if is_folder { Source::Folder } else { Source::PgBackRest };
     backups::fill(hub, staging, era, source(&backup.name)).await?;
     if let Some(name) = ["PG_VERSION", "global/pg_control"]
@@ -238,14 +245,14 @@ async fn copy_and_check(
         )
         .await?;
     }
-    let has_files =
-        major_of(&hub.options.pgdata)?.is_some() || spare_files::substitute(hub.options)?.is_some();
+    let has_files = major_of(&hub.options.pgdata)?.is_some()
+        || spare_files::folder_if_pgdata_lost(hub.options)?.is_some();
     if !has_files && files::exists(&era_folder.join("pg_hba.conf"))? {
         let text = "this server has no configuration files, so it gets those of the backup; \
                     check pg_hba.conf in";
         add_warning(hub.options, era, format!("{text} {}", era_folder.display())).await?;
     }
-    let system = hub.programs.control_data(&era_folder).await?.system();
+    let system = hub.programs.control_data(&era_folder).await?.system_id();
     match hub.keeper().cluster().is_some_and(|it| it.system_id != system) {
         true => retryable("it is a backup of another cluster"),
         false => Ok(()),
@@ -273,17 +280,18 @@ async fn serve_until_accepted(
         command.arg(format!("--{name}={}", staging.config.setting(name).await?));
     }
     // Recovery needs limits such as `max_connections` to be as high as anywhere in its WAL.
-    for ((name, label, _), limit) in AT_LEAST.iter().zip(cut.limits) {
+    for ((name, label, _), limit) in RAISED_LIMITS.iter().zip(cut.limits) {
         command.arg(format!("--{name}={}", control.number(label).max(limit.into())));
     }
     command.arg("--wal_retrieve_retry_interval=1h");
     let (end, socket_folder) = (cut.lsn, staging.socket_folder());
-    staging.doing.replace(format!("replaying the WAL of the restore, up to {end}"));
+    staging.progress.replace(format!("replaying the WAL of the restore, up to {end}"));
     let work = async {
         let (user, replay) = await_replay(hub.programs, staging, &end.to_string()).await?;
         let mut report = format!("the restored database ends at {end}");
         if let Some(us) = cut.commit_us {
-            report += &format!(", after the commit of {}", times::text(staging.config, us).await?);
+            report +=
+                &format!(", after the commit of {}", times::format_time(staging.config, us).await?);
         }
         if !replay.unfinished_change.is_empty() {
             report += &format!("; {}, so you may need an earlier target", replay.unfinished_change);
@@ -293,7 +301,7 @@ async fn serve_until_accepted(
             &era_folders::metadata_folder(hub.options, operation.era.number).join(WARNINGS),
         )?;
         let login = format!("psql -h {} -p {PORT} -U {user}", socket_folder.display());
-        staging.doing.replace(format!("to read the restored database, run: {login}"));
+        staging.progress.replace(format!("to read the restored database, run: {login}"));
         staging
             .end_stage(
                 operation,
@@ -305,7 +313,7 @@ async fn serve_until_accepted(
             keeper.operation().is_some_and(|now| now.stage > OperationStage::Ready)
         })
         .await;
-        staging.doing.take();
+        staging.progress.take();
         Ok(())
     };
     staging.with_server((command, era_folder), work).await?;
@@ -341,7 +349,9 @@ async fn await_replay(
                 replay.lsn
             ));
         }
-        staging.doing.replace(format!("replaying the WAL of the restore: {} of {end}", replay.lsn));
+        staging
+            .progress
+            .replace(format!("replaying the WAL of the restore: {} of {end}", replay.lsn));
         before = Some(replay);
         sleep(POLL_INTERVAL * 5).await;
     }
@@ -357,8 +367,8 @@ async fn query_replay(programs: &Programs, staging: &Staging) -> Result<(String,
         EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval')";
     let (socket, mut result) =
         (staging.socket_folder().join(format!(".s.PGSQL.{PORT}")), retryable(""));
-    for (user, database) in sql::logins() {
-        let mut parameters = sql::neutral(programs);
+    for (user, database) in sql::login_candidates() {
+        let mut parameters = sql::session_settings(programs);
         parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));
         result = wire::log_in(&socket, &parameters).await.map(|session| (user, session.stream));
         if result.is_ok() {

@@ -15,10 +15,10 @@ use crate::directory::WAL;
 use crate::error::Result;
 use crate::hub::Hub;
 use crate::link::Links;
-use crate::link::protocol::{Link, PIECE_BYTES, Purpose, Reply, Segment, dial};
+use crate::link::protocol::{Link, PIECE_BYTES, Purpose, Reply, SegmentRequest, dial};
 use crate::link::status::COMMAND_LIMIT;
 use crate::options::Options;
-use crate::postgres::scan::{Finding, Search};
+use crate::postgres::scan::{TargetSearch, TargetSearchOutcome};
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{era_folders, files, layout};
@@ -27,7 +27,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the size and the first page header are those of the wanted segment. The name proves
 /// nothing, because PostgreSQL recycles old segments under new names.
-pub(super) fn fits(wanted: Segment, content: &[u8]) -> bool {
+pub(super) fn is_wanted_segment(wanted: SegmentRequest, content: &[u8]) -> bool {
     content.len() as u64 == wanted.bytes
         && page::address(content) == Some(wanted.start.lsn)
         && page::system_identifier(content) == Some(wanted.system)
@@ -41,7 +41,7 @@ fn wal_folders(options: &Options) -> Result<Vec<PathBuf>> {
     let run_folder = options.data_dir.join(FOLDER);
     let mut all = vec![pgdata.join(WAL), layout::old_folder(pgdata).join(WAL)];
     all.extend(layout::Layout::stored(options)?.links.remove(WAL));
-    for era in era_folders::all(options)? {
+    for era in era_folders::recorded_eras(options)? {
         all.extend(
             era_folders::stored_state(options, era)?
                 .map(|_| layout::era_folder(pgdata, era).join(WAL)),
@@ -54,7 +54,7 @@ fn wal_folders(options: &Options) -> Result<Vec<PathBuf>> {
 
 /// The contents of this server's copies of a segment. An unreadable file is skipped, because a
 /// failed disk may be the reason for the restore.
-async fn local_copies(options: &'static Options, wanted: Segment) -> Result<Vec<Vec<u8>>> {
+async fn local_copies(options: &'static Options, wanted: SegmentRequest) -> Result<Vec<Vec<u8>>> {
     let name = WalFolder::new(&options.pgdata, wanted.bytes.max(1))
         .file_name(WalFile::Segment(wanted.start));
     run_blocking(move || {
@@ -62,7 +62,9 @@ async fn local_copies(options: &'static Options, wanted: Segment) -> Result<Vec<
             .into_iter()
             .flat_map(|it| [it.join(&name), it.join(format!("{name}.partial"))]);
         let mut all = Vec::from_iter(
-            paths.filter_map(|it| files::read(&it).ok()?).filter(|it| fits(wanted, it)),
+            paths
+                .filter_map(|it| files::read(&it).ok()?)
+                .filter(|it| is_wanted_segment(wanted, it)),
         );
         all.dedup();
         Ok(all)
@@ -76,7 +78,7 @@ pub(super) async fn copies(
     hub: &Hub,
     links: &Links,
     id: ServerId,
-    wanted: Segment,
+    wanted: SegmentRequest,
 ) -> Result<Vec<Vec<u8>>> {
     if hub.keeper().id() == Some(id) {
         return local_copies(hub.options, wanted).await;
@@ -95,7 +97,11 @@ pub(super) async fn copies(
 }
 
 /// Answers [`copies`] of another server. `true` announces a copy, and `false` ends the list.
-pub(crate) async fn send(options: &'static Options, mut link: Link, wanted: Segment) -> Result<()> {
+pub(crate) async fn send(
+    options: &'static Options,
+    mut link: Link,
+    wanted: SegmentRequest,
+) -> Result<()> {
     link.send(&Reply::Accepted).await?;
     for content in local_copies(options, wanted).await? {
         link.send(&true).await?;
@@ -106,7 +112,7 @@ pub(crate) async fn send(options: &'static Options, mut link: Link, wanted: Segm
 
 /// Writes the part of `content` from the LSN `from` on into the segment that begins at `start`. The
 /// WAL before that LSN is known to be good, and stays.
-pub(super) async fn extend(
+pub(super) async fn write_segment_from(
     file: PathBuf,
     start: Position,
     from: Lsn,
@@ -123,16 +129,16 @@ pub(super) async fn extend(
 /// Continues the search on a blocking thread. Gives no finding if the segment in `file`, which has
 /// the size `bytes` and ends at `end`, is missing, incomplete or damaged.
 async fn search_segment(
-    mut search: Search,
+    mut search: TargetSearch,
     file: PathBuf,
     bytes: u64,
     end: Lsn,
-) -> Result<(Search, Option<Finding>)> {
+) -> Result<(TargetSearch, Option<TargetSearchOutcome>)> {
     run_blocking(move || {
         let is_full = files::metadata(&file)?.is_some_and(|it| it.len() == bytes);
         let finding = is_full.then(|| search.advance()).transpose()?;
-        let finding =
-            finding.filter(|it| *it != Finding::NeedsMore || !search.is_stuck_before(end));
+        let finding = finding
+            .filter(|it| *it != TargetSearchOutcome::NeedsMoreWal || !search.is_stuck_before(end));
         Ok((search, finding))
     })
     .await
@@ -147,16 +153,16 @@ async fn search_segment(
 pub(super) async fn advance(
     hub: &Hub,
     links: &Links,
-    search: Search,
+    search: TargetSearch,
     pg_wal: &WalFolder,
-    (earlier, wanted): (&[Segment], Segment),
-) -> Result<(Search, Option<Finding>)> {
-    let file = |it: Segment| pg_wal.path(WalFile::Segment(it.start));
+    (earlier, wanted): (&[SegmentRequest], SegmentRequest),
+) -> Result<(TargetSearch, Option<TargetSearchOutcome>)> {
+    let file = |it: SegmentRequest| pg_wal.path(WalFile::Segment(it.start));
     let resume = |search| {
         search_segment(search, file(wanted), wanted.bytes, wanted.start.lsn + wanted.bytes)
     };
     let (mut search, mut finding) = resume(search).await?;
-    let stuck_at = search.at;
+    let stuck_at = search.next_lsn;
     if finding.is_some() || stuck_at >= wanted.start.lsn || !files::exists(&file(wanted))? {
         return Ok((search, finding));
     }
@@ -166,16 +172,16 @@ pub(super) async fn advance(
         let (_, members) = hub.known_members().unwrap_or_default();
         for id in members.into_keys() {
             for content in copies(hub, links, id, segment).await.unwrap_or_default() {
-                extend(file(segment), segment.start, stuck_at, content).await?;
+                write_segment_from(file(segment), segment.start, stuck_at, content).await?;
                 (search, finding) = resume(search).await?;
-                if search.at > stuck_at
-                    || finding.as_ref().is_some_and(|it| *it != Finding::NeedsMore)
+                if search.next_lsn > stuck_at
+                    || finding.as_ref().is_some_and(|it| *it != TargetSearchOutcome::NeedsMoreWal)
                 {
                     return Ok((search, finding));
                 }
             }
         }
-        extend(file(segment), segment.start, stuck_at, original).await?;
+        write_segment_from(file(segment), segment.start, stuck_at, original).await?;
     }
     Ok((search, None))
 }

@@ -43,7 +43,7 @@ pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<Era, Wa
     let options = hub.options;
     let mut all = BTreeMap::new();
     let kept = hub.keeper().eras().map(|it| it.kept.clone()).unwrap_or_default();
-    if hub.keeper().changes_database() {
+    if hub.keeper().must_switch_database() {
         return retryable("it changes its database");
     }
     for era in kept.into_iter().filter(|era| *era != hub.keeper().persistent_state().era) {
@@ -66,7 +66,7 @@ pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<Era, Wa
 /// Sends the tails to the failover state machine, as far as the keeper, which makes this server's
 /// decisions, finds that necessary.
 pub(super) async fn report(hub: &Hub, staging: &Staging) -> Result<()> {
-    if hub.keeper().changes_database() {
+    if hub.keeper().must_switch_database() {
         return Ok(());
     }
     for (era, tail) in all(hub, staging).await? {
@@ -80,7 +80,7 @@ pub(super) async fn report(hub: &Hub, staging: &Staging) -> Result<()> {
 
 async fn control_data(options: &Options, era: Era) -> Result<ControlData> {
     let known = era_folders::installations(options)?.remove(&era);
-    let programs = era_folders::programs(options, known.as_ref()).await?;
+    let programs = era_folders::find_programs(options, known.as_ref()).await?;
     programs.control_data(&layout::era_folder(&options.pgdata, era)).await
 }
 
@@ -108,7 +108,7 @@ async fn read_tail(
         let Some(pg_wal) = wal_folder_of(&era_folder)? else { return Ok(WalTail::default()) };
         let mut end = state.flushed;
         let mut is_whole = false;
-        let page_bytes = control.as_ref().map_or(XLOG_BLCKSZ, |it| it.sizes().1);
+        let page_bytes = control.as_ref().map_or(XLOG_BLCKSZ, |it| it.wal_sizes().1);
         let mut reader = TimelineFiles::of(&era_folder)
             .reader(end.timeline, (pg_wal.segment_bytes, page_bytes))?;
         let segment_start = end.lsn.align_down(pg_wal.segment_bytes);
@@ -129,7 +129,9 @@ async fn read_tail(
         let mut archived = state.archived.map(|it| it.lsn);
         if archived.is_none() && (archives_always || !pg_wal.ready()?.is_empty()) {
             let last_segment = Position { lsn: segment_start, ..end };
-            archived = Some(pg_wal.ready()?.into_iter().fold(last_segment, WalFile::limit).lsn);
+            archived = Some(
+                pg_wal.ready()?.into_iter().fold(last_segment, WalFile::limit_archive_end).lsn,
+            );
         }
         // A primary goes on archiving during its shutdown. The status `.done` proves this only for
         // the segments of its own timeline.
@@ -159,7 +161,7 @@ pub(super) async fn archive(
     from: Lsn,
     with_last: bool,
 ) -> Result<()> {
-    let _exclusive = staging.turn.lock().await;
+    let _exclusive = staging.work_lock.lock().await;
     let era_folder = layout::era_folder(&hub.options.pgdata, era);
     let (Some(WalTail { end, .. }), Some(pg_wal)) =
         (all(hub, staging).await?.remove(&era), wal_folder_of(&era_folder)?)
@@ -167,7 +169,7 @@ pub(super) async fn archive(
         return Ok(());
     };
     let lsn = if with_last { end.lsn.align_up(pg_wal.segment_bytes) } else { end.lsn };
-    let wal = TimelineFiles::of(&era_folder).wal(Position { lsn, ..end })?;
+    let wal = TimelineFiles::of(&era_folder).wal_history(Position { lsn, ..end })?;
     for (name, next_number) in
         pg_wal.segments(&wal, from).zip(from.segment_number(pg_wal.segment_bytes) + 1..)
     {
@@ -205,7 +207,7 @@ async fn archive_file(
     } else if archive_command.is_empty() {
         return retryable("archive_command is empty");
     }
-    let pgdata = lookup::with_control_file(hub.options, era_folder)?;
+    let pgdata = lookup::directory_with_control_file(hub.options, era_folder)?;
     let path =
         if pgdata == era_folder { Path::new("pg_wal").join(&file_name) } else { pg_wal.path(name) };
     let mut command = lookup::command(

@@ -21,12 +21,15 @@ pub(crate) async fn parse(config: &Configuration, text: &str) -> Result<u64> {
 }
 
 /// Parses the value of `--to`, an LSN or a time. Also returns its text for messages.
-pub(crate) async fn target(config: &Configuration, to: &str) -> Result<(RecoveryTarget, String)> {
+pub(crate) async fn parse_target(
+    config: &Configuration,
+    to: &str,
+) -> Result<(RecoveryTarget, String)> {
     if let Some(lsn) = Lsn::parse(to.trim()) {
         return Ok((RecoveryTarget::Lsn(lsn), lsn.to_string()));
     }
     let us = parse(config, to).await?;
-    Ok((RecoveryTarget::Time(us), text(config, us).await?))
+    Ok((RecoveryTarget::Time(us), format_time(config, us).await?))
 }
 
 async fn parse_in(default_zone: &str, text: &str) -> Result<u64> {
@@ -74,7 +77,7 @@ async fn is_repeated(zone: &str, time: &str, seconds: u64) -> bool {
 }
 
 /// Formats microseconds since 1970, with the offset from UTC.
-pub(crate) async fn text(config: &Configuration, us: u64) -> Result<String> {
+pub(crate) async fn format_time(config: &Configuration, us: u64) -> Result<String> {
     let seconds = format!("@{}.{:06}", us / 1_000_000, us % 1_000_000);
     date(&config.setting("log_timezone").await?, &seconds, "+%F %T.%6N%:z").await
 }

@@ -18,7 +18,7 @@ use crate::directory::WAL;
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::layout::{self, Layout};
-use crate::postgres::children::{WRITER, run_reading, run_tool};
+use crate::postgres::children::{WRITER_VARIABLE, run_reading, run_tool};
 use crate::postgres::programs::{Programs, SHELL};
 use crate::postgres::settings::{ConfiguredSettings, PRELOAD, without_pgraft};
 use crate::scope::run_blocking;
@@ -40,7 +40,8 @@ pub(super) fn client(hub: &Hub, staging: &Staging, programs: &Programs, name: &s
     // Some programs print their errors to the standard output, so a shell redirects it.
     let mut command = programs.tool(SHELL);
     command.args(["-c", "exec \"$0\" \"$@\" >&2"]).arg(programs.bindir().join(name));
-    let neutral = sql::neutral(hub.programs).into_iter().filter(|(name, _)| name != "search_path");
+    let neutral =
+        sql::session_settings(hub.programs).into_iter().filter(|(name, _)| name != "search_path");
     let options = neutral.map(|(name, value)| format!("--{name}={}", value.replace(' ', "\\ ")));
     staging.as_writer(&mut command).env("PGOPTIONS", Vec::from_iter(options).join(" "));
     command
@@ -71,7 +72,7 @@ pub(super) async fn psql(
 ) -> Result<()> {
     let mut command = client(hub, staging, hub.programs, "psql");
     connect(hub, &mut command)?.env("PGDATABASE", database).envs(user.map(|it| ("PGUSER", it)));
-    command.env_remove(WRITER).args([
+    command.env_remove(WRITER_VARIABLE).args([
         "-Xq",
         "-o",
         "/dev/null",
@@ -139,10 +140,8 @@ pub(super) async fn server_options(
     let control = hub.programs.control_data(&hub.options.pgdata).await?;
     let mut settings = configured.raised(Some(&control));
     let [.., (slots_setting, configured_slots)] = configured.limits(None);
-    settings.push((
-        slots_setting,
-        sql::least_slots(hub, configured)?.max(configured_slots).to_string(),
-    ));
+    settings
+        .push((slots_setting, sql::min_slots(hub, configured)?.max(configured_slots).to_string()));
     settings.extend(
         (configured.get("wal_level") == "minimal").then(|| ("wal_level", "replica".into())),
     );
@@ -180,7 +179,7 @@ pub(super) async fn prepare(
 }
 
 /// The command for the stopped primary. It is made again if `pgraft run` has restarted meanwhile.
-pub(crate) async fn prepared(
+pub(crate) async fn take_prepared_command(
     hub: &Hub,
     staging: &Staging,
     era: &EraInfo,
@@ -301,15 +300,15 @@ async fn until_idle(era_folder: PathBuf) {
 pub(super) async fn complete(hub: &Hub, staging: &Staging, slots: &[String]) -> Result<()> {
     sql::run(hub, "SELECT").await?;
     for name in slots {
-        sql::run(hub, &sql::moving_slot(name, Lsn(1))).await?;
+        sql::run(hub, &sql::advance_slot_statements(name, Lsn(1))).await?;
     }
     // The operator's command waits until the standbys have the slots that this server's status
     // lists, so they must be listed first.
     hub.wait_at_most(LISTING_LIMIT, |_| {
-        slots.iter().all(|it| staging.slots.own_slots().contains(it))
+        slots.iter().all(|it| staging.slots.physical_slot_names().contains(it))
     })
     .await;
-    staging.doing.replace("collecting the statistics for the planner".to_owned());
+    staging.progress.replace("collecting the statistics for the planner".to_owned());
     let mut vacuumdb = client(hub, staging, hub.programs, "vacuumdb");
     vacuumdb.args((hub.programs.major() >= MODERN_MAJOR).then_some("--missing-stats-only"));
     run_tool(

@@ -17,7 +17,7 @@ use crate::files::{self, megabytes};
 use crate::hub::Hub;
 use crate::layout::{self, Layout};
 use crate::options::Options;
-use crate::postgres::children::{WRITER, run_reading, run_tool};
+use crate::postgres::children::{WRITER_VARIABLE, run_reading, run_tool};
 use crate::postgres::programs::Programs;
 use crate::postgres::settings::{ConfiguredSettings, PRELOAD, with_pgraft};
 use crate::scope::run_blocking;
@@ -48,7 +48,7 @@ pub(super) async fn run(
     findings: &mut Findings,
 ) -> Result<()> {
     let era = EraInfo { number: SCRATCH, ..era };
-    let _guard = staging.turn.lock().await;
+    let _guard = staging.work_lock.lock().await;
     let copies_tables = !(trial.is_primary && trial.uses_hard_links);
     let room = check_room(hub.options, copies_tables).await;
     let results = [checks::check_era_folder_is_free(hub), room];
@@ -149,7 +149,7 @@ async fn try_new_version(
     }
     let mut psql = upgrade::client(hub, staging, &new_programs, "psql");
     // When a program with this tag ends, all others with it are killed, also the second server.
-    psql.env_remove(WRITER);
+    psql.env_remove(WRITER_VARIABLE);
     psql.args("-Xq -o /dev/null -v VERBOSITY=terse -d postgres -h".split(' '))
         .arg(staging.socket_folder());
     psql.args(["-p", &PORT.to_string(), "-U", &owner, "-c", "SELECT"]);

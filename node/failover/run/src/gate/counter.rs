@@ -19,9 +19,9 @@ use super::{Gateway, PIECE_BYTES, RETRY, socket, tags};
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::instance::Instance;
-use crate::postgres::logical::CONFIRMED_SLOT;
+use crate::postgres::slot_files::CONFIRMED_SLOT;
 use crate::postgres::wire::{self, Scanner};
-use crate::{rhythm, sql};
+use crate::{periods, sql};
 
 /// PostgreSQL ignores reports until it has sent all its WAL once, so they are repeated.
 const REPEAT_EVERY: Duration = Duration::from_millis(100);
@@ -44,7 +44,7 @@ pub(super) async fn keep_connected(hub: &'static Hub, gateway: &'static Gateway)
             _ = instance.while_running(WORK, attempts) => {}
         }
         hub.wait_until(|keeper| !keeper.gate_leads()).await;
-        gateway.followers.take();
+        gateway.standbys.take();
         gateway.applied.send_replace(Lsn::INVALID);
     }
 }
@@ -63,7 +63,7 @@ async fn send_reports(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Resu
     };
     note_own_flush(hub, gateway, instance, end);
     let mut slot = String::new();
-    if instance.configured.moves_slots() {
+    if instance.configured.has_failover_slots() {
         let creation = format!("CREATE_REPLICATION_SLOT {CONFIRMED_SLOT} TEMPORARY PHYSICAL");
         wire::query(&mut stream, &creation).await?;
         slot = format!("SLOT {CONFIRMED_SLOT} ");
@@ -74,22 +74,22 @@ async fn send_reports(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Resu
     let mut buffer = vec![0; PIECE_BYTES];
     let mut scanner = Scanner::default();
     let (mut confirmed, mut applied) = (hub.released_lsn(), gateway.applied.subscribe());
-    let first = rhythm::next(REPEAT_EVERY) - REPEAT_EVERY;
+    let first = periods::next(REPEAT_EVERY) - REPEAT_EVERY;
     let mut ticks = interval_at(first, REPEAT_EVERY);
     let mut is_probe_due = true;
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
-        let mut message: fn(Lsn, Lsn) -> Vec<u8> = wire::progress_message;
+        let mut message: fn(Lsn, Lsn) -> Vec<u8> = wire::status_update;
         tokio::select! {
             biased;
             _ = confirmed.changed() => {}
             _ = applied.changed() => {}
-            _ = ticks.tick() => (message, is_probe_due) = (wire::progress_question as _, true),
+            _ = ticks.tick() => (message, is_probe_due) = (wire::status_update_with_reply_request as _, true),
             length = reader.read(&mut buffer) => {
                 let wants_reply = scan(hub, gateway, instance, &mut scanner, &buffer[..length?])?;
                 // An answer proves that the WAL sender works. One proof per tick is enough.
                 if std::mem::take(&mut is_probe_due) {
-                    hub.on_postgres_event(instance, PostgresEvent::ProbeSucceeded(Probe::Counter));
+                    hub.on_postgres_event(instance, PostgresEvent::ProbeSucceeded(Probe::WalSender));
                     hub.report_result(WORK, Ok(()));
                 }
                 if !wants_reply {
@@ -127,7 +127,9 @@ fn scan(
             flushed = flushed.max(wire::lsn_at(body, tags::KEEPALIVE_WAL_END_AT));
             result.iter_mut().for_each(|it| *it |= *wants_reply == 1);
         }
-        (tags::ERROR_RESPONSE, _) => result = retryable(wire::field(body, tags::FIELD_MESSAGE)),
+        (tags::ERROR_RESPONSE, _) => {
+            result = retryable(wire::error_field(body, tags::FIELD_MESSAGE))
+        }
         _ => {}
     });
 
@@ -146,7 +148,7 @@ pub(super) fn note_own_flush(hub: &Hub, gateway: &Gateway, instance: &Instance, 
 
 /// Computes the LSN that enough voters have replayed, for `synchronous_commit = remote_apply`.
 pub(super) fn update_quorum_replay(hub: &Hub, gateway: &Gateway) {
-    let (keeper, followers) = (hub.keeper(), gateway.followers());
+    let (keeper, followers) = (hub.keeper(), gateway.standbys());
     let Some(rule) = keeper.cluster().map(|cluster| &cluster.rule) else {
         return;
     };

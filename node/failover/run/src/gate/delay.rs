@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use pgraft_failover::{Lsn, RecoveryTarget};
 use pgraft_run_types::control::time_text;
-use pgraft_run_types::delay::{DelayStatus, text};
+use pgraft_run_types::delay::{DelayStatus, delay_text};
 use pgraft_supervisor::delay::{BATCH_BYTES, DelaySchedule};
 use pgraft_supervisor::keeper::{Keeper, Observation, PostgresEvent};
 use tokio::time::sleep;
 
-pub(crate) use self::store::Store;
+pub(crate) use self::store::DelayStore;
 use super::{Gateway, RETRY};
 use crate::error::Result;
 use crate::hub::Hub;
@@ -70,7 +70,7 @@ impl Gateway {
     /// Changes the schedule and writes it to disk, on another thread.
     pub(crate) async fn change_schedule<T: Send + 'static>(
         &self,
-        change: impl FnOnce(&mut DelaySchedule, &Store) -> Result<T> + Send + 'static,
+        change: impl FnOnce(&mut DelaySchedule, &DelayStore) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let store = self.store;
         let before = store.delay_ms();
@@ -83,10 +83,10 @@ impl Gateway {
 
     /// Tells the keeper, which makes this server's decisions, the delay that is on disk.
     fn report_schedule(&self) {
-        self.hub.observe(Observation::Delayed(self.store.delay_ms()));
+        self.hub.observe(Observation::StoredDelay(self.store.delay_ms()));
     }
 
-    pub(crate) fn delay(&self) -> Option<DelayStatus> {
+    pub(crate) fn delay_status(&self) -> Option<DelayStatus> {
         let held = self.store.schedule().is_some_and(|it| it.hold.is_some());
         let replayed_us = self.delayed.replayed_us.get();
         Some(DelayStatus { ms: self.hub.keeper().delay_ms()?, held, replayed_us })
@@ -100,10 +100,10 @@ impl Gateway {
             || keeper
                 .cluster()
                 .is_some_and(|it| it.system_id != keeper.persistent_state().system_id);
-        if keeper.is_stranded() {
+        if keeper.is_unstartable_delayed_standby() {
             Some(format!("its data directory cannot be started; {reinit}"))
         } else if has_other_database {
-            keeper.replays_late().then(|| format!("{OTHER_DATABASE}; {reinit}"))
+            keeper.runs_as_delayed_standby().then(|| format!("{OTHER_DATABASE}; {reinit}"))
         } else {
             Some(self.delayed.obstacle.borrow().clone()).filter(|it| !it.is_empty())
         }
@@ -116,9 +116,15 @@ impl Gateway {
 
     /// The parts of the note in the status.
     pub(crate) fn delay_note(&self) -> Vec<String> {
-        let Some(DelayStatus { ms, held, replayed_us }) = self.delay() else { return Vec::new() };
+        let Some(DelayStatus { ms, held, replayed_us }) = self.delay_status() else {
+            return Vec::new();
+        };
         let parts = [
-            Some(if ms > 0 { format!("delay {}", text(ms)) } else { "its delay ends".to_owned() }),
+            Some(if ms > 0 {
+                format!("delay {}", delay_text(ms))
+            } else {
+                "its delay ends".to_owned()
+            }),
             held.then(|| "held".to_owned()),
             (replayed_us > 0).then(|| format!("replayed up to {}", time_text(replayed_us / 1000))),
             self.delay_obstacle(),
@@ -130,7 +136,8 @@ impl Gateway {
 /// Receives and releases WAL whenever PostgreSQL runs as a delayed standby.
 pub(super) async fn serve(hub: &'static Hub, gateway: &'static Gateway) {
     loop {
-        let instance = hub.wait_for(|it| hub.instance().filter(|_| it.replays_late())).await;
+        let instance =
+            hub.wait_for(|it| hub.instance().filter(|_| it.runs_as_delayed_standby())).await;
         let work = async {
             begin_store(hub, gateway, &instance).await?;
             tokio::select! {
@@ -140,7 +147,7 @@ pub(super) async fn serve(hub: &'static Hub, gateway: &'static Gateway) {
         };
         tokio::select! {
             biased;
-            () = hub.wait_until(|keeper| !keeper.replays_late()) => {}
+            () = hub.wait_until(|keeper| !keeper.runs_as_delayed_standby()) => {}
             Some(failed) = instance.while_running(WORK, work) => hub.report_result(WORK, failed),
         }
         // The next start can have another data directory.
@@ -155,7 +162,7 @@ async fn begin_store(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Resul
     let wal = hub.keeper().wal().clone();
     let (segment_bytes, _) = instance.wal_sizes();
     let now_us = transactions::now().as_micros().try_into().unwrap_or(0);
-    let begin = move |schedule: &mut DelaySchedule, store: &Store| {
+    let begin = move |schedule: &mut DelaySchedule, store: &DelayStore| {
         if wal.end().lsn > schedule.released {
             store.copy_last_segment(wal.end(), segment_bytes)?;
             schedule.begin(wal, now_us);
@@ -186,16 +193,17 @@ async fn release_next(
     let sizes @ (segment_bytes, _) = instance.wal_sizes();
     let last_searched = *searched;
     hub.on_postgres_event(instance, PostgresEvent::Replayed(replay_end.lsn));
-    let step = move |schedule: &mut DelaySchedule, store: &Store| {
+    let step = move |schedule: &mut DelaySchedule, store: &DelayStore| {
         let is_replayed = replay_end.lsn >= schedule.released;
         let replayed_us = is_replayed.then_some(schedule.commit_us);
-        let range = ReleaseRange { released: schedule.released, due: schedule.due() };
+        let range = ReleaseRange { released: schedule.released, due: schedule.due_release() };
         if is_replayed {
             let kept_from = replay_end.lsn.align_down(segment_bytes);
             require(kept_from <= schedule.released, "only released WAL may be removed")?;
             store.remove_before(replay_end.lsn, segment_bytes)?;
             if let Some((until, target)) = range.due.filter(|_| last_searched != Some(range)) {
-                let (cut, _) = store.cut(schedule, sizes, (until, target), BATCH_BYTES)?;
+                let (cut, _) =
+                    store.find_release_end(schedule, sizes, (until, target), BATCH_BYTES)?;
                 (schedule.released, schedule.commit_us) =
                     (cut.lsn, cut.commit_us.unwrap_or(schedule.commit_us));
             }

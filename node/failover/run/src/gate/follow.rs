@@ -33,7 +33,8 @@ use crate::link::Links;
 use crate::link::protocol::{FromPrimary, Link, PulseAnswer, Purpose, dial};
 use crate::postgres::process_tree::{self, parent_of};
 use crate::postgres::wire::{
-    self, LOGGED_IN, Parameters, ReceiverScanner, Scanner, StandbyStatusUpdate, StreamRequest,
+    self, AUTHENTICATION_OK, Parameters, ReceiverScanner, Scanner, StandbyStatusUpdate,
+    StreamRequest,
 };
 use crate::replay::ReplayWatch;
 use crate::scope::with_timeout;
@@ -52,7 +53,7 @@ fn other_primary(keeper: &Keeper) -> Option<(ServerId, Epoch)> {
 }
 
 fn is_async_standby(keeper: &Keeper) -> bool {
-    keeper.cluster().zip(keeper.id()).is_some_and(|(it, id)| it.is_copy(id))
+    keeper.cluster().zip(keeper.id()).is_some_and(|(it, id)| it.is_async_standby(id))
 }
 
 /// Keeps a connection for pulses to the current primary, whenever that is another server.
@@ -129,7 +130,7 @@ async fn answer_pulses(
                 progress,
             } => {
                 if let Some(defects) = defects {
-                    hub.observe(Observation::Drift(DriftEvent::Primary(defects)));
+                    hub.observe(Observation::Drift(DriftEvent::PrimaryDefects(defects)));
                 }
                 if let Some(port) = serves_at {
                     hub.observe(Observation::PrimaryServes(ServingPrimary {
@@ -142,7 +143,7 @@ async fn answer_pulses(
                 let wal = WalHistory(history.iter().copied().chain([end]).collect());
                 hub.observe(Observation::Archived(archived));
                 hub.observe(Observation::CommitLsn(confirmed));
-                hub.observe(Observation::Progress(from, progress));
+                hub.observe(Observation::PeerActivity(from, progress));
                 gateway.archive.on_pulse(epoch, lacks_wal, archives);
                 gateway.slots.note_listing(epoch, slots);
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
@@ -152,7 +153,7 @@ async fn answer_pulses(
                     let has_pool = hub.options.switchover_command.is_some();
                     let is_intact = hub.keeper().is_intact();
                     let is_blank = hub.keeper().is_blank();
-                    let progress = hub.keeper().progress();
+                    let progress = hub.keeper().activity();
                     let answer =
                         PulseAnswer { sent_ns, caught_up, has_pool, is_intact, is_blank, progress };
                     // A primary that has closed the connection may have resigned before.
@@ -212,7 +213,7 @@ async fn proxy_receiver(
     mut receiver: UnixStream,
     postmaster: Option<u32>,
 ) {
-    gateway.receiver_of.set(postmaster);
+    gateway.waiting_postmaster.set(postmaster);
     set_receiver_connected(hub, gateway, true);
     let source = tokio::select! {
         biased;
@@ -220,9 +221,9 @@ async fn proxy_receiver(
         (link, gate) = connect_when_open(hub, gateway.links, gateway.replay) => {
             Some(ReceiverSource::Primary { link, gate })
         }
-        () = hub.wait_until(Keeper::replays_late) => Some(ReceiverSource::DelayStore),
+        () = hub.wait_until(Keeper::runs_as_delayed_standby) => Some(ReceiverSource::DelayStore),
     };
-    gateway.receiver_of.take();
+    gateway.waiting_postmaster.take();
     if let (Some(ReceiverSource::DelayStore), Some(instance)) = (&source, hub.instance()) {
         let _logged_by_the_receiver = delay::feed::serve(hub, gateway, &instance, receiver).await;
     } else if let Some(ReceiverSource::Primary { link, gate }) = source {
@@ -247,11 +248,12 @@ async fn until_backed_off(hub: &Hub, backoff: impl Fn() -> Duration) {
         while !hub.wait_at_most(RETRY, |it| !it.doubts_primary()).await {
             longest_backoff = longest_backoff.max(backoff());
         }
-        let is_due =
-            |it: &Keeper| replaces_stream(longest_backoff, it.has_backlog(), is_async_standby(it));
+        let is_due = |it: &Keeper| {
+            replaces_stream(longest_backoff, it.has_unreplayed_wal(), is_async_standby(it))
+        };
         // The standby can finish the WAL that it has before TCP retransmits. The primary would then
         // see no progress, and conclude that it is stuck itself.
-        let is_due_and_idle = |it: &Keeper| is_due(it) && it.progress() == keeper::Activity::Idle;
+        let is_due_and_idle = |it: &Keeper| is_due(it) && it.activity() == keeper::Activity::Idle;
         let is_due_now = is_due(&hub.keeper());
         if is_due_now || hub.wait_at_most(longest_backoff, is_due_and_idle).await {
             return;
@@ -316,7 +318,7 @@ async fn receive_wal(
 ) -> Result<()> {
     let instance = hub.running_instance()?;
     let mut is_new = true;
-    local.write_all(LOGGED_IN).await?;
+    local.write_all(AUTHENTICATION_OK).await?;
     let (mut receiver, mut sender) = (ReceiverScanner::default(), Scanner::default());
     let incoming_wal = Cell::new(None);
     let traffic = Traffic::default();
@@ -340,17 +342,17 @@ async fn receive_wal(
         sender.scan(piece, |kind, body| match kind {
             // The stream counts as working once the replay has passed the last damaged record.
             tags::COPY_DATA
-                if gateway.refused.get() < Some(hub.keeper().replayed())
+                if gateway.damaged_record.get() < Some(hub.keeper().replayed())
                     && std::mem::take(&mut is_new) =>
             {
                 hub.report_result(WORK, Ok(()))
             }
             tags::ERROR_RESPONSE => {
-                match wire::field(body, tags::FIELD_SQLSTATE) == SLOT_IN_USE {
+                match wire::error_field(body, tags::FIELD_SQLSTATE) == SLOT_IN_USE {
                     true => gateway.replay.note_refused_stream(),
                     false => hub.on_postgres_event(&instance, PostgresEvent::StreamFailed),
                 }
-                hub.report_result(WORK, retryable(wire::field(body, tags::FIELD_MESSAGE)));
+                hub.report_result(WORK, retryable(wire::error_field(body, tags::FIELD_MESSAGE)));
             }
             // At the end of a timeline, the receiver stays and waits for the replay.
             tags::COPY_DONE | tags::COPY_BOTH_RESPONSE => {
@@ -361,9 +363,9 @@ async fn receive_wal(
         });
         traffic.on_arrival(piece);
         let Some(mut incoming) = incoming_wal.take() else { return if_open(PieceAction::Pass) };
-        let replacement = incoming.keep(piece).await;
+        let replacement = incoming.validate_and_correct(piece).await;
         if let Some(lsn) = incoming.damaged {
-            gateway.refused.set(Some(lsn));
+            gateway.damaged_record.set(Some(lsn));
             hub.on_postgres_event(&instance, PostgresEvent::StreamFailed);
             let why = format!("its record at {lsn} is damaged; check its disk");
             hub.report_result(WORK, retryable(why));
@@ -481,9 +483,9 @@ async fn proxy_tool(
     };
     let dialed = dial(hub, gateway.links, primary, Purpose::Tool { epoch, parameters });
     let (link, _) = with_timeout(TOOL_DIAL_LIMIT, dialed).await?;
-    tool.write_all(LOGGED_IN).await?;
+    tool.write_all(AUTHENTICATION_OK).await?;
     let count = async |piece: &[u8]| {
-        gateway.fetched.update(|bytes| bytes + piece.len() as u64);
+        gateway.fetched_bytes.update(|bytes| bytes + piece.len() as u64);
         PieceAction::Pass
     };
     tokio::select! {

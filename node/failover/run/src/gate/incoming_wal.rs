@@ -64,7 +64,7 @@ impl IncomingWal {
         let (segment_bytes, page_bytes) = instance.wal_sizes();
         let system_identifier = hub.keeper().persistent_state().system_id;
         // An earlier stream may have stored the beginning of a record that then proved damaged.
-        let was_refused = gateway.refused.get() == Some(end.lsn);
+        let was_refused = gateway.damaged_record.get() == Some(end.lsn);
         run_blocking(move || {
             let timelines = TimelineFiles::of(pgdata);
             let mut stored = timelines.reader(end.timeline, (segment_bytes, page_bytes))?;
@@ -146,7 +146,7 @@ impl IncomingWal {
     /// Validates the next piece, which can set `damaged`. If its replayed WAL differs from the
     /// standby's, returns the piece with the standby's bytes. Pages that the standby's file does
     /// not have stay as the primary has sent them.
-    pub(super) async fn keep(&mut self, piece: &[u8]) -> Option<Vec<u8>> {
+    pub(super) async fn validate_and_correct(&mut self, piece: &[u8]) -> Option<Vec<u8>> {
         let overlaps = self.scan(piece);
         let (first, last) = (overlaps.first()?, overlaps.last()?);
         let page_bytes = self.page_bytes as usize;
@@ -213,7 +213,7 @@ mod tests {
                 ..IncomingWal::default()
             };
             for piece in stream(&[2; 256]).chunks(size) {
-                passed.extend(incoming.keep(piece).await.unwrap_or(piece.to_vec()));
+                passed.extend(incoming.validate_and_correct(piece).await.unwrap_or(piece.to_vec()));
             }
             assert_eq!(passed, expected, "pieces of {size} bytes");
         }

@@ -21,7 +21,7 @@ use crate::interfaces::ArchiveInPulses;
 use crate::link::protocol::{FromPrimary, Link, PulseAnswer, Purpose, Reply};
 use crate::postgres::wire::{self, Parameters, ReceiverScanner, Scanner, StandbyStatusUpdate};
 use crate::slots::Slots;
-use crate::{files, rhythm, sql};
+use crate::{files, periods, sql};
 
 const PULSE_EVERY: Duration = Duration::from_millis(100);
 /// No commit waits for the WAL sender of a standby, so it gets at most one report in this time. A
@@ -87,7 +87,7 @@ async fn proxy(
     link.0.write_all(&local.greeting).await?;
     link.0.flush().await?;
     if is_receiver {
-        gateway.with_standby(from, |it| it.sender = local.pid);
+        gateway.with_standby(from, |it| it.sender_pid = local.pid);
     }
     relay(local.stream, link, outward, inward).await
 }
@@ -103,9 +103,9 @@ async fn send_wal(
     // The new id ends an earlier connection of this standby, which would keep its slot in use.
     let stream = Some(files::random());
     let instance = hub.running_instance()?;
-    gateway.with_standby(from, |it| it.stream = stream);
+    gateway.with_standby(from, |it| it.stream_id = stream);
     hub.wake();
-    let is_current = || gateway.followers().get(&from).is_some_and(|it| it.stream == stream);
+    let is_current = || gateway.standbys().get(&from).is_some_and(|it| it.stream_id == stream);
     // A shutdown waits until each standby that is connected has all WAL.
     let delays_shutdown = |keeper: &Keeper| keeper.is_stopping() && !keeper.shutdown_awaits(from);
     let must_end = hub.wait_until(|it| it.gate() != gate || !is_current() || delays_shutdown(it));
@@ -146,7 +146,7 @@ async fn send_wal(
         ended = proxy(hub, gateway, link, from, parameters, outward, inward) => ended,
     };
     if is_current() {
-        gateway.with_standby(from, |it| it.stream = None);
+        gateway.with_standby(from, |it| it.stream_id = None);
         hub.wake();
     }
     ended
@@ -174,7 +174,7 @@ fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: Standby
         hub.on_input(Input::Replayed(from, applied));
     }
     if hub.keeper().plans_hand_over() {
-        hub.observe(Observation::Applied(from, applied));
+        hub.observe(Observation::StandbyReplayed(from, applied));
     }
     counter::update_quorum_replay(hub, gateway);
 }
@@ -231,7 +231,7 @@ async fn send_pulses(
         // Clients of a new primary wait for the first answer, which the standby gives only once it
         // follows this primary. So the first pulses are more frequent.
         let is_urgent = announced_port.is_none() && Some(Instant::now()) < urgent_until;
-        due = rhythm::next(if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY });
+        due = periods::next(if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY });
         if let Some(pulse) = next_pulse(hub, gateway.slots, gateway.archive, to) {
             link.send(&pulse).await?;
         }
@@ -258,7 +258,7 @@ fn next_pulse(
         serves_at: keeper.serving_port(),
         defects: keeper.served_defects(),
         confirmed: keeper.commit_lsn(),
-        progress: keeper.progress(),
+        progress: keeper.activity(),
     })
 }
 
@@ -266,13 +266,13 @@ fn next_pulse(
 /// pulse.
 fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: Epoch, answered: &PulseAnswer) {
     let PulseAnswer { sent_ns, caught_up, has_pool, is_intact, is_blank, progress } = *answered;
-    hub.observe(Observation::Progress(from, progress));
-    hub.observe(Observation::Blank(from, is_blank));
+    hub.observe(Observation::PeerActivity(from, progress));
+    hub.observe(Observation::StandbyBlank(from, is_blank));
     if let Some(is_intact) = is_intact {
-        hub.observe(Observation::Drift(DriftEvent::Standby(from, is_intact)));
+        hub.observe(Observation::Drift(DriftEvent::StandbyIntact(from, is_intact)));
     }
     gateway.with_standby(from, |it| it.has_pool = has_pool);
-    hub.observe(Observation::Applied(from, gateway.with_standby(from, |it| it.applied)));
+    hub.observe(Observation::StandbyReplayed(from, gateway.with_standby(from, |it| it.applied)));
     let answer = PulseReply { epoch, caught_up };
     hub.on_aged_input(sent_ns, |age_ms| Input::PulseAnswered { from, age_ms, answer });
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use pgraft_failover::{Epoch, Lsn, ServerId};
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::keeper::Keeper;
-use pgraft_supervisor::reads::{ASK_MS, LOAN_MS, LeaseGrant, LeaseRequest};
+use pgraft_supervisor::reads::{LEASE_REQUEST_MS, LeaseGrant, LeaseRequest, READ_LEASE_MS_MAX};
 use pgraft_supervisor::{Gate, Input, Supervisor, WalHistory};
 use tokio::time::{sleep, timeout};
 
@@ -21,11 +21,11 @@ use crate::files;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::protocol::{Link, Purpose, Reply, dial};
-use crate::postgres::records::Reader;
+use crate::postgres::records::WalReader;
 use crate::scope::{run_blocking, with_timeout};
 
-const GRANT_DURATION: Duration = Duration::from_millis(LOAN_MS as u64);
-const ASK_EVERY: Duration = Duration::from_millis(ASK_MS as u64);
+const GRANT_DURATION: Duration = Duration::from_millis(READ_LEASE_MS_MAX as u64);
+const ASK_EVERY: Duration = Duration::from_millis(LEASE_REQUEST_MS as u64);
 /// The WAL receiver reports the replay of a commit at once, but not that of other records.
 const REPORT_WAIT: Duration = Duration::from_millis(3);
 /// How often the position of the replay is read while a session waits for it.
@@ -189,7 +189,7 @@ async fn read_replayed_lsn(hub: &Hub) -> Option<Lsn> {
         return Some(lsn);
     }
     let mut reader =
-        Reader::new(hub.options.pgdata.join("pg_wal"), WalHistory(vec![flushed]), sizes);
+        WalReader::new(hub.options.pgdata.join("pg_wal"), WalHistory(vec![flushed]), sizes);
     let ends_inside_record = run_blocking(move || reader.may_continue(lsn, flushed.lsn)).await;
     Some(if ends_inside_record { flushed.lsn } else { lsn })
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use pgraft_supervisor::keeper::PostgresEvent;
 use tokio::time::sleep_until;
 
-use crate::rhythm;
+use crate::periods;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// WAL counts as progress only after this many checks, because a receiver that fails fetches the
@@ -46,7 +46,7 @@ impl Traffic {
     /// Runs the checks for ever, and passes their results to `report`.
     pub(super) async fn watch<T>(&self, report: impl Fn(PostgresEvent)) -> T {
         loop {
-            sleep_until(rhythm::next(CHECK_EVERY)).await;
+            sleep_until(periods::next(CHECK_EVERY)).await;
             self.check().into_iter().for_each(&report);
         }
     }

@@ -37,13 +37,13 @@ struct PoolTarget {
 }
 
 /// Passes on the primary's request to pause the pool.
-pub(crate) fn ask(hub: &Hub, at: PrimaryTime) {
+pub(crate) fn request_pause(hub: &Hub, at: PrimaryTime) {
     hub.observe(Observation::PauseAsked(at));
 }
 
 /// Waits until no call for a pause is due.
-pub(crate) async fn until_done(hub: &Hub) {
-    let is_due = |keeper: &Keeper| matches!(keeper.pool().next(), Some(PoolCall::Pause(_)));
+pub(crate) async fn await_pause(hub: &Hub) {
+    let is_due = |keeper: &Keeper| matches!(keeper.pool().next_call(), Some(PoolCall::Pause(_)));
     hub.wait_until(|keeper| hub.options.switchover_command.is_none() || !is_due(keeper)).await;
 }
 
@@ -69,7 +69,7 @@ pub(crate) async fn serve(hub: &'static Hub, links: &'static Links) {
 async fn search_primary(hub: &Hub, links: &Links, found: &Cell<Option<PoolTarget>>) {
     loop {
         sleep(SEARCH_PAUSE).await;
-        if hub.keeper().pool().needs_news()
+        if hub.keeper().pool().should_ask_primary()
             && let Some(target) = find_primary(hub, links, found.get()).await
         {
             found.set(Some(target));
@@ -100,12 +100,12 @@ async fn find_primary(hub: &Hub, links: &Links, last: Option<PoolTarget>) -> Opt
 async fn make_calls(hub: &Hub, shell_line: &str, found: &Cell<Option<PoolTarget>>) {
     let mut failures = RepeatedWarning::default();
     loop {
-        let call = hub.wait_for(|keeper| keeper.pool().next()).await;
+        let call = hub.wait_for(|keeper| keeper.pool().next_call()).await;
         hub.observe(Observation::PoolCalled);
         let is_pause = matches!(call, PoolCall::Pause(_));
         let result = tokio::select! {
             result = run_command(hub, shell_line, call, found.get()) => result,
-            () = hub.wait_until(|keeper| keeper.pool().next() != Some(call)), if is_pause => {
+            () = hub.wait_until(|keeper| keeper.pool().next_call() != Some(call)), if is_pause => {
                 continue;
             }
         };

@@ -57,7 +57,7 @@ impl Hub {
         let is_primary = self.keeper().gate_leads();
         let deadline_after =
             |ms: u32| if ms == 0 { 0 } else { time_ns + u64::from(ms) * NS_PER_MS };
-        self.fence.covered.advance(effects.covered);
+        self.fence.covered.advance(effects.fresh_as_of);
         self.fence.is_delayed.store(self.keeper().delay_ms().is_some(), Ordering::Release);
         self.fence.fresh_until(match is_primary {
             _ if !self.has_fresh_reads() => None,
@@ -69,7 +69,7 @@ impl Hub {
             self.take_over.borrow().as_ref().is_some_and(|it| it.stage == TakeOverStage::Closed);
         let is_barred = is_closed_by_take_over
             || self.ignores_fresh_reads()
-            || self.keeper().shuts_clients_out();
+            || self.keeper().is_closed_for_outdated_rules();
         // A readable standby serves without a deadline, and a primary until its lease ends.
         self.fence.open_until(match effects.is_readable && !is_barred {
             true => FOREVER,

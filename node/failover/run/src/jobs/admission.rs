@@ -23,7 +23,7 @@ use crate::hub::Hub;
 use crate::node::REQUEST_LIMIT;
 use crate::postgres::recovery;
 use crate::scope::run_blocking;
-use crate::state_files::found_in;
+use crate::state_files::describe_pgdata;
 use crate::{founding, machine};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Classifies the data directory, and completes a change of it that a crash has interrupted. An
 /// operator may have taken it out of the cluster: in order (released), or in an emergency
 /// (abandoned).
-pub(crate) async fn examine(
+pub(crate) async fn inspect_pgdata(
     hub: &Hub,
     gateway: &Gateway,
     jobs: &Jobs,
@@ -52,7 +52,7 @@ pub(crate) async fn examine(
     if !is_usable || major_of(pgdata)?.is_none() {
         jobs.claim_directory().await?;
     }
-    run_blocking(|| directory::finish(pgdata)).await?;
+    run_blocking(|| directory::move_ready_content_up(pgdata)).await?;
     gateway.load_schedule(false).await?;
     if is_usable {
         run_blocking(|| era_switch::restore_control_file(options)).await?;
@@ -63,8 +63,8 @@ pub(crate) async fn examine(
     }
     match hub.programs.control_data(pgdata).await {
         Ok(control) => Ok(InspectedDirectory::Found(
-            found_in(pgdata, control.system())?,
-            control.consistent_at(),
+            describe_pgdata(pgdata, control.system_id())?,
+            control.min_recovery_point(),
         )),
         Err(why) if is_usable => Err(why),
         Err(why) => {
@@ -75,7 +75,11 @@ pub(crate) async fn examine(
 }
 
 /// Waits until a majority has shown that there is a cluster, or that this server may found it.
-pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Result<JobOutcome> {
+pub(crate) async fn await_cluster(
+    hub: &Hub,
+    config: &Configuration,
+    jobs: &Jobs,
+) -> Result<JobOutcome> {
     // The timeout starts short, because a request to a leader that has just failed uses all of it.
     let mut limit = RETRY_INTERVAL * 2;
     loop {
@@ -93,7 +97,7 @@ pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Res
                 Err(error) => error.to_string(),
             },
         };
-        if !hub.keeper().is_excluded() && hub.take_over_state().is_none() {
+        if !hub.keeper().is_excluded() && hub.take_over_text().is_none() {
             jobs.show_and_log(format!("waiting for {waits_for}"));
         } else {
             jobs.progress.take();
@@ -102,7 +106,7 @@ pub(crate) async fn admit(hub: &Hub, config: &Configuration, jobs: &Jobs) -> Res
     }
     let has_outdated_settings =
         hub.instance().is_some() && config::forget_earlier_cluster(hub, config).await?;
-    Ok(if has_outdated_settings { JobOutcome::NeedsStart } else { JobOutcome::Done })
+    Ok(if has_outdated_settings { JobOutcome::NeedsRestart } else { JobOutcome::Done })
 }
 
 /// Refuses a data directory that must not join this cluster. Once PostgreSQL runs, an operator's
@@ -114,7 +118,7 @@ async fn prepare_joining(hub: &Hub, node: &Report) -> Result<()> {
     if hub.instance().is_none() {
         return Ok(());
     }
-    run_blocking(|| founding::use_consent(&options.pgdata)).await
+    run_blocking(|| founding::remove_consent(&options.pgdata)).await
 }
 
 /// If this server may found the cluster, installs the failover state machine and returns the status
@@ -212,8 +216,8 @@ async fn begin_founding(hub: &Hub, node: Report) -> Result<()> {
         return recovery::check_finished(hub.programs, options).await;
     }
     run_blocking(move || {
-        founding::use_consent(&options.pgdata)?;
-        founding::note_members(&options.pgdata, marker.identity, &node, 1)
+        founding::remove_consent(&options.pgdata)?;
+        founding::record_if_alone(&options.pgdata, marker.identity, &node, 1)
     })
     .await
 }

@@ -55,7 +55,7 @@ pub(super) async fn await_subscribers(hub: &Hub) -> Result<()> {
 
 /// Does the work that needs a stopped primary: runs `pg_upgrade`, or checks that an undo loses no
 /// commit. Returns the system identifier of the next database.
-pub(crate) async fn convert(hub: &Hub, staging: &Staging, jobs: &Jobs) -> Result<u64> {
+pub(crate) async fn finish_database(hub: &Hub, staging: &Staging, jobs: &Jobs) -> Result<u64> {
     let (options, operation) = (hub.options, hub.keeper().operation().cloned());
     let Some(operation) = operation else { return retryable("the operation has ended") };
     jobs.claim_directory().await?;
@@ -75,7 +75,7 @@ pub(crate) async fn convert(hub: &Hub, staging: &Staging, jobs: &Jobs) -> Result
     }
     jobs.show_and_log("running pg_upgrade");
     let era_folder = layout::era_folder(&options.pgdata, operation.era.number);
-    let mut command = upgrade::prepared(hub, staging, &operation.era, links).await?;
+    let mut command = upgrade::take_prepared_command(hub, staging, &operation.era, links).await?;
     let show = |line: &str| drop(jobs.progress.replace(format!("pg_upgrade: {line}")));
     let (new_programs, began) =
         (Programs::at(operation.era.bindir.as_ref()).await?, Instant::now());
@@ -85,7 +85,7 @@ pub(crate) async fn convert(hub: &Hub, staging: &Staging, jobs: &Jobs) -> Result
     tracing::info!("pg_upgrade has taken {:.2?}", began.elapsed());
     let control = new_programs.control_data(&era_folder).await?;
     let end = Position { timeline: control.timeline(), lsn: control.checkpoint_lsn() };
-    let state = hub.keeper().state_for_new_era(operation.era.number, control.system(), end);
+    let state = hub.keeper().state_for_new_era(operation.era.number, control.system_id(), end);
     run_blocking(move || {
         // The server gets its own settings, which may lie in another folder.
         let of_initdb = ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"];
@@ -104,7 +104,8 @@ pub(super) fn restore_control_file(options: &Options) -> Result<()> {
     let hidden = files::with_suffix(&control, ".old");
     let was_upgraded_by_pgraft = || {
         Result::Ok(
-            files::exists(&options.pgdata.join(MARKER))? && !era_folders::all(options)?.is_empty(),
+            files::exists(&options.pgdata.join(MARKER))?
+                && !era_folders::recorded_eras(options)?.is_empty(),
         )
     };
     if files::exists(&hidden)? && !files::exists(&control)? && was_upgraded_by_pgraft()? {
@@ -116,7 +117,7 @@ pub(super) fn restore_control_file(options: &Options) -> Result<()> {
 
 /// Tells the state machine that the primary of `epoch` has stopped, so that era `number` can begin.
 /// The read that follows shows whether the command has taken effect.
-pub(crate) async fn refound(hub: &Hub, number: Era, epoch: Epoch, system: u64) -> Result<()> {
+pub(crate) async fn begin_era(hub: &Hub, number: Era, epoch: Epoch, system: u64) -> Result<()> {
     let reply =
         hub.node.command(&Command::Era(number, EraChange::PrimaryStopped { epoch, system })).await;
     read_linearizably(hub, REQUEST_LIMIT).await.and(reply.map(drop))
@@ -124,7 +125,7 @@ pub(crate) async fn refound(hub: &Hub, number: Era, epoch: Epoch, system: u64) -
 
 /// Reads the current state of the cluster. A server that has never started also changes to the
 /// programs of the cluster's major version, if that is newer.
-pub(crate) async fn consult(hub: &Hub) -> Result<()> {
+pub(crate) async fn read_cluster_state(hub: &Hub) -> Result<()> {
     if leaving::released_at(hub.options)?.is_some() {
         return retryable("the data directory is released");
     }
@@ -137,7 +138,7 @@ pub(crate) async fn consult(hub: &Hub) -> Result<()> {
         return Ok(());
     };
     let mut installations = era_folders::installations(options)?;
-    let programs = era_folders::programs(
+    let programs = era_folders::find_programs(
         options,
         Some(installations.entry(era.number).or_insert((era.major, era.bindir.into()))),
     )
@@ -150,7 +151,7 @@ pub(crate) async fn consult(hub: &Hub) -> Result<()> {
 /// Saves what must outlast the move of the data directory: the configuration files, the links to
 /// other disks, the location of the programs, and the persistent state. Fails first if the next
 /// era's programs are missing.
-pub(crate) async fn pack(hub: &Hub, jobs: &Jobs) -> Result<()> {
+pub(crate) async fn save_era_state(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let (options, major) = (hub.options, hub.programs.major());
     let state = hub.keeper().state_for_era_folder();
     let is_ruined = hub.keeper().persistent_state().condition == PgdataCondition::Ruined;
@@ -160,53 +161,56 @@ pub(crate) async fn pack(hub: &Hub, jobs: &Jobs) -> Result<()> {
     installations.insert(state.era, current_programs.clone());
     let next_programs =
         if next.major == major { current_programs } else { (next.major, next.bindir.into()) };
-    era_folders::programs(options, Some(installations.entry(next.number).or_insert(next_programs)))
-        .await?;
+    era_folders::find_programs(
+        options,
+        Some(installations.entry(next.number).or_insert(next_programs)),
+    )
+    .await?;
     checks::check_era_folder_is_free(hub)?;
     jobs.claim_directory().await?;
     run_blocking(move || {
         let pgdata = &options.pgdata;
-        let saved = own_files::saved(options);
+        let saved = own_files::saved_folder(options);
         let metadata = era_folders::metadata_folder(options, state.era);
-        directory::finish(pgdata).and_then(|()| files::remove(&pgdata.join(NEW)))?;
+        directory::move_ready_content_up(pgdata).and_then(|()| files::remove(&pgdata.join(NEW)))?;
         // The configuration comes from the data directory, unless that is ruined and an earlier job
         // has saved it. If the data directory is lost, the spare copy is used.
         if major_of(pgdata)?.is_some() && !(is_ruined && files::exists(&saved)?) {
             spare_files::put_back(options).and_then(|()| own_files::save(options, &saved))?;
-        } else if let Some(spare) = spare_files::substitute(options)?
+        } else if let Some(spare) = spare_files::folder_if_pgdata_lost(options)?
             && !files::exists(&saved)?
         {
             own_files::save_from(&spare, options, &saved)?;
         }
-        Layout::recall(options, major)?.store(options)?;
+        Layout::with_stored_links(options, major)?.store(options)?;
         era_folders::store_installations(options, &installations)?;
-        files::private_folder(&metadata).and_then(|()| state_files::write(&metadata, state))
+        files::create_private_folder(&metadata).and_then(|()| state_files::write(&metadata, state))
     })
     .await
 }
 
 /// Moves the data directory, its WAL and its tablespaces to the folders of their era.
-pub(crate) async fn shelve(hub: &Hub, jobs: &Jobs) -> Result<()> {
+pub(crate) async fn move_era_out(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let options = hub.options;
     let major = hub.programs.major();
     let era = hub.keeper().persistent_state().era;
     jobs.claim_directory().await?;
     run_blocking(move || {
-        Layout::recall(options, major)?.move_to(|it: &Path| layout::era_folder(it, era))
+        Layout::with_stored_links(options, major)?.move_to(|it: &Path| layout::era_folder(it, era))
     })
     .await
 }
 
 /// Moves the database of the server's new era into the data directory, and changes to its programs.
 /// Returns the state stored with it, or `None` if this server has no such database.
-pub(crate) async fn unshelve(hub: &Hub) -> Result<Option<PersistentState>> {
+pub(crate) async fn move_era_in(hub: &Hub) -> Result<Option<PersistentState>> {
     let (options, era) = (hub.options, hub.keeper().persistent_state().era);
     let programs =
-        era_folders::programs(options, era_folders::installations(options)?.get(&era)).await?;
+        era_folders::find_programs(options, era_folders::installations(options)?.get(&era)).await?;
     hub.programs.change_to(&programs);
     run_blocking(move || {
         let pgdata = &options.pgdata;
-        let saved = own_files::saved(options);
+        let saved = own_files::saved_folder(options);
         let stored_layout = Layout::stored(options)?;
         layout::move_era_in(pgdata, era)?;
         // The server keeps its present configuration even after an undo, because the former

@@ -10,9 +10,9 @@ use tokio::process::Command;
 use crate::error::Result;
 use crate::hub::Hub;
 use crate::link::local;
-use crate::postgres::logical;
 use crate::postgres::programs::ControlData;
 use crate::postgres::settings::{ConfiguredSettings, PRELOAD, without_pgraft};
+use crate::postgres::slot_files;
 use crate::sql;
 
 /// A server outside of a cluster gets only those of pgraft's settings that begin with one of these
@@ -55,7 +55,7 @@ impl Launch {
     /// The settings to pass. Of two values for one name, PostgreSQL takes the later one.
     fn settings(&self, hub: &Hub) -> Result<Vec<(&'static str, String)>> {
         let Launch { mode, configured, control } = self;
-        let (segment_bytes, _) = control.sizes();
+        let (segment_bytes, _) = control.wal_sizes();
         let mut settings = configured.for_cluster(hub.options, segment_bytes)?;
         if let LaunchMode::LeaveCluster(_) | LaunchMode::Alone = mode {
             settings.retain(|(name, _)| {
@@ -72,7 +72,7 @@ impl Launch {
         // Recovery needs limits such as `max_connections` to be at least those in `pg_control`.
         settings.extend(configured.raised(recovers.then_some(control)));
         let [.., (slots_setting, configured_slots)] = configured.limits(None);
-        let needed_slots = sql::least_slots(hub, configured)?;
+        let needed_slots = sql::min_slots(hub, configured)?;
         settings.extend(
             (needed_slots > configured_slots).then(|| (slots_setting, needed_slots.to_string())),
         );
@@ -96,7 +96,7 @@ impl Launch {
             settings
                 .extend(cluster_timeline.map(|it| ("recovery_target_timeline", it.to_string())));
             let is_delayed = hub.keeper().delay_ms().is_some();
-            let can_sync_slots = hub.programs.major() >= logical::FIRST_MAJOR;
+            let can_sync_slots = hub.programs.major() >= slot_files::SLOT_SYNC_FIRST_MAJOR;
             settings.extend(
                 (is_delayed && can_sync_slots).then(|| ("sync_replication_slots", "off".into())),
             );

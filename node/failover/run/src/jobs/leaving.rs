@@ -14,14 +14,14 @@ use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::release;
 use tokio::time::{Instant, sleep};
 
-use crate::archive::{Archive, numbers};
+use crate::archive::{Archive, foreign_timelines};
 use crate::directory::ABANDONED;
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::options::Options;
-use crate::postgres::logical;
+use crate::postgres::slot_files;
 use crate::scope::run_blocking;
 use crate::{discards, files};
 
@@ -44,7 +44,7 @@ pub(super) fn released_at(options: &Options) -> Result<Option<Position>> {
 /// Makes the stopped primary of `epoch` (its term of office) the only voter, so that no standby can
 /// be promoted after the release. Returns the start of its shutdown checkpoint; all its commits lie
 /// before that.
-pub(crate) async fn seal(hub: &Hub, epoch: Epoch) -> Result<Position> {
+pub(crate) async fn become_only_voter(hub: &Hub, epoch: Epoch) -> Result<Position> {
     let control = hub.programs.control_data(&hub.options.pgdata).await?;
     if !control.is_shut_down() {
         return retryable("PostgreSQL has not shut down cleanly; see its log, and try again");
@@ -72,12 +72,12 @@ pub(crate) async fn record_release(options: &Options, position: Position) -> Res
 }
 
 /// Removes pgraft's replication slots and files from a released data directory.
-pub(crate) async fn unmark(options: &'static Options) -> Result<()> {
+pub(crate) async fn remove_markers(options: &'static Options) -> Result<()> {
     let pgdata = &options.pgdata;
     // The marker file is removed last. Without it, the data directory belongs to the operator.
     if files::exists(&pgdata.join(MARKER))? {
         run_blocking(|| {
-            logical::prune(pgdata, pgraft_supervisor::slots::SlotPolicy::default())?;
+            slot_files::prune_own_slots(pgdata, pgraft_supervisor::slots::SlotPolicy::default())?;
             files::remove(&pgdata.join("pg_wal/pgraft.probe"))?;
             crate::founding::record_release(pgdata)?;
             files::remove(&pgdata.join(MARKER))
@@ -110,14 +110,14 @@ pub(crate) async fn abandon(hub: &Hub, archive: &Archive) -> Result<()> {
     let identity = hub.keeper().persistent_state().marker.identity;
     // This cannot be undone, so a data directory that cannot start is refused first.
     hub.programs.control_data(pgdata).await?;
-    let timeline = numbers::after_gap(hub, archive).await?;
+    let timeline = foreign_timelines::timeline_for_abandon(hub, archive).await?;
     // Logical replication must not simply continue on a server that may lack commits.
-    let holds_subscriptions = hub.keeper().holds_subscriptions();
-    let drops_slots = hub.keeper().drops_slots();
+    let holds_subscriptions = hub.keeper().must_block_subscriptions();
+    let drops_slots = hub.keeper().must_drop_logical_slots();
     discards::hold_subscriptions(hub.options, holds_subscriptions).await?;
     run_blocking(move || {
         if drops_slots {
-            logical::drop_all(pgdata)?;
+            slot_files::drop_logical_slots(pgdata)?;
             // A former primary needs the new timeline, too: a successor's can be in the archive.
             files::update(&pgdata.join("standby.signal"), b"")?;
         }

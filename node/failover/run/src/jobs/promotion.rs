@@ -19,7 +19,7 @@ use crate::error::{Result, retryable};
 use crate::gate::Gateway;
 use crate::history::{self, History};
 use crate::hub::Hub;
-use crate::postgres::logical;
+use crate::postgres::slot_files;
 use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 use crate::scope::run_blocking;
@@ -57,8 +57,9 @@ pub(crate) async fn read_wal(
     let mut progress = LastReplayed { lsn: Lsn::INVALID, since: Instant::now() };
     jobs.progress.replace("PostgreSQL replays its WAL".to_owned());
     loop {
-        let is_at_end =
-            hub.wait_at_most(REPLAY_POLL, |_| gateway.receiver_of() == Some(instance.pid)).await;
+        let is_at_end = hub
+            .wait_at_most(REPLAY_POLL, |_| gateway.waiting_postmaster() == Some(instance.pid))
+            .await;
         // If PostgreSQL has exited, the keeper learns that separately, and cancels this job.
         let report = match instance.wal_report(false).await {
             Err(_) if instance.exit_status().is_some() => std::future::pending().await,
@@ -68,19 +69,19 @@ pub(crate) async fn read_wal(
             sleep(POLL_INTERVAL).await;
             continue;
         } else if is_at_end {
-            let known = history::known(hub, history, report.timeline).await;
+            let known = history::recorded_forks(hub, history, report.timeline).await;
             // Wait for the Raft node, which knows the timeline's history and is needed to report
             // the position anyway. A delayed standby has no supervisor, and reports none.
             if known.is_err() && hub.keeper().supervisor().is_some() {
                 sleep(REPLAY_POLL).await;
                 continue;
             }
-            let lines = history::best(hub, report.timeline, known.ok().flatten());
-            if history::correct(hub, report.timeline, lines).await? {
-                return Ok(JobOutcome::NeedsStart);
+            let lines = history::longest_history(hub, report.timeline, known.ok().flatten());
+            if history::repair_file(hub, report.timeline, lines).await? {
+                return Ok(JobOutcome::NeedsRestart);
             }
         } else if report.replayed == progress.lsn {
-            replay::report_if_starved(hub, &instance, &report, false).await?;
+            replay::diagnose_standstill(hub, &instance, &report, false).await?;
         }
         let needs_start = match is_at_end {
             false if report.paused => {
@@ -95,7 +96,7 @@ pub(crate) async fn read_wal(
             true => false,
         };
         if needs_start {
-            return Ok(JobOutcome::NeedsStart);
+            return Ok(JobOutcome::NeedsRestart);
         } else if is_at_end {
             return examine_end(hub, replay::replayed(&report)).await.map(JobOutcome::Replayed);
         } else if report.paused {
@@ -116,22 +117,28 @@ async fn examine_end(hub: &Hub, end: Position) -> Result<EndOfWal> {
     // A primary flushes WAL before the gate learns of it, so the files can have more than was
     // recorded. They can be trusted after a crash, but not after a power cut, which tears writes.
     let has_no_gaps = instance.follows_crash
-        && (hub.keeper().knows_flush_lsn() && !hub.keeper().has_run())
+        && (hub.keeper().knows_flush_lsn() && !hub.keeper().has_active_run())
         && state.flushed.timeline == end.timeline;
     let may_be_inconsistent = state.is_new_copy || state.contents != Contents::Complete;
     let is_consistent = may_be_inconsistent && {
         let control = hub.programs.control_data(pgdata).await?;
-        control.number("Backup start location") == 0 && control.consistent_at().lsn <= end.lsn
+        control.number("Backup start location") == 0 && control.min_recovery_point().lsn <= end.lsn
     };
     run_blocking(move || {
         let timelines = TimelineFiles::of(pgdata);
-        let written = if has_no_gaps { timelines.written_after(end, sizes)? } else { None };
+        let written = if has_no_gaps { timelines.last_written_page(end, sizes)? } else { None };
         let written = written.unwrap_or_default();
         let flushed = state.flushed.max(written);
-        let is_cut = end < flushed && timelines.is_cut(end, flushed, sizes)?;
+        let is_cut = end < flushed && timelines.has_only_partial_record(end, flushed, sizes)?;
         let file =
             WalFolder::new(pgdata, segment_bytes).path(WalFile::Segment(end)).display().to_string();
-        Ok(EndOfWal { wal: timelines.wal(end)?, file, written, is_cut, is_consistent })
+        Ok(EndOfWal {
+            wal: timelines.wal_history(end)?,
+            file,
+            written,
+            is_record_incomplete: is_cut,
+            is_consistent,
+        })
     })
     .await
 }
@@ -164,14 +171,15 @@ pub(crate) async fn promote(
     let timelines = TimelineFiles::of(pgdata);
     let fork = hub.keeper().wal().end();
     tracing::info!(timeline = timeline.0, at = %fork.lsn, "promoting PostgreSQL");
-    run_blocking(move || TimelineFiles::of(pgdata).skip(fork.timeline, timeline)).await?;
+    run_blocking(move || TimelineFiles::of(pgdata).write_placeholders(fork.timeline, timeline))
+        .await?;
     if timelines.newest()? >= timeline {
         return retryable(format!("pg_wal has files of timeline {timeline} or a later one"));
     }
     archive::inherit(hub, archive, timeline).await?;
     // Logical replication must not simply continue if this promotion gives up commits.
-    let holds_subscriptions = hub.keeper().holds_subscriptions();
-    let drops_slots = hub.keeper().drops_slots();
+    let holds_subscriptions = hub.keeper().must_block_subscriptions();
+    let drops_slots = hub.keeper().must_drop_logical_slots();
     if holds_subscriptions {
         discards::hold_subscriptions(hub.options, true).await?;
     }
@@ -188,14 +196,15 @@ pub(crate) async fn promote(
     };
     // The checkpoint after the promotion would remove WAL that absent servers need. A standby does
     // not always take connections, so `checkpoint` repeats this.
-    let (_tried, report) = tokio::join!(timeout(SLOTS_LIMIT, sql::keep_slots(hub)), promoted);
-    let wal = timelines.wal(Position { timeline, lsn: report?.flushed })?;
+    let (_tried, report) =
+        tokio::join!(timeout(SLOTS_LIMIT, sql::sync_standby_slots(hub)), promoted);
+    let wal = timelines.wal_history(Position { timeline, lsn: report?.flushed })?;
     let forked_as_planned =
         timelines.newest()? == timeline && wal.0.iter().rev().nth(1) == Some(&fork);
     // The gate still confirms nothing, so no subscriber has got a change.
     while forked_as_planned
         && drops_slots
-        && !run_blocking(|| logical::names(pgdata)).await?.is_empty()
+        && !run_blocking(|| slot_files::logical_slot_names(pgdata)).await?.is_empty()
     {
         jobs.show_and_log(
             "dropping the logical slots, whose subscribers can be ahead of this server",
@@ -218,10 +227,10 @@ pub(crate) async fn promote(
 pub(crate) async fn checkpoint(hub: &Hub) -> Result<()> {
     // A checkpoint occupies the disk, so the first commits go before it. The wait is limited,
     // because the commits may need a standby that can be rewound only after this checkpoint.
-    sql::keep_slots(hub).await;
+    sql::sync_standby_slots(hub).await;
     if hub.wait_at_most(OPENING_LIMIT, |_| hub.fence.is_open()).await {
         sleep(OPENING_LIMIT / 4).await;
     }
-    sql::keep_slots(hub).await;
+    sql::sync_standby_slots(hub).await;
     sql::run(hub, "CHECKPOINT").await
 }

@@ -21,7 +21,7 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::Jobs;
-use crate::directory::{NEW, READY, WAL, contents, finish, major_of};
+use crate::directory::{NEW, READY, WAL, contents, major_of, move_ready_content_up};
 use crate::error::{Error, Result, fatal, retryable};
 use crate::files::{self, megabytes};
 use crate::gate::Gateway;
@@ -82,9 +82,9 @@ async fn fill(
     fill_in_place(hub.programs, jobs, name, command(&new), &new).await?;
     let (pgdata, layout) = (pgdata.clone(), layout.clone());
     run_blocking(move || {
-        layout.publish(&new)?;
+        layout.move_new_content_up(&new)?;
         files::rename(&new, &pgdata.join(READY))?;
-        finish(&pgdata)
+        move_ready_content_up(&pgdata)
     })
     .await
 }
@@ -98,7 +98,7 @@ async fn fill_in_place(
     at: &Path,
 ) -> Result<()> {
     let folder = at.to_owned();
-    run_blocking(move || files::private_folder(&folder)).await?;
+    run_blocking(move || files::create_private_folder(&folder)).await?;
     run_tool(name, jobs.as_writer(&mut command)).await?;
     if major_of(at)? != Some(programs.major()) {
         let major = programs.major();
@@ -116,7 +116,7 @@ async fn fill_in_place(
 /// Runs the operator's `copy_command`. Backup tools have the path of the data directory in their
 /// own configuration, so no subfolder is used. The persistent state keeps an unfinished copy from
 /// being started.
-pub(crate) async fn restore(
+pub(crate) async fn run_copy_command(
     hub: &Hub,
     links: &Links,
     gateway: &Gateway,
@@ -138,7 +138,7 @@ pub(crate) async fn restore(
 }
 
 /// Creates the first database of a cluster, with `initdb` or the operator's `init_command`.
-pub(crate) async fn create(hub: &Hub, jobs: &Jobs) -> Result<()> {
+pub(crate) async fn init_db(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let pgdata = &hub.options.pgdata;
     if !contents(pgdata)?.is_empty() {
         let pgdata = pgdata.display();
@@ -191,7 +191,7 @@ async fn ask_for_size(hub: &Hub, links: &Links, primary: ServerId) -> Result<Cop
 
 /// Fails unless a copy fits on the disk, its tablespaces have usable folders, and it need not wait
 /// for its turn.
-pub(crate) async fn measure(hub: &Hub, links: &Links, primary: ServerId) -> Result<()> {
+pub(crate) async fn check_space(hub: &Hub, links: &Links, primary: ServerId) -> Result<()> {
     let (options, major) = (hub.options, hub.programs.major());
     let (size, pgdata) = (ask_for_size(hub, links, primary).await?, &options.pgdata);
     run_blocking(move || {
@@ -204,7 +204,7 @@ pub(crate) async fn measure(hub: &Hub, links: &Links, primary: ServerId) -> Resu
             .chain([pgdata.join(NEW)]);
         let room = replaced.map(|it| files::size(&it)).sum::<u64>() + files::space(pgdata)?.0;
         if room >= size.bytes + SPARE_BYTES {
-            return prepare_target(Layout::recall(options, major)?, &size).map(drop);
+            return prepare_target(Layout::with_stored_links(options, major)?, &size).map(drop);
         }
         let (needed, room) = (megabytes(size.bytes + SPARE_BYTES), megabytes(room));
         let pgdata = pgdata.display();
@@ -232,9 +232,9 @@ async fn ask_for_turn(hub: &Hub, links: &Links) -> Option<String> {
 /// Renews the turn, unless the copy is seen to stand still. This never returns.
 async fn keep_turn<T>(hub: &Hub, links: &Links, gateway: &Gateway, route: CopyRoute) -> T {
     loop {
-        let before = gateway.fetched();
+        let before = gateway.fetched_bytes();
         sleep(TURN_INTERVAL).await;
-        if gateway.fetched() > before || route == CopyRoute::External {
+        if gateway.fetched_bytes() > before || route == CopyRoute::External {
             ask_for_turn(hub, links).await;
         }
     }
@@ -242,20 +242,20 @@ async fn keep_turn<T>(hub: &Hub, links: &Links, gateway: &Gateway, route: CopyRo
 
 /// Reports what this server's folders contain, and how far an earlier attempt came. Stores the
 /// [`CopyTarget`] for the following jobs.
-pub(crate) async fn survey(
+pub(crate) async fn inspect_folders(
     hub: &Hub,
     links: &Links,
     jobs: &Jobs,
     primary: ServerId,
 ) -> Result<FolderContents> {
     let (options, major) = (hub.options, hub.programs.major());
-    let (pgdata, saved) = (&options.pgdata, own_files::saved(options));
+    let (pgdata, saved) = (&options.pgdata, own_files::saved_folder(options));
     let is_copy = hub.keeper().phase() == Phase::Copying;
     jobs.claim_directory().await?;
     let size = ask_for_size(hub, links, primary).await?;
     let (folders, copy_target) = run_blocking(move || {
-        finish(pgdata)?;
-        let layout = Layout::recall(options, major)?;
+        move_ready_content_up(pgdata)?;
+        let layout = Layout::with_stored_links(options, major)?;
         let copy_target = if is_copy {
             prepare_target(layout, &size)?
         } else {
@@ -266,8 +266,8 @@ pub(crate) async fn survey(
         let folders = FolderContents {
             has_data: !contents(pgdata)?.is_empty() || has_inner_link,
             has_files: copy_target.layout.has_files()?,
-            marker: state_files::found_in(pgdata, 0).unwrap_or_default().marker,
-            is_saved: files::exists(&saved)?,
+            marker: state_files::describe_pgdata(pgdata, 0).unwrap_or_default().marker,
+            has_saved_config: files::exists(&saved)?,
             is_moving: files::exists(&saved.join(MOVING))?,
             is_moved: files::exists(&saved.join(RESTORING))? && files::exists(&old_folder(pgdata))?,
         };
@@ -287,14 +287,14 @@ fn prepare_target(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
         let folder = folder.unwrap_or_else(|| pgraft_client::socket::resolved(primary_folder));
         let is_ours = layout.links.values().any(|known| *known == folder);
         let path = folder.display();
-        if identity.is_some() && *identity == layout::identity(&folder) {
+        if identity.is_some() && *identity == layout::folder_identity(&folder) {
             return retryable(format!("the primary uses {path}, too; each server needs its own"));
         } else if !is_ours && !layout.own_names(link, &folder)?.is_empty() {
             return retryable(format!(
                 "a copy needs {path} for a tablespace; move its content away"
             ));
         }
-        files::private_folder(&folder)?;
+        files::create_private_folder(&folder)?;
         let [from, to] =
             [primary_folder, &folder.join(NEW)].map(|it| it.to_string_lossy().replace('=', "\\="));
         options.push(format!("--tablespace-mapping={from}={to}").into());
@@ -303,20 +303,24 @@ fn prepare_target(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
         layout.links.insert(link.clone(), folder);
     }
     if let Some(folder) = layout.links.get(WAL) {
-        files::private_folder(folder)?;
+        files::create_private_folder(folder)?;
         options.extend(["--waldir".into(), folder.join(NEW).into()]);
     }
     Ok(CopyTarget { layout, options, bytes: size.bytes, unreadable_wal: None })
 }
 
 /// Empties the data directory and its linked folders for a copy.
-pub(crate) async fn clear(options: &'static Options, jobs: &Jobs, how: Clearing) -> Result<()> {
+pub(crate) async fn clear_folders(
+    options: &'static Options,
+    jobs: &Jobs,
+    how: Clearing,
+) -> Result<()> {
     let layout = jobs.copy_target.borrow().layout.clone();
     run_blocking(move || {
-        let saved = own_files::saved(options);
+        let saved = own_files::saved_folder(options);
         let (moving, restoring) = (saved.join(MOVING), saved.join(RESTORING));
         layout.store(options)?;
-        files::private_folder(&saved)?;
+        files::create_private_folder(&saved)?;
         for folder in layout.links.values().chain([&options.pgdata]) {
             files::remove(&folder.join(NEW))?;
         }
@@ -335,7 +339,7 @@ pub(crate) async fn clear(options: &'static Options, jobs: &Jobs, how: Clearing)
 }
 
 /// Copies the primary with `pg_basebackup`.
-pub(crate) async fn copy(
+pub(crate) async fn base_backup(
     hub: &Hub,
     links: &Links,
     gateway: &Gateway,
@@ -362,9 +366,9 @@ pub(crate) async fn copy(
 
 /// Updates the status five times a second, and logs it every ten seconds. This never returns.
 async fn show_progress(gateway: &Gateway, jobs: &Jobs, name: &str, bytes: u64) {
-    let before = gateway.fetched();
+    let before = gateway.fetched_bytes();
     for round in 1_u64.. {
-        let done = (gateway.fetched() - before).min(bytes);
+        let done = (gateway.fetched_bytes() - before).min(bytes);
         let (done, all, percent) = (megabytes(done), megabytes(bytes), done * 100 / bytes.max(1));
         let text = format!("copied {done} of {all} from {name} ({percent}%)");
         if round % 50 == 0 {
@@ -376,27 +380,28 @@ async fn show_progress(gateway: &Gateway, jobs: &Jobs, name: &str, bytes: u64) {
 }
 
 /// Saves this server's configuration files, which a rewind or a copy would overwrite.
-pub(crate) async fn save(options: &'static Options) -> Result<()> {
-    run_blocking(|| own_files::save(options, &own_files::saved(options))).await
+pub(crate) async fn save_config(options: &'static Options) -> Result<()> {
+    run_blocking(|| own_files::save(options, &own_files::saved_folder(options))).await
 }
 
 /// Puts the saved configuration into a rewound or copied data directory, and writes the marker file
 /// that identifies it as this server's. Returns its system identifier.
-pub(crate) async fn adopt(hub: &Hub) -> Result<u64> {
+pub(crate) async fn restore_config(hub: &Hub) -> Result<u64> {
     let (options, marker) = (hub.options, hub.keeper().persistent_state().next_marker());
-    run_blocking(|| own_files::put_back(&own_files::saved(options), &options.pgdata)).await?;
-    let system = hub.programs.control_data(&options.pgdata).await?.system();
+    run_blocking(|| own_files::put_back(&own_files::saved_folder(options), &options.pgdata))
+        .await?;
+    let system = hub.programs.control_data(&options.pgdata).await?.system_id();
     run_blocking(move || state_files::write_marker(&options.pgdata, marker)).await.map(|()| system)
 }
 
 /// The first step of the rollback of a failed copy: empties the folders, but only if the old files
 /// still exist. If those were never moved, the rollback ends here.
-pub(crate) async fn withdraw(hub: &Hub, jobs: &Jobs) -> Result<JobOutcome> {
+pub(crate) async fn remove_failed_copy(hub: &Hub, jobs: &Jobs) -> Result<JobOutcome> {
     let (options, major) = (hub.options, hub.programs.major());
     let pgdata = &options.pgdata;
     let old_files_are_aside = hub.keeper().persistent_state().old_files == OldFiles::Aside;
     jobs.claim_directory().await?;
-    let names = run_blocking(|| files::names(&own_files::saved(options))).await?;
+    let names = run_blocking(|| files::names(&own_files::saved_folder(options))).await?;
     let [is_moving, is_moved] = [MOVING, RESTORING].map(|name| names.iter().any(|it| it == name));
     let how = if is_moving && (files::exists(&old_folder(pgdata))? || major_of(pgdata)?.is_some()) {
         Clearing::Resume
@@ -408,16 +413,18 @@ pub(crate) async fn withdraw(hub: &Hub, jobs: &Jobs) -> Result<JobOutcome> {
             Err(why) => return give_up_old_files(hub, why),
         }
     };
-    let layout =
-        run_blocking(move || finish(pgdata).and_then(|()| Layout::recall(options, major))).await?;
+    let layout = run_blocking(move || {
+        move_ready_content_up(pgdata).and_then(|()| Layout::with_stored_links(options, major))
+    })
+    .await?;
     jobs.copy_target.replace(CopyTarget { layout, ..CopyTarget::default() });
-    clear(hub.options, jobs, how).await.map(|()| JobOutcome::HasOldFiles(true))
+    clear_folders(hub.options, jobs, how).await.map(|()| JobOutcome::HasOldFiles(true))
 }
 
 /// The second step of the rollback: moves the old files back.
-pub(crate) async fn bring_back(hub: &Hub) -> Result<JobOutcome> {
+pub(crate) async fn restore_old_files(hub: &Hub) -> Result<JobOutcome> {
     let pgdata = &hub.options.pgdata;
-    match run_blocking(|| layout::bring_back_old(pgdata)).await {
+    match run_blocking(|| layout::move_old_files_back(pgdata)).await {
         Ok(()) => accept_old_files(hub).await,
         Err(why) => give_up_old_files(hub, why),
     }
@@ -433,7 +440,7 @@ fn check_database_present(pgdata: &Path) -> Result<()> {
 /// Gives the old files up, but only while a primary can replace them. Otherwise the job fails with
 /// `why`, because their disk may still be mounted later.
 fn give_up_old_files(hub: &Hub, why: Error) -> Result<JobOutcome> {
-    hub.keeper().primary_end().ok_or(why.clone())?;
+    hub.keeper().live_primary_wal_end().ok_or(why.clone())?;
     tracing::warn!("the old files cannot return, so this server needs another copy: {why}");
     Ok(JobOutcome::HasOldFiles(false))
 }

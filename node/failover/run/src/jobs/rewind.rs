@@ -12,11 +12,11 @@ use pgraft_failover::{Lsn, Position, ServerId, TakeOver, Timeline};
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::directory::RewindResult;
 use pgraft_supervisor::keeper::JobOutcome;
-use pgraft_supervisor::take_over::replacing;
+use pgraft_supervisor::take_over::discarding_take_over;
 use tokio::time::timeout;
 
 use super::Jobs;
-use crate::directory::{REMOVED_WAL, lost_wal};
+use crate::directory::{REMOVED_WAL, lost_wal_folder};
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::link::protocol::{Purpose, dial};
@@ -63,25 +63,25 @@ impl RewindOutput {
 pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> JobOutcome {
     let options = hub.options;
     // A database from before a restore or an upgrade can be kept inside the data directory.
-    let nested_database = match run_blocking(|| era_folders::inner_part(options)).await {
+    let nested_database = match run_blocking(|| era_folders::nested_era_folder(options)).await {
         Ok(nested_database) => nested_database,
-        Err(why) => return JobOutcome::NotRewound(RewindResult::Unconnected, why.to_string()),
+        Err(why) => return JobOutcome::RewindFailed(RewindResult::Unconnected, why.to_string()),
     };
     if let Some(kept) = nested_database {
         let why = format!(
             "it would delete the kept database in {}, so this server needs a copy",
             kept.display()
         );
-        return JobOutcome::NotRewound(RewindResult::Unchanged, why);
+        return JobOutcome::RewindFailed(RewindResult::Unchanged, why);
     }
     if let Some(why) = jobs.copy_target.borrow().unreadable_wal.clone() {
-        return JobOutcome::NotRewound(
+        return JobOutcome::RewindFailed(
             RewindResult::Unchanged,
             format!("the primary cannot read {why}"),
         );
     }
     if let Err(why) = save_wal(hub).await {
-        return JobOutcome::NotRewound(
+        return JobOutcome::RewindFailed(
             RewindResult::Unchanged,
             format!("its WAL cannot be saved: {why}"),
         );
@@ -96,7 +96,7 @@ pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> JobOutcome {
     command.arg("--target-pgdata").arg(&hub.options.pgdata);
     match run_reading("pg_rewind", jobs.as_writer(&mut command), |line| output.read(line)).await {
         Ok(()) => JobOutcome::Done,
-        Err(why) => JobOutcome::NotRewound(output.failure(), why.to_string()),
+        Err(why) => JobOutcome::RewindFailed(output.failure(), why.to_string()),
     }
 }
 
@@ -104,12 +104,14 @@ pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> JobOutcome {
 /// An incomplete record does not count: every failover drops it, and it contains no acknowledged
 /// commit.
 async fn start_of_removed_records(hub: &Hub, timeline: Timeline) -> Result<Option<Lsn>> {
-    let Some(ends) = hub.keeper().removes_confirmed() else { return Ok(None) };
+    let Some(ends) = hub.keeper().committed_wal_lost_by_rewind() else { return Ok(None) };
     let [fork, quorum] = ends.map(|lsn| Position { timeline, lsn });
     let pgdata = &hub.options.pgdata;
-    let sizes = hub.programs.control_data(pgdata).await?.sizes();
-    let is_incomplete_record =
-        run_blocking(move || TimelineFiles::of(pgdata).is_cut(fork, quorum, sizes)).await?;
+    let sizes = hub.programs.control_data(pgdata).await?.wal_sizes();
+    let is_incomplete_record = run_blocking(move || {
+        TimelineFiles::of(pgdata).has_only_partial_record(fork, quorum, sizes)
+    })
+    .await?;
     Ok((!is_incomplete_record).then_some(fork.lsn))
 }
 
@@ -119,16 +121,16 @@ async fn start_of_removed_records(hub: &Hub, timeline: Timeline) -> Result<Optio
 async fn save_wal(hub: &Hub) -> Result<()> {
     let options = hub.options;
     let newest = TimelineFiles::of(&options.pgdata).newest()?;
-    let take_over = hub.keeper().cluster().and_then(|it| replacing(it, newest)).cloned();
+    let take_over = hub.keeper().cluster().and_then(|it| discarding_take_over(it, newest)).cloned();
     let (name, lsn) = match (take_over, start_of_removed_records(hub, newest).await?) {
         (Some(TakeOver { timeline, lsn, .. }), fork) => {
-            (lost_wal(timeline), lsn.min(fork.unwrap_or(lsn)))
+            (lost_wal_folder(timeline), lsn.min(fork.unwrap_or(lsn)))
         }
         (None, Some(fork)) => (format!("{FOLDER}/{REMOVED_WAL}{newest}"), fork),
         (None, None) => return Ok(()),
     };
     let folder = options.data_dir.join(name);
-    let (segment_bytes, _) = hub.programs.control_data(&options.pgdata).await?.sizes();
+    let (segment_bytes, _) = hub.programs.control_data(&options.pgdata).await?.wal_sizes();
     let wal_folder = WalFolder::new(&options.pgdata, segment_bytes);
     run_blocking(move || {
         let names = files::names(&options.pgdata.join("pg_wal"))?;
@@ -146,7 +148,7 @@ async fn save_wal(hub: &Hub) -> Result<()> {
             return retryable(format!("data_dir has no room for {}", files::megabytes(bytes)));
         }
         files::replace(&folder, |new| {
-            files::private_folder(new)?;
+            files::create_private_folder(new)?;
             let copy = |it: &WalFile| {
                 files::copy_tree(&wal_folder.path(*it), &new.join(wal_folder.file_name(*it)))
             };
@@ -160,7 +162,7 @@ async fn save_wal(hub: &Hub) -> Result<()> {
 
 /// Asks the primary to flush its WAL. A rewound server needs that WAL to become consistent, and an
 /// idle primary would not flush it for seconds.
-pub(crate) async fn flush(hub: &Hub, links: &Links, primary: ServerId) -> Result<()> {
+pub(crate) async fn request_flush(hub: &Hub, links: &Links, primary: ServerId) -> Result<()> {
     let asked = timeout(FLUSH_LIMIT, dial(hub, links, primary, Purpose::Flush)).await;
     asked.map_or(Ok(()), |answer| answer.map(drop))
 }

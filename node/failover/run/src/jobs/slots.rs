@@ -21,7 +21,7 @@ use crate::link::Links;
 use crate::link::protocol::{Purpose, Reply, dial};
 use crate::link::status::{self, COMMAND_LIMIT};
 use crate::scope::{run_blocking, with_timeout};
-use crate::slots::{self, Names};
+use crate::slots::{self, UserSlotNames};
 use crate::sql;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ pub(super) enum WaitOutcome {
 pub(super) struct ApprovedSwitchover {
     successor: ServerId,
     reason: SwitchoverReason,
-    slots: Names,
+    slots: UserSlotNames,
 }
 
 impl ApprovedSwitchover {
@@ -93,8 +93,8 @@ async fn await_slots(
         // A switchover is a remedy for damaged files, so they are only reported.
         let (files, file_check) = run_blocking(|| slots::read(pgdata)).await?;
         let current =
-            ApprovedSwitchover { successor: id, reason: motive, slots: Names::of(&files) };
-        let Names { physical, failover, .. } = current.slots.clone();
+            ApprovedSwitchover { successor: id, reason: motive, slots: UserSlotNames::of(&files) };
+        let UserSlotNames { physical, failover, .. } = current.slots.clone();
         if jobs.approved.take().as_ref() == Some(&current) {
             jobs.approved.set(Some(current));
             return file_check;
@@ -118,7 +118,16 @@ async fn await_slots(
         let request_switchover = async |to| {
             let _is_repeated = hub.node.command(&Command::Switch { epoch, to }).await;
         };
-        match wait.judge(SuccessorView { motive, own, successor, others: &others, read }, age_ms) {
+        match wait.decide(
+            SuccessorView {
+                reason: motive,
+                own,
+                successor,
+                others: &others,
+                confirmed_flush_lsn: read,
+            },
+            age_ms,
+        ) {
             HandOverDecision::Go => break (current, file_check),
             HandOverDecision::Lose(missing) => {
                 tracing::warn!("this stop loses slots, because {name} still lacks {missing}");

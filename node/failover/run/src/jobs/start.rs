@@ -21,7 +21,7 @@ use super::launch::{Launch, LaunchMode};
 use super::{Jobs, leaving};
 use crate::archive::{self, Archive};
 use crate::config::{self, Configuration};
-use crate::directory::{SCHEDULE, control_written};
+use crate::directory::{DELAY_SCHEDULE, control_file_mtime};
 use crate::error::{Result, retryable};
 use crate::gate::Gateway;
 use crate::history::{self, History};
@@ -32,10 +32,10 @@ use crate::options::Options;
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::process::Process;
 use crate::postgres::programs::{ControlData, Programs};
-use crate::postgres::settings::{ConfiguredSettings, PRELOAD, list_items, show};
+use crate::postgres::settings::{ConfiguredSettings, PRELOAD, list_items, show_command};
 use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::wal_folder::{WalFile, WalFolder};
-use crate::postgres::{logical, own_files, preload, recovery, two_phase};
+use crate::postgres::{own_files, preload, recovery, slot_files, two_phase};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{discards, files, state_files};
 
@@ -68,19 +68,19 @@ pub(crate) async fn configure(
     jobs.claim_directory().await?;
     let layout = run_blocking(|| {
         // The configuration that was saved for a rewind or a base backup is outdated by now.
-        files::discard(&own_files::saved(options))?;
+        files::discard(&own_files::saved_folder(options))?;
         let layout = Layout::of(pgdata, programs.major())?;
         layout.check_complete().map(|()| layout)
     })
     .await;
-    if mode == StartMode::Alone {
+    if mode == StartMode::Standalone {
         // The operator has put a backup in the place of the abandoned database.
         if files::exists(&pgdata.join("backup_label"))? && !files::exists(&pgdata.join(MARKER))? {
             recovery::check_finished(programs, options).await?;
         }
         // The last server of a cluster must start even without one of its disks.
         hub.report_result("the check of the folders", layout.map(drop));
-        run_blocking(|| files::remove(&pgdata.join(SCHEDULE))).await?;
+        run_blocking(|| files::remove(&pgdata.join(DELAY_SCHEDULE))).await?;
         clear_synchronous_standbys(hub.options, hub.programs).await?;
         jobs.launch.set(Some(read_launch(hub.options, hub.programs, LaunchMode::Alone).await?));
         return Ok(JobOutcome::Done);
@@ -90,7 +90,7 @@ pub(crate) async fn configure(
     hub.report_result(Layout::NOTE, run_blocking(move || layout.store(options)).await);
     gateway.load_schedule(true).await?;
     config::before_start(hub, config).await?;
-    if config.shared_value(PRELOAD).is_none() {
+    if config.cluster_value(PRELOAD).is_none() {
         hub.report_result(
             "the update of shared_preload_libraries",
             preload::refresh(programs, pgdata).await,
@@ -113,21 +113,22 @@ pub(crate) async fn configure(
         }
     }
     discards::hold_subscriptions(hub.options, false).await?;
-    if hub.keeper().drops_slots() {
-        run_blocking(|| logical::drop_all(pgdata)).await?;
+    if hub.keeper().must_drop_logical_slots() {
+        run_blocking(|| slot_files::drop_logical_slots(pgdata)).await?;
     } else if hub.keeper().delay_ms().is_some() {
-        run_blocking(|| logical::drop_following(pgdata)).await?;
-    } else if launch.configured.moves_slots() {
-        run_blocking(|| logical::mark_as_copies(pgdata)).await?;
+        run_blocking(|| slot_files::drop_failover_slots(pgdata)).await?;
+    } else if launch.configured.has_failover_slots() {
+        run_blocking(|| slot_files::mark_as_synced(pgdata)).await?;
     } else if launch.configured.get("wal_level") == "logical" && hub.last_instance().is_none() {
         tracing::warn!(
             "before PostgreSQL {}, logical replication slots do not follow the primary; create \
              each subscription anew after a failover",
-            logical::FIRST_MAJOR
+            slot_files::SLOT_SYNC_FIRST_MAJOR
         );
     }
     preload::add(programs, pgdata).await?;
-    let (marker, system) = (hub.keeper().persistent_state().next_marker(), launch.control.system());
+    let (marker, system) =
+        (hub.keeper().persistent_state().next_marker(), launch.control.system_id());
     run_blocking(move || state_files::write_marker(pgdata, marker)).await?;
     jobs.launch.set(Some(launch));
     Ok(JobOutcome::SystemId(system))
@@ -143,8 +144,8 @@ async fn correct_histories(hub: &Hub, history: &History, control: &ControlData) 
     for timeline in
         BTreeSet::from([control.timeline(), flushed_timeline, newest]).split_off(&Timeline(2))
     {
-        let Ok(Some(known)) = history::known(hub, history, timeline).await else { break };
-        history::correct(hub, timeline, known).await?;
+        let Ok(Some(known)) = history::recorded_forks(hub, history, timeline).await else { break };
+        history::repair_file(hub, timeline, known).await?;
     }
     Ok(())
 }
@@ -157,8 +158,8 @@ fn segment_lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Op
     }
     for label in ["Latest checkpoint location", "Latest checkpoint's REDO location"] {
         let at = Position { timeline: control.timeline(), lsn: Lsn(control.number(label)) };
-        if !TimelineFiles::of(pgdata).has_record_after(at, control.sizes())? {
-            let file = WalFolder::new(pgdata, control.sizes().0).path(WalFile::Segment(at));
+        if !TimelineFiles::of(pgdata).has_record_after(at, control.wal_sizes())? {
+            let file = WalFolder::new(pgdata, control.wal_sizes().0).path(WalFile::Segment(at));
             return Ok(Some(file.display().to_string()));
         }
     }
@@ -170,7 +171,8 @@ fn segment_lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Op
 async fn clear_synchronous_standbys(options: &Options, programs: &Programs) -> Result<()> {
     const NAME: &str = "synchronous_standby_names";
     let file = options.pgdata.join("postgresql.auto.conf");
-    let old = output(&mut show(programs, &options.pgdata, &options.postgres_options, NAME)).await?;
+    let old = output(&mut show_command(programs, &options.pgdata, &options.postgres_options, NAME))
+        .await?;
     if old.is_empty() || !files::exists(&options.pgdata.join(MARKER))? {
         return Ok(());
     }
@@ -204,7 +206,7 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
         _ => slots::SlotPolicy { archives: keeps_wal_for_archive, follows: false },
     };
     let launch = run_blocking(move || {
-        logical::prune(pgdata, slot_policy)?;
+        slot_files::prune_own_slots(pgdata, slot_policy)?;
         match launch.mode {
             LaunchMode::Standby { uses_archive } => become_standby(
                 pgdata,
@@ -219,13 +221,13 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
     if let LaunchMode::Standby { uses_archive: true } = launch.mode {
         tracing::info!("PostgreSQL replays WAL from the archive");
     } else if let LaunchMode::LeaveCluster(timeline) = launch.mode {
-        archive::before_leaving(hub, archive, timeline, launch.control.sizes().0).await?;
+        archive::before_leaving(hub, archive, timeline, launch.control.wal_sizes().0).await?;
     }
     // The fence is shared memory through which pgraft tells its extension whether to serve clients.
     hub.fence.knows_fresh_reads.store(false, Ordering::Release);
-    let fence = matches!(launch.mode, LaunchMode::Standby { .. }).then_some(&hub.memory);
+    let fence = matches!(launch.mode, LaunchMode::Standby { .. }).then_some(&hub.fence_memory);
     let socket = hub.sockets.join(socket_name(&launch.configured));
-    let written = run_blocking(|| control_written(pgdata)).await?;
+    let written = run_blocking(|| control_file_mtime(pgdata)).await?;
     let process = Process::start(launch.command(hub)?, fence, socket, pgdata.clone()).await?;
     let last = hub.last_instance();
     let instance =
@@ -238,9 +240,9 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
 /// Prepares the files for a start as a standby. With `must_check_prepared`, it fails if the files
 /// of prepared transactions cannot be checked.
 fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> Result<()> {
-    TimelineFiles::of(pgdata).clean(&launch.control)?;
-    TimelineFiles::of(pgdata).complete()?;
-    if !two_phase::remove_early_files(pgdata, &launch.control)? && must_check_prepared {
+    TimelineFiles::of(pgdata).remove_unused(&launch.control)?;
+    TimelineFiles::of(pgdata).write_missing_histories()?;
+    if !two_phase::remove_files_after_checkpoint(pgdata, &launch.control)? && must_check_prepared {
         return retryable(
             "a replay of the archive could lose a prepared transaction of this backup; the data \
              directory will be copied from the primary",
@@ -262,11 +264,11 @@ fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<LaunchMode> {
         return Ok(LaunchMode::Alone);
     }
     let timelines = TimelineFiles::of(pgdata);
-    timelines.clean(control)?;
-    two_phase::remove_early_files(pgdata, control)?;
+    timelines.remove_unused(control)?;
+    two_phase::remove_files_after_checkpoint(pgdata, control)?;
     let last = timelines.newest()?;
     let next = leaving::read_abandonment(pgdata)?.map_or(Timeline(0), |it| it.timeline);
-    timelines.skip(last, next)?;
+    timelines.write_placeholders(last, next)?;
     Ok(LaunchMode::LeaveCluster(last))
 }
 

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use super::Jobs;
-use crate::archive::{Archive, numbers, segments};
+use crate::archive::{Archive, foreign_timelines, segments};
 use crate::directory::major_of;
 use crate::error::Result;
 use crate::gate::Gateway;
@@ -37,7 +37,7 @@ const LAST_READERS_LIMIT: Duration = Duration::from_secs(30);
 /// checkpoint is then short, and so is the last segment, which each standby fetches again from the
 /// new primary.
 pub(super) async fn prepare(hub: &Hub, archive: &Archive) -> Result<()> {
-    numbers::ask_briefly(hub, archive, &hub.options.pgdata).await;
+    foreign_timelines::search_and_report(hub, archive, &hub.options.pgdata).await;
     let checkpoint = sql::run(hub, "SELECT pg_switch_wal(); CHECKPOINT");
     with_timeout(CHECKPOINT_LIMIT, checkpoint).await.and(transactions::await_running(hub).await)
 }
@@ -67,7 +67,7 @@ pub(super) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway) -> Result
 /// caught up, and waits for all of them.
 async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
     let pause_request = (hub.keeper().epoch(), now_ns());
-    let followers = gateway.followers().clone();
+    let followers = gateway.standbys().clone();
     // Only a move to another site waits for the pools there.
     let is_moving = hub.keeper().cluster().is_some_and(|it| it.sites.moving.is_some());
     let is_near = |id| {
@@ -75,7 +75,7 @@ async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
     };
     let must_pause = |id: &u64| followers[id].has_pool && is_near(*id);
     let mut connections = Vec::new();
-    pool::ask(hub, pause_request);
+    pool::request_pause(hub, pause_request);
     for id in followers.keys().copied().filter(must_pause) {
         connections.extend(dial(hub, links, id, Purpose::Pause(pause_request)).await);
     }
@@ -83,7 +83,7 @@ async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
     for (mut link, _) in connections {
         link.readable().await;
     }
-    pool::until_done(hub).await;
+    pool::await_pause(hub).await;
 }
 
 /// Stops PostgreSQL, and records where its WAL and tablespaces are.
@@ -97,14 +97,14 @@ pub(crate) async fn stop(
     // This includes a PostgreSQL that has exited, because a canceled stop may have left work
     // running.
     let Some(instance) = hub.last_instance() else { return };
-    let limit = if how == StopMode::Last { LAST_READERS_LIMIT } else { READERS_LIMIT };
+    let limit = if how == StopMode::ForRelease { LAST_READERS_LIMIT } else { READERS_LIMIT };
     tokio::select! {
         () = instance.stop(how, || hub.on_postgres_event(&instance, PostgresEvent::Advancing)) => {}
         () = report_last_wal(hub, gateway, &instance) => {}
         () = relieve_archiver(hub, archive, &instance) => {}
         () = end_readers(gateway, jobs, instance.pid, limit) => {}
     }
-    hub.on_postgres_event(&instance, PostgresEvent::SentAll);
+    hub.on_postgres_event(&instance, PostgresEvent::SentAllWal);
     let was_running = !instance.has_exited();
     instance.end_work().await;
     let options = hub.options;
@@ -118,10 +118,10 @@ pub(crate) async fn stop(
 /// Reports when all streams to the standbys have ended, so that the switchover need not wait for
 /// the archiver, which exits last. This never returns.
 async fn report_last_wal(hub: &Hub, gateway: &Gateway, instance: &Instance) {
-    let streams = || gateway.followers().values().any(|it| it.stream.is_some());
+    let streams = || gateway.standbys().values().any(|it| it.stream_id.is_some());
     if streams() {
         hub.wait_until(|_| !streams()).await;
-        hub.on_postgres_event(instance, PostgresEvent::SentAll);
+        hub.on_postgres_event(instance, PostgresEvent::SentAllWal);
     }
     std::future::pending().await
 }
@@ -149,7 +149,8 @@ async fn end_readers(gateway: &Gateway, jobs: &Jobs, postmaster: u32, limit: Dur
         sleep(limit).await;
         jobs.progress.replace("waiting for the end of PostgreSQL".to_owned());
         for pid in process_tree::children(postmaster, "walsender") {
-            if !gateway.followers().values().any(|it| it.stream.is_some() && it.sender == pid) {
+            if !gateway.standbys().values().any(|it| it.stream_id.is_some() && it.sender_pid == pid)
+            {
                 process_tree::signal(pid, Signal::TERM);
             }
         }

@@ -21,7 +21,7 @@ use pgraft_run_types::status::ServerStatus;
 use pgraft_supervisor::keeper::Activity;
 use pgraft_supervisor::operator::{Findings, Inquiry, TakeOverReport};
 use pgraft_supervisor::slots::SlotListing;
-use pgraft_supervisor::take_over::{LeftOut, LeftOutServer, first_timeline, is_founded_apart};
+use pgraft_supervisor::take_over::{LeftOut, LeftOutServer, first_timeline, is_other_bootstrap};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
@@ -92,7 +92,7 @@ impl Hello {
     /// Whether the generations differ only because the two servers are in different clusters.
     fn is_foreign(&self, hub: &Hub) -> bool {
         self.generation != hub.generation()
-            && hub.last_cluster().is_some_and(|it| is_founded_apart(self.first_timeline, &it))
+            && hub.last_cluster().is_some_and(|it| is_other_bootstrap(self.first_timeline, &it))
     }
 }
 
@@ -140,12 +140,12 @@ pub(crate) enum Purpose {
     /// Like `Found`, but with the database of this former era. Releases up to 1.2.0 refuse it.
     FoundInEra { change: SiteChange, era: Era },
     /// Asks for each copy of a segment. `true` precedes a content, and `false` follows the last.
-    Segment(Segment),
+    Segment(SegmentRequest),
 }
 
 /// A file of the WAL of the database with this system identifier.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(crate) struct Segment {
+pub(crate) struct SegmentRequest {
     pub(crate) system: u64,
     pub(crate) start: Position,
     pub(crate) bytes: u64,
@@ -436,7 +436,7 @@ async fn connect(
 }
 
 /// Finds out which registered server has connected, and what it wants. The caller replies.
-pub(crate) async fn greet(
+pub(crate) async fn accept_link(
     hub: &Hub,
     links: &Links,
     stream: TcpStream,
@@ -488,7 +488,7 @@ async fn brings_trusted_generation(hub: &Hub, links: &Links, hello: &Hello, peer
     let sender_nodes = members.filter(|it| {
         peer.certificate.iter().any(|certificate| certificate.is_of_member(&it.name, &it.address))
     });
-    (report.is_ok() || hub.take_over_state().is_some())
+    (report.is_ok() || hub.take_over_text().is_some())
         && sender_nodes.max_by_key(|it| it.id).is_none_or(|it| it.role != "gone")
 }
 
@@ -502,7 +502,7 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
     // After a take-over, one site can have upgraded its database without the other.
     let mut take_overs = hello.generation.take_overs.iter().chain(&generation.take_overs);
     let spans_take_over =
-        || hello.generation.rank() != generation.rank() || hub.take_over_state().is_some();
+        || hello.generation.rank() != generation.rank() || hub.take_over_text().is_some();
     let is_related = system == hello.system
         || (spans_take_over() && take_overs.any(|it| [system, hello.system].contains(&it.system)));
     let is_outdated = is_related && hello.generation.rank() < generation.rank();
@@ -537,7 +537,7 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
         _ => hub.on_generation(&hello.generation),
     }
     let is_same_generation = hello.generation.rank() == hub.generation().rank();
-    match hub.take_over_state() {
+    match hub.take_over_text() {
         _ if matches!(hello.purpose, Purpose::Status) => None,
         // The founder can be lost, and another take-over must then follow.
         Some(_) if hello.purpose.is_for_take_over() => None,

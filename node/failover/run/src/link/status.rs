@@ -27,7 +27,7 @@ pub(crate) const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 const EXTRA_ROUND_TRIPS: u32 = 5;
 const EXTRA_WAIT_MAX: Duration = Duration::from_millis(1_200);
 
-pub(crate) const TOO_FEW: &str = "too few standbys answer";
+pub(crate) const TOO_FEW_STANDBYS: &str = "too few standbys answer";
 /// The note of a delayed standby that has kept its database from before a restore or major upgrade.
 pub(crate) const OTHER_DATABASE: &str = "the cluster has another database";
 
@@ -41,7 +41,7 @@ fn with_derived_fields(mut status: ServerStatus) -> ServerStatus {
         status.eras.kept = status.eras.recorded.clone().unwrap_or_default();
         status.health.failing = status.note.contains("has failed");
         status.eras.left_behind = status.note.contains(OTHER_DATABASE);
-        status.health.lacks_standbys = status.note.starts_with(TOO_FEW);
+        status.health.lacks_standbys = status.note.starts_with(TOO_FEW_STANDBYS);
     }
     status
 }
@@ -86,7 +86,7 @@ pub(crate) async fn ask(hub: &Hub, links: &Links, id: ServerId, limit: Duration)
 }
 
 /// The status of all servers, ordered by id.
-pub(crate) async fn gather(
+pub(crate) async fn ask_all(
     hub: &'static Hub,
     links: &'static Links,
     limit: Duration,
@@ -126,7 +126,7 @@ pub(crate) fn overview(hub: &Hub, mut servers: Vec<ServerStatus>) -> Overview {
         }
         let place = cluster.sites.places.get(&status.id).cloned().unwrap_or_default();
         (status.membership.site, status.membership.zone) = (place.site, place.zone);
-        status.membership.copy = cluster.is_copy(status.id);
+        status.membership.copy = cluster.is_async_standby(status.id);
         status.membership.remote = cluster.is_remote_standby(status.id);
         status.membership.voter = cluster.rule.voters.contains(&status.id);
         status.membership.preferred = cluster.preferred == Some(status.id);
@@ -145,21 +145,21 @@ pub(crate) fn overview(hub: &Hub, mut servers: Vec<ServerStatus>) -> Overview {
 }
 
 /// Reduces each status to the facts that decide the order of a rolling restart.
-pub(crate) fn seen(overview: &Overview) -> Vec<RestartStatus> {
+pub(crate) fn restart_statuses(overview: &Overview) -> Vec<RestartStatus> {
     let reduce = |server: &ServerStatus| RestartStatus {
         id: server.id,
         is_primary: server.role == Role::Primary,
         is_voter: server.membership.voter,
-        is_copy: server.membership.copy,
-        is_far: server.membership.remote,
+        is_async_standby: server.membership.copy,
+        is_remote: server.membership.remote,
         has_drifted: server.health.drifted
             || MissingSlots::of(server, &overview.servers)
                 .is_some_and(|slots| slots.needs_reader()),
         works: server.works()
             && matches!(server.role, Role::Primary | Role::Standby)
             && !server.is_behind(&overview.servers),
-        is_pending: !server.postgres.pending_restart.is_empty(),
-        lowers: server.postgres.lowers,
+        has_pending_restart: !server.postgres.pending_restart.is_empty(),
+        lowers_limit: server.postgres.lowers,
     };
     overview.servers.iter().map(reduce).collect()
 }

@@ -1,4 +1,4 @@
-//! Runs child programs: short ones whose output is needed ([`ask`]), long ones such as
+//! Runs child programs: short ones whose output is needed ([`capture`]), long ones such as
 //! `pg_basebackup` ([`run_tool`]), and temporary servers. Each run is an [`IoStep`], which the
 //! status names if it is slow.
 //!
@@ -23,7 +23,7 @@ use crate::steps::IoStep;
 
 /// An environment variable for the programs that write into a data directory. Its value identifies
 /// the server. So their children are found even after `setsid`, and after the end of `pgraft run`.
-pub(crate) const WRITER: &str = "PGRAFT_WRITES_FOR";
+pub(crate) const WRITER_VARIABLE: &str = "PGRAFT_WRITES_FOR";
 const QUICK_LIMIT: Duration = Duration::from_secs(60);
 /// How long a child that has outlived its program can keep the pipe open.
 const PIPE_POLL: Duration = Duration::from_millis(200);
@@ -35,14 +35,14 @@ const LATE_LINES_MAX: usize = 1_000;
 struct ProcessGroup {
     /// This is `None` once the program has ended by itself.
     leader: Option<Pid>,
-    /// The program's value of [`WRITER`].
+    /// The program's value of [`WRITER_VARIABLE`].
     writer: Option<String>,
     owner: WorkToken,
 }
 
 impl ProcessGroup {
     fn of(child: &Child, command: &Command) -> ProcessGroup {
-        let writer = command.as_std().get_envs().find(|(name, _)| *name == WRITER);
+        let writer = command.as_std().get_envs().find(|(name, _)| *name == WRITER_VARIABLE);
         let writer = writer.and_then(|(_, value)| Some(value?.to_str()?.to_owned()));
         ProcessGroup { leader: pid_of(child), writer, owner: scope::current() }
     }
@@ -53,13 +53,13 @@ impl Drop for ProcessGroup {
         let Some(leader) = self.leader else { return };
         let _ended = kill_process_group(leader, Signal::KILL);
         let writer = self.writer.take();
-        scope::clean_up(self.owner.clone(), move || end_all(Some(leader), writer.as_deref()));
+        scope::clean_up(self.owner.clone(), move || kill_all(Some(leader), writer.as_deref()));
     }
 }
 
-/// Kills the processes of a group, and those with this value of [`WRITER`]. Waits for their end.
-pub(crate) fn end_all(group: Option<Pid>, writer: Option<&str>) {
-    let variable = writer.map(|value| format!("{WRITER}={value}").into_bytes());
+/// Kills the processes of a group, and those with this value of [`WRITER_VARIABLE`]. Waits for their end.
+pub(crate) fn kill_all(group: Option<Pid>, writer: Option<&str>) {
+    let variable = writer.map(|value| format!("{WRITER_VARIABLE}={value}").into_bytes());
     let pid_to_kill = |folder: PathBuf| {
         let pid: i32 = folder.file_name()?.to_str()?.parse().ok()?;
         fs::metadata(&folder).ok().filter(|it| it.uid() == geteuid().as_raw())?;
@@ -85,7 +85,7 @@ pub(crate) fn end_all(group: Option<Pid>, writer: Option<&str>) {
 }
 
 /// Runs a short program, and captures its output. Afterwards, `command` has lost its arguments.
-pub(crate) async fn ask(command: &mut Command) -> Result<Output> {
+pub(crate) async fn capture(command: &mut Command) -> Result<Output> {
     let program = PathBuf::from(command.as_std().get_program());
     let name = program.file_name().unwrap_or_default().display();
     let run = async {
@@ -105,12 +105,12 @@ pub(crate) async fn ask(command: &mut Command) -> Result<Output> {
     timeout(QUICK_LIMIT, run).await.unwrap_or_else(late)
 }
 
-/// Like [`ask`], but returns the standard output, and fails if the program does.
+/// Like [`capture`], but returns the standard output, and fails if the program does.
 pub(crate) async fn output(command: &mut Command) -> Result<String> {
-    printed(&ask(command).await?, command.as_std().get_program().as_ref())
+    stdout_of(&capture(command).await?, command.as_std().get_program().as_ref())
 }
 
-pub(super) fn printed(output: &Output, program: &Path) -> Result<String> {
+pub(super) fn stdout_of(output: &Output, program: &Path) -> Result<String> {
     if !output.status.success() {
         let why = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
         return retryable(format!("{} failed: {why}", program.display()));
@@ -142,7 +142,7 @@ pub(crate) fn spawn(command: &mut Command, parent_death_signal: i32) -> Result<C
     command.process_group(0).spawn().at(&program)
 }
 
-/// Runs a slow program, whose messages go to our log. The children of a [`WRITER`] are killed when
+/// Runs a slow program, whose messages go to our log. The children of a [`WRITER_VARIABLE`] are killed when
 /// it ends. If standard error is piped, a failure quotes its first error, or else its last line.
 pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
     run_reading(name, command, |_| {}).await
@@ -213,7 +213,7 @@ async fn run_to_end(
     }
     let status = child.wait().await?;
     if let (leader, Some(writer)) = (group.leader.take(), group.writer.take()) {
-        scope::run_blocking(move || end_all(leader, Some(&writer))).await;
+        scope::run_blocking(move || kill_all(leader, Some(&writer))).await;
     }
     let error = first_error.or(last_line).map(|text| format!(": {text}")).unwrap_or_default();
     if status.success() { Ok(()) } else { retryable(format!("{name} failed ({status}){error}")) }
@@ -259,7 +259,7 @@ mod tests {
             let daemon = "setsid sh -c 'echo $$ > new; mv new pid; exec sleep 600' &";
             let mut command = Command::new("sh");
             command.args(["-c", &format!("{daemon} until [ -f pid ]; do sleep .01; done; {end}")]);
-            command.current_dir(&folder).env(WRITER, folder.path()).stderr(Stdio::piped());
+            command.current_dir(&folder).env(WRITER_VARIABLE, folder.path()).stderr(Stdio::piped());
             let file = folder.path().join("pid");
             let has_begun = async {
                 while !file.exists() {

@@ -22,7 +22,11 @@ pub(super) const REPLACED: [(&str, &str); 3] = [
 /// Whether a file or an option sets the numeric setting `name`. `show` is its `postgres -C`
 /// command. That gets a file which sets a sentinel value and then includes `main_file`. The
 /// sentinel is printed only if nothing overrides it.
-pub(super) async fn is_chosen(name: &str, mut show: Command, main_file: &str) -> Result<bool> {
+pub(super) async fn is_set_explicitly(
+    name: &str,
+    mut show: Command,
+    main_file: &str,
+) -> Result<bool> {
     const SENTINEL: &str = "7";
     let memory = memfd_create("pgraft", MemfdFlags::CLOEXEC).map_err(io::Error::from)?;
     let mut file = File::from(memory);

@@ -29,7 +29,7 @@ struct LogMessage {
 }
 
 /// The end of the file to which `logging_collector` has last written.
-pub(super) fn collected(pgdata: &Path) -> Option<String> {
+pub(super) fn collector_log_tail(pgdata: &Path) -> Option<String> {
     let list = files::text(&pgdata.join("current_logfiles")).ok()?;
     let mut file = File::open(pgdata.join(list.lines().next()?.split_once(' ')?.1)).ok()?;
     let (length, mut bytes) = (file.metadata().ok()?.len(), Vec::new());

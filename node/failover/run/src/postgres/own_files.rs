@@ -17,7 +17,7 @@ use pgraft_run_types::control::FOLDER;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use crate::directory::is_fixed;
+use crate::directory::is_immovable;
 use crate::error::{AtPath, Result, never_fatal, retryable};
 use crate::files;
 use crate::layout::{Layout, SHARED};
@@ -140,7 +140,7 @@ fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> 
 
 fn copy_usual(from: &Path, to: &Path) -> Result<()> {
     files::names(from)?.iter().filter(|name| is_usual(name)).try_for_each(|name| {
-        if is_fixed(to, name) {
+        if is_immovable(to, name) {
             return put_in_place(&from.join(name), &to.join(name));
         }
         files::replace(&to.join(name), |fresh| files::copy_tree(&from.join(name), fresh))
@@ -148,7 +148,7 @@ fn copy_usual(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// The folder of the saved files.
-pub(crate) fn saved(options: &Options) -> PathBuf {
+pub(crate) fn saved_folder(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("saved")
 }
 
@@ -190,7 +190,7 @@ fn move_if_unreadable(options: &Options, path: &Path) -> Result<()> {
     let folder = options.data_dir.join(FOLDER).join("unreadable");
     let name = path.file_name().unwrap_or_default();
     let to = files::with_suffix(&folder.join(name), &format!(".{:x}", files::random()));
-    match files::private_folder(&folder).and_then(|()| files::rename(path, &to)) {
+    match files::create_private_folder(&folder).and_then(|()| files::rename(path, &to)) {
         Ok(()) => tracing::warn!("{} is unreadable, and is now {}", path.display(), to.display()),
         Err(why) if is_usual(&name.to_string_lossy()) => {
             return retryable(format!("{why}; make this file readable, or move it away"));
@@ -226,12 +226,12 @@ pub(crate) fn save(options: &Options, to: &Path) -> Result<()> {
 /// Copies the own files of `pgdata` into the folder `to`, which appears only when it is complete.
 pub(crate) fn save_from(pgdata: &Path, options: &Options, to: &Path) -> Result<()> {
     files::replace(to, |fresh| {
-        files::private_folder(fresh)?;
+        files::create_private_folder(fresh)?;
         copy_usual(pgdata, fresh)?;
         let named = named(pgdata, &options.postgres_options)?;
         for name in named.iter().filter(|name| pgdata.join(name).symlink_metadata().is_ok()) {
             let copy = fresh.join(NAMED).join(name);
-            files::private_folder(copy.parent().unwrap_or(fresh))?;
+            files::create_private_folder(copy.parent().unwrap_or(fresh))?;
             copy_newest(&pgdata.join(name), &copy)?;
         }
         files::store(&fresh.join(LIST), &named)
@@ -250,7 +250,7 @@ fn copy_newest(from: &Path, to: &Path) -> Result<()> {
     } else if files::size(from) <= budget_bytes && files::copy_tree(from, to).is_ok() {
         return Ok(());
     }
-    files::remove(to).and_then(|()| files::private_folder(to))?;
+    files::remove(to).and_then(|()| files::create_private_folder(to))?;
     let mut names = files::names(from)?;
     names.sort_by_cached_key(|it| {
         Reverse(from.join(it).metadata().and_then(|it| it.modified()).ok())
@@ -273,7 +273,7 @@ pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
     let list: Option<Vec<PathBuf>> = never_fatal(files::load(&saved.join(LIST), remedy))?;
     for name in list.unwrap_or_default() {
         let (copy, path) = (saved.join(NAMED).join(&name), pgdata.join(&name));
-        if name.iter().take(1).any(|top| is_fixed(pgdata, &top.to_string_lossy())) {
+        if name.iter().take(1).any(|top| is_immovable(pgdata, &top.to_string_lossy())) {
             put_in_place(&copy, &path)?;
             continue;
         }
@@ -282,7 +282,7 @@ pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
         }
         if copy.symlink_metadata().is_ok() {
             let fresh = files::with_suffix(&path, ".own");
-            files::private_folder(path.parent().unwrap_or(pgdata))?;
+            files::create_private_folder(path.parent().unwrap_or(pgdata))?;
             files::replace(&fresh, |fresh| files::copy_tree(&copy, fresh))?;
             files::move_tree(&fresh, &path)?;
         }

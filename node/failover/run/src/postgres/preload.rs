@@ -10,9 +10,9 @@
 use std::fs;
 use std::path::Path;
 
-use super::children::{ask, output};
+use super::children::{capture, output};
 use super::programs::Programs;
-use super::settings::{PRELOAD, list_items, show, with_pgraft};
+use super::settings::{PRELOAD, list_items, show_command, with_pgraft};
 use crate::error::{AtPath, Result};
 use crate::files;
 use crate::scope::run_blocking;
@@ -66,14 +66,14 @@ pub(crate) async fn refresh(programs: &Programs, pgdata: &Path) -> Result<()> {
     let file = file_without_ours.clone();
     run_blocking(move || files::remove(&file).and_then(|()| files::append(&file, &rest))).await?;
     let option = [format!("--config_file={}", file_without_ours.display()).into()];
-    let new = output(&mut show(programs, pgdata, &option, PRELOAD)).await;
+    let new = output(&mut show_command(programs, pgdata, &option, PRELOAD)).await;
     run_blocking(move || files::remove(&file_without_ours)).await?;
     let new = new?;
     let old = ours.split_once(FROM).map_or("", |(_, old)| old);
     if new == old {
         return Ok(());
     }
-    let effective = output(&mut show(programs, pgdata, &[], PRELOAD)).await?;
+    let effective = output(&mut show_command(programs, pgdata, &[], PRELOAD)).await?;
     write_our_line(&path, &merged(&new, old, &effective), &new).await
 }
 
@@ -82,7 +82,7 @@ pub(crate) async fn refresh(programs: &Programs, pgdata: &Path) -> Result<()> {
 pub(crate) async fn add(programs: &Programs, pgdata: &Path) -> Result<()> {
     let mut result = Ok(());
     for name in ["postgresql.conf", "postgresql.auto.conf"] {
-        let answer = ask(&mut show(programs, pgdata, &[], PRELOAD)).await?;
+        let answer = capture(&mut show_command(programs, pgdata, &[], PRELOAD)).await?;
         let list = String::from_utf8_lossy(&answer.stdout).trim_end().to_owned();
         // `postgres -C` fails if the files are outside of the data directory. Those are not edited.
         if !answer.status.success() || with_pgraft(&list) == list.trim() {

@@ -23,7 +23,7 @@ use super::children::{pid_of, spawn};
 use super::exit_reason::{self, TAIL_BYTES};
 use super::process_tree;
 use crate::error::{Result, retryable};
-use crate::rhythm;
+use crate::periods;
 use crate::scope::run_blocking;
 use crate::steps::IoStep;
 
@@ -96,7 +96,7 @@ impl Process {
         let status = loop {
             match self.exit_status() {
                 Some(status) => break status,
-                None => sleep_until(rhythm::next(WATCH_POLL)).await,
+                None => sleep_until(periods::next(WATCH_POLL)).await,
             }
         };
         // It has had no time for a message, so the last error in its log is that of a session.
@@ -111,8 +111,10 @@ impl Process {
         // The postmaster removes the list of the log files before it starts a collector.
         if exit_reason::first_error(&log).is_none() {
             sleep(WATCH_POLL).await;
-            let collected =
-                timeout(WATCH_POLL * 20, run_blocking(move || exit_reason::collected(&pgdata)));
+            let collected = timeout(
+                WATCH_POLL * 20,
+                run_blocking(move || exit_reason::collector_log_tail(&pgdata)),
+            );
             log += &collected.await.ok().flatten().unwrap_or_default();
         }
         // In another language, the levels of the messages are not recognised.

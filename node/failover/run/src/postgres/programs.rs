@@ -12,7 +12,7 @@ use pgraft_formats::control::WalLevelMinimal;
 use pgraft_formats::version::Major;
 use tokio::process::Command;
 
-use super::children::{ask, output, printed, run_tool};
+use super::children::{capture, output, run_tool, stdout_of};
 use crate::directory::{first_number, major_of};
 use crate::error::{AtPath, Error, Result, fatal, retryable};
 use crate::files;
@@ -123,14 +123,14 @@ impl Programs {
 
     pub(crate) async fn control_data(&self, pgdata: &Path) -> Result<ControlData> {
         let mut command = self.command("pg_controldata");
-        let said = ask(command.env("LC_ALL", "C").arg("-D").arg(pgdata)).await?;
-        let text = printed(&said, "pg_controldata".as_ref())?;
+        let said = capture(command.env("LC_ALL", "C").arg("-D").arg(pgdata)).await?;
+        let text = stdout_of(&said, "pg_controldata".as_ref())?;
         let data = ControlData::parse(self.locked().major, &text);
         // Before version 17, the warnings are in the standard output.
         let all = String::from_utf8_lossy(&said.stderr) + &*text;
         let is_warning =
             |it: &&str| it.starts_with("WARNING") || it.contains("controldata: warning");
-        match all.lines().find(is_warning).or((data.system() == 0).then_some("no identifier")) {
+        match all.lines().find(is_warning).or((data.system_id() == 0).then_some("no identifier")) {
             Some(why) => retryable(format!(
                 "{}/global/pg_control is damaged ({why}); run `pgraft failover reinit`",
                 pgdata.display()

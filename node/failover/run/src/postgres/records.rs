@@ -19,18 +19,18 @@ use crate::files;
 const DAMAGED_PAGES_MAX: u64 = 16;
 
 /// A [`RecordReader`] for segment files. That type describes the methods.
-pub(crate) struct Reader {
+pub(crate) struct WalReader {
     pub(super) records: RecordReader<SegmentFiles>,
 }
 
-impl Reader {
+impl WalReader {
     pub(crate) fn new(
         folder: PathBuf,
         wal: WalHistory,
         (segment_bytes, page_bytes): (u64, u64),
-    ) -> Reader {
+    ) -> WalReader {
         let sizes = WalSizes { segment_bytes, page_bytes };
-        Reader {
+        WalReader {
             records: RecordReader::new(SegmentFiles { folder, wal, sizes, cached: None }, sizes),
         }
     }

@@ -8,7 +8,7 @@ use pgraft_run_types::fence::{MARKER, STATE_FILES};
 
 use super::children::output;
 use super::programs::Programs;
-use super::settings::{FIXED, show};
+use super::settings::{FIXED_SETTINGS, show_command};
 use crate::error::{Result, fatal};
 use crate::files;
 use crate::options::Options;
@@ -41,8 +41,8 @@ fn without_targets(text: &[u8]) -> Vec<u8> {
     let lines = text.split_inclusive(|it| *it == b'\n').flat_map(|line| {
         let name = line.trim_ascii_start().split(|it| b" \t='".contains(it)).next();
         let name = name.unwrap_or_default().to_ascii_lowercase();
-        let is_target =
-            name.starts_with(b"recovery_target") && FIXED.iter().any(|it| it.0.as_bytes() == name);
+        let is_target = name.starts_with(b"recovery_target")
+            && FIXED_SETTINGS.iter().any(|it| it.0.as_bytes() == name);
         [if is_target { b"# ".as_slice() } else { &[] }, line]
     });
     lines.flatten().copied().collect()
@@ -69,9 +69,10 @@ async fn evidence_of_recovery(programs: &Programs, options: &Options) -> Result<
     } else if !has("standby.signal")? {
         return Ok(None);
     }
-    let targets = FIXED.into_iter().filter(|(name, _)| name.starts_with("recovery_"));
+    let targets = FIXED_SETTINGS.into_iter().filter(|(name, _)| name.starts_with("recovery_"));
     for (name, ours) in targets.chain(has("backup_label")?.then_some(("restore_command", ""))) {
-        if output(&mut show(programs, &options.pgdata, &options.postgres_options, name)).await?
+        if output(&mut show_command(programs, &options.pgdata, &options.postgres_options, name))
+            .await?
             != ours
         {
             return Ok(Some(format!("the file standby.signal and the setting {name}")));

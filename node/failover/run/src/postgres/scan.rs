@@ -13,7 +13,7 @@ use pgraft_formats::locks::{LockTracker, PossibleDrop};
 use pgraft_formats::record::{Record, RecordKind};
 use serde::{Deserialize, Serialize};
 
-use super::records::Reader;
+use super::records::WalReader;
 use crate::error::{Result, retryable};
 
 /// A cut, and what the WAL before it contains.
@@ -29,27 +29,27 @@ pub(crate) struct RestoreEnd {
     pub(crate) before_lock: Option<Lsn>,
 }
 
-/// Why a [`Search`] has stopped.
+/// Why a [`TargetSearch`] has stopped.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Finding {
+pub(crate) enum TargetSearchOutcome {
     /// The cut for the target is found.
     Reached,
     /// The readable WAL ends before the target.
-    NeedsMore,
+    NeedsMoreWal,
     /// The backup has ended after the target.
-    TooNew,
+    BackupTooNew,
     /// The WAL creates a tablespace, so the replay would write into the running server's folder.
     NewTablespace,
 }
 
 /// Searches the WAL that follows a base backup for the cut, while its segments are being fetched.
-pub(crate) struct Search {
-    pub(crate) reader: Reader,
+pub(crate) struct TargetSearch {
+    pub(crate) reader: WalReader,
     pub(crate) target: RecoveryTarget,
     /// Where the backup begins, and where it ends if that is known.
     pub(crate) backup: (Lsn, Option<Lsn>),
     /// Where the next record to read begins.
-    pub(crate) at: Lsn,
+    pub(crate) next_lsn: Lsn,
     /// The best cut so far.
     pub(crate) cut: RestoreEnd,
     locks: LockTracker,
@@ -77,7 +77,7 @@ fn may_cut_after(record: &Record, target: RecoveryTarget) -> bool {
 /// Unless `bytes_max` is `u64::MAX`, this reads only a batch of about that size. In a full batch
 /// without a commit, the cut follows the last record.
 pub(crate) fn cut_after(
-    mut reader: Reader,
+    mut reader: WalReader,
     start: Lsn,
     (end, target): (Lsn, RecoveryTarget),
     bytes_max: u64,
@@ -118,17 +118,17 @@ pub(crate) fn cut_after(
     Ok((cut, is_reached || target == RecoveryTarget::Lsn(at)))
 }
 
-impl Search {
+impl TargetSearch {
     pub(crate) fn new(
-        reader: Reader,
+        reader: WalReader,
         target: RecoveryTarget,
         backup: (Lsn, Option<Lsn>),
-    ) -> Search {
-        Search {
+    ) -> TargetSearch {
+        TargetSearch {
             reader,
             target,
             backup,
-            at: backup.0,
+            next_lsn: backup.0,
             cut: RestoreEnd::default(),
             locks: LockTracker::default(),
             possible_drop: None,
@@ -136,42 +136,42 @@ impl Search {
     }
 
     /// Reads as far as the files reach. Between two calls, a file may be replaced by a longer one.
-    pub(crate) fn advance(&mut self) -> Result<Finding> {
+    pub(crate) fn advance(&mut self) -> Result<TargetSearchOutcome> {
         self.reader.records.source.clear_cache();
-        while let Some(record) = self.reader.record_at(self.at)? {
+        while let Some(record) = self.reader.record_at(self.next_lsn)? {
             if is_after_target(&record, self.target) {
-                return Ok(self.end());
+                return Ok(self.finish());
             }
             match record.kind {
                 RecordKind::BackupEnd if record.backup_start() == Some(self.backup.0) => {
                     self.backup.1.get_or_insert(record.next);
                 }
-                RecordKind::TablespaceCreate => return Ok(Finding::NewTablespace),
+                RecordKind::TablespaceCreate => return Ok(TargetSearchOutcome::NewTablespace),
                 RecordKind::ParameterChange => {
                     let new = record.standby_limits().unwrap_or_default();
                     self.cut.limits.iter_mut().zip(new).for_each(|(it, new)| *it = new.max(*it));
                 }
                 _ => {}
             }
-            self.locks.apply(&record, self.at);
+            self.locks.apply(&record, self.next_lsn);
             // The replay must reach the end of the backup, even if no commit follows it.
             if may_cut_after(&record, self.target) || !self.is_consistent() {
                 self.cut.lsn = record.next;
                 self.cut.before_lock = self.locks.locked_since();
                 self.possible_drop = self.locks.possible_drop();
             }
-            self.at = record.next;
+            self.next_lsn = record.next;
             self.cut.commit_us = record.commit_time_us().or(self.cut.commit_us);
-            if self.target == RecoveryTarget::Lsn(self.at) {
-                return Ok(self.end());
+            if self.target == RecoveryTarget::Lsn(self.next_lsn) {
+                return Ok(self.finish());
             }
         }
-        Ok(Finding::NeedsMore)
+        Ok(TargetSearchOutcome::NeedsMoreWal)
     }
 
     /// Whether the search has stopped at a bad record, although the files reach up to `end`.
     pub(crate) fn is_stuck_before(&mut self, end: Lsn) -> bool {
-        self.at < end && !self.reader.may_continue(self.at, end)
+        self.next_lsn < end && !self.reader.may_continue(self.next_lsn, end)
     }
 
     /// Whether a replay up to the cut would reach the end of the backup.
@@ -180,16 +180,20 @@ impl Search {
     }
 
     /// Ends the search at the present cut.
-    pub(crate) fn end(&mut self) -> Finding {
+    pub(crate) fn finish(&mut self) -> TargetSearchOutcome {
         let before = before_drop(&mut self.reader, self.cut.lsn, self.possible_drop);
         self.cut.before_lock = before.or(self.cut.before_lock);
-        if self.is_consistent() { Finding::Reached } else { Finding::TooNew }
+        if self.is_consistent() {
+            TargetSearchOutcome::Reached
+        } else {
+            TargetSearchOutcome::BackupTooNew
+        }
     }
 }
 
 /// Whether the WAL between two positions is the checkpoint of a shutdown. With an archive, that
 /// record begins a segment, which is never archived.
-pub(crate) fn is_only_shutdown(reader: &mut Reader, start: Lsn, end: Lsn) -> Result<bool> {
+pub(crate) fn is_only_shutdown(reader: &mut WalReader, start: Lsn, end: Lsn) -> Result<bool> {
     Ok(reader
         .record_at(start)?
         .is_some_and(|it| it.kind == RecordKind::CheckpointShutdown && end <= it.next))
@@ -197,7 +201,7 @@ pub(crate) fn is_only_shutdown(reader: &mut Reader, start: Lsn, end: Lsn) -> Res
 
 /// Returns the end of the valid records from `at` on, and whether the WAL is undamaged up to `end`.
 /// A last record that continues after `end` is no damage.
-pub(crate) fn end_of_records(mut reader: Reader, mut at: Lsn, end: Lsn) -> Result<(Lsn, bool)> {
+pub(crate) fn end_of_records(mut reader: WalReader, mut at: Lsn, end: Lsn) -> Result<(Lsn, bool)> {
     while let Some(record) = reader.record_at(at)? {
         at = record.next;
     }
@@ -212,7 +216,7 @@ pub(crate) struct LastCommit {
 }
 
 /// Finds the last commit from `at` on, in WAL that was flushed at least up to `flushed`.
-pub(crate) fn last_commit(mut reader: Reader, mut at: Lsn, flushed: Lsn) -> Result<LastCommit> {
+pub(crate) fn last_commit(mut reader: WalReader, mut at: Lsn, flushed: Lsn) -> Result<LastCommit> {
     let mut last = None;
     while let Some(record) = reader.record_at(at)? {
         at = record.next;
@@ -224,11 +228,15 @@ pub(crate) fn last_commit(mut reader: Reader, mut at: Lsn, flushed: Lsn) -> Resu
 
 /// Whether all WAL between two positions is there, and changes no rows but those of the statistics.
 /// A logical message of a client is a change. The WAL must be of PostgreSQL 15 or later.
-pub(crate) fn is_unchanged(mut reader: Reader, at: Lsn, until: Lsn) -> Result<bool> {
+pub(crate) fn is_unchanged(mut reader: WalReader, at: Lsn, until: Lsn) -> Result<bool> {
     changes::is_unchanged(&mut reader.records, at, until)
 }
 
 /// If a `DROP DATABASE` is unfinished at `cut`: the last position at which nothing was locked.
-fn before_drop(reader: &mut Reader, cut: Lsn, possible_drop: Option<PossibleDrop>) -> Option<Lsn> {
+fn before_drop(
+    reader: &mut WalReader,
+    cut: Lsn,
+    possible_drop: Option<PossibleDrop>,
+) -> Option<Lsn> {
     possible_drop?.confirm(&mut reader.records, cut)
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::children::output;
 use super::programs::{ControlData, Programs};
-use super::{defaults, logical};
+use super::{defaults, slot_files};
 use crate::directory::major_of;
 use crate::error::{Result, fatal};
 use crate::options::Options;
@@ -17,7 +17,7 @@ use crate::{files, scope};
 pub(crate) const PRELOAD: &str = "shared_preload_libraries";
 
 /// The settings that have the same value on every server, whatever the operator has configured.
-pub(crate) const FIXED: [(&str, &str); 14] = [
+pub(crate) const FIXED_SETTINGS: [(&str, &str); 14] = [
     // Every start must be a start as a standby.
     ("restart_after_crash", "off"),
     ("fsync", "on"),
@@ -39,7 +39,7 @@ pub(crate) const FIXED: [(&str, &str); 14] = [
 
 /// The limits that pgraft may raise: the setting, its label in `pg_controldata`, and pgraft's own
 /// minimum. A hot standby needs at least the primary's value, which is under that label.
-pub(crate) const AT_LEAST: [(&str, &str, u64); 6] = [
+pub(crate) const RAISED_LIMITS: [(&str, &str, u64); 6] = [
     ("max_connections", "max_connections setting", 0),
     ("max_worker_processes", "max_worker_processes setting", 4),
     ("max_wal_senders", "max_wal_senders setting", 20),
@@ -78,11 +78,15 @@ pub(crate) struct ConfiguredSettings {
 impl ConfiguredSettings {
     /// Reads the files and the operator's options; without a data directory, only the options.
     pub(crate) async fn read(programs: &Programs, options: &Options) -> Result<ConfiguredSettings> {
-        let names =
-            AT_LEAST.map(|(name, ..)| name).into_iter().chain(STANDBY_DELAYS).chain(OTHER_NAMES);
+        let names = RAISED_LIMITS
+            .map(|(name, ..)| name)
+            .into_iter()
+            .chain(STANDBY_DELAYS)
+            .chain(OTHER_NAMES);
         let mut reads = tokio::task::JoinSet::new();
         for name in names {
-            let mut command = show(programs, &options.pgdata, &options.postgres_options, name);
+            let mut command =
+                show_command(programs, &options.pgdata, &options.postgres_options, name);
             let value = async move { output(&mut command).await.map(|value| (name, value)) };
             reads.spawn(scope::inherit(value));
         }
@@ -93,9 +97,9 @@ impl ConfiguredSettings {
             major: programs.major(),
         };
         for (name, default) in defaults::REPLACED {
-            let command = show(programs, &options.pgdata, &options.postgres_options, name);
+            let command = show_command(programs, &options.pgdata, &options.postgres_options, name);
             if configured.get(name) == default
-                && defaults::is_chosen(name, command, configured.get("config_file")).await?
+                && defaults::is_set_explicitly(name, command, configured.get("config_file")).await?
             {
                 configured.explicit_defaults.push(name);
             }
@@ -115,16 +119,16 @@ impl ConfiguredSettings {
     }
 
     /// Whether logical replication slots follow the primary.
-    pub(crate) fn moves_slots(&self) -> bool {
-        self.get("wal_level") == "logical" && self.major >= logical::FIRST_MAJOR
+    pub(crate) fn has_failover_slots(&self) -> bool {
+        self.get("wal_level") == "logical" && self.major >= slot_files::SLOT_SYNC_FIRST_MAJOR
     }
 
-    /// The values of [`AT_LEAST`] for a start: as a standby with this `control` file, or else as
+    /// The values of [`RAISED_LIMITS`] for a start: as a standby with this `control` file, or else as
     /// the primary.
     pub(crate) fn limits(&self, control: Option<&ControlData>) -> [(&'static str, u64); 6] {
         // Without queries, a standby can have lower values.
         let control = control.filter(|_| self.get("hot_standby") != "off");
-        AT_LEAST.map(|(name, label, least)| {
+        RAISED_LIMITS.map(|(name, label, least)| {
             let needed = control.map_or(0, |control| control.number(label)).max(least);
             (name, self.get(name).parse().unwrap_or(0).max(needed))
         })
@@ -159,8 +163,9 @@ impl ConfiguredSettings {
         segment_bytes: u64,
     ) -> Result<Vec<(&'static str, String)>> {
         let mut all = self.for_extension(options);
-        all.extend(FIXED.map(|(name, value)| (name, value.to_owned())));
-        let for_slots = logical::SETTINGS.into_iter().filter(|_| self.moves_slots());
+        all.extend(FIXED_SETTINGS.map(|(name, value)| (name, value.to_owned())));
+        let for_slots =
+            slot_files::SLOT_SYNC_SETTINGS.into_iter().filter(|_| self.has_failover_slots());
         all.extend(for_slots.map(|(name, value)| (name, value.to_owned())));
         let (_, disk_bytes) = files::space(&options.pgdata.join("pg_wal"))?;
         let mut replace_value = |name: &'static str, unwanted: &[&str], value: String| {
@@ -185,7 +190,7 @@ impl ConfiguredSettings {
 }
 
 /// The command `postgres -C name`, which prints a setting. It also works without a data directory.
-pub(crate) fn show(
+pub(crate) fn show_command(
     programs: &Programs,
     pgdata: &Path,
     options: &[OsString],

@@ -22,7 +22,7 @@ fn spare_folder(options: &Options) -> PathBuf {
 }
 
 /// The folder of the spare copy, if it exists and the data directory is lost.
-pub(crate) fn substitute(options: &Options) -> Result<Option<PathBuf>> {
+pub(crate) fn folder_if_pgdata_lost(options: &Options) -> Result<Option<PathBuf>> {
     let is_needed = major_of(&options.pgdata)?.is_none() && files::exists(&spare_folder(options))?;
     Ok(is_needed.then(|| resolved(&spare_folder(options))))
 }
@@ -53,7 +53,7 @@ pub(crate) fn put_back(options: &Options) -> Result<()> {
         let (from, to) = (spare.join(&name), pgdata.join(&name));
         if files::exists(&from)? && !files::exists(&to)? {
             tracing::warn!("{} is missing, and is taken from its last copy", to.display());
-            files::private_folder(to.parent().unwrap_or(pgdata))?;
+            files::create_private_folder(to.parent().unwrap_or(pgdata))?;
             files::replace(&to, |fresh| files::copy_tree(&from, fresh))?;
         }
     }
@@ -62,16 +62,16 @@ pub(crate) fn put_back(options: &Options) -> Result<()> {
 
 /// The copied files and their folders, each with the time of its last change.
 #[derive(Clone, Default)]
-pub(crate) struct Copied(Vec<(PathBuf, Option<SystemTime>)>);
+pub(crate) struct SpareCopy(Vec<(PathBuf, Option<SystemTime>)>);
 
 fn modified_at(path: &Path) -> Option<SystemTime> {
     path.metadata().and_then(|it| it.modified()).ok()
 }
 
-impl Copied {
+impl SpareCopy {
     /// Makes a new copy if a file has changed, unless the data directory is being deleted.
     /// `are_moved` says that the settings name the main files elsewhere.
-    pub(crate) fn refresh(self, options: &Options, are_moved: bool) -> Result<Copied> {
+    pub(crate) fn refresh(self, options: &Options, are_moved: bool) -> Result<SpareCopy> {
         let (pgdata, spare) = (&options.pgdata, spare_folder(options));
         if !self.0.is_empty() && self.0.iter().all(|(path, then)| modified_at(path) == *then) {
             return Ok(self);
@@ -88,12 +88,12 @@ impl Copied {
         }
         let watched = names.iter().flat_map(|it| it.ancestors()).filter(|it| *it != Path::new(""));
         let copied =
-            Copied(watched.map(|it| (pgdata.join(it), modified_at(&pgdata.join(it)))).collect());
+            SpareCopy(watched.map(|it| (pgdata.join(it), modified_at(&pgdata.join(it)))).collect());
         names.retain(|it| files::open(&pgdata.join(it)).is_ok());
         files::replace(&spare, |fresh| {
-            files::private_folder(fresh)?;
+            files::create_private_folder(fresh)?;
             names.iter().try_for_each(|name| {
-                files::private_folder(fresh.join(name).parent().unwrap_or(fresh))?;
+                files::create_private_folder(fresh.join(name).parent().unwrap_or(fresh))?;
                 files::copy_tree(&pgdata.join(name), &fresh.join(name))
             })
         })?;

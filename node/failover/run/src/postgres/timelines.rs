@@ -13,7 +13,7 @@ use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::history::is_valid;
 
 use super::programs::ControlData;
-use super::records::Reader;
+use super::records::WalReader;
 use super::wal_folder::{WalFile, WalFolder};
 use crate::error::Result;
 use crate::files;
@@ -74,7 +74,7 @@ impl TimelineFiles {
     /// Writes the missing history files before the newest one. A base backup lacks them, and a
     /// rewind from a server without them removes them. But a standby that is behind asks its
     /// primary for each one.
-    pub(crate) fn complete(&self) -> Result<()> {
+    pub(crate) fn write_missing_histories(&self) -> Result<()> {
         let newest = self.newest()?;
         let ends = self.history(newest)?;
         let Some(root) = ends.first().filter(|_| is_valid(&ends, newest)) else { return Ok(()) };
@@ -84,7 +84,7 @@ impl TimelineFiles {
                 self.write_history(end.timeline, &ends[..index])?;
             }
         }
-        self.skip(from, newest)
+        self.write_placeholders(from, newest)
     }
 
     /// Whether a valid record begins at the `end` of a replay, on its timeline or on the newest
@@ -101,7 +101,7 @@ impl TimelineFiles {
     }
 
     /// Whether the WAL between the `end` of a replay and `flushed` is only a part of one record.
-    pub(crate) fn is_cut(
+    pub(crate) fn has_only_partial_record(
         &self,
         end: Position,
         flushed: Position,
@@ -115,7 +115,7 @@ impl TimelineFiles {
     }
 
     /// The start of the last page after the `end` of a replay that was written on its timeline.
-    pub(crate) fn written_after(
+    pub(crate) fn last_written_page(
         &self,
         end: Position,
         sizes: (u64, u64),
@@ -145,7 +145,7 @@ impl TimelineFiles {
     }
 
     /// The WAL that ends at this position.
-    pub(crate) fn wal(&self, end: Position) -> Result<WalHistory> {
+    pub(crate) fn wal_history(&self, end: Position) -> Result<WalHistory> {
         Ok(WalHistory(self.history(end.timeline)?.into_iter().chain([end]).collect()))
     }
 
@@ -162,12 +162,12 @@ impl TimelineFiles {
     /// from following another timeline, or from reaching the end of its WAL.
     pub(crate) fn unused(&self, control: &ControlData) -> Result<Option<Timeline>> {
         let newest = self.newest()?;
-        let sizes = control.sizes();
+        let sizes = control.wal_sizes();
         Ok((newest > control.timeline() && !self.has_record(newest, sizes)?).then_some(newest))
     }
 
     /// Removes the files of unused timelines. PostgreSQL must not run.
-    pub(crate) fn clean(&self, control: &ControlData) -> Result<()> {
+    pub(crate) fn remove_unused(&self, control: &ControlData) -> Result<()> {
         require_stopped(self.0.parent().expect("pg_wal lies in a data directory"))?;
         while let Some(unused) = self.unused(control)? {
             tracing::info!("removing the files of timeline {unused}, which has no record here");
@@ -183,7 +183,7 @@ impl TimelineFiles {
 
     /// Makes a promotion from timeline `from` begin timeline `to`. PostgreSQL takes the first
     /// number that has no history file.
-    pub(crate) fn skip(&self, from: Timeline, to: Timeline) -> Result<()> {
+    pub(crate) fn write_placeholders(&self, from: Timeline, to: Timeline) -> Result<()> {
         let mut all = (from + 1).until(to).map(|it| self.history_file(it));
         all.try_for_each(
             |it| if files::exists(&it)? { Ok(()) } else { files::write(&it, PLACEHOLDER) },
@@ -200,8 +200,12 @@ impl TimelineFiles {
     }
 
     /// Reads the WAL of a timeline and of its ancestors.
-    pub(crate) fn reader(&self, timeline: Timeline, sizes: (u64, u64)) -> Result<Reader> {
-        Ok(Reader::new(self.0.clone(), self.wal(Position { timeline, lsn: Lsn::MAX })?, sizes))
+    pub(crate) fn reader(&self, timeline: Timeline, sizes: (u64, u64)) -> Result<WalReader> {
+        Ok(WalReader::new(
+            self.0.clone(),
+            self.wal_history(Position { timeline, lsn: Lsn::MAX })?,
+            sizes,
+        ))
     }
 }
 
@@ -274,12 +278,15 @@ mod tests {
             let error = timelines.unused(&control).unwrap_err();
             assert!(error.to_string().contains(name), "{error}");
             assert_eq!(
-                (timelines.clean(&control), timelines.newest()),
+                (timelines.remove_unused(&control), timelines.newest()),
                 (Err(error), Ok(Timeline(3)))
             );
             // An empty file can be read, and has no record.
             fs::remove_file(&file).and_then(|()| fs::write(&file, "")).unwrap();
-            assert_eq!((timelines.clean(&control), timelines.newest()), (Ok(()), Ok(Timeline(1))));
+            assert_eq!(
+                (timelines.remove_unused(&control), timelines.newest()),
+                (Ok(()), Ok(Timeline(1)))
+            );
         }
     }
 
@@ -288,7 +295,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let timelines = TimelineFiles(folder.path().to_owned());
         fs::write(timelines.history_file(Timeline(3)), "1\tA/10\t\n").unwrap();
-        timelines.skip(Timeline(1), Timeline(5)).unwrap();
+        timelines.write_placeholders(Timeline(1), Timeline(5)).unwrap();
         assert_eq!(timelines.newest(), Ok(Timeline(4)));
         assert_eq!(
             timelines.history(Timeline(3)).unwrap(),

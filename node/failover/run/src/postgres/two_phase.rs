@@ -20,9 +20,9 @@ use crate::postgres::process_tree::require_stopped;
 pub(crate) const FIRST_FAULTY_MAJOR: u32 = 17;
 
 /// PostgreSQL must not run. Returns false if there are files, and `pg_wal` lacks the checkpoint.
-pub(crate) fn remove_early_files(pgdata: &Path, control: &ControlData) -> Result<bool> {
+pub(crate) fn remove_files_after_checkpoint(pgdata: &Path, control: &ControlData) -> Result<bool> {
     require_stopped(pgdata)?;
-    let Some(names) = early_files(pgdata, control)? else {
+    let Some(names) = files_after_checkpoint(pgdata, control)? else {
         return Ok(false);
     };
     for name in names {
@@ -32,13 +32,13 @@ pub(crate) fn remove_early_files(pgdata: &Path, control: &ControlData) -> Result
     Ok(true)
 }
 
-fn early_files(pgdata: &Path, control: &ControlData) -> Result<Option<Vec<String>>> {
+fn files_after_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option<Vec<String>>> {
     let prepared = TwoPhaseFiles::from_names(files::names(&pgdata.join("pg_twophase"))?);
     if prepared.is_empty() {
         return Ok(Some(Vec::new()));
     }
     let timelines = TimelineFiles::of(pgdata);
-    let mut reader = timelines.reader(timelines.newest()?, control.sizes())?.records;
+    let mut reader = timelines.reader(timelines.newest()?, control.wal_sizes())?.records;
     let label = files::text(&pgdata.join("backup_label"))?;
     let checkpoint = recovery_checkpoint(&label, control, &mut reader)?;
     checkpoint.map(|checkpoint| prepared.prepared_after(checkpoint, &mut reader)).transpose()

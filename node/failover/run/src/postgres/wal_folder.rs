@@ -11,7 +11,7 @@ use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_formats::{file_names, page};
 use pgraft_supervisor::WalHistory;
 pub(crate) use pgraft_supervisor::archive::WalFile;
-use pgraft_supervisor::archive::{self, ArchiveStatus, PgWal};
+use pgraft_supervisor::archive::{self, ArchiveStatus, PgWalFolder};
 
 use crate::error::{Error, Result};
 use crate::files;
@@ -68,7 +68,7 @@ impl WalFolder {
         wal: &'a WalHistory,
         from: Lsn,
     ) -> impl Iterator<Item = WalFile> + 'a {
-        archive::segments(wal, from, self.segment_bytes)
+        archive::whole_segments(wal, from, self.segment_bytes)
     }
 
     fn status_file(&self, text: &str, kind: &str) -> PathBuf {
@@ -76,7 +76,7 @@ impl WalFolder {
     }
 
     fn change_status(&self, text: &str, old: &str, new: &str) -> Result<()> {
-        files::move_mark(&self.status_file(text, old), &self.status_file(text, new))
+        files::rename_or_create(&self.status_file(text, old), &self.status_file(text, new))
     }
 
     /// Makes the changes of the archive status durable.
@@ -124,7 +124,7 @@ impl WalFolder {
     }
 }
 
-impl PgWal for WalFolder {
+impl PgWalFolder for WalFolder {
     type Error = Error;
 
     fn segment_bytes(&self) -> u64 {

@@ -40,7 +40,7 @@ pub(crate) const WAL_HEADER_BYTES: usize = 25;
 /// The SQLSTATE with which a WAL sender says that a segment has been removed.
 pub(crate) const UNDEFINED_FILE: &str = "58P01";
 /// The message `AuthenticationOk`.
-pub(crate) const LOGGED_IN: &[u8] = b"R\0\0\0\x08\0\0\0\0";
+pub(crate) const AUTHENTICATION_OK: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 
 /// The parameters of a connection, such as `user` and `replication`.
 pub(crate) type Parameters = BTreeMap<String, String>;
@@ -102,9 +102,9 @@ pub(crate) async fn read_startup(client: &mut UnixStream) -> Result<Parameters> 
 }
 
 /// A connection that is ready for a query.
-pub(crate) struct Session {
+pub(crate) struct PgSession {
     pub(crate) stream: UnixStream,
-    /// What the server has sent after [`LOGGED_IN`].
+    /// What the server has sent after [`AUTHENTICATION_OK`].
     pub(crate) greeting: Vec<u8>,
     /// The id of its process.
     pub(crate) pid: i32,
@@ -118,7 +118,7 @@ pub(crate) struct PgError {
 
 impl PgError {
     fn of(error: &[u8]) -> PgError {
-        PgError { code: field(error, b'C'), text: field(error, b'M') }
+        PgError { code: error_field(error, b'C'), text: error_field(error, b'M') }
     }
 
     /// Whether its SQLSTATE begins with one of these.
@@ -132,7 +132,7 @@ pub(crate) type PgResult<T> = std::result::Result<T, PgError>;
 
 /// Logs in as a superuser without a password. The failure is [fatal](crate::error::Error)
 /// unless the server is only busy, starting or stopping.
-pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<Session> {
+pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<PgSession> {
     try_log_in(socket, parameters).await?.or_else(|it| retryable(it.text))
 }
 
@@ -140,7 +140,7 @@ pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<Ses
 pub(crate) async fn try_log_in(
     socket: &Path,
     parameters: &Parameters,
-) -> Result<PgResult<Session>> {
+) -> Result<PgResult<PgSession>> {
     let mut stream = UnixStream::connect(socket).await.at(socket)?;
     let texts: String = parameters.iter().map(|(name, it)| format!("{name}\0{it}\0")).collect();
     let body = [&PROTOCOL.to_be_bytes(), texts.as_bytes(), b"\0"].concat();
@@ -153,7 +153,7 @@ pub(crate) async fn try_log_in(
             (b'R', _) => return fatal("PostgreSQL asks for a password"),
             (b'S', b"is_superuser\0off\0") => return fatal("this role is no superuser"),
             (b'E', _) if PgError::of(&body).is_in(&FATAL_LOGIN_ERRORS) => {
-                return fatal(field(&body, b'M'));
+                return fatal(error_field(&body, b'M'));
             }
             (b'E', _) => return Ok(Err(PgError::of(&body))),
             (b'K', key) => pid = key.first_chunk().map_or(0, |it| i32::from_be_bytes(*it)),
@@ -161,13 +161,13 @@ pub(crate) async fn try_log_in(
         }
         greeting.extend(message(kind, &body));
         if kind == b'Z' {
-            return Ok(Ok(Session { stream, greeting, pid }));
+            return Ok(Ok(PgSession { stream, greeting, pid }));
         }
     }
 }
 
 /// Fails unless the postmaster takes a connection. Returns whether it has started a process for it.
-pub(crate) async fn reacts(socket: &Path) -> Result<bool> {
+pub(crate) async fn postmaster_reacts(socket: &Path) -> Result<bool> {
     let ssl_request = startup_message(&NEGOTIATE_SSL_CODE.to_be_bytes());
     let mut stream = UnixStream::connect(socket).await?;
     let _can_have_refused = stream.write_all(&ssl_request).await;
@@ -227,7 +227,7 @@ fn columns(mut rest: &[u8]) -> Vec<String> {
 }
 
 /// A field of an error message: `M` is the text, and `C` the SQLSTATE.
-pub(crate) fn field(error: &[u8], kind: u8) -> String {
+pub(crate) fn error_field(error: &[u8], kind: u8) -> String {
     let found = error.split(|byte| *byte == 0).find_map(|it| it.strip_prefix(&[kind]));
     String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
 }
@@ -238,14 +238,14 @@ pub(crate) fn lsn_at(body: &[u8], at: usize) -> Option<Lsn> {
 }
 
 /// A standby status update, with 0 as its time, that asks for no reply.
-pub(crate) fn progress_message(flushed: Lsn, applied: Lsn) -> Vec<u8> {
+pub(crate) fn status_update(flushed: Lsn, applied: Lsn) -> Vec<u8> {
     let numbers = [flushed.0, flushed.0, applied.0, 0].map(u64::to_be_bytes);
     message(b'd', &[b"r", numbers.as_flattened(), &[0]].concat())
 }
 
 /// A standby status update whose last byte asks for a reply.
-pub(crate) fn progress_question(flushed: Lsn, applied: Lsn) -> Vec<u8> {
-    let mut message = progress_message(flushed, applied);
+pub(crate) fn status_update_with_reply_request(flushed: Lsn, applied: Lsn) -> Vec<u8> {
+    let mut message = status_update(flushed, applied);
     message.pop();
     message.push(1);
     message
@@ -374,7 +374,7 @@ mod tests {
 
     #[test]
     fn only_whole_reports_are_alone() {
-        let (report, mut receiver) = (progress_message(Lsn(5), Lsn(4)), ReceiverScanner::default());
+        let (report, mut receiver) = (status_update(Lsn(5), Lsn(4)), ReceiverScanner::default());
         let mut is_alone = |piece: &[u8]| receiver.scan(piece).map(|it| it.is_alone);
         assert_eq!(is_alone(&report.repeat(2)), Some(true));
         assert_eq!(is_alone(&[report.clone(), message(b'c', b"")].concat()), Some(false));
@@ -387,15 +387,15 @@ mod tests {
         let start = |n| message(b'Q', format!("START_REPLICATION 0/0 TIMELINE {n}\0").as_bytes());
         // The long message contains the bytes of a report, which must not count.
         let long =
-            message(b'd', &[b"h".to_vec(), progress_message(Lsn(9), Lsn(9)).repeat(20)].concat());
+            message(b'd', &[b"h".to_vec(), status_update(Lsn(9), Lsn(9)).repeat(20)].concat());
         let end = message(b'c', b"");
         let parts = [
             start(2),
-            progress_message(Lsn(5), Lsn(4)),
+            status_update(Lsn(5), Lsn(4)),
             long,
             end,
             start(3),
-            progress_message(Lsn(8), Lsn(5)),
+            status_update(Lsn(8), Lsn(5)),
         ];
         let expected = [(2, 5, 4), (3, 8, 5)];
         for size in 1..60 {

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Lsn, Position, ServerId, Timeline};
 
-use super::{ArchiveStatus, PgWal, WalFile, segments};
+use super::{ArchiveStatus, PgWalFolder, WalFile, whole_segments};
 use crate::wal::WalHistory;
 
 /// An inherited file is given up at this number of failures.
@@ -109,7 +109,7 @@ impl ArchiveBacklog {
     /// Takes on the files between the end of the archive, `from`, and a `timeline` that begins at
     /// the end of `wal`. The history files up to `look_up_until` are archived only if a lookup does
     /// not find them.
-    pub fn inherit<W: PgWal>(
+    pub fn inherit<W: PgWalFolder>(
         &mut self,
         folder: &mut W,
         wal: &WalHistory,
@@ -120,7 +120,7 @@ impl ArchiveBacklog {
         let bytes = folder.segment_bytes();
         self.own_unarchived = wal.end().lsn.align_down(bytes);
         let histories = (from.timeline + 1).until(timeline).map(WalFile::History);
-        for name in histories.chain(segments(wal, from.lsn, bytes)) {
+        for name in histories.chain(whole_segments(wal, from.lsn, bytes)) {
             match name {
                 _ if self.inherited.contains_key(&name) => {}
                 WalFile::History(it) if it <= look_up_until && !folder.has_placeholder(it)? => {
@@ -133,7 +133,7 @@ impl ArchiveBacklog {
     }
 
     /// Gives a file to the archiver, but looks a placeholder up first.
-    fn offer<W: PgWal>(&mut self, folder: &mut W, name: WalFile) -> Result<(), W::Error> {
+    fn offer<W: PgWalFolder>(&mut self, folder: &mut W, name: WalFile) -> Result<(), W::Error> {
         match name {
             WalFile::History(it) if folder.has_placeholder(it)? => {
                 self.schedule_lookup(name, FileState::Placeholder);
@@ -149,7 +149,7 @@ impl ArchiveBacklog {
     }
 
     /// Marks a file for the archiver, or records it as lacking if it is not in `pg_wal`.
-    fn mark_ready<W: PgWal>(
+    fn mark_ready<W: PgWalFolder>(
         &mut self,
         folder: &mut W,
         name: WalFile,
@@ -202,7 +202,7 @@ impl ArchiveBacklog {
     }
 
     /// The number of further segments that may be fetched now.
-    pub fn room<W: PgWal>(&self, folder: &W) -> Result<usize, W::Error> {
+    pub fn fetchable_segments<W: PgWalFolder>(&self, folder: &W) -> Result<usize, W::Error> {
         let free = folder.free_bytes()? / folder.segment_bytes();
         let held = self.fetched.len();
         let share = usize::try_from(free.saturating_add(held as u64) / FREE_SPACE_DIVISOR);
@@ -210,7 +210,7 @@ impl ArchiveBacklog {
     }
 
     /// A server has sent a lacking file, or does not have it.
-    pub fn note_answer<W: PgWal>(
+    pub fn on_fetch_result<W: PgWalFolder>(
         &mut self,
         folder: &mut W,
         name: WalFile,
@@ -230,7 +230,7 @@ impl ArchiveBacklog {
 
     /// Removes fetched segments: the archived ones if more must come, and all if the disk is nearly
     /// full. Returns how many of them must be fetched again.
-    pub fn make_room<W: PgWal>(&mut self, folder: &mut W) -> Result<usize, W::Error> {
+    pub fn make_room<W: PgWalFolder>(&mut self, folder: &mut W) -> Result<usize, W::Error> {
         let free_bytes = folder.free_bytes()?;
         let first = self.pending().find_map(WalFile::lsn).unwrap_or(self.own_unarchived);
         self.is_disk_tight |= self.own_unarchived.bytes_since(first) > free_bytes / 2;
@@ -261,7 +261,7 @@ impl ArchiveBacklog {
     /// The LSN of the slot that keeps WAL for the archive, which is complete up to `archived`. A
     /// file that only an absent server has must not make the primary fill its disk with archived
     /// WAL.
-    pub fn slot_position(&self, archived: Lsn) -> Lsn {
+    pub fn slot_lsn(&self, archived: Lsn) -> Lsn {
         let here = self.files_where(|state| !matches!(state, FileState::Lacking(_)));
         let first = here.filter(|it| !self.fetched.contains(it)).find_map(WalFile::lsn);
         if self.is_disk_tight { first.unwrap_or(self.own_unarchived) } else { archived }
@@ -282,7 +282,7 @@ impl ArchiveBacklog {
     }
 
     /// Why this file is given up unless its lookup finds it. The driver reports the reason before
-    /// it calls [`Self::note_lookup`].
+    /// it calls [`Self::on_lookup_result`].
     pub fn give_up_reason(&self, name: WalFile) -> Option<GiveUpReason> {
         if let FileState::GivenUp(reason) = self.inherited.get(&name)? {
             Some(*reason)
@@ -293,7 +293,7 @@ impl ArchiveBacklog {
 
     /// Takes the result of a lookup. Files are archived in their order, so if this one was found,
     /// the next is looked up before it can fail, too.
-    pub fn note_lookup<W: PgWal>(
+    pub fn on_lookup_result<W: PgWalFolder>(
         &mut self,
         folder: &mut W,
         name: WalFile,
@@ -323,14 +323,14 @@ impl ArchiveBacklog {
         Ok(())
     }
 
-    fn mark_done<W: PgWal>(&mut self, folder: &mut W, name: WalFile) -> Result<(), W::Error> {
+    fn mark_done<W: PgWalFolder>(&mut self, folder: &mut W, name: WalFile) -> Result<(), W::Error> {
         folder.set_mark(name, folder.has(name)?.then_some(ArchiveStatus::Done))?;
         self.inherited.remove(&name);
         Ok(())
     }
 
     /// Reacts to what the archiver has done. The driver calls this once a second.
-    pub fn on_archiver_stats<W: PgWal>(
+    pub fn on_archiver_stats<W: PgWalFolder>(
         &mut self,
         folder: &mut W,
         stats: ArchiverStats,
@@ -382,7 +382,7 @@ impl ArchiveBacklog {
 
     /// Each failure holds the archiver up for seconds, and it takes old files first. So only one
     /// file is tried again at a time, after the newer ones, until such an attempt succeeds.
-    fn retry<W: PgWal>(
+    fn retry<W: PgWalFolder>(
         &mut self,
         folder: &mut W,
         archived_count: u64,
@@ -407,7 +407,7 @@ impl ArchiveBacklog {
     }
 
     /// Gives up the files that none of the `others` has. Returns the number that are still lacking.
-    pub fn give_up(&mut self, others: &BTreeSet<ServerId>) -> usize {
+    pub fn give_up_missing(&mut self, others: &BTreeSet<ServerId>) -> usize {
         let is_lost = |state: &FileState| match state {
             FileState::Lacking(asked) => asked.is_superset(others),
             _ => false,
@@ -419,7 +419,7 @@ impl ArchiveBacklog {
     }
 
     /// How far the archive is complete. Only the WAL up to `confirmed` is in every later primary.
-    pub fn advance<W: PgWal>(
+    pub fn advance_archive_end<W: PgWalFolder>(
         &mut self,
         folder: &W,
         confirmed: Position,
@@ -435,6 +435,6 @@ impl ArchiveBacklog {
         Ok(self
             .pending()
             .chain(history)
-            .fold(Position { timeline, lsn: self.own_unarchived }, WalFile::limit))
+            .fold(Position { timeline, lsn: self.own_unarchived }, WalFile::limit_archive_end))
     }
 }

@@ -28,7 +28,7 @@ pub struct TimelineSearch {
     /// Whether that file is a placeholder.
     is_placeholder: bool,
     /// The last real timeline before any take-over.
-    taken: Timeline,
+    to_pass: Timeline,
     /// Whether the timeline of a take-over or of `abandon` has been found.
     is_replaced: bool,
 }
@@ -41,7 +41,7 @@ impl TimelineSearch {
             known,
             last: own,
             is_placeholder: false,
-            taken: own,
+            to_pass: own,
             is_replaced: false,
         }
     }
@@ -52,13 +52,13 @@ impl TimelineSearch {
     }
 
     /// Records that the archive has the wanted file, with these lines. A placeholder has none.
-    pub fn note(&mut self, history: &[Position]) {
+    pub fn on_history_found(&mut self, history: &[Position]) {
         self.last = self.wanted();
         if let Some(parent) = history.last() {
             // A recovery to an early target has a distant parent, too, but skips no number.
             let is_distant = self.last.count_since(parent.timeline) >= TAKE_OVER_GAP;
             self.is_replaced |= self.is_placeholder && is_distant && self.last > self.known;
-            self.taken = if self.is_replaced { self.taken } else { self.last };
+            self.to_pass = if self.is_replaced { self.to_pass } else { self.last };
         }
         self.is_placeholder = history.is_empty();
     }
@@ -70,13 +70,13 @@ impl TimelineSearch {
 
     /// The timeline that the next primary must pass. Placeholders at the end do not count, because
     /// a take-over may be archiving them right now.
-    pub fn taken(&self) -> Timeline {
-        self.taken
+    pub fn timeline_to_pass(&self) -> Timeline {
+        self.to_pass
     }
 
     /// Where a recovery ends, unless that is the own timeline.
     pub fn foreign(&self) -> Option<ForeignTimeline> {
-        let is_passed = self.taken.max(self.known) >= self.last;
+        let is_passed = self.to_pass.max(self.known) >= self.last;
         let kind = if is_passed { ForeignTimeline::Passable } else { ForeignTimeline::Replacing };
         (self.last > self.own).then(|| kind(self.last))
     }

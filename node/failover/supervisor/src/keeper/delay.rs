@@ -37,12 +37,12 @@ impl Keeper {
     }
 
     /// Whether PostgreSQL runs as a delayed standby, and gets the WAL whose delay has passed.
-    pub fn replays_late(&self) -> bool {
+    pub fn runs_as_delayed_standby(&self) -> bool {
         self.run.is_delayed && self.jobs.postgres.is_some()
     }
 
     /// Whether this is a delayed standby whose data directory cannot be started.
-    pub fn is_stranded(&self) -> bool {
+    pub fn is_unstartable_delayed_standby(&self) -> bool {
         self.run.is_delayed && self.jobs.postgres.is_none()
     }
 
@@ -52,13 +52,14 @@ impl Keeper {
         let PrimaryWal { epoch, history } = &self.primary_wal;
         let has_same_database =
             cluster.system_id == self.persistent.latest.system_id && !self.is_in_other_era();
-        let can_store = has_same_database && *epoch == cluster.epoch && self.replays_late();
+        let can_store =
+            has_same_database && *epoch == cluster.epoch && self.runs_as_delayed_standby();
         can_store.then_some((cluster.primary, *epoch, history))
     }
 
     /// Whether this server must switch to the database that a restore or a major upgrade has given
     /// the cluster (its present *era*). A delayed standby keeps its old one until `reinit`.
-    pub fn changes_database(&self) -> bool {
+    pub fn must_switch_database(&self) -> bool {
         let state = self.persistent.latest;
         let keeps_old_database = self.delay.stored_ms.is_some()
             && state.marker.starts > 0
@@ -103,8 +104,10 @@ impl Keeper {
             Some(_) if self.run.supervisor.is_some() && self.jobs.postgres.is_some() => {
                 "its delay begins"
             }
-            _ if self.run.is_delayed && self.changes_database() => "it changes its database",
-            _ if self.replays_late() && self.delay.stored_ms.is_none() => "its delay has ended",
+            _ if self.run.is_delayed && self.must_switch_database() => "it changes its database",
+            _ if self.runs_as_delayed_standby() && self.delay.stored_ms.is_none() => {
+                "its delay has ended"
+            }
             _ => return,
         };
         self.log_info(format!("this server starts again, because {why}"));

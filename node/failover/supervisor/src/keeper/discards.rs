@@ -27,32 +27,32 @@ impl Keeper {
     }
 
     /// Whether the running `Configure`, `Promote` or `Abandon` must drop all logical slots.
-    pub fn drops_slots(&self) -> bool {
-        match self.job() {
+    pub fn must_drop_logical_slots(&self) -> bool {
+        match self.running_job() {
             Some(Job::Abandon) => !self.discard.has_all_commits,
-            _ => self.persistent.latest.discarded < self.discard.timeline,
+            _ => self.persistent.latest.slots_dropped_for < self.discard.timeline,
         }
     }
 
     /// Whether the running `Promote` or `Abandon` must keep the subscriptions from connecting.
-    pub fn holds_subscriptions(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|it| it.is_unsettled())
-            || (self.job() == Some(Job::Abandon) && self.drops_slots())
+    pub fn must_block_subscriptions(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|it| it.must_disable_subscriptions())
+            || (self.running_job() == Some(Job::Abandon) && self.must_drop_logical_slots())
     }
 
     /// If this primary must disable its subscriptions: the command that reports it afterwards.
     pub fn subscriptions_disabled_command(&self) -> Option<Command> {
-        let is_due = self.takes_commits() && self.holds_subscriptions();
+        let is_due = self.takes_commits() && self.must_block_subscriptions();
         is_due.then(|| Command::Discard(DiscardChange::Settled(self.epoch())))
     }
 
     /// The command that reports the end of the WAL of a former database (an *era*) that this server
     /// keeps. Returns `None` if the state machine would learn nothing from it.
     pub fn kept_database_command(&self, era: Era, tail: WalTail) -> Option<Command> {
-        let (timeline, known) = self.cluster.as_ref()?.discards.ending_of(era)?;
+        let (timeline, known) = self.cluster.as_ref()?.discards.end_of_era(era)?;
         let id = self.id?;
         let mut updated = known.clone();
-        updated.add(id, tail);
+        updated.add_report(id, tail);
         (updated != *known).then_some(Command::Discard(DiscardChange::Kept(id, timeline, tail)))
     }
 
@@ -74,7 +74,7 @@ impl Keeper {
     /// Whether this server still keeps the WAL that the primary has been requesting for its archive
     /// for `asked_ms`. That delays a rewind or fills the disk, so a voter gives the WAL up when
     /// commits may be waiting for this voter.
-    pub fn keeps_owed_wal(&self, asked_ms: u64) -> bool {
+    pub fn keeps_unarchived_wal(&self, asked_ms: u64) -> bool {
         let pulse_ms = self.last_pulse.map_or(0, |it| it.at_ms);
         let served_ms = self.last_serving.map_or(0, |it| it.at_ms);
         // For this long since its request, the primary has sent heartbeats but taken no commits.
@@ -99,8 +99,8 @@ impl Keeper {
 
     /// Records that the job which has just succeeded has dropped the logical slots.
     pub(super) fn note_dropped_slots(&mut self) {
-        self.persistent.latest.discarded =
-            self.persistent.latest.discarded.max(self.discard.timeline);
+        self.persistent.latest.slots_dropped_for =
+            self.persistent.latest.slots_dropped_for.max(self.discard.timeline);
     }
 
     /// Restarts a standby after a discard, because a running standby cannot drop the slots that it
@@ -110,7 +110,10 @@ impl Keeper {
             && self.jobs.postgres.is_some()
             && self.cluster.as_ref().is_some_and(|it| Some(it.primary) != self.id);
         let may_restart = !self.is_stopping() && self.resync.kind.is_none();
-        if is_standby && may_restart && self.persistent.latest.discarded < self.last_discard() {
+        if is_standby
+            && may_restart
+            && self.persistent.latest.slots_dropped_for < self.last_discard()
+        {
             self.log_info("starting again without logical slots, because commits were discarded");
             self.start_again(StopMode::Fast);
         }

@@ -60,7 +60,7 @@ fn defect_mask(defects: &BTreeSet<u32>) -> u64 {
 impl Keeper {
     /// Whether this server is known to have a defect that the last primary did not have.
     pub fn has_drifted(&self) -> bool {
-        let is_known = self.drift.primary_defects.is_some() || self.rollout.lacks_rules();
+        let is_known = self.drift.primary_defects.is_some() || self.rollout.lacks_auth_rules();
         is_known && self.is_impaired() && !self.takes_commits()
     }
 
@@ -70,16 +70,17 @@ impl Keeper {
         let has_new_defect = match &self.drift.primary_defects {
             Some(primary_defects) => !self.drift.own_defects.is_subset(primary_defects),
             None => {
-                defect_mask(&self.drift.own_defects) & !self.persistent.latest.usual_defects != 0
+                defect_mask(&self.drift.own_defects) & !self.persistent.latest.primary_defect_mask
+                    != 0
             }
         };
-        has_new_defect || self.rollout.lacks_rules()
+        has_new_defect || self.rollout.lacks_auth_rules()
     }
 
     /// Whether this standby refuses clients because its rules for them are outdated. A primary
     /// stays open, because all servers could have the same problem.
-    pub fn shuts_clients_out(&self) -> bool {
-        self.rollout.lacks_rules() && !self.gate_leads() && self.final_phase.is_none()
+    pub fn is_closed_for_outdated_rules(&self) -> bool {
+        self.rollout.lacks_auth_rules() && !self.gate_leads() && self.final_phase.is_none()
     }
 
     /// What a standby answers to heartbeats: whether nothing speaks against it as the primary.
@@ -103,7 +104,7 @@ impl Keeper {
     pub(super) fn on_drift(&mut self, event: DriftEvent) {
         let drift = &mut self.drift;
         match event {
-            DriftEvent::Own(defects, has_checked_all) => {
+            DriftEvent::OwnDefects(defects, has_checked_all) => {
                 drift.own_defects = defects;
                 drift.has_checked_all = has_checked_all;
                 drift.is_known |= has_checked_all;
@@ -112,8 +113,8 @@ impl Keeper {
                 drift.hand_over_at_ms =
                     are_old.then(|| drift.hand_over_at_ms.unwrap_or(self.now_ms + RULES_WAIT_MS))
             }
-            DriftEvent::Primary(defects) => drift.primary_defects = Some(defects),
-            DriftEvent::Standby(id, is_intact) => {
+            DriftEvent::PrimaryDefects(defects) => drift.primary_defects = Some(defects),
+            DriftEvent::StandbyIntact(id, is_intact) => {
                 drift.standbys.insert(id, Timestamped { value: is_intact, at_ms: self.now_ms });
             }
         }
@@ -192,7 +193,7 @@ impl Keeper {
     /// Asks for a switchover if this serving primary could not load new rules for clients.
     fn hand_over_for_rules(&mut self) {
         let is_due = self.drift.hand_over_at_ms.is_some_and(|it| it <= self.now_ms)
-            && self.rollout.lacks_rules()
+            && self.rollout.lacks_auth_rules()
             && self.takes_commits();
         let may_switch = self.settings.task.is_none()
             && self.cluster.iter().all(|it| !it.paused && it.successor.is_none());
@@ -212,7 +213,7 @@ impl Keeper {
             self.drift.primary_defects = Some(defects);
         }
         if let Some(primary_defects) = &self.drift.primary_defects {
-            self.persistent.latest.usual_defects = defect_mask(primary_defects);
+            self.persistent.latest.primary_defect_mask = defect_mask(primary_defects);
         }
         self.advance_passing_on(elapsed_ms);
     }
@@ -227,7 +228,7 @@ impl Keeper {
         };
         // Without a lease it is closed anyway, and the steps of a switchover have their own limits.
         if self.run.effects.lease_ms == 0
-            || self.job() == Some(Job::PrepareShutdown)
+            || self.running_job() == Some(Job::PrepareShutdown)
             || self.is_draining()
         {
             return;

@@ -52,15 +52,15 @@ pub struct UnstartableServer {
     /// How long it has taken no part in the protocol.
     pub absent_ms: u32,
     /// How long the read leases that it has granted to standbys still last.
-    pub lent_ms: u32,
+    pub read_lease_ms: u32,
 }
 
 impl UnstartableServer {
     /// The command by which this server *leaves* the primary as *blank*: it reports that it
     /// confirms no more WAL, and vouches for none. A restore needs enough such reports, and damaged
     /// data directories must not hold it up. Returns `None` until all leases have expired.
-    pub fn command(self, cluster: &Cluster) -> Option<Command> {
-        let UnstartableServer { id: from, run, absent_ms, lent_ms } = self;
+    pub fn leave_command(self, cluster: &Cluster) -> Option<Command> {
+        let UnstartableServer { id: from, run, absent_ms, read_lease_ms: lent_ms } = self;
         let operation =
             cluster.eras.operation.as_ref().filter(|it| it.stage == OperationStage::StopPrimary)?;
         let may_lose_commits = matches!(
@@ -111,7 +111,7 @@ impl Keeper {
     }
 
     /// The server whose new database this one waits for.
-    pub fn awaited_founder(&self) -> Option<ServerId> {
+    pub fn awaited_era_primary(&self) -> Option<ServerId> {
         let founder =
             self.operation().filter(|it| it.stage == OperationStage::AwaitingQuorum)?.server;
         (Some(founder) != self.id).then_some(founder)
@@ -121,7 +121,8 @@ impl Keeper {
     /// must serve the present one, unless this is a delayed standby that stays in another era.
     pub fn must_delete_era(&self, era: Era) -> bool {
         let is_served = self.last_serving_primary().is_some_and(|it| it.epoch() == self.epoch());
-        let keeps_other_database = !self.changes_database() && era != self.persistent.latest.era;
+        let keeps_other_database =
+            !self.must_switch_database() && era != self.persistent.latest.era;
         let is_safe = if self.is_in_other_era() { keeps_other_database } else { is_served };
         is_safe && self.eras().is_some_and(|eras| eras.is_obsolete(era))
     }
@@ -163,8 +164,9 @@ impl Keeper {
         let replays_restore = self.operation().is_some_and(|it| {
             Some(it.server) == self.id && matches!(it.kind, OperationKind::Restore { .. })
         });
-        let new_primary_runs =
-            self.run.receives_confirmations || replays_restore || self.primary_end().is_some();
+        let new_primary_runs = self.run.receives_confirmations
+            || replays_restore
+            || self.live_primary_wal_end().is_some();
         let timers = &mut self.era_switch;
         let is_closed = stage == Some(OperationStage::AwaitingQuorum);
         timers.silent_ms = if is_closed && !new_primary_runs {
@@ -211,14 +213,14 @@ impl Keeper {
         Some(Command::Era(operation.era.number, change))
     }
 
-    /// The [`UnstartableServer::command`] of this server, if its PostgreSQL fails to start.
+    /// The [`UnstartableServer::leave_command`] of this server, if its PostgreSQL fails to start.
     pub(super) fn leave_if_unstartable(&self) -> Option<Command> {
         let is_broken = self.run.supervisor.is_none() && self.failures.since_start > 0;
         let cluster = self.cluster.as_ref().filter(|_| is_broken && !self.is_leaving_cluster())?;
         let run = self.setup.first_run;
         let absent_ms = self.era_switch.absent_ms;
-        UnstartableServer { id: self.id?, run, absent_ms, lent_ms: self.read_lease_ms() }
-            .command(cluster)
+        UnstartableServer { id: self.id?, run, absent_ms, read_lease_ms: self.read_lease_ms() }
+            .leave_command(cluster)
     }
 
     /// Puts an interrupted move of files before the inspection of the data directory, which must
@@ -306,13 +308,13 @@ impl Keeper {
         let timeline = self.cluster.as_ref().map(|it| it.timeline.min(archived_timeline));
         let archived = timeline.map(|timeline| Position { timeline, ..flushed });
         let contents = Contents::Complete;
-        let discarded = self.persistent.latest.discarded;
+        let discarded = self.persistent.latest.slots_dropped_for;
         PersistentState {
             system_id: system,
             flushed,
             archived,
             contents,
-            discarded,
+            slots_dropped_for: discarded,
             ..self.initial_state(era)
         }
     }

@@ -148,7 +148,8 @@ impl Keeper {
         } else {
             elapsed_ms
         };
-        let is_behind = self.primary_end().is_some_and(|end| end.lsn > self.escalation.last_lsn);
+        let is_behind =
+            self.live_primary_wal_end().is_some_and(|end| end.lsn > self.escalation.last_lsn);
         match self.jobs.current() {
             Some(Job::ReadWal) => self.await_end_of_replay(elapsed_ms),
             None if is_behind && !is_withheld && self.followed_primary().is_some() => {
@@ -209,7 +210,7 @@ impl Keeper {
     pub(super) fn copy_if_replay_fails(&mut self) {
         let primary = self.cluster.as_ref().map(|it| it.primary).filter(|it| Some(*it) != self.id);
         let is_due = self.escalation.is_copy_due()
-            && self.primary_end().is_some()
+            && self.live_primary_wal_end().is_some()
             && self.delay_ms().is_none()
             && !(self.is_leaving_cluster() || self.is_in_other_era());
         if let Some(primary) = primary.filter(|_| is_due) {

@@ -22,17 +22,17 @@ use crate::rollout::StoredVersions;
 
 /// The settings of one process.
 #[derive(Clone, Debug, Default)]
-pub struct Setup {
+pub struct KeeperSetup {
     /// The name of the node.
     pub name: String,
     /// Where the other servers reach the gate.
-    pub gate: String,
+    pub gate_address: String,
     /// The path of the data directory, for messages.
     pub pgdata: String,
     /// How long a standby waits for a silent primary.
     pub failover_after_ms: u32,
     /// Whether a server without a role joins as an asynchronous standby.
-    pub joins_as_copy: bool,
+    pub joins_as_async_standby: bool,
     /// Whether it joins as a synchronous standby even at another site than the primary.
     pub joins_as_voter: bool,
     /// Its site and zone.
@@ -70,7 +70,9 @@ impl Event {
             self,
             Event::Protocol(_)
                 | Event::Observed(
-                    Observation::Blank(..) | Observation::Progress(..) | Observation::Applied(..)
+                    Observation::StandbyBlank(..)
+                        | Observation::PeerActivity(..)
+                        | Observation::StandbyReplayed(..)
                 )
                 | Event::Postgres(_, ProbeSucceeded(_) | Flushed(_) | Replayed(_))
         )
@@ -96,7 +98,7 @@ pub enum PostgresEvent {
     /// PostgreSQL has replayed its WAL up to here.
     Replayed(Lsn),
     /// Every later replay of its data directory reaches this position.
-    Reached(Position),
+    ReplayableUpTo(Position),
     /// Its replay stands here, has no valid record to go on with, and gets no WAL. It is not
     /// paused, and its disk is not full. This is repeated at least each second.
     LacksWal(Lsn),
@@ -105,15 +107,15 @@ pub enum PostgresEvent {
     /// An error keeps PostgreSQL from streaming WAL.
     StreamFailed,
     /// Why this server could not work as the primary, or `None` if it could.
-    Obstacle(Option<String>),
+    PromotionObstacle(Option<String>),
     /// PostgreSQL has too few replication slots for a primary. Its next start has enough.
     LacksSlots,
     /// PostgreSQL is not in recovery.
     Promoted,
     /// In a shutdown: the standbys have all its WAL.
-    SentAll,
+    SentAllWal,
     /// PostgreSQL must be restarted, for this reason.
-    NeedsStart(&'static str),
+    NeedsRestart(&'static str),
     /// PostgreSQL has exited although no stop was ordered, with this message.
     Exited(String),
 }
@@ -153,7 +155,7 @@ pub enum Observation {
     /// How far the WAL archive is complete.
     Archived(Option<Position>),
     /// The replay delay in milliseconds that the data directory of a delayed standby stores.
-    Delayed(Option<u64>),
+    StoredDelay(Option<u64>),
     /// A disk was mounted at the data directory, or at its WAL.
     DiskAppeared,
     /// The primary asks to pause this server's connection pooler.
@@ -171,19 +173,19 @@ pub enum Observation {
     /// What this server or another one lacks.
     Drift(DriftEvent),
     /// On the primary: whether a standby says that it may lack WAL that it has confirmed.
-    Blank(ServerId, bool),
+    StandbyBlank(ServerId, bool),
     /// What another server says about its own progress, in a pulse or an answer.
-    Progress(ServerId, Activity),
+    PeerActivity(ServerId, Activity),
     /// On the primary: how far a standby has replayed.
-    Applied(ServerId, Lsn),
+    StandbyReplayed(ServerId, Lsn),
     /// The node reaches neither a leader nor a majority. It is repeated.
-    CutOff,
+    NodeCutOff,
     /// The last result of the named background work.
     WorkResult(&'static str, Result<(), String>),
     /// A write or a program that should be quick has not ended for a long time. It is repeated.
-    Stuck(String),
+    WorkHangs(String),
     /// The server that starts a restored or upgraded database says that its PostgreSQL runs.
-    FounderAnswers,
+    EraPrimaryRuns,
     /// One of [`Keeper::voters_to_ask`](super::Keeper::voters_to_ask) has answered.
     OnTimeline {
         /// The voter.
@@ -192,7 +194,7 @@ pub enum Observation {
         timeline: Timeline,
     },
     /// Other servers have formed a new cluster by a take-over. This process starts nothing more.
-    Replaced,
+    ClusterReplaced,
     /// Only an operator can help, so `pgraft run` ends.
     Fatal(String),
 }
@@ -204,11 +206,11 @@ pub enum DriftEvent {
     /// Whether PostgreSQL has other rules for clients (`pg_hba.conf`) than the cluster.
     OldRules(bool),
     /// The defects of this server, and whether each database has been checked.
-    Own(BTreeSet<u32>, bool),
+    OwnDefects(BTreeSet<u32>, bool),
     /// From a pulse: the defects of the serving primary.
-    Primary(BTreeSet<u32>),
+    PrimaryDefects(BTreeSet<u32>),
     /// From an answer: whether this standby could replace the primary without a new defect.
-    Standby(ServerId, bool),
+    StandbyIntact(ServerId, bool),
 }
 
 /// The result of a step of the [`Rollout`](crate::rollout::Rollout), which applies the numbered
@@ -244,7 +246,7 @@ pub enum KeeperRequest {
     /// Release a standby in the same way. The last record of the released primary begins here.
     ReleaseStandby(Position),
     /// Let this standby take a base backup. It repeats the request while the backup advances.
-    CopyTurn(ServerId),
+    PermitBaseBackup(ServerId),
     /// Leave the cluster, and run as a standalone server.
     Abandon,
     /// End the program. A primary first hands over to one of these standbys, the best first.

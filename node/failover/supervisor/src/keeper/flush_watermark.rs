@@ -52,13 +52,13 @@ impl Keeper {
     }
 
     /// The first and last LSN of the WAL that the running rewind removes although a quorum had it.
-    pub fn removes_confirmed(&self) -> Option<[Lsn; 2]> {
+    pub fn committed_wal_lost_by_rewind(&self) -> Option<[Lsn; 2]> {
         Some([self.resync.fork, self.persistent.latest.commit_lsn])
             .filter(|[fork, commit_lsn]| fork < commit_lsn)
     }
 
     /// Whether WAL of this timeline in the data directory is known to come from this cluster.
-    pub fn has_followed(&self, timeline: Timeline) -> bool {
+    pub fn has_followed_timeline(&self, timeline: Timeline) -> bool {
         let state = self.persistent.latest;
         (state.contents != Contents::Blank || state.is_new_copy)
             && timeline <= state.flushed.timeline
@@ -80,7 +80,7 @@ impl Keeper {
         let cannot_replay = self.has_failed_to_start() || self.uses_archive();
         let have_leases_expired =
             self.era_switch.absent_ms > cluster.failover_after_ms && self.read_lease_ms() == 0;
-        let is_primary_silent = self.primary_end().is_none();
+        let is_primary_silent = self.live_primary_wal_end().is_none();
         let knows_position = self.rollback_job().is_some()
             || (self.knows_flush_lsn && state.condition == PgdataCondition::Usable);
         let takes_part = !(self.is_leaving_cluster() || self.is_in_other_era() || self.is_replaced);
@@ -136,7 +136,10 @@ impl Keeper {
     }
 
     /// Returns a message if the WAL ends too early, or if its timeline history is missing.
-    fn find_damage(&self, EndOfWal { wal, file, is_cut, .. }: &EndOfWal) -> Option<String> {
+    fn find_damage(
+        &self,
+        EndOfWal { wal, file, is_record_incomplete: is_cut, .. }: &EndOfWal,
+    ) -> Option<String> {
         let end = wal.end();
         let flushed = self.persistent.latest.flushed;
         // Each epoch (choice of a primary) takes at least one timeline. A timeline that began in
@@ -148,7 +151,7 @@ impl Keeper {
             let flushed = flushed.lsn;
             Some(format!("{file} is damaged: the WAL ends at {end}, but had reached {flushed}"))
         } else if wal.0.len() == 1
-            && self.has_followed(end.timeline)
+            && self.has_followed_timeline(end.timeline)
             && self.cluster.as_ref().is_some_and(began_in_cluster)
         {
             Some(format!("{}/pg_wal/{:08X}.history is damaged", self.setup.pgdata, end.timeline))

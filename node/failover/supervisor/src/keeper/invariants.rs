@@ -94,11 +94,11 @@ impl Keeper {
             Job::Rewind(_) | Job::RunCopyCommand => self.check_marked_unusable(),
             Job::ClearFolders(how) => self.check_clearing(how),
             Job::RemoveFailedCopy => self.check_marked_unusable().and(self.check_stored(
-                |state| matches!(state.old_files, OldFiles::Leaving | OldFiles::Aside),
+                |state| matches!(state.old_files, OldFiles::MovingAside | OldFiles::Aside),
                 "there must be old files that replace the copy",
             )),
             Job::RestoreOldFiles => self.check_stored(
-                |state| state.old_files == OldFiles::Returning,
+                |state| state.old_files == OldFiles::MovingBack,
                 "the failed copy must have been removed",
             ),
             Job::MoveEraOut => self.check_stored(
@@ -162,7 +162,7 @@ impl Keeper {
 mod tests {
     use pgraft_failover::{Cluster, Epoch};
 
-    use super::super::{Event, JobId, LogLine, Observation, Orders, Setup, StartMode};
+    use super::super::{Event, JobId, KeeperSetup, LogLine, Observation, Orders, StartMode};
     use super::*;
     use crate::interface::Gate;
     use crate::phase::Phase;
@@ -171,7 +171,7 @@ mod tests {
     fn stopped(change: impl FnOnce(&mut PersistentState)) -> Keeper {
         let mut state = PersistentState { contents: Contents::Complete, ..Default::default() };
         change(&mut state);
-        let mut keeper = Keeper::new(Setup::default(), state, Default::default(), 0);
+        let mut keeper = Keeper::new(KeeperSetup::default(), state, Default::default(), 0);
         keeper.id = Some(1);
         keeper.resync.folders.has_data = true;
         keeper.resync.folders.has_files = true;

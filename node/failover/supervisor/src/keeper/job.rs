@@ -28,7 +28,7 @@ pub enum StartMode {
     /// As a standby with `restore_command`. The server takes no part in a failover meanwhile.
     Archive,
     /// As a standalone server, which has left its cluster.
-    Alone,
+    Standalone,
 }
 
 /// How PostgreSQL is stopped, from the gentlest way to the hardest.
@@ -37,7 +37,7 @@ pub enum StopMode {
     /// Like `Fast`, for work that needs a clean shutdown, however slow the disk is.
     Patient,
     /// Like `Fast`, for a release: other readers of the WAL get time to fetch all of it.
-    Last,
+    ForRelease,
     /// With a checkpoint. A primary first sends all its WAL to the standbys.
     Fast,
     /// As in a crash.
@@ -220,7 +220,7 @@ pub struct FolderContents {
     /// The marker in the data directory.
     pub marker: Option<Marker>,
     /// Whether a [`Job::SaveConfig`] has left files.
-    pub is_saved: bool,
+    pub has_saved_config: bool,
     /// Whether a [`Clearing::MoveAside`] has begun since then, and has not ended.
     pub is_moving: bool,
     /// Whether a [`Job::ClearFolders`] has ended since then, and old files lie aside.
@@ -238,7 +238,7 @@ pub struct EndOfWal {
     pub written: Position,
     /// Whether that record is only incomplete, not damaged: it goes on beyond `written` and
     /// [`PersistentState::flushed`].
-    pub is_cut: bool,
+    pub is_record_incomplete: bool,
     /// Whether a data directory that has not caught up could be promoted with this WAL.
     pub is_consistent: bool,
 }
@@ -253,7 +253,7 @@ pub enum JobOutcome {
     /// Only an operator can help, so `pgraft run` ends.
     Fatal(String),
     /// For `AwaitCluster` and `ReadWal`: PostgreSQL must start again first.
-    NeedsStart,
+    NeedsRestart,
     /// For `InspectPgdata`.
     Inspected(InspectedDirectory),
     /// For `Configure`, `RestoreConfig`, `RestoreOldFiles` and `FinishDatabase`: the system
@@ -277,7 +277,7 @@ pub enum JobOutcome {
     /// For `InspectFolders`.
     Folders(FolderContents),
     /// For `Rewind`: how far it came before this failure.
-    NotRewound(RewindResult, String),
+    RewindFailed(RewindResult, String),
     /// For `BecomeOnlyVoter`: the start of the last record.
     LastRecord(Position),
     /// For `MoveEraIn`: the persistent state in the era folder, if there was one.

@@ -53,32 +53,36 @@ impl Keeper {
             }
             Observation::CommitLsn(lsn) => self.on_commit_lsn(lsn),
             Observation::Archived(position) => self.persistent.latest.archived = position,
-            Observation::Delayed(ms) => self.delay.stored_ms = ms,
+            Observation::StoredDelay(ms) => self.delay.stored_ms = ms,
             Observation::DiskAppeared if self.was_pgdata_missing() => {
                 self.log_info("the files in the data directory have changed");
                 self.start_again(StopMode::Fast);
             }
             Observation::DiskAppeared => {}
-            Observation::PauseAsked(at) => self.pool.ask(at),
-            Observation::PoolCalled => self.pool.begin(),
-            Observation::PoolAnswered(call, has_succeeded) => self.pool.end(call, has_succeeded),
+            Observation::PauseAsked(at) => self.pool.on_pause_requested(at),
+            Observation::PoolCalled => self.pool.on_call_started(),
+            Observation::PoolAnswered(call, has_succeeded) => {
+                self.pool.on_call_ended(call, has_succeeded)
+            }
             Observation::PrimaryFound(epoch) => self.pool.on_served((epoch, 0)),
             Observation::PoolUnattended => self.pool.on_ending(),
             Observation::Settings(event) => self.on_settings(event),
             Observation::Drift(event) => self.on_drift(event),
-            Observation::Blank(from, is_blank) => self.tenure.on_blank(from, is_blank),
-            Observation::Progress(from, progress) => self.on_progress_of(from, progress),
-            Observation::Applied(from, lsn) => _ = self.run.successor.replay_lsns.insert(from, lsn),
+            Observation::StandbyBlank(from, is_blank) => self.tenure.on_blank(from, is_blank),
+            Observation::PeerActivity(from, progress) => self.on_progress_of(from, progress),
+            Observation::StandbyReplayed(from, lsn) => {
+                _ = self.run.successor.replay_lsns.insert(from, lsn)
+            }
             // After an outage of the whole network, the primary's heartbeats get this time to
             // arrive before the standby gives the primary up.
-            Observation::CutOff => {
+            Observation::NodeCutOff => {
                 self.activity.cut_off_until_ms = self.now_ms + OBSERVATION_VALID_MS
             }
             Observation::WorkResult(work, result) => self.on_work_result(work, result),
-            Observation::FounderAnswers => self.era_switch.silent_ms = 0,
+            Observation::EraPrimaryRuns => self.era_switch.silent_ms = 0,
             Observation::OnTimeline { server, timeline } => self.on_timeline(server, timeline),
-            Observation::Stuck(what) => self.on_stuck(what),
-            Observation::Replaced => self.on_cluster_replaced(),
+            Observation::WorkHangs(what) => self.on_stuck(what),
+            Observation::ClusterReplaced => self.on_cluster_replaced(),
             Observation::Fatal(why) => self.shut_down(Err(why)),
         }
     }
@@ -98,11 +102,11 @@ impl Keeper {
             SettingsEvent::Written(version) => rollout.written = version,
             SettingsEvent::Verified(version, verdict, needs_start) => {
                 rollout.on_verified(version, verdict, needs_start);
-                rollout.judge_rules(&self.settings);
+                rollout.update_missed_rules(&self.settings);
             }
             SettingsEvent::NewRules(version) => rollout.on_new_rules(version),
             SettingsEvent::Stored(stored) => rollout.stored = stored,
-            SettingsEvent::Obstacle(settings, why) => rollout.on_obstacle(&settings, &why),
+            SettingsEvent::Obstacle(settings, why) => rollout.on_action_failed(&settings, &why),
             SettingsEvent::Reloaded => rollout.retry(),
             SettingsEvent::Forgotten => *rollout = Rollout::default(),
         }
@@ -192,7 +196,7 @@ impl Keeper {
             return (cluster.primary == id && !cluster.paused).then_some(Command::Pause(true));
         }
         let name = setup.name.clone();
-        let gate = setup.gate.clone();
+        let gate = setup.gate_address.clone();
         let member = Member { name, gate, failover_after_ms: setup.failover_after_ms };
         let place = cluster.sites.places.get(&id).cloned().unwrap_or_default();
         // The site comes first, because the role of each new server depends on that of the primary.
@@ -203,13 +207,13 @@ impl Keeper {
         };
         if entry.is_some() {
             // A server whose data directory is refused must not appear.
-            return entry.filter(|_| self.has_run());
+            return entry.filter(|_| self.has_active_run());
         } else if let Some(command) = self.delay_registration() {
             return Some(command);
         }
         let has_role = cluster.wanted_voters.contains(&id) || cluster.copies.contains(&id);
         let joins_as_async =
-            setup.joins_as_copy || (cluster.is_at_other_site(id) && !setup.joins_as_voter);
+            setup.joins_as_async_standby || (cluster.is_at_other_site(id) && !setup.joins_as_voter);
         if joins_as_async && !has_role {
             return Some(match cluster.sites.is_unsupported {
                 true => Command::MakeCopy(id),

@@ -42,11 +42,11 @@ pub enum OldFiles {
     #[default]
     Unneeded,
     /// They are being moved aside.
-    Leaving,
+    MovingAside,
     /// All of them lie aside.
     Aside,
     /// The remains of the copy are gone, and the files are being moved back.
-    Returning,
+    MovingBack,
 }
 
 /// What survives the end of `pgraft run`.
@@ -78,7 +78,7 @@ pub struct PersistentState {
     /// How often this server was chosen as the primary since it last saw any primary take commits.
     pub failed_appointments: u8,
     /// One bit for each thing, such as a library, that the last serving primary lacked.
-    pub usual_defects: u64,
+    pub primary_defect_mask: u64,
     /// Which database of the cluster this is. A restore or a major upgrade begins a new era.
     pub era: Era,
     /// While the databases are exchanged: the era that moves into the data directory. If it equals
@@ -86,7 +86,7 @@ pub struct PersistentState {
     pub next_era: Option<Era>,
     /// The timeline of the last [loss of commits](pgraft_failover::Discards::timeline) after which
     /// this server has dropped its logical slots.
-    pub discarded: Timeline,
+    pub slots_dropped_for: Timeline,
 }
 
 impl PersistentState {
@@ -122,7 +122,7 @@ impl PersistentState {
             archived: wanted.archived,
             pending_request: wanted.pending_request,
             failed_appointments: wanted.failed_appointments,
-            usual_defects: wanted.usual_defects,
+            primary_defect_mask: wanted.primary_defect_mask,
             ..*self
         };
         // A copy without a position claims to have confirmed nothing, so the old files may return.

@@ -17,7 +17,7 @@ impl Keeper {
         match self.shutdown {
             _ if self.passes_appointment_on() => None,
             Some(_) => Some(SwitchoverReason::Stop),
-            None if self.rollout.lacks_rules() => Some(SwitchoverReason::Rules),
+            None if self.rollout.lacks_auth_rules() => Some(SwitchoverReason::AuthRules),
             None => Some(SwitchoverReason::Command),
         }
     }

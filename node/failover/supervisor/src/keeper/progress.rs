@@ -71,7 +71,7 @@ pub(super) struct RecentActivity {
 
 impl Keeper {
     /// What this server says about itself in a pulse or an answer.
-    pub fn progress(&self) -> Activity {
+    pub fn activity(&self) -> Activity {
         let holds = |until_ms: u64| self.now_ms < until_ms;
         if holds(self.activity.has_written_until_ms) {
             Activity::Advancing
@@ -104,7 +104,7 @@ impl Keeper {
 
     /// Whether a restart of this server would only repeat work, or wait for the same disk.
     pub(super) fn is_only_slow(&self) -> bool {
-        matches!(self.progress(), Activity::Advancing | Activity::AwaitsDisk)
+        matches!(self.activity(), Activity::Advancing | Activity::AwaitsDisk)
     }
 
     /// Records what another server has said about itself.
@@ -146,7 +146,7 @@ impl Keeper {
     /// Whether this primary waits for its disk or its postmaster. Its sessions can still work.
     pub(super) fn is_stalled(&self) -> bool {
         self.gate_leads()
-            && (self.progress() == Activity::AwaitsDisk || self.health.lacks_only_postmaster())
+            && (self.activity() == Activity::AwaitsDisk || self.health.lacks_only_postmaster())
     }
 
     /// Whether this primary has been stalled for so long that the status must show it.
@@ -195,11 +195,11 @@ impl Keeper {
 
     /// Whether the primary has been silent for half of `failover_after`. The driver then checks for
     /// [unreplayed WAL](super::PostgresEvent::HasUnreplayedWal), and whether the Raft node is [cut
-    /// off](super::Observation::CutOff).
+    /// off](super::Observation::NodeCutOff).
     pub fn doubts_primary(&self) -> bool {
         let limit_ms = self.failover_after_ms() / 2;
         self.followed_primary().is_some()
-            && self.silence_ms().is_none_or(|elapsed_ms| elapsed_ms > limit_ms.into())
+            && self.primary_silence_ms().is_none_or(|elapsed_ms| elapsed_ms > limit_ms.into())
     }
 
     /// Whether this standby has given the primary up, but cannot *leave* yet: stop streaming, and
@@ -209,12 +209,12 @@ impl Keeper {
     }
 
     /// Whether this standby, which doubts its primary, was recently seen to have WAL to replay.
-    pub fn has_backlog(&self) -> bool {
+    pub fn has_unreplayed_wal(&self) -> bool {
         self.now_ms < self.activity.backlog_until_ms
     }
 
     /// Whether this standby could not report the end of its WAL now.
     pub(super) fn cannot_leave(&self) -> bool {
-        self.has_backlog() || self.now_ms < self.activity.cut_off_until_ms
+        self.has_unreplayed_wal() || self.now_ms < self.activity.cut_off_until_ms
     }
 }

@@ -17,7 +17,7 @@ use super::job::{Job, StopMode};
 use super::persistent_state::{PendingRequest, PersistentState, PgdataCondition};
 use crate::interface::Input;
 use crate::phase::Phase;
-use crate::release::has_all;
+use crate::release::has_all_wal;
 
 /// How long the failover state machine may take to show a request for a switchover.
 const SWITCHOVER_REQUEST_MS: u64 = 4_000;
@@ -68,7 +68,7 @@ impl Keeper {
     pub(super) fn on_request(&mut self, request: KeeperRequest) -> Result<(), String> {
         let name = self.setup.name.clone();
         match request {
-            KeeperRequest::CopyTurn(to) => self.grant_copy(to)?,
+            KeeperRequest::PermitBaseBackup(to) => self.grant_copy(to)?,
             KeeperRequest::ShutDown(_) if self.shutdown.is_some() => {}
             KeeperRequest::ShutDown(standbys) => self.hand_over_and_shut_down(&standbys),
             _ if self.shutdown.is_some() => {
@@ -83,7 +83,7 @@ impl Keeper {
             {
                 return Err(format!("a restore or an upgrade has not ended; {SEE_STATUS}"));
             }
-            KeeperRequest::Reinit if self.changes_database() => {
+            KeeperRequest::Reinit if self.must_switch_database() => {
                 return Err(format!("{name} is changing its database; {SEE_STATUS}"));
             }
             KeeperRequest::Restart => self.restart(),
@@ -125,7 +125,7 @@ impl Keeper {
 
     /// Restarts PostgreSQL, for the operator or for a *trial*: a test of new cluster settings.
     fn restart(&mut self) {
-        let is_trial = self.settings.is_trying();
+        let is_trial = self.settings.is_trial_running();
         match self.phase() {
             Phase::Primary => self.step_supervisor(Input::RestartAsPrimary),
             Phase::Standby => {
@@ -167,7 +167,7 @@ impl Keeper {
                  up, or remove them from the cluster"
             ));
         }
-        self.stop_without_failover(StopMode::Last);
+        self.stop_without_failover(StopMode::ForRelease);
         self.begin_release(Job::BecomeOnlyVoter(self.epoch()));
         Ok(())
     }
@@ -175,7 +175,7 @@ impl Keeper {
     /// Begins the release, if this standby has the released primary's last record.
     fn release_standby(&mut self, last_record: Position) -> Result<(), String> {
         let end = self.run.flushed;
-        if !has_all(end, last_record)
+        if !has_all_wal(end, last_record)
             || self.persistent.latest.pending_request.is_some()
             || self.wal_damage().is_some()
         {
@@ -186,7 +186,7 @@ impl Keeper {
                  directory by a copy"
             ));
         }
-        self.start_again(StopMode::Last);
+        self.start_again(StopMode::ForRelease);
         self.begin_release(Job::Release(end));
         Ok(())
     }

@@ -103,11 +103,12 @@ impl Keeper {
     /// Begins the copy for a `reinit`, once the request is on disk and a primary is heard.
     pub(super) fn begin_reinit_if_due(&mut self) {
         let primary = self.cluster.as_ref().map(|cluster| cluster.primary);
-        let source = primary.filter(|it| Some(*it) != self.id && self.primary_end().is_some());
+        let source =
+            primary.filter(|it| Some(*it) != self.id && self.live_primary_wal_end().is_some());
         let Some(source) = source.filter(|_| self.resync.kind != Some(Phase::Copying)) else {
             return;
         };
-        let is_idle = self.jobs.current().is_none() && self.has_run();
+        let is_idle = self.jobs.current().is_none() && self.has_active_run();
         let is_due = is_idle && self.resync.retry_at_ms <= self.now_ms;
         let may_interrupt = self.resync.reinit_may_interrupt && self.rollback_job().is_none();
         if self.has_stored_request(PendingRequest::Reinit) && (is_due || may_interrupt) {
@@ -127,7 +128,7 @@ impl Keeper {
             return false;
         };
         let mut others = cluster.rule.voters.iter().filter(|id| Some(**id) != self.id);
-        self.primary_end().is_none()
+        self.live_primary_wal_end().is_none()
             && (!cluster.paused || cluster.leave_report(cluster.primary).is_some())
             && others.any(|id| cluster.leave_report(*id).is_some())
     }
@@ -135,7 +136,7 @@ impl Keeper {
     /// Gives up a resync that has changed no data yet, if an appointment is due. The server starts
     /// again, and takes part in that appointment.
     pub(super) fn give_up_silent_source(&mut self) {
-        let Some(job) = self.job() else { return };
+        let Some(job) = self.running_job() else { return };
         let is_preparing =
             matches!(job, Job::CheckSpace(_) | Job::SendUnarchivedWal(_) | Job::InspectFolders(_));
         if is_preparing && self.is_appointment_due() {
@@ -181,8 +182,8 @@ impl Keeper {
             (Job::InspectFolders(_), JobOutcome::Folders(folders)) => {
                 self.resync.folders = folders;
                 // After a failed rewind, the files in the data directory are not this server's own.
-                let is_saved =
-                    folders.is_saved && self.persistent.latest.condition == PgdataCondition::Ruined;
+                let is_saved = folders.has_saved_config
+                    && self.persistent.latest.condition == PgdataCondition::Ruined;
                 if rewinds || (folders.has_data && !is_saved) {
                     Job::SaveConfig
                 } else {
@@ -202,12 +203,12 @@ impl Keeper {
                 self.attempts.after_rewind(RewindResult::Done);
                 Job::RestoreConfig
             }
-            (Job::Rewind(_), JobOutcome::NotRewound(how_far, why)) => {
+            (Job::Rewind(_), JobOutcome::RewindFailed(how_far, why)) => {
                 self.on_rewind_failed(job, how_far, &why)
             }
             (Job::RemoveFailedCopy | Job::RestoreOldFiles, outcome) => {
                 // The old files can have logical slots that a loss of commits has made invalid.
-                self.persistent.latest.discarded = Timeline(0);
+                self.persistent.latest.slots_dropped_for = Timeline(0);
                 self.after_rollback(outcome)
             }
             (Job::ClearFolders(_), JobOutcome::Done) => self.on_folders_cleared(),
@@ -241,7 +242,7 @@ impl Keeper {
 
     /// Returns the job that fills the empty folders.
     fn on_folders_cleared(&mut self) -> Job {
-        if self.persistent.latest.old_files == OldFiles::Leaving {
+        if self.persistent.latest.old_files == OldFiles::MovingAside {
             self.persistent.latest.old_files = OldFiles::Aside;
         }
         let uses_command = self.may_use_copy_command() && self.attempts.begin_copy();
@@ -318,7 +319,7 @@ impl Keeper {
             let has_all_commits =
                 state.contents == Contents::Complete && latest.contents != Contents::Blank;
             let can_return = is_usable && is_ours && has_all_commits;
-            latest.old_files = if can_return { OldFiles::Leaving } else { OldFiles::Unneeded };
+            latest.old_files = if can_return { OldFiles::MovingAside } else { OldFiles::Unneeded };
             latest.are_old_files_damaged = false;
         }
         Job::ClearFolders(how)

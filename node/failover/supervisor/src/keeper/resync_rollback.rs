@@ -22,8 +22,8 @@ impl Keeper {
         match state.old_files {
             _ if state.condition != PgdataCondition::Ruined || state.next_era.is_some() => None,
             OldFiles::Unneeded => None,
-            OldFiles::Leaving | OldFiles::Aside => Some(Job::RemoveFailedCopy),
-            OldFiles::Returning => Some(Job::RestoreOldFiles),
+            OldFiles::MovingAside | OldFiles::Aside => Some(Job::RemoveFailedCopy),
+            OldFiles::MovingBack => Some(Job::RestoreOldFiles),
         }
     }
 
@@ -31,7 +31,7 @@ impl Keeper {
     /// the old files may then be the best that the cluster or the site has.
     pub(super) fn give_up_unfinished_copy(&mut self, elapsed_ms: u32) {
         let state = self.persistent.latest;
-        let may_give_up = match self.job() {
+        let may_give_up = match self.running_job() {
             Some(Job::BaseBackup(_) | Job::RunCopyCommand) => true,
             // The replay may yet show that the copy has all WAL of the old files.
             Some(Job::ReadWal) => false,
@@ -41,7 +41,7 @@ impl Keeper {
                     && (self.knows_flush_lsn || state.flushed == Position::default())
             }
         };
-        if state.old_files != OldFiles::Aside || self.primary_end().is_some() {
+        if state.old_files != OldFiles::Aside || self.live_primary_wal_end().is_some() {
             self.resync.silent_ms = 0;
         } else if may_give_up
             && !(self.is_shutting_down() || self.is_leaving_cluster() || self.is_in_other_era())
@@ -61,7 +61,7 @@ impl Keeper {
         // During a copy, `Contents::Rewound` holds the end of the old files' WAL.
         match (outcome, self.persistent.latest.contents) {
             (JobOutcome::HasOldFiles(true), Contents::Rewound(_)) => {
-                self.persistent.latest.old_files = OldFiles::Returning;
+                self.persistent.latest.old_files = OldFiles::MovingBack;
                 return Job::RestoreOldFiles;
             }
             // The old files are in their place again.

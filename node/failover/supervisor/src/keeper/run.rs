@@ -20,7 +20,7 @@ use super::successor::SuccessorWait;
 use super::{Keeper, PrimaryWal, saturating_u32};
 use crate::directory::DirectoryVerdict;
 use crate::health::{ExpectedWork, HealthProblems, Probe, STEP_MS_MAX};
-use crate::interface::{Config, Contents, Effects, Gate, Input, RunStart, Task};
+use crate::interface::{Contents, Effects, Gate, Input, RunStart, SupervisorConfig, Task};
 use crate::phase::Phase;
 use crate::supervisor::Supervisor;
 use crate::switchover::HandedOver;
@@ -98,7 +98,7 @@ impl Keeper {
             read_lease_ms: self.read_lease_ms(),
             cluster: self.cluster.clone(),
         };
-        let config = Config { id, founder, voters, failover_after_ms };
+        let config = SupervisorConfig { id, founder, voters, failover_after_ms };
         let (supervisor, effects) = Supervisor::start(config, start);
         self.run.supervisor = Some(supervisor);
         self.apply_effects(effects);
@@ -112,7 +112,7 @@ impl Keeper {
         if how == StopMode::Immediate || !self.gate_leads() {
             return self.end_run();
         }
-        let at_ms = if how == StopMode::Last { u64::MAX } else { self.now_ms + CLOSING_MS };
+        let at_ms = if how == StopMode::ForRelease { u64::MAX } else { self.now_ms + CLOSING_MS };
         self.run.gate_closes_at_ms =
             Some(self.run.gate_closes_at_ms.map_or(at_ms, |earlier| earlier.min(at_ms)));
     }
@@ -161,7 +161,7 @@ impl Keeper {
         let ms = saturating_u32(self.now_ms - before_ms).min(STEP_MS_MAX);
         self.advance_health(ms, self.expected_work());
         if self.advance_era_switch(ms) {
-            self.pool.prolong();
+            self.pool.prolong_pause();
         }
         self.pool.on_elapsed(ms);
         let is_withheld = self.is_wal_withheld();
@@ -171,9 +171,9 @@ impl Keeper {
             self.health.on_wal_stored();
         }
         let primary_end =
-            if self.gate_leads() { Some(self.run.flushed) } else { self.last_pulse() };
+            if self.gate_leads() { Some(self.run.flushed) } else { self.wal_end_in_last_pulse() };
         if let Some(end) = primary_end {
-            self.lag_tracker.note(end.lsn, self.now_ms);
+            self.lag_tracker.record(end.lsn, self.now_ms);
         }
         self.check_drift(ms);
         self.check_tenure(ms);
@@ -188,7 +188,7 @@ impl Keeper {
             Gate::Lead { .. } if self.is_stopping() => ExpectedWork::Stop,
             Gate::Lead { .. } => ExpectedWork::Lead,
             Gate::Follow { .. } => ExpectedWork::Store,
-            Gate::Closed if matches!(self.job(), Some(Job::FinishDatabase(_))) => {
+            Gate::Closed if matches!(self.running_job(), Some(Job::FinishDatabase(_))) => {
                 ExpectedWork::Wait
             }
             Gate::Closed if self.do_standbys_wait() && self.final_phase.is_none() => {
@@ -201,7 +201,8 @@ impl Keeper {
     /// Whether the primary may not be sending its last WAL to this standby. It may wait for its
     /// disk, and it sends an asynchronous standby only the WAL that a quorum has.
     fn is_wal_withheld(&self) -> bool {
-        let is_async = self.cluster.as_ref().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
+        let is_async =
+            self.cluster.as_ref().zip(self.id).is_some_and(|(it, id)| it.is_async_standby(id));
         let lacks_quorum =
             self.last_serving.is_none_or(|it| it.at_ms + SERVING_VALID_MS < self.now_ms);
         self.primary_awaits_disk() || (is_async && lacks_quorum)
@@ -253,7 +254,7 @@ impl Keeper {
             PostgresEvent::ProbeSucceeded(probe) => {
                 self.on_probe_done(probe);
                 self.health.on_probe_success(probe);
-                self.run.receives_confirmations |= probe == Probe::Counter && self.gate_leads();
+                self.run.receives_confirmations |= probe == Probe::WalSender && self.gate_leads();
             }
             PostgresEvent::Flushed(end)
                 if end > self.run.flushed && self.run.supervisor.is_some() =>
@@ -264,7 +265,7 @@ impl Keeper {
                 self.step_supervisor(Input::Flushed(self.id.unwrap_or_default(), end));
             }
             // The gate of a stopping primary may close at once.
-            PostgresEvent::SentAll => {
+            PostgresEvent::SentAllWal => {
                 self.run.gate_closes_at_ms = self.run.gate_closes_at_ms.and(Some(0))
             }
             _ if self.is_stopping() => {}
@@ -279,8 +280,10 @@ impl Keeper {
                 self.run.replayed = lsn;
                 self.note_replay(lsn);
             }
-            PostgresEvent::Reached(position) if self.run.is_delayed => self.run.flushed = position,
-            PostgresEvent::Reached(position) if self.run.supervisor.is_some() => {
+            PostgresEvent::ReplayableUpTo(position) if self.run.is_delayed => {
+                self.run.flushed = position
+            }
+            PostgresEvent::ReplayableUpTo(position) if self.run.supervisor.is_some() => {
                 self.persistent.latest.on_flushed(position, &self.primary_wal.history);
                 // A standby without a stream has no receiver that would report it.
                 if self.waits_to_leave() {
@@ -298,7 +301,7 @@ impl Keeper {
                 self.activity.advancing_until_ms = 0;
                 self.escalation.on_stream_error(self.now_ms);
             }
-            PostgresEvent::Obstacle(why) => {
+            PostgresEvent::PromotionObstacle(why) => {
                 if let (None, Some(why)) = (self.promotion_obstacle(), &why) {
                     self.log_warning(format!("this server is not fit to be the primary: {why}"));
                 }
@@ -315,25 +318,27 @@ impl Keeper {
                 );
                 self.start_again_after_backoff();
             }
-            PostgresEvent::NeedsStart(why) => {
+            PostgresEvent::NeedsRestart(why) => {
                 self.log_warning(format!("PostgreSQL must start again, because {why}"));
                 self.start_again_after_backoff();
             }
             PostgresEvent::Exited(why) => {
                 self.fail_and_start_again(
-                    if self.has_run() { "the server" } else { START_STEP },
+                    if self.has_active_run() { "the server" } else { START_STEP },
                     &why,
                 );
                 self.copy_if_replay_fails();
             }
-            PostgresEvent::Flushed(_) | PostgresEvent::Reached(_) | PostgresEvent::Promoted => {}
+            PostgresEvent::Flushed(_)
+            | PostgresEvent::ReplayableUpTo(_)
+            | PostgresEvent::Promoted => {}
             // `on_postgres_event` has handled these.
             PostgresEvent::AwaitsDisk(_)
             | PostgresEvent::Advancing
             | PostgresEvent::Blocked
             | PostgresEvent::HasUnreplayedWal(_)
             | PostgresEvent::ProbeSucceeded(_)
-            | PostgresEvent::SentAll => {}
+            | PostgresEvent::SentAllWal => {}
         }
     }
 
@@ -435,10 +440,10 @@ impl Keeper {
             }
             Task::BaseBackup(source) => self.begin_copy(source, IfCopyCannotBegin::Restart),
             Task::Rewind(source) => self.begin_rewind(source),
-            Task::Refuse => {
+            Task::RefuseForeignDirectory => {
                 return assert!(self.shut_down_if_foreign(self.persistent.latest.system_id));
             }
-            Task::RefuseWal => {
+            Task::RefuseForeignWal => {
                 return self.shut_down(Err(format!(
                     "{} has WAL that was not written in this cluster, and that the primary lacks; \
                      if you do not need it, empty the folder to have it copied, and otherwise \

@@ -48,7 +48,7 @@ impl Keeper {
     /// Whether this standby could not confirm a new commit soon. No commit waits for an
     /// asynchronous standby, so such a standby must only have caught up once.
     fn lacks_wal(&self) -> bool {
-        let is_async = self.cluster().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
+        let is_async = self.cluster().zip(self.id).is_some_and(|(it, id)| it.is_async_standby(id));
         let is_late = self.lag_ms(self.flushed().lsn) > self.failover_after_ms().into();
         !self.has_caught_up() || (is_late && !is_async)
     }
@@ -84,7 +84,7 @@ impl Keeper {
                 drifted: can_lead && has_drifted,
                 complete,
                 consistent: has_replayed
-                    && !self.changes_database()
+                    && !self.must_switch_database()
                     && (observed.health.consistent || complete || self.run.is_consistent),
                 lacks_standbys: role == Role::Primary && !observed.open && !has_own_problem,
                 failing,
@@ -95,7 +95,7 @@ impl Keeper {
             eras: EraStatus {
                 current: Some(self.persistent.latest.era),
                 // A delayed standby keeps its database when the cluster gets another one.
-                left_behind: self.is_in_other_era() && !self.changes_database(),
+                left_behind: self.is_in_other_era() && !self.must_switch_database(),
                 ..observed.eras
             },
             ..observed
@@ -107,7 +107,7 @@ impl Keeper {
         let lag_bytes = if self.gate_leads() {
             Some(0)
         } else {
-            flushed.and(self.primary_end()).map(|end| end.lsn.bytes_since(self.replayed()))
+            flushed.and(self.live_primary_wal_end()).map(|end| end.lsn.bytes_since(self.replayed()))
         };
         let is_behind =
             self.role() == Role::Standby && self.delay_ms().is_none() && self.lacks_wal();

@@ -50,7 +50,7 @@ struct ReplayWait {
 
 impl Keeper {
     /// Whether a switchover or a restart is planned, so that the standbys' [replay
-    /// LSNs](super::Observation::Applied) must be reported.
+    /// LSNs](super::Observation::StandbyReplayed) must be reported.
     pub fn plans_hand_over(&self) -> bool {
         self.planned_successor().is_some()
     }
@@ -62,7 +62,7 @@ impl Keeper {
         let Some(primary) = self.followed_primary().filter(|_| is_voter) else { return false };
         let is_switchover_planned = self.cluster.iter().any(|it| it.successor.is_some());
         let is_restart_planned = self.settings.task.iter().any(|task| task.server == primary)
-            && !self.settings.is_trying();
+            && !self.settings.is_trial_running();
         is_switchover_planned || is_restart_planned
     }
 
@@ -172,7 +172,7 @@ impl Keeper {
         let why = "its restart would stop the commits, because the replay of the standbys does not \
                    catch up; cancel any query that holds it up, and try again";
         self.log_warning(format!("PostgreSQL keeps running: {why}"));
-        self.rollout.on_obstacle(&self.settings, why);
+        self.rollout.on_action_failed(&self.settings, why);
         self.run.supervisor.iter_mut().for_each(Supervisor::give_up_restart);
         self.end_wait();
     }

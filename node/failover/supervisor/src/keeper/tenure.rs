@@ -217,7 +217,7 @@ impl Keeper {
         // here, because a primary with a failed disk gets none while its standbys wait to take
         // over.
         if !self.can_be_replaced(cluster.failover_after_ms + STALL_MS / 2) {
-            self.health.on_probe_success(Probe::Tables);
+            self.health.on_probe_success(Probe::DataDisks);
             self.health.on_probe_success(Probe::Fork);
         }
         if self.phase() != Phase::Primary || self.commit_lsn() >= self.run.flushed.lsn {

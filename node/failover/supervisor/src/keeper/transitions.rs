@@ -30,7 +30,7 @@ impl Keeper {
                 self.on_work_result(job.description(), Err(why.clone()));
                 outcome = JobOutcome::Done;
             }
-            JobOutcome::Failed(_) | JobOutcome::NotRewound(..) => {}
+            JobOutcome::Failed(_) | JobOutcome::RewindFailed(..) => {}
             _ => self.failures.resolve(job.description()),
         }
         if let Some(next) = self.next_job(job, outcome) {
@@ -87,13 +87,15 @@ impl Keeper {
 
     /// Returns the job that follows a step of PostgreSQL's start. Passes other jobs on to `eras`.
     fn after_start_job(&mut self, job: Job, outcome: JobOutcome) -> Option<Job> {
-        use JobOutcome::{Done, NeedsStart, SystemId};
+        use JobOutcome::{Done, NeedsRestart, SystemId};
         match (job, outcome) {
             (Job::InspectPgdata, JobOutcome::Inspected(found)) => Some(self.on_inspected(found)),
             (Job::AwaitCluster, Done) => self.on_cluster_known(),
-            (Job::AwaitCluster, NeedsStart) => Some(self.start_again(StopMode::Fast)),
+            (Job::AwaitCluster, NeedsRestart) => Some(self.start_again(StopMode::Fast)),
             (Job::SyncPgdata, Done) => Some(self.configure_start()),
-            (Job::Configure(StartMode::Alone), Done) => Some(Job::Start(StartMode::Alone)),
+            (Job::Configure(StartMode::Standalone), Done) => {
+                Some(Job::Start(StartMode::Standalone))
+            }
             (Job::Configure(mode), SystemId(system)) => {
                 self.note_dropped_slots();
                 self.note_marker_written(system);
@@ -104,14 +106,14 @@ impl Keeper {
                 self.record_failure(START_STEP, &why);
                 Some(Job::FindArchive)
             }
-            (Job::Start(StartMode::Alone), JobOutcome::Started(_)) => None,
+            (Job::Start(StartMode::Standalone), JobOutcome::Started(_)) => None,
             (Job::Start(mode), JobOutcome::Started(port)) => {
                 self.run.uses_archive = mode == StartMode::Archive;
                 self.run.port = port;
                 Some(Job::ReadWal)
             }
             // Replication is blocked during `ReadWal`, so the run can outlast this restart.
-            (Job::ReadWal, NeedsStart) => {
+            (Job::ReadWal, NeedsRestart) => {
                 self.jobs.stop(StopMode::Immediate);
                 Some(Job::Configure(StartMode::Standby))
             }
@@ -162,7 +164,7 @@ impl Keeper {
         }
         let next = self.fail_and_start_again(job.description(), why);
         // An unreadable data directory must not hold up the restore that replaces it.
-        if job == Job::InspectPgdata && self.changes_database() {
+        if job == Job::InspectPgdata && self.must_switch_database() {
             Job::ReadClusterState
         } else {
             next
@@ -180,7 +182,9 @@ impl Keeper {
                 self.run.consistent_at = consistent_at;
                 return self.check_pgdata(Some(found));
             }
-            InspectedDirectory::Abandoned => (Phase::Abandoned, Job::Configure(StartMode::Alone)),
+            InspectedDirectory::Abandoned => {
+                (Phase::Abandoned, Job::Configure(StartMode::Standalone))
+            }
             InspectedDirectory::Released(position) => {
                 self.run.flushed = position;
                 (Phase::Released, Job::RemoveMarkers)
@@ -200,7 +204,7 @@ impl Keeper {
             self.record_failure(Job::RemoveMarkers.description(), "it was interrupted; try again");
         }
         let state = self.persistent.latest;
-        if self.changes_database() {
+        if self.must_switch_database() {
             return self.read_cluster_state();
         } else if state.condition != PgdataCondition::Usable {
             self.note_unusable(state.condition, Position::default());
@@ -228,7 +232,7 @@ impl Keeper {
             self.persistent.latest.era = Era(0);
         }
         self.delay.has_read_cluster = true;
-        if self.changes_database() {
+        if self.must_switch_database() {
             return Some(self.read_cluster_state());
         }
         // A database from before a restore or an upgrade may have another identifier.
@@ -322,7 +326,7 @@ impl Keeper {
             ));
         }
         self.persistent.latest.forget_wal();
-        self.persistent.latest.discarded = Timeline(0);
+        self.persistent.latest.slots_dropped_for = Timeline(0);
     }
 
     /// Ends the program, and returns true, if this is not the system identifier of the cluster.

@@ -90,7 +90,7 @@ impl Keeper {
             (.., Gate::Follow { .. }) if self.waits_to_leave() => Phase::Waiting,
             (.., Gate::Follow { .. }) => Phase::Standby,
             (_, Some(kind), _) if self.run.supervisor.is_none() => kind,
-            _ if self.replays_late() => Phase::Standby,
+            _ if self.runs_as_delayed_standby() => Phase::Standby,
             _ if self.run.is_appointed => Phase::Promoting,
             _ => Phase::Waiting,
         }
@@ -102,7 +102,7 @@ impl Keeper {
     }
 
     /// The job that runs, unless it is canceled.
-    pub fn job(&self) -> Option<Job> {
+    pub fn running_job(&self) -> Option<Job> {
         self.jobs.running().map(|(job, _)| job)
     }
 
@@ -151,7 +151,7 @@ impl Keeper {
     }
 
     /// Whether a run has begun, with a supervisor or as a delayed standby.
-    pub fn has_run(&self) -> bool {
+    pub fn has_active_run(&self) -> bool {
         self.run.supervisor.is_some() || self.run.is_delayed
     }
 
@@ -208,7 +208,7 @@ impl Keeper {
     /// switchover does not wait for an asynchronous standby, which gets the rest from the
     /// successor.
     pub fn shutdown_awaits(&self, id: ServerId) -> bool {
-        let is_async = self.cluster.as_ref().is_some_and(|cluster| cluster.is_copy(id));
+        let is_async = self.cluster.as_ref().is_some_and(|cluster| cluster.is_async_standby(id));
         self.is_nearly_caught_up(id) && !(is_async && self.is_draining())
     }
 
@@ -223,7 +223,7 @@ impl Keeper {
     }
 
     /// The time since the last pulse.
-    pub fn silence_ms(&self) -> Option<u64> {
+    pub fn primary_silence_ms(&self) -> Option<u64> {
         self.last_pulse.map(|it| self.now_ms - it.at_ms)
     }
 
@@ -244,7 +244,7 @@ impl Keeper {
 
     /// The timeline on which this server leads or has last followed, with the history that the
     /// primary had at its promotion. No later damage to a file changes it.
-    pub fn history(&self) -> Option<(Timeline, &[Position])> {
+    pub fn timeline_history(&self) -> Option<(Timeline, &[Position])> {
         let timeline = self.run.flushed.timeline;
         if self.gate_leads() {
             return Some((timeline, &self.run.wal.0));
@@ -270,24 +270,24 @@ impl Keeper {
     }
 
     /// The end of the primary's WAL in its last pulse.
-    pub fn last_pulse(&self) -> Option<Position> {
+    pub fn wal_end_in_last_pulse(&self) -> Option<Position> {
         self.last_pulse.map(|it| it.value)
     }
 
     /// The end of the primary's WAL, or `None` if no pulse has come for `failover_after`.
-    pub fn primary_end(&self) -> Option<Position> {
+    pub fn live_primary_wal_end(&self) -> Option<Position> {
         let Timestamped { value: end, at_ms } = self.last_pulse?;
         (self.now_ms < at_ms + u64::from(self.failover_after_ms())).then_some(end)
     }
 
     /// Another server that takes commits in this epoch with this server's database, and its WAL.
-    pub fn successor(&self, epoch: Epoch) -> Option<(ServerId, WalHistory)> {
+    pub fn other_serving_primary(&self, epoch: Epoch) -> Option<(ServerId, WalHistory)> {
         let serving = self
             .last_serving_primary()
             .filter(|it| it.epoch() == epoch && Some(it.primary) != self.id)?;
         let is_heard = self.primary_wal.epoch == epoch
             && self.epoch() == epoch
-            && self.primary_end().is_some();
+            && self.live_primary_wal_end().is_some();
         (is_heard && !self.is_in_other_era())
             .then(|| (serving.primary, self.primary_wal.history.clone()))
     }
@@ -306,11 +306,11 @@ impl Keeper {
     /// A message that names the part of this server that fails its health check.
     pub fn failed_probe(&self) -> Option<&'static str> {
         let failed = self.health.failure(self.failover_after_ms()).map(|probe| match probe {
-            Probe::Disk => "the disk of the WAL does not answer",
-            Probe::Tables => "a disk of the tables takes no writes",
+            Probe::WalDisk => "the disk of the WAL does not answer",
+            Probe::DataDisks => "a disk of the tables takes no writes",
             Probe::Fork => "PostgreSQL cannot start a process",
             Probe::Postmaster => "PostgreSQL does not answer",
-            Probe::Counter => "the WAL sender that releases the commits does not answer",
+            Probe::WalSender => "the WAL sender that releases the commits does not answer",
         });
         let stall = "its disk or its postmaster does not answer, and no server can replace it";
         failed.or(self.has_stalled_for_long().then_some(stall))
@@ -328,7 +328,7 @@ impl Keeper {
 
     /// Whether a start has failed since the last replay.
     pub fn has_failed_to_start(&self) -> bool {
-        self.failures.since_start > 0 && !self.has_run()
+        self.failures.since_start > 0 && !self.has_active_run()
     }
 
     /// How many jobs and runs have failed in this process, and the last failure.
@@ -347,8 +347,8 @@ impl Keeper {
     }
 
     /// What the driver must do next to apply the cluster's settings.
-    pub fn settings_step(&self) -> Option<RolloutAction> {
-        let works = self.phase().is_steady() && self.has_run();
-        self.rollout.next(&self.settings, self.id.filter(|_| works)?, self.gate_leads())
+    pub fn next_settings_action(&self) -> Option<RolloutAction> {
+        let works = self.phase().is_steady() && self.has_active_run();
+        self.rollout.next_action(&self.settings, self.id.filter(|_| works)?, self.gate_leads())
     }
 }

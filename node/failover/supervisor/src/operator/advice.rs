@@ -26,7 +26,7 @@ const CUT_OFF: &str = "the site of the primary does not answer; it may still ser
 /// Says why no server takes commits, and what the operator can do. Returns `None` while a server
 /// takes commits.
 pub fn advice(facts: &Facts) -> Option<Advice> {
-    let own = facts.status(facts.own);
+    let own = facts.status(facts.own_id);
     let serves = |it: &ServerStatus| it.open && matches!(it.role, Role::Primary | Role::Abandoned);
     Some(match facts.cluster.epoch {
         _ if own.membership.replaced && !serves(&own) => during_take_over(facts, &own),
@@ -64,7 +64,7 @@ fn sign_of_life(facts: &Facts) -> Option<String> {
 
 /// Whether the primary is at another site, of which no server answers.
 fn is_primary_site_silent(facts: &Facts) -> bool {
-    facts.cluster.is_at_other_site(facts.own)
+    facts.cluster.is_at_other_site(facts.own_id)
         && facts.answering().all(|it| facts.cluster.is_at_other_site(it.id))
 }
 
@@ -80,7 +80,7 @@ fn unfinished_move_text(facts: &Facts) -> String {
    either, `pgraft failover take-over` there loses none. If that site is lost,",
             site(None)
         )
-    } else if !facts.has_leader && old != site(Some(&facts.own)) {
+    } else if !facts.has_leader && old != site(Some(&facts.own_id)) {
         format!(
             "a move is unfinished, and site {old} continues by itself if it can; see the status \
    there. If it says that only this site has all commits, or if site {old} is lost,"
@@ -122,7 +122,7 @@ fn during_take_over(facts: &Facts, own: &ServerStatus) -> Advice {
 
 /// The advice on a server whose node reaches no Raft leader.
 fn without_majority(facts: &Facts) -> Advice {
-    let nodes = Vec::from_iter(facts.nodes.iter().filter(|it| it.votes).map(|it| it.id));
+    let nodes = Vec::from_iter(facts.nodes.iter().filter(|it| it.has_vote).map(|it| it.id));
     let voting = facts.servers.iter().filter(|it| nodes.is_empty() || nodes.contains(&it.id));
     let answering =
         voting.clone().filter(|it| it.role != Role::Unknown && !it.membership.replaced).count();
@@ -142,7 +142,7 @@ fn without_majority(facts: &Facts) -> Advice {
         None if facts.cluster.sites.moving.is_some() => {
             return rescue(&format!("{NO_MAJORITY}; {}", unfinished_move_text(facts)));
         }
-        None if facts.cluster.is_remote_standby(facts.own) => return rescue(CUT_OFF),
+        None if facts.cluster.is_remote_standby(facts.own_id) => return rescue(CUT_OFF),
         None => return rescue(&format!("no primary serves, and {NO_MAJORITY}; {IF_GONE}")),
     };
     Advice::wait(format!("{NO_MAJORITY}; {why}"))
@@ -175,7 +175,7 @@ fn with_majority(facts: &Facts) -> Advice {
         }
         _ if cluster.paused && cluster.leave_report(primary.id).is_none() => {
             let cause = format!("{name} does not serve, and failover is paused;");
-            return Advice::run("resume", facts.own, Request::Resume).with_cause(&cause);
+            return Advice::run("resume", facts.own_id, Request::Resume).with_cause(&cause);
         }
         _ => return why_no_appointment(facts).with_cause(&format!("{name} does not serve, and")),
     })
@@ -200,7 +200,7 @@ fn awaiting_standbys(facts: &Facts, name: &str) -> Advice {
         }
         (_, Some(ServerStatus { name, .. })) => Advice::run(
             &format!("role {name} copy"),
-            facts.own,
+            facts.own_id,
             Request::Role { name, is_voter: false },
         ),
     };

@@ -10,14 +10,16 @@ use pgraft_run_types::eras::{CommandProgress, STEPS};
 use pgraft_run_types::status::{Role, ServerStatus};
 
 use super::advice::advice;
-use super::facts::{Facts, reason};
+use super::facts::{Facts, failure_reason};
 use super::plans::listed;
-use super::progress::operation;
+use super::progress::operation_text;
 
 /// The primary, if it takes commits, and has disabled its subscriptions after the last discard of
 /// commits. An older release never disables them, so nothing waits for that.
 pub(super) fn settled_primary(facts: &Facts) -> Option<&ServerStatus> {
-    facts.serving_primary().filter(|it| !facts.cluster.is_unsettled() || it.eras.current.is_none())
+    facts
+        .serving_primary()
+        .filter(|it| !facts.cluster.must_disable_subscriptions() || it.eras.current.is_none())
 }
 
 /// Whether the server still has a database that it should delete.
@@ -57,7 +59,7 @@ fn is_awaited(facts: &Facts, primary: &ServerStatus, server: &ServerStatus) -> b
 fn old_backups_hint(facts: &Facts) -> Option<String> {
     let eras = &facts.cluster.eras;
     let old = &eras.former.as_ref().filter(|it| it.era.major < eras.current.major)?.era;
-    let (timeline, EraEnd { tail, .. }) = facts.cluster.discards.ending_of(old.number)?;
+    let (timeline, EraEnd { tail, .. }) = facts.cluster.discards.end_of_era(old.number)?;
     let mut text = format!(
         "to restore a backup of PostgreSQL {} by hand, set recovery_target_timeline = {timeline}",
         old.major
@@ -80,7 +82,7 @@ pub(super) fn progress(facts: &Facts, era: Era) -> CommandProgress {
     let result = primary
         .map(|it| format!("{} is the primary, with PostgreSQL {}", it.name, eras.current.major));
     let mut lines = Vec::from_iter(result);
-    lines.extend(operation(facts).filter(|_| stage.is_some() || !is_running));
+    lines.extend(operation_text(facts).filter(|_| stage.is_some() || !is_running));
     lines.extend(old_backups_hint(facts).filter(|_| !is_running));
     // The standbys would report the planned stop of the primary as a failure.
     let has_relevant_note = |it: &&ServerStatus| {
@@ -145,7 +147,7 @@ pub(super) fn finish_progress(facts: &Facts) -> CommandProgress {
             _ => format!(
                 "{} has not deleted its other databases; {}",
                 it.name,
-                reason(it, it.health.failures)
+                failure_reason(it, it.health.failures)
             ),
         });
     }

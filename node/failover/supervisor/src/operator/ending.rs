@@ -165,7 +165,7 @@ pub(super) fn cancel(facts: &Facts, of_upgrade: bool) -> Planned {
             let steps = vec![facts.era_step(EraChange::Cancel("it was canceled".to_owned()))];
             Ok(Plan {
                 steps,
-                ..Plan::with_report("canceled; the cluster keeps its database", Goal::Steps)
+                ..Plan::with_report("canceled; the cluster keeps its database", Goal::StepsDone)
             })
         }
         (Some((OperationKind::Undo(_), _)), _) if facts.serving_primary().is_none() => {
@@ -186,7 +186,7 @@ fn reverse_undo(facts: &Facts) -> Planned {
     else {
         let steps = vec![facts.era_step(EraChange::StageDone(OperationStage::Open, String::new()))];
         let text = "the operation has ended; repair the servers, or restore a backup";
-        return Ok(Plan { steps, ..Plan::with_report(text, Goal::Steps) });
+        return Ok(Plan { steps, ..Plan::with_report(text, Goal::StepsDone) });
     };
     let mut plan = Plan::default();
     let answers = check_can_return_to(facts, before_undo, &mut plan)?;

@@ -8,9 +8,9 @@ use pgraft_failover::{self as machine, Command, Era, EraInfo, OperationKind, Ser
 use pgraft_run_types::control::time_text;
 use pgraft_run_types::status::{Role, ServerStatus};
 
-use super::facts::{Facts, reason};
+use super::facts::{Facts, failure_reason};
 use super::goal::Goal;
-use super::plans::{Loss, Plan, Planned, Step, listed, refuse};
+use super::plans::{Loss, Plan, PlanStep, Planned, listed, refuse};
 use super::progress;
 
 /// The length of a time in the form `YYYYMMDDhhmmss`.
@@ -28,8 +28,8 @@ pub(super) enum Opening {
 impl Facts {
     /// The step that sends this change to the state machine. It names the last operation, so that
     /// it cannot affect a later one.
-    pub(super) fn era_step(&self, step: machine::EraChange) -> Step {
-        Step::Send(Command::Era(self.cluster.eras.last_operation, step))
+    pub(super) fn era_step(&self, step: machine::EraChange) -> PlanStep {
+        PlanStep::Send(Command::Era(self.cluster.eras.last_operation, step))
     }
 
     /// The goal that the last operation ends with the database of this era.
@@ -66,7 +66,7 @@ impl Facts {
         let era = EraInfo { number, ..era };
         let present = self.current_era();
         let mut steps =
-            Vec::from_iter(self.cluster.sites.is_unsupported.then_some(Step::UpgradeMachine));
+            Vec::from_iter(self.cluster.sites.is_unsupported.then_some(PlanStep::UpgradeMachine));
         steps.push(self.era_step(machine::EraChange::Begin {
             era,
             kind,
@@ -79,7 +79,7 @@ impl Facts {
 
     /// Refuses while another operation runs.
     pub(super) fn check_idle(&self) -> Planned<()> {
-        match progress::operation(self).filter(|_| self.cluster.eras.stage().is_some()) {
+        match progress::operation_text(self).filter(|_| self.cluster.eras.stage().is_some()) {
             Some(text) => refuse(format!("another operation has not ended: {text}")),
             None => Ok(()),
         }
@@ -109,9 +109,11 @@ impl Facts {
             .answering()
             .find(|it| it.delay.is_none() && !it.membership.replaced && !it.works())
         {
-            Some(it) => {
-                refuse(format!("{} must work first; {}", it.name, reason(it, it.health.failures)))
-            }
+            Some(it) => refuse(format!(
+                "{} must work first; {}",
+                it.name,
+                failure_reason(it, it.health.failures)
+            )),
             None => Ok(()),
         }
     }

@@ -22,7 +22,7 @@ use crate::votes::RaftMember;
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
     /// The server that has got the command.
-    pub own: ServerId,
+    pub own_id: ServerId,
     /// The time of day, in microseconds since 1970.
     pub now_us: u64,
     /// The state of the failover state machine. Its epoch, which grows with each choice of a
@@ -112,7 +112,8 @@ pub struct Findings {
     /// The names of the subscriptions.
     pub subscriptions: Vec<String>,
     /// If the WAL is archived: whether pgBackRest does it.
-    pub archiver: Option<bool>,
+    #[serde(rename = "archiver")]
+    pub uses_pgbackrest: Option<bool>,
     /// Whether the server archives as a standby, too. It then knows only its own backlog.
     pub archives_always: bool,
     /// For an undo: whether the server has the former database.
@@ -151,7 +152,7 @@ pub struct TakeOverReport {
 
 impl Findings {
     /// Sets `has_former` and `former_end` from the state that is stored with the former database.
-    pub fn note_former(&mut self, state: PersistentState, has_files: bool) {
+    pub fn set_former_database(&mut self, state: PersistentState, has_files: bool) {
         self.has_former = has_files && state.is_usable();
         self.former_end = match state.contents {
             Contents::Complete => self.has_former.then_some(state.flushed),
@@ -181,7 +182,7 @@ impl Findings {
 ///
 /// # Errors
 /// A message with the names that exist.
-pub fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId, String> {
+pub fn server_id(cluster: &Cluster, name: &str) -> Result<ServerId, String> {
     // A server that has joined again has a higher id.
     let found = cluster.members.iter().rev().find(|(_, member)| member.name == name);
     let names = Vec::from_iter(cluster.members.values().map(|member| member.name.as_str()));
@@ -190,7 +191,7 @@ pub fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId, String> {
 
 /// Says why a command has waited in vain for this server: its last failure if it has had more than
 /// `failures_before`, and otherwise the note in its status.
-pub fn reason(status: &ServerStatus, failures_before: u64) -> String {
+pub fn failure_reason(status: &ServerStatus, failures_before: u64) -> String {
     let has_new_failure = status.health.failures > failures_before;
     let cause = if has_new_failure { &status.health.last_failure } else { &status.note };
     match cause {
@@ -273,7 +274,7 @@ impl Facts {
 
     /// Whether too few nodes show a sign of life for an election.
     pub(super) fn lacks_majority(&self) -> bool {
-        let voting = self.nodes.iter().filter(|it| it.votes);
+        let voting = self.nodes.iter().filter(|it| it.has_vote);
         let is_alive =
             |it: &&RaftMember| it.is_reached || self.answers(it.id) || self.status(it.id).listens;
         !self.has_leader
@@ -306,7 +307,7 @@ impl Facts {
                 end,
                 server.health.complete,
                 self.cluster.rule.voters.contains(&server.id),
-                server.id == self.own,
+                server.id == self.own_id,
             )
         };
         self.answering().filter(|server| self.has_database(server)).max_by_key(rank)

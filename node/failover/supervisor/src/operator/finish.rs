@@ -40,7 +40,7 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
         plan.add_loss(Loss::UnarchivedWal, archive_rest(facts, *era, &all)?);
     }
     let is_accepted = lose_commits || plan.losses.is_empty();
-    plan.add_loss(Loss::WayBack, "the servers delete their other databases".to_owned());
+    plan.add_loss(Loss::Undo, "the servers delete their other databases".to_owned());
     plan.refuse_unless(is_accepted)
 }
 
@@ -48,11 +48,11 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
 /// planning. Returns a warning if the archive may still lack some of that WAL.
 fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<String>> {
     let mut ending =
-        facts.cluster.discards.ending_of(era).map(|(_, end)| end.clone()).unwrap_or_default();
+        facts.cluster.discards.end_of_era(era).map(|(_, end)| end.clone()).unwrap_or_default();
     let holders = all.iter().filter_map(|(id, it)| Some((*id, *it.wal_tails.get(&era)?)));
     let mut holders = Vec::<(ServerId, WalTail)>::from_iter(holders);
     holders.sort_by_key(|(_, tail)| Reverse(tail.end));
-    holders.iter().for_each(|(id, tail)| ending.add(*id, *tail));
+    holders.iter().for_each(|(id, tail)| ending.add_report(*id, *tail));
     let is_removed =
         |id| facts.node_names.contains_key(&id) && facts.nodes.iter().all(|it| it.id != id);
     let members = facts.cluster.members.keys().copied().filter(|id| !is_removed(*id));
@@ -79,14 +79,16 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
         // A shorter file must never take the name of a longer one.
         let with_last = is_end_certain && tail.end == end;
         let answer = facts.ask([*id], Inquiry::ArchiveRest { era, from, with_last })?;
-        answer[id].wal_tails.get(&era).inspect(|tail| ending.add(*id, **tail));
+        answer[id].wal_tails.get(&era).inspect(|tail| ending.add_report(*id, **tail));
         why.extend(facts.problems(&answer));
     }
     let lack = match ending.tail.archived {
         Some(from) if from < end.lsn => {
             format!("lacks the WAL from {} to {}", from, end.lsn)
         }
-        _ if is_end_certain || all.values().all(|it| it.archiver.is_none()) => return Ok(None),
+        _ if is_end_certain || all.values().all(|it| it.uses_pgbackrest.is_none()) => {
+            return Ok(None);
+        }
         _ => "can lack the last WAL".to_owned(),
     };
     why.truncate(1);

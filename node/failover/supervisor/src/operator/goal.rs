@@ -20,7 +20,8 @@ pub(super) const SITE_MS: u64 = 60_000;
 pub enum Goal {
     /// The command waits only for its steps, each of which ends when its effect is stored.
     #[default]
-    Steps,
+    #[serde(rename = "steps")]
+    StepsDone,
     /// The restored database of this operation can be read.
     Restored(Era),
     /// An operation has ended, and the servers work with the database of this era.
@@ -29,11 +30,13 @@ pub enum Goal {
     /// After this operation, the servers have only one database.
     Finished(Era),
     /// The last operation has ended or waits for the operator, with any database.
-    Rest,
+    #[serde(rename = "rest")]
+    OperationIdle,
     /// This server takes commits.
     Serves(ServerId),
     /// Another server than this one takes commits.
-    Replaced(ServerId),
+    #[serde(rename = "replaced")]
+    HandedOver(ServerId),
     /// A server takes commits after the take-over with this id.
     TakenOver(u64),
     /// The primary, its synchronous standbys and the voting Raft nodes are at this site.

@@ -22,7 +22,7 @@ pub struct Plan {
     /// Each loss, with its line for the operator.
     pub losses: Vec<(Loss, String)>,
     /// The driver carries the steps out in this order. The first failure ends the command.
-    pub steps: Vec<Step>,
+    pub steps: Vec<PlanStep>,
     /// What must be observed afterwards.
     pub goal: Goal,
     /// The server that the command selects or changes.
@@ -31,7 +31,7 @@ pub struct Plan {
 
 /// One action of the driver.
 #[derive(Clone, Debug)]
-pub enum Step {
+pub enum PlanStep {
     /// Send this command to the failover state machine, through Raft.
     Send(Command),
     /// Install this release's version of the state machine.
@@ -43,9 +43,9 @@ pub enum Step {
     /// Send this request to a delayed standby. It answers when it shows the effect.
     Delay(ServerId, DelayRequest),
     /// Let this server fetch the archived WAL before this position. A failure is only reported.
-    CatchUp(ServerId, Lsn),
+    FetchArchivedWal(ServerId, Lsn),
     /// Begin a take-over: one server bootstraps a new Raft cluster for the surviving servers.
-    Found {
+    BootstrapTakeOver {
         /// The server whose node is the first member.
         founder: ServerId,
         /// The take-over.
@@ -82,7 +82,8 @@ pub enum Loss {
     /// WAL that the archive lacks.
     UnarchivedWal,
     /// The database to which `--undo` would return.
-    WayBack,
+    #[serde(rename = "way_back")]
+    Undo,
 }
 
 /// What an operator has agreed to. It has no position, because the WAL grows during the question.
@@ -101,7 +102,7 @@ pub struct PlanRefusal {
     /// The reason and the remedy.
     pub text: String,
     /// The cause may pass, so the driver plans again until the command has this age.
-    pub patience_ms: u64,
+    pub retry_for_ms: u64,
     /// Identifies the rule, so that a test can count the rules that it has reached.
     pub rule: &'static Location<'static>,
 }
@@ -125,7 +126,11 @@ pub(super) fn refuse<T>(text: impl Into<String>) -> Planned<T> {
 /// Refuses for a cause that may pass. The driver plans again for up to `patience_ms`.
 #[track_caller]
 pub(super) fn refuse_after<T>(patience_ms: u64, text: impl Into<String>) -> Planned<T> {
-    Err(NoPlan::Refused(PlanRefusal { text: text.into(), patience_ms, rule: Location::caller() }))
+    Err(NoPlan::Refused(PlanRefusal {
+        text: text.into(),
+        retry_for_ms: patience_ms,
+        rule: Location::caller(),
+    }))
 }
 
 /// The line `what: a, b`, with the names sorted and unique. Returns `None` without names.
@@ -141,7 +146,7 @@ impl Plan {
     }
 
     /// A plan that selects or changes the server with this name.
-    pub(super) fn for_server(name: &str, steps: Vec<Step>, goal: Goal) -> Plan {
+    pub(super) fn for_server(name: &str, steps: Vec<PlanStep>, goal: Goal) -> Plan {
         Plan { name: Some(name.to_owned()), steps, goal, ..Plan::default() }
     }
 

@@ -37,7 +37,7 @@ pub(super) fn is_reversing_undo(eras: &Eras) -> bool {
 }
 
 /// The state of a restore or an upgrade, until `--finish`.
-pub fn operation(facts: &Facts) -> Option<String> {
+pub fn operation_text(facts: &Facts) -> Option<String> {
     let eras = &facts.cluster.eras;
     let Some(running) = &eras.operation else {
         let undo = if eras.former.is_some() { "--undo returns to it, and " } else { "" };

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::ServerId;
 
-use super::facts::{Facts, Findings, Inquiry, id_of};
+use super::facts::{Facts, Findings, Inquiry, server_id};
 use super::plans::{NoPlan, Planned, refuse};
 
 pub(super) type Answers<'a> = BTreeMap<ServerId, &'a Findings>;
@@ -15,7 +15,7 @@ pub(super) type Answers<'a> = BTreeMap<ServerId, &'a Findings>;
 impl Facts {
     /// The id of the server with this name. An unknown name is refused.
     pub(super) fn id(&self, name: &str) -> Planned<ServerId> {
-        match id_of(&self.cluster, name) {
+        match server_id(&self.cluster, name) {
             Ok(id) => Ok(id),
             Err(why) => refuse(why),
         }
@@ -46,7 +46,7 @@ impl Facts {
 
     /// Lets this server interpret an argument of the command, and refuses if it finds a problem.
     pub(super) fn parse_argument(&self, inquiry: Inquiry) -> Planned<&Findings> {
-        let found = self.ask([self.own], inquiry)?[&self.own];
+        let found = self.ask([self.own_id], inquiry)?[&self.own_id];
         if found.problems.is_empty() { Ok(found) } else { refuse(found.problems.join("\n")) }
     }
 

@@ -116,7 +116,7 @@ pub(super) fn without_majority(facts: &Facts) -> Advice {
 /// The remedy for servers that have lost their majority while they changed their database.
 fn take_over_with_kept(facts: &Facts) -> Option<Advice> {
     let era = facts.kept_era()?;
-    let advice = take_over(facts.servers_keeping(era).max_by_key(|it| it.id == facts.own)?);
+    let advice = take_over(facts.servers_keeping(era).max_by_key(|it| it.id == facts.own_id)?);
     let advice = match era.number == facts.cluster.eras.current.number {
         true => advice,
         false => advice.with_remark(", which returns to the previous database"),
@@ -136,7 +136,7 @@ fn operation_command(facts: &Facts, flag: &str, request: impl Fn(bool) -> EraReq
     let of_upgrade = is_of_upgrade(facts) == Some(true);
     Advice::run(
         &format!("{} {flag}", command(of_upgrade)),
-        facts.own,
+        facts.own_id,
         Request::Era(request(of_upgrade)),
     )
 }
@@ -197,7 +197,7 @@ pub(super) fn with_majority(facts: &Facts) -> Advice {
         }
         (_, Some(ServerStatus { id, name, .. })) if cluster.rule.voters.contains(id) => {
             let request = Request::Force { name: name.clone(), lose_commits: true };
-            Advice::run(&format!("force {name}"), facts.own, request)
+            Advice::run(&format!("force {name}"), facts.own_id, request)
         }
         (_, Some(it)) => take_over(it),
         (Some(it), None) if it.stage < OperationStage::AwaitingQuorum && restores(it) => {
@@ -208,10 +208,10 @@ pub(super) fn with_majority(facts: &Facts) -> Advice {
             let able =
                 facts.answering().filter(|it| facts.takes_part(it.id) && !it.eras.left_behind);
             let on = able.max_by_key(|it| (it.health.consistent, !cluster.copies.contains(&it.id)));
-            let name = facts.name(on.map_or(facts.own, |it| it.id));
+            let name = facts.name(on.map_or(facts.own_id, |it| it.id));
             let words = format!("restore --to TIME --on {name}");
             let request = EraRequest::Restore { to: String::new(), on: Some(name), from: None };
-            let restore = Advice::run(&words, facts.own, Request::Era(request));
+            let restore = Advice::run(&words, facts.own_id, Request::Era(request));
             match abandon_closed(facts) {
                 None => restore.or(return_to_former(facts)).or(abandon_furthest(facts)),
                 closed => restore.or(closed).or(return_to_former(facts)),

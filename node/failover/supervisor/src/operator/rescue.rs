@@ -12,7 +12,7 @@ use super::advice::advice;
 use super::discard::{self, DiscardKind};
 use super::facts::Facts;
 use super::goal::Goal;
-use super::plans::{Loss, Plan, Planned, Step, refuse};
+use super::plans::{Loss, Plan, PlanStep, Planned, refuse};
 
 /// Whether `abandon` acts, or only says what it would lose.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
     let id = facts.id(name)?;
     if advice(facts).is_none() {
         return refuse("the cluster has a primary; use `pgraft failover switch`");
-    } else if cluster.is_copy(id) {
+    } else if cluster.is_async_standby(id) {
         return refuse(format!("{name} is a copy; run `pgraft failover take-over` on it"));
     }
     let report = match cluster.leave_report(id) {
@@ -56,7 +56,8 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
         }
         bytes => format!("it lacks at least {bytes} bytes, up to {}", position_text(furthest)),
     };
-    let mut plan = Plan::for_server(name, vec![Step::Send(Command::Force(id))], Goal::Serves(id));
+    let mut plan =
+        Plan::for_server(name, vec![PlanStep::Send(Command::Force(id))], Goal::Serves(id));
     let end = position_text(chosen_end);
     let text =
         format!("acknowledged commits may be lost: the WAL of {name} ends at {end}, and {known}");
@@ -84,7 +85,7 @@ pub(super) fn position_text(Position { timeline, lsn }: Position) -> String {
 /// Plans that this server leaves its cluster for good.
 pub(super) fn abandon(facts: &Facts, mode: AbandonMode) -> Planned {
     let is_check = mode == AbandonMode::CheckOnly;
-    let own @ ServerStatus { name, .. } = &facts.status(facts.own);
+    let own @ ServerStatus { name, .. } = &facts.status(facts.own_id);
     let are_others_closed = facts.servers.iter().all(|it| it.id == own.id || !it.open);
     match own.role {
         Role::Released => {
@@ -102,8 +103,8 @@ pub(super) fn abandon(facts: &Facts, mode: AbandonMode) -> Planned {
         }
         _ => {}
     }
-    let steps = Vec::from_iter((!is_check).then_some(Step::Abandon));
-    let mut plan = Plan::for_server(name, steps, Goal::Steps);
+    let steps = Vec::from_iter((!is_check).then_some(PlanStep::Abandon));
+    let mut plan = Plan::for_server(name, steps, Goal::StepsDone);
     let change = match is_check {
         true => "will leave its cluster for good, without keys and failover",
         false => "is an ordinary server now",

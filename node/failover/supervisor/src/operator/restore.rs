@@ -23,7 +23,7 @@ fn parse_target(facts: &Facts, to: &str) -> Planned<(RecoveryTarget, String)> {
 /// Plans `restore --to`, with the flags `--on` and `--from`. If the same restore runs already, the
 /// plan only waits for it.
 pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<String>) -> Planned {
-    let id = facts.id(on.unwrap_or(&facts.status(facts.own).name))?;
+    let id = facts.id(on.unwrap_or(&facts.status(facts.own_id).name))?;
     let eras = &facts.cluster.eras;
     let (wanted, text) = parse_target(facts, to)?;
     let name = facts.name(id);
@@ -92,8 +92,9 @@ pub(super) fn accept(facts: &Facts, alone: bool, lose_commits: bool) -> Planned 
             ));
         }
         discard::warn_of_running_primary(facts, &mut plan);
-        plan.steps
-            .push(plans::Step::Send(Command::Discard(DiscardChange::Depose(restore.era.number))));
+        plan.steps.push(plans::PlanStep::Send(Command::Discard(DiscardChange::Depose(
+            restore.era.number,
+        ))));
     }
     if restore.stage == OperationStage::Ready {
         replace_database(facts, restore.server, alone || restore.is_alone, &mut plan)?;

@@ -5,12 +5,12 @@
 //! is its member of the Raft cluster, which runs the failover state machine.
 
 use pgraft_failover::{Command, Epoch, ServerId};
-use pgraft_run_types::delay::{DelayRequest, text};
+use pgraft_run_types::delay::{DelayRequest, delay_text};
 use pgraft_run_types::status::{Role, ServerStatus};
 
 use super::facts::Facts;
 use super::goal::{Goal, RESULT_MS};
-use super::plans::{Loss, Plan, Planned, Step, refuse, refuse_after};
+use super::plans::{Loss, Plan, PlanStep, Planned, refuse, refuse_after};
 use super::successors::successor;
 use crate::restart::why_needed;
 
@@ -29,17 +29,17 @@ pub(super) fn remove(facts: &Facts, name: &str) -> Planned {
         let failed = |why| refuse_after(RESULT_MS, format!("{name} is not removed: {why}"));
         let to = successor(facts, None).or_else(failed)?.id;
         let switch = Command::Switch { epoch: cluster.epoch, to: Some(to) };
-        steps.extend([Step::Send(switch), Step::Await(Goal::Replaced(id))]);
+        steps.extend([PlanStep::Send(switch), PlanStep::Await(Goal::HandedOver(id))]);
     }
     // A server that is no voter yet could be about to become one.
     if cluster.members.contains_key(&id) {
-        steps.extend([Step::Send(Command::MakeCopy(id)), Step::Await(Goal::NoVoter(id))]);
+        steps.extend([PlanStep::Send(Command::MakeCopy(id)), PlanStep::Await(Goal::NoVoter(id))]);
     }
-    steps.extend(facts.nodes.iter().any(|it| it.id == id).then_some(Step::RemoveNode(id)));
+    steps.extend(facts.nodes.iter().any(|it| it.id == id).then_some(PlanStep::RemoveNode(id)));
     let mut plan = Plan::for_server(name, steps, Goal::Removed(id));
     let was_former_voter = cluster.eras.former.iter().any(|it| it.rule.voters.contains(&id));
     plan.add_loss(
-        Loss::WayBack,
+        Loss::Undo,
         was_former_voter.then(|| format!("--undo can no longer use the kept database of {name}")),
     );
     Ok(plan)
@@ -60,7 +60,7 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
     if facts.primary().is_none() {
         return refuse("a copy needs a primary; see `pgraft failover status`");
     }
-    let mut plan = Plan::for_server(name, vec![Step::Reinit(id)], Goal::Steps);
+    let mut plan = Plan::for_server(name, vec![PlanStep::Reinit(id)], Goal::StepsDone);
     plan.report
         .push(format!("{name} gets a new copy; `pgraft failover status` shows the progress"));
     let confirms_commits = |other| {
@@ -85,7 +85,7 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
 /// Plans a request about a delay. A standby that is delayed already carries it out itself.
 pub(super) fn delay(facts: &Facts, name: &str, request: &DelayRequest) -> Planned {
     let id = match facts.cluster.epoch {
-        _ if name == facts.status(facts.own).name => facts.own,
+        _ if name == facts.status(facts.own_id).name => facts.own_id,
         Epoch(0) => return refuse(format!("this server knows no cluster; run this on {name}")),
         _ => facts.id(name)?,
     };
@@ -101,7 +101,9 @@ pub(super) fn delay(facts: &Facts, name: &str, request: &DelayRequest) -> Planne
         {
             refuse(why)
         }
-        _ => Ok(Plan::for_server(name, vec![Step::Delay(id, request.clone())], Goal::Steps)),
+        _ => {
+            Ok(Plan::for_server(name, vec![PlanStep::Delay(id, request.clone())], Goal::StepsDone))
+        }
     }
 }
 
@@ -115,8 +117,8 @@ fn begin_delay(facts: &Facts, id: ServerId, ms: u64) -> Planned {
     if let Some(it) = facts.servers.iter().find(may_be_old) {
         return refuse(format!("{} is down or runs an older pgraft; upgrade it first", it.name));
     }
-    let mut steps = Vec::from_iter(is_old_machine.then_some(Step::UpgradeMachine));
-    steps.push(Step::Send(Command::Delay(id, ms)));
+    let mut steps = Vec::from_iter(is_old_machine.then_some(PlanStep::UpgradeMachine));
+    steps.push(PlanStep::Send(Command::Delay(id, ms)));
     Ok(Plan::for_server(&facts.name(id), steps, Goal::Delayed(id, ms)))
 }
 
@@ -131,14 +133,14 @@ pub fn check_delay(
     ms: u64,
     apply: bool,
 ) -> Result<(), String> {
-    let what = if ms > 0 { format!("older than {}", text(ms)) } else { "stored".to_owned() };
+    let what = if ms > 0 { format!("older than {}", delay_text(ms)) } else { "stored".to_owned() };
     if ms == 0 && is_held {
         Err(format!("{name} is held; run `pgraft failover replay {name} --resume` first"))
     } else if ms < old_ms && !apply {
         Err(format!(
             "{name} has a delay of {}, and would replay all that is {what}, also a mistake; add \
              --apply to accept this",
-            text(old_ms)
+            delay_text(old_ms)
         ))
     } else {
         Ok(())

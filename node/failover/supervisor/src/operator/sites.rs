@@ -12,7 +12,7 @@ use pgraft_run_types::status::{Role, ServerStatus, WalStatus};
 use super::advice::advice;
 use super::facts::Facts;
 use super::goal::{Goal, SITE_MS};
-use super::plans::{Plan, Planned, Step, refuse, refuse_after};
+use super::plans::{Plan, PlanStep, Planned, refuse, refuse_after};
 use super::successors;
 
 /// A move begins only when the next primary lags by less than this. The old primary then waits for
@@ -54,13 +54,14 @@ pub(super) fn move_to(facts: &Facts, typed: &str) -> Planned {
     }
     let successor = choose_successor(facts, &site, &voters)?;
     let change = SiteChange::Move { epoch: cluster.epoch, successor, voters };
-    plan.steps = vec![Step::Send(Command::Site(change)), Step::Await(Goal::Serves(successor))];
+    plan.steps =
+        vec![PlanStep::Send(Command::Site(change)), PlanStep::Await(Goal::Serves(successor))];
     Ok(plan)
 }
 
 /// The steps that replace the voters at other sites by `voters`. The primary can have come to its
 /// site without them, for example in a failover.
-fn move_voters_to_primary(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Vec<Step> {
+fn move_voters_to_primary(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Vec<PlanStep> {
     let remote = Vec::from_iter(
         cluster.wanted_voters.iter().copied().filter(|id| cluster.is_at_other_site(*id)),
     );
@@ -69,7 +70,7 @@ fn move_voters_to_primary(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Vec
     }
     let new = (voters - &cluster.wanted_voters).into_iter().map(Command::MakeVoter);
     let old = remote.into_iter().map(Command::MakeCopy);
-    new.chain(old).map(Step::Send).collect()
+    new.chain(old).map(PlanStep::Send).collect()
 }
 
 /// Chooses the next primary among the future voters. A majority of them must be healthy standbys.
@@ -119,6 +120,6 @@ pub(super) fn rejoin(facts: &Facts, names: &[String], at: Option<&str>) -> Plann
          data directory",
         take_over.timeline
     );
-    let steps = vec![Step::Send(Command::Site(SiteChange::Admit(ids.clone())))];
+    let steps = vec![PlanStep::Send(Command::Site(SiteChange::Admit(ids.clone())))];
     Ok(Plan { steps, ..Plan::with_report(saved, Goal::Rejoined(ids)) })
 }

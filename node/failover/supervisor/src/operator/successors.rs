@@ -7,7 +7,7 @@ use pgraft_failover::ServerId;
 use pgraft_run_types::status::{Role, ServerStatus};
 
 use super::advice::advice;
-use super::facts::{Facts, reason};
+use super::facts::{Facts, failure_reason};
 use crate::slots::MissingSlots;
 
 /// A standby loses its preference if it has this much more WAL to replay than another one.
@@ -35,7 +35,9 @@ pub fn successor(facts: &Facts, requested: Option<ServerId>) -> Result<&ServerSt
     best(facts, &Vec::from_iter(candidates.clone().filter(is_able))).ok_or_else(|| {
         let who =
             requested.map_or("no server can".to_owned(), |id| format!("{} cannot", facts.name(id)));
-        let why = candidates.find(|it| it.health.drifted).map(|it| reason(it, it.health.failures));
+        let why = candidates
+            .find(|it| it.health.drifted)
+            .map(|it| failure_reason(it, it.health.failures));
         let why = why.unwrap_or_else(|| "see `pgraft failover status`".to_owned());
         format!("{who} take over now: this needs a standby that is a voter and fit; {why}")
     })
@@ -55,7 +57,7 @@ pub(super) fn best<'a>(facts: &Facts, able: &[&'a ServerStatus]) -> Option<&'a S
 }
 
 /// Why the primary does not hand over to this server, as far as the status shows it.
-pub fn hindrance(facts: &Facts, id: ServerId) -> Option<String> {
+pub fn switchover_obstacle(facts: &Facts, id: ServerId) -> Option<String> {
     let cluster = &facts.cluster;
     let mut successor = facts.status(id);
     let primary =
@@ -76,9 +78,9 @@ pub fn hindrance(facts: &Facts, id: ServerId) -> Option<String> {
 }
 
 /// The state of a requested switchover, while the primary still serves.
-pub fn switchover(facts: &Facts) -> Option<String> {
+pub fn switchover_text(facts: &Facts) -> Option<String> {
     let id = facts.cluster.successor?;
     let primary = &facts.serving_primary()?.name;
     let text = format!("{primary} serves on until {} can take over", facts.name(id));
-    Some(hindrance(facts, id).map_or(text.clone(), |why| format!("{text}: {why}")))
+    Some(switchover_obstacle(facts, id).map_or(text.clone(), |why| format!("{text}: {why}")))
 }

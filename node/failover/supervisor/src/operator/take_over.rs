@@ -16,7 +16,7 @@ use super::advice::advice;
 use super::discard::{self, DiscardKind};
 use super::facts::{Facts, Inquiry, TakeOverReport, wal_end};
 use super::goal::Goal;
-use super::plans::{Loss, Plan, Planned, Step, refuse, refuse_after};
+use super::plans::{Loss, Plan, PlanStep, Planned, refuse, refuse_after};
 use super::questions::Answers;
 use super::remedies;
 use super::rescue::position_text;
@@ -44,7 +44,7 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
         }
     }
     let choose = |cluster| {
-        take_over::plan(cluster, facts.own, &candidates, facts.now_us)
+        take_over::plan(cluster, facts.own_id, &candidates, facts.now_us)
             .or_else(|why| explain_objection(facts, why))
     };
     // The new timeline must lie above the archive's last one, or a recovery could follow that one.
@@ -58,7 +58,11 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     }
     let chosen = choose(&known)?;
     let former_era = kept.map(|it| it.number).filter(|it| *it != cluster.eras.current.number);
-    let found = Step::Found { founder: chosen.founder, change: chosen.change.clone(), former_era };
+    let found = PlanStep::BootstrapTakeOver {
+        founder: chosen.founder,
+        change: chosen.change.clone(),
+        former_era,
+    };
     let best = facts.status(chosen.furthest);
     let end = candidates[&chosen.furthest].end;
     let mut plan = Plan::for_server(&best.name, vec![found], Goal::TakenOver(facts.now_us));
@@ -84,14 +88,14 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     )?;
     let text = "the last restore or upgrade can no longer be undone";
     let loses_undo = cluster.eras.former.is_some() && former_era.is_none();
-    plan.add_loss(Loss::WayBack, loses_undo.then(|| text.to_owned()));
+    plan.add_loss(Loss::Undo, loses_undo.then(|| text.to_owned()));
     plan.refuse_unless(lose_commits)
 }
 
 /// Refuses if this server cannot begin a take-over, or if a running server's WAL is unknown.
 fn check_preconditions(facts: &Facts) -> Planned<()> {
     let cluster = &facts.cluster;
-    let own = facts.status(facts.own);
+    let own = facts.status(facts.own_id);
     let is_admitted = cluster.sites.generation.admitted.contains(&own.id);
     if own.membership.replaced
         && !(is_admitted && advice(facts).is_some_and(|it| !it.remedies.is_empty()))
@@ -128,7 +132,7 @@ fn candidate(facts: &Facts, answers: &Answers<'_>, id: ServerId) -> Candidate {
     let survives = |it: &ServerStatus| {
         it.role == Role::Primary
             && (!it.open || lacks_majority)
-            && cluster.site_of(it.id) == cluster.site_of(facts.own)
+            && cluster.site_of(it.id) == cluster.site_of(facts.own_id)
     };
     let is_from_survivor = |end: Position| {
         facts.servers.iter().any(|it| survives(it) && it.wal.timeline >= Some(end.timeline))
@@ -159,9 +163,9 @@ fn explain_objection<T>(facts: &Facts, why: Objection) -> Planned<T> {
             let hears = matches!(facts.status(id).role, Role::Standby | Role::Waiting);
             let name = facts.name(id);
             let verb = if hears { "hears" } else { "is" };
-            let remedy = match facts.primary().filter(|it| it.id != facts.own) {
+            let remedy = match facts.primary().filter(|it| it.id != facts.own_id) {
                 Some(it) if facts.lacks_majority() => format!("run this command on {}", it.name),
-                _ if cluster.is_at_other_site(facts.own) => {
+                _ if cluster.is_at_other_site(facts.own_id) => {
                     "use `pgraft failover switch --site`".into()
                 }
                 _ => "see `pgraft failover status`".to_owned(),
@@ -202,7 +206,7 @@ fn use_archive(facts: &Facts, best: &ServerStatus, plan: &mut Plan) -> Planned<L
     let found = facts.ask([id], Inquiry::ArchiveEnd)?[&id];
     // A primary has all of its timeline, and nothing else may write into its WAL.
     let end = found.end.filter(|end| *end > own && best.role != Role::Primary);
-    plan.steps.splice(..0, end.map(|end| Step::CatchUp(id, end)));
+    plan.steps.splice(..0, end.map(|end| PlanStep::FetchArchivedWal(id, end)));
     let state = match (end, found.problems.first()) {
         (Some(end), _) => Some(format!("has WAL up to {end}, which is replayed first")),
         (None, Some(why)) => Some(format!("is not used: {why}")),

@@ -97,7 +97,7 @@ fn add_consequences(plan: &mut Plan, answers: &Answers<'_>, primary: &Findings, 
     let of_standbys =
         answers.values().flat_map(|it| &it.slots).map(|(name, ..)| name).filter(is_only_on_standby);
     plan.add_loss(Loss::PhysicalSlots, listed("slots of standbys that are lost", of_standbys));
-    plan.report.extend(primary.archiver.map(|is_pgbackrest| match is_pgbackrest {
+    plan.report.extend(primary.uses_pgbackrest.map(|is_pgbackrest| match is_pgbackrest {
         true => "afterwards, run `pgbackrest stanza-upgrade`, and make a backup".to_owned(),
         false => "the archive continues; afterwards, make a base backup".to_owned(),
     }));

@@ -15,9 +15,9 @@ use pgraft_run_types::status::{Role, ServerStatus};
 
 use super::advice::advice;
 use super::arrival;
-use super::facts::{Facts, reason};
+use super::facts::{Facts, failure_reason};
 use super::goal::{Goal, RESULT_MS, SITE_MS};
-use super::successors::{hindrance, successor};
+use super::successors::{successor, switchover_obstacle};
 use crate::votes;
 
 enum GoalState {
@@ -61,10 +61,10 @@ impl GoalWatch {
         let alive = facts.servers.iter().filter(|it| it.role != Role::Unknown || it.listens);
         self.heard.extend(alive.map(|it| it.id));
         let state = match self.goal {
-            Goal::Steps => return CommandProgress::default(),
+            Goal::StepsDone => return CommandProgress::default(),
             Goal::TakenOver(id) => taken_over(facts, id),
-            _ if facts.status(facts.own).membership.replaced => {
-                GoalState::Failed(facts.status(facts.own).note)
+            _ if facts.status(facts.own_id).membership.replaced => {
+                GoalState::Failed(facts.status(facts.own_id).note)
             }
             Goal::Restored(operation) | Goal::Finished(operation) | Goal::Era { operation, .. }
                 if operation != cluster.eras.last_operation =>
@@ -74,14 +74,15 @@ impl GoalWatch {
             Goal::Restored(era) => return arrival::progress(facts, era),
             Goal::Era { era, .. } => return arrival::progress_with_step(facts, era),
             Goal::Finished(_) => return arrival::finish_progress(facts),
-            Goal::Rest => return arrival::progress(facts, cluster.eras.current.number),
+            Goal::OperationIdle => return arrival::progress(facts, cluster.eras.current.number),
             Goal::Serves(id) => serves_as_primary(facts, id),
-            Goal::Replaced(id) if id == cluster.primary => {
-                let why = successor(facts, None).ok().and_then(|it| hindrance(facts, it.id));
+            Goal::HandedOver(id) if id == cluster.primary => {
+                let why =
+                    successor(facts, None).ok().and_then(|it| switchover_obstacle(facts, it.id));
                 let why = why.unwrap_or_else(|| "try again".to_owned());
                 GoalState::Pending(format!("{} has not handed over; {why}", facts.name(id)))
             }
-            Goal::Replaced(_) => primary_serves(facts),
+            Goal::HandedOver(_) => primary_serves(facts),
             Goal::Site(ref site) => at_site(facts, site),
             Goal::Rejoined(ref ids) => self.rejoined(facts, ids, age_ms),
             Goal::NoVoter(id) => no_voter(facts, id),
@@ -140,8 +141,10 @@ fn primary_serves(facts: &Facts) -> GoalState {
     if arrival::settled_primary(facts).is_some() {
         return GoalState::Reached(format!("{name} is the primary"));
     }
-    let why = advice(facts)
-        .map_or_else(|| reason(&facts.status(facts.cluster.primary), u64::MAX), |it| it.text);
+    let why = advice(facts).map_or_else(
+        || failure_reason(&facts.status(facts.cluster.primary), u64::MAX),
+        |it| it.text,
+    );
     GoalState::Pending(format!("{name} is chosen, but takes no commits yet; {why}"))
 }
 
@@ -151,7 +154,8 @@ fn serves_as_primary(facts: &Facts, id: ServerId) -> GoalState {
     let it = facts.status(id);
     let name = &it.name;
     let primary = facts.name(cluster.primary);
-    let why = hindrance(facts, id).unwrap_or_else(|| reason(&it, it.health.failures));
+    let why =
+        switchover_obstacle(facts, id).unwrap_or_else(|| failure_reason(&it, it.health.failures));
     match cluster.successor {
         _ if cluster.primary == id => primary_serves(facts),
         Some(successor) if successor == id => {
@@ -165,7 +169,7 @@ fn serves_as_primary(facts: &Facts, id: ServerId) -> GoalState {
 
 /// The goal is reached when this server has joined the take-over `id`, and a primary serves.
 fn taken_over(facts: &Facts, id: u64) -> GoalState {
-    let own = facts.status(facts.own);
+    let own = facts.status(facts.own_id);
     match facts.cluster.sites.generation.take_overs.iter().any(|it| it.id == id) {
         true if !own.membership.replaced => primary_serves(facts),
         _ => GoalState::Pending(advice(facts).map_or(own.note, |it| it.text)),
@@ -189,7 +193,7 @@ fn at_site(facts: &Facts, site: &str) -> GoalState {
     if !failed.is_empty() {
         text += &format!("\nswitchover_command has not succeeded on {failed}; see the logs");
     }
-    let voting = BTreeSet::from_iter(facts.nodes.iter().filter(|it| it.votes).map(|it| it.id));
+    let voting = BTreeSet::from_iter(facts.nodes.iter().filter(|it| it.has_vote).map(|it| it.id));
     let have_votes_moved = !voting.is_empty() && voting == votes::wanted(cluster, &facts.nodes);
     let mut all_voters = cluster.rule.voters.iter().chain(&cluster.wanted_voters);
     let has_remote_voter = all_voters.any(|id| cluster.is_at_other_site(*id));
@@ -226,11 +230,14 @@ fn delayed(facts: &Facts, id: ServerId, ms: u64) -> GoalState {
     if ms == 0 && server.delay.is_none() {
         return GoalState::Reached(format!("{name} is a copy without a delay"));
     } else if server.open && server.delay.is_some_and(|it| it.ms == ms && it.replayed_us > 0) {
-        return GoalState::Reached(format!("{name} is a copy with a delay of {}", delay::text(ms)));
+        return GoalState::Reached(format!(
+            "{name} is a copy with a delay of {}",
+            delay::delay_text(ms)
+        ));
     }
     let why = match facts.cluster.rule.voters.contains(&id) {
         true => "it stays a voter until enough other voters are near".to_owned(),
-        false => reason(server, server.health.failures),
+        false => failure_reason(server, server.health.failures),
     };
     GoalState::Pending(format!("the delay is registered, but {name} is not ready: {why}"))
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use pgraft_failover::{Lsn, ServerId};
 
-use super::{LOWEST_LSN, SlotListing, SlotPositions, is_users, name_for, server_of};
+use super::{LOWEST_LSN, SlotListing, SlotPositions, is_user_slot, name_for, server_of};
 
 /// What a server with a running PostgreSQL knows.
 #[derive(Clone, Debug, Default)]
@@ -17,7 +17,7 @@ pub struct SlotView {
     /// This server.
     pub id: ServerId,
     /// Whether it is the primary, which only records the names of its slots.
-    pub leads: bool,
+    pub is_primary: bool,
     /// Whether it has caught up with the primary.
     pub has_caught_up: bool,
     /// Whether it is a delayed standby, which never becomes the primary.
@@ -41,7 +41,7 @@ pub enum SlotChange {
     Drop(String),
     /// Store which of the operator's slots follow the primary. The others were created on this
     /// standby, and are left alone.
-    Note(BTreeSet<String>),
+    RecordNames(BTreeSet<String>),
     /// Create a slot if necessary, and advance it.
     Move {
         /// The slot.
@@ -76,7 +76,7 @@ pub struct Duplicates {
 impl SlotView {
     /// Limits the LSNs to the end of the replay, which the slot of a standby cannot pass.
     fn reachable(&self, all: &SlotPositions) -> SlotPositions {
-        let end = if self.leads { LOWEST_LSN } else { self.replayed.max(LOWEST_LSN) };
+        let end = if self.is_primary { LOWEST_LSN } else { self.replayed.max(LOWEST_LSN) };
         all.iter().map(|(name, lsn)| (name.clone(), end.min(*lsn))).collect()
     }
 
@@ -86,7 +86,8 @@ impl SlotView {
         servers.retain(|name, lsn| {
             server_of(name).is_some() && *name != own && *lsn > Lsn::INVALID && !self.is_delayed
         });
-        let users = (self.leads || self.has_caught_up).then(|| self.reachable(&self.primary.users));
+        let users =
+            (self.is_primary || self.has_caught_up).then(|| self.reachable(&self.primary.users));
         let emptied = self.own.servers.iter().filter(|(_, lsn)| **lsn == Lsn::INVALID);
         let emptied = emptied.map(|(name, _)| name.clone()).collect();
         SlotTargets { users, servers, emptied, used: self.used, needed: self.needed }
@@ -95,20 +96,24 @@ impl SlotView {
     /// Whether the changes depend on `max_replication_slots`.
     pub fn needs_limit(&self) -> bool {
         let SlotTargets { users, servers, .. } = self.targets();
-        !self.leads && (!servers.is_empty() || users.is_some_and(|it| !it.is_empty()))
+        !self.is_primary && (!servers.is_empty() || users.is_some_and(|it| !it.is_empty()))
     }
 
-    /// The changes of the operator's slots. `recorded` is the last [`SlotChange::Note`]. They leave
+    /// The changes of the operator's slots. `recorded` is the last [`SlotChange::RecordNames`]. They leave
     /// room for the slots of a primary, and existing duplicates are preferred.
-    pub fn for_users(&self, recorded: &BTreeSet<String>, max_slots: usize) -> Vec<SlotChange> {
+    pub fn user_slot_changes(
+        &self,
+        recorded: &BTreeSet<String>,
+        max_slots: usize,
+    ) -> Vec<SlotChange> {
         let Some(wanted) = self.targets().users else { return Vec::new() };
         let exists = |name: &String| self.own.users.contains_key(name);
         let duplicates = BTreeSet::from_iter(recorded.iter().filter(|name| exists(name)).cloned());
         let mut wanted = Vec::from_iter(wanted);
         wanted.retain(|(name, _)| {
-            is_users(name) && (self.leads || duplicates.contains(name) || !exists(name))
+            is_user_slot(name) && (self.is_primary || duplicates.contains(name) || !exists(name))
         });
-        if !self.leads {
+        if !self.is_primary {
             wanted.sort_by_key(|(name, _)| !duplicates.contains(name));
             let reserved = self.needed.saturating_sub(duplicates.len());
             wanted.truncate(max_slots.saturating_sub(reserved));
@@ -116,9 +121,9 @@ impl SlotView {
         let names = BTreeSet::from_iter(wanted.iter().map(|(name, _)| name.clone()));
         let mut changes =
             Vec::from_iter(duplicates.difference(&names).cloned().map(SlotChange::Drop));
-        changes.extend((names != *recorded).then_some(SlotChange::Note(names)));
+        changes.extend((names != *recorded).then_some(SlotChange::RecordNames(names)));
         let moves = wanted.into_iter().map(|(name, lsn)| SlotChange::Move { name, lsn });
-        changes.extend(moves.filter(|_| !self.leads));
+        changes.extend(moves.filter(|_| !self.is_primary));
         changes
     }
 }
@@ -136,8 +141,8 @@ impl Duplicates {
 
     /// The changes of the slots for the other servers. These also advance while the standby catches
     /// up, because they would otherwise keep all WAL that it fetches.
-    pub fn for_servers(&mut self, view: &SlotView, max_slots: usize) -> Vec<SlotChange> {
-        if view.leads {
+    pub fn server_slot_changes(&mut self, view: &SlotView, max_slots: usize) -> Vec<SlotChange> {
+        if view.is_primary {
             return Vec::new();
         }
         let SlotTargets { servers: mut wanted, emptied, .. } = view.targets();

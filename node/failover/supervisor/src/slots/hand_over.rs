@@ -9,7 +9,7 @@ use pgraft_failover::{Lsn, ServerId};
 use pgraft_run_types::status::{Role, ServerStatus};
 
 /// How long the primary waits without progress. If it must stop, progress does not count.
-pub const PATIENCE_MS: u64 = 30_000;
+pub const SLOT_WAIT_MS: u64 = 30_000;
 /// A new physical slot reaches each standby in this time.
 const DUPLICATE_MS: u64 = 3_000;
 
@@ -65,7 +65,7 @@ pub enum SwitchoverReason {
     /// A command has chosen the successor.
     Command,
     /// The primary could not apply the cluster's authentication rules. Any healthy standby will do.
-    Rules,
+    AuthRules,
     /// `pgraft run` must end, with or without a switchover.
     Stop,
 }
@@ -74,7 +74,7 @@ pub enum SwitchoverReason {
 #[derive(Clone, Copy, Debug)]
 pub struct SuccessorView<'a> {
     /// Why it hands over.
-    pub motive: SwitchoverReason,
+    pub reason: SwitchoverReason,
     /// Its own slots and position.
     pub own: &'a ServerStatus,
     /// The status of the successor.
@@ -82,7 +82,7 @@ pub struct SuccessorView<'a> {
     /// The status of each other synchronous standby that could become the primary.
     pub others: &'a [ServerStatus],
     /// The position that the slowest reader of the lacking logical slots has confirmed, or 0.
-    pub read: Lsn,
+    pub confirmed_flush_lsn: Lsn,
 }
 
 /// What the primary does next.
@@ -106,7 +106,7 @@ pub struct SlotWait {
     patience_ms: u64,
     /// The end of the WAL when the wait began. Progress beyond it does not help to copy a slot.
     end: Option<Lsn>,
-    /// The furthest [`SuccessorView::read`] so far.
+    /// The furthest [`SuccessorView::confirmed_flush_lsn`] so far.
     read: Lsn,
     /// The furthest replay of the successor so far.
     replayed: Lsn,
@@ -127,8 +127,9 @@ impl SlotWait {
     }
 
     /// Judges what the primary sees at this age of the wait.
-    pub fn judge(&mut self, view: SuccessorView<'_>, age_ms: u64) -> HandOverDecision {
-        let SuccessorView { motive, own, successor, others, read } = view;
+    pub fn decide(&mut self, view: SuccessorView<'_>, age_ms: u64) -> HandOverDecision {
+        let SuccessorView { reason: motive, own, successor, others, confirmed_flush_lsn: read } =
+            view;
         let Some(missing) = MissingSlots::between(own, successor) else {
             return HandOverDecision::Go;
         };

@@ -36,7 +36,7 @@ fn full_wal() -> WalStatus {
         replay_lsn: Some(Lsn(9)),
         lag_bytes: Some(10),
         lag_seconds: Some(11),
-        standbys: vec![Lag {
+        standbys: vec![StandbyLag {
             id: 12,
             name: "name".into(),
             site: "site".into(),

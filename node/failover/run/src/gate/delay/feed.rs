@@ -19,7 +19,7 @@ use crate::hub::Hub;
 use crate::instance::Instance;
 use crate::link::protocol::PIECE_BYTES;
 use crate::postgres::timelines;
-use crate::postgres::wire::{self, LOGGED_IN, StreamRequest, message};
+use crate::postgres::wire::{self, AUTHENTICATION_OK, StreamRequest, message};
 use crate::scope::run_blocking;
 
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ async fn answer_commands(
     let version = format!("server_version\0{}.0\0", hub.programs.major());
     let ready = message(tags::READY_FOR_QUERY, b"I");
     let greeting =
-        [LOGGED_IN, &message(tags::PARAMETER_STATUS, version.as_bytes()), &ready].concat();
+        [AUTHENTICATION_OK, &message(tags::PARAMETER_STATUS, version.as_bytes()), &ready].concat();
     receiver.write_all(&greeting).await?;
     while let (tags::QUERY, query) = wire::read_message(&mut receiver).await? {
         let wal = released_wal(gateway);

@@ -9,12 +9,12 @@ use pgraft_failover::{Epoch, Lsn, ServerId};
 use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::delay::{DelayConflict, DelaySchedule};
 use pgraft_supervisor::keeper::Keeper;
-use pgraft_supervisor::take_over::replacing;
+use pgraft_supervisor::take_over::discarding_take_over;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Gateway, RETRY, Store};
-use crate::directory::lost_wal;
+use super::{DelayStore, Gateway, RETRY};
+use crate::directory::lost_wal_folder;
 use crate::error::{Result, retryable};
 use crate::files::{self, megabytes};
 use crate::gate::tags;
@@ -43,7 +43,7 @@ pub(super) async fn run(hub: &Hub, gateway: &Gateway, instance: &Instance) {
     };
     let end = || gateway.store.schedule().map(|it| it.end());
     loop {
-        let (primary, epoch) = hub.wait_for(|it| it.primary_end().and(source(it))).await;
+        let (primary, epoch) = hub.wait_for(|it| it.live_primary_wal_end().and(source(it))).await;
         let before = end();
         let Some(wal) = hub.keeper().delayed_source().map(|(.., wal)| wal.clone()) else {
             continue;
@@ -77,11 +77,13 @@ async fn truncate_to_primary(
 ) -> Result<Lsn> {
     let sizes @ (segment_bytes, _) = instance.wal_sizes();
     let stored_end = gateway.store.schedule().unwrap_or_default().end();
-    let take_over =
-        hub.keeper().cluster().and_then(|it| Some(replacing(it, stored_end.timeline)?.timeline));
+    let take_over = hub
+        .keeper()
+        .cluster()
+        .and_then(|it| Some(discarding_take_over(it, stored_end.timeline)?.timeline));
     let lost_folder =
-        hub.options.data_dir.join(lost_wal(take_over.unwrap_or(primary.end().timeline)));
-    let truncate = move |schedule: &mut DelaySchedule, store: &Store| {
+        hub.options.data_dir.join(lost_wal_folder(take_over.unwrap_or(primary.end().timeline)));
+    let truncate = move |schedule: &mut DelaySchedule, store: &DelayStore| {
         let (old, old_end) = (schedule.wal(), schedule.end().lsn);
         let followed = schedule.follow(&primary, |lsn| store.has_record(lsn, old_end, sizes));
         if schedule.end().lsn < old_end && store.has_record(schedule.end().lsn, old_end, sizes) {
@@ -111,7 +113,7 @@ async fn truncate_to_primary(
     }
 }
 
-fn check_room(store: &Store) -> Result<()> {
+fn check_room(store: &DelayStore) -> Result<()> {
     let (free, total) = files::space(&store.folder)?;
     let reserve = (total / 20).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
     // Some file systems report no sizes.
@@ -154,7 +156,7 @@ async fn stream(
         let goes_on = fill_buffer(gateway, &mut link, end, &mut buffer).await;
         let (start, wal) = (end, wal.clone());
         end += buffer.len() as u64;
-        let append = move |schedule: &mut DelaySchedule, store: &Store| {
+        let append = move |schedule: &mut DelaySchedule, store: &DelayStore| {
             if schedule.end().lsn != start {
                 return retryable("the stored WAL has changed");
             }
@@ -169,7 +171,7 @@ async fn stream(
             return Ok(());
         }
         gateway.delayed.obstacle.take();
-        let report = wire::progress_message(end, hub.keeper().replayed());
+        let report = wire::status_update(end, hub.keeper().replayed());
         send(&mut link, &report).await?;
     }
 }
@@ -195,12 +197,14 @@ async fn fill_buffer(
                 wal.extend_from_slice(piece);
             }
             (tags::ERROR_RESPONSE, _)
-                if wire::field(&body, tags::FIELD_SQLSTATE) == wire::UNDEFINED_FILE =>
+                if wire::error_field(&body, tags::FIELD_SQLSTATE) == wire::UNDEFINED_FILE =>
             {
                 let advice = gateway.reinit_advice();
                 return retryable(format!("the primary has removed the next segment; {advice}"));
             }
-            (tags::ERROR_RESPONSE, _) => return retryable(wire::field(&body, tags::FIELD_MESSAGE)),
+            (tags::ERROR_RESPONSE, _) => {
+                return retryable(wire::error_field(&body, tags::FIELD_MESSAGE));
+            }
             (tags::COPY_DONE | tags::COMMAND_COMPLETE, _) => return Ok(false),
             _ => {}
         }

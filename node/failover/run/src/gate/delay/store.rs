@@ -20,11 +20,11 @@ use pgraft_supervisor::delay::DelaySchedule;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::directory::SCHEDULE;
+use crate::directory::DELAY_SCHEDULE;
 use crate::error::{AtPath, Result, never_fatal, retryable};
 use crate::files;
 use crate::hub::NS_PER_MS;
-use crate::postgres::records::Reader;
+use crate::postgres::records::WalReader;
 use crate::postgres::scan::{self, RestoreEnd};
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 
@@ -44,7 +44,7 @@ struct StoredSchedule {
 #[derive(Deserialize, Serialize)]
 struct ScheduleFile(#[serde(with = "StoredSchedule")] DelaySchedule);
 
-pub(crate) struct Store {
+pub(crate) struct DelayStore {
     pgdata: PathBuf,
     pub(super) folder: PathBuf,
     /// The schedule on disk.
@@ -53,11 +53,11 @@ pub(crate) struct Store {
     counted_ms: Mutex<u64>,
 }
 
-impl Store {
-    pub(crate) fn of(pgdata: &Path) -> Store {
-        let mut folder = pgdata.join(SCHEDULE);
+impl DelayStore {
+    pub(crate) fn of(pgdata: &Path) -> DelayStore {
+        let mut folder = pgdata.join(DELAY_SCHEDULE);
         folder.pop();
-        Store {
+        DelayStore {
             pgdata: pgdata.to_owned(),
             folder,
             schedule_on_disk: watch::Sender::default(),
@@ -79,7 +79,7 @@ impl Store {
 
     fn write(&self, schedule: DelaySchedule) -> Result<()> {
         let content = ScheduleFile(schedule);
-        files::store(&self.pgdata.join(SCHEDULE), &content)?;
+        files::store(&self.pgdata.join(DELAY_SCHEDULE), &content)?;
         self.schedule_on_disk.send_replace(Some(content.0));
         Ok(())
     }
@@ -87,12 +87,12 @@ impl Store {
     /// Reads the schedule. If there is none, and `new_ms` is given, creates one with that delay.
     pub(super) fn load(&self, new_ms: Option<u64>) -> Result<()> {
         let mut counted_ms = self.lock();
-        let file = self.pgdata.join(SCHEDULE);
+        let file = self.pgdata.join(DELAY_SCHEDULE);
         *counted_ms = now_ns() / NS_PER_MS;
         let found: Option<ScheduleFile> = never_fatal(files::load(&file, "remove it"))?;
         self.schedule_on_disk.send_replace(found.map(|it| it.0));
         let Some(delay_ms) = new_ms.filter(|_| self.delay_ms().is_none()) else { return Ok(()) };
-        files::remove(&self.folder).and_then(|()| files::private_folder(&self.folder))?;
+        files::remove(&self.folder).and_then(|()| files::create_private_folder(&self.folder))?;
         self.write(DelaySchedule { delay_ms, ..DelaySchedule::default() })
     }
 
@@ -126,7 +126,7 @@ impl Store {
     }
 
     /// The path of the segment that contains `lsn`.
-    pub(crate) fn segment(&self, lsn: Lsn, segment_bytes: u64) -> PathBuf {
+    pub(crate) fn segment_path(&self, lsn: Lsn, segment_bytes: u64) -> PathBuf {
         let name = WalFile::Segment(Position { timeline: Timeline(0), lsn });
         self.folder.join(WalFolder::new(&self.pgdata, segment_bytes).file_name(name))
     }
@@ -154,11 +154,11 @@ impl Store {
             ));
         }
         files::replace(folder, |new| {
-            files::private_folder(new)?;
+            files::create_private_folder(new)?;
             fork.starts_until(end, segment_bytes).try_for_each(|lsn| {
                 let timeline = wal.until(end.min(lsn + segment_bytes)).end().timeline;
                 let name = pg_wal.file_name(WalFile::Segment(Position { timeline, lsn }));
-                files::copy_tree(&self.segment(lsn, segment_bytes), &new.join(name))
+                files::copy_tree(&self.segment_path(lsn, segment_bytes), &new.join(name))
             })
         })?;
         tracing::warn!("the WAL that the primary lacks is saved in {}", folder.display());
@@ -171,14 +171,14 @@ impl Store {
             return Ok(());
         }
         let own = WalFolder::new(&self.pgdata, segment_bytes).path(WalFile::Segment(end));
-        files::replace(&self.segment(end.lsn, segment_bytes), |it| files::copy_tree(&own, it))
+        files::replace(&self.segment_path(end.lsn, segment_bytes), |it| files::copy_tree(&own, it))
     }
 
     pub(super) fn append(&self, mut lsn: Lsn, mut wal: &[u8], segment_bytes: u64) -> Result<()> {
         while !wal.is_empty() {
             let offset = lsn.offset_in(segment_bytes);
             let piece = &wal[..length_in_segment(lsn, segment_bytes, wal.len())];
-            files::write_at(&self.segment(lsn, segment_bytes), segment_bytes, offset, piece)?;
+            files::write_at(&self.segment_path(lsn, segment_bytes), segment_bytes, offset, piece)?;
             (lsn, wal) = (lsn + piece.len() as u64, &wal[piece.len()..]);
         }
         Ok(())
@@ -186,7 +186,7 @@ impl Store {
 
     /// Reads at most `length` bytes, up to the end of the segment.
     pub(super) fn read(&self, lsn: Lsn, length: usize, segment_bytes: u64) -> Result<Vec<u8>> {
-        let path = self.segment(lsn, segment_bytes);
+        let path = self.segment_path(lsn, segment_bytes);
         let mut wal = vec![0; length_in_segment(lsn, segment_bytes, length)];
         File::open(&path)
             .and_then(|it| it.read_exact_at(&mut wal, lsn.offset_in(segment_bytes)))
@@ -201,13 +201,13 @@ impl Store {
             .rev()
             .map(|number| Lsn::of_segment(number, segment_bytes));
         let old = starts
-            .map(|it| self.segment(it, segment_bytes))
+            .map(|it| self.segment_path(it, segment_bytes))
             .take_while(|it| files::exists(it) != Ok(false));
         Vec::from_iter(old).iter().rev().try_for_each(|it| files::remove(it))
     }
 
-    fn reader(&self, sizes: (u64, u64)) -> Reader {
-        Reader::new(
+    fn reader(&self, sizes: (u64, u64)) -> WalReader {
+        WalReader::new(
             self.folder.clone(),
             WalHistory(vec![Position { timeline: Timeline(0), lsn: Lsn::MAX }]),
             sizes,
@@ -224,7 +224,7 @@ impl Store {
     /// Finds the record boundary up to which more WAL can be released, and says whether the target
     /// is reached there. `bounds` has the end of the search and the target; see
     /// [`scan::cut_after`].
-    pub(crate) fn cut(
+    pub(crate) fn find_release_end(
         &self,
         schedule: &DelaySchedule,
         sizes: (u64, u64),
@@ -232,7 +232,7 @@ impl Store {
         bytes_max: u64,
     ) -> Result<(RestoreEnd, bool)> {
         scan::cut_after(self.reader(sizes), schedule.released, bounds, bytes_max, |lsn| {
-            let file = self.segment(lsn, sizes.0);
+            let file = self.segment_path(lsn, sizes.0);
             format!("{} is damaged at {lsn}; only `reinit` gets past it", file.display())
         })
     }
@@ -254,19 +254,25 @@ mod tests {
     fn an_unreadable_segment_is_neither_damage_nor_the_end_of_the_wal() {
         let pgdata = tempfile::tempdir().unwrap();
         let (store, sizes, target) =
-            (Store::of(pgdata.path()), (4096, 1024), RecoveryTarget::Lsn(Lsn(2048)));
+            (DelayStore::of(pgdata.path()), (4096, 1024), RecoveryTarget::Lsn(Lsn(2048)));
         // Not even root can read a folder as a file.
-        fs::create_dir_all(store.segment(Lsn::INVALID, sizes.0)).unwrap();
+        fs::create_dir_all(store.segment_path(Lsn::INVALID, sizes.0)).unwrap();
 
         let results = [
             format!(
                 "{:?}",
-                store.cut(&DelaySchedule::default(), sizes, (Lsn(2048), target), u64::MAX)
+                store.find_release_end(
+                    &DelaySchedule::default(),
+                    sizes,
+                    (Lsn(2048), target),
+                    u64::MAX
+                )
             ),
             format!("{:?}", scan::is_unchanged(store.reader(sizes), Lsn::INVALID, Lsn::INVALID)),
             format!(
                 "{:?}",
-                scan::Search::new(store.reader(sizes), target, (Lsn::INVALID, None)).advance()
+                scan::TargetSearch::new(store.reader(sizes), target, (Lsn::INVALID, None))
+                    .advance()
             ),
         ];
         assert!(results.iter().all(|it| it.contains("0000: Is a directory")), "{results:#?}");
@@ -275,7 +281,7 @@ mod tests {
     #[test]
     fn a_damaged_length_does_not_hide_the_wal_that_follows() {
         let pgdata = tempfile::tempdir().unwrap();
-        let store = Store::of(pgdata.path());
+        let store = DelayStore::of(pgdata.path());
         fs::create_dir_all(&store.folder).unwrap();
         // The second page says that 5,000 bytes of a record remain.
         store.append(Lsn(1024 + 8), &1024_u64.to_ne_bytes(), 4096).unwrap();

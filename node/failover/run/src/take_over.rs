@@ -15,12 +15,12 @@ use pgraft_failover::{Command, Era, Generation, Member, ServerId, SiteChange, Ti
 use pgraft_membership::Command as Membership;
 use pgraft_run_types::status::Role;
 use pgraft_supervisor::keeper::{KeeperRequest, Observation};
-use pgraft_supervisor::take_over::{LeftOut, needs_copy, preparation};
+use pgraft_supervisor::take_over::{LeftOut, needs_base_backup, preparing_commands};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::directory::SCHEDULE;
+use crate::directory::DELAY_SCHEDULE;
 use crate::error::{AtPath, Result, retryable};
 use crate::files;
 use crate::generation::{self, SnapshotInfo, TakeOverRecord, TakeOverStage};
@@ -28,8 +28,8 @@ use crate::hub::Hub;
 use crate::link::protocol::tell_removed;
 use crate::link::{Links, status};
 use crate::node::REQUEST_LIMIT;
+use crate::periods::SECOND;
 use crate::postgres::timelines::TimelineFiles;
-use crate::rhythm::SECOND;
 use crate::scope::{named, run_blocking, with_timeout};
 
 const WORK: &str = "the note about the take-over";
@@ -49,7 +49,7 @@ pub(crate) struct TakeOverState {
 
 /// Keeps the file equal to the record in memory. When a new record is on disk, it requests a
 /// shutdown, after which `pgraft run` starts again with that record.
-pub(crate) async fn keep_record(hub: &'static Hub) {
+pub(crate) async fn persist_record(hub: &'static Hub) {
     let options = hub.options;
     let mut stored = hub.take_over_record();
     if let Some(record) = &stored {
@@ -58,10 +58,10 @@ pub(crate) async fn keep_record(hub: &'static Hub) {
         // If both sides may have used one timeline number, a rewind is unsafe. In doubt, the server
         // takes a base backup, but a delayed standby keeps its files.
         let newest = TimelineFiles::of(&options.pgdata).newest().unwrap_or(Timeline::MAX);
-        let is_delayed = files::exists(&options.pgdata.join(SCHEDULE)) != Ok(false);
+        let is_delayed = files::exists(&options.pgdata.join(DELAY_SCHEDULE)) != Ok(false);
         if record.stage == TakeOverStage::Joining
             && !is_delayed
-            && needs_copy(&record.former, newest, &record.generation)
+            && needs_base_backup(&record.former, newest, &record.generation)
         {
             hub.report_result("the order of a copy", hub.request(KeeperRequest::Reinit));
         }
@@ -91,7 +91,7 @@ pub(crate) async fn keep_record(hub: &'static Hub) {
 }
 
 /// Merges the list of the servers that take-overs have left out with its file, in both directions.
-pub(crate) async fn keep_left_out(hub: &'static Hub, links: &'static Links) {
+pub(crate) async fn persist_left_out(hub: &'static Hub, links: &'static Links) {
     const WORK: &str = "the note about the replaced servers";
     let options = hub.options;
     if let Some(it) = hub.take_over_record().filter(|it| it.stage != TakeOverStage::Closed) {
@@ -129,7 +129,7 @@ pub(crate) struct TakeOverNotifier {
 
 impl TakeOverNotifier {
     /// Contacts each member and each removed server whose call is due.
-    pub(crate) async fn call(&mut self, hub: &'static Hub, links: &'static Links) {
+    pub(crate) async fn notify_due(&mut self, hub: &'static Hub, links: &'static Links) {
         let (generation, left_out) = (hub.generation(), links.left_out());
         let (_, members) = hub.known_members().unwrap_or_default();
         if (&generation, &left_out) != (&self.generation, &self.left_out) {
@@ -181,8 +181,8 @@ async fn save_node_snapshot(hub: &Hub) -> Result<()> {
     let options = hub.options;
     let report = hub.node.report(Op::Status).await;
     run_blocking(move || {
-        let report = files::remove(&generation::keys_file(options)).and(report)?;
-        let path = generation::snapshot(options);
+        let report = files::remove(&generation::snapshot_info_file(options)).and(report)?;
+        let path = generation::snapshot_file(options);
         let mut node = Client::connect(&options.data_dir.join(socket::NAME), REQUEST_LIMIT * 20)?;
         files::stream(&path, |file| {
             let mut answer = node.ask(Op::Snapshot { stale: true })?;
@@ -198,7 +198,7 @@ async fn save_node_snapshot(hub: &Hub) -> Result<()> {
         let nodes =
             report.current_members().map(|it| (it.id, (it.name.clone(), it.address.clone())));
         files::store(
-            &generation::keys_file(options),
+            &generation::snapshot_info_file(options),
             &SnapshotInfo { applied: report.applied_index, nodes: nodes.collect() },
         )
     })
@@ -228,7 +228,7 @@ pub(crate) async fn begin_founding(
     if hub.take_over_record().is_none() {
         save_node_snapshot(hub).await?;
     }
-    let stage = generation::keys(options)?.map(|it| TakeOverStage::Founding {
+    let stage = generation::snapshot_info(options)?.map(|it| TakeOverStage::Founding {
         change,
         nodes: it.nodes,
         former_era,
@@ -248,7 +248,7 @@ pub(crate) async fn begin_founding(
 
 /// On the founder, after its restart: adds the other nodes under their old ids, and then records
 /// the take-over in the failover state machine. Does nothing on other servers.
-pub(crate) async fn found(hub: &Hub) -> Result<()> {
+pub(crate) async fn finish_founding(hub: &Hub) -> Result<()> {
     let record = hub.take_over_record().filter(|_| !hub.must_restart());
     let Some(TakeOverRecord {
         stage: TakeOverStage::Founding { change, nodes, former_era },
@@ -272,7 +272,7 @@ pub(crate) async fn found(hub: &Hub) -> Result<()> {
             hub.node.change_members(&Membership::Demote { id }).await?;
         }
     }
-    for command in preparation(&cluster, former_era) {
+    for command in preparing_commands(&cluster, former_era) {
         hub.node.command(&command).await?;
     }
     hub.node.command(&Command::Site(change)).await.map(drop)

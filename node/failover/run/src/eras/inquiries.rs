@@ -23,8 +23,8 @@ use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::link::status;
 use crate::node::reaches_leader;
-use crate::postgres::logical;
 use crate::postgres::programs::Programs;
+use crate::postgres::slot_files;
 use crate::scope::{self, with_timeout};
 use crate::{config, era_folders, generation, layout, sql};
 
@@ -81,7 +81,7 @@ async fn fill_findings(
     match inquiry {
         Inquiry::Slots => Ok(()),
         Inquiry::Target(to) => {
-            times::target(staging.config, &to).await.map(|it| findings.target = Some(it))
+            times::parse_target(staging.config, &to).await.map(|it| findings.target = Some(it))
         }
         Inquiry::Programs(bindir) => {
             Programs::at(bindir.as_ref()).await.map(|it| findings.major = it.major())
@@ -128,18 +128,20 @@ async fn check_undo(
     let options = hub.options;
     let recorded = era_folders::installations(options)?.remove(&era.number);
     let installation = recorded.unwrap_or((era.major, era.bindir.into()));
-    let old_programs = era_folders::programs(options, Some(&installation)).await?;
+    let old_programs = era_folders::find_programs(options, Some(&installation)).await?;
     let era_folder = layout::era_folder(&options.pgdata, era.number);
     let (is_logical, is_active) = (true, false);
-    findings
-        .slots
-        .extend(logical::names(&era_folder)?.into_iter().map(|name| (name, is_logical, is_active)));
+    findings.slots.extend(
+        slot_files::logical_slot_names(&era_folder)?
+            .into_iter()
+            .map(|name| (name, is_logical, is_active)),
+    );
     if state.era == era.number {
         // This server has not switched yet, so the former database is still its data directory.
         let has_files = true;
-        findings.note_former(state, has_files);
+        findings.set_former_database(state, has_files);
     } else if let Some(stored) = era_folders::stored_state(options, era.number)? {
-        findings.note_former(stored, era_folders::has_files(options, era.number)?);
+        findings.set_former_database(stored, era_folders::has_files(options, era.number)?);
     }
     findings.is_unchanged = is_primary
         && era.major < hub.programs.major()
@@ -158,17 +160,17 @@ pub(crate) async fn take_over_report(hub: &Hub, check_results: &CheckResults) ->
     const LAST_COMMIT: &str = "SELECT coalesce(pg_last_xact_replay_timestamp()::text, '')";
     let commit = with_timeout(status::COMMAND_LIMIT, sql::row(hub, LAST_COMMIT)).await;
     let mut report = Report::default();
-    if hub.take_over_state().is_none() {
+    if hub.take_over_text().is_none() {
         report = hub.node.report(Op::Status).await.unwrap_or_default();
-    } else if let Ok(Some(keys)) = generation::keys(hub.options) {
+    } else if let Ok(Some(keys)) = generation::snapshot_info(hub.options) {
         report.applied_index = keys.applied;
     }
     let keeper = hub.keeper();
     TakeOverReport {
         last_commit: commit.unwrap_or_default().concat(),
-        last_pulse: keeper.last_pulse().zip(keeper.silence_ms()),
+        last_pulse: keeper.wal_end_in_last_pulse().zip(keeper.primary_silence_ms()),
         applied: report.applied_index,
         has_leader: reaches_leader(&report),
-        keys_age_ms: check_results.led_at().map(|at| at.elapsed().as_secs() * 1_000),
+        keys_age_ms: check_results.leader_seen_at().map(|at| at.elapsed().as_secs() * 1_000),
     }
 }

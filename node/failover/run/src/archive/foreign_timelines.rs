@@ -50,10 +50,13 @@ async fn search(
 async fn report(hub: &Hub, slots: &Slots, search: Option<&TimelineSearch>) -> Result<()> {
     // A skipped number needs a placeholder history file in the archive. A program that streams the
     // WAL through a slot, such as `pg_receivewal`, would not get that file.
-    let skips_one = search.is_some() && super::marks(hub).is_some() && slots.own_slots().is_empty();
-    let command = hub
-        .keeper()
-        .archive_timelines_command(search.map_or(Timeline(0), TimelineSearch::taken), skips_one);
+    let skips_one = search.is_some()
+        && super::pg_wal_if_archiving(hub).is_some()
+        && slots.physical_slot_names().is_empty();
+    let command = hub.keeper().archive_timelines_command(
+        search.map_or(Timeline(0), TimelineSearch::timeline_to_pass),
+        skips_one,
+    );
     match command {
         Some(command) => hub.node.command(&command).await.map(drop),
         None => Ok(()),
@@ -61,7 +64,7 @@ async fn report(hub: &Hub, slots: &Slots, search: Option<&TimelineSearch>) -> Re
 }
 
 /// Searches and reports before a planned change of the primary. A failure is only logged.
-pub(crate) async fn ask_briefly(hub: &Hub, archive: &Archive, pgdata: &Path) {
+pub(crate) async fn search_and_report(hub: &Hub, archive: &Archive, pgdata: &Path) {
     let Some(known) = hub.keeper().last_taken_timeline() else { return };
     let ask = async {
         report(hub, archive.slots, search(hub, archive, pgdata, known).await?.as_ref()).await
@@ -73,7 +76,7 @@ pub(crate) async fn ask_briefly(hub: &Hub, archive: &Archive, pgdata: &Path) {
 
 /// The timeline for a server that leaves its cluster with `abandon`. It lies far beyond all known
 /// ones, so that the remaining servers can use the numbers in between.
-pub(crate) async fn after_gap(hub: &Hub, archive: &Archive) -> Result<Timeline> {
+pub(crate) async fn timeline_for_abandon(hub: &Hub, archive: &Archive) -> Result<Timeline> {
     let pgdata = &hub.options.pgdata;
     let known = hub.last_cluster().as_ref().map_or(Timeline(0), last_known_timeline);
     let known = run_blocking(|| TimelineFiles::of(pgdata).newest()).await?.max(known);
@@ -109,7 +112,7 @@ pub(crate) async fn watch(
         _ => own_timeline(hub),
     };
     let Some(own) = own else { return Ok(()) };
-    let slot_count = archive.slots.own_slots().len();
+    let slot_count = archive.slots.physical_slot_names().len();
     let is_current = |last: LastTimelineSearch| {
         last.timeline == own && last.slot_count == slot_count && last.at.elapsed() <= SEARCH_EVERY
     };

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Generation, Member, ServerId};
 use pgraft_supervisor::keeper::Observation;
-use pgraft_supervisor::take_over::{Reaction, predates, react};
+use pgraft_supervisor::take_over::{Reaction, predates_bootstrap, react};
 
 use super::Hub;
 use crate::generation::{TakeOverRecord, TakeOverStage};
@@ -20,7 +20,7 @@ impl Hub {
     }
 
     /// The state of a server whose node is not in the cluster of the last take-over.
-    pub(crate) fn take_over_state(&self) -> Option<String> {
+    pub(crate) fn take_over_text(&self) -> Option<String> {
         self.take_over.borrow().as_ref().map(TakeOverRecord::text)
     }
 
@@ -54,7 +54,7 @@ impl Hub {
     /// Handles the generation that another server has sent. If it replaces this server's own,
     /// replication and the service of clients stop within this call.
     pub(crate) fn on_generation(&self, heard: &Generation) {
-        if self.last_cluster().is_some_and(|it| predates(heard, &it)) {
+        if self.last_cluster().is_some_and(|it| predates_bootstrap(heard, &it)) {
             return;
         }
         let is_closed =
@@ -95,12 +95,12 @@ impl Hub {
         tracing::warn!("{}", record.text());
         self.take_over.replace(Some(record));
         self.must_restart.set(true);
-        self.observe(Observation::Replaced);
+        self.observe(Observation::ClusterReplaced);
     }
 
     /// Whether this server may act on a state that it has read from its node. With a record, the
     /// state must have reached the record's generation; the first such state removes the record.
-    pub(crate) fn accepts(&self, cluster: Option<&Cluster>) -> bool {
+    pub(crate) fn accept_cluster_state(&self, cluster: Option<&Cluster>) -> bool {
         let rank = cluster.map(|it| it.sites.generation.rank());
         let is_done =
             |it: &mut TakeOverRecord| rank >= Some(it.generation.rank()) && !self.must_restart();

@@ -16,11 +16,11 @@ use crate::files;
 use crate::postgres::process_tree::require_stopped;
 
 /// The first version that copies slots to standbys.
-pub(crate) const FIRST_MAJOR: u32 = 17;
+pub(crate) const SLOT_SYNC_FIRST_MAJOR: u32 = 17;
 /// The temporary slot on the primary that pgraft advances to the WAL that the quorum has.
 pub(crate) const CONFIRMED_SLOT: &str = slots::CONFIRMED;
 
-pub(crate) const SETTINGS: [(&str, &str); 3] = [
+pub(crate) const SLOT_SYNC_SETTINGS: [(&str, &str); 3] = [
     ("sync_replication_slots", "on"),
     ("hot_standby_feedback", "on"),
     ("synchronized_standby_slots", CONFIRMED_SLOT),
@@ -28,7 +28,7 @@ pub(crate) const SETTINGS: [(&str, &str); 3] = [
 
 /// The names of all slots. Like PostgreSQL, this ignores plain files and the remains of dropped
 /// slots.
-pub(crate) fn folders(pgdata: &Path) -> Result<Vec<String>> {
+pub(crate) fn all_slot_names(pgdata: &Path) -> Result<Vec<String>> {
     let folder = pgdata.join("pg_replslot");
     let mut names = files::names(&folder)?;
     names.retain(|it| !it.ends_with(".tmp") && !folder.join(it).is_file());
@@ -39,7 +39,7 @@ pub(crate) fn folders(pgdata: &Path) -> Result<Vec<String>> {
 /// cluster's servers.
 fn state_files(pgdata: &Path) -> Result<Vec<(String, SlotFile)>> {
     let mut all = Vec::new();
-    for name in folders(pgdata)?.into_iter().filter(|it| slots::server_of(it).is_none()) {
+    for name in all_slot_names(pgdata)?.into_iter().filter(|it| slots::server_of(it).is_none()) {
         let path = pgdata.join("pg_replslot").join(&name).join("state");
         all.extend(files::read(&path)?.map(|bytes| (name, SlotFile(bytes))));
     }
@@ -48,7 +48,7 @@ fn state_files(pgdata: &Path) -> Result<Vec<(String, SlotFile)>> {
 
 /// The file `state` of a slot, or `None` if there is no such slot. PostgreSQL creates and drops a
 /// slot by renaming its folder, so a folder without an intact file is damaged.
-pub(crate) fn stored(pgdata: &Path, slot: &str) -> Result<Option<StoredSlot>> {
+pub(crate) fn read_slot(pgdata: &Path, slot: &str) -> Result<Option<StoredSlot>> {
     let folder = pgdata.join("pg_replslot").join(slot);
     let path = folder.join("state");
     match files::read(&path).map(|bytes| bytes.map(SlotFile)) {
@@ -77,9 +77,9 @@ fn parse(state: &SlotFile) -> Option<StoredSlot> {
 /// Removes the slots of pgraft that the policy does not keep, because they would hold WAL for ever.
 /// Clears `xmin` in the remaining slots for other servers, so that they do not hold back `VACUUM`;
 /// SQL could do that only by dropping them. PostgreSQL must not run.
-pub(crate) fn prune(pgdata: &Path, policy: SlotPolicy) -> Result<()> {
+pub(crate) fn prune_own_slots(pgdata: &Path, policy: SlotPolicy) -> Result<()> {
     require_stopped(pgdata)?;
-    for name in folders(pgdata)? {
+    for name in all_slot_names(pgdata)? {
         let folder = pgdata.join("pg_replslot").join(&name);
         let mut state = SlotFile::default();
         if policy.follows && slots::server_of(&name).is_some() {
@@ -98,7 +98,7 @@ pub(crate) fn prune(pgdata: &Path, policy: SlotPolicy) -> Result<()> {
 }
 
 /// The position from which a slot keeps WAL, as of the last checkpoint.
-pub(crate) fn stored_start(pgdata: &Path, slot: &str) -> Result<Option<Lsn>> {
+pub(crate) fn stored_restart_lsn(pgdata: &Path, slot: &str) -> Result<Option<Lsn>> {
     let state = files::read(&pgdata.join("pg_replslot").join(slot).join("state"))?;
     let lsn = state.and_then(|bytes| SlotFile(bytes).restart_lsn());
     Ok(lsn.filter(|it| *it > Lsn::INVALID))
@@ -108,7 +108,7 @@ pub(crate) fn stored_start(pgdata: &Path, slot: &str) -> Result<Option<Lsn>> {
 /// synchronizing all slots if it has an unsynced one of the same name. To drop that slot would
 /// leave the server without it for a while, and SQL cannot change the flag. PostgreSQL must not
 /// run.
-pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
+pub(crate) fn mark_as_synced(pgdata: &Path) -> Result<()> {
     require_stopped(pgdata)?;
     for (name, state) in state_files(pgdata)? {
         if let Some(SlotFile(bytes)) = state.marked_as_synced() {
@@ -128,7 +128,7 @@ fn failover_slots(pgdata: &Path) -> Result<Vec<String>> {
 }
 
 /// The names of all logical slots.
-pub(crate) fn names(pgdata: &Path) -> Result<Vec<String>> {
+pub(crate) fn logical_slot_names(pgdata: &Path) -> Result<Vec<String>> {
     Ok(state_files(pgdata)?
         .into_iter()
         .filter(|(_, state)| state.is_logical())
@@ -138,14 +138,14 @@ pub(crate) fn names(pgdata: &Path) -> Result<Vec<String>> {
 
 /// Drops the failover slots, which a delayed standby cannot keep up to date. PostgreSQL must not
 /// run.
-pub(crate) fn drop_following(pgdata: &Path) -> Result<()> {
+pub(crate) fn drop_failover_slots(pgdata: &Path) -> Result<()> {
     drop_named(pgdata, &failover_slots(pgdata)?)
 }
 
 /// Drops all logical slots. After a loss of commits, a subscriber can be ahead of the new primary,
 /// and would skip its commits up to there without an error. PostgreSQL must not run.
-pub(crate) fn drop_all(pgdata: &Path) -> Result<()> {
-    drop_named(pgdata, &names(pgdata)?)
+pub(crate) fn drop_logical_slots(pgdata: &Path) -> Result<()> {
+    drop_named(pgdata, &logical_slot_names(pgdata)?)
 }
 
 fn drop_named(pgdata: &Path, names: &[String]) -> Result<()> {
@@ -174,7 +174,7 @@ mod tests {
         fs::write(folder.join("README"), "").unwrap();
         assert_eq!(failover_slots(pgdata.path()), Ok(Vec::new()));
         fs::create_dir_all(folder.join("orders/state")).unwrap();
-        for result in [drop_following(pgdata.path()), mark_as_copies(pgdata.path())] {
+        for result in [drop_failover_slots(pgdata.path()), mark_as_synced(pgdata.path())] {
             assert!(result.unwrap_err().to_string().contains("orders/state"));
         }
     }
