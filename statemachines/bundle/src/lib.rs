@@ -66,16 +66,17 @@ pub fn auth() -> &'static Module {
 /// machine "pgraft-failover".
 pub fn failover() -> &'static Module {
     static FAILOVER: LazyLock<Module> = LazyLock::new(|| {
-        Module::new("failover", include_bytes!("../../released/failover-1.3.0.wasm"))
+        Module::new("failover", include_bytes!("../../released/failover-1.4.0.wasm"))
     });
     &FAILOVER
 }
 
 /// Returns the modules "failover" of earlier releases, which `pgraft run` upgrades.
-pub fn earlier_failovers() -> [Module; 3] {
+pub fn earlier_failovers() -> [Module; 4] {
     [
         Module::new("failover", include_bytes!("../../released/failover-1.0.0.wasm")),
         Module::new("failover", include_bytes!("../../released/failover-1.1.0.wasm")),
         Module::new("failover", include_bytes!("../../released/failover-1.2.0.wasm")),
+        Module::new("failover", include_bytes!("../../released/failover-1.3.0.wasm")),
     ]
 }

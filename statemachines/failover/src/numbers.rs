@@ -216,10 +216,6 @@ macro_rules! table_key {
             fn read_key(bytes: &mut &[u8]) -> Option<$name> {
                 <$inner>::read_key(bytes).map($name)
             }
-
-            fn key_format() -> Option<String> {
-                <$inner>::key_format()
-            }
         }
     )*};
 }

@@ -11,7 +11,7 @@ use pgraft_bundle::Module;
 const UPDATE: &str = "UPDATE_RELEASED_MODULES";
 /// The newest released version of each built-in module.
 const VERSIONS: [(&str, &str); 4] =
-    [("kv", "1.2.0"), ("membership", "1.3.0"), ("auth", "1.0.0"), ("failover", "1.3.0")];
+    [("kv", "1.2.0"), ("membership", "1.3.0"), ("auth", "1.0.0"), ("failover", "1.4.0")];
 
 fn released() -> impl Iterator<Item = &'static Module> {
     pgraft_bundle::modules().iter().chain([pgraft_bundle::auth(), pgraft_bundle::failover()])

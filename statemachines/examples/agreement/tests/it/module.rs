@@ -13,18 +13,17 @@ pub(crate) fn module(folder: &str, machine: &str) -> Specification {
     let project = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder);
     let begun = Instant::now();
     let component = component(&project);
-    let built = begun.elapsed().as_secs_f64();
+    println!("{folder}: {} bytes in {:.1} s", component.len(), begun.elapsed().as_secs_f64());
+    load(&component, machine)
+}
+
+pub(crate) fn load(component: &[u8], machine: &str) -> Specification {
     let begun = Instant::now();
-    let compiled = pgraft_engine::precompile(&component).expect("it is a component");
-    println!(
-        "{folder}: {} bytes in {built:.1} s, {} of code in {:.1} s",
-        component.len(),
-        compiled.len(),
-        begun.elapsed().as_secs_f64()
-    );
-    let code = Code::of(machine, &component, &compiled);
+    let compiled = pgraft_engine::precompile(component).expect("it is a component");
+    println!("{} bytes of code in {:.1} s", compiled.len(), begun.elapsed().as_secs_f64());
+    let code = Code::of(machine, component, &compiled);
     let machines = LoadedModules::new(Place::Simulation, &[code]).expect("it is a machine");
-    let sha256 = Sha256::digest(&component).into();
+    let sha256 = Sha256::digest(component).into();
     Specification::new(&machines, machine, &sha256).expect("it was just loaded")
 }
 

@@ -1,6 +1,8 @@
 //! Tests that each state machine in Rust gives the same results natively and as a module. Compares
 //! outcomes, events, timers, invariants and rows after every log entry.
 
+mod failover;
+
 use pgraft_host::{EntryContext, Outcome, Request, Specification, State, Transition};
 use pgraft_replica::Index;
 use pgraft_sdk::Machine;
@@ -224,41 +226,4 @@ fn canary_another_state_machine_is_detected() {
         |_| r#"{"add":"n"}"#.to_owned(),
         |_| r#"{"get":"n"}"#.to_owned(),
     );
-}
-
-/// The models of the failover run the native code of this machine.
-#[test]
-fn failover() {
-    use pgraft_failover::{
-        Command, Epoch, Failover, Fitness, LeaveReport, Lsn, Position, QuorumRule, Statement,
-        Timeline, decide,
-    };
-
-    let mut cluster: Option<pgraft_failover::Cluster> = None;
-    let command = |random: &mut Random| {
-        let (from, run, timeline) = (random.below(4), random.below(9), Timeline(1));
-        let ticket = cluster.as_ref().map(|it| it.ticket(from)).unwrap_or_default();
-        let state = |statement| Command::State { from, ticket, statement };
-        let fitness = [Fitness::Fit, Fitness::Unfit, Fitness::Blank][random.below(3) as usize];
-        let position = Position { timeline, lsn: Lsn(random.below(3)) };
-        let command = match random.below(12) {
-            0 => {
-                let (founder, wanted_voters, failover_after_ms) = (from, [0, 1, 2].into(), 2_000);
-                let system = u64::MAX;
-                Command::Found { founder, run, system, timeline, wanted_voters, failover_after_ms }
-            }
-            1 => Command::Prefer(Some(from)),
-            2 => Command::Force(from),
-            3 | 4 => {
-                state(Statement::Quorum(QuorumRule::majority((0..=random.below(4)).collect())))
-            }
-            5 | 6 => state(Statement::Follow),
-            _ => state(Statement::Leave(LeaveReport { position, fitness, run })),
-        };
-        cluster = decide(cluster.clone(), command.clone()).ok().or(cluster.take());
-        serde_json::to_string(&command).expect("a command has a form in JSON")
-    };
-    let specification = module("../failover", "failover");
-    agree_with::<Failover>(specification, "failover", command, |_| r#""cluster""#.to_owned());
-    assert!(cluster.is_some_and(|cluster| cluster.epoch > Epoch(5)), "too few appointments");
 }
