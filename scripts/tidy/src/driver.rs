@@ -5,6 +5,8 @@ use crate::Tree;
 use crate::code::shipped_lines;
 
 const FOLDER: &str = "node/failover/run/src/";
+/// None of these modules imports another one.
+const SIDE_BY_SIDE: [&str; 3] = ["gate", "archive", "config"];
 /// What only these files may name.
 const STEPS: [(&[&str], &[&str]); 5] = [
     (
@@ -51,6 +53,7 @@ pub fn driver_violations(tree: &Tree) -> Vec<String> {
         let module = path.split(|c: char| !c.is_alphanumeric() && c != '_').next();
         layers.iter().position(|layer| Some(*layer) == module)
     };
+    let is_peer = |path: &str| place(path).is_some_and(|it| SIDE_BY_SIDE.contains(&layers[it]));
     let mut violations = Vec::new();
     for (name, file) in files().filter(|(name, _)| *name != "lib.rs") {
         let mut report =
@@ -61,6 +64,10 @@ pub fn driver_violations(tree: &Tree) -> Vec<String> {
         for (number, line) in shipped_lines(&file.text) {
             if line.split("crate::").skip(1).any(|path| place(path) < place(name)) {
                 report(number, "imports a higher layer");
+            }
+            let is_other_peer = |path| is_peer(path) && place(path) > place(name);
+            if is_peer(name) && line.split("crate::").skip(1).any(is_other_peer) {
+                report(number, "imports a module beside it; use a trait of interfaces.rs");
             }
             for (allowed, words) in STEPS.iter().filter(|(allowed, _)| !allowed.contains(&name)) {
                 if words.iter().any(|word| line.contains(word)) && !line.contains("\"/proc/") {
@@ -84,7 +91,8 @@ mod tests {
     #[test]
     fn canary_an_upward_import_and_a_hidden_write_are_found() {
         let count = |name: &str, text: &str| {
-            let files = [("lib.rs", "//! | `a` | `A` |\n//! | `b`, `c` | |"), (name, text)];
+            let table = "//! | `a` | `A` |\n//! | `gate`, `config`, `b`, `c` | |";
+            let files = [("lib.rs", table), (name, text)];
             let files = files.map(|(name, text)| Tree::of(&format!("{FOLDER}{name}"), text).files);
             driver_violations(&Tree { files: files.into_iter().flatten().collect() }).len()
         };
@@ -92,6 +100,7 @@ mod tests {
         assert_eq!(count("b/x.rs", "use crate::{c, a::A};"), 1);
         assert_eq!(count("b.rs", "std::fs::rename(a, b);\ncommand.output().await"), 2);
         assert_eq!(count("b.rs", "fs::read(a).unwrap_or_default();\nb.exists()"), 2);
+        assert_eq!(count("gate/x.rs", "use crate::{b, gate};\nuse crate::config;"), 1);
         assert_eq!(count("d.rs", ""), 1);
     }
 }

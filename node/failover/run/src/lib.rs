@@ -1,5 +1,6 @@
-//! The driver of `pgraft run`: starts PostgreSQL, carries all replication through the gate, and
-//! does what the keeper (`node/failover/supervisor`) decides.
+//! The driver of `pgraft run`: starts PostgreSQL, and carries all replication through the *gate*, a
+//! replication proxy. It does the I/O that the *keeper* (`node/failover/supervisor`) orders. The
+//! *node* is the member of the Raft cluster that runs beside it.
 //!
 //! Everything runs on one thread, which does not need the node: a primary continues when Raft has
 //! trouble. Only the changes of files run on other threads.
@@ -9,6 +10,7 @@
 //! uses. Only the top layer sees `Parts`, which has them all.
 //!
 //! A module imports only those that come after it in this table, which `scripts/tidy` reads.
+//! `gate`, `archive` and `config` do not import each other either.
 //!
 //! | module | part | content |
 //! |---|---|---|
@@ -25,10 +27,10 @@
 //! | `config` | `Configuration` | the settings for the whole cluster, and restarts |
 //! | `slots` | `Slots` | the replication slots that follow the primary |
 //! | `history` | `History` | the history files of the timelines |
-//! | `take_over` | `Succession` | take-overs |
+//! | `take_over` | `TakeOverState` | take-overs |
 //! | `discards` | | the subscriptions after a loss of commits |
 //! | `replay` | `ReplayWatch` | how far the replay has come |
-//! | `check_results` | `Observations` | the results of the periodic checks, for the status |
+//! | `check_results` | `CheckResults` | the results of the periodic checks, for the status |
 //! | `hooks` | | the operator's commands for roles and pools |
 //! | **Core** | | **reaches the keeper, PostgreSQL and the other servers** |
 //! | `link` | `Links` | the connections between the servers |
@@ -37,13 +39,13 @@
 //! | **Base** | | **knows no part** |
 //! | `era_folders` | | the databases of other eras |
 //! | `generation`, `founding` | | what a server remembers of take-overs and earlier clusters |
-//! | `instance`, `node`, `state_files` | | a running PostgreSQL, the node's socket, the keeper's file |
+//! | `instance`, `node`, `state_files` | | a running PostgreSQL, the Raft node, the keeper's files |
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
 //! | `interfaces` | | what the gate, the archive and the settings need from each other |
 //! | `periods` | | the common clock of repeated work |
 //! | `files`, `steps`, `scope` | | changes of files, and what each work is doing |
-//! | `options`, `error` | | settings and errors |
+//! | `options`, `invariants`, `error` | | settings and errors |
 #![warn(missing_docs)]
 
 mod archive;
@@ -133,7 +135,7 @@ impl Run {
     /// What is wrong, and the remedy.
     pub fn check(options: &mut Options) -> Result<(PathBuf, u32), String> {
         let checked = runtime()?.block_on(preparation::check(options));
-        let (_, programs, _) = checked.map_err(|trouble| trouble.to_string())?;
+        let (_, programs, _) = checked.map_err(|error| error.to_string())?;
         Ok((programs.bindir(), programs.major()))
     }
 
@@ -142,7 +144,7 @@ impl Run {
     /// # Errors
     /// What is wrong, and the remedy.
     pub fn node_start(options: &Options) -> Result<NodeStart, String> {
-        let record = generation::read(options).map_err(|trouble| trouble.to_string())?;
+        let record = generation::read(options).map_err(|error| error.to_string())?;
         Ok(record.map_or(NodeStart::AsUsual, |it| it.node_start(options)))
     }
 
@@ -215,8 +217,8 @@ fn drive(
     let result = LocalSet::new().block_on(&runtime, async {
         let (parts, listeners) = scope::named(PREPARATION, preparation::prepare(options)).await?;
         let Parts { hub, links, gateway, staging, .. } = *parts;
-        let notes = hub.keeper().persistent_state();
-        let _waits = started.send(founding::database(hub.programs, hub.options, notes).await);
+        let state = hub.keeper().persistent_state();
+        let _waits = started.send(founding::database(hub.programs, hub.options, state).await);
         spawn_local(obey_signals(hub, links, gateway, reloads));
         // A panic in one of these must end all. PostgreSQL ends with this thread.
         let mut tasks = tokio::task::JoinSet::new();
@@ -242,7 +244,7 @@ fn drive(
     });
     // A probe can hang on a broken disk.
     runtime.shutdown_background();
-    result.map_err(|trouble| trouble.to_string())
+    result.map_err(|error| error.to_string())
 }
 
 async fn obey_signals(
