@@ -8,7 +8,7 @@
 
 use pgraft_failover::{Lsn, Position, ServerId};
 use pgraft_model_postgres::Data;
-use pgraft_supervisor::reads::READ_INDEX_MS;
+use pgraft_supervisor::reads::{LeaseHolder, READ_INDEX_MS};
 use pgraft_supervisor::{
     Contents, Effects, Gate, Input, RunStart, Supervisor, SupervisorConfig, Task, WalDamage,
     release,
@@ -221,13 +221,14 @@ impl World {
         self.step(scope, id, Input::RequestingLease { at, declines_lease: scope.declines_lease });
         let request =
             self.server(id).supervisor.as_ref().map(Supervisor::lease_request).unwrap_or_default();
-        let effects = self.step_supervisor(primary, Input::LeaseRequested((id, run), request));
+        let holder = LeaseHolder { server: id, connection: run };
+        let effects = self.step_supervisor(primary, Input::LeaseRequested(holder, request));
         let mut grant = effects.lease_grant.expect("a primary answers");
         if scope.bug == Some(PlantedBug::IndexWithoutLease) {
             grant.ms = grant.ms.max(READ_INDEX_MS);
         }
         self.carry_out(scope, primary, effects);
-        self.step(scope, id, Input::LeaseGranted(grant, 0));
+        self.step(scope, id, Input::LeaseGranted { grant, age_ms: 0 });
     }
 
     pub(super) fn step_supervisor(&mut self, id: ServerId, input: Input) -> Effects {

@@ -142,7 +142,7 @@ impl Process for Driver {
         if is_due {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
             let defects = world.server(self.id).defect.into_iter().collect();
-            self.on_drift(world, DriftEvent::OwnDefects(defects, true));
+            self.on_drift(world, DriftEvent::OwnDefects { defects, has_checked_all: true });
             if !world.is_busy {
                 self.probe(world);
                 self.watch_replay(world);
@@ -346,7 +346,7 @@ impl Driver {
         else {
             return;
         };
-        state.pending_request.take_if(|_| world.bug == Some(PlantedBug::WishNotStored));
+        state.pending_request.take_if(|_| world.bug == Some(PlantedBug::RequestNotStored));
         let fails = world.has_faults && world.one_in(100);
         let had_reinit = self.keeper.has_stored_request(PendingRequest::Reinit);
         if !fails || world.one_in(2) {

@@ -96,7 +96,7 @@ pub enum PlantedBug {
     /// A fact about an earlier start of PostgreSQL counts for the present one.
     OldFactsKept,
     /// An accepted `reinit` is kept only in memory.
-    WishNotStored,
+    RequestNotStored,
     /// No standby tells a primary with a defect that it could take over.
     NeverIntact,
     /// After an undo, the files that the new version has used count as the old database.

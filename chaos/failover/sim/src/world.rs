@@ -29,6 +29,7 @@ use pgraft_failover::{
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::directory::Marker;
 use pgraft_supervisor::keeper::{FlushWatermark, Job, PersistentState};
+use pgraft_supervisor::operator::LastPulse;
 use pgraft_supervisor::rollout::StoredVersions;
 use pgraft_supervisor::{Gate, WalHistory};
 use rand::rngs::ChaCha8Rng;
@@ -159,7 +160,7 @@ pub(crate) struct Server {
     /// The status that the operator's commands get.
     pub(crate) status: pgraft_run_types::status::ServerStatus,
     /// The primary's position in its last heartbeat, and the milliseconds since then.
-    pub(crate) last_pulse: Option<(Position, u64)>,
+    pub(crate) last_pulse: Option<LastPulse>,
     /// What it commits next, instead of a client's transaction.
     pub(crate) next_change: Option<Change>,
 }

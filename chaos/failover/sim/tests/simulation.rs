@@ -105,7 +105,7 @@ fn canary_a_broken_rule_of_the_keeper_is_found() {
     assert_found(PlantedBug::JobCallsAnother, Property::WholeFiles);
     assert_found(PlantedBug::JobBeforeNotes, Property::WholeFiles);
     assert_found(PlantedBug::OldFactsKept, Property::NoNeedlessCopy);
-    assert_found(PlantedBug::WishNotStored, Property::Progress);
+    assert_found(PlantedBug::RequestNotStored, Property::Progress);
     assert_found(PlantedBug::LinkedFilesCount, Property::WholeFiles);
     assert_found(PlantedBug::NeverIntact, Property::IntactFirst);
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Lsn, Position, Timeline};
 
+use crate::page::WalSizes;
 use crate::record::Checkpoint;
 use crate::version::Major;
 
@@ -35,7 +36,7 @@ impl ControlData {
     }
 
     /// The decimal number or the LSN with this label; 0 if it is missing.
-    pub fn number(&self, label: &str) -> u64 {
+    fn number(&self, label: &str) -> u64 {
         self.try_number(label).unwrap_or_default()
     }
 
@@ -54,19 +55,49 @@ impl ControlData {
         self.text("Database cluster state") == "shut down"
     }
 
+    /// Whether a primary runs, or has crashed.
+    pub fn is_in_production(&self) -> bool {
+        self.text("Database cluster state") == "in production"
+    }
+
+    /// Whether the recovery of a base backup has yet to reach the end of that backup.
+    pub fn awaits_backup_end(&self) -> bool {
+        self.number("Backup start location") != 0
+    }
+
+    /// The primary's value of a setting that must not be lower on a hot standby; 0 for any other.
+    pub fn primary_limit(&self, setting: &str) -> u64 {
+        match setting {
+            "max_connections" => self.number("max_connections setting"),
+            "max_worker_processes" => self.number("max_worker_processes setting"),
+            "max_wal_senders" => self.number("max_wal_senders setting"),
+            "max_prepared_transactions" => self.number("max_prepared_xacts setting"),
+            "max_locks_per_transaction" => self.number("max_locks_per_xact setting"),
+            _ => 0,
+        }
+    }
+
     /// The system identifier.
     pub fn system_id(&self) -> u64 {
         self.number("Database system identifier")
     }
 
     /// The sizes of a segment and of a page of the WAL.
-    pub fn wal_sizes(&self) -> (u64, u64) {
-        (self.number("Bytes per WAL segment"), self.number("WAL block size"))
+    pub fn wal_sizes(&self) -> WalSizes {
+        WalSizes {
+            segment_bytes: self.number("Bytes per WAL segment"),
+            page_bytes: self.number("WAL block size"),
+        }
     }
 
     /// Where the record of the latest checkpoint begins.
     pub fn checkpoint_lsn(&self) -> Lsn {
         Lsn(self.number("Latest checkpoint location"))
+    }
+
+    /// Where a replay from the latest checkpoint begins.
+    pub fn redo_lsn(&self) -> Lsn {
+        Lsn(self.number("Latest checkpoint's REDO location"))
     }
 
     /// The control file's copy of the latest checkpoint.

@@ -27,6 +27,11 @@ pub fn segment_start(name: &str, segment_bytes: u64) -> Option<Lsn> {
     Some(Lsn(high << u32::BITS | (low * segment_bytes)))
 }
 
+/// The timeline with which a segment's name begins. The rest of the name is not checked.
+pub fn leading_timeline(name: &str) -> Option<Timeline> {
+    nth_number(name, 0).map(Timeline)
+}
+
 /// The timeline in the name of a segment or a history file, also with a suffix such as `.ready`.
 pub fn timeline_of(name: &str) -> Option<Timeline> {
     let (stem, suffix) = name.split_once('.').unwrap_or((name, ""));

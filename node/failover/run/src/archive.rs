@@ -220,7 +220,7 @@ pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
     let advance = move |backlog: &mut ArchiveBacklog, pg_wal: &mut WalFolder| {
         Ok((
             backlog.advance_archive_end(pg_wal, confirmed)?,
-            pg_wal.mark(WalFile::History(timeline))?,
+            pg_wal.archive_status(WalFile::History(timeline))?,
         ))
     };
     let (archived, history) =
@@ -242,7 +242,8 @@ pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
 /// Gives the backlog the archiver's statistics, frees space if the disk is nearly full, and gives
 /// up the files that no server has. Fails while the archive waits for absent servers.
 async fn review_backlog(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<()> {
-    let row = with_timeout(LIMIT, sql::read_as(hub, "database", ARCHIVER_STATS_SQL)).await?;
+    let row = with_timeout(LIMIT, sql::read_as(hub, sql::LOGICAL_REPLICATION, ARCHIVER_STATS_SQL))
+        .await?;
     let members = hub.keeper().cluster().filter(|_| !is_alone).map(|it| it.members.clone());
     let mut others = BTreeSet::from_iter(members.unwrap_or_default().into_keys());
     others.retain(|id| Some(*id) != hub.keeper().id());

@@ -22,15 +22,17 @@ const DISABLE: &str = "SET synchronous_commit = on;
     WITH disabled AS (UPDATE pg_subscription SET subenabled = false WHERE subenabled RETURNING *)
     SELECT coalesce(string_agg(subname, ', '), '') FROM disabled";
 
-/// Before a start or a promotion: writes or removes the file that the extension looks for.
-pub(crate) async fn hold_subscriptions(options: &Options, holds: bool) -> Result<()> {
+/// Before a start or a promotion: writes the marker file that the extension looks for.
+pub(crate) async fn hold_subscriptions(options: &Options) -> Result<()> {
     let file = options.pgdata.join(DISCARDED);
-    run_blocking(move || match holds {
-        true => files::write(&file, "Commits were discarded, so no subscription may run.\n"),
-        false if files::exists(&file)? => files::remove(&file),
-        false => Ok(()),
-    })
-    .await
+    let text = "Commits were discarded, so no subscription may run.\n";
+    run_blocking(move || files::write(&file, text)).await
+}
+
+/// Removes the marker file, if it exists.
+pub(crate) async fn release_subscriptions(options: &Options) -> Result<()> {
+    let file = options.pgdata.join(DISCARDED);
+    run_blocking(move || if files::exists(&file)? { files::remove(&file) } else { Ok(()) }).await
 }
 
 /// Whether this server has left its cluster with `abandon`, and may still have the marker file.
@@ -52,7 +54,7 @@ pub(crate) async fn disable_subscriptions(hub: &Hub) -> Result<()> {
             "disabled the subscriptions {names}, which can have missed changes; create them again"
         );
     }
-    hold_subscriptions(hub.options, false).await?;
+    release_subscriptions(hub.options).await?;
     if let Some(command) = command {
         let index = hub.node.command(&command).await?;
         hub.wait_at_most(SECOND, |keeper| keeper.raft_index() >= index).await;

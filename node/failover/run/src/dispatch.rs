@@ -8,6 +8,7 @@ use crate::archive::segments;
 use crate::directory::major_of;
 use crate::error::{Error, Result, never_fatal};
 use crate::files;
+use crate::hub::OrderedJob;
 use crate::invariants::require;
 use crate::jobs::{self, admission, era_switch, leaving, promotion, resync, rewind, start, stop};
 use crate::options::Options;
@@ -20,15 +21,16 @@ pub(crate) async fn serve(parts: &'static Parts) {
     let Parts { hub, jobs, .. } = *parts;
     let mut last = None;
     loop {
-        let (id, job, _) =
-            hub.wait_for(|_| hub.ordered_job().filter(|it| Some(it.0) != last)).await;
+        let OrderedJob { id, job, .. } =
+            hub.wait_for(|_| hub.ordered_job().filter(|it| Some(it.id) != last)).await;
         let scope = Scope::default();
+        let work = Box::pin(perform_checked(parts, id, job));
         let result = tokio::select! {
             biased;
-            () = hub.wait_until(|_| matches!(hub.ordered_job(), Some((.., true)))) => {
+            () = hub.wait_until(|_| hub.ordered_job().is_some_and(|it| it.is_canceled)) => {
                 Ok(JobOutcome::Done)
             }
-            result = scope.run(job.description(), Box::pin(perform_checked(parts, id, job))) => result,
+            result = scope.run(job.description(), work) => result,
         };
         scope.ended().await;
         jobs.clear_progress();

@@ -55,7 +55,7 @@ pub(crate) fn nested_era_folder(options: &Options) -> Result<Option<PathBuf>> {
     let is_ruined = |it: PersistentState| it.condition == PgdataCondition::Ruined;
     let mut eras = recorded_eras(options)?;
     eras.retain(|era| !stored_state(options, *era).ok().flatten().is_some_and(is_ruined));
-    let folders = Layout::of(&options.pgdata, 0)?.links.into_values();
+    let folders = Layout::without_major(&options.pgdata)?.links.into_values();
     Ok(folders.chain([options.pgdata.clone()]).find_map(|folder| {
         let mut parts = eras.iter().map(|era| layout::era_folder(&folder, *era));
         parts.find(|it| it.starts_with(&folder) && files::exists(it) != Ok(false))

@@ -364,11 +364,20 @@ pub(crate) fn size(path: &Path) -> u64 {
     }
 }
 
-/// The available and the total bytes of the file system in which a path lies, or would lie.
-pub(crate) fn space(path: &Path) -> Result<(u64, u64)> {
+pub(crate) struct DiskSpace {
+    pub(crate) free_bytes: u64,
+    /// It is 0 on a file system that reports no sizes.
+    pub(crate) total_bytes: u64,
+}
+
+/// The space of the file system in which a path lies, or would lie.
+pub(crate) fn space(path: &Path) -> Result<DiskSpace> {
     let existing = path.ancestors().find(|above| above.exists()).unwrap_or(path);
     let found = rustix::fs::statvfs(existing).map_err(io::Error::from).at(existing)?;
-    Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
+    Ok(DiskSpace {
+        free_bytes: found.f_bavail * found.f_frsize,
+        total_bytes: found.f_blocks * found.f_frsize,
+    })
 }
 
 /// Whether a file system lacks this number of bytes, or has hardly a free inode.

@@ -148,9 +148,9 @@ fn end_of_wal(pgdata: &Path, control: &ControlData) -> Result<Position> {
     let (timelines, oldest) = (TimelineFiles::of(pgdata), control.timeline());
     let checkpoint = control.checkpoint_lsn();
     let end_of = |timeline, from| {
-        let (lsn, _) =
+        let end =
             end_of_records(timelines.reader(timeline, control.wal_sizes())?, from, Lsn::INVALID)?;
-        Result::Ok(Position { timeline, lsn })
+        Result::Ok(Position { timeline, lsn: end.lsn })
     };
     for timeline in (oldest + 1).through(timelines.newest()?).rev() {
         if let Some(fork) = timelines.fork(timeline)?

@@ -178,7 +178,7 @@ async fn relay(
     // A WAL receiver syncs its file whenever it finds the socket empty.
     SockRef::from(&local).set_send_buffer_size(16 * PIECE_BYTES)?;
     let (from_local, to_local) = socket::split(local)?;
-    let (from_link, to_link) = tokio::io::split(link.0);
+    let (from_link, to_link) = tokio::io::split(link.stream);
     tokio::select! {
         biased;
         ended = copy_pieces(from_link, to_local, inward) => ended,

@@ -34,8 +34,8 @@ pub(crate) struct TakeOverRecord {
     pub(crate) machine: Option<(Cluster, Box<Eras>, Box<Sites>, bool)>,
 }
 
-/// Describes the [`snapshot_file`] of the node. Each server of the site makes one, so that it can begin
-/// another take-over if the founder is lost.
+/// Describes the [`snapshot_file`] of the node. Each server of the site makes one, so that it can
+/// begin another take-over if the founder is lost.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct SnapshotInfo {
     /// The Raft index that the node had applied.

@@ -7,7 +7,7 @@
 //! PostgreSQL's backends whether they may serve clients. Orders that take time are queued.
 
 mod leases;
-mod take_over;
+pub(crate) mod take_over;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::os::fd::OwnedFd;
@@ -71,6 +71,14 @@ struct EventOutcome {
     refusal: Option<String>,
 }
 
+/// A job that the keeper has ordered, such as a promotion.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct OrderedJob {
+    pub(crate) id: JobId,
+    pub(crate) job: Job,
+    pub(crate) is_canceled: bool,
+}
+
 /// The keeper, and what nearly all work needs: the options, the node and the running PostgreSQL.
 pub(crate) struct Hub {
     /// Options, programs and `sockets` are never freed, so that other threads can use them.
@@ -89,8 +97,8 @@ pub(crate) struct Hub {
     time_ms: Cell<u64>,
     changed: watch::Sender<()>,
     queue: UnboundedSender<QueuedOrder>,
-    /// The last job that the keeper has ordered, such as a promotion, and whether it is canceled.
-    job: Cell<Option<(JobId, Job, bool)>>,
+    /// The last job that the keeper has ordered.
+    job: Cell<Option<OrderedJob>>,
     /// The commits up to this position may be acknowledged.
     released: watch::Sender<Lsn>,
     /// How far the WAL is flushed: on the primary by the quorum, and otherwise by this server.
@@ -165,8 +173,8 @@ impl Hub {
         self.watermark_file.borrow_mut().renew()
     }
 
-    /// The last job that the keeper has ordered, and whether it is canceled.
-    pub(crate) fn ordered_job(&self) -> Option<(JobId, Job, bool)> {
+    /// The last job that the keeper has ordered.
+    pub(crate) fn ordered_job(&self) -> Option<OrderedJob> {
         self.job.get()
     }
 
@@ -287,8 +295,8 @@ impl Hub {
         let last = self
             .job
             .get()
-            .map(|(id, job, is_canceled)| (id, job, is_canceled || cancel == Some(id)));
-        self.job.set(begin.map(|(id, job)| (id, job, false)).or(last));
+            .map(|it| OrderedJob { is_canceled: it.is_canceled || cancel == Some(it.id), ..it });
+        self.job.set(begin.map(|(id, job)| OrderedJob { id, job, is_canceled: false }).or(last));
         for order in store
             .map(QueuedOrder::Store)
             .into_iter()

@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::time::SystemTime;
 
 use pgraft_failover::Timeline;
+use pgraft_formats::page::WalSizes;
 use pgraft_supervisor::keeper::JobId;
 use rustix::process::Signal;
 use tokio::net::UnixStream;
@@ -39,8 +40,8 @@ pub(crate) struct Instance {
     pub(crate) follows_crash: bool,
     /// The modification time of `pg_control` before the start.
     pub(crate) control_written: Option<SystemTime>,
-    /// The role and the database of the last successful login.
-    pub(crate) login: RefCell<Option<(String, String)>>,
+    /// The last successful login.
+    pub(crate) login: RefCell<Option<Login>>,
     /// Held while a replication slot is created or dropped.
     pub(crate) slots_lock: Mutex<()>,
     /// The session that the periodic checks share.
@@ -62,6 +63,19 @@ impl std::ops::Deref for Instance {
     }
 }
 
+/// See [`Instance::config_generation`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ConfigGeneration {
+    start: JobId,
+    reloads: u64,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Login {
+    pub(crate) user: String,
+    pub(crate) database: String,
+}
+
 impl Instance {
     pub(crate) fn new(
         id: JobId,
@@ -71,7 +85,7 @@ impl Instance {
         previous: Option<&Instance>,
     ) -> Instance {
         let raised = configured.raised(Some(&control));
-        let (segment_bytes, page_bytes) = control.wal_sizes();
+        let WalSizes { segment_bytes, page_bytes } = control.wal_sizes();
         let login = previous.map(|it| it.login.clone()).unwrap_or_default();
         Instance {
             id,
@@ -80,7 +94,7 @@ impl Instance {
             raised_limits: raised,
             segment_bytes,
             page_bytes,
-            follows_crash: control.text("Database cluster state") == "in production",
+            follows_crash: control.is_in_production(),
             control_written,
             login,
             slots_lock: Mutex::default(),
@@ -97,8 +111,8 @@ impl Instance {
         self.configured.get("port").parse().unwrap_or(0)
     }
 
-    pub(crate) fn wal_sizes(&self) -> (u64, u64) {
-        (self.segment_bytes, self.page_bytes)
+    pub(crate) fn wal_sizes(&self) -> WalSizes {
+        WalSizes { segment_bytes: self.segment_bytes, page_bytes: self.page_bytes }
     }
 
     pub(crate) fn reload(&self) {
@@ -108,8 +122,8 @@ impl Instance {
 
     /// A value that changes with each start and each reload, and so shows that a cached result is
     /// old.
-    pub(crate) fn config_generation(&self) -> (JobId, u64) {
-        (self.id, self.reloads.get())
+    pub(crate) fn config_generation(&self) -> ConfigGeneration {
+        ConfigGeneration { start: self.id, reloads: self.reloads.get() }
     }
 
     /// Runs work that touches this server or its files. It is canceled when the server has ended.

@@ -64,6 +64,11 @@ impl Layout {
         Ok(Layout { pgdata: pgdata.to_owned(), major, links })
     }
 
+    /// Like [`Layout::of`], for a caller that needs nothing that depends on the major version.
+    pub(crate) fn without_major(pgdata: &Path) -> Result<Layout> {
+        Layout::of(pgdata, 0)
+    }
+
     fn file(options: &Options) -> PathBuf {
         options.data_dir.join(FOLDER).join("layout")
     }
@@ -307,7 +312,9 @@ pub(crate) fn move_old_files_back(pgdata: &Path) -> Result<()> {
     // The content of each linked folder is still aside, or back already. Otherwise its disk is
     // missing.
     let old = old_folder(pgdata);
-    for folder in Layout::of(&old, 0)?.links.into_values().filter(|it| !it.starts_with(&old)) {
+    for folder in
+        Layout::without_major(&old)?.links.into_values().filter(|it| !it.starts_with(&old))
+    {
         let live = without_suffix(&folder, suffixes());
         if !files::exists(&folder)? && live.is_some_and(|it| contents(&it) == Ok(Vec::new())) {
             return retryable(format!("{} is missing; mount its disk", folder.display()));
@@ -326,7 +333,7 @@ fn move_back(
     let move_if_present = |from: &Path, to: &Path| {
         if files::exists(from)? { files::move_tree(from, to) } else { Ok(()) }
     };
-    for (link, folder) in Layout::of(&kept_pgdata, 0)?.links {
+    for (link, folder) in Layout::without_major(&kept_pgdata)?.links {
         if let Ok(inner) = folder.strip_prefix(&kept_pgdata) {
             files::link(&kept_pgdata.join(link), &pgdata.join(inner))?;
         } else if let Some(live) = live(&folder) {

@@ -99,7 +99,7 @@ impl Links {
 
     /// Ends the connections of servers that are no longer members, or no longer trusted.
     pub(crate) fn check_peers(&self) {
-        let (_, members) = self.hub.known_members().unwrap_or_default();
+        let members = self.hub.known_members().unwrap_or_default().members;
         self.peers.check(&members, self.tls().as_ref());
     }
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
-use crate::node::{ClusterReading, REQUEST_LIMIT};
+use crate::node::{ClusterReading, Freshness, REQUEST_LIMIT};
 
 /// As the target of a transfer, this lets the leader choose its successor.
 const ANY_NODE: u64 = 0;
@@ -33,8 +33,8 @@ const QUERY_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Brings the keeper's view up to date, with the help of a majority. Fails while this node has not
 /// yet joined the new cluster that a take-over has formed after the loss of a majority.
 pub(crate) async fn read_linearizably(hub: &Hub, limit: Duration) -> Result<()> {
-    let stale = false;
-    let reading = async { hub.node.connect().await?.read(stale, limit).await }.await;
+    let reading =
+        async { hub.node.connect().await?.read(Freshness::Linearizable, limit).await }.await;
     let result = reading.map(|reading| _ = give_to_keeper(hub, reading));
     hub.take_over_text().map_or(result, retryable)
 }
@@ -100,10 +100,10 @@ async fn follow(hub: &Hub, last_answer: &mut Instant) -> Result<()> {
         return Ok(());
     }
     hub.observe(Observation::Joined(report.node_id));
-    let stale = true;
     let mut pause = QUERY_PAUSE;
     loop {
-        let reading @ ClusterReading { index, .. } = connection.read(stale, REQUEST_LIMIT).await?;
+        let reading @ ClusterReading { index, .. } =
+            connection.read(Freshness::Stale, REQUEST_LIMIT).await?;
         if std::mem::replace(last_answer, Instant::now()).elapsed() > REPORT_AFTER {
             hub.report_result(WORK, Ok(()));
         }
@@ -125,6 +125,6 @@ fn give_to_keeper(hub: &Hub, ClusterReading { index, cluster, settings }: Cluste
         return false;
     }
     let is_new = hub.keeper().cluster() != cluster.as_ref();
-    hub.observe(Observation::ClusterState(index, cluster, settings));
+    hub.observe(Observation::ClusterState { index, cluster, settings });
     is_new
 }

@@ -1,7 +1,7 @@
 //! The client for the local Raft node, which it reaches through a Unix socket. It sends queries and
 //! commands to the replicated state machines `failover` ("the machine") and `membership`.
 //!
-//! A `stale` query reads the node's own copy of the state; any other is linearizable. The cluster
+//! A stale query reads the node's own copy of the state; any other is linearizable. The cluster
 //! may still run an older version of the machine, so a read falls back to older queries.
 
 use std::path::{Path, PathBuf};
@@ -31,6 +31,13 @@ pub(crate) fn reaches_leader(report: &Report) -> bool {
 /// Has the path of the node's socket, and opens a new connection for each call.
 #[derive(Clone)]
 pub(crate) struct NodeClient(PathBuf);
+
+/// Whether a query may miss the latest changes.
+#[derive(Clone, Copy)]
+pub(crate) enum Freshness {
+    Stale,
+    Linearizable,
+}
 
 pub(crate) struct NodeConnection(UnixStream);
 
@@ -66,10 +73,11 @@ impl NodeConnection {
     pub(crate) async fn query<T: DeserializeOwned>(
         &mut self,
         query: Query,
-        stale: bool,
+        freshness: Freshness,
         limit: Duration,
     ) -> Result<(u64, Option<T>)> {
         let payload = serde_json::to_vec(&query).expect("JSON has all its types");
+        let stale = matches!(freshness, Freshness::Stale);
         let op = Op::Query { machine: FAILOVER.to_owned(), payload, stale };
         match self.ask(op, limit).await? {
             Answer::Outcome { index, outcome: Ok(json) } => match serde_json::from_slice(&json) {
@@ -89,13 +97,17 @@ impl NodeConnection {
 
     /// Reads the whole state with the newest query that the machine knows. From new to old, these
     /// are `Whole`, `All`, `State` and `Cluster`.
-    pub(crate) async fn read(&mut self, stale: bool, limit: Duration) -> Result<ClusterReading> {
-        let (index, whole) = self.query(Query::Whole, stale, limit).await?;
+    pub(crate) async fn read(
+        &mut self,
+        freshness: Freshness,
+        limit: Duration,
+    ) -> Result<ClusterReading> {
+        let (index, whole) = self.query(Query::Whole, freshness, limit).await?;
         if let Some((cluster, settings, eras, sites, discards)) = whole {
             let cluster = Option::map(cluster, |it| Cluster { eras, sites, discards, ..it });
             return Ok(ClusterReading { index, cluster, settings });
         }
-        let mut older = self.read_without_discards(stale, limit).await?;
+        let mut older = self.read_without_discards(freshness, limit).await?;
         older.cluster.iter_mut().for_each(|it| it.discards.is_unsupported = true);
         Ok(older)
     }
@@ -103,30 +115,36 @@ impl NodeConnection {
     /// Reads a machine that does not yet record discards (accepted losses of commits).
     async fn read_without_discards(
         &mut self,
-        stale: bool,
+        freshness: Freshness,
         limit: Duration,
     ) -> Result<ClusterReading> {
-        let (index, all) = self.query(Query::All, stale, limit).await?;
+        let (index, all) = self.query(Query::All, freshness, limit).await?;
         if let Some((cluster, settings, eras, sites)) = all {
             let cluster = Option::map(cluster, |it| Cluster { eras, sites, ..it });
             return Ok(ClusterReading { index, cluster, settings });
         }
-        let mut older = self.read_without_sites(stale, limit).await?;
+        let mut older = self.read_without_sites(freshness, limit).await?;
         older.cluster.iter_mut().for_each(|it| it.sites.is_unsupported = true);
         // If the machine was upgraded between the queries, read again. It could be in another era
         // (after a restore or a major upgrade), which the older queries do not show.
         let all = match older.index == index {
             true => None::<serde::de::IgnoredAny>,
-            false => self.query(Query::All, true, limit).await?.1,
+            false => self.query(Query::All, Freshness::Stale, limit).await?.1,
         };
-        if all.is_none() { Ok(older) } else { Box::pin(self.read(stale, limit)).await }
+        if all.is_none() { Ok(older) } else { Box::pin(self.read(freshness, limit)).await }
     }
 
-    async fn read_without_sites(&mut self, stale: bool, limit: Duration) -> Result<ClusterReading> {
-        if let (index, Some((cluster, settings))) = self.query(Query::State, stale, limit).await? {
+    async fn read_without_sites(
+        &mut self,
+        freshness: Freshness,
+        limit: Duration,
+    ) -> Result<ClusterReading> {
+        if let (index, Some((cluster, settings))) =
+            self.query(Query::State, freshness, limit).await?
+        {
             return Ok(ClusterReading { index, cluster, settings });
         }
-        let (index, cluster) = self.query(Query::Cluster, stale, limit).await?;
+        let (index, cluster) = self.query(Query::Cluster, freshness, limit).await?;
         Ok(ClusterReading { index, cluster, settings: None })
     }
 
@@ -187,7 +205,7 @@ impl NodeClient {
 
     /// Asks the copy of the machine on this node.
     pub(crate) async fn query<T: DeserializeOwned>(&self, query: Query) -> Result<Option<T>> {
-        Ok(self.connect().await?.query(query, true, REQUEST_LIMIT).await?.1)
+        Ok(self.connect().await?.query(query, Freshness::Stale, REQUEST_LIMIT).await?.1)
     }
 
     /// `op` is `Status` or `LeaderStatus`.

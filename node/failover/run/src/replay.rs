@@ -62,7 +62,7 @@ pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> 
         }
         return Ok(());
     }
-    let Ok(Ok(report)) = timeout(REPORT_LIMIT, instance.wal_report(false)).await else {
+    let Ok(Ok(report)) = timeout(REPORT_LIMIT, instance.wal_report()).await else {
         return Ok(());
     };
     if report.in_recovery {
@@ -90,7 +90,7 @@ pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> 
         );
     } else if report.paused && hub.keeper().must_resume_replay() {
         tracing::warn!("resuming the paused replay, because the primary is about to change");
-        instance.wal_report(true).await?;
+        instance.resume_replay().await?;
     }
     hub.check_watermark_file()
 }
@@ -112,7 +112,7 @@ pub(crate) fn waits_at_fork(
     instance: &Instance,
     report: &WalReport,
 ) -> Result<bool> {
-    let sizes = (instance.segment_bytes, instance.page_bytes);
+    let sizes = instance.wal_sizes();
     TimelineFiles::of(&options.pgdata).continues_at(replayed(report), sizes)
 }
 
@@ -134,7 +134,8 @@ pub(crate) async fn diagnose_standstill(
     }
     let end = replayed(report);
     let flushed = hub.keeper().flushed();
-    let sizes @ (segment_bytes, _) = instance.wal_sizes();
+    let sizes = instance.wal_sizes();
+    let segment_bytes = sizes.segment_bytes;
     let pgdata = &hub.options.pgdata;
     let follows = hub.keeper().followed_primary().is_some();
     let diagnose = move || {

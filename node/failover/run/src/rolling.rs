@@ -135,7 +135,8 @@ impl Wait {
         let is_late = now > SILENCE_TIME;
         let unready =
             overview.servers.iter().zip(restart_statuses(overview)).filter(|(it, seen)| {
-                // Readers should find one standby. But one that cannot keep up must not stop the round.
+                // Readers should find one standby. But one that cannot keep up must not stop the
+                // round.
                 let is_stale = it.wal.fresh == Some(false) && !is_late;
                 let is_given_up = it.membership.copy && (it.role == Role::Unknown || is_late);
                 let is_pending_unknown = has_asked && it.postgres.version == 0;

@@ -140,7 +140,8 @@ fn takes_sql(hub: &Hub) -> bool {
     hub.keeper().has_caught_up() && process_tree::is_ready(&hub.options.pgdata)
 }
 
-/// The names in [`duplicates_file`]. A damaged list names no slot, so none is dropped because of it.
+/// The names in [`duplicates_file`]. A damaged list names no slot, so none is dropped because of
+/// it.
 pub(crate) fn read_duplicate_names(path: &Path) -> Result<BTreeSet<String>> {
     let bytes = files::read(path)?.unwrap_or_default();
     let text = String::from_utf8_lossy(files::unseal(&bytes).unwrap_or_default());

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::error::{Error, Result, retryable};
 use crate::files;
 use crate::hub::Hub;
-use crate::instance::{CachedSession, Instance};
+use crate::instance::{CachedSession, Instance, Login};
 use crate::postgres::programs::Programs;
 use crate::postgres::settings::ConfiguredSettings;
 use crate::postgres::slot_files;
@@ -30,7 +30,7 @@ use crate::scope::{self, with_timeout};
 /// The value of the connection parameter `replication` for a session without a database.
 pub(crate) const PHYSICAL_REPLICATION: &str = "true";
 /// The value for a session in a database, which can also run SQL.
-const LOGICAL_REPLICATION: &str = "database";
+pub(crate) const LOGICAL_REPLICATION: &str = "database";
 const SLOTS_WORK: &str = "the creation of the standbys' slots";
 /// Makes the primary flush its WAL, with a commit that changes nothing and waits for no standby.
 pub(crate) const FLUSH: &str = "\
@@ -91,10 +91,14 @@ pub(crate) fn database() -> String {
 }
 
 /// The roles and databases with which a login is tried.
-pub(crate) fn login_candidates() -> Vec<(String, String)> {
+pub(crate) fn login_candidates() -> Vec<Login> {
     let users = std::env::var("PGUSER").map_or_else(|_| usual_users(), |user| vec![user]);
     let databases = [database(), "template1".to_owned()].into_iter();
-    databases.flat_map(|it| users.iter().map(move |user| (user.clone(), it.clone()))).collect()
+    databases
+        .flat_map(|it| {
+            users.iter().map(move |user| Login { user: user.clone(), database: it.clone() })
+        })
+        .collect()
 }
 
 /// The [`SESSION_SETTINGS`] that this version of PostgreSQL knows.
@@ -113,18 +117,16 @@ pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<PgSe
     // can stay for long, and a session in template1 prevents CREATE DATABASE.
     let usual = instance.login.borrow().clone();
     let is_tool = !parameters.contains_key("replication");
-    logins.sort_by_key(|(user, database)| {
-        usual.as_ref().map(|(usual_user, usual_database)| {
-            (usual_user != user, !is_tool && usual_database != database)
-        })
+    logins.sort_by_key(|Login { user, database }| {
+        usual.as_ref().map(|usual| (usual.user != *user, !is_tool && usual.database != *database))
     });
     let mut failures = BTreeMap::new();
-    for (user, database) in logins {
+    for Login { user, database } in logins {
         parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));
         let login = timeout(LOGIN_LIMIT, wire::log_in(&instance.socket, &parameters)).await;
         match login.unwrap_or_else(|_| retryable("PostgreSQL does not answer")) {
             Ok(session) => {
-                instance.login.replace(Some((user, database)));
+                instance.login.replace(Some(Login { user, database }));
                 return Ok(session);
             }
             Err(Error::Fatal(why)) => _ = failures.entry(user).or_insert(why),
@@ -186,7 +188,7 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
         // This finds the usual login.
         run(hub, "SELECT").await?;
     }
-    let (user, usual) = instance.login.borrow().clone().unwrap_or_default();
+    let Login { user, database: usual } = instance.login.borrow().clone().unwrap_or_default();
     let is_usual = database.is_none_or(|it| it == usual);
     // A check that hangs must not hold up the others.
     let lock = timeout(SESSION_REUSE * 10, instance.cached_session.lock());
@@ -246,7 +248,7 @@ async fn close_at(instance: Rc<Instance>, time: Instant) {
 pub(crate) async fn values_of_server(hub: &Hub, names: &[String]) -> Result<Vec<String>> {
     const UNKNOWN_NAME: &str = "42704";
     let instance = hub.running_instance()?;
-    let (user, _) = instance.login.borrow().clone().unwrap_or_default();
+    let user = instance.login.borrow().clone().unwrap_or_default().user;
     let parameters = wire::parameters(&[("user", &user), ("replication", "true")]);
     let mut stream = wire::log_in(&instance.socket, &parameters).await?.stream;
     let mut values = Vec::new();
@@ -265,7 +267,7 @@ pub(crate) async fn values_of_server(hub: &Hub, names: &[String]) -> Result<Vec<
 /// Fails if an ordinary login is rejected with this setting, but admitted without it.
 pub(crate) async fn try_login_with(hub: &Hub, name: &str, value: &str) -> Result<()> {
     let instance = hub.running_instance()?;
-    let (user, database) = instance.login.borrow().clone().unwrap_or_default();
+    let Login { user, database } = instance.login.borrow().clone().unwrap_or_default();
     let mut without = session_settings(hub.programs);
     without.extend(wire::parameters(&[("user", &user), ("database", &database)]));
     let mut with = without.clone();

@@ -28,6 +28,12 @@ pub(crate) const PREPARATION: &str = "the check of the settings";
 /// The verb of a step that changes nothing.
 pub(crate) const READ: &str = "read";
 
+/// How soon a step should end.
+pub(crate) enum Pace {
+    Quick,
+    MayBeSlow,
+}
+
 struct RunningStep {
     work: &'static str,
     description: String,
@@ -63,8 +69,8 @@ impl IoStep {
     }
 
     /// Begins to run a program, or to send a statement.
-    pub(crate) async fn begin(description: &str, is_quick: bool) -> Result<IoStep> {
-        let step = IoStep::new(description, is_quick);
+    pub(crate) async fn begin(description: &str, pace: Pace) -> Result<IoStep> {
+        let step = IoStep::new(description, matches!(pace, Pace::Quick));
         #[cfg(debug_assertions)]
         if let Some(hang) = faults::inject(&faults::without_numbers(description))? {
             while hang.lasts() {

@@ -27,7 +27,7 @@ use crate::generation::{self, SnapshotInfo, TakeOverRecord, TakeOverStage};
 use crate::hub::Hub;
 use crate::link::protocol::tell_removed;
 use crate::link::{Links, status};
-use crate::node::REQUEST_LIMIT;
+use crate::node::{Freshness, REQUEST_LIMIT};
 use crate::periods::SECOND;
 use crate::postgres::timelines::TimelineFiles;
 use crate::scope::{named, run_blocking, with_timeout};
@@ -131,7 +131,7 @@ impl TakeOverNotifier {
     /// Contacts each member and each removed server whose call is due.
     pub(crate) async fn notify_due(&mut self, hub: &'static Hub, links: &'static Links) {
         let (generation, left_out) = (hub.generation(), links.left_out());
-        let (_, members) = hub.known_members().unwrap_or_default();
+        let members = hub.known_members().unwrap_or_default().members;
         if (&generation, &left_out) != (&self.generation, &self.left_out) {
             self.due.clear();
         }
@@ -259,7 +259,8 @@ pub(crate) async fn finish_founding(hub: &Hub) -> Result<()> {
         return Ok(());
     };
     let Ok(report) = hub.node.report(Op::LeaderStatus).await else { return Ok(()) };
-    let cluster = hub.node.connect().await?.read(false, REQUEST_LIMIT).await?.cluster;
+    let cluster =
+        hub.node.connect().await?.read(Freshness::Linearizable, REQUEST_LIMIT).await?.cluster;
     let Some(cluster) = cluster else { return retryable("the node has no state of the servers") };
     for (id, (name, address)) in nodes {
         if report.name_of(id).is_none() {

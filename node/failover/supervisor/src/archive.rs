@@ -97,10 +97,13 @@ pub trait PgWalFolder {
     /// Whether no file waits for the archiver.
     fn is_idle(&self) -> Result<bool, Self::Error>;
     /// The archive status of a file.
-    fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Self::Error>;
+    fn archive_status(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Self::Error>;
     /// Replaces the archive status of a file, or removes it.
-    fn set_mark(&mut self, name: WalFile, status: Option<ArchiveStatus>)
-    -> Result<(), Self::Error>;
+    fn set_archive_status(
+        &mut self,
+        name: WalFile,
+        status: Option<ArchiveStatus>,
+    ) -> Result<(), Self::Error>;
     /// Removes a file and its archive status.
     fn remove(&mut self, name: WalFile) -> Result<(), Self::Error>;
 }

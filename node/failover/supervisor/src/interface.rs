@@ -131,8 +131,13 @@ pub enum Input {
     },
     /// A standby asks for a read lease.
     LeaseRequested(LeaseHolder, LeaseRequest),
-    /// The primary has answered the request that was sent this many milliseconds ago.
-    LeaseGranted(LeaseGrant, u32),
+    /// The primary has answered a request for a read lease.
+    LeaseGranted {
+        /// The answer.
+        grant: LeaseGrant,
+        /// The time since the request was sent.
+        age_ms: u32,
+    },
     /// This standby has no fresh reads any more.
     FreshReadsOff,
     /// A primary has sent a pulse.

@@ -44,12 +44,14 @@ use pgraft_run_types::delay::DelayRequest;
 use pgraft_run_types::eras::EraRequest;
 
 pub use self::advice::{advice, advice_for_nodes};
-pub use self::facts::{Facts, Findings, Inquiry, TakeOverReport, failure_reason, server_id};
+pub use self::facts::{
+    Facts, Findings, FoundSlot, Inquiry, LastPulse, TakeOverReport, failure_reason, server_id,
+};
 pub use self::goal::Goal;
 pub use self::plans::{Consent, Loss, NoPlan, Plan, PlanRefusal, PlanStep};
 use self::plans::{Planned, refuse};
 pub use self::progress::operation_text;
-pub use self::remedies::Advice;
+pub use self::remedies::{Advice, Remedy};
 use self::rescue::AbandonMode;
 pub use self::servers::check_delay;
 pub(crate) use self::successors::BACKLOG_BYTES;

@@ -6,6 +6,8 @@
 //! pool paused. The *epoch* is a number that grows with each choice of a primary.
 
 use pgraft_failover::Epoch;
+use pgraft_run_types::status::PoolStep;
+use serde::{Deserialize, Serialize};
 
 /// A pause ends after this time without a primary, and the clients get their errors.
 pub const PAUSE_MS_MAX: u32 = 30_000;
@@ -17,9 +19,27 @@ const PULSE_MS_MAX: u32 = 500;
 /// The time until a failed `resume` is repeated.
 const RETRY_MS: u32 = 1_000;
 
-/// An epoch, and a time on the clock of its primary. It orders messages that overtake each other.
-/// The epoch 0 means never.
-pub type PrimaryTime = (Epoch, u64);
+/// A moment on a primary. It orders messages that overtake each other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(from = "(Epoch, u64)", into = "(Epoch, u64)")]
+pub struct PrimaryTime {
+    /// The epoch of the primary; 0 means never.
+    pub epoch: Epoch,
+    /// The time on its clock.
+    pub ns: u64,
+}
+
+impl From<(Epoch, u64)> for PrimaryTime {
+    fn from((epoch, ns): (Epoch, u64)) -> Self {
+        PrimaryTime { epoch, ns }
+    }
+}
+
+impl From<PrimaryTime> for (Epoch, u64) {
+    fn from(PrimaryTime { epoch, ns }: PrimaryTime) -> Self {
+        (epoch, ns)
+    }
+}
 
 /// A run of the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,8 +96,7 @@ impl Pool {
     /// A primary takes new transactions.
     pub fn on_served(&mut self, at: PrimaryTime) {
         self.served_at = self.served_at.max(at);
-        let ((epoch, _), (newest_epoch, _)) = (at, self.served_at);
-        if epoch == newest_epoch {
+        if at.epoch == self.served_at.epoch {
             self.silent_ms = 0;
         }
     }
@@ -93,23 +112,25 @@ impl Pool {
         self.silent_ms >= PULSE_MS_MAX
     }
 
-    /// The name of the call that has not succeeded, for the status.
-    pub fn failure(&self) -> Option<&'static str> {
-        self.resume_has_failed.then_some("resume").or(self.pause_has_failed.then_some("pause"))
+    /// The call that has not succeeded, for the status.
+    pub fn failure(&self) -> Option<PoolStep> {
+        self.resume_has_failed
+            .then_some(PoolStep::Resume)
+            .or(self.pause_has_failed.then_some(PoolStep::Pause))
     }
 
     /// The call that is due.
     pub fn next_call(&self) -> Option<PoolCall> {
-        let (pause_epoch, _) = self.pause_requested_at;
-        let wants_pause = pause_epoch > Epoch(0) && self.pause_requested_at >= self.served_at;
-        let wanted = match self.served_at {
+        let wants_pause =
+            self.pause_requested_at.epoch > Epoch(0) && self.pause_requested_at >= self.served_at;
+        let wanted = match self.served_at.epoch {
             _ if self.is_ending => PoolCall::Resume(None),
             _ if wants_pause && self.pause_age_ms < PAUSE_MS_MAX => {
                 PoolCall::Pause(self.pause_requested_at)
             }
             _ if self.silent_ms >= SILENCE_MS_MAX => PoolCall::Resume(None),
-            (Epoch(0), _) => return None,
-            (epoch, _) => PoolCall::Resume(Some(epoch)),
+            Epoch(0) => return None,
+            epoch => PoolCall::Resume(Some(epoch)),
         };
         Some(wanted).filter(|wanted| Some(*wanted) != self.done && self.retry_ms == 0)
     }
@@ -150,9 +171,9 @@ mod tests {
             for now in 1..=8 {
                 let event = if now > 6 { now - 3 } else { u64::from(events % 6) };
                 match (event, pool.next_call()) {
-                    (0, _) => pool.on_pause_requested((Epoch(1), now)),
-                    (1, _) => pool.on_served((Epoch(1), now)),
-                    (2, _) => pool.on_served((Epoch(2), now)),
+                    (0, _) => pool.on_pause_requested(PrimaryTime { epoch: Epoch(1), ns: now }),
+                    (1, _) => pool.on_served(PrimaryTime { epoch: Epoch(1), ns: now }),
+                    (2, _) => pool.on_served(PrimaryTime { epoch: Epoch(2), ns: now }),
                     (3 | 5, Some(call)) => {
                         pool.on_call_started();
                         is_paused = matches!(call, PoolCall::Pause(_)) || (is_paused && event == 3);
@@ -170,11 +191,11 @@ mod tests {
     #[test]
     fn a_pool_has_a_primary_only_while_its_server_hears_of_one() {
         let mut pool = Pool::default();
-        pool.on_served((Epoch(3), 50));
+        pool.on_served(PrimaryTime { epoch: Epoch(3), ns: 50 });
         pool.on_elapsed(SILENCE_MS_MAX);
-        pool.on_served((Epoch(2), 60));
+        pool.on_served(PrimaryTime { epoch: Epoch(2), ns: 60 });
         assert_eq!(pool.next_call(), Some(PoolCall::Resume(None)));
-        pool.on_served((Epoch(3), 0));
+        pool.on_served(PrimaryTime { epoch: Epoch(3), ns: 0 });
         assert_eq!(pool.next_call(), Some(PoolCall::Resume(Some(Epoch(3)))));
         pool.on_ending();
         assert_eq!(pool.next_call(), Some(PoolCall::Resume(None)));
@@ -183,21 +204,24 @@ mod tests {
     #[test]
     fn a_pause_that_is_killed_has_failed() {
         let mut pool = Pool::default();
-        pool.on_pause_requested((Epoch(3), 50));
+        pool.on_pause_requested(PrimaryTime { epoch: Epoch(3), ns: 50 });
         pool.on_call_ended(PoolCall::Resume(Some(Epoch(4))), true);
-        assert_eq!(pool.failure(), Some("pause"));
-        pool.on_pause_requested((Epoch(4), 50));
-        pool.on_call_ended(PoolCall::Pause((Epoch(4), 50)), true);
+        assert_eq!(pool.failure(), Some(PoolStep::Pause));
+        pool.on_pause_requested(PrimaryTime { epoch: Epoch(4), ns: 50 });
+        pool.on_call_ended(PoolCall::Pause(PrimaryTime { epoch: Epoch(4), ns: 50 }), true);
         assert_eq!(pool.failure(), None);
     }
 
     #[test]
     fn only_a_later_pulse_ends_the_pause() {
         let mut pool = Pool::default();
-        pool.on_pause_requested((Epoch(3), 50));
-        pool.on_served((Epoch(3), 49));
-        assert_eq!(pool.next_call(), Some(PoolCall::Pause((Epoch(3), 50))));
-        pool.on_served((Epoch(4), 1));
+        pool.on_pause_requested(PrimaryTime { epoch: Epoch(3), ns: 50 });
+        pool.on_served(PrimaryTime { epoch: Epoch(3), ns: 49 });
+        assert_eq!(
+            pool.next_call(),
+            Some(PoolCall::Pause(PrimaryTime { epoch: Epoch(3), ns: 50 }))
+        );
+        pool.on_served(PrimaryTime { epoch: Epoch(4), ns: 1 });
         assert_eq!(pool.next_call(), Some(PoolCall::Resume(Some(Epoch(4)))));
     }
 }

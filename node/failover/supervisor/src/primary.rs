@@ -122,7 +122,7 @@ impl Primary {
         request: LeaseRequest,
         may_grant: bool,
     ) -> LeaseGrant {
-        let (id, _) = holder;
+        let id = holder.server;
         let is_non_voter = is_non_voter(cluster, id);
         let standby = self.standbys.entry(id).or_default();
         // From its first request on, a non-voter gets only confirmed WAL; see `may_send`.

@@ -60,9 +60,15 @@ pub struct LeaseGrant {
     pub waiting: Option<Lsn>,
 }
 
-/// A standby, and a number for one sequence of its requests. A late message of an earlier
+/// One sequence of requests for a read lease. A late message of an earlier
 /// connection must not end the lease of a later one.
-pub type LeaseHolder = (ServerId, u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LeaseHolder {
+    /// The standby.
+    pub server: ServerId,
+    /// Distinguishes its connections to the primary.
+    pub connection: u64,
+}
 
 /// What the primary knows about one read lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -89,7 +95,8 @@ impl GrantedLeases {
     }
 
     pub(crate) fn on_replayed(&mut self, id: ServerId, lsn: Lsn) {
-        for (_, lease) in self.all.range_mut((id, 0)..=(id, u64::MAX)) {
+        let holder = |connection| LeaseHolder { server: id, connection };
+        for (_, lease) in self.all.range_mut(holder(0)..=holder(u64::MAX)) {
             lease.replayed = lsn.max(lease.replayed);
         }
     }
@@ -229,6 +236,8 @@ impl StandbyLease {
 mod tests {
     use super::*;
 
+    const HOLDER: LeaseHolder = LeaseHolder { server: 1, connection: 0 };
+
     /// A commit in each millisecond of a minute. Returns the longest wait, and how often the
     /// standby has begun to serve fresh reads.
     fn run(replays: impl Fn(u64) -> bool, is_reached: impl Fn(u64) -> bool) -> (u64, u32) {
@@ -241,7 +250,7 @@ mod tests {
             standby.on_replayed(if replays(now) { Lsn(now) } else { Lsn::INVALID });
             if now % u64::from(LEASE_REQUEST_MS) == 0 && is_reached(now) {
                 let (ms, released) =
-                    (granted.grant((1, 0), standby.request(), 1_600), granted.released);
+                    (granted.grant(HOLDER, standby.request(), 1_600), granted.released);
                 standby.on_grant(
                     LeaseGrant { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) },
                     0,
@@ -264,7 +273,7 @@ mod tests {
             standby.on_replayed(Lsn(now - 300));
             standby.on_request(now, false);
             // Then the primary loses its own lease.
-            let ms = granted.grant((1, 0), standby.request(), if now <= 1_000 { 1_600 } else { 0 });
+            let ms = granted.grant(HOLDER, standby.request(), if now <= 1_000 { 1_600 } else { 0 });
             let released = granted.released;
             standby
                 .on_grant(LeaseGrant { epoch: Epoch(1), ms, released, waiting: Some(Lsn(now)) }, 0);

@@ -219,7 +219,7 @@ impl Supervisor {
                 let declines = *declines_lease || cluster.is_remote_standby(self.config.id);
                 self.standby_lease.iter_mut().for_each(|lease| lease.on_request(*at, declines));
             }
-            (Input::LeaseGranted(grant, age_ms), _) if grant.epoch == cluster.epoch => {
+            (Input::LeaseGranted { grant, age_ms }, _) if grant.epoch == cluster.epoch => {
                 self.standby_lease.iter_mut().for_each(|lease| lease.on_grant(*grant, *age_ms));
             }
             (Input::Suspended, _) => {

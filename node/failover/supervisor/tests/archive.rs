@@ -41,11 +41,15 @@ impl PgWalFolder for Folder {
         Ok(!self.files.values().any(|it| *it == Some(ArchiveStatus::Ready)))
     }
 
-    fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Infallible> {
+    fn archive_status(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Infallible> {
         Ok(self.files.get(&name).copied().flatten())
     }
 
-    fn set_mark(&mut self, name: WalFile, mark: Option<ArchiveStatus>) -> Result<(), Infallible> {
+    fn set_archive_status(
+        &mut self,
+        name: WalFile,
+        mark: Option<ArchiveStatus>,
+    ) -> Result<(), Infallible> {
         self.files.entry(name).and_modify(|it| *it = mark);
         Ok(())
     }

@@ -103,7 +103,11 @@ fn first_cluster() -> Cluster {
 }
 
 fn cluster_event(cluster: Cluster) -> Event {
-    Event::Observed(Observation::ClusterState(cluster.epoch.0, Some(cluster), None))
+    Event::Observed(Observation::ClusterState {
+        index: cluster.epoch.0,
+        cluster: Some(cluster),
+        settings: None,
+    })
 }
 
 fn start_standby(state: PersistentState) -> Keeper {
@@ -155,7 +159,8 @@ fn a_new_process_opens_only_when_it_knows_that_it_has_no_new_defect() {
         send(keeper, Event::Tick);
         assert!(keeper.passes_appointment_on() && keeper.is_intact().is_none());
         let has_checked_all = true;
-        let check = DriftEvent::OwnDefects(defects.into_iter().collect(), has_checked_all);
+        let check =
+            DriftEvent::OwnDefects { defects: defects.into_iter().collect(), has_checked_all };
         send(keeper, Event::Observed(Observation::Drift(check)));
         send(keeper, Event::Tick);
         assert_eq!(keeper.passes_appointment_on(), stays_closed);
@@ -274,7 +279,11 @@ fn a_refused_release_does_not_advise_to_wait_for_a_delayed_standby() {
         cluster.sites.delays.extend(delay_ms.map(|ms| (2, ms)));
         send(
             keeper,
-            Event::Observed(Observation::ClusterState(cluster.epoch.0 + 1, Some(cluster), None)),
+            Event::Observed(Observation::ClusterState {
+                index: cluster.epoch.0 + 1,
+                cluster: Some(cluster),
+                settings: None,
+            }),
         );
         let refusal =
             keeper.step(0, Event::Requested(KeeperRequest::ReleasePrimary(Vec::new()))).refusal;

@@ -12,12 +12,14 @@ use pgraft_failover::{
     OperationKind, OperationStage, Place, Position, QuorumRule, RecoveryTarget, Timeline, WalTail,
 };
 use pgraft_run_types::control::Request;
-use pgraft_run_types::status::{EraStatus, Role, ServerStatus};
+use pgraft_run_types::status::{DefectKind, EraStatus, Role, ServerStatus};
 use pgraft_supervisor::operator::{
-    Facts, Findings, Goal, GoalWatch, Inquiry, NoPlan, advice, advice_for_nodes, plan, successor,
-    switchover_text,
+    Facts, Findings, FoundSlot, Goal, GoalWatch, Inquiry, LastPulse, NoPlan, Remedy, advice,
+    advice_for_nodes, plan, successor, switchover_text,
 };
+use pgraft_supervisor::pool::PrimaryTime;
 use pgraft_supervisor::votes::RaftMember;
+use serde_json::json;
 
 const END: Position = Position { timeline: Timeline(2), lsn: Lsn(0x80) };
 const UNDO: &str =
@@ -217,13 +219,12 @@ fn a_readmitted_server_has_caught_up_only_on_the_timeline_of_the_primary() {
 fn the_messages_fit_a_cluster_that_has_lost_all_its_databases() {
     let mut facts = facts();
     for it in &mut facts.servers {
-        let ServerStatus {
-            id, name, eras: EraStatus { current: era, recorded: shelves, .. }, ..
-        } = it.clone();
+        let ServerStatus { id, name, eras: EraStatus { current: era, recorded, .. }, .. } =
+            it.clone();
         *it = ServerStatus {
             id,
             name,
-            eras: EraStatus { current: era, recorded: shelves, ..EraStatus::default() },
+            eras: EraStatus { current: era, recorded, ..EraStatus::default() },
             ..ServerStatus::default()
         };
         (it.role, it.health.blank) = (Role::Waiting, true);
@@ -403,7 +404,7 @@ fn a_single_survivor_is_told_to_take_over_unless_that_cannot_work() {
     let words = ["planned", "present one of n1", "commit n0, n2, n3", "stopped", " n4; afterwards"];
     assert_plan(facts.clone(), TAKE_OVER, with_keys, &words);
     facts.cluster.sites.is_unsupported = true;
-    assert_eq!(advice(&facts).unwrap().remedies, [(1, Request::Abandon)]);
+    assert_eq!(advice(&facts).unwrap().remedies, [Remedy { on: 1, request: Request::Abandon }]);
 }
 
 #[test]
@@ -499,4 +500,19 @@ fn the_reinit_of_the_last_working_standby_says_what_it_waits_for() {
     two.cluster.rule = QuorumRule::majority([0, 1].into());
     let all = [without(facts(), &[2]), facts(), without(facts(), &[1, 2]), two];
     assert_eq!(all.map(waits), [true, false, false, false]);
+}
+
+#[test]
+fn structs_and_enums_have_the_json_that_other_releases_expect() {
+    fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(json: serde_json::Value) -> T {
+        let value = T::deserialize(&json).unwrap();
+        assert_eq!(json!(value), json);
+        value
+    }
+    let slot: FoundSlot = round_trip(json!(["cdc", true, false]));
+    assert!(slot.is_logical && !slot.is_active);
+    assert_eq!(round_trip::<LastPulse>(json!([END, 7])).age_ms, 7);
+    assert_eq!(round_trip::<PrimaryTime>(json!([3, 50])).ns, 50);
+    let kinds: [DefectKind; 2] = round_trip(json!(["slots", "new"]));
+    assert_eq!(kinds, [DefectKind::Slots, DefectKind::Unknown("new".into())]);
 }

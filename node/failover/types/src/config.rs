@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use pgraft_client::rpc::{Answer, Op};
 use serde::{Deserialize, Serialize};
 
+use crate::open_enum::open_enum;
+
 /// The values with these names are the whole text of `pg_hba.conf` and of `pg_ident.conf`.
 pub const AUTH_FILES: [&str; 2] = ["pg_hba", "pg_ident"];
 /// In a [`Difference`] of the [`AUTH_FILES`], a line that begins like this is a remark, not a rule.
@@ -90,6 +92,15 @@ pub struct Comparison {
     pub differences: Vec<Difference>,
 }
 
+open_enum! {
+    /// What has become of a proposed version of the settings.
+    VersionState {
+        Accepted = "accepted",
+        Rejected = "rejected",
+        OnTrial = "on trial",
+    }
+}
+
 /// One version in the history.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct HistoryEntry {
@@ -99,8 +110,8 @@ pub struct HistoryEntry {
     pub time: String,
     /// Who has proposed it.
     pub author: String,
-    /// `accepted`, `rejected` or `on trial`.
-    pub state: String,
+    /// What has become of it.
+    pub state: VersionState,
     /// What differs from the last accepted version before it.
     pub changes: Changes,
     /// Why it was rejected.

@@ -107,8 +107,8 @@ pub enum Request {
     },
     /// Removes a server or a witness.
     Remove(String),
-    /// Carries out the steps of a request, and answers with [`StartedCommand`]. The value is `null`, or the
-    /// consent to a plan that was shown. A plan with other losses is then refused.
+    /// Carries out the steps of a request, and answers with [`StartedCommand`]. The value is
+    /// `null`, or the consent to a plan that was shown. A plan with other losses is then refused.
     Begin(Box<Request>, serde_json::Value),
     /// Asks for the [progress](crate::eras::CommandProgress) towards this [`StartedCommand::goal`].
     Watch(serde_json::Value),

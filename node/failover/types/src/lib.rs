@@ -15,6 +15,7 @@ pub mod control;
 pub mod delay;
 pub mod eras;
 pub mod fence;
+mod open_enum;
 pub mod status;
 pub mod versions;
 

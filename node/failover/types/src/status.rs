@@ -12,6 +12,8 @@
 use pgraft_failover::{Epoch, Era, Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
+use crate::open_enum::open_enum;
+
 /// The cluster, as one server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
@@ -225,6 +227,14 @@ pub struct SettingsStatus {
     pub failed: bool,
 }
 
+open_enum! {
+    /// What `switchover_command` is told to do with the connection pool.
+    PoolStep {
+        Pause = "pause",
+        Resume = "resume",
+    }
+}
+
 /// See [`ServerStatus::pool`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
@@ -234,7 +244,7 @@ pub struct PoolStatus {
     pub waits: bool,
     /// `resume` or `pause`, if the last such step of that command has not succeeded.
     #[serde(rename = "pool_failure")]
-    pub failure: Option<String>,
+    pub failure: Option<PoolStep>,
 }
 
 /// See [`ServerStatus::eras`].
@@ -313,15 +323,22 @@ pub struct StandbyLag {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Defect {
-    /// One of [`Defect::KINDS`].
-    pub kind: String,
+    /// What it concerns.
+    pub kind: DefectKind,
     /// What is missing, and the remedy.
     pub text: String,
 }
 
-impl Defect {
-    /// The kinds that this version knows.
-    pub const KINDS: [&str; 6] = ["collation", "database", "extension", "file", "senders", "slots"];
+open_enum! {
+    /// What a [`Defect`] concerns.
+    DefectKind {
+        Collation = "collation",
+        Database = "database",
+        Extension = "extension",
+        File = "file",
+        Senders = "senders",
+        Slots = "slots",
+    }
 }
 
 /// Facts about a running PostgreSQL server.

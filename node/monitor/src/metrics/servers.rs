@@ -1,7 +1,7 @@
 //! The metrics of `pgraft run`.
 
 use pgraft_run_types::Lsn;
-use pgraft_run_types::status::{Defect, Overview, Role, ServerStatus, StandbyLag};
+use pgraft_run_types::status::{DefectKind, Overview, Role, ServerStatus, StandbyLag};
 
 use super::{Metric, Number, gauge, number};
 
@@ -58,15 +58,15 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
     let help = "1 if a recovery from the archive would not reach the timeline of the primary";
     let is_astray = server.archiver.leads_elsewhere;
     all.push(gauge("pgraft_failover_archive_leads_elsewhere", help, is_astray));
-    let defects = |kind: &str| {
-        let count = server.health.defects.iter().filter(|it| it.kind == kind).count();
-        (vec![("kind", kind.to_owned())], number(count as u64))
+    let defects = |kind: &DefectKind| {
+        let count = server.health.defects.iter().filter(|it| it.kind == *kind).count();
+        (vec![("kind", kind.to_string())], number(count as u64))
     };
     let help = "Things that this server lacks to serve all databases as the primary";
     all.push(Metric {
         name: "pgraft_failover_defects",
         help,
-        samples: Defect::KINDS.map(defects).into(),
+        samples: DefectKind::KNOWN.iter().map(defects).collect(),
     });
     let help = "WAL of the primary that this server has not replayed";
     all.extend(server.wal.lag_bytes.map(|lag| gauge("pgraft_failover_lag_bytes", help, lag)));

@@ -1,6 +1,6 @@
 //! Tests the pages of a node that `pgraft run` has started.
 
-use pgraft_run_types::status::{Defect, Overview, Role};
+use pgraft_run_types::status::{Defect, DefectKind, Overview, Role};
 use serde_json::Value;
 
 use crate::page::shown_by;
@@ -57,7 +57,7 @@ fn the_metrics_describe_this_server() {
 fn defects_are_counted_by_their_kind() {
     let mut overview = sample_servers();
     overview.servers[0].health.defects =
-        vec![Defect { kind: "slots".to_owned(), ..Defect::default() }];
+        vec![Defect { kind: DefectKind::Slots, ..Defect::default() }];
     let (_, text) = serving(overview).get("/metrics");
     for end in ["slots\"} 1", "collation\"} 0"] {
         assert!(text.contains(&format!("pgraft_failover_defects{{kind=\"{end}")), "{text}");

@@ -90,7 +90,7 @@ pub(super) fn history(all: &[HistoryEntry]) -> String {
         });
         let reason = it.reason.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
         let changes = Vec::from_iter(changes).join(", ") + &reason;
-        [&*it.version.to_string(), &it.time, &it.author, &it.state, &changes].map(one_line)
+        [&*it.version.to_string(), &it.time, &it.author, it.state.as_str(), &changes].map(one_line)
     });
     table(["version", "time", "author", "state", "changes"], rows)
 }

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use pgraft_run_types::status::{Overview, PostgresStatus, Role, ServerStatus};
+use pgraft_run_types::status::{Overview, PoolStep, PostgresStatus, Role, ServerStatus};
 use pgraft_run_types::versions::UNREPORTED;
 
 use super::table;
@@ -117,7 +117,7 @@ fn row(server: &ServerStatus) -> [String; 9] {
         (waited >= ARCHIVE_SECONDS_MIN, &archive),
         (!pending_restart.is_empty(), &pending),
         (!not_in_force.is_empty(), &overruled),
-        (server.pool.failure.as_deref() == Some("resume"), "switchover_command fails, see the log"),
+        (server.pool.failure == Some(PoolStep::Resume), "switchover_command fails, see the log"),
         (server.settings.failed, "new settings have failed, see `pgraft config show --diff`"),
         (expiry.is_some(), expiry.as_deref().unwrap_or_default()),
         (!server.note.is_empty(), &server.note),

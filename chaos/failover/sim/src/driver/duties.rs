@@ -14,6 +14,7 @@ use pgraft_run_types::delay::DelayStatus;
 use pgraft_run_types::status::{EraStatus, MembershipStatus, ServerStatus};
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::{Event, KeeperRequest, Observation};
+use pgraft_supervisor::operator::LastPulse;
 use pgraft_supervisor::take_over::{Reaction, needs_base_backup, preparing_commands, react};
 use pgraft_supervisor::votes::{self, VoteChange};
 
@@ -81,7 +82,8 @@ impl Driver {
         }
         let server = world.server_mut(self.id);
         server.status = status;
-        server.last_pulse = keeper.wal_end_in_last_pulse().zip(keeper.primary_silence_ms());
+        server.last_pulse =
+            keeper.wal_end_in_last_pulse().zip(keeper.primary_silence_ms()).map(LastPulse::from);
     }
 
     pub(super) fn do_duties(&mut self, world: &mut World) {

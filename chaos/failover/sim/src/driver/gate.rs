@@ -10,6 +10,7 @@ use pgraft_model_postgres::Record;
 use pgraft_supervisor::keeper::{
     DriftEvent, Event, JobId, Observation, PostgresEvent, ServingPrimary,
 };
+use pgraft_supervisor::pool::PrimaryTime;
 use pgraft_supervisor::{Gate, Input, Phase, Pulse, Supervisor};
 
 use super::{Driver, NS_PER_MS};
@@ -52,8 +53,8 @@ impl Driver {
             }
             Message::PulseReply { reply, is_intact, is_blank, progress, sent_ms } => {
                 self.handle(world, Event::Observed(Observation::PeerActivity(from, progress)));
-                self.handle(world, Event::Observed(Observation::StandbyBlank(from, is_blank)));
-                self.on_drift(world, DriftEvent::StandbyIntact(from, is_intact));
+                self.handle(world, Event::Observed(Observation::StandbyBlank { from, is_blank }));
+                self.on_drift(world, DriftEvent::StandbyIntact { from, is_intact });
                 let age_ms = self.age_ms(world, sent_ms);
                 self.on_input(world, Input::PulseAnswered { from, age_ms, answer: reply });
             }
@@ -102,7 +103,11 @@ impl Driver {
     }
 
     fn on_primary_serves(&mut self, world: &mut World, from: ServerId, epoch: Epoch, sent_ms: u64) {
-        let serving = ServingPrimary { primary: from, at: (epoch, sent_ms * NS_PER_MS), port: 0 };
+        let serving = ServingPrimary {
+            primary: from,
+            at: PrimaryTime { epoch, ns: sent_ms * NS_PER_MS },
+            port: 0,
+        };
         self.handle(world, Event::Observed(Observation::PrimaryServes(serving)));
     }
 
@@ -168,11 +173,11 @@ impl Driver {
                 state.cluster.as_deref().map(|it| self.cluster_with_bug(world, it.clone()));
             self.handle(
                 world,
-                Event::Observed(Observation::ClusterState(
-                    state.index,
+                Event::Observed(Observation::ClusterState {
+                    index: state.index,
                     cluster,
-                    Some(state.settings),
-                )),
+                    settings: Some(state.settings),
+                }),
             );
         }
     }

@@ -4,7 +4,7 @@
 
 use pgraft_supervisor::keeper::Event::Observed;
 use pgraft_supervisor::keeper::Observation;
-use pgraft_supervisor::pool::PoolCall;
+use pgraft_supervisor::pool::{PoolCall, PrimaryTime};
 
 use super::{Driver, NS_PER_MS};
 use crate::network::Message;
@@ -15,7 +15,7 @@ use crate::world::World;
 impl Driver {
     /// On the primary: asks all servers, including this one, to pause their pools.
     pub(super) fn pause_pools(&mut self, world: &mut World) {
-        let at = (self.keeper.epoch(), self.now_ms * NS_PER_MS);
+        let at = PrimaryTime { epoch: self.keeper.epoch(), ns: self.now_ms * NS_PER_MS };
         self.handle(world, Observed(Observation::PauseAsked(at)));
         for to in world.ids().filter(|to| *to != self.id) {
             world.mail.send(self.id, to, Message::PausePool(at));
@@ -47,7 +47,10 @@ impl Driver {
         let works = !world.one_in(8);
         let seems_to_work = works || world.bug == Some(PlantedBug::FailedResumeUnnoticed);
         self.pool_call = None;
-        self.handle(world, Observed(Observation::PoolAnswered(call, seems_to_work)));
+        self.handle(
+            world,
+            Observed(Observation::PoolAnswered { call, has_succeeded: seems_to_work }),
+        );
         if let (PoolCall::Resume(epoch @ Some(_)), true) = (call, works) {
             world.server_mut(self.id).pool_leads_to = epoch;
         }

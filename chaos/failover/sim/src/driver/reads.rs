@@ -7,7 +7,9 @@
 
 use pgraft_failover::{Epoch, ServerId};
 use pgraft_supervisor::keeper::Event::Protocol;
-use pgraft_supervisor::reads::{LEASE_REQUEST_MS, LeaseGrant, LeaseRequest, READ_LEASE_MS_MAX};
+use pgraft_supervisor::reads::{
+    LEASE_REQUEST_MS, LeaseGrant, LeaseHolder, LeaseRequest, READ_LEASE_MS_MAX,
+};
 use pgraft_supervisor::{Effects, Gate, Input};
 
 use super::Driver;
@@ -91,8 +93,10 @@ impl Driver {
         connection: u64,
         request: LeaseRequest,
     ) {
-        let effects =
-            self.step_keeper(world, Protocol(Input::LeaseRequested((from, connection), request)));
+        let effects = self.step_keeper(
+            world,
+            Protocol(Input::LeaseRequested(LeaseHolder { server: from, connection }, request)),
+        );
         let Some(grant) = effects.lease_grant else { return };
         world.mail.send(self.id, from, Message::LeaseGrant { connection, grant });
     }
@@ -106,7 +110,10 @@ impl Driver {
                 let at = world.acknowledgements();
                 self.on_input(world, Input::RequestingLease { at, declines_lease: true });
             }
-            self.on_input(world, Input::LeaseGranted(grant, self.age_ms(world, asked_ms)));
+            self.on_input(
+                world,
+                Input::LeaseGranted { grant, age_ms: self.age_ms(world, asked_ms) },
+            );
         }
     }
 

@@ -54,7 +54,10 @@ impl Driver {
                 let needs_start = version != SettingsEffect::Harmless
                     && world.bug != Some(PlantedBug::NoTrialStart);
                 self.on_settings_event(world, SettingsEvent::Written(number));
-                self.on_settings_event(world, SettingsEvent::Verified(number, result, needs_start));
+                self.on_settings_event(
+                    world,
+                    SettingsEvent::Verified { version: number, verdict: result, needs_start },
+                );
             }
             Some(RolloutAction::RollBack(number)) => {
                 self.on_settings_event(world, SettingsEvent::Written(number))

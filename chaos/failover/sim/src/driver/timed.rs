@@ -125,7 +125,10 @@ impl Driver {
         let writes =
             world.pace(self.id).sync_ms > 0 || world.bug == Some(PlantedBug::ShutdownAlwaysWrites);
         if writes
-            && matches!(self.keeper.running_job(), Some(Job::Stop(how)) if how != StopMode::Immediate)
+            && matches!(
+                self.keeper.running_job(),
+                Some(Job::Stop(how)) if how != StopMode::Immediate
+            )
         {
             self.on_postgres_event(world, PostgresEvent::Advancing);
         }

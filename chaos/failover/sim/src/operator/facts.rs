@@ -4,7 +4,7 @@
 use pgraft_failover::{Lsn, RecoveryTarget, ServerId};
 use pgraft_run_types::status::ServerStatus;
 
-use pgraft_supervisor::operator::{Facts, Findings, Inquiry, TakeOverReport};
+use pgraft_supervisor::operator::{Facts, Findings, FoundSlot, Inquiry, TakeOverReport};
 use pgraft_supervisor::take_over::has_rejoined;
 
 use crate::planted_bug::PlantedBug;
@@ -57,7 +57,8 @@ pub(super) fn gather(world: &World, own: ServerId) -> Facts {
         node_names: nodes.map(|id| (*id, name(*id))).collect(),
         has_leader,
         last_pulse: server.last_pulse,
-        programs: (FIRST_MAJOR, String::new()),
+        major: FIRST_MAJOR,
+        bindir: String::new(),
         answers: Vec::new(),
         cluster,
     }
@@ -71,9 +72,8 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
     match inquiry {
         _ if fails => found.problems.push("I/O error".to_owned()),
         Inquiry::Slots | Inquiry::Upgrade { .. } => {
-            found
-                .slots
-                .extend(server.files.has_logical_slot.then(|| ("feed".to_owned(), true, true)));
+            let slot = || FoundSlot { name: "feed".to_owned(), is_logical: true, is_active: true };
+            found.slots.extend(server.files.has_logical_slot.then(slot));
             found
                 .subscriptions
                 .extend(server.data.as_ref().and_then(subscription).map(|_| "orders".into()));

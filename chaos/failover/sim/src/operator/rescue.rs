@@ -9,7 +9,7 @@ use pgraft_failover::{Command, OperationStage, ServerId};
 use pgraft_model_postgres::Prefix;
 use pgraft_run_types::control::Request;
 use pgraft_run_types::eras::EraRequest;
-use pgraft_supervisor::operator::{advice, advice_for_nodes, server_id};
+use pgraft_supervisor::operator::{Remedy, advice, advice_for_nodes, server_id};
 
 use super::facts::gather;
 use super::{Operator, any_server};
@@ -114,10 +114,10 @@ impl Rescue {
         }
         let id = |name: &str| server_id(&facts.cluster, name).expect("the advice names members");
         // The advice can ask the operator to compare the archive with a closed server.
-        let closed = advice.remedies.iter().find(|it| it.1 == Request::Abandon);
+        let closed = advice.remedies.iter().find(|it| it.request == Request::Abandon);
         let closed = closed.filter(|_| self.last_advice.contains("if the archive ends before"));
-        let closed_end = closed.and_then(|it| world.server(it.0).status.wal.flush_lsn);
-        for (on, mut request) in advice.remedies {
+        let closed_end = closed.and_then(|it| world.server(it.on).status.wal.flush_lsn);
+        for Remedy { on, mut request } in advice.remedies {
             self.savable = self.savable.or_else(|| world.savable());
             match &mut request {
                 Request::Resume => return log::apply(world, Command::Pause(false)),

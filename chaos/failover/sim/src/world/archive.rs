@@ -81,11 +81,15 @@ impl PgWalFolder for WalFolder {
         Ok(self.next_ready().is_none())
     }
 
-    fn mark(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Infallible> {
+    fn archive_status(&self, name: WalFile) -> Result<Option<ArchiveStatus>, Infallible> {
         Ok(self.statuses.get(&name).copied())
     }
 
-    fn set_mark(&mut self, name: WalFile, mark: Option<ArchiveStatus>) -> Result<(), Infallible> {
+    fn set_archive_status(
+        &mut self,
+        name: WalFile,
+        mark: Option<ArchiveStatus>,
+    ) -> Result<(), Infallible> {
         self.statuses.remove(&name);
         self.statuses.extend(mark.map(|it| (name, it)));
         Ok(())
@@ -93,7 +97,7 @@ impl PgWalFolder for WalFolder {
 
     fn remove(&mut self, name: WalFile) -> Result<(), Infallible> {
         self.fetched.remove(&name);
-        self.set_mark(name, None)
+        self.set_archive_status(name, None)
     }
 }
 

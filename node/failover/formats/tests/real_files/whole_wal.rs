@@ -108,7 +108,7 @@ fn the_control_data_agree_with_the_wal() {
         let (_, first_page) = recording.wal.0.first_key_value().unwrap();
         assert_eq!(page::system_identifier(first_page), Some(control.system_id()));
         assert_eq!(page::sizes(first_page), Some(SIZES));
-        assert_eq!(control.wal_sizes(), (SIZES.segment_bytes, SIZES.page_bytes));
+        assert_eq!(control.wal_sizes(), SIZES);
         let line = recording.dump.iter().find(|it| it.lsn() == control.checkpoint_lsn()).unwrap();
         assert_eq!(control.checkpoint().unwrap(), checkpoint_in(line).unwrap());
     }

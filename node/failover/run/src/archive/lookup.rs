@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use pgraft_failover::{Lsn, Position, Timeline};
+use pgraft_formats::pg::XLOG_FNAME_LEN;
 use pgraft_supervisor::archive::{EndSearch, TimelineSearch};
 use tokio::process::Command;
 
@@ -36,8 +37,9 @@ pub(crate) fn command(
     name: &str,
     path: &str,
 ) -> Command {
-    let substitute =
-        |part: &str| part.replace("%f", name).replace("%p", path).replace("%r", &"0".repeat(24));
+    let substitute = |part: &str| {
+        part.replace("%f", name).replace("%p", path).replace("%r", &"0".repeat(XLOG_FNAME_LEN))
+    };
     let line = Vec::from_iter(setting.split("%%").map(substitute)).join("%");
     let mut command = match pgbackrest::command(programs, setting, "archive-get", pgdata) {
         Some(mut command) => {

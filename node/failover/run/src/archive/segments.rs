@@ -166,7 +166,7 @@ async fn send_file(link: &mut Link, mut file: File) -> Result<()> {
         if read? == 0 {
             return Ok(());
         }
-        link.0.write_all(&piece).await?;
+        link.stream.write_all(&piece).await?;
     }
 }
 
@@ -229,8 +229,8 @@ async fn receive_file(link: &mut Link, path: &Path, mut length: u64) -> Result<(
     run_blocking(move || files::write(&file, "")).await?;
     while length > 0 {
         let mut piece = vec![0; usize::try_from(length.min(PIECE_BYTES)).unwrap_or_default()];
-        length -=
-            with_timeout(LIMIT, async { Ok(link.0.read_exact(&mut piece).await?) }).await? as u64;
+        length -= with_timeout(LIMIT, async { Ok(link.stream.read_exact(&mut piece).await?) })
+            .await? as u64;
         let file = path.to_owned();
         run_blocking(move || files::append(&file, &piece)).await?;
     }

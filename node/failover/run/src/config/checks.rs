@@ -87,7 +87,8 @@ pub(super) async fn after_reload(hub: &Hub, settings: &Settings, changed: &Chang
     let mut queries = vec![format!(
         "SELECT format('invalid value %L for %s', f.setting, f.name) FROM pg_file_settings f
            LEFT JOIN pg_settings s ON lower(s.name) = f.name
-          WHERE f.sourcefile LIKE '%/{CLUSTER_FILE}' AND error IS NOT NULL AND pending_restart IS NOT TRUE"
+          WHERE f.sourcefile LIKE '%/{CLUSTER_FILE}' AND error IS NOT NULL \
+          AND pending_restart IS NOT TRUE"
     )];
     for view @ RuleView { name, first_major, .. } in RULE_VIEWS {
         let is_affected = settings.contains_key(name) || changed.contains_key(name);
@@ -165,7 +166,10 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
     let row = ok_or_report(hub, sql::row(hub, &queries.join(" UNION ALL ")).await);
     match row.unwrap_or_default().pop() {
         Some(why) => Some(why),
-        None => ok_or_report(hub, trial_start::failure_reason(programs, options, true).await)?,
+        None => {
+            let with_tls = true;
+            ok_or_report(hub, trial_start::failure_reason(programs, options, with_tls).await)?
+        }
     }
 }
 

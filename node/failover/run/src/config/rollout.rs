@@ -140,7 +140,7 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
             _ => {}
         }
     }
-    config.notify_keeper(SettingsEvent::Verified(number, verdict, needs_start));
+    config.notify_keeper(SettingsEvent::Verified { version: number, verdict, needs_start });
     Ok(())
 }
 

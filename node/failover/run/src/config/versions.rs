@@ -11,12 +11,13 @@ use pgraft_failover::Settings;
 use pgraft_run_types::config;
 use pgraft_run_types::control::FOLDER;
 use pgraft_run_types::status::PostgresStatus;
-use pgraft_supervisor::keeper::{JobId, Keeper};
+use pgraft_supervisor::keeper::Keeper;
 use pgraft_supervisor::rollout::{Rollout, StoredVersions};
 use serde::{Deserialize, Serialize};
 
 use super::rules::RulesUpdate;
 use crate::files;
+use crate::instance::ConfigGeneration;
 use crate::options::Options;
 
 pub(super) const HBA: &str = config::AUTH_FILES[0];
@@ -53,7 +54,7 @@ pub(super) struct RescuedHba {
 #[derive(Clone)]
 pub(super) struct Inspection {
     /// The job that had started PostgreSQL, and the number of reloads before the report.
-    pub(super) generation: (JobId, u64),
+    pub(super) generation: ConfigGeneration,
     pub(super) status: PostgresStatus,
 }
 

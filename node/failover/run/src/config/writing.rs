@@ -99,7 +99,8 @@ pub(crate) async fn check_new(
 }
 
 /// Checks the operator's configuration files at the start of `pgraft run`, and restores lost ones
-/// from their spare copy. An error in [`CLUSTER_FILE`] is ignored: its rollback needs the Raft node to run.
+/// from their spare copy. An error in [`CLUSTER_FILE`] is ignored: its rollback needs the Raft node
+/// to run.
 pub(crate) async fn check_own_files(programs: &Programs, options: &Options) -> Result<()> {
     if ConfiguredSettings::read(programs, options).await.is_ok() {
         return Ok(());
@@ -148,7 +149,8 @@ pub(super) async fn configured_value(
     output(&mut show_command(programs, &options.pgdata, &options.postgres_options, name)).await
 }
 
-/// Like [`configured_value`] after the loss of the data directory: reads the spare copy of the files.
+/// Like [`configured_value`] after the loss of the data directory: reads the spare copy of the
+/// files.
 pub(super) async fn spare_value(
     programs: &Programs,
     options: &Options,
@@ -172,8 +174,8 @@ pub(super) async fn write_cluster_file(options: &Options, settings: &Settings) -
     run_blocking(move || files::update(&ours, text.as_bytes())).await
 }
 
-/// Writes [`CLUSTER_FILE`], and `pg_hba.conf` and `pg_ident.conf` as `sharing` says. Returns the path of
-/// the main configuration file.
+/// Writes [`CLUSTER_FILE`], and `pg_hba.conf` and `pg_ident.conf` as `sharing` says. Returns the
+/// path of the main configuration file.
 pub(super) async fn write(
     programs: &Programs,
     options: &Options,
@@ -192,7 +194,8 @@ pub(super) async fn write(
     .await
 }
 
-/// Makes the line that includes [`CLUSTER_FILE`] the last one of `main`. Returns whether that changed it.
+/// Makes the line that includes [`CLUSTER_FILE`] the last one of `main`. Returns whether that
+/// changed it.
 pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
     let is_inside = main.parent().is_some_and(|folder| resolved(folder) == pgdata);
     let ours = if is_inside { CLUSTER_FILE.into() } else { pgdata.join(CLUSTER_FILE) };

@@ -108,7 +108,7 @@ async fn change_delay(parts: &Parts, ms: u64, apply: bool) -> Result<String> {
     let hub = parts.hub;
     let name = hub.options.name.clone();
     let change = move |schedule: &mut DelaySchedule, _: &DelayStore| {
-        check_delay(&name, (schedule.delay_ms, schedule.hold.is_some()), ms, apply)
+        check_delay(&name, schedule.delay_ms, schedule.hold.is_some(), ms, apply)
             .or_else(retryable)?;
         schedule.delay_ms = ms;
         Ok(if schedule.hold.is_some() { ", and is still held" } else { "" })

@@ -63,12 +63,12 @@ pub(super) async fn request_and_wait(
     is_reached: impl Fn(&Keeper) -> bool,
 ) -> Result<()> {
     let hub = parts.hub;
-    let (failures_before, _) = hub.keeper().last_failure();
+    let failures_before = hub.keeper().failure_count();
     let began = Instant::now();
     hub.request(request)?;
-    let result = |keeper: &Keeper| match keeper.last_failure() {
+    let result = |keeper: &Keeper| match keeper.failure_count() {
         _ if is_reached(keeper) => Some(Ok(())),
-        (count, why) if count > failures_before => Some(retryable(why)),
+        count if count > failures_before => Some(retryable(keeper.last_failure())),
         _ if began.elapsed() > limit
             || (began.elapsed() > RESULT_LIMIT / 2 && steps::stuck().is_some()) =>
         {

@@ -124,7 +124,7 @@ async fn measure_data_directory(hub: &Hub) -> Reply {
     let major = hub.programs.major();
     let measure = move || {
         directory::repair_version(&pgdata, major)?;
-        let layout = Layout::of(&pgdata, 0)?;
+        let layout = Layout::without_major(&pgdata)?;
         layout.remove_lost_and_found();
         let checks = [layout.check_readable(u32::MAX), layout.check_wal_readable()];
         let unreadable = checks.map(|it| it.err().map(|why| why.to_string())).into();

@@ -14,7 +14,7 @@ use pgraft_failover::{
 };
 use pgraft_run_types::config::{
     AcceptedSettings, Changes, Comparison, ConfigRequest, Difference, HistoryEntry, RESTART,
-    changes, login_query, snapshot_warning,
+    VersionState, changes, login_query, snapshot_warning,
 };
 use pgraft_run_types::control::{Response, time_text};
 use pgraft_run_types::status::{Overview, Role, ServerStatus};
@@ -407,15 +407,14 @@ async fn history(hub: &Hub) -> Result<Vec<HistoryEntry>> {
         let changes = changes(&base, &it.settings);
         let time = time_text(it.time_ms);
         let state = match it.rejection {
-            Some(_) => "rejected",
-            None if version > settings_state.accepted => "on trial",
+            Some(_) => VersionState::Rejected,
+            None if version > settings_state.accepted => VersionState::OnTrial,
             None => {
                 base = it.settings;
-                "accepted"
+                VersionState::Accepted
             }
         };
         let author = it.author;
-        let state = state.to_owned();
         let reason = it.rejection;
         entries.push(HistoryEntry { version, time, author, state, changes, reason });
     }

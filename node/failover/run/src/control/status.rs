@@ -18,7 +18,7 @@ use pgraft_run_types::status::{
 };
 use pgraft_run_types::versions;
 use pgraft_supervisor::keeper::{Keeper, PendingRequest, PgdataCondition};
-use pgraft_supervisor::operator::{self, Facts};
+use pgraft_supervisor::operator::{self, Facts, LastPulse};
 use pgraft_supervisor::slots::MissingSlots;
 use pgraft_supervisor::votes::RaftMember;
 use pgraft_supervisor::{Contents, Phase, losses};
@@ -346,8 +346,12 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
         nodes: nodes.collect(),
         node_names: report.members.iter().map(|it| (it.id, it.name.clone())).collect(),
         has_leader: reaches_leader(&report),
-        last_pulse: keeper.wal_end_in_last_pulse().zip(keeper.primary_silence_ms()),
-        programs: (hub.programs.major(), hub.programs.bindir().display().to_string()),
+        last_pulse: keeper
+            .wal_end_in_last_pulse()
+            .zip(keeper.primary_silence_ms())
+            .map(LastPulse::from),
+        major: hub.programs.major(),
+        bindir: hub.programs.bindir().display().to_string(),
         answers: Vec::new(),
     }
 }

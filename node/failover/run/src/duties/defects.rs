@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use pgraft_failover::Era;
 use pgraft_run_types::control::FOLDER;
-use pgraft_run_types::status::Defect;
-use pgraft_supervisor::keeper::{DriftEvent, JobId, Observation, PostgresEvent};
+use pgraft_run_types::status::{Defect, DefectKind};
+use pgraft_supervisor::keeper::{DriftEvent, Observation, PostgresEvent};
 use tokio::time::Instant;
 
 use crate::check_results::CheckResults;
 use crate::directory::REMOVED_WAL;
 use crate::error::{Error, Result, retryable};
 use crate::hub::Hub;
+use crate::instance::ConfigGeneration;
 use crate::layout::{Layout, MAKE_READABLE};
 use crate::options::Options;
 use crate::periods::{self, ROUND, SECOND};
@@ -59,7 +60,7 @@ pub(super) struct Survey {
     /// A restore or a major upgrade begins a new era, which voids all results.
     era: Era,
     /// Identifies the start and the reload of PostgreSQL. After a change, all checks are due.
-    generation: Option<(JobId, u64)>,
+    generation: Option<ConfigGeneration>,
     /// When the server's needs and files are checked next. `None` means at once.
     due: Option<Instant>,
     sample_due: Option<Instant>,
@@ -75,9 +76,9 @@ pub(super) struct Survey {
 struct Defects(BTreeMap<u32, Defect>);
 
 impl Defects {
-    fn add(&mut self, kind: &str, cause: &str, text: String) {
+    fn add(&mut self, kind: DefectKind, cause: &str, text: String) {
         let number = crc32c::crc32c(format!("{kind} {cause}").as_bytes());
-        self.0.entry(number).or_insert(Defect { kind: kind.to_owned(), text });
+        self.0.entry(number).or_insert(Defect { kind, text });
     }
 
     fn add_collation(&mut self, database: &str, name: &str, recorded: &str, actual: &str) {
@@ -85,12 +86,16 @@ impl Defects {
             "the database {database} needs version {recorded} of the collation {name}, but this \
              server has {actual} (install that version, or reindex and refresh the version)"
         );
-        self.add("collation", &format!("{recorded} {actual}"), text);
+        self.add(DefectKind::Collation, &format!("{recorded} {actual}"), text);
     }
 
     fn add_database(&mut self, name: &str, DatabaseCheck { needs, error, .. }: &DatabaseCheck) {
         if let Some(why) = error {
-            self.add("database", name, format!("the database {name} does not work here: {why}"));
+            self.add(
+                DefectKind::Database,
+                name,
+                format!("the database {name} does not work here: {why}"),
+            );
         }
         for Mismatch { name: collation, recorded, actual } in &needs.collations {
             self.add_collation(name, collation, recorded, actual);
@@ -101,7 +106,7 @@ impl Defects {
                 "the database {name} needs version {used} of the extension {extension}, but this \
                  server has {here} (upgrade its package)"
             );
-            self.add("extension", &format!("{extension} {here}"), text);
+            self.add(DefectKind::Extension, &format!("{extension} {here}"), text);
         }
     }
 }
@@ -198,7 +203,7 @@ impl Survey {
         check_results: &CheckResults,
     ) -> Result<()> {
         let Options { pgdata, data_dir, .. } = options;
-        let layout = run_blocking(|| Layout::of(pgdata, 0)).await?;
+        let layout = run_blocking(|| Layout::without_major(pgdata)).await?;
         let readable =
             run_blocking(move || layout.check_readable(2).and(layout.check_wal_readable()));
         self.unreadable = readable.await.err().map(|why| why.to_string());
@@ -241,7 +246,7 @@ impl Survey {
         self.databases.iter().for_each(|(name, it)| defects.add_database(name, it));
         if let Some(why) = &self.unreadable {
             let text = format!("no server could be rewound from this one: {why} ({MAKE_READABLE})");
-            defects.add("file", why.rsplit('/').next().unwrap_or_default(), text);
+            defects.add(DefectKind::File, why.rsplit('/').next().unwrap_or_default(), text);
         }
         self.find_missing_libraries(hub.options, hub.programs, server, &mut defects).await;
         find_shortages(hub, slots, server, &mut defects).await?;
@@ -250,10 +255,10 @@ impl Survey {
             tracing::warn!("{}", new.text);
         }
         let is_complete = self.databases.values().all(|it| it.is_visited);
-        hub.observe(Observation::Drift(DriftEvent::OwnDefects(
-            defects.0.into_keys().collect(),
-            is_complete,
-        )));
+        hub.observe(Observation::Drift(DriftEvent::OwnDefects {
+            defects: defects.0.into_keys().collect(),
+            has_checked_all: is_complete,
+        }));
         Ok(())
     }
 
@@ -277,7 +282,7 @@ impl Survey {
             all.into_iter().filter(|(.., files)| !files.iter().any(|it| pgdata.join(it).is_file()));
         for (database, name, _) in run_blocking(|| Vec::from_iter(missing)).await {
             let text = format!("the database {database} needs the library {name} (install it)");
-            defects.add("extension", &name, text);
+            defects.add(DefectKind::Extension, &name, text);
         }
     }
 }
@@ -306,7 +311,7 @@ async fn find_shortages(
              max_replication_slots, or drop slots)",
             server.slots
         );
-        defects.add("slots", "", text);
+        defects.add(DefectKind::Slots, "", text);
     }
     let needed = sql::standby_count(hub) + OWN_SENDERS;
     if needed > server.senders {
@@ -315,7 +320,7 @@ async fn find_shortages(
              or end replication connections)",
             server.senders
         );
-        defects.add("senders", "", text);
+        defects.add(DefectKind::Senders, "", text);
     }
     Ok(())
 }

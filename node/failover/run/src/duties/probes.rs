@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
-use pgraft_supervisor::keeper::{JobId, Keeper, Observation, PostgresEvent};
+use pgraft_supervisor::keeper::{Keeper, Observation, PostgresEvent};
 use pgraft_supervisor::{Gate, PROBE_MS, Probe};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -21,7 +21,7 @@ use super::TICK;
 use crate::check_results::CheckResults;
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
-use crate::instance::Instance;
+use crate::instance::{ConfigGeneration, Instance};
 use crate::layout::Layout;
 use crate::periods::{self, SECOND};
 use crate::postgres::needs::FINGERPRINT;
@@ -43,7 +43,7 @@ const OVERRULED: &str = "SELECT string_agg(name, ', ') FROM pg_settings s JOIN (
 /// The last success of [`check_readiness`].
 pub(super) struct ReadinessCheck {
     /// Identifies the start and the reload of PostgreSQL.
-    generation: (JobId, u64),
+    generation: ConfigGeneration,
     at: Instant,
     /// While this value stays the same, the login for replication need not be tried again.
     fingerprint: Option<String>,
@@ -128,8 +128,10 @@ pub(super) async fn await_exit(hub: &Hub) -> Result<()> {
 /// Whether a failed start has reached the replay, and no disk is full. The replay begins with a
 /// write to `pg_control`, whose modification time before the start was `since`.
 fn has_tried_replay(pgdata: &Path, since: Option<SystemTime>, segment_bytes: u64) -> Result<bool> {
-    for folder in
-        Layout::of(pgdata, 0)?.links.into_values().chain(["", "pg_wal"].map(|it| pgdata.join(it)))
+    for folder in Layout::without_major(pgdata)?
+        .links
+        .into_values()
+        .chain(["", "pg_wal"].map(|it| pgdata.join(it)))
     {
         if files::is_full(&folder, FREE_BYTES_MIN.max(2 * segment_bytes))? {
             return Ok(false);
@@ -224,7 +226,7 @@ fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> 
     let wal = pgdata.join(directory::WAL);
     let device = |folder: &Path| Result::Ok(files::metadata(folder)?.map(|it| it.dev()));
     let mut devices = BTreeSet::from([device(&wal)?]);
-    let links = Layout::of(pgdata, 0)?.links.into_values();
+    let links = Layout::without_major(pgdata)?.links.into_values();
     let folders = Vec::from_iter([pgdata.to_owned()].into_iter().chain(links));
     open.retain(|folder, _| folders.contains(folder));
     for folder in folders {

@@ -73,9 +73,9 @@ pub(super) async fn limit(
             process_tree::is_ready(pgdata),
         ))
     };
-    let ((free_bytes, disk_bytes), wal_files, copies, is_ready) = run_blocking(read_files).await?;
+    let (disk, wal_files, copies, is_ready) = run_blocking(read_files).await?;
     // Some file systems report no sizes.
-    let free_bytes = if disk_bytes == 0 { u64::MAX } else { free_bytes };
+    let free_bytes = if disk.total_bytes == 0 { u64::MAX } else { disk.free_bytes };
     let phase = hub.keeper().phase();
     let is_space_low = wal_files as u64 * instance.segment_bytes > free_bytes / 2;
     if !is_ready || !phase.is_steady() {

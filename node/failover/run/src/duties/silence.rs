@@ -53,13 +53,12 @@ pub(super) async fn watch(hub: &Hub) -> Result<()> {
 
 /// Compares the replayed with the flushed WAL. Resumes a paused replay that delays the failover.
 async fn replay_progress(hub: &Hub, instance: &Instance) -> Result<ReplayProgress> {
-    let report = instance.wal_report(false).await?;
+    let report = instance.wal_report().await?;
     if report.paused && hub.keeper().waits_to_leave() {
         if needs_higher_settings(hub.options, hub.programs, instance).await? {
             return Ok(ReplayProgress::Stuck);
         }
-        let resume = true;
-        instance.wal_report(resume).await?;
+        instance.resume_replay().await?;
     }
     let end = replayed(&report);
     let flushed = hub.keeper().flushed();

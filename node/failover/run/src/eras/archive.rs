@@ -2,11 +2,11 @@
 //! directory) that has the base backup, and truncates it at the target. PostgreSQL cannot replay
 //! what it lacks, so no setting and no restart lets the database pass the target.
 //!
-//! Each segment comes from the archive or, failing that, from a server. A [`TargetSearch`] reads the
-//! records as they arrive, and finds the *cut*: the LSN at which the restore ends. The *path* is
-//! the chain of timelines that leads to the target. Where a forced promotion has discarded commits,
-//! there are two paths, and a [`Branch`] selects one. An era is one database of the cluster; a
-//! restore or a major upgrade begins the next.
+//! Each segment comes from the archive or, failing that, from a server. A [`TargetSearch`] reads
+//! the records as they arrive, and finds the *cut*: the LSN at which the restore ends. The *path*
+//! is the chain of timelines that leads to the target. Where a forced promotion has discarded
+//! commits, there are two paths, and a [`Branch`] selects one. An era is one database of the
+//! cluster; a restore or a major upgrade begins the next.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -29,7 +29,7 @@ use crate::hub::Hub;
 use crate::link::protocol::SegmentRequest;
 use crate::postgres::children::run_tool;
 use crate::postgres::process_tree::require_stopped;
-use crate::postgres::records::WalReader;
+use crate::postgres::records::wal_reader;
 use crate::postgres::scan::{RestoreEnd, TargetSearch, TargetSearchOutcome};
 use crate::postgres::timelines::{TimelineFiles, history_text};
 use crate::postgres::wal_folder::{WalFile, WalFolder};
@@ -152,14 +152,14 @@ impl WalFetcher<'_> {
     ) -> Result<Option<(Timeline, RestoreEnd)>> {
         let (start, target) = (origin.start.lsn, self.restore.target);
         let control = self.hub.programs.control_data(self.era_folder).await?;
-        let wal_folder = WalFolder::new(self.era_folder, control.wal_sizes().0);
+        let wal_folder = WalFolder::new(self.era_folder, control.wal_sizes().segment_bytes);
         let label =
             String::from_utf8_lossy(&files::required(&self.era_folder.join(LABEL))?).into_owned();
         let is_of_standby = backups::label_field(&label, "BACKUP FROM") == Some("standby");
         let needs_commit = self.may_precede_backup(&label).await;
-        let reader = WalReader::new(self.era_folder.join(WAL), path.clone(), control.wal_sizes());
-        let backup = (start, is_of_standby.then(|| control.min_recovery_point().lsn));
-        let mut search = TargetSearch::new(reader, target, backup);
+        let reader = wal_reader(self.era_folder.join(WAL), path.clone(), control.wal_sizes());
+        let backup_end = is_of_standby.then(|| control.min_recovery_point().lsn);
+        let mut search = TargetSearch::new(reader, target, start, backup_end);
         let (last, fork) = (self.restore.last_of_era(), self.restore.discarded(branch));
         let mut why = String::new();
         // These are the fetched segments that the search has not passed, as a record can span
@@ -281,7 +281,8 @@ impl WalFetcher<'_> {
         path: &WalHistory,
         SegmentRequest { start, bytes, .. }: SegmentRequest,
     ) -> Vec<SegmentSource> {
-        let mut ids = Vec::from_iter(self.hub.known_members().unwrap_or_default().1.into_keys());
+        let mut ids =
+            Vec::from_iter(self.hub.known_members().unwrap_or_default().members.into_keys());
         ids.sort_by_key(|id| Some(*id) != self.hub.keeper().id());
         let of_servers = |end| ids.iter().map(move |id| SegmentSource { server: Some(*id), end });
         let of_parents = forks_within(path, start.lsn..start.lsn + bytes)
@@ -348,7 +349,7 @@ impl WalFetcher<'_> {
             let (mut other_sources, mut copies) = (other_sources.iter(), Vec::new());
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
-                    let valid_up_to = if search.next_lsn > search.backup.0 {
+                    let valid_up_to = if search.next_lsn > search.backup_start {
                         search.next_lsn
                     } else {
                         Lsn::INVALID

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use pgraft_client::socket::resolved;
-use pgraft_failover::{Era, Lsn, Position, Timeline};
+use pgraft_failover::{Era, Lsn, Position};
+use pgraft_formats::file_names::leading_timeline;
 use pgraft_run_types::eras::is_pgbackrest_label;
 use pgraft_supervisor::restore::Backup;
 use serde_json::Value;
@@ -171,11 +172,7 @@ pub(super) async fn list(
     } else {
         all.extend(pgbackrest_info(programs, config, era_folder, None).await?.iter().filter_map(
             |backup| {
-                // The first eight digits of a segment's name are its timeline.
-                let timeline =
-                    u32::from_str_radix(backup["archive"]["start"].as_str()?.get(..8)?, 16)
-                        .map(Timeline)
-                        .ok()?;
+                let timeline = leading_timeline(backup["archive"]["start"].as_str()?)?;
                 let start =
                     Position { timeline, lsn: Lsn::parse(backup["lsn"]["start"].as_str()?)? };
                 let start_us = backup["timestamp"]["start"].as_u64()? * 1_000_000;
@@ -246,7 +243,7 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
         let belongs_to_era =
             |it: &Path| it.starts_with(&era_folder) || layout::live_folder(it, era).is_some();
         if let Some((link, _)) =
-            Layout::of(&era_folder, 0)?.links.iter().find(|(_, it)| !belongs_to_era(it))
+            Layout::without_major(&era_folder)?.links.iter().find(|(_, it)| !belongs_to_era(it))
         {
             return retryable(format!("{link} of the backup leads to a folder that may be in use"));
         }

@@ -18,7 +18,7 @@ use crate::directory::WAL;
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
 use crate::link::protocol::SegmentRequest;
-use crate::postgres::records::WalReader;
+use crate::postgres::records::wal_reader;
 use crate::postgres::scan;
 use crate::postgres::timelines::TimelineFiles;
 use crate::postgres::wal_folder::{WalFile, WalFolder};
@@ -44,7 +44,7 @@ struct Continuation<'a> {
 impl Continuation<'_> {
     async fn of<'a>(hub: &'a Hub, staging: &'a Staging) -> Result<Continuation<'a>> {
         let pgdata = &hub.options.pgdata;
-        let replayed = replay::replayed(&hub.running_instance()?.wal_report(false).await?);
+        let replayed = replay::replayed(&hub.running_instance()?.wal_report().await?);
         let timeline = hub.last_cluster().map_or(Timeline(0), |it| it.timeline);
         let forks = history::whole_history(hub, staging.history, timeline).await.ok().flatten();
         let path =
@@ -125,7 +125,8 @@ pub(super) async fn fetch(
     let continuation @ Continuation { replayed, path, wal_folder, .. } =
         &Continuation::of(hub, staging).await?;
     let pgdata = &hub.options.pgdata;
-    let sizes @ (segment_bytes, _) = hub.running_instance()?.wal_sizes();
+    let sizes = hub.running_instance()?.wal_sizes();
+    let segment_bytes = sizes.segment_bytes;
     let mut valid_end = replayed.lsn;
     for number in replayed.lsn.segment_number(segment_bytes)..end.segment_number(segment_bytes) {
         findings.end = Some(valid_end);
@@ -151,20 +152,20 @@ pub(super) async fn fetch(
             content,
         )
         .await?;
-        let is_whole;
-        (valid_end, is_whole) = run_blocking(move || {
+        let records_end = run_blocking(move || {
             if !is_same_timeline && let Some((last, forks)) = path.0.split_last() {
                 TimelineFiles::of(pgdata).write_history(last.timeline, forks)?;
             }
             scan::end_of_records(
-                WalReader::new(pgdata.join(WAL), path, sizes),
+                wal_reader(pgdata.join(WAL), path, sizes),
                 valid_end,
                 start.lsn + segment_bytes,
             )
         })
         .await?;
+        valid_end = records_end.lsn;
         findings.end = Some(valid_end);
-        if !is_whole {
+        if !records_end.is_undamaged {
             return retryable(format!("the archived WAL is damaged at {valid_end}"));
         }
     }

@@ -25,8 +25,8 @@ use crate::gate::delay::DelayStore;
 use crate::hub::Hub;
 use crate::link::protocol::{Purpose, dial};
 use crate::link::{Links, status};
-use crate::postgres::records::WalReader;
-use crate::postgres::scan::{RestoreEnd, TargetSearch, TargetSearchOutcome};
+use crate::postgres::records::wal_reader;
+use crate::postgres::scan::{FoundCut, RestoreEnd, TargetSearch, TargetSearchOutcome};
 use crate::postgres::wal_folder::WalFolder;
 use crate::scope::{run_blocking, with_timeout};
 
@@ -34,13 +34,6 @@ use crate::scope::{run_blocking, with_timeout};
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
 /// How long the primary's heartbeat with its new flush LSN may take to arrive.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The result of the search for a target.
-struct FoundCut {
-    cut: RestoreEnd,
-    /// Whether the stored WAL shows that all commits before the target have arrived.
-    is_proven: bool,
-}
 
 /// Holds the replay where it is, unless it has passed the target. Returns the position.
 pub(crate) async fn hold(
@@ -82,25 +75,25 @@ async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<Fo
                 (cut.lsn, cut.commit_us.unwrap_or(schedule.commit_us));
         }
         let earlier_us = schedule.commit_us;
-        let (mut cut, is_proven) = run_blocking(move || {
-            store.find_release_end(&schedule, sizes, (end.lsn, target), u64::MAX)
+        let FoundCut { mut cut, is_target_reached } = run_blocking(move || {
+            store.find_release_end(&schedule, sizes, end.lsn, target, u64::MAX)
         })
         .await?;
         cut.commit_us.get_or_insert(earlier_us);
         known = cut.before_lock.is_none().then_some((end.timeline, cut));
-        Result::Ok(FoundCut { cut, is_proven })
+        Result::Ok(FoundCut { cut, is_target_reached })
     };
     // Only a record after the target proves that nothing is missing. The primary is asked more
     // than once, because its clock can be behind.
     let (mut found, began) = (search().await?, Instant::now());
-    while !found.is_proven
+    while !found.is_target_reached
         && began.elapsed() < ARRIVAL_LIMIT
         && commit_on_primary(hub, staging.links).await
     {
         sleep(POLL_INTERVAL).await;
         found = search().await?;
     }
-    if found.is_proven { Ok(found) } else { search().await }
+    if found.is_target_reached { Ok(found) } else { search().await }
 }
 
 /// Returns the fields of [`find`]'s result, but refuses a target at which a table or a database is
@@ -111,19 +104,19 @@ pub(crate) async fn find_readable(
     staging: &Staging,
     target: RecoveryTarget,
 ) -> Result<(RestoreEnd, bool)> {
-    let FoundCut { cut, is_proven } = find(hub, staging, target).await?;
-    let found = (cut, is_proven);
+    let FoundCut { cut, is_target_reached } = find(hub, staging, target).await?;
+    let found = (cut, is_target_reached);
     let store = staging.gateway.store;
     let sizes = hub.running_instance()?.wal_sizes();
     let Some(before_lock) = cut.before_lock else { return Ok(found) };
     let rest = DelaySchedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
     // Every commit lies after time 0, so this search tells whether any commit follows the cut.
     let later = run_blocking(move || {
-        store.find_release_end(&rest, sizes, (rest.end().lsn, RecoveryTarget::Time(0)), u64::MAX)
+        store.find_release_end(&rest, sizes, rest.end().lsn, RecoveryTarget::Time(0), u64::MAX)
     })
     .await;
     let alternative = match (later, target) {
-        (Ok((_, true)), _) => String::new(),
+        (Ok(FoundCut { is_target_reached: true, .. }), _) => String::new(),
         (_, RecoveryTarget::Lsn(_)) => return Ok(found),
         _ => format!("For all stored commits with the lock, name {} instead. ", cut.lsn),
     };
@@ -185,8 +178,8 @@ pub(super) async fn build(
         keeper.runs_as_delayed_standby() || keeper.is_unstartable_delayed_standby()
     })
     .await;
-    let FoundCut { cut, is_proven } = find(hub, staging, target).await?;
-    if !is_proven {
+    let FoundCut { cut, is_target_reached } = find(hub, staging, target).await?;
+    if !is_target_reached {
         let lsn = cut.lsn;
         return retryable(format!("the stored WAL ends before the target; the last one is {lsn}"));
     }
@@ -200,19 +193,19 @@ pub(super) async fn build(
     let sizes = control.wal_sizes();
     let path = store.schedule().unwrap_or_default().wal().until(Lsn::MAX);
     let [live_wal, wal_folder] =
-        [&hub.options.pgdata, &era_folder].map(|it| WalFolder::new(it, sizes.0));
+        [&hub.options.pgdata, &era_folder].map(|it| WalFolder::new(it, sizes.segment_bytes));
     run_blocking(move || {
-        let starts = start.starts_until(cut.lsn, sizes.0);
+        let starts = start.starts_until(cut.lsn, sizes.segment_bytes);
         for (name, lsn) in wal_folder.segments(&path, start).zip(starts) {
-            let from =
-                Some(store.segment_path(lsn, sizes.0)).filter(|it| files::exists(it) != Ok(false));
+            let from = Some(store.segment_path(lsn, sizes.segment_bytes))
+                .filter(|it| files::exists(it) != Ok(false));
             let from = from.unwrap_or_else(|| live_wal.path(name));
             files::replace(&wal_folder.path(name), |to| files::copy_tree(&from, to))?;
         }
-        let reader = WalReader::new(era_folder.join(WAL), path.clone(), sizes);
+        let reader = wal_reader(era_folder.join(WAL), path.clone(), sizes);
         let target = RecoveryTarget::Lsn(cut.lsn);
-        let backup = (start, Some(control.min_recovery_point().lsn));
-        let mut search = TargetSearch::new(reader, target, backup);
+        let backup_end = Some(control.min_recovery_point().lsn);
+        let mut search = TargetSearch::new(reader, target, start, backup_end);
         match search.advance()? {
             TargetSearchOutcome::Reached => {
                 let cut = RestoreEnd { commit_us: cut.commit_us, ..search.cut };

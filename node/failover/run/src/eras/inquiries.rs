@@ -14,7 +14,7 @@ use pgraft_client::report::Report;
 use pgraft_client::rpc::Op;
 use pgraft_failover::{EraInfo, Lsn};
 use pgraft_supervisor::keeper::PersistentState;
-use pgraft_supervisor::operator::{Findings, Inquiry, TakeOverReport};
+use pgraft_supervisor::operator::{Findings, FoundSlot, Inquiry, LastPulse, TakeOverReport};
 
 use super::upgrade_check::{self, UpgradeTrial};
 use super::{Staging, catch_up, checks, tails, times};
@@ -130,11 +130,12 @@ async fn check_undo(
     let installation = recorded.unwrap_or((era.major, era.bindir.into()));
     let old_programs = era_folders::find_programs(options, Some(&installation)).await?;
     let era_folder = layout::era_folder(&options.pgdata, era.number);
-    let (is_logical, is_active) = (true, false);
     findings.slots.extend(
-        slot_files::logical_slot_names(&era_folder)?
-            .into_iter()
-            .map(|name| (name, is_logical, is_active)),
+        slot_files::logical_slot_names(&era_folder)?.into_iter().map(|name| FoundSlot {
+            name,
+            is_logical: true,
+            is_active: false,
+        }),
     );
     if state.era == era.number {
         // This server has not switched yet, so the former database is still its data directory.
@@ -168,7 +169,10 @@ pub(crate) async fn take_over_report(hub: &Hub, check_results: &CheckResults) ->
     let keeper = hub.keeper();
     TakeOverReport {
         last_commit: commit.unwrap_or_default().concat(),
-        last_pulse: keeper.wal_end_in_last_pulse().zip(keeper.primary_silence_ms()),
+        last_pulse: keeper
+            .wal_end_in_last_pulse()
+            .zip(keeper.primary_silence_ms())
+            .map(LastPulse::from),
         applied: report.applied_index,
         has_leader: reaches_leader(&report),
         keys_age_ms: check_results.leader_seen_at().map(|at| at.elapsed().as_secs() * 1_000),

@@ -22,6 +22,7 @@ use crate::archive::foreign_timelines;
 use crate::directory::major_of;
 use crate::error::{Result, retryable};
 use crate::hub::Hub;
+use crate::instance::Login;
 use crate::layout::Layout;
 use crate::options::Options;
 use crate::postgres::programs::Programs;
@@ -111,10 +112,12 @@ async fn prepare_start(programs: &Programs, era_folder: &Path) -> Result<()> {
 
 async fn fail_when_disk_is_full(options: &'static Options) -> Result<()> {
     let pgdata = &options.pgdata;
-    let is_full =
-        |it: &PathBuf| files::space(it).is_ok_and(|(free, all)| free < RESERVE_BYTES.min(all / 20));
+    let is_full = |it: &PathBuf| {
+        files::space(it)
+            .is_ok_and(|disk| disk.free_bytes < RESERVE_BYTES.min(disk.total_bytes / 20))
+    };
     loop {
-        let folders = run_blocking(|| Layout::of(pgdata, 0)).await?.links.into_values();
+        let folders = run_blocking(|| Layout::without_major(pgdata)).await?.links.into_values();
         if let Some(folder) =
             run_blocking(move || folders.chain([pgdata.clone()]).find(is_full)).await
         {
@@ -280,8 +283,8 @@ async fn serve_until_accepted(
         command.arg(format!("--{name}={}", staging.config.setting(name).await?));
     }
     // Recovery needs limits such as `max_connections` to be as high as anywhere in its WAL.
-    for ((name, label, _), limit) in RAISED_LIMITS.iter().zip(cut.limits) {
-        command.arg(format!("--{name}={}", control.number(label).max(limit.into())));
+    for (name, limit) in RAISED_LIMITS.iter().map(|it| it.name).zip(cut.limits) {
+        command.arg(format!("--{name}={}", control.primary_limit(name).max(limit.into())));
     }
     command.arg("--wal_retrieve_retry_interval=1h");
     let (end, socket_folder) = (cut.lsn, staging.socket_folder());
@@ -367,7 +370,7 @@ async fn query_replay(programs: &Programs, staging: &Staging) -> Result<(String,
         EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval')";
     let (socket, mut result) =
         (staging.socket_folder().join(format!(".s.PGSQL.{PORT}")), retryable(""));
-    for (user, database) in sql::login_candidates() {
+    for Login { user, database } in sql::login_candidates() {
         let mut parameters = sql::session_settings(programs);
         parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));
         result = wire::log_in(&socket, &parameters).await.map(|session| (user, session.stream));

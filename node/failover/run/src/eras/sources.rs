@@ -89,7 +89,7 @@ pub(super) async fn copies(
     while with_timeout(PIECE_TIMEOUT, link.receive()).await? {
         let mut content = vec![0; usize::try_from(wanted.bytes).unwrap_or_default()];
         for piece in content.chunks_mut(PIECE_BYTES) {
-            with_timeout(PIECE_TIMEOUT, async { Ok(link.0.read_exact(piece).await?) }).await?;
+            with_timeout(PIECE_TIMEOUT, async { Ok(link.stream.read_exact(piece).await?) }).await?;
         }
         all.push(content);
     }
@@ -105,7 +105,7 @@ pub(crate) async fn send(
     link.send(&Reply::Accepted).await?;
     for content in local_copies(options, wanted).await? {
         link.send(&true).await?;
-        link.0.write_all(&content).await?;
+        link.stream.write_all(&content).await?;
     }
     link.send(&false).await
 }
@@ -169,7 +169,7 @@ pub(super) async fn advance(
     for &segment in earlier {
         let path = file(segment);
         let original = run_blocking(move || files::required(&path)).await?;
-        let (_, members) = hub.known_members().unwrap_or_default();
+        let members = hub.known_members().unwrap_or_default().members;
         for id in members.into_keys() {
             for content in copies(hub, links, id, segment).await.unwrap_or_default() {
                 write_segment_from(file(segment), segment.start, stuck_at, content).await?;

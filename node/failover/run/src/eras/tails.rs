@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use pgraft_failover::{Era, Lsn, Position, WalTail};
+use pgraft_formats::page::WalSizes;
 use pgraft_formats::pg::{XLOG_BLCKSZ, XLOG_FNAME_LEN};
 use pgraft_supervisor::keeper::PersistentState;
 
@@ -108,9 +109,9 @@ async fn read_tail(
         let Some(pg_wal) = wal_folder_of(&era_folder)? else { return Ok(WalTail::default()) };
         let mut end = state.flushed;
         let mut is_whole = false;
-        let page_bytes = control.as_ref().map_or(XLOG_BLCKSZ, |it| it.wal_sizes().1);
-        let mut reader = TimelineFiles::of(&era_folder)
-            .reader(end.timeline, (pg_wal.segment_bytes, page_bytes))?;
+        let page_bytes = control.as_ref().map_or(XLOG_BLCKSZ, |it| it.wal_sizes().page_bytes);
+        let sizes = WalSizes { segment_bytes: pg_wal.segment_bytes, page_bytes };
+        let mut reader = TimelineFiles::of(&era_folder).reader(end.timeline, sizes)?;
         let segment_start = end.lsn.align_down(pg_wal.segment_bytes);
         if scan::is_only_shutdown(&mut reader, segment_start, end.lsn)? {
             end.lsn = segment_start;

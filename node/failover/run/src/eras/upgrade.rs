@@ -50,7 +50,7 @@ pub(super) fn client(hub: &Hub, staging: &Staging, programs: &Programs, name: &s
 /// Lets a client connect to the running server.
 pub(super) fn connect<'a>(hub: &Hub, command: &'a mut Command) -> Result<&'a mut Command> {
     let instance = hub.running_instance()?;
-    let (user, _) = instance.login.borrow().clone().unwrap_or_default();
+    let user = instance.login.borrow().clone().unwrap_or_default().user;
     command.env("PGHOST", hub.sockets).env("PGPORT", instance.port().to_string());
     Ok(command.env("PGUSER", user).arg("--no-password"))
 }
@@ -104,7 +104,9 @@ pub(super) async fn init_new_version(
     initdb.args((checksums == "on").then_some("--data-checksums"));
     initdb.args((checksums != "on" && era.major >= MODERN_MAJOR).then_some("--no-data-checksums"));
     initdb.args((mode != "0700").then_some("--allow-group-access"));
-    if let Some(wal) = Layout::of(pgdata, 0)?.links.get(WAL).filter(|it| !it.starts_with(pgdata)) {
+    if let Some(wal) =
+        Layout::without_major(pgdata)?.links.get(WAL).filter(|it| !it.starts_with(pgdata))
+    {
         initdb.arg("--waldir").arg(layout::era_folder(wal, era.number));
     }
     run_tool(
@@ -285,7 +287,7 @@ async fn until_idle(era_folder: PathBuf) {
     loop {
         let era_folder = era_folder.clone();
         let measure = move || {
-            let links = Layout::of(&era_folder, 0)?.links;
+            let links = Layout::without_major(&era_folder)?.links;
             Result::Ok(links.values().chain([&era_folder]).map(|it| files::size(it)).sum::<u64>())
         };
         let now = Some(run_blocking(measure).await.ok());

@@ -61,7 +61,7 @@ pub(super) async fn run(
 async fn check_room(options: &'static Options, copies_tables: bool) -> Result<()> {
     let pgdata = &options.pgdata;
     run_blocking(move || {
-        let mut links = Layout::of(pgdata, 0)?.links;
+        let mut links = Layout::without_major(pgdata)?.links;
         let mut needed_by_disk = BTreeMap::new();
         links.remove(WAL);
         if let Some(inner) = links.values().find(|it| it.starts_with(pgdata)) {
@@ -74,7 +74,7 @@ async fn check_room(options: &'static Options, copies_tables: bool) -> Result<()
             let names = contents(folder)?.into_iter().filter(|name| copies_tables && name != WAL);
             let disk = folder.metadata().ok().map(|it| std::os::unix::fs::MetadataExt::dev(&it));
             let needed = needed_by_disk.entry(disk).or_insert(SPARE_BYTES);
-            let (free, _) = files::space(folder)?;
+            let free = files::space(folder)?.free_bytes;
             *needed += names.map(|name| files::size(&folder.join(name))).sum::<u64>();
             if *needed > free {
                 let (needed, free) = (megabytes(*needed), megabytes(free));

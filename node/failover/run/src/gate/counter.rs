@@ -84,12 +84,16 @@ async fn send_reports(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Resu
             biased;
             _ = confirmed.changed() => {}
             _ = applied.changed() => {}
-            _ = ticks.tick() => (message, is_probe_due) = (wire::status_update_with_reply_request as _, true),
+            _ = ticks.tick() => {
+                message = wire::status_update_with_reply_request as _;
+                is_probe_due = true;
+            }
             length = reader.read(&mut buffer) => {
                 let wants_reply = scan(hub, gateway, instance, &mut scanner, &buffer[..length?])?;
                 // An answer proves that the WAL sender works. One proof per tick is enough.
                 if std::mem::take(&mut is_probe_due) {
-                    hub.on_postgres_event(instance, PostgresEvent::ProbeSucceeded(Probe::WalSender));
+                    let success = PostgresEvent::ProbeSucceeded(Probe::WalSender);
+                    hub.on_postgres_event(instance, success);
                     hub.report_result(WORK, Ok(()));
                 }
                 if !wants_reply {

@@ -57,11 +57,20 @@ struct ReleaseRange {
 }
 
 impl Gateway {
-    /// Reads the schedule of the data directory. With `may_create`, a delayed standby that has no
-    /// schedule yet gets one.
-    pub(crate) async fn load_schedule(&self, may_create: bool) -> Result<()> {
+    /// Reads the schedule of the data directory.
+    pub(crate) async fn load_schedule(&self) -> Result<()> {
+        self.load_schedule_or(None).await
+    }
+
+    /// Like [`Self::load_schedule`], but a delayed standby that has no schedule yet gets one.
+    pub(crate) async fn load_or_create_schedule(&self) -> Result<()> {
+        let delay_ms = self.hub.keeper().delay_ms();
+        self.load_schedule_or(delay_ms).await
+    }
+
+    /// `new_ms` is the delay of the schedule to create if there is none.
+    async fn load_schedule_or(&self, new_ms: Option<u64>) -> Result<()> {
         let store = self.store;
-        let new_ms = self.hub.keeper().delay_ms().filter(|_| may_create);
         let loaded = run_blocking(move || store.load(new_ms)).await;
         self.report_schedule();
         loaded
@@ -160,7 +169,7 @@ pub(super) async fn serve(hub: &'static Hub, gateway: &'static Gateway) {
 /// If PostgreSQL's own WAL goes beyond the released WAL, begins the store with its last segment.
 async fn begin_store(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Result<()> {
     let wal = hub.keeper().wal().clone();
-    let (segment_bytes, _) = instance.wal_sizes();
+    let segment_bytes = instance.segment_bytes;
     let now_us = transactions::now().as_micros().try_into().unwrap_or(0);
     let begin = move |schedule: &mut DelaySchedule, store: &DelayStore| {
         if wal.end().lsn > schedule.released {
@@ -189,8 +198,9 @@ async fn release_next(
     instance: &Instance,
     searched: &mut Option<ReleaseRange>,
 ) -> Result<()> {
-    let replay_end = replayed(&instance.wal_report(false).await?);
-    let sizes @ (segment_bytes, _) = instance.wal_sizes();
+    let replay_end = replayed(&instance.wal_report().await?);
+    let sizes = instance.wal_sizes();
+    let segment_bytes = sizes.segment_bytes;
     let last_searched = *searched;
     hub.on_postgres_event(instance, PostgresEvent::Replayed(replay_end.lsn));
     let step = move |schedule: &mut DelaySchedule, store: &DelayStore| {
@@ -202,8 +212,7 @@ async fn release_next(
             require(kept_from <= schedule.released, "only released WAL may be removed")?;
             store.remove_before(replay_end.lsn, segment_bytes)?;
             if let Some((until, target)) = range.due.filter(|_| last_searched != Some(range)) {
-                let (cut, _) =
-                    store.find_release_end(schedule, sizes, (until, target), BATCH_BYTES)?;
+                let cut = store.find_release_end(schedule, sizes, until, target, BATCH_BYTES)?.cut;
                 (schedule.released, schedule.commit_us) =
                     (cut.lsn, cut.commit_us.unwrap_or(schedule.commit_us));
             }

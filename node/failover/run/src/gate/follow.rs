@@ -14,6 +14,7 @@ use pgraft_failover::{Epoch, Position, ServerId};
 use pgraft_supervisor::keeper::{
     self, DriftEvent, Keeper, Observation, PostgresEvent, ServingPrimary,
 };
+use pgraft_supervisor::pool::PrimaryTime;
 use pgraft_supervisor::redial::{Redial, replaces_stream};
 use pgraft_supervisor::{Gate, Input, Phase, Pulse, PulseReply, WalHistory};
 use rustix::process::Signal;
@@ -135,7 +136,7 @@ async fn answer_pulses(
                 if let Some(port) = serves_at {
                     hub.observe(Observation::PrimaryServes(ServingPrimary {
                         primary: from,
-                        at: (epoch, sent_ns),
+                        at: PrimaryTime { epoch, ns: sent_ns },
                         port,
                     }));
                 }

@@ -33,7 +33,7 @@ pub(crate) async fn corrected_start(
     let fork = TimelineFiles::of(&hub.options.pgdata).fork(timeline)?;
     let fork = fork.filter(|it| it.lsn < lsn && hub.keeper().wal().end() <= *it);
     let (Some(fork), Some(instance)) = (fork, hub.instance()) else { return Ok(None) };
-    if replayed(&instance.wal_report(false).await?) != fork {
+    if replayed(&instance.wal_report().await?) != fork {
         return Ok(None);
     }
     tracing::info!("timeline {} ends inside of a record, which is left out", fork.timeline);

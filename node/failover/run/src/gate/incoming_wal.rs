@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use pgraft_failover::{Lsn, Position};
-use pgraft_formats::page::{self, WalSizes};
+use pgraft_formats::page;
 use pgraft_formats::stream::{ExpectedPages, StreamValidator};
 
 use super::Gateway;
@@ -60,17 +60,18 @@ impl IncomingWal {
     ) -> Result<(IncomingWal, Option<Lsn>)> {
         let instance = hub.running_instance()?;
         let pgdata = &hub.options.pgdata;
-        let end = replayed(&instance.wal_report(false).await?);
-        let (segment_bytes, page_bytes) = instance.wal_sizes();
+        let end = replayed(&instance.wal_report().await?);
+        let sizes = instance.wal_sizes();
+        let page_bytes = sizes.page_bytes;
         let system_identifier = hub.keeper().persistent_state().system_id;
         // An earlier stream may have stored the beginning of a record that then proved damaged.
         let was_refused = gateway.damaged_record.get() == Some(end.lsn);
         run_blocking(move || {
             let timelines = TimelineFiles::of(pgdata);
-            let mut stored = timelines.reader(end.timeline, (segment_bytes, page_bytes))?;
+            let mut stored = timelines.reader(end.timeline, sizes)?;
             let expected = ExpectedPages {
                 system_identifier,
-                sizes: WalSizes { segment_bytes, page_bytes },
+                sizes,
                 timeline: asked.timeline,
                 timeline_start: timelines.fork(asked.timeline)?.map_or(Lsn::INVALID, |it| it.lsn),
                 magic: stored.page_at(end.lsn.saturating_sub(1)).and_then(page::magic),
@@ -86,9 +87,9 @@ impl IncomingWal {
             if must_fetch_again {
                 validator = StreamValidator::new(end.lsn, expected);
             }
-            let segment_start = end.lsn.align_down(segment_bytes);
+            let segment_start = end.lsn.align_down(sizes.segment_bytes);
             let incoming = IncomingWal {
-                file: WalFolder::new(pgdata, segment_bytes).path(WalFile::Segment(end)),
+                file: WalFolder::new(pgdata, sizes.segment_bytes).path(WalFile::Segment(end)),
                 replayed: segment_start..end.lsn,
                 page_bytes,
                 validator,

@@ -84,8 +84,8 @@ async fn proxy(
         Err(error) => return link.send(&Reply::Refused(error.to_string())).await,
     };
     link.send(&Reply::Accepted).await?;
-    link.0.write_all(&local.greeting).await?;
-    link.0.flush().await?;
+    link.stream.write_all(&local.greeting).await?;
+    link.stream.flush().await?;
     if is_receiver {
         gateway.with_standby(from, |it| it.sender_pid = local.pid);
     }
@@ -267,9 +267,9 @@ fn next_pulse(
 fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: Epoch, answered: &PulseAnswer) {
     let PulseAnswer { sent_ns, caught_up, has_pool, is_intact, is_blank, progress } = *answered;
     hub.observe(Observation::PeerActivity(from, progress));
-    hub.observe(Observation::StandbyBlank(from, is_blank));
+    hub.observe(Observation::StandbyBlank { from, is_blank });
     if let Some(is_intact) = is_intact {
-        hub.observe(Observation::Drift(DriftEvent::StandbyIntact(from, is_intact)));
+        hub.observe(Observation::Drift(DriftEvent::StandbyIntact { from, is_intact }));
     }
     gateway.with_standby(from, |it| it.has_pool = has_pool);
     hub.observe(Observation::StandbyReplayed(from, gateway.with_standby(from, |it| it.applied)));

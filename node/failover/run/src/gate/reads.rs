@@ -11,7 +11,9 @@ use std::time::Duration;
 use pgraft_failover::{Epoch, Lsn, ServerId};
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::keeper::Keeper;
-use pgraft_supervisor::reads::{LEASE_REQUEST_MS, LeaseGrant, LeaseRequest, READ_LEASE_MS_MAX};
+use pgraft_supervisor::reads::{
+    LEASE_REQUEST_MS, LeaseGrant, LeaseHolder, LeaseRequest, READ_LEASE_MS_MAX,
+};
 use pgraft_supervisor::{Gate, Input, Supervisor, WalHistory};
 use tokio::time::{sleep, timeout};
 
@@ -21,7 +23,7 @@ use crate::files;
 use crate::hub::Hub;
 use crate::link::Links;
 use crate::link::protocol::{Link, Purpose, Reply, dial};
-use crate::postgres::records::WalReader;
+use crate::postgres::records::wal_reader;
 use crate::scope::{run_blocking, with_timeout};
 
 const GRANT_DURATION: Duration = Duration::from_millis(READ_LEASE_MS_MAX as u64);
@@ -40,8 +42,7 @@ pub(super) async fn grant_leases(
     to: ServerId,
     gate: Gate,
 ) -> Result<()> {
-    // The random number distinguishes the connections of one standby.
-    let holder = (to, files::random());
+    let holder = LeaseHolder { server: to, connection: files::random() };
     link.send(&Reply::Accepted).await?;
     loop {
         let (wants_lease, replayed) = with_timeout(GRANT_DURATION * 4, link.receive()).await?;
@@ -120,7 +121,7 @@ async fn exchange_requests(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<(
         };
         let (ms, released, waiting) = with_timeout(GRANT_DURATION, exchange).await?;
         let grant = LeaseGrant { epoch, ms, released, waiting };
-        hub.on_aged_input(sent_ns, |age_ms| Input::LeaseGranted(grant, age_ms));
+        hub.on_aged_input(sent_ns, |age_ms| Input::LeaseGranted { grant, age_ms });
         match (std::mem::replace(&mut wanted_before, wants_lease), wants_lease) {
             (false, true) => tracing::info!("this standby takes a read lease"),
             (true, false) => tracing::info!("no read lease; fresh reads now ask the primary"),
@@ -183,13 +184,14 @@ async fn read_replayed_lsn(hub: &Hub) -> Option<Lsn> {
     let flushed = hub.keeper().flushed();
     let known = next_request(&hub.keeper()).replayed;
     let instance = hub.instance().filter(|_| known < flushed.lsn)?;
-    let sizes @ (_, page_bytes) = (instance.segment_bytes, instance.page_bytes);
-    let lsn = instance.wal_report(false).await.ok()?.replayed;
+    let sizes = instance.wal_sizes();
+    let page_bytes = sizes.page_bytes;
+    let lsn = instance.wal_report().await.ok()?.replayed;
     if lsn >= flushed.lsn || !flushed.lsn.is_multiple_of(page_bytes) {
         return Some(lsn);
     }
     let mut reader =
-        WalReader::new(hub.options.pgdata.join("pg_wal"), WalHistory(vec![flushed]), sizes);
+        wal_reader(hub.options.pgdata.join("pg_wal"), WalHistory(vec![flushed]), sizes);
     let ends_inside_record = run_blocking(move || reader.may_continue(lsn, flushed.lsn)).await;
     Some(if ends_inside_record { flushed.lsn } else { lsn })
 }

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use pgraft_failover::{Epoch, ServerId};
-use pgraft_run_types::status::Role;
+use pgraft_run_types::status::{PoolStep, Role};
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::{Keeper, Observation};
 use pgraft_supervisor::pool::{PoolCall, PrimaryTime};
@@ -51,8 +51,8 @@ pub(crate) fn is_waiting(options: &Options, keeper: &Keeper) -> bool {
     options.switchover_command.is_some() && keeper.pool().is_waiting()
 }
 
-pub(crate) fn failure(options: &Options, keeper: &Keeper) -> Option<String> {
-    options.switchover_command.as_ref().and(keeper.pool().failure()).map(str::to_owned)
+pub(crate) fn failure(options: &Options, keeper: &Keeper) -> Option<PoolStep> {
+    options.switchover_command.as_ref().and(keeper.pool().failure())
 }
 
 /// Makes the calls for as long as `pgraft run` runs.
@@ -109,7 +109,7 @@ async fn make_calls(hub: &Hub, shell_line: &str, found: &Cell<Option<PoolTarget>
                 continue;
             }
         };
-        hub.observe(Observation::PoolAnswered(call, result.is_ok()));
+        hub.observe(Observation::PoolAnswered { call, has_succeeded: result.is_ok() });
         failures.warn(if is_pause { "pausing the pool" } else { "resuming the pool" }, result);
     }
 }
@@ -125,7 +125,7 @@ async fn run_command(
     command.env("PGRAFT_STEP", if let PoolCall::Pause(_) = call { "pause" } else { "resume" });
     command.env("PGRAFT_NAME", &options.name).env("PGRAFT_PID", std::process::id().to_string());
     let last_serving = hub.keeper().last_serving_primary().map(|it| PoolTarget {
-        epoch: it.at.0,
+        epoch: it.at.epoch,
         primary: it.primary,
         port: it.port,
     });

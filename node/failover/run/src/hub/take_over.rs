@@ -14,6 +14,14 @@ use pgraft_supervisor::take_over::{Reaction, predates_bootstrap, react};
 use super::Hub;
 use crate::generation::{TakeOverRecord, TakeOverStage};
 
+/// The servers that may use the gate.
+#[derive(Default)]
+pub(crate) struct KnownMembers {
+    /// PostgreSQL's system identifier.
+    pub(crate) system: u64,
+    pub(crate) members: BTreeMap<ServerId, Member>,
+}
+
 impl Hub {
     pub(crate) fn take_over_record(&self) -> Option<TakeOverRecord> {
         self.take_over.borrow().clone()
@@ -35,10 +43,18 @@ impl Hub {
         recorded.or_else(known).unwrap_or_default()
     }
 
-    /// The system identifier, and the servers that may use the gate.
-    pub(crate) fn known_members(&self) -> Option<(u64, BTreeMap<ServerId, Member>)> {
-        let recorded = self.take_over.borrow().as_ref().map(|it| (it.system, it.members.clone()));
-        recorded.or_else(|| self.keeper().cluster().map(|it| (it.system_id, it.members.clone())))
+    /// The members according to the record of a take-over, or else to the cluster's state.
+    pub(crate) fn known_members(&self) -> Option<KnownMembers> {
+        let recorded = self
+            .take_over
+            .borrow()
+            .as_ref()
+            .map(|it| KnownMembers { system: it.system, members: it.members.clone() });
+        recorded.or_else(|| {
+            self.keeper()
+                .cluster()
+                .map(|it| KnownMembers { system: it.system_id, members: it.members.clone() })
+        })
     }
 
     /// The state of the machine, also while this server has no node.
@@ -47,8 +63,7 @@ impl Hub {
     }
 
     pub(crate) fn member(&self, id: ServerId) -> Option<Member> {
-        let (_, mut members) = self.known_members()?;
-        members.remove(&id)
+        self.known_members()?.members.remove(&id)
     }
 
     /// Handles the generation that another server has sent. If it replaces this server's own,
@@ -79,7 +94,7 @@ impl Hub {
         stage: TakeOverStage,
     ) -> Option<TakeOverRecord> {
         let former = self.take_over_record().map_or_else(|| self.generation(), |it| it.former);
-        let (system, members) = self.known_members()?;
+        let KnownMembers { system, members } = self.known_members()?;
         let id = self.keeper().id()?;
         let machine_state = |it: &Cluster| {
             (it.clone(), it.eras.clone(), it.sites.clone(), it.discards.is_unsupported)

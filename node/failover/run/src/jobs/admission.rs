@@ -53,7 +53,7 @@ pub(crate) async fn inspect_pgdata(
         jobs.claim_directory().await?;
     }
     run_blocking(|| directory::move_ready_content_up(pgdata)).await?;
-    gateway.load_schedule(false).await?;
+    gateway.load_schedule().await?;
     if is_usable {
         run_blocking(|| era_switch::restore_control_file(options)).await?;
         directory::check_contents(pgdata)?;

@@ -55,7 +55,7 @@ impl Launch {
     /// The settings to pass. Of two values for one name, PostgreSQL takes the later one.
     fn settings(&self, hub: &Hub) -> Result<Vec<(&'static str, String)>> {
         let Launch { mode, configured, control } = self;
-        let (segment_bytes, _) = control.wal_sizes();
+        let segment_bytes = control.wal_sizes().segment_bytes;
         let mut settings = configured.for_cluster(hub.options, segment_bytes)?;
         if let LaunchMode::LeaveCluster(_) | LaunchMode::Alone = mode {
             settings.retain(|(name, _)| {

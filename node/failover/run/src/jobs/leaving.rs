@@ -114,7 +114,11 @@ pub(crate) async fn abandon(hub: &Hub, archive: &Archive) -> Result<()> {
     // Logical replication must not simply continue on a server that may lack commits.
     let holds_subscriptions = hub.keeper().must_block_subscriptions();
     let drops_slots = hub.keeper().must_drop_logical_slots();
-    discards::hold_subscriptions(hub.options, holds_subscriptions).await?;
+    if holds_subscriptions {
+        discards::hold_subscriptions(hub.options).await?;
+    } else {
+        discards::release_subscriptions(hub.options).await?;
+    }
     run_blocking(move || {
         if drops_slots {
             slot_files::drop_logical_slots(pgdata)?;

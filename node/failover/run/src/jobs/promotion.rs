@@ -61,7 +61,7 @@ pub(crate) async fn read_wal(
             .wait_at_most(REPLAY_POLL, |_| gateway.waiting_postmaster() == Some(instance.pid))
             .await;
         // If PostgreSQL has exited, the keeper learns that separately, and cancels this job.
-        let report = match instance.wal_report(false).await {
+        let report = match instance.wal_report().await {
             Err(_) if instance.exit_status().is_some() => std::future::pending().await,
             report => report?,
         };
@@ -81,7 +81,8 @@ pub(crate) async fn read_wal(
                 return Ok(JobOutcome::NeedsRestart);
             }
         } else if report.replayed == progress.lsn {
-            replay::diagnose_standstill(hub, &instance, &report, false).await?;
+            let awaits_primary = false;
+            replay::diagnose_standstill(hub, &instance, &report, awaits_primary).await?;
         }
         let needs_start = match is_at_end {
             false if report.paused => {
@@ -100,8 +101,7 @@ pub(crate) async fn read_wal(
         } else if is_at_end {
             return examine_end(hub, replay::replayed(&report)).await.map(JobOutcome::Replayed);
         } else if report.paused {
-            let resume_replay = true;
-            instance.wal_report(resume_replay).await?;
+            instance.resume_replay().await?;
         }
         show_replay(hub, jobs, report.replayed, &mut progress);
     }
@@ -113,7 +113,8 @@ async fn examine_end(hub: &Hub, end: Position) -> Result<EndOfWal> {
     let instance = hub.running_instance()?;
     let pgdata = &hub.options.pgdata;
     let state = hub.keeper().persistent_state();
-    let sizes @ (segment_bytes, _) = instance.wal_sizes();
+    let sizes = instance.wal_sizes();
+    let segment_bytes = sizes.segment_bytes;
     // A primary flushes WAL before the gate learns of it, so the files can have more than was
     // recorded. They can be trusted after a crash, but not after a power cut, which tears writes.
     let has_no_gaps = instance.follows_crash
@@ -122,7 +123,7 @@ async fn examine_end(hub: &Hub, end: Position) -> Result<EndOfWal> {
     let may_be_inconsistent = state.is_new_copy || state.contents != Contents::Complete;
     let is_consistent = may_be_inconsistent && {
         let control = hub.programs.control_data(pgdata).await?;
-        control.number("Backup start location") == 0 && control.min_recovery_point().lsn <= end.lsn
+        !control.awaits_backup_end() && control.min_recovery_point().lsn <= end.lsn
     };
     run_blocking(move || {
         let timelines = TimelineFiles::of(pgdata);
@@ -181,13 +182,13 @@ pub(crate) async fn promote(
     let holds_subscriptions = hub.keeper().must_block_subscriptions();
     let drops_slots = hub.keeper().must_drop_logical_slots();
     if holds_subscriptions {
-        discards::hold_subscriptions(hub.options, true).await?;
+        discards::hold_subscriptions(hub.options).await?;
     }
     run_blocking(|| files::write(&pgdata.join("promote"), "")).await?;
     instance.signal(Signal::USR1);
     let promoted = async {
         loop {
-            match instance.wal_report(true).await {
+            match instance.resume_replay().await {
                 Ok(report) if report.in_recovery || report.flushed <= fork.lsn => {}
                 ended => break ended,
             }

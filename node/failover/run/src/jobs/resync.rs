@@ -202,7 +202,8 @@ pub(crate) async fn check_space(hub: &Hub, links: &Links, primary: ServerId) -> 
             .map(|_| old_folder(pgdata))
             .into_iter()
             .chain([pgdata.join(NEW)]);
-        let room = replaced.map(|it| files::size(&it)).sum::<u64>() + files::space(pgdata)?.0;
+        let room =
+            replaced.map(|it| files::size(&it)).sum::<u64>() + files::space(pgdata)?.free_bytes;
         if room >= size.bytes + SPARE_BYTES {
             return prepare_target(Layout::with_stored_links(options, major)?, &size).map(drop);
         }

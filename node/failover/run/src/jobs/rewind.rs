@@ -104,8 +104,8 @@ pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> JobOutcome {
 /// An incomplete record does not count: every failover drops it, and it contains no acknowledged
 /// commit.
 async fn start_of_removed_records(hub: &Hub, timeline: Timeline) -> Result<Option<Lsn>> {
-    let Some(ends) = hub.keeper().committed_wal_lost_by_rewind() else { return Ok(None) };
-    let [fork, quorum] = ends.map(|lsn| Position { timeline, lsn });
+    let Some(lost) = hub.keeper().committed_wal_lost_by_rewind() else { return Ok(None) };
+    let [fork, quorum] = [lost.start, lost.end].map(|lsn| Position { timeline, lsn });
     let pgdata = &hub.options.pgdata;
     let sizes = hub.programs.control_data(pgdata).await?.wal_sizes();
     let is_incomplete_record = run_blocking(move || {
@@ -130,7 +130,7 @@ async fn save_wal(hub: &Hub) -> Result<()> {
         (None, None) => return Ok(()),
     };
     let folder = options.data_dir.join(name);
-    let (segment_bytes, _) = hub.programs.control_data(&options.pgdata).await?.wal_sizes();
+    let segment_bytes = hub.programs.control_data(&options.pgdata).await?.wal_sizes().segment_bytes;
     let wal_folder = WalFolder::new(&options.pgdata, segment_bytes);
     run_blocking(move || {
         let names = files::names(&options.pgdata.join("pg_wal"))?;
@@ -144,7 +144,7 @@ async fn save_wal(hub: &Hub) -> Result<()> {
         let bytes = names.iter().map(|name| files::size(&wal_folder.path(*name))).sum();
         if files::exists(&folder)? {
             return Ok(());
-        } else if files::space(&options.data_dir)?.0 / 2 < bytes {
+        } else if files::space(&options.data_dir)?.free_bytes / 2 < bytes {
             return retryable(format!("data_dir has no room for {}", files::megabytes(bytes)));
         }
         files::replace(&folder, |new| {

@@ -165,8 +165,8 @@ async fn ask_for_slots(hub: &Hub, links: &Links, id: ServerId) -> ServerStatus {
     {
         let question = dial(hub, links, id, Purpose::Era(Inquiry::Slots));
         if let Ok((_, Reply::Findings(found))) = with_timeout(COMMAND_LIMIT, question).await {
-            server.slots.physical = found.slots(false).cloned().collect();
-            server.slots.failover = Some(found.slots(true).cloned().collect());
+            server.slots.physical = found.physical_slots().cloned().collect();
+            server.slots.failover = Some(found.logical_slots().cloned().collect());
         }
         server.slots.failover.get_or_insert_default();
     }

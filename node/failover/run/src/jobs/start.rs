@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pgraft_failover::{Lsn, Position, Timeline};
+use pgraft_failover::{Position, Timeline};
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::keeper::{JobId, JobOutcome, StartMode};
 use pgraft_supervisor::slots;
@@ -88,7 +88,7 @@ pub(crate) async fn configure(
     let layout = layout?;
     run_blocking(|| recovery::clean_backup(pgdata)).await?;
     hub.report_result(Layout::NOTE, run_blocking(move || layout.store(options)).await);
-    gateway.load_schedule(true).await?;
+    gateway.load_or_create_schedule().await?;
     config::before_start(hub, config).await?;
     if config.cluster_value(PRELOAD).is_none() {
         hub.report_result(
@@ -112,7 +112,7 @@ pub(crate) async fn configure(
             return Ok(JobOutcome::LacksCheckpoint(file));
         }
     }
-    discards::hold_subscriptions(hub.options, false).await?;
+    discards::release_subscriptions(hub.options).await?;
     if hub.keeper().must_drop_logical_slots() {
         run_blocking(|| slot_files::drop_logical_slots(pgdata)).await?;
     } else if hub.keeper().delay_ms().is_some() {
@@ -156,10 +156,11 @@ fn segment_lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Op
     if files::exists(&pgdata.join("backup_label"))? {
         return Ok(None);
     }
-    for label in ["Latest checkpoint location", "Latest checkpoint's REDO location"] {
-        let at = Position { timeline: control.timeline(), lsn: Lsn(control.number(label)) };
+    for lsn in [control.checkpoint_lsn(), control.redo_lsn()] {
+        let at = Position { timeline: control.timeline(), lsn };
         if !TimelineFiles::of(pgdata).has_record_after(at, control.wal_sizes())? {
-            let file = WalFolder::new(pgdata, control.wal_sizes().0).path(WalFile::Segment(at));
+            let file = WalFolder::new(pgdata, control.wal_sizes().segment_bytes)
+                .path(WalFile::Segment(at));
             return Ok(Some(file.display().to_string()));
         }
     }
@@ -221,7 +222,8 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
     if let LaunchMode::Standby { uses_archive: true } = launch.mode {
         tracing::info!("PostgreSQL replays WAL from the archive");
     } else if let LaunchMode::LeaveCluster(timeline) = launch.mode {
-        archive::before_leaving(hub, archive, timeline, launch.control.wal_sizes().0).await?;
+        archive::before_leaving(hub, archive, timeline, launch.control.wal_sizes().segment_bytes)
+            .await?;
     }
     // The fence is shared memory through which pgraft tells its extension whether to serve clients.
     hub.fence.knows_fresh_reads.store(false, Ordering::Release);

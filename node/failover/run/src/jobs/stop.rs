@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::keeper::{PostgresEvent, StopMode};
+use pgraft_supervisor::pool::PrimaryTime;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -66,7 +67,7 @@ pub(super) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway) -> Result
 /// Runs the operator's command that pauses the pool, here and on the standbys that are nearly
 /// caught up, and waits for all of them.
 async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
-    let pause_request = (hub.keeper().epoch(), now_ns());
+    let pause_request = PrimaryTime { epoch: hub.keeper().epoch(), ns: now_ns() };
     let followers = gateway.standbys().clone();
     // Only a move to another site waits for the pools there.
     let is_moving = hub.keeper().cluster().is_some_and(|it| it.sites.moving.is_some());

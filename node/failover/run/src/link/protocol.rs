@@ -32,6 +32,7 @@ use super::peers::Peer;
 use super::{Links, backoff};
 use crate::error::{Result, fatal, retryable};
 use crate::hub::Hub;
+use crate::hub::take_over::KnownMembers;
 use crate::postgres::wal_folder::WalFile;
 use crate::postgres::wire::Parameters;
 use crate::scope::with_timeout;
@@ -69,7 +70,8 @@ struct Hello {
 
 impl Hello {
     fn new(hub: &Hub, links: &Links, to: ServerId, purpose: Purpose) -> Result<Hello> {
-        let Some(((system, _), from)) = hub.known_members().zip(hub.keeper().id()) else {
+        let Some((system, from)) = hub.known_members().map(|it| it.system).zip(hub.keeper().id())
+        else {
             return retryable("this server does not know its cluster yet");
         };
         let major = hub.programs.major();
@@ -286,16 +288,19 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
 
 /// A connection, and its other side if that is a gate.
-pub(crate) struct Link(pub(crate) BufReader<Box<dyn Stream>>, Option<Rc<Peer>>);
+pub(crate) struct Link {
+    pub(crate) stream: BufReader<Box<dyn Stream>>,
+    peer: Option<Rc<Peer>>,
+}
 
 impl Link {
     pub(crate) fn over(stream: impl Stream + 'static) -> Link {
-        Link(BufReader::new(Box::new(stream)), None)
+        Link { stream: BufReader::new(Box::new(stream)), peer: None }
     }
 
     /// Returns a function that reads the pause of TCP between repetitions of a lost packet.
     pub(crate) fn backoff(&self) -> impl Fn() -> Duration + use<> {
-        let peer = self.1.clone();
+        let peer = self.peer.clone();
         move || {
             peer.as_ref()
                 .and_then(|it| backoff::retransmission_timeout(&it.socket))
@@ -306,18 +311,18 @@ impl Link {
     pub(crate) async fn send(&mut self, message: &impl Serialize) -> Result<()> {
         let mut line = serde_json::to_vec(message).expect("JSON has all its types");
         line.push(b'\n');
-        self.0.write_all(&line).await?;
-        Ok(self.0.flush().await?)
+        self.stream.write_all(&line).await?;
+        Ok(self.stream.flush().await?)
     }
 
     /// Waits until a message begins, or the connection ends. It can be canceled without a loss.
     pub(crate) async fn readable(&mut self) {
-        let _seen_by_receive = self.0.fill_buf().await;
+        let _seen_by_receive = self.stream.fill_buf().await;
     }
 
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
         let mut line = Vec::new();
-        if (&mut self.0).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
+        if (&mut self.stream).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
             return retryable("the other side has closed the connection");
         }
         serde_json::from_slice(&line)
@@ -360,7 +365,7 @@ pub(super) async fn dial_timed(
 ) -> Result<(Link, Reply)> {
     let Some(member) = hub.member(to) else { return retryable("it has not registered yet") };
     let (mut link, peer) = connect(links, to, &member, round_trip).await?;
-    link.1 = Some(links.peers.add(peer));
+    link.peer = Some(links.peers.add(peer));
     if hub.keeper().is_in_other_era() && !purpose.spans_eras() {
         return retryable("this server is changing its database");
     }
@@ -460,7 +465,7 @@ pub(crate) async fn accept_link(
             hub.on_generation(&hello.generation);
         }
         let Some(refusal) = refusal(hub, links, &hello, &peer) else {
-            link.1 = Some(links.peers.add(peer));
+            link.peer = Some(links.peers.add(peer));
             links.add_left_out(&hello.left_out);
             return Ok((link, hello.from, hello.purpose));
         };
@@ -474,7 +479,7 @@ pub(crate) async fn accept_link(
 /// replaced all servers that this one knows, so any server with a certificate of the cluster's
 /// authority is believed, except for a removed one.
 async fn brings_trusted_generation(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> bool {
-    let (system, _) = hub.known_members().unwrap_or_default();
+    let system = hub.known_members().unwrap_or_default().system;
     let new = &hello.generation;
     let is_relevant = *new != hub.generation()
         && hello.version == VERSION
@@ -498,7 +503,7 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
     let own = &hub.options.name;
     let generation = hub.generation();
     let refused = |why| Some(Reply::Refused(why));
-    let (system, members) = hub.known_members().unwrap_or_default();
+    let KnownMembers { system, members } = hub.known_members().unwrap_or_default();
     // After a take-over, one site can have upgraded its database without the other.
     let mut take_overs = hello.generation.take_overs.iter().chain(&generation.take_overs);
     let spans_take_over =

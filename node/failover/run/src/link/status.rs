@@ -65,7 +65,7 @@ pub(crate) async fn ask(hub: &Hub, links: &Links, id: ServerId, limit: Duration)
         answer = dial_timed(hub, links, id, Purpose::Status, &round_trip) => answer,
         silence = deadline => silence,
     };
-    let is_gone = hub.known_members().is_some_and(|(_, members)| has_rejoined(&members, id));
+    let is_gone = hub.known_members().is_some_and(|known| has_rejoined(&known.members, id));
     let note = match answer {
         Ok((_, Reply::Status(status))) => return with_derived_fields(*status),
         Ok((_, other)) => format!("it has answered {other:?}"),

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::process_tree;
 use crate::error::{AtPath, Result, retryable};
 use crate::scope::{self, WorkToken};
-use crate::steps::IoStep;
+use crate::steps::{IoStep, Pace};
 
 /// An environment variable for the programs that write into a data directory. Its value identifies
 /// the server. So their children are found even after `setsid`, and after the end of `pgraft run`.
@@ -57,7 +57,8 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Kills the processes of a group, and those with this value of [`WRITER_VARIABLE`]. Waits for their end.
+/// Kills the processes of a group, and those with this value of [`WRITER_VARIABLE`]. Waits for
+/// their end.
 pub(crate) fn kill_all(group: Option<Pid>, writer: Option<&str>) {
     let variable = writer.map(|value| format!("{WRITER_VARIABLE}={value}").into_bytes());
     let pid_to_kill = |folder: PathBuf| {
@@ -89,7 +90,7 @@ pub(crate) async fn capture(command: &mut Command) -> Result<Output> {
     let program = PathBuf::from(command.as_std().get_program());
     let name = program.file_name().unwrap_or_default().display();
     let run = async {
-        let _step = IoStep::begin(&format!("ask {name}"), true).await?;
+        let _step = IoStep::begin(&format!("ask {name}"), Pace::Quick).await?;
         let mut command = std::mem::replace(command, Command::new(&program));
         // On a busy computer, starting many programs on this thread would delay the heartbeats.
         let start = move || {
@@ -142,8 +143,9 @@ pub(crate) fn spawn(command: &mut Command, parent_death_signal: i32) -> Result<C
     command.process_group(0).spawn().at(&program)
 }
 
-/// Runs a slow program, whose messages go to our log. The children of a [`WRITER_VARIABLE`] are killed when
-/// it ends. If standard error is piped, a failure quotes its first error, or else its last line.
+/// Runs a slow program, whose messages go to our log. The children of a [`WRITER_VARIABLE`] are
+/// killed when it ends. If standard error is piped, a failure quotes its first error, or else its
+/// last line.
 pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
     run_reading(name, command, |_| {}).await
 }
@@ -154,7 +156,7 @@ pub(crate) async fn run_reading(
     command: &mut Command,
     on_line: impl FnMut(&str),
 ) -> Result<()> {
-    let _step = IoStep::begin(&format!("run {name}"), false).await?;
+    let _step = IoStep::begin(&format!("run {name}"), Pace::MayBeSlow).await?;
     run_to_end(name, command, on_line).await
 }
 
@@ -165,7 +167,7 @@ pub(crate) async fn run_server(
     command: &mut Command,
     is_ready: impl Fn() -> bool,
 ) -> Result<()> {
-    let start = IoStep::begin(&format!("run {name}"), false).await?;
+    let start = IoStep::begin(&format!("run {name}"), Pace::MayBeSlow).await?;
     let steps = async {
         while !is_ready() {
             sleep(READY_POLL).await;
@@ -174,7 +176,7 @@ pub(crate) async fn run_server(
         while is_ready() {
             sleep(READY_POLL).await;
         }
-        let _stop = IoStep::begin(&format!("stop {name}"), false).await?;
+        let _stop = IoStep::begin(&format!("stop {name}"), Pace::MayBeSlow).await?;
         std::future::pending::<Result<()>>().await
     };
     tokio::select! {

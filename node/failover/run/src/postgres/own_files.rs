@@ -126,7 +126,7 @@ pub(super) fn mentioned(pgdata: &Path, options: &[std::ffi::OsString]) -> Result
 /// The named files: the outermost [`mentioned`] paths, without the usual files that exist, and
 /// without folders that contain a tablespace or the WAL.
 fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> {
-    let links = Layout::of(pgdata, 0)?.links;
+    let links = Layout::without_major(pgdata)?.links;
     let has_data = |it: &PathBuf| links.values().any(|folder| folder.starts_with(pgdata.join(it)));
     let mut found =
         Vec::from_iter(mentioned(pgdata, options)?.into_iter().filter(|it| !has_data(it)));
@@ -241,7 +241,7 @@ pub(crate) fn save_from(pgdata: &Path, options: &Options, to: &Path) -> Result<(
 /// Copies a file or a folder. A folder gets at most half of the free space, newest files first, so
 /// that years of logs do not fill the disk. Unreadable files are skipped, and stop no rewind.
 fn copy_newest(from: &Path, to: &Path) -> Result<()> {
-    let mut budget_bytes = files::space(to)?.0 / 2;
+    let mut budget_bytes = files::space(to)?.free_bytes / 2;
     if !from.is_symlink() && access(from, Access::READ_OK).is_err() {
         tracing::warn!("{} is unreadable, and is not saved", from.display());
         return Ok(());

@@ -25,12 +25,18 @@ use super::process_tree;
 use crate::error::{Result, retryable};
 use crate::periods;
 use crate::scope::run_blocking;
-use crate::steps::IoStep;
+use crate::steps::{IoStep, Pace};
 
 /// How often the end of the process is looked for, while it is expected.
 const END_POLL: Duration = Duration::from_millis(2);
 /// The same while it is not expected.
 const WATCH_POLL: Duration = Duration::from_millis(50);
+
+/// What a question to the worker does to a pause of the replay.
+enum ReplayPause {
+    Keep,
+    End,
+}
 
 pub(crate) struct Process {
     pub(crate) pid: u32,
@@ -53,7 +59,7 @@ impl Process {
         socket: PathBuf,
         pgdata: PathBuf,
     ) -> Result<Process> {
-        let _step = IoStep::begin("run postgres", true).await?;
+        let _step = IoStep::begin("run postgres", Pace::Quick).await?;
         let (ours, theirs) = UnixDatagram::pair()?;
         if let Some(memory) = memory {
             let (memory, socket) = (memory.as_raw_fd(), theirs.as_raw_fd());
@@ -155,9 +161,19 @@ impl Process {
         }
     }
 
-    /// Asks the worker about the WAL, and waits without a limit. `resume` first ends a pause of the
-    /// replay. If PostgreSQL has exited, the error says why.
-    pub(crate) async fn wal_report(&self, resume: bool) -> Result<WalReport> {
+    /// Asks the worker about the WAL, and waits without a limit. If PostgreSQL has exited, the
+    /// error says why.
+    pub(crate) async fn wal_report(&self) -> Result<WalReport> {
+        self.report_or_exit_reason(ReplayPause::Keep).await
+    }
+
+    /// Like [`Self::wal_report`], but first ends a pause of the replay.
+    pub(crate) async fn resume_replay(&self) -> Result<WalReport> {
+        self.report_or_exit_reason(ReplayPause::End).await
+    }
+
+    async fn report_or_exit_reason(&self, pause: ReplayPause) -> Result<WalReport> {
+        let resume = matches!(pause, ReplayPause::End);
         match self.ask_worker(resume).await {
             Err(why) => {
                 timeout(WATCH_POLL * 40, self.exit_reason()).await.map_or(Err(why), retryable)

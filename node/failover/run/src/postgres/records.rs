@@ -9,7 +9,6 @@ use pgraft_failover::{Lsn, Timeline};
 use pgraft_formats::file_names::segment_name;
 use pgraft_formats::page::{self, WalSizes};
 use pgraft_formats::reader::{PageSource, RecordReader};
-use pgraft_formats::record::Record;
 use pgraft_supervisor::WalHistory;
 
 use crate::error::{AtPath, Error, Result};
@@ -18,41 +17,14 @@ use crate::files;
 /// This many pages in a row without WAL can be damaged ones. More are the unused rest of a segment.
 const DAMAGED_PAGES_MAX: u64 = 16;
 
-/// A [`RecordReader`] for segment files. That type describes the methods.
-pub(crate) struct WalReader {
-    pub(super) records: RecordReader<SegmentFiles>,
+pub(crate) type WalReader = RecordReader<SegmentFiles>;
+
+/// Returns a reader of the segments in `folder` that belong to the history `wal`.
+pub(crate) fn wal_reader(folder: PathBuf, wal: WalHistory, sizes: WalSizes) -> WalReader {
+    RecordReader::new(SegmentFiles { folder, wal, sizes, cached: None }, sizes)
 }
 
-impl WalReader {
-    pub(crate) fn new(
-        folder: PathBuf,
-        wal: WalHistory,
-        (segment_bytes, page_bytes): (u64, u64),
-    ) -> WalReader {
-        let sizes = WalSizes { segment_bytes, page_bytes };
-        WalReader {
-            records: RecordReader::new(SegmentFiles { folder, wal, sizes, cached: None }, sizes),
-        }
-    }
-
-    pub(crate) fn page_at(&mut self, lsn: Lsn) -> Option<&[u8]> {
-        self.records.page_at(lsn)
-    }
-
-    pub(super) fn record_at(&mut self, lsn: Lsn) -> Result<Option<Record>> {
-        self.records.record_at(lsn)
-    }
-
-    pub(crate) fn may_continue(&mut self, lsn: Lsn, end: Lsn) -> bool {
-        self.records.may_continue(lsn, end)
-    }
-
-    pub(crate) fn is_incomplete(&mut self, lsn: Lsn, end: Lsn) -> bool {
-        self.records.is_incomplete(lsn, end)
-    }
-}
-
-pub(super) struct SegmentFiles {
+pub(crate) struct SegmentFiles {
     folder: PathBuf,
     /// Where each timeline of the history ends.
     wal: WalHistory,

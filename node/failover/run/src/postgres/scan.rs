@@ -46,8 +46,9 @@ pub(crate) enum TargetSearchOutcome {
 pub(crate) struct TargetSearch {
     pub(crate) reader: WalReader,
     pub(crate) target: RecoveryTarget,
-    /// Where the backup begins, and where it ends if that is known.
-    pub(crate) backup: (Lsn, Option<Lsn>),
+    pub(crate) backup_start: Lsn,
+    /// Where the backup ends, once that is known.
+    backup_end: Option<Lsn>,
     /// Where the next record to read begins.
     pub(crate) next_lsn: Lsn,
     /// The best cut so far.
@@ -71,18 +72,27 @@ fn may_cut_after(record: &Record, target: RecoveryTarget) -> bool {
     }
 }
 
+/// The result of [`cut_after`].
+#[derive(Debug)]
+pub(crate) struct FoundCut {
+    pub(crate) cut: RestoreEnd,
+    /// Whether the stored WAL shows that all commits before the target have arrived.
+    pub(crate) is_target_reached: bool,
+}
+
 /// Finds the next cut for a delayed standby, which has the WAL before `start`, in the stored WAL
-/// before `end`. Also returns whether the target is reached.
+/// before `end`.
 ///
 /// Unless `bytes_max` is `u64::MAX`, this reads only a batch of about that size. In a full batch
 /// without a commit, the cut follows the last record.
 pub(crate) fn cut_after(
     mut reader: WalReader,
     start: Lsn,
-    (end, target): (Lsn, RecoveryTarget),
+    end: Lsn,
+    target: RecoveryTarget,
     bytes_max: u64,
     describe_damage: impl Fn(Lsn) -> String,
-) -> Result<(RestoreEnd, bool)> {
+) -> Result<FoundCut> {
     let is_batch = bytes_max < u64::MAX;
     let mut at = start;
     let mut cut = RestoreEnd { lsn: start, ..RestoreEnd::default() };
@@ -115,20 +125,22 @@ pub(crate) fn cut_after(
     if !is_batch {
         cut.before_lock = before_drop(&mut reader, cut.lsn, possible_drop).or(cut.before_lock);
     }
-    Ok((cut, is_reached || target == RecoveryTarget::Lsn(at)))
+    Ok(FoundCut { cut, is_target_reached: is_reached || target == RecoveryTarget::Lsn(at) })
 }
 
 impl TargetSearch {
     pub(crate) fn new(
         reader: WalReader,
         target: RecoveryTarget,
-        backup: (Lsn, Option<Lsn>),
+        backup_start: Lsn,
+        backup_end: Option<Lsn>,
     ) -> TargetSearch {
         TargetSearch {
             reader,
             target,
-            backup,
-            next_lsn: backup.0,
+            backup_start,
+            backup_end,
+            next_lsn: backup_start,
             cut: RestoreEnd::default(),
             locks: LockTracker::default(),
             possible_drop: None,
@@ -137,14 +149,14 @@ impl TargetSearch {
 
     /// Reads as far as the files reach. Between two calls, a file may be replaced by a longer one.
     pub(crate) fn advance(&mut self) -> Result<TargetSearchOutcome> {
-        self.reader.records.source.clear_cache();
+        self.reader.source.clear_cache();
         while let Some(record) = self.reader.record_at(self.next_lsn)? {
             if is_after_target(&record, self.target) {
                 return Ok(self.finish());
             }
             match record.kind {
-                RecordKind::BackupEnd if record.backup_start() == Some(self.backup.0) => {
-                    self.backup.1.get_or_insert(record.next);
+                RecordKind::BackupEnd if record.backup_start() == Some(self.backup_start) => {
+                    self.backup_end.get_or_insert(record.next);
                 }
                 RecordKind::TablespaceCreate => return Ok(TargetSearchOutcome::NewTablespace),
                 RecordKind::ParameterChange => {
@@ -176,7 +188,7 @@ impl TargetSearch {
 
     /// Whether a replay up to the cut would reach the end of the backup.
     pub(crate) fn is_consistent(&self) -> bool {
-        self.backup.1.is_some_and(|end| end <= self.cut.lsn)
+        self.backup_end.is_some_and(|end| end <= self.cut.lsn)
     }
 
     /// Ends the search at the present cut.
@@ -199,13 +211,18 @@ pub(crate) fn is_only_shutdown(reader: &mut WalReader, start: Lsn, end: Lsn) -> 
         .is_some_and(|it| it.kind == RecordKind::CheckpointShutdown && end <= it.next))
 }
 
+pub(crate) struct RecordsEnd {
+    pub(crate) lsn: Lsn,
+    pub(crate) is_undamaged: bool,
+}
+
 /// Returns the end of the valid records from `at` on, and whether the WAL is undamaged up to `end`.
 /// A last record that continues after `end` is no damage.
-pub(crate) fn end_of_records(mut reader: WalReader, mut at: Lsn, end: Lsn) -> Result<(Lsn, bool)> {
+pub(crate) fn end_of_records(mut reader: WalReader, mut at: Lsn, end: Lsn) -> Result<RecordsEnd> {
     while let Some(record) = reader.record_at(at)? {
         at = record.next;
     }
-    Ok((at, end <= at || reader.may_continue(at, end)))
+    Ok(RecordsEnd { lsn: at, is_undamaged: end <= at || reader.may_continue(at, end) })
 }
 
 pub(crate) struct LastCommit {
@@ -229,7 +246,7 @@ pub(crate) fn last_commit(mut reader: WalReader, mut at: Lsn, flushed: Lsn) -> R
 /// Whether all WAL between two positions is there, and changes no rows but those of the statistics.
 /// A logical message of a client is a change. The WAL must be of PostgreSQL 15 or later.
 pub(crate) fn is_unchanged(mut reader: WalReader, at: Lsn, until: Lsn) -> Result<bool> {
-    changes::is_unchanged(&mut reader.records, at, until)
+    changes::is_unchanged(&mut reader, at, until)
 }
 
 /// If a `DROP DATABASE` is unfinished at `cut`: the last position at which nothing was locked.
@@ -238,5 +255,5 @@ fn before_drop(
     cut: Lsn,
     possible_drop: Option<PossibleDrop>,
 ) -> Option<Lsn> {
-    possible_drop?.confirm(&mut reader.records, cut)
+    possible_drop?.confirm(reader, cut)
 }

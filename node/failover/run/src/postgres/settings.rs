@@ -37,15 +37,21 @@ pub(crate) const FIXED_SETTINGS: [(&str, &str); 14] = [
     ("data_sync_retry", "off"),
 ];
 
-/// The limits that pgraft may raise: the setting, its label in `pg_controldata`, and pgraft's own
-/// minimum. A hot standby needs at least the primary's value, which is under that label.
-pub(crate) const RAISED_LIMITS: [(&str, &str, u64); 6] = [
-    ("max_connections", "max_connections setting", 0),
-    ("max_worker_processes", "max_worker_processes setting", 4),
-    ("max_wal_senders", "max_wal_senders setting", 20),
-    ("max_prepared_transactions", "max_prepared_xacts setting", 0),
-    ("max_locks_per_transaction", "max_locks_per_xact setting", 0),
-    ("max_replication_slots", "", 20),
+pub(crate) struct RaisedLimit {
+    pub(crate) name: &'static str,
+    /// What pgraft itself needs.
+    minimum: u64,
+}
+
+/// The settings that pgraft may raise: to its own minimum, and to the primary's value if a hot
+/// standby needs that.
+pub(crate) const RAISED_LIMITS: [RaisedLimit; 6] = [
+    RaisedLimit { name: "max_connections", minimum: 0 },
+    RaisedLimit { name: "max_worker_processes", minimum: 4 },
+    RaisedLimit { name: "max_wal_senders", minimum: 20 },
+    RaisedLimit { name: "max_prepared_transactions", minimum: 0 },
+    RaisedLimit { name: "max_locks_per_transaction", minimum: 0 },
+    RaisedLimit { name: "max_replication_slots", minimum: 20 },
 ];
 
 const STANDBY_DELAYS: [&str; 2] = ["max_standby_streaming_delay", "max_standby_archive_delay"];
@@ -79,7 +85,7 @@ impl ConfiguredSettings {
     /// Reads the files and the operator's options; without a data directory, only the options.
     pub(crate) async fn read(programs: &Programs, options: &Options) -> Result<ConfiguredSettings> {
         let names = RAISED_LIMITS
-            .map(|(name, ..)| name)
+            .map(|limit| limit.name)
             .into_iter()
             .chain(STANDBY_DELAYS)
             .chain(OTHER_NAMES);
@@ -123,13 +129,13 @@ impl ConfiguredSettings {
         self.get("wal_level") == "logical" && self.major >= slot_files::SLOT_SYNC_FIRST_MAJOR
     }
 
-    /// The values of [`RAISED_LIMITS`] for a start: as a standby with this `control` file, or else as
-    /// the primary.
+    /// The values of [`RAISED_LIMITS`] for a start: as a standby with this `control` file, or else
+    /// as the primary.
     pub(crate) fn limits(&self, control: Option<&ControlData>) -> [(&'static str, u64); 6] {
         // Without queries, a standby can have lower values.
         let control = control.filter(|_| self.get("hot_standby") != "off");
-        RAISED_LIMITS.map(|(name, label, least)| {
-            let needed = control.map_or(0, |control| control.number(label)).max(least);
+        RAISED_LIMITS.map(|RaisedLimit { name, minimum }| {
+            let needed = control.map_or(0, |control| control.primary_limit(name)).max(minimum);
             (name, self.get(name).parse().unwrap_or(0).max(needed))
         })
     }
@@ -167,7 +173,7 @@ impl ConfiguredSettings {
         let for_slots =
             slot_files::SLOT_SYNC_SETTINGS.into_iter().filter(|_| self.has_failover_slots());
         all.extend(for_slots.map(|(name, value)| (name, value.to_owned())));
-        let (_, disk_bytes) = files::space(&options.pgdata.join("pg_wal"))?;
+        let disk_bytes = files::space(&options.pgdata.join("pg_wal"))?.total_bytes;
         let mut replace_value = |name: &'static str, unwanted: &[&str], value: String| {
             let replaces =
                 unwanted.contains(&self.get(name)) && !self.explicit_defaults.contains(&name);

@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 
 use pgraft_failover::{Lsn, Position, Timeline};
 use pgraft_formats::file_names;
+use pgraft_formats::page::WalSizes;
 use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::history::is_valid;
 
 use super::programs::ControlData;
-use super::records::WalReader;
+use super::records::{WalReader, wal_reader};
 use super::wal_folder::{WalFile, WalFolder};
 use crate::error::Result;
 use crate::files;
@@ -89,14 +90,14 @@ impl TimelineFiles {
 
     /// Whether a valid record begins at the `end` of a replay, on its timeline or on the newest
     /// one.
-    pub(crate) fn has_record_after(&self, end: Position, sizes: (u64, u64)) -> Result<bool> {
+    pub(crate) fn has_record_after(&self, end: Position, sizes: WalSizes) -> Result<bool> {
         Ok(self.has_record_at(end.timeline, end.lsn, sizes)?
             || self.has_record_at(self.newest()?, end.lsn, sizes)?)
     }
 
     /// Whether a replay that stands at `end` has its next record, and need not change the timeline
     /// for it. Such a replay is only busy, or waits for a query.
-    pub(crate) fn can_replay_after(&self, end: Position, sizes: (u64, u64)) -> Result<bool> {
+    pub(crate) fn can_replay_after(&self, end: Position, sizes: WalSizes) -> Result<bool> {
         Ok(self.has_record_after(end, sizes)? && !self.continues_at(end, sizes)?)
     }
 
@@ -105,23 +106,23 @@ impl TimelineFiles {
         &self,
         end: Position,
         flushed: Position,
-        sizes: (u64, u64),
+        sizes: WalSizes,
     ) -> Result<bool> {
         if end.timeline == flushed.timeline {
             return Ok(self.reader(end.timeline, sizes)?.is_incomplete(end.lsn, flushed.lsn));
         }
         let is_in_first_record = (end.lsn..end.lsn + FIRST_RECORD_BYTES_MAX).contains(&flushed.lsn);
-        Ok(is_in_first_record && flushed.lsn.is_multiple_of(sizes.1))
+        Ok(is_in_first_record && flushed.lsn.is_multiple_of(sizes.page_bytes))
     }
 
     /// The start of the last page after the `end` of a replay that was written on its timeline.
     pub(crate) fn last_written_page(
         &self,
         end: Position,
-        sizes: (u64, u64),
+        sizes: WalSizes,
     ) -> Result<Option<Position>> {
-        let segments = self.reader(end.timeline, sizes)?.records.source;
-        let pg_wal = WalFolder::new(&self.0, sizes.0);
+        let segments = self.reader(end.timeline, sizes)?.source;
+        let pg_wal = WalFolder::new(&self.0, sizes.segment_bytes);
         let mut last = None;
         for name in files::names(&self.0)? {
             if let Some(WalFile::Segment(start)) = pg_wal.parse(&name)
@@ -139,7 +140,7 @@ impl TimelineFiles {
     }
 
     /// Whether an ancestor of the newest timeline ends here, and the next record is complete.
-    pub(crate) fn continues_at(&self, fork: Position, sizes: (u64, u64)) -> Result<bool> {
+    pub(crate) fn continues_at(&self, fork: Position, sizes: WalSizes) -> Result<bool> {
         let newest = self.newest()?;
         Ok(self.history(newest)?.contains(&fork) && self.has_record_at(newest, fork.lsn, sizes)?)
     }
@@ -190,18 +191,18 @@ impl TimelineFiles {
         )
     }
 
-    /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.
-    fn has_record(&self, timeline: Timeline, sizes: (u64, u64)) -> Result<bool> {
+    /// Whether the first record of a timeline is complete.
+    fn has_record(&self, timeline: Timeline, sizes: WalSizes) -> Result<bool> {
         self.fork(timeline)?.map_or(Ok(false), |fork| self.has_record_at(timeline, fork.lsn, sizes))
     }
 
-    fn has_record_at(&self, timeline: Timeline, lsn: Lsn, sizes: (u64, u64)) -> Result<bool> {
+    fn has_record_at(&self, timeline: Timeline, lsn: Lsn, sizes: WalSizes) -> Result<bool> {
         Ok(self.reader(timeline, sizes)?.record_at(lsn)?.is_some())
     }
 
     /// Reads the WAL of a timeline and of its ancestors.
-    pub(crate) fn reader(&self, timeline: Timeline, sizes: (u64, u64)) -> Result<WalReader> {
-        Ok(WalReader::new(
+    pub(crate) fn reader(&self, timeline: Timeline, sizes: WalSizes) -> Result<WalReader> {
+        Ok(wal_reader(
             self.0.clone(),
             self.wal_history(Position { timeline, lsn: Lsn::MAX })?,
             sizes,
@@ -218,7 +219,7 @@ mod tests {
 
     use super::*;
 
-    const SIZES: (u64, u64) = (1 << 20, 8192);
+    const SIZES: WalSizes = WalSizes { segment_bytes: 1 << 20, page_bytes: 8192 };
 
     /// Timeline 3 begins at `start`, with a record of 50 bytes of which `written` have arrived.
     fn has_record(start: u64, written: usize) -> bool {
@@ -239,7 +240,8 @@ mod tests {
             XLogPageHeaderData::xlp_pageaddr.write(page, number as u64 * 8192);
         }
         let places = (start..).filter(|at| {
-            at % SIZES.0 >= pg::SizeOfXLogLongPHD && at % SIZES.1 >= pg::SizeOfXLogShortPHD
+            at % SIZES.segment_bytes >= pg::SizeOfXLogLongPHD
+                && at % SIZES.page_bytes >= pg::SizeOfXLogShortPHD
         });
         for (at, byte) in places.zip(&record[..written]) {
             wal[at as usize] = *byte;
@@ -261,8 +263,8 @@ mod tests {
     #[test]
     fn a_timeline_is_not_removed_while_one_of_its_files_cannot_be_read() {
         let lines = [
-            ("Bytes per WAL segment", SIZES.0),
-            ("WAL block size", SIZES.1),
+            ("Bytes per WAL segment", SIZES.segment_bytes),
+            ("WAL block size", SIZES.page_bytes),
             ("Latest checkpoint's TimeLineID", 1),
         ];
         let output = lines.map(|(label, value)| format!("{label}: {value}\n")).concat();

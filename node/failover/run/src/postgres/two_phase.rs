@@ -38,7 +38,7 @@ fn files_after_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option
         return Ok(Some(Vec::new()));
     }
     let timelines = TimelineFiles::of(pgdata);
-    let mut reader = timelines.reader(timelines.newest()?, control.wal_sizes())?.records;
+    let mut reader = timelines.reader(timelines.newest()?, control.wal_sizes())?;
     let label = files::text(&pgdata.join("backup_label"))?;
     let checkpoint = recovery_checkpoint(&label, control, &mut reader)?;
     checkpoint.map(|checkpoint| prepared.prepared_after(checkpoint, &mut reader)).transpose()

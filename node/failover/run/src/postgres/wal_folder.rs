@@ -133,7 +133,8 @@ impl PgWalFolder for WalFolder {
 
     fn free_bytes(&self) -> Result<u64> {
         // Some file systems report no sizes.
-        files::space(&self.folder).map(|(free, all)| if all == 0 { u64::MAX } else { free })
+        files::space(&self.folder)
+            .map(|disk| if disk.total_bytes == 0 { u64::MAX } else { disk.free_bytes })
     }
 
     fn has(&self, wal_file: WalFile) -> Result<bool> {
@@ -151,7 +152,7 @@ impl PgWalFolder for WalFolder {
         Ok(self.ready()?.is_empty())
     }
 
-    fn mark(&self, wal_file: WalFile) -> Result<Option<ArchiveStatus>> {
+    fn archive_status(&self, wal_file: WalFile) -> Result<Option<ArchiveStatus>> {
         let has = |kind| files::exists(&self.status_file(&self.file_name(wal_file), kind));
         Ok(if has("ready")? {
             Some(ArchiveStatus::Ready)
@@ -160,7 +161,7 @@ impl PgWalFolder for WalFolder {
         })
     }
 
-    fn set_mark(&mut self, wal_file: WalFile, mark: Option<ArchiveStatus>) -> Result<()> {
+    fn set_archive_status(&mut self, wal_file: WalFile, mark: Option<ArchiveStatus>) -> Result<()> {
         let text = self.file_name(wal_file);
         match mark {
             Some(ArchiveStatus::Ready) => self.change_status(&text, "done", "ready"),
@@ -173,7 +174,7 @@ impl PgWalFolder for WalFolder {
 
     fn remove(&mut self, wal_file: WalFile) -> Result<()> {
         files::remove(&self.path(wal_file))?;
-        self.set_mark(wal_file, None)
+        self.set_archive_status(wal_file, None)
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use crate::error::{AtPath, Result, fatal, retryable};
-use crate::steps::IoStep;
+use crate::steps::{IoStep, Pace};
 
 /// `PG_PROTOCOL(3, 0)`.
 const PROTOCOL: u32 = 3 << 16;
@@ -191,7 +191,7 @@ async fn read_result(stream: &mut UnixStream) -> Result<PgResult<Vec<String>>> {
 /// counts as I/O in progress, under the name of its first words.
 pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<IoStep> {
     let words = Vec::from_iter(text.split_whitespace().take(4)).join(" ");
-    let step = IoStep::begin(format!("send {words}").trim_end(), false).await?;
+    let step = IoStep::begin(format!("send {words}").trim_end(), Pace::MayBeSlow).await?;
     stream.write_all(&query_message(text)).await?;
     Ok(step)
 }
@@ -235,6 +235,13 @@ pub(crate) fn error_field(error: &[u8], kind: u8) -> String {
 /// The LSN at this offset of a message.
 pub(crate) fn lsn_at(body: &[u8], at: usize) -> Option<Lsn> {
     Some(Lsn(u64::from_be_bytes(*body.get(at..)?.first_chunk()?)))
+}
+
+/// A hot standby feedback message that holds back no rows.
+pub(crate) fn empty_hot_standby_feedback() -> Vec<u8> {
+    // The fields are the time, and `xmin` and `catalog_xmin` with their epochs.
+    let fields = [0; size_of::<u64>() + 4 * size_of::<u32>()];
+    message(b'd', &[&b"h"[..], &fields].concat())
 }
 
 /// A standby status update, with 0 as its time, that asks for no reply.

@@ -157,7 +157,7 @@ impl ArchiveBacklog {
     ) -> Result<(), W::Error> {
         let mut state = FileState::Lacking(BTreeSet::new());
         if folder.has(name)? {
-            folder.set_mark(name, Some(ArchiveStatus::Ready))?;
+            folder.set_archive_status(name, Some(ArchiveStatus::Ready))?;
             state = FileState::Ready { failures };
             self.must_wake = true;
         }
@@ -324,7 +324,7 @@ impl ArchiveBacklog {
     }
 
     fn mark_done<W: PgWalFolder>(&mut self, folder: &mut W, name: WalFile) -> Result<(), W::Error> {
-        folder.set_mark(name, folder.has(name)?.then_some(ArchiveStatus::Done))?;
+        folder.set_archive_status(name, folder.has(name)?.then_some(ArchiveStatus::Done))?;
         self.inherited.remove(&name);
         Ok(())
     }
@@ -340,7 +340,8 @@ impl ArchiveBacklog {
             std::mem::replace(&mut self.failed_count, failed_count) != failed_count;
         let is_stuck = match last_failed {
             Some(it) => {
-                self.inherited.contains_key(&it) || folder.mark(it)? == Some(ArchiveStatus::Ready)
+                self.inherited.contains_key(&it)
+                    || folder.archive_status(it)? == Some(ArchiveStatus::Ready)
             }
             None => false,
         };
@@ -354,9 +355,9 @@ impl ArchiveBacklog {
             };
             // A checkpoint can mark a deferred file as ready. Such an attempt does not count.
             let is_own_attempt = matches!(state, FileState::Ready { .. });
-            match folder.mark(name)? {
+            match folder.archive_status(name)? {
                 Some(ArchiveStatus::Ready) if has_new_failure && last_failed == Some(name) => {
-                    folder.set_mark(name, None)?;
+                    folder.set_archive_status(name, None)?;
                     let state = match failures + u32::from(is_own_attempt) {
                         FAILURES_MAX => FileState::GivenUp(GiveUpReason::Refused),
                         failures => FileState::Deferred { failures, archived_count },
@@ -425,7 +426,7 @@ impl ArchiveBacklog {
         confirmed: Position,
     ) -> Result<Position, W::Error> {
         let (timeline, bytes) = (confirmed.timeline, folder.segment_bytes());
-        let waits = |name| folder.mark(name).map(|it| it == Some(ArchiveStatus::Ready));
+        let waits = |name| folder.archive_status(name).map(|it| it == Some(ArchiveStatus::Ready));
         while self.own_unarchived + bytes <= confirmed.lsn
             && !waits(WalFile::Segment(Position { timeline, lsn: self.own_unarchived }))?
         {

@@ -104,7 +104,7 @@ impl Keeper {
     pub(super) fn on_drift(&mut self, event: DriftEvent) {
         let drift = &mut self.drift;
         match event {
-            DriftEvent::OwnDefects(defects, has_checked_all) => {
+            DriftEvent::OwnDefects { defects, has_checked_all } => {
                 drift.own_defects = defects;
                 drift.has_checked_all = has_checked_all;
                 drift.is_known |= has_checked_all;
@@ -114,7 +114,7 @@ impl Keeper {
                     are_old.then(|| drift.hand_over_at_ms.unwrap_or(self.now_ms + RULES_WAIT_MS))
             }
             DriftEvent::PrimaryDefects(defects) => drift.primary_defects = Some(defects),
-            DriftEvent::StandbyIntact(id, is_intact) => {
+            DriftEvent::StandbyIntact { from: id, is_intact } => {
                 drift.standbys.insert(id, Timestamped { value: is_intact, at_ms: self.now_ms });
             }
         }

@@ -120,7 +120,7 @@ impl Keeper {
     /// Whether the folder of this era is to be deleted now. The era must be obsolete, and a primary
     /// must serve the present one, unless this is a delayed standby that stays in another era.
     pub fn must_delete_era(&self, era: Era) -> bool {
-        let is_served = self.last_serving_primary().is_some_and(|it| it.epoch() == self.epoch());
+        let is_served = self.last_serving_primary().is_some_and(|it| it.at.epoch == self.epoch());
         let keeps_other_database =
             !self.must_switch_database() && era != self.persistent.latest.era;
         let is_safe = if self.is_in_other_era() { keeps_other_database } else { is_served };

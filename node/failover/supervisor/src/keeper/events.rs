@@ -70,7 +70,7 @@ impl Event {
             self,
             Event::Protocol(_)
                 | Event::Observed(
-                    Observation::StandbyBlank(..)
+                    Observation::StandbyBlank { .. }
                         | Observation::PeerActivity(..)
                         | Observation::StandbyReplayed(..)
                 )
@@ -131,13 +131,6 @@ pub struct ServingPrimary {
     pub port: u16,
 }
 
-impl ServingPrimary {
-    pub(super) fn epoch(&self) -> Epoch {
-        let (epoch, _) = self.at;
-        epoch
-    }
-}
-
 /// What the driver observes at any time.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "an event is handled at once, and never stored")]
@@ -146,8 +139,15 @@ pub enum Observation {
     Joined(ServerId),
     /// Whether the node must join anew before it takes part.
     Excluded(bool),
-    /// The state machine's state at this index of the Raft log. Version 1.0 has no settings.
-    ClusterState(u64, Option<Cluster>, Option<SettingsState>),
+    /// The state of the failover state machine has been read.
+    ClusterState {
+        /// The index of the Raft log at which it was read.
+        index: u64,
+        /// It is `None` before the bootstrap.
+        cluster: Option<Cluster>,
+        /// Version 1.0 has no settings.
+        settings: Option<SettingsState>,
+    },
     /// A pulse says that the primary takes new transactions.
     PrimaryServes(ServingPrimary),
     /// From a pulse: how far a quorum has the WAL.
@@ -162,8 +162,13 @@ pub enum Observation {
     PauseAsked(PrimaryTime),
     /// The operator's command that pauses or resumes the pooler has begun.
     PoolCalled,
-    /// That command has ended. The flag says whether it has succeeded.
-    PoolAnswered(PoolCall, bool),
+    /// That command has ended.
+    PoolAnswered {
+        /// What it was told to do.
+        call: PoolCall,
+        /// Whether it has done so.
+        has_succeeded: bool,
+    },
     /// Without a pulse: the primary of this epoch says that it serves.
     PrimaryFound(Epoch),
     /// `pgraft run` ends, so nothing will tell the pooler of the next primary.
@@ -172,8 +177,13 @@ pub enum Observation {
     Settings(SettingsEvent),
     /// What this server or another one lacks.
     Drift(DriftEvent),
-    /// On the primary: whether a standby says that it may lack WAL that it has confirmed.
-    StandbyBlank(ServerId, bool),
+    /// On the primary: a standby has said whether it is blank.
+    StandbyBlank {
+        /// The standby.
+        from: ServerId,
+        /// Whether it may lack WAL that it has confirmed.
+        is_blank: bool,
+    },
     /// What another server says about its own progress, in a pulse or an answer.
     PeerActivity(ServerId, Activity),
     /// On the primary: how far a standby has replayed.
@@ -205,12 +215,22 @@ pub enum Observation {
 pub enum DriftEvent {
     /// Whether PostgreSQL has other rules for clients (`pg_hba.conf`) than the cluster.
     OldRules(bool),
-    /// The defects of this server, and whether each database has been checked.
-    OwnDefects(BTreeSet<u32>, bool),
+    /// This server has checked what it lacks.
+    OwnDefects {
+        /// The checksums of the causes.
+        defects: BTreeSet<u32>,
+        /// Whether each database has been checked.
+        has_checked_all: bool,
+    },
     /// From a pulse: the defects of the serving primary.
     PrimaryDefects(BTreeSet<u32>),
-    /// From an answer: whether this standby could replace the primary without a new defect.
-    StandbyIntact(ServerId, bool),
+    /// A standby has answered a pulse.
+    StandbyIntact {
+        /// The standby.
+        from: ServerId,
+        /// Whether it could replace the primary without a new defect.
+        is_intact: bool,
+    },
 }
 
 /// The result of a step of the [`Rollout`](crate::rollout::Rollout), which applies the numbered
@@ -221,8 +241,15 @@ pub enum SettingsEvent {
     NewRules(u64),
     /// PostgreSQL's files get this version.
     Written(u64),
-    /// A version, the result of its verification, and whether only a start can complete that.
-    Verified(u64, TaskResult, bool),
+    /// A version has been verified on this server.
+    Verified {
+        /// The number of the version.
+        version: u64,
+        /// Whether it works here.
+        verdict: TaskResult,
+        /// Whether only a start of PostgreSQL can complete the verification.
+        needs_start: bool,
+    },
     /// These versions are on disk.
     Stored(StoredVersions),
     /// A step for this state of the settings has failed, for this reason.

@@ -51,10 +51,9 @@ impl Keeper {
         self.run.damage.as_deref().filter(|_| self.supervisor().is_none_or(|it| it.is_damaged()))
     }
 
-    /// The first and last LSN of the WAL that the running rewind removes although a quorum had it.
-    pub fn committed_wal_lost_by_rewind(&self) -> Option<[Lsn; 2]> {
-        Some([self.resync.fork, self.persistent.latest.commit_lsn])
-            .filter(|[fork, commit_lsn]| fork < commit_lsn)
+    /// The WAL that the running rewind removes although a quorum had it.
+    pub fn committed_wal_lost_by_rewind(&self) -> Option<std::ops::Range<Lsn>> {
+        Some(self.resync.fork..self.persistent.latest.commit_lsn).filter(|lost| !lost.is_empty())
     }
 
     /// Whether WAL of this timeline in the data directory is known to come from this cluster.

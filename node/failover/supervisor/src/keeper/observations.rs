@@ -16,6 +16,7 @@ use super::progress::OBSERVATION_VALID_MS;
 use super::{Keeper, Timestamped};
 use crate::interface::Input;
 use crate::phase::Phase;
+use crate::pool::PrimaryTime;
 use crate::rollout::Rollout;
 use crate::supervisor::RESEND_MS;
 
@@ -41,12 +42,12 @@ impl Keeper {
                 }
             }
             // A node that has started again can be behind.
-            Observation::ClusterState(index, ..) if index < self.raft_index => {}
-            Observation::ClusterState(index, cluster, settings) => {
+            Observation::ClusterState { index, .. } if index < self.raft_index => {}
+            Observation::ClusterState { index, cluster, settings } => {
                 self.on_cluster_state(index, cluster, settings)
             }
             Observation::PrimaryServes(serving) => {
-                if serving.epoch() == self.epoch() {
+                if serving.at.epoch == self.epoch() {
                     self.persistent.latest.failed_appointments = 0;
                 }
                 self.note_serving_primary(serving);
@@ -61,14 +62,14 @@ impl Keeper {
             Observation::DiskAppeared => {}
             Observation::PauseAsked(at) => self.pool.on_pause_requested(at),
             Observation::PoolCalled => self.pool.on_call_started(),
-            Observation::PoolAnswered(call, has_succeeded) => {
+            Observation::PoolAnswered { call, has_succeeded } => {
                 self.pool.on_call_ended(call, has_succeeded)
             }
-            Observation::PrimaryFound(epoch) => self.pool.on_served((epoch, 0)),
+            Observation::PrimaryFound(epoch) => self.pool.on_served(PrimaryTime { epoch, ns: 0 }),
             Observation::PoolUnattended => self.pool.on_ending(),
             Observation::Settings(event) => self.on_settings(event),
             Observation::Drift(event) => self.on_drift(event),
-            Observation::StandbyBlank(from, is_blank) => self.tenure.on_blank(from, is_blank),
+            Observation::StandbyBlank { from, is_blank } => self.tenure.on_blank(from, is_blank),
             Observation::PeerActivity(from, progress) => self.on_progress_of(from, progress),
             Observation::StandbyReplayed(from, lsn) => {
                 _ = self.run.successor.replay_lsns.insert(from, lsn)
@@ -100,7 +101,7 @@ impl Keeper {
         let rollout = &mut self.rollout;
         match event {
             SettingsEvent::Written(version) => rollout.written = version,
-            SettingsEvent::Verified(version, verdict, needs_start) => {
+            SettingsEvent::Verified { version, verdict, needs_start } => {
                 rollout.on_verified(version, verdict, needs_start);
                 rollout.update_missed_rules(&self.settings);
             }
@@ -144,7 +145,7 @@ impl Keeper {
         if let (Some(primary), Some(port)) = (self.id, self.serving_port()) {
             self.note_serving_primary(ServingPrimary {
                 primary,
-                at: (self.epoch(), self.now_ms * NS_PER_MS),
+                at: PrimaryTime { epoch: self.epoch(), ns: self.now_ms * NS_PER_MS },
                 port,
             });
         }
@@ -153,11 +154,11 @@ impl Keeper {
     /// Records that a primary takes new transactions. If this server has just become that primary,
     /// it reports the length of the outage, for the cluster's history.
     fn note_serving_primary(&mut self, serving: ServingPrimary) {
-        let epoch = serving.epoch();
+        let epoch = serving.at.epoch;
         self.pool.on_served(serving.at);
         self.drift.pass_on_attempts = 0;
         if let Some(before) = self.last_serving.replace(self.timestamped(serving))
-            && before.value.epoch() != epoch
+            && before.value.at.epoch != epoch
             && Some(serving.primary) == self.id
             && !self.is_old_machine
         {

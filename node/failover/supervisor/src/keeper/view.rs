@@ -284,7 +284,7 @@ impl Keeper {
     pub fn other_serving_primary(&self, epoch: Epoch) -> Option<(ServerId, WalHistory)> {
         let serving = self
             .last_serving_primary()
-            .filter(|it| it.epoch() == epoch && Some(it.primary) != self.id)?;
+            .filter(|it| it.at.epoch == epoch && Some(it.primary) != self.id)?;
         let is_heard = self.primary_wal.epoch == epoch
             && self.epoch() == epoch
             && self.live_primary_wal_end().is_some();
@@ -331,9 +331,14 @@ impl Keeper {
         self.failures.since_start > 0 && !self.has_active_run()
     }
 
-    /// How many jobs and runs have failed in this process, and the last failure.
-    pub fn last_failure(&self) -> (u64, &str) {
-        (self.failures.count, &self.failures.last)
+    /// How many jobs and runs have failed in this process.
+    pub fn failure_count(&self) -> u64 {
+        self.failures.count
+    }
+
+    /// The message of the last failure of a job or a run.
+    pub fn last_failure(&self) -> &str {
+        &self.failures.last
     }
 
     /// Whether the connection pooler is paused, or is to be paused or resumed.

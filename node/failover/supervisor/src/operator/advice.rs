@@ -159,7 +159,7 @@ fn with_majority(facts: &Facts) -> Advice {
     );
     let is_blank = cluster.leave_report(primary.id).is_some_and(|it| it.fitness == Fitness::Blank);
     let has_recent_heartbeat =
-        facts.last_pulse.is_some_and(|(_, age_ms)| age_ms < cluster.failover_after_ms.into());
+        facts.last_pulse.is_some_and(|pulse| pulse.age_ms < cluster.failover_after_ms.into());
     Advice::wait(match primary.role {
         Role::Primary if primary.health.lacks_standbys => return awaiting_standbys(facts, name),
         _ if is_changing && facts.takes_part(primary.id) && !is_blank => {

@@ -7,7 +7,7 @@
 
 use pgraft_failover::{Era, EraEnd, OperationStage};
 use pgraft_run_types::eras::{CommandProgress, STEPS};
-use pgraft_run_types::status::{Role, ServerStatus};
+use pgraft_run_types::status::{DefectKind, Role, ServerStatus};
 
 use super::advice::advice;
 use super::facts::{Facts, failure_reason};
@@ -37,7 +37,7 @@ fn has_obsolete_database(facts: &Facts, server: &ServerStatus) -> bool {
 /// ending.
 fn is_awaited(facts: &Facts, primary: &ServerStatus, server: &ServerStatus) -> bool {
     let can_create_slots = server.eras.current.is_some()
-        && server.health.defects.iter().all(|defect| defect.kind != "slots");
+        && server.health.defects.iter().all(|defect| defect.kind != DefectKind::Slots);
     let lacks_slots = can_create_slots
         && primary.slots.physical.iter().any(|name| !server.slots.physical.contains(name));
     let has_arrived = facts.is_in_current_era(server)

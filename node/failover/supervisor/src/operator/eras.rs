@@ -41,8 +41,11 @@ impl Facts {
     /// version is used.
     pub(super) fn current_era(&self) -> EraInfo {
         let current = self.cluster.eras.current.clone();
-        let (major, bindir) = self.programs.clone();
-        if current.major > 0 { current } else { EraInfo { major, bindir, ..current } }
+        if current.major > 0 {
+            current
+        } else {
+            EraInfo { major: self.major, bindir: self.bindir.clone(), ..current }
+        }
     }
 
     /// The plan that begins an operation on `server`. The number of the operation is its time, so

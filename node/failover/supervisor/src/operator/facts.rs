@@ -38,10 +38,12 @@ pub struct Facts {
     pub node_names: BTreeMap<ServerId, String>,
     /// Whether the own node reaches a leader.
     pub has_leader: bool,
-    /// The end of the primary's WAL in its last heartbeat, and the milliseconds since then.
-    pub last_pulse: Option<(Position, u64)>,
-    /// The major version of this server's PostgreSQL, and the folder of its programs.
-    pub programs: (u32, String),
+    /// The primary's last heartbeat.
+    pub last_pulse: Option<LastPulse>,
+    /// The major version of this server's PostgreSQL.
+    pub major: u32,
+    /// The folder of its programs.
+    pub bindir: String,
     /// The answers to the questions of the plan.
     pub answers: Vec<(ServerId, Inquiry, Findings)>,
 }
@@ -107,8 +109,8 @@ pub struct Findings {
     pub origins: Vec<String>,
     /// What would stop the operation, or why the server has not answered.
     pub problems: Vec<String>,
-    /// The operator's slots: the name, whether it is logical, and whether it is in use.
-    pub slots: Vec<(String, bool, bool)>,
+    /// The operator's slots.
+    pub slots: Vec<FoundSlot>,
     /// The names of the subscriptions.
     pub subscriptions: Vec<String>,
     /// If the WAL is archived: whether pgBackRest does it.
@@ -134,6 +136,52 @@ pub struct Findings {
     pub wal_tails: BTreeMap<Era, WalTail>,
 }
 
+/// A replication slot of the operator.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(from = "(String, bool, bool)", into = "(String, bool, bool)")]
+pub struct FoundSlot {
+    /// Its name.
+    pub name: String,
+    /// Whether it is logical, and not physical.
+    pub is_logical: bool,
+    /// Whether it is in use.
+    pub is_active: bool,
+}
+
+impl From<(String, bool, bool)> for FoundSlot {
+    fn from((name, is_logical, is_active): (String, bool, bool)) -> Self {
+        FoundSlot { name, is_logical, is_active }
+    }
+}
+
+impl From<FoundSlot> for (String, bool, bool) {
+    fn from(FoundSlot { name, is_logical, is_active }: FoundSlot) -> Self {
+        (name, is_logical, is_active)
+    }
+}
+
+/// The last heartbeat that a server has got from the primary.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[serde(from = "(Position, u64)", into = "(Position, u64)")]
+pub struct LastPulse {
+    /// The end of the primary's WAL at that time.
+    pub primary_end: Position,
+    /// The time since then.
+    pub age_ms: u64,
+}
+
+impl From<(Position, u64)> for LastPulse {
+    fn from((primary_end, age_ms): (Position, u64)) -> Self {
+        LastPulse { primary_end, age_ms }
+    }
+}
+
+impl From<LastPulse> for (Position, u64) {
+    fn from(LastPulse { primary_end, age_ms }: LastPulse) -> Self {
+        (primary_end, age_ms)
+    }
+}
+
 /// What a server could contribute to a take-over.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -141,7 +189,7 @@ pub struct TakeOverReport {
     /// The time of the last commit that it has replayed. May be empty.
     pub last_commit: String,
     /// See [`Facts::last_pulse`].
-    pub last_pulse: Option<(Position, u64)>,
+    pub last_pulse: Option<LastPulse>,
     /// The last entry that its node has applied.
     pub applied: u64,
     /// Whether its node reaches a leader.
@@ -161,20 +209,14 @@ impl Findings {
         };
     }
 
-    /// The names of the logical slots, or of the physical ones.
-    pub fn slots(&self, are_logical: bool) -> impl Iterator<Item = &String> {
-        let wanted = self.slots.iter().filter(move |(_, is_logical, _)| *is_logical == are_logical);
-        wanted.map(|(name, ..)| name)
-    }
-
     /// The names of the logical slots.
     pub fn logical_slots(&self) -> impl Iterator<Item = &String> {
-        self.slots.iter().filter(|(_, is_logical, _)| *is_logical).map(|(name, ..)| name)
+        self.slots.iter().filter(|slot| slot.is_logical).map(|slot| &slot.name)
     }
 
     /// The names of the physical slots.
     pub fn physical_slots(&self) -> impl Iterator<Item = &String> {
-        self.slots.iter().filter(|(_, is_logical, _)| !is_logical).map(|(name, ..)| name)
+        self.slots.iter().filter(|slot| !slot.is_logical).map(|slot| &slot.name)
     }
 }
 

@@ -23,10 +23,19 @@ const BY_HAND: &str = "no server that answers has a usable database, so set up a
 pub struct Advice {
     /// The cause and the remedy, as the status shows them.
     pub text: String,
-    /// The commands that the text names, the best first, each with the server on which to run it.
+    /// The commands that the text names, the best first.
     /// They apply if the missing servers are gone for good. An empty target of a restore stands for
     /// the latest possible one.
-    pub remedies: Vec<(ServerId, Request)>,
+    pub remedies: Vec<Remedy>,
+}
+
+/// A command that the operator is advised to run.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Remedy {
+    /// The server on which to run it.
+    pub on: ServerId,
+    /// What the command sends.
+    pub request: Request,
 }
 
 impl Advice {
@@ -37,7 +46,10 @@ impl Advice {
 
     /// Advice to run `pgraft failover` with these words, which sends `request` to the server `on`.
     pub(super) fn run(words: &str, on: ServerId, request: Request) -> Advice {
-        Advice { text: format!("see `pgraft failover {words}`"), remedies: vec![(on, request)] }
+        Advice {
+            text: format!("see `pgraft failover {words}`"),
+            remedies: vec![Remedy { on, request }],
+        }
     }
 
     pub(super) fn with_cause(self, cause: &str) -> Advice {

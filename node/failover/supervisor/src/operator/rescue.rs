@@ -47,7 +47,7 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
         report.or_else(|why| refuse(format!("{name} cannot be forced: {why}")))?.position;
     let reported_ends = cluster.servers.values().filter_map(|it| Some(it.left?.position));
     let furthest = reported_ends
-        .chain(facts.last_pulse.map(|(primary_end, _)| primary_end))
+        .chain(facts.last_pulse.map(|pulse| pulse.primary_end))
         .max()
         .unwrap_or_default();
     let known = match furthest.lsn.bytes_since(chosen_end.lsn) {

@@ -97,7 +97,7 @@ pub(super) fn delay(facts: &Facts, name: &str, request: &DelayRequest) -> Planne
             "{name} has no delay; see `pgraft failover role {name} copy --delay TIME`"
         )),
         (&DelayRequest::Delay { ms, apply }, Some(it))
-            if let Err(why) = check_delay(name, (it.ms, it.held), ms, apply) =>
+            if let Err(why) = check_delay(name, it.ms, it.held, ms, apply) =>
         {
             refuse(why)
         }
@@ -129,7 +129,8 @@ fn begin_delay(facts: &Facts, id: ServerId, ms: u64) -> Planned {
 /// What the change would replay, and the remedy.
 pub fn check_delay(
     name: &str,
-    (old_ms, is_held): (u64, bool),
+    old_ms: u64,
+    is_held: bool,
     ms: u64,
     apply: bool,
 ) -> Result<(), String> {

@@ -141,8 +141,9 @@ fn candidate(facts: &Facts, answers: &Answers<'_>, id: ServerId) -> Candidate {
         knows_primary: match status.role {
             Role::Primary => !survives(&status),
             Role::Promoting | Role::Abandoned => true,
-            _ => last_pulse.is_some_and(|(end, ms)| {
-                ms < cluster.failover_after_ms.into() && !is_from_survivor(end)
+            _ => last_pulse.is_some_and(|pulse| {
+                pulse.age_ms < cluster.failover_after_ms.into()
+                    && !is_from_survivor(pulse.primary_end)
             }),
         },
         is_primary: status.role == Role::Primary,
@@ -263,12 +264,12 @@ fn describe_running(
         "" => "its last commit  none since its start".to_owned(),
         time => format!("its last commit  {time}"),
     });
-    plan.report.push(match pulses().map(|(_, age_ms)| age_ms).min() {
+    plan.report.push(match pulses().map(|pulse| pulse.age_ms).min() {
         Some(ms) => format!("last pulse       {} s ago", ms / 1_000),
         None => "last pulse       unknown, because pgraft run has started since".to_owned(),
     });
     let reached = use_archive(facts, best, plan)?;
-    let ends = facts.answering().filter_map(wal_end).chain(pulses().map(|(end, _)| end));
+    let ends = facts.answering().filter_map(wal_end).chain(pulses().map(|pulse| pulse.primary_end));
     let missing = ends.max().unwrap_or_default().lsn.bytes_since(reached);
     let last = match pulses().next() {
         _ if Some(reached) > best.wal.flush_lsn => "the archive's end",

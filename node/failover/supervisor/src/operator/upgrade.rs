@@ -50,10 +50,10 @@ pub(super) fn begin(
     let unread = primary_answer
         .iter()
         .flat_map(|it| &it.slots)
-        .filter(|(_, is_logical, is_active)| *is_logical && !is_active && old >= KEEPS_LOGICAL);
+        .filter(|slot| slot.is_logical && !slot.is_active && old >= KEEPS_LOGICAL);
     problems.extend(listed(
         "these logical slots can have unread changes; start their readers, or drop them",
-        unread.map(|(name, ..)| name),
+        unread.map(|slot| &slot.name),
     ));
     let Some(primary_answer) = primary_answer.filter(|_| problems.is_empty()) else {
         let problems = problems.join("\n");
@@ -92,10 +92,9 @@ fn add_consequences(plan: &mut Plan, answers: &Answers<'_>, primary: &Findings, 
     plan.add_loss(Loss::Subscriptions, listed(what, &primary.origins));
     plan.report.extend(primary.remarks.iter().cloned());
     plan.add_loss(Loss::UnloggedTables, "unlogged tables are emptied".to_owned());
-    let is_only_on_standby =
-        |name: &&String| primary.slots.iter().all(|(other, ..)| other != *name);
+    let is_only_on_standby = |name: &&String| primary.slots.iter().all(|slot| slot.name != **name);
     let of_standbys =
-        answers.values().flat_map(|it| &it.slots).map(|(name, ..)| name).filter(is_only_on_standby);
+        answers.values().flat_map(|it| &it.slots).map(|slot| &slot.name).filter(is_only_on_standby);
     plan.add_loss(Loss::PhysicalSlots, listed("slots of standbys that are lost", of_standbys));
     plan.report.extend(primary.uses_pgbackrest.map(|is_pgbackrest| match is_pgbackrest {
         true => "afterwards, run `pgbackrest stanza-upgrade`, and make a backup".to_owned(),

@@ -99,8 +99,8 @@ impl SlotView {
         !self.is_primary && (!servers.is_empty() || users.is_some_and(|it| !it.is_empty()))
     }
 
-    /// The changes of the operator's slots. `recorded` is the last [`SlotChange::RecordNames`]. They leave
-    /// room for the slots of a primary, and existing duplicates are preferred.
+    /// The changes of the operator's slots. `recorded` is the last [`SlotChange::RecordNames`].
+    /// They leave room for the slots of a primary, and existing duplicates are preferred.
     pub fn user_slot_changes(
         &self,
         recorded: &BTreeSet<String>,

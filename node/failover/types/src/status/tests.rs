@@ -55,7 +55,7 @@ fn full_health() -> HealthStatus {
         blank: true,
         fit: true,
         drifted: true,
-        defects: vec![Defect { kind: "kind".into(), text: "text".into() }],
+        defects: vec![Defect { kind: "kind".to_owned().into(), text: "text".into() }],
         complete: true,
         consistent: true,
         lacks_standbys: true,
@@ -90,7 +90,7 @@ fn full_server() -> ServerStatus {
         health: full_health(),
         archiver: ArchiverStatus { delay_seconds: 17, leads_elsewhere: true },
         settings: SettingsStatus { version: Some(18), failed: true },
-        pool: PoolStatus { waits: true, failure: Some("failure".into()) },
+        pool: PoolStatus { waits: true, failure: Some("failure".to_owned().into()) },
         eras: EraStatus {
             current: Some(Era(19)),
             recorded: Some(vec![Era(20)]),

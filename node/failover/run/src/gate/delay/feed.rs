@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use pgraft_failover::{Position, Timeline};
+use pgraft_formats::file_names::history_name;
 use pgraft_supervisor::WalHistory;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -68,7 +69,7 @@ async fn answer_commands(
             end = [message(tags::COMMAND_COMPLETE, b"START_STREAMING\0"), end].concat();
             vec![next.timeline.to_string(), next.lsn.to_string()]
         } else if let Some(Ok(timeline)) = history.map(str::parse::<Timeline>) {
-            vec![format!("{timeline:08X}.history"), timelines::history_text(&wal, timeline)]
+            vec![history_name(timeline), timelines::history_text(&wal, timeline)]
         } else {
             let system = hub.keeper().persistent_state().system_id;
             let end = wal.end();
@@ -90,7 +91,7 @@ async fn stream_timeline(
 ) -> Result<Position> {
     // PostgreSQL can wait for the rest of a record that a new timeline has left out. So the stream
     // begins no later than the segment that is being replayed.
-    let replayed = instance.wal_report(false).await?.replayed;
+    let replayed = instance.wal_report().await?.replayed;
     let segment_bytes = instance.segment_bytes;
     let lsn = start.lsn.min(replayed.align_down(segment_bytes));
     let (mut from, mut to) = receiver.split();

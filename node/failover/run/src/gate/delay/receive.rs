@@ -75,7 +75,8 @@ async fn truncate_to_primary(
     instance: &Instance,
     primary: WalHistory,
 ) -> Result<Lsn> {
-    let sizes @ (segment_bytes, _) = instance.wal_sizes();
+    let sizes = instance.wal_sizes();
+    let segment_bytes = sizes.segment_bytes;
     let stored_end = gateway.store.schedule().unwrap_or_default().end();
     let take_over = hub
         .keeper()
@@ -114,7 +115,7 @@ async fn truncate_to_primary(
 }
 
 fn check_room(store: &DelayStore) -> Result<()> {
-    let (free, total) = files::space(&store.folder)?;
+    let files::DiskSpace { free_bytes: free, total_bytes: total } = files::space(&store.folder)?;
     let reserve = (total / 20).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
     // Some file systems report no sizes.
     if free >= reserve || total == 0 {
@@ -125,8 +126,8 @@ fn check_room(store: &DelayStore) -> Result<()> {
 }
 
 async fn send(link: &mut Link, message: &[u8]) -> Result<()> {
-    link.0.write_all(message).await?;
-    Ok(link.0.flush().await?)
+    link.stream.write_all(message).await?;
+    Ok(link.stream.flush().await?)
 }
 
 /// Streams WAL into the store until its timeline ends. `wal` has the primary's timelines.
@@ -148,9 +149,9 @@ async fn stream(
     let slot = sql::slot(hub.keeper().id().unwrap_or_default());
     let start = format!("START_REPLICATION SLOT {slot} {end} TIMELINE {timeline}");
     send(&mut link, &wire::query_message(&start)).await?;
-    // Empty hot standby feedback (`h`) clears the slot's xmin, which can still keep old rows from
+    // Empty hot standby feedback clears the slot's xmin, which can still keep old rows from
     // the time before the delay.
-    send(&mut link, &wire::message(tags::COPY_DATA, &[&b"h"[..], &[0; 24]].concat())).await?;
+    send(&mut link, &wire::empty_hot_standby_feedback()).await?;
     loop {
         let mut buffer = Vec::new();
         let goes_on = fill_buffer(gateway, &mut link, end, &mut buffer).await;
@@ -188,7 +189,7 @@ async fn fill_buffer(
         && Instant::now() < due
         && timeout_at(due, link.readable()).await.is_ok()
     {
-        let (kind, body) = wire::read_message(&mut link.0).await?;
+        let (kind, body) = wire::read_message(&mut link.stream).await?;
         match (kind, body.split_at_checked(wire::WAL_HEADER_BYTES)) {
             (tags::COPY_DATA, Some(([tags::XLOG_DATA, ..], piece))) => {
                 if wire::lsn_at(&body, tags::XLOG_DATA_START_AT) != Some(start + wal.len() as u64) {

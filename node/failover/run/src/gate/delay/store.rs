@@ -5,8 +5,7 @@
 //!
 //! The WAL is one sequence of bytes, whatever its timelines are, so all segments have the timeline
 //! 0 in their names. Bytes after the end in the schedule mean nothing. All functions that touch a
-//! file must run on another thread than the event loop. A parameter `sizes` has the bytes of a WAL
-//! segment and of a WAL page.
+//! file must run on another thread than the event loop.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -14,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
 use pgraft_failover::{Lsn, Position, RecoveryTarget, Timeline};
+use pgraft_formats::page::WalSizes;
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::WalHistory;
 use pgraft_supervisor::delay::DelaySchedule;
@@ -24,8 +24,8 @@ use crate::directory::DELAY_SCHEDULE;
 use crate::error::{AtPath, Result, never_fatal, retryable};
 use crate::files;
 use crate::hub::NS_PER_MS;
-use crate::postgres::records::WalReader;
-use crate::postgres::scan::{self, RestoreEnd};
+use crate::postgres::records::{WalReader, wal_reader};
+use crate::postgres::scan::{self, FoundCut};
 use crate::postgres::wal_folder::{WalFile, WalFolder};
 
 /// The format of [`DelaySchedule`] on disk.
@@ -145,7 +145,7 @@ impl DelayStore {
         if files::exists(folder)? {
             return Ok(());
         }
-        let (free_bytes, _) = files::space(folder.parent().unwrap_or(folder))?;
+        let free_bytes = files::space(folder.parent().unwrap_or(folder))?.free_bytes;
         if free_bytes / 2 < end - fork {
             return retryable(format!(
                 "{} needs {}",
@@ -206,8 +206,8 @@ impl DelayStore {
         Vec::from_iter(old).iter().rev().try_for_each(|it| files::remove(it))
     }
 
-    fn reader(&self, sizes: (u64, u64)) -> WalReader {
-        WalReader::new(
+    fn reader(&self, sizes: WalSizes) -> WalReader {
+        wal_reader(
             self.folder.clone(),
             WalHistory(vec![Position { timeline: Timeline(0), lsn: Lsn::MAX }]),
             sizes,
@@ -216,23 +216,22 @@ impl DelayStore {
 
     /// Whether the record that begins here can be whole before `end`. PostgreSQL ends a message
     /// inside of a record only at the end of a page.
-    pub(super) fn has_record(&self, lsn: Lsn, end: Lsn, sizes: (u64, u64)) -> bool {
-        let (_, page_bytes) = sizes;
-        !(end.is_multiple_of(page_bytes) && self.reader(sizes).may_continue(lsn, end))
+    pub(super) fn has_record(&self, lsn: Lsn, end: Lsn, sizes: WalSizes) -> bool {
+        !(end.is_multiple_of(sizes.page_bytes) && self.reader(sizes).may_continue(lsn, end))
     }
 
     /// Finds the record boundary up to which more WAL can be released, and says whether the target
-    /// is reached there. `bounds` has the end of the search and the target; see
-    /// [`scan::cut_after`].
+    /// is reached there. See [`scan::cut_after`].
     pub(crate) fn find_release_end(
         &self,
         schedule: &DelaySchedule,
-        sizes: (u64, u64),
-        bounds: (Lsn, RecoveryTarget),
+        sizes: WalSizes,
+        end: Lsn,
+        target: RecoveryTarget,
         bytes_max: u64,
-    ) -> Result<(RestoreEnd, bool)> {
-        scan::cut_after(self.reader(sizes), schedule.released, bounds, bytes_max, |lsn| {
-            let file = self.segment_path(lsn, sizes.0);
+    ) -> Result<FoundCut> {
+        scan::cut_after(self.reader(sizes), schedule.released, end, target, bytes_max, |lsn| {
+            let file = self.segment_path(lsn, sizes.segment_bytes);
             format!("{} is damaged at {lsn}; only `reinit` gets past it", file.display())
         })
     }
@@ -248,15 +247,18 @@ fn length_in_segment(lsn: Lsn, segment_bytes: u64, length: usize) -> usize {
 mod tests {
     use std::fs;
 
+    use pgraft_formats::pg::XLogPageHeaderData;
+
     use super::*;
 
     #[test]
     fn an_unreadable_segment_is_neither_damage_nor_the_end_of_the_wal() {
         let pgdata = tempfile::tempdir().unwrap();
-        let (store, sizes, target) =
-            (DelayStore::of(pgdata.path()), (4096, 1024), RecoveryTarget::Lsn(Lsn(2048)));
+        let store = DelayStore::of(pgdata.path());
+        let sizes = WalSizes { segment_bytes: 4096, page_bytes: 1024 };
+        let target = RecoveryTarget::Lsn(Lsn(2048));
         // Not even root can read a folder as a file.
-        fs::create_dir_all(store.segment_path(Lsn::INVALID, sizes.0)).unwrap();
+        fs::create_dir_all(store.segment_path(Lsn::INVALID, sizes.segment_bytes)).unwrap();
 
         let results = [
             format!(
@@ -264,15 +266,15 @@ mod tests {
                 store.find_release_end(
                     &DelaySchedule::default(),
                     sizes,
-                    (Lsn(2048), target),
+                    Lsn(2048),
+                    target,
                     u64::MAX
                 )
             ),
             format!("{:?}", scan::is_unchanged(store.reader(sizes), Lsn::INVALID, Lsn::INVALID)),
             format!(
                 "{:?}",
-                scan::TargetSearch::new(store.reader(sizes), target, (Lsn::INVALID, None))
-                    .advance()
+                scan::TargetSearch::new(store.reader(sizes), target, Lsn::INVALID, None).advance()
             ),
         ];
         assert!(results.iter().all(|it| it.contains("0000: Is a directory")), "{results:#?}");
@@ -284,11 +286,13 @@ mod tests {
         let store = DelayStore::of(pgdata.path());
         fs::create_dir_all(&store.folder).unwrap();
         // The second page says that 5,000 bytes of a record remain.
-        store.append(Lsn(1024 + 8), &1024_u64.to_ne_bytes(), 4096).unwrap();
-        store.append(Lsn(1024 + 16), &5000_u32.to_ne_bytes(), 4096).unwrap();
+        let mut page = [0; 1024];
+        XLogPageHeaderData::xlp_pageaddr.write(&mut page, 1024);
+        XLogPageHeaderData::xlp_rem_len.write(&mut page, 5000);
+        store.append(Lsn(1024), &page, 4096).unwrap();
         let has_record = |(length, end): (u32, u64)| {
             store.append(Lsn(512), &length.to_ne_bytes(), 4096).unwrap();
-            store.has_record(Lsn(512), Lsn(end), (4096, 1024))
+            store.has_record(Lsn(512), Lsn(end), WalSizes { segment_bytes: 4096, page_bytes: 1024 })
         };
         assert_eq!([(5512, 1024), (5512, 2048)].map(has_record), [false; 2]);
         assert_eq!([(64, 1024), (9000, 2048), (9000, 800)].map(has_record), [true; 3]);
