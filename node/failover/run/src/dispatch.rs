@@ -1,8 +1,11 @@
 //! Runs the [`Job`]s that the keeper, the logic that decides for this server, orders. Only one job
 //! runs at a time, and the keeper can cancel it. Each gets the parts of the driver that it needs.
 
+use std::path::Path;
+
+use pgraft_failover::Era;
 use pgraft_supervisor::directory::RewindResult;
-use pgraft_supervisor::keeper::{Event, Job, JobId, JobOutcome};
+use pgraft_supervisor::keeper::{Clearing, Event, Job, JobId, JobOutcome};
 
 use crate::archive::segments;
 use crate::directory::major_of;
@@ -11,6 +14,7 @@ use crate::files;
 use crate::hub::OrderedJob;
 use crate::invariants::require;
 use crate::jobs::{self, admission, era_switch, leaving, promotion, resync, rewind, start, stop};
+use crate::layout::{era_folder, old_folder};
 use crate::options::Options;
 use crate::parts::Parts;
 use crate::postgres::own_files;
@@ -46,8 +50,9 @@ pub(crate) async fn serve(parts: &'static Parts) {
 /// A job that replaces the database begins only if its invariants hold in the file system.
 async fn perform_checked(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcome> {
     let options = parts.hub.options;
+    let era = parts.hub.keeper().persistent_state().era;
     if job.replaces_database()
-        && let Err(error) = run_blocking(move || check_files(options, job)).await
+        && let Err(error) = run_blocking(move || check_files(options, job, era)).await
     {
         return match job {
             // The keeper would take any other failure for a half rewound data directory.
@@ -60,10 +65,11 @@ async fn perform_checked(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcom
     perform(parts, id, job).await
 }
 
-fn check_files(options: &Options, job: Job) -> Result<()> {
+fn check_files(options: &Options, job: Job, era: Era) -> Result<()> {
+    let pgdata = &options.pgdata;
     // These two wait by themselves until no process uses the data directory.
     if !matches!(job, Job::RemoveFailedCopy | Job::MoveEraOut) {
-        require_stopped(&options.pgdata)?;
+        require_stopped(pgdata)?;
     }
     match job {
         // `pg_rewind` overwrites the configuration with that of the primary.
@@ -72,12 +78,27 @@ fn check_files(options: &Options, job: Job) -> Result<()> {
             "the server's own configuration must have been saved",
         ),
         // After a failure, whatever the data directory contains is deleted.
-        Job::BaseBackup(_) | Job::RunCopyCommand => require(
-            major_of(&options.pgdata)?.is_none(),
-            "the data directory must have been emptied",
-        ),
+        Job::BaseBackup(_) | Job::RunCopyCommand => {
+            require(major_of(pgdata)?.is_none(), "the data directory must have been emptied")
+        }
+        // This deletes the files from before the last copy, which an operator may be examining.
+        Job::ClearFolders(Clearing::MoveAside) => require_stopped(&old_folder(pgdata)),
+        Job::RestoreOldFiles => check_move(&old_folder(pgdata), pgdata),
+        Job::MoveEraIn => check_move(&era_folder(pgdata, era), pgdata),
         _ => Ok(()),
     }
+}
+
+/// A move merges two folders, so that it can be repeated after a crash. It renames each file, so
+/// if both folders have the file `PG_VERSION`, they are two databases.
+fn check_move(kept: &Path, pgdata: &Path) -> Result<()> {
+    require_stopped(kept)?;
+    // The job itself deals with a folder that cannot be read.
+    let has_database = |folder| matches!(major_of(folder), Ok(Some(_)));
+    require(
+        !(has_database(kept) && has_database(pgdata)),
+        &format!("the data directory must have no database when {} moves in", kept.display()),
+    )
 }
 
 async fn perform(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcome> {
@@ -142,4 +163,14 @@ async fn perform(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcome> {
         Job::MoveEraIn => era_switch::move_era_in(hub).await.map(JobOutcome::EraMovedIn),
         Job::Abandon => leaving::abandon(hub, archive).await.map(done),
     }
+}
+
+#[test]
+fn a_kept_database_is_not_mixed_into_another_one() {
+    let [kept, pgdata] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    files::write(&kept.path().join("PG_VERSION"), "17").unwrap();
+    assert_eq!(check_move(kept.path(), pgdata.path()), Ok(()));
+    assert_eq!(check_move(pgdata.path(), kept.path()), Ok(()), "a half done move goes on");
+    files::write(&pgdata.path().join("PG_VERSION"), "17").unwrap();
+    assert!(matches!(check_move(kept.path(), pgdata.path()), Err(Error::Retryable(_))));
 }

@@ -15,6 +15,7 @@ use pgraft_supervisor::keeper::{PersistentState, PgdataCondition};
 
 use crate::directory::major_of;
 use crate::error::{Result, fatal};
+use crate::invariants::require;
 use crate::layout::{self, Layout};
 use crate::options::Options;
 use crate::postgres::programs::Programs;
@@ -80,6 +81,8 @@ pub(crate) fn delete(options: &Options, era: Era, major: u32) -> Result<()> {
             live.remove_unused(folder)?;
         } else if era_major > major && link.starts_with("pg_tblspc") {
             // `pg_upgrade` writes into the folders of the running tablespaces.
+            let is_in_use = major_of(&options.pgdata)? == Some(era_major);
+            require(!is_in_use, "the tablespaces of the present version must stay")?;
             era_layout
                 .own_names(link, folder)?
                 .iter()

@@ -211,9 +211,10 @@ impl Layout {
     /// Removes a folder of another database, unless this database has its WAL or a tablespace in
     /// it. A link can lead there after an operator has moved or copied folders.
     pub(crate) fn remove_unused(&self, doomed: &Path) -> Result<()> {
-        for used in self.links.values().chain([&self.pgdata]) {
+        // A link that is only remembered does not count, so correcting the real one is enough.
+        for used in Layout::of(&self.pgdata, self.major)?.links.values().chain([&self.pgdata]) {
             let is_inside = resolved(used).starts_with(resolved(doomed));
-            let rule = format!("{} must not be in use for {}", doomed.display(), used.display());
+            let rule = format!("no link in the data directory may lead to {}", doomed.display());
             require(!is_inside, &rule)?;
         }
         files::remove(doomed)
@@ -371,7 +372,7 @@ mod tests {
         std::os::unix::fs::symlink(&old_wal, pgdata.join(WAL)).unwrap();
 
         let error = Layout::of(&pgdata, 17).unwrap().remove_old_files().unwrap_err();
-        assert!(error.to_string().contains("must not be in use"), "{error}");
+        assert!(error.to_string().contains("no link in the data directory"), "{error}");
         assert!(old_wal.exists());
 
         fs::remove_file(pgdata.join(WAL)).unwrap();

@@ -141,12 +141,12 @@ impl Programs {
 }
 
 /// Looks for `postgres` beside this program, in Debian's folder for `major`, in `PATH`, and then in
-/// Debian's other folders, the newest first.
+/// Debian's other folders, the newest supported version first.
 fn search(major: Option<u32>) -> Option<PathBuf> {
     let debian = |major: u32| Path::new(DEBIAN).join(major.to_string()).join("bin");
     let installed = files::names(Path::new(DEBIAN)).unwrap_or_default();
     let mut installed: Vec<u32> = installed.iter().filter_map(|name| name.parse().ok()).collect();
-    installed.sort_unstable_by(|one, other| other.cmp(one));
+    installed.sort_unstable_by_key(|it| (Major::new(*it).is_err(), std::cmp::Reverse(*it)));
     let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.to_owned()));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = beside.into_iter().chain(major.map(debian)).chain(std::env::split_paths(&path));
