@@ -8,6 +8,7 @@ use super::{Metric, Number, gauge, number};
 /// `own` lists only this server.
 pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
     let Some(server) = own.servers.first() else { return Vec::new() };
+    let ServerStatus { membership, health, .. } = server;
     // These two are always exported, so that an alert can compare their sum with 0.
     let mut roles = vec![Role::Primary, Role::Standby];
     roles.extend(Some(server.role).filter(|role| !matches!(role, Role::Primary | Role::Standby)));
@@ -19,17 +20,9 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
             samples: roles.into_iter().map(role).collect(),
         },
         gauge("pgraft_failover_open", "1 if this server serves clients", server.open),
-        gauge(
-            "pgraft_failover_voter",
-            "1 if this server counts for commits",
-            server.membership.voter,
-        ),
-        gauge(
-            "pgraft_failover_blank",
-            "1 if this server may have lost commits",
-            server.health.blank,
-        ),
-        gauge("pgraft_failover_fit", "1 if this server can become the primary", server.health.fit),
+        gauge("pgraft_failover_voter", "1 if this server counts for commits", membership.voter),
+        gauge("pgraft_failover_blank", "1 if this server may have lost commits", health.blank),
+        gauge("pgraft_failover_fit", "1 if this server can become the primary", health.fit),
         gauge("pgraft_failover_paused", "1 while automatic failover is paused", own.paused),
         gauge(
             "pgraft_failover_pending_restart",
@@ -59,7 +52,7 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
     let is_astray = server.archiver.leads_elsewhere;
     all.push(gauge("pgraft_failover_archive_leads_elsewhere", help, is_astray));
     let defects = |kind: &DefectKind| {
-        let count = server.health.defects.iter().filter(|it| it.kind == *kind).count();
+        let count = health.defects.iter().filter(|it| it.kind == *kind).count();
         (vec![("kind", kind.to_string())], number(count as u64))
     };
     let help = "Things that this server lacks to serve all databases as the primary";
@@ -134,7 +127,7 @@ pub(super) fn of_patroni(own: &Overview) -> Vec<Metric> {
         gauge(
             "patroni_quorum_standby",
             "1 on a standby that is a voter",
-            follows && server.membership.voter,
+            follows && membership.voter,
         ),
         gauge("patroni_sync_standby", "Always 0", false),
         gauge("patroni_standby_leader", "Always 0", false),
