@@ -49,6 +49,7 @@ static INHERITANCE: OnceLock<Inheritance> = OnceLock::new();
 /// on the Unix socket.
 pub(crate) static IS_FENCED: AtomicBool = AtomicBool::new(false);
 
+/// Whether this process must obey the fence now. One that is already exiting need not.
 fn is_fenced() -> bool {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     IS_FENCED.load(Ordering::Relaxed) && !unsafe { pg_sys::proc_exit_inprogress }
@@ -86,10 +87,12 @@ pub(crate) fn counts_quietly() -> bool {
 /// # Errors
 /// If this process must not pass requests to the node or to `pgraft run`.
 pub(crate) fn check_rights_are_current() -> Result<(), SqlError> {
+    // A parallel worker (number 0 or more) is never exempt, because it can work for a fenced
+    // session without being fenced itself.
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     let is_exempt = || !is_fenced() && unsafe { pg_sys::ParallelWorkerNumber } < 0;
-    if !shared_fence().is_some_and(|fence| fence.is_delayed.load(Ordering::Acquire)) || is_exempt()
-    {
+    let is_delayed = shared_fence().is_some_and(|fence| fence.is_delayed.load(Ordering::Acquire));
+    if !is_delayed || is_exempt() {
         return Ok(());
     }
     let message = "a delayed standby passes no requests to the cluster";
@@ -137,6 +140,8 @@ pub(crate) fn install() {
     unsafe { std::env::remove_var(VARIABLE) };
     match inherit(&value.to_string_lossy()) {
         Ok(inheritance) => {
+            // `pgraft run` can be of another release. These flags tell it that this extension can
+            // keep old data from the clients of a standby, and can make them wait for the replay.
             inheritance.fence.knows_fresh_reads.store(true, Ordering::Release);
             inheritance.fence.knows_read_index.store(true, Ordering::Release);
             INHERITANCE.get_or_init(|| inheritance);

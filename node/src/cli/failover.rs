@@ -229,6 +229,7 @@ fn send(connection: &Connection, request: &Request, time: Duration) -> Result<Re
         _ => ask(&connection.socket, request, time),
     };
     match answer {
+        // `pgraft run` answers this if it cannot decode the request.
         Ok(Response::Refused(why)) if why.starts_with("unknown message") => {
             Err(Error::Other(OLDER_RUN.to_owned()))
         }
@@ -302,6 +303,8 @@ fn wait_for_status(connection: &Connection, until: Until) -> Result<(), Error> {
     let began = Instant::now();
     loop {
         let why = match ask(&connection.socket, &Request::Servers, QUESTION_TIME) {
+            // `problem` says why no server takes commits. `awaited` lists what `--wait=all` still
+            // waits for; release 1.1.0 does not report it.
             Ok(Response::Servers(overview)) => match (&overview.problem, &overview.awaited) {
                 (Some(problem), _) if until != Until::Running => problem.clone(),
                 (_, None) if until == Until::All => return Err(Error::Other(OLDER_RUN.to_owned())),
@@ -328,11 +331,13 @@ fn ask(socket: &Path, request: &Request, time: Duration) -> Result<Response, Str
     let data_dir = socket.parent().unwrap_or(socket);
     let path = control::socket_in(data_dir);
     let path = path.display();
+    // Without an answer, the outcome of a request that changes something is unknown.
     let unknown = match request.changes() {
         false => "",
         true => ". The request may still take effect; see `pgraft failover status`",
     };
     control::ask(data_dir, request, time).map_err(|error| match error.kind() {
+        // The node's socket exists, but the control socket beside it does not.
         ErrorKind::NotFound if socket.exists() => format!(
             "the node at {} was not started by `pgraft run`; it may be a witness. Use this \
              command on one of the servers, with the pgraft.sock in its data_dir",

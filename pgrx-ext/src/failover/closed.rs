@@ -55,12 +55,16 @@ fn held_since_us() -> u64 {
     shared_fence().map_or(0, Fence::held_since_us)
 }
 
-/// Before a switchover, a new transaction waits. It then ends without having done anything.
+/// Before a switchover, a new transaction waits. If the hold is lifted, it goes on. If the server
+/// closes instead, [`check_open`] can end the session before the transaction has done anything.
 #[pg_guard]
 extern "C-unwind" fn wait_for_switchover() {
     // SAFETY: only reads a variable of this process.
     let began_us = unsafe { pg_sys::GetCurrentTransactionStartTimestamp() }.unsigned_abs();
-    let began_after_hold = || (1..began_us + POSTGRES_EPOCH_US).contains(&held_since_us());
+    let began_after_hold = || {
+        let hold_us = held_since_us();
+        hold_us != 0 && hold_us < began_us + POSTGRES_EPOCH_US
+    };
     while began_after_hold() && !is_closed() {
         pause(PAUSE, pg_sys::PG_WAIT_EXTENSION);
     }

@@ -79,9 +79,11 @@ impl Watchdog {
         let hangs = decided_at_ns != 0 && decided_at_ns == self.decided_at_ns;
         let undecided_ms = if hangs { self.undecided_ms + elapsed_ms } else { 0 };
         *self = Watchdog { polled_at_ns, decided_at_ns, undecided_ms };
-        if undecided_ms > UNDECIDED_MS_MAX && !fence.ends_idle_sessions.swap(true, Ordering::AcqRel)
-        {
-            log!("pgraft: idle sessions end, because pgraft run hangs");
+        if undecided_ms > UNDECIDED_MS_MAX {
+            let was_set = fence.ends_idle_sessions.swap(true, Ordering::AcqRel);
+            if !was_set {
+                log!("pgraft: idle sessions end, because pgraft run hangs");
+            }
         }
         if must_end(fence) {
             signal_idle_sessions();

@@ -48,7 +48,11 @@ unsafe extern "C-unwind" fn on_start() {
 extern "C-unwind" fn check() {
     let pgdata = settings::server_dir();
     let sign = SIGNS_OF_A_BACKUP.into_iter().find(|name| pgdata.join(name).exists());
-    if let Some(sign) = sign.filter(|_| pgdata.join(MARKER).exists() || !is_started_by_run()) {
+    // A backup without the marker can still have other state files. But a server without the
+    // marker that `pgraft run` itself recovers is no backup.
+    if let Some(sign) = sign
+        && (pgdata.join(MARKER).exists() || !is_started_by_run())
+    {
         clean_backup(&pgdata, sign);
     } else if pgdata.join(MARKER).exists() {
         SqlError::new(WRONG_STATE, "pgraft: this data directory belongs to a failover cluster")

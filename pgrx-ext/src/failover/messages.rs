@@ -18,6 +18,7 @@ use super::fresh::{arrival, check, login, refusal, state};
 const NEUTRAL_CLASSES: [&[u8]; 5] = [b"C08", b"C25", b"C40", b"C53", b"C57"];
 
 /// Whether a message of this kind must pass [`send`]. Rows need not.
+/// `state::fence` is `None` if the session needs no proofs.
 pub(crate) fn needs_filter(kind: u8) -> bool {
     !matches!(kind, backend::DATA_ROW | backend::COPY_DATA)
         && (login::is_held() || state::fence().is_some())
@@ -28,10 +29,10 @@ pub(crate) fn needs_filter(kind: u8) -> bool {
 /// An error exits this function with `longjmp`, at places where it has no destructors.
 pub(crate) fn send(kind: u8, body: &[u8], put: impl Fn(u8, &[u8]) -> c_int) -> c_int {
     let has = |start: &[u8]| has_error_field(body, start);
-    // The field V has the severity.
-    let is_fatal = || !has(b"VERROR");
     let may_depend_on_data = || !NEUTRAL_CLASSES.into_iter().any(has);
     match kind {
+        // A login that may have seen old roles is held until its settings say whether it accepts
+        // old data. `finish` then ends the session, or returns the held messages.
         backend::AUTHENTICATION | backend::NOTICE_RESPONSE if login::is_held() => {
             login::hold(kind, body);
             return 0;
@@ -41,17 +42,23 @@ pub(crate) fn send(kind: u8, body: &[u8], put: impl Fn(u8, &[u8]) -> c_int) -> c
             login::finish().iter().for_each(|(kind, body)| _ = put(*kind, body));
         }
         backend::PARSE_COMPLETE | backend::PARAMETER_DESCRIPTION => check::before_description(),
-        backend::ERROR_RESPONSE
-            if !is_fatal() && may_depend_on_data() && arrival::hold_error(body) =>
-        {
-            return 0;
-        }
         backend::ERROR_RESPONSE => {
-            let is_fatal = is_fatal();
+            // The field V has the severity.
+            let is_fatal = !has(b"VERROR");
+            if !is_fatal && may_depend_on_data() {
+                // A held error comes here again, after the rollback and a wait for a proof.
+                let is_held = arrival::hold_error(body);
+                if is_held {
+                    return 0;
+                }
+            }
+            // A fatal error is replaced only if it ends a login that may have seen old roles.
             let refused =
                 if is_fatal { login::pending_refusal() } else { check::catalog_refusal() };
             arrival::on_error();
-            if let Some(why) = refused.filter(|_| may_depend_on_data()) {
+            if let Some(why) = refused
+                && may_depend_on_data()
+            {
                 return put(kind, refusal::error_response(why, is_fatal).as_bytes());
             }
         }

@@ -1,4 +1,5 @@
 //! The connection to the client. This module looks at its input without taking it from PostgreSQL.
+//! A standby can so wait for the replay after a request has arrived, but before it is executed.
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_void};
 use std::sync::LazyLock;
@@ -142,8 +143,8 @@ pub(super) fn has_buffered() -> bool {
     return pq_buffer_remaining_data() > 0;
 }
 
-/// Whether PostgreSQL has not used the socket since [`set_untouched`]. It clears this flag before
-/// each read and write, so the flag has no effect in between.
+/// Whether PostgreSQL has not used the socket since [`set_untouched`]. The field `noblock` is
+/// borrowed for this: PostgreSQL clears it before each read and write, so it has no other effect.
 pub(super) fn is_untouched() -> bool {
     // SAFETY: a session has a port.
     unsafe { (*MyProcPort).noblock }
@@ -155,7 +156,8 @@ pub(super) fn set_untouched() {
 }
 
 /// Copies input that is not in PostgreSQL's buffer yet, and returns its length. Returns `None` if
-/// the connection has ended or failed.
+/// the connection has failed. Call it on a plain socket only if that is readable; 0 then means its
+/// end. With TLS, 0 means that no whole record has arrived, and the end gives `None`.
 pub(super) fn peek(into: &mut [u8]) -> Option<usize> {
     // SAFETY: a session has a port, whose socket never blocks. The length is that of the buffer.
     unsafe {
@@ -187,6 +189,7 @@ pub(super) fn wait() -> Option<bool> {
         // The first event of this class is ClientRead.
         WaitEventSetWait(FeBeWaitSet, -1, &raw mut event, 1, pg_sys::PG_WAIT_CLIENT);
         match event.events {
+            // With TLS, the caller calls again, and `peek` above decides.
             pg_sys::WL_SOCKET_READABLE => Some(!is_encrypted),
             pg_sys::WL_LATCH_SET => {
                 ResetLatch(pg_sys::MyLatch);
@@ -204,6 +207,7 @@ pub(super) fn next_kind() -> Option<u8> {
         pq_startmsgread();
         let kind = pq_peekbyte();
         pq_endmsgread();
+        // The end of the input is -1, and becomes `None`.
         kind.try_into().ok()
     }
 }

@@ -73,6 +73,7 @@ fn report(question: WalQuestion) -> WalReport {
     unsafe {
         report.in_recovery = pg_sys::RecoveryInProgress();
         if report.in_recovery {
+            // `pgraft run` can ask to end a pause of the replay, as `pg_wal_replay_resume` does.
             if question.resume {
                 pg_sys::SetRecoveryPause(false);
             }

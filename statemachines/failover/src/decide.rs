@@ -52,7 +52,9 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
             cluster.members.remove(&server);
             cluster.wanted_voters.remove(&server);
             cluster.copies.remove(&server);
-            cluster.preferred.take_if(|preferred| *preferred == server);
+            if cluster.preferred == Some(server) {
+                cluster.preferred = None;
+            }
             moves::forget(&mut cluster, server);
         }
         Command::Switch { epoch, to } => request_switchover(&mut cluster, epoch, to)?,
@@ -76,6 +78,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
         Command::Delay(server, ms) => {
             make_async_standby(&mut cluster, server);
             cluster.sites.delays.insert(server, ms);
+            // 0 ends the delay. An unregistered server has not become a copy, and gets none.
             cluster.sites.delays.retain(|id, ms| *ms > 0 && cluster.copies.contains(id));
         }
         Command::Force(server) => force(&mut cluster, server)?,
@@ -90,17 +93,21 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
 
 /// Appoints a voter that has left and has data, without waiting for the others.
 fn force(cluster: &mut Cluster, server: ServerId) -> Result<(), Refusal> {
-    let has_data = |left: &LeaveReport| left.position != Position::default();
-    let left = cluster.leave_report(server).filter(has_data);
-    let left = left.filter(|_| cluster.rule.voters.contains(&server));
-    appoint(cluster, server, left.ok_or(Refusal::CannotBeForced(server))?);
+    let left = cluster.leave_report(server).ok_or(Refusal::CannotBeForced(server))?;
+    let has_data = left.position != Position::default();
+    if !has_data || !cluster.rule.voters.contains(&server) {
+        return Err(Refusal::CannotBeForced(server));
+    }
+    appoint(cluster, server, left);
     discards::record_lost_commits(cluster);
     Ok(())
 }
 
 fn make_async_standby(cluster: &mut Cluster, server: ServerId) {
     cluster.wanted_voters.remove(&server);
-    cluster.copies.extend(cluster.members.contains_key(&server).then_some(server));
+    if cluster.members.contains_key(&server) {
+        cluster.copies.insert(server);
+    }
 }
 
 /// Creates the first state from [`Command::Found`], and refuses every other command.
@@ -120,6 +127,7 @@ fn bootstrap(command: Command) -> Result<Cluster, Refusal> {
         epoch: Epoch(1),
         primary: founder,
         run,
+        // The founder is promoted like any primary, and so begins the next timeline.
         timeline: timeline + 1,
         // The others have no data yet. As voters, they would be needed to appoint it again.
         rule: QuorumRule::majority(BTreeSet::from([founder])),
@@ -186,6 +194,7 @@ fn apply_statement(
 ///
 /// Such a commit is on `standbys + 1` voters. So it is on one of any `voters - standbys` voters,
 /// and on every server that is as far as all of these. Without standbys, it is on the primary.
+/// A server is *fit* if it reports that it can be promoted.
 fn next_primary(cluster: &Cluster) -> Option<(ServerId, LeaveReport)> {
     let QuorumRule { voters, standbys } = &cluster.rule;
     let reports = voters.iter().filter_map(|id| Some((*id, cluster.leave_report(*id)?)));
@@ -194,6 +203,8 @@ fn next_primary(cluster: &Cluster) -> Option<(ServerId, LeaveReport)> {
         let favorites = [cluster.successor, cluster.preferred, Some(cluster.primary)];
         let is_favorite = favorites.map(|favorite| favorite == Some(*id));
         // A server whose promotion has failed must not win again and again.
+        // Its WAL has then not reached the timeline that it was given. `replaced` is set after a
+        // take-over by another site, which names a primary without letting it promote.
         let has_tried = *id == cluster.primary && cluster.sites.replaced.is_none();
         let has_failed = has_tried && report.position.timeline < cluster.timeline;
         let is_near = cluster.site_of(*id) == cluster.site_of(cluster.primary);
@@ -212,6 +223,8 @@ fn next_primary(cluster: &Cluster) -> Option<(ServerId, LeaveReport)> {
 
 /// Makes `server` the primary, on a timeline above those that other programs have archived.
 fn appoint(cluster: &mut Cluster, server: ServerId, left: LeaveReport) {
+    // Another program may have used the next timeline since the last search of the archive. If
+    // `skips_one` warns of that, it is left out, except in a planned switchover.
     let skips_one = cluster.discards.skips_one && cluster.successor != Some(server);
     let foreign_timelines = cluster.discards.last_foreign_timeline.count_since(cluster.timeline);
     cluster.skip_timelines(foreign_timelines + u32::from(skips_one));

@@ -21,14 +21,19 @@ impl EraEnd {
     pub fn add_report(&mut self, from: ServerId, new: WalTail) {
         let QuorumRule { voters, standbys } = &self.rule;
         let old = self.tail;
-        self.reporters.extend((new.is_whole && voters.contains(&from)).then_some(from));
+        // A report is *whole* if the server still has every commit that it has confirmed.
+        if new.is_whole && voters.contains(&from) {
+            self.reporters.insert(from);
+        }
         let [shorter, longer] = if old.end < new.end { [old, new] } else { [new, old] };
+        // `archived` is the LSN up to which the archive has the WAL. Any LSN wins over `None`.
         // LSNs of different timelines cannot be compared, because they name different WAL.
         let archived = match shorter.end.timeline == longer.end.timeline {
             true => longer.archived.max(shorter.archived),
             false => longer.archived.or(shorter.archived),
         };
         // The end is certain when the reporters include a member of every possible commit quorum.
+        // A quorum is the primary and `standbys` other voters.
         let is_whole = match standbys {
             0 => self.reporters.contains(&self.primary),
             _ => self.reporters.len() + standbys >= voters.len(),
@@ -56,6 +61,7 @@ impl Cluster {
 
 /// Records that the timeline which has just been given out can lack acknowledged commits.
 pub(crate) fn record_lost_commits(cluster: &mut Cluster) {
+    // Each server drops the logical slots that it had before this timeline.
     cluster.discards.timeline = cluster.timeline;
     cluster.discards.unsettled.insert(cluster.eras.current.number);
 }
@@ -81,10 +87,13 @@ pub(crate) fn apply(cluster: &mut Cluster, change: &DiscardChange) -> Result<(),
             return Err(Refusal::PrimaryChanged);
         }
         DiscardChange::Settled(_) => _ = discards.unsettled.remove(&eras.current.number),
+        // The operator vouches that the primary is down, so this restore need not wait for it.
         DiscardChange::Depose(number) if number != eras.last_operation => {
             return Err(Refusal::Busy);
         }
         DiscardChange::Depose(number) => discards.deposing = number,
+        // `foreign` is the last timeline of another program. With `skips_one`, a failover skips one
+        // more, which that program may have begun since.
         DiscardChange::Archive(foreign, skips_one) => {
             discards.last_foreign_timeline = foreign
                 .min(timeline.saturating_add(FOREIGN_TIMELINES_MAX))

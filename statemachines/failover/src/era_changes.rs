@@ -8,27 +8,34 @@
 //! *epoch*.
 
 use crate::api::{Cluster, QuorumRule, ServerId};
-use crate::eras::{EraChange, FormerEra, Operation, OperationKind, OperationStage, UndoLoss};
+use crate::eras::{EraChange, Eras, FormerEra, Operation, OperationKind, OperationStage, UndoLoss};
 use crate::numbers::Era;
 use crate::refusal::Refusal;
 use crate::{discards, moves};
 
 /// Applies a command. `known` is the last operation that the sender knows, so a late command is
 /// refused.
+/// The stages are ordered: `Preparing`, `Ready`, `Accepted` and `StopPrimary` come before the
+/// switch, and `AwaitingQuorum` (no commits yet) and `Open` after it.
 pub(crate) fn apply(cluster: &mut Cluster, known: Era, change: EraChange) -> Result<(), Refusal> {
     let eras = &mut *cluster.eras;
+    if known != eras.last_operation {
+        return Err(Refusal::Busy);
+    }
     match (change, &mut eras.operation) {
-        _ if known != eras.last_operation => return Err(Refusal::Busy),
         (EraChange::Begin { era, kind, server, is_alone, present }, _)
             if era.number > known && present.number == eras.current.number =>
         {
             eras.last_operation = era.number;
+            // This is the same era, but with its major version and the folder of its programs.
             eras.current = present;
             eras.failure = None;
-            let (stage, report) = (OperationStage::Preparing, String::new());
+            let stage = OperationStage::Preparing;
+            let report = String::new();
             let objectors = Default::default();
             begin(cluster, Operation { era, kind, server, is_alone, stage, report, objectors })?;
         }
+        // The last stage ends the operation. An empty text means success.
         (EraChange::StageDone(OperationStage::Open, why), Some(operation))
             if operation.stage == OperationStage::Open =>
         {
@@ -39,6 +46,7 @@ pub(crate) fn apply(cluster: &mut Cluster, known: Era, change: EraChange) -> Res
             operation.stage = stage_after(stage, &operation.kind);
             operation.report += &report;
         }
+        // The new primary may take commits without a standby.
         (EraChange::AllowAlone, Some(operation)) => operation.is_alone = true,
         (EraChange::PrimaryStopped { epoch, system }, Some(operation))
             if epoch == cluster.epoch && operation.stage == OperationStage::StopPrimary =>
@@ -72,20 +80,28 @@ pub(crate) fn apply(cluster: &mut Cluster, known: Era, change: EraChange) -> Res
             let are_enough = |former: &FormerEra| {
                 can_block_commits(&former.rule, |id| operation.objectors.contains(id))
             };
+            // The new primary can give up by itself. Others must be as many as a failover needs.
             if server == operation.server || eras.former.as_ref().is_some_and(are_enough) {
                 let why = format!("{why}; the cluster returns to its former database");
                 return_to_former_era(cluster);
                 cluster.eras.give_up(why);
             }
         }
+        // The operator renounces the undo, so the servers may delete the kept databases.
         (EraChange::Finish, None) => (eras.former, eras.kept, eras.failure) = Default::default(),
         _ => return Err(Refusal::Busy),
     }
-    // An undo can be taken back only while it runs.
-    let eras = &mut *cluster.eras;
-    eras.former
-        .take_if(|former| eras.operation.is_none() && former.era.number > eras.current.number);
+    forget_undone_era(&mut cluster.eras);
     Ok(())
+}
+
+/// An undo can be taken back only while it runs. `former` is the era that the cluster has left
+/// last, so it has a higher number than the current one only after an undo.
+fn forget_undone_era(eras: &mut Eras) {
+    let is_undone = |former: &FormerEra| former.era.number > eras.current.number;
+    if eras.operation.is_none() && eras.former.as_ref().is_some_and(is_undone) {
+        eras.former = None;
+    }
 }
 
 /// The stage that follows when the work of `done` is finished. Only a restore waits for the
@@ -138,9 +154,11 @@ pub(crate) fn advance(cluster: &mut Cluster) {
         || can_block_commits(&cluster.rule, has_left);
     let Some(operation) = &mut cluster.eras.operation else { return };
     match (operation.stage, &operation.kind) {
+        // `standbys` is how many standbys must confirm a commit. The switch has set it to 0.
         (OperationStage::AwaitingQuorum, _) if cluster.rule.standbys > 0 => {
             operation.stage = OperationStage::Open
         }
+        // With this kind of undo, too, the operator vouches that the primary does not run.
         (OperationStage::StopPrimary, OperationKind::Undo(UndoLoss::Primary)) => {
             switch_database(cluster, cluster.system_id)
         }
@@ -157,11 +175,12 @@ pub(crate) fn advance(cluster: &mut Cluster) {
 /// Cancels an upgrade when a primary is appointed before the switch, because the upgraded database
 /// would lack that primary's commits.
 pub(crate) fn on_appointment(cluster: &mut Cluster) {
-    let is_void = |operation: &mut Operation| {
+    let is_void = |operation: &Operation| {
         matches!(operation.kind, OperationKind::Upgrade { .. })
             && operation.stage < OperationStage::AwaitingQuorum
     };
-    if cluster.eras.operation.take_if(is_void).is_some() {
+    if cluster.eras.operation.as_ref().is_some_and(is_void) {
+        cluster.eras.operation = None;
         cluster.eras.failure = Some(Refusal::PrimaryChanged.to_string());
     }
 }
@@ -192,12 +211,15 @@ fn switch_database(cluster: &mut Cluster, new_system: u64) {
         cluster.eras.former = Some(ended);
         return;
     }
-    // A restored database has no slots, and those of the kept one are right if it returns unused.
+    // A restore loses commits, and an upgrade inherits an unsettled loss. No logical slots need to
+    // be dropped: a restored database has none, and those of the kept one are right if it returns
+    // unused.
     if is_unsettled || matches!(operation.kind, OperationKind::Restore { .. }) {
         discards.unsettled.insert(operation.era.number);
     }
     let founder = operation.server;
-    (eras.current, eras.former) = (operation.era.clone(), Some(ended));
+    eras.current = operation.era.clone();
+    eras.former = Some(ended);
     operation.stage = OperationStage::AwaitingQuorum;
     // The others have no data yet. As voters, they would be needed to appoint the founder.
     begin_epoch(cluster, new_system, founder, QuorumRule::majority([founder].into()));

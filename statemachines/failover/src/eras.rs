@@ -150,13 +150,15 @@ impl Eras {
         let Some(operation) = self.operation.take() else { return };
         let is_accepted = matches!(operation.kind, OperationKind::Restore { .. })
             && operation.stage > OperationStage::Ready;
-        self.kept
-            .extend((is_accepted && operation.era != self.current).then_some(operation.era.number));
+        if is_accepted && operation.era != self.current {
+            self.kept.insert(operation.era.number);
+        }
         self.failure = Some(why);
     }
 
     /// Whether the database of this era is never needed again. A later state gives the same answer.
     pub fn is_obsolete(&self, era: Era) -> bool {
+        // An era has the number of the operation that makes it. That operation must have ended.
         let is_past =
             era < self.last_operation || (era == self.last_operation && self.operation.is_none());
         is_past && era != self.current.number && !self.kept.contains(&era)

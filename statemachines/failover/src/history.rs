@@ -72,10 +72,14 @@ pub(crate) fn record_appointment(
     after: &Cluster,
 ) {
     // A take-over gets its row with its first appointment.
+    // Until then, `replaced` names the primary of the lost servers.
     if after.sites.replaced.is_some() {
         return;
     }
     let Cluster { epoch, primary: id, timeline, .. } = *after;
+    // A server reports the end of its WAL when it *leaves* the old primary. The new primary's
+    // report is this command or an earlier one. Without any, as in a change of era, the position is
+    // 0.
     let position = match command {
         Command::State { from, statement: Statement::Leave(left), .. } if *from == id => {
             left.position
@@ -83,15 +87,20 @@ pub(crate) fn record_appointment(
         _ => before.leave_report(id).map(|left| left.position).unwrap_or_default(),
     };
     let (old, new) = (&before.eras.current, &after.eras.current);
-    let reason = match command {
-        _ if new.number < old.number => AppointmentReason::Undo,
-        _ if new.number > old.number && new.major > old.major => AppointmentReason::Upgrade,
-        _ if new.number > old.number => AppointmentReason::Restore,
-        _ if before.sites.replaced.is_some() => AppointmentReason::TakeOver,
-        Command::Force(_) => AppointmentReason::Forced,
-        _ if before.primary == id => AppointmentReason::Restart,
-        _ if before.successor == Some(id) => AppointmentReason::Switchover,
-        _ => AppointmentReason::Failover,
+    let reason = if new.number < old.number {
+        AppointmentReason::Undo
+    } else if new.number > old.number {
+        if new.major > old.major { AppointmentReason::Upgrade } else { AppointmentReason::Restore }
+    } else if before.sites.replaced.is_some() {
+        AppointmentReason::TakeOver
+    } else if matches!(command, Command::Force(_)) {
+        AppointmentReason::Forced
+    } else if before.primary == id {
+        AppointmentReason::Restart
+    } else if before.successor == Some(id) {
+        AppointmentReason::Switchover
+    } else {
+        AppointmentReason::Failover
     };
     let [former, primary] = [before.sites.replaced.unwrap_or(before.primary), id].map(|id| {
         before.members.get(&id).map_or_else(|| format!("server {id}"), |member| member.name.clone())
@@ -135,7 +144,9 @@ pub(crate) fn record_settings_command(
 
 /// Stores why the newest version was rejected, if its trial on a server has failed.
 pub(crate) fn record_end_of_trial(state: &SettingsState) {
-    if let Some(version) = state.failure.as_ref().and_then(|_| VERSIONS.get(state.newest)) {
+    if state.failure.is_some()
+        && let Some(version) = VERSIONS.get(state.newest)
+    {
         VERSIONS
             .put(state.newest, &SettingsVersion { rejection: state.failure.clone(), ..version });
     }

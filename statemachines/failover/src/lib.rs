@@ -91,17 +91,23 @@ impl Machine for Failover {
     type Error = Refusal;
 
     fn apply(ctx: &Context, from: &Caller, command: Command) -> Result<Epoch, Refusal> {
+        // Other state machines send their commands under such a name.
         // This check is in the WASM module, so that nodes of all releases decide alike.
         if from.principal.starts_with("sys:machine/") {
             return Err(Refusal::FromMachine);
         }
+        // These three fields are stored separately, so that `Cluster` keeps its released encoding.
         let eras = ERAS.get().unwrap_or_default();
         let sites = SITES.get().unwrap_or_default();
         let discards = DISCARDS.get().unwrap_or_default();
         let before = CLUSTER.get().map(|it| Cluster { eras, sites, discards, ..it });
         let mut settings = SETTINGS.get().unwrap_or_default();
         let cluster = decide(before.clone(), command.clone())?;
+        // A new version of the settings has a trial on one server. Its result or an appointment can
+        // end that trial below.
         let was_trying = settings.is_trial_running();
+        // The rank changes with each take-over, in which the survivors of a lost majority form a
+        // new Raft cluster.
         let has_taken_over = before
             .as_ref()
             .is_some_and(|it| it.sites.generation.rank() != cluster.sites.generation.rank());

@@ -16,6 +16,7 @@ use crate::sites::{Generation, PLACE_BYTES_MAX, Place, SiteChange, SiteMove, TAK
 /// Applies a command that changes the [`Sites`](crate::Sites).
 pub(crate) fn apply(cluster: &mut Cluster, change: SiteChange) -> Result<(), Refusal> {
     match change {
+        // The server names neither a site nor a zone any more.
         SiteChange::Place(id, place) if place == Place::default() => {
             cluster.sites.places.remove(&id);
         }
@@ -44,9 +45,12 @@ pub(crate) fn apply(cluster: &mut Cluster, change: SiteChange) -> Result<(), Ref
             if generation.rank() <= cluster.sites.generation.rank() => {}
         SiteChange::TakeOver { generation, furthest, present, voters } => {
             // Only the furthest copy is known to have all commits that are left.
+            // With no standbys in the rule, the failover waits for its report. `present` are the
+            // surviving voters that have data.
             let rule = QuorumRule { voters: present, standbys: 0 };
             take_over(cluster, generation, furthest, rule, &voters)?;
         }
+        // The operator lets servers rejoin that the last take-over has left out.
         SiteChange::Admit(servers) => {
             let known = servers.into_iter().filter(|id| cluster.members.contains_key(id));
             cluster.sites.generation.admitted.extend(known);
@@ -91,7 +95,8 @@ fn check_can_vote(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Result<(), 
 fn record_lasting_copies(cluster: &mut Cluster) {
     let home = cluster.servers_at(cluster.site_of(cluster.primary));
     let lasting = &mut cluster.sites.lasting_copies;
-    *lasting = &(&*lasting - &home) | &(&home & &cluster.copies);
+    lasting.retain(|id| !home.contains(id));
+    lasting.extend(home.intersection(&cluster.copies));
 }
 
 /// Makes these servers the wanted voters, and the other wanted voters copies.
@@ -113,8 +118,10 @@ pub(crate) fn allow_role_change(cluster: &mut Cluster) -> Result<(), Refusal> {
 
 /// Forgets any move. One that has not had its switchover gives the former voters their role back.
 fn cancel_move(cluster: &mut Cluster) {
-    let is_before_switchover = |site_move: &SiteMove| !site_move.voters.contains(&cluster.primary);
-    if let Some(site_move) = cluster.sites.moving.take().filter(is_before_switchover) {
+    let cancelled = cluster.sites.moving.take();
+    if let Some(site_move) = cancelled
+        && !site_move.voters.contains(&cluster.primary)
+    {
         set_wanted_voters(cluster, &site_move.former);
     }
     cluster.sites.given_up = None;
@@ -126,7 +133,11 @@ pub(crate) fn on_database_switch(cluster: &mut Cluster, primary: ServerId, rule:
     cancel_move(cluster);
     let is_member = |id: &ServerId| cluster.members.contains_key(id);
     let first_voter = rule.voters.iter().copied().find(is_member);
-    let site = cluster.site_of(Some(primary).filter(is_member).or(first_voter).unwrap_or(primary));
+    // After an undo, the primary can be a server that was removed. A voter then shows the site.
+    let located = if is_member(&primary) { primary } else { first_voter.unwrap_or(primary) };
+    let site = cluster.site_of(located);
+    // `voters_at` are the servers there that may vote, which a delayed standby never does. The
+    // name of an unknown site is empty.
     let voters = BTreeSet::from_iter(cluster.voters_at(site).into_iter().take(VOTERS_MAX));
     let has_moved =
         !site.is_empty() && cluster.wanted_voters.is_disjoint(&cluster.servers_at(site));
@@ -149,20 +160,26 @@ pub(crate) fn awaits_switchover(cluster: &Cluster) -> bool {
 /// primary's site. So if the link between the sites fails, the move ends at the one with a quorum.
 pub(crate) fn advance(cluster: &mut Cluster) {
     // A move that was given up goes on if a failover has chosen a server at the new site.
-    let has_arrived = |site_move: &mut SiteMove| {
-        (&site_move.voters - &site_move.former).contains(&cluster.primary)
-    };
-    if let Some(site_move) = cluster.sites.given_up.take_if(has_arrived) {
+    if let Some(site_move) = cluster.sites.given_up.clone()
+        && site_move.voters.contains(&cluster.primary)
+        && !site_move.former.contains(&cluster.primary)
+    {
+        cluster.sites.given_up = None;
         cluster.sites.moving =
             Some(SiteMove { former: cluster.wanted_voters.clone(), ..site_move });
     }
     let Some(site_move) = cluster.sites.moving.take() else { return };
     let is_running = if site_move.voters.contains(&cluster.primary) {
-        if !cluster.wanted_voters.is_disjoint(&(&site_move.former - &site_move.voters)) {
+        // The switchover is done. The old site's voters become copies, and the move lasts until the
+        // primary has taken them out of its rule.
+        let outgoing = &site_move.former - &site_move.voters;
+        if !cluster.wanted_voters.is_disjoint(&outgoing) {
             set_wanted_voters(cluster, &site_move.voters);
         }
         !cluster.rule.voters.is_subset(&cluster.wanted_voters)
     } else {
+        // The primary is still at the old site. The move fails if the request for the switchover is
+        // gone: it was withdrawn or replaced, or a failover has cleared it.
         let is_asked = cluster.successor == Some(site_move.successor);
         if !is_asked {
             set_wanted_voters(cluster, &site_move.former);
@@ -183,6 +200,7 @@ fn take_over(
     voters: &BTreeSet<ServerId>,
 ) -> Result<(), Refusal> {
     check_can_vote(cluster, voters)?;
+    // The last entry is this take-over. Its timeline is above all that the survivors have had.
     let timeline = generation.take_overs.last().map_or(Timeline(0), |last| last.timeline);
     if !rule.is_valid_for(furthest) || !rule.voters.is_subset(voters) {
         return Err(Refusal::Rule(furthest));

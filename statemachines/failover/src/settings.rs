@@ -43,6 +43,7 @@ impl SettingsState {
     /// otherwise the accepted one.
     pub fn version_for(&self, id: ServerId) -> u64 {
         let Some(SettingsTask { server, testers }) = &self.task else { return self.accepted };
+        // These are the present tester and all before it. A restart has no testers.
         let mut testers_so_far = testers.iter().rev().skip_while(|it| *it != server);
         if testers_so_far.any(|it| *it == id) { self.newest } else { self.accepted }
     }
@@ -84,6 +85,7 @@ impl SettingsState {
                     self.finish(verdict);
                 }
             }
+            // Only the history records this report of a new primary.
             SettingsCommand::Opened { .. } => {}
         }
         Ok(())
@@ -92,11 +94,14 @@ impl SettingsState {
     /// Ends the task when a primary is appointed, because the task's server may now be the primary,
     /// or be needed by it. Only a primary that was to restart and is appointed again has succeeded.
     pub fn on_appointment(&mut self, former: ServerId, primary: ServerId) {
-        let is_back =
-            |task: &SettingsTask| task.testers.is_empty() && [former, primary] == [task.server; 2];
-        match self.task.as_ref().is_some_and(is_back) {
-            true => self.finish(&TaskResult::Good),
-            false => self.finish(&TaskResult::Bad(Refusal::PrimaryChanged.to_string())),
+        let has_restarted = self.task.as_ref().is_some_and(|task| {
+            let is_restart = task.testers.is_empty();
+            is_restart && task.server == former && task.server == primary
+        });
+        if has_restarted {
+            self.finish(&TaskResult::Good);
+        } else {
+            self.finish(&TaskResult::Bad(Refusal::PrimaryChanged.to_string()));
         }
         // This voids commands on their way, which have chosen their servers by the former roles.
         self.task_number += 1;
@@ -120,7 +125,9 @@ impl SettingsState {
             (TaskResult::Overruled, Some(server)) => {
                 self.task = Some(SettingsTask { server, testers })
             }
+            // A restart has succeeded.
             _ if testers.is_empty() => self.failure = None,
+            // The trial has succeeded, or even the last tester overrides a changed setting.
             _ => (self.accepted, self.failure) = (self.newest, None),
         }
     }

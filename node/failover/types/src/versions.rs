@@ -9,11 +9,11 @@ pub const UNREPORTED: &str = "1.0.0";
 
 /// The version of a server. `None` if it has not answered.
 fn version_of(server: &ServerStatus) -> Option<&str> {
-    server
-        .process
-        .pgraft_version
-        .as_deref()
-        .or((server.role != Role::Unknown).then_some(UNREPORTED))
+    match server.process.pgraft_version.as_deref() {
+        Some(version) => Some(version),
+        None if server.role == Role::Unknown => None,
+        None => Some(UNREPORTED),
+    }
 }
 
 /// Lists the servers by version, if those that have answered differ. Two builds with one number
@@ -24,9 +24,11 @@ pub fn mixed(servers: &[ServerStatus]) -> Option<String> {
         let same_version = servers.iter().filter(|it| version_of(it) == Some(version));
         let commits =
             BTreeSet::from_iter(same_version.filter_map(|it| it.process.pgraft_commit.as_deref()));
-        let build = match server.process.pgraft_commit.as_deref() {
-            _ if commits.len() < 2 => version.to_owned(),
-            commit => format!("{version} (commit {})", commit.unwrap_or("unknown")),
+        let build = if commits.len() < 2 {
+            version.to_owned()
+        } else {
+            let commit = server.process.pgraft_commit.as_deref();
+            format!("{version} (commit {})", commit.unwrap_or("unknown"))
         };
         groups.entry(build).or_default().push(&server.name);
     }
@@ -45,6 +47,7 @@ mod tests {
     const NEW_B: &str = r#""role": "standby", "pgraft_version": "1.1.0", "pgraft_commit": "b""#;
     const LATER: &str = r#""role": "dancing", "pgraft_version": "2.0.0", "pgraft_commit": "c""#;
 
+    /// Compares the servers n1, n2 and n3, whose answers have these JSON fields.
     fn of(answers: [&str; 3]) -> Option<String> {
         let server = |(id, fields): (u8, &str)| {
             serde_json::from_str::<ServerStatus>(&format!(r#"{{"name": "n{id}", {fields}}}"#))

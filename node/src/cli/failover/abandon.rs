@@ -17,6 +17,7 @@ pub(super) fn run(connection: &Connection) -> Result<(), Error> {
         Ok(shown) => {
             eprintln!("{}", shown.message);
             confirm()?;
+            // `consent` tells `pgraft run` to which losses the person has agreed.
             println!("{}", begin(connection, Request::Abandon, shown.consent)?.message);
             Ok(())
         }

@@ -31,7 +31,7 @@ impl Replay {
     }
 }
 
-/// Milliseconds. Only 0 needs no unit.
+/// Returns milliseconds. A delay needs a unit, and "no delay" is written as `0`, without one.
 pub(super) fn parse(text: &str) -> Result<u64, String> {
     let words = [("day", "d"), ("hour", "h"), ("minute", "min"), ("second", "s"), ("sec", "s")];
     let shorten = |text: String, (word, unit): &(&str, &str)| {

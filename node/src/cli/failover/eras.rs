@@ -93,6 +93,7 @@ pub(super) fn restore(connection: &Connection, arguments: Restore) -> Result<(),
             "--to loses nothing; give --alone, --check and --lose-commits with --accept".to_owned(),
         )),
         Some(to) => {
+            // `--from` is the label of a pgBackRest backup, which stays as it is, or a path.
             let label =
                 from.as_ref().and_then(|it| it.to_str()).filter(|it| is_pgbackrest_label(it));
             let from = label.map(str::to_owned).or(from.as_ref().map(absolute).transpose()?);
@@ -152,6 +153,7 @@ impl Shared {
         } else if std::io::stdin().is_terminal() && !self.lose_commits {
             confirm()?;
         }
+        // `consent` tells `pgraft run` to which losses the operator has agreed.
         let begun = begin(connection, control::Request::Era(request(false)), shown.consent)?;
         follow(connection, &begun.goal)
     }
@@ -172,6 +174,7 @@ fn carry_out(connection: &Connection, request: EraRequest) -> Result<(), Error> 
 }
 
 /// Polls and prints the progress until the cluster has reached the goal, or has failed.
+/// `goal` is an opaque value from `pgraft run` that describes the end of the command.
 fn follow(connection: &Connection, goal: &Value) -> Result<(), Error> {
     let mut printer = ProgressPrinter::default();
     let began = tokio::time::Instant::now();
@@ -185,6 +188,7 @@ fn follow(connection: &Connection, goal: &Value) -> Result<(), Error> {
         let lost =
             |why| Error::Other(format!("{why}. The work goes on; see `pgraft failover status`"));
         let progress = data(connection, &control::Request::Watch(goal.clone()));
+        // This erases the progress bar before anything else is printed.
         draw("");
         let progress: CommandProgress = progress.map_err(lost)?;
         if let Some(why) = progress.failure {

@@ -13,6 +13,7 @@ use crate::{Connection, Error};
 pub(super) fn run(connection: &Connection) -> Result<(), Error> {
     let all: Vec<Appointment> = data(connection, &Request::History)?;
     let rows = all.iter().cloned().map(|it| {
+        // The pause is the time in which no server took commits.
         let pause =
             it.pause_ms.map(|ms| format!("{:.1} s", Duration::from_millis(ms).as_secs_f32()));
         [

@@ -8,6 +8,7 @@ use super::{PROMOTION_TIME, QUESTION_TIME, carry_out, send};
 use crate::{Connection, Error};
 
 pub(super) fn run(connection: &Connection, name: &str) -> Result<(), Error> {
+    // `Own` lists only the local server, which cannot be asked after its removal.
     let own = send(connection, &Request::Own, QUESTION_TIME)?;
     let own = if let Response::Servers(it) = own { it.servers } else { Vec::new() };
     let is_own = own.iter().any(|it| it.name == name);
@@ -20,6 +21,7 @@ pub(super) fn run(connection: &Connection, name: &str) -> Result<(), Error> {
         return result;
     }
     let mut message = format!("{name} is removed");
+    // A server keeps the database from before a restore or an upgrade, for `--undo`.
     if own.iter().any(|it| !it.eras.kept.is_empty()) {
         message += "\n--undo can no longer use its kept databases";
     }

@@ -17,6 +17,7 @@ fn stopped(why: impl std::fmt::Display) -> Error {
 pub(super) fn run(connection: &Connection, only_pending: bool) -> Result<(), Error> {
     let tell = |text: &str| if connection.json { eprintln!("{text}") } else { println!("{text}") };
     let mut rolling = RollingRestart::new(only_pending);
+    // The time limits count from the start of the command, and then from the last restart.
     let mut began = Instant::now();
     loop {
         let overview = match send(connection, &rolling.question(), JOB_TIME)? {
@@ -24,6 +25,7 @@ pub(super) fn run(connection: &Connection, only_pending: bool) -> Result<(), Err
             other => return Err(unexpected(&other)),
         };
         match rolling.advance(&overview, began.elapsed()).map_err(stopped)? {
+            // The loop asks for the status again, without a pause.
             RollingAction::Ask => {}
             RollingAction::Wait(text) => {
                 if let Some(text) = text {

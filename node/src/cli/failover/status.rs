@@ -41,6 +41,8 @@ pub(super) fn text(overview: &Overview) -> String {
     let mut list = |title: &str, items: &[String]| {
         lines.extend((!items.is_empty()).then(|| format!("{title:17}{}", items.join(", "))));
     };
+    // The two lists name the servers, zones and sites whose loss the cluster would survive, or
+    // would not. If it survives the loss of each zone, one entry stands for all zones.
     let mut survives = overview.survives.clone();
     let is_zone = |loss: &String| loss.starts_with("zone ");
     if !overview.does_not_survive.iter().any(is_zone) {
@@ -84,6 +86,7 @@ fn versions(overview: &Overview) -> Option<String> {
     overview.mixed_versions.as_ref().map(|servers| format!("differ: {servers}"))
 }
 
+/// Inserts the site and the zone into a row, or into the titles.
 fn with_place<T>(row: [T; 9], [site, zone]: [T; 2]) -> [T; 11] {
     let [id, name, role, open, voter, timeline, position, lag, note] = row;
     [id, name, site, zone, role, open, voter, timeline, position, lag, note]
@@ -92,6 +95,7 @@ fn with_place<T>(row: [T; 9], [site, zone]: [T; 2]) -> [T; 11] {
 fn row(server: &ServerStatus) -> [String; 9] {
     let yes_or_no = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+    // "not fit" is shown only if neither "blank" nor the server's own note says more.
     let is_unfit = !server.health.fit && !server.health.blank && server.note.is_empty();
     let delay = server
         .wal
@@ -103,9 +107,11 @@ fn row(server: &ServerStatus) -> [String; 9] {
     let expiry = server.process.certificate_expires.and_then(crate::cert::warning);
     let waited = server.archiver.delay_seconds;
     let archive = format!("WAL has waited {waited} s for the archiver, see the log");
-    // Without a primary, every standby waits to catch up.
+    // `lag_bytes` is `None` without a primary. Every standby then waits to catch up, which is not
+    // worth a note.
     let catches_up =
         server.wal.catches_up && server.wal.lag_bytes.is_some() && server.note.is_empty();
+    // Each note is shown if its condition holds.
     let notes = [
         (server.wal.fresh == Some(true), "fresh"),
         (server.wal.fresh == Some(false), "not fresh"),

@@ -13,7 +13,9 @@ const NOTE_POLLS: u64 = 10;
 /// Remembers the lines of the last poll. The key is a line without the numbers and LSNs after its
 /// colon, so that a line whose counter advances stays the same line.
 #[derive(Default)]
-pub(super) struct ProgressPrinter(BTreeMap<String, SeenLine>);
+pub(super) struct ProgressPrinter {
+    seen: BTreeMap<String, SeenLine>,
+}
 
 #[derive(Default)]
 struct SeenLine {
@@ -31,21 +33,24 @@ impl ProgressPrinter {
         progress: &CommandProgress,
         for_program: bool,
     ) -> Vec<String> {
-        let mut before = std::mem::take(&mut self.0);
+        let mut before = std::mem::take(&mut self.seen);
         let mut new = Vec::new();
         for (index, line) in progress.lines.iter().enumerate() {
             let (name, rest) = line.split_once(':').unwrap_or((line, ""));
+            // LSNs have the digits A to F. The letters a to f belong to words.
             let is_digit = |it: char| it.is_ascii_hexdigit() && !it.is_lowercase();
             let key = format!("{name}{}", rest.replace(is_digit, ""));
             let SeenLine { polls, mut printed } = before.remove(&key).unwrap_or_default();
             let is_urgent = for_program || !line.starts_with(' ');
+            // `polls` is 0 for a new line. The last poll prints all that is outstanding.
             let is_due = polls % NOTE_POLLS == 0 && (polls > 0 || is_urgent);
             if printed != *line && (is_due || !progress.is_running) {
-                let step = progress.step.filter(|_| index == 0 && !for_program);
+                // The first line describes the current step, and gets its number.
+                let step = if index == 0 && !for_program { progress.step } else { None };
                 new.push(step.map_or_else(|| line.clone(), |it| format!("[{it}/{STEPS}] {line}")));
                 printed.clone_from(line);
             }
-            self.0.insert(key, SeenLine { polls: polls + 1, printed });
+            self.seen.insert(key, SeenLine { polls: polls + 1, printed });
         }
         new
     }
@@ -72,6 +77,8 @@ mod tests {
             let lines = vec!["a starts".to_owned(), note];
             CommandProgress { lines, step: Some(3), is_running: true, ..CommandProgress::default() }
         };
+        // One note counts through 15 polls, and is due at 10 (`NOTE_POLLS`). The note "waits" is
+        // too young to be printed before the command ends.
         let notes = (0..15).map(|it| format!("  b: {it} % copied")).chain(["  b: waits".into()]);
         let mut printer = ProgressPrinter::default();
         let printed = Vec::from_iter(notes.flat_map(|it| printer.new_lines(&at(it), false)));

@@ -53,6 +53,7 @@ pub(super) fn ask_with_progress(
     let socket = connection.socket.clone();
     let request = request.clone();
     let (sender, answer) = channel();
+    // The loop below enforces the time limit, counted from `since`.
     std::thread::spawn(move || _ = sender.send(ask(&socket, &request, NO_LIMIT)));
     let mut since = Instant::now();
     let mut remark_due = Instant::now();
@@ -63,11 +64,13 @@ pub(super) fn ask_with_progress(
             Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => {}
         }
+        // `switchover` says what the primary waits for. While it is set, the limit begins anew.
         let Some(state) = overview(connection).switchover else { continue };
         since = Instant::now();
         if state != remark && remark_due <= since {
             eprintln!("{state}");
-            (remark, remark_due) = (state, since + REMARK_EVERY);
+            remark = state;
+            remark_due = since + REMARK_EVERY;
         }
     }
     Err(format!(

@@ -82,10 +82,12 @@ pub(crate) unsafe fn note_statement(statement: *const pg_sys::PlannedStmt, text:
 }
 
 /// Called when a message to the client is in the buffer. If it ends a statement, the proof ends.
+/// Here and below, `state::fence` is `None` if the session needs no proofs.
 pub(crate) fn on_sent(kind: u8) {
     if matches!(kind, COMMAND_COMPLETE | PORTAL_SUSPENDED | EMPTY_QUERY_RESPONSE | READY_FOR_QUERY)
         && let Some(fence) = state::fence()
     {
+        // A `REPEATABLE READ` snapshot outlives the proof, so it records now whether it is fresh.
         check::mark_transaction_snapshot(fence);
         state::update_session(Session::on_end);
         IS_READY.store(kind == READY_FOR_QUERY, Relaxed);
@@ -131,6 +133,8 @@ fn send_held_error(error: &HeldError) {
     state::AcceptInvalidationMessages();
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     let invalidations = || unsafe { pg_sys::SharedInvalidMessageCounter };
+    // There is no refusal if the wait has succeeded. New invalidations then show that the error
+    // came from a catalog that has changed since.
     if check::catalog_refusal().is_none() && error.invalidations != invalidations() {
         state::update_session(|session| session.on_waited(Err(ReadRefusal::Outdated)));
     }
@@ -139,6 +143,8 @@ fn send_held_error(error: &HeldError) {
 
 /// Wraps PostgreSQL's function that sends the buffer. After ReadyForQuery, waits for a request.
 pub(crate) fn flush(send: impl FnOnce() -> c_int) -> c_int {
+    // `reads_next_message` holds in the extended protocol before Sync, where PostgreSQL reads the
+    // next message without sending ReadyForQuery.
     if !IS_READY.load(Relaxed) && !state::session().reads_next_message() {
         return send();
     }
@@ -147,7 +153,8 @@ pub(crate) fn flush(send: impl FnOnce() -> c_int) -> c_int {
     let was_untouched = port::is_untouched();
     let result = send();
     if is_ready {
-        before_message(result == 0);
+        let is_connected = result == 0;
+        before_message(is_connected);
     } else if state::session().reads_next_message() {
         register_callback();
         if was_untouched {
@@ -178,12 +185,15 @@ fn register_callback() {
     }
 }
 
+/// Runs when PostgreSQL is done with a message, and has rolled back after an error. It sends a held
+/// error, or awaits the next message of the extended protocol, or else ends the proof.
 unsafe extern "C-unwind" fn on_message_end(_argument: *mut c_void) {
     let held = HELD_ERROR.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let Some(error) = held {
         interrupts::with_cancels_held(|| send_held_error(&error));
     } else if state::session().reads_next_message() {
-        before_message(true);
+        let is_connected = true;
+        before_message(is_connected);
     } else if let Some(fence) = state::fence() {
         check::mark_transaction_snapshot(fence);
         state::update_session(Session::on_end);
@@ -202,11 +212,13 @@ fn before_message(is_connected: bool) {
         let is_new = !(port::has_buffered() && port::is_untouched());
         let next = if is_connected && watches_input(fence) { next_message(fence) } else { None };
         let Some(kind) = next else {
+            // PostgreSQL reads the message unseen. If it needs a proof, `check` gets one later.
             state::refresh_catalog(fence);
             return forget();
         };
         port::set_untouched();
-        if state::update_session(|session| session.on_message(kind, is_new)) {
+        let needs_proof = state::update_session(|session| session.on_message(kind, is_new));
+        if needs_proof {
             let portal = match kind {
                 QUERY | PARSE | BIND => FinishedPortal::Drop,
                 _ => FinishedPortal::Keep,
@@ -233,10 +245,12 @@ fn next_message(fence: &Fence) -> Option<u8> {
     if !port::has_buffered() {
         InvalidateCatalogSnapshotConditionally();
         loop {
+            // Only PostgreSQL can resolve a pending recovery conflict.
             if !interrupts::process_while_idle() {
                 return None;
             }
-            if port::wait()? {
+            let has_input = port::wait()?;
+            if has_input {
                 break;
             }
         }
@@ -260,6 +274,7 @@ fn before_statement(fence: &Fence, start: usize) {
     // SAFETY: the text of a simple query exists until its end.
     let rest = || unsafe { bytes_of(pg_sys::debug_query_string) }?.get(start..);
     let reads = |text| preview::reads(text, Backend.is_repeatable());
+    // With a lease, the proof is free, so the text is not scanned. An unknown text may read.
     if state::is_fresh_now(fence) || rest().is_none_or(reads) {
         interrupts::with_cancels_held(|| prove(fence, FinishedPortal::Keep));
     } else {
@@ -291,7 +306,8 @@ extern "C-unwind" fn wait_for_proof(fence: &Fence, portal: FinishedPortal) {
     let is_shorter = !statement_timeout.is_zero() && statement_timeout < settings::timeout();
     let limit = if is_shorter { statement_timeout } else { settings::timeout() };
     let result = match wait::for_proof(fence, limit, interrupts::process_while_waiting) {
-        // A client with a short timeout must also leave a standby that stays behind.
+        // `Behind` ends the session, and `Timeout` only the statement. Even a client with a short
+        // timeout must leave a standby that does not keep up, and so lags by seconds.
         Err(ReadRefusal::Behind) if is_shorter && fence.keeps_up() => Err(ReadRefusal::Timeout),
         result => result,
     };
@@ -325,7 +341,8 @@ impl Objects for Backend {
         // SAFETY: looks into a table of this process, which does not change between two messages.
         unsafe {
             let statement = pg_sys::FetchPreparedStatement(name.as_ptr(), false).as_ref()?;
-            bytes_of((*statement.plansource).query_string).filter(|_| !statement.from_sql)
+            // After PREPARE in SQL, the text is the whole query string, not the prepared statement.
+            if statement.from_sql { None } else { bytes_of((*statement.plansource).query_string) }
         }
     }
 
@@ -335,6 +352,7 @@ impl Objects for Backend {
         unsafe {
             let portal = pg_sys::GetPortalByName(name.as_ptr()).as_ref()?;
             let has_started = !portal.queryDesc.is_null() || !portal.holdStore.is_null();
+            // A started portal has its snapshot. The empty text says that it needs no proof.
             if has_started { Some(b"") } else { bytes_of(portal.sourceText) }
         }
     }

@@ -38,8 +38,11 @@ pub(crate) unsafe fn before_query(query: *mut QueryDesc, flags: c_int) {
             enable_in_parallel_worker();
         }
         let Some(fence) = state::fence() else { return };
-        let snapshots @ [_, of_query] =
-            [Snapshot::of_transaction(), Snapshot::at((*query).snapshot)];
+        let of_transaction = Snapshot::of_transaction();
+        let of_query = Snapshot::at((*query).snapshot);
+        let snapshots = [of_transaction, of_query];
+        // This verdict only predicts whether `check` will wait. `Renew` is for a query inside of a
+        // running statement, such as a function's, whose new snapshot the proof does not cover.
         let verdict = state::session().judge(of_query.mark(), || state::is_fresh_now(fence));
         let check = || check_snapshots(fence, snapshots, &CatalogUse::Used);
         plan::keep_current(query, flags, verdict == Verdict::Renew, check);
@@ -49,8 +52,11 @@ pub(crate) unsafe fn before_query(query: *mut QueryDesc, flags: c_int) {
 /// Turns the checks on in a parallel worker, whose functions can take new snapshots. The leader has
 /// checked the snapshots that the worker inherits, but their marks are not passed on.
 fn enable_in_parallel_worker() {
-    let is_needed = |it: &&Fence| it.demands_fresh_reads() && state::RecoveryInProgress();
-    if let Some(fence) = shared_fence().filter(is_needed).filter(|_| settings::FENCES_WORKERS.get())
+    // The worker inherits `FENCES_WORKERS` from its leader. It is off if the leader is exempt.
+    if let Some(fence) = shared_fence()
+        && fence.demands_fresh_reads()
+        && state::RecoveryInProgress()
+        && settings::FENCES_WORKERS.get()
     {
         crate::failover::IS_FENCED.store(true, Relaxed);
         Snapshot::of_transaction().set_mark(Mark::Fresh);
@@ -105,8 +111,10 @@ pub(super) fn before_expression(taken: Snapshot) {
     let Some(fence) = state::fence() else { return };
     let snapshot = Snapshot::of_transaction();
     if state::session().judge(snapshot.mark(), || state::is_leased(fence)) == Verdict::Renew {
+        // A snapshot with a mark has been used, and must not change any more.
         let unused = if taken.mark().is_none() { taken } else { Snapshot::NONE };
         check_snapshots(fence, [snapshot, unused], &CatalogUse::Unused);
+        // `pgraft run` may have closed the server to clients during the wait.
         closed::check();
     }
 }
@@ -134,7 +142,9 @@ fn use_proof() {
 pub(crate) fn before_description() {
     // SAFETY: a plain variable of PostgreSQL. It is false if nothing has been read.
     let has_read = state::IsTransactionState() && unsafe { pg_sys::FirstSnapshotSet };
-    if let (Some(_), Some(fence)) = (catalog_refusal(), state::fence())
+    // `reads_next_message` holds for the extended protocol's messages, such as Parse and Describe.
+    if catalog_refusal().is_some()
+        && let Some(fence) = state::fence()
         && (has_read || state::session().reads_next_message())
     {
         check_snapshots(fence, [Snapshot::of_transaction(), Snapshot::NONE], &CatalogUse::Used);
@@ -144,10 +154,12 @@ pub(crate) fn before_description() {
 /// The error that must replace an answer from the catalog, because the catalog can be old.
 pub(crate) fn catalog_refusal() -> Option<ReadRefusal> {
     let fence = state::fence()?;
-    state::session().catalog_refusal(|| state::is_leased(fence)).filter(|_| needs_newest_catalog())
+    let refusal = state::session().catalog_refusal(|| state::is_leased(fence))?;
+    if needs_newest_catalog() { Some(refusal) } else { None }
 }
 
 /// Whether the session must answer from the newest catalog.
+/// A transaction whose one snapshot is fresh need not, and neither does a WAL sender.
 pub(super) fn needs_newest_catalog() -> bool {
     let is_proven = Snapshot::of_transaction().mark() == Some(Mark::Fresh);
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
@@ -177,7 +189,9 @@ fn check_snapshots(
     let mark = match state::session().judge(known, || state::is_leased(fence)) {
         Verdict::Fresh => Mark::Fresh,
         _ if settings::allows_old_reads() || !fence.demands_fresh_reads() => Mark::Old,
+        // An earlier wait has failed, or the snapshot was already used as an old one.
         Verdict::Refuse(why) => return refusal::raise(&why),
+        // The snapshots are unused and have no proof, so a wait can still make them fresh.
         verdict => {
             wait_and_renew(fence, &snapshots, catalog, verdict == Verdict::RenewAndCheckCatalog);
             Mark::Fresh
@@ -205,13 +219,14 @@ extern "C-unwind" fn wait_and_renew(
     // The catalog comes second, so that it is at least as new as the snapshot.
     state::AcceptInvalidationMessages();
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    let has_read = !matches!(catalog, CatalogUse::Unused) && unsafe { pg_sys::FirstSnapshotSet };
+    let has_read = matches!(catalog, CatalogUse::Used) && unsafe { pg_sys::FirstSnapshotSet };
     if checks_catalog && has_read && state::has_catalog_changed() {
         refusal::raise(&ReadRefusal::Outdated);
     }
     if state::has_catalog_changed() {
         state::outdate_plans();
     }
+    // The request had no proof yet, so this wait becomes its proof.
     if checks_catalog {
         state::update_session(|session| session.on_waited(Ok(())));
     }

@@ -44,13 +44,17 @@ extern "C-unwind" fn process_pending() -> bool {
     unsafe {
         pgrx::check_for_interrupts!();
         pg_sys::ProcessCatchupInterrupt();
+        // PostgreSQL flushes these statistics only if it knows that the session is idle.
         #[cfg(not(feature = "pg14"))]
         if pg_sys::IdleStatsUpdateTimeoutPending != 0 && !pg_sys::IsTransactionOrTransactionBlock()
         {
             pg_sys::IdleStatsUpdateTimeoutPending = 0;
             pg_sys::pgstat_report_stat(true);
         }
-        !(pg_sys::InterruptPending != 0 && (*pg_sys::MyProc).recoveryConflictPending)
+        // While cancels are held off, PostgreSQL postpones a conflict, and sets the flag again.
+        let has_conflict =
+            pg_sys::InterruptPending != 0 && (*pg_sys::MyProc).recoveryConflictPending;
+        !has_conflict
     }
 }
 
@@ -79,7 +83,8 @@ pub(super) fn process_while_waiting() -> Result<(), ReadRefusal> {
         (&raw mut pg_sys::IdleInTransactionSessionTimeoutPending).write_volatile(0);
         (&raw const pg_sys::QueryCancelPending).read_volatile() != 0
     };
-    if !process_while_idle() && catch_recovery_conflict() {
+    let has_conflict = !process_while_idle();
+    if has_conflict && catch_recovery_conflict() {
         return Err(ReadRefusal::BlocksReplay);
     }
     if is_canceled { Err(ReadRefusal::Canceled) } else { Ok(()) }
@@ -90,6 +95,7 @@ pub(super) fn process_while_waiting() -> Result<(), ReadRefusal> {
 fn catch_recovery_conflict() -> bool {
     // SAFETY: the error comes straight from `ProcessInterrupts`, so nothing needs a rollback.
     unsafe {
+        // This suspends `with_cancels_held`, so that the error is raised, and is not fatal.
         let before = (pg_sys::ExitOnAnyError, pg_sys::QueryCancelHoldoffCount);
         (pg_sys::ExitOnAnyError, pg_sys::QueryCancelHoldoffCount) = (false, 0);
         let attempt = PgTryBuilder::new(|| {

@@ -47,16 +47,20 @@ pub(crate) fn install() {
 /// Waits for the proof. Called after the check of the password, whatever its result. The caller
 /// needs `#[pg_guard]`.
 pub(crate) fn prove() {
+    // The fence is the memory shared with `pgraft run`. A session that is exempt gets none.
+    let Some(fence) = state::fence() else { return };
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    let Some(fence) = state::fence().filter(|_| !unsafe { pg_sys::am_walsender }) else { return };
-    if state::is_leased(fence) {
+    let is_wal_sender = unsafe { pg_sys::am_walsender };
+    if is_wal_sender || state::is_leased(fence) {
         return;
     }
     // A standby that has been up to date, but is now seconds behind, is not worth a wait.
+    // `covered` is the time up to which it has replayed all commits, and 0 at first.
     let stays_behind = fence.covered.get() > 0 && !fence.keeps_up();
     let limit = if stays_behind { Duration::ZERO } else { WAIT_MAX.min(settings::timeout()) };
     let result = wait::for_proof(fence, limit, interrupts::process_normally);
     state::refresh_catalog(fence);
+    // The count begins at 0 in each session. Any change may have come after the password check.
     IS_HELD.store(result.is_err() || role_changes() > 0, Relaxed);
     // Event triggers on the login use this proof.
     state::update_session(|session| session.on_waited(result));

@@ -23,6 +23,7 @@ use super::{login, refusal, state};
 
 type Plan = *mut PlannedStmt;
 
+/// The planner hook of a library that was loaded earlier.
 static NEXT: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
 
 /// All that is needed to make a plan again. The fields are the three cells of a `List`, which is
@@ -67,9 +68,11 @@ unsafe extern "C-unwind" fn on_plan(
     // SAFETY: the arguments are passed on unchanged.
     unsafe {
         let next = NEXT.get().copied().flatten().unwrap_or(standard_planner);
+        // A query with another text than the client's comes from a function.
         let is_nested = text != pg_sys::debug_query_string;
         let lacks_lease = state::fence().is_some_and(|fence| !state::is_leased(fence));
         // A function's plan can still be in use after the lease has ended.
+        // The generation is 0 until the session needs fresh reads.
         let may_wait_later = lacks_lease
             || (is_nested && state::plan_generation() > 0 && state::RecoveryInProgress());
         if !may_wait_later {
@@ -107,8 +110,10 @@ unsafe fn use_latest_plan<'a>(query: *mut QueryDesc) -> Option<(&'a mut Origin, 
         loop {
             let items = (*(*query).plannedstmt).invalItems.as_ref()?;
             let last = (*items.elements.offset(items.length as isize - 1)).ptr_value;
-            let list = pgrx::is_a(last.cast(), pg_sys::NodeTag::T_List).then_some(last)?;
-            let origin = &mut *(*list.cast::<List>()).elements.cast::<Origin>();
+            if !pgrx::is_a(last.cast(), pg_sys::NodeTag::T_List) {
+                return None;
+            }
+            let origin = &mut *(*last.cast::<List>()).elements.cast::<Origin>();
             if origin.successor.is_null() {
                 let facts = (*origin.facts).constvalue.cast_mut_ptr();
                 return Some((origin, &mut *facts));
@@ -136,11 +141,17 @@ pub(super) unsafe fn keep_current(
         let generation_before = state::plan_generation();
         let Some((origin, facts)) = found else {
             check();
-            return if state::plan_generation() != generation_before {
-                refusal::raise(&ReadRefusal::Outdated)
-            };
+            if state::plan_generation() != generation_before {
+                refusal::raise(&ReadRefusal::Outdated);
+            }
+            return;
         };
-        let names_before = facts.names.take().or_else(|| waits.then(|| hash_names(origin.query)));
+        // The hash from the planning serves only the first execution. Without it, one is computed
+        // now, before the wait can change the catalog.
+        let mut names_before = facts.names.take();
+        if names_before.is_none() && waits {
+            names_before = Some(hash_names(origin.query));
+        }
         check();
         if facts.generation != state::plan_generation() {
             if names_before.is_some_and(|it| it != hash_names(origin.query)) {
@@ -160,6 +171,7 @@ unsafe extern "C-unwind" fn plan_again(
     query: *mut Query,
     facts: &Facts,
 ) -> Plan {
+    // The new plan must be able to run backwards if the executor expects that of the old one.
     let scrolls = flags.cast_unsigned() & pg_sys::EXEC_FLAG_BACKWARD != 0;
     let options = facts.options | if scrolls { pg_sys::CURSOR_OPT_SCROLL as c_int } else { 0 };
     let parameters = if facts.has_parameters { old.params } else { null_mut() };
@@ -187,7 +199,9 @@ unsafe extern "C-unwind" fn hash_names(query: *mut Query) -> u64 {
     // SAFETY: the texts are null-terminated. The output functions accept the OID of no object.
     unsafe {
         let into_string = |text: *mut c_char| {
-            (CStr::from_ptr(text).to_string_lossy().into_owned(), pg_sys::pfree(text.cast())).0
+            let string = CStr::from_ptr(text).to_string_lossy().into_owned();
+            pg_sys::pfree(text.cast());
+            string
         };
         let text = into_string(pg_sys::nodeToString(query.cast()));
         // The text has each field of each node as " :name value". Built-in objects are left out.
@@ -200,6 +214,8 @@ unsafe extern "C-unwind" fn hash_names(query: *mut Query) -> u64 {
                 _ => continue,
             };
             if let Ok(oid @ pg_sys::FirstNormalObjectId..) = value.parse::<u32>() {
+                // The name includes the schema unless the search path finds this object. So it also
+                // changes if another object now hides this one.
                 into_string(pg_sys::OidOutputFunctionCall(output.into(), oid.into()))
                     .hash(&mut hasher);
                 let schema = match output {
@@ -214,6 +230,7 @@ unsafe extern "C-unwind" fn hash_names(query: *mut Query) -> u64 {
                 pg_sys::pfree(usage.cast());
             }
         }
+        // With row security, any change of a role or a membership changes the hash.
         text.contains(":hasRowSecurity true").then(login::role_changes).hash(&mut hasher);
     }
     hasher.finish()

@@ -28,9 +28,11 @@ static READING_TRANSACTION: AtomicI64 = AtomicI64::new(0);
 /// An expression that calls `function` is being prepared.
 pub(crate) fn note_function(function: Oid) {
     install_if_needed();
+    // `state::fence` is `None` if the session needs no proofs.
     if LARGE_OBJECT_READERS.contains(&u32::from(function)) && state::fence().is_some() {
         READING_TRANSACTION.store(state::GetCurrentTransactionStartTimestamp(), Relaxed);
         install_plugin();
+        // The present statement has already begun, so the plugin comes too late for it.
         check::before_expression(Snapshot::active());
     }
 }
@@ -38,6 +40,7 @@ pub(crate) fn note_function(function: Oid) {
 /// Installs the plugin once the session needs fresh reads.
 pub(super) fn install_if_needed() {
     static IS_DONE: AtomicBool = AtomicBool::new(false);
+    // The generation of the plans is 0 until then.
     if state::plan_generation() > 0 && !IS_DONE.swap(true, Relaxed) {
         install_plugin();
     }
@@ -69,6 +72,7 @@ unsafe extern "C-unwind" fn on_statement(
             && (reads_large_objects || (state::IsSubTransaction() && is_query(next)))
     };
     if needs_proof {
+        // The statement has taken no snapshot yet that the wait would have to renew.
         check::before_expression(Snapshot::NONE);
     }
 }

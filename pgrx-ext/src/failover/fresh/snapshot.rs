@@ -94,6 +94,7 @@ pub(super) fn renew(snapshots: [Snapshot; 2]) {
     // SAFETY: called in a transaction, whose memory outlives its snapshots. `new` is static, so it
     // is none of the copies.
     unsafe {
+        // In `REPEATABLE READ`, `GetTransactionSnapshot` would return the old snapshot again.
         let new = &*match is_repeatable() {
             true => pg_sys::GetLatestSnapshot(),
             false => pg_sys::GetTransactionSnapshot(),
@@ -102,7 +103,9 @@ pub(super) fn renew(snapshots: [Snapshot; 2]) {
             copy_ids(&mut old.xip, old.xcnt, new.xip, new.xcnt);
             let (room, count) = (old.subxcnt.unsigned_abs(), new.subxcnt.unsigned_abs());
             copy_ids(&mut old.subxip, room, new.subxip, count);
-            (old.xmax, old.xcnt, old.subxcnt) = (new.xmax, new.xcnt, new.subxcnt);
+            old.xmax = new.xmax;
+            old.xcnt = new.xcnt;
+            old.subxcnt = new.subxcnt;
             old.suboverflowed = new.suboverflowed;
             old.takenDuringRecovery = new.takenDuringRecovery;
         }

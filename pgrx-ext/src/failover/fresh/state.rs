@@ -66,6 +66,8 @@ pub(super) fn update_session<T>(change: impl FnOnce(&mut Session) -> T) -> T {
 /// of the session must already be marked as fresh or old, because [`is_leased`] counts from now on.
 pub(super) fn refresh_catalog(fence: &Fence) {
     if fence.demands_fresh_reads() {
+        // Plans from before the first fresh read lack the copy of the query with which they could
+        // be made again after a wait, so they are dropped once.
         if plan_generation() == 0 {
             outdate_plans();
         }
@@ -104,6 +106,7 @@ pub(super) fn has_catalog_changed() -> bool {
 
 /// Whether the server has a read lease at this moment, or its reads need not be fresh.
 pub(super) fn is_fresh_now(fence: &Fence) -> bool {
+    // The argument is the latest time at which the lease may have begun. Here, any time will do.
     fence.is_fresh_since(u64::MAX)
 }
 
@@ -111,11 +114,14 @@ pub(super) fn is_fresh_now(fence: &Fence) -> bool {
 /// transaction.
 pub(super) fn is_leased(fence: &Fence) -> bool {
     // SAFETY: called on PostgreSQL's thread.
-    fence.is_fresh_since(unsafe { REFRESHED_AT_NS }) || {
-        // PostgreSQL notes only the time of day, so the age of the timestamp is used.
-        let now = now_ns();
-        let age_us = GetCurrentTimestamp() - GetCurrentTransactionStartTimestamp() + 1;
-        let age_ns = u64::try_from(age_us).unwrap_or(u64::MAX).saturating_mul(1000);
-        fence.is_fresh_since(now.saturating_sub(age_ns))
+    if fence.is_fresh_since(unsafe { REFRESHED_AT_NS }) {
+        return true;
     }
+    // PostgreSQL notes the start as a time of day, but the lease uses the time since the boot. So
+    // the start is converted by its age, rounded up. If the clock was set back and the age is
+    // negative, the transaction counts as older than any lease.
+    let now = now_ns();
+    let age_us = GetCurrentTimestamp() - GetCurrentTransactionStartTimestamp() + 1;
+    let age_ns = u64::try_from(age_us).unwrap_or(u64::MAX).saturating_mul(1000);
+    fence.is_fresh_since(now.saturating_sub(age_ns))
 }

@@ -52,6 +52,7 @@ pub(super) fn for_proof(
     Ok(())
 }
 
+/// Sets what `pg_stat_activity` shows. The event 0 means that a process does not wait.
 fn report_wait_event(wait_event: u32) {
     // SAFETY: the pointer is always valid, and only this process writes through it.
     unsafe { pg_sys::my_wait_event_info.write_volatile(wait_event) };
