@@ -114,25 +114,34 @@ impl Pool {
 
     /// The call that has not succeeded, for the status.
     pub fn failure(&self) -> Option<PoolStep> {
-        self.resume_has_failed
-            .then_some(PoolStep::Resume)
-            .or(self.pause_has_failed.then_some(PoolStep::Pause))
+        if self.resume_has_failed {
+            Some(PoolStep::Resume)
+        } else if self.pause_has_failed {
+            Some(PoolStep::Pause)
+        } else {
+            None
+        }
     }
 
     /// The call that is due.
     pub fn next_call(&self) -> Option<PoolCall> {
+        // A pause was requested, and no primary has served since.
         let wants_pause =
             self.pause_requested_at.epoch > Epoch(0) && self.pause_requested_at >= self.served_at;
-        let wanted = match self.served_at.epoch {
-            _ if self.is_ending => PoolCall::Resume(None),
-            _ if wants_pause && self.pause_age_ms < PAUSE_MS_MAX => {
-                PoolCall::Pause(self.pause_requested_at)
-            }
-            _ if self.silent_ms >= SILENCE_MS_MAX => PoolCall::Resume(None),
-            Epoch(0) => return None,
-            epoch => PoolCall::Resume(Some(epoch)),
+        let wanted = if self.is_ending {
+            PoolCall::Resume(None)
+        } else if wants_pause && self.pause_age_ms < PAUSE_MS_MAX {
+            PoolCall::Pause(self.pause_requested_at)
+        } else if self.silent_ms >= SILENCE_MS_MAX {
+            PoolCall::Resume(None)
+        } else if self.served_at.epoch == Epoch(0) {
+            // This process has just started, and has heard of no primary yet.
+            return None;
+        } else {
+            PoolCall::Resume(Some(self.served_at.epoch))
         };
-        Some(wanted).filter(|wanted| Some(*wanted) != self.done && self.retry_ms == 0)
+        let is_due = self.done != Some(wanted) && self.retry_ms == 0;
+        is_due.then_some(wanted)
     }
 
     /// A call begins. From now on, it may have had any effect.
@@ -169,6 +178,8 @@ mod tests {
         for mut events in 0..6_u32.pow(6) {
             let (mut pool, mut is_paused) = (Pool::default(), true);
             for now in 1..=8 {
+                // The events are the digits of `events` in base 6. Steps 7 and 8 are events 4 and
+                // 5.
                 let event = if now > 6 { now - 3 } else { u64::from(events % 6) };
                 match (event, pool.next_call()) {
                     (0, _) => pool.on_pause_requested(PrimaryTime { epoch: Epoch(1), ns: now }),

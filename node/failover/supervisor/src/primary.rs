@@ -40,6 +40,8 @@ struct Standby {
     flushed: Position,
     /// How much longer the primary may rely on this standby not to begin a failover.
     lease_ms: u32,
+    /// Whether its last answer said that it stores WAL, and has all that the primary had when it
+    /// began to follow.
     caught_up: bool,
     /// If it has asked for a read lease: the end of the WAL that it may have before the quorum.
     sent_unconfirmed: Option<Position>,
@@ -102,6 +104,7 @@ impl Primary {
         *flushed = position.max(*flushed);
     }
 
+    /// A standby has answered the pulse that was sent `age_ms` ago. The lease counts from then.
     pub(crate) fn on_pulse_reply(
         &mut self,
         cluster: &Cluster,
@@ -126,12 +129,14 @@ impl Primary {
         let is_non_voter = is_non_voter(cluster, id);
         let standby = self.standbys.entry(id).or_default();
         // From its first request on, a non-voter gets only confirmed WAL; see `may_send`.
-        standby.sent_unconfirmed =
-            standby.sent_unconfirmed.filter(|_| is_non_voter).or(Some(self.pulse.wal.end()));
+        if !is_non_voter || standby.sent_unconfirmed.is_none() {
+            standby.sent_unconfirmed = Some(self.pulse.wal.end());
+        }
+        // It gets no lease until all that it was sent earlier is confirmed. (`None` is the least.)
         let may_show_unconfirmed = is_non_voter && standby.sent_unconfirmed > self.confirmed;
         let limit_ms = if may_grant && !may_show_unconfirmed { self.lease_ms(cluster) } else { 0 };
         let ms = self.read_leases.grant(holder, request, limit_ms);
-        let waiting = self.confirmed.filter(|_| may_grant).map(|it| it.lsn);
+        let waiting = if may_grant { self.confirmed.map(|it| it.lsn) } else { None };
         LeaseGrant { epoch: cluster.epoch, ms, released: self.read_leases.released, waiting }
     }
 
@@ -147,15 +152,18 @@ impl Primary {
 
     /// Updates the rules and the confirmed position. Returns a rule that it wants to state.
     pub(crate) fn advance(&mut self, cluster: &Cluster) -> Option<QuorumRule> {
+        // Choose the next rule, unless a stated one has yet to take effect.
         let is_on_its_way = |change: &RuleChange| change.is_stated && change.rule != cluster.rule;
         if !self.change.as_ref().is_some_and(is_on_its_way) {
             let wanted = self.wanted_rule(cluster).filter(|rule| *rule != cluster.rule);
             self.change = wanted.map(|rule| RuleChange { rule, is_stated: false });
         }
+        // Confirm what satisfies both rules. As in Raft, only a record of the own timeline counts.
         let flushed = self.rules(cluster).map(|rule| self.flushed_under(cluster, rule)).min();
         self.confirmed = self.confirmed.max(flushed.filter(|flushed| *flushed >= self.start));
         self.pulse.is_established = self.confirmed.is_some();
         self.read_leases.release(self.confirmed.unwrap_or_default().lsn);
+        // State the new rule once it covers all acknowledged commits and all granted read leases.
         // Commits of earlier epochs lie before `start`.
         let acknowledged = self.confirmed.unwrap_or(self.start);
         let rule = &self.change.as_ref()?.rule;
@@ -204,16 +212,17 @@ impl Primary {
 
     /// How far commits may be acknowledged. A restored or upgraded database first needs its quorum.
     pub(crate) fn released(&self, cluster: &Cluster) -> Option<Position> {
-        let confirmed =
-            self.confirmed.filter(|_| cluster.eras.stage() != Some(OperationStage::AwaitingQuorum));
-        confirmed.map(|it| Position { lsn: self.read_leases.released, ..it })
+        if cluster.eras.stage() == Some(OperationStage::AwaitingQuorum) {
+            return None;
+        }
+        self.confirmed.map(|it| Position { lsn: self.read_leases.released, ..it })
     }
 
     /// How much longer the primary may serve clients. It is 0 until the first confirmation, because
     /// they could read commits that can be lost.
     pub(crate) fn lease_ms(&self, cluster: &Cluster) -> u32 {
         let leases = self.rules(cluster).map(|rule| self.lease_ms_under(cluster, rule));
-        self.released(cluster).and(leases.min()).unwrap_or(0)
+        if self.released(cluster).is_some() { leases.min().unwrap_or(0) } else { 0 }
     }
 
     /// The rule to change to: a majority of the wanted voters, if enough of them keep up. Of two
@@ -252,6 +261,8 @@ impl Primary {
     }
 
     /// The highest value that the primary and enough standbys have reached.
+    /// `own` is the primary's value, and `rule.standbys` is the number of standbys that a commit
+    /// needs. For booleans, the result says whether the value is true for a quorum.
     fn quorum_value<T: Ord + Copy>(
         &self,
         cluster: &Cluster,

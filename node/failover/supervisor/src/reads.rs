@@ -146,6 +146,7 @@ pub(crate) struct StandbyLease {
     steady_ms: u32,
     /// How long it must keep up before it asks for a lease.
     probation_ms: u32,
+    /// Whether it uses only read indexes, by its setting or because it is at another site.
     declines_lease: bool,
     /// When the unanswered request was sent, on the caller's clock.
     requested_at: Option<u64>,
@@ -157,7 +158,8 @@ pub(crate) struct StandbyLease {
 
 impl StandbyLease {
     pub(crate) fn on_request(&mut self, at: u64, declines_lease: bool) {
-        (self.requested_at, self.declines_lease) = (Some(at), declines_lease);
+        self.requested_at = Some(at);
+        self.declines_lease = declines_lease;
         if declines_lease {
             self.lease_ms = 0;
         }
@@ -192,7 +194,9 @@ impl StandbyLease {
 
     pub(crate) fn on_replayed(&mut self, lsn: Lsn) {
         self.replayed = self.replayed.max(lsn);
-        self.keeps_up |= self.waiting.extract_if(..=self.replayed, |_, _| true).count() > 0;
+        // `on_elapsed` clears `waiting` when an entry is late, so these were all reached in time.
+        let reached_in_time = self.waiting.extract_if(..=self.replayed, |_, _| true).count();
+        self.keeps_up |= reached_in_time > 0;
         let reached = self.indexes.extract_if(..=self.replayed, |_, _| true);
         self.covered = reached.map(|(_, at)| at).fold(self.covered, u64::max);
     }
@@ -203,7 +207,11 @@ impl StandbyLease {
             *self = StandbyLease { replayed: self.replayed, ..StandbyLease::default() };
             return;
         };
-        if let Some(at) = self.requested_at.take().filter(|_| grant.ms >= READ_INDEX_MS) {
+        // Each grant that promises something is a read index. A longer one is a lease, too.
+        let requested_at = self.requested_at.take();
+        if let Some(at) = requested_at
+            && grant.ms >= READ_INDEX_MS
+        {
             self.indexes.insert(grant.released, at);
             if self.indexes.len() > INDEXES_MAX {
                 self.indexes.pop_first();
@@ -214,6 +222,7 @@ impl StandbyLease {
         }
         self.silence_ms = 0;
         self.waiting.entry(waiting).or_default();
+        // The positions that were just added may be replayed already.
         self.on_replayed(self.replayed);
     }
 
@@ -240,6 +249,8 @@ mod tests {
 
     /// A commit in each millisecond of a minute. Returns the longest wait, and how often the
     /// standby has begun to serve fresh reads.
+    /// The LSN equals the time. The arguments say at which times the standby replays, and reaches
+    /// the primary.
     fn run(replays: impl Fn(u64) -> bool, is_reached: impl Fn(u64) -> bool) -> (u64, u32) {
         let (mut granted, mut standby) = (GrantedLeases::default(), StandbyLease::default());
         let (mut longest, mut openings) = (0, 0);
@@ -267,6 +278,8 @@ mod tests {
     #[test]
     fn a_distant_standby_answers_late_and_delays_no_commit() {
         let (mut granted, mut standby) = (GrantedLeases::default(), StandbyLease::default());
+        // The LSN equals the time, and the replay is 300 ms behind. So the first request, at 301,
+        // is covered at 601. The last one that gets a read index is that at 1,000.
         for now in 301..2_000 {
             granted.release(Lsn(now));
             standby.on_elapsed(1);
@@ -284,9 +297,12 @@ mod tests {
 
     #[test]
     fn a_standby_delays_the_commits_briefly_and_does_not_flap() {
+        // A commit waits at most for the next request.
         assert_eq!(run(|_| true, |_| true), (24, 1));
+        // One outage of 10 s. A stalled standby gives its lease back; a cut-off one lets it expire.
         assert!(matches!(run(|now| now / 10_000 != 1, |_| true), (..=150, 2)));
         assert!(matches!(run(|_| true, |now| now / 10_000 != 1), (..=750, 2)));
+        // An outage every 3 s. The probation doubles until it is longer than the calm periods.
         assert!(matches!(run(|now| now % 3_000 < 2_500, |_| true), (..=150, 4)));
         assert!(matches!(run(|_| true, |now| now % 3_000 < 2_000), (..=750, 3)));
     }

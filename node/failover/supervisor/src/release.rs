@@ -13,6 +13,7 @@ use pgraft_failover::{Cluster, Command, Epoch, Position, QuorumRule, Statement};
 /// pause the failover would not do, because a standby may not have seen the pause yet.
 pub fn last_command(cluster: &Cluster, epoch: Epoch) -> Option<Command> {
     let from = cluster.primary;
+    // The machine accepts a statement only with the current ticket, so a late one has no effect.
     let ticket = cluster.ticket(from);
     let statement = Statement::Quorum(QuorumRule::majority(BTreeSet::from([from])));
     (cluster.epoch == epoch).then_some(Command::State { from, ticket, statement })

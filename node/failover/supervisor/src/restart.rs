@@ -39,6 +39,7 @@ pub struct RestartStatus {
 /// continues alone.
 pub fn can_spare(servers: &[RestartStatus], id: ServerId, standbys_needed: usize) -> bool {
     let voters = servers.iter().filter(|it| it.is_voter);
+    // This count includes the primary, so it must exceed the number of standbys needed.
     let working = voters.clone().filter(|it| it.works && it.id != id).count();
     servers.iter().any(|it| it.is_primary && it.works)
         && (working > standbys_needed || voters.count() == 2)
@@ -55,7 +56,9 @@ pub fn why_needed(
     let standbys = cluster.rule.voters.iter().copied().filter(|it| *it != cluster.primary);
     let (working, absent): (Vec<_>, Vec<_>) = standbys.partition(|it| confirms(*it));
     let name = |id| cluster.members.get(id).map(|it| &it.name);
+    // If no standby is absent, there is none to wait for.
     let (own, other) = (name(&id)?, name(absent.first()?)?);
+    // A commit needs `rule.standbys` standbys, so with exactly that many none can be spared.
     (working.contains(&id) && working.len() == cluster.rule.standbys).then(|| {
         format!(
             "commits need {own} until {other} has caught up; if {other} will not return soon, run \
@@ -101,6 +104,7 @@ impl RestartRound {
     pub fn next(&mut self, servers: &[RestartStatus]) -> Option<(ServerId, RestartAction)> {
         let due =
             servers.iter().filter(|it| it.has_pending_restart || self.forced.contains(&it.id));
+        // The order is: local copies, voting standbys, the primary, remote copies.
         let next = due
             .filter(|it| it.works || !it.is_async_standby)
             .min_by_key(|it| (it.is_remote, it.is_primary, it.is_voter))?;
@@ -108,10 +112,12 @@ impl RestartRound {
         let is_new = self.tried.insert((next.id, servers.to_vec()));
         let has_successor =
             servers.iter().any(|it| it.is_voter && !it.is_primary && !it.has_drifted);
-        let action = match next.is_primary && has_successor && !next.lowers_limit {
-            _ if !is_new => RestartAction::GiveUp,
-            true => RestartAction::Switchover,
-            false => RestartAction::Restart,
+        let action = if !is_new {
+            RestartAction::GiveUp
+        } else if next.is_primary && has_successor && !next.lowers_limit {
+            RestartAction::Switchover
+        } else {
+            RestartAction::Restart
         };
         Some((next.id, action))
     }
@@ -125,6 +131,8 @@ mod tests {
     use super::*;
 
     /// Three servers run with two limits of 5, and get these values.
+    /// Server 0 is the first primary, and `due` are the forced restarts. A standby starts with at
+    /// least the primary's limits. Returns the actions of the round.
     fn steps(wanted: [u32; 2], due: &[ServerId]) -> Vec<(ServerId, RestartAction)> {
         let (mut running, mut primary) = (BTreeMap::from([0, 1, 2].map(|id| (id, [5, 5]))), 0);
         let (mut round, mut steps) = (RestartRound::new(due.iter().copied().collect()), Vec::new());

@@ -88,9 +88,14 @@ impl Restore {
 
     /// If the branch has discarded commits: their timeline, and where the cluster has left them.
     pub fn discarded(&self, branch: Branch) -> Option<Position> {
-        let next =
-            self.appointments_after_target().find(|it| it.begins_era() || discards_commits(it));
-        let next = next.filter(|it| discards_commits(it) && branch == Branch::Discarded)?;
+        let next = self
+            .appointments_after_target()
+            .find(|it| it.begins_era() || discards_commits(it))?;
+        if branch == Branch::Kept || !discards_commits(next) {
+            return None;
+        }
+        // `position` is the end of the appointed server's WAL. That server may never have received
+        // the timeline of the primary before it, on which the discarded commits lie.
         let before = self.appointments.iter().rfind(|it| it.epoch < next.epoch && !it.begins_era());
         let timeline = before.map_or(Timeline(0), |it| it.timeline).max(next.position.timeline);
         Some(Position { timeline, ..next.position })
@@ -124,6 +129,7 @@ impl Restore {
         backup: &Backup,
         wal: Shortfall,
     ) -> Fallback {
+        // A path lists the end of each timeline, so this is where it leaves that of the backup.
         let fork = path.0.iter().find(|it| it.timeline == backup.start.timeline);
         if self.discarded(branch).is_some_and(|it| wal.cut_lsn <= it.lsn) {
             Fallback::KeptBranch
@@ -163,15 +169,18 @@ impl PathSearch<'_> {
     /// Takes the lines of that history, or none if it was not found.
     pub fn answer(&mut self, history: &[Position]) -> PathStep {
         let timeline = self.wanted();
+        // Timeline 1 has no history file. It completes a path if a later timeline forks from it.
         if !history.is_empty() || (timeline == Timeline(1) && self.ends.len() > 1) {
             return PathStep::Found(WalHistory([history, &self.ends].concat()));
         }
+        // Without the file, the appointment tells the parent timeline and the fork.
         let given = self.appointments.iter().find(|it| it.timeline == timeline && !it.begins_era());
         let has_earlier_timeline =
             |fork: &Position| (Timeline(1)..timeline).contains(&fork.timeline);
         match given.map(|appointment| appointment.position).filter(has_earlier_timeline) {
             Some(fork) => self.ends.insert(0, fork),
-            // No server has got this number.
+            // No server has got this number, so the path ends on an earlier timeline. That is at
+            // least 2, because the first primary was promoted, too.
             None if self.ends.len() == 1 && timeline > Timeline(2) => self.ends[0].timeline -= 1,
             None => return PathStep::Missing,
         }
@@ -196,6 +205,8 @@ mod tests {
     }
 
     /// The promotions to the timelines 6 and 8 have left no file.
+    /// They took place at 6 and 8 ms, and forked from timeline 4 at the LSNs 80 and 70. `reason` is
+    /// that of the second.
     fn after_failed_promotions(target: RecoveryTarget, reason: &str) -> Restore {
         let row = |timeline: Timeline, reason: &str, position| Appointment {
             epoch: Epoch(timeline.0.into()),
@@ -222,6 +233,7 @@ mod tests {
 
     #[test]
     fn an_appointment_replaces_only_the_history_of_its_own_timeline() {
+        // The path ends on 6 if the second promotion has given up the history of the target time.
         for (reason, target, fork, last) in [
             ("failover", RecoveryTarget::Time(0), 70, 8),
             ("failover", RecoveryTarget::Time(9_000), 70, 8),
@@ -240,6 +252,7 @@ mod tests {
 
     #[test]
     fn the_newest_intact_backup_on_the_path_comes_first() {
+        // The backup at 6 lies after the fork at 5, that at 20 is damaged, and that at 30 too late.
         let all = [at(1, 2), at(1, 6), at(4, 10), at(4, 20), at(4, 30)].map(|start| Backup {
             name: String::new(),
             start,

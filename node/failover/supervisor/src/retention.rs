@@ -53,9 +53,11 @@ impl RetentionLimits {
     /// Decides about one slot. A slot of pgraft may keep as much WAL as the disk still has free
     /// space. The slots of users are only reported.
     pub fn action_for(self, slot: SlotUsage) -> RetentionAction {
+        // A slot costs no space while PostgreSQL would keep its WAL anyway.
         let bytes = slot.bytes.filter(|bytes| *bytes > self.kept_bytes).unwrap_or(0);
         // A standby that only restarts is not far behind.
         let is_absent = !slot.is_active && (bytes > 0 || slot.bytes.is_none());
+        // At the whole `freeze_age`, PostgreSQL forces vacuums against wraparound.
         let is_old = slot.age > self.freeze_age / 2;
         let is_notable = (bytes > NOTABLE_BYTES && !slot.is_duplicate)
             || slot.age > self.freeze_age / NOTABLE_AGE_DIVISOR;
@@ -74,6 +76,7 @@ mod tests {
     use super::RetentionAction::{Empty, Keep, Report};
     use super::*;
 
+    /// A slot is reported above 50 bytes or an age of 10, and emptied above 100 or 1,000.
     const LIMITS: RetentionLimits =
         RetentionLimits { free_bytes: 100, kept_bytes: 10, freeze_age: 2_000 };
 

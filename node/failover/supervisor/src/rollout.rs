@@ -112,7 +112,7 @@ impl Rollout {
 
     /// Whether the authentication rules are outdated by a failure. A new attempt does not end this.
     pub fn lacks_auth_rules(&self) -> bool {
-        self.missed_rules > Some(self.stored.good)
+        self.missed_rules.is_some_and(|missed| missed > self.stored.good)
     }
 
     /// Records that this version changes the authentication rules, such as `pg_hba.conf`.
@@ -139,12 +139,12 @@ impl Rollout {
     /// The version that belongs into PostgreSQL's files. An accepted version is wanted even if a
     /// start with it has failed, so that a reload applies as much of it as it can.
     fn wanted_version(&self, settings: &SettingsState, id: ServerId) -> u64 {
-        let on_trial = Some(settings.version_for(id)).filter(|it| *it != settings.accepted);
-        let version = on_trial.unwrap_or(settings.accepted);
-        let has_failed =
-            self.verification_failure(version).or(on_trial.and_then(|it| self.failure(it)));
+        let version = settings.version_for(id);
+        let is_on_trial = version != settings.accepted;
+        let failure =
+            if is_on_trial { self.failure(version) } else { self.verification_failure(version) };
         // After its start, the local Raft node can still show an older version than the good one.
-        if has_failed.is_some() { self.stored.good } else { version.max(self.stored.good) }
+        if failure.is_some() { self.stored.good } else { version.max(self.stored.good) }
     }
 
     /// The version for the next start. If the older one fails, too, the newer one is tried again.
@@ -159,6 +159,7 @@ impl Rollout {
 
     /// Whether the next start uses the last version with which PostgreSQL has started.
     fn falls_back(&self) -> bool {
+        // The starts repeat in a cycle: twice the wanted version, then once the older one.
         self.failed_starts % (FAILED_STARTS_MAX + 1) == FAILED_STARTS_MAX
     }
 
@@ -176,7 +177,9 @@ impl Rollout {
         }
         let written = self.written;
         let fallback_error = self.fallback_error.take();
+        // The suspect is to blame, unless the older version has failed with the same error.
         let guilty = self.suspect.take().filter(|it| Some(&it.error) != fallback_error.as_ref());
+        // The version that has just started loses its earlier verdicts.
         self.unstartable = guilty.or(self.unstartable.take()).filter(|it| it.version != written);
         self.verification.take_if(|it| it.version == written);
         self.running = Some(Started { version: written, task_number: settings.task_number });
@@ -187,10 +190,13 @@ impl Rollout {
 
     /// PostgreSQL has ended with this error. It counts only during a start.
     pub fn on_failed_run(&mut self, why: &str) {
-        if std::mem::take(&mut self.is_starting) {
+        if self.is_starting {
+            self.is_starting = false;
             self.failed_starts += 1;
             if self.written == self.stored.started {
-                (self.suspect, self.fallback_error) = (None, Some(why.to_owned()));
+                // Even the version that has started before fails, so the cause lies elsewhere.
+                self.suspect = None;
+                self.fallback_error = Some(why.to_owned());
             } else if self.falls_back() {
                 self.suspect = Some(FailedStart { version: self.written, error: why.to_owned() });
             }
@@ -248,13 +254,18 @@ impl Rollout {
         } else if self.written != wanted {
             return Some(RolloutAction::RollBack(wanted));
         }
+        // The files have the wanted version, and it works. Record that, unless it is on trial.
         let good = if wanted == settings.accepted { wanted } else { self.stored.good };
         let started = if running == good { good } else { self.stored.started };
         if self.stored != (StoredVersions { good, started }) {
             return Some(RolloutAction::Store(StoredVersions { good, started }));
         }
+        if !is_own_task {
+            return None;
+        }
+        // `version_for` is the version on trial (`newest`) on a server that tries it, and otherwise
+        // the accepted one. The verdict is reported once no restart is due.
         let (verdict, restarts) = match (self.failure(settings.version_for(id)), verification) {
-            _ if !is_own_task => return None,
             // The task is a restart.
             (why, _) if !settings.is_trial_running() => {
                 (why.map_or(TaskResult::Good, failed), task_at_start < settings.task_number)
@@ -316,6 +327,7 @@ mod tests {
 
     #[test]
     fn accepted_rules_are_missing_from_their_failure_until_a_version_works() {
+        // Version 2 fails. That matters only if it is accepted, and is the one with the new rules.
         for (accepted, with_rules, lacks) in [(2, 2, true), (1, 2, false), (2, 1, false)] {
             let mut rollout = Rollout::default();
             rollout.on_new_rules(with_rules);
@@ -355,6 +367,8 @@ mod tests {
     #[test]
     fn a_version_is_blamed_only_if_an_older_one_starts_where_it_does_not() {
         let settings = SettingsState { accepted: 1, newest: 1, ..SettingsState::default() };
+        // After 2, 5 and 8 failures, the older version starts. But in the last two cases it has
+        // failed before with the same error, which clears version 1.
         for failures in 0..10 {
             let mut rollout = Rollout::new(StoredVersions { good: 1, started: 0 });
             for _ in 0..failures {

@@ -128,11 +128,14 @@ impl SlotFiles {
         let mut users =
             if self.is_damaged() { memory?.clone() } else { self.positions(SlotKind::Physical) };
         users.retain(|name, _| is_user_slot(name));
+        // For a file without an LSN (`INVALID` is 0), PostgreSQL or the last listing may know one.
         for (name, lsn) in users.iter_mut().filter(|(_, lsn)| **lsn == Lsn::INVALID) {
             *lsn = memory.unwrap_or(&before.users).get(name).copied().unwrap_or(Lsn::INVALID);
         }
         let servers = self.0.iter().filter(|(name, _)| server_of(name).is_some());
         let servers = servers.map(|(name, stored)| {
+            // A slot with a damaged file stays listed, at an LSN that does not advance its
+            // duplicates.
             let last = before.servers.get(name).copied().unwrap_or(LOWEST_LSN);
             (name.clone(), stored.map_or(last, |it| it.restart_lsn))
         });

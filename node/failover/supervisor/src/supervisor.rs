@@ -322,7 +322,9 @@ impl Supervisor {
             (SupervisorRole::Primary(primary), _) => primary.on_elapsed(ms),
             (_, Some(Cluster { failover_after_ms, .. })) => {
                 self.silence_ms = self.silence_ms.saturating_add(ms).min(*failover_after_ms);
-                self.pulse.take_if(|_| self.silence_ms == *failover_after_ms);
+                if self.silence_ms == *failover_after_ms {
+                    self.pulse = None;
+                }
             }
             (_, None) => {}
         }
@@ -368,7 +370,8 @@ impl Supervisor {
             SupervisorRole::Ending => {}
             _ if is_foreign => self.end_run(Task::RefuseForeignDirectory, &mut effects),
             SupervisorRole::ReadingWal | SupervisorRole::Promoting => {}
-            // The primary may return. To open a closed gate needs the whole replay and a majority.
+            // A standby cannot leave while it has WAL to replay, or reaches no Raft majority. It
+            // could not reopen its gate either, so it keeps it open in case the primary returns.
             SupervisorRole::Following(_) if cannot_leave && !primary_has_left => {}
             SupervisorRole::Following(_) if must_leave => self.close_gate(&mut effects),
             SupervisorRole::Following(_) => {}
@@ -384,7 +387,8 @@ impl Supervisor {
             SupervisorRole::Primary(primary) => {
                 // If a primary that hangs changed the rule to go on alone, no standby could replace
                 // it.
-                let rule = primary.advance(&cluster).filter(|_| !hangs);
+                let wanted_rule = primary.advance(&cluster);
+                let rule = if hangs { None } else { wanted_rule };
                 effects.gate = Gate::Lead { epoch: cluster.epoch };
                 effects.lease_ms = primary.lease_ms(&cluster);
                 effects.read_lease_ms = Some(primary.read_leases.longest_ms());
@@ -403,6 +407,7 @@ impl Supervisor {
                 self.damage = None;
                 self.store_contents(Contents::Complete, &mut effects);
             }
+            // Established means that a quorum has the primary's timeline, so its older WAL stays.
             let is_established = self.pulse.as_ref().is_some_and(|pulse| pulse.is_established);
             self.is_readable |= is_established || catch_up_to.is_none();
         }
@@ -438,6 +443,8 @@ impl Supervisor {
         effects: &mut Effects,
     ) {
         let id = self.config.id;
+        // An appointment holds for one run. A primary that has restarted must leave like the
+        // others.
         if (cluster.primary, cluster.run) == (id, self.run) {
             self.damage = None;
             self.store_contents(Contents::Complete, effects);
@@ -457,9 +464,11 @@ impl Supervisor {
         let Some(pulse) = &self.pulse else { return };
         let shared = wal.shared_with(&pulse.wal);
         let end = pulse.wal.end();
+        // The WAL that the data directory still lacks to become consistent, if any.
         let needed = Some(self.consistent_at).filter(|needed| needed.lsn > wal.end().lsn);
         let first_timeline = crate::take_over::first_timeline(cluster).unwrap_or(Timeline(0));
         let is_other_timeline = wal.end().timeline != end.timeline;
+        // Such WAL was written outside of the cluster, and a rewind would silently remove it.
         let is_from_outside = wal.is_from_outside(&pulse.wal, first_timeline);
         if self.damage.is_some() && (is_other_timeline || is_from_outside) {
             // The tables can have changes of the lost WAL, which no rewind would find.
@@ -475,21 +484,26 @@ impl Supervisor {
                 self.end_run(Task::Rewind(cluster.primary), effects);
             }
         } else if self.damage == Some(WalDamage::Unbounded) && self.contents != Contents::Blank {
-            // A part of the repair would hide the damage from the next replay.
+            // It is unknown how much confirmed WAL is lost. That is stored before any WAL arrives,
+            // because a partial repair would hide the damage from the next replay.
             self.store_contents(Contents::Blank, effects);
         } else if cluster.ticket(id) > self.last_ticket && cluster.leave_report(id).is_none() {
             // No `leave` is in effect or on its way, so the gate may open. Reads stop if records of
             // earlier timelines will arrive first, because a later primary may lack them.
-            self.is_readable &= pulse.wal.0.iter().rev().nth(1) <= Some(&wal.end());
+            let WalHistory(timeline_ends) = &pulse.wal;
+            let last_fork = timeline_ends.iter().rev().nth(1);
+            self.is_readable &= last_fork.is_none_or(|fork| *fork <= wal.end());
             // To be consistent, it can need WAL that the primary has not flushed yet.
-            self.role =
-                SupervisorRole::Following(Some(end).max(needed).filter(|end| *end > wal.end()));
+            let target = needed.map_or(end, |needed| needed.max(end));
+            self.role = SupervisorRole::Following((target > wal.end()).then_some(target));
         } else {
             self.send_statement(cluster, Statement::Follow, effects);
         }
     }
 
     /// What this server reports when it leaves, if its readable WAL ends at `end`.
+    /// The position must cover all that it has ever confirmed, also if damage or a rewind has
+    /// removed it. An `Unfit` server counts with its position, but is not fit for promotion.
     fn leave_report_at(&self, end: Position) -> LeaveReport {
         let end = match self.damage {
             Some(WalDamage::Before(flushed)) => end.max(flushed),

@@ -45,12 +45,14 @@ impl Switchover {
     pub(crate) fn advance(&mut self, primary: &Primary, cluster: &Cluster) -> Option<Task> {
         use Switchover::{Asked, Drained, Draining, Preparing, Sending, Stopping, Unasked};
         let restarts = primary.restarts_as_primary && cluster.successor.is_none();
+        // A primary that only restarts is its own successor, and is always ready.
         let itself = restarts.then_some(cluster.primary);
         let requested = cluster.successor.or(itself);
         let ready = cluster.successor.filter(|id| primary.can_succeed(cluster, *id)).or(itself);
-        let task;
-        (*self, task) = match (*self, requested, ready) {
-            // The preparation may have replaced the checkpoint after the promotion.
+        // The caller ends `Preparing` and `Draining`, when their tasks are done.
+        let (next, task) = match (*self, requested, ready) {
+            // The request is withdrawn. Its preparation may have displaced the first checkpoint
+            // after the promotion, which the standbys need for `pg_rewind`.
             (Sending { .. }, None, _) if !primary.pulse.checkpointed => {
                 (Unasked, Some(Task::Checkpoint))
             }
@@ -68,6 +70,7 @@ impl Switchover {
             (Drained, ..) => (Sending { end: Position::default(), age_ms: u32::MAX }, None),
             (same, ..) => (same, None),
         };
+        *self = next;
         task
     }
 
@@ -99,7 +102,10 @@ impl HandedOver {
 
     /// Whether it may start again, this long after the stop.
     pub fn may_start(&mut self, cluster: &Cluster, age_ms: u32) -> bool {
-        self.left_ms = self.left_ms.or(cluster.leave_report(self.to).map(|_| age_ms));
+        if self.left_ms.is_none() && cluster.leave_report(self.to).is_some() {
+            self.left_ms = Some(age_ms);
+        }
+        // A successor that does not leave is awaited for as long as a failover would take to begin.
         let limit_ms = self.left_ms.unwrap_or(cluster.failover_after_ms) + ELECTION_MS;
         cluster.epoch != self.epoch || age_ms >= limit_ms
     }

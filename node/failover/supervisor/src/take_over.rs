@@ -85,6 +85,8 @@ pub fn plan(
     }
     let has_data = |id: &ServerId| candidates.get(id).is_some_and(|it| it.end.is_some());
     let counts = |id: &ServerId| has_data(id) && candidates[id].is_complete;
+    // Each commit is on the primary and on `rule.standbys` other voters. An ordinary failover needs
+    // so many voters that one of them must have it.
     let can_appoint = match rule.standbys {
         0 => counts(&cluster.primary),
         _ => {
@@ -106,13 +108,16 @@ pub fn plan(
     let able =
         survivors().filter(|(id, it)| it.end.is_some() && !cluster.sites.delays.contains_key(id));
     let furthest = able.max_by_key(|(id, it)| {
+        // On the same timeline a primary wins, whatever LSN it has reported: its WAL can have
+        // grown.
         let writer = (it.end.map(|end| end.timeline), it.is_primary);
         (writer, (it.end, it.is_fit, site_voters.contains(id), Reverse(**id)))
     });
-    let furthest = *furthest.ok_or(Objection::NoData)?.0;
+    let (&furthest, _) = furthest.ok_or(Objection::NoData)?;
     let founder = survivors().filter(|(_, it)| it.applied > 0);
     let founder = founder.max_by_key(|(id, it)| (!it.is_joining, it.applied, **id == furthest));
-    let founder = *founder.ok_or(Objection::NoNode)?.0;
+    let (&founder, _) = founder.ok_or(Objection::NoNode)?;
+    // The new voters are the furthest server, then those with data, then the others.
     let mut others = Vec::from_iter(site_voters.into_iter().filter(|id| *id != furthest));
     others.sort_by_key(|id| !has_data(id));
     let voters = BTreeSet::from_iter([furthest].into_iter().chain(others).take(VOTERS_MAX));
@@ -122,6 +127,7 @@ pub fn plan(
     let timelines = candidates.values().filter_map(|it| Some(it.end?.timeline));
     let timeline = timelines.fold(last_known_timeline(cluster), Timeline::max) + TAKE_OVER_GAP;
     let mut take_overs = cluster.sites.generation.take_overs.clone();
+    // All new voters with data have the WAL before this LSN.
     let lsn =
         present.iter().filter_map(|id| Some(candidates[id].end?.lsn)).min().unwrap_or(Lsn::INVALID);
     take_overs.push(TakeOver {
@@ -143,6 +149,7 @@ pub fn preparing_commands(cluster: &Cluster, former_era: Option<Era>) -> Vec<Com
     // A restore can have been accepted without these servers, so the others must keep its database.
     let restore =
         eras.operation.as_ref().filter(|it| matches!(it.kind, OperationKind::Restore { .. }));
+    // Passing these two stages marks the restore as accepted. The empty text is their report.
     let stages = [OperationStage::Preparing, OperationStage::Ready].into_iter();
     let stages = stages.filter(|stage| restore.is_some_and(|it| it.stage <= *stage));
     let steps = stages.map(|stage| EraChange::StageDone(stage, String::new()));
@@ -162,7 +169,7 @@ fn return_to(eras: &Eras, former: &FormerEra) -> Vec<EraChange> {
         OperationStage::StopPrimary | OperationStage::Open => None,
     });
     let undo = EraChange::Begin {
-        // The plans leave this number out, so the replaced servers cannot have used it.
+        // The operator's commands skip this number, so the replaced servers cannot have used it.
         era: EraInfo { number: eras.last_operation + 1, ..former.era.clone() },
         kind: OperationKind::Undo(UndoLoss::Primary),
         server: former.primary,
@@ -242,7 +249,7 @@ pub fn first_timeline(cluster: &Cluster) -> Option<Timeline> {
 /// Whether a server with this [`first_timeline`] comes from another founding of the same database.
 /// The take-overs of one cluster do not concern the other.
 pub fn is_other_bootstrap(theirs: Option<Timeline>, cluster: &Cluster) -> bool {
-    theirs.zip(first_timeline(cluster)).is_some_and(|(theirs, own)| theirs != own)
+    matches!((theirs, first_timeline(cluster)), (Some(theirs), Some(own)) if theirs != own)
 }
 
 /// Whether these take-overs have happened before the founding. This tells an earlier cluster of
@@ -261,6 +268,7 @@ pub fn react(
     heard: &Generation,
 ) -> Option<Reaction> {
     let is_admitted = heard.admitted.contains(&id);
+    // The rank is the number of take-overs, and then the time of the last: the later rival wins.
     let must_react =
         heard.rank() > own.rank() || (heard.rank() == own.rank() && is_closed && is_admitted);
     must_react.then_some(if is_admitted { Reaction::Join } else { Reaction::Close })

@@ -38,10 +38,12 @@ fn can_be_spared(cluster: &Cluster, id: ServerId) -> bool {
     let site = cluster.site_of(id);
     if cluster.members.contains_key(&id) {
         // A new server at another site is about to become a copy.
+        // `rule.voters` count for commits now, and `wanted_voters` are about to.
         let counts = cluster.wanted_voters.contains(&id) || cluster.rule.voters.contains(&id);
         let is_copy = cluster.is_async_standby(id) || (cluster.is_at_other_site(id) && !counts);
         return is_copy && (!site.is_empty() || cluster.sites.joined_as_copies.contains(&id));
     }
+    // The node is no server of the cluster, so it is a witness.
     // With voters at several sites, a witness at a further one decides which of them goes on.
     let mut voters = cluster.rule.voters.iter().chain(&cluster.wanted_voters);
     cluster.is_at_other_site(id) && !voters.any(|voter| cluster.is_at_other_site(*voter))
@@ -54,6 +56,7 @@ pub fn wanted(cluster: &Cluster, nodes: &[RaftMember]) -> BTreeSet<ServerId> {
     let (mut spare, needed): (Vec<&RaftMember>, _) =
         nodes.partition(|it| can_be_spared(cluster, it.id));
     let mut wanted = BTreeSet::from_iter(needed.iter().map(|it| it.id));
+    // Spare nodes fill up to `VOTES_MIN`: local ones first, then reached ones, then voting ones.
     spare.sort_by_key(|it| (cluster.is_at_other_site(it.id), !it.is_reached, !it.has_vote));
     for RaftMember { id, .. } in spare {
         // A remote node may break a tie between two at the primary's site, but never outvote them.
@@ -70,7 +73,10 @@ pub fn wanted(cluster: &Cluster, nodes: &[RaftMember]) -> BTreeSet<ServerId> {
 pub fn next_change(cluster: &Cluster, nodes: &[RaftMember]) -> Option<VoteChange> {
     // No vote changes while the primary moves to another site. The successor of a failed move still
     // counts for commits for a moment, and must get no vote for that.
-    let lingers = |it: &SiteMove| !(&it.voters - &it.former).is_disjoint(&cluster.rule.voters);
+    let lingers = |failed_move: &SiteMove| {
+        let added_voters = &failed_move.voters - &failed_move.former;
+        !added_voters.is_disjoint(&cluster.rule.voters)
+    };
     if cluster.sites.moving.is_some() || cluster.sites.given_up.as_ref().is_some_and(lingers) {
         return None;
     }
@@ -81,6 +87,7 @@ pub fn next_change(cluster: &Cluster, nodes: &[RaftMember]) -> Option<VoteChange
     let reached_votes = voting.clone().filter(|node| node.is_reached).count();
     let local_votes = voting.clone().filter(|node| !is_remote(node)).count();
 
+    // An unreached node loses its vote first. The primary gets one first, then its site's nodes.
     let to_demote = voting.filter(|it| !wanted.contains(&it.id)).min_by_key(|it| it.is_reached);
     let lacking =
         nodes.iter().filter(|it| wanted.contains(&it.id) && !it.has_vote && it.is_reached);
@@ -95,6 +102,7 @@ pub fn next_change(cluster: &Cluster, nodes: &[RaftMember]) -> Option<VoteChange
             can_spare_vote && 2 * reached_after > votes - 1
         })
         .map(|node| VoteChange::Demote(node.id));
+    // A remote copy gets a vote only if the primary's site still has the majority afterwards.
     let keeps_local_majority = 2 * local_votes > votes + 1;
     let promotion = to_promote
         .filter(|node| !cluster.is_remote_standby(node.id) || keeps_local_majority)

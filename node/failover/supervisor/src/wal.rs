@@ -68,6 +68,9 @@ mod tests {
     #[test]
     fn only_wal_of_this_cluster_is_rewound() {
         let primary = wal(&[(1, 5), (12, 8), (14, 9)]);
+        // The pairs are (timeline, end). The cluster began with timeline 12. The last four cases
+        // wrote on after the bootstrap, forked before it, have another 14, and are beyond the
+        // primary.
         for (own, expected) in [
             (wal(&[]), false),
             (wal(&[(1, 5)]), false),

@@ -3,6 +3,8 @@
 //!
 //! Each change makes a numbered *version* of all settings. One server tries it first. The version
 //! is then *accepted* for all servers, or rejected (*taken back*).
+//!
+//! [`snapshot_warning`] words a warning that depends on whether etcd's API requires a login.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +69,7 @@ pub struct AcceptedSettings {
     pub settings: Settings,
 }
 
-/// The value on one server of a setting that needs attention.
+/// The value on one server of a setting. Except in [`Comparison::values`], it needs attention.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Difference {

@@ -55,6 +55,7 @@ pub struct Fence {
     /// The end of the lease, as a value of [`now_ns`].
     open_until_ns: AtomicU64,
     // Release 486c60c has only the first field. The rest of its page is zero.
+    /// See [`Fence::hold_since`].
     held_since_us: AtomicU64,
     /// From this time until `fresh_until_ns`, the server has all acknowledged commits without a
     /// gap. It is 0 if reads need not be fresh.
@@ -73,7 +74,8 @@ pub struct Fence {
     pub covered: SharedTime,
     /// The latest value of `covered` for which a session has waited.
     pub wanted: SharedTime,
-    /// On the primary: whether the counting connection need not announce each flush.
+    /// On the primary: whether the WAL sender on which pgraft confirms commits need not announce
+    /// each flush. `pgraft run` then learns the LSN from the WAL that it passes to the standbys.
     pub counts_quietly: AtomicBool,
     // Release 1.1.0 ends here.
     /// Whether the server is a delayed standby, whose roles and privileges are old.
@@ -180,11 +182,14 @@ impl Fence {
 
     /// Whether the server has every commit that was acknowledged before this time, or need not.
     pub fn covers(&self, ns: u64) -> bool {
-        self.is_fresh_since(u64::MAX) || self.covered.get() > ns
+        // No lease begins after `u64::MAX`, so this asks only for a running lease, if required.
+        let is_fresh_now = self.is_fresh_since(u64::MAX);
+        is_fresh_now || self.covered.get() > ns
     }
 
     /// Whether a fresh read gets its answer at once, or probably after a short wait.
     pub fn keeps_up(&self) -> bool {
+        // An older extension cannot wait for `covered`. With `u64::MAX`, only a lease counts.
         let can_wait = self.knows_read_index.load(Ordering::Acquire);
         self.covers(if can_wait { now_ns().saturating_sub(LATE_NS_MAX) } else { u64::MAX })
     }
@@ -192,6 +197,7 @@ impl Fence {
     /// The server has all acknowledged commits from now until this time. `None` demands nothing.
     pub fn fresh_until(&self, ns: Option<u64>) {
         let now = now_ns();
+        // A lease that is renewed in time keeps its beginning. After a gap, it begins now.
         if ns.is_none() || self.fresh_until_ns.load(Ordering::Acquire) <= now {
             self.fresh_since_ns.store(ns.map_or(0, |_| now), Ordering::Release);
         }

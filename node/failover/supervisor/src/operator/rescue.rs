@@ -25,6 +25,7 @@ pub(super) enum AbandonMode {
 pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
     let cluster = &facts.cluster;
     let id = facts.id(name)?;
+    // `advice` explains why no server takes commits, and is `None` while one does.
     if advice(facts).is_none() {
         return refuse("the cluster has a primary; use `pgraft failover switch`");
     } else if cluster.is_async_standby(id) {
@@ -45,6 +46,7 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
     };
     let chosen_end =
         report.or_else(|why| refuse(format!("{name} cannot be forced: {why}")))?.position;
+    // The known loss reaches to the furthest WAL in a leave report or in the last heartbeat.
     let reported_ends = cluster.servers.values().filter_map(|it| Some(it.left?.position));
     let furthest = reported_ends
         .chain(facts.last_pulse.map(|pulse| pulse.primary_end))
@@ -62,6 +64,7 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
     let text =
         format!("acknowledged commits may be lost: the WAL of {name} ends at {end}, and {known}");
     discard::add_losses(facts, &mut plan, DiscardKind::Appointment, text)?;
+    // A primary without a leave report may only be cut off, and still run.
     if cluster.leave_report(cluster.primary).is_none() {
         discard::warn_of_running_primary(facts, &mut plan);
     }
@@ -86,16 +89,21 @@ pub(super) fn position_text(Position { timeline, lsn }: Position) -> String {
 pub(super) fn abandon(facts: &Facts, mode: AbandonMode) -> Planned {
     let is_check = mode == AbandonMode::CheckOnly;
     let own @ ServerStatus { name, .. } = &facts.status(facts.own_id);
+    // A server is `open` while it serves clients. The only open server may always leave.
     let are_others_closed = facts.servers.iter().all(|it| it.id == own.id || !it.open);
+    let cluster_works = advice(facts).is_none() && !are_others_closed;
+    // `held` means that the operator has stopped the replay, and so has chosen the last commit.
+    let replays_with_delay = own.delay.is_some_and(|it| !it.held);
     match own.role {
         Role::Released => {
             return refuse(format!("{name} is released; start its PostgreSQL yourself"));
         }
+        // The command may be repeated.
         Role::Abandoned => {}
-        _ if advice(facts).is_none() && !are_others_closed => {
+        _ if cluster_works => {
             return refuse("the cluster has a primary, so nothing needs to be abandoned");
         }
-        _ if own.delay.is_some_and(|it| !it.held) => {
+        _ if replays_with_delay => {
             return refuse(format!(
                 "{name} is a delayed standby, and would lose the commits that it has not replayed; \
                  first choose its last commit with `pgraft failover replay {name} --to TIME`"
@@ -110,6 +118,8 @@ pub(super) fn abandon(facts: &Facts, mode: AbandonMode) -> Planned {
         false => "is an ordinary server now",
     };
     let text = format!("{name} {change}, and may lack acknowledged commits");
+    // A server that takes commits already keeps its history. For any other, `add_losses` also lists
+    // what the discarded WAL means for logical slots and subscriptions.
     match own.open && matches!(own.role, Role::Primary | Role::Abandoned) {
         true => plan.add_loss(Loss::Commits, text),
         false => discard::add_losses(facts, &mut plan, DiscardKind::Alone, text)?,

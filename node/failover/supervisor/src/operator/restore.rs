@@ -31,7 +31,9 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
     let serves =
         if facts.serving_primary().is_some() { "; the cluster goes on serving" } else { "" };
     let report = format!("restoring to {text} on {name}{serves}");
-    // The database of an unfinished operation can be lost, too.
+    // From the stage `AwaitingQuorum` on, an earlier operation has replaced the database. It is
+    // stuck if that database is lost: no server could be promoted with it (`furthest`), and the
+    // advice about the missing primary calls for the operator. Only then may a restore displace it.
     let is_lost =
         facts.furthest().is_none() && advice(facts).is_some_and(|it| !it.remedies.is_empty());
     let stuck_stage = eras.stage().filter(|it| *it >= OperationStage::AwaitingQuorum && is_lost);
@@ -42,19 +44,21 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
         facts.check_idle()?;
     }
     facts.check_servers(|it| it == id)?;
+    // Only a delayed standby is left behind: it has stayed with the database of a former era.
     if facts.status(id).eras.left_behind {
         return refuse(format!(
             "{name} has kept a former database; return to that one with `pgraft failover restore \
              --undo`, or restore on another server"
         ));
     }
+    // The primary closes its WAL segment, so that the archive gets the latest commits.
     let end = facts.ask_primary(Inquiry::SwitchWal)?.and_then(|it| it.end);
-    let last = match (wanted, parse_target(facts, "now")?) {
+    let exceeded_limit = match (wanted, parse_target(facts, "now")?) {
         (RecoveryTarget::Time(us), (RecoveryTarget::Time(now_us), now)) if us > now_us => Some(now),
         (RecoveryTarget::Lsn(lsn), _) => end.filter(|end| lsn > *end).map(|lsn| lsn.to_string()),
         _ => None,
     };
-    if let Some(last) = last {
+    if let Some(last) = exceeded_limit {
         return refuse(format!("{text} lies in the future; the last target is {last}"));
     }
     let mut plan = Plan {
@@ -83,6 +87,8 @@ pub(super) fn accept(facts: &Facts, alone: bool, lose_commits: bool) -> Planned 
     };
     let mut plan = Plan::with_report(&restore.report, facts.era_goal(restore.era.number));
     plan.steps.extend(alone.then(|| facts.era_step(EraChange::AllowAlone)));
+    // The old primary must stop before the new era begins. If neither it nor enough voters can
+    // confirm that, `Depose` lets the machine go on without it. An old machine lacks that command.
     if restore.stage < OperationStage::AwaitingQuorum && !discard::can_stop_primary(facts) {
         if cluster.discards.is_unsupported {
             return refuse(format!(
@@ -96,9 +102,12 @@ pub(super) fn accept(facts: &Facts, alone: bool, lose_commits: bool) -> Planned 
             restore.era.number,
         ))));
     }
+    // At a later stage the restore is accepted already, and the command is a repetition.
     if restore.stage == OperationStage::Ready {
         replace_database(facts, restore.server, alone || restore.is_alone, &mut plan)?;
     }
+    // `--accept` itself agrees to the loss of past commits. `--lose-commits` is needed only if a
+    // primary that is cut off could acknowledge further ones.
     let is_accepted = lose_commits || !plan.loses(Loss::FutureCommits);
     plan.refuse_unless(is_accepted)
 }

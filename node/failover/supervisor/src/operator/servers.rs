@@ -19,6 +19,7 @@ use crate::restart::why_needed;
 pub(super) fn remove(facts: &Facts, name: &str) -> Planned {
     let cluster = &facts.cluster;
     let mut steps = Vec::new();
+    // `node_names` includes removed nodes, so a name can occur twice. The highest id is taken.
     let Some((&id, _)) = facts.node_names.iter().rfind(|(_, it)| *it == name) else {
         let names = facts.names(facts.nodes.iter().map(|it| it.id));
         return refuse(format!("there is no server {name:?}; use {names}"));
@@ -26,6 +27,7 @@ pub(super) fn remove(facts: &Facts, name: &str) -> Planned {
     if id == cluster.primary && cluster.members.len() == 1 {
         return refuse(format!("{name} is the only server; stop it instead"));
     } else if id == cluster.primary {
+        // A standby may soon be ready, so `refuse_after` has the command planned again for a while.
         let failed = |why| refuse_after(RESULT_MS, format!("{name} is not removed: {why}"));
         let to = successor(facts, None).or_else(failed)?.id;
         let switch = Command::Switch { epoch: cluster.epoch, to: Some(to) };
@@ -37,6 +39,8 @@ pub(super) fn remove(facts: &Facts, name: &str) -> Planned {
     }
     steps.extend(facts.nodes.iter().any(|it| it.id == id).then_some(PlanStep::RemoveNode(id)));
     let mut plan = Plan::for_server(name, steps, Goal::Removed(id));
+    // After a restore or a major upgrade, the servers keep the former database, and `--undo`
+    // returns to it with the help of its voters.
     let was_former_voter = cluster.eras.former.iter().any(|it| it.rule.voters.contains(&id));
     plan.add_loss(
         Loss::Undo,
@@ -53,6 +57,7 @@ fn check_standby(facts: &Facts, id: ServerId) -> Planned<()> {
 }
 
 /// Plans that a standby replaces its data directory by a base backup.
+/// In these messages, "copy" means that backup, and not the role.
 pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
     let id = facts.id(name)?;
     check_standby(facts, id)?;
@@ -65,10 +70,12 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
         .push(format!("{name} gets a new copy; `pgraft failover status` shows the progress"));
     let confirms_commits = |other| {
         let it = facts.status(other);
-        it.role == Role::Standby
-            && it.open
-            && it.health.complete
-            && (other == id || !it.wal.catches_up)
+        let serves_as_standby = it.role == Role::Standby && it.open;
+        let has_complete_directory = it.health.complete;
+        // A server also reports `catches_up` while it awaits a `reinit`. For `id`, the flag could
+        // therefore come from an earlier run of this command.
+        let has_caught_up = other == id || !it.wal.catches_up;
+        serves_as_standby && has_complete_directory && has_caught_up
     };
     if let Some(why) = why_needed(&facts.cluster, id, confirms_commits) {
         plan.report.push(format!("the copy waits, because {why}"));
@@ -84,14 +91,20 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
 
 /// Plans a request about a delay. A standby that is delayed already carries it out itself.
 pub(super) fn delay(facts: &Facts, name: &str, request: &DelayRequest) -> Planned {
-    let id = match facts.cluster.epoch {
-        _ if name == facts.status(facts.own_id).name => facts.own_id,
-        Epoch(0) => return refuse(format!("this server knows no cluster; run this on {name}")),
-        _ => facts.id(name)?,
+    let knows_cluster = facts.cluster.epoch != Epoch(0);
+    let id = if name == facts.status(facts.own_id).name {
+        facts.own_id
+    } else if knows_cluster {
+        facts.id(name)?
+    } else {
+        return refuse(format!("this server knows no cluster; run this on {name}"));
     };
     let standby = facts.status(id);
+    let is_silent = standby.role == Role::Unknown;
+    if is_silent {
+        return refuse(format!("on {name}, {}", standby.note));
+    }
     match (request, standby.delay) {
-        _ if standby.role == Role::Unknown => refuse(format!("on {name}, {}", standby.note)),
         (&DelayRequest::Delay { ms, .. }, None) => begin_delay(facts, id, ms),
         (_, None) => refuse(format!(
             "{name} has no delay; see `pgraft failover role {name} copy --delay TIME`"
@@ -110,9 +123,14 @@ pub(super) fn delay(facts: &Facts, name: &str, request: &DelayRequest) -> Planne
 /// Plans the delay of a standby that has none. All servers must run a release that knows delays.
 fn begin_delay(facts: &Facts, id: ServerId, ms: u64) -> Planned {
     check_standby(facts, id)?;
+    // The state machine stores delays in `sites`, which it has from its version 1.2 on.
     let is_old_machine = facts.cluster.sites.is_unsupported;
     let may_be_old = |it: &&ServerStatus| {
-        it.eras.recorded.is_none() && (it.role != Role::Unknown || is_old_machine)
+        // This field serves as a probe of the release: the old ones do not send it.
+        let is_known_to_be_new = it.eras.recorded.is_some();
+        // A silent server sends no field. It is an obstacle only if the machine must be upgraded.
+        let answers = it.role != Role::Unknown;
+        !is_known_to_be_new && (answers || is_old_machine)
     };
     if let Some(it) = facts.servers.iter().find(may_be_old) {
         return refuse(format!("{} is down or runs an older pgraft; upgrade it first", it.name));
@@ -124,6 +142,8 @@ fn begin_delay(facts: &Facts, id: ServerId, ms: u64) -> Planned {
 
 /// Whether a standby with this delay, held or not, may get another delay. The standby repeats the
 /// check while it changes its schedule.
+///
+/// `is_held` means that the operator has stopped the replay. An `ms` of 0 ends the delay.
 ///
 /// # Errors
 /// What the change would replay, and the remedy.

@@ -19,8 +19,8 @@ pub(crate) const BACKLOG_BYTES: u64 = 64 << 20;
 /// Why there is none.
 pub fn successor(facts: &Facts, requested: Option<ServerId>) -> Result<&ServerStatus, String> {
     let cluster = &facts.cluster;
-    if let Some(advice) = advice(facts) {
-        return Err(format!("a switchover needs a primary, but {}", advice.text));
+    if let Some(why_no_primary) = advice(facts) {
+        return Err(format!("a switchover needs a primary, but {}", why_no_primary.text));
     } else if let Some(id) = requested.filter(|id| cluster.is_remote_standby(*id)) {
         let name = facts.name(id);
         let site = cluster.site_of(id);
@@ -35,6 +35,8 @@ pub fn successor(facts: &Facts, requested: Option<ServerId>) -> Result<&ServerSt
     best(facts, &Vec::from_iter(candidates.clone().filter(is_able))).ok_or_else(|| {
         let who =
             requested.map_or("no server can".to_owned(), |id| format!("{} cannot", facts.name(id)));
+        // A `drifted` standby looks healthy, but lacks something that the primary has, such as an
+        // extension. Given its present count of failures, `failure_reason` quotes its status note.
         let why = candidates
             .find(|it| it.health.drifted)
             .map(|it| failure_reason(it, it.health.failures));
@@ -46,10 +48,12 @@ pub fn successor(facts: &Facts, requested: Option<ServerId>) -> Result<&ServerSt
 /// Chooses the standby for which the primary must wait least. The criteria are, in this order: it
 /// has the logical slots, the operator prefers it, it is at the primary's site, and its lag.
 pub(super) fn best<'a>(facts: &Facts, able: &[&'a ServerStatus]) -> Option<&'a ServerStatus> {
+    // An unknown lag counts as the worst.
     let lag = |it: &ServerStatus| it.wal.lag_bytes.unwrap_or(u64::MAX);
     let cluster = &facts.cluster;
     let least_lag = able.iter().map(|it| lag(it)).min()?;
     able.iter().copied().min_by_key(|it| {
+        // `needs_reader` is true if a logical slot is missing. Physical ones arrive within seconds.
         let lacks_slots = MissingSlots::of(it, &facts.servers).is_some_and(|it| it.needs_reader());
         let is_preferred = cluster.preferred == Some(it.id) && lag(it) - least_lag < BACKLOG_BYTES;
         (lacks_slots, !is_preferred, cluster.is_at_other_site(it.id), lag(it))
@@ -71,6 +75,7 @@ pub fn switchover_obstacle(facts: &Facts, id: ServerId) -> Option<String> {
     parts.extend(voters.filter_map(backlog).map(|text| format!("the voter {text}")));
     // Release 1.2.0 does not list its logical slots. Only the primary asks for them.
     let verb = if successor.slots.failover.is_some() { "lacks" } else { "may lack" };
+    // With an empty list in place of none, all logical slots of the primary count as missing.
     successor.slots.failover.get_or_insert_default();
     let missing_slots = MissingSlots::between(primary, &successor);
     parts.extend(missing_slots.map(|it| format!("{} {verb} {it}", successor.name)));

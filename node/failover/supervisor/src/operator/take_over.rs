@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Epoch, Era, Lsn, Position, ServerId, Timeline};
+use pgraft_failover::{Epoch, Era, EraInfo, Lsn, Position, ServerId, Timeline};
 use pgraft_run_types::status::{MembershipStatus, Role, ServerStatus};
 
 use super::advice::advice;
@@ -26,6 +26,7 @@ use crate::take_over::{self, Candidate, Objection, has_rejoined};
 pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     check_preconditions(facts)?;
     let cluster = &facts.cluster;
+    // A replaced server takes part only if the earlier take-over, or `rejoin`, has admitted it.
     let admitted = &facts.cluster.sites.generation.admitted;
     let eligible =
         facts.answering().filter(|it| !it.membership.replaced || admitted.contains(&it.id));
@@ -35,14 +36,7 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     }
     let mut candidates =
         BTreeMap::from_iter(answers.keys().map(|id| (*id, candidate(facts, &answers, *id))));
-    let kept = facts.kept_era().filter(|_| candidates.values().all(|it| !it.has_leader));
-    if let Some(era) = kept {
-        let keeping = facts.servers_keeping(era).map(|it| it.id);
-        for (id, found) in facts.ask(keeping, Inquiry::Undo(era.clone()))? {
-            let end = found.former_end.filter(|_| found.has_former);
-            candidates.entry(id).and_modify(|it| it.end = end);
-        }
-    }
+    let kept = use_kept_database(facts, &mut candidates)?;
     let choose = |cluster| {
         take_over::plan(cluster, facts.own_id, &candidates, facts.now_us)
             .or_else(|why| explain_objection(facts, why))
@@ -65,6 +59,7 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     };
     let best = facts.status(chosen.furthest);
     let end = candidates[&chosen.furthest].end;
+    // The present time is the id of the take-over. The rest words the report and the losses.
     let mut plan = Plan::for_server(&best.name, vec![found], Goal::TakenOver(facts.now_us));
     let end = end.unwrap_or_default();
     plan.report.push(format!("furthest server  {}, at {}", best.name, position_text(end)));
@@ -92,14 +87,34 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     plan.refuse_unless(lose_commits)
 }
 
+/// Returns the era of the kept database, if the take-over must use one. The servers that keep it
+/// then compete with the end of that database's WAL.
+fn use_kept_database<'a>(
+    facts: &'a Facts,
+    candidates: &mut BTreeMap<ServerId, Candidate>,
+) -> Planned<Option<&'a EraInfo>> {
+    let Some(era) = facts.kept_era() else { return Ok(None) };
+    let has_raft_leader = candidates.values().any(|it| it.has_leader);
+    if has_raft_leader {
+        return Ok(None);
+    }
+    let keeping = facts.servers_keeping(era).map(|it| it.id);
+    // This inquiry changes nothing. A server can know the end although it has lost the files.
+    for (id, found) in facts.ask(keeping, Inquiry::Undo(era.clone()))? {
+        let end = if found.has_former { found.former_end } else { None };
+        candidates.entry(id).and_modify(|it| it.end = end);
+    }
+    Ok(Some(era))
+}
+
 /// Refuses if this server cannot begin a take-over, or if a running server's WAL is unknown.
 fn check_preconditions(facts: &Facts) -> Planned<()> {
     let cluster = &facts.cluster;
     let own = facts.status(facts.own_id);
     let is_admitted = cluster.sites.generation.admitted.contains(&own.id);
-    if own.membership.replaced
-        && !(is_admitted && advice(facts).is_some_and(|it| !it.remedies.is_empty()))
-    {
+    // `advice` explains a missing primary, and has remedies if the operator must act.
+    let needs_operator = || advice(facts).is_some_and(|it| !it.remedies.is_empty());
+    if own.membership.replaced && !(is_admitted && needs_operator()) {
         return refuse(own.note);
     } else if cluster.epoch == Epoch(0) {
         return refuse(
@@ -111,7 +126,9 @@ fn check_preconditions(facts: &Facts) -> Planned<()> {
     }
     // Each of these could be a primary, or have the most WAL.
     let is_unclear = |it: &&ServerStatus| {
-        it.listens || (it.health.complete && it.running && it.wal.flush_lsn.is_none())
+        let connects_without_status = it.listens;
+        let runs_without_lsn = it.health.complete && it.running && it.wal.flush_lsn.is_none();
+        connects_without_status || runs_without_lsn
     };
     let mut able = facts.servers.iter().filter(|it| !facts.is_delayed(it.id));
     let Some(ServerStatus { name, note, .. }) = able.find(is_unclear) else { return Ok(()) };
@@ -134,6 +151,7 @@ fn candidate(facts: &Facts, answers: &Answers<'_>, id: ServerId) -> Candidate {
             && (!it.open || lacks_majority)
             && cluster.site_of(it.id) == cluster.site_of(facts.own_id)
     };
+    // A pulse is attributed to a surviving primary by its timeline, and is then no objection.
     let is_from_survivor = |end: Position| {
         facts.servers.iter().any(|it| survives(it) && it.wal.timeline >= Some(end.timeline))
     };
@@ -147,7 +165,7 @@ fn candidate(facts: &Facts, answers: &Answers<'_>, id: ServerId) -> Candidate {
             }),
         },
         is_primary: status.role == Role::Primary,
-        end: wal_end(&status).filter(|_| facts.has_database(&status)),
+        end: if facts.has_database(&status) { wal_end(&status) } else { None },
         is_complete: status.health.complete,
         is_joining: status.membership.replaced,
         is_fit: status.health.fit,
@@ -172,9 +190,10 @@ fn explain_objection<T>(facts: &Facts, why: Objection) -> Planned<T> {
                 _ => "see `pgraft failover status`".to_owned(),
             };
             // The last heartbeat of a server that has just failed is still new.
+            // The command is then planned again until that heartbeat has expired.
             let can_pass = !facts.answers(cluster.primary) || !facts.has_standbys_for(id);
             refuse_after(
-                u64::from(cluster.failover_after_ms) * u64::from(can_pass),
+                if can_pass { u64::from(cluster.failover_after_ms) } else { 0 },
                 format!("{name} {verb} a primary; {remedy}, or stop that primary first"),
             )
         }
@@ -214,7 +233,8 @@ fn use_archive(facts: &Facts, best: &ServerStatus, plan: &mut Plan) -> Planned<L
         (None, None) => found.end.map(|_| "delivers no later WAL".to_owned()),
     };
     plan.report.extend(state.map(|it| format!("the archive      {it}")));
-    // Nothing tells a failover behind the failed link from somebody's test of a backup.
+    // A later timeline in the archive is not followed. It can come from a failover among the
+    // unreachable servers, but just as well from somebody's test of a backup.
     let text = |it| {
         format!(
             "not replayed     timeline {it} in the archive; only a restore by hand with \
@@ -271,10 +291,13 @@ fn describe_running(
     let reached = use_archive(facts, best, plan)?;
     let ends = facts.answering().filter_map(wal_end).chain(pulses().map(|pulse| pulse.primary_end));
     let missing = ends.max().unwrap_or_default().lsn.bytes_since(reached);
-    let last = match pulses().next() {
-        _ if Some(reached) > best.wal.flush_lsn => "the archive's end",
-        Some(_) => "the last pulse",
-        None => "this position",
+    let uses_archive = best.wal.flush_lsn.is_none_or(|flushed| reached > flushed);
+    let last = if uses_archive {
+        "the archive's end"
+    } else if pulses().next().is_some() {
+        "the last pulse"
+    } else {
+        "this position"
     };
     Ok(format!("{missing} bytes of WAL for certain, and all commits after {last}"))
 }

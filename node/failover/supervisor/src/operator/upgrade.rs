@@ -15,6 +15,8 @@ const KEEPS_LOGICAL: u32 = 17;
 
 /// Plans the upgrade. If it runs already, the plan only waits for it. `alone` and `check` are the
 /// flags of the command. With `rehearses`, the checks load the schema into the new version.
+/// With `alone`, the new database takes commits before a standby has it. With `check`, the caller
+/// only shows the plan.
 pub(super) fn begin(
     facts: &Facts,
     bindir: &str,
@@ -32,7 +34,9 @@ pub(super) fn begin(
         let steps = Vec::from_iter(alone.then(|| facts.era_step(EraChange::AllowAlone)));
         return Ok(Plan { steps, ..Plan::with_report(text, facts.era_goal(eras.last_operation)) });
     }
-    facts.check_idle().and_then(|()| facts.check_servers(|_| true))?;
+    // No other operation may run, and every server must take part.
+    facts.check_idle()?;
+    facts.check_servers(|_| true)?;
     if major <= old {
         return refuse(format!(
             "{bindir} has PostgreSQL {major}, and the cluster runs {old}; name a later one"
@@ -42,11 +46,13 @@ pub(super) fn begin(
     // The era gets its number when the operation begins.
     let era = EraInfo { number: Era(0), major, bindir: bindir.to_owned() };
     // Without a standby that has all commits, an undo needs the primary's own files unchanged.
+    // So `pg_upgrade --link` is used only if each commit waits for at least one standby.
     let links = rule.standbys > 0;
     let answers = facts.ask_all(Inquiry::Upgrade { era: era.clone(), links, rehearses })?;
     let primary_answer = answers.get(primary);
     let mut problems = facts.problems(&answers);
     problems.extend(primary_answer.is_none().then(|| "there is no primary; try again".to_owned()));
+    // `pg_upgrade` refuses to carry over a logical slot with unread changes.
     let unread = primary_answer
         .iter()
         .flat_map(|it| &it.slots)
@@ -55,7 +61,8 @@ pub(super) fn begin(
         "these logical slots can have unread changes; start their readers, or drop them",
         unread.map(|slot| &slot.name),
     ));
-    let Some(primary_answer) = primary_answer.filter(|_| problems.is_empty()) else {
+    let approval = if problems.is_empty() { primary_answer } else { None };
+    let Some(primary_answer) = approval else {
         let problems = problems.join("\n");
         return refuse(format!("the upgrade would fail, so nothing was changed\n{problems}"));
     };
@@ -96,6 +103,7 @@ fn add_consequences(plan: &mut Plan, answers: &Answers<'_>, primary: &Findings, 
     let of_standbys =
         answers.values().flat_map(|it| &it.slots).map(|slot| &slot.name).filter(is_only_on_standby);
     plan.add_loss(Loss::PhysicalSlots, listed("slots of standbys that are lost", of_standbys));
+    // The field is `None` if the WAL is not archived.
     plan.report.extend(primary.uses_pgbackrest.map(|is_pgbackrest| match is_pgbackrest {
         true => "afterwards, run `pgbackrest stanza-upgrade`, and make a backup".to_owned(),
         false => "the archive continues; afterwards, make a base backup".to_owned(),

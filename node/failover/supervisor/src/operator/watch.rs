@@ -20,6 +20,11 @@ use super::goal::{Goal, RESULT_MS, SITE_MS};
 use super::successors::{successor, switchover_obstacle};
 use crate::votes;
 
+/// How long `rejoin` waits for a server's first sign of life.
+const UNHEARD_MS: u64 = SITE_MS / 10;
+/// With this count of earlier failures, [`failure_reason`] quotes only the note in the status.
+const IGNORE_FAILURES: u64 = u64::MAX;
+
 enum GoalState {
     Reached(String),
     /// The command waits. If the time runs out, it fails with this text.
@@ -58,11 +63,13 @@ impl GoalWatch {
         {
             self.busy_ms = age_ms;
         }
+        // A silent server has the role `Unknown`. If it `listens`, it has accepted the connection.
         let alive = facts.servers.iter().filter(|it| it.role != Role::Unknown || it.listens);
         self.heard.extend(alive.map(|it| it.id));
         let state = match self.goal {
             Goal::StepsDone => return CommandProgress::default(),
             Goal::TakenOver(id) => taken_over(facts, id),
+            // A replaced server sees only the old cluster, so it can observe no other goal.
             _ if facts.status(facts.own_id).membership.replaced => {
                 GoalState::Failed(facts.status(facts.own_id).note)
             }
@@ -126,8 +133,9 @@ impl GoalWatch {
             _ => format!("{} is admitted, and goes on joining: {}", it.name, it.note),
         };
         let text = Vec::from_iter(servers.clone().map(line)).join("\n");
-        // A server does not answer while it starts again.
-        let is_gone = |it: &ServerStatus| !self.heard.contains(&it.id) && age_ms > SITE_MS / 10;
+        // A server does not answer while it starts again, so it counts as down only if it has not
+        // been heard at all for a while.
+        let is_gone = |it: &ServerStatus| !self.heard.contains(&it.id) && age_ms > UNHEARD_MS;
         match servers.all(|it| is_back(it) || is_gone(it)) {
             true => GoalState::Reached(text),
             false => GoalState::Incomplete(text),
@@ -142,7 +150,7 @@ fn primary_serves(facts: &Facts) -> GoalState {
         return GoalState::Reached(format!("{name} is the primary"));
     }
     let why = advice(facts).map_or_else(
-        || failure_reason(&facts.status(facts.cluster.primary), u64::MAX),
+        || failure_reason(&facts.status(facts.cluster.primary), IGNORE_FAILURES),
         |it| it.text,
     );
     GoalState::Pending(format!("{name} is chosen, but takes no commits yet; {why}"))
@@ -156,14 +164,12 @@ fn serves_as_primary(facts: &Facts, id: ServerId) -> GoalState {
     let primary = facts.name(cluster.primary);
     let why =
         switchover_obstacle(facts, id).unwrap_or_else(|| failure_reason(&it, it.health.failures));
-    match cluster.successor {
-        _ if cluster.primary == id => primary_serves(facts),
-        Some(successor) if successor == id => {
-            GoalState::Pending(format!("{name} has not taken over yet; {why}"))
-        }
-        _ => {
-            GoalState::Failed(format!("{name} has not taken over; {primary} is the primary; {why}"))
-        }
+    if cluster.primary == id {
+        primary_serves(facts)
+    } else if cluster.successor == Some(id) {
+        GoalState::Pending(format!("{name} has not taken over yet; {why}"))
+    } else {
+        GoalState::Failed(format!("{name} has not taken over; {primary} is the primary; {why}"))
     }
 }
 
@@ -195,6 +201,7 @@ fn at_site(facts: &Facts, site: &str) -> GoalState {
     }
     let voting = BTreeSet::from_iter(facts.nodes.iter().filter(|it| it.has_vote).map(|it| it.id));
     let have_votes_moved = !voting.is_empty() && voting == votes::wanted(cluster, &facts.nodes);
+    // `rule.voters` count for commits now, and `wanted_voters` are about to.
     let mut all_voters = cluster.rule.voters.iter().chain(&cluster.wanted_voters);
     let has_remote_voter = all_voters.any(|id| cluster.is_at_other_site(*id));
     if has_remote_voter || !have_votes_moved {
@@ -227,6 +234,7 @@ fn no_voter(facts: &Facts, id: ServerId) -> GoalState {
 /// The goal is reached when this server replays with a delay of `ms`.
 fn delayed(facts: &Facts, id: ServerId, ms: u64) -> GoalState {
     let server @ ServerStatus { name, .. } = &facts.status(id);
+    // `replayed_us` is the time of the last replayed commit, and 0 until the server knows it.
     if ms == 0 && server.delay.is_none() {
         return GoalState::Reached(format!("{name} is a copy without a delay"));
     } else if server.open && server.delay.is_some_and(|it| it.ms == ms && it.replayed_us > 0) {

@@ -76,6 +76,8 @@ pub struct Duplicates {
 impl SlotView {
     /// Limits the LSNs to the end of the replay, which the slot of a standby cannot pass.
     fn reachable(&self, all: &SlotPositions) -> SlotPositions {
+        // `LOWEST_LSN` makes a slot keep WAL without advancing it. The primary needs only the
+        // names, so with this constant its targets do not change whenever a slot advances.
         let end = if self.is_primary { LOWEST_LSN } else { self.replayed.max(LOWEST_LSN) };
         all.iter().map(|(name, lsn)| (name.clone(), end.min(*lsn))).collect()
     }
@@ -110,20 +112,25 @@ impl SlotView {
         let exists = |name: &String| self.own.users.contains_key(name);
         let duplicates = BTreeSet::from_iter(recorded.iter().filter(|name| exists(name)).cloned());
         let mut wanted = Vec::from_iter(wanted);
+        // A slot that the operator has created on this standby is left alone, despite its name.
         wanted.retain(|(name, _)| {
             is_user_slot(name) && (self.is_primary || duplicates.contains(name) || !exists(name))
         });
         if !self.is_primary {
             wanted.sort_by_key(|(name, _)| !duplicates.contains(name));
+            // `needed` includes the existing duplicates. The rest of it is not available for them.
             let reserved = self.needed.saturating_sub(duplicates.len());
             wanted.truncate(max_slots.saturating_sub(reserved));
         }
+        // The names are recorded after the drops and before the creations, so that a failure leaves
+        // no duplicate unrecorded.
         let names = BTreeSet::from_iter(wanted.iter().map(|(name, _)| name.clone()));
         let mut changes =
             Vec::from_iter(duplicates.difference(&names).cloned().map(SlotChange::Drop));
         changes.extend((names != *recorded).then_some(SlotChange::RecordNames(names)));
-        let moves = wanted.into_iter().map(|(name, lsn)| SlotChange::Move { name, lsn });
-        changes.extend(moves.filter(|_| !self.is_primary));
+        if !self.is_primary {
+            changes.extend(wanted.into_iter().map(|(name, lsn)| SlotChange::Move { name, lsn }));
+        }
         changes
     }
 }
@@ -147,6 +154,7 @@ impl Duplicates {
         }
         let SlotTargets { servers: mut wanted, emptied, .. } = view.targets();
         let listed = |name: &String| view.primary.servers.get(name).copied();
+        // A slot was emptied because it kept too much. It is given up until its original moves.
         self.given_up.retain(|name, lsn| listed(name) == Some(*lsn));
         self.given_up.extend(emptied.iter().filter_map(|it| Some((it.clone(), listed(it)?))));
         // A new primary without room restarts with a higher `max_replication_slots`, but only if it

@@ -128,25 +128,28 @@ impl SlotWait {
 
     /// Judges what the primary sees at this age of the wait.
     pub fn decide(&mut self, view: SuccessorView<'_>, age_ms: u64) -> HandOverDecision {
-        let SuccessorView { reason: motive, own, successor, others, confirmed_flush_lsn: read } =
-            view;
+        let SuccessorView { reason, own, successor, others, confirmed_flush_lsn: read } = view;
         let Some(missing) = MissingSlots::between(own, successor) else {
             return HandOverDecision::Go;
         };
         let end = *self.end.get_or_insert(own.wal.flush_lsn.unwrap_or(Lsn::INVALID));
         let replayed = successor.wal.replay_lsn.unwrap_or(Lsn::INVALID);
+        // A logical slot is copied when its reader and the replay are far enough. Progress of
+        // either restarts the time limit.
         for (best, now) in [(&mut self.read, read), (&mut self.replayed, replayed)] {
-            if now.min(end) > *best && motive != SwitchoverReason::Stop {
-                (*best, self.progress_ms) = (now, age_ms);
+            if now.min(end) > *best && reason != SwitchoverReason::Stop {
+                *best = now;
+                self.progress_ms = age_ms;
             }
         }
-        let may_choose = motive != SwitchoverReason::Command && age_ms >= DUPLICATE_MS;
+        // An operator's choice is never replaced, and a new slot gets the time to arrive.
+        let may_choose = reason != SwitchoverReason::Command && age_ms >= DUPLICATE_MS;
         let alternatives =
             others.iter().filter(|it| it.health.fit && MissingSlots::between(own, it).is_none());
         match alternatives.max_by_key(|it| it.wal.replay_lsn) {
             Some(other) if may_choose => HandOverDecision::Choose(other.id),
             _ if age_ms < self.progress_ms + self.patience_ms => HandOverDecision::Wait(missing),
-            _ if motive == SwitchoverReason::Stop => HandOverDecision::Lose(missing),
+            _ if reason == SwitchoverReason::Stop => HandOverDecision::Lose(missing),
             _ => HandOverDecision::Withdraw(missing),
         }
     }
