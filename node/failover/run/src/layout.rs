@@ -40,8 +40,8 @@ const SUBFOLDERS: [&str; 6] =
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Layout {
     pgdata: PathBuf,
-    /// The major version selects the subfolder in each tablespace. Callers that need only the links
-    /// pass 0.
+    /// The major version selects the subfolder in each tablespace. It is 0 after
+    /// [`Layout::without_major`].
     pub(crate) major: u32,
     /// Each link in the data directory, and the folder to which it leads.
     pub(crate) links: BTreeMap<String, PathBuf>,
@@ -95,6 +95,7 @@ impl Layout {
         let mut layout = Layout::of(&options.pgdata, major)?;
         let stored = Layout::stored(options)?;
         if (&stored.pgdata, stored.major) == (&layout.pgdata, major) {
+            // An existing link replaces a stored one of the same name.
             layout.links = stored.links.into_iter().chain(layout.links).collect();
         }
         Ok(layout)
@@ -117,6 +118,7 @@ impl Layout {
     pub(crate) fn check_complete(&self) -> Result<()> {
         for (link, folder) in &self.links {
             let is_empty = || {
+                // A restored backup may come without any WAL.
                 let is_backup = link == WAL && files::exists(&self.pgdata.join("backup_label"))?;
                 Result::Ok(!is_backup && self.own_names(link, folder)?.is_empty())
             };
@@ -168,6 +170,7 @@ impl Layout {
     /// Fails at a folder of PostgreSQL in which no file may be created. The folders of the
     /// databases are not listed, because they can have millions of files.
     pub(crate) fn check_writable(&self) -> Result<()> {
+        // `files::check_writable` takes a depth, and a test for the names that it skips.
         let is_foreign: fn(&str) -> bool = |name| !SUBFOLDERS.contains(&name);
         let is_no_database: fn(&str) -> bool =
             |name| name.parse::<u32>().is_err() && name != "pgsql_tmp";
@@ -231,10 +234,13 @@ impl Layout {
             files::move_names(folder, &names, &old)?;
             tracing::info!("the old files are in {}", old.display());
         }
+        // The moved links still lead to the emptied folders, and must follow their content. If the
+        // link `pg_wal` was lost, it is created anew.
         let old = destination(&self.pgdata);
         let lacks_wal = files::exists(&old)? && !files::exists(&old.join(WAL))?;
         let is_link = |name: &str| old.join(name).is_symlink() || (name == WAL && lacks_wal);
-        // A folder can belong to another tablespace on the primary by now.
+        // `self` can know a folder under another link, if the primary has reused it for another
+        // tablespace. So each link in `old` that leads to a moved folder is corrected, too.
         let mut links = Layout::of(&old, self.major)?.links;
         links.retain(|_, folder| self.links.values().any(|moved| moved == folder));
         links.extend(self.links.clone());
@@ -259,12 +265,14 @@ impl Layout {
         Ok(())
     }
 
-    /// Moves the WAL to its own folder, if the operator's command has not put it there.
+    /// Moves the WAL to its own folder, if the operator's command that has filled the data
+    /// directory has made `pg_wal` a plain folder.
     pub(crate) fn link_wal(&self) -> Result<()> {
         let link = self.pgdata.join(WAL);
-        let Some(folder) = self.links.get(WAL).filter(|_| !link.is_symlink()) else {
+        let Some(folder) = self.links.get(WAL) else { return Ok(()) };
+        if link.is_symlink() {
             return Ok(());
-        };
+        }
         files::move_tree(&link, folder)?;
         files::link(&link, folder)
     }
@@ -273,11 +281,13 @@ impl Layout {
 /// Where the old content of a folder is kept: beside the folder if a rename can move it there, and
 /// otherwise inside. There it is named `pgsql_tmp`, which base backups leave out.
 pub(crate) fn old_folder(folder: &Path) -> PathBuf {
-    let (beside, parent) = (files::with_suffix(folder, ".pgraft-old"), folder.join(".."));
+    let beside = files::with_suffix(folder, ".pgraft-old");
+    let parent = folder.join("..");
     let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
     let must_stay_inside = files::are_on_two_mounts(folder, &parent)
         || device(folder) != device(&parent)
         || rustix::fs::access(&parent, rustix::fs::Access::WRITE_OK).is_err();
+    // A missing folder has no device, and so only looks like a mount point.
     if must_stay_inside && files::exists(folder) != Ok(false) {
         folder.join(OLD).join("pgsql_tmp")
     } else {
@@ -287,9 +297,11 @@ pub(crate) fn old_folder(folder: &Path) -> PathBuf {
 
 /// Where the content of a folder lies while it belongs to another era.
 pub(crate) fn era_folder(folder: &Path, era: Era) -> PathBuf {
-    match old_folder(folder) {
-        inside if inside.starts_with(folder) => files::with_suffix(&inside, &format!(".{era}")),
-        _ => files::with_suffix(folder, &format!(".pgraft-{era}")),
+    let old = old_folder(folder);
+    if old.starts_with(folder) {
+        files::with_suffix(&old, &format!(".{era}"))
+    } else {
+        files::with_suffix(folder, &format!(".pgraft-{era}"))
     }
 }
 
@@ -334,6 +346,8 @@ fn move_back(
     let move_if_present = |from: &Path, to: &Path| {
         if files::exists(from)? { files::move_tree(from, to) } else { Ok(()) }
     };
+    // The linked folders return first. One inside the data directory moves with that, and only
+    // needs its link corrected.
     for (link, folder) in Layout::without_major(&kept_pgdata)?.links {
         if let Ok(inner) = folder.strip_prefix(&kept_pgdata) {
             files::link(&kept_pgdata.join(link), &pgdata.join(inner))?;
@@ -342,6 +356,8 @@ fn move_back(
                 .and_then(|()| files::link(&kept_pgdata.join(link), &live))?;
         }
     }
+    // These names stay in `pgdata` and cannot be replaced: the parent of the kept folders, and
+    // the read-only folders of other users.
     for name in
         files::names(&kept_pgdata)?.iter().filter(|it| *it == OLD || is_immovable(pgdata, it))
     {

@@ -111,7 +111,8 @@ use steps::PREPARATION;
 
 /// A running driver.
 pub struct Run {
-    /// Its end asks the driver to stop.
+    /// Each message asks for a reload, with the certificates to use. Dropping the sender asks the
+    /// driver to stop.
     reloads: UnboundedSender<Option<Files>>,
     ended: Arc<OnceLock<Ended>>,
     thread: JoinHandle<()>,
@@ -123,7 +124,8 @@ pub struct Run {
 pub enum Ended {
     /// For this reason, for example a data directory of another cluster.
     Failed(String),
-    /// After a take-over, the driver and the node must start again.
+    /// The survivors of a disaster have formed a new Raft cluster (a take-over), so the driver and
+    /// the node must start again.
     Replaced,
 }
 
@@ -169,18 +171,22 @@ impl Run {
         let thread = std::thread::Builder::new().name("pgraft-run".to_owned()).spawn(work);
         let thread = thread.map_err(|error| error.to_string())?;
         let run = Run { reloads, ended, thread, database: Database::Empty };
+        // The thread sends the real `database` when its checks have passed. If they fail, it sets
+        // `ended`, and the channel closes without a message.
         match (has_started.recv(), run.ended()) {
             (Err(_), Some(Ended::Failed(why))) => Err(why),
             (database, _) => Ok(Run { database: database.unwrap_or_default(), ..run }),
         }
     }
 
-    /// What the data directory contained at the start. The node tells this to a founder.
+    /// What the data directory contained at the start. The node tells this to the server that is
+    /// about to bootstrap the cluster.
     pub fn database(&self) -> Database {
         self.database.clone()
     }
 
-    /// What a data directory says about an earlier cluster. One that cannot be read founds nothing.
+    /// What a data directory says about an earlier cluster. An unreadable one counts as a member's,
+    /// so that no new cluster is bootstrapped from it.
     pub fn past(pgdata: &Path) -> Past {
         founding::files_in(pgdata).map_or(Past::Member, Past::from)
     }
@@ -208,6 +214,7 @@ fn runtime() -> Result<tokio::runtime::Runtime, String> {
     runtime.map_err(|error| error.to_string())
 }
 
+/// The body of the driver's thread. Returns `Ok(None)` after a requested stop.
 fn drive(
     options: Options,
     started: &mpsc::Sender<Database>,
@@ -236,7 +243,11 @@ fn drive(
             pool::finish(hub).await;
             result.map(|()| hub.must_restart().then_some(Ended::Replaced)).or_else(error::fatal)
         };
-        let life = async { tokio::join!(end, announcement::announce(hub)).0 };
+        // `announce` runs the operator's command for role changes, whose end is awaited, too.
+        let life = async {
+            let (result, _) = tokio::join!(end, announcement::announce(hub));
+            result
+        };
         tokio::select! {
             result = life => result,
             _ = tasks.join_next() => error::fatal("a task of the driver has panicked"),
@@ -247,6 +258,7 @@ fn drive(
     result.map_err(|error| error.to_string())
 }
 
+/// Carries out each [`Run::reload`], and then the shutdown, when [`Run::stop`] closes the channel.
 async fn obey_signals(
     hub: &Hub,
     links: &Links,
@@ -262,6 +274,8 @@ async fn obey_signals(
             hub.observe(Observation::Settings(SettingsEvent::Reloaded));
         }
     }
+    // A primary first hands over. It prefers a standby at its own site, and then the one that has
+    // replayed most.
     let mut standbys = Vec::from_iter(gateway.standbys().keys().copied());
     let is_elsewhere = |id| hub.keeper().cluster().is_some_and(|it| it.is_at_other_site(id));
     standbys

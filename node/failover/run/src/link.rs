@@ -66,7 +66,9 @@ impl Links {
 
     /// Replaces the certificates, unless the other gates would refuse the new ones.
     pub(crate) fn use_certificates(&self, new: Tls) -> std::result::Result<(), pgraft_tls::Error> {
-        self.tls().map_or(Ok(()), |old| new.check_replaces(&old, &self.hub.options.name))?;
+        if let Some(old) = self.tls() {
+            new.check_replaces(&old, &self.hub.options.name)?;
+        }
         self.tls.replace(Some(new));
         self.peers.invalidate_checks();
         Ok(())
@@ -79,8 +81,10 @@ impl Links {
         let read = move || old.is_outdated()?.then(|| Tls::load(old.files().clone())).transpose();
         // A reload of the settings can have chosen other files meanwhile.
         let is_wanted = |new: &Tls| self.tls().is_some_and(|it| it.files() == new.files());
-        let new = run_blocking(read).await.map_err(to_error)?.filter(is_wanted);
-        new.map_or(Ok(()), |new| self.use_certificates(new)).map_err(to_error)
+        match run_blocking(read).await.map_err(to_error)? {
+            Some(new) if is_wanted(&new) => self.use_certificates(new).map_err(to_error),
+            _ => Ok(()),
+        }
     }
 
     /// Updates the expiry of the node's certificates. Only the node knows the one for etcd's

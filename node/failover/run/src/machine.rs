@@ -19,6 +19,8 @@ use crate::node::{ClusterReading, Freshness, REQUEST_LIMIT};
 
 /// As the target of a transfer, this lets the leader choose its successor.
 const ANY_NODE: u64 = 0;
+/// The `leader_id` of a node that knows no leader.
+const NO_LEADER: u64 = 0;
 
 /// How soon a node that does not answer is asked again.
 const RETRY: Duration = Duration::from_millis(50);
@@ -36,13 +38,19 @@ pub(crate) async fn read_linearizably(hub: &Hub, limit: Duration) -> Result<()> 
     let reading =
         async { hub.node.connect().await?.read(Freshness::Linearizable, limit).await }.await;
     let result = reading.map(|reading| _ = give_to_keeper(hub, reading));
-    hub.take_over_text().map_or(result, retryable)
+    match hub.take_over_text() {
+        Some(why_not_joined) => retryable(why_not_joined),
+        None => result,
+    }
 }
 
 /// Brings the leadership to a new primary, and away from a closed one.
 pub(crate) async fn move_leadership(hub: &Hub, transfer: &mut LeadershipTransfer) -> Result<()> {
     let is_closed = hub.keeper().phase() == Phase::Primary && !hub.keeper().takes_commits();
-    if !transfer.gives_way(is_closed) {
+    // `transfer` counts these calls, one each second, and gives way from the second in a row at
+    // which the primary is closed.
+    let gives_way = transfer.gives_way(is_closed);
+    if !gives_way {
         return take_leadership(hub, transfer).await;
     }
     let mut connection = hub.node.connect().await?;
@@ -54,6 +62,8 @@ pub(crate) async fn move_leadership(hub: &Hub, transfer: &mut LeadershipTransfer
         connection.ask(Op::Transfer { to: ANY_NODE }, REQUEST_LIMIT).await?;
         tracing::info!("this primary is closed, so it has handed over the leadership of the nodes");
     } else if let Some(to) = transfer.next_leader(&others).filter(|to| *to != report.leader_id) {
+        // The primary is still closed, and the standbys may not reach the present leader either. So
+        // the other nodes get the leadership in turns.
         connection.ask(Op::Transfer { to }, REQUEST_LIMIT).await?;
     }
     Ok(())
@@ -65,14 +75,17 @@ async fn take_leadership(hub: &Hub, transfer: &mut LeadershipTransfer) -> Result
     let after_ms = hub.keeper().failover_after_ms();
     let is_harmless =
         LeadershipTransfer::may_primary_lead(hub.options.election_timeout_ms, after_ms);
+    // `is_checking` holds only for the first few checks of each epoch (the term of one primary).
     if !(is_harmless && hub.keeper().serving_port().is_some() && transfer.is_checking(epoch)) {
         return Ok(());
     }
     let mut connection = hub.node.connect().await?;
     let report = connection.report(Op::Status).await?;
-    if report.leader_id != 0
-        && transfer.on_leader_check(epoch, report.term, report.state == State::Leader)
-    {
+    if report.leader_id == NO_LEADER {
+        return Ok(());
+    }
+    let should_ask = transfer.on_leader_check(epoch, report.term, report.state == State::Leader);
+    if should_ask {
         connection.ask(Op::Transfer { to: report.node_id }, REQUEST_LIMIT).await?;
         tracing::info!("the leadership of the nodes has followed the primary");
     }
@@ -84,6 +97,7 @@ pub(crate) async fn observe(hub: &'static Hub) {
     let mut last_answer = Instant::now();
     loop {
         let result = follow(hub, &mut last_answer).await;
+        // A failure is expected while a take-over has left this node outside of the cluster.
         if last_answer.elapsed() > REPORT_AFTER && hub.take_over_text().is_none() {
             hub.report_result(WORK, result);
         }
@@ -104,7 +118,9 @@ async fn follow(hub: &Hub, last_answer: &mut Instant) -> Result<()> {
     loop {
         let reading @ ClusterReading { index, .. } =
             connection.read(Freshness::Stale, REQUEST_LIMIT).await?;
-        if std::mem::replace(last_answer, Instant::now()).elapsed() > REPORT_AFTER {
+        let previous_answer = std::mem::replace(last_answer, Instant::now());
+        if previous_answer.elapsed() > REPORT_AFTER {
+            // This clears the failure that `observe` may have reported.
             hub.report_result(WORK, Ok(()));
         }
         let is_new = give_to_keeper(hub, reading);
@@ -113,7 +129,8 @@ async fn follow(hub: &Hub, last_answer: &mut Instant) -> Result<()> {
         }
         let wait_began = Instant::now();
         connection.ask(Op::Wait { above: index }, REQUEST_LIMIT).await?;
-        // A change of the machine is usually followed by more.
+        // The pause grows by about 3% while the log advances for other machines only. A change of
+        // this machine resets it, because more usually follow.
         let stays_busy = !is_new && wait_began.elapsed() < QUERY_PAUSE_MAX;
         pause = if stays_busy { QUERY_PAUSE_MAX.min(pause + pause / 32) } else { QUERY_PAUSE };
     }

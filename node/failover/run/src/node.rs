@@ -12,7 +12,7 @@ use pgraft_client::rpc::{self, Answer, Op, Request};
 use pgraft_client::system::{FAILOVER, MEMBERSHIP};
 use pgraft_client::{ClientError, HostCode, exchange, socket};
 use pgraft_failover::{Cluster, Command, MALFORMED, Query, SettingsState};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -86,6 +86,8 @@ impl NodeConnection {
             },
             Answer::Outcome { index, outcome: Err(rejection) } => match rejection.host_code() {
                 Some(HostCode::UnknownMachine) => Ok((index, None)),
+                // Without a host code, the machine itself has rejected the query. An old version
+                // calls a newer query malformed, but every version knows `Cluster`.
                 None if rejection.code == MALFORMED && !matches!(query, Query::Cluster) => {
                     Ok((index, None))
                 }
@@ -103,6 +105,7 @@ impl NodeConnection {
         limit: Duration,
     ) -> Result<ClusterReading> {
         let (index, whole) = self.query(Query::Whole, freshness, limit).await?;
+        // The fields that later versions have added to `Cluster` arrive beside it.
         if let Some((cluster, settings, eras, sites, discards)) = whole {
             let cluster = Option::map(cluster, |it| Cluster { eras, sites, discards, ..it });
             return Ok(ClusterReading { index, cluster, settings });
@@ -127,11 +130,12 @@ impl NodeConnection {
         older.cluster.iter_mut().for_each(|it| it.sites.is_unsupported = true);
         // If the machine was upgraded between the queries, read again. It could be in another era
         // (after a restore or a major upgrade), which the older queries do not show.
-        let all = match older.index == index {
-            true => None::<serde::de::IgnoredAny>,
-            false => self.query(Query::All, Freshness::Stale, limit).await?.1,
-        };
-        if all.is_none() { Ok(older) } else { Box::pin(self.read(freshness, limit)).await }
+        if older.index == index {
+            return Ok(older);
+        }
+        let (_, all) = self.query::<IgnoredAny>(Query::All, Freshness::Stale, limit).await?;
+        let was_upgraded = all.is_some();
+        if was_upgraded { Box::pin(self.read(freshness, limit)).await } else { Ok(older) }
     }
 
     async fn read_without_sites(
@@ -218,6 +222,7 @@ impl NodeClient {
         let mut connection = self.connect().await?;
         for op in requests {
             let answer = connection.ask(op.clone(), INSTALLATION_LIMIT).await?;
+            // A conflict is taken to mean that this step has been done already.
             if let Answer::Outcome { outcome: Err(rejection), .. } = answer
                 && rejection.host_code() != Some(HostCode::Conflict)
             {

@@ -65,6 +65,7 @@ pub(crate) async fn configure(
 ) -> Result<JobOutcome> {
     let (options, programs) = (hub.options, hub.programs);
     let pgdata = &options.pgdata;
+    // This kills the tools of earlier jobs, and waits until no process uses the directory.
     jobs.claim_directory().await?;
     let layout = run_blocking(|| {
         // The configuration that was saved for a rewind or a base backup is outdated by now.
@@ -74,7 +75,7 @@ pub(crate) async fn configure(
     })
     .await;
     if mode == StartMode::Standalone {
-        // The operator has put a backup in the place of the abandoned database.
+        // A `backup_label` without a marker: the operator has replaced the database by a backup.
         if files::exists(&pgdata.join("backup_label"))? && !files::exists(&pgdata.join(MARKER))? {
             recovery::check_finished(programs, options).await?;
         }
@@ -88,22 +89,21 @@ pub(crate) async fn configure(
     let layout = layout?;
     run_blocking(|| recovery::clean_backup(pgdata)).await?;
     hub.report_result(Layout::NOTE, run_blocking(move || layout.store(options)).await);
+    // The schedule says how much of its stored WAL a delayed standby may replay.
     gateway.load_or_create_schedule().await?;
     config::before_start(hub, config).await?;
+    // The list in this server's own file matters only if the cluster has none for all servers.
     if config.cluster_value(PRELOAD).is_none() {
         hub.report_result(
             "the update of shared_preload_libraries",
             preload::refresh(programs, pgdata).await,
         );
     }
-    let launch = read_launch(
-        hub.options,
-        hub.programs,
-        LaunchMode::Standby { uses_archive: mode == StartMode::Archive },
-    )
-    .await?;
+    let uses_archive = mode == StartMode::Archive;
+    let launch = read_launch(options, programs, LaunchMode::Standby { uses_archive }).await?;
     launch.control.check_wal_level()?;
     correct_histories(hub, history, &launch.control).await?;
+    // After a failed start, tell the keeper if missing WAL is the cause.
     if mode == StartMode::Standby && hub.keeper().has_failed_to_start() {
         let control = launch.control.clone();
         if let Some(file) =
@@ -112,12 +112,29 @@ pub(crate) async fn configure(
             return Ok(JobOutcome::LacksCheckpoint(file));
         }
     }
+    // This removes the file that blocks subscriptions after an accepted loss of commits.
     discards::release_subscriptions(hub.options).await?;
+    prepare_logical_slots(hub, &launch).await?;
+    preload::add(programs, pgdata).await?;
+    let marker = hub.keeper().persistent_state().next_marker();
+    let system_id = launch.control.system_id();
+    run_blocking(move || state_files::write_marker(pgdata, marker)).await?;
+    jobs.launch.set(Some(launch));
+    Ok(JobOutcome::SystemId(system_id))
+}
+
+/// Edits the files of the logical slots for a start as a standby. The warning is given only once,
+/// when this process has not yet started a PostgreSQL.
+async fn prepare_logical_slots(hub: &Hub, launch: &Launch) -> Result<()> {
+    let pgdata = &hub.options.pgdata;
     if hub.keeper().must_drop_logical_slots() {
+        // The cluster has lost commits, so a subscriber can be ahead of it.
         run_blocking(|| slot_files::drop_logical_slots(pgdata)).await?;
     } else if hub.keeper().delay_ms().is_some() {
+        // A delayed standby cannot keep these slots up to date.
         run_blocking(|| slot_files::drop_failover_slots(pgdata)).await?;
     } else if launch.configured.has_failover_slots() {
+        // A former primary's own slots would otherwise stop PostgreSQL's synchronization.
         run_blocking(|| slot_files::mark_as_synced(pgdata)).await?;
     } else if launch.configured.get("wal_level") == "logical" && hub.last_instance().is_none() {
         tracing::warn!(
@@ -126,12 +143,7 @@ pub(crate) async fn configure(
             slot_files::SLOT_SYNC_FIRST_MAJOR
         );
     }
-    preload::add(programs, pgdata).await?;
-    let (marker, system) =
-        (hub.keeper().persistent_state().next_marker(), launch.control.system_id());
-    run_blocking(move || state_files::write_marker(pgdata, marker)).await?;
-    jobs.launch.set(Some(launch));
-    Ok(JobOutcome::SystemId(system))
+    Ok(())
 }
 
 /// Repairs the timelines' history files from the cluster's record. Without its history, the WAL of
@@ -140,10 +152,9 @@ pub(crate) async fn configure(
 async fn correct_histories(hub: &Hub, history: &History, control: &ControlData) -> Result<()> {
     let newest = TimelineFiles::of(&hub.options.pgdata).newest()?;
     let flushed_timeline = hub.keeper().persistent_state().flushed.timeline;
+    let timelines = BTreeSet::from([control.timeline(), flushed_timeline, newest]);
     // Timeline 1 has no history file.
-    for timeline in
-        BTreeSet::from([control.timeline(), flushed_timeline, newest]).split_off(&Timeline(2))
-    {
+    for timeline in timelines.into_iter().filter(|timeline| *timeline > Timeline(1)) {
         let Ok(Some(known)) = history::recorded_forks(hub, history, timeline).await else { break };
         history::repair_file(hub, timeline, known).await?;
     }
@@ -151,7 +162,8 @@ async fn correct_histories(hub: &Hub, history: &History, control: &ControlData) 
 }
 
 /// Returns the path of the segment in which the checkpoint or its redo record is missing, if one
-/// is. PostgreSQL's own error names no file.
+/// is. PostgreSQL's own error names no file. A backup is not checked, because its recovery begins
+/// at the checkpoint in `backup_label`.
 fn segment_lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option<String>> {
     if files::exists(&pgdata.join("backup_label"))? {
         return Ok(None);
@@ -174,6 +186,7 @@ async fn clear_synchronous_standbys(options: &Options, programs: &Programs) -> R
     let file = options.pgdata.join("postgresql.auto.conf");
     let old = output(&mut show_command(programs, &options.pgdata, &options.postgres_options, NAME))
         .await?;
+    // The first start alone removes the marker. A value that is set after that is meant to stay.
     if old.is_empty() || !files::exists(&options.pgdata.join(MARKER))? {
         return Ok(());
     }
@@ -191,12 +204,16 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
     let (options, programs) = (hub.options, hub.programs);
     let pgdata = &options.pgdata;
     let sockets = hub.sockets;
+    // `archived` is how far the cluster's WAL archive is known to be complete.
     let keeps_wal_for_archive =
         launch.configured.archives() && hub.keeper().persistent_state().archived.is_some();
     if matches!(launch.mode, LaunchMode::Standby { .. }) {
         let result = run_blocking(|| recovery::forget_targets(pgdata)).await;
         hub.report_result("the removal of an old recovery target", result);
     }
+    // The policy says which of pgraft's slots stay. `archives` keeps the one for unarchived WAL.
+    // `follows` keeps those for the other servers, which a standby can advance only if it hears the
+    // primary and can run SQL.
     let slot_policy = match launch.mode {
         LaunchMode::Standby { uses_archive } => slots::SlotPolicy {
             archives: launch.configured.archives(),
@@ -226,6 +243,7 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
             .await?;
     }
     // The fence is shared memory through which pgraft tells its extension whether to serve clients.
+    // The new process sets this flag again if its version of the extension supports fresh reads.
     hub.fence.knows_fresh_reads.store(false, Ordering::Release);
     let fence = matches!(launch.mode, LaunchMode::Standby { .. }).then_some(&hub.fence_memory);
     let socket = hub.sockets.join(socket_name(&launch.configured));
@@ -269,6 +287,8 @@ fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<LaunchMode> {
     timelines.remove_unused(control)?;
     two_phase::remove_files_after_checkpoint(pgdata, control)?;
     let last = timelines.newest()?;
+    // Placeholder history files make PostgreSQL skip the timelines between `last` and `next`. If
+    // none was chosen, timeline 0 makes that range empty.
     let next = leaving::read_abandonment(pgdata)?.map_or(Timeline(0), |it| it.timeline);
     timelines.write_placeholders(last, next)?;
     Ok(LaunchMode::LeaveCluster(last))
@@ -299,6 +319,7 @@ fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &ConfiguredSettin
 pub(crate) async fn lower_limits(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let launch @ Launch { configured, control, .. } =
         &read_launch(hub.options, hub.programs, LaunchMode::SingleUser).await?;
+    // `limits(None)` are the values for a primary, and `limits(Some(..))` those for a standby.
     if !control.is_shut_down() || configured.limits(None) == configured.limits(Some(control)) {
         return Ok(());
     }

@@ -38,21 +38,28 @@ const LAST_READERS_LIMIT: Duration = Duration::from_secs(30);
 /// checkpoint is then short, and so is the last segment, which each standby fetches again from the
 /// new primary.
 pub(super) async fn prepare(hub: &Hub, archive: &Archive) -> Result<()> {
+    // A foreign timeline is one that a server outside of the cluster has put into the archive.
     foreign_timelines::search_and_report(hub, archive, &hub.options.pgdata).await;
     let checkpoint = sql::run(hub, "SELECT pg_switch_wal(); CHECKPOINT");
-    with_timeout(CHECKPOINT_LIMIT, checkpoint).await.and(transactions::await_running(hub).await)
+    let checkpointed = with_timeout(CHECKPOINT_LIMIT, checkpoint).await;
+    // The transactions are awaited even if the checkpoint has failed.
+    let transactions_ended = transactions::await_running(hub).await;
+    checkpointed.and(transactions_ended)
 }
 
 /// Pauses the pools, holds new transactions back, and waits for the running ones that are younger
 /// than `switchover_wait`.
 pub(super) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway) -> Result<()> {
-    let (limit, began) = (hub.options.switchover_wait, transactions::now());
+    let limit = hub.options.switchover_wait;
+    let began = transactions::now();
     if limit.is_zero() {
         return Ok(());
     }
     let work = async {
         pause_pools(hub, links, gateway).await;
         let since = transactions::now();
+        // The fence is memory shared with pgraft's extension, which now makes later transactions
+        // wait.
         hub.fence.hold_since(since.as_micros().try_into().unwrap_or(0));
         transactions::await_between(hub, began.saturating_sub(limit), since).await
     };
@@ -67,6 +74,7 @@ pub(super) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway) -> Result
 /// Runs the operator's command that pauses the pool, here and on the standbys that are nearly
 /// caught up, and waits for all of them.
 async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
+    // A request is identified by this primary's epoch (its term) and its clock.
     let pause_request = PrimaryTime { epoch: hub.keeper().epoch(), ns: now_ns() };
     let followers = gateway.standbys().clone();
     // Only a move to another site waits for the pools there.
@@ -99,6 +107,7 @@ pub(crate) async fn stop(
     // running.
     let Some(instance) = hub.last_instance() else { return };
     let limit = if how == StopMode::ForRelease { LAST_READERS_LIMIT } else { READERS_LIMIT };
+    // Only the first branch ends. The others work beside it, and are then canceled.
     tokio::select! {
         () = instance.stop(how, || hub.on_postgres_event(&instance, PostgresEvent::Advancing)) => {}
         () = report_last_wal(hub, gateway, &instance) => {}
@@ -106,12 +115,14 @@ pub(crate) async fn stop(
         () = end_readers(gateway, jobs, instance.pid, limit) => {}
     }
     hub.on_postgres_event(&instance, PostgresEvent::SentAllWal);
+    // `has_exited` is pgraft's record, not the state of the process: it is still false if this stop
+    // has ended PostgreSQL.
     let was_running = !instance.has_exited();
     instance.end_work().await;
     let options = hub.options;
-    let store = move || {
-        let major = major_of(&options.pgdata)?.filter(|_| was_running);
-        major.map_or(Ok(()), |major| Layout::of(&options.pgdata, major)?.store(options))
+    let store = move || match major_of(&options.pgdata)? {
+        Some(major) if was_running => Layout::of(&options.pgdata, major)?.store(options),
+        _ => Ok(()),
     };
     hub.report_result(Layout::NOTE, run_blocking(store).await);
 }
@@ -131,7 +142,9 @@ async fn report_last_wal(hub: &Hub, gateway: &Gateway, instance: &Instance) {
 /// would wait. With SIGTERM, the archiver finishes its present file; a killed command could leave
 /// half a file in the archive. This never returns.
 async fn relieve_archiver(hub: &Hub, archive: &Archive, instance: &Instance) {
+    // Only a primary that archives has an `own_timeline`.
     let Some(timeline) = instance.own_timeline.get() else { return std::future::pending().await };
+    // `true` means that files wait for the archiver here, and the new primary has all of them.
     while segments::send_to_successor(hub, archive, timeline).await != Ok(true) {
         sleep(READERS_LIMIT).await;
     }
@@ -150,8 +163,9 @@ async fn end_readers(gateway: &Gateway, jobs: &Jobs, postmaster: u32, limit: Dur
         sleep(limit).await;
         jobs.progress.replace("waiting for the end of PostgreSQL".to_owned());
         for pid in process_tree::children(postmaster, "walsender") {
-            if !gateway.standbys().values().any(|it| it.stream_id.is_some() && it.sender_pid == pid)
-            {
+            let serves_standby =
+                gateway.standbys().values().any(|it| it.stream_id.is_some() && it.sender_pid == pid);
+            if !serves_standby {
                 process_tree::signal(pid, Signal::TERM);
             }
         }

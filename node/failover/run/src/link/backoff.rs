@@ -10,13 +10,16 @@ use std::time::Duration;
 use libc::{IPPROTO_TCP, TCP_INFO, c_int, socklen_t, tcp_info};
 use socket2::Socket;
 
+/// The number of Linux's socket option for the longest pause.
 const TCP_RTO_MAX_MS: c_int = 44;
 
 /// Keeps the pauses short, as far as this kernel can.
 pub(super) fn limit(socket: &Socket) {
     // With few packets on their way, the first six pauses do not grow.
     let _unknown_in_sandboxes = socket.set_tcp_thin_linear_timeouts(true);
-    let (socket, lowest_ms) = (socket.as_raw_fd(), 1_000_i32);
+    let socket = socket.as_raw_fd();
+    // Linux accepts no lower value for this option.
+    let lowest_ms = 1_000_i32;
     // SAFETY: the pointer is to a local variable of four bytes, which the call only reads.
     let _unknown_before_linux_6_15 = unsafe {
         libc::setsockopt(socket, IPPROTO_TCP, TCP_RTO_MAX_MS, (&raw const lowest_ms).cast(), 4)
@@ -26,7 +29,8 @@ pub(super) fn limit(socket: &Socket) {
 /// The retransmission timeout, if a packet has been retransmitted more than once. A single
 /// retransmission can just mean that the line is slow.
 pub(super) fn retransmission_timeout(socket: &TcpStream) -> Option<Duration> {
-    let (socket, mut size) = (socket.as_raw_fd(), socklen_t::try_from(size_of::<tcp_info>()).ok()?);
+    let socket = socket.as_raw_fd();
+    let mut size = socklen_t::try_from(size_of::<tcp_info>()).ok()?;
     // SAFETY: zeros are valid, and stay after an error. The call writes at most `size` bytes.
     let info = unsafe {
         let mut info: tcp_info = std::mem::zeroed();

@@ -20,7 +20,8 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// Whether the cluster's authority has issued its certificate for any server.
+    /// Whether the cluster's authority has issued its certificate for a server, and not for a
+    /// client. Without TLS, this is always true.
     pub(super) fn is_server(&self, tls: Option<&Tls>) -> bool {
         tls.is_none_or(|tls| {
             self.certificate
@@ -84,7 +85,8 @@ impl Peers {
         // the signatures would be a tenth of the work of an idle replication proxy.
         let mut open = self.open.borrow_mut();
         let mut due = self.new.take();
-        if self.checked.replace(Some(members.clone())).as_ref() != Some(members) {
+        let checked_members = self.checked.replace(Some(members.clone()));
+        if checked_members.as_ref() != Some(members) {
             due.append(&mut open);
         }
         due.retain(|peer| {

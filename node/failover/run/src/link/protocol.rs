@@ -43,6 +43,7 @@ const VERSION: u32 = 1;
 /// The longest message is the history, with about 40 bytes for each timeline.
 const LINE_BYTES_MAX: u64 = 4 << 20;
 const HELLO_LIMIT: Duration = Duration::from_secs(5);
+/// How long a handshake waits for the local Raft node to tell who the sender is.
 const REGISTRATION_LIMIT: Duration = Duration::from_millis(200);
 /// The system closes a connection whose other side has been gone for this time.
 const LOST_AFTER: Duration = Duration::from_secs(30);
@@ -109,7 +110,8 @@ pub(crate) enum Purpose {
     /// PostgreSQL's protocol after the login, for a tool.
     Tool { epoch: Epoch, parameters: Parameters },
     /// Requests read leases. The standby sends `[wants_lease, replayed]`, and the primary answers
-    /// `[ms, released, waiting]`.
+    /// `[ms, released, waiting]`: the length of the lease, the LSN up to which commits may be
+    /// acknowledged, and the LSN up to which they wait only for the holders of leases.
     Reads { epoch: Epoch },
     /// Asks for [`Reply::Size`].
     Size,
@@ -217,6 +219,7 @@ pub(crate) enum FromPrimary {
         sent_ns: u64,
         /// The end of the primary's WAL.
         end: Position,
+        /// Whether it has made a checkpoint since its promotion, which `pg_rewind` needs.
         checkpointed: bool,
         /// Whether a quorum has a record of the primary's own timeline. Release 486c60c omits it.
         #[serde(default)]
@@ -380,6 +383,7 @@ pub(super) async fn dial_timed(
             }
             retryable("it belongs to a cluster that has taken over")
         }
+        // A major upgrade changes the system identifier, and this server has yet to follow it.
         Reply::OtherMajor(_) if hub.keeper().cluster().is_some_and(|it| it.system_id != system) => {
             retryable("the cluster has another database now")
         }
@@ -481,6 +485,7 @@ pub(crate) async fn accept_link(
 async fn brings_trusted_generation(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> bool {
     let system = hub.known_members().unwrap_or_default().system;
     let new = &hello.generation;
+    // Each take-over records the system identifier of its time, which an upgrade can change later.
     let is_relevant = *new != hub.generation()
         && hello.version == VERSION
         && Some(hello.to) == hub.keeper().id()
@@ -493,8 +498,11 @@ async fn brings_trusted_generation(hub: &Hub, links: &Links, hello: &Hello, peer
     let sender_nodes = members.filter(|it| {
         peer.certificate.iter().any(|certificate| certificate.is_of_member(&it.name, &it.address))
     });
-    (report.is_ok() || hub.take_over_text().is_some())
-        && sender_nodes.max_by_key(|it| it.id).is_none_or(|it| it.role != "gone")
+    // A server that has joined again has several entries, and the highest id is the present one.
+    let is_removed = sender_nodes.max_by_key(|it| it.id).is_some_and(|it| it.role == "gone");
+    // No report is required of a node that a take-over has already left outside of the cluster.
+    let is_outside_cluster = hub.take_over_text().is_some();
+    (report.is_ok() || is_outside_cluster) && !is_removed
 }
 
 /// The reply that rejects a connection, or `None` to accept it. If the sender is a member with a
@@ -504,7 +512,10 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
     let generation = hub.generation();
     let refused = |why| Some(Reply::Refused(why));
     let KnownMembers { system, members } = hub.known_members().unwrap_or_default();
-    // After a take-over, one site can have upgraded its database without the other.
+    // The servers are *related* if they have the same database, or had it at a take-over: since
+    // then, one site can have upgraded without the other. A generation with a higher `rank`
+    // replaces one with a lower. `take_over_text` is `Some` while this server's node is not in the
+    // cluster of the last take-over.
     let mut take_overs = hello.generation.take_overs.iter().chain(&generation.take_overs);
     let spans_take_over =
         || hello.generation.rank() != generation.rank() || hub.take_over_text().is_some();
@@ -514,46 +525,59 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
     let tls = links.tls();
     let tls = tls.as_ref();
 
-    match members.get(&hello.from).filter(|_| is_related) {
-        _ if hello.version != VERSION => {
-            return refused(format!("{own} has version {VERSION} of the gate"));
-        }
-        _ if hello.is_foreign(hub) => {
-            return refused(format!(
-                "{own} belongs to another cluster of this database; stop the older one's servers"
-            ));
-        }
-        // The sender can have been removed, and this server can have the address of another one.
-        member if is_outdated && (peer.is_server(tls) || peer.refusal(member, tls).is_none()) => {
-            return Some(Reply::Replaced(generation));
-        }
-        None => {
-            return refused(format!(
-                "{own} does not know this server; it is starting, is excluded, or has lost its \
-                 data_dir; see the status there"
-            ));
-        }
-        member if let Some(why) = peer.refusal(member, tls) => {
-            return refused(why);
-        }
-        _ if Some(hello.to) != hub.keeper().id() => {
-            return refused(format!("the address belongs to {own}"));
-        }
-        _ => hub.on_generation(&hello.generation),
+    if hello.version != VERSION {
+        return refused(format!("{own} has version {VERSION} of the gate"));
     }
-    let is_same_generation = hello.generation.rank() == hub.generation().rank();
-    match hub.take_over_text() {
-        _ if matches!(hello.purpose, Purpose::Status) => None,
-        // The founder can be lost, and another take-over must then follow.
-        Some(_) if hello.purpose.is_for_take_over() => None,
-        Some(text) => refused(format!("on {own}, {text}")),
-        None if !is_same_generation => refused(format!("{own} has left its cluster")),
-        None if hello.purpose.spans_eras() => None,
-        None if hub.keeper().is_in_other_era() => {
-            refused(format!("{own} is changing its database"))
-        }
-        None => {
-            (hello.major != hub.programs.major()).then(|| Reply::OtherMajor(hub.programs.major()))
-        }
+    if hello.is_foreign(hub) {
+        return refused(format!(
+            "{own} belongs to another cluster of this database; stop the older one's servers"
+        ));
     }
+    let member = if is_related { members.get(&hello.from) } else { None };
+    // This precedes the checks of both ids: the take-over can have removed the sender, and this
+    // server can have the address of another one.
+    if is_outdated && (peer.is_server(tls) || peer.refusal(member, tls).is_none()) {
+        return Some(Reply::Replaced(generation));
+    }
+    if member.is_none() {
+        return refused(format!(
+            "{own} does not know this server; it is starting, is excluded, or has lost its \
+             data_dir; see the status there"
+        ));
+    }
+    if let Some(why) = peer.refusal(member, tls) {
+        return refused(why);
+    }
+    if Some(hello.to) != hub.keeper().id() {
+        return refused(format!("the address belongs to {own}"));
+    }
+    hub.on_generation(&hello.generation);
+    refusal_of_purpose(hub, hello)
+}
+
+/// The reply to a verified member if this server cannot serve its purpose now.
+fn refusal_of_purpose(hub: &Hub, hello: &Hello) -> Option<Reply> {
+    let own = &hub.options.name;
+    let refused = |why| Some(Reply::Refused(why));
+    if matches!(hello.purpose, Purpose::Status) {
+        return None;
+    }
+    if let Some(text) = hub.take_over_text() {
+        // The server that founds the new cluster can be lost, and another take-over must then
+        // follow.
+        if hello.purpose.is_for_take_over() {
+            return None;
+        }
+        return refused(format!("on {own}, {text}"));
+    }
+    if hello.generation.rank() != hub.generation().rank() {
+        return refused(format!("{own} has left its cluster"));
+    }
+    if hello.purpose.spans_eras() {
+        return None;
+    }
+    if hub.keeper().is_in_other_era() {
+        return refused(format!("{own} is changing its database"));
+    }
+    (hello.major != hub.programs.major()).then(|| Reply::OtherMajor(hub.programs.major()))
 }

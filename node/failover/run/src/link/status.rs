@@ -34,7 +34,11 @@ pub(crate) const OTHER_DATABASE: &str = "the cluster has another database";
 /// Derives the fields that servers up to release 1.1.0 do not send, from their other fields and
 /// note.
 fn with_derived_fields(mut status: ServerStatus) -> ServerStatus {
-    if status.eras.current.is_none() {
+    // Later releases always send their era: the number of their database, which a restore or major
+    // upgrade raises.
+    let is_old_release = status.eras.current.is_none();
+    if is_old_release {
+        // `complete`: its data directory needs nothing from a primary. `open`: it serves clients.
         status.health.consistent = status.running
             && status.wal.flush_lsn.is_some()
             && (status.health.complete || status.open);
@@ -54,6 +58,7 @@ pub(crate) fn host_of(address: &str) -> &str {
 /// The status of one server. If it does not answer, its role is unknown, and the note has the
 /// reason.
 pub(crate) async fn ask(hub: &Hub, links: &Links, id: ServerId, limit: Duration) -> ServerStatus {
+    // `dial_timed` sets this as soon as the server accepts the TCP connection.
     let round_trip = Cell::new(None::<Duration>);
     let deadline = async {
         sleep(limit).await;
@@ -65,6 +70,7 @@ pub(crate) async fn ask(hub: &Hub, links: &Links, id: ServerId, limit: Duration)
         answer = dial_timed(hub, links, id, Purpose::Status, &round_trip) => answer,
         silence = deadline => silence,
     };
+    // If a later member has the same address, what listens there is no sign of this one's life.
     let is_gone = hub.known_members().is_some_and(|known| has_rejoined(&known.members, id));
     let note = match answer {
         Ok((_, Reply::Status(status))) => return with_derived_fields(*status),
@@ -98,6 +104,7 @@ pub(crate) async fn ask_all(
     for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
         let is_at_own_site =
             |it: &Cluster| own_id.is_some_and(|own| it.site_of(own) == it.site_of(*id));
+        // A remote standby is an asynchronous one at another site than the primary.
         let is_far =
             cluster.as_ref().is_some_and(|it| it.is_remote_standby(*id) && !is_at_own_site(it));
         let limit = if is_far { ANSWER_LIMIT } else { limit };
@@ -152,6 +159,8 @@ pub(crate) fn restart_statuses(overview: &Overview) -> Vec<RestartStatus> {
         is_voter: server.membership.voter,
         is_async_standby: server.membership.copy,
         is_remote: server.membership.remote,
+        // It has a defect that the primary does not have, or lacks a logical slot, which PostgreSQL
+        // copies only while a subscriber reads it.
         has_drifted: server.health.drifted
             || MissingSlots::of(server, &overview.servers)
                 .is_some_and(|slots| slots.needs_reader()),

@@ -37,6 +37,7 @@ struct ProcessGroup {
     leader: Option<Pid>,
     /// The program's value of [`WRITER_VARIABLE`].
     writer: Option<String>,
+    /// The calling work counts as running while a clone of this token exists.
     owner: WorkToken,
 }
 
@@ -61,6 +62,8 @@ impl Drop for ProcessGroup {
 /// their end.
 pub(crate) fn kill_all(group: Option<Pid>, writer: Option<&str>) {
     let variable = writer.map(|value| format!("{WRITER_VARIABLE}={value}").into_bytes());
+    // Takes a folder of `/proc`. Other users' processes and zombies are skipped: no signal would
+    // remove them, and the loop would never end.
     let pid_to_kill = |folder: PathBuf| {
         let pid: i32 = folder.file_name()?.to_str()?.parse().ok()?;
         fs::metadata(&folder).ok().filter(|it| it.uid() == geteuid().as_raw())?;
@@ -77,8 +80,12 @@ pub(crate) fn kill_all(group: Option<Pid>, writer: Option<&str>) {
     };
     loop {
         let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let found = all.filter_map(|entry| pid_to_kill(entry.path()));
-        if found.inspect(|pid| process_tree::signal(*pid, Signal::KILL)).count() == 0 {
+        let mut has_found_any = false;
+        for pid in all.filter_map(|entry| pid_to_kill(entry.path())) {
+            process_tree::signal(pid, Signal::KILL);
+            has_found_any = true;
+        }
+        if !has_found_any {
             return;
         }
         std::thread::sleep(Duration::from_millis(10));
@@ -134,6 +141,7 @@ pub(crate) fn spawn(command: &mut Command, parent_death_signal: i32) -> Result<C
             // A shell starts background jobs with SIGQUIT ignored.
             libc::signal(libc::SIGQUIT, libc::SIG_DFL);
             libc::prctl(libc::PR_SET_PDEATHSIG, parent_death_signal);
+            // If the parent has ended before `prctl`, the signal will never come.
             match std::os::unix::process::parent_id() == parent {
                 true => Ok(()),
                 false => Err(std::io::ErrorKind::BrokenPipe.into()),
@@ -143,9 +151,9 @@ pub(crate) fn spawn(command: &mut Command, parent_death_signal: i32) -> Result<C
     command.process_group(0).spawn().at(&program)
 }
 
-/// Runs a slow program, whose messages go to our log. The children of a [`WRITER_VARIABLE`] are
-/// killed when it ends. If standard error is piped, a failure quotes its first error, or else its
-/// last line.
+/// Runs a slow program, whose messages go to our log. If it has [`WRITER_VARIABLE`], its children
+/// are killed when it ends. If standard error is piped, a failure quotes its first error, or else
+/// its last line.
 pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
     run_reading(name, command, |_| {}).await
 }
@@ -195,26 +203,40 @@ async fn run_to_end(
     let mut lines = child.stderr.take().map(|pipe| BufReader::new(pipe).split(b'\n'));
     let mut first_error = None;
     let mut last_line = None;
-    let mut late_lines = 0..LATE_LINES_MAX;
+    let mut late_lines = 0;
+    // A surviving child can hold the pipe open. So once the program has ended, silence or too many
+    // lines end the loop, too.
     while let Some(lines) = &mut lines {
         let has_ended = child.try_wait()?.is_some();
         let line = match timeout(PIPE_POLL, lines.next_segment()).await {
-            Ok(line) => line?.filter(|_| !has_ended || late_lines.next().is_some()),
-            Err(_) if has_ended => None,
+            Ok(line) => line?,
+            Err(_) if has_ended => break,
             Err(_) => continue,
         };
         let Some(line) = line else { break };
+        if has_ended {
+            late_lines += 1;
+            if late_lines > LATE_LINES_MAX {
+                break;
+            }
+        }
         let line = String::from_utf8_lossy(&line);
         tracing::info!("{line}");
         on_line(&line);
         let is_error =
             ["error", "fatal", "panic"].iter().any(|it| line.to_lowercase().contains(it));
-        let text = Some(line.trim().to_owned()).filter(|text| !text.is_empty());
-        first_error = first_error.or(text.clone().filter(|_| is_error));
-        last_line = text.or(last_line);
+        let text = line.trim();
+        if is_error && first_error.is_none() {
+            first_error = Some(text.to_owned());
+        }
+        if !text.is_empty() {
+            last_line = Some(text.to_owned());
+        }
     }
     let status = child.wait().await?;
-    if let (leader, Some(writer)) = (group.leader.take(), group.writer.take()) {
+    // Without its leader, the group kills nothing when it is dropped.
+    let leader = group.leader.take();
+    if let Some(writer) = group.writer.take() {
         scope::run_blocking(move || kill_all(leader, Some(&writer))).await;
     }
     let error = first_error.or(last_line).map(|text| format!(": {text}")).unwrap_or_default();
@@ -233,6 +255,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_is_a_slow_step_only_while_it_is_not_ready() {
+        // A line of `steps::slow` begins with the name of the work, and has the step in backticks.
         async fn until_named(step: Option<&str>) {
             let named = || crate::steps::slow().find(|it| it.starts_with("the show "));
             while named().as_deref().and_then(|it| it.split('`').nth(1)) != step {
@@ -256,6 +279,8 @@ mod tests {
 
     #[tokio::test]
     async fn no_child_of_a_writer_outlives_its_work() {
+        // The script starts a daemon outside of its process group, which writes its id to `pid`.
+        // Then the script fails, or hangs and is canceled. Either must end the daemon.
         for end in ["echo 'ERROR: first' >&2; echo 'error: second' >&2; exit 3", "sleep 600"] {
             let (folder, scope) = (tempfile::tempdir().unwrap(), Scope::default());
             let daemon = "setsid sh -c 'echo $$ > new; mv new pid; exec sleep 600' &";

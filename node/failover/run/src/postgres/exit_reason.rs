@@ -31,8 +31,11 @@ struct LogMessage {
 /// The end of the file to which `logging_collector` has last written.
 pub(super) fn collector_log_tail(pgdata: &Path) -> Option<String> {
     let list = files::text(&pgdata.join("current_logfiles")).ok()?;
-    let mut file = File::open(pgdata.join(list.lines().next()?.split_once(' ')?.1)).ok()?;
-    let (length, mut bytes) = (file.metadata().ok()?.len(), Vec::new());
+    // A line has the format and the path, such as `stderr log/postgresql.log`.
+    let (_format, path) = list.lines().next()?.split_once(' ')?;
+    let mut file = File::open(pgdata.join(path)).ok()?;
+    let length = file.metadata().ok()?.len();
+    let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES as u64))).ok()?;
     file.read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
@@ -48,11 +51,14 @@ fn parse(line: &str) -> Option<LogMessage> {
         if let Some((before, text)) = line.split_once(&format!("{level}:  ")) {
             return Some((before.len(), level, text.to_owned()));
         }
+        // In csvlog, the message is the first quoted field after the level. NUL stands in for its
+        // doubled quotes while the closing one is searched.
         let (before, rest) = line.split_once(&format!(",{level},"))?;
         let quoted = rest.split_once('"')?.1.replace("\"\"", "\0");
         Some((before.len(), level, quoted.split('"').next()?.replace('\0', "\"")))
     });
     let found = found.min().map(|(_, level, text)| LogMessage { level, text });
+    // Before its log is set up, the program prints errors with its name and no level.
     found.or_else(|| {
         Some(LogMessage { level: "FATAL", text: line.strip_prefix("postgres: ")?.to_owned() })
     })
@@ -65,8 +71,10 @@ pub(super) fn first_error(log: &str) -> Option<String> {
     let start = messages.iter().rposition(|it| it.text.starts_with("starting PostgreSQL"));
     let messages = &messages[start.unwrap_or(0)..];
     let has = |at: usize, words: &[&str]| words.iter().any(|it| messages[at].text.contains(it));
+    // A background worker may exit with code 1 without stopping the server.
     let is_worker_exit =
         |at: usize| messages[at].text.ends_with("code 1") && has(at, &["worker \""]);
+    // Logged statements are left out, because they can contain any words.
     let server_events = || {
         (0..messages.len())
             .filter(|at| messages[*at].level == "LOG" && !has(*at, &["statement: ", "execute "]))
@@ -78,14 +86,16 @@ pub(super) fn first_error(log: &str) -> Option<String> {
     let fatal = (0..child_end.unwrap_or(messages.len())).rfind(is_fatal);
     let panic = messages.iter().position(|it| it.level == "PANIC");
     let killed = child_end.filter(|at| has(*at, &[CHILD_KILLED]));
+    // Each candidate is an index into `messages`. The most certain cause comes first.
     let at = panic.or(shutdown).or(killed).or(fatal).or(child_end)?;
     // The details of a killed process have its statement, which is not for every reader.
     if messages[at].level == "LOG" {
         return Some(messages[at].text.clone());
     }
-    // For these two errors, PostgreSQL logs the cause in the message before.
-    let before = messages[..at].iter().rfind(|it| it.level == "LOG");
-    let cause = before.filter(|_| has(at, &["could not load", "could not create any"]) && at > 1);
+    // For these two errors, PostgreSQL logs the cause in the message before. Message 0 is no cause:
+    // it only says that the server starts.
+    let follows_cause = has(at, &["could not load", "could not create any"]) && at > 1;
+    let cause = if follows_cause { messages[..at].iter().rfind(|it| it.level == "LOG") } else { None };
     let details = messages[at + 1..].iter().take_while(|it| ["DETAIL", "HINT"].contains(&it.level));
     let lines = cause.into_iter().chain([&messages[at]]).chain(details);
     Some(Vec::from_iter(lines.map(|it| it.text.trim_end_matches('.'))).join("; "))

@@ -74,7 +74,9 @@ fn mismatches(rows: &str) -> String {
     )
 }
 
-/// A query for [`mismatches`] about the default collations of databases.
+/// A query for [`mismatches`] about the default collations of databases. `name` is the SQL
+/// expression that labels a row. `condition` is ignored before [`RECORDING_MAJOR`], where every
+/// database uses the C library (the provider `c`).
 fn database_collations(major: u32, name: &str, condition: &str) -> String {
     if major >= RECORDING_MAJOR {
         return format!(
@@ -121,6 +123,7 @@ impl ServerNeeds {
 
 impl DatabaseNeeds {
     pub(crate) fn query(major: u32) -> String {
+        // Only indexes and partitions store data in the order of a collation.
         let mut collations = "SELECT collname, collversion, pg_collation_actual_version(oid)
               FROM pg_collation WHERE collversion IS NOT NULL AND oid IN (
                 SELECT unnest(indcollation) FROM pg_index
@@ -131,7 +134,7 @@ impl DatabaseNeeds {
             collations += &format!(" UNION ALL {own}");
         }
         let collations = mismatches(&collations);
-        // Objects with lower ids are part of PostgreSQL.
+        // Objects with an id below 16384 (`FirstNormalObjectId`) are part of PostgreSQL.
         let extensions = mismatches(
             "SELECT extname, extversion, default_version FROM pg_extension
                JOIN pg_available_extensions() ON name = extname WHERE oid >= 16384",
@@ -158,9 +161,13 @@ pub(crate) fn library_files(name: &str, path: &str, libdir: &str, major: u32) ->
         text.strip_prefix("$libdir")
             .map_or_else(|| text.to_owned(), |rest| format!("{libdir}{rest}"))
     };
-    let bare = name.strip_prefix("$libdir/").filter(|_| major >= SEARCHING_MAJOR).unwrap_or(name);
-    let searched = path.split(':').filter(|_| !bare.contains('/'));
-    let files = searched.map(|folder| Path::new(&expand(folder)).join(bare));
+    let bare = match name.strip_prefix("$libdir/") {
+        Some(rest) if major >= SEARCHING_MAJOR => rest,
+        _ => name,
+    };
+    // Only a name without a folder is searched in `path`, the `dynamic_library_path`.
+    let searched = if bare.contains('/') { Vec::new() } else { Vec::from_iter(path.split(':')) };
+    let files = searched.into_iter().map(|folder| Path::new(&expand(folder)).join(bare));
     let files = files.chain([expand(name).into()]);
     files.flat_map(|file| [crate::files::with_suffix(&file, ".so"), file]).collect()
 }

@@ -4,8 +4,7 @@
 //! * The *usual* files are at its top, and have a suffix such as `.conf` or `.key`.
 //! * The *named* files are the log, and all other paths that the settings mention.
 //!
-//! A *fixed* folder belongs to another user and cannot be moved, so its files are rewritten in
-//! place.
+//! An *immovable* folder belongs to another user, so its files are rewritten in place.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -36,6 +35,7 @@ struct PathFinder<'a> {
     scanned: BTreeSet<PathBuf>,
     /// The paths, relative to the data directory.
     found: BTreeSet<PathBuf>,
+    /// The last error of a read. The scan goes on after it.
     result: Result<()>,
 }
 
@@ -50,6 +50,7 @@ impl PathFinder<'_> {
         if access(path, Access::READ_OK) == Err(Errno::ACCESS) {
             return;
         }
+        // A folder has no text, and a file has no names, so only one of the loops below runs.
         let text = if path.is_file() { files::text(path) } else { Ok(String::new()) };
         let (text, names) = match text.and_then(|text| Ok((text, files::names(path)?))) {
             Ok(both) => both,
@@ -71,6 +72,7 @@ impl PathFinder<'_> {
         if name.starts_with('#') {
             return;
         }
+        // `first` is the value as one path, which may contain spaces, without quotes and comment.
         let quoted = value.split(['\'', '"']).find(|text| !text.is_empty()).unwrap_or_default();
         let first = quoted.split(" #").next().unwrap_or_default().trim();
         if name.starts_with("include") {
@@ -81,6 +83,7 @@ impl PathFinder<'_> {
         {
             self.scan_file(&self.pgdata.join(first));
         }
+        // Any other word counts as a path if such a file exists.
         for word in value.split([' ', '\t', '\'', '"', '=', ',', ';', '<', '>']).chain([first]) {
             let path = self.pgdata.join(word.trim_start_matches("$PGDATA/"));
             match word.strip_prefix('@') {
@@ -118,6 +121,7 @@ pub(super) fn mentioned(pgdata: &Path, options: &[std::ffi::OsString]) -> Result
     let mut finder =
         PathFinder { pgdata, scanned: BTreeSet::new(), found: BTreeSet::new(), result: Ok(()) };
     finder.scan_file(pgdata);
+    // This is the default of `log_directory`, which no file needs to mention.
     finder.add_path(&pgdata.join("log"));
     options.iter().for_each(|option| finder.scan_line(&option.to_string_lossy(), pgdata));
     finder.result.map(|()| Vec::from_iter(finder.found))
@@ -130,11 +134,12 @@ fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> 
     let has_data = |it: &PathBuf| links.values().any(|folder| folder.starts_with(pgdata.join(it)));
     let mut found =
         Vec::from_iter(mentioned(pgdata, options)?.into_iter().filter(|it| !has_data(it)));
+    // The paths are sorted, so the content of a folder follows it directly.
     found.dedup_by(|inner, outer| inner.starts_with(outer));
     let is_copied = |top: &std::ffi::OsStr| {
         is_usual(&top.to_string_lossy()) && pgdata.join(top).metadata().is_ok()
     };
-    found.retain(|it| !it.iter().take(1).any(is_copied));
+    found.retain(|path| !path.iter().next().is_some_and(is_copied));
     Ok(found)
 }
 
@@ -192,6 +197,7 @@ fn move_if_unreadable(options: &Options, path: &Path) -> Result<()> {
     let to = files::with_suffix(&folder.join(name), &format!(".{:x}", files::random()));
     match files::create_private_folder(&folder).and_then(|()| files::rename(path, &to)) {
         Ok(()) => tracing::warn!("{} is unreadable, and is now {}", path.display(), to.display()),
+        // `copy_usual` would fail at this file, whereas an unreadable named file is skipped.
         Err(why) if is_usual(&name.to_string_lossy()) => {
             return retryable(format!("{why}; make this file readable, or move it away"));
         }
@@ -200,8 +206,8 @@ fn move_if_unreadable(options: &Options, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Restores the content of the files in a fixed folder, where a rewind can have changed nothing
-/// else.
+/// Restores the content of the files in an immovable folder, where a rewind can have changed
+/// nothing else.
 fn put_in_place(copy: &Path, path: &Path) -> Result<()> {
     if files::is_folder(copy) {
         return files::names(copy)?
@@ -250,6 +256,7 @@ fn copy_newest(from: &Path, to: &Path) -> Result<()> {
     } else if files::size(from) <= budget_bytes && files::copy_tree(from, to).is_ok() {
         return Ok(());
     }
+    // The folder cannot be copied as a whole. Begin again, entry by entry.
     files::remove(to).and_then(|()| files::create_private_folder(to))?;
     let mut names = files::names(from)?;
     names.sort_by_cached_key(|it| {
@@ -273,7 +280,7 @@ pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
     let list: Option<Vec<PathBuf>> = never_fatal(files::load(&saved.join(LIST), remedy))?;
     for name in list.unwrap_or_default() {
         let (copy, path) = (saved.join(NAMED).join(&name), pgdata.join(&name));
-        if name.iter().take(1).any(|top| is_immovable(pgdata, &top.to_string_lossy())) {
+        if name.iter().next().is_some_and(|top| is_immovable(pgdata, &top.to_string_lossy())) {
             put_in_place(&copy, &path)?;
             continue;
         }
@@ -309,6 +316,8 @@ mod tests {
     fn what_the_settings_name_is_found_however_they_are_typed() {
         let folder = tempfile::tempdir().unwrap();
         let pgdata = &resolved(folder.path());
+        // Not expected: `no` is in a comment, `pg_wal` is data, and the existing `.conf` files are
+        // usual ones. `my file` includes itself, and `tls` is a link to `v2`.
         let main = "INCLUDE 'etc/my file'\r\ninclude_if_exists = 'absent.conf' # why\r\n\
                     #include 'no'\r\n\
                     archive_command='sh ./bin/push %p pg_wal'\r\nunix_socket_directories = '.'";

@@ -23,6 +23,7 @@ pub(crate) fn command(
 ) -> Option<Command> {
     let mut command = programs
         .shell(&format!("{} \"$@\"", program_and_options(restore_command, subcommand)?), pgdata);
+    // "sh" becomes `$0`. The rest, and the arguments that the caller adds, become `$@`.
     command.args(["sh", "--log-level-console=off", "--log-level-stderr=warn", subcommand]);
     command.env("PGBACKREST_PG1_PATH", pgdata);
     Some(command)
@@ -33,8 +34,10 @@ pub(crate) fn command(
 fn program_and_options(restore_command: &str, subcommand: &str) -> Option<String> {
     let words = words(restore_command)?;
     let is_program = |word: &&str| word.contains("pgbackrest") && !word.contains('=');
-    let end =
-        words.iter().position(is_program).filter(|_| restore_command.contains("archive-get"))?;
+    let end = words.iter().position(is_program)?;
+    if !restore_command.contains("archive-get") {
+        return None;
+    }
     let mut kept = words[..=end].to_vec();
     let mut is_kept = true;
     for word in &words[end + 1..] {
@@ -46,8 +49,11 @@ fn program_and_options(restore_command: &str, subcommand: &str) -> Option<String
         } else if bare == "archive-get" || bare.ends_with("%f") || bare.ends_with("%p") {
             is_kept = false;
         }
-        kept.extend(is_kept.then_some(word));
+        if is_kept {
+            kept.push(word);
+        }
     }
+    // In a `restore_command`, `%%` stands for a percent sign.
     Some(kept.join(" ").replace("%%", "%"))
 }
 
@@ -60,12 +66,17 @@ fn words(line: &str) -> Option<Vec<&str>> {
     for (at, letter) in line.char_indices() {
         let before = std::mem::replace(&mut previous, letter);
         match (quote, letter) {
+            // An escaped letter has no meaning, and is forgotten so that it escapes nothing itself.
             _ if before == '\\' && quote != Some('\'') => previous = ' ',
             (None, '"' | '\'') => quote = Some(letter),
             (Some(open), _) if open == letter => quote = None,
+            // This is a redirection, as in `2>&1`.
             (None, '&') if before == '>' => {}
             (None, ';' | '|' | '&') => return None,
-            (None, ' ' | '\t') => words.push(&line[std::mem::replace(&mut start, at + 1)..at]),
+            (None, ' ' | '\t') => {
+                words.push(&line[start..at]);
+                start = at + 1;
+            }
             _ => {}
         }
     }

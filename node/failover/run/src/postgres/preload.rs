@@ -40,7 +40,7 @@ fn split_off_our_line(text: &[u8]) -> (Vec<u8>, Option<String>) {
 async fn write_our_line(path: &Path, libraries: &str, from: &str) -> Result<()> {
     let wanted = with_pgraft(libraries).replace('\\', "\\\\").replace('\'', "''");
     let from = if from.is_empty() { String::new() } else { format!("{FROM}{from}") };
-    // The file can be read-only, or a mount point in a container.
+    // The file is opened only to fail early: it can be read-only, or a mount point in a container.
     let writable = fs::File::options().append(true).open(path);
     let (rest, _) = split_off_our_line(&writable.at(path).and_then(|_| files::required(path))?);
     let line = format!("\n{PRELOAD} = '{wanted}'{from}{OUR_SUFFIX}\n");
@@ -58,11 +58,12 @@ fn merged(new: &str, old: &str, effective: &str) -> String {
 
 /// Lets a change of the operator's own line take effect.
 pub(crate) async fn refresh(programs: &Programs, pgdata: &Path) -> Result<()> {
-    let (path, file_without_ours) =
-        (pgdata.join("postgresql.conf"), pgdata.join("pgraft.settings"));
+    let path = pgdata.join("postgresql.conf");
+    let file_without_ours = pgdata.join("pgraft.settings");
     let (rest, Some(ours)) = split_off_our_line(&files::read(&path)?.unwrap_or_default()) else {
         return Ok(());
     };
+    // Our line hides the operator's list, so `postgres -C` reads a temporary copy without it.
     let file = file_without_ours.clone();
     run_blocking(move || files::remove(&file).and_then(|()| files::append(&file, &rest))).await?;
     let option = [format!("--config_file={}", file_without_ours.display()).into()];
@@ -82,6 +83,7 @@ pub(crate) async fn refresh(programs: &Programs, pgdata: &Path) -> Result<()> {
 pub(crate) async fn add(programs: &Programs, pgdata: &Path) -> Result<()> {
     let mut result = Ok(());
     for name in ["postgresql.conf", "postgresql.auto.conf"] {
+        // In the second round, this shows whether the line in the first file has taken effect.
         let answer = capture(&mut show_command(programs, pgdata, &[], PRELOAD)).await?;
         let list = String::from_utf8_lossy(&answer.stdout).trim_end().to_owned();
         // `postgres -C` fails if the files are outside of the data directory. Those are not edited.

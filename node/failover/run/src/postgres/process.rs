@@ -31,6 +31,10 @@ use crate::steps::{IoStep, Pace};
 const END_POLL: Duration = Duration::from_millis(2);
 /// The same while it is not expected.
 const WATCH_POLL: Duration = Duration::from_millis(50);
+/// How long the file of `logging_collector` may take to read.
+const LOG_READ_LIMIT: Duration = Duration::from_secs(1);
+/// How long a failed question to the worker waits for an exit that would explain the failure.
+const EXIT_REASON_LIMIT: Duration = Duration::from_secs(2);
 
 /// What a question to the worker does to a pause of the replay.
 enum ReplayPause {
@@ -68,12 +72,14 @@ impl Process {
             // SAFETY: only system calls are made between fork and exec.
             unsafe {
                 command.pre_exec(move || {
+                    // This clears close-on-exec, in the child only.
                     libc::fcntl(memory, libc::F_SETFD, 0);
                     libc::fcntl(socket, libc::F_SETFD, 0);
                     Ok(())
                 });
             }
         }
+        // If `pgraft run` dies, the server gets SIGQUIT, which is an immediate shutdown.
         let mut child = spawn(command.stderr(Stdio::piped()), libc::SIGQUIT)?;
         let pipe = child.stderr.take().expect("it is piped").into_owned_fd()?.into();
         let (sender, stderr_tail) = watch::channel(Vec::new());
@@ -109,16 +115,19 @@ impl Process {
         if status.contains("SIGKILL") {
             return format!("PostgreSQL has been killed ({status})");
         }
-        let (mut stderr_tail, pgdata) = (self.stderr_tail.clone(), self.pgdata.clone());
+        let mut stderr_tail = self.stderr_tail.clone();
+        let pgdata = self.pgdata.clone();
         // Wait briefly for the pipe to close; a surviving child can keep it open.
         let _a_child_has_the_pipe =
             timeout(WATCH_POLL, stderr_tail.wait_for(|_| false)).await.is_ok();
         let mut log = String::from_utf8_lossy(&stderr_tail.borrow()).into_owned();
-        // The postmaster removes the list of the log files before it starts a collector.
+        // Without a cause on standard error, look in the file of `logging_collector`. It is not
+        // that of an earlier run: the postmaster removes `current_logfiles` before it starts a
+        // collector.
         if exit_reason::first_error(&log).is_none() {
             sleep(WATCH_POLL).await;
             let collected = timeout(
-                WATCH_POLL * 20,
+                LOG_READ_LIMIT,
                 run_blocking(move || exit_reason::collector_log_tail(&pgdata)),
             );
             log += &collected.await.ok().flatten().unwrap_or_default();
@@ -134,6 +143,7 @@ impl Process {
     /// Stops the server with a fast shutdown, then an immediate one, then SIGKILL. Each has a limit
     /// in seconds. That of the fast shutdown begins again whenever PostgreSQL writes data.
     pub(crate) async fn stop(&self, mode: StopMode, on_progress: impl Fn()) {
+        // `Patient` is for work that needs a clean shutdown, however slow the disk is.
         let fast_limit_seconds = if mode == StopMode::Patient { 3_600 } else { 60 };
         let escalation =
             [(Signal::INT, fast_limit_seconds), (Signal::QUIT, 10), (Signal::KILL, u32::MAX)];
@@ -142,8 +152,8 @@ impl Process {
                 sleep(END_POLL).await;
             }
         };
-        for (signal, limit) in escalation.into_iter().skip(usize::from(mode == StopMode::Immediate))
-        {
+        let first_step = if mode == StopMode::Immediate { 1 } else { 0 };
+        for &(signal, limit) in &escalation[first_step..] {
             self.signal(signal);
             let mut idle_seconds = 0;
             let mut written = None;
@@ -176,7 +186,7 @@ impl Process {
         let resume = matches!(pause, ReplayPause::End);
         match self.ask_worker(resume).await {
             Err(why) => {
-                timeout(WATCH_POLL * 40, self.exit_reason()).await.map_or(Err(why), retryable)
+                timeout(EXIT_REASON_LIMIT, self.exit_reason()).await.map_or(Err(why), retryable)
             }
             report => report,
         }

@@ -35,12 +35,14 @@ pub(crate) fn is_stopping(pgdata: &Path) -> bool {
     pid_file_line(pgdata, STATUS_LINE).as_deref() == Some("stopping")
 }
 
+/// The program is named `postgres` or `postmaster`.
 fn is_postgres(pid: i64) -> bool {
     fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with(b"post"))
 }
 
 /// The id of a server that runs in this data directory.
 pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
+    // In single-user mode, PostgreSQL writes its id as a negative number.
     let pid: u32 = pid_file_line(pgdata, PID_LINE)?.trim_start_matches('-').parse().ok()?;
     // The id can belong to another process by now, and the file can be a copy.
     let its_folder = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
@@ -66,6 +68,8 @@ pub(crate) fn is_replaced(pid: u32) -> bool {
 pub(crate) fn is_listening(pid: u32) -> bool {
     const WAITS: [&str; 4] = ["ep_poll", "do_epoll_wait", "do_select", "poll_schedule_timeout"];
     let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    // `wchan` names the kernel function, perhaps with a compiler's suffix after a dot. In `stat`,
+    // the state follows the name in parentheses, and S is an interruptible sleep.
     WAITS.contains(&read("wchan").split('.').next().unwrap_or_default())
         && read("stat").rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('S'))
 }
@@ -73,7 +77,9 @@ pub(crate) fn is_listening(pid: u32) -> bool {
 /// The id of the parent of a process.
 pub(crate) fn parent_of(pid: i32) -> Option<u32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
+    // The line begins with `pid (name) state parent`.
+    let (_, after_name) = stat.rsplit_once(") ")?;
+    after_name.split(' ').nth(1)?.parse().ok()
 }
 
 /// The processes that a postmaster has started, with their titles.
@@ -106,12 +112,14 @@ pub(crate) fn is_writing(postmaster: u32, written: &mut Option<u64>) -> bool {
     let bytes = |pid: &i32| -> Option<u64> {
         read(*pid, "io").lines().find_map(|it| it.strip_prefix("wchar: "))?.parse().ok()
     };
+    // The state D is an uninterruptible sleep.
     let waits_for_disk =
         |pid: &i32| read(*pid, "stat").rsplit_once(") ").is_some_and(|it| it.1.starts_with('D'));
     let now = pids.iter().filter_map(bytes).sum();
-    // A line in the log is no progress.
-    written.replace(now).is_some_and(|before| now >= before + PAGE_BYTES)
-        || pids.iter().any(waits_for_disk)
+    let before = written.replace(now);
+    // Less than a page can be a line in the log, which is no progress.
+    let has_written = before.is_some_and(|before| now >= before + PAGE_BYTES);
+    has_written || pids.iter().any(waits_for_disk)
 }
 
 /// Whether the process that replays the WAL has a child.
@@ -131,6 +139,7 @@ pub(crate) fn signal(pid: i32, signal: Signal) {
 fn kill_orphans(pgdata: &Path) -> bool {
     let identity = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
     let Some(own) = identity(pgdata) else { return false };
+    // All processes of a server work in its data directory. An orphan's new parent does not.
     let is_here =
         |pid: i64| is_postgres(pid) && identity(format!("/proc/{pid}/cwd").as_ref()) == Some(own);
     let is_orphan =

@@ -130,7 +130,9 @@ impl Programs {
         let all = String::from_utf8_lossy(&said.stderr) + &*text;
         let is_warning =
             |it: &&str| it.starts_with("WARNING") || it.contains("controldata: warning");
-        match all.lines().find(is_warning).or((data.system_id() == 0).then_some("no identifier")) {
+        // `pg_controldata` succeeds even with a wrong checksum, and only warns.
+        let missing_identifier = (data.system_id() == 0).then_some("no identifier");
+        match all.lines().find(is_warning).or(missing_identifier) {
             Some(why) => retryable(format!(
                 "{}/global/pg_control is damaged ({why}); run `pgraft failover reinit`",
                 pgdata.display()

@@ -41,10 +41,15 @@ struct CachedPage {
 impl PageSource for SegmentFiles {
     type Error = Error;
 
+    /// Returns the page that begins at `start`, in order to read the WAL at `lsn`.
+    ///
     /// The first segment of a timeline repeats the beginning of its ancestor's last one, which may
     /// be missing or incomplete. So the newest file that has this position is used.
     fn page(&mut self, lsn: Lsn, start: Lsn) -> Result<Option<&[u8]>> {
-        let later_ends = &self.wal.0[self.wal.0.partition_point(|end| end.lsn <= lsn)..];
+        let WalHistory(ends) = &self.wal;
+        // The first timeline that ends after `lsn` contains it, and the others descend from that
+        // one.
+        let later_ends = &ends[ends.partition_point(|end| end.lsn <= lsn)..];
         let timelines = later_ends.iter().map(|end| end.timeline);
         let Some(timeline) = timelines.clone().next() else { return Ok(None) };
         if self.cached.as_ref().is_none_or(|page| page.timeline != timeline || page.start != start)
@@ -80,6 +85,8 @@ impl SegmentFiles {
         Ok(last)
     }
 
+    /// Reads the page at `start` from this timeline's file. `None` if the file or the page is
+    /// missing.
     fn load(&self, timeline: Timeline, start: Lsn) -> Result<Option<Vec<u8>>> {
         let WalSizes { segment_bytes, page_bytes } = self.sizes;
         let Some(offset) = start.0.checked_rem(segment_bytes) else { return Ok(None) };

@@ -41,8 +41,10 @@ fn without_targets(text: &[u8]) -> Vec<u8> {
     let lines = text.split_inclusive(|it| *it == b'\n').flat_map(|line| {
         let name = line.trim_ascii_start().split(|it| b" \t='".contains(it)).next();
         let name = name.unwrap_or_default().to_ascii_lowercase();
+        // `FIXED_SETTINGS` are those that `pgraft run` overrules. They have the targets, but not
+        // options such as `recovery_target_action`.
         let is_target = name.starts_with(b"recovery_target")
-            && FIXED_SETTINGS.iter().any(|it| it.0.as_bytes() == name);
+            && FIXED_SETTINGS.iter().any(|(fixed, _)| fixed.as_bytes() == name);
         [if is_target { b"# ".as_slice() } else { &[] }, line]
     });
     lines.flatten().copied().collect()
@@ -70,11 +72,12 @@ async fn evidence_of_recovery(programs: &Programs, options: &Options) -> Result<
         return Ok(None);
     }
     let targets = FIXED_SETTINGS.into_iter().filter(|(name, _)| name.starts_with("recovery_"));
-    for (name, ours) in targets.chain(has("backup_label")?.then_some(("restore_command", ""))) {
-        if output(&mut show_command(programs, &options.pgdata, &options.postgres_options, name))
-            .await?
-            != ours
-        {
+    // A backup that has never been started, and has a `restore_command`, still expects WAL from the
+    // archive.
+    let no_archive = has("backup_label")?.then_some(("restore_command", ""));
+    for (name, plain_value) in targets.chain(no_archive) {
+        let mut show = show_command(programs, &options.pgdata, &options.postgres_options, name);
+        if output(&mut show).await? != plain_value {
             return Ok(Some(format!("the file standby.signal and the setting {name}")));
         }
     }

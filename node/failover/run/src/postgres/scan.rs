@@ -60,7 +60,7 @@ pub(crate) struct TargetSearch {
 
 fn is_after_target(record: &Record, target: RecoveryTarget) -> bool {
     match target {
-        RecoveryTarget::Time(us) => record.commit_time_us() > Some(us),
+        RecoveryTarget::Time(us) => record.commit_time_us().is_some_and(|commit_us| commit_us > us),
         RecoveryTarget::Lsn(lsn) => record.next > lsn,
     }
 }
@@ -105,7 +105,9 @@ pub(crate) fn cut_after(
             // A batch ends before a damaged or unreadable record, which the next batch reports.
             _ if is_batch && cut.lsn != start => break,
             Err(why) => return Err(why),
+            // An invalid record is damage, unless it may only lack its part after `end`.
             Ok(None) if !reader.may_continue(at, end) => return retryable(describe_damage(at)),
+            // The rest of the record has not arrived yet.
             Ok(_) => break,
         };
         if is_after_target(&record, target) {
@@ -237,7 +239,9 @@ pub(crate) fn last_commit(mut reader: WalReader, mut at: Lsn, flushed: Lsn) -> R
     let mut last = None;
     while let Some(record) = reader.record_at(at)? {
         at = record.next;
-        last = record.kind.is_commit().then_some(at).or(last);
+        if record.kind.is_commit() {
+            last = Some(at);
+        }
     }
     let is_wal_complete = flushed <= at || reader.is_incomplete(at, flushed);
     Ok(LastCommit { end: last, is_wal_complete })
@@ -250,6 +254,7 @@ pub(crate) fn is_unchanged(mut reader: WalReader, at: Lsn, until: Lsn) -> Result
 }
 
 /// If a `DROP DATABASE` is unfinished at `cut`: the last position at which nothing was locked.
+/// The first step of a drop looks like an update by `VACUUM`, so `confirm` reads on after the cut.
 fn before_drop(
     reader: &mut WalReader,
     cut: Lsn,

@@ -18,7 +18,7 @@ pub(crate) const PRELOAD: &str = "shared_preload_libraries";
 
 /// The settings that have the same value on every server, whatever the operator has configured.
 pub(crate) const FIXED_SETTINGS: [(&str, &str); 14] = [
-    // Every start must be a start as a standby.
+    // After a crash, pgraft must do the restart, because every start must be one as a standby.
     ("restart_after_crash", "off"),
     ("fsync", "on"),
     // For pg_rewind.
@@ -133,7 +133,7 @@ impl ConfiguredSettings {
     /// as the primary.
     pub(crate) fn limits(&self, control: Option<&ControlData>) -> [(&'static str, u64); 6] {
         // Without queries, a standby can have lower values.
-        let control = control.filter(|_| self.get("hot_standby") != "off");
+        let control = if self.get("hot_standby") == "off" { None } else { control };
         RAISED_LIMITS.map(|RaisedLimit { name, minimum }| {
             let needed = control.map_or(0, |control| control.primary_limit(name)).max(minimum);
             (name, self.get(name).parse().unwrap_or(0).max(needed))
@@ -170,14 +170,17 @@ impl ConfiguredSettings {
     ) -> Result<Vec<(&'static str, String)>> {
         let mut all = self.for_extension(options);
         all.extend(FIXED_SETTINGS.map(|(name, value)| (name, value.to_owned())));
-        let for_slots =
-            slot_files::SLOT_SYNC_SETTINGS.into_iter().filter(|_| self.has_failover_slots());
-        all.extend(for_slots.map(|(name, value)| (name, value.to_owned())));
+        if self.has_failover_slots() {
+            all.extend(slot_files::SLOT_SYNC_SETTINGS.map(|(name, value)| (name, value.to_owned())));
+        }
         let disk_bytes = files::space(&options.pgdata.join("pg_wal"))?.total_bytes;
+        // `unwanted` has values as `postgres -C` prints them: without a unit, and -1 for no limit.
         let mut replace_value = |name: &'static str, unwanted: &[&str], value: String| {
             let replaces =
                 unwanted.contains(&self.get(name)) && !self.explicit_defaults.contains(&name);
-            all.extend(replaces.then_some((name, value)));
+            if replaces {
+                all.push((name, value));
+            }
         };
         replace_value("wal_level", &["minimal"], "replica".to_owned());
         // A rewind reads the WAL since the last checkpoint that both servers have.
@@ -205,6 +208,7 @@ pub(crate) fn show_command(
     let mut command = programs.command("postgres");
     command.args(["-C", name, "-D"]);
     match major_of(pgdata) {
+        // There is no database yet. Any folder and an empty file make it print the defaults.
         Ok(None) => command.args(["/", "-c", "config_file=/dev/null"]),
         _ => command.arg(pgdata).arg(format!("--data_directory={}", pgdata.display())),
     };

@@ -53,11 +53,15 @@ pub(crate) fn read_slot(pgdata: &Path, slot: &str) -> Result<Option<StoredSlot>>
     let path = folder.join("state");
     match files::read(&path).map(|bytes| bytes.map(SlotFile)) {
         Ok(Some(state)) if state.is_intact() => Ok(parse(&state)),
+        // The folder is tested after the read, because the slot can be dropped at any time.
         _ if !folder.is_dir() => Ok(None),
-        read => read.and_then(|_| retryable(format!("{} is missing or damaged", path.display()))),
+        Err(why) => Err(why),
+        Ok(_) => retryable(format!("{} is missing or damaged", path.display())),
     }
 }
 
+/// Returns `None` for a damaged or empty file. A `Local` slot is a logical one that stays on its
+/// server, and a `Useless` one is temporary or can no longer be read from.
 fn parse(state: &SlotFile) -> Option<StoredSlot> {
     let restart_lsn = state.restart_lsn()?;
     let kind = if !state.is_persistent() {
@@ -81,6 +85,10 @@ pub(crate) fn prune_own_slots(pgdata: &Path, policy: SlotPolicy) -> Result<()> {
     require_stopped(pgdata)?;
     for name in all_slot_names(pgdata)? {
         let folder = pgdata.join("pg_replslot").join(&name);
+        // A slot for another server stays only if its file is valid and this server `follows` the
+        // primary, and so can advance it. All other cases are decided by the name: the archive's
+        // slot stays if the policy archives, and the operator's slots always. Their `state` stays
+        // empty, so they are never rewritten.
         let mut state = SlotFile::default();
         if policy.follows && slots::server_of(&name).is_some() {
             // A slot with an unreadable file is removed, so that the next start succeeds.
@@ -173,6 +181,7 @@ mod tests {
         fs::create_dir_all(folder.join("dropped.tmp/state")).unwrap();
         fs::write(folder.join("README"), "").unwrap();
         assert_eq!(failover_slots(pgdata.path()), Ok(Vec::new()));
+        // A folder in the place of the file `state` makes its read fail.
         fs::create_dir_all(folder.join("orders/state")).unwrap();
         for result in [drop_failover_slots(pgdata.path()), mark_as_synced(pgdata.path())] {
             assert!(result.unwrap_err().to_string().contains("orders/state"));

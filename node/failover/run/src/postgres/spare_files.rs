@@ -73,19 +73,25 @@ impl SpareCopy {
     /// `are_moved` says that the settings name the main files elsewhere.
     pub(crate) fn refresh(self, options: &Options, are_moved: bool) -> Result<SpareCopy> {
         let (pgdata, spare) = (&options.pgdata, spare_folder(options));
-        if !self.0.is_empty() && self.0.iter().all(|(path, then)| modified_at(path) == *then) {
+        let SpareCopy(known) = &self;
+        // The list is empty until this process has made its first copy.
+        if !known.is_empty() && known.iter().all(|(path, then)| modified_at(path) == *then) {
             return Ok(self);
         }
         let mut names = own_files::mentioned(pgdata, &options.postgres_options)?;
         names.retain(|it| {
             pgdata.join(it).symlink_metadata().is_ok_and(|it| !it.is_dir() && it.len() <= BYTES_MAX)
         });
+        // The remains of a directory must not replace the good copy. `major_of` reads `PG_VERSION`.
         let is_damaged = major_of(pgdata)?.is_none()
             || has_lost_data(pgdata)
             || (!are_moved && has_lost_files(options));
         if is_damaged {
             return Ok(self);
         }
+        // The time of a subfolder reveals new files in it. The empty path is the data directory,
+        // which also changes for other reasons. The times are taken first, so a change during the
+        // copy leads to another one.
         let watched = names.iter().flat_map(|it| it.ancestors()).filter(|it| *it != Path::new(""));
         let copied =
             SpareCopy(watched.map(|it| (pgdata.join(it), modified_at(&pgdata.join(it)))).collect());

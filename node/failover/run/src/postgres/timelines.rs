@@ -28,7 +28,8 @@ const RECREATED_HISTORIES_MAX: u32 = 250;
 /// An upper bound for the length of the record that begins a timeline, with a page header.
 const FIRST_RECORD_BYTES_MAX: u64 = 160;
 
-/// The history file of a timeline of this WAL, as PostgreSQL writes it.
+/// The history file of a timeline of this WAL, as PostgreSQL writes it. `wal` lists the end of each
+/// timeline, oldest first; one that it lacks was skipped.
 pub(crate) fn history_text(wal: &WalHistory, timeline: Timeline) -> String {
     let line =
         |end: &Position| format!("{}\t{}\tno recovery target specified\n", end.timeline, end.lsn);
@@ -68,6 +69,7 @@ impl TimelineFiles {
     }
 
     pub(crate) fn write_history(&self, timeline: Timeline, ends: &[Position]) -> Result<()> {
+        // A history file has only the ends of the ancestors, so the timeline's own LSN is not used.
         let wal = WalHistory([ends, &[Position { timeline, lsn: Lsn::INVALID }]].concat());
         files::write(&self.history_file(timeline), history_text(&wal, timeline))
     }
@@ -78,7 +80,10 @@ impl TimelineFiles {
     pub(crate) fn write_missing_histories(&self) -> Result<()> {
         let newest = self.newest()?;
         let ends = self.history(newest)?;
-        let Some(root) = ends.first().filter(|_| is_valid(&ends, newest)) else { return Ok(()) };
+        let Some(root) = ends.first() else { return Ok(()) };
+        if !is_valid(&ends, newest) {
+            return Ok(());
+        }
         let from = root.timeline.max(newest.saturating_sub(RECREATED_HISTORIES_MAX));
         for (index, end) in ends.iter().enumerate().filter(|(_, end)| end.timeline > from) {
             if !self.history(end.timeline).is_ok_and(|found| is_valid(&found, end.timeline)) {
@@ -111,6 +116,8 @@ impl TimelineFiles {
         if end.timeline == flushed.timeline {
             return Ok(self.reader(end.timeline, sizes)?.is_incomplete(end.lsn, flushed.lsn));
         }
+        // The replay stands at a fork, so the next record is the short one that begins a timeline.
+        // PostgreSQL sends a part of a record only up to the end of a page.
         let is_in_first_record = (end.lsn..end.lsn + FIRST_RECORD_BYTES_MAX).contains(&flushed.lsn);
         Ok(is_in_first_record && flushed.lsn.is_multiple_of(sizes.page_bytes))
     }
@@ -200,7 +207,7 @@ impl TimelineFiles {
         Ok(self.reader(timeline, sizes)?.record_at(lsn)?.is_some())
     }
 
-    /// Reads the WAL of a timeline and of its ancestors.
+    /// Reads the WAL of a timeline and of its ancestors, as far as the files reach.
     pub(crate) fn reader(&self, timeline: Timeline, sizes: WalSizes) -> Result<WalReader> {
         Ok(wal_reader(
             self.0.clone(),
@@ -239,6 +246,7 @@ mod tests {
         for (number, page) in wal.chunks_mut(8192).enumerate() {
             XLogPageHeaderData::xlp_pageaddr.write(page, number as u64 * 8192);
         }
+        // The bytes of the record skip the headers of segments and pages.
         let places = (start..).filter(|at| {
             at % SIZES.segment_bytes >= pg::SizeOfXLogLongPHD
                 && at % SIZES.page_bytes >= pg::SizeOfXLogShortPHD

@@ -41,6 +41,7 @@ impl WalFolder {
     pub(crate) fn parse(&self, text: &str) -> Option<WalFile> {
         let timeline = file_names::timeline_of(text)?;
         let wal_file = if text.ends_with(".history") {
+            // Timeline 1 has no history file.
             (timeline > Timeline(1)).then_some(WalFile::History(timeline))?
         } else {
             let lsn = file_names::segment_start(text, self.segment_bytes)?;
@@ -110,6 +111,7 @@ impl WalFolder {
     /// `last` would be archived as `.partial`; two servers can do that with different contents, and
     /// no restore needs it.
     pub(crate) fn set_all_done(&self, last: Position) -> Result<()> {
+        // Later segments are recycled files, whose future WAL must still be archived.
         let is_old = |text: &String| match self.parse(text) {
             Some(WalFile::Segment(start)) => {
                 start.lsn <= last.lsn || start.timeline < last.timeline
@@ -187,12 +189,18 @@ mod tests {
     #[test]
     fn a_segment_belongs_to_the_timeline_in_which_it_ends() {
         let status_files = WalFolder::new(Path::new(""), SEGMENT);
-        let ends = [(1, 255 * SEGMENT + 9), (3, 255 * SEGMENT + 99), (4, 257 * SEGMENT), (9, 0)];
-        let mut wal = WalHistory(
+        // Each pair is a timeline and its end. Timelines 1 and 3 end inside segment 255 (FF), so
+        // timeline 4 completes it. Segment 258 is incomplete.
+        let ends = [
+            (1, 255 * SEGMENT + 9),
+            (3, 255 * SEGMENT + 99),
+            (4, 257 * SEGMENT),
+            (9, 258 * SEGMENT + 9),
+        ];
+        let wal = WalHistory(
             ends.map(|(timeline, lsn)| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) })
                 .to_vec(),
         );
-        wal.0[3].lsn = Lsn(258 * SEGMENT + 9);
         let names: Vec<WalFile> = status_files.segments(&wal, Lsn(254 * SEGMENT)).collect();
         let texts: Vec<String> =
             names.iter().map(|wal_file| status_files.file_name(*wal_file)).collect();

@@ -68,8 +68,8 @@ pub(crate) fn query_message(text: &str) -> Vec<u8> {
 pub(crate) fn result_messages(row: &[String]) -> Vec<u8> {
     let short = "our rows are short";
     let count = u16::try_from(row.len()).expect(short).to_be_bytes();
-    let (columns, mut values) =
-        ([&count[..], &ANONYMOUS_COLUMN.repeat(row.len())].concat(), count.to_vec());
+    let columns = [&count[..], &ANONYMOUS_COLUMN.repeat(row.len())].concat();
+    let mut values = count.to_vec();
     for text in row {
         values.extend(u32::try_from(text.len()).expect(short).to_be_bytes());
         values.extend(text.as_bytes());
@@ -148,6 +148,8 @@ pub(crate) async fn try_log_in(
     let (mut greeting, mut pid) = (Vec::new(), 0);
     loop {
         let (kind, body) = read_message(&mut stream).await?;
+        // R is an authentication request (0 means "accepted"), S a parameter's value, E an error, K
+        // the process id with its cancel key, and Z "ready for query".
         match (kind, &body[..]) {
             (b'R', [0, 0, 0, 0]) => continue,
             (b'R', _) => return fatal("PostgreSQL asks for a password"),
@@ -171,6 +173,7 @@ pub(crate) async fn postmaster_reacts(socket: &Path) -> Result<bool> {
     let ssl_request = startup_message(&NEGOTIATE_SSL_CODE.to_be_bytes());
     let mut stream = UnixStream::connect(socket).await?;
     let _can_have_refused = stream.write_all(&ssl_request).await;
+    // A new process answers yes (S) or no (N). A postmaster that cannot fork sends an error.
     Ok(matches!(stream.read_u8().await?, b'S' | b'N'))
 }
 
@@ -246,6 +249,7 @@ pub(crate) fn empty_hot_standby_feedback() -> Vec<u8> {
 
 /// A standby status update, with 0 as its time, that asks for no reply.
 pub(crate) fn status_update(flushed: Lsn, applied: Lsn) -> Vec<u8> {
+    // The fields are the written, flushed and applied LSN, and the time.
     let numbers = [flushed.0, flushed.0, applied.0, 0].map(u64::to_be_bytes);
     message(b'd', &[b"r", numbers.as_flattened(), &[0]].concat())
 }
@@ -299,7 +303,8 @@ pub(crate) struct StreamRequest<'a> {
 }
 
 impl<'a> StreamRequest<'a> {
-    /// A receiver writes the message at once, and only after the previous answer.
+    /// Finds the command in a piece. It fills one exactly, because a receiver writes the message at
+    /// once, and only after the previous answer.
     pub(crate) fn in_piece(piece: &'a [u8]) -> Option<StreamRequest<'a>> {
         StreamRequest::parse(piece.strip_prefix(b"Q")?.get(LENGTH_BYTES..)?)
     }
@@ -350,6 +355,8 @@ impl ReceiverScanner {
             self.scanner.head.is_empty() && piece.chunks(STATUS_UPDATE_BYTES).all(is_report);
         let mut last = None;
         self.scanner.scan(piece, |kind, body| match (kind, body) {
+            // A status update names no timeline, so that of the last `START_REPLICATION` is kept.
+            // After any other query, it is 0 for "none".
             (b'Q', text) => {
                 self.timeline =
                     StreamRequest::parse(text).map_or(Timeline(0), |it| it.start.timeline);
@@ -358,8 +365,8 @@ impl ReceiverScanner {
                 if let (Some(flushed), Some(applied)) =
                     (lsn_at(body, FLUSH_LSN_AT), lsn_at(body, APPLY_LSN_AT))
                 {
-                    let (timeline, has_more) =
-                        (self.timeline, lsn_at(body, WRITE_LSN_AT) > Some(flushed));
+                    let timeline = self.timeline;
+                    let has_more = lsn_at(body, WRITE_LSN_AT).is_some_and(|it| it > flushed);
                     last = Some(StandbyStatusUpdate {
                         timeline,
                         flushed,
