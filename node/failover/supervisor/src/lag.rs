@@ -28,6 +28,7 @@ impl LagTracker {
     /// Records that the WAL ends at `lsn` now. A rewind or a restore can move that end back.
     pub(crate) fn record(&mut self, lsn: Lsn, now_ms: u64) {
         let index = self.samples.partition_point(|sample| sample.lsn < lsn);
+        // If the WAL has been this far before, the time of the first sighting stays.
         let at_ms = self.samples.get(index).map_or(now_ms, |sample| sample.at_ms);
         self.samples.truncate(index);
         self.samples.push(Sample { lsn, at_ms });
@@ -38,6 +39,8 @@ impl LagTracker {
 
     /// Merges the neighbours that span the least time for their age. The earlier time stays.
     fn merge_two_samples(&mut self, now_ms: u64) {
+        // The merged sample would cover the time up to the sample after the pair, `index + 2`. The
+        // added millisecond prevents a division by zero.
         let relative_error = |index: &usize| {
             let start_ms = self.samples[*index].at_ms;
             let end_ms = self.samples[index + 2].at_ms;
@@ -60,7 +63,9 @@ mod tests {
 
     #[test]
     fn the_age_is_never_too_low_and_at_most_a_tenth_too_high() {
-        let (mut tracker, now_ms) = (LagTracker::default(), 300_000);
+        let mut tracker = LagTracker::default();
+        let now_ms = 300_000;
+        // The WAL grows by one byte per millisecond, so each LSN equals its time.
         (1..=now_ms / 50).for_each(|tick| tracker.record(Lsn(tick * 50), tick * 50));
         assert_eq!(
             (tracker.samples.len(), tracker.age_ms(Lsn(now_ms), now_ms + 9)),
@@ -70,6 +75,7 @@ mod tests {
             let found = tracker.age_ms(Lsn(now_ms - age_ms - 1), now_ms);
             assert!((age_ms..=age_ms + age_ms / 10).contains(&found), "{age_ms}: {found}");
         }
+        // A rewind drops all later samples.
         tracker.record(Lsn(7), now_ms);
         assert_eq!((tracker.samples.len(), tracker.age_ms(Lsn(7), now_ms)), (1, 0));
     }

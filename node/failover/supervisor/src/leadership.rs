@@ -48,6 +48,7 @@ impl LeadershipTransfer {
     /// whether another node should lead.
     pub fn gives_way(&mut self, is_closed: bool) -> bool {
         self.closed_s = if is_closed { self.closed_s + 1 } else { 0 };
+        // A single check is not enough: the primary must stay closed.
         self.closed_s > 1
     }
 
@@ -63,10 +64,14 @@ impl LeadershipTransfer {
 
     /// Records a check in a term that has a leader. Returns whether to ask for a transfer.
     pub fn on_leader_check(&mut self, epoch: Epoch, term: u64, is_leader: bool) -> bool {
-        if self.epoch != epoch || self.checks < CHECKS_MIN {
-            let checks = if self.epoch == epoch { self.checks } else { 0 };
-            // A former primary that stops hands its leadership over in these first moments.
-            *self = LeadershipTransfer { epoch, term, checks, ..*self };
+        if self.epoch != epoch {
+            self.epoch = epoch;
+            self.checks = 0;
+        }
+        if self.checks < CHECKS_MIN {
+            // A former primary that stops hands its leadership over in these first moments, so a
+            // new term does not end the asking yet.
+            self.term = term;
         }
         // A transfer that has begun ends the term even if it fails, and is not repeated.
         self.checks = if is_leader || term != self.term { CHECKS_MAX } else { self.checks + 1 };
@@ -81,6 +86,7 @@ mod tests {
     #[test]
     fn a_primary_asks_until_the_leader_has_moved_once() {
         let mut transfer = LeadershipTransfer::default();
+        // The first check is too early. Term 5 comes before the asking begins, and term 6 ends it.
         let asks = [4, 5, 5, 6, 6].map(|term| transfer.on_leader_check(Epoch(1), term, false));
         assert_eq!(asks, [false, true, true, false, false]);
         assert!(!transfer.is_checking(Epoch(1)) && transfer.is_checking(Epoch(2)));
@@ -105,6 +111,7 @@ mod tests {
     #[test]
     fn each_node_gets_a_turn_while_the_primary_stays_closed() {
         let mut transfer = LeadershipTransfer::default();
+        // The turns begin after 4, 8, 12 and 16 seconds, with the indexes 1, 2, 3 and 0.
         let look =
             |_| transfer.gives_way(true).then(|| transfer.next_leader(&[2, 3, 4, 5])).flatten();
         assert_eq!(Vec::from_iter((0..16).filter_map(look)), [3, 4, 5, 2]);

@@ -28,6 +28,7 @@ pub fn survived_losses(
     let zones =
         BTreeSet::from_iter(places.values().filter(|place| !place.zone.is_empty()).cloned());
     let verdict = |lost: &Place| {
+        // An empty `own` is unknown, and an empty `lost` stands for any site or zone.
         let may_be = |own: &str, lost: &str| own.is_empty() || lost.is_empty() || own == lost;
         let may_be_there =
             |place: &Place| may_be(&place.site, &lost.site) && may_be(&place.zone, &lost.zone);
@@ -50,12 +51,21 @@ pub fn unready_nodes(
     working: &BTreeSet<ServerId>,
 ) -> Vec<ServerId> {
     let QuorumRule { voters, standbys } = &cluster.rule;
-    let is_ready = |node: &&RaftMember| match node.id {
-        // A server that has not registered looks like a witness, which a single server never needs.
-        id if !cluster.members.contains_key(&id) => node.is_reached && cluster.members.len() > 1,
-        id if !(node.is_reached && working.contains(&id)) => false,
-        id if voters.contains(&id) => id == cluster.primary || *standbys > 0,
-        id => cluster.is_async_standby(id) || voters.len() >= VOTERS_MAX,
+    let is_ready = |node: &RaftMember| {
+        let id = node.id;
+        if !cluster.members.contains_key(&id) {
+            // This is a witness, or a server that has not registered yet. Beside a single server
+            // it is taken for the latter, because a single server needs no witness.
+            node.is_reached && cluster.members.len() > 1
+        } else if !node.is_reached || !working.contains(&id) {
+            false
+        } else if voters.contains(&id) {
+            // `standbys` is how many standbys a commit needs. With 0, the primary commits alone.
+            id == cluster.primary || *standbys > 0
+        } else {
+            // Any other server has yet to become a voter, if there is room.
+            cluster.is_async_standby(id) || voters.len() >= VOTERS_MAX
+        }
     };
     nodes.iter().filter(|node| !is_ready(node)).map(|node| node.id).collect()
 }
@@ -72,6 +82,7 @@ fn survives(
     let QuorumRule { voters, standbys } = &cluster.rule;
     let voters_left = voters.iter().filter(|id| working.contains(id) && !is_lost(**id)).count();
     let has_raft_majority = 2 * nodes_left > voting.count();
+    // Each commit is on `standbys + 1` voters, so any `voters - standbys` include one of them.
     let can_fail_over =
         || *standbys > 0 && voters_left >= voters.len() - standbys && !cluster.paused;
     let has_primary = !is_lost(cluster.primary) || can_fail_over();

@@ -61,7 +61,9 @@ pub use self::watch::GoalWatch;
 /// Whether the facts for a request must come from a linearizable read.
 pub fn needs_majority(request: &Request) -> bool {
     match request {
+        // Of the requests to a delayed standby, only a change of the delay needs Raft.
         Request::Delay { order, .. } => matches!(order, DelayRequest::Delay { .. }),
+        // These are the remedies for a lost majority.
         Request::Abandon | Request::CheckAbandon | Request::TakeOver { .. } => false,
         _ => true,
     }

@@ -93,14 +93,19 @@ impl Keeper {
         match job {
             Job::Rewind(_) | Job::RunCopyCommand => self.check_marked_unusable(),
             Job::ClearFolders(how) => self.check_clearing(how),
-            Job::RemoveFailedCopy => self.check_marked_unusable().and(self.check_stored(
-                |state| matches!(state.old_files, OldFiles::MovingAside | OldFiles::Aside),
-                "there must be old files that replace the copy",
-            )),
+            Job::RemoveFailedCopy => {
+                self.check_marked_unusable()?;
+                self.check_stored(
+                    |state| matches!(state.old_files, OldFiles::MovingAside | OldFiles::Aside),
+                    "there must be old files that replace the copy",
+                )
+            }
             Job::RestoreOldFiles => self.check_stored(
                 |state| state.old_files == OldFiles::MovingBack,
                 "the failed copy must have been removed",
             ),
+            // A restore or an upgrade exchanges the database (the era). `next_era` is set before
+            // the old one moves out, and `era` takes the same value before the new one moves in.
             Job::MoveEraOut => self.check_stored(
                 |state| state.next_era.is_some_and(|next| next != state.era),
                 "the change to another database must be recorded",
@@ -119,6 +124,8 @@ impl Keeper {
         if folders.has_data {
             self.check_marked_unusable()?;
         }
+        // The files stem from a base backup if the server's own ones lie aside (`is_moved`), or if
+        // they are a finished backup that has never caught up (`is_new_copy`).
         let deletes_files = how == Clearing::Remove && folders.has_files;
         self.check_stored(
             |state| !deletes_files || folders.is_moved || state.is_new_copy,
@@ -186,6 +193,7 @@ mod tests {
     /// Plants a bug that has chosen this job.
     fn choose(keeper: &mut Keeper, job: Job) -> Orders {
         keeper.jobs.next = Some(job);
+        // This event changes nothing. It only makes the keeper look at its queue.
         keeper.step(0, Event::Observed(Observation::Excluded(false)))
     }
 
@@ -240,6 +248,7 @@ mod tests {
         let eras = &mut keeper.cluster.insert(Cluster::default()).eras;
         eras.current.number = Era(3);
         eras.kept.insert(Era(2));
+        // The server changes from era 0 to 1. The cluster keeps 2, and uses 3.
         let may_delete = [0, 1, 2, 3, 4].map(|era| keeper.check_era_deletion(Era(era)).is_ok());
         assert_eq!(may_delete, [false, false, false, false, true]);
     }

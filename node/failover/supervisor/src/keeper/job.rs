@@ -143,7 +143,7 @@ pub enum Job {
 }
 
 impl Job {
-    /// The name in the manual's table.
+    /// The name of the variant without its fields, as in the manual's table of transitions.
     pub fn name(self) -> String {
         format!("{self:?}").chars().take_while(char::is_ascii_alphabetic).collect()
     }

@@ -55,13 +55,20 @@ impl JobQueue {
 
     /// Stops PostgreSQL in this way, or in a harder one that was ordered before.
     pub(super) fn stop(&mut self, how: StopMode) {
-        self.stop = self.postgres.and(self.stop.max(Some(how)));
+        self.stop = if self.postgres.is_some() {
+            Some(self.stop.map_or(how, |earlier| earlier.max(how)))
+        } else {
+            None
+        };
+        // Without a process there is nothing to stop, but the running job is still canceled.
         let wanted = self.stop.map(Job::Stop);
         self.cancel_unless(|job| Some(job) == wanted);
     }
 
     fn cancel_unless(&mut self, stays: impl Fn(Job) -> bool) {
-        if let Some(running) = self.running.as_mut().filter(|it| !it.is_canceled && !stays(it.job))
+        if let Some(running) = &mut self.running
+            && !running.is_canceled
+            && !stays(running.job)
         {
             running.is_canceled = true;
             self.must_cancel = true;
@@ -75,22 +82,26 @@ impl JobQueue {
 
     /// If no job runs, begins a requested stop, or else the waiting job if that is allowed.
     pub(super) fn begin(&mut self, now_ms: u64, may_begin_next: bool) -> Option<(JobId, Job)> {
+        if self.running.is_some() {
+            return None;
+        }
         let job = match self.stop {
-            _ if self.running.is_some() => return None,
             Some(how) => Job::Stop(how),
-            None => self.next.take_if(|_| may_begin_next)?,
+            None if may_begin_next => self.next.take()?,
+            None => return None,
         };
         self.last.0 += 1;
         self.running = Some(RunningJob { job, since_ms: now_ms, is_canceled: false });
         if let Job::Start(_) = job {
-            assert_eq!(self.postgres.replace(self.last), None, "PostgreSQL may still run");
+            let previous = self.postgres.replace(self.last);
+            assert_eq!(previous, None, "PostgreSQL may still run");
         }
         Some((self.last, job))
     }
 
     /// The next job, if its time has come and no other job or stop goes before it.
     pub(super) fn due(&self, now_ms: u64) -> Option<Job> {
-        self.next.filter(|_| !self.is_busy() && self.due_ms <= now_ms)
+        if !self.is_busy() && self.due_ms <= now_ms { self.next } else { None }
     }
 
     /// Records the end of the running job. Returns that job, unless it was canceled.

@@ -31,13 +31,15 @@ impl Keeper {
     pub(super) fn on_observation(&mut self, observation: Observation) {
         match observation {
             Observation::Joined(id) => {
-                if self.id.replace(id).is_some_and(|old| old != id) && !self.is_leaving_cluster() {
+                let old_id = self.id.replace(id);
+                if old_id.is_some_and(|old| old != id) && !self.is_leaving_cluster() {
                     self.log_warning("the node has joined again, with a new id");
                     self.start_again(StopMode::Fast);
                 }
             }
             Observation::Excluded(is_excluded) => {
-                if !std::mem::replace(&mut self.is_excluded, is_excluded) && is_excluded {
+                let was_excluded = std::mem::replace(&mut self.is_excluded, is_excluded);
+                if is_excluded && !was_excluded {
                     self.log_info(Keeper::EXCLUDED);
                 }
             }
@@ -60,11 +62,13 @@ impl Keeper {
                 self.start_again(StopMode::Fast);
             }
             Observation::DiskAppeared => {}
+            // `pool` pauses the connection pooler while the primary changes.
             Observation::PauseAsked(at) => self.pool.on_pause_requested(at),
             Observation::PoolCalled => self.pool.on_call_started(),
             Observation::PoolAnswered { call, has_succeeded } => {
                 self.pool.on_call_ended(call, has_succeeded)
             }
+            // The primary's clock is unknown here, so 0 stands for the start of its epoch.
             Observation::PrimaryFound(epoch) => self.pool.on_served(PrimaryTime { epoch, ns: 0 }),
             Observation::PoolUnattended => self.pool.on_ending(),
             Observation::Settings(event) => self.on_settings(event),
@@ -121,6 +125,7 @@ impl Keeper {
         settings: Option<SettingsState>,
     ) {
         self.raft_index = index;
+        // Only version 1.0 of the state machine stores no settings.
         self.is_old_machine = settings.is_none();
         self.settings = settings.unwrap_or_default();
         let Some(cluster) = cluster.filter(|new| Some(new) != self.cluster.as_ref()) else {
@@ -157,7 +162,8 @@ impl Keeper {
         let epoch = serving.at.epoch;
         self.pool.on_served(serving.at);
         self.drift.pass_on_attempts = 0;
-        if let Some(before) = self.last_serving.replace(self.timestamped(serving))
+        let previous = self.last_serving.replace(self.timestamped(serving));
+        if let Some(before) = previous
             && before.value.at.epoch != epoch
             && Some(serving.primary) == self.id
             && !self.is_old_machine
@@ -169,6 +175,7 @@ impl Keeper {
 
     /// Sends the most urgent report that is due, unless the same one has just been sent.
     pub(super) fn report_to_state_machine(&mut self) {
+        // `new_era_command` opens or gives up the first primary after a restore or an upgrade.
         let most_urgent = self
             .new_era_command()
             .or_else(|| self.leave_during_resync())
@@ -201,6 +208,7 @@ impl Keeper {
         let member = Member { name, gate, failover_after_ms: setup.failover_after_ms };
         let place = cluster.sites.places.get(&id).cloned().unwrap_or_default();
         // The site comes first, because the role of each new server depends on that of the primary.
+        // `is_unsupported` means that the state machine is too old to store sites.
         let entry = if place != setup.place && !cluster.sites.is_unsupported {
             Some(Command::Site(SiteChange::Place(id, setup.place.clone())))
         } else {
@@ -208,7 +216,8 @@ impl Keeper {
         };
         if entry.is_some() {
             // A server whose data directory is refused must not appear.
-            return entry.filter(|_| self.has_active_run());
+            // A run, in which PostgreSQL takes part in the cluster, begins only after that check.
+            return if self.has_active_run() { entry } else { None };
         } else if let Some(command) = self.delay_registration() {
             return Some(command);
         }
@@ -221,6 +230,7 @@ impl Keeper {
                 false => Command::Site(SiteChange::JoinAsCopy(id)),
             });
         } else if setup.place != Place::default() && cluster.sites.is_unsupported {
+            // The role depends on the site, which this state machine cannot store.
             return None;
         }
         let has_room = cluster.wanted_voters.len() < VOTERS_MAX;

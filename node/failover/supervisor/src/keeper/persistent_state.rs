@@ -125,7 +125,8 @@ impl PersistentState {
             primary_defect_mask: wanted.primary_defect_mask,
             ..*self
         };
-        // A copy without a position claims to have confirmed nothing, so the old files may return.
+        // An older `flushed` is a safe lower bound, with one exception. In a copy, the default
+        // means that it has confirmed no WAL, which would let the old files return.
         let claims_no_wal =
             self.old_files == OldFiles::Aside && self.flushed == Position::default();
         let is_lower_bound = self.flushed < wanted.flushed && !claims_no_wal;
@@ -141,6 +142,8 @@ impl PersistentState {
             self.commit_lsn = self.commit_lsn.min(fork.lsn);
         }
         self.flushed = self.flushed.max(end);
+        // During a copy, `Rewound` holds the end of the old files' WAL. Once the copy has flushed
+        // more, their return could lose commits.
         let old_files_have_all =
             matches!(self.contents, Contents::Rewound(kept) if self.flushed <= kept);
         if !old_files_have_all {
@@ -182,10 +185,13 @@ impl StateWriter {
     pub(super) fn can_defer_write(&mut self, now_ms: u64) -> bool {
         let last = self.uncertain.unwrap_or(self.stored);
         let PersistentState { flushed, commit_lsn, .. } = self.latest;
-        last != self.latest
-            && now_ms < *self.changed_at_ms.get_or_insert(now_ms) + POSITION_WRITE_DELAY_MS
-            && self.latest == PersistentState { flushed, commit_lsn, ..last }
-            && self.is_safely_stored()
+        if last == self.latest {
+            return false;
+        }
+        let changed_at_ms = *self.changed_at_ms.get_or_insert(now_ms);
+        let is_recent = now_ms < changed_at_ms + POSITION_WRITE_DELAY_MS;
+        let only_positions_differ = self.latest == PersistentState { flushed, commit_lsn, ..last };
+        is_recent && only_positions_differ && self.is_safely_stored()
     }
 
     /// Returns the state to write now, if a write is needed and may begin.
@@ -201,10 +207,13 @@ impl StateWriter {
     }
 
     pub(super) fn end_write(&mut self, now_ms: u64, has_succeeded: bool) {
-        assert!(std::mem::take(&mut self.is_writing), "nothing was to be stored");
-        match self.uncertain.take_if(|_| has_succeeded) {
-            Some(written) => self.stored = written,
-            None => self.retry_at_ms = now_ms + RETRY_MS,
+        assert!(self.is_writing, "nothing was to be stored");
+        self.is_writing = false;
+        if has_succeeded && let Some(written) = self.uncertain {
+            self.stored = written;
+            self.uncertain = None;
+        } else {
+            self.retry_at_ms = now_ms + RETRY_MS;
         }
     }
 
@@ -250,12 +259,13 @@ mod tests {
     #[test]
     fn a_confirmation_ends_with_its_timeline() {
         let at = |timeline, lsn| Position { timeline: Timeline(timeline), lsn: Lsn(lsn) };
+        // Timeline 1 ends at LSN 50, so a server that leaves it keeps a commit LSN of at most 50.
         let history = WalHistory(vec![at(1, 50), at(2, 55), at(3, 70)]);
         for (flushed, commit_lsn, end, expected) in [
             (at(1, 90), 90, at(2, 52), 50),
             (at(1, 90), 90, at(3, 60), 50),
             (at(1, 90), 40, at(2, 52), 40),
-            // This server needs a rewind, which must raise the alarm.
+            // This server is still on timeline 1, so it remembers the commits beyond the fork.
             (at(1, 90), 90, at(1, 95), 90),
             (Position::default(), 50, at(1, 20), 50),
         ] {
@@ -275,6 +285,7 @@ mod tests {
         writer.latest.contents = Contents::Complete;
         assert!(writer.begin_write(0).is_some());
         writer.end_write(0, false);
+        // This restores the initial state, which must nevertheless be written again.
         writer.latest.contents = Contents::Blank;
         assert!(!writer.is_safely_stored() && writer.begin_write(1).is_none());
         assert_eq!(writer.begin_write(RETRY_MS), Some(PersistentState::default()));

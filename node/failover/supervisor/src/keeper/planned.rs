@@ -14,11 +14,14 @@ impl Keeper {
     /// `pg_hba.conf` rules, or an operator asks. Returns `None` for a new primary that refuses
     /// clients until it has handed over, because it cannot wait for a successor to get ready.
     pub fn switchover_reason(&self) -> Option<SwitchoverReason> {
-        match self.shutdown {
-            _ if self.passes_appointment_on() => None,
-            Some(_) => Some(SwitchoverReason::Stop),
-            None if self.rollout.lacks_auth_rules() => Some(SwitchoverReason::AuthRules),
-            None => Some(SwitchoverReason::Command),
+        if self.passes_appointment_on() {
+            None
+        } else if self.shutdown.is_some() {
+            Some(SwitchoverReason::Stop)
+        } else if self.rollout.lacks_auth_rules() {
+            Some(SwitchoverReason::AuthRules)
+        } else {
+            Some(SwitchoverReason::Command)
         }
     }
 
@@ -30,6 +33,7 @@ impl Keeper {
 
     /// How many bytes of this primary's WAL a standby has yet to replay.
     pub(super) fn replay_backlog_bytes(&self, id: ServerId) -> u64 {
+        // A standby that has not reported counts as having replayed nothing.
         let replayed = self.run.successor.replay_lsns.get(&id).copied().unwrap_or(Lsn::INVALID);
         self.run.flushed.lsn.bytes_since(replayed)
     }

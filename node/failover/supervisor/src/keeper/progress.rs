@@ -89,9 +89,10 @@ impl Keeper {
     /// Records that a health check has returned. A standby with two slow disks always waits for one
     /// of them, so it briefly reports `Advancing` after each slow write.
     pub(super) fn on_probe_done(&mut self, probe: Probe) {
-        let has_waited =
-            std::mem::take(&mut self.activity.awaits_disk_until_ms[probe as usize]) > self.now_ms;
-        if has_waited && !self.gate_leads() {
+        let until_ms = std::mem::take(&mut self.activity.awaits_disk_until_ms[probe as usize]);
+        let has_waited = until_ms > self.now_ms;
+        let is_primary = self.gate_leads();
+        if has_waited && !is_primary {
             self.activity.has_written_until_ms = self.now_ms + u64::from(PROBE_MS);
         }
     }
@@ -158,6 +159,7 @@ impl Keeper {
     /// servers could replace the primary. Standbys with slow but working disks can, but the last
     /// tick, at which the primary gives up, counts only when they are not waiting for their disks.
     pub(super) fn advance_health(&mut self, elapsed_ms: u32, expected_work: ExpectedWork) {
+        // The tick is tried on a clone, to see whether it would make a health check fail.
         let mut advanced = self.health.clone();
         let is_stalled = self.is_stalled();
         advanced.on_elapsed(elapsed_ms, expected_work);
@@ -177,7 +179,9 @@ impl Keeper {
         let is_able = |id: &ServerId| match self.reported_activity(*id) {
             Some(activity) => activity != Activity::AwaitsDisk || may_wait(id),
             None => {
-                self.activity.running_until_ms.get(id) > Some(&self.now_ms)
+                // A voter that answers no pulse still helps if it is known to run, or if it has
+                // already reported the end of its WAL for a failover.
+                self.activity.running_until_ms.get(id).is_some_and(|until| *until > self.now_ms)
                     || cluster.leave_report(*id).is_some()
             }
         };
@@ -188,6 +192,8 @@ impl Keeper {
 
     /// On the primary: whether commits would wait for the standbys under any other primary, too.
     pub(super) fn are_standbys_slow(&self) -> bool {
+        // Only an idle standby could be waiting for this primary. So the primary is suspect only if
+        // no standby advances, and enough of them for a commit are idle.
         let needed = self.cluster.as_ref().map_or(0, |it| it.rule.standbys);
         self.count_voters_with(Activity::Advancing) > 0
             || self.count_voters_with(Activity::Idle) < needed

@@ -42,6 +42,7 @@ impl Keeper {
     /// The result of the program, when nothing is left to do.
     pub fn exit_result(&self) -> Option<Result<(), String>> {
         let Some(Shutdown::Now { result, until_ms }) = &self.shutdown else { return None };
+        // A primary's gate (its replication proxy) leads while it sends the last WAL.
         let is_busy = self.jobs.is_busy() || self.persistent.is_writing() || self.gate_leads();
         (!is_busy || *until_ms <= self.now_ms).then(|| result.clone())
     }
@@ -107,10 +108,12 @@ impl Keeper {
     fn abandon(&mut self) -> Result<(), String> {
         let name = &self.setup.name;
         let state = self.persistent.latest;
+        // `Ruined` means that a rewind or a copy has begun and not ended.
         let is_whole = state.condition != PgdataCondition::Ruined && !self.was_pgdata_missing();
         // A server that has lost its persistent state can still have the last database.
-        let is_known =
-            state.marker.starts > 0 || (self.cluster.is_none() && self.run.system_id.is_some());
+        let has_started_before = state.marker.starts > 0;
+        let has_found_database = self.run.system_id.is_some();
+        let is_known = has_started_before || (self.cluster.is_none() && has_found_database);
         if !is_whole || !is_known || self.phase() == Phase::Copying {
             return Err(format!("{name} has no usable data; run this on another server"));
         }
@@ -144,8 +147,9 @@ impl Keeper {
     /// sends the last WAL only to those, and nothing sends it later. The failover is not paused
     /// meanwhile, because a crash would leave it paused.
     fn release_primary(&mut self, streaming: &[ServerId]) -> Result<(), String> {
-        let Some(cluster) = self.cluster.as_ref().filter(|_| self.phase() == Phase::Primary) else {
-            return Err(format!("it takes no commits now; {SEE_STATUS}"));
+        let cluster = match &self.cluster {
+            Some(cluster) if self.phase() == Phase::Primary => cluster,
+            _ => return Err(format!("it takes no commits now; {SEE_STATUS}")),
         };
         let standbys = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
         let lagging =
@@ -168,6 +172,7 @@ impl Keeper {
             ));
         }
         self.stop_without_failover(StopMode::ForRelease);
+        // With the primary as the only voter, no standby can be promoted afterwards.
         self.begin_release(Job::BecomeOnlyVoter(self.epoch()));
         Ok(())
     }
@@ -203,10 +208,11 @@ impl Keeper {
         self.persistent.end_write(self.now_ms, result.is_ok());
         if let Err(why) = &result {
             let stored = self.persistent.stored;
+            // Old files that are recorded as damaged also stand for a stored `reinit`: it is due
+            // again when they return after a failed copy.
             let is_accepted = stored.pending_request.is_some() || stored.keeps_damaged_files();
-            let is_unstored_reinit =
-                |request: &mut PendingRequest| *request == PendingRequest::Reinit && !is_accepted;
-            if self.persistent.latest.pending_request.take_if(is_unstored_reinit).is_some() {
+            if self.awaits_reinit() && !is_accepted {
+                self.persistent.latest.pending_request = None;
                 self.record_failure("reinit", why);
             } else if self.jobs.next.is_some() && !self.persistent.is_safely_stored() {
                 self.on_stuck(format!("{STATE_WRITE} has failed: {why}"));
@@ -222,7 +228,9 @@ impl Keeper {
             self.cluster.iter().filter_map(|it| it.successor).chain(self.preferred_successor());
         let is_able = |id: &ServerId| self.run.supervisor.iter().any(|it| it.can_succeed(*id));
         let able = favorites.chain(standbys.iter().copied()).filter(is_able);
-        let to = able.min_by_key(|id| self.says_intact(*id) == Some(false));
+        // The first one without a reported defect wins, or else the first of all.
+        let reports_defect = |id: &ServerId| self.says_intact(*id) == Some(false);
+        let to = able.min_by_key(reports_defect);
         // Do not hand over to a standby that lacks a library or the like, if another voter is
         // intact. A chosen successor opens at once, whereas a failover waits for the intact voter.
         let to = to.filter(|id| !self.has_intact_alternative(*id));
@@ -255,6 +263,7 @@ impl Keeper {
     /// Begins a pending `reinit`, or continues a shutdown that waits for its switchover.
     pub(super) fn advance_requests(&mut self) {
         match self.shutdown {
+            // A server in another era must first switch to the restored or upgraded database.
             None if !self.is_leaving_cluster() && !self.is_in_other_era() => {
                 self.begin_reinit_if_due()
             }
@@ -270,6 +279,7 @@ impl Keeper {
     fn await_hand_over(&mut self, epoch: Epoch, until_ms: u64) {
         let successor = self.cluster.as_ref().and_then(|cluster| cluster.successor);
         let until_ms = match self.jobs.running() {
+            // The time for the election begins after the stop, which gets at most `SHUTDOWN_MS`.
             Some((Job::Stop(_), since_ms)) if self.handed_over.is_some() => {
                 self.now_ms.min(since_ms + SHUTDOWN_MS) + ELECTION_MS
             }

@@ -102,14 +102,14 @@ impl Keeper {
 
     /// Begins the copy for a `reinit`, once the request is on disk and a primary is heard.
     pub(super) fn begin_reinit_if_due(&mut self) {
-        let primary = self.cluster.as_ref().map(|cluster| cluster.primary);
-        let source =
-            primary.filter(|it| Some(*it) != self.id && self.live_primary_wal_end().is_some());
-        let Some(source) = source.filter(|_| self.resync.kind != Some(Phase::Copying)) else {
+        let Some(source) = self.cluster.as_ref().map(|cluster| cluster.primary) else { return };
+        let hears_primary = Some(source) != self.id && self.live_primary_wal_end().is_some();
+        if !hears_primary || self.resync.kind == Some(Phase::Copying) {
             return;
-        };
+        }
         let is_idle = self.jobs.current().is_none() && self.has_active_run();
         let is_due = is_idle && self.resync.retry_at_ms <= self.now_ms;
+        // The return of the old files after a failed copy must end first.
         let may_interrupt = self.resync.reinit_may_interrupt && self.rollback_job().is_none();
         if self.has_stored_request(PendingRequest::Reinit) && (is_due || may_interrupt) {
             let fallback =
@@ -127,6 +127,7 @@ impl Keeper {
         let Some(cluster) = self.cluster.as_ref().filter(|it| Some(it.primary) != self.id) else {
             return false;
         };
+        // While the failover is paused, an appointment needs the primary's own report.
         let mut others = cluster.rule.voters.iter().filter(|id| Some(**id) != self.id);
         self.live_primary_wal_end().is_none()
             && (!cluster.paused || cluster.leave_report(cluster.primary).is_some())
@@ -150,6 +151,8 @@ impl Keeper {
     pub(super) fn leave_during_resync(&self) -> Option<Command> {
         let from = self.id?;
         let cluster = self.cluster.as_ref()?;
+        // `Rewound` holds the position with which the server counts, during a copy too. The
+        // condition `Ruined` means that the files are being changed, and must not be started.
         let Contents::Rewound(position) = self.persistent.latest.contents else { return None };
         let is_due = matches!(self.phase(), Phase::Rewinding | Phase::Copying)
             && self.persistent.is_safely_stored()
@@ -169,11 +172,13 @@ impl Keeper {
         let rewinds = self.resync.kind == Some(Phase::Rewinding);
         Some(match (job, outcome) {
             // That job also creates missing tablespace folders, which may repair a failing replay.
+            // So `take_last_start` allows one more start before a copy for that reason.
             (Job::CheckSpace(_), JobOutcome::Done)
                 if !self.awaits_reinit() && self.escalation.take_last_start() =>
             {
                 self.start_again(StopMode::Fast)
             }
+            // The resync removes local WAL, which the primary's archive may still lack.
             (Job::CheckSpace(_), JobOutcome::Done) => Job::SendUnarchivedWal(source),
             (Job::SendUnarchivedWal(_), JobOutcome::Done) => {
                 self.stop_postgres(if rewinds { StopMode::Patient } else { StopMode::Fast });
@@ -195,6 +200,7 @@ impl Keeper {
                 Job::Rewind(source)
             }
             (Job::SaveConfig, JobOutcome::Done) => {
+                // These flags describe the moves since the last `SaveConfig`.
                 self.resync.folders.is_moving = false;
                 self.resync.folders.is_moved = false;
                 self.give_up_pgdata()
@@ -208,6 +214,7 @@ impl Keeper {
             }
             (Job::RemoveFailedCopy | Job::RestoreOldFiles, outcome) => {
                 // The old files can have logical slots that a loss of commits has made invalid.
+                // Timeline 0 means that they were never dropped.
                 self.persistent.latest.slots_dropped_for = Timeline(0);
                 self.after_rollback(outcome)
             }
@@ -216,12 +223,10 @@ impl Keeper {
                 self.attempts.after_copy();
                 Job::RestoreConfig
             }
-            (Job::RestoreConfig, JobOutcome::SystemId(system_id))
-                if self.shut_down_if_foreign(system_id) =>
-            {
-                return None;
-            }
             (Job::RestoreConfig, JobOutcome::SystemId(system_id)) => {
+                if self.shut_down_if_foreign(system_id) {
+                    return None;
+                }
                 self.on_resync_done(system_id, rewinds);
                 if rewinds { Job::RequestFlush(source) } else { Job::InspectPgdata }
             }
@@ -232,6 +237,7 @@ impl Keeper {
     fn on_rewind_failed(&mut self, job: Job, how_far: RewindResult, why: &str) -> Job {
         let mut result = "the data directory will be copied";
         let is_excused = self.resync.was_hurried && how_far == RewindResult::Unchanged;
+        // `after_rewind` counts the attempt, and says whether the files can still be started.
         let is_usable = is_excused || self.attempts.after_rewind(how_far);
         if is_usable {
             self.persistent.latest.condition = PgdataCondition::Usable;
@@ -245,6 +251,7 @@ impl Keeper {
         if self.persistent.latest.old_files == OldFiles::MovingAside {
             self.persistent.latest.old_files = OldFiles::Aside;
         }
+        // `begin_copy` allows the command at every other attempt, as its backup may be too old.
         let uses_command = self.may_use_copy_command() && self.attempts.begin_copy();
         if !uses_command {
             return Job::BaseBackup(self.resync.source);
@@ -295,6 +302,7 @@ impl Keeper {
         }
         let is_usable = state.condition == PgdataCondition::Usable;
         if folders.has_data {
+            // After a power cut, `flushed` is only a lower bound. The default means no position.
             if is_usable && !self.knows_flush_lsn && state.flushed != Position::default() {
                 self.make_blank("the end of its WAL is not known");
             }
@@ -306,6 +314,7 @@ impl Keeper {
         // `Configure` may have written the next marker.
         let is_ours = [state.marker, state.next_marker()].map(Some).contains(&folders.marker);
         let is_failed_copy = state.is_new_copy && is_ours;
+        // If the old files already lie aside (`is_moved`), the present ones stem from a copy.
         let how = match folders {
             FolderContents { is_moving: true, .. } => Clearing::Resume,
             FolderContents { is_moved: false, has_files: true, .. } if !is_failed_copy => {

@@ -19,8 +19,13 @@ impl Keeper {
     /// The next job of a rollback that is due. It must go before all other work on the files.
     pub(super) fn rollback_job(&self) -> Option<Job> {
         let state = self.persistent.latest;
+        let is_copy_unfinished = state.condition == PgdataCondition::Ruined;
+        // A restore or an upgrade is exchanging the whole database.
+        let switches_database = state.next_era.is_some();
+        if !is_copy_unfinished || switches_database {
+            return None;
+        }
         match state.old_files {
-            _ if state.condition != PgdataCondition::Ruined || state.next_era.is_some() => None,
             OldFiles::Unneeded => None,
             OldFiles::MovingAside | OldFiles::Aside => Some(Job::RemoveFailedCopy),
             OldFiles::MovingBack => Some(Job::RestoreOldFiles),
@@ -35,7 +40,9 @@ impl Keeper {
             Some(Job::BaseBackup(_) | Job::RunCopyCommand) => true,
             // The replay may yet show that the copy has all WAL of the old files.
             Some(Job::ReadWal) => false,
-            // A finished copy may go only if it is known to have confirmed no newer WAL.
+            // A finished copy may go only if it is known to have confirmed no newer WAL. Such WAL
+            // ends `OldFiles::Aside`, but after a power cut `flushed` is only a lower bound. Its
+            // default means that the copy has confirmed nothing.
             _ => {
                 state.condition == PgdataCondition::Usable
                     && (self.knows_flush_lsn || state.flushed == Position::default())
@@ -49,8 +56,10 @@ impl Keeper {
             self.resync.silent_ms += elapsed_ms;
         }
         if self.resync.silent_ms > SILENCE_MS_MAX {
+            // Both kinds of copy have this description.
             self.record_failure(Job::RunCopyCommand.description(), "the primary is silent");
             self.resync.silent_ms = 0;
+            // This makes `rollback_job` return the first job of the rollback.
             self.persistent.latest.condition = PgdataCondition::Ruined;
             self.start_again(StopMode::Immediate);
         }
@@ -77,11 +86,12 @@ impl Keeper {
                 state.is_new_copy = false;
                 self.knows_flush_lsn = true;
                 // The operator's `reinit` is not fulfilled, so it is tried again later.
-                state.pending_request = state
-                    .pending_request
-                    .or(state.are_old_files_damaged.then_some(PendingRequest::Reinit));
+                if state.pending_request.is_none() && state.are_old_files_damaged {
+                    state.pending_request = Some(PendingRequest::Reinit);
+                }
                 self.resync.reinit_may_interrupt = false;
             }
+            // There are no old files that could return, so the server needs another copy.
             _ => {}
         }
         self.persistent.latest.old_files = OldFiles::Unneeded;

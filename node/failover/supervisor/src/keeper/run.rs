@@ -31,6 +31,12 @@ use crate::wal::WalHistory;
 const CLOSING_MS: u64 = 10_000;
 /// A primary that has not been seen to serve for this time is assumed to lack a quorum.
 const SERVING_VALID_MS: u64 = 1_000;
+/// An id that no server has, so that none bootstraps a cluster.
+const NO_FOUNDER: ServerId = ServerId::MAX;
+/// A deadline that never comes.
+const NEVER_MS: u64 = u64::MAX;
+/// A deadline that has always passed.
+const AT_ONCE_MS: u64 = 0;
 
 /// The state of one run and of the start that leads to it. It is reset when the run ends.
 #[derive(Debug, Default)]
@@ -81,13 +87,14 @@ impl Keeper {
     pub(super) fn begin_run(&mut self) {
         let id = self.id.expect("only a member is admitted");
         // Without a cluster, only the server that bootstraps it gets this far.
-        let founder = if self.cluster.is_none() { id } else { ServerId::MAX };
+        let founder = if self.cluster.is_none() { id } else { NO_FOUNDER };
         let voters = [id].into();
         let failover_after_ms = self.setup.failover_after_ms;
         let is_postgres_running = self.jobs.postgres.is_some();
         let start = RunStart {
+            // A random base and the count of jobs give each run its own number.
             run: self.setup.first_run.wrapping_add(self.jobs.last.0),
-            system_id: self.run.system_id.filter(|_| is_postgres_running),
+            system_id: if is_postgres_running { self.run.system_id } else { None },
             contents: self.contents(),
             is_created: self.has_run_initdb,
             consistent_at: if is_postgres_running {
@@ -112,7 +119,8 @@ impl Keeper {
         if how == StopMode::Immediate || !self.gate_leads() {
             return self.end_run();
         }
-        let at_ms = if how == StopMode::ForRelease { u64::MAX } else { self.now_ms + CLOSING_MS };
+        // After a release, the server has left the cluster, so no WAL can be sent later.
+        let at_ms = if how == StopMode::ForRelease { NEVER_MS } else { self.now_ms + CLOSING_MS };
         self.run.gate_closes_at_ms =
             Some(self.run.gate_closes_at_ms.map_or(at_ms, |earlier| earlier.min(at_ms)));
     }
@@ -145,7 +153,8 @@ impl Keeper {
     /// of it, because its lease must expire.
     pub(super) fn advance_clock(&mut self, now_ms: u64) {
         assert!(self.now_ms <= now_ms, "the time went back from {} to {now_ms}", self.now_ms);
-        let ms = saturating_u32(now_ms - std::mem::replace(&mut self.now_ms, now_ms));
+        let ms = saturating_u32(now_ms - self.now_ms);
+        self.now_ms = now_ms;
         let limit = if self.gate_leads() { u32::MAX } else { STEP_MS_MAX };
         if ms > limit {
             self.step_supervisor(Input::Suspended);
@@ -160,7 +169,9 @@ impl Keeper {
         let before_ms = std::mem::replace(&mut self.ticked_ms, self.now_ms);
         let ms = saturating_u32(self.now_ms - before_ms).min(STEP_MS_MAX);
         self.advance_health(ms, self.expected_work());
-        if self.advance_era_switch(ms) {
+        // The connection poolers stay paused while a restore or an upgrade changes the database.
+        let keeps_poolers_paused = self.advance_era_switch(ms);
+        if keeps_poolers_paused {
             self.pool.prolong_pause();
         }
         self.pool.on_elapsed(ms);
@@ -188,6 +199,7 @@ impl Keeper {
             Gate::Lead { .. } if self.is_stopping() => ExpectedWork::Stop,
             Gate::Lead { .. } => ExpectedWork::Lead,
             Gate::Follow { .. } => ExpectedWork::Store,
+            // This job can run `pg_upgrade`, so it must not count as a hanging promotion.
             Gate::Closed if matches!(self.running_job(), Some(Job::FinishDatabase(_))) => {
                 ExpectedWork::Wait
             }
@@ -202,7 +214,7 @@ impl Keeper {
     /// disk, and it sends an asynchronous standby only the WAL that a quorum has.
     fn is_wal_withheld(&self) -> bool {
         let is_async =
-            self.cluster.as_ref().zip(self.id).is_some_and(|(it, id)| it.is_async_standby(id));
+            self.id.is_some_and(|id| self.cluster().is_some_and(|it| it.is_async_standby(id)));
         let lacks_quorum =
             self.last_serving.is_none_or(|it| it.at_ms + SERVING_VALID_MS < self.now_ms);
         self.primary_awaits_disk() || (is_async && lacks_quorum)
@@ -213,7 +225,9 @@ impl Keeper {
         let mut problems = self.health_problems();
         problems.cannot_lead |= self.defers_to_others();
         // A primary does not give way to standbys that could do no better.
-        problems.cannot_lead &= !(self.gate_leads() && self.are_standbys_slow());
+        if self.gate_leads() && self.are_standbys_slow() {
+            problems.cannot_lead = false;
+        }
         problems.cannot_leave = self.cannot_leave();
         if self.run.supervisor.is_some() && self.run.health_problems != problems {
             self.run.health_problems = problems;
@@ -266,7 +280,9 @@ impl Keeper {
             }
             // The gate of a stopping primary may close at once.
             PostgresEvent::SentAllWal => {
-                self.run.gate_closes_at_ms = self.run.gate_closes_at_ms.and(Some(0))
+                if let Some(at_ms) = &mut self.run.gate_closes_at_ms {
+                    *at_ms = AT_ONCE_MS;
+                }
             }
             _ if self.is_stopping() => {}
             _ => self.on_event_while_running(event),
@@ -364,23 +380,27 @@ impl Keeper {
         }
         if let Some(contents) = effects.contents.take() {
             self.persistent.latest.contents = contents;
-            self.persistent.latest.is_new_copy &= contents != Contents::Complete;
+            // The files that a base backup has moved aside must no longer return.
             self.persistent.latest.old_files = OldFiles::Unneeded;
-            self.knows_flush_lsn |= contents == Contents::Complete;
+            // `Complete` means that the server has every commit that it has confirmed.
+            if contents == Contents::Complete {
+                self.persistent.latest.is_new_copy = false;
+                self.knows_flush_lsn = true;
+            }
         }
-        if effects.pulse_reply.is_some() {
+        if let Some(answer) = effects.pulse_reply {
             self.run.followed_timeline = self.primary_wal.history.end().timeline;
-        }
-        if let Some(answer) = effects.pulse_reply
-            && !std::mem::replace(&mut self.run.caught_up, answer.caught_up)
-            && answer.caught_up
-        {
-            self.on_working();
+            let had_caught_up = std::mem::replace(&mut self.run.caught_up, answer.caught_up);
+            if answer.caught_up && !had_caught_up {
+                self.on_working();
+            }
         }
         if let Some(Command::Switch { to: None, .. }) = effects.command {
             self.log_warning("no switchover, because the successor is silent or too far behind");
         }
-        self.run.command = effects.command.take().or(self.run.command.take());
+        if let Some(command) = effects.command.take() {
+            self.run.command = Some(command);
+        }
         let task = effects.task.take();
         self.run.effects = effects;
         match task {
@@ -415,6 +435,8 @@ impl Keeper {
             Task::Checkpoint => Job::Checkpoint,
             Task::PrepareShutdown => Job::PrepareShutdown,
             Task::Drain => Job::Drain,
+            // `HandOver` is any planned stop of the primary: for a restore or an upgrade (an
+            // operation), for a restart, or for a switchover.
             Task::HandOver(_) if let Some(number) = self.operation_awaiting_stop() => {
                 self.log_info("PostgreSQL stops, because the cluster gets another database");
                 self.stop_without_failover(StopMode::Fast);

@@ -60,19 +60,24 @@ impl Keeper {
 
     /// Decides at each tick whether too few voters were recently seen on this timeline.
     pub(super) fn check_idle_sessions(&mut self) {
-        let Some(cluster) = self.cluster.as_ref().filter(|_| self.lacks_lease()) else {
-            self.sessions = Sessions::default();
-            return;
+        let cluster = match &self.cluster {
+            Some(cluster) if self.lacks_lease() => cluster,
+            _ => {
+                self.sessions = Sessions::default();
+                return;
+            }
         };
         self.sessions.no_lease_ms +=
             u64::from(saturating_u32(self.now_ms - self.ticked_ms).min(STEP_MS_MAX));
         // A lease ends a fifth of `failover_after` before a standby gives the primary up.
         let limit_ms = GRACE_MS + u64::from(cluster.failover_after_ms / 5);
         let Sessions { no_lease_ms, on_timeline_ms, .. } = &self.sessions;
+        // A voter without an entry counts as seen at time 0, when the lease ended.
         let is_recent =
             |id: &ServerId| on_timeline_ms.get(id).unwrap_or(&0) + limit_ms > *no_lease_ms;
         let must_end = self.other_voters().filter(is_recent).count() < cluster.rule.standbys;
-        if !std::mem::replace(&mut self.sessions.must_end, must_end) && must_end {
+        let was_ending = std::mem::replace(&mut self.sessions.must_end, must_end);
+        if must_end && !was_ending {
             self.log_warning("idle sessions end, because this primary may have been replaced");
         }
     }

@@ -48,7 +48,8 @@ impl Keeper {
     /// Whether this standby could not confirm a new commit soon. No commit waits for an
     /// asynchronous standby, so such a standby must only have caught up once.
     fn lacks_wal(&self) -> bool {
-        let is_async = self.cluster().zip(self.id).is_some_and(|(it, id)| it.is_async_standby(id));
+        let is_async =
+            self.id.is_some_and(|id| self.cluster().is_some_and(|it| it.is_async_standby(id)));
         let is_late = self.lag_ms(self.flushed().lsn) > self.failover_after_ms().into();
         !self.has_caught_up() || (is_late && !is_async)
     }
@@ -59,6 +60,7 @@ impl Keeper {
         // An era is one database of the cluster; a restore or a major upgrade begins the next.
         let is_member =
             !self.is_in_other_era() && !matches!(role, Role::Abandoned | Role::Released);
+        // A complete server has every commit that it has confirmed.
         let complete =
             self.contents() == Contents::Complete && self.wal_damage().is_none() && is_member;
         let can_lead = complete
@@ -67,9 +69,12 @@ impl Keeper {
             && !self.awaits_reinit();
         // A server has drifted if it lacks something, such as a library, that the primary had.
         let has_drifted = self.has_drifted();
+        // `run.wal` is empty until the replay after this start has reached the end of the WAL.
         let has_replayed = observed.running && self.run.wal.end().lsn > Lsn::INVALID;
         let failing = self.failures().next().is_some();
         // A primary that refuses clients without a problem of its own must be lacking standbys.
+        // One that passes its appointment on refuses them on purpose, to hand over to a better
+        // server.
         let has_own_problem = failing
             || self.promotion_obstacle().or(self.failed_probe()).is_some()
             || self.passes_appointment_on();
@@ -83,6 +88,7 @@ impl Keeper {
                 fit: can_lead && !has_drifted && !self.has_stalled_for_long(),
                 drifted: can_lead && has_drifted,
                 complete,
+                // A consistent server could be promoted, although it may lack commits.
                 consistent: has_replayed
                     && !self.must_switch_database()
                     && (observed.health.consistent || complete || self.run.is_consistent),
@@ -103,11 +109,15 @@ impl Keeper {
     }
 
     fn wal_status(&self, observed: WalStatus) -> WalStatus {
-        let flushed = Some(self.flushed()).filter(|it| *it != Position::default());
-        let lag_bytes = if self.gate_leads() {
+        let is_flush_known = self.flushed() != Position::default();
+        let flushed = is_flush_known.then_some(self.flushed());
+        let is_primary = self.gate_leads();
+        let lag_bytes = if is_primary {
             Some(0)
+        } else if is_flush_known {
+            self.live_primary_wal_end().map(|end| end.lsn.bytes_since(self.replayed()))
         } else {
-            flushed.and(self.live_primary_wal_end()).map(|end| end.lsn.bytes_since(self.replayed()))
+            None
         };
         let is_behind =
             self.role() == Role::Standby && self.delay_ms().is_none() && self.lacks_wal();

@@ -59,8 +59,12 @@ impl Keeper {
     /// replay. The change of the primary would end the pause anyway.
     pub fn must_resume_replay(&self) -> bool {
         let is_voter = self.id.is_some_and(|id| self.is_voter(id));
-        let Some(primary) = self.followed_primary().filter(|_| is_voter) else { return false };
+        if !is_voter {
+            return false;
+        }
+        let Some(primary) = self.followed_primary() else { return false };
         let is_switchover_planned = self.cluster.iter().any(|it| it.successor.is_some());
+        // A task of the cluster's settings is either a restart, or a trial of new settings.
         let is_restart_planned = self.settings.task.iter().any(|task| task.server == primary)
             && !self.settings.is_trial_running();
         is_switchover_planned || is_restart_planned
@@ -71,7 +75,10 @@ impl Keeper {
     fn planned_successor(&self) -> Option<ServerId> {
         let restarts = self.supervisor().is_some_and(Supervisor::restarts_as_primary)
             && self.operation_awaiting_stop().is_none();
-        self.cluster.as_ref()?.successor.or(self.id.filter(|_| restarts))
+        match self.cluster.as_ref()?.successor {
+            None if restarts => self.id,
+            successor => successor,
+        }
     }
 
     /// Begins the wait, when [`Job::PrepareShutdown`] is done.
@@ -95,6 +102,7 @@ impl Keeper {
             cluster.rule.voters.iter().filter(|id| **id != to && self.is_nearly_caught_up(**id));
         let mut others = Vec::from_iter(others.map(|id| replay_lsn(*id)));
         others.sort_unstable();
+        // A commit needs `rule.standbys` standbys. A primary that restarts has all its own WAL.
         let (needed, successor_lsn) = if to == cluster.primary {
             (cluster.rule.standbys, self.run.flushed.lsn)
         } else {
@@ -107,11 +115,13 @@ impl Keeper {
 
     /// Decides whether the wait goes on, has succeeded, or is given up.
     pub(super) fn await_successor(&mut self) {
-        let (Some(mut wait), Some(cluster)) = (self.run.successor.wait.take(), &self.cluster)
-        else {
-            return;
-        };
-        let Some(to) = self.planned_successor().filter(|_| !self.is_stopping()) else {
+        // The wait is put back at the end, so each early return ends it.
+        let Some(mut wait) = self.run.successor.wait.take() else { return };
+        let Some(cluster) = &self.cluster else { return };
+        if self.is_stopping() {
+            return self.end_wait();
+        }
+        let Some(to) = self.planned_successor() else {
             return self.end_wait();
         };
         let now_ms = self.now_ms;
@@ -136,7 +146,8 @@ impl Keeper {
         if is_restart && is_replay_stuck {
             return self.refuse_restart();
         } else if is_replay_stuck && !is_silent && self.shutdown.is_some() {
-            // A stop cannot be refused, and a failover could choose a server without the slots.
+            // The end of `pgraft run` cannot be refused, and a failover could choose a server that
+            // lacks the operator's replication slots.
             self.log_warning("handing over although the replay of the standbys does not catch up");
             return self.end_wait();
         } else if is_silent || is_replay_stuck {

@@ -87,8 +87,11 @@ impl Tenure {
     }
 
     pub(super) fn on_blank(&mut self, from: ServerId, is_blank: bool) {
-        self.blank.remove(&from);
-        self.blank.extend(is_blank.then_some(from));
+        if is_blank {
+            self.blank.insert(from);
+        } else {
+            self.blank.remove(&from);
+        }
     }
 
     pub(super) fn on_flushed(&mut self, from: ServerId, position: Position) {
@@ -106,7 +109,9 @@ impl Keeper {
     /// waits for the end of the read leases that this server has granted. A hung server is silent.
     pub fn announcement(&self) -> Option<Input> {
         let epoch = self.tenure.epoch;
-        if epoch == Epoch(0) || self.gate_leads() {
+        let was_never_appointed = epoch == Epoch(0);
+        let sends_heartbeats = self.gate_leads();
+        if was_never_appointed || sends_heartbeats {
             None
         } else if self.do_standbys_wait() {
             (!self.health_problems().hangs && self.stuck_work().is_none())
@@ -125,9 +130,9 @@ impl Keeper {
     /// The write or program that hangs, if the report of it is valid.
     fn stuck_work(&self) -> Option<&str> {
         let Timestamped { value: what, at_ms } = self.tenure.stuck_work.as_ref()?;
-        (self.tenure.since_ms + STUCK_REPORT_MS..at_ms + STUCK_REPORT_MS)
-            .contains(&self.now_ms)
-            .then_some(what)
+        let is_newly_appointed = self.now_ms < self.tenure.since_ms + STUCK_REPORT_MS;
+        let is_recent = self.now_ms < at_ms + STUCK_REPORT_MS;
+        (is_recent && !is_newly_appointed).then_some(what)
     }
 
     /// Records that a write or a program hangs. If it holds up a requested restart, that fails.
@@ -186,11 +191,13 @@ impl Keeper {
     /// Whether this server reports itself as unfit in a failover, so that another one is appointed
     /// if possible. It does so for a limited time, after a failed appointment or with a defect.
     pub fn defers_to_others(&self) -> bool {
-        let failed_appointments =
-            self.persistent.latest.failed_appointments.max(self.has_reason_to_defer().into());
-        let Some(cluster) = self.cluster.as_ref().filter(|_| failed_appointments > 0) else {
-            return false;
+        let failed_appointments = match self.persistent.latest.failed_appointments {
+            // A defect or a pending `reinit` counts like one failed appointment.
+            0 if self.has_reason_to_defer() => 1,
+            0 => return false,
+            count => count,
         };
+        let Some(cluster) = &self.cluster else { return false };
         let limit_ms = DEFER_MS << (failed_appointments - 1).min(DEFER_DOUBLINGS_MAX);
         let can_fail_over = cluster.rule.standbys > 0 && !cluster.paused;
         let limit = Deferral { epoch: cluster.epoch, waited_ms: limit_ms };
@@ -205,6 +212,7 @@ impl Keeper {
         // The deferral runs from this server's *leave* report, which gives its WAL position for a
         // failover. It ends at once when all voters have reported, because no better one can come.
         if cluster.leave_report(id).is_some() {
+            // In a new epoch, the wait begins again at 0.
             let Deferral { epoch, waited_ms } =
                 self.tenure.deferral.max(Deferral { epoch: cluster.epoch, waited_ms: 0 });
             let all_have_left =
@@ -220,6 +228,7 @@ impl Keeper {
             self.health.on_probe_success(Probe::DataDisks);
             self.health.on_probe_success(Probe::Fork);
         }
+        // Commits wait while the quorum (`commit_lsn`) is behind the primary's own WAL.
         if self.phase() != Phase::Primary || self.commit_lsn() >= self.run.flushed.lsn {
             self.tenure.stalled_ms = 0;
         } else if self.can_be_replaced(cluster.failover_after_ms) && !self.are_standbys_slow() {
@@ -243,6 +252,7 @@ impl Keeper {
         let standbys = cluster.rule.voters.iter().filter_map(|id| self.tenure.standbys.get(id));
         let answering =
             standbys.filter(|it| self.now_ms < it.answered_at_ms + u64::from(within_ms));
+        // A commit needs `rule.standbys` standbys, so a failover can do without that many voters.
         answering.count() + cluster.rule.standbys >= cluster.rule.voters.len()
             && cluster.rule.voters.intersection(&self.tenure.blank).count() <= cluster.rule.standbys
     }
@@ -250,7 +260,8 @@ impl Keeper {
     /// Logs when this primary begins or ceases to take commits, and notes a successful appointment.
     fn track_service(&mut self, elapsed_ms: u32) {
         let is_open = self.takes_commits();
-        match (std::mem::replace(&mut self.tenure.was_open, is_open), is_open) {
+        let was_open = std::mem::replace(&mut self.tenure.was_open, is_open);
+        match (was_open, is_open) {
             (false, true) => {
                 self.log_info("this server is the primary, and takes commits");
                 self.on_working();
@@ -279,9 +290,12 @@ impl Keeper {
         if self.is_only_slow() {
             self.tenure.slow_stop_ms = self.now_ms;
         }
-        // The process that has held up a standby also holds up its shutdown.
+        // A remedy is the restart of a stuck standby; `InspectPgdata` is the first job of a start.
+        // The process that has held up that standby also holds up its shutdown.
         let is_remedy = self.escalation.has_restarted && self.jobs.next == Some(Job::InspectPgdata);
-        let served_ms = self.last_serving.filter(|_| !is_remedy).map_or(0, |it| it.at_ms);
+        // Any other stop may take its time for as long as some primary serves.
+        let served_ms = if is_remedy { 0 } else { self.last_serving.map_or(0, |it| it.at_ms) };
+        // A failover may need a voter back, unless it is leaving the cluster or has left it.
         let is_start_awaited = (is_remedy || self.id.is_some_and(|id| self.is_voter(id)))
             && self.jobs.next.is_some_and(|it| !matches!(it, Job::Release(_)))
             && self.final_phase.is_none();
@@ -292,6 +306,7 @@ impl Keeper {
                 "PostgreSQL is slow to stop, and makes no progress; ending it at once",
             );
             self.tenure.hurried_stops += 1;
+            // A rewind that now fails is excused, as long as the next stop gets more time.
             self.resync.was_hurried = self.tenure.hurried_stops <= DOUBLINGS_MAX;
             self.jobs.stop(StopMode::Immediate);
         }

@@ -119,6 +119,8 @@ impl Keeper {
             }
             (Job::ReadWal, JobOutcome::Replayed(replay)) => self.on_replayed(replay),
             (Job::FindArchive, JobOutcome::HasArchive(has_archive)) => {
+                // The start lacks WAL. If neither the archive nor a primary can help now, the
+                // server continues as if it had no data directory.
                 self.choose_archive_or_copy(has_archive).or_else(|| {
                     self.run.verdict = Some(DirectoryVerdict::Missing);
                     Some(Job::AwaitCluster)
@@ -129,6 +131,7 @@ impl Keeper {
     }
 
     fn on_promoted(&mut self, wal: WalHistory) {
+        // The promotion has shown exactly where the WAL ends.
         self.run.flushed = wal.end();
         self.knows_flush_lsn = true;
         self.persistent.latest.on_flushed(wal.end(), &wal);
@@ -143,7 +146,11 @@ impl Keeper {
         let Some(cluster) = self.cluster.as_ref().filter(|it| Some(it.primary) == self.id) else {
             return;
         };
-        let last = cluster.sites.replaced.and(cluster.sites.generation.take_overs.last());
+        // `replaced` is set only from a take-over until its first primary is appointed.
+        if cluster.sites.replaced.is_none() {
+            return;
+        }
+        let last = cluster.sites.generation.take_overs.last();
         if self.run.is_consistent
             && self.wal_damage().is_none()
             && last.is_some_and(|it| it.lsn <= self.run.flushed.lsn)
@@ -173,8 +180,10 @@ impl Keeper {
 
     fn on_inspected(&mut self, directory: InspectedDirectory) -> Job {
         // A `reinit` that the last process has left pending may begin after the first inspection.
-        self.resync.reinit_may_interrupt |=
-            !std::mem::replace(&mut self.resync.has_inspected, true);
+        if !self.resync.has_inspected {
+            self.resync.has_inspected = true;
+            self.resync.reinit_may_interrupt = true;
+        }
         let (final_phase, job) = match directory {
             InspectedDirectory::Empty => return self.check_pgdata(None),
             InspectedDirectory::Found(found, consistent_at) => {
@@ -221,6 +230,8 @@ impl Keeper {
     /// Accepts the data directory, and returns the job that prepares its start.
     fn configure_start(&mut self) -> Job {
         self.run.verdict = Some(DirectoryVerdict::AsExpected);
+        // `begin_start` says whether missing WAL is to be sought in the archive this time. On a
+        // delayed standby, that WAL would bypass the delay.
         let uses_archive = self.attempts.begin_start() && self.delay_ms().is_none();
         Job::Configure(if uses_archive { StartMode::Archive } else { StartMode::Standby })
     }
@@ -229,6 +240,7 @@ impl Keeper {
     /// directory or PostgreSQL needs other work first.
     fn on_cluster_known(&mut self) -> Option<Job> {
         if self.cluster.is_none() {
+            // A new cluster begins in era 0. Each restore or major upgrade begins a later one.
             self.persistent.latest.era = Era(0);
         }
         self.delay.has_read_cluster = true;
@@ -247,6 +259,7 @@ impl Keeper {
                 self.log_info("starting again, because the settings of the cluster have changed");
                 return Some(self.start_again(StopMode::Fast));
             }
+            // `None` is an unusable directory. The supervisor replaces it, like a missing one.
             None | Some(DirectoryVerdict::AsExpected | DirectoryVerdict::Missing) => {}
             Some(verdict) => {
                 let why = match verdict {
@@ -255,6 +268,8 @@ impl Keeper {
                 };
                 self.make_blank(why);
                 self.persistent.latest.is_new_copy = false;
+                // A directory that has run as a primary without pgraft can have WAL of its own on a
+                // timeline of the cluster. So it may only bootstrap a new cluster.
                 if verdict != DirectoryVerdict::RanOutsideCluster || self.cluster.is_none() {
                     // PostgreSQL does not sync files that were shut down cleanly and then copied.
                     return Some(Job::SyncPgdata);
@@ -264,7 +279,9 @@ impl Keeper {
                 );
             }
         }
-        if !self.begin_delayed_run() {
+        // A delayed standby runs without a supervisor.
+        let runs_delayed = self.begin_delayed_run();
+        if !runs_delayed {
             self.accept_take_over();
             self.begin_run();
         }
@@ -285,7 +302,8 @@ impl Keeper {
         }
         self.run.wal = replay.wal.clone();
         self.run.replayed = end.lsn;
-        if end == Position::default() && self.run.supervisor.is_none() {
+        let has_no_wal = end == Position::default();
+        if has_no_wal && self.run.supervisor.is_none() {
             self.log_warning("the data directory lacks the WAL of its checkpoint");
             self.jobs.stop(StopMode::Immediate);
             return Some(Job::FindArchive);
@@ -326,6 +344,8 @@ impl Keeper {
             ));
         }
         self.persistent.latest.forget_wal();
+        // Logical slots are dropped after each loss of commits. 0 means that these files may have
+        // missed that.
         self.persistent.latest.slots_dropped_for = Timeline(0);
     }
 

@@ -81,18 +81,33 @@ impl Keeper {
 
     /// What the server does.
     pub fn phase(&self) -> Phase {
-        match (self.final_phase, self.resync.kind, self.gate()) {
-            _ if self.is_stopping() => Phase::Stopping,
-            // pgraft's files are still in the data directory.
-            (Some(Phase::Released), ..) if self.jobs.current().is_some() => Phase::Stopping,
-            (Some(final_phase), ..) => final_phase,
-            (.., Gate::Lead { .. }) => Phase::Primary,
-            (.., Gate::Follow { .. }) if self.waits_to_leave() => Phase::Waiting,
-            (.., Gate::Follow { .. }) => Phase::Standby,
-            (_, Some(kind), _) if self.run.supervisor.is_none() => kind,
-            _ if self.runs_as_delayed_standby() => Phase::Standby,
-            _ if self.run.is_appointed => Phase::Promoting,
-            _ => Phase::Waiting,
+        // A release is complete only when its last job has removed pgraft's files.
+        let is_releasing =
+            self.final_phase == Some(Phase::Released) && self.jobs.current().is_some();
+        if self.is_stopping() || is_releasing {
+            return Phase::Stopping;
+        }
+        if let Some(final_phase) = self.final_phase {
+            return final_phase;
+        }
+        match self.gate() {
+            Gate::Lead { .. } => Phase::Primary,
+            // It has given the primary up, but cannot report the end of its WAL yet.
+            Gate::Follow { .. } if self.waits_to_leave() => Phase::Waiting,
+            Gate::Follow { .. } => Phase::Standby,
+            Gate::Closed => {
+                if let Some(rewinding_or_copying) = self.resync.kind
+                    && self.run.supervisor.is_none()
+                {
+                    rewinding_or_copying
+                } else if self.runs_as_delayed_standby() {
+                    Phase::Standby
+                } else if self.run.is_appointed {
+                    Phase::Promoting
+                } else {
+                    Phase::Waiting
+                }
+            }
         }
     }
 
@@ -109,6 +124,7 @@ impl Keeper {
     /// Whether the base backup that is being prepared must wait while another voter takes one.
     pub fn needs_turn_to_copy(&self) -> bool {
         let keeps_running = self.resync.if_copy_cannot_begin == IfCopyCannotBegin::KeepRunning;
+        // That holds for a standby that still streams, and for one whose replay keeps failing.
         (keeps_running && self.followed_primary().is_some()) || self.escalation.is_copy_due()
     }
 
@@ -138,6 +154,7 @@ impl Keeper {
         match self.was_pgdata_missing() {
             // Only WAL is missing, and the server still knows how far it had flushed.
             true if self.run.system_id.is_some() && self.knows_flush_lsn => {
+                // It counts in a failover with that position, but cannot be promoted.
                 contents.given_up(self.exact_flush_position())
             }
             true => Contents::Blank,
@@ -245,6 +262,8 @@ impl Keeper {
     /// The timeline on which this server leads or has last followed, with the history that the
     /// primary had at its promotion. No later damage to a file changes it.
     pub fn timeline_history(&self) -> Option<(Timeline, &[Position])> {
+        // A `WalHistory` lists the end of each timeline. `run.wal` was read before the promotion,
+        // whereas the list in a pulse also has the present timeline as its last entry.
         let timeline = self.run.flushed.timeline;
         if self.gate_leads() {
             return Some((timeline, &self.run.wal.0));
@@ -354,6 +373,9 @@ impl Keeper {
     /// What the driver must do next to apply the cluster's settings.
     pub fn next_settings_action(&self) -> Option<RolloutAction> {
         let works = self.phase().is_steady() && self.has_active_run();
-        self.rollout.next_action(&self.settings, self.id.filter(|_| works)?, self.gate_leads())
+        if !works {
+            return None;
+        }
+        self.rollout.next_action(&self.settings, self.id?, self.gate_leads())
     }
 }

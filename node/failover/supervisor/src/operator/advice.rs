@@ -28,30 +28,42 @@ const CUT_OFF: &str = "the site of the primary does not answer; it may still ser
 pub fn advice(facts: &Facts) -> Option<Advice> {
     let own = facts.status(facts.own_id);
     let serves = |it: &ServerStatus| it.open && matches!(it.role, Role::Primary | Role::Abandoned);
-    Some(match facts.cluster.epoch {
-        _ if own.membership.replaced && !serves(&own) => during_take_over(facts, &own),
-        _ if facts.servers.iter().any(serves) => return None,
-        _ if !facts.has_leader => without_majority(facts),
-        Epoch(0) if own.note.is_empty() => Advice::wait("the cluster is not founded yet"),
-        Epoch(0) => Advice::wait(format!("the cluster is not founded yet; {}", own.note)),
-        _ => with_majority(facts),
+    // `replaced` means that this server has not joined the Raft cluster of a take-over.
+    if own.membership.replaced && !serves(&own) {
+        return Some(during_take_over(facts, &own));
+    }
+    if facts.servers.iter().any(serves) {
+        return None;
+    }
+    let is_founded = facts.cluster.epoch != Epoch(0);
+    Some(if !facts.has_leader {
+        without_majority(facts)
+    } else if is_founded {
+        with_majority(facts)
+    } else if own.note.is_empty() {
+        Advice::wait("the cluster is not founded yet")
+    } else {
+        Advice::wait(format!("the cluster is not founded yet; {}", own.note))
     })
 }
 
 /// Warns if the primary takes commits although the nodes have no majority.
 pub fn advice_for_nodes(facts: &Facts) -> Option<Advice> {
-    facts.serving_primary().filter(|_| facts.lacks_majority())?;
+    if facts.serving_primary().is_none() || !facts.lacks_majority() {
+        return None;
+    }
     let cause = format!("keys and failover do not work, because {NO_MAJORITY}; {IF_GONE}");
     Some(remedy_unless_starting(facts, remedies::without_majority).with_cause(&cause))
 }
 
 /// If the primary has not answered this server, describes the evidence that it still runs.
 fn sign_of_life(facts: &Facts) -> Option<String> {
-    let ServerStatus { name, note, listens, role: Role::Unknown, .. } =
-        facts.status(facts.cluster.primary)
-    else {
+    let ServerStatus { name, note, listens, role, .. } = facts.status(facts.cluster.primary);
+    let has_answered = role != Role::Unknown;
+    if has_answered {
         return None;
-    };
+    }
+    // A standby reports a lag only while it gets the primary's heartbeats.
     let connected_standby =
         facts.servers.iter().find(|it| it.role == Role::Standby && it.wal.lag_bytes.is_some());
     let sign = connected_standby.map(|it| format!("{} heard from it a moment ago", it.name));
@@ -72,15 +84,15 @@ fn is_primary_site_silent(facts: &Facts) -> bool {
 /// nodes knows that, because the change of the voters takes effect there.
 fn unfinished_move_text(facts: &Facts) -> String {
     let cluster = &facts.cluster;
-    let site = |id: Option<&ServerId>| cluster.site_of(*id.unwrap_or(&cluster.primary));
-    let old = site(cluster.sites.moving.as_ref().and_then(|it| it.former.first()));
+    let former_voter = cluster.sites.moving.as_ref().and_then(|it| it.former.first());
+    let old = cluster.site_of(*former_voter.unwrap_or(&cluster.primary));
     if facts.has_leader && is_primary_site_silent(facts) {
         format!(
             "this site takes no commits, and only site {} has all of them. If that site takes none \
    either, `pgraft failover take-over` there loses none. If that site is lost,",
-            site(None)
+            cluster.site_of(cluster.primary)
         )
-    } else if !facts.has_leader && old != site(Some(&facts.own_id)) {
+    } else if !facts.has_leader && old != cluster.site_of(facts.own_id) {
         format!(
             "a move is unfinished, and site {old} continues by itself if it can; see the status \
    there. If it says that only this site has all commits, or if site {old} is lost,"
@@ -93,6 +105,7 @@ fn unfinished_move_text(facts: &Facts) -> String {
 /// Returns the remedy that `choose` selects. But it advises to wait while a server starts, because
 /// that server can turn out to have the most WAL.
 fn remedy_unless_starting(facts: &Facts, choose: impl Fn(&Facts) -> Advice) -> Advice {
+    // A server reports no `flush_lsn` until it has replayed its WAL.
     let is_starting = |it: &&ServerStatus| {
         (it.running || (it.health.complete && facts.has_leader))
             && it.wal.flush_lsn.is_none()
@@ -110,6 +123,8 @@ fn during_take_over(facts: &Facts, own: &ServerStatus) -> Advice {
     let mut admitted = facts.cluster.sites.generation.admitted.iter().map(|id| facts.status(*id));
     let silent =
         facts.names(admitted.clone().filter(|it| it.role == Role::Unknown).map(|it| it.id));
+    // The admitted servers may join the new cluster. It can still come up if one of them bootstraps
+    // it (`founds`), may be alive, or has joined.
     if admitted.any(|it| it.membership.founds || it.listens || facts.takes_part(it.id)) {
         return Advice::wait(&own.note);
     }
@@ -123,6 +138,7 @@ fn during_take_over(facts: &Facts, own: &ServerStatus) -> Advice {
 /// The advice on a server whose node reaches no Raft leader.
 fn without_majority(facts: &Facts) -> Advice {
     let nodes = Vec::from_iter(facts.nodes.iter().filter(|it| it.has_vote).map(|it| it.id));
+    // `nodes` is empty if the own node does not answer. Each server then counts as voting.
     let voting = facts.servers.iter().filter(|it| nodes.is_empty() || nodes.contains(&it.id));
     let answering =
         voting.clone().filter(|it| it.role != Role::Unknown && !it.membership.replaced).count();
@@ -190,15 +206,17 @@ fn awaiting_standbys(facts: &Facts, name: &str) -> Advice {
     };
     let mut wanted = cluster.wanted_voters.iter().map(|id| facts.status(*id));
     let gone = wanted.find(|it| !facts.takes_part(it.id) && !it.listens);
-    let remedy = match (
-        &cluster.eras.operation,
-        gone.filter(|_| !facts.has_standbys_for(cluster.primary)),
-    ) {
-        (_, None) => return Advice::wait(cause),
-        (Some(it), _) if it.stage == OperationStage::AwaitingQuorum => {
-            remedies::continue_operation(facts, it)
+    let Some(ServerStatus { name, .. }) = gone else { return Advice::wait(cause) };
+    if facts.has_standbys_for(cluster.primary) {
+        return Advice::wait(cause);
+    }
+    let remedy = match &cluster.eras.operation {
+        // A restored or upgraded database can be opened without standbys.
+        Some(operation) if operation.stage == OperationStage::AwaitingQuorum => {
+            remedies::continue_operation(facts, operation)
         }
-        (_, Some(ServerStatus { name, .. })) => Advice::run(
+        // No commit waits for a server with the role `copy`, an asynchronous standby.
+        _ => Advice::run(
             &format!("role {name} copy"),
             facts.own_id,
             Request::Role { name, is_voter: false },
@@ -214,6 +232,7 @@ fn why_no_appointment(facts: &Facts) -> Advice {
         facts.servers.iter().find(|it| it.id == id && (it.role != Role::Unknown || it.listens))
     };
     let voters = &cluster.rule.voters;
+    // A commit needs this many standbys. With 0, only the primary is sure to have all commits.
     let needed = cluster.rule.standbys;
     let describe = |id: &ServerId| {
         let what = match cluster.leave_report(*id).map(|left| left.fitness) {
@@ -227,6 +246,7 @@ fn why_no_appointment(facts: &Facts) -> Advice {
         format!("{} {what}{}", facts.name(*id), note.unwrap_or_default())
     };
     let whose = match needed {
+        // A take-over has chosen this primary, which is not appointed yet.
         0 if cluster.sites.replaced.is_some() => {
             "its own position, because it has the most WAL".to_owned()
         }
@@ -235,6 +255,7 @@ fn why_no_appointment(facts: &Facts) -> Advice {
     };
     let is_changing =
         |it: &ServerStatus| it.eras.current.is_some_and(|era| era != cluster.eras.current.number);
+    // A server that still changes to the cluster's database (era) may not be blank in that one.
     let may_count =
         |id: &ServerId| if_alive(*id).is_some_and(|it| !it.health.blank || is_changing(it));
     let are_enough = match needed {

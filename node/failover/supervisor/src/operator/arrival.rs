@@ -36,6 +36,7 @@ fn has_obsolete_database(facts: &Facts, server: &ServerStatus) -> bool {
 /// obsolete one. A server that is absent, or fails again and again, must not keep the command from
 /// ending.
 fn is_awaited(facts: &Facts, primary: &ServerStatus, server: &ServerStatus) -> bool {
+    // A standby duplicates the primary's physical slots, unless it is too old or has a defect.
     let can_create_slots = server.eras.current.is_some()
         && server.health.defects.iter().all(|defect| defect.kind != DefectKind::Slots);
     let lacks_slots = can_create_slots
@@ -44,6 +45,7 @@ fn is_awaited(facts: &Facts, primary: &ServerStatus, server: &ServerStatus) -> b
         && server.health.complete
         && server.role != Role::Waiting
         && !lacks_slots;
+    // A server that is left behind is a delayed standby that still runs a former database.
     let can_delete = !server.eras.cannot_delete
         && if server.eras.left_behind {
             server.eras.current.is_some()
@@ -75,15 +77,21 @@ fn old_backups_hint(facts: &Facts) -> Option<String> {
 pub(super) fn progress(facts: &Facts, era: Era) -> CommandProgress {
     let eras = &facts.cluster.eras;
     let stage = facts.cluster.eras.stage();
-    let primary = settled_primary(facts).filter(|_| stage.is_none());
+    let has_operation = stage.is_some();
+    let primary = if has_operation { None } else { settled_primary(facts) };
     let has_arrived = primary
         .is_some_and(|primary| !facts.servers.iter().any(|it| is_awaited(facts, primary, it)));
+    // In the stage `Ready`, a restore waits for the operator's `--accept`, so the command ends.
     let is_running = !has_arrived && stage != Some(OperationStage::Ready);
     let result = primary
         .map(|it| format!("{} is the primary, with PostgreSQL {}", it.name, eras.current.major));
     let mut lines = Vec::from_iter(result);
-    lines.extend(operation_text(facts).filter(|_| stage.is_some() || !is_running));
-    lines.extend(old_backups_hint(facts).filter(|_| !is_running));
+    if has_operation || !is_running {
+        lines.extend(operation_text(facts));
+    }
+    if !is_running {
+        lines.extend(old_backups_hint(facts));
+    }
     // The standbys would report the planned stop of the primary as a failure.
     let has_relevant_note = |it: &&ServerStatus| {
         !it.note.is_empty()
@@ -96,10 +104,16 @@ pub(super) fn progress(facts: &Facts, era: Era) -> CommandProgress {
             .filter(has_relevant_note)
             .map(|it| format!("  {}: {}", it.name, it.note)),
     );
+    // From the stop of the primary on, a silent server can block the command for ever. So the
+    // progress shows the advice of the status, if that names a command.
     let is_held_up = stage.is_none_or(|it| it >= OperationStage::StopPrimary)
         && facts.servers.iter().any(|it| !facts.answers(it.id));
-    lines
-        .extend(advice(facts).filter(|it| is_held_up && !it.remedies.is_empty()).map(|it| it.text));
+    if is_held_up
+        && let Some(advice) = advice(facts)
+        && !advice.remedies.is_empty()
+    {
+        lines.push(advice.text);
+    }
     let has_ended_in_other_era = stage.is_none() && eras.current.number != era;
     let failure = eras
         .failure
@@ -147,6 +161,7 @@ pub(super) fn finish_progress(facts: &Facts) -> CommandProgress {
             _ => format!(
                 "{} has not deleted its other databases; {}",
                 it.name,
+                // With the present count, no failure is new, so this gives the server's note.
                 failure_reason(it, it.health.failures)
             ),
         });

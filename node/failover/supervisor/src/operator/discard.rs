@@ -53,8 +53,12 @@ pub(super) fn add_losses(
         .servers
         .iter()
         .filter(|it| it.eras.current.is_none() && (is_old_machine || facts.answers(it.id)));
+    // A silent server reports no era either, but is taken for old only with an old state machine.
     let old_servers = facts.names(old_servers.map(|it| it.id));
-    if matches!(discard, DiscardKind::Alone) || (old_servers.is_empty() && !is_old_machine) {
+    // A server that continues alone needs neither the state machine nor the other servers.
+    let is_automatic =
+        matches!(discard, DiscardKind::Alone) || (old_servers.is_empty() && !is_old_machine);
+    if is_automatic {
         add_loss(
             Loss::LogicalSlots,
             "all logical slots are dropped, and subscribers need a new copy",
@@ -81,6 +85,8 @@ pub(super) fn add_losses(
 /// reports that itself, or so many voters leave it (stop confirming its WAL) that it has no quorum.
 pub(super) fn can_stop_primary(facts: &Facts) -> bool {
     let cluster = &facts.cluster;
+    // No standby leaves by itself while the failover is paused. A commit needs the primary and
+    // `rule.standbys` others, so it is enough if at most `rule.standbys` voters stay.
     let will_leave =
         |id| cluster.leave_report(id).is_some() || (facts.takes_part(id) && !cluster.paused);
     let leaving = cluster.rule.voters.iter().filter(|id| will_leave(**id)).count();

@@ -22,7 +22,8 @@ use super::questions::Answers;
 
 /// Fails if the running or last operation is one of the other command.
 pub(super) fn check_command(facts: &Facts, of_upgrade: bool, flag: &str) -> Planned<()> {
-    if is_of_upgrade(facts) != Some(!of_upgrade) {
+    let is_of_other_command = is_of_upgrade(facts).is_some_and(|last| last != of_upgrade);
+    if !is_of_other_command {
         return Ok(());
     }
     let [wrong, right] = [of_upgrade, !of_upgrade].map(command);
@@ -49,10 +50,12 @@ fn check_can_return_to<'a>(
             || answers
                 .get(id)
                 .and_then(|it| it.former_end)
-                .is_some_and(|end| Some(end) <= furthest_end)
+                .is_some_and(|end| furthest_end.is_some_and(|furthest| end <= furthest))
     };
     let lacking = Vec::from_iter(voters.iter().filter(|id| !counts(id)).map(|id| facts.name(*id)));
     let mut problems = facts.problems(&answers);
+    // Each commit is on the primary and `standbys` other voters, so `standbys` voters may be
+    // missing. If the primary has committed alone, it is enough by itself.
     let lacks_quorum = lacking.len() > *standbys && !(*standbys == 0 && counts(&former.primary));
     if lacks_quorum {
         let text = listed("too many voters are down or lack the former database", lacking);
@@ -81,11 +84,13 @@ fn plan_lossy_return(
         DiscardKind::Database(&Vec::from_iter(answers.values().copied())),
         commits,
     )?;
+    // In `AwaitingQuorum`, the primary takes no commits yet, so it need not be stopped.
     let mut loss = machine::UndoLoss::Commits;
     if facts.cluster.eras.stage() != Some(OperationStage::AwaitingQuorum)
         && !discard::can_stop_primary(facts)
     {
         discard::warn_of_running_primary(facts, &mut plan);
+        // The undo does not wait for the primary: the operator vouches that it does not run.
         loss = machine::UndoLoss::Primary;
     }
     Ok(Plan {
@@ -118,6 +123,7 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
         }
         _ => {}
     }
+    // After an undo, `former` is the undone database, which has the higher number.
     let Some(former) = eras.former.as_ref().filter(|it| it.era.number < eras.current.number) else {
         return refuse(format!(
             "no {what} can be undone: only the last operation can, once, and before --finish"
@@ -145,6 +151,8 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
         let commits = format!("lost: all commits since the {what}{}", facts.wal_end_text());
         plan = plan_lossy_return(facts, former, &answers, plan, commits)?;
     }
+    // The flag is `--lose-commits`. The undo of a restore always discards commits, so it needs the
+    // flag only if a primary may go on committing, or if absent voters may have more commits.
     let needs_flag = plan.loses(Loss::FutureCommits)
         || plan.loses(Loss::SavableCommits)
         || (of_upgrade && plan.loses(Loss::Commits));
@@ -158,6 +166,7 @@ pub(super) fn cancel(facts: &Facts, of_upgrade: bool) -> Planned {
         check_command(facts, of_upgrade, "--cancel")?;
     }
     match (eras.operation.as_ref().map(|it| (&it.kind, it.stage)), &eras.former) {
+        // A repeated `--cancel` plans the reversal again, instead of canceling it.
         (Some((_, OperationStage::StopPrimary)), _) if is_reversing_undo(eras) => {
             reverse_undo(facts)
         }
@@ -184,6 +193,7 @@ fn reverse_undo(facts: &Facts) -> Planned {
     let eras = &facts.cluster.eras;
     let Some(before_undo) = eras.former.as_ref().filter(|it| it.era.number > eras.current.number)
     else {
+        // There is no database to return to. Completing the last stage just ends the operation.
         let steps = vec![facts.era_step(EraChange::StageDone(OperationStage::Open, String::new()))];
         let text = "the operation has ended; repair the servers, or restore a backup";
         return Ok(Plan { steps, ..Plan::with_report(text, Goal::StepsDone) });

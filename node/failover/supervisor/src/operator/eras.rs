@@ -68,6 +68,7 @@ impl Facts {
         };
         let era = EraInfo { number, ..era };
         let present = self.current_era();
+        // A state machine that cannot store sites is older than 1.2, and must be upgraded first.
         let mut steps =
             Vec::from_iter(self.cluster.sites.is_unsupported.then_some(PlanStep::UpgradeMachine));
         steps.push(self.era_step(machine::EraChange::Begin {
@@ -82,7 +83,10 @@ impl Facts {
 
     /// Refuses while another operation runs.
     pub(super) fn check_idle(&self) -> Planned<()> {
-        match progress::operation_text(self).filter(|_| self.cluster.eras.stage().is_some()) {
+        if self.cluster.eras.stage().is_none() {
+            return Ok(());
+        }
+        match progress::operation_text(self) {
             Some(text) => refuse(format!("another operation has not ended: {text}")),
             None => Ok(()),
         }
@@ -91,22 +95,27 @@ impl Facts {
     /// Refuses if a needed server is absent, or if a server has left the cluster or runs a pgraft
     /// without eras. Such a program would mistake its old database for the new one.
     pub(super) fn check_servers(&self, is_needed: impl Fn(ServerId) -> bool) -> Planned<()> {
-        let problem = |it @ ServerStatus { name, note, .. }: &ServerStatus| match it.role {
-            Role::Unknown if !is_needed(it.id) => None,
-            _ if it.membership.replaced && !is_needed(it.id) => None,
-            _ if !self.takes_part(it.id) => {
+        let problem = |server: &ServerStatus| {
+            let ServerStatus { name, note, .. } = server;
+            // It is silent, or is outside of the Raft cluster that a take-over has formed.
+            let is_absent = server.role == Role::Unknown || server.membership.replaced;
+            let supports_eras = server.eras.recorded.is_some();
+            if is_absent && !is_needed(server.id) {
+                None
+            } else if !self.takes_part(server.id) {
                 Some(format!("{name} does not take part ({note}); start it, or remove it"))
-            }
-            _ if it.eras.recorded.is_none() => {
+            } else if !supports_eras {
                 Some(format!("{name} runs an older pgraft; upgrade it first"))
+            } else {
+                None
             }
-            _ => None,
         };
         let problems = Vec::from_iter(self.servers.iter().filter_map(problem));
         if problems.is_empty() { Ok(()) } else { refuse(problems.join("\n")) }
     }
 
     /// Fails if a server answers, but does not work.
+    /// Delayed standbys, and servers that a take-over has left out, are exempt.
     pub(super) fn check_working(&self) -> Planned<()> {
         match self
             .answering()

@@ -204,6 +204,7 @@ impl Findings {
         self.has_former = has_files && state.is_usable();
         self.former_end = match state.contents {
             Contents::Complete => self.has_former.then_some(state.flushed),
+            // A rewind or a base backup had begun. The server still counts with this position.
             Contents::Rewound(kept) => Some(kept),
             Contents::Blank => None,
         };
@@ -273,6 +274,7 @@ impl Facts {
 
     /// Whether enough of the wanted voters answer for this primary to open.
     pub(super) fn has_standbys_for(&self, primary: ServerId) -> bool {
+        // With the primary, half of the others (rounded up) are a majority.
         let others = self.cluster.wanted_voters.iter().filter(|id| **id != primary);
         others.clone().filter(|id| self.takes_part(**id)).count() >= others.count().div_ceil(2)
     }
@@ -290,6 +292,8 @@ impl Facts {
 
     /// The servers that have the database of an era, but need a majority to start it.
     pub(super) fn servers_keeping(&self, era: &EraInfo) -> impl Iterator<Item = &ServerStatus> {
+        // The database is either still in the data directory, which the server was about to
+        // exchange, or kept beside it. A blank server may have lost commits.
         let keeps = move |server: &&ServerStatus| match server.eras.current == Some(era.number) {
             true => !self.is_in_current_era(server) && !server.health.blank,
             false => server.eras.kept.contains(&era.number),
@@ -306,6 +310,8 @@ impl Facts {
                 && self.is_in_current_era(it)
                 && self.may_be_promoted(it)
         };
+        // No stopped database is needed if Raft works, or if a server runs the current database or
+        // is about to start it.
         if self.has_leader || self.furthest().is_some() || self.answering().any(starts) {
             return None;
         }
@@ -317,6 +323,7 @@ impl Facts {
     /// Whether too few nodes show a sign of life for an election.
     pub(super) fn lacks_majority(&self) -> bool {
         let voting = self.nodes.iter().filter(|it| it.has_vote);
+        // A server that `listens` accepts connections, although it has sent no status.
         let is_alive =
             |it: &&RaftMember| it.is_reached || self.answers(it.id) || self.status(it.id).listens;
         !self.has_leader
@@ -343,6 +350,8 @@ impl Facts {
 
     /// Of the servers with the database, the one with the most WAL.
     pub(super) fn furthest(&self) -> Option<&ServerStatus> {
+        // On one timeline the primary wins, because it can have written more since its answer. Ties
+        // go to a server with all commits that it has confirmed, then a voter, then this one.
         let rank = |server: &&ServerStatus| {
             let end = (server.wal.timeline, server.role == Role::Primary, server.wal.flush_lsn);
             (

@@ -31,6 +31,8 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
     }
     facts.check_working()?;
     let mut plan = Plan { steps: vec![facts.era_step(EraChange::Finish)], goal, ..Plan::default() };
+    // An older release reports no era, and cannot answer. A replaced server was left out of the
+    // cluster by a take-over.
     let able = facts
         .answering()
         .filter(|it| it.eras.current.is_some() && !it.membership.replaced)
@@ -39,6 +41,7 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
     for era in &eras.kept {
         plan.add_loss(Loss::UnarchivedWal, archive_rest(facts, *era, &all)?);
     }
+    // The loss of the undo is the purpose of the command, so it needs no flag.
     let is_accepted = lose_commits || plan.losses.is_empty();
     plan.add_loss(Loss::Undo, "the servers delete their other databases".to_owned());
     plan.refuse_unless(is_accepted)
@@ -46,13 +49,16 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
 
 /// Lets the servers archive the last WAL of an era. This harms nothing, so it happens during the
 /// planning. Returns a warning if the archive may still lack some of that WAL.
+/// `all` has each server's tails: where the WAL ends, and how far it is known to be archived.
 fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<String>> {
+    // Merge what the state machine knows of the era's end with the servers' tails, longest first.
     let mut ending =
         facts.cluster.discards.end_of_era(era).map(|(_, end)| end.clone()).unwrap_or_default();
     let holders = all.iter().filter_map(|(id, it)| Some((*id, *it.wal_tails.get(&era)?)));
     let mut holders = Vec::<(ServerId, WalTail)>::from_iter(holders);
     holders.sort_by_key(|(_, tail)| Reverse(tail.end));
     holders.iter().for_each(|(id, tail)| ending.add_report(*id, *tail));
+    // Find the members that have not answered. A removed node keeps only its name.
     let is_removed =
         |id| facts.node_names.contains_key(&id) && facts.nodes.iter().all(|it| it.id != id);
     let members = facts.cluster.members.keys().copied().filter(|id| !is_removed(*id));
@@ -60,7 +66,8 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
     let silent = facts.names(members.filter(is_silent));
     let WalTail { end, is_whole, .. } = ending.tail;
     let mut why = facts.problems(all);
-    // A silent server could have more WAL, unless enough voters have reported their ends.
+    // A silent server could have more WAL, unless enough voters have reported their ends
+    // (`is_whole`). With `archive_mode = always`, it could also have a backlog of its own.
     let is_end_certain =
         silent.is_empty() || (is_whole && all.values().all(|it| !it.archives_always));
     // With `archive_mode = always`, each server must archive its own backlog.
@@ -74,27 +81,32 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
             return Ok(Some(format!("the archive lacks WAL of the kept database {era}; {why}")));
         }
     }
+    // The servers on the last timeline try in turn, until none has more than the archive.
     for (id, tail) in holders.iter().filter(|(_, it)| it.end.timeline == end.timeline) {
         let Some(from) = ending.tail.archived.filter(|from| *from < tail.end.lsn) else { break };
-        // A shorter file must never take the name of a longer one.
+        // The last segment is not full. Only its longest version may be archived, because a
+        // shorter one would take its name.
         let with_last = is_end_certain && tail.end == end;
         let answer = facts.ask([*id], Inquiry::ArchiveRest { era, from, with_last })?;
-        answer[id].wal_tails.get(&era).inspect(|tail| ending.add_report(*id, **tail));
+        if let Some(tail) = answer[id].wal_tails.get(&era) {
+            ending.add_report(*id, *tail);
+        }
         why.extend(facts.problems(&answer));
     }
+    // `uses_pgbackrest` is `None` on a server that does not archive at all.
+    let has_no_archive = all.values().all(|it| it.uses_pgbackrest.is_none());
     let lack = match ending.tail.archived {
         Some(from) if from < end.lsn => {
             format!("lacks the WAL from {} to {}", from, end.lsn)
         }
-        _ if is_end_certain || all.values().all(|it| it.uses_pgbackrest.is_none()) => {
-            return Ok(None);
-        }
+        _ if is_end_certain || has_no_archive => return Ok(None),
         _ => "can lack the last WAL".to_owned(),
     };
+    // The warning names only the first problem.
     why.truncate(1);
-    why.extend(
-        (!silent.is_empty()).then(|| format!("first start or upgrade {silent}, if you can")),
-    );
+    if !silent.is_empty() {
+        why.push(format!("first start or upgrade {silent}, if you can"));
+    }
     let what = format!(
         "the archive {lack} of the kept database {era}, so no restore can get these commits"
     );

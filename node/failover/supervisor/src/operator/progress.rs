@@ -30,10 +30,14 @@ pub(super) fn is_of_upgrade(facts: &Facts) -> Option<bool> {
 
 /// Whether the running undo reverses an earlier undo, and so leads to the later of two databases.
 pub(super) fn is_reversing_undo(eras: &Eras) -> bool {
-    // In the stage `Open`, the current and the former era have already changed places.
+    let Some(operation) = &eras.operation else { return false };
+    let Some(former) = &eras.former else { return false };
+    let is_former_older = former.era.number < eras.current.number;
+    // An undo leads to the former era. In its last stage, `Open`, the current and the former era
+    // have already changed places.
     let has_changed = eras.stage() == Some(OperationStage::Open);
-    eras.operation.iter().any(|it| matches!(it.kind, OperationKind::Undo(_)))
-        && eras.former.iter().any(|it| (it.era.number < eras.current.number) == has_changed)
+    let leads_to_later = if has_changed { is_former_older } else { !is_former_older };
+    matches!(operation.kind, OperationKind::Undo(_)) && leads_to_later
 }
 
 /// The state of a restore or an upgrade, until `--finish`.
@@ -53,10 +57,12 @@ pub fn operation_text(facts: &Facts) -> Option<String> {
         OperationKind::Undo(_) => "the former database".to_owned(),
     };
     let name = facts.name(running.server);
+    if running.stage < OperationStage::StopPrimary && !facts.takes_part(running.server) {
+        return Some(format!(
+            "{name} prepares {what}, but does not answer; start it, or use --cancel"
+        ));
+    }
     Some(match running.stage {
-        _ if running.stage < OperationStage::StopPrimary && !facts.takes_part(running.server) => {
-            format!("{name} prepares {what}, but does not answer; start it, or use --cancel")
-        }
         OperationStage::Preparing | OperationStage::Accepted => format!("{name} prepares {what}"),
         OperationStage::Ready => {
             format!("{}; run `pgraft failover restore --accept` or `--cancel`", running.report)

@@ -92,7 +92,9 @@ fn abandon_furthest(facts: &Facts) -> Option<Advice> {
 /// A server that a take-over has closed can have more commits than the archive, or far fewer. The
 /// status does not read the archive, so the operator must compare them.
 fn abandon_closed(facts: &Facts) -> Option<Advice> {
-    let closed = facts.further_than(&ServerStatus::default())?;
+    // The caller has found no server that may be promoted, so any with WAL is a closed one.
+    let without_wal = ServerStatus::default();
+    let closed = facts.further_than(&without_wal)?;
     let mut advice = abandon(closed);
     let end = closed.wal.flush_lsn?;
     advice.text += &format!(", which loses less if the archive ends before {end}");
@@ -108,11 +110,14 @@ pub(super) fn without_take_over(facts: &Facts) -> Advice {
 pub(super) fn without_majority(facts: &Facts) -> Advice {
     let cluster = &facts.cluster;
     match facts.furthest() {
+        // The failover state machine is too old for a take-over.
         Some(server) if cluster.sites.is_unsupported => abandon(server),
+        // `furthest` leaves out closed servers. Only `abandon` can save their further WAL.
         Some(server) if let Some(closed) = facts.further_than(server) => {
             abandon(closed).or(Some(take_over(server)))
         }
-        // A take-over needs the keys of a node.
+        // A take-over needs the data of a Raft node. It may be unavailable if the server has not
+        // joined the last take-over's cluster, or if the own node does not answer (no `nodes`).
         Some(server) if server.membership.replaced || facts.nodes.is_empty() => {
             take_over(server).or(Some(abandon(server)))
         }
@@ -128,6 +133,7 @@ pub(super) fn without_majority(facts: &Facts) -> Advice {
 /// The remedy for servers that have lost their majority while they changed their database.
 fn take_over_with_kept(facts: &Facts) -> Option<Advice> {
     let era = facts.kept_era()?;
+    // Of the servers that keep that database, this one is preferred.
     let advice = take_over(facts.servers_keeping(era).max_by_key(|it| it.id == facts.own_id)?);
     let advice = match era.number == facts.cluster.eras.current.number {
         true => advice,
@@ -161,7 +167,10 @@ fn cancel(facts: &Facts) -> Advice {
 fn return_to_former(facts: &Facts) -> Option<Advice> {
     let eras = &facts.cluster.eras;
     let former = facts.cluster.eras.former.as_ref()?;
-    facts.answering().find(|it| it.eras.kept.contains(&former.era.number))?;
+    if !facts.answering().any(|it| it.eras.kept.contains(&former.era.number)) {
+        return None;
+    }
+    // A former era with a higher number was left by an undo, which `--cancel` reverses.
     Some(match former.era.number < eras.current.number {
         true => operation_command(facts, "--undo", |of_upgrade| EraRequest::Undo {
             of_upgrade,
@@ -197,7 +206,10 @@ pub(super) fn with_majority(facts: &Facts) -> Advice {
     let restores = |it: &Operation| {
         matches!(it.kind, OperationKind::Restore { .. }) && facts.takes_part(it.server)
     };
+    // An operation (a restore or an upgrade) replaces the database when `AwaitingQuorum` begins. In
+    // that stage the new database has no commits yet, so a return to the former is preferred.
     match (operation, facts.furthest()) {
+        // An accepted restore waits only for the old primary, whose database it replaces anyway.
         (Some(it), _) if it.stage == OperationStage::StopPrimary && restores(it) => {
             continue_operation(facts, it)
         }
@@ -207,16 +219,20 @@ pub(super) fn with_majority(facts: &Facts) -> Advice {
         {
             advice
         }
+        // A server has the database. `force` can promote only a voter.
         (_, Some(ServerStatus { id, name, .. })) if cluster.rule.voters.contains(id) => {
             let request = Request::Force { name: name.clone(), lose_commits: true };
             Advice::run(&format!("force {name}"), facts.own_id, request)
         }
         (_, Some(it)) => take_over(it),
+        // No server has the database. A restore goes on, and any other operation makes way for one.
         (Some(it), None) if it.stage < OperationStage::AwaitingQuorum && restores(it) => {
             continue_operation(facts, it)
         }
         (Some(it), None) if it.stage < OperationStage::AwaitingQuorum => cancel(facts),
         (_, None) => {
+            // Restore on a readable server if possible, and then rather not on an asynchronous
+            // standby (`copies`). A delayed standby with a former database is `left_behind`.
             let able =
                 facts.answering().filter(|it| facts.takes_part(it.id) && !it.eras.left_behind);
             let on = able.max_by_key(|it| (it.health.consistent, !cluster.copies.contains(&it.id)));
