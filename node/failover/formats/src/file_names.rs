@@ -38,7 +38,7 @@ pub fn timeline_of(name: &str) -> Option<Timeline> {
     let is_segment = stem.len() == XLOG_FNAME_LEN;
     let is_history = stem.len() == DIGITS_PER_NUMBER && suffix.starts_with("history");
     let is_hex = stem.bytes().all(|byte| byte.is_ascii_hexdigit());
-    nth_number(stem, 0).filter(|_| (is_segment || is_history) && is_hex).map(Timeline)
+    if (is_segment || is_history) && is_hex { leading_timeline(stem) } else { None }
 }
 
 fn nth_number(name: &str, index: usize) -> Option<u32> {

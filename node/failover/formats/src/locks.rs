@@ -30,6 +30,7 @@ pub struct PossibleDrop {
 impl PossibleDrop {
     /// Searches the WAL after `replay_end` for the second step. If it is there, a database is
     /// invalid at `replay_end`, and this returns the last LSN at which nothing was locked.
+    /// `None` means that no drop was found, also if the WAL ends or cannot be read.
     pub fn confirm<S: PageSource>(
         self,
         reader: &mut RecordReader<S>,
@@ -41,6 +42,8 @@ impl PossibleDrop {
             if matches!(record.kind, RecordKind::HeapInplace | RecordKind::HeapDelete)
                 && record.shared_relfilenode() == Some(self.relfilenode)
             {
+                // Rows are not compared, so the next change of `pg_database` decides. Another
+                // in-place update may begin a drop of its own, to which a later delete belongs.
                 return (record.kind == RecordKind::HeapDelete).then_some(self.last_unlocked);
             }
             lsn = record.next;
@@ -74,8 +77,12 @@ impl LockTracker {
     pub fn apply(&mut self, record: &Record, lsn: Lsn) {
         let xid = record.xid;
         let has_xid = xid != pg::InvalidTransactionId;
+        // Until an in-place update shows the relfilenode of `pg_database`, its OID is used. The two
+        // are equal unless the catalog has been rewritten.
         let pg_database = self.possible_drop.map_or(pg::DatabaseRelationId, |it| it.relfilenode);
-        self.last_unlocked = self.locked_since().unwrap_or(lsn);
+        if self.locked.is_empty() {
+            self.last_unlocked = lsn;
+        }
         match record.kind {
             // A checkpoint logs all locks again, without an xid, and possibly after their release.
             RecordKind::StandbyLock if has_xid && let Some(relation) = record.locked_relation() => {
@@ -83,6 +90,8 @@ impl LockTracker {
             }
             RecordKind::SmgrCreate if has_xid && let Some(new) = record.created_relfilenode() => {
                 self.created.entry(xid).or_default().insert(new);
+                // The lock on a new table can be logged before its creation. It is taken back here,
+                // because nobody else can see that table.
                 self.locked.entry(xid).or_default().remove(&new);
                 self.locked.retain(|_, relations| !relations.is_empty());
             }
@@ -91,6 +100,8 @@ impl LockTracker {
                 self.possible_drop = Some(PossibleDrop { relfilenode, last_unlocked });
             }
             RecordKind::HeapDelete if record.shared_relfilenode() == Some(pg_database) => {
+                // The database has been invalid since the first step, so the lock is backdated to
+                // it. That step is unknown if it precedes the first record that was applied.
                 if let Some(first_step) = self.possible_drop {
                     self.last_unlocked = first_step.last_unlocked;
                 }
@@ -101,10 +112,12 @@ impl LockTracker {
                 self.end_transactions(&record.subtransactions().unwrap_or_default());
             }
             // The offset of the prepared transaction's xid depends on the major version, so every
-            // number in the record is taken for an xid.
+            // number in the record is taken for an xid. A number that happens to equal the xid of
+            // another transaction releases that one's locks, too.
             RecordKind::CommitPrepared | RecordKind::AbortPrepared => {
                 self.end_transactions(&read_u32_array(record.main_data()));
             }
+            // A shutdown or a promotion ends the running transactions without an abort record.
             RecordKind::CheckpointShutdown | RecordKind::EndOfRecovery => {
                 *self = LockTracker::default();
             }

@@ -73,6 +73,7 @@ impl<S: PageSource> RecordReader<S> {
     /// Whether the unreadable record at `lsn` may be valid, and only lacks its part after `end`. A
     /// damaged length looks the same, until the header of the next page contradicts it.
     pub fn may_continue(&mut self, lsn: Lsn, end: Lsn) -> bool {
+        // The `+ 1` moves on even if `lsn` is itself the start of a page.
         let next_page = (lsn + 1).align_up(self.sizes.page_bytes);
         let has_next_header = end >= next_page + pg::SizeOfXLogShortPHD;
         (!has_next_header || self.is_length_confirmed(lsn, next_page))
@@ -141,6 +142,8 @@ impl<S: PageSource> RecordReader<S> {
 
     /// Whether the record at `lsn`, according to its length, ends after `end`, the end of a page.
     fn extends_beyond(&mut self, lsn: Lsn, end: Lsn) -> bool {
+        // Counts the pages or segments that begin in `lsn..end`. Their headers take up LSNs, but
+        // are not part of the record's length.
         let boundaries =
             |unit_bytes: u64| end.0.div_ceil(unit_bytes).saturating_sub(lsn.0.div_ceil(unit_bytes));
         let long_header_extra = pg::SizeOfXLogLongPHD - pg::SizeOfXLogShortPHD;
@@ -156,6 +159,7 @@ impl<S: PageSource> RecordReader<S> {
         let bytes_in_page = self.sizes.page_bytes - start.offset_in(self.sizes.page_bytes);
         let mut rest_of_page = Vec::new();
         self.read(start, bytes_in_page as usize, |piece| rest_of_page.extend(piece))?;
+        // A header that continues on the next page cannot be judged.
         let Some((header, body)) = rest_of_page.split_at_mut_checked(SizeOfXLogRecord) else {
             return Ok(false);
         };
@@ -164,11 +168,15 @@ impl<S: PageSource> RecordReader<S> {
             return Ok(true);
         }
         let mut body_crc = 0;
-        Ok(body.iter().zip(SizeOfXLogRecord as u32 + 1..).any(|(last_byte, length)| {
+        // Try each byte of the page as the last one of the record.
+        for (last_byte, length) in body.iter().zip(SizeOfXLogRecord as u32 + 1..) {
             body_crc = crc32c::crc32c_append(body_crc, &[*last_byte]);
             XLogRecord::xl_tot_len.write(header, length);
-            has_valid_crc(header, body_crc)
-        }))
+            if has_valid_crc(header, body_crc) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Passes `length` bytes of WAL to `consume`, without the page headers. Returns their end.
@@ -222,6 +230,8 @@ mod tests {
 
     #[test]
     fn the_next_page_tells_a_damaged_length_from_a_record_that_continues() {
+        // The second page announces 5000 more bytes. The first holds 984 bytes of a record at 0
+        // (after the long header of 40), or 8 of one at 1016. So 9000 is a damaged length.
         for (lsn, right_length) in [(0, 5984), (1016, 5008)] {
             let may_continue = |length, end| {
                 let mut reader = reader_with_length(lsn, length);
@@ -250,6 +260,7 @@ mod tests {
             let page = [&[0; 40][..], &record(880, 0), &last[..104]].concat();
             RecordReader::new(page, SIZES).is_incomplete(Lsn(920), Lsn(end))
         };
+        // A record of 105 bytes is cut, but only the end of the page (1024) is a plausible cut.
         assert!(is_incomplete(&record(105, 40), 1024) && !is_incomplete(&record(105, 40), 1000));
         assert!(!is_incomplete(&[0; 104], 1024) && !is_incomplete(&[9; 104], 1024));
         for bit in 0..104 * 8 {
@@ -261,6 +272,7 @@ mod tests {
 
     #[test]
     fn a_record_that_ends_with_its_page_is_not_cut() {
+        // `room` is `end - lsn` without the page headers: 40 bytes at 0 and 4096, otherwise 24.
         for (lsn, end, room) in [(0, 1024, 984), (1016, 2048, 1008), (1000, 5120, 4008)] {
             for length in [room, room + 1] {
                 let is_cut = reader_with_length(lsn, length).extends_beyond(Lsn(lsn), Lsn(end));

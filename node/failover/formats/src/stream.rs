@@ -23,6 +23,7 @@ pub struct ExpectedPages {
 }
 
 impl ExpectedPages {
+    /// Whether a page header has the expected values. Remembers the first magic number.
     fn accept(&mut self, header: &[u8], page_start: Lsn) -> bool {
         self.magic = self.magic.or(page::magic(header));
         let has_right_timeline = page::timeline(header).is_some_and(|timeline| {
@@ -77,13 +78,16 @@ impl StreamValidator {
             let page_start = lsn.align_down(sizes.page_bytes);
             let header_bytes = sizes.header_bytes(page_start);
             let up_to = |end: Lsn| &bytes[..bytes.len().min(end.bytes_since(lsn) as usize)];
+            // The next bytes are padding before a record, a page header, or part of a record.
+            // `None` means that they are damaged.
             let consumed = if lsn < self.record_start {
                 Some(up_to(self.record_start).len())
             } else if lsn < page_start + header_bytes {
                 let piece = up_to(page_start + header_bytes);
                 self.page_header.extend(piece);
-                let is_incomplete = self.page_header.len() < header_bytes as usize;
-                (is_incomplete || self.begin_page(page_start)).then_some(piece.len())
+                let is_complete = self.page_header.len() >= header_bytes as usize;
+                let is_valid = if is_complete { self.begin_page(page_start) } else { true };
+                is_valid.then_some(piece.len())
             } else {
                 self.feed_record(lsn, up_to(page_start + sizes.page_bytes))
             };
@@ -99,14 +103,17 @@ impl StreamValidator {
         let header = std::mem::take(&mut self.page_header);
         let flags = XLogPageHeaderData::xlp_info.read(&header).expect("the header is complete");
         let has_flag = |flag: u16| flags & flag != 0;
-        let continued_bytes = XLogPageHeaderData::xlp_rem_len
-            .read(&header)
-            .filter(|_| has_flag(pg::XLP_FIRST_IS_CONTRECORD))
-            .map(|bytes| bytes as usize);
+        // What the page says is left of a record that began on an earlier page.
+        let continued_bytes = if has_flag(pg::XLP_FIRST_IS_CONTRECORD) {
+            XLogPageHeaderData::xlp_rem_len.read(&header).map(|bytes| bytes as usize)
+        } else {
+            None
+        };
         // After a crash, PostgreSQL abandons a record whose end it had not written.
         let abandons_record = has_flag(pg::XLP_FIRST_IS_OVERWRITE_CONTRECORD);
         let is_first_checked_page = self.began_inside_record && self.remaining_bytes.is_none();
         if abandons_record || is_first_checked_page {
+            // There is no earlier length to compare with, so the page header is believed.
             self.remaining_bytes = continued_bytes;
             self.began_inside_record = continued_bytes.is_some();
             self.body_crc = 0;
@@ -134,7 +141,8 @@ impl StreamValidator {
             self.body_crc = crc32c::crc32c_append(self.body_crc, bytes);
             self.remaining_bytes = Some(wanted - bytes.len());
         }
-        let is_valid = self.remaining_bytes != Some(0) || self.end_record(lsn + bytes.len() as u64);
+        let is_complete = self.remaining_bytes == Some(0);
+        let is_valid = if is_complete { self.end_record(lsn + bytes.len() as u64) } else { true };
         is_valid.then_some(bytes.len())
     }
 
@@ -151,6 +159,7 @@ impl StreamValidator {
         };
         self.record_start =
             end.align_up(if skips_segment { segment_bytes } else { pg::MAXIMUM_ALIGNOF });
+        // If the switch was only a guess, the next segment can begin inside a record again.
         self.began_inside_record &= skips_segment;
         self.record_header.clear();
         self.remaining_bytes = None;
@@ -205,6 +214,7 @@ mod tests {
                 if at.is_multiple_of(SIZES.page_bytes as usize) {
                     let continued_bytes = (written > 0).then_some(length - written);
                     wal.extend(page_header(Lsn(at as u64), continued_bytes));
+                    // The magic number; the timeline and the address; the rest of a long header.
                     checked.extend(at..at + xlp_info.offset);
                     checked.extend(at + xlp_tli.offset..at + xlp_rem_len.offset);
                     checked.extend(at + pg::SizeOfXLogShortPHD as usize..wal.len());
@@ -228,6 +238,8 @@ mod tests {
 
     #[test]
     fn good_wal_passes_from_each_segment_however_it_is_cut() {
+        // The first record's length moves the switch across the boundaries of pages and of the
+        // segment. The record of 700 bytes makes a later segment begin inside a record.
         for first in 25..450 {
             let (wal, _) = wal(&[first, SWITCH, 700, 30, 55]);
             for (from, size) in [(0, 1), (0, 13), (512, 100), (1024, 9999)] {

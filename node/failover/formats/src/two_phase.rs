@@ -57,11 +57,11 @@ fn xid_of(name: &str) -> Option<u32> {
     // From PostgreSQL 17 on, the name begins with the xid's epoch.
     let has_epoch = name.len() == 2 * XID_HEX_DIGITS;
     let digits = if has_epoch { name.get(XID_HEX_DIGITS..)? } else { name };
-    u32::from_str_radix(digits, 16).ok().filter(|_| digits.len() == XID_HEX_DIGITS)
+    if digits.len() == XID_HEX_DIGITS { u32::from_str_radix(digits, 16).ok() } else { None }
 }
 
-/// The checkpoint at which recovery begins: that of `backup_label`, or that of the control file if
-/// the label is empty. Returns `None` if the WAL lacks the label's checkpoint.
+/// The checkpoint at which recovery begins. It is the control file's, unless `backup_label` has a
+/// readable location of another one. That one is read from the WAL; `None` if it is not there.
 pub fn recovery_checkpoint<S: PageSource>(
     backup_label: &str,
     control: &ControlData,

@@ -8,6 +8,8 @@ use pgraft_run_types::status::{Role, ServerStatus};
 
 /// The lag that `/readiness` allows by default, as in Patroni.
 const READY_LAG_BYTES: u64 = 1 << 20;
+/// A limit that only requires a standby to know its lag, which it does while it has a primary.
+const ANY_KNOWN_LAG: u64 = u64::MAX;
 
 /// A condition that a server must meet.
 #[derive(Clone, Copy, Debug)]
@@ -43,8 +45,10 @@ impl Standbys {
     /// has not caught up since it was created, restored or rewound, so its data can have any age.
     fn include(self, server: &ServerStatus) -> bool {
         let is_near = |max| server.wal.lag_bytes.is_some_and(|lag| lag <= max);
-        let has_current_data =
-            server.works() && server.wal.fresh != Some(false) && server.delay.is_none();
+        // Only a standby with `fresh_reads` reports whether it shows every acknowledged commit.
+        let is_stale = server.wal.fresh == Some(false);
+        // `works` means open, and fit apart from a defect such as a missing library.
+        let has_current_data = server.works() && !is_stale && server.delay.is_none();
         let is_of_kind = match self.kind {
             StandbyKind::Any => true,
             StandbyKind::Synchronous => server.membership.voter,
@@ -104,7 +108,7 @@ fn lag_max(query: &str) -> Result<Option<u64>, String> {
     for (name, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
         match name {
             "lag" => max = Some(units::bytes(&value.replace("%20", " ").replace('+', " "))?),
-            "replication_state" if value == "streaming" => max = max.or(Some(u64::MAX)),
+            "replication_state" if value == "streaming" => max = max.or(Some(ANY_KNOWN_LAG)),
             _ if name == "replication_state" || name.starts_with("tag_") => {
                 return Err(format!("no server of pgraft has {name}={value}"));
             }

@@ -124,6 +124,8 @@ async fn get(uri: &Uri, data_dir: &Path) -> Response<String> {
         Ok(check) => check,
         Err(why) => return error(UNAVAILABLE, &why),
     };
+    // What remains is a health check, `/patroni` or `/metrics`. These need only this server, which
+    // is the only one in the answer to `Own`.
     let overview = failover::ask(data_dir, control::Request::Own).await;
     let Some((overview, own)) = overview.as_ref().and_then(|it| Some((it, it.servers.first()?)))
     else {
@@ -151,7 +153,10 @@ async fn cluster_json(path: &str, data_dir: &Path) -> Option<Value> {
     let permit = PERMITS.acquire().await;
     let data_dir = data_dir.to_owned();
     // The closure owns the permit, because its thread stays busy even if the client leaves.
-    let ask = move || (control::ask(&data_dir, &request, CONNECTION_TIME / 2), permit).0;
+    let ask = move || {
+        let _permit = permit;
+        control::ask(&data_dir, &request, CONNECTION_TIME / 2)
+    };
     Some(match tokio::task::spawn_blocking(ask).await.ok()?.ok()? {
         control::Response::Servers(overview) => patroni::cluster(&overview),
         control::Response::Data(it) if path == "/config" => patroni::config(&from_value(it).ok()?),
@@ -242,6 +247,7 @@ mod tests {
         let address = start(folder.path());
         let socket = control_socket(folder.path());
         std::thread::spawn(move || answer_as_standby(&socket));
+        // A client that sends nothing must not block the others.
         let _silent_client = std::net::TcpStream::connect(address).unwrap();
         for (path, status, text) in [
             ("/replica", 200, r#""role":"standby""#),
@@ -273,6 +279,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let address = start(folder.path());
         assert_eq!(send(address, "GET /liveness HTTP/1.0").0, 503);
+        // Now the socket exists, but nobody accepts its connections.
         let _frozen = control_socket(folder.path());
         let (status, body) = send(address, "GET /liveness HTTP/1.0");
         assert!(status == 503 && body.contains("does not answer"), "{status} {body}");

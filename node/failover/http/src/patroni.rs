@@ -18,8 +18,10 @@ fn is_primary(server: &ServerStatus) -> bool {
 }
 
 fn state(server: &ServerStatus) -> &'static str {
+    if server.open {
+        return "running";
+    }
     match server.role {
-        _ if server.open => "running",
         Role::Copying | Role::Rewinding => "creating replica",
         Role::Stopping => "stopping",
         _ if server.running => "starting",
@@ -42,6 +44,7 @@ fn without_empty_fields(mut object: Value) -> Value {
 /// The body of `/patroni`, which describes this server.
 pub(super) fn server(overview: &Overview, own: &ServerStatus) -> Value {
     let postgres = &own.postgres;
+    // In Patroni's words, the primary is the leader, and its cluster is then locked.
     let is_leader = is_primary(own);
     let xlog = match is_leader {
         true => json!({ "location": own.wal.flush_lsn }),
@@ -50,7 +53,9 @@ pub(super) fn server(overview: &Overview, own: &ServerStatus) -> Value {
             "replayed_location": own.wal.replay_lsn,
         }),
     };
-    let known = Some(postgres).filter(|it| it.version > 0);
+    // The version is 0 until PostgreSQL has answered after its start.
+    let known = if postgres.version > 0 { Some(postgres) } else { None };
+    let has_no_primary = own.wal.lag_bytes.is_none();
     without_empty_fields(json!({
         "state": state(own),
         "role": if is_leader { "primary" } else { "replica" },
@@ -60,7 +65,7 @@ pub(super) fn server(overview: &Overview, own: &ServerStatus) -> Value {
         "timeline": own.wal.timeline,
         "replication_state": is_streaming(own).then_some("streaming"),
         "quorum_standby": own.membership.voter && !is_leader,
-        "cluster_unlocked": own.wal.lag_bytes.is_none(),
+        "cluster_unlocked": has_no_primary,
         "pause": overview.paused,
         "pending_restart": !postgres.pending_restart.is_empty(),
         "database_system_identifier": overview.system,
@@ -78,6 +83,7 @@ pub(super) fn health(overview: &Overview, own: &ServerStatus) -> Value {
 /// The body of `/cluster`, which lists all servers.
 pub(super) fn cluster(overview: &Overview) -> Value {
     let member = |server: &ServerStatus| {
+        // An IPv6 address needs brackets in a URL.
         let host = if server.process.host.contains(':') {
             format!("[{}]", server.process.host)
         } else {
@@ -86,11 +92,10 @@ pub(super) fn cluster(overview: &Overview) -> Value {
         let is_leader =
             is_primary(server) && (server.open || overview.primary.as_ref() == Some(&server.name));
         // The primary knows the lag of a dead server, but check_patroni then needs its timeline.
-        let lag = server
-            .wal
-            .timeline
-            .and(server.wal.lag_bytes)
-            .map_or(json!("unknown"), |bytes| json!(bytes));
+        let lag = match server.wal.lag_bytes {
+            Some(bytes) if server.wal.timeline.is_some() => json!(bytes),
+            _ => json!("unknown"),
+        };
         let standby_role = if server.membership.voter { "quorum_standby" } else { "replica" };
         let mut fields = without_empty_fields(json!({
             "name": server.name,
@@ -107,6 +112,7 @@ pub(super) fn cluster(overview: &Overview) -> Value {
         fields["timeline"] = json!(server.wal.timeline);
         fields
     };
+    // The scope is Patroni's name of the cluster. Any running server can supply it.
     let named = overview.servers.iter().find(|server| server.running);
     without_empty_fields(json!({
         "members": Vec::from_iter(overview.servers.iter().map(member)),
@@ -118,6 +124,7 @@ pub(super) fn cluster(overview: &Overview) -> Value {
 /// The body of `/config`. Commands and the settings of extensions can contain passwords, and are
 /// hidden. The version is included, so that the text also changes when a hidden value does.
 pub(super) fn config(AcceptedSettings { version, settings }: &AcceptedSettings) -> Value {
+    // The texts of `pg_hba.conf` and `pg_ident.conf` are stored as settings, and are left out.
     let values = settings.iter().filter(|(name, _)| !AUTH_FILES.contains(&name.as_str()));
     let values = values.map(|(name, value)| {
         let is_secret = name.contains('.') || name.ends_with("command");

@@ -46,7 +46,10 @@ use crate::scope::{run_blocking, with_timeout};
 use crate::slots::Slots;
 use crate::sql::{self, ARCHIVE_SLOT as SLOT};
 
+/// How long a query or a write of the persistent state may take.
 const LIMIT: Duration = Duration::from_secs(10);
+/// The lowest LSN at which a slot keeps WAL. With LSN 0, it would keep none.
+const FIRST_VALID_LSN: Lsn = Lsn(1);
 
 const ARCHIVER_STATS_SQL: &str = "SELECT archived_count, failed_count, last_failed_wal,
     concat(current_setting('archive_command'), current_setting('archive_library', true)) <> ''
@@ -77,6 +80,7 @@ pub(crate) struct Archive {
     /// On a standby: since when the primary lacks files for the archive, which it may have.
     wal_requested_since: Cell<Option<Instant>>,
     /// Whether this standby has some of these files, for which the primary has no room yet.
+    /// `None` until it has answered the primary's present request.
     owes_wal: Cell<Option<bool>>,
     /// The sender of the last pulse, if its archiver works.
     successor: Cell<Option<ArchivingPrimary>>,
@@ -126,6 +130,8 @@ impl Archive {
         }
     }
 
+    /// How long the oldest file has waited; zero on a standby. The keeper holds this server's
+    /// decisions, and `gate_leads` says that its replication proxy works as that of a primary.
     pub(crate) fn archive_delay(&self) -> Duration {
         let writes =
             self.hub.keeper().gate_leads() || self.hub.keeper().phase() == Phase::Abandoned;
@@ -150,13 +156,18 @@ impl ArchiveInPulses for Archive {
         pg_wal_if_archiving(self.hub).is_some() && self.backlog.borrow().archiver_works()
     }
 
-    /// This must precede [`Slots::note_listing`], because it compares the epoch with that of the
-    /// previous listing.
+    /// Notes whether the primary of this epoch (term of office) asks for files, and whether its
+    /// archiver works. This must precede [`Slots::note_listing`], so that `listed_epoch` is still
+    /// the epoch of the previous pulse.
     fn on_pulse(&self, epoch: Epoch, lacks_wal: bool, archives: bool) {
         let is_same_request = lacks_wal && self.slots.listed_epoch() == epoch;
-        let since = self.wal_requested_since.get().filter(|_| is_same_request);
-        self.wal_requested_since.set(since.or_else(|| lacks_wal.then(Instant::now)));
-        self.owes_wal.set(self.owes_wal.get().filter(|_| is_same_request));
+        if !is_same_request {
+            self.wal_requested_since.set(None);
+            self.owes_wal.set(None);
+        }
+        if lacks_wal && self.wal_requested_since.get().is_none() {
+            self.wal_requested_since.set(Some(Instant::now()));
+        }
         self.successor.set(archives.then_some(ArchivingPrimary { epoch, lacks_wal }));
     }
 }
@@ -168,6 +179,7 @@ pub(crate) fn pg_wal_if_archiving(hub: &Hub) -> Option<WalFolder> {
     Some(WalFolder::new(&hub.options.pgdata, instance.segment_bytes))
 }
 
+/// Whether this is an abandoned server that has finished its recovery, and takes commits.
 fn is_alone(hub: &Hub) -> bool {
     hub.keeper().phase() == Phase::Abandoned && serves_alone(hub)
 }
@@ -175,7 +187,7 @@ fn is_alone(hub: &Hub) -> bool {
 /// The timeline of a primary or an abandoned server that archives, and has inherited its files.
 fn own_timeline(hub: &Hub) -> Option<Timeline> {
     let writes = matches!(hub.keeper().phase(), Phase::Primary | Phase::Abandoned);
-    hub.instance().filter(|_| writes)?.own_timeline.get()
+    if writes { hub.instance()?.own_timeline.get() } else { None }
 }
 
 /// Changes the backlog and the files in `archive_status`, on another thread.
@@ -209,13 +221,17 @@ async fn wake_archiver(hub: &Hub, archive: &Archive) -> Result<()> {
 pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
     let instance = hub.running_instance()?;
     let is_alone = is_alone(hub);
+    // A primary inherits before its promotion. An abandoned server does it here, after each start.
     if is_alone && own_timeline(hub).is_none() && instance.configured.get("archive_mode") != "off" {
         inherit::after_leaving(hub, archive).await?;
     }
     let Some(timeline) = own_timeline(hub) else { return Ok(()) };
+    // True while inherited files are pending. An error of their review is returned only at the end,
+    // so that the end of the archive still advances.
     let has_inherited = archive.backlog.borrow().has_inherited();
     let reviewed =
         if has_inherited { review_backlog(hub, archive, is_alone).await } else { Ok(()) };
+    // Commits up to here may be acknowledged. The LSN is invalid until there is such a point.
     let confirmed = Position { timeline, lsn: *hub.released_lsn().borrow() };
     let advance = move |backlog: &mut ArchiveBacklog, pg_wal: &mut WalFolder| {
         Ok((
@@ -244,8 +260,9 @@ pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
 async fn review_backlog(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<()> {
     let row = with_timeout(LIMIT, sql::read_as(hub, sql::LOGICAL_REPLICATION, ARCHIVER_STATS_SQL))
         .await?;
-    let members = hub.keeper().cluster().filter(|_| !is_alone).map(|it| it.members.clone());
-    let mut others = BTreeSet::from_iter(members.unwrap_or_default().into_keys());
+    let members = hub.keeper().cluster().map(|it| it.members.clone()).unwrap_or_default();
+    // The servers that may have a missing file. An abandoned server can ask none.
+    let mut others = if is_alone { BTreeSet::new() } else { members.into_keys().collect() };
     others.retain(|id| Some(*id) != hub.keeper().id());
     let review = move |backlog: &mut ArchiveBacklog, pg_wal: &mut WalFolder| {
         if let [archived, failed, name, has_command] = &row[..] {
@@ -260,7 +277,8 @@ async fn review_backlog(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<
         }
         let has_room = backlog.fetchable_segments(pg_wal)? > 0;
         require(!backlog.would_remove_own_wal(), "a primary must not remove its own WAL")?;
-        if let count @ 1.. = backlog.make_room(pg_wal)? {
+        let count = backlog.make_room(pg_wal)?;
+        if count > 0 {
             tracing::warn!(
                 "the disk of the WAL is nearly full, so {count} unarchived files from other \
                  servers are removed; they are fetched again when there is room"
@@ -271,6 +289,7 @@ async fn review_backlog(hub: &Hub, archive: &Archive, is_alone: bool) -> Result<
     let (count, has_room) =
         change_backlog(hub.options, archive, hub.running_instance()?.segment_bytes, review).await?;
     wake_archiver(hub, archive).await?;
+    // `count` files are still lacking. Without room, the disk is the cause, not an absent server.
     if count > 0 && has_room {
         return retryable(format!(
             "the archive waits for absent servers, which may have {count} of its files"
@@ -316,21 +335,28 @@ pub(crate) async fn advance_slot(
     };
     let wanted = {
         let keeper = hub.keeper();
+        // The slot stays as it is during a change of the role, and while a standby catches up.
         if !keeper.phase().is_steady() || !(keeper.has_caught_up() || keeper.gate_leads()) {
             return Ok(());
         }
-        keeper.persistent_state().archived.map(|it| match keeper.replayed() {
-            _ if keeper.gate_leads() => archive.backlog.borrow().slot_lsn(it.lsn),
-            // The slot of a standby cannot pass its replay.
-            end => it.lsn.min(end.align_down(pg_wal.segment_bytes)),
+        keeper.persistent_state().archived.map(|archive_end| {
+            if keeper.gate_leads() {
+                // On a nearly full disk, this can be later than the end of the archive.
+                archive.backlog.borrow().slot_lsn(archive_end.lsn)
+            } else {
+                // The slot of a standby cannot pass its replay.
+                archive_end.lsn.min(keeper.replayed().align_down(pg_wal.segment_bytes))
+            }
         })
     };
     let state = Some(ArchiveSlotState { postmaster: instance.pid, lsn: wanted });
     if *kept == state {
         return Ok(());
     }
-    let statements = wanted
-        .map_or_else(drop_slot_sql, |lsn| sql::advance_slot_statements(SLOT, lsn.max(Lsn(1))));
+    let statements = match wanted {
+        Some(lsn) => sql::advance_slot_statements(SLOT, lsn.max(FIRST_VALID_LSN)),
+        None => drop_slot_sql(),
+    };
     sql::run(hub, &statements).await?;
     *kept = state;
     Ok(())

@@ -84,7 +84,8 @@ impl Configuration {
     /// data directory is empty, the spare copy of the files and the accepted version are used.
     pub(crate) async fn setting(&self, name: &str) -> Result<String> {
         let own = writing::configured_value(self.hub.programs, self.hub.options, name).await?;
-        if major_of(&self.hub.options.pgdata)?.is_some() {
+        let has_data_directory = major_of(&self.hub.options.pgdata)?.is_some();
+        if has_data_directory {
             return Ok(if own.is_empty() {
                 self.cluster_value(name).unwrap_or_default()
             } else {
@@ -155,9 +156,12 @@ async fn write(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let known = config.known.borrow().clone();
     let rollout = hub.keeper().rollout().clone();
     let good = known.versions[&rollout.stored.good].clone();
+    // The keeper learns of changed rules before any of the steps below can fail.
     if AUTH_FILES.iter().any(|name| settings.get(*name) != good.get(*name)) {
         config.notify_keeper(SettingsEvent::NewRules(number));
     }
+    // `is_stored` says that this server's file of versions exists. It is created before the first
+    // change of PostgreSQL's files, so that a later start knows that it must write them.
     if !known.is_stored && number == 0 {
         return Ok(());
     } else if !known.is_stored {
@@ -169,16 +173,20 @@ async fn write(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
         settings.retain(|name, _| !is_rules(name));
         settings.extend(good.into_iter().filter(|(name, _)| is_rules(name)));
     }
+    // If a newer version has failed here, but its `pg_hba` works by itself, that one is used.
     let settings = known.with_rescued_hba(number, settings);
     writing::check(hub.programs, hub.options, &settings).await?;
     let is_empty = settings.is_empty();
     let pgdata = hub.options.pgdata.clone();
+    // For each file of rules: write the cluster's text, restore the server's own, or do nothing.
     let sharing = AUTH_FILES.map(|name| known.sharing(&rollout, name, settings.get(name)));
     let main_file = writing::write(hub.programs, hub.options, &settings, sharing).await?;
     config.known.borrow_mut().main_file = Some(main_file.clone());
     config.known.borrow_mut().in_files = settings;
-    match run_blocking(move || (!is_empty).then(|| writing::include(&main_file, &pgdata))).await {
-        Some(Err(error)) if number > rollout.stored.good => Err(error),
+    // The main file (`postgresql.conf`) gets the `include` line only if there are settings.
+    let include = move || if is_empty { Ok(false) } else { writing::include(&main_file, &pgdata) };
+    match run_blocking(include).await {
+        Err(error) if number > rollout.stored.good => Err(error),
         // Only a new version fails for a read-only main file, which must not keep the server from
         // starting. `rollout::keep_included` reports the error.
         _ => Ok(()),
@@ -211,7 +219,8 @@ pub(crate) async fn forget_earlier_cluster(hub: &Hub, config: &Configuration) ->
     }
     let path = versions::path(hub.options);
     run_blocking(move || files::remove(&path)).await?;
-    config.known.replace(KnownVersions::read(hub.options).0);
+    let (only_version_0, _) = KnownVersions::read(hub.options);
+    config.known.replace(only_version_0);
     config.notify_keeper(SettingsEvent::Forgotten);
     Ok(true)
 }

@@ -53,10 +53,12 @@ pub(crate) async fn serve(parts: &'static Parts, listener: UnixListener) {
 /// client disconnects: its checks take long, and nothing else shows or cancels them.
 async fn handle_request(parts: &'static Parts, link: &mut Link) -> Result<Response> {
     let request = link.receive().await?;
+    // `Begin` wraps another request, together with the operator's consent to its losses.
     let inner = if let Request::Begin(inner, _) = &request { &**inner } else { &request };
     let needs_client = matches!(inner, Request::Era(Upgrade { .. }));
     tokio::select! {
         biased;
+        // The client sends nothing more, so the socket becomes readable only when it closes.
         () = link.readable(), if needs_client => retryable("the command has ended"),
         response = respond(parts, request) => response,
     }
@@ -77,6 +79,7 @@ async fn respond(parts: &'static Parts, request: Request) -> Result<Response> {
         Request::Config(request) => settings::respond(parts, request).await,
         Request::Begin(request, consent) => Box::pin(plans::begin(parts, &request, consent)).await,
         Request::Watch(goal) => Ok(plans::progress(parts, plans::parse(goal)?).await),
+        // The progress of the running restore or major upgrade.
         Request::Era(Progress) => Ok(plans::progress(parts, Goal::OperationIdle).await),
         Request::History => {
             let history = hub.node.query(pgraft_failover::Query::History).await?;

@@ -43,7 +43,8 @@ pub(super) async fn record_gap(
         );
         return Ok(());
     }
-    let (file, line) = (gap_file(options), format!("{name}\n"));
+    let file = gap_file(options);
+    let line = format!("{name}\n");
     run_blocking(move || files::write(&file, line)).await?;
     tracing::error!("{why} {name}, so the archive may lack it; make a new base backup");
     read_gap(options, archive).await
@@ -63,14 +64,19 @@ pub(crate) fn status_notes(hub: &Hub, archive: &Archive) -> Vec<String> {
         let file = gap_file(hub.options);
         format!("the archive may lack {name} (make a base backup, then remove {})", file.display())
     }));
-    let Some((own, instance)) = own_timeline(hub).zip(hub.instance()) else { return faults };
+    // The other notes apply only to a server that writes and archives a timeline of its own.
+    let Some(own) = own_timeline(hub) else { return faults };
+    let Some(instance) = hub.instance() else { return faults };
     let backlog = archive.backlog.borrow();
     let history = archive.lacks_history.get().then_some(WalFile::History(own));
+    // Name the first file of the predecessors that is not archived, or else the own history file.
     faults.extend(backlog.pending().chain(history).next().map(|first| {
         let first = WalFolder::new(&hub.options.pgdata, instance.segment_bytes).file_name(first);
         format!("a recovery does not reach timeline {own} until the archive has {first}")
     }));
     faults.extend(archive.foreign.get().map(|foreign| match foreign {
+        // The next promotion begins a timeline above a passable one. That helps only the primary of
+        // a cluster (`gate_leads`), not a server that has left its cluster.
         ForeignTimeline::Passable(last) if hub.keeper().gate_leads() => format!(
             "a recovery from the archive follows timeline {last} of another server (end that \
              server's archiving, then run `pgraft failover switch` or `pgraft failover restart`)"

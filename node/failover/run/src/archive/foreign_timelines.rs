@@ -17,6 +17,8 @@ use crate::postgres::timelines::TimelineFiles;
 use crate::scope::{run_blocking, with_timeout};
 use crate::slots::Slots;
 
+/// Lower than every real timeline.
+const NO_TIMELINE: Timeline = Timeline(0);
 const SEARCH_EVERY: Duration = Duration::from_secs(30);
 /// How long a planned change of the primary waits for the archive.
 const SWITCHOVER_LIMIT: Duration = Duration::from_secs(3);
@@ -46,7 +48,7 @@ async fn search(
 }
 
 /// Tells the state machine the last timeline in the archive, and whether promotions may skip a
-/// number.
+/// number, which another program may take before the next search.
 async fn report(hub: &Hub, slots: &Slots, search: Option<&TimelineSearch>) -> Result<()> {
     // A skipped number needs a placeholder history file in the archive. A program that streams the
     // WAL through a slot, such as `pg_receivewal`, would not get that file.
@@ -54,17 +56,19 @@ async fn report(hub: &Hub, slots: &Slots, search: Option<&TimelineSearch>) -> Re
         && super::pg_wal_if_archiving(hub).is_some()
         && slots.physical_slot_names().is_empty();
     let command = hub.keeper().archive_timelines_command(
-        search.map_or(Timeline(0), TimelineSearch::timeline_to_pass),
+        search.map_or(NO_TIMELINE, TimelineSearch::timeline_to_pass),
         skips_one,
     );
     match command {
         Some(command) => hub.node.command(&command).await.map(drop),
+        // The state machine knows both already, or is too old to record them.
         None => Ok(()),
     }
 }
 
 /// Searches and reports before a planned change of the primary. A failure is only logged.
 pub(crate) async fn search_and_report(hub: &Hub, archive: &Archive, pgdata: &Path) {
+    // The highest timeline known to be used. An old state machine does not record it.
     let Some(known) = hub.keeper().last_taken_timeline() else { return };
     let ask = async {
         report(hub, archive.slots, search(hub, archive, pgdata, known).await?.as_ref()).await
@@ -78,7 +82,7 @@ pub(crate) async fn search_and_report(hub: &Hub, archive: &Archive, pgdata: &Pat
 /// ones, so that the remaining servers can use the numbers in between.
 pub(crate) async fn timeline_for_abandon(hub: &Hub, archive: &Archive) -> Result<Timeline> {
     let pgdata = &hub.options.pgdata;
-    let known = hub.last_cluster().as_ref().map_or(Timeline(0), last_known_timeline);
+    let known = hub.last_cluster().as_ref().map_or(NO_TIMELINE, last_known_timeline);
     let known = run_blocking(|| TimelineFiles::of(pgdata).newest()).await?.max(known);
     let last = lookup::last_timeline(hub, archive, known, inherit::LOOKUP_LIMIT)
         .await
@@ -95,6 +99,7 @@ async fn is_used_twice(hub: &Hub, archive: &Archive, own: Timeline) -> Result<bo
     let Some(archived) = lookup::history(hub, archive, pgdata, own).await? else {
         return Ok(false);
     };
+    // The last line of a history file says where its timeline forks from the parent.
     Ok(run_blocking(move || TimelineFiles::of(pgdata).fork(own)).await? != archived.last().copied())
 }
 
@@ -105,11 +110,12 @@ pub(crate) async fn watch(
     last: &mut Option<LastTimelineSearch>,
 ) -> Result<()> {
     let is_member = hub.keeper().final_phase().is_none();
-    let own = match hub.keeper() {
-        keeper if is_member => {
-            keeper.cluster().filter(|_| keeper.takes_commits()).map(|it| it.timeline)
-        }
-        _ => own_timeline(hub),
+    let own = if !is_member {
+        own_timeline(hub)
+    } else if hub.keeper().takes_commits() {
+        hub.keeper().cluster().map(|it| it.timeline)
+    } else {
+        None
     };
     let Some(own) = own else { return Ok(()) };
     let slot_count = archive.slots.physical_slot_names().len();
@@ -122,18 +128,20 @@ pub(crate) async fn watch(
     let search = search(hub, archive, &hub.options.pgdata, own).await?;
     let reported =
         if is_member { report(hub, archive.slots, search.as_ref()).await } else { Ok(()) };
-    let foreign = match search.as_ref().map(TimelineSearch::foreign) {
-        Some(None) => {
-            is_used_twice(hub, archive, own).await?.then_some(ForeignTimeline::Passable(own))
-        }
-        found => found.flatten(),
-    };
-    if archive.foreign.replace(foreign) != foreign
+    let mut foreign = search.as_ref().and_then(TimelineSearch::foreign);
+    // Even without a later timeline, another server may have used the number of ours. That is
+    // passable: the next promotion begins a timeline above it.
+    if search.is_some() && foreign.is_none() && is_used_twice(hub, archive, own).await? {
+        foreign = Some(ForeignTimeline::Passable(own));
+    }
+    let previous = archive.foreign.replace(foreign);
+    if previous != foreign
         && let Some(ForeignTimeline::Passable(it) | ForeignTimeline::Replacing(it)) = foreign
     {
         tracing::warn!("another server has archived timeline {it}; see `pgraft failover status`");
     }
-    reported.map(|()| {
-        *last = Some(LastTimelineSearch { timeline: own, slot_count, at: Instant::now() });
-    })
+    // After a failed report, the next call searches again.
+    reported?;
+    *last = Some(LastTimelineSearch { timeline: own, slot_count, at: Instant::now() });
+    Ok(())
 }

@@ -32,6 +32,9 @@ use crate::postgres::wal_folder::{WalFile, WalFolder};
 
 /// How long a take-over or `abandon` waits for the archive.
 pub(super) const LOOKUP_LIMIT: Duration = Duration::from_secs(5);
+/// The backlog looks up the real history files up to an *uncertain* timeline before it archives
+/// them. With this value, it looks up only placeholders.
+const NONE_UNCERTAIN: Timeline = Timeline(0);
 
 /// Fills the backlog, and prepares `archive_status`, before the promotion that begins `timeline`.
 pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) -> Result<()> {
@@ -41,8 +44,8 @@ pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) ->
     let fork = wal.end();
     let end = Position { lsn: fork.lsn.align_down(segment_bytes), ..fork };
     archive.reset();
-    let known =
-        hub.keeper().persistent_state().archived.filter(|_| hub.keeper().epoch() > Epoch(1));
+    let has_predecessor = hub.keeper().epoch() > Epoch(1);
+    let known = if has_predecessor { hub.keeper().persistent_state().archived } else { None };
     // The archive is complete up to `from`. The cluster's first primary (epoch 1) has no record of
     // that position. Era 0 is the original database, before any restore or major upgrade.
     let from = match (pg_wal_if_archiving(hub), known) {
@@ -51,6 +54,7 @@ pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) ->
         (Some(pg_wal), None) if hub.keeper().persistent_state().era == Era(0) => {
             Some(estimate_archive_end(hub.options, archive.config, &pg_wal, end).await?)
         }
+        // The archive ends before the first file that still has the status `.ready`.
         (Some(pg_wal), None) => {
             Some(pg_wal.ready()?.into_iter().fold(end, WalFile::limit_archive_end))
         }
@@ -66,15 +70,18 @@ pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) ->
         return retryable("the end of the archive cannot be noted");
     }
     instance.own_timeline.set(Some(timeline));
-    let uncertain_timeline = if known.is_none() { end.timeline } else { Timeline(0) };
+    // If `from` is an estimate, the archive may have any of the earlier history files.
+    let uncertain_timeline = if known.is_none() { end.timeline } else { NONE_UNCERTAIN };
     change_backlog(hub.options, archive, segment_bytes, move |backlog, pg_wal| {
         if from.is_some() {
+            // Clear old `.ready` files, so that only the backlog decides what is archived.
             pg_wal.set_all_done(end)?;
         }
         backlog.inherit(pg_wal, &wal, from.unwrap_or(end), timeline, uncertain_timeline)?;
         pg_wal.sync()
     })
     .await?;
+    // The WAL still ends on a timeline from before a take-over, so many numbers are skipped now.
     if hub.keeper().cluster().is_some_and(|it| discarding_take_over(it, end.timeline).is_some()) {
         queue_placeholders(hub, archive, segment_bytes).await;
     }
@@ -92,6 +99,7 @@ async fn estimate_archive_end(
 ) -> Result<Position> {
     let pgdata = &options.pgdata;
     let mut from = end;
+    // An earlier cluster may have left the slot that kept its unarchived WAL.
     if let Some(lsn) = slot_files::stored_restart_lsn(pgdata, SLOT)? {
         from.lsn = end.lsn.min(lsn.align_down(pg_wal.segment_bytes));
     }
@@ -101,6 +109,7 @@ async fn estimate_archive_end(
         from.timeline =
             parent.filter(|it| *it + TAKE_OVER_GAP <= end.timeline).unwrap_or(end.timeline);
     } else {
+        // Go back over all consecutive history files. Lookups will show which are archived.
         while from.timeline > Timeline(1)
             && files::exists(&pg_wal.path(WalFile::History(from.timeline)))?
         {
@@ -124,7 +133,7 @@ pub(crate) async fn before_leaving(
         let next = TimelineFiles::of(&hub.options.pgdata).newest()? + 1;
         let wal = WalHistory::default();
         change_backlog(hub.options, archive, segment_bytes, move |backlog, pg_wal| {
-            backlog.inherit(pg_wal, &wal, from, next, Timeline(0))
+            backlog.inherit(pg_wal, &wal, from, next, NONE_UNCERTAIN)
         })
         .await?;
         queue_placeholders(hub, archive, segment_bytes).await;
@@ -136,16 +145,19 @@ pub(crate) async fn before_leaving(
 pub(super) async fn after_leaving(hub: &Hub, archive: &Archive) -> Result<()> {
     let instance = hub.running_instance()?;
     let timelines = TimelineFiles::of(&hub.options.pgdata);
-    let known = hub.keeper().persistent_state().archived.filter(|_| instance.configured.archives());
+    let known =
+        if instance.configured.archives() { hub.keeper().persistent_state().archived } else { None };
     let timeline =
         change_backlog(hub.options, archive, instance.segment_bytes, move |backlog, pg_wal| {
             let timeline = timelines.newest()?;
             let wal = WalHistory(timelines.history(timeline)?);
+            // Without a known end of the archive, begin at the last fork, and skip the history
+            // files that an earlier start has archived.
             let Some(mut from) = wal.0.last().copied() else { return Ok(timeline) };
             while pg_wal.is_done(WalFile::History(from.timeline + 1))? {
                 from.timeline += 1;
             }
-            backlog.inherit(pg_wal, &wal, known.unwrap_or(from), timeline, Timeline(0))?;
+            backlog.inherit(pg_wal, &wal, known.unwrap_or(from), timeline, NONE_UNCERTAIN)?;
             pg_wal.sync().map(|()| timeline)
         });
     instance.own_timeline.set(Some(timeline.await?));
@@ -165,12 +177,13 @@ async fn queue_placeholders(hub: &Hub, archive: &Archive, segment_bytes: u64) {
             return tracing::warn!("the archive is slow, so the new timeline begins without it");
         };
         // Only a primary may write the real history in the place of a placeholder.
-        let is_real = !is_found && real_history(hub, archive.history, timeline).await != Ok(None);
-        if is_real
-            || note_lookup(hub.options, archive, segment_bytes, pending.name, is_found)
-                .await
-                .is_err()
-        {
+        let may_be_real =
+            !is_found && real_history(hub, archive.history, timeline).await != Ok(None);
+        if may_be_real {
+            return;
+        }
+        let noted = note_lookup(hub.options, archive, segment_bytes, pending.name, is_found).await;
+        if noted.is_err() {
             return;
         }
     }
@@ -178,12 +191,13 @@ async fn queue_placeholders(hub: &Hub, archive: &Archive, segment_bytes: u64) {
 
 /// Asks the archive for the files that it may have already. A new primary begins at once.
 pub(crate) async fn look_up(hub: &Hub, archive: &Archive) -> Result<()> {
-    let due = || next_lookup(archive).filter(|_| own_timeline(hub).is_some());
+    let due = || if own_timeline(hub).is_some() { next_lookup(archive) } else { None };
     hub.wait_until(|_| due().is_some()).await;
     let segment_bytes = hub.running_instance()?.segment_bytes;
     while let Some(pending) = due() {
         let is_found = is_archived(hub, archive, segment_bytes, pending).await;
-        if let (WalFile::History(timeline), false) = (pending.name, is_found)
+        if !is_found
+            && let WalFile::History(timeline) = pending.name
             && let Some(lines) = real_history(hub, archive.history, timeline).await?
         {
             history::replace_placeholder(hub.options, timeline, lines).await?;
@@ -218,6 +232,7 @@ async fn is_archived(
 ) -> bool {
     let pgdata = &hub.options.pgdata;
     let pg_wal = WalFolder::new(pgdata, segment_bytes);
+    // With `Lsn::MAX`, the whole of a segment is compared with the local one.
     needs_lookup
         && lookup::is_archived(hub, archive, pgdata, &pg_wal, name, Lsn::MAX).await.unwrap_or_else(
             |why| {
@@ -240,7 +255,7 @@ async fn note_lookup(
     is_found: bool,
 ) -> Result<()> {
     let reason = archive.backlog.borrow().give_up_reason(name);
-    if let Some(reason) = reason.filter(|_| !is_found) {
+    if !is_found && let Some(reason) = reason {
         faults::record_gap(
             options,
             archive,

@@ -24,6 +24,7 @@ use crate::scope::{run_blocking, with_timeout};
 
 /// The path to which PostgreSQL lets `restore_command` write. A primary does not use it.
 pub(crate) const INCOMING: &str = "pg_wal/RECOVERYXLOG";
+/// Ends a search in which `restore_command` succeeds for every name.
 const TIMELINES_MAX: u32 = 400;
 const ENDLESS: &str =
     "restore_command delivers files that cannot exist; let it fail for a missing file";
@@ -37,10 +38,12 @@ pub(crate) fn command(
     name: &str,
     path: &str,
 ) -> Command {
+    // `%r` names the oldest file that must be kept. With zeros, a command cleans nothing up.
     let substitute = |part: &str| {
         part.replace("%f", name).replace("%p", path).replace("%r", &"0".repeat(XLOG_FNAME_LEN))
     };
     let line = Vec::from_iter(setting.split("%%").map(substitute)).join("%");
+    // A recognized call of pgBackRest is rebuilt for `pgdata`. Any other line goes to the shell.
     let mut command = match pgbackrest::command(programs, setting, "archive-get", pgdata) {
         Some(mut command) => {
             command.arg(name).arg(pgdata.join(path));
@@ -101,13 +104,10 @@ pub(super) async fn history(
     pgdata: &Path,
     timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
-    let content = fetch(
-        hub,
-        archive,
-        pgdata,
-        &WalFolder::new(pgdata, 0).file_name(WalFile::History(timeline)),
-    )
-    .await?;
+    // The name of a history file does not depend on the size of a segment.
+    let any_segment_bytes = 0;
+    let name = WalFolder::new(pgdata, any_segment_bytes).file_name(WalFile::History(timeline));
+    let content = fetch(hub, archive, pgdata, &name).await?;
     Ok(content.map(|it| parse_history(&String::from_utf8_lossy(&it))))
 }
 
@@ -137,6 +137,7 @@ pub(crate) async fn last_timeline(
 ) -> Result<Timeline> {
     let pgdata = &hub.options.pgdata;
     let mut last = known;
+    // `EndSearch` chooses the numbers to try. Each one that is found is the highest so far.
     let mut search = EndSearch::new(u64::from(known.0) + 1);
     while let Some(wanted) = search.wanted() {
         let timeline = u32::try_from(wanted).map(Timeline).or(retryable(ENDLESS))?;

@@ -34,20 +34,26 @@ const INCOMING: &str = "pgraft.incoming";
 /// Runs periodically on a standby, and sends files if the primary has asked for them.
 pub(crate) async fn offer_if_asked(hub: &Hub, archive: &Archive) -> Result<()> {
     // This server knows the end of its WAL only after PostgreSQL has started and read it.
+    // `has_active_run` says that. `live_primary_wal_end` exists while heartbeats arrive.
     let can_answer = hub.keeper().has_active_run()
         && hub.keeper().live_primary_wal_end().is_some()
         && archive.wal_requested_since.get().is_some();
     let primary = hub.keeper().cluster().map(|cluster| cluster.primary);
-    match primary.filter(|primary| can_answer && Some(*primary) != hub.keeper().id()) {
-        Some(primary) => offer_flushed(hub, archive, primary).await,
-        None => Ok(()),
+    match primary {
+        Some(primary) if can_answer && Some(primary) != hub.keeper().id() => {
+            offer_flushed(hub, archive, primary).await
+        }
+        _ => Ok(()),
     }
 }
 
 /// Whether this server must keep its old WAL, of which it may have the last copy.
 pub(crate) fn must_keep_wal(hub: &Hub, archive: &Archive) -> bool {
     let waited_ms = archive.wal_requested_since.get().map(|it| it.elapsed().as_millis());
-    archive.owes_wal.get() != Some(false)
+    // `owes_wal` is `None` until this server has answered the request.
+    let may_owe = archive.owes_wal.get() != Some(false);
+    // The keeper (this server's decision logic) gives the WAL up if commits may wait for us.
+    may_owe
         && waited_ms.is_some_and(|ms| hub.keeper().keeps_unarchived_wal(ms.try_into().unwrap_or(0)))
 }
 
@@ -93,11 +99,11 @@ pub(crate) async fn send_to_successor(
     archive: &Archive,
     timeline: Timeline,
 ) -> Result<bool> {
-    let Some((ArchivingPrimary { epoch, lacks_wal }, pg_wal)) =
-        archive.successor.get().zip(archive::pg_wal_if_archiving(hub))
-    else {
+    // The successor is known from its last heartbeat, and only if its archiver works.
+    let Some(ArchivingPrimary { epoch, lacks_wal }) = archive.successor.get() else {
         return Ok(false);
     };
+    let Some(pg_wal) = archive::pg_wal_if_archiving(hub) else { return Ok(false) };
     let Some((primary, wal)) = hub.keeper().other_serving_primary(epoch) else { return Ok(false) };
     if lacks_wal {
         // This server has written all that any history has of its timeline.
@@ -106,10 +112,12 @@ pub(crate) async fn send_to_successor(
     }
     // As a standby, this server would delete the files beyond this limit.
     let kept_mb = hub.running_instance()?.configured.get("max_slot_wal_keep_size").parse::<u64>();
+    // The value -1, which means no limit, fails to parse.
     let kept_segments = kept_mb.map_or(u64::MAX, |it| (it << 20) / pg_wal.segment_bytes);
     run_blocking(move || {
         let waiting = pg_wal.ready()?;
-        Ok((1..kept_segments).contains(&(waiting.len() as u64))
+        Ok(!waiting.is_empty()
+            && (waiting.len() as u64) < kept_segments
             && waiting.iter().all(|it| it.is_whole_in(&wal, pg_wal.segment_bytes)))
     })
     .await
@@ -131,7 +139,8 @@ async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Posit
         };
         for name in &names {
             let path = pg_wal.path(*name);
-            let file = files::open(&path).ok().flatten().filter(|_| is_whole(name));
+            let opened = files::open(&path).ok().flatten();
+            let file = if opened.is_some() && is_whole(name) { opened } else { None };
             let length =
                 file.as_ref().map(File::metadata).transpose().at(&path)?.map(|it| it.len());
             link.send(&length).await?;
@@ -146,6 +155,7 @@ async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Posit
             Reply::Lacking(rest) => rest,
             _ => Vec::new(),
         };
+        // The primary needs nothing more from this server, or has no room for the `rest`.
         if names.is_empty() {
             let can_send =
                 |it: &WalFile| is_whole(it) && files::exists(&pg_wal.path(*it)) != Ok(false);
@@ -157,6 +167,7 @@ async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Posit
 
 async fn send_file(link: &mut Link, mut file: File) -> Result<()> {
     loop {
+        // The file moves to the reading thread and back.
         let (read, piece);
         (read, file, piece) = run_blocking(move || {
             let mut piece = Vec::new();
@@ -178,8 +189,10 @@ pub(crate) async fn fetch(
     from: ServerId,
 ) -> Result<()> {
     const WORK: &str = "the fetching of WAL for the archive";
-    let Some(instance) = hub.instance().filter(|_| hub.keeper().gate_leads()) else {
-        return link.send(&Reply::Refused("it is not the primary now".to_owned())).await;
+    let is_primary = hub.keeper().gate_leads();
+    let instance = match hub.instance() {
+        Some(instance) if is_primary => instance,
+        _ => return link.send(&Reply::Refused("it is not the primary now".to_owned())).await,
     };
     hub.report_result(
         WORK,
@@ -220,6 +233,7 @@ async fn fetch_batch(hub: &Hub, archive: &Archive, mut link: Link, from: ServerI
     }
     archive::wake_archiver(hub, archive).await?;
     let rest = lacking(usize::MAX);
+    // At most `NAMES_MAX` names, evenly spread, beginning with the last.
     let sample = rest.iter().rev().step_by(rest.len() / NAMES_MAX + 1);
     link.send(&Reply::Lacking(sample.copied().collect())).await
 }

@@ -71,9 +71,11 @@ fn bad_lines_query(RuleView { name, view, column, .. }: RuleView, is_shared: boo
 /// their difference from the last version that has worked.
 pub(super) async fn after_reload(hub: &Hub, settings: &Settings, changed: &Changes) -> Result<()> {
     let (programs, options) = (hub.programs, hub.options);
+    // Load each library once, so that a missing one fails here and not in a client's session.
     let mut statements = String::new();
     for (name, folder) in LIBRARY_SETTINGS {
         for library in settings.get(name).into_iter().flat_map(|list| libraries(list)) {
+            // An empty item that the last working version had already does not fail this one.
             if library.is_empty() && changed.contains_key(name) {
                 return retryable(format!("{name} has an empty item; remove the surplus comma"));
             } else if library.is_empty() {
@@ -84,6 +86,8 @@ pub(super) async fn after_reload(hub: &Hub, settings: &Settings, changed: &Chang
             statements += &format!("LOAD E'{folder}{library}';");
         }
     }
+    // Find rejected values and rules. The view also has an error for a value that only needs a
+    // restart, which is no problem.
     let mut queries = vec![format!(
         "SELECT format('invalid value %L for %s', f.setting, f.name) FROM pg_file_settings f
            LEFT JOIN pg_settings s ON lower(s.name) = f.name
@@ -114,8 +118,10 @@ pub(super) async fn after_reload(hub: &Hub, settings: &Settings, changed: &Chang
         }
     }
     if changed.contains_key(WORKERS) {
-        lack_of_workers(hub, &ConfiguredSettings::read(programs, options).await?)
-            .map_or(Ok(()), retryable)?;
+        let next = ConfiguredSettings::read(programs, options).await?;
+        if let Some(why) = lack_of_workers(hub, &next) {
+            return retryable(why);
+        }
     }
     let with_tls = changed.keys().any(|name| name.starts_with("ssl"));
     trial_start::failure_reason(programs, options, with_tls).await?.map_or(Ok(()), retryable)
@@ -139,12 +145,16 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
     if let Some(why) = unusable_folder(hub, &next).await.or_else(|| lack_of_workers(hub, &next)) {
         return Some(why);
     }
+    // The files are usable. Now ask the running server about the rules, and whether its slots and
+    // prepared transactions fit the next settings.
     let control = ok_or_report(hub, programs.control_data(&options.pgdata).await)?;
     let views = RULE_VIEWS.into_iter().filter(|view| programs.major() >= view.first_major);
     let is_shared = false;
     let mut queries = Vec::from_iter(views.map(|view| bad_lines_query(view, is_shared)));
     queries.push(NO_RULES.to_owned());
-    let control_of_standby = Some(&control).filter(|_| !hub.keeper().gate_leads());
+    // A standby's limits are raised to the primary's, which its control file records.
+    let is_primary = hub.keeper().gate_leads();
+    let control_of_standby = if is_primary { None } else { Some(&control) };
     for (name, limit) in next.limits(control_of_standby) {
         let (view, remedy) = match name {
             "max_prepared_transactions" => ("pg_prepared_xacts", "commit or roll back"),
@@ -177,6 +187,8 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
 /// standby does not reveal this, because a standby keeps the higher limit of the primary.
 fn lack_of_workers(hub: &Hub, next: &ConfiguredSettings) -> Option<String> {
     let (_, limit) = next.limits(None).into_iter().find(|(name, _)| *name == WORKERS)?;
+    // The running server has reported this number. It is only valid for the same preloaded
+    // libraries, because they can register workers, too.
     let needed = hub.fence.workers_needed.load(Ordering::Relaxed);
     let has_same_libraries = hub.instance()?.configured.get(PRELOAD) == next.get(PRELOAD);
     (has_same_libraries && limit < needed).then(|| {
@@ -221,7 +233,9 @@ fn check_folder(folder: &Path) -> Result<()> {
     if !files::metadata(folder)?.is_some_and(|it| it.is_dir()) {
         return retryable(format!("the folder {} is missing", folder.display()));
     }
-    files::check_writable(folder, 0, |_| false)
+    let depth = 0;
+    let is_left_out = |_: &str| false;
+    files::check_writable(folder, depth, is_left_out)
 }
 
 /// The first library to preload that has no file. The trial start loads no library, because a
@@ -241,6 +255,7 @@ async fn missing_library(hub: &Hub, next: &ConfiguredSettings) -> Result<Option<
     Ok(run_blocking(search).await)
 }
 
+/// The unquoted items of a list. An empty list has none, but a surplus comma gives an empty item.
 fn libraries(list: &str) -> impl Iterator<Item = &str> {
     let has_items = !list.trim().trim_matches('"').is_empty();
     list_items(list).map(|it| it.trim().trim_matches('"')).filter(move |_| has_items)

@@ -37,6 +37,8 @@ const PGRAFT_RUN: &str = "pgraft run";
 /// Returns the start time, whether a reload has followed, all values, and the [`SessionSettings`].
 /// It corrects `pending_restart`, which PostgreSQL keeps after the line has gone, and also sets for
 /// a line that the command line overrules.
+/// The join adds each setting's last line in the files. The final `WHERE` leaves out values that
+/// PostgreSQL computes, or that belong to a transaction.
 const VALUES_QUERY: &str = "
     SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
            pg_conf_load_time() > pg_postmaster_start_time(),
@@ -62,6 +64,7 @@ pub(crate) async fn inspect(
     config: &Configuration,
 ) -> Result<(Values, SessionSettings)> {
     let instance = hub.running_instance()?;
+    // This identifies the start and the reload, so that the cached summary expires with the next.
     let generation = instance.config_generation();
     let row = with_timeout(QUERY_LIMIT, sql::row(hub, VALUES_QUERY)).await?;
     let [started, reloaded, json, session_settings] =
@@ -70,10 +73,11 @@ pub(crate) async fn inspect(
     let session_settings = serde_json::from_str(&session_settings).map_err(std::io::Error::from)?;
     let mut values = Values::from_iter(rows.into_iter().map(|it| (it.name.clone(), it)));
     values.retain(|name, _| !PER_SERVER_SETTINGS.contains(&name.as_str()));
-    let unchanged = Some(instance.configured.clone()).filter(|_| reloaded == "f");
-    let new = match unchanged {
-        Some(configured) => configured,
-        None => ConfiguredSettings::read(hub.programs, hub.options).await?,
+    // What the next start would use. Without a reload, that is what the last start has read.
+    let new = if reloaded == "f" {
+        instance.configured.clone()
+    } else {
+        ConfiguredSettings::read(hub.programs, hub.options).await?
     };
     let lowers = compare_with_next_start(hub, &new, &mut values).await?;
     attribute_to_cluster(hub, config, &mut values).await?;
@@ -108,6 +112,8 @@ async fn compare_with_next_start(
     let keeper = hub.keeper();
     let instance = hub.running_instance()?;
     let old = &instance.configured;
+    // What `pgraft run` has put on the present command line, and would put on the next one. The
+    // limits are not included; they follow below.
     let [before, after] = [old, new].map(|it| {
         let mut all = BTreeMap::from_iter(it.for_cluster(options, instance.segment_bytes)?);
         all.extend(["unix_socket_directories"].map(|name| (name, it.get(name).to_owned())));
@@ -115,12 +121,15 @@ async fn compare_with_next_start(
     });
     let (before, after) = (before?, after?);
     let mut lowers = false;
-    let control_of_standby = Some(&control).filter(|_| !keeper.gate_leads());
+    // A standby's limits are raised to the primary's, which its control file records.
+    let is_primary = keeper.gate_leads();
+    let control_of_standby = if is_primary { None } else { Some(&control) };
     let mut limits = BTreeMap::from(new.limits(control_of_standby));
     let slots = sql::min_slots(hub, new)?;
     limits.entry("max_replication_slots").and_modify(|it| *it = slots.max(*it));
     for Difference { name, value, source, pending_restart, .. } in values.values_mut() {
         let name = name.as_str();
+        // The command line has both pgraft's values and the operator's `postgres_options`.
         let is_ours = before.contains_key(name)
             || name == "restore_command"
             || instance.raised_limits.iter().any(|(raised, _)| *raised == name);
@@ -134,6 +143,7 @@ async fn compare_with_next_start(
         .to_owned();
         if let (Some(next), Ok(running)) = (limits.get(name), value.parse::<u64>()) {
             *pending_restart = *next != running;
+            // PostgreSQL lets a standby have fewer slots than its primary.
             lowers |= *next < running && name != "max_replication_slots";
         } else if name == "max_slot_wal_keep_size" {
             // Our value depends on the size of the file system, which can vary.
@@ -142,8 +152,10 @@ async fn compare_with_next_start(
             *pending_restart |= before.get(name) != after.get(name);
         }
         // The command line replaces these two, but the operator's values are shown.
-        if ["unix_socket_directories", "restore_command"].contains(&name) {
-            *value = if name == "restore_command" { new } else { old }.get(name).to_owned();
+        match name {
+            "restore_command" => new.get(name).clone_into(value),
+            "unix_socket_directories" => old.get(name).clone_into(value),
+            _ => {}
         }
     }
     Ok(lowers)
@@ -159,6 +171,8 @@ async fn attribute_to_cluster(
         let Some(shared) = config.cluster_value(&setting.name) else {
             continue;
         };
+        // Bring the value into the form that the row has: with pgraft's library, verbatim, or as
+        // PostgreSQL reads it from the files.
         let shared = match setting.name.as_str() {
             PRELOAD => with_pgraft(&shared),
             "unix_socket_directories" | "restore_command" => shared,
@@ -176,7 +190,9 @@ async fn not_in_force(hub: &Hub, config: &Configuration, values: &Values) -> Res
     let known = config.known.borrow().clone();
     let shares_rules = AUTH_FILES.iter().any(|name| known.in_files.contains_key(*name));
     let rules = if shares_rules { rules(hub, config).await? } else { Vec::new() };
-    let others = Vec::from_iter(rules.into_iter().map(|it| it.0).chain([fresh_reads(hub, config)]));
+    // These settings are not in `pg_settings`, and so not in `values`.
+    let mut others = Vec::from_iter(rules.into_iter().map(|(row, _path)| row));
+    others.push(fresh_reads(hub, config));
     let is_in_force = |name: &String| {
         let row = values.get(name).or(others.iter().find(|it| it.name == *name));
         row.is_some_and(|it| it.source == CLUSTER_SOURCE || it.pending_restart)
@@ -194,6 +210,7 @@ pub(crate) async fn comparison_rows(hub: &Hub, config: &Configuration) -> Vec<Di
     let failure = keeper.rollout().failure(keeper.settings_state().accepted);
     let failure = failure
         .map(|why| format!("version {} has failed: {why}", keeper.settings_state().accepted));
+    // The row "version" comes last. Its `source` carries this server's problem, if it has one.
     let source = failure.or(error).unwrap_or_default();
     [rows, vec![row("version", keeper.rollout().written.to_string(), source)]].concat()
 }
@@ -202,7 +219,8 @@ pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
     Difference { name: name.to_owned(), value, source, ..Difference::default() }
 }
 
-/// Also adds a row if a restart would fail.
+/// The rows of all settings and rules. If a restart would fail, a further row has the reason as its
+/// `source`.
 async fn values_and_rules(hub: &Hub, config: &Configuration) -> Result<Vec<Difference>> {
     let (mut values, session_settings) = inspect(hub, config).await?;
     let shown = with_timeout(QUERY_LIMIT, sql::values_of_server(hub, &session_settings)).await;
@@ -215,7 +233,8 @@ async fn values_and_rules(hub: &Hub, config: &Configuration) -> Result<Vec<Diffe
     let obstacle = obstacle.map(|why| row(RESTART, "would fail".to_owned(), why));
     let mut all = Vec::from_iter(values.into_values());
     for (mut file, path) in rules(hub, config).await? {
-        if !file.value.starts_with(AUTH_FILE_REMARK) {
+        let is_readable = !file.value.starts_with(AUTH_FILE_REMARK);
+        if is_readable {
             let text = rules_in_force::describe(hub, &file.name, &path, &file.value).await;
             file.value = text
                 .unwrap_or_else(|why| AUTH_FILE_REMARK.to_owned() + &unreadable(hub.options, &why));
@@ -248,9 +267,13 @@ async fn rules(hub: &Hub, config: &Configuration) -> Result<Vec<(Difference, Pat
 
 /// The row for `fresh_reads`, which is a setting of pgraft that PostgreSQL does not show.
 fn fresh_reads(hub: &Hub, config: &Configuration) -> Difference {
-    let shared = config.fresh_reads.borrow().map(|_| CLUSTER_SOURCE);
-    let source =
-        hub.options.fresh_reads.map(|_| "settings of pgraft run").or(shared).unwrap_or("default");
+    let source = if hub.options.fresh_reads.is_some() {
+        "settings of pgraft run"
+    } else if config.fresh_reads.borrow().is_some() {
+        CLUSTER_SOURCE
+    } else {
+        "default"
+    };
     let value = if hub.has_fresh_reads() { "on" } else { "off" };
     row(FRESH_READS, value.into(), source.into())
 }
@@ -277,12 +300,13 @@ pub(crate) async fn refresh(
 ) -> Result<()> {
     const FINGERPRINT: &str =
         "SELECT json_build_array(pg_conf_load_time(), pg_is_in_recovery()::text)";
-    let checked_at = config.inspected().map(|_| last.at);
+    let has_valid_summary = config.inspected().is_some();
+    // The fence is pgraft's switch in PostgreSQL that admits clients.
     let is_open = hub.fence.is_open() && is_ready(&hub.options.pgdata);
-    // The probe for readiness reports a failed login.
+    // A failed login counts as an obstacle to a promotion, and another check reports it already.
     if !is_open
         || hub.keeper().promotion_obstacle().is_some()
-        || !checked_at.is_none_or(periods::is_due)
+        || (has_valid_summary && !periods::is_due(last.at))
     {
         return Ok(());
     }
@@ -290,7 +314,7 @@ pub(crate) async fn refresh(
         with_timeout(QUERY_LIMIT, sql::query_json::<Vec<String>>(hub, None, FINGERPRINT)).await?;
     let mut fingerprint = fingerprint.or_else(|it| retryable(it.text))?;
     fingerprint.push(hub.keeper().epoch().to_string());
-    if checked_at.is_none() || fingerprint != last.fingerprint {
+    if !has_valid_summary || fingerprint != last.fingerprint {
         inspect(hub, config).await?;
     }
     *last = LastRefresh { fingerprint, at: Instant::now() };

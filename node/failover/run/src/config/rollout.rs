@@ -57,11 +57,12 @@ pub(crate) async fn run_actions(hub: &'static Hub, config: &'static Configuratio
             RolloutAction::Restart => restart(hub, config.links).await,
             RolloutAction::Report(command) => report(hub, command).await,
         };
-        if let (
-            Err(why),
-            RolloutAction::RollBack(_) | RolloutAction::Store(_) | RolloutAction::Restart,
-        ) = (&result, &action)
-        {
+        // A verification tells the keeper its own result, and a failed report is just repeated.
+        let reports_failure = matches!(
+            action,
+            RolloutAction::RollBack(_) | RolloutAction::Store(_) | RolloutAction::Restart
+        );
+        if reports_failure && let Err(why) = &result {
             config.notify_keeper(SettingsEvent::Obstacle(state, why.to_string()));
         }
         let pause = if result.is_ok() { RETRY } else { RETRY * 10 };
@@ -74,9 +75,10 @@ pub(crate) async fn run_actions(hub: &'static Hub, config: &'static Configuratio
 /// Writes a version into PostgreSQL's files, and signals a reload.
 async fn reload(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let _guard = config.writing.lock().await;
-    let Some(instance) = hub.instance().filter(|_| hub.keeper().next_settings_action().is_some())
-    else {
-        return retryable("PostgreSQL has stopped");
+    // The keeper has no action any more if PostgreSQL has begun to stop or to change its role.
+    let instance = match hub.instance() {
+        Some(instance) if hub.keeper().next_settings_action().is_some() => instance,
+        _ => return retryable("PostgreSQL has stopped"),
     };
     tracing::info!("loading version {number} of the cluster's settings");
     let before = hub.keeper().rollout().written;
@@ -100,12 +102,14 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let changed = changes(&old, &new);
     let check = async || {
         with_timeout(QUERY_LIMIT * 2, checks::after_reload(hub, &new, &changed)).await?;
-        Result::Ok(inspection::inspect(hub, config).await?.0)
+        let (values, _) = inspection::inspect(hub, config).await?;
+        Result::Ok(values)
     };
     let verification = async {
         reload(hub, config, number).await?;
         for _ in 1..ATTEMPTS {
             match check().await {
+                // An error may pass, unless the server is already known to be unfit as a primary.
                 Err(why) if hub.keeper().promotion_obstacle().is_none() => {
                     tracing::info!("the check of version {number} is repeated: {why}");
                     sleep(RETRY).await;
@@ -115,8 +119,12 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
         }
         check().await
     };
-    let (verdict, needs_start) = match verification.await {
-        _ if instance.exit_status().is_some() || !hub.keeper().phase().is_steady() => return Ok(()),
+    let verified = verification.await;
+    // After a stop or during a change of the role, the result says nothing about the version.
+    if instance.exit_status().is_some() || !hub.keeper().phase().is_steady() {
+        return Ok(());
+    }
+    let (verdict, needs_start) = match verified {
         Err(why) => {
             tracing::warn!("version {number} of the cluster's settings is taken back here: {why}");
             (TaskResult::Bad(why.to_string()), false)
@@ -134,10 +142,11 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
     let is_separable = changed.keys().any(|name| name != HBA)
         && !changed.keys().any(|name| name.starts_with("ssl") || name == "pg_ident");
     if matches!(verdict, TaskResult::Bad(_)) && number == hub.keeper().settings_state().accepted {
-        match new.get(HBA) {
-            _ if !changed.contains_key(HBA) => config.known.borrow_mut().rescued_hba = None,
-            Some(rules) if is_separable => rescue_hba(hub, config, number, rules).await,
-            _ => {}
+        if !changed.contains_key(HBA) {
+            // The good version's rules are the accepted ones, so an earlier rescue is outdated.
+            config.known.borrow_mut().rescued_hba = None;
+        } else if is_separable && let Some(rules) = new.get(HBA) {
+            rescue_hba(hub, config, number, rules).await;
         }
     }
     config.notify_keeper(SettingsEvent::Verified { version: number, verdict, needs_start });
@@ -170,7 +179,8 @@ async fn restart(hub: &'static Hub, links: &'static Links) -> Result<()> {
     if let Ok(Some(why)) = timeout(QUERY_LIMIT, checks::before_restart(hub)).await {
         return retryable(why);
     }
-    if !hub.keeper().gate_leads() {
+    let is_primary = hub.keeper().gate_leads();
+    if !is_primary {
         // A restartpoint now shortens the standby's shutdown.
         let checkpoint = with_timeout(QUERY_LIMIT * 30, sql::run(hub, "CHECKPOINT")).await;
         let drained = transactions::await_running(hub).await;
@@ -179,6 +189,7 @@ async fn restart(hub: &'static Hub, links: &'static Links) -> Result<()> {
             return retryable("its restart would stop the commits; first start the other servers");
         }
     }
+    // Meanwhile the task may have ended, or this standby may have lost its primary (`Waiting`).
     if !is_due(&hub.keeper()) || hub.keeper().phase() == Phase::Waiting {
         return Ok(());
     }
@@ -191,6 +202,7 @@ async fn restart(hub: &'static Hub, links: &'static Links) -> Result<()> {
 async fn can_be_spared(hub: &'static Hub, links: &'static Links) -> bool {
     for _ in 0..ATTEMPTS {
         let id = hub.keeper().id().unwrap_or_default();
+        // Only the others matter, so an empty status stands in for this server.
         let all = status::ask_all(hub, links, COMMAND_LIMIT, || ServerStatus {
             id,
             ..ServerStatus::default()
@@ -210,7 +222,8 @@ async fn can_be_spared(hub: &'static Hub, links: &'static Links) -> bool {
 async fn report(hub: &Hub, mut command: SettingsCommand) -> Result<()> {
     // A standby at another site could need hours to catch up, and no task needs it.
     let is_remote = |keeper: &Keeper| {
-        keeper.followed_primary().and(keeper.id()).is_some_and(|id| keeper.is_remote_standby(id))
+        keeper.followed_primary().is_some()
+            && keeper.id().is_some_and(|id| keeper.is_remote_standby(id))
     };
     let is_back = |keeper: &Keeper| {
         (keeper.has_caught_up() || keeper.gate_leads() || is_remote(keeper))
@@ -223,6 +236,7 @@ async fn report(hub: &Hub, mut command: SettingsCommand) -> Result<()> {
         }
         SettingsCommand::Finish { verdict, .. } if !hub.wait_at_most(RETRY, is_back).await => {
             hub.wait_at_most(QUERY_LIMIT, |it| it.unfit_reason().is_none()).await;
+            // A fit server is only catching up: send nothing yet.
             let Some(why) = hub.keeper().unfit_reason() else { return Ok(()) };
             *verdict = TaskResult::Bad(format!("on {}, {why}", hub.options.name));
         }
@@ -247,9 +261,10 @@ pub(crate) async fn keep_included(hub: &Hub, config: &Configuration) -> Result<(
     let main = config.known.borrow().main_file.clone();
     let pgdata = hub.options.pgdata.clone();
     let is_needed = hub.keeper().phase().is_steady() && hub.keeper().rollout().written > 0;
-    let (Some(main), Some(instance), true) = (main, hub.instance(), is_needed) else {
+    if !is_needed {
         return Ok(());
-    };
+    }
+    let (Some(main), Some(instance)) = (main, hub.instance()) else { return Ok(()) };
     // Another program may still be writing the main file.
     let is_at_rest = |it: std::fs::Metadata| {
         it.modified().is_ok_and(|at| !at.elapsed().is_ok_and(|age| age < RETRY))
@@ -273,10 +288,15 @@ pub(crate) async fn oversee(hub: &Hub, links: &Links, watchdog: &mut TaskWatchdo
     const PERIOD_MS: u32 = 1_000;
     let cluster = hub.keeper().cluster().cloned();
     let state = hub.keeper().settings_state().clone();
-    let Some(cluster) = cluster.filter(|_| hub.keeper().gate_leads()) else { return Ok(()) };
+    let Some(cluster) = cluster else { return Ok(()) };
+    let is_primary = hub.keeper().gate_leads();
+    if !is_primary {
+        return Ok(());
+    }
     let command = if hub.keeper().is_old_machine() {
         // The upgrade waits until all servers run this release, so that each can be downgraded.
         for id in cluster.members.keys().filter(|id| **id != cluster.primary) {
+            // A server reports no version of the settings if it is silent or has an old release.
             if status::ask(hub, links, *id, COMMAND_LIMIT).await.settings.version.is_none() {
                 return Ok(());
             }
@@ -296,6 +316,7 @@ pub(crate) async fn oversee(hub: &Hub, links: &Links, watchdog: &mut TaskWatchdo
         (!settings.is_empty()).then_some(SettingsCommand::Propose {
             after: state.task_number,
             settings,
+            // Without testers, the version is accepted without a trial.
             testers: Vec::new(),
             author: "an earlier cluster".to_owned(),
         })

@@ -39,6 +39,7 @@ impl RulesUpdate {
         }
         match (&self.wanted, is_shared) {
             (Some(rules), _) => {
+                // The sharing begins: save the own rules, after any other text in `NAME.own.conf`.
                 if !is_shared && old.is_some() && read(&own_file)? != old {
                     keep_edited_copy(&own_file, path)?;
                     copy(path, &own_file)?;
@@ -46,6 +47,7 @@ impl RulesUpdate {
                 files::update(path, format!("{HEADER}{rules}").as_bytes())
             }
             (None, true) => {
+                // The sharing ends. If the own rules are lost, the shared ones stay, as own rules.
                 files::write(path, read(&own_file)?.or(shared_rules).unwrap_or_default())?;
                 files::remove(&own_file)
             }
@@ -84,6 +86,7 @@ mod tests {
 
     use super::*;
 
+    /// Updates the file, and asserts that it then has the `wanted` rules, or else the text "own".
     fn write(path: &Path, wanted: Option<&str>, was_shared: bool) {
         let known = ["first", "second"].map(str::to_owned).into();
         RulesUpdate { wanted: wanted.map(str::to_owned), was_shared, known }.write(path).unwrap();
@@ -94,6 +97,7 @@ mod tests {
     #[test]
     fn the_own_rules_return_after_any_edit_and_the_edit_is_kept() {
         let shared = format!("{HEADER}first");
+        // No edit, a line above, a line below, and two edits that remove the header.
         let edits = [&shared, &format!("top\n{shared}"), &format!("{shared}\nend"), "anew", ""];
         for (edit, next) in edits.iter().flat_map(|it| [(it, Some("second")), (it, None)]) {
             let folder = tempfile::tempdir().unwrap();

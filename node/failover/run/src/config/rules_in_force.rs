@@ -29,6 +29,7 @@ pub(super) async fn describe(hub: &Hub, name: &str, path: &Path, text: &str) -> 
     let mut text = text.to_owned();
     let mut paths = vec![path.to_owned()];
     let is_hba = name == AUTH_FILES[0];
+    // `@file` stands for a list of databases or users in another file.
     let names_files = text.lines().any(|it| it.starts_with("include") || it.contains('@'));
     if names_files && (is_hba || hub.programs.major() >= IDENT_MAJOR) {
         let (view, columns) = if is_hba { HBA_VIEW } else { IDENT_VIEW };
@@ -38,6 +39,7 @@ pub(super) async fn describe(hub: &Hub, name: &str, path: &Path, text: &str) -> 
                     string_agg(to_json(r) ->> 'file_name', E'\\n') FROM {view} r"
         );
         let mut row = sql::row(hub, &query).await?;
+        // The second column lists the files, and the first has the expanded rules.
         paths.extend(row.pop().unwrap_or_default().lines().map(PathBuf::from));
         text = row.concat();
     }

@@ -70,6 +70,7 @@ impl KnownVersions {
         let Ok(Some(VersionsFile { good, started })) =
             loaded.inspect_err(|why| tracing::warn!("{why}"))
         else {
+            // Version 0 is the empty one, with which every server begins.
             let versions = BTreeMap::from([(0, Settings::new())]);
             return (
                 KnownVersions { versions, ..KnownVersions::default() },
@@ -110,8 +111,12 @@ impl KnownVersions {
 
     /// What the accepted version would change, if it has failed here.
     pub(super) fn failed_changes(&self, keeper: &Keeper) -> Option<config::Changes> {
-        let (rollout, accepted) = (keeper.rollout(), keeper.settings_state().accepted);
-        let wanted = rollout.failure(accepted).and(self.versions.get(&accepted))?;
+        let rollout = keeper.rollout();
+        let accepted = keeper.settings_state().accepted;
+        let _why_it_failed = rollout.failure(accepted)?;
+        let wanted = self.versions.get(&accepted)?;
+        // The written version can be the failed one before its rollback, which does not count. It
+        // is older than the good one after a start that had to fall back.
         let used = rollout.stored.good.min(rollout.written);
         Some(config::changes(
             &self.with_rescued_hba(used, self.versions.get(&used)?.clone()),

@@ -44,11 +44,13 @@ pub(crate) fn refusal_reason(name: &str, value: &str) -> Option<String> {
         part.starts_with(|c: char| c.is_alphabetic() || c == '_')
             && part.chars().all(|c| c.is_alphanumeric() || c == '_')
     };
+    if !name.splitn(2, '.').all(is_identifier) {
+        return Some(format!("{name:?} is not the name of a setting"));
+    }
+    if value.contains('\0') {
+        return Some(format!("the value of {name} has a zero byte; remove it"));
+    }
     Some(match name {
-        _ if !name.splitn(2, '.').all(is_identifier) => {
-            format!("{name:?} is not the name of a setting")
-        }
-        _ if value.contains('\0') => format!("the value of {name} has a zero byte; remove it"),
         "include" | "include_dir" | "include_if_exists" => {
             format!("{name} is not a setting; give the settings in that file instead")
         }
@@ -59,6 +61,7 @@ pub(crate) fn refusal_reason(name: &str, value: &str) -> Option<String> {
             format!("each server has its own {name}; leave it out")
         }
         _ => {
+            // Every setting that is not fixed is allowed.
             let (_, fixed) = FIXED_SETTINGS.iter().find(|(known, _)| *known == name)?;
             format!("pgraft run always sets {name} = '{fixed}'; leave it out")
         }
@@ -81,6 +84,7 @@ pub(crate) async fn check(
     options: &Options,
     settings: &Settings,
 ) -> Result<()> {
+    // PostgreSQL parses the whole file to show one setting, so any name will do.
     normalized(programs, options, settings, "port").await.map(drop)
 }
 
@@ -126,10 +130,12 @@ async fn normalized(
     let _removed_on_drop = TempPath::at(&path);
     run_blocking(move || files::append(&file, text.as_bytes())).await?;
     let mut command = programs.tool("postgres");
+    // With `/` as the data directory, the server's own `postgresql.auto.conf` is not read.
     command.args(["-C", name, "-D", "/", "--log_line_prefix="]);
     command.args(["--log_min_messages=warning", "--lc_messages=C", "--log_destination=stderr"]);
     let answer = capture(command.arg(format!("--config_file={}", path.display()))).await?;
     if !answer.status.success() {
+        // Drop the summary, the note on the missing auto file, and each line's severity and place.
         let errors = String::from_utf8_lossy(&answer.stderr);
         let lines = errors.lines().filter(|line| !line.ends_with("contains errors"));
         let lines = lines.filter(|line| !line.ends_with("\"/postgresql.auto.conf\""));
@@ -197,6 +203,7 @@ pub(super) async fn write(
 /// Makes the line that includes [`CLUSTER_FILE`] the last one of `main`. Returns whether that
 /// changed it.
 pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
+    // A relative path stays right when the data directory is copied to another place.
     let is_inside = main.parent().is_some_and(|folder| resolved(folder) == pgdata);
     let ours = if is_inside { CLUSTER_FILE.into() } else { pgdata.join(CLUSTER_FILE) };
     let wanted = config::line("include_if_exists", &ours.to_string_lossy());
@@ -209,6 +216,7 @@ pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
     }
     let rest = Vec::from_iter(lines().filter(|line| !is_ours(line))).concat();
     let new = [rest.trim_ascii_end(), format!("\n{wanted}\n").as_bytes()].concat();
+    // Replacing the file would ignore its permissions, so they are tested first.
     let writable = fs::File::options().append(true).open(main).at(main);
     match writable.and_then(|_| files::write(main, new)) {
         Ok(()) => Ok(true),
@@ -230,6 +238,7 @@ pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<
         return run_blocking(move || files::remove(&path)).await.map(|()| Settings::new());
     }
     for (path, name) in rules.iter().zip(AUTH_FILES) {
+        // Only a file with pgraft's header line has come from the cluster's settings.
         let text = without_header(&files::read(path)?.unwrap_or_default());
         settings.extend(text.and_then(|it| Some((name.to_owned(), String::from_utf8(it).ok()?))));
     }
@@ -245,6 +254,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (pgdata, ours) = (resolved(folder.path()), "include_if_exists = 'pgraft.cluster.conf'");
         let main = pgdata.join("postgresql.conf");
+        // The file is not UTF-8, has CRLF and no final newline, and has a setting after our line.
         fs::write(&main, [b"# gr\xf6\xdfer\r\n", ours.as_bytes(), b"\r\njit = on"].concat())
             .unwrap();
         assert_eq!([(); 2].map(|()| include(&main, &pgdata)), [Ok(true), Ok(false)]);

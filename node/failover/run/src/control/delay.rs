@@ -49,6 +49,7 @@ pub(super) async fn carry_out(parts: &Parts, request: DelayRequest) -> Result<St
             HoldPoint { lsn, has_all_commits: true }
         }
         DelayRequest::To(to) => {
+            // Give a starting PostgreSQL time. After that, refuse only if there is no postmaster.
             if !hub.wait_at_most(LIMIT, Keeper::runs_as_delayed_standby).await
                 && hub.instance().is_none()
             {
@@ -56,6 +57,8 @@ pub(super) async fn carry_out(parts: &Parts, request: DelayRequest) -> Result<St
             }
             let (target, _) = times::parse_target(parts.config, &to).await?;
             let (end, has_all_commits) = delayed::find_readable(hub, parts.staging, target).await?;
+            // The search has set a hold, which now moves to the record that it has found. WAL that
+            // PostgreSQL has got already (`released`) cannot be taken back.
             let advance = move |it: &mut DelaySchedule, _: &DelayStore| match &mut it.hold {
                 Some(hold) if it.released <= end.lsn => {
                     *hold = end.lsn;
@@ -67,11 +70,13 @@ pub(super) async fn carry_out(parts: &Parts, request: DelayRequest) -> Result<St
             HoldPoint { lsn: end.lsn, has_all_commits }
         }
     };
+    // Wait until the replay is at the hold, and the status shows the time of the last released
+    // commit, which the message needs. Another command can move or end the hold meanwhile.
     let hold = || parts.gateway.store.schedule().and_then(|it| it.hold);
     let has_reached_hold = |keeper: &Keeper| {
         let commit_us = parts.gateway.store.schedule().map(|it| it.commit_us);
         keeper.runs_as_delayed_standby()
-            && Some(keeper.replayed()) >= hold()
+            && hold().is_none_or(|hold| keeper.replayed() >= hold)
             && parts.gateway.delay_status().map(|it| it.replayed_us) == commit_us
     };
     let waited = await_replay(parts, has_reached_hold).await;
@@ -96,9 +101,10 @@ async fn await_replay(parts: &Parts, is_done: impl Fn(&Keeper) -> bool) -> Resul
     let mut before = None;
     while !hub.wait_at_most(LIMIT, &is_done).await {
         let now = Some(hub.keeper().replayed());
-        if std::mem::replace(&mut before, now) == now {
+        if before == now {
             return retryable(format!("the replay stands; {}", own_problem(parts)));
         }
+        before = now;
     }
     Ok(())
 }
@@ -116,6 +122,7 @@ async fn change_delay(parts: &Parts, ms: u64, apply: bool) -> Result<String> {
     let held = parts.gateway.change_schedule(change).await?;
     let name = &hub.options.name;
     if ms > 0 {
+        // Wait until the cluster's state in Raft has the new delay.
         hub.wait_at_most(LIMIT, |keeper| keeper.registered_delay_ms() == Some(ms)).await;
         return Ok(format!("{name} is a copy with a delay of {}{held}", delay_text(ms)));
     }

@@ -62,6 +62,7 @@ async fn release_primary(parts: &Parts, cluster: &Cluster) -> Result<()> {
         hub.report_result(WORK, result.clone());
         result.or_else(|why| retryable(format!("{WORK} has failed: {why}")))?;
     }
+    // The keeper needs to know which standbys receive WAL through the replication proxy now.
     let streams =
         |id: &u64| parts.gateway.standbys().get(id).is_some_and(|it| it.stream_id.is_some());
     let streaming = cluster.members.keys().copied().filter(streams).collect();
@@ -100,10 +101,12 @@ async fn release_standby(parts: &Parts, cluster: &Cluster) -> Result<()> {
 /// Leaves the cluster, and waits until PostgreSQL serves as an ordinary server.
 pub(super) async fn abandon(parts: &Parts) -> Result<()> {
     let hub = parts.hub;
+    // The server is held until its subscriptions are disabled, because it may have lost commits.
     let serves = |keeper: &Keeper| {
         keeper.phase() == Phase::Abandoned && serves_alone(hub) && !is_held_after_abandon(hub)
     };
     match request_and_wait(parts, KeeperRequest::Abandon, HAND_OVER_MAX, serves).await {
+        // With a final phase, the server has left for good in spite of the error.
         Err(why) if hub.keeper().final_phase().is_some() => {
             let name = &hub.options.name;
             retryable(format!("{name} has left its cluster, but does not serve: {why}"))

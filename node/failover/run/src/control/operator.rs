@@ -38,6 +38,8 @@ pub(super) fn done(message: impl Into<String>, name: Option<&str>) -> Result<Res
 pub(super) async fn read_cluster(hub: &Hub) -> Result<Cluster> {
     let read = read_linearizably(hub, REQUEST_LIMIT).await;
     let refusal = |error| format!("this needs a majority of the nodes: {error}");
+    // If survivors of a disaster have formed a new cluster (a take-over), that is the better
+    // reason.
     read.or_else(|error| retryable(hub.take_over_text().unwrap_or_else(|| refusal(error))))?;
     let cluster = hub.keeper().cluster().cloned();
     cluster.map_or_else(|| retryable("the cluster is not founded yet; start its first server"), Ok)
@@ -66,18 +68,23 @@ pub(super) async fn request_and_wait(
     let failures_before = hub.keeper().failure_count();
     let began = Instant::now();
     hub.request(request)?;
-    let result = |keeper: &Keeper| match keeper.failure_count() {
-        _ if is_reached(keeper) => Some(Ok(())),
-        count if count > failures_before => Some(retryable(keeper.last_failure())),
-        _ if began.elapsed() > limit
-            || (began.elapsed() > RESULT_LIMIT / 2 && steps::stuck().is_some()) =>
-        {
+    // A stuck step is one that should be quick, and has run for long. It ends the wait early.
+    let is_overdue = || {
+        began.elapsed() > limit || (began.elapsed() > RESULT_LIMIT / 2 && steps::stuck().is_some())
+    };
+    let result = |keeper: &Keeper| {
+        if is_reached(keeper) {
+            Some(Ok(()))
+        } else if keeper.failure_count() > failures_before {
+            Some(retryable(keeper.last_failure()))
+        } else if is_overdue() {
             Some(retryable(format!(
                 "the work goes on; {}",
                 failure_reason(&status::own(parts), failures_before)
             )))
+        } else {
+            None
         }
-        _ => None,
     };
     hub.wait_for(result).await
 }
@@ -90,6 +97,7 @@ async fn until_it_serves(parts: &'static Parts, before: &ServerStatus) -> Result
     let began = Instant::now();
     loop {
         let now = status::of(parts, *id).await;
+        // An open server admits clients. An abandoned one has left the cluster, and serves alone.
         if now.open && matches!(now.role, Role::Primary | Role::Abandoned) {
             return Ok(());
         }
@@ -122,6 +130,7 @@ pub(super) async fn switch(
     let cluster = read_cluster(hub).await?;
     let facts = status::facts(parts, status::COMMAND_LIMIT).await;
     let requested = to.map(|name| id_of(&cluster, name)).transpose()?;
+    // There is advice for the operator only while no server takes commits.
     if requested == Some(cluster.primary) && operator::advice(&facts).is_none() {
         return done(format!("{} is the primary already", to.unwrap_or_default()), to);
     }
@@ -133,16 +142,20 @@ pub(super) async fn switch(
         return done(format!("{name} is about to become the primary"), Some(name));
     }
     send(hub, &Command::Switch { epoch, to: Some(*id) }).await?;
+    // The state machine names the successor until the switchover is made or withdrawn.
     let is_decided = |keeper: &Keeper| keeper.cluster().is_some_and(|it| it.successor != Some(*id));
     // A primary that serves on withdraws the request itself, if the successor comes no closer.
     while !hub.wait_at_most(HAND_OVER_MAX, is_decided).await {
         let facts = status::facts(parts, status::COMMAND_LIMIT).await;
+        // The text exists only while the old primary serves. Without it, or without a Raft leader,
+        // nobody may withdraw the request, so the next wait is the last.
         if !facts.has_leader || operator::switchover_text(&facts).is_none() {
             hub.wait_at_most(HAND_OVER_MAX, is_decided).await;
             break;
         }
     }
     until_it_serves(parts, chosen).await?;
+    // The command does not wait for the pools of asynchronous standbys at other sites.
     let nearby = facts.servers.iter().filter(|it| !cluster.is_remote_standby(it.id));
     let pool_warning = until_pools_resume(parts, nearby).await;
     done(format!("{name} is the primary{pool_warning}"), Some(name))
@@ -165,6 +178,7 @@ async fn until_pools_resume(parts: &Parts, servers: impl Iterator<Item = &Server
         let text = |what| format!(", but switchover_command has not {what} on {name}; see its log");
         match timeout(RESULT_LIMIT / 2, wait).await {
             Err(_) => return text("succeeded"),
+            // The pool does not wait for its resume, so the step that has failed is the pause.
             Ok(Some(_)) => warning = text("paused the pool"),
             Ok(None) => {}
         }
@@ -185,6 +199,7 @@ pub(super) async fn role(hub: &Hub, name: &str, is_voter: bool) -> Result<Respon
     if id == cluster.primary && !is_voter {
         return retryable(format!("{name} is the primary; run `pgraft failover switch` first"));
     }
+    // A delayed standby is a copy already, and cannot be a voter.
     if let Some(ms) = cluster.sites.delays.get(&id) {
         let end = format!("`pgraft failover role {name} copy --delay 0` ends it");
         let kept = format!("{name} keeps its delay of {}; {end}", delay::delay_text(*ms));
@@ -195,6 +210,7 @@ pub(super) async fn role(hub: &Hub, name: &str, is_voter: bool) -> Result<Respon
         false => (Command::MakeCopy(id), "copy"),
     };
     send(hub, &command).await?;
+    // The command only records the wanted role. `rule` is the quorum rule that is in force.
     let has_role = |it: &Cluster| it.rule.voters.contains(&id) == is_voter;
     match hub.wait_at_most(RESULT_LIMIT / 4, |it| it.cluster().is_some_and(has_role)).await {
         true => done(format!("{name} is a {role}"), Some(name)),

@@ -71,6 +71,7 @@ async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
             Ok(()) => Reply::Accepted,
             Err(why) => Reply::Wait(why.to_string()),
         },
+        // A standby offers WAL files that this primary must still archive.
         Purpose::Archive => return segments::fetch(hub, parts.archive, link, from).await,
         Purpose::Segment(wanted) => return sources::send(hub.options, link, wanted).await,
         Purpose::Flush => reply_to(sql::run(hub, FLUSH).await),
@@ -92,6 +93,7 @@ async fn answer(parts: &Parts, stream: TcpStream) -> Result<()> {
         Purpose::Found(change) => {
             reply_to(take_over::begin_founding(hub, parts.take_over, change, None).await)
         }
+        // The same, with a chosen era (a database from before a restore or major upgrade).
         Purpose::FoundInEra { change, era } => {
             reply_to(take_over::begin_founding(hub, parts.take_over, change, Some(era)).await)
         }
@@ -123,11 +125,14 @@ async fn measure_data_directory(hub: &Hub) -> Reply {
     let pgdata = hub.options.pgdata.clone();
     let major = hub.programs.major();
     let measure = move || {
+        // The backup would pass a damaged `PG_VERSION` on to the standby.
         directory::repair_version(&pgdata, major)?;
         let layout = Layout::without_major(&pgdata)?;
         layout.remove_lost_and_found();
-        let checks = [layout.check_readable(u32::MAX), layout.check_wal_readable()];
+        let any_depth = u32::MAX;
+        let checks = [layout.check_readable(any_depth), layout.check_wal_readable()];
         let unreadable = checks.map(|it| it.err().map(|why| why.to_string())).into();
+        // For each symbolic link except `pg_wal`: its target, and the identity of that folder.
         let mut links = BTreeMap::new();
         for (link, folder) in layout.links.into_iter().filter(|(link, _)| link != directory::WAL) {
             let text = files::link_text(&pgdata.join(&link))?;

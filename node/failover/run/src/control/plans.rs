@@ -47,8 +47,10 @@ pub(super) fn parse<T: serde::de::DeserializeOwned>(value: Value) -> Result<T> {
 pub(super) async fn respond(parts: &'static Parts, request: &Request) -> Result<Response> {
     let (mut plan, _) = carry_out(parts, request, None).await?;
     if !matches!(request, Request::Era(_) | Request::TakeOver { .. }) {
+        // The steps are done, so even an error must show the plan's message with the losses.
         let with_losses = |why| retryable(format!("{why}\n{}", plan.message()).trim_end());
         let end = await_goal(parts, plan.goal.clone()).await.or_else(with_losses)?;
+        // The outcome goes before the plan's own lines.
         plan.report.splice(..0, end.lines);
         plan.name = end.name.or(plan.name);
     }
@@ -69,7 +71,8 @@ pub(super) async fn begin(
 
 /// Reports once how far the cluster is from a goal. The client repeats the request.
 pub(super) async fn progress(parts: &'static Parts, goal: Goal) -> Response {
-    Response::Data(json!(GoalWatch::new(goal).check(&facts(parts).await, 0)))
+    let waited_ms = 0;
+    Response::Data(json!(GoalWatch::new(goal).check(&facts(parts).await, waited_ms)))
 }
 
 async fn facts(parts: &'static Parts) -> Facts {
@@ -112,6 +115,8 @@ async fn carry_out(
     };
     let mut facts = gather().await?;
     let began = Instant::now();
+    // Plan again after each round of answers. A refusal whose cause may pass is retried with fresh
+    // facts, until the command is `retry_for_ms` old.
     let mut plan = loop {
         match operator::plan(request, consent.as_ref(), &facts) {
             Ok(plan) => break plan,
@@ -155,7 +160,8 @@ async fn inquire(
     let limit = if is_slow { WORK_LIMIT } else { ANSWER_LIMIT };
     let answer = async {
         if hub.keeper().id().unwrap_or_default() == id {
-            // A rehearsal must remove its files, also if nobody waits for it any more.
+            // A task of its own survives a timeout, so that the test of an upgrade still removes
+            // its files.
             let answer =
                 spawn_local(inquiries::answer(hub, check_results, staging, inquiry.clone()));
             return answer.await.or_else(|why| retryable(why.to_string()));
@@ -195,15 +201,17 @@ async fn execute_step(parts: &'static Parts, step: PlanStep) -> Result<Option<St
         PlanStep::Await(goal) => _ = await_goal(parts, goal).await?,
         PlanStep::Reinit(id) if id == own => request_reinit(parts).await?,
         PlanStep::Reinit(id) => request_on(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
-        PlanStep::BootstrapTakeOver { founder, change, former_era } => match former_era {
-            _ if founder == own => {
-                take_over::begin_founding(hub, parts.take_over, change, former_era).await?
-            }
-            Some(era) => {
-                request_on(founder, SNAPSHOT_LIMIT, Purpose::FoundInEra { change, era }).await?
-            }
-            None => request_on(founder, SNAPSHOT_LIMIT, Purpose::Found(change)).await?,
-        },
+        PlanStep::BootstrapTakeOver { founder, change, former_era } if founder == own => {
+            take_over::begin_founding(hub, parts.take_over, change, former_era).await?
+        }
+        PlanStep::BootstrapTakeOver { founder, change, former_era } => {
+            // A former era is a database that was kept from before a restore or major upgrade.
+            let purpose = match former_era {
+                Some(era) => Purpose::FoundInEra { change, era },
+                None => Purpose::Found(change),
+            };
+            request_on(founder, SNAPSHOT_LIMIT, purpose).await?
+        }
         PlanStep::FetchArchivedWal(id, end) => {
             let (.., Findings { end, problems, .. }) =
                 inquire(parts, id, Inquiry::CatchUp(end)).await;

@@ -57,6 +57,8 @@ enum TrialPolicy {
 
 pub(super) async fn respond(parts: &'static Parts, request: ConfigRequest) -> Result<Response> {
     let hub = parts.hub;
+    // The last version that has worked here (`good`) is on disk, and so is known even while this
+    // server's view of the state machine is behind.
     let version = hub.keeper().settings_state().accepted.max(hub.keeper().rollout().stored.good);
     Ok(Response::Data(match request {
         ConfigRequest::Show => {
@@ -108,7 +110,8 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
     let hub = parts.hub;
     read_cluster(hub).await?;
     let before = hub.keeper().settings_state().clone();
-    // Otherwise only a primary ends the task of a server that is down.
+    // The primary ends the task of a server that is down. With a `problem` there is no primary, so
+    // the rollback ends the task itself.
     if let Some(task) = &before.task
         && status::all(parts, status::COMMAND_LIMIT).await.problem.is_some()
     {
@@ -121,6 +124,7 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
     let mut entries = history(hub).await?;
     let is_default_target = to.is_none();
     let accepted = state.accepted;
+    // If a trial has just ended without being accepted, that was the change to take back.
     if is_default_target
         && before.is_trial_running()
         && state.task.is_none()
@@ -133,6 +137,7 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
     }
     let is_repeated =
         entries.iter().any(|it| it.version == accepted && it.author.ends_with(BY_ROLLBACK));
+    // Keep the earlier accepted versions. Only a rejected one has a `reason`.
     entries.retain(|it| it.version < state.accepted && it.reason.is_none());
     // Version 0 has no settings. It is the fallback while the history is complete.
     let first = (state.newest <= VERSIONS_MAX).then_some(0);
@@ -143,7 +148,8 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
     let settings = config::settings(hub, parts.config, to).await?;
     let changed = changes(&config::settings(hub, parts.config, accepted).await?, &settings);
     let names = Vec::from_iter(changed.keys().cloned()).join(", ");
-    // This may be a retry. It must not bring back the wrong version without a trial.
+    // A rollback right after a rollback may be a retry, whose default target is the very version
+    // that the first has removed. That must not come back without a trial.
     let may_be_retry = is_default_target && is_repeated;
     let author = format!("{author} on {}{BY_ROLLBACK}", hub.options.name);
     let trial = match was_accepted && !may_be_retry {
@@ -161,6 +167,7 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
 /// that was interrupted may have left one.
 async fn idle_state(hub: &Hub) -> Result<SettingsState> {
     read_cluster(hub).await?;
+    // An old state machine knows no settings. The primary upgrades it when all servers are ready.
     if !hub.wait_at_most(ROLLOUT_LIMIT, |keeper| !keeper.is_old_machine()).await {
         return retryable(OLD_MACHINE);
     }
@@ -213,7 +220,10 @@ async fn run_task(
     send(hub, &Command::Order(command)).await?;
     let ended = hub.wait_for(|keeper| {
         let now = keeper.settings_state();
-        (now.task_number > state.task_number + u64::from(now.task.is_some())).then(|| now.clone())
+        // Each task gets the next number when it begins.
+        let ours = state.task_number + 1;
+        let has_ended = now.task_number > ours || (now.task_number == ours && now.task.is_none());
+        has_ended.then(|| now.clone())
     });
     tokio::time::timeout(TASK_LIMIT, ended).await.or_else(|_| retryable(unknown))
 }
@@ -239,7 +249,8 @@ async fn propose(
     let checked = writing::check_new(hub.programs, hub.options, &settings).await;
     checked.or_else(|why| retryable(format!("nothing was changed: {why}")))?;
     let overview = status::all(parts, status::COMMAND_LIMIT).await;
-    let warning = secrets_warning(hub, &overview).await.filter(|_| !settings.is_empty());
+    let warning = secrets_warning(hub, &overview).await;
+    let warning = if settings.is_empty() { None } else { warning };
     let is_tried = trial == TrialPolicy::Always || all_work(&status::restart_statuses(&overview));
     let testers = if is_tried { choose_testers(hub, overview)? } else { Vec::new() };
     let number = state.newest + 1;
@@ -249,7 +260,7 @@ async fn propose(
         Some(why) => retryable(format!("version {number} was taken back: {why}")),
         None => await_rollout(parts, number, is_tried).await,
     };
-    // The history also has the versions that were taken back.
+    // The warning also applies to a rejected version, whose secrets stay in the history.
     let warning = warning.map(|text| format!("\n{text}")).unwrap_or_default();
     outcome.map(|text| text + &warning).or_else(|why| retryable(format!("{why}{warning}")))
 }
@@ -264,21 +275,27 @@ async fn secrets_warning(hub: &Hub, overview: &Overview) -> Option<String> {
 
 /// The servers that could try a new version, the best first.
 fn choose_testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
+    // A server that answers without a version of the settings has a release that knows none.
+    let has_old_release =
+        |it: &ServerStatus| it.role != Role::Unknown && it.settings.version.is_none();
     if let Some(problem) = problem {
         return retryable(format!(
             "without a primary, only `pgraft config rollback VERSION` with an accepted version \
              works; {problem}"
         ));
-    } else if servers.iter().any(|it| it.role != Role::Unknown && it.settings.version.is_none()) {
+    } else if servers.iter().any(has_old_release) {
         return retryable(OLD_MACHINE);
     }
+    // Remote and delayed standbys never try a version, and the primary only if no other is left.
     servers.retain(|it| !it.membership.remote && it.delay.is_none());
     if servers.len() > 1 {
         // The new version may be the remedy for a standby that is closed for lack of the rules.
+        // `drifted` says that such a defect, which the primary lacks, is its only problem.
         let can_try = |it: &ServerStatus| it.works() || (it.settings.failed && it.health.drifted);
         servers.retain(|it| it.role == Role::Standby && can_try(it));
     }
-    // The session that asks should not be ended by the trial.
+    // `false` sorts first. Best is a server that admits clients; then another than this one, where
+    // the trial could end the asking session; then one that commits and failovers need least.
     servers.sort_by_key(|it| {
         (!it.open, Some(it.id) == hub.keeper().id(), it.membership.voter, it.membership.preferred)
     });
@@ -292,8 +309,10 @@ fn choose_testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) ->
 /// Without a trial, this also waits for the servers that the version should bring back.
 async fn await_rollout(parts: &'static Parts, number: u64, is_tried: bool) -> Result<String> {
     let hub = parts.hub;
-    let has_version =
-        |it: &ServerStatus| it.settings.version >= Some(number) && it.postgres.version > 0;
+    let has_version = |it: &ServerStatus| {
+        let postgres_has_answered = it.postgres.version > 0;
+        it.settings.version.is_some_and(|written| written >= number) && postgres_has_answered
+    };
     let is_absent = |it: &ServerStatus| if is_tried { !it.open } else { it.role == Role::Unknown };
     let began = Instant::now();
     let limit = ROLLOUT_LIMIT * if is_tried { 1 } else { 3 };
@@ -311,6 +330,8 @@ async fn await_rollout(parts: &'static Parts, number: u64, is_tried: bool) -> Re
     text += if is_tried { "" } else { " without a trial, because not all servers worked" };
     let mut has_failed = false;
     if servers.iter().any(|it| it.settings.failed) {
+        // The status omits the reason, which can contain secrets. It is in the `source` of each
+        // server's last row, where the prefix also shows that this very version has failed.
         let start = format!("version {number} has failed: ");
         for (name, rows) in ask_all(hub, parts.links, parts.config).await {
             if let Some(why) = rows.last().and_then(|it| it.source.strip_prefix(&start)) {
@@ -362,7 +383,8 @@ pub(super) async fn restart(parts: &Parts, name: &str) -> Result<Response> {
     let command = SettingsCommand::Restart { after: state.task_number, server: id };
     match run_task(hub, &state, command).await?.failure {
         Some(mut why) => {
-            // An appointment ends the task without knowing the cause.
+            // A server's own report begins like this. Any other end of the task, such as by a
+            // change of the primary, lacks the cause.
             if !why.starts_with(&format!("on {name},")) {
                 why += &format!(
                     "; {}",
@@ -388,6 +410,7 @@ pub(super) async fn pending(parts: &'static Parts) -> Result<Response> {
         cluster.iter().any(|it| id_of(it, name).is_ok_and(|id| it.is_remote_standby(id)))
     };
     for (name, rows) in ask_all(hub, parts.links, parts.config).await {
+        // A server sends this row only if its restart would fail, with the reason as the `source`.
         if let Some(it) = rows.iter().find(|it| it.name == RESTART && !is_remote(&name)) {
             return retryable(format!("a restart of {name} would fail: {}", it.source));
         }
@@ -401,6 +424,7 @@ async fn history(hub: &Hub) -> Result<Vec<HistoryEntry>> {
     let mut entries = Vec::new();
     let first = settings_state.newest.saturating_sub(VERSIONS_MAX) + 1;
     let mut base = Settings::new();
+    // The accepted version is kept even if many rejected ones have pushed it out of that range.
     let older = Some(settings_state.accepted).filter(|accepted| (1..first).contains(accepted));
     for version in older.into_iter().chain(first..=settings_state.newest) {
         let Some(it) = config::version(hub, version).await? else { continue };
@@ -459,6 +483,7 @@ fn differences(servers: BTreeMap<String, Vec<Difference>>, shared: &Settings) ->
         }
     }
     let needs_attention = |it: &Difference| match it.source.as_str() {
+        // These two rows are no settings. Their `source` is an error message, or empty.
         source if ["version", RESTART].contains(&&*it.name) => !source.is_empty(),
         CLUSTER_SOURCE => it.pending_restart,
         _ => it.pending_restart || shared.contains_key(&it.name),
