@@ -69,7 +69,8 @@ pub(crate) fn move_ready_content_up(pgdata: &Path) -> Result<()> {
         }
     }
     if files::exists(&ready)? {
-        // The tools give the access of the group only to folders that they create.
+        // `initdb` and `pg_basebackup` grant group access only on folders that they create. So
+        // the data directory takes its mode from one of those; PostgreSQL allows at most 0750.
         let mode = pgdata.join("global").metadata().at(pgdata)?.permissions().mode();
         files::set_mode(pgdata, mode & 0o750)?;
         files::remove(&ready)?;
@@ -79,8 +80,11 @@ pub(crate) fn move_ready_content_up(pgdata: &Path) -> Result<()> {
 
 /// Refuses a folder that is neither empty nor a data directory.
 pub(crate) fn check_contents(pgdata: &Path) -> Result<()> {
-    match contents(pgdata)?.first() {
-        _ if major_of(pgdata)?.is_some() || files::exists(&pgdata.join(READY))? => Ok(()),
+    let names = contents(pgdata)?;
+    if major_of(pgdata)?.is_some() || files::exists(&pgdata.join(READY))? {
+        return Ok(());
+    }
+    match names.first() {
         Some(_) if files::exists(&pgdata.join("global/pg_control"))? => fatal(format!(
             "{}/PG_VERSION is missing or damaged; copy that file from another server",
             pgdata.display()
@@ -90,7 +94,7 @@ pub(crate) fn check_contents(pgdata: &Path) -> Result<()> {
                  data directory or an empty folder",
             pgdata.display()
         )),
-        _ => Ok(()),
+        None => Ok(()),
     }
 }
 
@@ -115,7 +119,8 @@ pub(crate) fn major_of(pgdata: &Path) -> Result<Option<u32>> {
 /// Rewrites a damaged `PG_VERSION`. A running server does not notice the damage, but a rewind or a
 /// base backup would pass it on to an intact server.
 pub(crate) fn repair_version(pgdata: &Path, major: u32) -> Result<()> {
-    let (file, text) = (pgdata.join("PG_VERSION"), format!("{major}\n"));
+    let file = pgdata.join("PG_VERSION");
+    let text = format!("{major}\n");
     let is_whole = files::read(&file).is_ok_and(|it| it.as_deref() == Some(text.as_bytes()));
     if !is_whole && files::exists(&pgdata.join("global/pg_control"))? {
         files::write(&file, text)?;

@@ -45,7 +45,10 @@ pub(crate) fn is_held_after_abandon(hub: &Hub) -> bool {
 /// member of a cluster then tells the failover state machine that this is done.
 pub(crate) async fn disable_subscriptions(hub: &Hub) -> Result<()> {
     let command = hub.keeper().subscriptions_disabled_command();
-    if command.is_none() && !(is_held_after_abandon(hub) && serves_alone(hub)) {
+    // The command exists only on a primary that takes commits and still has this to do. A server
+    // that has left the cluster goes by the marker file, once it takes commits (`serves_alone`).
+    let is_due = command.is_some() || (is_held_after_abandon(hub) && serves_alone(hub));
+    if !is_due {
         return Ok(());
     }
     let names = sql::row(hub, DISABLE).await?.concat();
@@ -57,6 +60,7 @@ pub(crate) async fn disable_subscriptions(hub: &Hub) -> Result<()> {
     release_subscriptions(hub.options).await?;
     if let Some(command) = command {
         let index = hub.node.command(&command).await?;
+        // Until this server has applied the command, the next call would repeat the work.
         hub.wait_at_most(SECOND, |keeper| keeper.raft_index() >= index).await;
     }
     Ok(())

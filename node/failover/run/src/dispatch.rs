@@ -21,6 +21,7 @@ use crate::postgres::own_files;
 use crate::postgres::process_tree::require_stopped;
 use crate::scope::{Scope, run_blocking};
 
+/// Waits for each new job, runs it, and reports its outcome. A canceled job is reported as `Done`.
 pub(crate) async fn serve(parts: &'static Parts) {
     let Parts { hub, jobs, .. } = *parts;
     let mut last = None;
@@ -36,6 +37,7 @@ pub(crate) async fn serve(parts: &'static Parts) {
             }
             result = scope.run(job.description(), work) => result,
         };
+        // The threads and processes of a canceled job must end before the next job begins.
         scope.ended().await;
         jobs.clear_progress();
         last = Some(id);
@@ -65,6 +67,8 @@ async fn perform_checked(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcom
     perform(parts, id, job).await
 }
 
+/// Checks what a job presupposes. An *era* is one database of the cluster; a restore or a major
+/// upgrade begins the next. The databases of other eras lie in folders beside the data directory.
 fn check_files(options: &Options, job: Job, era: Era) -> Result<()> {
     let pgdata = &options.pgdata;
     // These two wait by themselves until no process uses the data directory.
@@ -149,7 +153,8 @@ async fn perform(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcome> {
         }
         Job::Release(position) => leaving::record_release(hub.options, position).await.map(done),
         Job::RemoveMarkers => leaving::remove_markers(hub.options).await.map(done),
-        // A server that cannot do its part must stay, because the operation may be undone.
+        // A fatal error would end `pgraft run`. But a server that fails in a restore or an upgrade
+        // must keep running, because the operation may be undone.
         Job::FinishDatabase(_) => {
             never_fatal(era_switch::finish_database(hub, staging, jobs).await)
                 .map(JobOutcome::SystemId)

@@ -19,7 +19,7 @@ mod votes;
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Command, Epoch, Lsn, ServerId, Timeline};
+use pgraft_failover::{Cluster, Command, Epoch, Lsn, ServerId, Timeline};
 use pgraft_run_types::config::AUTH_FILES;
 use pgraft_supervisor::PROBE_MS;
 use pgraft_supervisor::keeper::{DriftEvent, Event, Observation};
@@ -74,7 +74,10 @@ impl Schedule<'_> {
         self.always(period, async move || {
             let instance = hub.wait_for(|_| hub.instance()).await;
             let result = instance.while_running(name, duty()).await;
-            if let Some(result) = result.filter(|_| !hub.keeper().is_stopping()) {
+            // There is no result if PostgreSQL has ended. During a stop, failures are expected.
+            if let Some(result) = result
+                && !hub.keeper().is_stopping()
+            {
                 hub.report_result(name, result);
             }
         });
@@ -103,6 +106,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, parts: &'static Parts) {
     });
 
     start_probes(&mut schedule, hub, replay);
+    // Timeline 0 here, and epoch 0 below, mean that the duty has not handled any yet.
     let mut timeline = Timeline(0);
     schedule.while_postgres_runs(TICK, "the check of the history file", async move || {
         history::report_and_repair(hub, history, &mut timeline).await
@@ -173,7 +177,8 @@ fn start_probes(schedule: &mut Schedule<'_>, hub: &'static Hub, replay: &'static
 }
 
 fn start_archive(schedule: &mut Schedule<'_>, hub: &'static Hub, archive: &'static Archive) {
-    let (mut kept, mut reported) = (None, None);
+    let mut kept = None;
+    let mut reported = None;
     schedule.while_postgres_runs(SECOND, "the search for files in the archive", async move || {
         archive::look_up(hub, archive).await
     });
@@ -217,11 +222,13 @@ fn start_settings(
     );
     let mut copied = SpareCopy::default();
     schedule.while_postgres_runs(SECOND, "the copy of the configuration files", async move || {
-        let (options, before) = (hub.options, copied.clone());
+        let options = hub.options;
+        let before = copied.clone();
         let are_moved = are_files_moved(hub.options, config).await?;
         run_blocking(move || before.refresh(options, are_moved)).await.map(|now| copied = now)
     });
     schedule.always(SECOND, async move || {
+        // The keeper must know if PostgreSQL has other rules for clients than the cluster.
         let are_old = config
             .postgres_status()
             .not_in_force
@@ -236,6 +243,7 @@ fn start_settings(
 
 /// Whether configuration files have left the data directory because the settings name other ones.
 async fn are_files_moved(options: &'static Options, config: &Configuration) -> Result<bool> {
+    // A file is gone from the data directory, but all files that the settings name exist.
     let mut are_moved =
         run_blocking(move || Result::Ok(spare_files::has_lost_files(options))).await?;
     for name in ["config_file", "hba_file", "ident_file"] {
@@ -279,26 +287,34 @@ async fn ask_founder(hub: &Hub, links: &Links) {
     }
 }
 
+/// The cluster's state, if this server is the primary: its gate (the replication proxy) leads.
+fn cluster_if_primary(hub: &Hub) -> Option<Cluster> {
+    let keeper = hub.keeper();
+    if keeper.gate_leads() { keeper.cluster().cloned() } else { None }
+}
+
 /// Copies the Raft node's warning into the status. The primary also forgets the servers whose nodes
 /// have been removed, drops their slots, and records whether it is the only member.
 async fn follow_members(hub: &Hub, check_results: &CheckResults) -> Result<()> {
     let Ok(report) = hub.node.report(Op::Status).await else { return Ok(()) };
     let warning = report.other.get(pgraft_founding::Report::WARNING);
     check_results.warning.replace(warning.and_then(|it| it.as_str()).map(str::to_owned));
-    let cluster = hub.keeper().cluster().cloned().filter(|_| hub.keeper().gate_leads());
-    let Some(cluster) = cluster else { return Ok(()) };
+    let Some(cluster) = cluster_if_primary(hub) else { return Ok(()) };
     // After a take-over, Raft does not list the nodes that were removed before it. So a node that
     // is absent from an up-to-date report counts as removed.
     let is_current = reaches_leader(&report) && report.applied_index >= hub.keeper().raft_index();
     let node = |id: ServerId| report.members.iter().find(|it| it.id == id);
+    // A witness is a node without PostgreSQL. The state machine knows only its site and zone.
     let witnesses = cluster.sites.places.keys().filter(|id| !cluster.members.contains_key(id));
     let known = cluster.members.keys().chain(witnesses).copied();
-    for id in known.filter(|id| node(*id).map_or(is_current, |it| it.role == "gone")) {
+    let is_removed = |id: &ServerId| node(*id).map_or(is_current, |it| it.role == "gone");
+    for id in known.filter(is_removed) {
         let index = hub.node.command(&Command::Forget(id)).await?;
         hub.wait_at_most(SECOND, |keeper| keeper.raft_index() >= index).await;
         sql::sync_standby_slots(hub).await;
     }
-    let (pgdata, marker) = (&hub.options.pgdata, hub.keeper().persistent_state().marker);
+    let pgdata = &hub.options.pgdata;
+    let marker = hub.keeper().persistent_state().marker;
     run_blocking(move || {
         founding::record_if_alone(pgdata, marker.identity, &report, cluster.members.len())
     })
@@ -308,13 +324,12 @@ async fn follow_members(hub: &Hub, check_results: &CheckResults) -> Result<()> {
 /// On the primary: upgrades a failover state machine that is too old to record where the timelines
 /// fork.
 async fn upgrade_machine(hub: &Hub, links: &Links, history: &History) -> Result<()> {
-    let cluster = hub.keeper().cluster().filter(|_| hub.keeper().gate_leads()).cloned();
-    match cluster.filter(|it| !it.sites.is_unsupported) {
-        Some(cluster)
-            if history::recorded_forks(hub, history, cluster.timeline).await == Ok(None) =>
-        {
-            votes::upgrade_machine(hub, links, &cluster).await
-        }
-        _ => Ok(()),
+    let Some(cluster) = cluster_if_primary(hub) else { return Ok(()) };
+    // A machine that is even too old for sites is upgraded by `votes::adjust`.
+    if cluster.sites.is_unsupported {
+        return Ok(());
     }
+    let records_no_forks =
+        history::recorded_forks(hub, history, cluster.timeline).await == Ok(None);
+    if records_no_forks { votes::upgrade_machine(hub, links, &cluster).await } else { Ok(()) }
 }

@@ -40,7 +40,10 @@ pub(crate) fn recorded_eras(options: &Options) -> Result<Vec<Era>> {
 
 /// The persistent state of an era's database, or `None` until that database is complete.
 pub(crate) fn stored_state(options: &Options, era: Era) -> Result<Option<PersistentState>> {
-    Ok(Some(state_files::read(&metadata_folder(options, era))?).filter(|it| it.marker.starts > 0))
+    let state = state_files::read(&metadata_folder(options, era))?;
+    // Without a stored state, the count of PostgreSQL's starts reads as 0.
+    let is_stored = state.marker.starts > 0;
+    Ok(is_stored.then_some(state))
 }
 
 /// Whether a kept database still has its data directory, its WAL and its tablespaces.
@@ -76,11 +79,15 @@ pub(crate) fn delete(options: &Options, era: Era, major: u32) -> Result<()> {
     let era_major = major_of(&era_folder)?.unwrap_or(major);
     let era_layout = Layout::of(&era_folder, era_major)?;
     let live = Layout::with_stored_links(options, major)?;
+    // First the targets of the era's links for WAL and tablespaces. `remove_unused` refuses a
+    // folder that the running database uses.
     for (link, folder) in &era_layout.links {
-        if layout::live_folder(folder, era).is_some() {
+        let is_named_after_era = layout::live_folder(folder, era).is_some();
+        if is_named_after_era {
             live.remove_unused(folder)?;
         } else if era_major > major && link.starts_with("pg_tblspc") {
-            // `pg_upgrade` writes into the folders of the running tablespaces.
+            // `pg_upgrade` writes into the folders of the running tablespaces, so only the
+            // subfolder of the new version is removed.
             let is_in_use = major_of(&options.pgdata)? == Some(era_major);
             require(!is_in_use, "the tablespaces of the present version must stay")?;
             era_layout
@@ -89,6 +96,7 @@ pub(crate) fn delete(options: &Options, era: Era, major: u32) -> Result<()> {
                 .try_for_each(|it| files::remove(&folder.join(it)))?;
         }
     }
+    // Then the era's folders beside the running WAL and tablespaces, even if no link leads there.
     let rest = live
         .links
         .values()
@@ -119,6 +127,7 @@ pub(crate) async fn find_programs(
     let Some((major, recorded_bindir)) = known else {
         return Programs::find(bindir, &options.pgdata).await;
     };
+    // The loop runs at least once, and replaces this placeholder.
     let mut found = fatal("");
     for folder in bindir.into_iter().chain([&**recorded_bindir]) {
         found = Programs::at(folder).await;

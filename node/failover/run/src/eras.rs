@@ -134,12 +134,16 @@ impl Staging {
     /// Deletes the era folders that are no longer needed. Reports the others in the status, and the
     /// ends of their WAL to the state machine.
     async fn maintain_era_folders(&self) -> Result<()> {
-        let (options, mut deleted) = (self.hub.options, Ok(()));
+        let options = self.hub.options;
+        let mut deleted = Ok(());
         let all = run_blocking(|| era_folders::recorded_eras(options)).await?;
         self.recorded.replace(all.clone());
         for era in all.iter().filter(|era| self.hub.keeper().must_delete_era(**era)) {
-            deleted = deleted
-                .and(scope::named(DELETION_ACTIVITY, self.delete_era_folder(*era)).await.map(drop));
+            let result = scope::named(DELETION_ACTIVITY, self.delete_era_folder(*era)).await;
+            // All deletions are tried, and the first error is kept.
+            if deleted.is_ok() {
+                deleted = result.map(drop);
+            }
         }
         self.cannot_delete.set(deleted.is_err());
         self.hub.report_result(DELETION_ACTIVITY, deleted);
@@ -163,6 +167,7 @@ impl Staging {
         self.hub.sockets.join("side")
     }
 
+    /// The tag of [`Self::as_writer`]. It is the same after a restart of `pgraft run`.
     fn writer_id(&self) -> String {
         format!(
             "{} beside",
@@ -178,8 +183,8 @@ impl Staging {
     /// Ends the programs of earlier work, resets the socket folder, and returns the era folder's
     /// path.
     async fn claim_era_folder(&self, era: Era) -> Result<PathBuf> {
-        let (id, era_folder) =
-            (self.writer_id(), layout::era_folder(&self.hub.options.pgdata, era));
+        let id = self.writer_id();
+        let era_folder = layout::era_folder(&self.hub.options.pgdata, era);
         run_blocking(move || children::kill_all(None, Some(&id))).await;
         process_tree::wait_until_unused(&era_folder).await?;
         let socket_folder = self.socket_folder();
@@ -202,11 +207,9 @@ impl Staging {
 
     /// Replaces the era's folder and its metadata folder by empty ones, and returns the first.
     async fn new_era_folder(&self, era: Era) -> Result<PathBuf> {
-        let folders = [
-            era_folders::metadata_folder(self.hub.options, era),
-            self.delete_era_folder(era).await?,
-        ];
-        let era_folder = folders[1].clone();
+        let metadata_folder = era_folders::metadata_folder(self.hub.options, era);
+        let era_folder = self.delete_era_folder(era).await?;
+        let folders = [metadata_folder, era_folder.clone()];
         run_blocking(move || folders.iter().try_for_each(|it| files::create_private_folder(it)))
             .await?;
         Ok(era_folder)
@@ -250,13 +253,17 @@ impl Staging {
         };
         let result = tokio::select! {
             ended = &mut server => {
-                return ended.and(retryable("the second server has been stopped"));
+                ended?;
+                return retryable("the second server has been stopped");
             }
             result = work => result,
         };
-        process_tree::running_in(era_folder)
-            .inspect(|pid| process_tree::signal(pid.cast_signed(), Signal::INT));
-        server.await.and(result)
+        // SIGINT is PostgreSQL's fast shutdown.
+        if let Some(pid) = process_tree::running_in(era_folder) {
+            process_tree::signal(pid.cast_signed(), Signal::INT);
+        }
+        server.await?;
+        result
     }
 
     /// Sends `change` to the state machine, again and again, until the operation has left `stage`.
@@ -288,11 +295,12 @@ pub(crate) async fn serve(hub: &'static Hub, staging: &'static Staging) {
             continue;
         }
         let Some(operation) = hub.keeper().staging_operation().cloned() else { continue };
-        // One piece of work spans all stages up to `StopPrimary`.
+        // The stages are `Preparing`, `Ready`, `Accepted`, `StopPrimary`, `AwaitingQuorum` and
+        // `Open`. One piece of work spans the first four, in which the old database still counts.
+        let is_early = |it: &Operation| it.stage <= OperationStage::StopPrimary;
         let is_same = |current: &Operation| {
             current.era == operation.era
-                && current.stage.max(OperationStage::StopPrimary)
-                    == operation.stage.max(OperationStage::StopPrimary)
+                && (current.stage == operation.stage || (is_early(current) && is_early(&operation)))
         };
         let name = match operation.kind {
             OperationKind::Restore { .. } => "the restore",
@@ -317,6 +325,7 @@ async fn run_stage(hub: &Hub, staging: &Staging, operation: &Operation) {
         (OperationKind::Upgrade { slots, .. }, OperationStage::Open) => {
             upgrade::complete(hub, staging, slots).await
         }
+        // An undo uses a database that exists, and only an upgrade has work left once it is open.
         (OperationKind::Undo(_), _) | (_, OperationStage::Open) => Ok(()),
         (OperationKind::Upgrade { links, .. }, _) => {
             upgrade::prepare(hub, staging, &operation.era, *links).await
@@ -328,7 +337,8 @@ async fn run_stage(hub: &Hub, staging: &Staging, operation: &Operation) {
     let stage = hub.keeper().operation().map_or(operation.stage, |current| current.stage);
     let change = match result.map_err(|why| format!("on {}, {why}", hub.options.name)) {
         Err(why) if stage < OperationStage::AwaitingQuorum => EraChange::Cancel(why),
-        result => EraChange::StageDone(stage, result.err().unwrap_or_default()),
+        Err(why) => EraChange::StageDone(stage, why),
+        Ok(()) => EraChange::StageDone(stage, String::new()),
     };
     staging.end_stage(operation, stage, change).await;
 }

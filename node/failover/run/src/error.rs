@@ -59,7 +59,9 @@ pub(crate) struct RepeatedWarning(Option<Error>);
 impl RepeatedWarning {
     pub(crate) fn warn(&mut self, doing: &str, result: Result<()>) {
         let error = result.err();
-        if let Some(error) = error.as_ref().filter(|error| Some(*error) != self.0.as_ref()) {
+        if error != self.0
+            && let Some(error) = &error
+        {
             tracing::warn!("{doing}: {error}");
         }
         self.0 = error;

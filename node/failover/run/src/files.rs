@@ -67,7 +67,8 @@ pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
         if let Ok(old) = File::open(&path).and_then(|readable| readable.metadata()) {
             copy_group_and_mode(temporary, &old)?;
         } else if let Some(Ok(folder)) = path.parent().map(fs::metadata) {
-            // As PostgreSQL does, for a backup by another user of the group.
+            // As in PostgreSQL, the group may read a new file if it may read the folder. A backup
+            // by another user of the group needs that.
             file.set_permissions(fs::Permissions::from_mode(folder.mode() & 0o640))
                 .at(temporary)?;
         }
@@ -98,6 +99,7 @@ pub(crate) fn probe(folder: &Path, file: &mut Option<File>) -> Result<()> {
     let path = folder.join("pgsql_tmp.pgraft");
     let create = || File::create(&path).and_then(|new| fs::remove_file(&path).map(|()| new));
     let mut write = || {
+        // The file is put back only after a success, so the probe after a failure gets a new one.
         let open = file.take().map_or_else(create, Ok)?;
         open.write_all_at(b"probe\n", 0)
             .and_then(|()| open.sync_data())
@@ -170,6 +172,7 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
                 copy_tree(&from.join(&name), &to.join(name))?;
             }
         } else if !found.is_file() {
+            // Sockets, pipes and devices are left out.
             return Ok(());
         } else {
             fs::copy(from, to).at(from)?;
@@ -235,7 +238,10 @@ pub(crate) fn move_names(from: &Path, names: &[String], to: &Path) -> Result<()>
 #[track_caller]
 pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
     steps::file("move", from, || {
-        if !(is_folder(from) && to.is_dir()) {
+        let must_merge = is_folder(from) && to.is_dir();
+        if !must_merge {
+            // A rename fails between disks and for a mount point. The empty arms go on below, and
+            // move the content piece by piece.
             match fs::rename(from, to) {
                 Err(it)
                     if matches!(it.kind(), ErrorKind::CrossesDevices | ErrorKind::ResourceBusy) => {
@@ -261,7 +267,9 @@ pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
 #[track_caller]
 pub(crate) fn clear(path: &Path) -> Result<()> {
     steps::file("remove", path, || {
-        if fs::remove_dir(path).is_err_and(|error| error.kind() == ErrorKind::ResourceBusy) {
+        let removed = fs::remove_dir(path);
+        let is_mount_point = removed.is_err_and(|error| error.kind() == ErrorKind::ResourceBusy);
+        if is_mount_point {
             let mut names = names(path)?.into_iter().filter(|name| name != LOST_AND_FOUND);
             return names.try_for_each(|name| remove(&path.join(name)));
         }
@@ -383,6 +391,7 @@ pub(crate) fn space(path: &Path) -> Result<DiskSpace> {
 /// Whether a file system lacks this number of bytes, or has hardly a free inode.
 pub(crate) fn is_full(path: &Path, bytes: u64) -> Result<bool> {
     let found = rustix::fs::statvfs(path).map_err(io::Error::from).at(path)?;
+    // A file system without a fixed number of inodes reports `f_files` as 0.
     Ok(found.f_bavail * found.f_frsize < bytes || (found.f_files > 0 && found.f_favail < 100))
 }
 

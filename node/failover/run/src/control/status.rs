@@ -1,5 +1,5 @@
 //! Builds the status of this server ([`own`]), the facts from which the operator's commands are
-//! planned ([`facts`]), and the overview that `pgraft failover status` shows ([`status_notes`]).
+//! planned ([`facts`]), and the overview that `pgraft failover status` shows ([`all`]).
 //!
 //! The values come from the [`Keeper`], which makes the decisions of this server; from its *gate*,
 //! the replication proxy, which *leads* on the primary; from the *fence*, the lease without which
@@ -54,6 +54,8 @@ pub(crate) fn own(parts: &Parts) -> ServerStatus {
         parts.gateway.store.schedule().map(|it| it.end()).filter(|it| it.lsn > Lsn::INVALID);
     let mut remarks = parts.gateway.delay_note();
     remarks.extend(Some(own.note).filter(|it| !it.is_empty()));
+    // A delayed standby is never a candidate in a failover. For it, `fit` means that its replay
+    // works; `replayed_us` is the time of the last replayed commit.
     let replays = hub.keeper().runs_as_delayed_standby() && delay.replayed_us > 0;
     ServerStatus {
         delay: Some(delay),
@@ -80,6 +82,7 @@ fn own_without_delay(parts: &Parts) -> ServerStatus {
     let hub = parts.hub;
     let keeper = hub.keeper();
     let role = keeper.role();
+    // A stuck standby hangs, or stores no WAL although it is behind.
     let is_stuck = keeper.is_stuck();
     // PostgreSQL itself takes no connections before its recovery is consistent.
     let open = match role {
@@ -104,6 +107,7 @@ fn own_without_delay(parts: &Parts) -> ServerStatus {
     remarks.push(parts.staging.progress());
     remarks.retain(|part| !part.is_empty());
     let details = details(parts, &keeper);
+    // The keeper adds the fields that it knows itself, such as the role.
     keeper.status(ServerStatus {
         running: hub.instance().is_some(),
         open,
@@ -134,74 +138,94 @@ fn own_without_delay(parts: &Parts) -> ServerStatus {
     })
 }
 
-/// Why this server is not fit or not open, apart from the failures of steps.
+/// Why this server is not fit or not open, apart from the failures of steps. Only the first reason
+/// that applies is shown.
 fn condition_note(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> String {
     let role = keeper.role();
-    let state = keeper.persistent_state();
-    let why = match (state.condition, keeper.contents()) {
-        _ if let Some(text) = hub.take_over_text().filter(|_| role != Role::Abandoned) => {
-            return text;
-        }
-        _ if let Some(why) = keeper.promotion_obstacle().filter(|_| hub.instance().is_some()) => {
-            why
-        }
-        _ if role == Role::Abandoned => abandoned_note(hub, keeper),
-        _ if role == Role::Released => "its data directory is released, and only its node runs",
-        _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
-        _ if let Some(why) = keeper.wal_damage() => why,
-        _ if !jobs.progress().is_empty() => "",
-        _ if keeper.waits_to_leave() && keeper.has_unreplayed_wal() => {
-            let rest = megabytes(keeper.flushed().lsn.bytes_since(keeper.replayed()));
-            return format!(
-                "PostgreSQL replays its WAL, with up to {rest} to go; if a query holds it up, \
-                 cancel that query"
-            );
-        }
-        _ if keeper.must_switch_database() => "it changes its database",
-        _ if state.pending_request == Some(PendingRequest::Reinit) => {
-            "it is to be replaced by a copy (reinit)"
-        }
-        _ if keeper.passes_appointment_on() => {
-            "it has a defect, and is about to hand over to an intact server"
-        }
-        _ if role == Role::Waiting
-            && keeper.defers_to_others()
-            && state.failed_appointments > 0 =>
-        {
-            "it took no commits after its last appointment, and lets the others try first"
-        }
-        _ if let Some(why) = keeper.failed_probe() => why,
-        _ if role == Role::Standby && hub.ignores_fresh_reads() => {
-            "its extension is too old for fresh_reads; install this release"
-        }
-        _ if is_stuck && keeper.failures().next().is_some() => "it stores no WAL",
-        _ if is_stuck => "it stores no WAL; see its log, and check its disk",
-        _ if keeper.was_pgdata_missing() && state.marker.starts > 0 => {
-            "its data directory or its WAL is missing; mount the disk, or wait for a copy"
-        }
-        (PgdataCondition::Promoted, _) => {
-            "it was promoted without an appointment, and needs a copy"
-        }
-        (PgdataCondition::Ruined, _) if role == Role::Waiting => "it needs a copy of the primary",
-        (_, Contents::Blank) if keeper.delay_ms().is_none() => {
-            "it is new or restored, and has not caught up with a primary"
-        }
-        (_, Contents::Rewound(_)) => "it is rewound or copied, and has not caught up yet",
-        _ if role == Role::Primary && !open && keeper.failures().next().is_none() => {
-            TOO_FEW_STANDBYS
-        }
-        _ if keeper.is_closed_for_outdated_rules() => {
-            "it lacks the accepted rules for clients; remove the cause, and restart its pgraft run"
-        }
-        _ if keeper.has_drifted() => "it takes over only if no intact server can",
-        _ if hub.options.place != Place::default()
-            && keeper.cluster().is_some_and(|it| it.sites.is_unsupported) =>
-        {
-            "its site takes effect when all servers run this release"
-        }
-        _ => "",
+    // This text exists while the node is outside of the cluster that a take-over has formed.
+    if let Some(text) = hub.take_over_text()
+        && role != Role::Abandoned
+    {
+        return text;
+    }
+    let why = if let Some(why) = keeper.promotion_obstacle()
+        && hub.instance().is_some()
+    {
+        why
+    } else if role == Role::Abandoned {
+        abandoned_note(hub, keeper)
+    } else if role == Role::Released {
+        "its data directory is released, and only its node runs"
+    } else if keeper.is_excluded() && keeper.supervisor().is_none() {
+        // An excluded node takes no part in Raft. Without a supervisor, the server has not begun
+        // to act as a primary or standby either.
+        Keeper::EXCLUDED
+    } else if let Some(why) = keeper.wal_damage() {
+        why
+    } else if !jobs.progress().is_empty() {
+        // The caller shows the progress of the running job instead.
+        ""
+    } else if keeper.waits_to_leave() && keeper.has_unreplayed_wal() {
+        // The primary is silent, and this standby can join the failover only after its replay.
+        let rest = megabytes(keeper.flushed().lsn.bytes_since(keeper.replayed()));
+        return format!(
+            "PostgreSQL replays its WAL, with up to {rest} to go; if a query holds it up, \
+             cancel that query"
+        );
+    } else {
+        lesser_condition_note(hub, keeper, is_stuck, open)
     };
     why.to_owned()
+}
+
+/// The remaining reasons of [`condition_note`], in the order of their priority. An *appointment* is
+/// the cluster's choice of a primary.
+fn lesser_condition_note<'a>(hub: &Hub, keeper: &'a Keeper, is_stuck: bool, open: bool) -> &'a str {
+    let role = keeper.role();
+    let state = keeper.persistent_state();
+    let has_failed_step = keeper.failures().next().is_some();
+    if keeper.must_switch_database() {
+        "it changes its database"
+    } else if state.pending_request == Some(PendingRequest::Reinit) {
+        "it is to be replaced by a copy (reinit)"
+    } else if keeper.passes_appointment_on() {
+        "it has a defect, and is about to hand over to an intact server"
+    } else if role == Role::Waiting && keeper.defers_to_others() && state.failed_appointments > 0 {
+        "it took no commits after its last appointment, and lets the others try first"
+    } else if let Some(why) = keeper.failed_probe() {
+        why
+    } else if role == Role::Standby && hub.ignores_fresh_reads() {
+        "its extension is too old for fresh_reads; install this release"
+    } else if is_stuck && has_failed_step {
+        "it stores no WAL"
+    } else if is_stuck {
+        "it stores no WAL; see its log, and check its disk"
+    } else if keeper.was_pgdata_missing() && state.marker.starts > 0 {
+        // PostgreSQL has run here before, so this is not just a new server.
+        "its data directory or its WAL is missing; mount the disk, or wait for a copy"
+    } else if state.condition == PgdataCondition::Promoted {
+        "it was promoted without an appointment, and needs a copy"
+    } else if state.condition == PgdataCondition::Ruined && role == Role::Waiting {
+        "it needs a copy of the primary"
+    } else if keeper.contents() == Contents::Blank && keeper.delay_ms().is_none() {
+        "it is new or restored, and has not caught up with a primary"
+    } else if matches!(keeper.contents(), Contents::Rewound(_)) {
+        "it is rewound or copied, and has not caught up yet"
+    } else if role == Role::Primary && !open && !has_failed_step {
+        TOO_FEW_STANDBYS
+    } else if keeper.is_closed_for_outdated_rules() {
+        "it lacks the accepted rules for clients; remove the cause, and restart its pgraft run"
+    } else if keeper.has_drifted() {
+        // It has a defect, such as a missing library.
+        "it takes over only if no intact server can"
+    } else if hub.options.place != Place::default()
+        && keeper.cluster().is_some_and(|it| it.sites.is_unsupported)
+    {
+        // A site or zone is configured, but the failover state machine is too old to store it.
+        "its site takes effect when all servers run this release"
+    } else {
+        ""
+    }
 }
 
 /// The note of a server that has left its cluster with `pgraft failover abandon`.
@@ -219,6 +243,7 @@ fn details(parts: &Parts, keeper: &Keeper) -> ServerStatus {
     let options = hub.options;
     let rollout = keeper.rollout();
     let last = hub.last_instance();
+    // With `fresh_reads`, a standby answers only when it has all acknowledged commits.
     let is_reader =
         hub.has_fresh_reads() && !keeper.gate_leads() && keeper.phase() != Phase::Abandoned;
     let postgres = parts.config.postgres_status();
@@ -258,6 +283,7 @@ fn details(parts: &Parts, keeper: &Keeper) -> ServerStatus {
             ..WalStatus::default()
         },
         settings: SettingsStatus {
+            // `good` is the last version that has worked here, and `written` the one in the files.
             version: Some(rollout.stored.good.min(rollout.written)),
             failed: rollout.failure(keeper.settings_state().accepted).is_some(),
         },
@@ -290,6 +316,8 @@ fn standby_lags(gateway: &Gateway, keeper: &Keeper) -> Vec<StandbyLag> {
     let others = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
     let lag = |(id, member): (&ServerId, &Member)| {
         let reported = gateway.standbys().get(id).map_or(Lsn::INVALID, |it| it.applied);
+        // `keeper.wal()` was read before the promotion, so only this primary's own WAL counts as
+        // lag.
         let lsn = reported.max(keeper.wal().end().lsn);
         let bytes = keeper.flushed().lsn.bytes_since(lsn);
         let seconds = keeper.lag_ms(lsn) / 1_000;
@@ -316,6 +344,7 @@ pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
     let hub = parts.hub;
     let ask_node = async || {
         let report = hub.node.report(Op::Status).await?;
+        // The list of past primaries is fetched only once a restore or an upgrade has been begun.
         let has_eras = hub.keeper().eras().is_some_and(|it| it.last_operation > Era(0));
         let history = if has_eras { hub.node.query(Query::History).await? } else { None };
         Ok((report, history.unwrap_or_default()))
@@ -380,11 +409,13 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
     };
     overview.servers.iter_mut().for_each(|it| note_lacking_slots(it, &facts.servers));
     let own = overview.servers.iter_mut().find(|it| it.id == facts.own_id);
-    if let Some((own, advice)) = own.zip(operator::advice_for_nodes(&facts)) {
+    if let (Some(own), Some(advice)) = (own, operator::advice_for_nodes(&facts)) {
         let separator = if own.note.is_empty() { "" } else { "; " };
         own.note = format!("{}{separator}{}", advice.text, own.note);
     }
 
+    // `status --wait=all` waits until this list is empty. Until the real list can be computed, the
+    // own name keeps it waiting.
     overview.awaited = Some(vec![hub.options.name.clone()]);
     if overview.problem.is_none() && !facts.nodes.is_empty() {
         add_fault_tolerance(&mut overview, &facts);
@@ -397,25 +428,33 @@ fn add_fault_tolerance(overview: &mut Overview, facts: &Facts) {
     let Facts { cluster, nodes, servers, .. } = facts;
     let current = servers.iter().filter(|it| !it.is_behind(servers));
     let is_voter = |it: &ServerStatus| cluster.rule.voters.contains(&it.id);
+    // A voter (the primary or a synchronous standby) must be open and promotable, which `works`
+    // tests. An asynchronous standby need only be open.
     let ready = current.clone().filter(|it| it.works() || (it.open && !is_voter(it)));
     let awaited = losses::unready_nodes(cluster, nodes, &ready.map(|it| it.id).collect());
     overview.awaited = Some(awaited.iter().map(|id| facts.node_names[id].clone()).collect());
     let working = current.filter(|it| it.works()).map(|it| it.id).collect();
     for (loss, is_survived) in losses::survived_losses(cluster, nodes, &working) {
-        if is_survived { &mut overview.survives } else { &mut overview.does_not_survive }
-            .push(loss);
+        if is_survived {
+            overview.survives.push(loss);
+        } else {
+            overview.does_not_survive.push(loss);
+        }
     }
+    // A voting node without a site or zone is worth a mention only if other nodes have one.
+    let places = &cluster.sites.places;
     let unplaced =
-        nodes.iter().filter(|it| it.has_vote && !cluster.sites.places.contains_key(&it.id));
-    let unplaced = unplaced.filter(|_| !cluster.sites.places.is_empty());
+        nodes.iter().filter(|it| !places.is_empty() && it.has_vote && !places.contains_key(&it.id));
     overview.unplaced = unplaced.map(|it| facts.node_names[&it.id].clone()).collect();
 }
 
 /// Adds to a standby's note the logical slots that it would lack as the primary.
 fn note_lacking_slots(server: &mut ServerStatus, servers: &[ServerStatus]) {
     let could_be_promoted = server.role == Role::Standby && server.delay.is_none();
-    if let Some(lack) =
-        MissingSlots::of(server, servers).filter(|lack| could_be_promoted && lack.needs_reader())
+    // PostgreSQL copies a logical slot only while it is read, so a healthy standby can lack one.
+    if let Some(lack) = MissingSlots::of(server, servers)
+        && could_be_promoted
+        && lack.needs_reader()
     {
         let separator = if server.note.is_empty() { "" } else { "; " };
         server.note = format!("it lacks {lack}{separator}{}", server.note);

@@ -48,7 +48,8 @@ struct DatabaseCheck {
     /// The error with which PostgreSQL has ended the last visit.
     error: Option<String>,
     is_visited: bool,
-    /// [`ServerNeeds::fingerprint`] before the last visit, if that has succeeded.
+    /// [`ServerNeeds::fingerprint`] before the last visit, if that has succeeded. The value changes
+    /// with each commit, each reload, and each change of the installed packages.
     fingerprint: Option<String>,
     /// The earliest time of the next visit. `None` means at once, and sorts first.
     due: Option<Instant>,
@@ -123,7 +124,8 @@ pub(super) async fn check(
     if survey.era != era {
         *survey = Survey { era, ..Survey::default() };
     }
-    // After a start of all servers, the choice of the first primary needs the result.
+    // After a start of all servers, the choice of the first primary needs the result. So the first
+    // check runs as soon as this server takes part in the cluster (has a supervisor), or has left.
     if survey.server.is_none() {
         hub.wait_until(|keeper| keeper.supervisor().is_some() || keeper.final_phase().is_some())
             .await;
@@ -132,28 +134,32 @@ pub(super) async fn check(
     if !is_ready || hub.keeper().is_stopping() || hub.keeper().promotion_obstacle().is_some() {
         return Ok(());
     }
-    if survey.generation.replace(instance.config_generation()) != Some(instance.config_generation())
-    {
+    let generation = Some(instance.config_generation());
+    if survey.generation != generation {
+        survey.generation = generation;
         survey.due = None;
         survey.databases.values_mut().for_each(|it| (it.due, it.fingerprint) = (None, None));
     }
-    if survey.due <= Some(Instant::now()) {
+    if is_due(survey.due) {
         // The query comes first, while the session that the periodic checks share is still open.
         let read = survey.read_server_needs(hub).await;
-        survey
-            .check_files(hub.options, check_results)
-            .await
-            .inspect_err(|_| survey.due = None)
-            .and(read)?;
+        if let Err(error) = survey.check_files(hub.options, check_results).await {
+            survey.due = None;
+            return Err(error);
+        }
+        read?;
         survey.report(hub, slots, check_results).await?;
     }
     let mut due = Vec::from_iter(survey.databases.iter_mut());
-    due.retain(|(_, it)| it.due <= Some(Instant::now()));
+    due.retain(|(_, it)| is_due(it.due));
     due.sort_by_key(|(_, it)| it.due);
     let fingerprint = survey.server.as_ref().map(|it| it.fingerprint.clone());
-    if survey.sample_due.replace(periods::next(SAMPLE_EVERY)) > Some(Instant::now()) {
+    let sample_due = survey.sample_due.replace(periods::next(SAMPLE_EVERY));
+    if !is_due(sample_due) {
         due.retain(|(_, it)| it.fingerprint != fingerprint);
     }
+    // Databases without a time are new, or were reset above. Of the others, one is visited per
+    // call.
     let urgent = due.partition_point(|(_, database)| database.due.is_none());
     due.truncate(urgent.clamp(1, FIRST_VISITS));
     for (name, database) in due {
@@ -162,10 +168,18 @@ pub(super) async fn check(
     survey.report(hub, slots, check_results).await
 }
 
+/// Whether the time has come. `None` means at once.
+fn is_due(time: Option<Instant>) -> bool {
+    time.is_none_or(|time| time <= Instant::now())
+}
+
 impl DatabaseCheck {
     async fn visit(&mut self, hub: &Hub, name: &str, fingerprint: Option<String>) -> Result<()> {
+        // This is the time of the retry if the visit fails. `ROUND` is the period of all SQL
+        // checks.
         self.due = Some(periods::next(if self.is_visited { ROUND } else { SECOND }));
         self.fingerprint = None;
+        // The inner error is PostgreSQL's, with an SQLSTATE. A busy database keeps its last result.
         match sql::query_json(hub, Some(name), &DatabaseNeeds::query(hub.programs.major())).await {
             Ok(Ok(needs)) => {
                 (self.needs, self.error, self.fingerprint) = (needs, None, fingerprint)
@@ -189,6 +203,7 @@ impl DatabaseCheck {
             Err(error) => return Err(error),
         }
         self.is_visited = true;
+        // The maximum preserves the long pause after a refusal.
         self.due = self.due.max(Some(periods::next(ROUND)));
         Ok(())
     }
@@ -204,8 +219,10 @@ impl Survey {
     ) -> Result<()> {
         let Options { pgdata, data_dir, .. } = options;
         let layout = run_blocking(|| Layout::without_major(pgdata)).await?;
+        // This reaches the folders in `base`, but not the files in them.
+        let depth = 2;
         let readable =
-            run_blocking(move || layout.check_readable(2).and(layout.check_wal_readable()));
+            run_blocking(move || layout.check_readable(depth).and(layout.check_wal_readable()));
         self.unreadable = readable.await.err().map(|why| why.to_string());
         let names = run_blocking(|| files::names(&data_dir.join(FOLDER))).await?;
         let kept =
@@ -227,6 +244,7 @@ impl Survey {
                 self.server = Some(run_blocking(|| server.with_packages_in_fingerprint()).await);
             }
             Err(why) if why.is_in(&TOO_MANY_CONNECTIONS) => {
+                // pgraft's statements use a WAL sender, so this refusal means that none is free.
                 self.server.iter_mut().for_each(|it| it.senders = 0)
             }
             Err(why) if why.is_in(&BUSY) => return Ok(()),
@@ -246,6 +264,7 @@ impl Survey {
         self.databases.iter().for_each(|(name, it)| defects.add_database(name, it));
         if let Some(why) = &self.unreadable {
             let text = format!("no server could be rewound from this one: {why} ({MAKE_READABLE})");
+            // The cause leaves out the folder, which can differ between servers.
             defects.add(DefectKind::File, why.rsplit('/').next().unwrap_or_default(), text);
         }
         self.find_missing_libraries(hub.options, hub.programs, server, &mut defects).await;
@@ -269,8 +288,11 @@ impl Survey {
         server: &ServerNeeds,
         defects: &mut Defects,
     ) {
-        let (pgdata, major) = (&options.pgdata, programs.major());
-        let (mut seen, mut all) = (BTreeSet::new(), Vec::new());
+        let pgdata = &options.pgdata;
+        let major = programs.major();
+        // Each library is looked up once per search path. One of its possible files must exist.
+        let mut seen = BTreeSet::new();
+        let mut all = Vec::new();
         for (database, DatabaseCheck { needs, .. }) in &self.databases {
             for name in needs.libraries.iter().filter(|it| seen.insert((*it, &needs.library_path)))
             {
@@ -297,10 +319,13 @@ async fn find_shortages(
 ) -> Result<()> {
     let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
     let mut names = BTreeSet::from_iter(run_blocking(|| sql::other_slots(pgdata)).await?);
+    // pgraft reserves slots for its own use; `names` are those of others.
     if names.len() + sql::reserved_slots(hub, &instance.configured) > server.slots {
         hub.on_postgres_event(&instance, PostgresEvent::LacksSlots);
     }
-    if hub.keeper().gate_leads() || hub.keeper().final_phase().is_some() {
+    let is_primary = hub.keeper().gate_leads();
+    let has_left_cluster = hub.keeper().final_phase().is_some();
+    if is_primary || has_left_cluster {
         return Ok(());
     }
     names.extend(slots.primary_slots().unwrap_or_default().users.into_keys());

@@ -69,9 +69,9 @@ pub(super) async fn check_readiness(
         return Ok(());
     }
     let generation = instance.config_generation();
-    let last = last_success.as_ref();
-    let last = last
-        .filter(|it| it.generation == generation && hub.keeper().promotion_obstacle().is_none());
+    // A start, a reload, or a known obstacle to a promotion voids the last success.
+    let has_obstacle = hub.keeper().promotion_obstacle().is_some();
+    let last = last_success.as_ref().filter(|it| it.generation == generation && !has_obstacle);
     let is_new = last.is_none();
     let is_due = last.is_none_or(|it| periods::is_due(it.at));
     if !takes_connections || !hub.keeper().phase().is_steady() || !is_due {
@@ -80,6 +80,7 @@ pub(super) async fn check_readiness(
     let mut fingerprint = None;
     let answer = async {
         if hub.keeper().promotion_obstacle().is_none() {
+            // `FINGERPRINT` changes with each commit and reload, which could revoke the login.
             // The hour forces a new login, which also depends on things outside of PostgreSQL.
             let query = format!("SELECT to_json(concat({FINGERPRINT}, date_trunc('hour', now())))");
             match sql::query_json(hub, None, &query).await {
@@ -90,6 +91,7 @@ pub(super) async fn check_readiness(
         if fingerprint.is_none() || last.is_none_or(|it| it.fingerprint != fingerprint) {
             sql::read_as(hub, sql::PHYSICAL_REPLICATION, "IDENTIFY_SYSTEM").await?;
         }
+        // Without a fingerprint, no statement has worked yet, so this query is also the test.
         if is_new || fingerprint.is_none() {
             sql::row(hub, OVERRULED).await
         } else {
@@ -97,12 +99,16 @@ pub(super) async fn check_readiness(
         }
     };
     let row = match with_timeout(ANSWER_LIMIT * 2, answer).await {
+        // The status already shows the obstacle, which stays until a check succeeds.
         Err(_) if hub.keeper().promotion_obstacle().is_some() => return Ok(()),
         row => row?,
     };
     hub.on_postgres_event(&instance, PostgresEvent::PromotionObstacle(None));
     *last_success = Some(ReadinessCheck { generation, at: Instant::now(), fingerprint });
-    if let Some(names) = row.first().filter(|names| is_new && !names.is_empty()) {
+    if is_new
+        && let Some(names) = row.first()
+        && !names.is_empty()
+    {
         tracing::warn!("pgraft run or postgres_options overrule the files' value of {names}");
     }
     run_blocking(move || layout.store(options)).await
@@ -113,7 +119,9 @@ pub(super) async fn await_exit(hub: &Hub) -> Result<()> {
     let instance = hub.running_instance()?;
     let why = instance.exit_reason().await;
     let pgdata = &hub.options.pgdata;
-    let (since, bytes) = (instance.control_written, instance.segment_bytes);
+    let since = instance.control_written;
+    let bytes = instance.segment_bytes;
+    // A kill, like a full disk, says nothing about whether the WAL can be replayed.
     if hub.keeper().has_failed_to_start() && !why.contains("SIGKILL") {
         let inspect =
             with_timeout(SECOND, run_blocking(move || has_tried_replay(pgdata, since, bytes)));
@@ -186,9 +194,10 @@ async fn watch_write(
 
 /// Writes to the disk of the WAL, unless this server has left the cluster.
 pub(super) async fn probe_wal_disk(hub: &Hub) -> Result<()> {
-    let Some(instance) = hub.instance().filter(|_| hub.keeper().final_phase().is_none()) else {
+    let Some(instance) = hub.instance() else { return Ok(()) };
+    if hub.keeper().final_phase().is_some() {
         return Ok(());
-    };
+    }
     let path = hub.options.pgdata.join("pg_wal/pgraft.probe");
     watch_write(
         hub,
@@ -204,9 +213,15 @@ pub(super) async fn probe_wal_disk(hub: &Hub) -> Result<()> {
 pub(super) async fn probe_table_disks(hub: &Hub) -> Result<()> {
     let pgdata = &hub.options.pgdata;
     let mut open = BTreeMap::new();
-    let gate = Some(hub.keeper().gate()).filter(|it| *it != Gate::Closed);
-    while let Some(instance) = hub.instance().filter(|_| gate == Some(hub.keeper().gate())) {
+    let gate = hub.keeper().gate();
+    if gate == Gate::Closed {
+        return Ok(());
+    }
+    while let Some(instance) = hub.instance()
+        && hub.keeper().gate() == gate
+    {
         let work = async {
+            // The open files move to the blocking thread, and come back with its result.
             let mut taken = std::mem::take(&mut open);
             let result;
             (result, open) =
@@ -231,7 +246,8 @@ fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> 
     open.retain(|folder, _| folders.contains(folder));
     for folder in folders {
         let has_worked = folder == pgdata || open.contains_key(&folder);
-        if devices.insert(device(&folder)?) {
+        let is_new_device = devices.insert(device(&folder)?);
+        if is_new_device {
             match files::probe(&folder, open.entry(folder.clone()).or_default()) {
                 Err(_) if !has_worked => drop(open.remove(&folder)),
                 result => result?,
@@ -245,9 +261,10 @@ fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> 
 /// to the log. So after a recent connection, it is enough that the kernel shows the postmaster
 /// waiting for the next one.
 pub(super) async fn probe_postmaster(hub: &Hub) -> Result<()> {
-    let Some(instance) = hub.instance().filter(|_| hub.keeper().gate() != Gate::Closed) else {
+    let Some(instance) = hub.instance() else { return Ok(()) };
+    if hub.keeper().gate() == Gate::Closed {
         return Ok(());
-    };
+    }
     if !process_tree::is_listening(instance.pid) {
         // It may be taking the login of a check.
         sleep_until(Instant::now() + TICK).await;
@@ -257,6 +274,7 @@ pub(super) async fn probe_postmaster(hub: &Hub) -> Result<()> {
         && process_tree::is_listening(instance.pid);
     if !seems_alive {
         instance.connected_at.take();
+        // No answer is no error here: the keeper notices that the successes have stopped.
         let Ok(Ok(has_forked)) =
             timeout(ANSWER_LIMIT, wire::postmaster_reacts(&instance.socket)).await
         else {

@@ -40,6 +40,7 @@ struct Slot {
 }
 
 impl Slot {
+    /// The server for which pgraft has created this slot, judged by the slot's name.
     fn standby(&self) -> Option<ServerId> {
         pgraft_supervisor::slots::server_of(&self.name)
     }
@@ -61,23 +62,22 @@ pub(super) async fn limit(
     check_results: &CheckResults,
     last_query: &mut Instant,
 ) -> Result<()> {
-    let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
+    let instance = hub.running_instance()?;
+    let pgdata = &hub.options.pgdata;
     let wal = pgdata.join(WAL);
     let list = slots::duplicates_file(hub.options);
     let read_files = move || {
         let copies = slots::read_duplicate_names(&list)?;
-        Result::Ok((
-            files::space(&wal)?,
-            files::names(&wal)?.len(),
-            copies,
-            process_tree::is_ready(pgdata),
-        ))
+        let disk = files::space(&wal)?;
+        let wal_files = files::names(&wal)?.len();
+        Result::Ok((disk, wal_files, copies, process_tree::is_ready(pgdata)))
     };
     let (disk, wal_files, copies, is_ready) = run_blocking(read_files).await?;
     // Some file systems report no sizes.
     let free_bytes = if disk.total_bytes == 0 { u64::MAX } else { disk.free_bytes };
     let phase = hub.keeper().phase();
     let is_space_low = wal_files as u64 * instance.segment_bytes > free_bytes / 2;
+    // In a steady phase, the server is a standby or the primary, and is not changing its role.
     if !is_ready || !phase.is_steady() {
         check_results.slot_warnings.take();
         return Ok(());
@@ -94,18 +94,26 @@ pub(super) async fn limit(
     };
     let mut holders = Vec::new();
     let mut has_emptied = false;
-    for slot in all_slots.iter().take_while(|_| hub.keeper().phase() == phase) {
+    for slot in &all_slots {
+        // After a change of the role, other rules apply to the slots.
+        if hub.keeper().phase() != phase {
+            break;
+        }
         let is_copy = (copies.contains(&slot.name) || slot.standby().is_some()) && !slot.active;
-        // The archive's slot is not emptied on a primary, which keeps unarchived WAL anyway.
-        let (end, is_ours) = match hub.keeper() {
-            keeper if keeper.gate_leads() => (keeper.commit_lsn(), slot.standby().is_some()),
-            keeper if slot.name == sql::ARCHIVE_SLOT => {
-                (keeper.replayed(), !segments::must_keep_wal(hub, archive))
-            }
-            keeper => (keeper.replayed(), is_copy),
+        let is_primary = hub.keeper().gate_leads();
+        // Only WAL that the quorum has counts, so a standby that commits wait for keeps its slot.
+        let end = if is_primary { hub.keeper().commit_lsn() } else { hub.keeper().replayed() };
+        let is_ours = if is_primary {
+            // The archive's slot is not emptied on a primary, which keeps unarchived WAL anyway.
+            slot.standby().is_some()
+        } else if slot.name == sql::ARCHIVE_SLOT {
+            // The slot is spared while this standby may have the last copy of unarchived WAL.
+            !segments::must_keep_wal(hub, archive)
+        } else {
+            is_copy
         };
         let bytes = slot.start.map(|start| end.bytes_since(start));
-        let is_duplicate = is_copy && !hub.keeper().gate_leads();
+        let is_duplicate = is_copy && !is_primary;
         let usage =
             SlotUsage { bytes, age: slot.age, is_active: slot.active, is_ours, is_duplicate };
         match limits.action_for(usage) {

@@ -16,6 +16,7 @@ pub(super) fn ask_voters(hub: &'static Hub, links: &'static Links) {
     for id in hub.keeper().voters_to_ask() {
         spawn_local(async move {
             let status = status::ask(hub, links, id, status::COMMAND_LIMIT).await;
+            // The role is `Unknown` if the voter has not answered. Timeline 0 matches no primary's.
             if status.role != Role::Unknown {
                 let timeline = status.wal.timeline.unwrap_or(Timeline(0));
                 hub.observe(Observation::OnTimeline { server: id, timeline });

@@ -31,6 +31,8 @@ enum ReplayProgress {
     Stuck,
 }
 
+/// Reports while the keeper *doubts* the primary: from half of `failover_after` without a
+/// heartbeat.
 pub(super) async fn watch(hub: &Hub) -> Result<()> {
     let instance = hub.running_instance()?;
     hub.wait_until(Keeper::doubts_primary).await;
@@ -44,8 +46,9 @@ pub(super) async fn watch(hub: &Hub) -> Result<()> {
             PostgresEvent::HasUnreplayedWal(replay == ReplayProgress::Behind),
         );
         let limit_ms = u64::from(hub.keeper().failover_after_ms());
-        let is_urgent =
-            replay == ReplayProgress::Behind || hub.keeper().primary_silence_ms() < Some(limit_ms);
+        // Until the failover is due, the keeper needs a fresh result for that moment.
+        let is_before_failover = hub.keeper().primary_silence_ms().is_none_or(|ms| ms < limit_ms);
+        let is_urgent = replay == ReplayProgress::Behind || is_before_failover;
         sleep(if is_urgent { BACKLOG_POLL } else { SECOND / 4 }).await;
     }
     Ok(())
@@ -55,6 +58,8 @@ pub(super) async fn watch(hub: &Hub) -> Result<()> {
 async fn replay_progress(hub: &Hub, instance: &Instance) -> Result<ReplayProgress> {
     let report = instance.wal_report().await?;
     if report.paused && hub.keeper().waits_to_leave() {
+        // PostgreSQL also pauses if a limit such as `max_connections` is below the primary's. It
+        // would shut down if that pause were ended.
         if needs_higher_settings(hub.options, hub.programs, instance).await? {
             return Ok(ReplayProgress::Stuck);
         }

@@ -34,6 +34,7 @@ pub(crate) fn nodes(report: &Report) -> Option<Vec<RaftMember>> {
 
 /// Changes one vote at a time until none is due. Also records when the node last reached a leader.
 pub(super) async fn adjust(hub: &Hub, links: &Links, check_results: &CheckResults) -> Result<()> {
+    // This also holds if `sites.is_unsupported` is set: the state machine is too old for sites.
     let has_sites_or_copies =
         |it: &&Cluster| *it.sites != Sites::default() || !it.copies.is_empty();
     loop {
@@ -55,11 +56,14 @@ pub(super) async fn adjust(hub: &Hub, links: &Links, check_results: &CheckResult
             None => break,
         };
         // A demoted leader would choose any successor, even one that is demoted next.
-        if id == report.leader_id && report.voters().any(|it| it.id == report.node_id) {
+        // So this server's node takes the leadership first, if it has a vote.
+        let own_node_votes = report.voters().any(|it| it.id == report.node_id);
+        if id == report.leader_id && own_node_votes {
             let transfer = Op::Transfer { to: report.node_id };
             hub.node.connect().await?.ask(transfer, REQUEST_LIMIT).await?;
         }
-        if !hub.node.change_members(&command).await? {
+        let is_understood = hub.node.change_members(&command).await?;
+        if !is_understood {
             tracing::info!("upgrading the machine membership, which cannot demote a node yet");
             return upgrade(hub, &hub.options.membership_upgrade).await;
         }

@@ -105,7 +105,8 @@ impl WalFetcher<'_> {
 
     /// The timelines that lead to the target.
     pub(super) async fn path(&self, branch: Branch) -> Result<WalHistory> {
-        let (mut search, folder) = (self.restore.path(branch), self.era_folder.join(WAL));
+        let mut search = self.restore.path(branch);
+        let folder = self.era_folder.join(WAL);
         run_blocking(move || files::create_private_folder(&folder)).await?;
         loop {
             let timeline = search.wanted();
@@ -136,6 +137,7 @@ impl WalFetcher<'_> {
         if !own.is_empty() || timeline == Timeline(1) {
             return Ok(Ok(own));
         }
+        // The name of a history file does not depend on the segment size, so 0 will do.
         let fetched =
             self.fetch(&WalFolder::new(self.era_folder, 0), WalFile::History(timeline), None).await;
         let lines = TimelineFiles::of(self.era_folder).history(timeline)?;
@@ -150,7 +152,8 @@ impl WalFetcher<'_> {
         path: &WalHistory,
         origin: &Backup,
     ) -> Result<Option<(Timeline, RestoreEnd)>> {
-        let (start, target) = (origin.start.lsn, self.restore.target);
+        let start = origin.start.lsn;
+        let target = self.restore.target;
         let control = self.hub.programs.control_data(self.era_folder).await?;
         let wal_folder = WalFolder::new(self.era_folder, control.wal_sizes().segment_bytes);
         let label =
@@ -158,18 +161,21 @@ impl WalFetcher<'_> {
         let is_of_standby = backups::label_field(&label, "BACKUP FROM") == Some("standby");
         let needs_commit = self.may_precede_backup(&label).await;
         let reader = wal_reader(self.era_folder.join(WAL), path.clone(), control.wal_sizes());
+        // A standby writes no record for the end of its backup; the control file has that LSN.
         let backup_end = is_of_standby.then(|| control.min_recovery_point().lsn);
         let mut search = TargetSearch::new(reader, target, start, backup_end);
-        let (last, fork) = (self.restore.last_of_era(), self.restore.discarded(branch));
+        // `last` is the last timeline of the target's era, if that era is over. `fork` is where
+        // the cluster has left the discarded commits, if this branch follows some.
+        let last = self.restore.last_of_era();
+        let fork = self.restore.discarded(branch);
         let mut why = String::new();
         // These are the fetched segments that the search has not passed, as a record can span
         // several.
         let mut unread: Vec<SegmentRequest> = Vec::new();
         for name in wal_folder.segments(path, start) {
             let WalFile::Segment(start) = name else { continue };
-            self.staging
-                .progress
-                .replace(format!("fetching {} for the restore", wal_folder.file_name(name)));
+            let progress = format!("fetching {} for the restore", wal_folder.file_name(name));
+            self.staging.progress.replace(progress);
             let finding;
             let wanted = SegmentRequest {
                 system: control.system_id(),
@@ -180,20 +186,19 @@ impl WalFetcher<'_> {
             (search, finding) =
                 self.search_segment(search, &wal_folder, path, (&unread, wanted)).await?;
             unread.push(wanted);
-            // No later commit can prove a target at the end of an era.
-            let tail = self.era_end(last).map(|it| it.tail).filter(|_| fork.is_none());
+            // Usually a later commit proves that the target is reached. At the end of an era there
+            // is none, so its recorded end counts, if that surely has all commits (`is_whole`).
+            let tail = if fork.is_none() { self.era_end(last).map(|it| it.tail) } else { None };
             let is_at_end = tail.is_some_and(|it| it.is_whole && it.end.lsn <= search.next_lsn);
             let is_undecided = matches!(finding, Err(_) | Ok(TargetSearchOutcome::NeedsMoreWal));
             match if is_undecided && is_at_end { Ok(search.finish()) } else { finding } {
                 Err(error) => why = error.to_string(),
                 Ok(TargetSearchOutcome::NeedsMoreWal) => continue,
                 Ok(TargetSearchOutcome::BackupTooNew) => return Ok(None),
-                Ok(TargetSearchOutcome::Reached)
-                    if needs_commit && search.cut.commit_us.is_none() =>
-                {
-                    return Ok(None);
-                }
                 Ok(TargetSearchOutcome::Reached) => {
+                    if needs_commit && search.cut.commit_us.is_none() {
+                        return Ok(None);
+                    }
                     return self.end_at(wal_folder, path, search.cut).await;
                 }
                 Ok(TargetSearchOutcome::NewTablespace) => {
@@ -203,16 +208,32 @@ impl WalFetcher<'_> {
             }
             break;
         }
+        // The usable WAL has ended. The exact time of its last commit is still a valid target,
+        // because the refusal below offers it.
         if search.is_consistent() && search.cut.commit_us.map(RecoveryTarget::Time) == Some(target)
         {
             return self.end_at(wal_folder, path, search.cut).await;
         }
+        self.fall_back(branch, path, origin, search, &why).await
+    }
+
+    /// Goes on after the WAL has ended before the target, for the reason `why`: with the other
+    /// branch, with an older backup (`None`), or with a refusal.
+    async fn fall_back(
+        &self,
+        branch: Branch,
+        path: &WalHistory,
+        origin: &Backup,
+        search: TargetSearch,
+        why: &str,
+    ) -> Result<Option<(Timeline, RestoreEnd)>> {
         let wal = Shortfall {
             end_lsn: search.next_lsn,
             cut_lsn: search.cut.lsn,
             is_consistent: search.is_consistent(),
         };
         match self.restore.fallback(branch, path, origin, wal) {
+            // No discarded commit is left, so the history that the cluster has continued is tried.
             Fallback::KeptBranch => {
                 let path = self.path(Branch::Kept).await?;
                 if !path.leads_to(origin.start) {
@@ -222,8 +243,9 @@ impl WalFetcher<'_> {
             }
             Fallback::NextBackup => Ok(None),
             Fallback::Refuse => {
-                let last =
-                    self.describe_last_target(&search, last.is_some() || fork.is_some()).await?;
+                let is_former = self.restore.last_of_era().is_some()
+                    || self.restore.discarded(branch).is_some();
+                let last = self.describe_last_target(&search, is_former).await?;
                 retryable(format!("{last}: {why}"))
             }
         }
@@ -244,7 +266,8 @@ impl WalFetcher<'_> {
         path: &WalHistory,
         cut: RestoreEnd,
     ) -> Result<Option<(Timeline, RestoreEnd)>> {
-        let (path, era_folder) = (path.clone(), self.era_folder.to_owned());
+        let path = path.clone();
+        let era_folder = self.era_folder.to_owned();
         run_blocking(move || {
             truncate_wal(&era_folder, &wal_folder, &path, cut.lsn).map(|it| Some((it, cut)))
         })
@@ -254,11 +277,11 @@ impl WalFetcher<'_> {
     /// Tells the operator how far a restore can reach. An LSN would refer to the present database,
     /// so only a time is named for a former one.
     async fn describe_last_target(&self, search: &TargetSearch, is_former: bool) -> Result<String> {
+        if !search.is_consistent() {
+            return Ok("the WAL does not reach the end of the backup".to_owned());
+        }
         let lsn = search.cut.lsn.to_string();
         let last = match search.cut.commit_us {
-            _ if !search.is_consistent() => {
-                return Ok("the WAL does not reach the end of the backup".to_owned());
-            }
             None if is_former => return Ok("the WAL has no commit after the backup".to_owned()),
             None => lsn,
             Some(us) if is_former => {
@@ -287,6 +310,7 @@ impl WalFetcher<'_> {
         let of_servers = |end| ids.iter().map(move |id| SegmentSource { server: Some(*id), end });
         let of_parents = forks_within(path, start.lsn..start.lsn + bytes)
             .flat_map(|end| of_servers(end).chain([SegmentSource { server: None, end }]));
+        // The segment's own timeline does not end inside it, which `Lsn::MAX` expresses.
         of_servers(Position { lsn: Lsn::MAX, ..start }).chain(of_parents).collect()
     }
 
@@ -298,7 +322,8 @@ impl WalFetcher<'_> {
         source: SegmentSource,
     ) -> Result<Vec<Vec<u8>>> {
         let start = Position { timeline: source.end.timeline, ..wanted.start };
-        let (wanted, name) = (SegmentRequest { start, ..wanted }, WalFile::Segment(start));
+        let wanted = SegmentRequest { start, ..wanted };
+        let name = WalFile::Segment(start);
         let mut all = match source.server {
             Some(id) => {
                 sources::copies(self.hub, self.staging.links, id, wanted).await.unwrap_or_default()
@@ -326,8 +351,11 @@ impl WalFetcher<'_> {
         path: &WalHistory,
         segments @ (_, wanted): (&[SegmentRequest], SegmentRequest),
     ) -> Result<(TargetSearch, Result<TargetSearchOutcome>)> {
-        let (start, began) = (wanted.start, Instant::now());
+        let start = wanted.start;
+        let began = Instant::now();
         let name = WalFile::Segment(start);
+        // The segment lies between the end of the archive and the end of a live primary's WAL.
+        // `gate_leads` means that this server is that primary.
         let awaits_archiving = |keeper: &Keeper| {
             let end =
                 keeper.live_primary_wal_end().or(keeper.gate_leads().then(|| keeper.flushed()));
@@ -345,10 +373,14 @@ impl WalFetcher<'_> {
             (search, finding) =
                 sources::advance(self.hub, self.staging.links, search, wal_folder, segments)
                     .await?;
+            // No finding means that the file is missing, short or damaged. Then each copy of each
+            // other source is written over the unread part, until the search gets through.
             let is_archived = finding.is_some();
-            let (mut other_sources, mut copies) = (other_sources.iter(), Vec::new());
+            let mut other_sources = other_sources.iter();
+            let mut copies = Vec::new();
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
+                    // Before the first good record, the whole file is replaced.
                     let valid_up_to = if search.next_lsn > search.backup_start {
                         search.next_lsn
                     } else {
@@ -370,7 +402,9 @@ impl WalFetcher<'_> {
                     break;
                 }
             }
-            let (file, lsn) = (wal_folder.file_name(name), search.next_lsn);
+            let file = wal_folder.file_name(name);
+            let lsn = search.next_lsn;
+            // The operator is warned of a gap or damage in the archive, but not of a mere delay.
             if !is_archived && (!may_come || fetched.is_ok()) {
                 self.first_missing_file.set(self.first_missing_file.take().or(Some(file.clone())));
             }
@@ -382,6 +416,7 @@ impl WalFetcher<'_> {
                 }
                 (None, Err(why)) => format!("the archive lacks {file} ({why})"),
             };
+            // No server could stand in for a slow `restore_command`, so it now gets much more time.
             if self.is_slow.get() && limit < FILE_LIMIT {
                 limit = FILE_LIMIT;
             } else if !may_come || began.elapsed() > ARCHIVER_LIMIT {
@@ -404,9 +439,11 @@ pub(super) fn truncate_wal(
     lsn: Lsn,
 ) -> Result<Timeline> {
     require_stopped(era_folder)?;
-    let index = path.0.partition_point(|end| end.lsn < lsn);
-    let (timeline, start) =
-        (path.0[index].timeline, (lsn - 1).align_down(wal_folder.segment_bytes));
+    let WalHistory(timeline_ends) = path;
+    let index = timeline_ends.partition_point(|end| end.lsn < lsn);
+    let timeline = timeline_ends[index].timeline;
+    // The last segment is the one with the last byte that stays.
+    let start = (lsn - 1).align_down(wal_folder.segment_bytes);
     let last = Position { timeline, lsn: start };
     let kept = wal_folder.path(WalFile::Segment(last));
     // The last segment of a timeline is archived only as the first one of the next.
@@ -416,13 +453,16 @@ pub(super) fn truncate_wal(
         .try_for_each(|it| files::rename(&wal_folder.path(it), &kept))?;
     files::zero_from(&kept, lsn - start)?;
     for name in files::names(&era_folder.join(WAL))?.iter().filter_map(|it| wal_folder.parse(it)) {
-        if !matches!(name, WalFile::Segment(it) if it == last || (it < last && it.lsn < start)) {
+        let stays =
+            matches!(name, WalFile::Segment(it) if it == last || (it < last && it.lsn < start));
+        if !stays {
             files::remove(&wal_folder.path(name))?;
         }
     }
-    for &Position { timeline, .. } in &path.0[1..=index] {
+    for &Position { timeline, .. } in &timeline_ends[1..=index] {
         files::write(&wal_folder.path(WalFile::History(timeline)), history_text(path, timeline))?;
     }
+    // PostgreSQL treats the first timeline without a history file as unused, so gaps are filled.
     TimelineFiles::of(era_folder).write_placeholders(Timeline(1), timeline)?;
     wal_folder.set_all_done(last).map(|()| timeline)
 }

@@ -96,6 +96,7 @@ fn tar_files(folder: &Path) -> Result<BTreeMap<String, PathBuf>> {
         let is_usual = matches!(name.split_once(".tar"), Some((_, "" | ".gz" | ".lz4" | ".zst")));
         (is_usual, folder.join(name).metadata().map_or(0, |it| it.len()))
     });
+    // Of equal keys, the map keeps the last.
     Ok(names.into_iter().filter_map(archive).collect())
 }
 
@@ -115,6 +116,7 @@ async fn read_backup_file(folder: &Path, name: &str) -> Result<String> {
     let member = async |name: &str| {
         output(tar_command(&base).args(["--occurrence", "--to-stdout", name])).await
     };
+    // An archive that was made with `tar -c .` has `./` before each name.
     let text = match member(name).await {
         Err(why) if name == LABEL => member(&format!("./{name}")).await.or(Err(why)),
         text => text,
@@ -140,7 +142,8 @@ pub(super) async fn list(
     era_folder: &Path,
     from: Option<&str>,
 ) -> Result<(Vec<Backup>, Option<Error>)> {
-    let (mut all, mut unreadable) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut unreadable = None;
     if let Some(from) = from.filter(|it| !is_pgbackrest_label(it)).map(Path::new) {
         if from.is_file() {
             return retryable(format!(
@@ -159,11 +162,15 @@ pub(super) async fn list(
                     continue;
                 }
             };
-            let start = start_of(&label).filter(|_| !label.contains("\nINCREMENTAL FROM"));
-            if let (Some(start), Some(time)) = (start, label_field(&label, "START TIME")) {
+            // An incremental backup cannot be started by itself.
+            if !label.contains("\nINCREMENTAL FROM")
+                && let Some(start) = start_of(&label)
+                && let Some(time) = label_field(&label, "START TIME")
+            {
                 all.push(Backup {
                     name,
                     start,
+                    // With an unreadable time, the backup counts as older than any target.
                     start_us: times::parse(config, time).await.unwrap_or(0),
                     has_errors: false,
                 });
@@ -204,8 +211,9 @@ pub(super) fn start_of(label: &str) -> Option<Position> {
 /// Copies a backup into the empty folder of `era`. Its WAL and its tablespaces go beside those of
 /// the running server.
 pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<'_>) -> Result<()> {
-    let (pgdata, live_layout) =
-        (&hub.options.pgdata, Layout::with_stored_links(hub.options, hub.programs.major())?);
+    let pgdata = &hub.options.pgdata;
+    // Its `links` map `pg_wal` and each `pg_tblspc/OID` to the running server's folder.
+    let live_layout = Layout::with_stored_links(hub.options, hub.programs.major())?;
     let era_folder = layout::era_folder(pgdata, era);
     // Chooses the folder for a tablespace. `former` is its location at the time of the backup.
     let place = |oid: &str, former: Option<&str>| {
@@ -227,6 +235,7 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
         let mut command = pgbackrest(hub.programs, staging.config, "restore", &era_folder).await?;
         command.args(["--type=standby", "--target-timeline=current", "--no-delta"]);
         command.args(["--no-link-all", "--reset-link-map", &format!("--set={backup}")]);
+        // This catches any tablespace that is not mapped below, which would go to its old place.
         command.arg(format!("--tablespace-map-all={}/pgraft.tablespaces", era_folder.display()));
         let described =
             pgbackrest_info(hub.programs, staging.config, &era_folder, Some(backup)).await?;
@@ -240,6 +249,7 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
     }
     let wal = live_layout.links.get(WAL).map(|folder| live_layout.folder_in_era(folder, era));
     run_blocking(move || {
+        // `live_folder` succeeds for a folder whose name has the suffix of this era.
         let belongs_to_era =
             |it: &Path| it.starts_with(&era_folder) || layout::live_folder(it, era).is_some();
         if let Some((link, _)) =
@@ -253,6 +263,7 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
         MAY_BE_EMPTY
             .split(' ')
             .try_for_each(|it| files::create_private_folder(&era_folder.join(it)))?;
+        // If the running server has its WAL behind a link, the copy's WAL moves to that disk, too.
         let Some(wal) = wal else { return Ok(()) };
         files::create_private_folder(&wal)?;
         files::move_tree(&era_folder.join(WAL), &wal)?;
@@ -276,7 +287,7 @@ async fn copy_running_server(
         let [from, to] = [folder, place(&oid)].map(|it| it.to_string_lossy().replace('=', "\\="));
         command.arg(format!("--tablespace-mapping={from}={to}"));
     }
-    // This finds the role that can log in.
+    // Any statement makes pgraft find and remember a role that can log in, which `connect` uses.
     sql::run(hub, "SELECT").await?;
     run_tool("pg_basebackup", staging.as_writer(upgrade::connect(hub, &mut command)?)).await
 }
@@ -292,9 +303,10 @@ async fn copy_from_folder(
     place: impl Fn(&str, Option<&str>) -> PathBuf,
 ) -> Result<()> {
     // An archive need not have this file, which only proposes places for the tablespaces.
-    let (map, mut parts) =
-        (read_backup_file(from, TABLESPACE_MAP).await.unwrap_or_default(), tar_files(from)?);
-    if !parts.contains_key("base") {
+    let map = read_backup_file(from, TABLESPACE_MAP).await.unwrap_or_default();
+    let mut parts = tar_files(from)?;
+    let is_plain_format = !parts.contains_key("base");
+    if is_plain_format {
         let tablespaces = files::names(&from.join(TABLESPACES))?.into_iter();
         parts = tablespaces.map(|oid| (oid.clone(), from.join(TABLESPACES).join(oid))).collect();
         parts.extend([("base".to_owned(), from.to_owned()), (WAL.to_owned(), from.join(WAL))]);
@@ -316,7 +328,8 @@ async fn copy_from_folder(
             }
             _ => continue,
         };
-        let (folder, tablespaces) = (to.clone(), era_folder.join(TABLESPACES));
+        let folder = to.clone();
+        let tablespaces = era_folder.join(TABLESPACES);
         run_blocking(move || {
             files::create_private_folder(&tablespaces)?;
             link.iter().try_for_each(|link| files::link(link, &folder))?;
@@ -332,6 +345,7 @@ async fn copy_from_folder(
             command.arg("-C");
         } else {
             let mut names = files::names(&source)?;
+            // The WAL and the tablespaces are parts of their own.
             names.retain(|it| ![WAL, TABLESPACES, files::LOST_AND_FOUND].contains(&&**it));
             // A link to a log or a key can lead nowhere on this server.
             names.retain(|it| !matches!(source.join(it).try_exists(), Ok(false)));

@@ -45,6 +45,8 @@ impl Continuation<'_> {
     async fn of<'a>(hub: &'a Hub, staging: &'a Staging) -> Result<Continuation<'a>> {
         let pgdata = &hub.options.pgdata;
         let replayed = replay::replayed(&hub.running_instance()?.wal_report().await?);
+        // The cluster's history is preferred, because it can have a timeline that this server has
+        // not received. Otherwise the own files count. `Lsn::MAX` leaves the last timeline open.
         let timeline = hub.last_cluster().map_or(Timeline(0), |it| it.timeline);
         let forks = history::whole_history(hub, staging.history, timeline).await.ok().flatten();
         let path =
@@ -63,7 +65,8 @@ impl Continuation<'_> {
 
     /// Returns the start and the content of the segment with this number, if the archive has it.
     async fn fetch(&self, number: u64) -> Result<Option<(Position, Vec<u8>)>> {
-        let (Continuation { path, wal_folder, .. }, bytes) = (self, self.wal_folder.segment_bytes);
+        let Continuation { path, wal_folder, .. } = self;
+        let bytes = wal_folder.segment_bytes;
         let Some(name @ WalFile::Segment(start)) =
             wal_folder.segments(path, Lsn::of_segment(number, bytes)).next()
         else {
@@ -99,6 +102,7 @@ pub(super) async fn find_archive_end(
     let continuation = Continuation::of(hub, staging).await?;
     let bytes = continuation.wal_folder.segment_bytes;
     let mut search = EndSearch::new(continuation.replayed.lsn.segment_number(bytes));
+    // This says that there is an archive, in which nothing has been found so far.
     findings.end = Some(Lsn::INVALID);
     while let Some(number) = search.wanted() {
         let is_found = with_timeout(LOOKUP_TIMEOUT, continuation.fetch(number)).await?.is_some();
@@ -107,6 +111,7 @@ pub(super) async fn find_archive_end(
             findings.end = Some(Lsn::of_segment(search.end(), bytes));
         }
     }
+    // A foreign timeline is one that another program is known to have begun in the archive.
     let known = hub.last_cluster().map_or(Timeline(0), |it| {
         it.discards.last_foreign_timeline.max(continuation.path.end().timeline)
     });
@@ -140,6 +145,8 @@ pub(super) async fn fetch(
         }
         let path = path.until(start.lsn + segment_bytes);
         let is_same_timeline = start.timeline == replayed.timeline;
+        // The WAL that this server has stays untouched. A file of a later timeline is written
+        // whole.
         let keep_up_to = if is_same_timeline {
             replayed.lsn.max(hub.keeper().flushed().lsn)
         } else {

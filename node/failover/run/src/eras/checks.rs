@@ -3,6 +3,7 @@
 //! replaced moves to an *era folder* beside the data directory.
 
 use pgraft_failover::Position;
+use pgraft_supervisor::WalHistory;
 
 use crate::error::{Result, retryable};
 use crate::files;
@@ -32,7 +33,8 @@ pub(crate) async fn is_unchanged(options: &Options, programs: &Programs) -> Resu
     let end = Position { timeline: timelines.newest()?, lsn: control.checkpoint_lsn() };
     let reader = timelines.reader(end.timeline, control.wal_sizes())?;
     // The first timeline is that of `pg_upgrade`. Clients can write only after its end.
-    let start = timelines.wal_history(end)?.0[0].lsn;
+    let WalHistory(timeline_ends) = timelines.wal_history(end)?;
+    let start = timeline_ends[0].lsn;
     run_blocking(move || scan::is_unchanged(reader, start, end.lsn)).await
 }
 

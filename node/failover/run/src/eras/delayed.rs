@@ -35,22 +35,35 @@ const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
 /// How long the primary's heartbeat with its new flush LSN may take to arrive.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Lets a search read any amount of the stored WAL.
+const NO_LIMIT: u64 = u64::MAX;
+
+enum HoldOutcome {
+    HeldAt(Lsn),
+    /// The WAL is released up to `lsn`, where the last commit has the time `commit_us`.
+    TargetPassed { lsn: Lsn, commit_us: u64 },
+}
+
 /// Holds the replay where it is, unless it has passed the target. Returns the position.
 pub(crate) async fn hold(
     config: &Configuration,
     gateway: &Gateway,
     target: Option<RecoveryTarget>,
 ) -> Result<Lsn> {
-    let hold = move |schedule: &mut DelaySchedule, _: &DelayStore| match target {
-        _ if schedule.delay_ms == 0 => retryable("its delay ends; set a new one with --delay"),
-        Some(target) if schedule.has_passed(target) => {
-            Ok(Err((schedule.released, schedule.commit_us)))
+    let hold = move |schedule: &mut DelaySchedule, _: &DelayStore| {
+        if schedule.delay_ms == 0 {
+            return retryable("its delay ends; set a new one with --delay");
         }
-        _ => Ok(Ok(*schedule.hold.insert(schedule.released))),
+        let lsn = schedule.released;
+        if target.is_some_and(|target| schedule.has_passed(target)) {
+            return Ok(HoldOutcome::TargetPassed { lsn, commit_us: schedule.commit_us });
+        }
+        schedule.hold = Some(lsn);
+        Ok(HoldOutcome::HeldAt(lsn))
     };
     match gateway.change_schedule(hold).await? {
-        Ok(lsn) => Ok(lsn),
-        Err((lsn, us)) => retryable(format!(
+        HoldOutcome::HeldAt(lsn) => Ok(lsn),
+        HoldOutcome::TargetPassed { lsn, commit_us: us } => retryable(format!(
             "the replay has passed the target, and stands at {} ({}); restore a backup instead",
             times::format_time(config, us).await?,
             lsn
@@ -60,7 +73,8 @@ pub(crate) async fn hold(
 
 /// Holds the replay, and returns where it must end for a target.
 async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<FoundCut> {
-    let (sizes, store) = (hub.running_instance()?.wal_sizes(), staging.gateway.store);
+    let sizes = hub.running_instance()?.wal_sizes();
+    let store = staging.gateway.store;
     if let Some(last) = last_target_if_in_future(hub, staging, target).await? {
         return retryable(format!("the target lies in the future; the last one is {last}"));
     }
@@ -71,21 +85,24 @@ async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<Fo
         let mut schedule = store.schedule().unwrap_or_default();
         let end = schedule.end();
         if let Some((_, cut)) = known.filter(|(timeline, _)| *timeline == end.timeline) {
-            (schedule.released, schedule.commit_us) =
-                (cut.lsn, cut.commit_us.unwrap_or(schedule.commit_us));
+            schedule.released = cut.lsn;
+            schedule.commit_us = cut.commit_us.unwrap_or(schedule.commit_us);
         }
         let earlier_us = schedule.commit_us;
         let FoundCut { mut cut, is_target_reached } = run_blocking(move || {
-            store.find_release_end(&schedule, sizes, end.lsn, target, u64::MAX)
+            store.find_release_end(&schedule, sizes, end.lsn, target, NO_LIMIT)
         })
         .await?;
         cut.commit_us.get_or_insert(earlier_us);
+        // `before_lock` is set if a table is locked at the cut: it is the last LSN without a lock.
+        // A search that continued from such a cut would miss that lock.
         known = cut.before_lock.is_none().then_some((end.timeline, cut));
         Result::Ok(FoundCut { cut, is_target_reached })
     };
     // Only a record after the target proves that nothing is missing. The primary is asked more
     // than once, because its clock can be behind.
-    let (mut found, began) = (search().await?, Instant::now());
+    let mut found = search().await?;
+    let began = Instant::now();
     while !found.is_target_reached
         && began.elapsed() < ARRIVAL_LIMIT
         && commit_on_primary(hub, staging.links).await
@@ -112,7 +129,7 @@ pub(crate) async fn find_readable(
     let rest = DelaySchedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
     // Every commit lies after time 0, so this search tells whether any commit follows the cut.
     let later = run_blocking(move || {
-        store.find_release_end(&rest, sizes, rest.end().lsn, RecoveryTarget::Time(0), u64::MAX)
+        store.find_release_end(&rest, sizes, rest.end().lsn, RecoveryTarget::Time(0), NO_LIMIT)
     })
     .await;
     let alternative = match (later, target) {
@@ -157,9 +174,10 @@ async fn last_target_if_in_future(
 /// deposed.
 async fn commit_on_primary(hub: &Hub, links: &Links) -> bool {
     // A primary that is known to be silent is not waited for.
-    let primary =
-        hub.keeper().live_primary_wal_end().and(hub.keeper().cluster().map(|it| it.primary));
-    let Some(primary) = primary else { return false };
+    if hub.keeper().live_primary_wal_end().is_none() {
+        return false;
+    }
+    let Some(primary) = hub.keeper().cluster().map(|it| it.primary) else { return false };
     let server = status::ask(hub, links, primary, ARRIVAL_LIMIT).await;
     server.role == Role::Primary
         && server.open
@@ -183,10 +201,12 @@ pub(super) async fn build(
         let lsn = cut.lsn;
         return retryable(format!("the stored WAL ends before the target; the last one is {lsn}"));
     }
-    let (era_folder, store) = (staging.new_era_folder(era).await?, staging.gateway.store);
+    let era_folder = staging.new_era_folder(era).await?;
+    let store = staging.gateway.store;
     staging.progress.replace("copying this server for the restore".to_owned());
     backups::fill(hub, staging, era, Source::RunningServer).await?;
-    let (control, label) = (hub.programs.control_data(&era_folder).await?, era_folder.join(LABEL));
+    let control = hub.programs.control_data(&era_folder).await?;
+    let label = era_folder.join(LABEL);
     let start = backups::start_of(&String::from_utf8_lossy(&files::required(&label)?))
         .unwrap_or_default()
         .lsn;
@@ -195,13 +215,15 @@ pub(super) async fn build(
     let [live_wal, wal_folder] =
         [&hub.options.pgdata, &era_folder].map(|it| WalFolder::new(it, sizes.segment_bytes));
     run_blocking(move || {
+        // Each segment from the backup's start to the cut comes from the store, or else `pg_wal`.
         let starts = start.starts_until(cut.lsn, sizes.segment_bytes);
         for (name, lsn) in wal_folder.segments(&path, start).zip(starts) {
-            let from = Some(store.segment_path(lsn, sizes.segment_bytes))
-                .filter(|it| files::exists(it) != Ok(false));
-            let from = from.unwrap_or_else(|| live_wal.path(name));
+            let stored = store.segment_path(lsn, sizes.segment_bytes);
+            let is_absent = files::exists(&stored) == Ok(false);
+            let from = if is_absent { live_wal.path(name) } else { stored };
             files::replace(&wal_folder.path(name), |to| files::copy_tree(&from, to))?;
         }
+        // A search through the copy proves that its WAL is whole, and the backup ends by the cut.
         let reader = wal_reader(era_folder.join(WAL), path.clone(), sizes);
         let target = RecoveryTarget::Lsn(cut.lsn);
         let backup_end = Some(control.min_recovery_point().lsn);

@@ -29,7 +29,8 @@ use crate::scope::{self, with_timeout};
 use crate::{config, era_folders, generation, layout, sql};
 
 /// Lists what a change of the database affects: slots, subscriptions, replication origins, and what
-/// `pg_upgrade` loses. The result is the JSON form of [`Findings`].
+/// `pg_upgrade` loses. The result is the JSON form of [`Findings`]. Its `archiver` is null without
+/// archiving, and otherwise tells whether pgBackRest does it.
 const REPLICATION_QUERY: &str = "SELECT json_build_object(
     'slots', array(SELECT json_build_array(slot_name, slot_type = 'logical', active)
                      FROM pg_replication_slots
@@ -101,7 +102,9 @@ async fn fill_findings(
         }
         Inquiry::ArchiveRest { era, from, with_last } => {
             let result = tails::archive(hub, staging, era, from, with_last).await;
-            tails::all(hub, staging).await.map(|all| findings.wal_tails = all).and(result)
+            // Even after a failure, the tails show how far the archiving has come.
+            findings.wal_tails = tails::all(hub, staging).await?;
+            result
         }
         Inquiry::ArchiveEnd => catch_up::find_archive_end(hub, staging, findings).await,
         Inquiry::CatchUp(end) => catch_up::fetch(hub, staging, end, findings).await,
@@ -144,6 +147,7 @@ async fn check_undo(
     } else if let Some(stored) = era_folders::stored_state(options, era.number)? {
         findings.set_former_database(stored, era_folders::has_files(options, era.number)?);
     }
+    // The undo of an upgrade loses nothing if no client has written since.
     findings.is_unchanged = is_primary
         && era.major < hub.programs.major()
         && checks::is_unchanged(options, hub.programs).await?;
@@ -161,7 +165,9 @@ pub(crate) async fn take_over_report(hub: &Hub, check_results: &CheckResults) ->
     const LAST_COMMIT: &str = "SELECT coalesce(pg_last_xact_replay_timestamp()::text, '')";
     let commit = with_timeout(status::COMMAND_LIMIT, sql::row(hub, LAST_COMMIT)).await;
     let mut report = Report::default();
-    if hub.take_over_text().is_none() {
+    // A node that is outside of the last take-over's cluster is judged by its saved snapshot.
+    let is_in_cluster = hub.take_over_text().is_none();
+    if is_in_cluster {
         report = hub.node.report(Op::Status).await.unwrap_or_default();
     } else if let Ok(Some(keys)) = generation::snapshot_info(hub.options) {
         report.applied_index = keys.applied;

@@ -61,7 +61,8 @@ pub(super) async fn verify(
     let Some(file) = places.into_iter().find(|it| files::exists(it) != Ok(false)) else {
         return Ok(Some(format!("it has no {FILE}")));
     };
-    let (path, folder) = (file.clone(), era_folder.to_owned());
+    let path = file.clone();
+    let folder = era_folder.to_owned();
     let (ignored, has_checksums) = run_blocking(move || read(&path, &folder)).await?;
     if !files::exists(&programs.bindir().join(TOOL))? {
         return Ok(Some(format!("{TOOL} is not installed")));

@@ -50,8 +50,10 @@ pub(super) async fn run(
     target: RecoveryTarget,
     from: Option<&str>,
 ) -> Result<()> {
-    let (options, era) = (hub.options, operation.era.number);
-    if era_folders::stored_state(options, era)?.is_some() {
+    let options = hub.options;
+    let era = operation.era.number;
+    let is_complete = era_folders::stored_state(options, era)?.is_some();
+    if is_complete {
         return Ok(());
     }
     let era_folder = staging.claim_era_folder(era).await?;
@@ -60,9 +62,11 @@ pub(super) async fn run(
         let (timeline, cut) = match files::load(&cut_file, "begin the restore again")? {
             Some(known) => known,
             None => {
-                let found = match (from, staging.gateway.delay_status()) {
-                    (None, Some(_)) => delayed::build(hub, staging, era, target).await?,
-                    _ => build_from_backup(hub, staging, era, target, from).await?,
+                let is_delayed_standby = staging.gateway.delay_status().is_some();
+                let found = if from.is_none() && is_delayed_standby {
+                    delayed::build(hub, staging, era, target).await?
+                } else {
+                    build_from_backup(hub, staging, era, target, from).await?
                 };
                 prepare_start(hub.programs, &era_folder).await?;
                 run_blocking(move || files::store(&cut_file, &found)).await?;
@@ -77,6 +81,7 @@ pub(super) async fn run(
         end = work => end?,
         full = fail_when_disk_is_full(hub.options) => return full,
     };
+    // The new timeline must not get a number that another program has used in the archive.
     foreign_timelines::search_and_report(hub, staging.archive, &era_folder).await;
     let system = hub.programs.control_data(&era_folder).await?.system_id();
     let state = hub.keeper().state_for_new_era(era, system, end);
@@ -98,9 +103,11 @@ fn bring_back_settings(hidden: &Path, used: &Path) -> Result<()> {
 
 /// Makes the copied backup ready to start as a standby, and syncs it.
 async fn prepare_start(programs: &Programs, era_folder: &Path) -> Result<()> {
-    let (folder, control) = (era_folder.to_owned(), programs.control_data(era_folder).await?);
+    let folder = era_folder.to_owned();
+    let control = programs.control_data(era_folder).await?;
     run_blocking(move || {
         let [used, hidden] = AUTO_CONF_NAMES.map(|name| folder.join(name));
+        // The empty append creates the file if the backup has none.
         files::append(&used, b"").and_then(|()| files::rename(&used, &hidden))?;
         recovery::clean_backup(&folder)?;
         two_phase::remove_files_after_checkpoint(&folder, &control)?;
@@ -164,6 +171,8 @@ async fn build_from_backup(
     let skipped = unreadable.map_or_else(String::new, |why| {
         format!("; if this is a backup, repair it or its permissions: {why}")
     });
+    // The path is the chain of timelines to the target. If a forced promotion has discarded commits
+    // after the target, their branch is tried first. `all` has the newest backup first.
     let path = archive.path(Branch::Discarded).await?;
     let Some(oldest) = all.iter().rfind(|it| path.leads_to(it.start)) else {
         let place = from.unwrap_or("pgBackRest");
@@ -171,8 +180,8 @@ async fn build_from_backup(
             "{place} has no full base backup of the database that ran at the target{skipped}"
         ));
     };
-    let (time, lsn) =
-        (times::format_time(staging.config, oldest.start_us).await?, oldest.start.lsn);
+    let time = times::format_time(staging.config, oldest.start_us).await?;
+    let lsn = oldest.start.lsn;
     let range = format!(
         "the first target is the end of the backup {}, which began {time} at {lsn}{skipped}",
         oldest.name
@@ -183,19 +192,13 @@ async fn build_from_backup(
             Some(older) => format!("; for an older one, use --from {}", older.name),
             None => "; to use another one, name it with --from".to_owned(),
         };
-        if let Err(why) = copy_and_check(
-            hub,
-            staging,
-            era,
-            backup,
-            from.is_some_and(|it| !is_pgbackrest_label(it)),
-        )
-        .await
-        {
+        let is_folder = from.is_some_and(|it| !is_pgbackrest_label(it));
+        if let Err(why) = copy_and_check(hub, staging, era, backup, is_folder).await {
             return retryable(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
         }
         let found = archive.fetch_up_to_target(Branch::Discarded, &path, backup).await;
         let Some(found) = found.or_else(|why| retryable(format!("{why}; {range}")))? else {
+            // This backup does not end before the target, so an older one is tried.
             continue;
         };
         if let Some(file) = archive.first_missing_file.take() {
@@ -224,7 +227,8 @@ async fn copy_and_check(
     backup: &Backup,
     is_folder: bool,
 ) -> Result<()> {
-    let (era_folder, major) = (staging.new_era_folder(era).await?, hub.programs.major());
+    let era_folder = staging.new_era_folder(era).await?;
+    let major = hub.programs.major();
     staging.progress.replace(format!("copying the backup {} for the restore", backup.name));
     let source = if is_folder { Source::Folder } else { Source::PgBackRest };
     backups::fill(hub, staging, era, source(&backup.name)).await?;
@@ -248,6 +252,7 @@ async fn copy_and_check(
         )
         .await?;
     }
+    // The server's configuration files are in its data directory, or else in pgraft's spare copy.
     let has_files = major_of(&hub.options.pgdata)?.is_some()
         || spare_files::folder_if_pgdata_lost(hub.options)?.is_some();
     if !has_files && files::exists(&era_folder.join("pg_hba.conf"))? {
@@ -273,7 +278,7 @@ async fn serve_until_accepted(
 ) -> Result<()> {
     let control = hub.programs.control_data(era_folder).await?;
     let mut command = hub.programs.tool("postgres");
-    let used = era_folder.join(AUTO_CONF_NAMES[0]);
+    let [used, _hidden] = AUTO_CONF_NAMES.map(|name| era_folder.join(name));
     run_blocking(move || files::remove(&used)).await?;
     command
         .args(staging.isolating_options(era_folder))
@@ -286,8 +291,10 @@ async fn serve_until_accepted(
     for (name, limit) in RAISED_LIMITS.iter().map(|it| it.name).zip(cut.limits) {
         command.arg(format!("--{name}={}", control.primary_limit(name).max(limit.into())));
     }
+    // No more WAL will come. With a long interval, `query_replay` sees when the replay waits.
     command.arg("--wal_retrieve_retry_interval=1h");
-    let (end, socket_folder) = (cut.lsn, staging.socket_folder());
+    let end = cut.lsn;
+    let socket_folder = staging.socket_folder();
     staging.progress.replace(format!("replaying the WAL of the restore, up to {end}"));
     let work = async {
         let (user, replay) = await_replay(hub.programs, staging, &end.to_string()).await?;
@@ -312,6 +319,7 @@ async fn serve_until_accepted(
                 EraChange::StageDone(OperationStage::Preparing, report),
             )
             .await;
+        // The stage is `Ready` until the operator accepts the database.
         hub.wait_until(|keeper| {
             keeper.operation().is_some_and(|now| now.stage > OperationStage::Ready)
         })
@@ -362,14 +370,16 @@ async fn await_replay(
 
 /// Returns the role that can log in to the second server, and the state of its replay.
 async fn query_replay(programs: &Programs, staging: &Staging) -> Result<(String, RestoreReplay)> {
+    // PostgreSQL marks a half dropped database with a connection limit of -2.
     const QUERY: &str = "SELECT pg_last_wal_replay_lsn(), coalesce(
         (SELECT 'the database ' || min(datname::text) || ' was being dropped'
            FROM pg_database WHERE datconnlimit = -2),
         (SELECT 'a table was locked for a change, and cannot be read yet'
            FROM pg_locks WHERE mode = 'AccessExclusiveLock' LIMIT 1), ''),
         EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval')";
-    let (socket, mut result) =
-        (staging.socket_folder().join(format!(".s.PGSQL.{PORT}")), retryable(""));
+    let socket = staging.socket_folder().join(format!(".s.PGSQL.{PORT}"));
+    // The first attempt replaces this placeholder.
+    let mut result = retryable("");
     for Login { user, database } in sql::login_candidates() {
         let mut parameters = sql::session_settings(programs);
         parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));

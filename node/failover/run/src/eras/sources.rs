@@ -42,11 +42,12 @@ fn wal_folders(options: &Options) -> Result<Vec<PathBuf>> {
     let mut all = vec![pgdata.join(WAL), layout::old_folder(pgdata).join(WAL)];
     all.extend(layout::Layout::stored(options)?.links.remove(WAL));
     for era in era_folders::recorded_eras(options)? {
-        all.extend(
-            era_folders::stored_state(options, era)?
-                .map(|_| layout::era_folder(pgdata, era).join(WAL)),
-        );
+        let is_complete = era_folders::stored_state(options, era)?.is_some();
+        if is_complete {
+            all.push(layout::era_folder(pgdata, era).join(WAL));
+        }
     }
+    // These are the folders `lost-wal-*` and `removed-wal-*`.
     let saved = files::names(&run_folder)?.into_iter().filter(|name| name.contains("-wal-"));
     all.extend(saved.map(|name| run_folder.join(name)));
     Ok(all)
@@ -55,6 +56,7 @@ fn wal_folders(options: &Options) -> Result<Vec<PathBuf>> {
 /// The contents of this server's copies of a segment. An unreadable file is skipped, because a
 /// failed disk may be the reason for the restore.
 async fn local_copies(options: &'static Options, wanted: SegmentRequest) -> Result<Vec<Vec<u8>>> {
+    // The size comes from another server, and the name is computed by dividing by it.
     let name = WalFolder::new(&options.pgdata, wanted.bytes.max(1))
         .file_name(WalFile::Segment(wanted.start));
     run_blocking(move || {
@@ -136,10 +138,13 @@ async fn search_segment(
 ) -> Result<(TargetSearch, Option<TargetSearchOutcome>)> {
     run_blocking(move || {
         let is_full = files::metadata(&file)?.is_some_and(|it| it.len() == bytes);
-        let finding = is_full.then(|| search.advance()).transpose()?;
-        let finding = finding
-            .filter(|it| *it != TargetSearchOutcome::NeedsMoreWal || !search.is_stuck_before(end));
-        Ok((search, finding))
+        if !is_full {
+            return Ok((search, None));
+        }
+        let outcome = search.advance()?;
+        let is_damaged =
+            outcome == TargetSearchOutcome::NeedsMoreWal && search.is_stuck_before(end);
+        Ok((search, if is_damaged { None } else { Some(outcome) }))
     })
     .await
 }

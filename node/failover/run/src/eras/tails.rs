@@ -96,6 +96,8 @@ fn wal_folder_of(era_folder: &Path) -> Result<Option<WalFolder>> {
     Ok(bytes.is_power_of_two().then(|| WalFolder::new(era_folder, bytes)))
 }
 
+/// Reads the tail from the files of a stopped database. Its `is_whole` says that this server surely
+/// has every commit that it has confirmed.
 async fn read_tail(
     options: &Options,
     config: &Configuration,
@@ -104,7 +106,8 @@ async fn read_tail(
     let era_folder = layout::era_folder(&options.pgdata, state.era);
     let archives_always = config.setting("archive_mode").await? == "always";
     // The control file is optional: the database may be damaged, and `pg_upgrade` renames it.
-    let control = control_data(options, state.era).await.ok().filter(|_| state.is_usable());
+    let control = control_data(options, state.era).await.ok();
+    let control = if state.is_usable() { control } else { None };
     run_blocking(move || {
         let Some(pg_wal) = wal_folder_of(&era_folder)? else { return Ok(WalTail::default()) };
         let mut end = state.flushed;
@@ -113,6 +116,8 @@ async fn read_tail(
         let sizes = WalSizes { segment_bytes: pg_wal.segment_bytes, page_bytes };
         let mut reader = TimelineFiles::of(&era_folder).reader(end.timeline, sizes)?;
         let segment_start = end.lsn.align_down(pg_wal.segment_bytes);
+        // With an archive, the shutdown checkpoint begins a segment that is never archived. That
+        // segment has no commit, so it does not count.
         if scan::is_only_shutdown(&mut reader, segment_start, end.lsn)? {
             end.lsn = segment_start;
             is_whole = true;
@@ -121,6 +126,8 @@ async fn read_tail(
             // After a power cut, the WAL can have commits after the stored flush position.
             let last_commit = scan::last_commit(reader, checkpoint, state.flushed.lsn)?;
             is_whole = last_commit.is_wal_complete;
+            // If the WAL since the checkpoint is complete, records after the last commit do not
+            // count. Otherwise a commit can hide anywhere up to the flush position.
             let earliest_end = if is_whole { checkpoint.min(end.lsn) } else { end.lsn };
             end.lsn = last_commit.end.unwrap_or(Lsn::INVALID).max(earliest_end);
         }
@@ -137,8 +144,9 @@ async fn read_tail(
         // A primary goes on archiving during its shutdown. The status `.done` proves this only for
         // the segments of its own timeline.
         let fork = TimelineFiles::of(&era_folder).fork(end.timeline)?.unwrap_or_default().lsn;
-        while let Some(lsn) =
-            archived.filter(|lsn| was_primary && *lsn + pg_wal.segment_bytes > fork)
+        while was_primary
+            && let Some(lsn) = archived
+            && lsn + pg_wal.segment_bytes > fork
             && pg_wal.is_done(WalFile::Segment(Position { lsn, ..end }))?
         {
             archived = Some(lsn + pg_wal.segment_bytes);
@@ -208,6 +216,7 @@ async fn archive_file(
     } else if archive_command.is_empty() {
         return retryable("archive_command is empty");
     }
+    // pgBackRest needs a control file. If the command runs elsewhere for that, `%p` is absolute.
     let pgdata = lookup::directory_with_control_file(hub.options, era_folder)?;
     let path =
         if pgdata == era_folder { Path::new("pg_wal").join(&file_name) } else { pg_wal.path(name) };

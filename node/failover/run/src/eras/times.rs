@@ -36,21 +36,25 @@ async fn parse_in(default_zone: &str, text: &str) -> Result<u64> {
     let is_zone =
         |name: &str| name.contains('/') && Path::new("/usr/share/zoneinfo").join(name).is_file();
     let text = text.trim().trim_matches(['\'', '"']);
-    let (time, zone) =
-        text.rsplit_once(' ').filter(|it| is_zone(it.1)).unwrap_or((text, default_zone));
-    // `date` would complete a lone number or day, and would guess the order of day and month.
-    // It applies "ago" only to the last unit, and takes "- 5" for a zone.
+    let (time, zone) = match text.rsplit_once(' ') {
+        Some((time, zone)) if is_zone(zone) => (time, zone),
+        _ => (text, default_zone),
+    };
+    // `date` would complete a lone number or day, and applies "ago" only to the last unit.
     let numbers = time.split(|it: char| !it.is_ascii_digit()).filter(|it| !it.is_empty()).count();
-    // A unit after a time of day moves that time, and a single letter is a military zone.
+    let has_known_form =
+        time.contains(':') || (time.ends_with(" ago") && numbers < 2) || time == "now";
+    // A unit after a time of day moves that time, and a single letter is a military zone. Only
+    // the T and the Z of ISO 8601 are allowed.
     let lower = time.to_lowercase();
     let is_misleading = |word: &str| {
         let is_unit = ["sec", "min", "hour"].iter().any(|unit| word.starts_with(unit));
         (is_unit && time.contains(':')) || (word.len() == 1 && !["t", "z"].contains(&word))
     };
-    let is_unambiguous =
-        (time.contains(':') || (time.ends_with(" ago") && numbers < 2) || time == "now")
-            && !lower.split(|it: char| !it.is_alphabetic()).any(is_misleading)
-            && !["/", "- ", "+ "].iter().any(|it| time.contains(it));
+    let has_misleading_word = lower.split(|it: char| !it.is_alphabetic()).any(is_misleading);
+    // With slashes, `date` guesses the order of day and month. It takes "- 5" for a zone.
+    let has_misleading_sign = ["/", "- ", "+ "].iter().any(|it| time.contains(it));
+    let is_unambiguous = has_known_form && !has_misleading_word && !has_misleading_sign;
     match date(zone, time, "+%s%6N").await.ok().and_then(|us| us.parse().ok()) {
         Some(us) if is_unambiguous && is_repeated(zone, time, us / 1_000_000).await => {
             retryable(format!(
@@ -69,7 +73,7 @@ async fn parse_in(default_zone: &str, text: &str) -> Result<u64> {
 /// Whether a time of day has no zone, and the clocks also show it an hour earlier or later.
 async fn is_repeated(zone: &str, time: &str, seconds: u64) -> bool {
     let clock = async |seconds: u64| date(zone, &format!("@{seconds}"), "+%T").await;
-    // `date` refuses a second zone.
+    // `date` refuses a second zone, so it accepts an added Z only if the text has none.
     time.contains(':')
         && date(zone, &format!("{time} Z"), "+%T").await.is_ok()
         && [clock(seconds.saturating_sub(3_600)).await, clock(seconds + 3_600).await]
@@ -88,6 +92,7 @@ mod tests {
 
     #[tokio::test]
     async fn no_time_is_guessed() {
+        // In this zone, the clocks go back from 03:00 to 02:00 on 2026-10-25.
         let parse = async |text| parse_in("CET-1CEST,M3.5.0,M10.5.0/3", text).await;
         for text in ["30 minutes 1 hour ago", "10:00 - 5 minutes", "2026-10-25 02:30"] {
             assert!(parse(text).await.is_err(), "{text}");

@@ -30,6 +30,8 @@ const MODERN_MAJOR: u32 = 18;
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
 /// How long the recreated slots may take to appear in the status.
 const LISTING_LIMIT: Duration = Duration::from_secs(10);
+/// The lowest valid LSN. A slot that is "advanced" to it is created and reserves WAL.
+const LOWEST_LSN: Lsn = Lsn(1);
 const AUTO_CONF: &str = "postgresql.auto.conf";
 /// The file in the era's metadata folder that names the superuser which `initdb` has created.
 const OWNER_FILE: &str = "owner";
@@ -72,6 +74,7 @@ pub(super) async fn psql(
 ) -> Result<()> {
     let mut command = client(hub, staging, hub.programs, "psql");
     connect(hub, &mut command)?.env("PGDATABASE", database).envs(user.map(|it| ("PGUSER", it)));
+    // `client` has set this tag. When a tagged program ends, all others with the tag are killed.
     command.env_remove(WRITER_VARIABLE).args([
         "-Xq",
         "-o",
@@ -89,15 +92,17 @@ pub(super) async fn init_new_version(
     staging: &Staging,
     era: &EraInfo,
 ) -> Result<String> {
+    // The first five columns are the values for `names` below. Role 10 is the bootstrap superuser.
     const INITDB_OPTIONS: &str =
         "SELECT pg_get_userbyid(10), pg_encoding_to_char(encoding), datcollate,
         datctype, pg_size_bytes(current_setting('wal_segment_size')) >> 20,
         current_setting('data_checksums'), current_setting('data_directory_mode')
         FROM pg_database WHERE datname = 'template0'";
-    let (new, facts) =
-        (Programs::at(era.bindir.as_ref()).await?, sql::row(hub, INITDB_OPTIONS).await?);
+    let new = Programs::at(era.bindir.as_ref()).await?;
+    let facts = sql::row(hub, INITDB_OPTIONS).await?;
     let [owner, .., checksums, mode] = &facts[..] else { return retryable("template0 is missing") };
-    let (era_folder, pgdata) = (staging.new_era_folder(era.number).await?, &hub.options.pgdata);
+    let era_folder = staging.new_era_folder(era.number).await?;
+    let pgdata = &hub.options.pgdata;
     let mut initdb = client(hub, staging, &new, "initdb");
     let names = ["username", "encoding", "lc-collate", "lc-ctype", "wal-segsize"];
     initdb.args(names.iter().zip(&facts).map(|(name, value)| format!("--{name}={value}")));
@@ -140,6 +145,8 @@ pub(super) async fn server_options(
 ) -> Result<Vec<String>> {
     let own = hub.options.postgres_options.iter().map(|it| it.to_string_lossy().into_owned());
     let control = hub.programs.control_data(&hub.options.pgdata).await?;
+    // pgraft runs PostgreSQL with some limits above the configured ones, and the existing slots
+    // need these and `wal_level` here, too. The last limit is `max_replication_slots`.
     let mut settings = configured.raised(Some(&control));
     let [.., (slots_setting, configured_slots)] = configured.limits(None);
     settings
@@ -202,7 +209,8 @@ pub(super) async fn command(
     uses_hard_links: bool,
     live_port: Option<u16>,
 ) -> Result<Command> {
-    let (options, era_folder) = (hub.options, layout::era_folder(&hub.options.pgdata, era.number));
+    let options = hub.options;
+    let era_folder = layout::era_folder(&options.pgdata, era.number);
     let owner = era_folders::metadata_folder(options, era.number).join(OWNER_FILE);
     let new = Programs::at(era.bindir.as_ref()).await?;
     let configured = ConfiguredSettings::read(hub.programs, options).await?;
@@ -219,16 +227,16 @@ pub(super) async fn command(
         .args(["-U", &String::from_utf8_lossy(&files::required(&owner)?)])
         .current_dir(staging.socket_folder());
     // A check refuses equal ports, although the sockets are in different folders.
-    let ports = [live_port.unwrap_or(PORT), PORT + u16::from(live_port == Some(PORT))];
-    for ((flags, pgdata), port) in
-        [(["-o", "-p"], &options.pgdata), (["-O", "-P"], &era_folder)].into_iter().zip(ports)
-    {
+    let old_port = live_port.unwrap_or(PORT);
+    let new_port = if live_port == Some(PORT) { PORT + 1 } else { PORT };
+    let servers = [("-o", "-p", &options.pgdata, old_port), ("-O", "-P", &era_folder, new_port)];
+    for (options_flag, port_flag, pgdata, port) in servers {
         let all = quoted(&server_options(hub, staging, &configured, pgdata).await?);
-        command.args([flags[0], &format!("{all} -p {port}"), flags[1], &port.to_string()]);
+        command.args([options_flag, &format!("{all} -p {port}"), port_flag, &port.to_string()]);
     }
     command
         .args(uses_hard_links.then_some("--link"))
-        .arg(live_port.map_or("--no-sync", |_| "--check"));
+        .arg(if live_port.is_some() { "--check" } else { "--no-sync" });
     command.arg(format!(
         "--jobs={}",
         std::thread::available_parallelism().map_or(1, |it| it.get().min(8))
@@ -265,6 +273,7 @@ pub(crate) async fn run(
         .filter(|it| it.contains("pg_upgrade_output.d"));
     let details = Vec::from_iter(named_files.flat_map(|file| {
         let text = files::text(file.as_ref()).unwrap_or_default();
+        // A `.txt` file lists the offending objects. The others are logs.
         let matters = |line: &&str| {
             file.ends_with(".txt")
                 || ["ERROR", "FATAL", "error:"].iter().any(|it| line.contains(it))
@@ -291,18 +300,20 @@ async fn until_idle(era_folder: PathBuf) {
             Result::Ok(links.values().chain([&era_folder]).map(|it| files::size(it)).sum::<u64>())
         };
         let now = Some(run_blocking(measure).await.ok());
-        if std::mem::replace(&mut before, now) == now {
+        if before == now {
             return;
         }
+        before = now;
         sleep(IDLE_LIMIT).await;
     }
 }
 
 /// On the new primary: brings back what `pg_upgrade` leaves out.
 pub(super) async fn complete(hub: &Hub, staging: &Staging, slots: &[String]) -> Result<()> {
+    // Any statement makes pgraft find and remember a role that can log in, which `connect` uses.
     sql::run(hub, "SELECT").await?;
     for name in slots {
-        sql::run(hub, &sql::advance_slot_statements(name, Lsn(1))).await?;
+        sql::run(hub, &sql::advance_slot_statements(name, LOWEST_LSN)).await?;
     }
     // The operator's command waits until the standbys have the slots that this server's status
     // lists, so they must be listed first.
@@ -319,6 +330,7 @@ pub(super) async fn complete(hub: &Hub, staging: &Staging, slots: &[String]) -> 
     )
     .await?;
     // Neither `vacuumdb` nor autovacuum analyzes a partitioned table.
+    // Before `ANALYZE ONLY`, the command includes all partitions, so only the roots are named.
     let (only, which) = if hub.programs.major() >= MODERN_MAJOR {
         ("ONLY", "true")
     } else {

@@ -49,12 +49,14 @@ pub(super) async fn run(
 ) -> Result<()> {
     let era = EraInfo { number: SCRATCH, ..era };
     let _guard = staging.work_lock.lock().await;
+    // Hard links save room only on the primary. A standby gets a whole new copy.
     let copies_tables = !(trial.is_primary && trial.uses_hard_links);
     let room = check_room(hub.options, copies_tables).await;
     let results = [checks::check_era_folder_is_free(hub), room];
     findings.problems.extend(results.into_iter().filter_map(|it| Some(it.err()?.to_string())));
     let result = try_new_version(hub, staging, &era, trial, findings).await;
-    staging.delete_era_folder(SCRATCH).await.and(result)
+    staging.delete_era_folder(SCRATCH).await?;
+    result
 }
 
 /// Fails if a disk lacks room for the new database, or a tablespace lies in the data directory.
@@ -123,7 +125,8 @@ async fn try_new_version(
     trial: UpgradeTrial,
     findings: &mut Findings,
 ) -> Result<()> {
-    let (new_programs, options) = (Programs::at(era.bindir.as_ref()).await?, hub.options);
+    let new_programs = Programs::at(era.bindir.as_ref()).await?;
+    let options = hub.options;
     if new_programs.major() != era.major {
         return retryable(format!(
             "{} has PostgreSQL {}, not {}",
@@ -136,16 +139,14 @@ async fn try_new_version(
     let owner = upgrade::init_new_version(hub, staging, era).await?;
     let era_folder = layout::era_folder(&options.pgdata, SCRATCH);
     let schema = staging.socket_folder().join("schema.sql");
-    if hub.keeper().gate_leads() && can_run_live_check(hub, staging, &owner, findings).await? {
+    let is_primary = hub.keeper().gate_leads();
+    if is_primary && can_run_live_check(hub, staging, &owner, findings).await? {
         let live_port = Some(hub.running_instance()?.port());
         let mut check =
             upgrade::command(hub, staging, era, trial.uses_hard_links, live_port).await?;
-        findings.problems.extend(
-            upgrade::run(&mut check, era_folder.clone(), |_| {})
-                .await
-                .err()
-                .map(|why| why.to_string()),
-        );
+        if let Err(why) = upgrade::run(&mut check, era_folder.clone(), |_| {}).await {
+            findings.problems.push(why.to_string());
+        }
     }
     let mut psql = upgrade::client(hub, staging, &new_programs, "psql");
     // When a program with this tag ends, all others with it are killed, also the second server.
@@ -168,6 +169,7 @@ async fn try_new_version(
         run_tool("pg_dumpall", upgrade::connect(hub, &mut dump)?).await?;
         psql.arg("-f").arg(schema);
     }
+    // `-b` is the binary upgrade mode, which a dump with `--binary-upgrade` needs.
     let mut postgres = new_programs.tool("postgres");
     postgres
         .args(upgrade::server_options(hub, staging, &configured, &era_folder).await?)
@@ -175,12 +177,15 @@ async fn try_new_version(
     // CREATE EXTENSION needs the library, which must neither start a node nor reach ours.
     postgres.arg(format!("--{PRELOAD}={}", with_pgraft(configured.get(PRELOAD))));
     postgres.arg(format!("--pgraft.node_socket={}/none", staging.socket_folder().display()));
+    // The dump also creates the superuser that `initdb` has made, so this error is harmless.
     let expected = format!("role \"{owner}\" already exists");
     let mut errors = Vec::new();
     let collect_error = |line: &str| {
-        errors.extend(
-            line.split_once("ERROR:  ").map(|it| it.1.to_owned()).filter(|it| *it != expected),
-        )
+        if let Some((_, error)) = line.split_once("ERROR:  ")
+            && error != expected
+        {
+            errors.push(error.to_owned());
+        }
     };
     let loaded = staging
         .with_server((postgres, &era_folder), run_reading("psql", &mut psql, collect_error))
