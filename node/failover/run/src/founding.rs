@@ -24,22 +24,28 @@ use crate::postgres::scan::end_of_records;
 use crate::postgres::timelines::TimelineFiles;
 use crate::state_files::describe_pgdata;
 
+/// `describe_pgdata` only copies the system identifier into its result, where nothing here reads
+/// it.
+const ANY_SYSTEM_ID: u64 = 0;
+
 /// What the files in this data directory show about an earlier cluster.
 pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
-    let found = describe_pgdata(pgdata, 0)?;
+    let found = describe_pgdata(pgdata, ANY_SYSTEM_ID)?;
     let has = |name| files::exists(&pgdata.join(name));
     let alone = files::text(&pgdata.join(ALONE))?;
     Ok(Files {
         is_backup: found.has_backup_label,
         is_marked: found.marker.is_some(),
         was_alone: found.marker.is_some_and(|it| has_identity(&alone, it.identity)),
+        // A release removes the marker last, so it is complete only without one.
         is_released: has(ABANDONED)? || (has(RELEASED)? && found.marker.is_none()),
     })
 }
 
 /// Like [`files_in`], without the marker that an unfinished founding has written.
 pub(crate) fn files_before_founding(pgdata: &Path, state: PersistentState) -> Result<Files> {
-    let identity = describe_pgdata(pgdata, 0)?.marker.map(|it| it.identity);
+    let identity = describe_pgdata(pgdata, ANY_SYSTEM_ID)?.marker.map(|it| it.identity);
+    // The marker is this server's own, but no quorum has ever had any of its WAL.
     let is_unfinished = identity == Some(state.marker.identity) && state.commit_lsn == Lsn::INVALID;
     files_in(pgdata).map(|it| Files { is_marked: it.is_marked && !is_unfinished, ..it })
 }
@@ -66,6 +72,7 @@ pub(crate) fn report_in(status: &NodeStatus) -> Report {
     report.and_then(|it| serde_json::from_value(it).ok()).unwrap_or_default()
 }
 
+/// The content of [`ALONE`]. `node` is the status of this server's member of Raft.
 fn alone_text(identity: u64, node: &NodeStatus) -> String {
     format!("{identity} {} {}\nIts cluster has one member.\n", node.cluster_id, node.node_id)
 }
@@ -98,6 +105,7 @@ pub(crate) fn check_same_cluster(
     node: &NodeStatus,
 ) -> Result<()> {
     let alone = files::text(&options.pgdata.join(ALONE))?;
+    // This server has written the file, but with another cluster id or node id than it has now.
     let is_other_cluster = has_identity(&alone, identity) && alone != alone_text(identity, node);
     if !is_other_cluster || files_in(&options.pgdata)?.is_backup {
         return Ok(());
@@ -119,6 +127,7 @@ pub(crate) async fn database(
 ) -> Database {
     let pgdata = &options.pgdata;
     let read = async {
+        // `Ruined` means that a rewind, a base backup or a move of the files is unfinished.
         if state.condition == PgdataCondition::Ruined || major_of(pgdata)?.is_none() {
             return Result::Ok(Database::Empty);
         }
@@ -130,6 +139,8 @@ pub(crate) async fn database(
         };
         let has = |name| files::exists(&pgdata.join(name));
         let is_managed = has(MARKER)? || has(ABANDONED)?;
+        // The forks are the lines of the timeline's history file. They are reported only for a
+        // database that pgraft has never managed.
         let forks = if is_managed {
             Vec::new()
         } else {
@@ -145,13 +156,15 @@ pub(crate) async fn database(
 
 /// The end of the newest timeline that has a record.
 fn end_of_wal(pgdata: &Path, control: &ControlData) -> Result<Position> {
-    let (timelines, oldest) = (TimelineFiles::of(pgdata), control.timeline());
+    let timelines = TimelineFiles::of(pgdata);
+    let oldest = control.timeline();
     let checkpoint = control.checkpoint_lsn();
     let end_of = |timeline, from| {
         let end =
             end_of_records(timelines.reader(timeline, control.wal_sizes())?, from, Lsn::INVALID)?;
         Result::Ok(Position { timeline, lsn: end.lsn })
     };
+    // A timeline after that of `pg_control` counts only if a record follows its beginning.
     for timeline in (oldest + 1).through(timelines.newest()?).rev() {
         if let Some(fork) = timelines.fork(timeline)?
             && let end = end_of(timeline, fork.lsn)?

@@ -175,7 +175,8 @@ async fn relay(
     outward: impl AsyncFnMut(&[u8]) -> PieceAction,
     inward: impl AsyncFnMut(&[u8]) -> PieceAction,
 ) -> Result<()> {
-    // A WAL receiver syncs its file whenever it finds the socket empty.
+    // A WAL receiver syncs its file whenever it finds the socket empty, so a large buffer saves
+    // syncs.
     SockRef::from(&local).set_send_buffer_size(16 * PIECE_BYTES)?;
     let (from_local, to_local) = socket::split(local)?;
     let (from_link, to_link) = tokio::io::split(link.stream);
@@ -194,7 +195,10 @@ async fn copy_pieces(
     let mut buffer = vec![0; PIECE_BYTES];
     loop {
         let length = read_available(&mut from, &mut buffer).await?;
-        match if length == 0 { PieceAction::End } else { decide(&buffer[..length]).await } {
+        if length == 0 {
+            return Ok(());
+        }
+        match decide(&buffer[..length]).await {
             PieceAction::Pass => to.write_all(&buffer[..length]).await?,
             PieceAction::Replace(other) => to.write_all(&other).await?,
             PieceAction::Skip => continue,
@@ -209,6 +213,7 @@ async fn copy_pieces(
 async fn read_available(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> Result<usize> {
     let mut length = from.read(buffer).await?;
     while (LONG_READ_BYTES..buffer.len()).contains(&length) {
+        // The read is polled once: the second branch ends the loop if it would have to wait.
         // An error or the end of the stream is ignored here, because the next read repeats it.
         tokio::select! {
             biased;

@@ -29,7 +29,8 @@ pub(crate) struct TakeOverRecord {
     pub(crate) system: u64,
     pub(crate) members: BTreeMap<ServerId, Member>,
     /// The last state of the state machine, with three parts that are stored separately: its eras,
-    /// its sites, and whether the machine had a version before 1.3.
+    /// its sites, and whether the machine had a version before 1.3. The encoding of `Cluster` skips
+    /// these fields. Eras are the state of restores and major upgrades.
     #[serde(default)]
     pub(crate) machine: Option<(Cluster, Box<Eras>, Box<Sites>, bool)>,
 }
@@ -76,6 +77,7 @@ pub enum NodeStart {
 
 impl TakeOverRecord {
     pub(crate) fn node_start(&self, options: &Options) -> NodeStart {
+        // The second part of the rank is the id of the last take-over.
         let (_, take_over) = self.generation.rank();
         match &self.stage {
             TakeOverStage::Closed => NodeStart::Never,
@@ -98,6 +100,7 @@ impl TakeOverRecord {
 
     /// Describes the stage for the status and the log.
     pub(crate) fn text(&self) -> String {
+        // The name is empty if the servers have named no site.
         let site = self.generation.take_overs.last().map_or("", |it| &it.site);
         let who =
             if site.is_empty() { "another server".to_owned() } else { format!("site {site}") };

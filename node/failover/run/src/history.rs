@@ -52,6 +52,8 @@ pub(crate) async fn whole_history(
     history: &History,
     timeline: Timeline,
 ) -> Result<Option<Vec<Position>>> {
+    // `era_ends` has the former eras by their last timeline. A timeline belongs to the first era
+    // that has ended on it or later, or else to the current one.
     let era_of = |cluster: &Cluster| {
         let next_end = cluster.discards.era_ends.range(timeline..).next();
         next_end.map_or(cluster.eras.current.number, |(_, end)| end.era)
@@ -93,6 +95,7 @@ async fn read_forks(
         let Some(older) = older else { return Ok(None) };
         let is_last_page = older.len() < FORKS_MAX;
         lines.splice(..0, older);
+        // Only a history that reaches back to the first timeline is cached.
         if is_complete(&lines) {
             history.forks.replace(TimelineForks { era, timeline, lines: lines.clone() });
         }
@@ -109,11 +112,14 @@ pub(crate) async fn repair_file(
     known: Vec<Position>,
 ) -> Result<bool> {
     let timelines = TimelineFiles::of(&hub.options.pgdata);
+    // Unless this server has got the timeline from this cluster, a valid file that disagrees can
+    // describe another branch with the same number, and must stay.
     let from_cluster = hub.keeper().has_followed_timeline(timeline);
     run_blocking(move || {
         let found = timelines.history(timeline);
         let lines = found.as_deref().unwrap_or_default();
         let Some(right) = corrected(timeline, lines, &known, from_cluster) else {
+            // There is nothing better to write, so the error of an unreadable file remains.
             return found.map(|_| false);
         };
         timelines.write_history(timeline, &right)?;
@@ -132,15 +138,18 @@ pub(crate) fn longest_history(
     timeline: Timeline,
     known: Option<Vec<Position>>,
 ) -> Vec<Position> {
-    let (keeper, known) = (hub.keeper(), known.unwrap_or_default());
-    let own =
-        keeper.timeline_history().filter(|(of, lines)| *of == timeline && lines.ends_with(&known));
-    own.map_or(known, |(_, lines)| lines.to_vec())
+    let known = known.unwrap_or_default();
+    match hub.keeper().timeline_history() {
+        Some((own, lines)) if own == timeline && lines.ends_with(&known) => lines.to_vec(),
+        _ => known,
+    }
 }
 
 /// Reports the forks that the machine lacks, and repairs the current history file. Runs once a
 /// second, and at once for a new timeline. The report never comes from a file, because the machine
 /// would make its damage a fact for all servers.
+/// It comes from `timeline_history()`, which is in memory: the lines that the primary had at its
+/// promotion. `last` is the timeline of the previous call.
 pub(crate) async fn report_and_repair(
     hub: &Hub,
     history: &History,
@@ -157,10 +166,9 @@ pub(crate) async fn report_and_repair(
     let known = recorded_forks(hub, history, timeline).await.ok().flatten();
     let forks = known.as_ref().map(|it| unreported_forks(timeline, &lines, it)).unwrap_or_default();
     let report = ForkReport { from, era: hub.keeper().persistent_state().era, forks };
-    if !report.forks.is_empty()
-        && history.reported.borrow().as_ref() != Some(&report)
-        && hub.node.command(&Command::Forks(report.clone())).await.is_ok()
-    {
+    let is_new = !report.forks.is_empty() && history.reported.borrow().as_ref() != Some(&report);
+    // After a failure, the next call sends the report again.
+    if is_new && hub.node.command(&Command::Forks(report.clone())).await.is_ok() {
         history.reported.replace(Some(report));
     }
     repair_file(hub, timeline, longest_history(hub, timeline, known)).await.map(drop)

@@ -108,6 +108,7 @@ pub(crate) struct Hub {
     take_over: RefCell<Option<TakeOverRecord>>,
     /// Holds the flush watermark, by which a later start notices that flushed WAL is missing.
     watermark_file: RefCell<state_files::WatermarkFile>,
+    /// Whether `take_over` has a new record, for which this server's Raft node must start again.
     must_restart: Cell<bool>,
     instance: watch::Receiver<Option<Rc<Instance>>>,
     fresh_reads: watch::Receiver<Option<bool>>,
@@ -167,8 +168,8 @@ impl Hub {
         self.instance().map_or_else(|| retryable("PostgreSQL does not run"), Ok)
     }
 
-    /// Repairs the file of the flush watermark. Fails if only the persistent state has that
-    /// position.
+    /// Creates the file of the flush watermark again if it is lost or damaged. After a failure,
+    /// only the persistent state records how far the WAL is flushed.
     pub(crate) fn check_watermark_file(&self) -> Result<()> {
         self.watermark_file.borrow_mut().renew()
     }
@@ -291,18 +292,20 @@ impl Hub {
             self.watermark_file.borrow_mut().set(watermark);
         }
         self.set_fence(&effects);
+        // Only a primary confirms commits. The default is LSN 0, which releases none.
         self.release_commits(effects.confirmed.unwrap_or_default().lsn);
-        let last = self
-            .job
-            .get()
-            .map(|it| OrderedJob { is_canceled: it.is_canceled || cancel == Some(it.id), ..it });
-        self.job.set(begin.map(|(id, job)| OrderedJob { id, job, is_canceled: false }).or(last));
-        for order in store
-            .map(QueuedOrder::Store)
-            .into_iter()
-            .chain(commands.into_iter().map(QueuedOrder::Submit))
+        if let Some((id, job)) = begin {
+            self.job.set(Some(OrderedJob { id, job, is_canceled: false }));
+        } else if let Some(last) = self.job.get()
+            && cancel == Some(last.id)
         {
-            let _driver_has_ended = self.queue.send(order);
+            self.job.set(Some(OrderedJob { is_canceled: true, ..last }));
+        }
+        if let Some(state) = store {
+            let _driver_has_ended = self.queue.send(QueuedOrder::Store(state));
+        }
+        for command in commands {
+            let _driver_has_ended = self.queue.send(QueuedOrder::Submit(command));
         }
         for line in log {
             match line {

@@ -78,7 +78,8 @@ impl Jobs {
 
     /// Shows a text in the status, and logs it if it is new.
     fn show_and_log(&self, text: impl Into<String>) {
-        if self.progress.replace(text.into()) != self.progress() {
+        let previous = self.progress.replace(text.into());
+        if previous != self.progress() {
             tracing::info!("{}", self.progress());
         }
     }
@@ -86,6 +87,7 @@ impl Jobs {
     /// Identifies the programs that write into this server's data directory, also across restarts
     /// of `pgraft run`.
     fn writer_id(&self) -> String {
+        // The fallback is a random name of this process, which does not outlast a restart.
         layout::folder_identity(&self.hub.options.data_dir)
             .unwrap_or_else(|| self.hub.counter_name.clone())
     }
@@ -112,10 +114,16 @@ pub(crate) async fn prepare_shutdown(
     archive: &Archive,
     jobs: &Jobs,
 ) -> Result<()> {
+    // An earlier check of the slots stays valid only if `pgraft run` is ending, which waits only
+    // once.
     jobs.approved.set(jobs.approved.take().filter(slots::ApprovedSwitchover::is_for_stop));
     match slots::await_successor(hub, links, jobs, SLOT_WAIT_MS).await {
         Ok(slots::WaitOutcome::Withdrawn) => Ok(()),
-        checked => checked.and(stop::prepare(hub, archive).await),
+        checked => {
+            // A failed check, as of a damaged slot file, is reported but skips nothing.
+            let prepared = stop::prepare(hub, archive).await;
+            checked.and(prepared)
+        }
     }
 }
 
@@ -125,8 +133,11 @@ pub(crate) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway, jobs: &Jo
     let patience_ms = 0;
     match slots::await_successor(hub, links, jobs, patience_ms).await {
         Ok(slots::WaitOutcome::Withdrawn) => Ok(()),
-        checked => checked
-            .and(stop::drain(hub, links, gateway).await)
-            .and(era_switch::await_subscribers(hub).await),
+        checked => {
+            // All steps run even after a failure, and the first error is returned.
+            let drained = stop::drain(hub, links, gateway).await;
+            let awaited = era_switch::await_subscribers(hub).await;
+            checked.and(drained).and(awaited)
+        }
     }
 }

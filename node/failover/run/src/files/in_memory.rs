@@ -10,6 +10,7 @@ use crate::error::{AtPath, Result, retryable};
 
 pub(crate) struct InMemory<const N: usize> {
     path: PathBuf,
+    /// `None` after a failed open or write, until [`InMemory::renew`] opens it again.
     file: Option<File>,
     numbers: Option<[u64; N]>,
 }
@@ -93,6 +94,7 @@ mod tests {
         let (mount, path) = (folder.path().join("shm"), folder.path().join("shm/file"));
         let mut file = InMemory::at(path.clone());
         assert!(file.renew().is_err());
+        // At first, the folder is missing. Each change leaves no valid file at the path.
         let changes: [&dyn Fn() -> std::io::Result<()>; 4] = [
             &|| fs::create_dir(&mount),
             &|| fs::remove_file(&path),

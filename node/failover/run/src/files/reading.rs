@@ -30,10 +30,12 @@ fn read_step<T>(path: &Path, read: impl FnOnce() -> io::Result<T>) -> Result<Opt
     let failing = || FAILING.lock().unwrap_or_else(PoisonError::into_inner);
     match &result {
         Ok(_) => drop(failing().remove(&attempt)),
-        Err(why) if failing().insert(attempt, why.clone()).as_ref() != Some(why) => {
-            tracing::info!("a read has failed: {why}")
+        Err(why) => {
+            let previous = failing().insert(attempt, why.clone());
+            if previous.as_ref() != Some(why) {
+                tracing::info!("a read has failed: {why}");
+            }
         }
-        Err(_) => {}
     }
     result
 }

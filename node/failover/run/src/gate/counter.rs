@@ -44,6 +44,7 @@ pub(super) async fn keep_connected(hub: &'static Hub, gateway: &'static Gateway)
             _ = instance.while_running(WORK, attempts) => {}
         }
         hub.wait_until(|keeper| !keeper.gate_leads()).await;
+        // What the standbys have reported must not count after a later promotion.
         gateway.standbys.take();
         gateway.applied.send_replace(Lsn::INVALID);
     }
@@ -58,11 +59,14 @@ async fn send_reports(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Resu
     ];
     let mut stream = sql::log_in(hub, wire::parameters(&pairs)).await?.stream;
     let identity = wire::query(&mut stream, "IDENTIFY_SYSTEM").await?;
+    // The third column, `xlogpos`, is the flush LSN.
     let Some(end) = identity.get(2).and_then(|text| Lsn::parse(text)) else {
         return retryable(format!("IDENTIFY_SYSTEM has answered {identity:?}"));
     };
     note_own_flush(hub, gateway, instance, end);
     let mut slot = String::new();
+    // With a slot, the reports also show PostgreSQL's logical WAL senders how far a quorum has the
+    // WAL.
     if instance.configured.has_failover_slots() {
         let creation = format!("CREATE_REPLICATION_SLOT {CONFIRMED_SLOT} TEMPORARY PHYSICAL");
         wire::query(&mut stream, &creation).await?;
@@ -74,24 +78,26 @@ async fn send_reports(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Resu
     let mut buffer = vec![0; PIECE_BYTES];
     let mut scanner = Scanner::default();
     let (mut confirmed, mut applied) = (hub.released_lsn(), gateway.applied.subscribe());
+    // The first tick lies in the past, so the first report is sent at once.
     let first = periods::next(REPEAT_EVERY) - REPEAT_EVERY;
     let mut ticks = interval_at(first, REPEAT_EVERY);
     let mut is_probe_due = true;
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
-        let mut message: fn(Lsn, Lsn) -> Vec<u8> = wire::status_update;
+        let mut asks_for_reply = false;
         tokio::select! {
             biased;
             _ = confirmed.changed() => {}
             _ = applied.changed() => {}
             _ = ticks.tick() => {
-                message = wire::status_update_with_reply_request as _;
+                asks_for_reply = true;
                 is_probe_due = true;
             }
             length = reader.read(&mut buffer) => {
                 let wants_reply = scan(hub, gateway, instance, &mut scanner, &buffer[..length?])?;
                 // An answer proves that the WAL sender works. One proof per tick is enough.
-                if std::mem::take(&mut is_probe_due) {
+                if is_probe_due {
+                    is_probe_due = false;
                     let success = PostgresEvent::ProbeSucceeded(Probe::WalSender);
                     hub.on_postgres_event(instance, success);
                     hub.report_result(WORK, Ok(()));
@@ -105,8 +111,14 @@ async fn send_reports(hub: &Hub, gateway: &Gateway, instance: &Instance) -> Resu
         // sender of this connection then need not announce each flush.
         let needs_standby = hub.keeper().cluster().is_some_and(|it| it.rule.standbys > 0);
         hub.fence.counts_quietly.store(needs_standby, Ordering::Relaxed);
-        let (flushed, applied) = (*confirmed.borrow_and_update(), *applied.borrow_and_update());
-        writer.write_all(&message(flushed, applied.min(flushed))).await?;
+        let flushed = *confirmed.borrow_and_update();
+        let replayed = flushed.min(*applied.borrow_and_update());
+        let report = if asks_for_reply {
+            wire::status_update_with_reply_request(flushed, replayed)
+        } else {
+            wire::status_update(flushed, replayed)
+        };
+        writer.write_all(&report).await?;
     }
 }
 
@@ -129,7 +141,9 @@ fn scan(
         }
         (tags::COPY_DATA, [tags::KEEPALIVE, .., wants_reply]) => {
             flushed = flushed.max(wire::lsn_at(body, tags::KEEPALIVE_WAL_END_AT));
-            result.iter_mut().for_each(|it| *it |= *wants_reply == 1);
+            if let Ok(any_wants_reply) = &mut result {
+                *any_wants_reply |= *wants_reply == 1;
+            }
         }
         (tags::ERROR_RESPONSE, _) => {
             result = retryable(wire::error_field(body, tags::FIELD_MESSAGE))
@@ -137,7 +151,9 @@ fn scan(
         _ => {}
     });
 
-    flushed.into_iter().for_each(|flushed| note_own_flush(hub, gateway, instance, flushed));
+    if let Some(flushed) = flushed {
+        note_own_flush(hub, gateway, instance, flushed);
+    }
     result
 }
 
@@ -152,18 +168,22 @@ pub(super) fn note_own_flush(hub: &Hub, gateway: &Gateway, instance: &Instance, 
 
 /// Computes the LSN that enough voters have replayed, for `synchronous_commit = remote_apply`.
 pub(super) fn update_quorum_replay(hub: &Hub, gateway: &Gateway) {
-    let (keeper, followers) = (hub.keeper(), gateway.standbys());
+    let keeper = hub.keeper();
+    let standbys = gateway.standbys();
     let Some(rule) = keeper.cluster().map(|cluster| &cluster.rule) else {
         return;
     };
-    let voters = rule.voters.iter().filter_map(|id| followers.get(id));
+    let voters = rule.voters.iter().filter_map(|id| standbys.get(id));
     let applied = voters.map(|voter| voter.applied);
+    // `rule.standbys` is how many of them a commit needs. If that is 0, even `Lsn::MAX` has enough,
+    // and no commit waits for a replay.
     let is_enough = |at: &Lsn| applied.clone().filter(|other| other >= at).count() >= rule.standbys;
     let reached = applied.clone().chain([Lsn::MAX]).filter(is_enough).max().unwrap_or(Lsn::INVALID);
     // Only a replay that reaches the released LSN causes a report of its own. Under load, the
     // report of the next flush carries the new value.
     let flushed = *hub.released_lsn().borrow();
     gateway.applied.send_if_modified(|applied| {
-        std::mem::replace(applied, reached) < flushed && reached >= flushed
+        let before = std::mem::replace(applied, reached);
+        before < flushed && reached >= flushed
     });
 }

@@ -56,6 +56,15 @@ struct ReleaseRange {
     due: Option<(Lsn, RecoveryTarget)>,
 }
 
+/// What one attempt to release WAL has found.
+#[derive(Default)]
+struct ReleaseOutcome {
+    /// The time of the last replayed commit, if PostgreSQL had replayed all released WAL.
+    replayed_us: Option<u64>,
+    /// The range, if PostgreSQL was ready for more WAL, but none could be released from it.
+    exhausted: Option<ReleaseRange>,
+}
+
 impl Gateway {
     /// Reads the schedule of the data directory.
     pub(crate) async fn load_schedule(&self) -> Result<()> {
@@ -105,6 +114,7 @@ impl Gateway {
     pub(crate) fn delay_obstacle(&self) -> Option<String> {
         let keeper = self.hub.keeper();
         let reinit = self.reinit_advice();
+        // The cluster begins another *era* when a restore or a major upgrade replaces its database.
         let has_other_database = keeper.is_in_other_era()
             || keeper
                 .cluster()
@@ -204,29 +214,34 @@ async fn release_next(
     let last_searched = *searched;
     hub.on_postgres_event(instance, PostgresEvent::Replayed(replay_end.lsn));
     let step = move |schedule: &mut DelaySchedule, store: &DelayStore| {
-        let is_replayed = replay_end.lsn >= schedule.released;
-        let replayed_us = is_replayed.then_some(schedule.commit_us);
-        let range = ReleaseRange { released: schedule.released, due: schedule.due_release() };
-        if is_replayed {
-            let kept_from = replay_end.lsn.align_down(segment_bytes);
-            require(kept_from <= schedule.released, "only released WAL may be removed")?;
-            store.remove_before(replay_end.lsn, segment_bytes)?;
-            if let Some((until, target)) = range.due.filter(|_| last_searched != Some(range)) {
-                let cut = store.find_release_end(schedule, sizes, until, target, BATCH_BYTES)?.cut;
-                (schedule.released, schedule.commit_us) =
-                    (cut.lsn, cut.commit_us.unwrap_or(schedule.commit_us));
-            }
+        if replay_end.lsn < schedule.released {
+            return Ok(ReleaseOutcome::default());
         }
-        let found_nothing = is_replayed && schedule.released == range.released;
-        Ok((replayed_us, found_nothing.then_some(range)))
+        let replayed_us = Some(schedule.commit_us);
+        let range = ReleaseRange { released: schedule.released, due: schedule.due_release() };
+        let kept_from = replay_end.lsn.align_down(segment_bytes);
+        require(kept_from <= schedule.released, "only released WAL may be removed")?;
+        store.remove_before(replay_end.lsn, segment_bytes)?;
+        if let Some((until, target)) = range.due
+            && last_searched != Some(range)
+        {
+            let cut = store.find_release_end(schedule, sizes, until, target, BATCH_BYTES)?.cut;
+            schedule.released = cut.lsn;
+            schedule.commit_us = cut.commit_us.unwrap_or(schedule.commit_us);
+        }
+        let found_nothing = schedule.released == range.released;
+        Ok(ReleaseOutcome { replayed_us, exhausted: found_nothing.then_some(range) })
     };
-    let replayed_us;
-    (replayed_us, *searched) = gateway.change_schedule(step).await?;
-    replayed_us.into_iter().for_each(|us| gateway.delayed.replayed_us.set(us));
+    let outcome = gateway.change_schedule(step).await?;
+    *searched = outcome.exhausted;
+    if let Some(us) = outcome.replayed_us {
+        gateway.delayed.replayed_us.set(us);
+    }
+    // The delay is over when it is 0 on disk, and the cluster's state in Raft no longer lists it.
     let has_no_registered_delay =
         |it: &Keeper| it.cluster().is_some() && it.registered_delay_ms().is_none();
     let is_over = gateway.store.delay_ms() == Some(0) && has_no_registered_delay(&hub.keeper());
-    if let Some(ReleaseRange { released, .. }) = searched.filter(|_| is_over) {
+    if is_over && let Some(ReleaseRange { released, .. }) = outcome.exhausted {
         let store = gateway.store;
         let removed = run_blocking(move || store.remove_if_unchanged(released)).await;
         gateway.report_schedule();

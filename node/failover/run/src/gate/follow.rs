@@ -54,7 +54,8 @@ fn other_primary(keeper: &Keeper) -> Option<(ServerId, Epoch)> {
 }
 
 fn is_async_standby(keeper: &Keeper) -> bool {
-    keeper.cluster().zip(keeper.id()).is_some_and(|(it, id)| it.is_async_standby(id))
+    let (Some(cluster), Some(id)) = (keeper.cluster(), keeper.id()) else { return false };
+    cluster.is_async_standby(id)
 }
 
 /// Keeps a connection for pulses to the current primary, whenever that is another server.
@@ -76,7 +77,9 @@ pub(super) async fn receive_pulses(hub: &'static Hub, gateway: &'static Gateway)
     }
 }
 
-/// Returns the next message of the primary. Replaces the connection if a new one is quicker.
+/// Returns the next message of the primary. After a silence of `redial.after`, it also dials anew,
+/// and replaces the connection if that succeeds before a message arrives. It fails if neither
+/// happens within a further `redial.limit`.
 async fn next_message(
     link: &mut Link,
     redial: Redial,
@@ -130,6 +133,8 @@ async fn answer_pulses(
                 confirmed,
                 progress,
             } => {
+                // A pulse also carries reports for other parts of this server, which are only
+                // passed on.
                 if let Some(defects) = defects {
                     hub.observe(Observation::Drift(DriftEvent::PrimaryDefects(defects)));
                 }
@@ -186,6 +191,8 @@ pub(super) async fn serve_receiver(
         };
         let receiver_lock = Rc::clone(&receiver_lock);
         spawn_local(async move {
+            // A receiver connects only when all WAL on disk is replayed. A failover waits for that
+            // sign, and uses this pid to tell which start of PostgreSQL has given it.
             let postmaster = local.peer_cred().ok().and_then(|peer| parent_of(peer.pid()?));
             match wire::read_startup(&mut local).await {
                 Ok(parameters) if parameters.contains_key("replication") => {
@@ -218,6 +225,7 @@ async fn proxy_receiver(
     set_receiver_connected(hub, gateway, true);
     let source = tokio::select! {
         biased;
+        // The receiver sends nothing before its login is answered, so this read sees only its exit.
         _ended = receiver.read_u8() => None,
         (link, gate) = connect_when_open(hub, gateway.links, gateway.replay) => {
             Some(ReceiverSource::Primary { link, gate })
@@ -244,6 +252,7 @@ async fn proxy_receiver(
 /// than the present one. `backoff` reads the stream's TCP retransmission timeout.
 async fn until_backed_off(hub: &Hub, backoff: impl Fn() -> Duration) {
     loop {
+        // The keeper doubts a primary that has been silent for half of `failover_after`.
         hub.wait_until(Keeper::doubts_primary).await;
         let mut longest_backoff = Duration::ZERO;
         while !hub.wait_at_most(RETRY, |it| !it.doubts_primary()).await {
@@ -272,6 +281,8 @@ async fn proxy_slot_worker(
     parameters: Parameters,
 ) {
     let follows = |keeper: &Keeper| matches!(keeper.gate(), Gate::Follow { .. });
+    // In a phase that is not steady, such as a promotion or a stop, the wait ends, and the first
+    // branch below drops the worker unless the gate is open.
     if hub.wait_at_most(SLOT_WORKER_LIMIT, |it| follows(it) || !it.phase().is_steady()).await {
         tokio::select! {
             biased;
@@ -318,12 +329,15 @@ async fn receive_wal(
     gate: Gate,
 ) -> Result<()> {
     let instance = hub.running_instance()?;
-    let mut is_new = true;
+    let mut has_reported_success = false;
     local.write_all(AUTHENTICATION_OK).await?;
-    let (mut receiver, mut sender) = (ReceiverScanner::default(), Scanner::default());
+    let mut receiver = ReceiverScanner::default();
+    let mut sender = Scanner::default();
+    // `outward` puts a validator here at each `START_REPLICATION`, and `inward` uses it.
     let incoming_wal = Cell::new(None);
     let traffic = Traffic::default();
     let if_open = |action| if hub.keeper().gate() == gate { action } else { PieceAction::End };
+    // The receiver sends commands and status updates. A *piece* is the bytes of one read.
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
             let checked = check_request(hub, gateway, gate, piece, &incoming_wal).await;
@@ -335,18 +349,17 @@ async fn receive_wal(
         };
         traffic.on_report();
         // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
+        // The first is dropped if another will follow (`has_more`), and the piece has nothing but
+        // reports that ask for no reply (`is_alone`).
         let is_awaited = note_progress(hub, &instance, progress);
         let is_early = !is_awaited && progress.has_more && progress.is_alone;
         if_open(if is_early { PieceAction::Skip } else { PieceAction::Pass })
     };
     let inward = async |piece: &[u8]| {
         sender.scan(piece, |kind, body| match kind {
-            // The stream counts as working once the replay has passed the last damaged record.
-            tags::COPY_DATA
-                if gateway.damaged_record.get() < Some(hub.keeper().replayed())
-                    && std::mem::take(&mut is_new) =>
-            {
-                hub.report_result(WORK, Ok(()))
+            tags::COPY_DATA if !has_reported_success && has_replayed_past_damage(hub, gateway) => {
+                has_reported_success = true;
+                hub.report_result(WORK, Ok(()));
             }
             tags::ERROR_RESPONSE => {
                 match wire::error_field(body, tags::FIELD_SQLSTATE) == SLOT_IN_USE {
@@ -370,6 +383,7 @@ async fn receive_wal(
             hub.on_postgres_event(&instance, PostgresEvent::StreamFailed);
             let why = format!("its record at {lsn} is damaged; check its disk");
             hub.report_result(WORK, retryable(why));
+            // The receiver would connect again at once, and fetch the same record.
             sleep(RETRY * 10).await;
             return PieceAction::End;
         }
@@ -381,6 +395,12 @@ async fn receive_wal(
         ended = relay(local, link, outward, inward) => ended,
         never = traffic.watch(|event| hub.on_postgres_event(&instance, event)) => never,
     }
+}
+
+/// After a damaged record, the stream counts as working only once the replay has passed it.
+fn has_replayed_past_damage(hub: &Hub, gateway: &Gateway) -> bool {
+    let replayed = hub.keeper().replayed();
+    gateway.damaged_record.get().is_none_or(|damaged| damaged < replayed)
 }
 
 /// If the piece is `START_REPLICATION`, prepares the validation of the new stream. Changes the
@@ -411,6 +431,8 @@ async fn check_request(
 fn note_progress(hub: &Hub, instance: &Instance, progress: StandbyStatusUpdate) -> bool {
     let position = Position { timeline: progress.timeline, lsn: progress.flushed };
     let has_replayed = progress.applied > hub.keeper().replayed();
+    // With *fresh reads*, this standby must show every acknowledged commit, so commits can wait for
+    // its replay too.
     let is_awaited = has_replayed && hub.fence.demands_fresh_reads();
     if has_replayed {
         hub.on_postgres_event(instance, PostgresEvent::Replayed(progress.applied));
@@ -442,11 +464,14 @@ pub(super) async fn keep_replay_awake(hub: &'static Hub, gateway: &'static Gatew
         let sleeps = |keeper: &Keeper| {
             matches!(keeper.phase(), Phase::Waiting | Phase::Standby) && !gateway.has_receiver.get()
         };
-        let pid = hub.wait_for(|keeper| Some(hub.instance().filter(|_| sleeps(keeper))?.pid)).await;
-        startup_pid = startup_pid.filter(|known| parent_of(*known) == Some(pid));
-        startup_pid =
-            startup_pid.or_else(|| process_tree::children(pid, "startup").first().copied());
-        startup_pid.into_iter().for_each(|pid| process_tree::signal(pid, Signal::USR2));
+        let pid = hub.wait_for(|it| if sleeps(it) { hub.instance() } else { None }).await.pid;
+        let is_still_its_child = startup_pid.is_some_and(|known| parent_of(known) == Some(pid));
+        if !is_still_its_child {
+            startup_pid = process_tree::children(pid, "startup").first().copied();
+        }
+        if let Some(startup_pid) = startup_pid {
+            process_tree::signal(startup_pid, Signal::USR2);
+        }
         sleep(RETRY / 2).await;
     }
 }
@@ -509,6 +534,7 @@ mod tests {
         let pair = || <[_; 2]>::from(tokio::io::duplex(64)).map(Link::over);
         let [mut link, primary] = pair();
         let primary = Mutex::new(primary);
+        // The dial never ends, and meanwhile a message arrives on the old connection.
         let overtaken = async || {
             primary.lock().await.send(&FromPrimary::Promoting).await?;
             pending().await
@@ -516,6 +542,7 @@ mod tests {
         let message = next_message(&mut link, redial, overtaken).await;
         assert!(matches!(message, Ok(FromPrimary::Promoting)), "{message:?}");
 
+        // Now the old connection stays silent. The first dial is refused, and the second succeeds.
         let refuses = Cell::new(true);
         let accepted_later = async || {
             let [new, mut primary] = pair();

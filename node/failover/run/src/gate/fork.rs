@@ -31,8 +31,14 @@ pub(crate) async fn corrected_start(
 ) -> Result<Option<Lsn>> {
     let Position { timeline, lsn } = request.start;
     let fork = TimelineFiles::of(&hub.options.pgdata).fork(timeline)?;
-    let fork = fork.filter(|it| it.lsn < lsn && hub.keeper().wal().end() <= *it);
     let (Some(fork), Some(instance)) = (fork, hub.instance()) else { return Ok(None) };
+    let asks_beyond_fork = fork.lsn < lsn;
+    // `wal()` is the standby's WAL as it was read before the gate opened.
+    let had_wal_beyond_fork = hub.keeper().wal().end() > fork;
+    if !asks_beyond_fork || had_wal_beyond_fork {
+        return Ok(None);
+    }
+    // Only a replay that stands exactly at the fork waits for the rest of a record.
     if replayed(&instance.wal_report().await?) != fork {
         return Ok(None);
     }

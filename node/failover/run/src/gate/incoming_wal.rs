@@ -78,6 +78,7 @@ impl IncomingWal {
             };
             // The validator first gets the stored pages between the replay and the stream.
             let mut validator = StreamValidator::new(end.lsn, expected);
+            // If one is missing or invalid, the stream must begin with the segment of the replay.
             let mut page_starts = end.lsn.starts_until(asked.lsn, page_bytes);
             let is_valid = |start| {
                 !was_refused
@@ -100,6 +101,7 @@ impl IncomingWal {
         .await
     }
 
+    /// Sets `damaged` at the first invalid record. The validator gets no more bytes after that.
     fn validate(&mut self, lsn: Lsn, bytes: &[u8], ends_message: bool) {
         let is_valid = self.damaged.is_none()
             && self.validator.feed(lsn, bytes)
@@ -121,12 +123,16 @@ impl IncomingWal {
         let mut at = 0;
         while at < piece.len() {
             let mut count = (self.message_bytes() - self.passed).min(piece.len() - at);
+            // Each round takes either bytes of the head, or bytes after it. The latter are WAL if
+            // the head has CopyData (`d`), four bytes of length, XLogData (`w`), and then the start
+            // LSN.
             if self.passed < HEAD_BYTES {
                 count = count.min(HEAD_BYTES - self.passed);
                 self.head.extend(&piece[at..at + count]);
             } else if let [b'd', _, _, _, _, b'w', rest @ ..] = &self.head[..] {
                 let lsn =
                     lsn_at(rest, 0).unwrap_or(Lsn::INVALID) + (self.passed - HEAD_BYTES) as u64;
+                // This many bytes from `lsn` on have been replayed.
                 let left = usize::try_from(self.replayed.end.bytes_since(lsn)).unwrap_or(count);
                 if self.replayed.contains(&lsn) {
                     overlaps.push(Overlap { lsn, in_piece: at..at + count.min(left) });
@@ -160,6 +166,8 @@ impl IncomingWal {
         let read =
             move || files::open(&path).ok()??.read_exact_at(&mut own, offset).ok().map(|()| own);
         let own = run_blocking(read).await?;
+        // Below, `from` is an index into `own`, and `to` is the index of the same byte in the
+        // piece.
         let mut corrected = None;
         for Overlap { lsn, in_piece } in overlaps {
             let from = (lsn - start) as usize;
@@ -168,6 +176,7 @@ impl IncomingWal {
             }
             for (from, to) in (from..).zip(in_piece) {
                 let page_offset = from - from % page_bytes;
+                // A page with another address is left over in a recycled file, and is not this WAL.
                 if page::address(&own[page_offset..]) == Some(start + page_offset as u64) {
                     corrected.get_or_insert_with(|| piece.to_vec())[to] = own[from];
                 }
@@ -187,6 +196,7 @@ mod tests {
     use super::*;
     use crate::postgres::wire::message;
 
+    /// Sends `wal` from LSN 0 in messages of 96 bytes, each followed by a keepalive and a CopyDone.
     fn stream(wal: &[u8]) -> Vec<u8> {
         let parts = wal.chunks(96).zip((0_u64..).step_by(96)).flat_map(|(part, lsn)| {
             let data = [&b"w"[..], &lsn.to_be_bytes(), &[0; 16], part].concat();
@@ -198,7 +208,9 @@ mod tests {
     #[tokio::test]
     async fn own_pages_are_kept_up_to_the_end_of_the_replay_however_the_stream_is_cut() {
         let (folder, mut own) = (tempfile::tempdir().unwrap(), [1; 256]);
-        // The second page is from a recycled file.
+        // The standby has four pages of 64 bytes, filled with 1, and has replayed 216 bytes. The
+        // primary sends only 2s. The second page gets no address, as if it were from a recycled
+        // file.
         for page_offset in [0, 128, 192] {
             XLogPageHeaderData::xlp_pageaddr.write(&mut own[page_offset..], page_offset as u64);
         }
@@ -209,6 +221,7 @@ mod tests {
             let mut incoming = IncomingWal {
                 file,
                 replayed: Lsn::INVALID..Lsn(216),
+                // This turns the validation off, because these bytes are no records.
                 damaged: Some(Lsn::INVALID),
                 page_bytes: 64,
                 ..IncomingWal::default()

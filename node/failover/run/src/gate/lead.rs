@@ -37,7 +37,8 @@ pub(crate) async fn serve(
     epoch: Epoch,
     purpose: Purpose,
 ) -> Result<()> {
-    // A standby can learn of the appointment before the promotion.
+    // A standby can learn from Raft that this server is chosen before it is promoted, so the
+    // connection waits briefly. One for pulses is accepted already during the promotion.
     let gate = Gate::Lead { epoch };
     let limit = hub.failover_after() / 4;
     let wants_pulses = matches!(purpose, Purpose::Pulses { .. });
@@ -78,6 +79,7 @@ async fn proxy(
     inward: impl AsyncFnMut(&[u8]) -> PieceAction,
 ) -> Result<()> {
     sql::prepare_slot(hub, from).await;
+    // `send_wal` logs in under the standby's name, which tells its connection from that of a tool.
     let is_receiver = parameters.get("application_name") == Some(&hub.keeper().name_of(from));
     let local = match sql::log_in(hub, parameters).await {
         Ok(local) => local,
@@ -106,7 +108,8 @@ async fn send_wal(
     gateway.with_standby(from, |it| it.stream_id = stream);
     hub.wake();
     let is_current = || gateway.standbys().get(&from).is_some_and(|it| it.stream_id == stream);
-    // A shutdown waits until each standby that is connected has all WAL.
+    // PostgreSQL's shutdown waits until each connected standby has all WAL. So one that is not
+    // worth the wait, for example because it lags, is disconnected.
     let delays_shutdown = |keeper: &Keeper| keeper.is_stopping() && !keeper.shutdown_awaits(from);
     let must_end = hub.wait_until(|it| it.gate() != gate || !is_current() || delays_shutdown(it));
     let name = hub.keeper().name_of(from);
@@ -118,12 +121,13 @@ async fn send_wal(
     let outward = async |piece: &[u8]| {
         let mut end = None;
         sender.scan(piece, |kind, body| {
-            let wal_end = wire::lsn_at(body, tags::XLOG_DATA_WAL_END_AT);
-            let is_wal = || kind == tags::COPY_DATA && body[0] == tags::XLOG_DATA;
-            end = end.max(wal_end.filter(|_| is_wal()));
+            if kind == tags::COPY_DATA && body.first() == Some(&tags::XLOG_DATA) {
+                end = end.max(wire::lsn_at(body, tags::XLOG_DATA_WAL_END_AT));
+            }
         });
         if let Some(end) = end {
             counter::note_own_flush(hub, gateway, &instance, end);
+            // An asynchronous standby, for example, gets only WAL that a quorum already has.
             reads::until_sendable(hub, from, end).await;
         }
         PieceAction::Pass
@@ -131,6 +135,8 @@ async fn send_wal(
     let inward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else { return PieceAction::Pass };
         note_progress(hub, gateway, from, progress);
+        // `is_alone` says that these bytes are only whole reports that ask for no reply. A shutdown
+        // waits for the last report, so none is dropped then.
         if progress.is_alone
             && now_ns() - last_report_ns < REPORT_EVERY_NS
             && !hub.keeper().is_stopping()
@@ -170,6 +176,8 @@ fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: Standby
     if flushed > before {
         hub.on_input(report);
     }
+    // The replay matters only while commits wait for it (a standby has a *read lease*), or before a
+    // planned switchover or restart.
     if hub.keeper().read_lease_ms() > 0 {
         hub.on_input(Input::Replayed(from, applied));
     }
@@ -211,6 +219,8 @@ async fn send_pulses(
     let history = hub.keeper().wal().0.clone();
     link.send(&FromPrimary::History(history)).await?;
     let mut due = Instant::now();
+    // The serving port is `Some` while PostgreSQL takes transactions. A change causes a pulse at
+    // once.
     let mut announced_port = None;
     let mut urgent_until = Some(due + PULSE_EVERY * 5);
     loop {
@@ -230,7 +240,8 @@ async fn send_pulses(
         announced_port = hub.keeper().serving_port();
         // Clients of a new primary wait for the first answer, which the standby gives only once it
         // follows this primary. So the first pulses are more frequent.
-        let is_urgent = announced_port.is_none() && Some(Instant::now()) < urgent_until;
+        let is_urgent =
+            announced_port.is_none() && urgent_until.is_some_and(|until| Instant::now() < until);
         due = periods::next(if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY });
         if let Some(pulse) = next_pulse(hub, gateway.slots, gateway.archive, to) {
             link.send(&pulse).await?;

@@ -2,8 +2,9 @@
 //!
 //! With *fresh reads*, queries on a standby see every acknowledged commit. The standby asks the
 //! primary again and again for a lease, during which commits wait for its replay. Without a lease,
-//! the answer serves as Raft's read index. The *keeper* of each server decides; this file only
-//! carries the messages. Sessions see the result in the *fence*, which is shared memory.
+//! the answer serves as Raft's read index. The *keeper* of each server decides; this file carries
+//! the messages, and determines how far the standby has replayed. Sessions see the result in the
+//! *fence*, which is shared memory.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use pgraft_supervisor::reads::{
     LEASE_REQUEST_MS, LeaseGrant, LeaseHolder, LeaseRequest, READ_LEASE_MS_MAX,
 };
 use pgraft_supervisor::{Gate, Input, Supervisor, WalHistory};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::RETRY;
@@ -35,7 +37,8 @@ const REPLAY_POLL: Duration = Duration::from_millis(1);
 /// The request `[wants_lease, replayed]` with which a standby ends its lease early.
 const GIVE_BACK: (bool, u64) = (false, 0);
 
-/// On the primary: answers the requests of one standby while the gate stays in the state `gate`.
+/// On the primary: answers the requests of one standby. `gate` is the state of the replication
+/// proxy, which changes when this server's term as the primary ends.
 pub(super) async fn grant_leases(
     hub: &Hub,
     mut link: Link,
@@ -46,17 +49,21 @@ pub(super) async fn grant_leases(
     link.send(&Reply::Accepted).await?;
     loop {
         let (wants_lease, replayed) = with_timeout(GRANT_DURATION * 4, link.receive()).await?;
-        let leads = hub.keeper().gate() == gate;
-        let request =
-            leads.then_some(Input::LeaseRequested(holder, LeaseRequest { wants_lease, replayed }));
-        let Some(grant) = request.and_then(|request| hub.answer_input(request).lease_grant) else {
+        if hub.keeper().gate() != gate {
             return Ok(());
-        };
+        }
+        let request = Input::LeaseRequested(holder, LeaseRequest { wants_lease, replayed });
+        let Some(grant) = hub.answer_input(request).lease_grant else { return Ok(()) };
+        // The lease lasts `ms`, and begins when the standby has replayed up to `released`, as far
+        // as commits may have been acknowledged. Commits up to `waiting` wait only for lease
+        // holders.
         link.send(&(grant.ms, grant.released, grant.waiting)).await?;
     }
 }
 
 /// On the primary: waits until a standby may get the WAL up to this position.
+/// An asynchronous standby, or a non-voter with fresh reads, gets only WAL that a quorum has, so
+/// that it shows no commit that can vanish.
 pub(super) async fn until_sendable(hub: &Hub, to: ServerId, lsn: Lsn) {
     let may_send = || hub.keeper().supervisor().iter().any(|it| it.may_send(to, lsn));
     while !may_send() {
@@ -81,7 +88,9 @@ pub(super) async fn request_leases(hub: &'static Hub, links: &'static Links) {
                 dial(hub, links, primary, Purpose::Reads { epoch }),
             )
             .await;
-            exchange_requests(hub, link.insert(dialed?.0), epoch).await
+            let (new_link, _) = dialed?;
+            // The connection is kept outside of this future, to give the lease back on it.
+            exchange_requests(hub, link.insert(new_link), epoch).await
         };
         let failed = tokio::select! {
             biased;
@@ -107,11 +116,12 @@ pub(super) async fn request_leases(hub: &'static Hub, links: &'static Links) {
 
 /// Sends one request after the other, until the connection fails.
 async fn exchange_requests(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<()> {
-    let mut wanted_before = false;
+    let mut asked_for_lease_before = false;
     let mut flushed = hub.durable_lsn();
     loop {
         note_replay(hub).await;
         let sent_ns = now_ns();
+        // The extension sets this if `pgraft.read_lease` is off.
         let declines_lease = hub.fence.declines_lease.load(Ordering::Relaxed);
         hub.on_input(Input::RequestingLease { at: sent_ns, declines_lease });
         let LeaseRequest { wants_lease, replayed } = next_request(&hub.keeper());
@@ -122,27 +132,39 @@ async fn exchange_requests(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<(
         let (ms, released, waiting) = with_timeout(GRANT_DURATION, exchange).await?;
         let grant = LeaseGrant { epoch, ms, released, waiting };
         hub.on_aged_input(sent_ns, |age_ms| Input::LeaseGranted { grant, age_ms });
-        match (std::mem::replace(&mut wanted_before, wants_lease), wants_lease) {
+        match (asked_for_lease_before, wants_lease) {
             (false, true) => tracing::info!("this standby takes a read lease"),
             (true, false) => tracing::info!("no read lease; fresh reads now ask the primary"),
             _ => {}
         }
-        // The next request is sent early if `wants_lease` changes, or if the WAL receiver has not
-        // reported the replay of new WAL, for which commits may be waiting.
-        let has_update = async {
-            while next_request(&hub.keeper()).wants_lease == wants_lease
-                && flushed.changed().await.is_ok()
-            {
-                let lsn = *flushed.borrow();
-                sleep(REPORT_WAIT).await;
-                if wants_lease && hub.keeper().replayed() < lsn {
-                    break;
-                }
-            }
-        };
+        asked_for_lease_before = wants_lease;
         tokio::select! {
-            _due = timeout(ASK_EVERY, has_update) => {}
-            () = until_session_waits(hub, sent_ns), if !hub.fence.is_fresh_since(u64::MAX) => {}
+            _due = timeout(ASK_EVERY, until_update(hub, &mut flushed, wants_lease)) => {}
+            () = until_session_waits(hub, sent_ns), if sessions_need_read_index(hub) => {}
+        }
+    }
+}
+
+/// Whether fresh reads are demanded, and no lease is valid now.
+fn sessions_need_read_index(hub: &Hub) -> bool {
+    // Any valid lease covers a snapshot of this time, whenever the lease has begun.
+    let latest_snapshot_ns = u64::MAX;
+    !hub.fence.is_fresh_since(latest_snapshot_ns)
+}
+
+/// Returns when the next request should be sent early. It checks at once, and after each flush.
+/// `asked_for_lease` is the `wants_lease` of the last request.
+async fn until_update(hub: &Hub, flushed: &mut watch::Receiver<Lsn>, asked_for_lease: bool) {
+    loop {
+        let has_changed_its_mind = next_request(&hub.keeper()).wants_lease != asked_for_lease;
+        if has_changed_its_mind || flushed.changed().await.is_err() {
+            return;
+        }
+        let lsn = *flushed.borrow();
+        sleep(REPORT_WAIT).await;
+        // The WAL receiver has not reported the replay of this WAL, for which commits may wait.
+        if asked_for_lease && hub.keeper().replayed() < lsn {
+            return;
         }
     }
 }
@@ -151,6 +173,9 @@ async fn exchange_requests(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<(
 /// the replay for sessions that wait for an earlier read index.
 async fn until_session_waits(hub: &Hub, sent_ns: u64) {
     let fence = hub.fence;
+    // A session that needs all commits acknowledged before some time stores that time in `wanted`.
+    // The fence `covers` the time once these commits are replayed. Only the answer to a request
+    // sent after that time can show this.
     while fence.wanted.get() < sent_ns {
         // A session that has given up must not keep this loop busy.
         let is_recent =
@@ -161,6 +186,7 @@ async fn until_session_waits(hub: &Hub, sent_ns: u64) {
                 sleep(REPLAY_POLL).await;
             }
         } else {
+            // "Beyond `sent_ns - 1`" is `wanted >= sent_ns`, which ends the loop.
             run_blocking(move || fence.wanted.wait_beyond(sent_ns - 1, ASK_EVERY)).await;
         }
     }
@@ -179,14 +205,20 @@ fn next_request(keeper: &Keeper) -> LeaseRequest {
 }
 
 /// A position up to which all whole records are replayed. The flushed WAL can end inside of a
-/// record, whose rest comes only with the next commit.
+/// record, whose rest comes only with the next commit. `None` if all flushed WAL is already known
+/// to be replayed, or PostgreSQL does not answer.
 async fn read_replayed_lsn(hub: &Hub) -> Option<Lsn> {
     let flushed = hub.keeper().flushed();
     let known = next_request(&hub.keeper()).replayed;
-    let instance = hub.instance().filter(|_| known < flushed.lsn)?;
+    if known >= flushed.lsn {
+        return None;
+    }
+    let instance = hub.instance()?;
     let sizes = instance.wal_sizes();
     let page_bytes = sizes.page_bytes;
     let lsn = instance.wal_report().await.ok()?.replayed;
+    // PostgreSQL cuts a record only at the end of a page. Any other end is that of a whole record,
+    // which must really be replayed.
     if lsn >= flushed.lsn || !flushed.lsn.is_multiple_of(page_bytes) {
         return Some(lsn);
     }

@@ -94,12 +94,14 @@ mod tests {
     #[tokio::test]
     async fn a_full_socket_waits_for_its_reader_and_notices_its_end() {
         let (near, far) = tokio::net::UnixStream::pair().unwrap();
-        let ((mut answers, mut writer), mut far) = (split(near).unwrap(), split(far).unwrap());
+        let (mut answers, mut writer) = split(near).unwrap();
+        let (mut far_reader, mut far_writer) = split(far).unwrap();
+        // The far side reads only half of these 4 MB, answers, and closes, so the write must fail.
         let sent = Vec::from_iter((0..=250).cycle().take(4 << 20));
         let read = async move {
             let mut received = vec![0; 2 << 20];
-            far.0.read_exact(&mut received).await.unwrap();
-            far.1.write_all(b"last").await.unwrap();
+            far_reader.read_exact(&mut received).await.unwrap();
+            far_writer.write_all(b"last").await.unwrap();
             received
         };
         let (written, received) = tokio::join!(writer.write_all(&sent), read);

@@ -18,6 +18,7 @@ const WARM_UP_CHECKS: u32 = 2;
 /// A receiver that is silent for more checks is blocked. A working one reports each second, also in
 /// the middle of a long message.
 const SILENT_CHECKS_MAX: u32 = 3;
+/// The length of a WAL sender's keepalive. A read of more than two of them counts as WAL.
 const KEEPALIVE_BYTES: usize = 23;
 
 #[derive(Default)]
@@ -36,7 +37,9 @@ impl Traffic {
     }
 
     pub(super) fn on_report(&self) {
-        self.silent_checks.update(|checks| checks.and(Some(0)));
+        if self.silent_checks.get().is_some() {
+            self.silent_checks.set(Some(0));
+        }
     }
 
     pub(super) fn on_arrival(&self, piece: &[u8]) {
@@ -55,7 +58,7 @@ impl Traffic {
         self.checks.update(|checks| checks.saturating_add(1));
         self.silent_checks.update(|checks| checks.map(|it| it.saturating_add(1)));
         let advances = self.has_wal.take() && self.checks.get() > WARM_UP_CHECKS;
-        if self.silent_checks.get() > Some(SILENT_CHECKS_MAX) {
+        if self.silent_checks.get().is_some_and(|checks| checks > SILENT_CHECKS_MAX) {
             return Some(PostgresEvent::Blocked);
         }
         advances.then_some(PostgresEvent::Advancing)
@@ -75,6 +78,8 @@ mod tests {
             traffic.on_arrival(&vec![0; bytes]);
             traffic.check()
         };
+        // WAL arrives, but no report: two checks are the warm-up, and the fourth exceeds the
+        // silence.
         assert!(matches!([999; 4].map(check), [None, None, Some(Advancing), Some(Blocked)]));
         traffic.on_report();
         assert!(matches!([KEEPALIVE_BYTES, 999].map(check), [None, Some(Advancing)]));

@@ -22,7 +22,8 @@ const WORK: &str = "the announcement of the role";
 /// have been killed as the primary, and still have the virtual address.
 fn role(hub: &Hub, keeper: &Keeper) -> Role {
     let is_alone = keeper.phase() == Phase::Abandoned && hub.instance().is_some();
-    if is_alone || (keeper.gate_leads() && hub.fence.is_open()) {
+    let admits_clients_as_primary = keeper.gate_leads() && hub.fence.is_open();
+    if is_alone || admits_clients_as_primary {
         Role::Primary
     } else {
         Role::Standby

@@ -27,6 +27,9 @@ use crate::scope::with_timeout;
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 
+/// The epoch of a server that has abandoned its cluster. No other primary compares as later.
+const ABANDONED_EPOCH: Epoch = Epoch::MAX;
+
 /// A primary to which the pool can be pointed. A later one compares as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PoolTarget {
@@ -47,12 +50,13 @@ pub(crate) async fn await_pause(hub: &Hub) {
     hub.wait_until(|keeper| hub.options.switchover_command.is_none() || !is_due(keeper)).await;
 }
 
+/// Whether there is a pool that may be paused, or point to a former primary.
 pub(crate) fn is_waiting(options: &Options, keeper: &Keeper) -> bool {
     options.switchover_command.is_some() && keeper.pool().is_waiting()
 }
 
 pub(crate) fn failure(options: &Options, keeper: &Keeper) -> Option<PoolStep> {
-    options.switchover_command.as_ref().and(keeper.pool().failure())
+    if options.switchover_command.is_some() { keeper.pool().failure() } else { None }
 }
 
 /// Makes the calls for as long as `pgraft run` runs.
@@ -82,13 +86,16 @@ async fn search_primary(hub: &Hub, links: &Links, found: &Cell<Option<PoolTarget
 async fn find_primary(hub: &Hub, links: &Links, last: Option<PoolTarget>) -> Option<PoolTarget> {
     let own = hub.keeper().id()?;
     // A server that has abandoned its cluster is its own primary for good.
-    if last.is_some_and(|target| target.epoch == Epoch::MAX) {
+    if last.is_some_and(|target| target.epoch == ABANDONED_EPOCH) {
         return last;
     } else if hub.keeper().phase() == Phase::Abandoned {
-        return Some(PoolTarget { epoch: Epoch::MAX, primary: own, port: hub.instance()?.port() });
+        let port = hub.instance()?.port();
+        return Some(PoolTarget { epoch: ABANDONED_EPOCH, primary: own, port });
     }
-    let appointed = hub.keeper().cluster().map(|it| (it.epoch, it.primary));
-    let (epoch, id) = appointed.filter(|(_, id)| *id != own)?;
+    let (epoch, id) = hub.keeper().cluster().map(|it| (it.epoch, it.primary))?;
+    if id == own {
+        return None;
+    }
     let (_, reply) =
         with_timeout(CALL_LIMIT / 2, dial(hub, links, id, Purpose::Status)).await.ok()?;
     let Reply::Status(status) = reply else { return None };
@@ -129,6 +136,8 @@ async fn run_command(
         primary: it.primary,
         port: it.port,
     });
+    // Heartbeats give `last_serving`, and polling gives `found`; the later of the two counts. With
+    // `Resume(None)`, this server cannot name a primary, so the command gets no address.
     if let PoolCall::Resume(Some(_)) = call
         && let Some(PoolTarget { primary: id, port, .. }) = last_serving.max(found)
         && let Some(primary) = hub.keeper().cluster().and_then(|it| it.members.get(&id))
@@ -149,6 +158,8 @@ async fn run_command(
 pub(crate) async fn finish(hub: &Hub) {
     let is_done = |keeper: &Keeper| !is_waiting(hub.options, keeper);
     hub.wait_at_most(CALL_LIMIT, is_done).await;
+    // Nothing will tell the pool of a later primary. The second wait is for a call that this
+    // causes.
     hub.observe(Observation::PoolUnattended);
     hub.wait_at_most(CALL_LIMIT, is_done).await;
 }

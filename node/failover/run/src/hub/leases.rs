@@ -17,6 +17,10 @@ use crate::generation::TakeOverStage;
 
 /// A deadline in the fence that never passes.
 const FOREVER: u64 = u64::MAX;
+/// A deadline in the fence that has always passed.
+const EXPIRED: u64 = 0;
+/// The value for `Fence::hold_since` that makes no transaction wait.
+const NO_HOLD: u64 = 0;
 
 /// Measures how long commits wait for the replay of standbys with a read lease.
 #[derive(Clone, Copy, Default)]
@@ -56,15 +60,22 @@ impl Hub {
         let time_ns = self.time_ms.get() * NS_PER_MS;
         let is_primary = self.keeper().gate_leads();
         let deadline_after =
-            |ms: u32| if ms == 0 { 0 } else { time_ns + u64::from(ms) * NS_PER_MS };
+            |ms: u32| if ms == 0 { EXPIRED } else { time_ns + u64::from(ms) * NS_PER_MS };
+        // A standby has replayed all commits that were acknowledged before `fresh_as_of`.
         self.fence.covered.advance(effects.fresh_as_of);
         self.fence.is_delayed.store(self.keeper().delay_ms().is_some(), Ordering::Release);
-        self.fence.fresh_until(match is_primary {
-            _ if !self.has_fresh_reads() => None,
+        // The end of the read lease. With `None`, sessions do not check that their reads are fresh.
+        let fresh_until = if !self.has_fresh_reads() {
+            None
+        } else if is_primary {
             // A promoted standby keeps the check, because a snapshot from before can be old.
-            true => self.fence.demands_fresh_reads().then_some(FOREVER),
-            false => Some(deadline_after(effects.fresh_ms)),
-        });
+            self.fence.demands_fresh_reads().then_some(FOREVER)
+        } else {
+            Some(deadline_after(effects.fresh_ms))
+        };
+        self.fence.fresh_until(fresh_until);
+        // A standby refuses clients if other servers have formed a new cluster without it, if it
+        // cannot keep its reads fresh, or if it lacks the cluster's authentication rules.
         let is_closed_by_take_over =
             self.take_over.borrow().as_ref().is_some_and(|it| it.stage == TakeOverStage::Closed);
         let is_barred = is_closed_by_take_over
@@ -78,15 +89,19 @@ impl Hub {
         self.fence.is_stopping.store(self.keeper().is_stopping(), Ordering::Release);
         self.fence.ends_idle_sessions.store(self.keeper().ends_idle_sessions(), Ordering::Release);
         self.fence.decided_at_ns.store(time_ns, Ordering::Release);
+        // New transactions are held back only while a primary lets its clients finish before a
+        // stop.
         if !self.keeper().is_draining() {
-            self.fence.hold_since(0);
+            self.fence.hold_since(NO_HOLD);
         }
-        // The measurement starts anew when the last read lease ends.
-        if let Some(ms) = effects.read_lease_ms
-            && self.fence.has_readers.swap(ms > 0, Ordering::Relaxed)
-            && ms == 0
-        {
-            self.replay_delay.take();
+        // On the primary, this is how long the read leases that it has granted still last.
+        if let Some(ms) = effects.read_lease_ms {
+            let has_readers = ms > 0;
+            let had_readers = self.fence.has_readers.swap(has_readers, Ordering::Relaxed);
+            // The measurement starts anew when the last read lease ends.
+            if had_readers && !has_readers {
+                self.replay_delay.take();
+            }
         }
     }
 
@@ -97,10 +112,17 @@ impl Hub {
         let keeper = self.keeper();
         let durable = if keeper.gate_leads() { keeper.commit_lsn() } else { keeper.flushed().lsn };
         let is_new = self.durable.send_if_modified(|it| std::mem::replace(it, durable) != durable);
+        // One LSN at a time is measured, from its quorum to its release. On a standby, nothing is
+        // put back, which resets the measurement.
         let ReplayDelay { mut waiting, mut mean_ns } = self.replay_delay.take();
         if keeper.gate_leads() {
-            waiting = waiting.or_else(|| is_new.then(|| (durable, now_ns())));
-            if let Some((_, since_ns)) = waiting.take_if(|(at, _)| *at <= lsn) {
+            if waiting.is_none() && is_new {
+                waiting = Some((durable, now_ns()));
+            }
+            if let Some((measured_lsn, since_ns)) = waiting
+                && measured_lsn <= lsn
+            {
+                waiting = None;
                 mean_ns = (mean_ns * 15 + now_ns() - since_ns) / 16;
             }
             self.replay_delay.set(ReplayDelay { waiting, mean_ns });

@@ -49,12 +49,17 @@ pub(crate) async fn inspect_pgdata(
     if abandonment.is_some_and(|it| it.identity == state.marker.identity) {
         return Ok(InspectedDirectory::Abandoned);
     }
+    // A rewind, a base backup or `initdb` may be unfinished, and its program may have outlived a
+    // killed `pgraft run`. `major_of` is `None` if the folder has no database.
     if !is_usable || major_of(pgdata)?.is_none() {
         jobs.claim_directory().await?;
     }
+    // A complete base backup can still lie in its subfolder.
     run_blocking(|| directory::move_ready_content_up(pgdata)).await?;
+    // The schedule shows whether this is a delayed standby.
     gateway.load_schedule().await?;
     if is_usable {
+        // An unfinished `pg_upgrade --link` has renamed `pg_control`.
         run_blocking(|| era_switch::restore_control_file(options)).await?;
         directory::check_contents(pgdata)?;
     }
@@ -97,6 +102,8 @@ pub(crate) async fn await_cluster(
                 Err(error) => error.to_string(),
             },
         };
+        // The text would mislead if the node must first join anew, or its cluster has been
+        // replaced.
         if !hub.keeper().is_excluded() && hub.take_over_text().is_none() {
             jobs.show_and_log(format!("waiting for {waits_for}"));
         } else {
@@ -104,6 +111,7 @@ pub(crate) async fn await_cluster(
         }
         sleep(RETRY_INTERVAL).await;
     }
+    // PostgreSQL may have started with the stored settings of an earlier cluster.
     let has_outdated_settings =
         hub.instance().is_some() && config::forget_earlier_cluster(hub, config).await?;
     Ok(if has_outdated_settings { JobOutcome::NeedsRestart } else { JobOutcome::Done })
@@ -124,17 +132,18 @@ async fn prepare_joining(hub: &Hub, node: &Report) -> Result<()> {
 /// If this server may found the cluster, installs the failover state machine and returns the status
 /// of the node. Otherwise the error names what the server waits for.
 async fn prepare_founding(hub: &Hub) -> Result<Report> {
-    let (options, state) = (hub.options, hub.keeper().persistent_state());
+    let options = hub.options;
+    let state = hub.keeper().persistent_state();
     let leader = hub.node.report(Op::LeaderStatus).await.or(retryable("a leader"))?;
     let node = hub.node.report(Op::Status).await.or(retryable("its node"))?;
     let founding_report = founding::report_in(&node);
     let first_member = |member: &Member| {
         let answer = founding_report.others.iter().find(|it| it.name == member.name);
-        let has_raft_log = member.leader || member.match_index > Some(0);
-        let answer = answer.filter(|_| has_raft_log);
+        // A member counts as absent (no `database`) until it has answered, and takes part in Raft.
+        let has_raft_log = member.leader || member.match_index.is_some_and(|index| index > 0);
         FirstMember {
             name: member.name.clone(),
-            database: answer.and_then(|it| it.database.clone()),
+            database: if has_raft_log { answer.and_then(|it| it.database.clone()) } else { None },
         }
     };
     // The list of a restored snapshot can have more members than the settings.
@@ -144,6 +153,9 @@ async fn prepare_founding(hub: &Hub) -> Result<Report> {
     let is_founder =
         founding_report.origin.is_founder(&options.first_members, &options.name, node.node_id)
             && !options.joins_as_copy;
+    // `past` says whether the database has been in a cluster before. The last two fields say
+    // whether such a cluster has contacted this node, and whether the node has waited long enough
+    // for that.
     let facts = Facts {
         stage: Stage::Database { is_founder, own: &founding_report.database, others: &others },
         past: founding_report
@@ -152,7 +164,9 @@ async fn prepare_founding(hub: &Hub) -> Result<Report> {
         call: founding_report.call,
         has_listened: founding_report.has_listened,
     };
-    reason_to_wait(decide(&facts), &founding_report).map_or(Ok(()), retryable)?;
+    if let Some(reason) = reason_to_wait(decide(&facts), &founding_report) {
+        return retryable(reason);
+    }
     let installed = hub.node.install(&options.installation).await;
     installed.or_else(|why| retryable(format!("the installation of the machine: {why}")))?;
     Ok(node)
@@ -193,6 +207,7 @@ fn reason_to_wait(
             founding_report.callers.first().map(|it| format!(" at {it}")).unwrap_or_default()
         ),
         Decision::Refuse(Refusal::NoConsent) => {
+            // The advice names the server with the most WAL. An unknown end (`None`) sorts first.
             let ends = founding_report
                 .others
                 .iter()
@@ -210,14 +225,16 @@ fn reason_to_wait(
 /// Runs twice. Before the first start of PostgreSQL, it refuses an unfinished recovery. After the
 /// start, it uses up the operator's consent and records the members.
 async fn begin_founding(hub: &Hub, node: Report) -> Result<()> {
-    let (options, marker) = (hub.options, hub.keeper().persistent_state().marker);
+    let options = hub.options;
+    let marker = hub.keeper().persistent_state().marker;
     if hub.instance().is_none() {
         // `init_command` can have restored a backup.
         return recovery::check_finished(hub.programs, options).await;
     }
     run_blocking(move || {
         founding::remove_consent(&options.pgdata)?;
-        founding::record_if_alone(&options.pgdata, marker.identity, &node, 1)
+        let known_servers = 1;
+        founding::record_if_alone(&options.pgdata, marker.identity, &node, known_servers)
     })
     .await
 }

@@ -56,9 +56,12 @@ pub(super) async fn await_subscribers(hub: &Hub) -> Result<()> {
 /// Does the work that needs a stopped primary: runs `pg_upgrade`, or checks that an undo loses no
 /// commit. Returns the system identifier of the next database.
 pub(crate) async fn finish_database(hub: &Hub, staging: &Staging, jobs: &Jobs) -> Result<u64> {
-    let (options, operation) = (hub.options, hub.keeper().operation().cloned());
+    let options = hub.options;
+    let operation = hub.keeper().operation().cloned();
     let Some(operation) = operation else { return retryable("the operation has ended") };
     jobs.claim_directory().await?;
+    // Only an upgrade gets past this match. `links` asks for `pg_upgrade --link`, and
+    // `UndoLoss::None` means that the operator has allowed no loss of commits.
     let links = match operation.kind {
         OperationKind::Upgrade { links, .. } => links,
         OperationKind::Undo(UndoLoss::None)
@@ -77,8 +80,8 @@ pub(crate) async fn finish_database(hub: &Hub, staging: &Staging, jobs: &Jobs) -
     let era_folder = layout::era_folder(&options.pgdata, operation.era.number);
     let mut command = upgrade::take_prepared_command(hub, staging, &operation.era, links).await?;
     let show = |line: &str| drop(jobs.progress.replace(format!("pg_upgrade: {line}")));
-    let (new_programs, began) =
-        (Programs::at(operation.era.bindir.as_ref()).await?, Instant::now());
+    let new_programs = Programs::at(operation.era.bindir.as_ref()).await?;
+    let began = Instant::now();
     upgrade::run(jobs.as_writer(&mut command), era_folder.clone(), show).await?;
     // After its own sync, `pg_upgrade` would start the server once more, with `fsync = off`.
     new_programs.sync(&era_folder).await?;
@@ -120,29 +123,32 @@ pub(super) fn restore_control_file(options: &Options) -> Result<()> {
 pub(crate) async fn begin_era(hub: &Hub, number: Era, epoch: Epoch, system: u64) -> Result<()> {
     let reply =
         hub.node.command(&Command::Era(number, EraChange::PrimaryStopped { epoch, system })).await;
-    read_linearizably(hub, REQUEST_LIMIT).await.and(reply.map(drop))
+    read_linearizably(hub, REQUEST_LIMIT).await?;
+    reply.map(drop)
 }
 
 /// Reads the current state of the cluster. A server that has never started also changes to the
 /// programs of the cluster's major version, if that is newer.
 pub(crate) async fn read_cluster_state(hub: &Hub) -> Result<()> {
+    // An operator has taken a released or abandoned data directory out of the cluster, so no change
+    // of the era may touch it.
     if leaving::released_at(hub.options)?.is_some() {
         return retryable("the data directory is released");
     }
     directory::check_not_abandoned(&hub.options.pgdata)?;
     read_linearizably(hub, REQUEST_LIMIT).await?;
     // A server with new disks has no record of the last upgrade.
-    let (options, era) = (hub.options, hub.keeper().eras().map(|it| it.current.clone()));
-    let is_new = hub.keeper().persistent_state().marker.starts == 0;
-    let Some(era) = era.filter(|it| is_new && it.major > hub.programs.major()) else {
+    let options = hub.options;
+    let Some(era) = hub.keeper().eras().map(|it| it.current.clone()) else { return Ok(()) };
+    let has_ever_started = hub.keeper().persistent_state().marker.starts != 0;
+    if has_ever_started || era.major <= hub.programs.major() {
         return Ok(());
-    };
+    }
+    // An *installation* is the major version of an era, and the folder of its programs on this
+    // server. Without an own entry, the folder in the cluster's state is tried.
     let mut installations = era_folders::installations(options)?;
-    let programs = era_folders::find_programs(
-        options,
-        Some(installations.entry(era.number).or_insert((era.major, era.bindir.into()))),
-    )
-    .await?;
+    let installation = installations.entry(era.number).or_insert((era.major, era.bindir.into()));
+    let programs = era_folders::find_programs(options, Some(installation)).await?;
     run_blocking(move || era_folders::store_installations(options, &installations)).await?;
     hub.programs.change_to(&programs);
     Ok(())
@@ -154,7 +160,9 @@ pub(crate) async fn read_cluster_state(hub: &Hub) -> Result<()> {
 pub(crate) async fn save_era_state(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let (options, major) = (hub.options, hub.programs.major());
     let state = hub.keeper().state_for_era_folder();
+    // `Ruined` means that a rewind, a base backup or a move of the files has begun and not ended.
     let is_ruined = hub.keeper().persistent_state().condition == PgdataCondition::Ruined;
+    // The cluster's current era is the next one for this server.
     let next = hub.keeper().eras().map(|eras| eras.current.clone()).unwrap_or_default();
     let mut installations = era_folders::installations(options)?;
     let current_programs = (major, hub.programs.bindir());
@@ -172,7 +180,9 @@ pub(crate) async fn save_era_state(hub: &Hub, jobs: &Jobs) -> Result<()> {
         let pgdata = &options.pgdata;
         let saved = own_files::saved_folder(options);
         let metadata = era_folders::metadata_folder(options, state.era);
-        directory::move_ready_content_up(pgdata).and_then(|()| files::remove(&pgdata.join(NEW)))?;
+        // A base backup can lie in a subfolder: a complete one is used, an unfinished one removed.
+        directory::move_ready_content_up(pgdata)?;
+        files::remove(&pgdata.join(NEW))?;
         // The configuration comes from the data directory, unless that is ruined and an earlier job
         // has saved it. If the data directory is lost, the spare copy is used.
         if major_of(pgdata)?.is_some() && !(is_ruined && files::exists(&saved)?) {

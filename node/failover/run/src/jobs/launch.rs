@@ -42,7 +42,8 @@ pub(super) struct Launch {
 
 impl Launch {
     pub(super) fn command(&self, hub: &Hub) -> Result<Command> {
-        let (options, is_single) = (hub.options, matches!(self.mode, LaunchMode::SingleUser));
+        let options = hub.options;
+        let is_single = matches!(self.mode, LaunchMode::SingleUser);
         let settings = self.settings(hub)?;
         let mut command = hub.programs.command("postgres");
         command.args(is_single.then_some("--single")).arg("-D").arg(&options.pgdata);
@@ -71,11 +72,13 @@ impl Launch {
         let recovers = matches!(mode, LaunchMode::Standby { .. } | LaunchMode::LeaveCluster(_));
         // Recovery needs limits such as `max_connections` to be at least those in `pg_control`.
         settings.extend(configured.raised(recovers.then_some(control)));
+        // The last of the limits is `max_replication_slots`, which must leave room for pgraft's
+        // slots.
         let [.., (slots_setting, configured_slots)] = configured.limits(None);
         let needed_slots = sql::min_slots(hub, configured)?;
-        settings.extend(
-            (needed_slots > configured_slots).then(|| (slots_setting, needed_slots.to_string())),
-        );
+        if needed_slots > configured_slots {
+            settings.push((slots_setting, needed_slots.to_string()));
+        }
         let folders = configured.get("unix_socket_directories");
         let folders = [folders.trim(), &hub.sockets.to_string_lossy()].join(",");
         settings.push(("unix_socket_directories", folders.trim_start_matches(',').to_owned()));
@@ -86,25 +89,28 @@ impl Launch {
                 ("primary_conninfo", local::connection_string(hub, local::RECEIVER_PORT)),
                 ("primary_slot_name", sql::slot(hub.keeper().id().unwrap_or_default())),
             ]);
-            settings.extend((!uses_archive).then_some(("restore_command", String::new())));
-            // The latest timeline in the archive can be that of another program.
-            let cluster_timeline = hub
-                .keeper()
-                .cluster()
-                .filter(|it| *uses_archive && it.discards.last_foreign_timeline > it.timeline)
-                .map(|it| it.timeline);
-            settings
-                .extend(cluster_timeline.map(|it| ("recovery_target_timeline", it.to_string())));
+            if !uses_archive {
+                settings.push(("restore_command", String::new()));
+            } else if let Some(cluster) = hub.keeper().cluster()
+                && cluster.discards.last_foreign_timeline > cluster.timeline
+            {
+                // Another program has begun the latest timeline in the archive, which PostgreSQL
+                // would follow by default.
+                settings.push(("recovery_target_timeline", cluster.timeline.to_string()));
+            }
+            // The PostgreSQL of a delayed standby gets stored WAL, and does not reach the primary.
             let is_delayed = hub.keeper().delay_ms().is_some();
             let can_sync_slots = hub.programs.major() >= slot_files::SLOT_SYNC_FIRST_MAJOR;
-            settings.extend(
-                (is_delayed && can_sync_slots).then(|| ("sync_replication_slots", "off".into())),
-            );
+            if is_delayed && can_sync_slots {
+                settings.push(("sync_replication_slots", "off".into()));
+            }
             return Ok(settings);
         }
         match mode {
             LaunchMode::LeaveCluster(timeline) => settings.extend([
                 ("recovery_target_timeline", timeline.to_string()),
+                // Archive recovery requires a command. This one finds nothing, so only `pg_wal` is
+                // replayed.
                 ("restore_command", "false".to_owned()),
                 ("hot_standby", "off".to_owned()),
             ]),

@@ -49,7 +49,8 @@ pub(crate) async fn become_only_voter(hub: &Hub, epoch: Epoch) -> Result<Positio
     if !control.is_shut_down() {
         return retryable("PostgreSQL has not shut down cleanly; see its log, and try again");
     }
-    let (began, lsn) = (Instant::now(), control.checkpoint_lsn());
+    let began = Instant::now();
+    let lsn = control.checkpoint_lsn();
     loop {
         let _the_command_fails_too = read_linearizably(hub, REQUEST_LIMIT).await;
         let command = hub.keeper().cluster().and_then(|it| release::last_command(it, epoch));
@@ -77,7 +78,8 @@ pub(crate) async fn remove_markers(options: &'static Options) -> Result<()> {
     // The marker file is removed last. Without it, the data directory belongs to the operator.
     if files::exists(&pgdata.join(MARKER))? {
         run_blocking(|| {
-            slot_files::prune_own_slots(pgdata, pgraft_supervisor::slots::SlotPolicy::default())?;
+            let keep_none = pgraft_supervisor::slots::SlotPolicy::default();
+            slot_files::prune_own_slots(pgdata, keep_none)?;
             files::remove(&pgdata.join("pg_wal/pgraft.probe"))?;
             crate::founding::record_release(pgdata)?;
             files::remove(&pgdata.join(MARKER))
@@ -123,6 +125,7 @@ pub(crate) async fn abandon(hub: &Hub, archive: &Archive) -> Result<()> {
         if drops_slots {
             slot_files::drop_logical_slots(pgdata)?;
             // A former primary needs the new timeline, too: a successor's can be in the archive.
+            // This file makes it go through recovery, at whose end PostgreSQL begins a timeline.
             files::update(&pgdata.join("standby.signal"), b"")?;
         }
         let text = format!("{identity} {timeline}\nIt has left its cluster.\n");

@@ -31,6 +31,7 @@ const REPLAY_POLL: Duration = Duration::from_millis(200);
 const OPENING_LIMIT: Duration = Duration::from_secs(1);
 /// How long the creation of the standbys' slots may delay a promotion.
 const SLOTS_LIMIT: Duration = Duration::from_millis(200);
+/// Drops all logical slots, which are those with a database (`datoid`).
 const DROP_SLOTS: &str = "
     SELECT pg_terminate_backend(active_pid, 2000) FROM pg_replication_slots WHERE datoid > 0;
     SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE datoid > 0";
@@ -42,7 +43,7 @@ struct LastReplayed {
 }
 
 /// Waits until a standby whose gate is closed has replayed all its WAL, and reports the end.
-/// Returns `NeedsStart` if PostgreSQL must restart to get there.
+/// Returns `NeedsRestart` if PostgreSQL must restart to get there.
 ///
 /// The sign of the end is that the WAL receiver connects to the gate, which it does only when all
 /// WAL on the disk is replayed. The received LSN would not do: it can lie inside a record.
@@ -52,7 +53,8 @@ pub(crate) async fn read_wal(
     gateway: &Gateway,
     jobs: &Jobs,
 ) -> Result<JobOutcome> {
-    let (pgdata, timelines) = (&hub.options.pgdata, TimelineFiles::of(&hub.options.pgdata));
+    let pgdata = &hub.options.pgdata;
+    let timelines = TimelineFiles::of(pgdata);
     let instance = hub.running_instance()?;
     let mut progress = LastReplayed { lsn: Lsn::INVALID, since: Instant::now() };
     jobs.progress.replace("PostgreSQL replays its WAL".to_owned());
@@ -77,6 +79,7 @@ pub(crate) async fn read_wal(
                 continue;
             }
             let lines = history::longest_history(hub, report.timeline, known.ok().flatten());
+            // If the history file was wrong, PostgreSQL must start again to read the right one.
             if history::repair_file(hub, report.timeline, lines).await? {
                 return Ok(JobOutcome::NeedsRestart);
             }
@@ -84,19 +87,19 @@ pub(crate) async fn read_wal(
             let awaits_primary = false;
             replay::diagnose_standstill(hub, &instance, &report, awaits_primary).await?;
         }
-        let needs_start = match is_at_end {
-            false if report.paused => {
-                replay::needs_higher_settings(hub.options, hub.programs, &instance).await?
-            }
-            false => false,
-            true if replay::waits_at_fork(hub.options, &instance, &report)? => true,
+        let needs_restart = if !is_at_end {
+            // PostgreSQL pauses if a limit such as `max_connections` is lower than the primary's.
+            report.paused
+                && replay::needs_higher_settings(hub.options, hub.programs, &instance).await?
+        } else if replay::waits_at_fork(hub.options, &instance, &report)? {
+            // The disk has a newer timeline, but the replay waits for the rest of a cut-off record.
+            true
+        } else {
             // The server would stay bound to a timeline of which it has only the history.
-            true if timelines.newest()? > report.timeline => {
-                timelines.unused(&hub.programs.control_data(pgdata).await?)?.is_some()
-            }
-            true => false,
+            timelines.newest()? > report.timeline
+                && timelines.unused(&hub.programs.control_data(pgdata).await?)?.is_some()
         };
-        if needs_start {
+        if needs_restart {
             return Ok(JobOutcome::NeedsRestart);
         } else if is_at_end {
             return examine_end(hub, replay::replayed(&report)).await.map(JobOutcome::Replayed);
@@ -117,9 +120,13 @@ async fn examine_end(hub: &Hub, end: Position) -> Result<EndOfWal> {
     let segment_bytes = sizes.segment_bytes;
     // A primary flushes WAL before the gate learns of it, so the files can have more than was
     // recorded. They can be trusted after a crash, but not after a power cut, which tears writes.
+    // The exact flush LSN is kept in memory that a reboot clears, so knowing it rules out a power
+    // cut. Without an active *run*, the server has not taken part in the cluster since this start.
     let has_no_gaps = instance.follows_crash
         && (hub.keeper().knows_flush_lsn() && !hub.keeper().has_active_run())
         && state.flushed.timeline == end.timeline;
+    // Only a server that may lack WAL, as after a base backup, is checked against `pg_control`. For
+    // any other, `is_consistent` stays false, and means "not checked".
     let may_be_inconsistent = state.is_new_copy || state.contents != Contents::Complete;
     let is_consistent = may_be_inconsistent && {
         let control = hub.programs.control_data(pgdata).await?;
@@ -168,15 +175,18 @@ pub(crate) async fn promote(
     jobs: &Jobs,
     timeline: Timeline,
 ) -> Result<JobOutcome> {
-    let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
+    let instance = hub.running_instance()?;
+    let pgdata = &hub.options.pgdata;
     let timelines = TimelineFiles::of(pgdata);
     let fork = hub.keeper().wal().end();
     tracing::info!(timeline = timeline.0, at = %fork.lsn, "promoting PostgreSQL");
+    // PostgreSQL takes the first number without a history file, so each skipped number gets one.
     run_blocking(move || TimelineFiles::of(pgdata).write_placeholders(fork.timeline, timeline))
         .await?;
     if timelines.newest()? >= timeline {
         return retryable(format!("pg_wal has files of timeline {timeline} or a later one"));
     }
+    // This server must archive the WAL that the former primary has not.
     archive::inherit(hub, archive, timeline).await?;
     // Logical replication must not simply continue if this promotion gives up commits.
     let holds_subscriptions = hub.keeper().must_block_subscriptions();
@@ -186,6 +196,7 @@ pub(crate) async fn promote(
     }
     run_blocking(|| files::write(&pgdata.join("promote"), "")).await?;
     instance.signal(Signal::USR1);
+    // The promotion is done when recovery has ended, and the new timeline has flushed WAL.
     let promoted = async {
         loop {
             match instance.resume_replay().await {
@@ -200,8 +211,9 @@ pub(crate) async fn promote(
     let (_tried, report) =
         tokio::join!(timeout(SLOTS_LIMIT, sql::sync_standby_slots(hub)), promoted);
     let wal = timelines.wal_history(Position { timeline, lsn: report?.flushed })?;
-    let forked_as_planned =
-        timelines.newest()? == timeline && wal.0.iter().rev().nth(1) == Some(&fork);
+    // `wal` has the end of each timeline. The last but one is where the new timeline begins.
+    let actual_fork = wal.0.iter().rev().nth(1);
+    let forked_as_planned = timelines.newest()? == timeline && actual_fork == Some(&fork);
     // The gate still confirms nothing, so no subscriber has got a change.
     while forked_as_planned
         && drops_slots
@@ -214,7 +226,8 @@ pub(crate) async fn promote(
         hub.report_result("the removal of the logical slots", sql::run(hub, DROP_SLOTS).await);
         sleep(POLL_INTERVAL * 10).await;
     }
-    // After a loss of commits, as in a restore, the readers of the WAL must begin anew.
+    // The operator's physical slots of the former primary are created here. Not so after a loss of
+    // commits (`holds_subscriptions`), as in a restore: their readers must then begin anew.
     if forked_as_planned
         && !holds_subscriptions
         && let Err(why) = slots::create_missing(hub).await

@@ -82,6 +82,8 @@ async fn fill(
     fill_in_place(hub.programs, jobs, name, command(&new), &new).await?;
     let (pgdata, layout) = (pgdata.clone(), layout.clone());
     run_blocking(move || {
+        // The linked folders of the WAL and the tablespaces come first. The name `READY` then marks
+        // the content as complete, so that the move can be finished after a crash.
         layout.move_new_content_up(&new)?;
         files::rename(&new, &pgdata.join(READY))?;
         move_ready_content_up(&pgdata)
@@ -132,7 +134,10 @@ pub(crate) async fn run_copy_command(
     };
     run_blocking(move || match filled {
         Ok(()) => layout.link_wal(),
-        failed => failed.and(layout.remove_files()),
+        Err(why) => {
+            let _the_first_error_counts = layout.remove_files();
+            Err(why)
+        }
     })
     .await
 }
@@ -179,6 +184,7 @@ async fn ask_for_size(hub: &Hub, links: &Links, primary: ServerId) -> Result<Cop
             retryable("the primary has changed")
         }
         dialed = with_timeout(SIZE_TIMEOUT, request) => match dialed?.1 {
+            // `unreadable` has the error of a file outside of `pg_wal`, and that of one inside.
             Reply::Size(CopySize { unreadable: (Some(why), _), .. }) if reads_from_primary => {
                 let name = hub.keeper().name_of(primary);
                 retryable(format!("{name} cannot read {why}; {MAKE_READABLE}"))
@@ -197,13 +203,9 @@ pub(crate) async fn check_space(hub: &Hub, links: &Links, primary: ServerId) -> 
     run_blocking(move || {
         // A copy first deletes an unfinished copy, and older files that lie aside if the present
         // ones replace them. So their space counts as free.
-        let replaced = contents(pgdata)?
-            .first()
-            .map(|_| old_folder(pgdata))
-            .into_iter()
-            .chain([pgdata.join(NEW)]);
-        let room =
-            replaced.map(|it| files::size(&it)).sum::<u64>() + files::space(pgdata)?.free_bytes;
+        let has_present_files = !contents(pgdata)?.is_empty();
+        let old_bytes = if has_present_files { files::size(&old_folder(pgdata)) } else { 0 };
+        let room = old_bytes + files::size(&pgdata.join(NEW)) + files::space(pgdata)?.free_bytes;
         if room >= size.bytes + SPARE_BYTES {
             return prepare_target(Layout::with_stored_links(options, major)?, &size).map(drop);
         }
@@ -214,9 +216,9 @@ pub(crate) async fn check_space(hub: &Hub, links: &Links, primary: ServerId) -> 
         ))
     })
     .await?;
-    match ask_for_turn(hub, links).await.filter(|_| hub.keeper().needs_turn_to_copy()) {
-        Some(why) => retryable(why),
-        None => Ok(()),
+    match ask_for_turn(hub, links).await {
+        Some(why) if hub.keeper().needs_turn_to_copy() => retryable(why),
+        _ => Ok(()),
     }
 }
 
@@ -260,9 +262,12 @@ pub(crate) async fn inspect_folders(
         let copy_target = if is_copy {
             prepare_target(layout, &size)?
         } else {
-            CopyTarget { layout, unreadable_wal: size.unreadable.1, ..CopyTarget::default() }
+            let (_, unreadable_wal) = size.unreadable;
+            CopyTarget { layout, unreadable_wal, ..CopyTarget::default() }
         };
         copy_target.layout.remove_lost_and_found();
+        // `links` maps `pg_wal` and the tablespaces to their folders, which can lie inside
+        // `pgdata`.
         let has_inner_link = copy_target.layout.links.values().any(|it| it.starts_with(pgdata));
         let folders = FolderContents {
             has_data: !contents(pgdata)?.is_empty() || has_inner_link,
@@ -284,6 +289,8 @@ pub(crate) async fn inspect_folders(
 fn prepare_target(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
     let mut options = Vec::new();
     for (link, (primary_folder, identity)) in &size.links {
+        // A tablespace keeps its folder on this server. A new one gets the path that it has on the
+        // primary; an equal `identity` shows that this is the very same folder.
         let folder = layout.links.get(link).cloned();
         let folder = folder.unwrap_or_else(|| pgraft_client::socket::resolved(primary_folder));
         let is_ours = layout.links.values().any(|known| *known == folder);
@@ -404,6 +411,9 @@ pub(crate) async fn remove_failed_copy(hub: &Hub, jobs: &Jobs) -> Result<JobOutc
     jobs.claim_directory().await?;
     let names = run_blocking(|| files::names(&own_files::saved_folder(options))).await?;
     let [is_moving, is_moved] = [MOVING, RESTORING].map(|name| names.iter().any(|it| it == name));
+    // The flag files show how far the old files have got. An interrupted move is completed, so that
+    // all return from one place. If no move has begun, they are still in place. Otherwise the data
+    // directory has only the remains of the copy.
     let how = if is_moving && (files::exists(&old_folder(pgdata))? || major_of(pgdata)?.is_some()) {
         Clearing::Resume
     } else if !is_moving && !is_moved && !old_files_are_aside {
@@ -441,7 +451,10 @@ fn check_database_present(pgdata: &Path) -> Result<()> {
 /// Gives the old files up, but only while a primary can replace them. Otherwise the job fails with
 /// `why`, because their disk may still be mounted later.
 fn give_up_old_files(hub: &Hub, why: Error) -> Result<JobOutcome> {
-    hub.keeper().live_primary_wal_end().ok_or(why.clone())?;
+    let has_live_primary = hub.keeper().live_primary_wal_end().is_some();
+    if !has_live_primary {
+        return Err(why);
+    }
     tracing::warn!("the old files cannot return, so this server needs another copy: {why}");
     Ok(JobOutcome::HasOldFiles(false))
 }

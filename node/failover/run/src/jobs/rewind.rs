@@ -50,16 +50,20 @@ impl RewindOutput {
     /// Classifies a failure. Without an error message, `pg_rewind` may have been killed at any
     /// point.
     fn failure(&self) -> RewindResult {
-        match self {
-            RewindOutput { has_begun: true, .. } | RewindOutput { has_failed: false, .. } => {
-                RewindResult::Broken
-            }
-            RewindOutput { is_connected: true, .. } => RewindResult::Unchanged,
-            RewindOutput { .. } => RewindResult::Unconnected,
+        let may_have_changed_files = self.has_begun || !self.has_failed;
+        if may_have_changed_files {
+            RewindResult::Broken
+        } else if self.is_connected {
+            RewindResult::Unchanged
+        } else {
+            RewindResult::Unconnected
         }
     }
 }
 
+/// Checks that a rewind is safe, and runs it. A check that fails reports the result of a
+/// `pg_rewind` that has changed nothing: `Unchanged` if it rules a rewind out, `Unconnected` if it
+/// could not be made.
 pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> JobOutcome {
     let options = hub.options;
     // A database from before a restore or an upgrade can be kept inside the data directory.
@@ -90,7 +94,8 @@ pub(crate) async fn rewind(hub: &Hub, jobs: &Jobs) -> JobOutcome {
         "the replacement of read-only files",
         run_blocking(|| own_files::make_writable(options)).await,
     );
-    let (mut command, mut output) = (hub.programs.tool("pg_rewind"), RewindOutput::default());
+    let mut output = RewindOutput::default();
+    let mut command = hub.programs.tool("pg_rewind");
     command.args(["--no-ensure-shutdown", "--progress", "--source-server"]);
     command.arg(local::connection_string(hub, local::TOOL_PORT));
     command.arg("--target-pgdata").arg(&hub.options.pgdata);
@@ -122,6 +127,8 @@ async fn save_wal(hub: &Hub) -> Result<()> {
     let options = hub.options;
     let newest = TimelineFiles::of(&options.pgdata).newest()?;
     let take_over = hub.keeper().cluster().and_then(|it| discarding_take_over(it, newest)).cloned();
+    // The name of the folder, and the LSN from which the WAL is saved. After a take-over, that is
+    // where the survivors went on, or the start of the removed records if that is earlier.
     let (name, lsn) = match (take_over, start_of_removed_records(hub, newest).await?) {
         (Some(TakeOver { timeline, lsn, .. }), fork) => {
             (lost_wal_folder(timeline), lsn.min(fork.unwrap_or(lsn)))
@@ -135,6 +142,7 @@ async fn save_wal(hub: &Hub) -> Result<()> {
     run_blocking(move || {
         let names = files::names(&options.pgdata.join("pg_wal"))?;
         let mut names = Vec::from_iter(names.iter().filter_map(|it| wal_folder.parse(it)));
+        // A segment is saved if it reaches beyond that LSN, and is not merely a recycled file.
         names.retain(|name| match name {
             WalFile::History(_) => true,
             WalFile::Segment(start) => {
@@ -142,6 +150,7 @@ async fn save_wal(hub: &Hub) -> Result<()> {
             }
         });
         let bytes = names.iter().map(|name| files::size(&wal_folder.path(*name))).sum();
+        // The folder appears only when it is complete, so an earlier attempt has saved the WAL.
         if files::exists(&folder)? {
             return Ok(());
         } else if files::space(&options.data_dir)?.free_bytes / 2 < bytes {

@@ -83,32 +83,37 @@ async fn await_slots(
     id: ServerId,
     mut wait: SlotWait,
 ) -> Result<()> {
-    let (pgdata, name) = (&hub.options.pgdata, hub.keeper().name_of(id));
+    let pgdata = &hub.options.pgdata;
+    let name = hub.keeper().name_of(id);
     let epoch = hub.keeper().epoch();
     let began = Instant::now();
     // The LSN that the slowest subscriber of the missing slots has confirmed.
-    let mut read = Lsn::INVALID;
+    let mut confirmed_flush_lsn = Lsn::INVALID;
     let (approved, file_check) = loop {
-        let Some(motive) = hub.keeper().switchover_reason() else { return Ok(()) };
+        let Some(reason) = hub.keeper().switchover_reason() else { return Ok(()) };
         // A switchover is a remedy for damaged files, so they are only reported.
         let (files, file_check) = run_blocking(|| slots::read(pgdata)).await?;
-        let current =
-            ApprovedSwitchover { successor: id, reason: motive, slots: UserSlotNames::of(&files) };
+        let current = ApprovedSwitchover { successor: id, reason, slots: UserSlotNames::of(&files) };
+        // `failover` has the logical slots that standbys synchronize; the other ones are `local`.
         let UserSlotNames { physical, failover, .. } = current.slots.clone();
-        if jobs.approved.take().as_ref() == Some(&current) {
+        let earlier_approval = jobs.approved.take();
+        if earlier_approval.as_ref() == Some(&current) {
             jobs.approved.set(Some(current));
             return file_check;
         } else if physical.is_empty() && failover.is_empty() {
             break (current, file_check);
         }
-        let (position, failover_slots) = (Some(hub.keeper().flushed().lsn), Some(failover));
+        // The decision compares statuses, but needs only these fields of the primary's.
+        let flush_lsn = Some(hub.keeper().flushed().lsn);
         let own = &ServerStatus {
-            slots: SlotStatus { physical, failover: failover_slots, ..SlotStatus::default() },
-            wal: WalStatus { flush_lsn: position, ..WalStatus::default() },
+            slots: SlotStatus { physical, failover: Some(failover), ..SlotStatus::default() },
+            wal: WalStatus { flush_lsn, ..WalStatus::default() },
             ..ServerStatus::default()
         };
-        let (successor, mut others) = (&ask_for_slots(hub, links, id).await, Vec::new());
-        if motive != SwitchoverReason::Command && MissingSlots::between(own, successor).is_some() {
+        let successor = &ask_for_slots(hub, links, id).await;
+        // Unless a command has chosen the successor, a standby that has the slots can replace it.
+        let mut others = Vec::new();
+        if reason != SwitchoverReason::Command && MissingSlots::between(own, successor).is_some() {
             let able = hub.keeper().able_successors();
             for other in able.into_iter().filter(|it| *it != id) {
                 others.push(ask_for_slots(hub, links, other).await);
@@ -118,16 +123,8 @@ async fn await_slots(
         let request_switchover = async |to| {
             let _is_repeated = hub.node.command(&Command::Switch { epoch, to }).await;
         };
-        match wait.decide(
-            SuccessorView {
-                reason: motive,
-                own,
-                successor,
-                others: &others,
-                confirmed_flush_lsn: read,
-            },
-            age_ms,
-        ) {
+        let view = SuccessorView { reason, own, successor, others: &others, confirmed_flush_lsn };
+        match wait.decide(view, age_ms) {
             HandOverDecision::Go => break (current, file_check),
             HandOverDecision::Lose(missing) => {
                 tracing::warn!("this stop loses slots, because {name} still lacks {missing}");
@@ -135,9 +132,9 @@ async fn await_slots(
             }
             HandOverDecision::Wait(missing) => {
                 jobs.show_and_log(format!("the switchover waits, because {name} lacks {missing}"));
-                read = with_timeout(COMMAND_LIMIT, speed_up_slot_sync(hub, &missing))
-                    .await
-                    .unwrap_or(read);
+                if let Ok(lsn) = with_timeout(COMMAND_LIMIT, speed_up_slot_sync(hub, &missing)).await {
+                    confirmed_flush_lsn = lsn;
+                }
             }
             HandOverDecision::Choose(other) => request_switchover(Some(other)).await,
             HandOverDecision::Withdraw(missing) => {
@@ -160,9 +157,9 @@ async fn await_slots(
 /// server whose status lacks `eras.recorded` is too old for that request, too.
 async fn ask_for_slots(hub: &Hub, links: &Links, id: ServerId) -> ServerStatus {
     let mut server = status::ask(hub, links, id, COMMAND_LIMIT).await;
-    if server.slots.failover.is_none()
-        && (server.eras.recorded.is_some() || server.role == Role::Unknown)
-    {
+    let knows_second_request = server.eras.recorded.is_some();
+    let has_not_answered = server.role == Role::Unknown;
+    if server.slots.failover.is_none() && (knows_second_request || has_not_answered) {
         let question = dial(hub, links, id, Purpose::Era(Inquiry::Slots));
         if let Ok((_, Reply::Findings(found))) = with_timeout(COMMAND_LIMIT, question).await {
             server.slots.physical = found.physical_slots().cloned().collect();

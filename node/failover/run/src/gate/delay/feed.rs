@@ -51,6 +51,8 @@ async fn answer_commands(
     instance: &Instance,
     mut receiver: UnixStream,
 ) -> Result<()> {
+    // `keeper.wal()` is what PostgreSQL had at its start. A new store is empty until another task
+    // has begun it there, and a sender must not be behind its receiver.
     hub.wait_until(|keeper| released_wal(gateway).end().lsn >= keeper.wal().end().lsn).await;
     let version = format!("server_version\0{}.0\0", hub.programs.major());
     let ready = message(tags::READY_FOR_QUERY, b"I");
@@ -61,21 +63,22 @@ async fn answer_commands(
         let wal = released_wal(gateway);
         let text = String::from_utf8_lossy(&query);
         let history = text.trim_end_matches('\0').strip_prefix("TIMELINE_HISTORY ");
-        let mut end = ready.clone();
+        let mut trailer = ready.clone();
         let row = if let Some(request) = StreamRequest::parse(&query) {
             let next =
                 stream_timeline(hub, gateway, instance, &mut receiver, request.start).await?;
             // PostgreSQL sends one CommandComplete for the row, and another for the command.
-            end = [message(tags::COMMAND_COMPLETE, b"START_STREAMING\0"), end].concat();
+            trailer = [message(tags::COMMAND_COMPLETE, b"START_STREAMING\0"), trailer].concat();
             vec![next.timeline.to_string(), next.lsn.to_string()]
         } else if let Some(Ok(timeline)) = history.map(str::parse::<Timeline>) {
             vec![history_name(timeline), timelines::history_text(&wal, timeline)]
         } else {
             let system = hub.keeper().persistent_state().system_id;
             let end = wal.end();
+            // The last column is the database, which a physical connection does not have.
             vec![system.to_string(), end.timeline.to_string(), end.lsn.to_string(), String::new()]
         };
-        receiver.write_all(&[wire::result_messages(&row), end].concat()).await?;
+        receiver.write_all(&[wire::result_messages(&row), trailer].concat()).await?;
     }
     Ok(())
 }
@@ -114,6 +117,7 @@ async fn send_released(
 ) -> Result<Position> {
     let store = gateway.store;
     let mut changes = store.schedule_on_disk.subscribe();
+    // The three zeros are the format (one byte) and the number of columns (two bytes).
     to.write_all(&message(tags::COPY_BOTH_RESPONSE, &[0; 3])).await?;
     loop {
         let wal = released_wal(gateway);

@@ -36,14 +36,21 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Streams from the current primary for ever. An attempt that fails without a change of the stored
 /// WAL is shown in the status.
 pub(super) async fn run(hub: &Hub, gateway: &Gateway, instance: &Instance) {
+    // The primary to stream from, and its *epoch* (term of office). The schedule wants no more WAL
+    // when the delay has been turned off, and the replay is near the end of the store.
     let source = |keeper: &Keeper| {
-        let wants =
+        let wants_wal =
             gateway.store.schedule_on_disk.borrow().as_ref().is_some_and(DelaySchedule::wants_wal);
-        keeper.delayed_source().filter(|_| wants).map(|(primary, epoch, _)| (primary, epoch))
+        let (primary, epoch, _) = keeper.delayed_source()?;
+        wants_wal.then_some((primary, epoch))
+    };
+    let live_source = |keeper: &Keeper| {
+        let has_recent_heartbeat = keeper.live_primary_wal_end().is_some();
+        if has_recent_heartbeat { source(keeper) } else { None }
     };
     let end = || gateway.store.schedule().map(|it| it.end());
     loop {
-        let (primary, epoch) = hub.wait_for(|it| it.live_primary_wal_end().and(source(it))).await;
+        let (primary, epoch) = hub.wait_for(live_source).await;
         let before = end();
         let Some(wal) = hub.keeper().delayed_source().map(|(.., wal)| wal.clone()) else {
             continue;
@@ -58,7 +65,8 @@ pub(super) async fn run(hub: &Hub, gateway: &Gateway, instance: &Instance) {
             && is_unchanged
         {
             let text = format!("it stores no WAL: {why}");
-            if gateway.delayed.obstacle.replace(text.clone()) != text {
+            let previous = gateway.delayed.obstacle.replace(text.clone());
+            if previous != text {
                 tracing::warn!("{text}");
             }
             hub.wait_at_most(PAUSE_AFTER_FAILURE, |keeper| keeper.epoch() != epoch).await;
@@ -78,6 +86,8 @@ async fn truncate_to_primary(
     let sizes = instance.wal_sizes();
     let segment_bytes = sizes.segment_bytes;
     let stored_end = gateway.store.schedule().unwrap_or_default().end();
+    // The folder is named after the timeline of the take-over that has discarded this WAL (the
+    // survivors of a disaster went on without it), or else after the primary's timeline.
     let take_over = hub
         .keeper()
         .cluster()
@@ -85,7 +95,10 @@ async fn truncate_to_primary(
     let lost_folder =
         hub.options.data_dir.join(lost_wal_folder(take_over.unwrap_or(primary.end().timeline)));
     let truncate = move |schedule: &mut DelaySchedule, store: &DelayStore| {
-        let (old, old_end) = (schedule.wal(), schedule.end().lsn);
+        let old = schedule.wal();
+        let old_end = schedule.end().lsn;
+        // `follow` moves the schedule's end back to the fork, or changes nothing and returns a
+        // conflict. That is the inner result; the outer one is for I/O errors.
         let followed = schedule.follow(&primary, |lsn| store.has_record(lsn, old_end, sizes));
         if schedule.end().lsn < old_end && store.has_record(schedule.end().lsn, old_end, sizes) {
             store.save_diverged_wal(&old, schedule.end().lsn, segment_bytes, &lost_folder)?;
@@ -106,6 +119,7 @@ async fn truncate_to_primary(
         Err(DelayConflict::Replayed(lsn)) => {
             retryable(format!("{}; {}", lacks(lsn), gateway.reinit_advice()))
         }
+        // The operator has stopped the replay, and may still need these records.
         Err(DelayConflict::Held(lsn)) => retryable(format!(
             "{}; `pgraft failover replay {} --resume` gives that WAL up",
             lacks(lsn),
@@ -154,8 +168,10 @@ async fn stream(
     send(&mut link, &wire::empty_hot_standby_feedback()).await?;
     loop {
         let mut buffer = Vec::new();
+        // An error is returned only below, after the WAL that came before it has been stored.
         let goes_on = fill_buffer(gateway, &mut link, end, &mut buffer).await;
-        let (start, wal) = (end, wal.clone());
+        let start = end;
+        let wal = wal.clone();
         end += buffer.len() as u64;
         let append = move |schedule: &mut DelaySchedule, store: &DelayStore| {
             if schedule.end().lsn != start {

@@ -32,12 +32,20 @@ use crate::postgres::wal_folder::{WalFile, WalFolder};
 #[derive(Deserialize, Serialize)]
 #[serde(remote = "DelaySchedule")]
 struct StoredSchedule {
+    /// With 0, the delay has been turned off, and all stored WAL is released.
     delay_ms: u64,
+    /// The LSN at which the operator wants the replay to stay. It overrules the delay.
     hold: Option<Lsn>,
+    /// How long the server has run since its delay began. The age of WAL is measured on this clock,
+    /// so that no change of the time of day can release it early.
     clock_ms: u64,
+    /// The end of each timeline in the stored WAL, oldest first.
     stored: Vec<Position>,
+    /// PostgreSQL may have the WAL up to this end of a record.
     released: Lsn,
+    /// The time of the last released commit, in microseconds since 1970.
     commit_us: u64,
+    /// LSNs, each with the `clock_ms` at which all WAL before it had arrived.
     arrivals: Vec<(Lsn, u64)>,
 }
 
@@ -49,7 +57,8 @@ pub(crate) struct DelayStore {
     pub(super) folder: PathBuf,
     /// The schedule on disk.
     pub(super) schedule_on_disk: watch::Sender<Option<DelaySchedule>>,
-    /// The time up to which the schedule's clock has counted. The lock is held during each change.
+    /// The system's monotonic time that corresponds to `clock_ms` on disk. The lock is held during
+    /// each change.
     counted_ms: Mutex<u64>,
 }
 
@@ -91,8 +100,13 @@ impl DelayStore {
         *counted_ms = now_ns() / NS_PER_MS;
         let found: Option<ScheduleFile> = never_fatal(files::load(&file, "remove it"))?;
         self.schedule_on_disk.send_replace(found.map(|it| it.0));
-        let Some(delay_ms) = new_ms.filter(|_| self.delay_ms().is_none()) else { return Ok(()) };
-        files::remove(&self.folder).and_then(|()| files::create_private_folder(&self.folder))?;
+        if self.delay_ms().is_some() {
+            return Ok(());
+        }
+        let Some(delay_ms) = new_ms else { return Ok(()) };
+        // Segments that are left over mean nothing without their schedule.
+        files::remove(&self.folder)?;
+        files::create_private_folder(&self.folder)?;
         self.write(DelaySchedule { delay_ms, ..DelaySchedule::default() })
     }
 
@@ -108,6 +122,8 @@ impl DelayStore {
         let mut new =
             DelaySchedule { clock_ms: old.clock_ms + (now_ms - *counted_ms), ..old.clone() };
         let result = change(&mut new)?;
+        // If only the clock has changed, the write is mostly skipped. `counted_ms` then stays too,
+        // so the next call counts that time.
         if new.must_replace(&old) {
             self.write(new)?;
             *counted_ms = now_ms;
@@ -115,10 +131,11 @@ impl DelayStore {
         Ok(result)
     }
 
-    /// Removes all files, unless a command has changed the schedule since the last release.
+    /// Removes all files if the delay is still turned off, and the released WAL still ends at
+    /// `released`. A command can have set a new delay since the caller has looked.
     pub(super) fn remove_if_unchanged(&self, released: Lsn) -> Result<()> {
         let _guard = self.lock();
-        if self.schedule().is_some_and(|it| (it.delay_ms, it.released) == (0, released)) {
+        if self.schedule().is_some_and(|it| it.delay_ms == 0 && it.released == released) {
             files::discard(&self.folder)?;
             self.schedule_on_disk.send_replace(None);
         }
@@ -142,10 +159,12 @@ impl DelayStore {
     ) -> Result<()> {
         let pg_wal = WalFolder::new(&self.pgdata, segment_bytes);
         let end = wal.end().lsn;
+        // The folder appears only when it is complete, so an earlier attempt has saved the WAL.
         if files::exists(folder)? {
             return Ok(());
         }
         let free_bytes = files::space(folder.parent().unwrap_or(folder))?.free_bytes;
+        // The copy may take at most half of the free space.
         if free_bytes / 2 < end - fork {
             return retryable(format!(
                 "{} needs {}",
@@ -156,6 +175,7 @@ impl DelayStore {
         files::replace(folder, |new| {
             files::create_private_folder(new)?;
             fork.starts_until(end, segment_bytes).try_for_each(|lsn| {
+                // As in `pg_wal`, the name has the timeline at the segment's end.
                 let timeline = wal.until(end.min(lsn + segment_bytes)).end().timeline;
                 let name = pg_wal.file_name(WalFile::Segment(Position { timeline, lsn }));
                 files::copy_tree(&self.segment_path(lsn, segment_bytes), &new.join(name))
@@ -179,7 +199,8 @@ impl DelayStore {
             let offset = lsn.offset_in(segment_bytes);
             let piece = &wal[..length_in_segment(lsn, segment_bytes, wal.len())];
             files::write_at(&self.segment_path(lsn, segment_bytes), segment_bytes, offset, piece)?;
-            (lsn, wal) = (lsn + piece.len() as u64, &wal[piece.len()..]);
+            lsn += piece.len() as u64;
+            wal = &wal[piece.len()..];
         }
         Ok(())
     }
@@ -197,6 +218,8 @@ impl DelayStore {
     /// Removes the segments before the one that contains `lsn`, oldest first. That one stays,
     /// because PostgreSQL asks for a segment from its beginning.
     pub(super) fn remove_before(&self, lsn: Lsn, segment_bytes: u64) -> Result<()> {
+        // The search goes back to the first missing file. Removing the oldest first leaves no gap
+        // that would end the next search early.
         let starts = (0..lsn.segment_number(segment_bytes))
             .rev()
             .map(|number| Lsn::of_segment(number, segment_bytes));
@@ -206,6 +229,7 @@ impl DelayStore {
         Vec::from_iter(old).iter().rev().try_for_each(|it| files::remove(it))
     }
 
+    /// Reads the store as one endless timeline 0, which matches the names of its files.
     fn reader(&self, sizes: WalSizes) -> WalReader {
         wal_reader(
             self.folder.clone(),
@@ -214,10 +238,16 @@ impl DelayStore {
         )
     }
 
-    /// Whether the record that begins here can be whole before `end`. PostgreSQL ends a message
-    /// inside of a record only at the end of a page.
+    /// Whether the WAL from `lsn` to `end` may contain a whole record, and so a commit. It is false
+    /// only for the plausible beginning of a longer record. Damage counts as a record, because
+    /// commits can follow it.
     pub(super) fn has_record(&self, lsn: Lsn, end: Lsn, sizes: WalSizes) -> bool {
-        !(end.is_multiple_of(sizes.page_bytes) && self.reader(sizes).may_continue(lsn, end))
+        // PostgreSQL ends a message inside of a record only at the end of a page.
+        if !end.is_multiple_of(sizes.page_bytes) {
+            return true;
+        }
+        let is_only_a_beginning = self.reader(sizes).may_continue(lsn, end);
+        !is_only_a_beginning
     }
 
     /// Finds the record boundary up to which more WAL can be released, and says whether the target
@@ -290,11 +320,15 @@ mod tests {
         XLogPageHeaderData::xlp_pageaddr.write(&mut page, 1024);
         XLogPageHeaderData::xlp_rem_len.write(&mut page, 5000);
         store.append(Lsn(1024), &page, 4096).unwrap();
+        // A record with this `length` begins 512 bytes before that page; the store ends at `end`.
         let has_record = |(length, end): (u32, u64)| {
             store.append(Lsn(512), &length.to_ne_bytes(), 4096).unwrap();
             store.has_record(Lsn(512), Lsn(end), WalSizes { segment_bytes: 4096, page_bytes: 1024 })
         };
+        // The length 512 + 5,000 agrees with the second page, so the record is only incomplete.
         assert_eq!([(5512, 1024), (5512, 2048)].map(has_record), [false; 2]);
+        // The cases are a record that fits, a length that the second page contradicts, and an end
+        // in the middle of a page.
         assert_eq!([(64, 1024), (9000, 2048), (9000, 800)].map(has_record), [true; 3]);
     }
 }
