@@ -68,10 +68,12 @@ pub(crate) async fn check(
         // rest.
         return Ok((tls, programs, state));
     }
+    // `Ruined` means that a rewind, a copy or a move of the files was interrupted.
     if state.condition != PgdataCondition::Ruined {
         directory::check_contents(&options.pgdata)?;
         writing::check_own_files(&programs, options).await?;
     }
+    // The founder is the first primary. An existing database of it becomes the cluster's.
     let is_first_start = state.marker.starts == 0;
     if is_first_start
         && options.is_founder()
@@ -90,7 +92,7 @@ pub(crate) async fn check(
 pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Listeners)> {
     let (tls, programs, state) = check(&mut options).await?;
     let folder = options.data_dir.join(FOLDER);
-    let (versions, stored) = KnownVersions::read(&options);
+    let (versions, stored_settings) = KnownVersions::read(&options);
     let address = &options.gate_address;
     let take_over = generation::read(&options)?;
     let network = TcpListener::bind(address).await;
@@ -104,29 +106,43 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
         fatal(format!("the gate cannot listen at {address}: {error}; set --gate-address"))
     })?;
 
-    if take_over.as_ref().is_some_and(|it| it.stage != TakeOverStage::Closed) {
+    // `Closed` means that a take-over has left this server out.
+    let is_in_take_over = take_over.as_ref().is_some_and(|it| it.stage != TakeOverStage::Closed);
+    if is_in_take_over {
         // A take-over after a lost majority can lose commits that logical slots have passed on. A
         // failover state machine before version 1.3 does not record this, so they are dropped here.
         slot_files::drop_logical_slots(&options.pgdata)?;
     }
     files::create_private_folder(&folder.join(local::FOLDER))?;
-    if state.marker.starts == 0 {
+    let is_first_start = state.marker.starts == 0;
+    if is_first_start {
         // The identity is stored before any file in the data directory gets it.
         let _repeated_by_the_keeper = state_files::create(&folder, state);
     }
+
+    // Open the Unix sockets. Those of the gate have the names that libpq expects.
     let sockets = plain_path(&folder)?;
     let control = control::socket_in(&options.data_dir);
     let control = listen(&sockets.join(control.file_name().unwrap_or_default()))?;
     let local = |port| listen(&sockets.join(local::FOLDER).join(format!(".s.PGSQL.{port}")));
-    let (receiver, tools) = (local(local::RECEIVER_PORT)?, local(local::TOOL_PORT)?);
+    let receiver = local(local::RECEIVER_PORT)?;
+    let tools = local(local::TOOL_PORT)?;
+
+    // Create the fence in an anonymous file.
     let memory = rustix::fs::memfd_create("pgraft-fence", MemfdFlags::CLOEXEC);
     let memory = File::from(memory.map_err(std::io::Error::from)?);
     memory.set_len(size_of::<Fence>() as u64)?;
     let fence = Fence::map(memory.as_fd())?;
     let memory = memory.into();
-    let mut keeper = Keeper::new(keeper_setup(&options), state, stored, now_ns() / NS_PER_MS);
+
+    // Create the keeper, and the hub through which all parts reach it. The watermark tells how far
+    // the WAL was flushed when the last process ended.
+    let mut keeper =
+        Keeper::new(keeper_setup(&options), state, stored_settings, now_ns() / NS_PER_MS);
     let watermark_file = state_files::WatermarkFile::open(&options, state);
-    watermark_file.get().into_iter().for_each(|it| keeper.restore_watermark(it));
+    if let Some(watermark) = watermark_file.get() {
+        keeper.restore_watermark(watermark);
+    }
     let (hub, inputs, errands) = Hub::new(
         HubSetup { options, programs, sockets, fence, memory },
         keeper,
@@ -192,6 +208,8 @@ fn plain_path(folder: &Path) -> Result<PathBuf> {
     if bytes.len() <= FOLDER_BYTES_MAX && bytes.iter().all(is_plain) {
         return Ok(folder.to_owned());
     }
+    // The descriptor is never closed, so the path stays valid. For a missing folder, -1 gives a
+    // path that is missing, too.
     let leaked_fd = files::open(folder)?.map_or(-1, File::into_raw_fd);
     Ok(format!("/proc/{}/fd/{leaked_fd}", std::process::id()).into())
 }

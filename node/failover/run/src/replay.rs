@@ -56,6 +56,7 @@ pub(crate) fn serves_alone(hub: &Hub) -> bool {
 /// `before` is its position at the last call.
 pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> Result<()> {
     let instance = hub.running_instance()?;
+    // The operator has taken this server out of its cluster. Only the end of its recovery matters.
     if hub.keeper().phase() == Phase::Abandoned {
         if serves_alone(hub) {
             hub.on_postgres_event(&instance, PostgresEvent::Promoted);
@@ -65,14 +66,19 @@ pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> 
     let Ok(Ok(report)) = timeout(REPORT_LIMIT, instance.wal_report()).await else {
         return Ok(());
     };
+    // The gate *leads* on the primary that the cluster has chosen. Any other server must be in
+    // recovery, so the keeper is told if it is not.
     if report.in_recovery {
         hub.on_postgres_event(&instance, PostgresEvent::ReplayableUpTo(replayed(&report)));
     } else if !hub.keeper().gate_leads() {
         hub.on_postgres_event(&instance, PostgresEvent::Promoted);
     }
+
+    // Look for a standstill. A silent primary's WAL ends at 0 here, so nobody is behind it.
     let was_refused = replay.was_refused.take();
     let primary_end = hub.keeper().live_primary_wal_end().unwrap_or_default();
-    let stands_still = std::mem::replace(before, report.replayed) == report.replayed;
+    let stands_still = *before == report.replayed;
+    *before = report.replayed;
     if stands_still
         && report.replayed < primary_end.lsn
         && hub.keeper().followed_primary().is_some()
@@ -80,6 +86,10 @@ pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> 
         let awaits_primary = was_refused || hub.keeper().flushed() >= primary_end;
         diagnose_standstill(hub, &instance, &report, awaits_primary).await?;
     }
+
+    // PostgreSQL pauses by itself if, say, `max_connections` is lower than on the primary. Only a
+    // restart helps then. It is requested while the server gets WAL: through its open gate, or from
+    // the store of a delayed standby.
     if report.paused
         && (hub.keeper().gate() != Gate::Closed || hub.keeper().runs_as_delayed_standby())
         && needs_higher_settings(hub.options, hub.programs, &instance).await?
@@ -102,6 +112,8 @@ pub(crate) async fn needs_higher_settings(
     instance: &Instance,
 ) -> Result<bool> {
     let control = programs.control_data(&options.pgdata).await?;
+    // pg_control has the primary's values. Compare the limits that a start would raise now with
+    // those that the last start has raised.
     Ok(instance.configured.raised(Some(&control)) != instance.raised_limits)
 }
 
@@ -126,6 +138,7 @@ pub(crate) async fn diagnose_standstill(
     awaits_primary: bool,
 ) -> Result<()> {
     let pid = instance.pid;
+    // While `restore_command` runs, the replay waits for a file from the archive.
     if hub.keeper().uses_archive() && run_blocking(move || runs_restore_command(pid)).await {
         hub.on_postgres_event(instance, PostgresEvent::LacksWal(report.replayed));
         return Ok(());
@@ -140,13 +153,15 @@ pub(crate) async fn diagnose_standstill(
     let follows = hub.keeper().followed_primary().is_some();
     let diagnose = move || {
         let timelines = TimelineFiles::of(pgdata);
+        // The replay has consumed each whole record that has arrived.
         let needs_more =
             flushed.lsn <= end.lsn || timelines.has_only_partial_record(end, flushed, sizes)?;
         let is_disk_full = follows && files::is_full(&pgdata.join(WAL), 2 * segment_bytes)?;
         let is_blocked = is_disk_full || timelines.can_replay_after(end, sizes)?;
         // Streaming cannot help if the next record has arrived but cannot be replayed. It can also
         // fail after a minor upgrade, whose WAL receiver library may not load into the old process.
-        let has_stream_failed = !needs_more || (!follows && is_replaced(pid));
+        let is_program_replaced = || is_replaced(pid);
+        let has_stream_failed = !needs_more || (!follows && is_program_replaced());
         Result::Ok(if is_blocked {
             vec![PostgresEvent::Blocked]
         } else if needs_more && awaits_primary {
@@ -157,9 +172,8 @@ pub(crate) async fn diagnose_standstill(
             vec![PostgresEvent::LacksWal(end.lsn)]
         })
     };
-    run_blocking(diagnose)
-        .await?
-        .into_iter()
-        .for_each(|event| hub.on_postgres_event(instance, event));
+    for event in run_blocking(diagnose).await? {
+        hub.on_postgres_event(instance, event);
+    }
     Ok(())
 }

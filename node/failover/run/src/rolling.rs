@@ -89,11 +89,14 @@ impl RollingRestart {
             return Ok(action);
         }
         let find = |id| overview.servers.iter().find(|it| it.id == id);
+        // `failed` says that the cluster's accepted settings do not work on a server. If its
+        // restart has not repaired that, the round stops.
         let last = self.restarted.last().and_then(|server| find(server.id));
         if let Some(ServerStatus { name, settings: SettingsStatus { failed: true, .. }, .. }) = last
         {
             return Err(format!("{name} has older settings; see `pgraft config show --diff`"));
         }
+        // These servers restart in any case. The round adds those that have a pending restart.
         let due = overview.servers.iter().filter(|it| !self.only_pending || it.settings.failed);
         let round =
             self.round.get_or_insert_with(|| RestartRound::new(due.map(|it| it.id).collect()));
@@ -129,20 +132,24 @@ impl Wait {
         now: Duration,
         limit: Duration,
     ) -> Result<Option<RollingAction>, String> {
+        // A server that does not answer has the role `Unknown`.
         let answering = overview.servers.iter().filter(|it| it.role != Role::Unknown);
         self.heard.extend(answering.map(|it| (it.id, now)));
         let has_asked = self.asks_pending;
         let is_late = now > SILENCE_TIME;
         let unready =
             overview.servers.iter().zip(restart_statuses(overview)).filter(|(it, seen)| {
-                // Readers should find one standby. But one that cannot keep up must not stop the
-                // round.
+                // A standby with fresh reads that lacks commits cannot serve reads yet. Waiting for
+                // it leaves readers a standby while the next one restarts. But one that cannot keep
+                // up must not stop the round.
                 let is_stale = it.wal.fresh == Some(false) && !is_late;
                 let is_given_up = it.membership.copy && (it.role == Role::Unknown || is_late);
+                // The version is 0 if PostgreSQL itself has not answered.
                 let is_pending_unknown = has_asked && it.postgres.version == 0;
                 (!seen.works || is_stale || is_pending_unknown) && !is_given_up
             });
-        // A server can be unable to catch up because another one does not work.
+        // Report a server that only catches up last (`false` sorts first), because it can be held
+        // up by another one that does not work.
         let unready = unready.min_by_key(|(it, _)| it.wal.catches_up);
         self.asks_pending = unready.is_none();
         let Some((server, _)) = unready else {
@@ -150,18 +157,24 @@ impl Wait {
         };
         let ServerStatus { id, name, role, note, wal: WalStatus { catches_up, .. }, .. } = server;
         let is_only_behind = *catches_up && note.is_empty();
-        let state = match note.as_str() {
-            _ if is_only_behind => "it catches up",
-            "" => role.name(),
-            note => note,
+        let state = if is_only_behind {
+            "it catches up"
+        } else if note.is_empty() {
+            role.name()
+        } else {
+            note.as_str()
         };
         if now > limit && is_only_behind {
             return Err(format!("{name} has not caught up with the primary; try again later"));
         }
-        if now > limit || now > self.heard.get(id).copied().unwrap_or_default() + SILENCE_TIME {
+        let last_heard = self.heard.get(id).copied().unwrap_or_default();
+        if now > limit || now > last_heard + SILENCE_TIME {
             return Err(format!("{name} does not work ({state}); repair or remove it first"));
         }
-        let must_report = is_late && self.told.replace(*id) != Some(*id);
+        let must_report = is_late && self.told != Some(*id);
+        if must_report {
+            self.told = Some(*id);
+        }
         Ok(Some(RollingAction::Wait(must_report.then(|| format!("waiting for {name} ({state})")))))
     }
 }
@@ -202,7 +215,8 @@ mod tests {
         Overview { servers: servers.into(), ..Overview::default() }
     }
 
-    /// The text of the first action that is not a question.
+    /// The text of the first action that is not a question; empty for a silent wait. The tests
+    /// choose `seconds` around the three limits: 5, 30 and 900.
     fn at(rolling: &mut RollingRestart, seconds: u64, change: fn(&mut ServerStatus)) -> String {
         let question = rolling.question();
         match rolling.advance(&servers(change), Duration::from_secs(seconds)) {
@@ -236,6 +250,7 @@ mod tests {
     #[test]
     fn a_voter_that_stays_silent_or_closed_stops_the_round() {
         let rolling = &mut RollingRestart::new(false);
+        // c last answers at 4 s, so its silence is too long after 9 s.
         assert_eq!(at(rolling, 4, |c| c.open = false), "");
         assert!(at(rolling, 9, |c| c.role = Role::Unknown).starts_with("waiting for c"));
         assert!(at(rolling, 10, |c| c.role = Role::Unknown).starts_with("stop: c does not work"));

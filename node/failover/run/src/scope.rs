@@ -35,7 +35,8 @@ impl Scope {
     }
 }
 
-/// Gives work a name, but no scope: nobody waits for its end.
+/// Gives work a name, but no scope: nobody waits for its end. Even inside of a scope, the threads
+/// and processes that it starts do not keep that scope from ending.
 pub(crate) async fn named<T>(work: &'static str, future: impl Future<Output = T>) -> T {
     CURRENT.scope(WorkToken { work, _alive: None }, future).await
 }

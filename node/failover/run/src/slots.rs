@@ -3,9 +3,12 @@
 //! each standby creates, advances and drops *duplicates* of them. PostgreSQL synchronizes logical
 //! slots itself; this file only helps where that stalls. [`pgraft_supervisor::slots`] makes the
 //! decisions. An *epoch* is the term of one primary.
+//!
+//! A *user* slot belongs to a program of the operator. The others are pgraft's own, among them the
+//! *server* slots, each of which keeps WAL for one other server. The listing has both kinds.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -26,8 +29,10 @@ use crate::postgres::{process_tree, slot_files, wire};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{files, sql};
 
+/// The lowest valid LSN. "Advancing" a missing slot to it creates the slot, and does not move it.
+const LOWEST_LSN: Lsn = Lsn(1);
 const LIMIT: Duration = Duration::from_secs(60);
-/// The limit for statements that delay a promotion, or the listing of the other slots.
+/// The limit for statements that delay a promotion, or a listing that can do without them.
 const SHORT_LIMIT: Duration = Duration::from_secs(3);
 const REMEDY: &str =
     "repair the file or drop the slot on this server, or PostgreSQL cannot start again";
@@ -75,7 +80,8 @@ impl Slots {
     /// The last listing, if it is from the current primary.
     pub(crate) fn primary_slots(&self) -> Option<SlotListing> {
         let PrimarySlots { epoch, listing } = &*self.of_primary.borrow();
-        listing.clone().filter(|_| *epoch == self.hub.keeper().epoch())
+        let listing = listing.as_ref()?;
+        if *epoch == self.hub.keeper().epoch() { Some(listing.clone()) } else { None }
     }
 
     /// The operator's slots on this server. `None` until they are read after PostgreSQL's start.
@@ -94,7 +100,9 @@ impl Slots {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UserSlotNames {
     pub(crate) physical: Vec<String>,
+    /// The logical slots that PostgreSQL synchronizes to the standbys.
     pub(crate) failover: Vec<String>,
+    /// The logical slots that stay on this server.
     pub(crate) local: Vec<String>,
 }
 
@@ -106,30 +114,43 @@ impl UserSlotNames {
     }
 }
 
-/// Reads the files of the operator's slots, and of those that keep WAL for other servers. Any other
-/// slot is listed only by its name. Also returns the error of the first damaged file.
+/// Reads the files of the user slots and the server slots. For these, an entry `None` means a
+/// damaged file. Any other slot has `None` because only its name matters.
+///
+/// The inner result is the error of the first damaged file; the other entries are still usable.
 pub(crate) fn read(pgdata: &Path) -> Result<(SlotFiles, Result<()>)> {
-    let mut all = SlotFiles::default();
+    let mut all = BTreeMap::new();
     let mut damage = Ok(());
     for name in slot_files::all_slot_names(pgdata)? {
-        let remedy = match slots::server_of(&name) {
-            Some(_) => "the next start replaces it",
-            None if slots::is_user_slot(&name) => REMEDY,
-            None => {
-                all.0.insert(name, None);
-                continue;
-            }
-        };
+        let is_server_slot = slots::server_of(&name).is_some();
+        if !is_server_slot && !slots::is_user_slot(&name) {
+            all.insert(name, None);
+            continue;
+        }
         match slot_files::read_slot(pgdata, &name) {
             Ok(None) => {}
-            Ok(stored) => _ = all.0.insert(name, stored),
+            Ok(Some(stored)) => _ = all.insert(name, Some(stored)),
             Err(why) => {
-                damage = damage.and(retryable(format!("{why}; {remedy}")));
-                all.0.insert(name, None);
+                let remedy = if is_server_slot { "the next start replaces it" } else { REMEDY };
+                if damage.is_ok() {
+                    damage = retryable(format!("{why}; {remedy}"));
+                }
+                all.insert(name, None);
             }
         }
     }
-    Ok((all, damage))
+    Ok((SlotFiles(all), damage))
+}
+
+/// Asks PostgreSQL for the positions if the files are not enough: one is damaged, or a slot of the
+/// primary has no LSN in its file, which is written only at checkpoints.
+async fn query_if_needed(hub: &Hub, files: &SlotFiles, is_primary: bool) -> Option<SlotPositions> {
+    if !files.needs_query(is_primary) {
+        return None;
+    }
+    // With a damaged file, there is no listing without this answer, so a long wait costs nothing.
+    let limit = if files.is_damaged() { LIMIT } else { SHORT_LIMIT };
+    with_timeout(limit, positions_in_memory(hub)).await.ok()
 }
 
 async fn positions_in_memory(hub: &Hub) -> Result<SlotPositions> {
@@ -154,7 +175,7 @@ pub(crate) fn duplicates_file(options: &Options) -> PathBuf {
 }
 
 /// Creates the listed duplicates that do not exist. Runs on a promoted server before its first
-/// pulse.
+/// pulse, whose listing would otherwise make the standbys drop their duplicates, too.
 pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
     let (pgdata, path) = (hub.options.pgdata.clone(), duplicates_file(hub.options));
     let (noted, own) =
@@ -162,8 +183,8 @@ pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
             .await;
     let missing = slots::missing(&noted?, &own?);
     if !missing.is_empty() {
-        let statements =
-            Vec::from_iter(missing.iter().map(|name| sql::advance_slot_statements(name, Lsn(1))));
+        let create = |name: &String| sql::advance_slot_statements(name, LOWEST_LSN);
+        let statements = Vec::from_iter(missing.iter().map(create));
         with_timeout(SHORT_LIMIT, sql::run(hub, &statements.join(";"))).await?;
         tracing::warn!("created lost slots again, without their older WAL: {}", missing.join(", "));
     }
@@ -179,67 +200,74 @@ pub(crate) struct SlotSyncState {
 
 /// Reads this server's slots, publishes them if it is the primary, and updates the duplicates. A
 /// damaged file is reported, but the slots still follow the primary.
-pub(crate) async fn synchronize(
-    hub: &Hub,
-    slots: &Slots,
-    followed: &mut SlotSyncState,
-) -> Result<()> {
+pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncState) -> Result<()> {
     let Some(instance) = hub.instance() else { return Ok(()) };
-    if followed.pid != instance.pid {
-        *followed = SlotSyncState { pid: instance.pid, ..SlotSyncState::default() };
+    if state.pid != instance.pid {
+        *state = SlotSyncState { pid: instance.pid, ..SlotSyncState::default() };
     }
-    let tenure = || (hub.keeper().epoch(), hub.keeper().phase());
+    let epoch_and_phase = || (hub.keeper().epoch(), hub.keeper().phase());
     let pgdata = &hub.options.pgdata;
-    let (epoch, phase) = tenure();
-    let leads = phase == Phase::Primary;
+    let (epoch, phase) = epoch_and_phase();
+    let is_primary = phase == Phase::Primary;
     let id = hub.keeper().id().unwrap_or_default();
+
+    // List this server's slots. On the primary, its last listing supplies unknown positions.
     let (files, damage) = run_blocking(|| read(pgdata)).await?;
-    let limit = if files.is_damaged() { LIMIT } else { SHORT_LIMIT };
-    let memory = match files.needs_query(leads) {
-        true => with_timeout(limit, positions_in_memory(hub)).await.ok(),
-        false => None,
-    };
-    let before = slots.primary_slots().filter(|_| leads).unwrap_or_default();
-    let Some(own) = files.listing(memory.as_ref(), &before) else { return damage };
+    let in_memory = query_if_needed(hub, &files, is_primary).await;
+    let last_published =
+        if is_primary { slots.primary_slots().unwrap_or_default() } else { SlotListing::default() };
+    let Some(own) = files.listing(in_memory.as_ref(), &last_published) else { return damage };
     let names = UserSlotNames {
         physical: own.users.keys().cloned().collect(),
         ..UserSlotNames::of(&files)
     };
     slots.on_disk.replace(SlotsOnDisk { pid: instance.pid, names });
-    if leads {
-        if files.needs_checkpoint(&own, &before) {
+
+    if is_primary {
+        // Publish them. Without a checkpoint, a crash would lose the first LSN of a slot.
+        if files.needs_checkpoint(&own, &last_published) {
             let _goes_on = with_timeout(SHORT_LIMIT, sql::run(hub, "CHECKPOINT")).await;
         }
         slots.note_listing(epoch, Some(own.clone()));
     } else if instance.configured.has_failover_slots()
         && hub.keeper().cluster().is_some_and(|it| it.successor == Some(id))
     {
-        // A switchover to this standby can wait for the worker, which sleeps for up to 30 seconds.
-        for pid in process_tree::children(instance.pid, "slotsync") {
-            process_tree::signal(pid, Signal::USR1);
-        }
+        wake_slot_sync_worker(instance.pid);
     }
+
+    // Make the duplicates follow the primary's listing.
     let Some(primary) = slots.primary_slots() else { return damage };
-    let foreign_count = files.0.keys().filter(|it| !slots::is_pgraft_slot(it)).count();
+    let SlotFiles(by_name) = &files;
+    let non_pgraft_count = by_name.keys().filter(|it| !slots::is_pgraft_slot(it)).count();
     let view = SlotView {
         id,
-        is_primary: leads,
+        is_primary,
         has_caught_up: hub.keeper().has_caught_up(),
         is_delayed: hub.keeper().delay_ms().is_some(),
         replayed: hub.keeper().replayed(),
         own,
         primary,
-        used: files.0.len(),
-        needed: foreign_count + sql::reserved_slots(hub, &instance.configured),
+        used: by_name.len(),
+        // This server would need so many slots as the primary.
+        needed: non_pgraft_count + sql::reserved_slots(hub, &instance.configured),
     };
-    let can_change_slots = || leads || (phase == Phase::Standby && process_tree::is_ready(pgdata));
-    if !followed.duplicates.are_due(&view) || !can_change_slots() {
+    let can_change_slots =
+        || is_primary || (phase == Phase::Standby && process_tree::is_ready(pgdata));
+    if !state.duplicates.are_due(&view) || !can_change_slots() {
         return damage;
     }
+    // Another primary or role makes the view outdated, and cancels the remaining changes.
     tokio::select! {
         biased;
-        () = hub.wait_until(|_| tenure() != (epoch, phase)) => damage,
-        updated = update_duplicates(hub, &view, &mut followed.duplicates) => damage.and(updated),
+        () = hub.wait_until(|_| epoch_and_phase() != (epoch, phase)) => damage,
+        updated = update_duplicates(hub, &view, &mut state.duplicates) => damage.and(updated),
+    }
+}
+
+/// A switchover to this standby can wait for that worker, which sleeps for up to 30 seconds.
+fn wake_slot_sync_worker(postmaster_pid: u32) {
+    for pid in process_tree::children(postmaster_pid, "slotsync") {
+        process_tree::signal(pid, Signal::USR1);
     }
 }
 
@@ -250,6 +278,7 @@ async fn update_duplicates(hub: &Hub, view: &SlotView, duplicates: &mut Duplicat
         let text = sql::row(hub, "SHOW max_replication_slots").await?.concat();
         limit = text.parse().unwrap_or(limit);
     }
+    // An error here is returned only at the end, so that the user slots are still updated.
     let for_servers = apply(hub, duplicates.server_slot_changes(view, limit)).await;
     let path = duplicates_file(hub.options);
     let noted = run_blocking(move || read_duplicate_names(&path)).await?;
@@ -282,10 +311,12 @@ async fn apply(hub: &Hub, changes: Vec<SlotChange>) -> Result<()> {
 /// PostgreSQL stops copying all logical slots while one copy is ahead of its original, which
 /// happens after a change of the primary. The reader has confirmed the position of the copy, so the
 /// original may advance to it. `done` is the last epoch in which no copy was ahead.
+///
+/// A standby does this: it reads its own copies, and advances the originals on the primary.
 pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()> {
     let epoch = hub.keeper().epoch();
-    let moves = hub.running_instance()?.configured.has_failover_slots();
-    if *done == epoch || !moves || !takes_sql(hub) {
+    let has_failover_slots = hub.running_instance()?.configured.has_failover_slots();
+    if *done == epoch || !has_failover_slots || !takes_sql(hub) {
         return Ok(());
     }
     let copies =
@@ -297,6 +328,7 @@ pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()>
          WHERE failover AND invalidation_reason IS NULL AND confirmed_flush_lsn < lsn"
     );
     let advance = async {
+        // pgraft's replication proxy forwards this local socket to the primary.
         let socket = local::socket(hub, local::TOOL_PORT);
         let parameters = wire::parameters(&[("replication", "database")]);
         let mut stream = wire::log_in(&socket, &parameters).await?.stream;
@@ -308,6 +340,7 @@ pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()>
         wire::close(stream).await;
         row
     };
+    // The result counts the originals that are still behind, because a reader is using them.
     if copies.is_empty() || with_timeout(LIMIT, advance).await? == ["0"] {
         *done = epoch;
     }

@@ -78,6 +78,7 @@ pub(crate) const UNLOGGED: [(&str, &str); 9] = [
 fn usual_users() -> Vec<String> {
     let users = files::text("/etc/passwd".as_ref()).unwrap_or_default();
     let own = rustix::process::geteuid().as_raw().to_string();
+    // A line begins with `name:password:uid`.
     let own = users.lines().find(|line| line.split(':').nth(2) == Some(&own));
     let own = own.and_then(|line| line.split(':').next()).map(str::to_owned);
     let mut users = Vec::from_iter(own.or_else(|| std::env::var("USER").ok()));
@@ -118,7 +119,10 @@ pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<PgSe
     let usual = instance.login.borrow().clone();
     let is_tool = !parameters.contains_key("replication");
     logins.sort_by_key(|Login { user, database }| {
-        usual.as_ref().map(|usual| (usual.user != *user, !is_tool && usual.database != *database))
+        let usual = usual.as_ref()?;
+        let is_other_role = usual.user != *user;
+        let is_other_database = !is_tool && usual.database != *database;
+        Some((is_other_role, is_other_database))
     });
     let mut failures = BTreeMap::new();
     for Login { user, database } in logins {
@@ -129,6 +133,8 @@ pub(crate) async fn log_in(hub: &Hub, mut parameters: Parameters) -> Result<PgSe
                 instance.login.replace(Some(Login { user, database }));
                 return Ok(session);
             }
+            // `Fatal` is a refusal of this login, so the next one may work. Other errors are
+            // temporary, and end the search.
             Err(Error::Fatal(why)) => _ = failures.entry(user).or_insert(why),
             busy => return busy,
         }
@@ -190,7 +196,8 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
     }
     let Login { user, database: usual } = instance.login.borrow().clone().unwrap_or_default();
     let is_usual = database.is_none_or(|it| it == usual);
-    // A check that hangs must not hold up the others.
+    // Queries in the usual database share a cached session. One that hangs must not hold up the
+    // others, so after a timeout this query does without the cache.
     let lock = timeout(SESSION_REUSE * 10, instance.cached_session.lock());
     let mut cache = if is_usual { lock.await.ok() } else { None };
     let mut parameters = session_settings(hub.programs);
@@ -208,7 +215,8 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
         Some(session) => session,
         None => {
             let login = wire::try_log_in(&instance.socket, &parameters).await;
-            if let (None, Err(Error::Fatal(_))) = (database, &login) {
+            if database.is_none() && matches!(login, Err(Error::Fatal(_))) {
+                // The usual login is refused now. Forget it, so that the next call searches again.
                 instance.login.take();
             }
             let stream = match login? {
@@ -222,6 +230,7 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
         }
     };
     let result = wire::try_query(&mut session.stream, query).await?;
+    // Keep the session for the next query, unless it has failed or expired.
     match cache {
         Some(mut cache) if result.is_ok() && Instant::now() < session.until => {
             *cache = Some(session);
@@ -237,6 +246,7 @@ pub(crate) async fn query_json<T: DeserializeOwned>(
 /// Closes the cached session when it expires.
 async fn close_at(instance: Rc<Instance>, time: Instant) {
     sleep_until(time).await;
+    // The cache may have a newer session by now, which stays.
     let session = instance.cached_session.lock().await.take_if(|it| it.until <= time);
     if let Some(session) = session {
         wire::close(session.stream).await;
@@ -253,6 +263,7 @@ pub(crate) async fn values_of_server(hub: &Hub, names: &[String]) -> Result<Vec<
     let mut stream = wire::log_in(&instance.socket, &parameters).await?.stream;
     let mut values = Vec::new();
     for name in names {
+        // Each part of a name such as `auto_explain.log_format` is quoted separately.
         let show = format!("SHOW \"{}\"", name.replace('.', "\".\""));
         values.push(match wire::try_query(&mut stream, &show).await? {
             Ok(row) => row.concat(),
@@ -272,6 +283,7 @@ pub(crate) async fn try_login_with(hub: &Hub, name: &str, value: &str) -> Result
     without.extend(wire::parameters(&[("user", &user), ("database", &database)]));
     let mut with = without.clone();
     with.extend(wire::parameters(&[(name, value)]));
+    // The first login that works decides. If both fail, the setting is not to blame.
     let mut verdict = Ok(());
     for parameters in [with, without] {
         let why = match wire::log_in(&instance.socket, &parameters).await {
@@ -323,10 +335,9 @@ pub(crate) async fn sync_standby_slots(hub: &Hub) {
     let Some(wanted) = wanted else { return };
     let existing = slot_files::all_slot_names(&hub.options.pgdata).unwrap_or_default();
     let unwanted = slots::obsolete(&existing, &wanted);
-    let (drops, creations) = (
-        unwanted.iter().map(|it| (it, SlotGoal::Absent)),
-        wanted.iter().map(|it| (it, SlotGoal::Present)),
-    );
+    let drops = unwanted.iter().map(|it| (it, SlotGoal::Absent));
+    let creations = wanted.iter().map(|it| (it, SlotGoal::Present));
+    // Each slot is tried, and the first error is reported.
     let mut result = Ok(());
     for (name, goal) in drops.chain(creations) {
         result = result.and(set_slot(hub, name, goal).await);
@@ -344,7 +355,8 @@ enum SlotGoal {
 async fn set_slot(hub: &Hub, name: &String, goal: SlotGoal) -> Result<()> {
     let Some(instance) = hub.instance() else { return Ok(()) };
     let _guard = instance.slots_lock.lock().await;
-    let command = match (slot_files::all_slot_names(&hub.options.pgdata)?.contains(name), goal) {
+    let exists = slot_files::all_slot_names(&hub.options.pgdata)?.contains(name);
+    let command = match (exists, goal) {
         (false, SlotGoal::Present) => {
             format!("CREATE_REPLICATION_SLOT {name} PHYSICAL RESERVE_WAL")
         }
@@ -382,6 +394,8 @@ pub(crate) async fn prepare_slot(hub: &Hub, id: ServerId) {
 /// this server's time as the primary, which would keep old rows for ever.
 pub(crate) fn advance_slot_statements(name: &str, lsn: Lsn) -> String {
     let from_slot = format!("FROM pg_replication_slots WHERE slot_name = '{name}'");
+    // `(restart_lsn IS NULL) = keeps` drops a slot that reserves WAL but should not, or the
+    // reverse. The second statement then creates it as wanted, like any missing slot.
     let keeps = lsn > Lsn::INVALID;
     let idle = "AND NOT active AND slot_type = 'physical'";
     format!(

@@ -61,8 +61,8 @@ struct StateFile {
     #[serde(default)]
     era: (Era, Option<Era>),
     // The files of release c743ec1 end here.
-    /// `commit_lsn`, an index into [`OLD_FILES`], and `discarded`. The sector has no room for their
-    /// names.
+    /// `commit_lsn`, an index into [`OLD_FILES`], and `slots_dropped_for`. The sector has no room
+    /// for their names.
     #[serde(default)]
     more: (Lsn, usize, Timeline),
 }
@@ -112,7 +112,7 @@ pub(crate) fn read(folder: &Path) -> Result<PersistentState> {
     let request =
         REQUEST_NAMES.iter().find(|(_, name)| file.pending_request.as_deref() == Some(name));
     let (era, next_era) = file.era;
-    let (commit_lsn, old_files_index, discarded) = file.more;
+    let (commit_lsn, old_files_index, slots_dropped_for) = file.more;
     let (old_files, are_old_files_damaged) =
         OLD_FILES.get(old_files_index).copied().unwrap_or_default();
     Ok(PersistentState {
@@ -131,7 +131,7 @@ pub(crate) fn read(folder: &Path) -> Result<PersistentState> {
         are_old_files_damaged,
         era,
         next_era,
-        slots_dropped_for: discarded,
+        slots_dropped_for,
     })
 }
 
@@ -169,6 +169,7 @@ pub(crate) fn write_for(folder: &Path, state: PersistentState, is_delayed: bool)
         more: (state.commit_lsn, old_files, state.slots_dropped_for),
     };
     let json = serde_json::to_string(&file).expect("all keys are strings");
+    // Spaces fill the sector, apart from the seal, which has the checksum.
     let padded = format!("{json:0$}", FILE_BYTES - SEAL_BYTES);
     files::overwrite(&folder.join(STATE_FILE), &files::seal(padded.as_bytes()))
 }
@@ -189,6 +190,7 @@ fn progress(state: PersistentState) -> [u64; 3] {
 impl WatermarkFile {
     pub(crate) fn open(options: &Options, state: PersistentState) -> WatermarkFile {
         let Options { name, data_dir, gate_address, .. } = options;
+        // The checksum tells servers with the same name on one computer apart.
         let server = crc32c::crc32c(format!("{gate_address} {}", data_dir.display()).as_bytes());
         let mut file = InMemory::<8>::open(&format!("pgraft.{name}.{server:08x}"));
         // A state file that has gone back comes from a backup of the whole server. That never had
@@ -249,6 +251,7 @@ pub(crate) fn write_marker(pgdata: &Path, Marker { identity, starts }: Marker) -
 pub(crate) fn describe_pgdata(pgdata: &Path, system_id: u64) -> Result<FoundDirectory> {
     let marker = files::read(&pgdata.join(MARKER))?.map(|bytes| {
         let text = String::from_utf8_lossy(&bytes);
+        // An unreadable number becomes 0, so a damaged marker counts as foreign or older.
         let number = |at| text.split_whitespace().nth(at).and_then(|it| it.parse().ok());
         Marker { identity: number(0).unwrap_or(0), starts: number(1).unwrap_or(0) }
     });

@@ -48,7 +48,7 @@ fn running() -> MutexGuard<'static, BTreeMap<u64, RunningStep>> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A step lasts until this is dropped.
+/// A step lasts until this is dropped. The number is its key in [`running`].
 pub(crate) struct IoStep(u64);
 
 impl IoStep {
@@ -96,6 +96,7 @@ pub(crate) fn file<T>(verb: &str, path: &Path, work: impl FnOnce() -> Result<T>)
     }
     let is_quick = true;
     let _step = IoStep::new(&format!("{verb} {}", path.display()), is_quick);
+    // The caller's file and line name the step for a fault. Release builds do not use them.
     let _caller = Location::caller();
     #[cfg(debug_assertions)]
     faults::record_read(verb, path);
@@ -121,6 +122,7 @@ impl RunningStep {
 /// For the status: the slowest step of each work.
 pub(crate) fn slow() -> impl Iterator<Item = String> {
     let all = running();
+    // The oldest step comes last, so it replaces the others of its work in the map.
     let slow = all.values().rev().filter(|it| it.since.elapsed() > SLOW_AFTER);
     BTreeMap::from_iter(slow.map(|it| (it.work, it.text()))).into_values()
 }

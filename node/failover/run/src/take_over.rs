@@ -55,8 +55,9 @@ pub(crate) async fn persist_record(hub: &'static Hub) {
     if let Some(record) = &stored {
         tracing::warn!("{}", record.text());
         hub.observe(Observation::Joined(record.id));
-        // If both sides may have used one timeline number, a rewind is unsafe. In doubt, the server
-        // takes a base backup, but a delayed standby keeps its files.
+        // `former` is this server's generation before the take-over. If the old and the new cluster
+        // may have used one timeline number, a rewind is unsafe. In doubt (`Timeline::MAX`), the
+        // server takes a base backup, but a delayed standby keeps its files.
         let newest = TimelineFiles::of(&options.pgdata).newest().unwrap_or(Timeline::MAX);
         let is_delayed = files::exists(&options.pgdata.join(DELAY_SCHEDULE)) != Ok(false);
         if record.stage == TakeOverStage::Joining
@@ -70,8 +71,10 @@ pub(crate) async fn persist_record(hub: &'static Hub) {
         hub.wait_until(|_| hub.take_over_record() != stored).await;
         let record = hub.take_over_record();
         let to_write = record.clone();
+        // Save the node's state before it joins the new cluster, so that this server could repeat
+        // the take-over if the founder is lost.
         if stored.is_none()
-            && record.iter().any(|it| it.stage == TakeOverStage::Joining)
+            && record.as_ref().is_some_and(|it| it.stage == TakeOverStage::Joining)
             && let Err(why) = named(WORK, save_node_snapshot(hub)).await
         {
             tracing::warn!(
@@ -81,9 +84,12 @@ pub(crate) async fn persist_record(hub: &'static Hub) {
         let written =
             named(WORK, run_blocking(move || generation::write(options, to_write.as_ref()))).await;
         let pause = if written.is_ok() { LAST_ANSWER } else { SECOND };
-        stored = if written.is_ok() { record } else { stored };
+        if written.is_ok() {
+            stored = record;
+        }
         hub.report_result(WORK, written);
         sleep(pause).await;
+        // `must_restart` says that the record has changed since this process began.
         if hub.must_restart() && hub.take_over_record() == stored {
             let _never_refused = hub.request(KeeperRequest::ShutDown(Vec::new()));
         }
@@ -94,6 +100,7 @@ pub(crate) async fn persist_record(hub: &'static Hub) {
 pub(crate) async fn persist_left_out(hub: &'static Hub, links: &'static Links) {
     const WORK: &str = "the note about the replaced servers";
     let options = hub.options;
+    // `Closed` means that this server is itself left out.
     if let Some(it) = hub.take_over_record().filter(|it| it.stage != TakeOverStage::Closed) {
         links.add_left_out(&LeftOut::of(&it.members, &it.generation));
     }
@@ -108,7 +115,12 @@ pub(crate) async fn persist_left_out(hub: &'static Hub, links: &'static Links) {
             Result::Ok(all)
         });
         let result = named(WORK, update).await;
-        hub.report_result(WORK, result.map(|all| links.add_left_out(stored.insert(all))));
+        let result = result.map(|merged| {
+            links.add_left_out(&merged);
+            stored = Some(merged);
+        });
+        hub.report_result(WORK, result);
+        // Repeat when the list in memory differs from the file, as it does after a failure.
         sleep(SECOND).await;
         while stored == Some(links.left_out()) {
             sleep(SECOND).await;
@@ -123,21 +135,27 @@ pub(crate) struct TakeOverNotifier {
     generation: Generation,
     left_out: LeftOut,
     members: BTreeMap<ServerId, Member>,
-    /// By the address of a gate: the time of the next call, unless one of the above changes.
+    /// By the address of a server's gate (replication proxy): the time of the next call, unless one
+    /// of the above changes.
     due: BTreeMap<String, Instant>,
 }
 
 impl TakeOverNotifier {
     /// Contacts each member and each removed server whose call is due.
     pub(crate) async fn notify_due(&mut self, hub: &'static Hub, links: &'static Links) {
-        let (generation, left_out) = (hub.generation(), links.left_out());
+        let generation = hub.generation();
+        let left_out = links.left_out();
         let members = hub.known_members().unwrap_or_default().members;
         if (&generation, &left_out) != (&self.generation, &self.left_out) {
             self.due.clear();
         }
         let changed = members.iter().filter(|(id, it)| self.members.get(id) != Some(it));
-        changed.for_each(|(_, it)| _ = self.due.remove(&it.gate));
-        (self.generation, self.left_out, self.members) = (generation, left_out, members);
+        for (_, member) in changed {
+            self.due.remove(&member.gate);
+        }
+        self.generation = generation;
+        self.left_out = left_out;
+        self.members = members;
         let mut calls = JoinSet::new();
         let now = Instant::now();
         let is_due = |it: &Member| {
@@ -157,6 +175,7 @@ impl TakeOverNotifier {
             });
         }
         for (has_answered, gate) in calls.join_all().await {
+            // If two calls went to one address, the longer pause wins.
             let due = self.due.entry(gate).or_insert(now);
             *due = (*due).max(now + if has_answered { REPEAT } else { RETRY });
         }
@@ -165,13 +184,15 @@ impl TakeOverNotifier {
 
 /// Returns whether the member is known to have this server's generation.
 async fn exchange_generation(hub: &Hub, links: &Links, id: ServerId) -> bool {
-    // Only nodes of one cluster connect. So a healthy cluster with nothing to tell needs no calls.
+    // Raft nodes connect only within one cluster. So if there was no take-over, a member whose node
+    // is reachable has the same generation, and needs no call.
     if hub.generation().take_overs.is_empty() {
         let report = with_timeout(SECOND, hub.node.report(Op::Status)).await.unwrap_or_default();
         if report.members.iter().any(|it| it.id == id && report.can_reach(it)) {
             return true;
         }
     }
+    // The role is `Unknown` if the member has not answered.
     status::ask(hub, links, id, SECOND).await.role != Role::Unknown
 }
 
@@ -181,10 +202,12 @@ async fn save_node_snapshot(hub: &Hub) -> Result<()> {
     let options = hub.options;
     let report = hub.node.report(Op::Status).await;
     run_blocking(move || {
-        let report = files::remove(&generation::snapshot_info_file(options)).and(report)?;
+        files::remove(&generation::snapshot_info_file(options))?;
+        let report = report?;
         let path = generation::snapshot_file(options);
         let mut node = Client::connect(&options.data_dir.join(socket::NAME), REQUEST_LIMIT * 20)?;
         files::stream(&path, |file| {
+            // `stale` asks for the local state, because the old cluster may have no majority.
             let mut answer = node.ask(Op::Snapshot { stale: true })?;
             while let Answer::Chunk(chunk) = answer {
                 file.write_all(&chunk).at(&path)?;
@@ -216,15 +239,19 @@ pub(crate) async fn begin_founding(
     let SiteChange::TakeOver { generation, .. } = change.clone() else {
         return retryable("this is no take-over");
     };
-    // A rank begins with the number of take-overs. Another one can arrive during each `await`.
-    let check_is_newest =
-        || match generation.rank().0 > hub.generation().rank().0 && !hub.must_restart() {
-            true => Ok(()),
-            false => retryable("another take-over came first"),
-        };
+    // Another take-over can arrive during each `await`, so this check is repeated.
+    let check_is_newest = || {
+        let is_later = generation.take_overs.len() > hub.generation().take_overs.len();
+        if is_later && !hub.must_restart() {
+            Ok(())
+        } else {
+            retryable("another take-over came first")
+        }
+    };
     let _guard = state.founding.lock().await;
     let options = hub.options;
     check_is_newest()?;
+    // During an unfinished take-over, the snapshot from before that one is used.
     if hub.take_over_record().is_none() {
         save_node_snapshot(hub).await?;
     }
@@ -249,7 +276,10 @@ pub(crate) async fn begin_founding(
 /// On the founder, after its restart: adds the other nodes under their old ids, and then records
 /// the take-over in the failover state machine. Does nothing on other servers.
 pub(crate) async fn finish_founding(hub: &Hub) -> Result<()> {
-    let record = hub.take_over_record().filter(|_| !hub.must_restart());
+    if hub.must_restart() {
+        return Ok(());
+    }
+    let record = hub.take_over_record();
     let Some(TakeOverRecord {
         stage: TakeOverStage::Founding { change, nodes, former_era },
         generation,

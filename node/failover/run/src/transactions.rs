@@ -28,6 +28,7 @@ pub(crate) async fn await_between(hub: &Hub, from: Duration, to: Duration) -> Re
     let pairs = [&pairs[..], &sql::UNLOGGED].concat();
     let mut stream = sql::log_in(hub, wire::parameters(&pairs)).await?.stream;
     while !wire::query(&mut stream, &query).await?.is_empty() {
+        // The pause is a tenth of the time since `to`, so a long wait makes few queries.
         sleep((now().saturating_sub(to) / 10).max(POLL)).await;
     }
     wire::close(stream).await;

@@ -99,11 +99,16 @@ impl Session {
     pub fn on_message(&mut self, kind: u8, is_new: bool) -> bool {
         self.message = Some(kind);
         let can_read = matches!(kind, QUERY | PARSE | BIND | DESCRIBE | EXECUTE | FUNCTION_CALL);
+        // The preview has counted the messages that read nothing, such as COMMIT. Each message must
+        // be taken off that count, whatever its type.
         let reads = !self.preview.pop_is_harmless(kind) && can_read;
-        // PostgreSQL ignores the messages of COPY here, so their end would not be seen.
+        // The result of a wait also covers the messages that had arrived before it.
+        let is_covered = !is_new && matches!(self.proof, Proof::Held | Proof::Failed(_));
         if !can_read && !matches!(kind, SYNC | FLUSH | CLOSE) {
+            // Any other message, such as CopyData outside of a COPY. PostgreSQL ignores that
+            // without an answer, so the session would not see where the next message begins.
             *self = Session::UNKNOWN;
-        } else if is_new || !matches!(self.proof, Proof::Held | Proof::Failed(_)) {
+        } else if !is_covered {
             self.proof = if reads { Proof::Missing } else { Proof::Needless };
         }
         reads && self.proof == Proof::Missing
@@ -116,7 +121,10 @@ impl Session {
 
     /// The wait for a proof is over.
     pub fn on_waited(&mut self, result: Result<(), ReadRefusal>) {
-        self.proof = result.map_or_else(Proof::Failed, |()| Proof::Held);
+        self.proof = match result {
+            Ok(()) => Proof::Held,
+            Err(refusal) => Proof::Failed(refusal),
+        };
     }
 
     /// A statement whose snapshot was checked begins to run, or goes on.
@@ -152,8 +160,10 @@ impl Session {
             (Some(Mark::Fresh), _) | (None, Proof::Held) => Verdict::Fresh,
             (_, Proof::Failed(refusal)) => Verdict::Refuse(refusal),
             (Some(Mark::Old), _) => Verdict::Refuse(ReadRefusal::Outdated),
-            _ if is_leased() => Verdict::Fresh,
+            (None, _) if is_leased() => Verdict::Fresh,
+            // A running statement takes a further snapshot. It was planned under a proof.
             (None, Proof::Used) => Verdict::Renew,
+            // The statement was planned without a proof, so perhaps with an old catalog.
             (None, Proof::Missing | Proof::Needless) => Verdict::RenewAndCheckCatalog,
         }
     }
@@ -188,6 +198,8 @@ mod tests {
     use super::*;
 
     /// Returns the messages that wait. A space separates messages that arrive at different times.
+    /// The letters are the protocol's: Parse, Bind, Describe, Execute, Close, Sync, Query, `H` for
+    /// Flush, and `d` for CopyData.
     fn waits(messages: &str) -> String {
         let (mut session, mut waited) = (Session::UNKNOWN, String::new());
         for (at, kind) in messages.split(' ').flat_map(|packet| packet.bytes().enumerate()) {

@@ -7,6 +7,10 @@
 
 use crate::protocol::frontend::{BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC};
 
+/// The name of the unnamed prepared statement.
+const UNNAMED: &[u8] = b"";
+/// Stands for the SQL text of a message that runs nothing new. An empty text is harmless.
+const NO_SQL: &[u8] = b"";
 // The first byte in the body of a Describe message says what the client asks about.
 const OF_STATEMENT: u8 = b'S';
 const OF_PORTAL: u8 = b'P';
@@ -35,13 +39,16 @@ impl Preview {
     /// Counts the harmless messages at the start of `bytes`.
     pub(crate) fn scan(&mut self, mut bytes: &[u8], objects: &impl Objects) {
         // These lists have the names of the objects that harmless messages create.
-        let (mut statements, mut portals) = (Vec::new(), Vec::new());
-        statements.extend(self.is_unnamed_harmless.then_some(&b""[..]));
+        let mut statements = if self.is_unnamed_harmless { vec![UNNAMED] } else { Vec::new() };
+        let mut portals = Vec::new();
         let mut is_repeatable = objects.is_repeatable();
         self.harmless = 0;
         while let Some((kind, body)) = next_message(&mut bytes) {
+            // A body begins with strings that end in a zero byte. Query: text. Parse: statement,
+            // text. Bind: portal, statement. Execute: portal. Describe: a byte and a name.
             let mut fields = body.split(|byte| *byte == 0);
-            let [first, second] = [(); 2].map(|()| fields.next().unwrap_or_default());
+            let first = fields.next().unwrap_or_default();
+            let second = fields.next().unwrap_or_default();
             // This is the SQL text that the message refers to, or `None` if it is unknown.
             let text = match (kind, first, second) {
                 (QUERY, text, _) | (PARSE, _, text) => Some(text),
@@ -55,7 +62,8 @@ impl Preview {
                 {
                     objects.portal(name)
                 }
-                (BIND | DESCRIBE | EXECUTE | CLOSE | FLUSH | SYNC, ..) => Some(&b""[..]),
+                // The first three get here only for an object in the lists of harmless ones.
+                (BIND | DESCRIBE | EXECUTE | CLOSE | FLUSH | SYNC, ..) => Some(NO_SQL),
                 _ => None,
             };
             if text.is_none_or(|text| reads(text, is_repeatable)) {
@@ -72,14 +80,18 @@ impl Preview {
                 _ => {}
             }
         }
-        self.is_unnamed_harmless = statements.contains(&&b""[..]);
+        self.is_unnamed_harmless = statements.contains(&UNNAMED);
     }
 
     /// Moves past the next message, and returns whether it is known to be harmless.
     pub(crate) fn pop_is_harmless(&mut self, kind: u8) -> bool {
         let is_harmless = self.harmless > 0;
-        self.harmless -= usize::from(is_harmless);
-        self.is_unnamed_harmless &= is_harmless || kind != PARSE;
+        if is_harmless {
+            self.harmless -= 1;
+        } else if kind == PARSE {
+            // This message may replace the unnamed statement.
+            self.is_unnamed_harmless = false;
+        }
         is_harmless
     }
 }
@@ -101,11 +113,14 @@ pub fn reads(mut text: &[u8], is_repeatable: bool) -> bool {
     let mut words = std::iter::from_fn(|| next_word(&mut text)).skip_while(|word| *word == b";");
     match words.next() {
         None => false,
+        // These forms look a role up or import a snapshot. The keyword is at most the third word
+        // after SET, as in SET LOCAL SESSION AUTHORIZATION.
         Some(word) if is_one_of(word, "set") => words
             .take(3)
             .any(|word| is_one_of(word, "role authorization session_authorization snapshot")),
         // These statements take a snapshot without using it, but the transaction may keep it.
         Some(word) if is_one_of(word, "close deallocate discard") => is_repeatable,
+        // FETCH and MOVE use the snapshot that their cursor already has.
         Some(word) if is_one_of(word, "show reset fetch move") => false,
         Some(word) => !is_one_of(word, "begin start commit end rollback abort savepoint release"),
     }
@@ -167,6 +182,7 @@ mod tests {
 
     #[test]
     fn the_preview_ends_at_the_first_message_that_may_read() {
+        // Each word is a message: its type, then its body. The last `cut` bytes have not arrived.
         let count = |messages: &str, cut: usize| {
             let (mut preview, mut bytes) = (Preview::NONE, Vec::new());
             for message in messages.split(' ').map(str::as_bytes) {

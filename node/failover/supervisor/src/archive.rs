@@ -59,6 +59,7 @@ impl WalFile {
 /// file of the next timeline is whole.
 pub fn whole_segments(wal: &WalHistory, from: Lsn, bytes: u64) -> impl Iterator<Item = WalFile> {
     (from.segment_number(bytes)..wal.end().lsn.segment_number(bytes)).filter_map(move |number| {
+        // `wal` lists the end of each timeline. Take the first that goes beyond this segment.
         let timeline = wal.0.iter().find(|end| end.lsn.segment_number(bytes) > number)?.timeline;
         Some(WalFile::Segment(Position { timeline, lsn: Lsn::of_segment(number, bytes) }))
     })

@@ -17,6 +17,8 @@ const PERIODS: u64 = 256;
 /// If only the clock has changed, the schedule is written after this time. A crash lengthens the
 /// delay by at most as much.
 const CLOCK_SAVE_MS: u64 = 10_000;
+/// No commit is later than this time, so the target selects the last commit in the given WAL.
+const LAST_COMMIT: RecoveryTarget = RecoveryTarget::Time(u64::MAX);
 
 /// All that a delayed standby remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +65,8 @@ impl DelaySchedule {
 
     /// Whether it differs enough from the schedule on disk to be written.
     pub fn must_replace(&self, old: &DelaySchedule) -> bool {
+        // Any change but that of the clock is written at once. The clock matters only while WAL
+        // waits for its release.
         let has_changed = *self != DelaySchedule { clock_ms: self.clock_ms, ..old.clone() };
         let has_waiting_wal =
             self.arrivals.last().is_some_and(|(_, at_ms)| at_ms + self.delay_ms > old.clock_ms);
@@ -76,7 +80,9 @@ impl DelaySchedule {
         self.stored = replayed.0;
         self.released = end;
         self.commit_us = now_us;
-        self.hold = self.hold.and(Some(end));
+        if self.hold.is_some() {
+            self.hold = Some(end);
+        }
         self.arrivals = Vec::new();
     }
 
@@ -90,8 +96,10 @@ impl DelaySchedule {
         primary: &WalHistory,
         has_record: impl FnOnce(Lsn) -> bool,
     ) -> Result<(), DelayConflict> {
+        // The primary's last timeline still grows, so its known end is no fork.
         let endless = primary.until(Lsn::MAX);
-        // Two sites can have given one number to different timelines.
+        // Two sites can have given one number to different timelines. So the stored timelines count
+        // only up to the first whose end differs from the primary's.
         let same = self.stored.iter().zip(&endless.0).take_while(|(one, other)| one == other);
         let own = WalHistory(self.stored.iter().copied().take(same.count() + 1).collect());
         let fork = own.shared_with(&endless).lsn;
@@ -127,11 +135,14 @@ impl DelaySchedule {
     /// How far the WAL may be released now, and the target that selects a record before that. The
     /// usual release ends with a commit, so that no `DROP` is half done.
     pub fn due_release(&self) -> Option<(Lsn, RecoveryTarget)> {
-        let (lsn, target) = match self.hold.or((self.delay_ms == 0).then_some(self.end().lsn)) {
-            Some(lsn) => (lsn.min(self.end().lsn), RecoveryTarget::Lsn(lsn)),
-            None => {
-                (self.arrivals[..self.due_arrivals()].last()?.0, RecoveryTarget::Time(u64::MAX))
-            }
+        let end = self.end().lsn;
+        let (lsn, target) = if let Some(hold) = self.hold {
+            (hold.min(end), RecoveryTarget::Lsn(hold))
+        } else if self.delay_ms == 0 {
+            (end, RecoveryTarget::Lsn(end))
+        } else {
+            let (last_due, _) = *self.arrivals[..self.due_arrivals()].last()?;
+            (last_due, LAST_COMMIT)
         };
         (lsn > self.released).then_some((lsn, target))
     }

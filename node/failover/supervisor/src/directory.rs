@@ -72,24 +72,32 @@ impl ExpectedDirectory {
         let Some(FoundDirectory { marker, system_id, has_backup_label, is_standby }) = found else {
             return DirectoryVerdict::Missing;
         };
-        // Our own rewind or copy leaves a label, too.
+        if marker.is_none() && !has_backup_label && !is_standby {
+            return DirectoryVerdict::RanOutsideCluster;
+        }
+        let Some(own_marker) = marker.filter(|it| it.identity == self.marker.identity) else {
+            return DirectoryVerdict::Blank("this server has not started it before");
+        };
+        // Our own rewind or copy leaves a label, too, which the first start removes. So a label is
+        // suspect only if the server has run since: it has caught up, or has flushed some WAL.
         let has_run = self.contents == Contents::Complete || self.flushed != Position::default();
-        DirectoryVerdict::Blank(match marker.filter(|it| it.identity == self.marker.identity) {
-            None if marker.is_none() && !has_backup_label && !is_standby => {
-                return DirectoryVerdict::RanOutsideCluster;
-            }
-            None => "this server has not started it before",
-            Some(it) if it.starts < self.marker.starts => "it is a copy from before the last start",
-            Some(_) if has_run && has_backup_label => "it was restored from a backup",
-            Some(_) if system_id != self.system_id => "it has another system identifier",
-            Some(_) => return DirectoryVerdict::AsExpected,
-        })
+        if own_marker.starts < self.marker.starts {
+            DirectoryVerdict::Blank("it is a copy from before the last start")
+        } else if has_run && has_backup_label {
+            DirectoryVerdict::Blank("it was restored from a backup")
+        } else if system_id != self.system_id {
+            DirectoryVerdict::Blank("it has another system identifier")
+        } else {
+            DirectoryVerdict::AsExpected
+        }
     }
 }
 
 impl Contents {
     /// What to store when a data directory is about to be replaced. In a failover, the server still
     /// counts with all WAL that it has `flushed`, if the end of this WAL is known.
+    /// The default position means that it is not. A `Rewound` server reports its position, but
+    /// cannot be promoted.
     pub fn given_up(self, flushed: Position) -> Contents {
         match self {
             Contents::Complete if flushed == Position::default() => Contents::Blank,
@@ -148,14 +156,18 @@ impl RepairAttempts {
     /// WAL is missing. Returns whether the next start looks for it in the archive.
     pub fn try_archive(&mut self) -> bool {
         let is_untried = self.archive == ArchiveRecovery::Untried;
-        self.archive = if is_untried { ArchiveRecovery::AtNextStart } else { self.archive };
+        if is_untried {
+            self.archive = ArchiveRecovery::AtNextStart;
+        }
         is_untried
     }
 
     /// A start begins. Returns whether it uses the archive.
     pub fn begin_start(&mut self) -> bool {
         let restores = self.archive == ArchiveRecovery::AtNextStart;
-        self.archive = if restores { ArchiveRecovery::Tried } else { self.archive };
+        if restores {
+            self.archive = ArchiveRecovery::Tried;
+        }
         restores
     }
 
@@ -180,7 +192,10 @@ impl RepairAttempts {
     /// The server has stored all WAL. Its replay can still be stuck.
     pub fn after_catching_up(&mut self) {
         self.rewinds = 0;
-        self.has_used_copy_command &= self.has_old_files;
+        // The last copy has worked, so the next one may use the operator's command again.
+        if !self.has_old_files {
+            self.has_used_copy_command = false;
+        }
     }
 
     /// A copy is complete.

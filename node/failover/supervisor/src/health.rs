@@ -112,12 +112,14 @@ impl Health {
     /// The part that has failed.
     pub fn failure(&self, failover_after_ms: u32) -> Option<Probe> {
         let [disk, postmaster, wal_sender, tables, fork] = self.silent_ms;
+        // Even a healthy part is silent for `PROBE_MS` between two probes.
         let frozen_ms = failover_after_ms + PROBE_MS;
         // If two processes are silent, PostgreSQL is frozen and not just busy, so it fails sooner.
+        let is_frozen = postmaster > frozen_ms && wal_sender > frozen_ms;
         if disk > PROBE_TIMEOUT_MS {
             Some(Probe::WalDisk)
         } else if postmaster > PROBE_TIMEOUT_MS
-            || postmaster.min(wal_sender) > frozen_ms
+            || is_frozen
             || self.promoting_ms > PROMOTION_TIMEOUT_MS
         {
             Some(Probe::Postmaster)
@@ -151,6 +153,8 @@ mod tests {
     use super::Probe::{Postmaster, WalDisk, WalSender};
     use super::*;
 
+    /// The first failure, and its time in tenths of a second. With a `failover_after` of 2 s, the
+    /// limits are 25 for a frozen server, 100 for one probe, and 600 for a promotion.
     fn first_failure(work: ExpectedWork, answering: &[Probe]) -> Option<(u32, Probe)> {
         let mut health = Health::default();
         (1..700).find_map(|tenths| {
@@ -185,6 +189,7 @@ mod tests {
         let mut health = Health::default();
         health.on_elapsed(60_000, ExpectedWork::Lead);
         assert_eq!(health.problems(2_000, false), HealthProblems::default());
+        // The times in `Store` add up to 5.1 s, just over `STORING_TIMEOUT_MS`.
         [ExpectedWork::Store, ExpectedWork::Wait]
             .repeat(51)
             .into_iter()

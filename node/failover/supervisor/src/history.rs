@@ -30,6 +30,7 @@ pub fn corrected(
     let older = found.iter().take_while(|end| end.timeline < oldest);
     let corrected = Vec::from_iter(older.chain(known).copied());
     let is_valid = is_valid(found, timeline);
+    // A missing or garbled file is replaced only if the whole history can be put together.
     let may_replace = if is_valid { from_cluster } else { is_complete(&corrected) };
     (may_replace && corrected != found).then_some(corrected)
 }
@@ -41,10 +42,13 @@ pub fn unreported_forks(
     found: &[Position],
     known: &[Position],
 ) -> Vec<(Timeline, Position)> {
+    if !found.ends_with(known) || !is_valid(found, timeline) {
+        return Vec::new();
+    }
+    // The timeline that begins at the end of a line is named in the next line.
     let children = found.iter().skip(1).map(|end| end.timeline).chain([timeline]);
     let forks = Vec::from_iter(children.zip(found.iter().copied()));
-    let agrees = found.ends_with(known) && is_valid(found, timeline);
-    forks.into_iter().rev().skip(known.len()).take(FORKS_MAX).filter(|_| agrees).collect()
+    forks.into_iter().rev().skip(known.len()).take(FORKS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -62,7 +66,9 @@ mod tests {
 
     #[test]
     fn only_known_forks_replace_a_file_and_never_that_of_another_branch() {
-        let (right, other) = (ends(&[(1, 5), (3, 8)]), ends(&[(1, 5), (3, 9)]));
+        // Timeline 4 has left timeline 3 at LSN 8. On the other branch, it has at LSN 9.
+        let right = ends(&[(1, 5), (3, 8)]);
+        let other = ends(&[(1, 5), (3, 9)]);
         for (found, known, from_cluster, is_replaced) in [
             (&right[..], &right[..], true, false),
             (&[], &right, false, true),

@@ -253,6 +253,7 @@ impl Effects {
         assert!(!(leads && self.is_readable), "a primary needs a lease: {self:?}");
         let follows = matches!(self.gate, Gate::Follow { .. });
         assert!(follows || self.fresh_ms == 0, "a read lease needs a primary: {self:?}");
+        // Four tasks are those of a running primary. No WAL may pass during any other.
         let fits_gate = match self.task {
             Some(Task::Checkpoint | Task::PrepareShutdown | Task::Drain | Task::HandOver(_)) => {
                 leads

@@ -215,6 +215,7 @@ impl Keeper {
                 self.on_tick();
             }
             Event::Protocol(input) => self.on_protocol(input),
+            // Rule 3: `jobs.postgres` identifies the start whose process may still exist.
             Event::Postgres(start, event) if self.jobs.postgres == Some(start) => {
                 self.on_postgres_event(event)
             }
@@ -228,6 +229,7 @@ impl Keeper {
                 }
             }
         }
+        // A frequent event can come with each commit. These checks can wait for the next tick.
         if !is_frequent {
             self.give_up_reinit_if_appointed();
             self.note_planned_appointment();
@@ -244,8 +246,9 @@ impl Keeper {
         self.take_orders()
     }
 
-    /// Completes the orders of this step: the jobs, the writes, and the supervisor's effects.
-    fn take_orders(&mut self) -> Orders {
+    /// Orders the next job if it may begin, and the cancellation of the running one if that is due.
+    fn order_jobs(&mut self) {
+        // An interrupted move of the database's files goes before their inspection.
         self.finish_move_first();
         if self.jobs.next.is_some() {
             self.advance_wait_after_hand_over();
@@ -256,6 +259,7 @@ impl Keeper {
         if let Some((_, Job::Configure(StartMode::Standby | StartMode::Archive))) =
             self.orders.begin
         {
+            // This job writes PostgreSQL's configuration, so choose the version of the settings.
             let version =
                 self.rollout.version_for_start(&self.settings, self.id.unwrap_or_default());
             self.rollout.on_starting(version);
@@ -264,10 +268,17 @@ impl Keeper {
             self.choose_discard_for(job);
         }
         self.orders.cancel = self.jobs.take_cancellation();
+    }
+
+    /// Completes the orders of this step: the jobs, the writes, and the supervisor's effects.
+    fn take_orders(&mut self) -> Orders {
+        self.order_jobs();
         self.orders.watermark = self.changed_watermark();
+        // While PostgreSQL runs, a write that would only advance WAL positions is put off briefly.
         if self.jobs.postgres.is_none() || !self.persistent.can_defer_write(self.now_ms) {
             self.orders.store = self.persistent.begin_write(self.now_ms);
         }
+        // A reply is sent only once. The other effects describe a state, and are repeated.
         let pulse_reply = self.run.effects.pulse_reply.take();
         let lease_grant = self.run.effects.lease_grant.take();
         let mut effects = Effects { lease_grant, ..self.run.effects.clone() };
@@ -278,6 +289,7 @@ impl Keeper {
             self.orders.commands.extend(self.run.command.take());
         }
         // Without a lease and without permission to read, PostgreSQL refuses all clients.
+        // A primary passes its appointment on if it may have a defect that another server lacks.
         if self.is_stopping() || self.passes_appointment_on() {
             effects.lease_ms = 0;
             effects.is_readable = false;
@@ -289,6 +301,8 @@ impl Keeper {
     /// appointed first. This ends the delay when it is over.
     fn advance_wait_after_hand_over(&mut self) {
         if let (Some(hand_over), Some(cluster)) = (&mut self.handed_over, &self.cluster) {
+            // The delay counts from the moment at which PostgreSQL has ended and the gate is
+            // closed.
             if self.jobs.postgres.is_some() || self.run.gate_closes_at_ms.is_some() {
                 hand_over.at_ms = self.now_ms;
                 return;
@@ -303,6 +317,7 @@ impl Keeper {
     fn may_begin(&self, job: Job) -> bool {
         // No standby may serve fresh reads from a database that a restore or upgrade has replaced.
         let awaits_read_leases = self.read_lease_ms() > 0 && matches!(job, Job::BeginEra { .. });
+        // Most jobs wait until the Raft node has joined, which gives this server its id.
         let needs_node =
             self.final_phase.is_none() && !matches!(job, Job::InspectPgdata | Job::Abandon);
         self.handed_over.is_none()

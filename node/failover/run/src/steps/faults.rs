@@ -49,7 +49,8 @@ pub(super) fn without_numbers(text: &str) -> String {
 }
 
 pub(super) fn record_read(verb: &str, path: &Path) {
-    if let Some(folder) = FOLDER.as_ref().filter(|_| verb == READ)
+    if let Some(folder) = FOLDER.as_ref()
+        && verb == READ
         && let Ok(mut file) = File::options().create(true).append(true).open(folder.join(READ))
     {
         let _the_test_fails = file.write_all(format!("{}\n", path.display()).as_bytes());
@@ -59,9 +60,14 @@ pub(super) fn record_read(verb: &str, path: &Path) {
 /// Records that a step begins, and injects the fault if it is due.
 pub(super) fn inject(step: &str) -> Result<Option<Hang>> {
     let work = scope::current().work;
-    let Some(folder) = FOLDER.as_ref().filter(|_| work != PREPARATION) else { return Ok(None) };
+    let Some(folder) = FOLDER.as_ref() else { return Ok(None) };
+    // A failure of the checks at the start would only end the program.
+    if work == PREPARATION {
+        return Ok(None);
+    }
     let line = format!("{work}: {step}\n");
     let path = folder.join("fault");
+    // All lines of `counted` are equal, so its size gives their number, also after a kill.
     let append_and_count = |name| {
         let mut file = File::options().create(true).append(true).open(folder.join(name))?;
         file.write_all(line.as_bytes())?;
@@ -69,9 +75,13 @@ pub(super) fn inject(step: &str) -> Result<Option<Hang>> {
     };
     append_and_count("passed")?;
     let fault = fs::read_to_string(&path).unwrap_or_default();
+    // A fault for another point leaves no lines here.
     let lines = Vec::from_iter(fault.strip_prefix(&line).unwrap_or_default().lines());
     let [kind, first, last] = lines[..] else { return Ok(None) };
-    if !(first.parse().ok()..=last.parse().ok()).contains(&Some(append_and_count("counted")?)) {
+    let pass = append_and_count("counted")?;
+    let is_due =
+        pass >= first.parse().unwrap_or(0) && last.parse().is_ok_and(|last: u64| pass <= last);
+    if !is_due {
         return Ok(None);
     }
     append_and_count("struck")?;

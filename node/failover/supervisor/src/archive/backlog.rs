@@ -121,8 +121,10 @@ impl ArchiveBacklog {
         self.own_unarchived = wal.end().lsn.align_down(bytes);
         let histories = (from.timeline + 1).until(timeline).map(WalFile::History);
         for name in histories.chain(whole_segments(wal, from.lsn, bytes)) {
+            if self.inherited.contains_key(&name) {
+                continue;
+            }
             match name {
-                _ if self.inherited.contains_key(&name) => {}
                 WalFile::History(it) if it <= look_up_until && !folder.has_placeholder(it)? => {
                     self.schedule_lookup(name, FileState::OldHistory);
                 }
@@ -205,6 +207,7 @@ impl ArchiveBacklog {
     pub fn fetchable_segments<W: PgWalFolder>(&self, folder: &W) -> Result<usize, W::Error> {
         let free = folder.free_bytes()? / folder.segment_bytes();
         let held = self.fetched.len();
+        // The fetched segments count as free space, so that the share does not shrink as they come.
         let share = usize::try_from(free.saturating_add(held as u64) / FREE_SPACE_DIVISOR);
         Ok(share.unwrap_or(usize::MAX).saturating_sub(held))
     }
@@ -233,9 +236,13 @@ impl ArchiveBacklog {
     pub fn make_room<W: PgWalFolder>(&mut self, folder: &mut W) -> Result<usize, W::Error> {
         let free_bytes = folder.free_bytes()?;
         let first = self.pending().find_map(WalFile::lsn).unwrap_or(self.own_unarchived);
-        self.is_disk_tight |= self.own_unarchived.bytes_since(first) > free_bytes / 2;
-        let is_full =
-            free_bytes / folder.segment_bytes() < SPARE_SEGMENTS.max(self.fetched.len() as u64);
+        // Once set, this stays set, and `slot_lsn` no longer holds WAL back for lacking files.
+        if self.own_unarchived.bytes_since(first) > free_bytes / 2 {
+            self.is_disk_tight = true;
+        }
+        // The disk also counts as full if the fetched segments take more room than is left.
+        let free_segments = free_bytes / folder.segment_bytes();
+        let is_full = free_segments < SPARE_SEGMENTS.max(self.fetched.len() as u64);
         let needs_more = self.all_lacking().next().is_some();
         let mut count = 0;
         for name in self.fetched.clone() {
@@ -243,10 +250,10 @@ impl ArchiveBacklog {
             if is_full || (needs_more && !is_pending) {
                 folder.remove(name)?;
                 self.fetched.remove(&name);
-                self.inherited
-                    .entry(name)
-                    .and_modify(|it| *it = FileState::Lacking(BTreeSet::new()));
-                count += usize::from(is_pending);
+                if is_pending {
+                    self.inherited.insert(name, FileState::Lacking(BTreeSet::new()));
+                    count += 1;
+                }
             }
         }
         Ok(count)
@@ -255,7 +262,7 @@ impl ArchiveBacklog {
     /// Whether a segment that this primary has written and not archived counts as fetched, so that
     /// [`Self::make_room`] could remove it. That would be a bug.
     pub fn would_remove_own_wal(&self) -> bool {
-        self.fetched.iter().any(|file| file.lsn() >= Some(self.own_unarchived))
+        self.fetched.iter().any(|file| file.lsn().is_some_and(|lsn| lsn >= self.own_unarchived))
     }
 
     /// The LSN of the slot that keeps WAL for the archive, which is complete up to `archived`. A
@@ -336,8 +343,9 @@ impl ArchiveBacklog {
         stats: ArchiverStats,
     ) -> Result<(), W::Error> {
         let ArchiverStats { archived_count, failed_count, last_failed, is_off } = stats;
-        let has_new_failure =
-            std::mem::replace(&mut self.failed_count, failed_count) != failed_count;
+        let has_new_failure = self.failed_count != failed_count;
+        self.failed_count = failed_count;
+        // PostgreSQL keeps naming the last failed file, so check whether that one still waits.
         let is_stuck = match last_failed {
             Some(it) => {
                 self.inherited.contains_key(&it)
@@ -347,6 +355,7 @@ impl ArchiveBacklog {
         };
         self.healthy_polls =
             if is_stuck || is_off { 0 } else { self.healthy_polls.saturating_add(1) };
+        // Whether a file that had failed is now archived. All deferred ones are then worth a try.
         let mut has_recovered = false;
         for (name, state) in self.inherited.clone() {
             let (FileState::Ready { failures } | FileState::Deferred { failures, .. }) = state
@@ -356,6 +365,7 @@ impl ArchiveBacklog {
             // A checkpoint can mark a deferred file as ready. Such an attempt does not count.
             let is_own_attempt = matches!(state, FileState::Ready { .. });
             match folder.archive_status(name)? {
+                // It has just failed. Without its status, the archiver goes on to later files.
                 Some(ArchiveStatus::Ready) if has_new_failure && last_failed == Some(name) => {
                     folder.set_archive_status(name, None)?;
                     let state = match failures + u32::from(is_own_attempt) {
@@ -366,7 +376,9 @@ impl ArchiveBacklog {
                     self.must_wake = true;
                 }
                 Some(ArchiveStatus::Ready) => {}
+                // It is still deferred.
                 None if !is_own_attempt && folder.has(name)? => {}
+                // It is archived, and a checkpoint may already have removed it with its status.
                 Some(ArchiveStatus::Done) | None => {
                     has_recovered |= failures > 0 || last_failed.is_some_and(|it| it == name);
                     self.inherited.remove(&name);
@@ -374,9 +386,10 @@ impl ArchiveBacklog {
             }
         }
         // A server that is down may have archived the first lacking file.
-        let lacking =
-            self.all_lacking().next().filter(|_| self.polls.is_multiple_of(RETRY_AFTER_POLLS));
-        self.lookups.extend(lacking);
+        if self.polls.is_multiple_of(RETRY_AFTER_POLLS) {
+            let first_lacking = self.all_lacking().next();
+            self.lookups.extend(first_lacking);
+        }
         self.polls += 1;
         self.retry(folder, archived_count, has_recovered)
     }
@@ -397,13 +410,23 @@ impl ArchiveBacklog {
             let FileState::Deferred { failures, archived_count: count_at_failure } = state else {
                 return None;
             };
-            let is_urgent = is_idle || has_recovered || name.lsn().is_none();
+            let is_history = matches!(name, WalFile::History(_));
+            let is_urgent = is_idle || has_recovered || is_history;
+            // The number of files archived since the failure. A reset of the statistics can lower
+            // the count.
             match count_at_failure.abs_diff(archived_count) {
+                // The whole archive may be down, so the last failure is not held against this file.
                 0 => is_overdue.then_some((name, failures - 1)),
                 others => (is_urgent || others >= RETRY_AFTER_FILES).then_some((name, failures)),
             }
         });
-        let count = if has_recovered { usize::MAX } else { usize::from(!is_trying) };
+        let count = if has_recovered {
+            usize::MAX
+        } else if is_trying {
+            0
+        } else {
+            1
+        };
         due.take(count).try_for_each(|(name, failures)| self.mark_ready(folder, name, failures))
     }
 

@@ -24,8 +24,11 @@ impl EndSearch {
 
     /// Records whether the archive has the wanted file.
     pub fn on_lookup_result(&mut self, is_found: bool) {
-        self.end += if is_found { self.step } else { 0 };
-        self.is_doubling &= is_found;
+        if is_found {
+            self.end += self.step;
+        } else {
+            self.is_doubling = false;
+        }
         self.step = if self.is_doubling { self.step * 2 } else { self.step / 2 };
     }
 

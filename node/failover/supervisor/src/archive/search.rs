@@ -48,6 +48,8 @@ impl TimelineSearch {
 
     /// The timeline to ask for.
     pub fn wanted(&self) -> Timeline {
+        // A recovery stops at once if the file after the own timeline is missing, so that one comes
+        // first. After it, the search jumps over the numbers that the cluster leaves out anyway.
         if self.last == self.own { self.own + 1 } else { self.known.max(self.last + 1) }
     }
 
@@ -55,10 +57,16 @@ impl TimelineSearch {
     pub fn on_history_found(&mut self, history: &[Position]) {
         self.last = self.wanted();
         if let Some(parent) = history.last() {
-            // A recovery to an early target has a distant parent, too, but skips no number.
+            // A take-over shows as a real history file after a placeholder, far above its parent. A
+            // recovery to an early target has a distant parent, too, but skips no number.
+            let follows_placeholder = self.is_placeholder;
             let is_distant = self.last.count_since(parent.timeline) >= TAKE_OVER_GAP;
-            self.is_replaced |= self.is_placeholder && is_distant && self.last > self.known;
-            self.to_pass = if self.is_replaced { self.to_pass } else { self.last };
+            if follows_placeholder && is_distant && self.last > self.known {
+                self.is_replaced = true;
+            }
+            if !self.is_replaced {
+                self.to_pass = self.last;
+            }
         }
         self.is_placeholder = history.is_empty();
     }

@@ -5,7 +5,7 @@
 //! that it has made itself, replaces its data directory.
 //!
 //! The failover state machine only begins a delay. From then on, the
-//! [`Schedule`](crate::delay::Schedule) that is stored in the data directory decides, so neither an
+//! [`DelaySchedule`](crate::delay::DelaySchedule) in the data directory decides, so neither an
 //! outdated state of the machine nor a new node id can end the delay.
 
 use pgraft_failover::{Command, Epoch, ServerId};
@@ -26,9 +26,14 @@ pub(super) struct DelayState {
 impl Keeper {
     /// The delay of this server. A server that still counts for commits has none.
     pub fn delay_ms(&self) -> Option<u64> {
+        let has_left_cluster = self.final_phase.is_some();
+        if has_left_cluster {
+            return None;
+        }
+        // An outdated state of the machine must not begin a delay.
         let may_begin = self.delay.has_read_cluster && self.id.is_some_and(|id| !self.is_voter(id));
-        let delay_ms = self.delay.stored_ms.or(self.registered_delay_ms().filter(|_| may_begin));
-        delay_ms.filter(|_| self.final_phase.is_none())
+        let new_delay_ms = if may_begin { self.registered_delay_ms() } else { None };
+        self.delay.stored_ms.or(new_delay_ms)
     }
 
     /// The delay that the machine has for this server.
@@ -49,6 +54,8 @@ impl Keeper {
     /// The primary whose WAL a delayed standby can store now, with its epoch and its timelines.
     pub fn delayed_source(&self) -> Option<(ServerId, Epoch, &WalHistory)> {
         let cluster = self.cluster.as_ref()?;
+        // This is from the last heartbeat. Its epoch (term) shows whether the present primary sent
+        // it.
         let PrimaryWal { epoch, history } = &self.primary_wal;
         let has_same_database =
             cluster.system_id == self.persistent.latest.system_id && !self.is_in_other_era();
@@ -61,9 +68,11 @@ impl Keeper {
     /// the cluster (its present *era*). A delayed standby keeps its old one until `reinit`.
     pub fn must_switch_database(&self) -> bool {
         let state = self.persistent.latest;
+        let has_ever_started = state.marker.starts > 0;
+        let has_switch_begun = state.next_era.is_some();
         let keeps_old_database = self.delay.stored_ms.is_some()
-            && state.marker.starts > 0
-            && state.next_era.is_none()
+            && has_ever_started
+            && !has_switch_begun
             && state.pending_request.is_none()
             && !self.id.is_some_and(|id| self.is_voter(id));
         self.is_in_other_era() && !keeps_old_database
@@ -75,6 +84,7 @@ impl Keeper {
         let has_data = self.run.system_id.is_some()
             && self.persistent_state().condition == PgdataCondition::Usable;
         let has_schedule = self.delay.stored_ms.is_some();
+        // A server without a database first gets its base backup as an ordinary standby.
         if self.delay_ms().is_none() || !(has_schedule || has_data) {
             return false;
         } else if !has_schedule && self.jobs.postgres.is_some() {
@@ -86,6 +96,7 @@ impl Keeper {
         state.forget_wal();
         state.is_new_copy = false;
         self.run.is_delayed = true;
+        // It is behind on purpose, so it counts as working from now on.
         self.run.caught_up = true;
         self.health.on_wal_stored();
         self.on_working();
@@ -94,21 +105,19 @@ impl Keeper {
 
     /// A delay begins and ends with a start of PostgreSQL.
     pub(super) fn restart_if_delay_changed(&mut self) {
-        let why = match self.delay_ms() {
-            _ if self.is_shutting_down()
-                || self.is_leaving_cluster()
-                || self.resync.kind.is_some() =>
-            {
-                return;
-            }
-            Some(_) if self.run.supervisor.is_some() && self.jobs.postgres.is_some() => {
-                "its delay begins"
-            }
-            _ if self.run.is_delayed && self.must_switch_database() => "it changes its database",
-            _ if self.runs_as_delayed_standby() && self.delay.stored_ms.is_none() => {
-                "its delay has ended"
-            }
-            _ => return,
+        let is_rewound_or_copied_now = self.resync.kind.is_some();
+        if self.is_shutting_down() || self.is_leaving_cluster() || is_rewound_or_copied_now {
+            return;
+        }
+        let runs_undelayed = self.run.supervisor.is_some() && self.jobs.postgres.is_some();
+        let why = if runs_undelayed && self.delay_ms().is_some() {
+            "its delay begins"
+        } else if self.run.is_delayed && self.must_switch_database() {
+            "it changes its database"
+        } else if self.runs_as_delayed_standby() && self.delay.stored_ms.is_none() {
+            "its delay has ended"
+        } else {
+            return;
         };
         self.log_info(format!("this server starts again, because {why}"));
         self.start_again(StopMode::Fast);
@@ -117,7 +126,10 @@ impl Keeper {
     /// The command that makes the machine agree with the schedule.
     pub(super) fn delay_registration(&self) -> Option<Command> {
         let id = self.id?;
-        let ms = self.delay.stored_ms.filter(|_| self.run.is_delayed)?;
+        if !self.run.is_delayed {
+            return None;
+        }
+        let ms = self.delay.stored_ms?;
         (self.registered_delay_ms().unwrap_or(0) != ms).then_some(Command::Delay(id, ms))
     }
 }

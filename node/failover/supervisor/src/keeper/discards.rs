@@ -13,9 +13,12 @@ use super::Keeper;
 use super::job::{Job, StartMode, StopMode};
 use super::persistent_state::PendingRequest;
 
+/// Stands for "none", and is lower than each real timeline.
+const NO_TIMELINE: Timeline = Timeline(0);
+
 #[derive(Debug, Default)]
 pub(super) struct DiscardState {
-    /// The discard for which the running job drops the logical slots, or 0 if there is none.
+    /// The discard for which the running job drops the logical slots, or [`NO_TIMELINE`].
     timeline: Timeline,
     /// Whether this server took commits until it abandoned its cluster, and so lacks none.
     pub(super) has_all_commits: bool,
@@ -23,10 +26,11 @@ pub(super) struct DiscardState {
 
 impl Keeper {
     fn last_discard(&self) -> Timeline {
-        self.cluster.as_ref().map_or(Timeline(0), |it| it.discards.timeline)
+        self.cluster.as_ref().map_or(NO_TIMELINE, |it| it.discards.timeline)
     }
 
     /// Whether the running `Configure`, `Promote` or `Abandon` must drop all logical slots.
+    /// These jobs prepare a start, promote the server, and make it a standalone one.
     pub fn must_drop_logical_slots(&self) -> bool {
         match self.running_job() {
             Some(Job::Abandon) => !self.discard.has_all_commits,
@@ -51,6 +55,7 @@ impl Keeper {
     pub fn kept_database_command(&self, era: Era, tail: WalTail) -> Option<Command> {
         let (timeline, known) = self.cluster.as_ref()?.discards.end_of_era(era)?;
         let id = self.id?;
+        // Try the report on a clone, to see whether it changes anything.
         let mut updated = known.clone();
         updated.add_report(id, tail);
         (updated != *known).then_some(Command::Discard(DiscardChange::Kept(id, timeline, tail)))
@@ -66,9 +71,10 @@ impl Keeper {
     /// The command that reports the `last` timeline in the WAL archive, and whether a failover must
     /// skip a number that another program may take. Returns `None` if the state machine knows both.
     pub fn archive_timelines_command(&self, last: Timeline, skips_one: bool) -> Option<Command> {
-        let foreign_timeline = if last > self.last_taken_timeline()? { last } else { Timeline(0) };
-        (foreign_timeline > Timeline(0) || skips_one != self.cluster.as_ref()?.discards.skips_one)
-            .then_some(Command::Discard(DiscardChange::Archive(foreign_timeline, skips_one)))
+        let is_new = last > self.last_taken_timeline()?;
+        let foreign_timeline = if is_new { last } else { NO_TIMELINE };
+        let is_due = is_new || skips_one != self.cluster.as_ref()?.discards.skips_one;
+        is_due.then_some(Command::Discard(DiscardChange::Archive(foreign_timeline, skips_one)))
     }
 
     /// Whether this server still keeps the WAL that the primary has been requesting for its archive
@@ -77,14 +83,14 @@ impl Keeper {
     pub fn keeps_unarchived_wal(&self, asked_ms: u64) -> bool {
         let pulse_ms = self.last_pulse.map_or(0, |it| it.at_ms);
         let served_ms = self.last_serving.map_or(0, |it| it.at_ms);
+        let asked_at_ms = self.now_ms.saturating_sub(asked_ms);
         // For this long since its request, the primary has sent heartbeats but taken no commits.
-        let closed_ms =
-            pulse_ms.saturating_sub(served_ms.max(self.now_ms.saturating_sub(asked_ms)));
+        let closed_ms = pulse_ms.saturating_sub(served_ms.max(asked_at_ms));
         let commits_may_wait = self.id.is_some_and(|id| self.is_voter(id))
             && closed_ms > u64::from(self.failover_after_ms());
+        let is_standby_in_cluster = !self.gate_leads() && self.final_phase.is_none();
         !commits_may_wait
-            && !self.gate_leads()
-            && self.final_phase.is_none()
+            && is_standby_in_cluster
             && !self.has_stored_request(PendingRequest::Reinit)
     }
 
@@ -94,7 +100,7 @@ impl Keeper {
             job,
             Job::Configure(StartMode::Standby | StartMode::Archive) | Job::Promote(_)
         );
-        self.discard.timeline = if can_drop_slots { self.last_discard() } else { Timeline(0) };
+        self.discard.timeline = if can_drop_slots { self.last_discard() } else { NO_TIMELINE };
     }
 
     /// Records that the job which has just succeeded has dropped the logical slots.
@@ -109,6 +115,7 @@ impl Keeper {
         let is_standby = self.run.supervisor.is_some()
             && self.jobs.postgres.is_some()
             && self.cluster.as_ref().is_some_and(|it| Some(it.primary) != self.id);
+        // A stop, a rewind and a base backup are followed by a start anyway.
         let may_restart = !self.is_stopping() && self.resync.kind.is_none();
         if is_standby
             && may_restart

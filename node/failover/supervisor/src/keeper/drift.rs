@@ -61,6 +61,7 @@ impl Keeper {
     /// Whether this server is known to have a defect that the last primary did not have.
     pub fn has_drifted(&self) -> bool {
         let is_known = self.drift.primary_defects.is_some() || self.rollout.lacks_auth_rules();
+        // A primary that takes commits is itself the measure for the others.
         is_known && self.is_impaired() && !self.takes_commits()
     }
 
@@ -70,8 +71,8 @@ impl Keeper {
         let has_new_defect = match &self.drift.primary_defects {
             Some(primary_defects) => !self.drift.own_defects.is_subset(primary_defects),
             None => {
-                defect_mask(&self.drift.own_defects) & !self.persistent.latest.primary_defect_mask
-                    != 0
+                let own_mask = defect_mask(&self.drift.own_defects);
+                own_mask & !self.persistent.latest.primary_defect_mask != 0
             }
         };
         has_new_defect || self.rollout.lacks_auth_rules()
@@ -80,7 +81,8 @@ impl Keeper {
     /// Whether this standby refuses clients because its rules for them are outdated. A primary
     /// stays open, because all servers could have the same problem.
     pub fn is_closed_for_outdated_rules(&self) -> bool {
-        self.rollout.lacks_auth_rules() && !self.gate_leads() && self.final_phase.is_none()
+        let is_standby_in_cluster = !self.gate_leads() && self.final_phase.is_none();
+        self.rollout.lacks_auth_rules() && is_standby_in_cluster
     }
 
     /// What a standby answers to heartbeats: whether nothing speaks against it as the primary.
@@ -109,10 +111,10 @@ impl Keeper {
                 drift.has_checked_all = has_checked_all;
                 drift.is_known |= has_checked_all;
             }
-            DriftEvent::OldRules(are_old) => {
-                drift.hand_over_at_ms =
-                    are_old.then(|| drift.hand_over_at_ms.unwrap_or(self.now_ms + RULES_WAIT_MS))
+            DriftEvent::OldRules(true) => {
+                drift.hand_over_at_ms.get_or_insert(self.now_ms + RULES_WAIT_MS);
             }
+            DriftEvent::OldRules(false) => drift.hand_over_at_ms = None,
             DriftEvent::PrimaryDefects(defects) => drift.primary_defects = Some(defects),
             DriftEvent::StandbyIntact { from: id, is_intact } => {
                 drift.standbys.insert(id, Timestamped { value: is_intact, at_ms: self.now_ms });
@@ -134,7 +136,8 @@ impl Keeper {
     /// Records whether a switchover or a planned restart is to make this server the primary.
     pub(super) fn note_planned_appointment(&mut self) {
         let Some(cluster) = &self.cluster else { return };
-        let is_chosen = cluster.successor == self.id || self.tenure.keeps_standbys_waiting;
+        let restarts_as_primary = self.tenure.keeps_standbys_waiting;
+        let is_chosen = cluster.successor == self.id || restarts_as_primary;
         self.drift.chosen_in = is_chosen.then_some(cluster.epoch);
     }
 
@@ -164,12 +167,15 @@ impl Keeper {
 
     /// Decides whether this server passes on the appointment that it has just got.
     pub(super) fn decide_on_passing_on(&mut self) {
-        let can_fail_over = self.cluster.iter().any(|it| it.rule.standbys > 0 && !it.paused);
-        let is_impaired = self.is_impaired() || !self.drift.is_known;
+        // `rule.standbys` is the number of standbys that must confirm a commit. `paused` means that
+        // the operator has turned automatic failovers off.
+        let can_fail_over =
+            self.cluster.as_ref().is_some_and(|it| it.rule.standbys > 0 && !it.paused);
+        let may_be_impaired = self.is_impaired() || !self.drift.is_known;
         let awaits_reinit = self.awaits_reinit();
         let drift = &mut self.drift;
         let passes_on = can_fail_over
-            && (awaits_reinit || (is_impaired && drift.chosen_in.is_none()))
+            && (awaits_reinit || (may_be_impaired && drift.chosen_in.is_none()))
             && drift.pass_on_attempts < PASS_ON_ATTEMPTS_MAX;
         drift.pass_on_wait_ms = passes_on.then_some(0);
         drift.pass_on_attempts += u32::from(passes_on);
@@ -195,9 +201,13 @@ impl Keeper {
         let is_due = self.drift.hand_over_at_ms.is_some_and(|it| it <= self.now_ms)
             && self.rollout.lacks_auth_rules()
             && self.takes_commits();
+        // It does not disturb a restart or a trial of settings, a pause, or another switchover.
         let may_switch = self.settings.task.is_none()
-            && self.cluster.iter().all(|it| !it.paused && it.successor.is_none());
-        if let Some(to) = self.intact_voter().filter(|_| is_due && may_switch) {
+            && self.cluster.as_ref().is_none_or(|it| !it.paused && it.successor.is_none());
+        if is_due
+            && may_switch
+            && let Some(to) = self.intact_voter()
+        {
             self.log_warning(
                 "this primary hands over, because it lacks the accepted rules for clients",
             );
@@ -222,7 +232,9 @@ impl Keeper {
     /// intact itself, or if no voter becomes ready in time.
     fn advance_passing_on(&mut self, elapsed_ms: u32) {
         let has_reason = self.is_impaired() || self.awaits_reinit();
-        self.drift.pass_on_wait_ms.take_if(|_| self.drift.is_known && !has_reason);
+        if self.drift.is_known && !has_reason {
+            self.drift.pass_on_wait_ms = None;
+        }
         let (Some(waited_ms), Some(cluster)) = (self.drift.pass_on_wait_ms, &self.cluster) else {
             return;
         };
@@ -234,6 +246,7 @@ impl Keeper {
             return;
         }
         let others = || cluster.rule.voters.iter().copied().filter(|id| Some(*id) != self.id);
+        // A voter that has not answered yet gets `failover_after` to do so.
         let may_be_intact =
             |id| self.says_intact(id).unwrap_or(waited_ms < cluster.failover_after_ms);
         if waited_ms > PASS_ON_WAIT_MS || !others().any(may_be_intact) {
@@ -244,6 +257,7 @@ impl Keeper {
         }
         let to = self.intact_voter();
         self.drift.pass_on_wait_ms = Some(waited_ms + elapsed_ms);
+        // Without a reason, the server only waits for the end of its own check for defects.
         if has_reason
             && to.is_some()
             && cluster.successor.is_none()

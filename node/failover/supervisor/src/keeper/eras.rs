@@ -60,17 +60,17 @@ impl UnstartableServer {
     /// confirms no more WAL, and vouches for none. A restore needs enough such reports, and damaged
     /// data directories must not hold it up. Returns `None` until all leases have expired.
     pub fn leave_command(self, cluster: &Cluster) -> Option<Command> {
-        let UnstartableServer { id: from, run, absent_ms, read_lease_ms: lent_ms } = self;
+        let UnstartableServer { id: from, run, absent_ms, read_lease_ms } = self;
         let operation =
             cluster.eras.operation.as_ref().filter(|it| it.stage == OperationStage::StopPrimary)?;
         let may_lose_commits = matches!(
             operation.kind,
             OperationKind::Restore { .. } | OperationKind::Undo(UndoLoss::Commits)
         );
-        let is_due = may_lose_commits
-            && absent_ms / 2 > cluster.failover_after_ms
-            && lent_ms == 0
-            && cluster.leave_report(from).is_none();
+        // A primary's lease lasts at most `failover_after`. This waits twice as long.
+        let have_leases_expired = absent_ms / 2 > cluster.failover_after_ms && read_lease_ms == 0;
+        let is_due =
+            may_lose_commits && have_leases_expired && cluster.leave_report(from).is_none();
         let report = LeaveReport { position: Position::default(), fitness: Fitness::Blank, run };
         let ticket = cluster.ticket(from);
         let statement = Statement::Leave(report);
@@ -92,12 +92,14 @@ impl Keeper {
     /// Whether the data directory may have the database of another era than the cluster.
     pub fn is_in_other_era(&self) -> bool {
         let PersistentState { era, next_era, .. } = self.persistent.latest;
+        // `next_era` is set while the databases are being exchanged.
         next_era.is_some() || self.eras().is_some_and(|eras| eras.current.number != era)
     }
 
     /// The operation for which this server has work to do beside its jobs. The work of each stage
     /// ends with [`EraChange::StageDone`] or [`EraChange::Cancel`].
     pub fn staging_operation(&self) -> Option<&Operation> {
+        // `operation.server` makes the new database. The new primary does the last stage.
         let has_work = |operation: &&Operation| match operation.stage {
             OperationStage::Preparing | OperationStage::Ready | OperationStage::Accepted => {
                 Some(operation.server) == self.id
@@ -107,7 +109,7 @@ impl Keeper {
         };
         let can_work =
             !(self.is_in_other_era() || self.is_leaving_cluster() || self.is_shutting_down());
-        self.operation().filter(has_work).filter(|_| can_work)
+        if can_work { self.operation().filter(has_work) } else { None }
     }
 
     /// The server whose new database this one waits for.
@@ -138,6 +140,7 @@ impl Keeper {
     /// primary has stopped is canceled. Called for each new state of the state machine.
     pub(super) fn restart_if_era_changed(&mut self, has_era_changed: bool) {
         let due = self.operation_awaiting_stop();
+        // The stopped primary runs `FinishDatabase` with the number of its operation.
         let is_canceled =
             matches!(self.jobs.current(), Some(Job::FinishDatabase(it)) if Some(it) != due);
         let is_moving = self.persistent.latest.next_era.is_some();
@@ -146,6 +149,7 @@ impl Keeper {
             self.start_again(if self.gate_leads() { StopMode::Immediate } else { StopMode::Fast });
         }
         if has_era_changed {
+            // The last switchover and the last heartbeat belong to the former database.
             self.handed_over = None;
             self.last_pulse = None;
         }
@@ -164,6 +168,8 @@ impl Keeper {
         let replays_restore = self.operation().is_some_and(|it| {
             Some(it.server) == self.id && matches!(it.kind, OperationKind::Restore { .. })
         });
+        // Either this server is that primary, and can release commits or replays its restore, or it
+        // hears that primary's heartbeats.
         let new_primary_runs = self.run.receives_confirmations
             || replays_restore
             || self.live_primary_wal_end().is_some();
@@ -179,12 +185,13 @@ impl Keeper {
         if !is_closed {
             timers.failures_before = self.failures.count;
         }
-        timers.age_ms = if stage >= Some(OperationStage::StopPrimary) {
+        timers.age_ms = if stage.is_some_and(|it| it >= OperationStage::StopPrimary) {
             timers.age_ms.saturating_add(elapsed_ms)
         } else {
             0
         };
-        (1..POOL_PAUSE_MS_MAX).contains(&timers.age_ms) && stage != Some(OperationStage::Open)
+        let is_switching = timers.age_ms > 0 && stage != Some(OperationStage::Open);
+        is_switching && timers.age_ms < POOL_PAUSE_MS_MAX
     }
 
     /// While the new era's primary is closed: the command that opens it because it needs no
@@ -193,6 +200,8 @@ impl Keeper {
         let id = self.id?;
         let cluster = self.cluster.as_ref()?;
         let operation = self.operation().filter(|it| it.stage == OperationStage::AwaitingQuorum)?;
+        // `is_alone` allows commits before a standby has the database. The `objectors` are the
+        // servers that have already given up.
         let is_alone = operation.is_alone || cluster.wanted_voters.iter().all(|voter| *voter == id);
         let change = if is_alone && self.run.receives_confirmations {
             EraChange::StageDone(OperationStage::AwaitingQuorum, String::new())
@@ -216,7 +225,10 @@ impl Keeper {
     /// The [`UnstartableServer::leave_command`] of this server, if its PostgreSQL fails to start.
     pub(super) fn leave_if_unstartable(&self) -> Option<Command> {
         let is_broken = self.run.supervisor.is_none() && self.failures.since_start > 0;
-        let cluster = self.cluster.as_ref().filter(|_| is_broken && !self.is_leaving_cluster())?;
+        if !is_broken || self.is_leaving_cluster() {
+            return None;
+        }
+        let cluster = self.cluster.as_ref()?;
         let run = self.setup.first_run;
         let absent_ms = self.era_switch.absent_ms;
         UnstartableServer { id: self.id?, run, absent_ms, read_lease_ms: self.read_lease_ms() }
@@ -227,10 +239,15 @@ impl Keeper {
     /// not see a half-moved database.
     pub(super) fn finish_move_first(&mut self) {
         let PersistentState { era, next_era, .. } = self.persistent.latest;
-        if let (Some(Job::InspectPgdata), Some(next)) = (self.jobs.next, next_era) {
-            self.jobs.next = Some(if next == era { Job::MoveEraIn } else { Job::MoveEraOut });
-        } else if self.jobs.next == Some(Job::InspectPgdata) {
-            self.jobs.next = self.rollback_job().or(self.jobs.next);
+        if self.jobs.next != Some(Job::InspectPgdata) {
+            return;
+        }
+        if let Some(next) = next_era {
+            let has_moved_out = next == era;
+            self.jobs.next = Some(if has_moved_out { Job::MoveEraIn } else { Job::MoveEraOut });
+        } else if let Some(job) = self.rollback_job() {
+            // The old files must return after a failed base backup.
+            self.jobs.next = Some(job);
         }
     }
 
@@ -244,10 +261,13 @@ impl Keeper {
     /// Returns the job that follows a job of an operation. Passes other jobs on to `resync`.
     pub(super) fn after_era_job(&mut self, job: Job, outcome: JobOutcome) -> Option<Job> {
         Some(match (job, outcome) {
+            // The stopped primary completes the new database, and begins its era.
             (Job::FinishDatabase(number), JobOutcome::SystemId(system)) => {
                 Job::BeginEra { number, epoch: self.tenure.epoch, system }
             }
             (Job::BeginEra { .. }, JobOutcome::Done) => Job::InspectPgdata,
+            // Each server exchanges its database in these four steps. `Ruined` keeps the half-moved
+            // data directory from being started.
             (Job::ReadClusterState, JobOutcome::Done) => self.on_cluster_state_read(),
             (Job::SaveEraState(to), JobOutcome::Done) => {
                 let state = &mut self.persistent.latest;
@@ -275,7 +295,9 @@ impl Keeper {
         // The exception is a new primary, which has restored the cluster's database.
         let is_new = state.marker.starts == 0
             && self.cluster.as_ref().is_none_or(|it| Some(it.primary) != self.id);
-        if is_new || state.era > eras.last_operation || state.era == eras.current.number {
+        // An era has the number of its operation, so a higher one is not from this cluster.
+        let is_unknown_era = state.era > eras.last_operation;
+        if is_new || is_unknown_era || state.era == eras.current.number {
             self.persistent.latest.era = eras.current.number;
             return Job::InspectPgdata;
         }
@@ -287,9 +309,11 @@ impl Keeper {
     pub fn state_for_era_folder(&self) -> PersistentState {
         let mut state = PersistentState { old_files: OldFiles::Unneeded, ..self.persistent.latest };
         // The `reinit` of a delayed standby is fulfilled by the change of its database.
-        state.pending_request.take_if(|_| self.delay.stored_ms.is_some());
+        if self.delay.stored_ms.is_some() {
+            state.pending_request = None;
+        }
         let former = self.eras().and_then(|eras| eras.former.as_ref());
-        match former.filter(|it| (it.era.number, Some(it.primary)) == (state.era, self.id)) {
+        match former.filter(|it| it.era.number == state.era && Some(it.primary) == self.id) {
             Some(former) if former.is_linked => {
                 // `pg_upgrade --link` has made these files unusable. Their WAL position still
                 // counts in an undo, so one standby with the same WAL is enough.
@@ -303,6 +327,8 @@ impl Keeper {
     /// The persistent state for a database that this server has made. The archive needs none of its
     /// WAL, but may still lack history files of the present era.
     pub fn state_for_new_era(&self, era: Era, system: u64, flushed: Position) -> PersistentState {
+        // `archived` says that the archive has the history files up to its timeline, and the WAL up
+        // to its LSN. Without an earlier value, `MAX` leaves the cluster's timeline.
         let archived_timeline =
             self.persistent.latest.archived.map_or(Timeline::MAX, |it| it.timeline);
         let timeline = self.cluster.as_ref().map(|it| it.timeline.min(archived_timeline));

@@ -72,7 +72,10 @@ impl Escalation {
     }
 
     pub(super) fn on_failed_replay(&mut self) {
-        self.has_had_last_start &= self.failed_replays > 0;
+        // Each new series of failures gets its own last start.
+        if self.failed_replays == 0 {
+            self.has_had_last_start = false;
+        }
         self.failed_replays += 1;
     }
 
@@ -83,6 +86,7 @@ impl Escalation {
     }
 
     /// How often the limits are doubled: once for every two copies that have not helped.
+    /// Copies alternate between the operator's command and a base backup, so two try both ways.
     fn doublings(&self) -> u32 {
         (self.copies / 2).min(DOUBLINGS_MAX)
     }
@@ -90,7 +94,11 @@ impl Escalation {
     /// Returns whether PostgreSQL starts once more before a prepared copy begins. The preparation
     /// creates missing folders of tablespaces, which may already repair the replay.
     pub(super) fn take_last_start(&mut self) -> bool {
-        self.is_copy_due() && !std::mem::replace(&mut self.has_had_last_start, true)
+        if !self.is_copy_due() || self.has_had_last_start {
+            return false;
+        }
+        self.has_had_last_start = true;
+        true
     }
 
     /// Begins to count anew, for the same remedy.
@@ -107,7 +115,11 @@ impl Escalation {
 
     /// Called when a rewind or a copy has changed the data directory.
     pub(super) fn on_files_replaced(&mut self) {
-        self.copies += u32::from(std::mem::take(&mut self.failed_replays) > 0);
+        // A copy for a stalled replay is counted when it begins; one for failed replays, here.
+        if self.failed_replays > 0 {
+            self.copies += 1;
+        }
+        self.failed_replays = 0;
         self.furthest_lsn = Lsn::INVALID;
         self.has_restarted = false;
     }
@@ -122,7 +134,8 @@ impl Escalation {
 impl Keeper {
     /// Records where the replay stands. Real progress resets the escalation.
     pub(super) fn note_replay(&mut self, lsn: Lsn) {
-        if std::mem::replace(&mut self.escalation.last_lsn, lsn) != lsn {
+        if self.escalation.last_lsn != lsn {
+            self.escalation.last_lsn = lsn;
             self.run.end_of_replay_wait_ms = 0;
             self.escalation.reset_stall_timer();
         }
@@ -137,6 +150,7 @@ impl Keeper {
     /// Called at each tick. `is_withheld` says that the primary does not send its last WAL at the
     /// moment, so that the standby is not at fault.
     pub(super) fn check_replay_progress(&mut self, elapsed_ms: u32, is_withheld: bool) {
+        // A server is only slow if it advances or waits for its disk. No remedy helps then.
         let is_stuck = self.now_ms < self.escalation.lacks_wal_until_ms && !self.is_only_slow();
         if !is_stuck || self.is_shutting_down() || self.is_leaving_cluster() {
             return;
@@ -151,6 +165,7 @@ impl Keeper {
         let is_behind =
             self.live_primary_wal_end().is_some_and(|end| end.lsn > self.escalation.last_lsn);
         match self.jobs.current() {
+            // This job replays all local WAL to find its end. A streaming standby has no job.
             Some(Job::ReadWal) => self.await_end_of_replay(elapsed_ms),
             None if is_behind && !is_withheld && self.followed_primary().is_some() => {
                 self.escalate_if_due(elapsed_ms)
@@ -185,9 +200,11 @@ impl Keeper {
             return;
         }
         self.escalation.reset_stall_timer();
-        if std::mem::replace(&mut self.escalation.has_restarted, true) {
+        if self.escalation.has_restarted {
+            // Remedies 3 and 4: the result of this job goes to `choose_archive_or_copy`.
             return self.jobs.replace(Some(Job::FindArchive));
         }
+        self.escalation.has_restarted = true;
         self.log_warning(
             "this standby gets no further in the primary's WAL; PostgreSQL starts again",
         );
@@ -209,11 +226,13 @@ impl Keeper {
     /// Called when PostgreSQL has exited. Begins a copy if the replay has failed too often.
     pub(super) fn copy_if_replay_fails(&mut self) {
         let primary = self.cluster.as_ref().map(|it| it.primary).filter(|it| Some(*it) != self.id);
+        // A copy needs a live primary with the same database (era). A delayed standby is never
+        // copied automatically.
         let is_due = self.escalation.is_copy_due()
             && self.live_primary_wal_end().is_some()
             && self.delay_ms().is_none()
             && !(self.is_leaving_cluster() || self.is_in_other_era());
-        if let Some(primary) = primary.filter(|_| is_due) {
+        if is_due && let Some(primary) = primary {
             self.log_warning(match self.escalation.has_had_last_start {
                 true => "the replay of this standby fails again and again, so it needs a copy",
                 false => "the replay fails; creating any folder that a tablespace lacks",
@@ -225,17 +244,21 @@ impl Keeper {
     /// On the primary: lets a standby copy it, or returns why the standby must wait. A fault of the
     /// primary must not make all voters give up their data at once.
     pub(super) fn grant_copy(&mut self, to: ServerId) -> Result<(), String> {
-        match self.escalation.copy_permit.filter(|it| it.voter != to && self.now_ms < it.until_ms) {
-            _ if !self.is_voter(to) => {}
-            Some(CopyPermit { voter: other, .. }) => {
-                return Err(format!("{} is copied first", self.name_of(other)));
-            }
-            None if let Some(why) = self.why_needed(to) => return Err(why),
-            None => {
-                self.escalation.copy_permit =
-                    Some(CopyPermit { voter: to, until_ms: self.now_ms + COPY_TURN_MS })
-            }
+        if !self.is_voter(to) {
+            return Ok(());
         }
+        if let Some(CopyPermit { voter, until_ms }) = self.escalation.copy_permit
+            && voter != to
+            && self.now_ms < until_ms
+        {
+            return Err(format!("{} is copied first", self.name_of(voter)));
+        }
+        // It also waits if commits would stop without it.
+        if let Some(why) = self.why_needed(to) {
+            return Err(why);
+        }
+        self.escalation.copy_permit =
+            Some(CopyPermit { voter: to, until_ms: self.now_ms + COPY_TURN_MS });
         Ok(())
     }
 }

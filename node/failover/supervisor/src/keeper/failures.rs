@@ -80,6 +80,7 @@ impl Keeper {
         let unresolved = &mut self.failures.unresolved;
         if !unresolved.iter().any(|known| known.text == text) {
             unresolved.retain(|failed| failed.step != step);
+            // The oldest failure stays, and the new one replaces the last.
             unresolved.truncate(1);
             unresolved.push(FailedStep { step, text: text.clone() });
             self.log_warning(text.clone());
@@ -103,10 +104,11 @@ impl Keeper {
     pub(super) fn fail_and_start_again(&mut self, step: &'static str, why: &str) -> Job {
         self.record_failure(step, why);
         self.rollout.on_failed_run(&format!("PostgreSQL does not start: {why}"));
-        self.persistent
-            .latest
-            .pending_request
-            .take_if(|request| *request == PendingRequest::Release);
+        // A failure ends a `release`, whereas a `reinit` stays pending.
+        if self.persistent.latest.pending_request == Some(PendingRequest::Release) {
+            self.persistent.latest.pending_request = None;
+        }
+        // If this was a planned restart of the primary, its standbys may now fail over.
         self.tenure.keeps_standbys_waiting = false;
         self.failures.since_start += 1;
         self.failures.since_work += 1;
@@ -114,6 +116,7 @@ impl Keeper {
             self.give_up_restart(&self.failures.last.clone());
         }
         // A server that cannot start need not be idle before it begins a pending `reinit`.
+        // But a rewind or base backup that is under way (`resync.kind`) is not interrupted.
         self.resync.reinit_may_interrupt = self.resync.kind.is_none();
         self.start_again_after_backoff()
     }
@@ -122,7 +125,9 @@ impl Keeper {
     pub(super) fn start_again_after_backoff(&mut self) -> Job {
         self.start_again(StopMode::Fast);
         let Failures { in_a_row, began_ms, .. } = &mut self.failures;
-        *in_a_row = if self.now_ms > *began_ms + BACKOFF_MS_MAX { 0 } else { *in_a_row };
+        if self.now_ms > *began_ms + BACKOFF_MS_MAX {
+            *in_a_row = 0;
+        }
         let pause_ms =
             if *in_a_row == 0 { 0 } else { BACKOFF_BASE_MS << (*in_a_row).min(DOUBLINGS_MAX) };
         *in_a_row += 1;

@@ -31,6 +31,8 @@ impl Keeper {
     pub fn restore_watermark(&mut self, watermark: FlushWatermark) {
         let FlushWatermark { marker, flushed, commit_lsn } = watermark;
         let state = &mut self.persistent.latest;
+        // The last process may have ended before the marker of its last start was in the state
+        // file.
         if [state.marker, state.next_marker()].contains(&marker) {
             // The commit LSN of the later timeline wins, even if it is lower.
             let (_, newest_commit_lsn) =
@@ -48,7 +50,8 @@ impl Keeper {
 
     /// What is wrong with the WAL, until it is repaired.
     pub fn wal_damage(&self) -> Option<&str> {
-        self.run.damage.as_deref().filter(|_| self.supervisor().is_none_or(|it| it.is_damaged()))
+        let is_repaired = self.supervisor().is_some_and(|it| !it.is_damaged());
+        if is_repaired { None } else { self.run.damage.as_deref() }
     }
 
     /// The WAL that the running rewind removes although a quorum had it.
@@ -59,6 +62,8 @@ impl Keeper {
     /// Whether WAL of this timeline in the data directory is known to come from this cluster.
     pub fn has_followed_timeline(&self, timeline: Timeline) -> bool {
         let state = self.persistent.latest;
+        // A blank directory can come from anywhere, unless it is a base backup that this server
+        // took.
         (state.contents != Contents::Blank || state.is_new_copy)
             && timeline <= state.flushed.timeline
             && !self.awaits_reinit()
@@ -77,9 +82,11 @@ impl Keeper {
         let cluster = self.cluster.as_ref()?;
         let state = self.persistent.latest;
         let cannot_replay = self.has_failed_to_start() || self.uses_archive();
+        // `absent_ms` is the time for which this server has taken no part in the failover protocol.
         let have_leases_expired =
             self.era_switch.absent_ms > cluster.failover_after_ms && self.read_lease_ms() == 0;
         let is_primary_silent = self.live_primary_wal_end().is_none();
+        // With a rollback due, the files from before a failed base backup are about to return.
         let knows_position = self.rollback_job().is_some()
             || (self.knows_flush_lsn && state.condition == PgdataCondition::Usable);
         let takes_part = !(self.is_leaving_cluster() || self.is_in_other_era() || self.is_replaced);
@@ -91,6 +98,8 @@ impl Keeper {
             && knows_position
             && takes_part
             && do_others_wait;
+        // This is the highest position that the server vouches for, also from before a rewind. A
+        // blank server has none.
         let Contents::Rewound(position) = state.contents.given_up(state.flushed) else {
             return None;
         };
@@ -104,21 +113,30 @@ impl Keeper {
     /// failover protocol where the WAL ends, and whether it is damaged.
     pub(super) fn check_end_of_wal(&mut self, replay: EndOfWal) -> Input {
         let end = replay.wal.end();
+        // The files can show that WAL was `written` beyond the record at which the replay has
+        // ended.
         self.persistent.latest.on_flushed(end.max(replay.written), &replay.wal);
         let damage = self.find_damage(&replay);
-        if let Some(why) = damage.clone().filter(|_| damage != self.run.damage) {
+        if damage != self.run.damage
+            && let Some(why) = &damage
+        {
             self.log_warning(why);
         }
         self.run.damage = damage;
         if self.run.damage.is_some() {
             self.run.flushed = end;
-            let bound =
-                self.knows_flush_lsn.then(|| WalDamage::Before(self.exact_flush_position()));
-            return Input::WalDamaged(replay.wal, bound.unwrap_or(WalDamage::Unbounded));
+            let bound = if self.knows_flush_lsn {
+                WalDamage::Before(self.exact_flush_position())
+            } else {
+                WalDamage::Unbounded
+            };
+            return Input::WalDamaged(replay.wal, bound);
         }
         self.run.flushed = self.run.flushed.max(end);
         self.knows_flush_lsn = true;
         let state = &mut self.persistent.latest;
+        // `Rewound` has the end of the WAL that the server had before its files were replaced.
+        // There is no supervisor until the first replay after a start has ended.
         let has_all_old_wal = matches!(state.contents, Contents::Rewound(kept) if kept <= end);
         if state.is_new_copy
             && replay.is_consistent
@@ -141,15 +159,17 @@ impl Keeper {
     ) -> Option<String> {
         let end = wal.end();
         let flushed = self.persistent.latest.flushed;
-        // Each epoch (choice of a primary) takes at least one timeline. A timeline that began in
-        // this cluster has a parent, so its history has more than one entry.
+        // Each epoch (choice of a primary) takes at least one timeline, so the cluster's last
+        // `epoch` timelines began in it. These have a parent, which their history file must name.
         let began_in_cluster =
             |it: &Cluster| u64::from(end.timeline.0) + it.epoch.0 > it.timeline.0.into();
+        let has_no_parent = wal.0.len() == 1;
+        // A flush can end inside of a record. The replay then ends before it, which is no damage.
         if end < flushed && !is_cut {
             let end = end.lsn;
             let flushed = flushed.lsn;
             Some(format!("{file} is damaged: the WAL ends at {end}, but had reached {flushed}"))
-        } else if wal.0.len() == 1
+        } else if has_no_parent
             && self.has_followed_timeline(end.timeline)
             && self.cluster.as_ref().is_some_and(began_in_cluster)
         {
@@ -162,7 +182,9 @@ impl Keeper {
     /// Records that this server has flushed its WAL up to `end`.
     pub(super) fn note_flush(&mut self, mut end: Position) {
         let mut completes_quorum = false;
-        if let (Some(cluster), Some(_)) = (&self.cluster, self.followed_primary()) {
+        if let Some(cluster) = &self.cluster
+            && self.followed_primary().is_some()
+        {
             // A WAL receiver names a new timeline before it has a record of that timeline.
             end.timeline = end.timeline.min(self.primary_wal.history.timeline_at(end.lsn));
             // If a commit needs one standby, this voter and the primary are a quorum.
@@ -194,7 +216,10 @@ impl Keeper {
             flushed: state.flushed,
             commit_lsn: state.commit_lsn,
         };
-        (self.knows_flush_lsn && std::mem::replace(&mut self.watermark, watermark) != watermark)
-            .then_some(watermark)
+        if !self.knows_flush_lsn || self.watermark == watermark {
+            return None;
+        }
+        self.watermark = watermark;
+        Some(watermark)
     }
 }
