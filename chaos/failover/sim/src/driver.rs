@@ -116,6 +116,7 @@ impl Process for Driver {
         }
         self.now_ms = world.clock_ms(self.id);
         self.handle(world, Event::Tick);
+        // The keeper has no id until it has first heard from its Raft node.
         if world.has_operator && self.keeper.id().is_none() {
             self.read_node(world);
         }
@@ -141,6 +142,7 @@ impl Process for Driver {
         self.send_announcement(world, is_due);
         if is_due {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
+            // A defect is something that the server lacks, such as a library.
             let defects = world.server(self.id).defect.into_iter().collect();
             self.on_drift(world, DriftEvent::OwnDefects { defects, has_checked_all: true });
             if !world.is_busy {
@@ -181,6 +183,7 @@ impl Driver {
         let joins_as_voter = world.bug == Some(PlantedBug::FarServersVote);
         let gate = format!("server{}:7002", world.address_of(id));
         let server = world.server_mut(id);
+        // `may_be_copied` tells the checker that a base backup would be justified.
         server.files.may_be_copied |= server.persistent.condition == PgdataCondition::Ruined;
         server.is_down = false;
         let name = format!("server{id}");
@@ -194,9 +197,11 @@ impl Driver {
             joins_as_voter,
             ..KeeperSetup::default()
         };
+        // The watermark records how far the server has flushed. Unlike the persistent state, it
+        // survives no power cut.
         let mut keeper = Keeper::new(setup, server.persistent, server.stored_settings, now_ms);
-        if let Some(watermark) =
-            server.watermark.filter(|_| world.bug != Some(PlantedBug::OnlyNotes))
+        if let Some(watermark) = server.watermark
+            && world.bug != Some(PlantedBug::OnlyNotes)
         {
             keeper.restore_watermark(watermark);
         }
@@ -206,6 +211,8 @@ impl Driver {
     fn on_request(&mut self, world: &mut World, request: Request) {
         world.trace(format_args!("server {} gets {request:?}", self.id));
         let standbys = self.standbys.keys().copied().collect();
+        // A release ends the cluster. The primary goes first, and the standbys then get the
+        // position of its last record.
         let released = self.keeper.cluster().and_then(|it| world.server(it.primary).files.released);
         let keeper_request = match request {
             Request::Crash => return *self = Driver::new(world, self.id),
@@ -213,6 +220,7 @@ impl Driver {
                 self.on_postgres_event(world, PostgresEvent::Exited("it has crashed".to_owned()));
                 return self.end_postgres(world);
             }
+            // A server that has left the cluster ignores a take-over.
             Request::Replaced if self.keeper.final_phase().is_some() => return,
             Request::Replaced => {
                 self.replaced_until_ms = Some(self.now_ms + STORE_TAKE_OVER_MS);
@@ -245,8 +253,11 @@ impl Driver {
         if let Some(LateEvent { start, event, .. }) =
             self.late_event.take_if(|late| late.due_ms <= self.now_ms)
         {
-            let relabeled = self.postgres.filter(|_| world.bug == Some(PlantedBug::OldFactsKept));
-            self.handle(world, Event::Postgres(relabeled.unwrap_or(start), event));
+            let start = match self.postgres {
+                Some(present) if world.bug == Some(PlantedBug::OldFactsKept) => present,
+                _ => start,
+            };
+            self.handle(world, Event::Postgres(start, event));
         }
         if let (None, Some(start)) = (&self.late_event, self.postgres) {
             let event = match self.keeper.gate_leads() && world.one_in(2) {
@@ -273,7 +284,9 @@ impl Driver {
     }
 
     fn on_postgres_event(&mut self, world: &mut World, event: PostgresEvent) {
-        if let Some(start) = self.postgres.filter(|_| !world.bug.is_some_and(|it| it.hides(&event)))
+        let is_hidden = world.bug.is_some_and(|bug| bug.hides(&event));
+        if let Some(start) = self.postgres
+            && !is_hidden
         {
             self.handle(world, Event::Postgres(start, event));
         }
@@ -306,6 +319,7 @@ impl Driver {
             world.server_mut(self.id).watermark = watermark;
         }
         self.apply_effects(world, &effects);
+        // A server that knows of a take-over must serve nothing, and begin no job but a stop.
         let Effects { gate, is_readable, lease_ms, fresh_ms, .. } = effects;
         let is_open = gate != Gate::Closed || is_readable || lease_ms + fresh_ms > 0;
         let job = begin.map(|(_, job)| job).filter(|job| !matches!(job, Job::Stop(_)));
@@ -315,12 +329,16 @@ impl Driver {
         }
         let lines = log.into_iter().map(|(LogLine::Info(text) | LogLine::Warning(text))| text);
         for line in lines.chain(refusal) {
-            world.server_mut(self.id).owes_copy &= !line.starts_with("reinit has failed");
+            if line.starts_with("reinit has failed") {
+                // The checker no longer expects the base backup of that request.
+                world.server_mut(self.id).owes_copy = false;
+            }
             world.trace(format_args!("server {}: {line}", self.id));
             if line.contains(VIOLATED_INVARIANT) {
                 world.violate(Property::WholeFiles, &line);
             }
         }
+        // The outcome records which job has followed which.
         world.outcome.rows.extend(job_pair.map(|(from, to)| (from.name(), to.name())));
         commands.into_iter().for_each(|it| world.mail.send(self.id, LOG, Message::Command(it)));
         begin.into_iter().for_each(|(id, job)| self.begin_job(world, id, job));
@@ -346,12 +364,17 @@ impl Driver {
         else {
             return;
         };
-        state.pending_request.take_if(|_| world.bug == Some(PlantedBug::RequestNotStored));
+        if world.bug == Some(PlantedBug::RequestNotStored) {
+            state.pending_request = None;
+        }
         let fails = world.has_faults && world.one_in(100);
         let had_reinit = self.keeper.has_stored_request(PendingRequest::Reinit);
         if !fails || world.one_in(2) {
             let server = world.server_mut(self.id);
             server.persistent = state;
+            // These flags are for the checker. A replaced data directory is unnoticed while the
+            // stored state still calls it complete, and a base backup is a mere copy until the
+            // keeper calls it complete.
             server.is_restored &= state.contents == Contents::Complete;
             server.files.may_be_copied |= state.pending_request.is_some()
                 || (fails && state.condition != PgdataCondition::Usable);
@@ -363,6 +386,7 @@ impl Driver {
                 Event::StateStored(if fails { Err("I/O error".into()) } else { Ok(()) }),
             );
         }
+        // Once a `reinit` is stored, the checker expects its base backup.
         world.server_mut(self.id).owes_copy |=
             !had_reinit && self.keeper.has_stored_request(PendingRequest::Reinit);
     }
@@ -381,6 +405,7 @@ impl Driver {
         }
         let server = world.server_mut(id);
         let open_until_ms = self.now_ms + u64::from(lease_ms);
+        // Both planted bugs lengthen the primary's lease, and ignore its end (a length of 0).
         server.lease_until_ms = match (bug, lease_ms) {
             (Some(PlantedBug::LongLease), 1..) => open_until_ms + 2_000,
             (Some(PlantedBug::NoMarginForClocks), 1..) => {
@@ -393,6 +418,7 @@ impl Driver {
         };
         server.gate = gate;
         self.is_readable = effects.is_readable;
+        // The database works, so earlier faults no longer justify a base backup.
         if pulse_reply.is_some_and(|it| it.caught_up) || lease_ms > 0 {
             server.files.has_worked = true;
             server.files.may_be_copied &=

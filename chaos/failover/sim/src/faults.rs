@@ -85,8 +85,9 @@ impl Fault {
 pub(crate) struct Faults {
     /// The faults in effect, and the times at which they end.
     active: Vec<(u64, Fault)>,
-    /// When the next fault is drawn.
+    /// When the next fault is drawn, or 0 before the first one is scheduled.
     next_ms: u64,
+    /// The epoch at the last call of `draw`.
     epoch: Epoch,
     /// The rolling restart in progress.
     restart: Option<Restart>,
@@ -98,7 +99,12 @@ impl Faults {
     pub(crate) fn advance(&mut self, sim: &mut Sim<'_>, shared: &RefCell<World>) {
         let now_ms = shared.borrow().now_ms;
         self.end_until(sim, shared, now_ms);
-        self.restart.take_if(|it| it.advance(&mut shared.borrow_mut()).is_some());
+        if let Some(restart) = &mut self.restart {
+            let has_ended = restart.advance(&mut shared.borrow_mut()).is_some();
+            if has_ended {
+                self.restart = None;
+            }
+        }
         let Some((end_ms, fault)) = self.draw(&mut shared.borrow_mut()) else { return };
         begin(sim, shared, &fault);
         self.active.push((end_ms, fault));
@@ -115,7 +121,9 @@ impl Faults {
     fn draw(&mut self, world: &mut World) -> Option<(u64, Fault)> {
         let (epoch, primary) = world.cluster().map_or((Epoch(0), 0), |it| (it.epoch, it.primary));
         // The moments around a promotion are short, so chance alone would rarely hit them.
-        if std::mem::replace(&mut self.epoch, epoch) != epoch && world.one_in(3) {
+        let is_new_epoch = self.epoch != epoch;
+        self.epoch = epoch;
+        if is_new_epoch && world.one_in(3) {
             self.next_ms = world.now_ms + world.draw(0..=150);
         }
         if self.next_ms == 0 {
@@ -131,6 +139,7 @@ impl Faults {
         if world.one_in(6) {
             begin_settings_task(world, primary, any);
         } else if world.one_in(30) {
+            // New limits, such as `max_connections`, need a rolling restart.
             world.limits = Limits([world.draw(0..=2), world.draw(0..=2)]);
             self.restart = Some(Restart::begin(world));
             self.has_changed_limits = true;
@@ -147,6 +156,7 @@ impl Faults {
                 return None;
             }
             8..=9 => Fault::Crash(id),
+            // An operator is needed if this server may be the last with an acknowledged commit.
             10..=11 if world.has_damage && !world.needs_an_operator(Some(id)) => Fault::Damage(id),
             10..=11 => draw_restore(world, any),
             12 if world.one_in(2) => Fault::Hang(id),
@@ -230,9 +240,10 @@ fn operate(world: &mut World, epoch: Epoch, id: ServerId) {
             .filter(|_| server.gate != Gate::Closed)
             .map(|data| (server.files, data));
     }
+    // A copy is an asynchronous standby.
     let copy = world.cluster().and_then(|cluster| cluster.copies.first().copied());
     let command = match (world.draw(0..=7), copy) {
-        // The drill needs three voters at one site.
+        // In runs with sites, the roles stay: their test needs three voters at one site.
         (0..=3, _) if world.has_sites || !world.server(id).site.is_empty() => return,
         (0..=2, Some(copy)) => Command::MakeVoter(copy),
         (0..=3, _) => Command::MakeCopy(id),
@@ -260,9 +271,14 @@ fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
         }
         Fault::Crash(id) => {
             crash(sim, world, id);
+            // A tick takes 10 ms, so every second crash is a power cut. That loses the watermark,
+            // the record of how far the server has flushed. A server with damaged WAL is spared.
             let loses_power = world.now_ms.is_multiple_of(20);
             let server = world.server_mut(id);
-            server.watermark.take_if(|_| loses_power && server.files.tables.is_none());
+            let has_damaged_wal = server.files.tables.is_some();
+            if loses_power && !has_damaged_wal {
+                server.watermark = None;
+            }
         }
         Fault::Damage(id) => {
             world.count(Event::Restore);

@@ -42,6 +42,7 @@ pub(crate) fn simulate(world: &mut World) {
             return;
         }
     }
+    // Whatever has happened, `abandon` must let a server with a database begin a cluster of one.
     if let Some(id) = (0..SERVERS).find(|id| state.servers[*id].pgdata.is_some()) {
         state.abandon(id, &[id]);
         state.expect_commits(id, "abandon");

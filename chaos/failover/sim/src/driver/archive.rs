@@ -74,12 +74,15 @@ impl Driver {
         let wal = self.keeper.wal().clone();
         let state = self.keeper.persistent_state();
         let end = Position { lsn: wal.end().lsn.align_down(SEGMENT), ..wal.end() };
+        // The inherited WAL begins where the archive is known to end. If that is unknown, or this
+        // era (database) has no base backup yet, the simulation assumes one at `from`.
         let mut from = state.archived.map_or(end, |it| Position { lsn: it.lsn.min(end.lsn), ..it });
         if state.archived.is_none() || !world.archive.backups.contains_key(&state.era) {
             world.archive.backups.insert(state.era, from);
         }
         self.handle(world, Event::Observed(Observation::Archived(Some(from))));
         if world.bug == Some(PlantedBug::NoPlaceholders) {
+            // With this bug, no earlier timeline is left to inherit.
             from.timeline = timeline;
         }
         let mut folder = WalFolder {
@@ -120,8 +123,12 @@ impl Driver {
         if !(is_newest && world.archive_works() && world.reaches_log(self.id) && world.one_in(5)) {
             return;
         }
+        // In a take-over, one site goes on without the other, and skips `TAKE_OVER_GAP` timelines.
+        // The lost site may still fail over, and write to the same archive.
         let take_over = world.generation(self.id).take_overs.last().map(|it| it.timeline);
-        if let Some(first) = take_over.filter(|_| world.one_in(20)) {
+        if let Some(first) = take_over
+            && world.one_in(20)
+        {
             world.fail_over_at_old_site(first - TAKE_OVER_GAP);
         } else if is_complete && world.one_in(50) {
             // Somebody has tested a backup.
@@ -153,7 +160,8 @@ impl Archiving {
         }
         self.backlog.give_up_missing(others);
         self.look_up(world, id);
-        // The status reports a timeline whose number another server has used.
+        // The own history file cannot be archived if another server has used its number. The
+        // status reports that, so it does not count as an unnoticed standstill.
         let can_progress = world.archive_works()
             && answering.len() == others.len()
             && self.archiver.last_failed != Some(WalFile::History(self.timeline));
@@ -171,7 +179,8 @@ impl Archiving {
         }
         for _ in 0..BATCH {
             let Some(name) = self.pg_wal.next_ready() else { return };
-            if self.hangs && name.lsn().is_some() && !self.backlog.has_inherited() {
+            let is_segment = name.lsn().is_some();
+            if self.hangs && is_segment && !self.backlog.has_inherited() {
                 return;
             }
             let content = world.content(id, name);
@@ -196,7 +205,7 @@ impl Archiving {
         for name in Vec::from_iter(self.backlog.lacking(from).take(room)) {
             let data = world.server(from).data.as_ref();
             if data.is_some_and(|it| name.is_whole_in(&it.wal(), SEGMENT))
-                && name.lsn() >= Some(world.first_kept(from))
+                && name.lsn().is_some_and(|lsn| lsn >= world.first_kept(from))
             {
                 self.pg_wal.fetched.insert(name);
             }
@@ -208,12 +217,14 @@ impl Archiving {
     /// operator takes a new base backup.
     fn look_up(&mut self, world: &mut World, id: ServerId) {
         while let Some(PendingLookup { name, needs_lookup }) = self.backlog.next_lookup() {
-            let in_archive = world.archive.files.get(&name).filter(|_| world.archive_works());
+            let in_archive = world.archive.files.get(&name);
+            // A history file, which has no LSN, need only exist. A segment must be equal.
             let is_found = needs_lookup
+                && world.archive_works()
                 && in_archive
                     .is_some_and(|it| name.lsn().is_none() || *it == world.content(id, name));
-            let loss = self.backlog.give_up_reason(name).filter(|_| !is_found);
-            if loss.is_some() && world.bug != Some(PlantedBug::GapUnreported) {
+            let loss = self.backlog.give_up_reason(name);
+            if !is_found && loss.is_some() && world.bug != Some(PlantedBug::GapUnreported) {
                 world.trace(format_args!("server {id} gives up {name:?}: {loss:?}"));
                 let era = world.server(id).persistent.era;
                 let end = world.data(id).end();

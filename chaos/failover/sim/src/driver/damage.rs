@@ -23,6 +23,8 @@ impl Driver {
     /// record at once.
     pub(super) fn watch_replay(&mut self, world: &mut World) {
         let server = world.server(self.id);
+        // `ReadWal` finds the end of the WAL after a start. It waits for ever if PostgreSQL cannot
+        // start a WAL receiver.
         let waits = self.keeper.followed_primary().is_some()
             || (server.lacks_receiver && self.keeper.running_job() == Some(Job::ReadWal));
         if !waits || self.postgres.is_none() || server.postgres_hangs {
@@ -35,6 +37,7 @@ impl Driver {
     }
 
     fn histories(&self, world: &World) -> Histories {
+        // This lists the end of each timeline. All but the last are forks.
         let mut in_file = world.wal(self.id).0;
         let era = self.keeper.persistent_state().era;
         let timeline = in_file.pop().unwrap_or_default().timeline;
@@ -44,14 +47,14 @@ impl Driver {
 
     /// Sends the machine the forks of this server's history that it does not know yet.
     pub(super) fn report_forks(&mut self, world: &mut World) {
-        let own = self
-            .keeper
-            .timeline_history()
-            .filter(|it| world.has_damage && it.0 != self.reported_timeline);
-        let Some((timeline, lines)) = own else { return };
+        let Some((timeline, lines)) = self.keeper.timeline_history() else { return };
+        if !world.has_damage || timeline == self.reported_timeline {
+            return;
+        }
         let Histories { in_machine, .. } = self.histories(world);
         let era = self.keeper.persistent_state().era;
         let forks = history::unreported_forks(timeline, lines, &in_machine);
+        // No timeline has the number 0, so the report is repeated until the machine has all forks.
         self.reported_timeline = if forks.is_empty() { timeline } else { Timeline(0) };
         let command = Command::Forks(ForkReport { from: self.id, era, forks });
         world.mail.send(self.id, LOG, Message::Command(command));
@@ -61,6 +64,7 @@ impl Driver {
     /// a restart.
     pub(super) fn read_wal(&self, world: &mut World) -> JobOutcome {
         if world.server(self.id).files.lacks_checkpoint {
+            // Without its checkpoint, the replay finds no WAL and reaches no consistent state.
             return JobOutcome::Replayed(EndOfWal::default());
         }
         let Histories { timeline, in_file, in_machine } = self.histories(world);
@@ -73,6 +77,7 @@ impl Driver {
             return JobOutcome::NeedsRestart;
         }
         let wal = world.wal(self.id);
+        // With this bug, a damaged record looks like one that a crash has cut short.
         let is_cut = world.bug == Some(PlantedBug::DamageIsEnd);
         JobOutcome::Replayed(EndOfWal {
             wal,

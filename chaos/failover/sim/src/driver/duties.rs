@@ -36,6 +36,7 @@ impl Driver {
         let Some((new, role)) = server.transition.clone() else {
             return self.on_state(world, node);
         };
+        // Only a server that stays out of the new cluster keeps its logical slot.
         server.files.has_logical_slot &= role == TakeOverRole::Closed;
         let former = node.cluster.map(|it| it.sites.generation.clone()).unwrap_or_default();
         let is_copied = server.files.delay.is_none()
@@ -58,6 +59,7 @@ impl Driver {
         };
         let kept = server.era_folders.iter().filter(|(_, it)| it.has_usable_database());
         let held = server.files.delay.is_some_and(|delay| delay.is_held);
+        // The simulation has no commit times: this is 1 while the delayed standby runs, else 0.
         let replayed_us = keeper.runs_as_delayed_standby().into();
         let mut status = keeper.status(ServerStatus {
             running: self.postgres.is_some(),
@@ -69,7 +71,7 @@ impl Driver {
                 ..MembershipStatus::default()
             },
             eras: EraStatus {
-                kept: kept.map(|it| *it.0).collect(),
+                kept: kept.map(|(era, _)| *era).collect(),
                 recorded: Some(server.era_folders.keys().copied().collect()),
                 ..EraStatus::default()
             },
@@ -96,6 +98,7 @@ impl Driver {
         {
             self.handle(world, Event::Observed(Observation::EraPrimaryRuns));
         }
+        // The server reports where the WAL of its databases of other eras ends.
         let tails = world.wal_tails(self.id).into_iter();
         for command in tails
             .filter_map(|(era, it)| self.keeper.kept_database_command(era, it))
@@ -106,6 +109,7 @@ impl Driver {
         if self.keeper.runs_as_delayed_standby() {
             world.server_mut(self.id).files.has_worked = true;
             let delay = &mut world.server_mut(self.id).files.delay;
+            // A delay of 0 is being turned off. It is removed once the cluster no longer lists it.
             delay.take_if(|delay| delay.ms == 0 && self.keeper.registered_delay_ms().is_none());
             self.load_delay(world);
         }
@@ -113,6 +117,7 @@ impl Driver {
         if let Some(primary) =
             self.keeper.followed_primary().filter(|it| world.reaches(self.id, *it))
         {
+            // The standby synchronizes the primary's logical slot.
             let has_slot = world.server(primary).files.has_logical_slot;
             if self.keeper.has_caught_up() && world.has_lease(primary) && world.one_in(5) {
                 world.server_mut(self.id).files.has_logical_slot = has_slot;
@@ -158,9 +163,10 @@ impl Driver {
 
     /// On the primary: adds or removes one vote, and checks that its own site keeps the majority.
     fn adjust_nodes(&self, world: &mut World) {
-        let Some(cluster) = self.keeper.cluster().filter(|_| world.nodes.leaving.is_none()) else {
+        let Some(cluster) = self.keeper.cluster() else { return };
+        if world.nodes.leaving.is_some() {
             return;
-        };
+        }
         if let Some(id) = cluster.members.keys().find(|id| world.nodes.removed.contains(id)) {
             log::apply(world, Command::Forget(*id));
         }
@@ -207,8 +213,11 @@ impl Driver {
         }
         world.gather_left_out(self.id);
         match world.server(self.id).transition.clone() {
+            // The process is already about to end.
             _ if self.replaced_until_ms.is_some() => {}
+            // The take-over or the role differs from the one with which this process has started.
             now if now != self.transition => self.on_request(world, Request::Replaced),
+            // A generation of a higher rank replaces the present one.
             Some((new, TakeOverRole::Founding { change, former_era }))
                 if new.rank() > world.generation_rank() && world.one_in(5) =>
             {
@@ -225,7 +234,9 @@ impl Driver {
                     cluster: Some(Rc::new(cluster)),
                     settings,
                 };
-                world.discard_as_announced(new.rank().1);
+                // The checker stops requiring the commits whose loss the take-over has announced.
+                let (_, take_over_id) = new.rank();
+                world.discard_as_announced(take_over_id);
             }
             _ => {}
         }

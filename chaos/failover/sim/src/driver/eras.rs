@@ -40,6 +40,7 @@ impl Driver {
         let era = operation.era.number;
         let mut step = EraChange::StageDone(operation.stage, String::new());
         match (&operation.kind, operation.stage) {
+            // The new database waits for the operator to accept it.
             (_, OperationStage::Ready) if world.has_operator => return,
             (
                 &OperationKind::Restore { target: RecoveryTarget::Lsn(lsn), .. },
@@ -64,6 +65,7 @@ impl Driver {
         let cluster = self.keeper.cluster()?;
         if world.server(self.id).files.delay.is_some() {
             let own = world.backup_for(self.id, cluster.eras.current.number)?;
+            // A simulated LSN is a count of records.
             let records = own.records.get(..usize::try_from(lsn.0).ok()?)?.to_vec();
             return Some(Data { system: own.system, records });
         }
@@ -76,6 +78,8 @@ impl Driver {
     /// client has committed.
     fn finish_database(&self, world: &mut World, number: Era) -> JobOutcome {
         match self.keeper.operation().map(|it| &it.kind) {
+            // The upgraded database has the same records. The era's number serves as its new system
+            // identifier.
             Some(&OperationKind::Upgrade { links, .. }) => {
                 self.create_era_folder(
                     world,
@@ -129,6 +133,7 @@ impl Driver {
                 );
             }
             Job::SaveEraState(_) => {
+                // The planted bug omits that `pg_upgrade --link` makes the old files unusable.
                 let is_forgotten = bug == Some(PlantedBug::LinkedFilesCount);
                 let state = if is_forgotten {
                     self.keeper.persistent_state()
@@ -143,9 +148,13 @@ impl Driver {
                 let files = server.files;
                 let EraFolder { database, .. } =
                     server.era_folders.get_mut(&era).expect("`SaveEraState` comes first");
-                *database = server.data.take().map(|data| (files, data)).or(database.take());
+                // If the job is repeated, the data directory is already empty.
+                if let Some(data) = server.data.take() {
+                    *database = Some((files, data));
+                }
                 server.files = server.files.without_pgdata();
             }
+            // Only `MoveEraIn` is left.
             _ => return move_era_in(server, era),
         }
         JobOutcome::Done
@@ -154,10 +163,10 @@ impl Driver {
 
 /// Makes the database in an era folder the data directory, if the server has one for `era`.
 fn move_era_in(server: &mut Server, era: Era) -> JobOutcome {
-    let found =
-        server.era_folders.get_mut(&era).map(|folder| (folder.state, folder.database.take()));
-    let (state, content) = found.unzip();
-    if let Some((files, data)) = content.flatten() {
+    let folder = server.era_folders.get_mut(&era);
+    let state = folder.as_ref().map(|folder| folder.state);
+    if let Some((files, data)) = folder.and_then(|folder| folder.database.take()) {
+        // These describe files outside of the data directory, so they stay as they are.
         let Files { saved_config_of, clearing, old_files_worked, .. } = server.files;
         server.files = Files {
             saved_config_of,
@@ -174,6 +183,7 @@ fn move_era_in(server: &mut Server, era: Era) -> JobOutcome {
         }
         server.data = Some(data);
     }
+    // The checker no longer expects a `reinit` that was accepted for the former database.
     server.owes_copy = false;
     JobOutcome::EraMovedIn(state)
 }

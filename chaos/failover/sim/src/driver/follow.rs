@@ -63,12 +63,16 @@ impl Dial {
         if self.next_ms <= now_ms && (may_overlap || self.attempts.is_empty()) {
             self.next_ms = now_ms + millis(pause(Duration::from_millis(now_ms - self.first_ms)));
             if self.attempts.len() == OPEN_MAX {
+                // The oldest stays, because it is the first to get through a long queue.
                 self.attempts.remove(1);
             }
             self.attempts.push(Attempt::new(now_ms));
         }
-        let syns = self.attempts.iter_mut().map(|it| it.sends_syn(now_ms)).filter(|it| *it);
-        syns.count() > 0 && !world.loses_packets(from, to)
+        let mut sends_syn = false;
+        for attempt in &mut self.attempts {
+            sends_syn |= attempt.sends_syn(now_ms);
+        }
+        sends_syn && !world.loses_packets(from, to)
     }
 }
 
@@ -109,6 +113,7 @@ impl Driver {
         let primary = cluster.primary;
         let epoch = cluster.epoch;
         let failover_after = Duration::from_millis(cluster.failover_after_ms.into());
+        // The standby dials after a silence of `after`, and begins anew after dialling for `limit`.
         let Redial { after, limit } = Redial::new(failover_after, cluster.is_async_standby(id));
         if self.pulse_dial.epoch != epoch || primary == id {
             self.pulse_dial = Dial::at(self.now_ms, epoch);
@@ -132,7 +137,8 @@ impl Driver {
     }
 
     pub(super) fn run_receiver(&mut self, world: &mut World) {
-        let (id, pace) = (self.id, world.pace(self.id));
+        let id = self.id;
+        let pace = world.pace(id);
         if world.has_ended(id, Purpose::Wal)
             && matches!(self.timed.receiver, Receiver::Streaming(_))
         {
@@ -159,16 +165,20 @@ impl Driver {
         };
         let keeper = &self.keeper;
         let age_ms = self.now_ms - stream.doubted_ms;
+        let is_async_standby = false;
+        let has_just_returned = age_ms <= TICK_MS;
         if keeper.doubts_primary() {
+            // The primary has been silent for half of `failover_after`.
             stream.backoff_ms = stream.backoff_ms.max(connection.to_primary.pause_ms);
             stream.doubted_ms = self.now_ms;
         } else if age_ms > stream.backoff_ms {
+            // TCP has retransmitted by now.
             stream.backoff_ms = 0;
         } else if replaces_stream(
             Duration::from_millis(stream.backoff_ms),
             keeper.has_unreplayed_wal(),
-            false,
-        ) && (age_ms <= TICK_MS || keeper.activity() == Activity::Idle)
+            is_async_standby,
+            ) && (has_just_returned || keeper.activity() == Activity::Idle)
         {
             world.trace(format_args!("server {} replaces its stream", self.id));
             world.hang_up(self.id, Purpose::Wal);
@@ -178,9 +188,10 @@ impl Driver {
     /// Tells the keeper whether the WAL receiver is blocked or advances. It is called each second.
     pub(super) fn check_traffic(&mut self, world: &mut World) {
         let is_connected = world.connection(self.id, Purpose::Wal).is_some();
-        let (Receiver::Streaming(stream), true) = (&mut self.timed.receiver, is_connected) else {
+        let Receiver::Streaming(stream) = &mut self.timed.receiver else { return };
+        if !is_connected {
             return;
-        };
+        }
         let has_wal = std::mem::take(&mut stream.has_wal);
         if stream.reported_ms.max(stream.since_ms) + SILENT_MS_MAX < self.now_ms {
             self.on_postgres_event(world, PostgresEvent::Blocked);
@@ -212,6 +223,7 @@ impl Driver {
                 dial.restart(self.now_ms + RETRY_MS);
                 self.timed.has_failed_to_connect = true;
             }
+            // The primary has not accepted the connection yet.
             Some(_) => {}
             None => {
                 if dial.advance(world, id, primary) {

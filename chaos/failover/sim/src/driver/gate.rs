@@ -25,16 +25,12 @@ pub(super) const RECORDS_MAX: usize = 8;
 
 impl Driver {
     pub(super) fn on_message(&mut self, world: &mut World, from: ServerId, message: Message) {
+        if world.has_operator && from != LOG && self.is_separated(world, from) {
+            return;
+        }
         let gate = world.server(self.id).gate;
-
         match message {
-            _ if world.has_operator && from != LOG && self.is_separated(world, from) => {}
-            Message::State { .. } if self.jobs.iter().any(|it| it.misses_log) => {}
-            Message::State { state, .. } if !self.store_on_node(world, &state) => {}
-            Message::State { state, job } => {
-                self.on_state(world, state);
-                job.into_iter().for_each(|job| self.on_job_reply(job, None));
-            }
+            Message::State { state, job } => self.on_log_message(world, state, job),
             Message::PausePool(at) => {
                 self.handle(world, Event::Observed(Observation::PauseAsked(at)))
             }
@@ -58,10 +54,11 @@ impl Driver {
                 let age_ms = self.age_ms(world, sent_ms);
                 self.on_input(world, Input::PulseAnswered { from, age_ms, answer: reply });
             }
+            // A fault keeps the next WAL from this standby, with an error or silently.
             Message::Wal { .. } if world.server(self.id).files.lacks_new_wal => {
-                let error = (!world.server(self.id).files.gets_no_error)
-                    .then_some(PostgresEvent::StreamFailed);
-                error.into_iter().for_each(|it| self.on_postgres_event(world, it));
+                if !world.server(self.id).files.gets_no_error {
+                    self.on_postgres_event(world, PostgresEvent::StreamFailed);
+                }
             }
             Message::Wal { epoch, after, records }
                 if gate == (Gate::Follow { primary: from, epoch })
@@ -96,6 +93,21 @@ impl Driver {
         }
     }
 
+    /// Takes a state from the Raft log. It is also the reply to `job`, if one has asked for it.
+    fn on_log_message(&mut self, world: &mut World, state: MachineState, job: Option<JobId>) {
+        if self.jobs.iter().any(|running| running.misses_log) {
+            return;
+        }
+        let is_stored = self.store_on_node(world, &state);
+        if !is_stored {
+            return;
+        }
+        self.on_state(world, state);
+        if let Some(job) = job {
+            self.on_job_reply(job, None);
+        }
+    }
+    
     /// Whether a cut between the sites, or a take-over, separates this server from another.
     fn is_separated(&self, world: &World, other: ServerId) -> bool {
         world.is_line_cut(other, self.id)
@@ -134,10 +146,8 @@ impl Driver {
     /// has, so they may have waited for the flush of the voter `from`.
     fn send_wal_to_non_voters(&self, world: &mut World, epoch: Epoch, from: ServerId) {
         for (to, position) in &self.standbys {
-            if world.server(*to).replayed.is_some()
-                && self.keeper.is_voter(from)
-                && !self.keeper.is_voter(*to)
-            {
+            let has_fresh_reads = world.server(*to).replayed.is_some();
+            if has_fresh_reads && self.keeper.is_voter(from) && !self.keeper.is_voter(*to) {
                 self.send_wal(world, epoch, *to, *position);
             }
         }
@@ -152,9 +162,11 @@ impl Driver {
     fn store_on_node(&mut self, world: &mut World, state: &MachineState) -> bool {
         let rank = state.cluster.as_ref().map(|it| it.sites.generation.rank()).unwrap_or_default();
         let server = world.server_mut(self.id);
-        if server.transition != self.transition
-            || self.transition.iter().any(|it| it.0.rank() != rank)
-        {
+        // A `transition` is a take-over in progress, and the rank identifies its Raft cluster. This
+        // process knows only the transition with which it has started.
+        let awaits_restart = server.transition != self.transition;
+        let is_other_cluster = self.transition.as_ref().is_some_and(|(new, _)| new.rank() != rank);
+        if awaits_restart || is_other_cluster {
             return false;
         }
         (server.transition, self.transition) = (None, None);
@@ -186,11 +198,14 @@ impl Driver {
         if let Some(reply) =
             self.step_keeper(world, Event::Protocol(Input::Pulse(pulse))).pulse_reply
         {
+            // An intact standby could replace a primary with a defect, such as a missing library. A
+            // blank one may have forgotten commits.
             let is_intact =
                 self.keeper.is_intact() == Some(true) && world.bug != Some(PlantedBug::NeverIntact);
             let is_blank = self.keeper.is_blank();
             let progress = self.keeper.activity();
             let reply = Message::PulseReply { reply, is_intact, is_blank, progress, sent_ms };
+            // Connections exist only on a busy day, a run in which links and disks take time.
             match world.connection(self.id, Purpose::Pulses) {
                 Some(connection) => connection.to_primary.push(reply),
                 None => world.mail.send(self.id, from, reply),

@@ -2,7 +2,7 @@
 //! start, a promotion or a rewind. Each job takes a random time, and can fail, hang, be canceled,
 //! or be cut short by a crash. Most have their effect on the [`World`] when they end.
 //!
-//! `keeper.job()` is `None` while a canceled job still runs.
+//! `keeper.running_job()` is `None` while a canceled job still runs.
 
 use pgraft_failover::{Epoch, Lsn, OperationStage, Position, Timeline};
 use pgraft_model_postgres::Data;
@@ -63,6 +63,7 @@ impl Driver {
         let longest_ms = if world.one_in(slow_one_in) && !world.is_busy { 1_500 } else { 15 };
         let since_ms = self.now_ms;
         let mut due_ms = self.now_ms + world.draw(0..=longest_ms);
+        // Whether this server is the first primary after a restore or a major upgrade.
         let begins_era = self
             .keeper
             .operation()
@@ -114,9 +115,9 @@ impl Driver {
     pub(super) fn cancel_job(&mut self, world: &mut World, id: JobId) {
         // An event at the end of a job can cancel that very job.
         let Some(work) = self.jobs.iter_mut().find(|it| it.id == id) else { return };
-        work.fails |= std::mem::take(&mut work.awaits_reply)
-            || matches!(work.job, Job::Stop(_))
-            || world.one_in(2);
+        // A job that still waits for a reply has no effect, nor has a stop. Others have it by luck.
+        let was_waiting = std::mem::take(&mut work.awaits_reply);
+        work.fails |= was_waiting || matches!(work.job, Job::Stop(_)) || world.one_in(2);
         work.is_forgotten = world.bug == Some(PlantedBug::CanceledJobGoesOn);
         work.due_ms = self.now_ms + world.draw(0..=200);
         if work.is_forgotten {
@@ -152,15 +153,16 @@ impl Driver {
             .lasting_fault
             .as_ref()
             .is_some_and(|it| *it == LastingFault::Hangs(work.job.name()));
+        let is_canceled = self.keeper.running_job().is_none();
+        // An arm that returns leaves the job running.
         match work.job {
-            Job::Stop(how) if how == StopMode::Immediate || self.keeper.running_job().is_none() => {
-            }
+            Job::Stop(how) if how == StopMode::Immediate || is_canceled => {}
             Job::Stop(_) if hangs || server.postgres_hangs => return,
-            Job::ReadWal if server.files.fails_in_replay && self.keeper.running_job().is_some() => {
+            Job::ReadWal if server.files.fails_in_replay && !is_canceled => {
                 self.on_postgres_event(world, PostgresEvent::ReplayFailed);
                 return self.on_request(world, Request::CrashOfPostgres);
             }
-            Job::ReadWal if server.lacks_receiver && self.keeper.running_job().is_some() => return,
+            Job::ReadWal if server.lacks_receiver && !is_canceled => return,
             _ if hangs && age_ms < STUCK_MS => return,
             _ if hangs => {
                 work.due_ms = self.now_ms + 1_000;
@@ -177,9 +179,9 @@ impl Driver {
         let SimulatedJob { id, job, source, awaits_reply, fails, is_forgotten, .. } =
             self.jobs.remove(index);
         let outcome = match job {
-            Job::Stop(_) if self.keeper.running_job().is_none() => JobOutcome::Done,
+            Job::Stop(_) if is_canceled => JobOutcome::Done,
             Job::Stop(how) => self.stop(world, how),
-            Job::Rewind(_) => self.rewind(world, source.filter(|_| !fails)),
+            Job::Rewind(_) => self.rewind(world, if fails { None } else { source }),
             _ if fails || awaits_reply => JobOutcome::Failed("I/O error".to_owned()),
             _ => self.perform(world, id, job, source.map(|source| source.data)),
         };
@@ -271,10 +273,10 @@ impl Driver {
             self.stop_logical_replication(world);
         }
         if world.has_operator && matches!(job, Job::InspectPgdata | Job::Configure(_)) {
-            let new =
-                self.keeper.delay_ms().filter(|_| job != Job::InspectPgdata).map(ReplayDelay::new);
             let files = &mut world.server_mut(self.id).files;
-            files.delay = files.delay.or(new);
+            if job != Job::InspectPgdata && files.delay.is_none() {
+                files.delay = self.keeper.delay_ms().map(ReplayDelay::new);
+            }
             self.load_delay(world);
         }
     }
@@ -287,7 +289,9 @@ impl Driver {
         let limits = world.limits;
         let archive_has_wal = mode == StartMode::Archive && world.one_in(2);
         let Files { is_mixed, config_of, .. } = world.server(self.id).files;
-        if is_mixed || config_of != world.server(self.id).expected_files.or(config_of) {
+        let expected = world.server(self.id).expected_files;
+        let has_wrong_config = expected.is_some() && config_of != expected;
+        if is_mixed || has_wrong_config {
             let how = format!("server {} starts with {:?}", self.id, world.server(self.id).files);
             world.violate(Property::WholeFiles, &how);
         }
@@ -317,6 +321,8 @@ impl Driver {
         timeline: Timeline,
         has_rare_fault: bool,
     ) -> JobOutcome {
+        // A promotion to a wrong timeline costs the server its data directory. So the fault is left
+        // out if no other server is sure to have all acknowledged commits.
         if has_rare_fault
             && self.keeper.running_job().is_some()
             && !world.needs_an_operator(Some(self.id))
@@ -352,7 +358,10 @@ impl Driver {
             Default::default();
         let server = world.server_mut(self.id);
         (self.timed, server.pace.has_frozen_receiver) = Default::default();
-        server.replayed = server.replayed.and(Some(Lsn::INVALID));
+        // `None` means that the server offers no fresh reads, which a restart does not change.
+        if server.replayed.is_some() {
+            server.replayed = Some(Lsn::INVALID);
+        }
         server.lease_until_ms = 0;
     }
 
@@ -365,6 +374,7 @@ impl Driver {
         };
         log::apply(world, command);
         let end = world.data(self.id).end();
+        // Each simulated record has the length 1.
         JobOutcome::LastRecord(Position { lsn: end.lsn - 1, ..end })
     }
 }

@@ -50,6 +50,8 @@ impl Driver {
             return;
         };
         let leads = keeper.gate() == Gate::Lead { epoch: connection.epoch };
+        // Whether a new connection can be accepted, and whether an accepted one must end. Pulses
+        // connect during the promotion already, so that the standbys hear of a slow one.
         let (is_ready, is_over) = match purpose {
             Purpose::Pulses => (
                 leads || keeper.announcement() == Some(Input::Promoting(connection.epoch)),
@@ -83,7 +85,9 @@ impl Driver {
         if hangs || self.now_ms < connection.free_ms || connection.to_standby.len() >= WINDOW {
             return;
         }
-        let (epoch, after) = (connection.epoch, connection.sent);
+        let epoch = connection.epoch;
+        let after = connection.sent;
+        // A slow link carries one record in `link_ms`.
         let records = self.sendable(world, to, after, if link_ms > 0 { 1 } else { RECORDS_MAX });
         if let (Some(last), Some(connection)) = (records.last(), world.connection(to, Purpose::Wal))
         {
@@ -99,9 +103,11 @@ impl Driver {
         if flushed.timeline != self.keeper.flushed().timeline {
             return self.on_input(world, Input::Flushed(from, flushed));
         }
-        if self.standbys.insert(from, flushed) < Some(flushed) {
+        let previous = self.standbys.insert(from, flushed);
+        if previous.is_none_or(|previous| previous < flushed) {
             self.on_input(world, Input::Flushed(from, flushed));
         }
+        // With read leases, commits also wait for the replay on standbys.
         if self.keeper.read_lease_ms() > 0 {
             self.on_input(world, Input::Replayed(from, applied));
         }
@@ -117,6 +123,8 @@ impl Driver {
         })
     }
 
+    /// Begins a commit if a client is free, and flushes it when the disk is done. A commit takes
+    /// one LSN, so the WAL beyond `commit_lsn` counts the waiting clients.
     pub(super) fn serve_clients(&mut self, world: &mut World) {
         if self.keeper.serving_port().is_some()
             && self.keeper.flushed().lsn < self.keeper.commit_lsn() + CLIENTS
@@ -125,7 +133,8 @@ impl Driver {
         {
             self.timed.commit_ms.get_or_insert(self.now_ms);
         }
-        if self.timed.commit_ms.take_if(|since_ms| world.has_synced(self.id, *since_ms)).is_some() {
+        if self.timed.commit_ms.is_some_and(|since_ms| world.has_synced(self.id, since_ms)) {
+            self.timed.commit_ms = None;
             self.flush(world, Change::Commit);
         }
     }

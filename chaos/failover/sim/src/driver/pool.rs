@@ -51,8 +51,9 @@ impl Driver {
             world,
             Observed(Observation::PoolAnswered { call, has_succeeded: seems_to_work }),
         );
-        if let (PoolCall::Resume(epoch @ Some(_)), true) = (call, works) {
-            world.server_mut(self.id).pool_leads_to = epoch;
+        // The epoch names the primary. A call without one leaves the pool's target as it is.
+        if works && let PoolCall::Resume(Some(epoch)) = call {
+            world.server_mut(self.id).pool_leads_to = Some(epoch);
         }
     }
 }

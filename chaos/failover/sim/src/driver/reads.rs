@@ -3,7 +3,8 @@
 //! The standby regularly asks the primary for a read lease. While that lasts, the primary
 //! acknowledges only commits that the standby has replayed. Without a lease, the reply serves as a
 //! read index, as in Raft. The keeper (the decisions of one server) runs the protocol; this file
-//! carries its messages, and calls the checks.
+//! carries its messages, and calls the checks. It also simulates the replay, and an operator who
+//! sometimes turns fresh reads off.
 
 use pgraft_failover::{Epoch, ServerId};
 use pgraft_supervisor::keeper::Event::Protocol;
@@ -25,7 +26,7 @@ pub(super) struct LeaseClient {
     connection: u64,
     /// When the unanswered request was sent.
     requested_ms: Option<u64>,
-    /// When the next request is sent.
+    /// When the next request is sent: soon after a reply, or after a timeout without one.
     due_ms: u64,
     /// Until then, the operator has turned the lease off.
     declines_until_ms: u64,
@@ -36,10 +37,12 @@ impl Driver {
     /// opens a new connection. Half of all connections decline leases in their first second.
     pub(super) fn request_read_lease(&mut self, world: &mut World) {
         let server = world.server(self.id);
+        // `replayed` is `None` on a server that offers no fresh reads.
         let (Gate::Follow { primary, epoch }, Some(mut lsn)) = (server.gate, server.replayed)
         else {
             return;
         };
+        // The replay catches up in two of three ticks. Busy runs time it in the module `timed`.
         if !world.is_busy && !server.postgres_hangs && !world.one_in(3) {
             lsn = world.data(self.id).end().lsn;
             world.server_mut(self.id).replayed = Some(lsn);
@@ -50,16 +53,20 @@ impl Driver {
         if self.now_ms < self.lease_client.due_ms {
             return;
         }
-        if self.lease_client.requested_ms.replace(self.now_ms).is_some()
-            || self.lease_client.connection == 0
-        {
+        let was_unanswered = self.lease_client.requested_ms.is_some();
+        let is_first = self.lease_client.connection == 0;
+        self.lease_client.requested_ms = Some(self.now_ms);
+        if was_unanswered || is_first {
             self.lease_client.connection = world.draw(1..=u64::MAX);
-            self.lease_client.declines_until_ms =
-                self.now_ms + self.lease_client.connection % 2 * 1_000;
+            // The parity of the random id serves as a coin.
+            let declines_ms = if self.lease_client.connection % 2 == 1 { 1_000 } else { 0 };
+            self.lease_client.declines_until_ms = self.now_ms + declines_ms;
         }
         self.lease_client.due_ms = self.now_ms + u64::from(READ_LEASE_MS_MAX);
         self.on_input(world, Input::Replayed(self.id, lsn));
         let declines_lease = self.now_ms < self.lease_client.declines_until_ms;
+        // The number of acknowledgements serves as the clock: it tells the checker which commits a
+        // read must show.
         self.on_input(
             world,
             Input::RequestingLease { at: world.acknowledgements(), declines_lease },
@@ -78,11 +85,12 @@ impl Driver {
             self.on_input(world, Input::FreshReadsOff);
         }
         let connection = std::mem::take(&mut self.lease_client).connection;
+        let give_back = LeaseRequest::default();
         self.lease_client.due_ms = self.now_ms + world.draw(0..=u64::from(READ_LEASE_MS_MAX));
         world.mail.send(
             self.id,
             primary,
-            Message::LeaseRequest { epoch, connection, request: LeaseRequest::default() },
+            Message::LeaseRequest { epoch, connection, request: give_back },
         );
     }
 
@@ -102,11 +110,16 @@ impl Driver {
     }
 
     pub(super) fn on_lease_grant(&mut self, world: &mut World, connection: u64, grant: LeaseGrant) {
-        if let Some(asked_ms) =
-            self.lease_client.requested_ms.take_if(|_| self.lease_client.connection == connection)
+        if self.lease_client.connection != connection {
+            // The grant is late, and its connection has been replaced.
+            return;
+        }
+        if let Some(asked_ms) = self.lease_client.requested_ms.take()
         {
             self.lease_client.due_ms = self.now_ms + u64::from(LEASE_REQUEST_MS);
             if world.bug == Some(PlantedBug::IndexTimedAtAnswer) {
+                // The bug dates the request anew, so its read index also counts for reads that
+                // began after it was sent. The index matters only without a lease.
                 let at = world.acknowledgements();
                 self.on_input(world, Input::RequestingLease { at, declines_lease: true });
             }

@@ -33,6 +33,8 @@ impl Driver {
         }
         self.check_pgdata_unused(world);
         let server = world.server(self.id);
+        // A base backup is justified by an earlier fault (`may_be_copied`), by half-changed files
+        // (`is_mixed`), or by an accepted `reinit` (`owes_copy`).
         let is_needless =
             server.data.is_some() && !server.files.may_be_copied && !server.files.is_mixed;
         if matches!(job, Job::ClearFolders(_))
@@ -51,6 +53,8 @@ impl Driver {
         }
         server.files.is_mixed = server.data.is_some();
         if job == Job::ClearFolders(Clearing::MoveAside) {
+            // Only one set of old files is kept. A base backup that has never worked must not
+            // displace files that have.
             let replaces_better =
                 server.files.old_files_worked == Some(true) && server.files.is_new_copy();
             server.files.old_files_worked = None;
@@ -80,7 +84,8 @@ impl Driver {
         let files = &mut server.files;
         let failure = |it| JobOutcome::RewindFailed(it, "error".to_owned());
         files.lacks_old_wal |= loses_wal;
-        files.may_be_copied |= files.lacks_old_wal || self.keeper.running_job().is_none();
+        let is_canceled = self.keeper.running_job().is_none();
+        files.may_be_copied |= files.lacks_old_wal || is_canceled;
         files.is_mixed = source.is_none() && is_broken;
         match (source, &mut server.data) {
             (None, _) if is_broken => {
@@ -96,10 +101,13 @@ impl Driver {
                 _ => failure(RewindResult::Unchanged),
             },
             (Some(PrimaryData { data: source, is_checkpointed }), Some(data)) => {
+                // Before the new primary's first checkpoint, `pg_rewind` succeeds but rewinds
+                // nothing. The checker must not excuse the base backup that this bug causes.
                 if is_checkpointed {
                     data.rewind_to(&source);
                 }
                 files.may_be_copied |= bug != Some(PlantedBug::NoCheckpoint);
+                // `pg_rewind` also overwrites the server's own files, such as its configuration.
                 files.marker = None;
                 files.config_of = None;
                 files.has_backup_label = true;
@@ -117,6 +125,7 @@ impl Driver {
         source: Option<Data>,
     ) -> JobOutcome {
         let system = world.draw(0..=u64::MAX);
+        // A backup from the operator's `copy_command` may lack the WAL for its first start.
         let lacks_checkpoint = job == Job::RunCopyCommand && world.one_in(3);
         if !matches!(job, Job::CheckSpace(_) | Job::SendUnarchivedWal(_) | Job::RequestFlush(_)) {
             self.check_pgdata_unused(world);
@@ -187,15 +196,21 @@ impl Driver {
             self.check_deletion(world);
         }
         let server = world.server_mut(self.id);
+        // The move was recorded but has not begun, so the old files are still in place.
         if is_leaving && server.files.clearing.is_none() {
             return self.write_marker(world);
         }
-        let aside = server.moved_aside.clone().filter(|_| bug != Some(PlantedBug::NoWayBack));
-        let Some((files, data)) = aside else { return JobOutcome::HasOldFiles(false) };
+        if bug == Some(PlantedBug::NoWayBack) {
+            return JobOutcome::HasOldFiles(false);
+        }
+        let Some((files, data)) = server.moved_aside.clone() else {
+            return JobOutcome::HasOldFiles(false);
+        };
         if job == Job::RemoveFailedCopy {
             let moved =
                 Files { clearing: Some(ClearingStage::Moved), ..server.files.without_pgdata() };
-            (server.data, server.files) = (None, moved);
+            server.data = None;
+            server.files = moved;
             return JobOutcome::HasOldFiles(true);
         }
         server.data = Some(data);

@@ -32,7 +32,9 @@ impl Driver {
         let id = self.id;
         let settings = &self.keeper.settings_state().clone();
         let leads = matches!(world.server(id).gate, Gate::Lead { .. });
-        if let Some(task) = settings.task.as_ref().filter(|_| leads)
+        // The gate (replication proxy) is open while a server works as primary or standby.
+        if leads
+            && let Some(task) = &settings.task
             && let Some(command) = self.task_watchdog.on_elapsed(
                 settings,
                 elapsed_ms,
@@ -41,9 +43,14 @@ impl Driver {
         {
             world.mail.send(id, LOG, Message::Command(Command::Order(command)));
         }
+        // A standby may restart only if so many others are left to confirm commits.
         let standbys_needed = self.keeper.cluster().map_or(0, |it| it.rule.standbys);
-        match self.keeper.next_settings_action().filter(|_| self.postgres.is_some()) {
+        let action =
+            if self.postgres.is_some() { self.keeper.next_settings_action() } else { None };
+        match action {
             Some(RolloutAction::Verify(number)) => {
+                // A simulated version has no values, only an effect. One that prevents a start
+                // passes here, and fails in the trial start.
                 let (version, _) = world.settings_versions[&number];
                 let result = match version {
                     SettingsEffect::ShutsOut => {

@@ -58,7 +58,10 @@ impl Driver {
                 self.run_receiver(world);
                 self.replay(world);
                 let server = world.server_mut(self.id);
-                server.replayed = server.replayed.and(Some(server.pace.replayed));
+                let has_fresh_reads = server.replayed.is_some();
+                if has_fresh_reads {
+                    server.replayed = Some(server.pace.replayed);
+                }
             }
         }
         self.serve_standbys(world);
@@ -75,6 +78,8 @@ impl Driver {
                 self.watch_silence(world);
             }
         }
+        // On a busy day, the `due_ms` of a write is the time at which it begins to wait for the
+        // disk.
         let mut writes =
             self.timed.probe_ms.iter().chain(self.state_write.iter().map(|it| &it.due_ms));
         if self.is_every(SECOND_MS) && writes.any(|since_ms| since_ms + STUCK_MS < self.now_ms) {
@@ -94,6 +99,8 @@ impl Driver {
             self.timed.record_ms = self.now_ms;
         } else if self.timed.record_ms + pace.replay_ms <= self.now_ms {
             let next = end.min(pace.replayed + if pace.replay_ms > 0 { 1 } else { REPLAY_RECORDS });
+            // The record creates a tablespace whose folder is missing, so PostgreSQL crashes. The
+            // replay is blamed only after a start has failed, too.
             if pace.lacks_folder_at.is_some_and(|lsn| lsn <= next) {
                 if self.keeper.has_failed_to_start() {
                     self.on_postgres_event(world, PostgresEvent::ReplayFailed);
@@ -111,7 +118,8 @@ impl Driver {
             // The tables have no disk of their own.
             self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::DataDisks));
         }
-        if self.timed.probe_ms.take_if(|it| world.has_synced(self.id, *it)).is_some() {
+        if self.timed.probe_ms.is_some_and(|since_ms| world.has_synced(self.id, since_ms)) {
+            self.timed.probe_ms = None;
             self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::WalDisk));
         } else if self.is_every(PROBE_MS.into())
             && self.timed.probe_ms.is_some_and(|it| it < self.now_ms)
@@ -161,13 +169,15 @@ impl Driver {
     fn check_replay(&mut self, world: &mut World) {
         let lsn = world.pace(self.id).replayed;
         let data = world.data(self.id);
-        let Some(replayed) = data.prefix(lsn).filter(|_| self.timed.promoted_in.is_none()) else {
+        let Some(replayed) = data.prefix(lsn) else { return };
+        if self.timed.promoted_in.is_some() {
             return;
-        };
+        }
         let has_record = lsn < data.end().lsn;
         let mut is_stuck = false;
         if self.is_every(SECOND_MS) {
             self.on_postgres_event(world, PostgresEvent::ReplayableUpTo(replayed.end));
+            // Without a live primary, the end is 0, so the standby is not behind.
             let end = self.keeper.live_primary_wal_end().unwrap_or_default();
             let awaits_primary = std::mem::take(&mut self.timed.has_failed_to_connect)
                 || self.keeper.flushed() >= end;
@@ -177,6 +187,8 @@ impl Driver {
                 && self.keeper.followed_primary().is_some()
                 && (has_record || !awaits_primary);
         }
+        // The job `ReadWal` replays the local WAL after a start. A waiting WAL receiver shows that
+        // the replay has reached the end.
         if self.is_every(REPLAY_POLL_MS) && self.keeper.running_job() == Some(Job::ReadWal) {
             let stands_still = std::mem::replace(&mut self.timed.polled, lsn) == lsn;
             is_stuck = stands_still && !matches!(self.timed.receiver, Receiver::Waiting(_));
@@ -194,6 +206,7 @@ impl Driver {
         let is_frozen = world.pace(self.id).has_frozen_receiver;
         match job {
             Job::AwaitCluster | Job::ReadClusterState | Job::Drain | Job::FindArchive => false,
+            // The job is canceled.
             Job::ReadWal | Job::Stop(_) if self.keeper.running_job().is_none() => false,
             Job::ReadWal => !matches!(self.timed.receiver, Receiver::Waiting(_)),
             _ if !world.has_synced(self.id, since_ms) => true,
@@ -208,12 +221,14 @@ impl Driver {
     pub(super) fn perform_on_busy_day(&mut self, world: &mut World, job: Job) {
         match job {
             Job::Start(_) => {
+                // The replay begins again at the start of its segment. LSN 1 ends the first record.
                 let restartpoint = world.pace(self.id).replayed.min(world.data(self.id).end().lsn);
                 world.server_mut(self.id).pace.replayed =
                     world.segment_start(restartpoint.max(Lsn(1)));
             }
             Job::Promote(_) => self.timed.promoted_in = Some(self.keeper.epoch()),
             Job::PrepareShutdown => self.switch_wal(world),
+            // These jobs create a missing tablespace folder, except with the planted bug.
             Job::CheckSpace(_) if world.bug == Some(PlantedBug::FolderOnlyByCopy) => {}
             Job::CheckSpace(_) | Job::ClearFolders(_) => {
                 world.server_mut(self.id).pace.lacks_folder_at = None

@@ -24,6 +24,8 @@ impl State<'_> {
         let server = &self.servers[id];
         let first = &self.clusters[number].genesis.members;
         let process = server.process.unwrap_or_default();
+        // A founder must listen for `LISTEN_MS`. It could know of its cluster if that has reached
+        // it for so long, or since its start, or if its database has been in a cluster with others.
         let was_reached =
             u64::from(process.contacts) * STEP_MS >= process.age_ms.min(pgraft_founding::LISTEN_MS);
         if !is_announced && (was_reached || server.pgdata.iter().any(|it| it.was_shared)) {
@@ -32,7 +34,8 @@ impl State<'_> {
         }
         let Some(own) = &server.pgdata else { return };
         let Some(all) = own.cluster.and_then(|it| self.clusters[it].acknowledged) else { return };
-        // Of two recoveries by hand, the operator chooses one.
+        // Only a database that a cluster has started (`is_marked`) counts. Between databases that
+        // were recovered by hand, the operator chooses.
         let has_all = |id: &usize| {
             self.servers[*id].pgdata.iter().any(|it| it.files.is_marked && it.data.contains(all))
         };

@@ -5,7 +5,7 @@
 use pgraft_failover::Timeline;
 use pgraft_founding::{Files, Origin};
 
-use super::state::{Genesis, Pgdata, Process, SERVERS, State};
+use super::state::{Genesis, NEVER_RAN, Pgdata, Process, SERVERS, State};
 
 /// `abandon` skips so many timelines.
 const ABANDON_GAP: u32 = 100;
@@ -56,6 +56,7 @@ const ACTIONS: [Action; 18] = {
 impl State<'_> {
     pub(super) fn act(&mut self) {
         let action = self.world.pick(&ACTIONS);
+        // The low ids are the first members, so they are hit more often.
         let id = self.world.pick(&[0, 0, 0, 1, 1, 2, 3, 4]);
         let list = Vec::from_iter((id..id + self.world.pick(&[1, 2, 3])).map(|it| it % SERVERS));
         self.world.trace(format_args!("{action:?} on server {id}, with the list {list:?}"));
@@ -114,10 +115,13 @@ impl State<'_> {
     /// A recovery by hand begins a timeline above all that the archive has.
     fn restore_backup(&mut self, id: usize) {
         let mut backup = self.backup.clone();
-        if let Some(it) = backup.as_mut().filter(|_| self.world.one_in(2)) {
+        if let Some(it) = &mut backup
+            && self.world.one_in(2)
+        {
             let timelines = self.clusters.iter().map(|it| it.timeline);
             it.data
                 .append(timelines.fold(it.data.end().timeline, Timeline::max) + 1, self.random());
+            // The recovered database shows no sign of a backup or of a cluster.
             it.files = Files::default();
         }
         self.lose_both(id);
@@ -128,10 +132,12 @@ impl State<'_> {
     fn add(&mut self, on: usize) {
         let is_free = |id: &usize| self.clusters.iter().all(|it| !it.members.contains_key(id));
         let cluster = self.cluster_of(on).filter(|it| self.majority(on, *it).is_some());
-        if let Some((cluster, id)) = cluster.zip((0..SERVERS).find(is_free)) {
+        if let Some(cluster) = cluster
+            && let Some(id) = (0..SERVERS).find(is_free)
+        {
             self.lose_both(id);
             self.servers[id].first_members.clear();
-            self.clusters[cluster].members.insert(id, 0);
+            self.clusters[cluster].members.insert(id, NEVER_RAN);
         }
     }
 
@@ -142,7 +148,7 @@ impl State<'_> {
             self.clusters[*it].members.contains_key(&id) && self.majority(id, *it).is_some()
         };
         let is_out = self.servers[id].process.is_some() && self.node(id).is_none();
-        if let Some(cluster) = (0..self.clusters.len()).rfind(accepts).filter(|_| is_out) {
+        if is_out && let Some(cluster) = (0..self.clusters.len()).rfind(accepts) {
             self.join(id, cluster);
         }
     }
@@ -152,6 +158,7 @@ impl State<'_> {
         let content = self.random();
         let Some(pgdata) = &mut self.servers[id].pgdata else { return };
         pgdata.data.append(pgdata.data.end().timeline + ABANDON_GAP, content);
+        // `abandon` leaves a file that allows one founding.
         pgdata.files = Files { is_released: true, ..Files::default() };
         pgdata.cluster = None;
         self.servers[id].is_announced = true;

@@ -12,7 +12,7 @@ use pgraft_founding::{
 };
 use pgraft_model_postgres::Data;
 
-use super::state::{Cluster, Genesis, Node, Pgdata, Process, STEP_MS, State};
+use super::state::{Cluster, Genesis, NEVER_RAN, Node, Pgdata, Process, STEP_MS, State};
 use crate::planted_bug::PlantedBug;
 
 /// A founder with an existing database skips so many timelines.
@@ -26,13 +26,14 @@ impl State<'_> {
     }
 
     pub(super) fn advance(&mut self, id: usize) {
-        let Some(mut process) = self.servers[id].process.filter(|_| !self.servers[id].is_excluded)
-        else {
+        let Some(mut process) = self.servers[id].process else { return };
+        if self.servers[id].is_excluded {
             return;
-        };
+        }
         process.age_ms += STEP_MS;
         let call =
             self.call(id).filter(|_| process.age_ms >= FIRST_CALL_MS || self.world.one_in(3));
+        // The process remembers its most serious call. `None` is less than any call.
         process.call = process.call.max(call);
         process.contacts = if self.is_contacted(id) { process.contacts + 1 } else { 0 };
         self.servers[id].process = Some(process);
@@ -41,8 +42,10 @@ impl State<'_> {
         let members = node.cluster.map(|it| self.clusters[it].members.len());
         let stage = members.map_or(Stage::Electing, |members| Stage::Running { members });
         let is_forgotten = self.has_bug(PlantedBug::OriginForgotten);
+        // The past says whether a call may close the node: only if it has founded its cluster
+        // because of its settings alone.
         let past = if is_forgotten { Origin::Settings } else { node.origin }.past_of_node();
-        let call = call.filter(|_| !self.has_bug(PlantedBug::CallsIgnored));
+        let call = if self.has_bug(PlantedBug::CallsIgnored) { None } else { call };
         match (self.decide(id, stage, past, call), node.cluster) {
             (Decision::Refuse(_), _) => self.exclude(id),
             (_, None) => self.elect(id, &node.genesis),
@@ -70,6 +73,7 @@ impl State<'_> {
             Stage::Running { .. } => "Running",
         };
         let text = format!("{decision:?}");
+        // The kind is the reason in the parentheses, or the whole text if it has none.
         let kind = text.split(['(', ')']).take(2).last().unwrap_or_default();
         self.world.outcome.plans.insert(format!("{stage} {kind}"));
         decision
@@ -83,10 +87,11 @@ impl State<'_> {
 
     /// The most serious call of a node that this server does not have as a member.
     fn call(&self, id: usize) -> Option<Call> {
-        let (genesis, own) = (self.genesis(id), self.node(id));
+        let genesis = self.genesis(id);
+        let own = self.node(id);
         let incarnation_at = |node: &Node, member: usize| match node.cluster {
             Some(cluster) => self.clusters[cluster].members.get(&member).copied(),
-            None => node.genesis.members.contains(&member).then_some(0),
+            None => node.genesis.members.contains(&member).then_some(NEVER_RAN),
         };
         let calls = self.reachable_nodes(id).filter_map(|(from, caller)| {
             let called = incarnation_at(caller, id)?;
@@ -94,7 +99,8 @@ impl State<'_> {
             if has_same_genesis && own.is_some_and(|it| incarnation_at(it, from).is_some()) {
                 return None;
             }
-            let knows_other_files = called != 0 && own.is_none_or(|it| it.incarnation != called);
+            let knows_other_files =
+                called != NEVER_RAN && own.is_none_or(|it| it.incarnation != called);
             Caller { has_cluster: caller.cluster.is_some(), has_same_genesis, knows_other_files }
                 .call()
         });
@@ -116,7 +122,7 @@ impl State<'_> {
         match self.decide(id, stage, past, call) {
             Decision::Found => self.create_node(id, genesis, Origin::of(past)),
             Decision::Join => {
-                let expects = |it: &usize| self.clusters[*it].members.get(&id) == Some(&0);
+                let expects = |it: &usize| self.clusters[*it].members.get(&id) == Some(&NEVER_RAN);
                 let cluster =
                     self.reachable_nodes(id).filter_map(|(_, it)| it.cluster).find(expects);
                 cluster.into_iter().for_each(|it| self.join(id, it));
@@ -139,10 +145,11 @@ impl State<'_> {
             |(id, it): &(usize, &Node)| it.genesis == *genesis && genesis.members.contains(id);
         let peers = Vec::from_iter(self.reachable_nodes(id).filter(is_peer).map(|(id, _)| id));
         match peers.iter().find_map(|it| self.cluster_of(*it)) {
-            Some(it) if self.clusters[it].members[&id] == 0 => self.enter_cluster(id, it),
+            Some(it) if self.clusters[it].members[&id] == NEVER_RAN => self.enter_cluster(id, it),
+            // The cluster knows this member with earlier files.
             Some(_) => self.exclude(id),
             None if 2 * peers.len() > genesis.members.len() => {
-                let members = genesis.members.iter().map(|id| (*id, 0)).collect();
+                let members = genesis.members.iter().map(|id| (*id, NEVER_RAN)).collect();
                 self.clusters.push(Cluster {
                     genesis: genesis.clone(),
                     members,
@@ -155,10 +162,10 @@ impl State<'_> {
     }
 
     fn database(&self, id: usize) -> Database {
-        let pgdata = self.servers[id].pgdata.as_ref();
-        let Some(Pgdata { data, files, .. }) =
-            pgdata.filter(|_| !self.has_bug(PlantedBug::WalNotCompared))
-        else {
+        if self.has_bug(PlantedBug::WalNotCompared) {
+            return Database::Empty;
+        }
+        let Some(Pgdata { data, files, .. }) = &self.servers[id].pgdata else {
             return Database::Empty;
         };
         let ends =
@@ -190,6 +197,7 @@ impl State<'_> {
         let keeps_consent = self.has_bug(PlantedBug::ConsentKept);
         let new = Pgdata { data, files: Files::default(), cluster: None, was_shared: false };
         let pgdata = self.servers[id].pgdata.get_or_insert(new);
+        // The file of `abandon` allows only one founding.
         pgdata.files.is_released &= keeps_consent;
         self.clusters[cluster].timeline = pgdata.data.end().timeline + FOUNDING_GAP;
         self.clusters[cluster].primary = Some(id);
@@ -214,7 +222,10 @@ impl State<'_> {
         let cluster = &mut self.clusters[number];
         let own = self.servers[id].pgdata.as_mut();
         let own = own.expect("it can lead");
-        cluster.timeline += u32::from(cluster.primary.replace(id) != Some(id));
+        if cluster.primary != Some(id) {
+            cluster.primary = Some(id);
+            cluster.timeline += 1;
+        }
         own.data.append(cluster.timeline, content);
         cluster.acknowledged = Some(own.data.all());
         let was_alone = origin.is_alone(cluster.members.len());

@@ -12,11 +12,14 @@ use crate::world::World;
 pub(super) const SERVERS: usize = 5;
 /// Each node calls its missing members once in a step.
 pub(super) const STEP_MS: u64 = 500;
+/// Stands for the incarnation of a member that has never run.
+pub(super) const NEVER_RAN: u64 = 0;
 
 /// The first state of a Raft cluster. Only nodes with the same genesis elect a leader together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Genesis {
     pub(super) members: Vec<usize>,
+    /// A random id of the Raft snapshot, if an operator has restored one.
     pub(super) snapshot: Option<u64>,
 }
 
@@ -26,6 +29,7 @@ pub(super) struct Node {
     pub(super) genesis: Genesis,
     /// A random number that tells these files from earlier ones of the same member.
     pub(super) incarnation: u64,
+    /// Whether the settings or an operator have begun the cluster, as far as the node knows.
     pub(super) origin: Origin,
     /// `None` before the first election.
     pub(super) cluster: Option<usize>,
@@ -68,7 +72,7 @@ pub(super) struct Process {
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
     pub(super) genesis: Genesis,
-    /// The incarnation of each member; 0 for a member that has never run.
+    /// The incarnation of each member, or [`NEVER_RAN`].
     pub(super) members: BTreeMap<usize, u64>,
     pub(super) primary: Option<usize>,
     pub(super) timeline: Timeline,
@@ -97,6 +101,7 @@ impl<'a> State<'a> {
         State { world, servers, clusters: Vec::new(), backup: None }
     }
 
+    /// A random number other than [`NEVER_RAN`].
     pub(super) fn random(&mut self) -> u64 {
         self.world.draw(1..=u64::MAX)
     }
@@ -104,7 +109,7 @@ impl<'a> State<'a> {
     /// The node of a server, while it runs and is not excluded.
     pub(super) fn node(&self, id: usize) -> Option<&Node> {
         let server = &self.servers[id];
-        server.node.as_ref().filter(|_| server.process.is_some() && !server.is_excluded)
+        if server.process.is_some() && !server.is_excluded { server.node.as_ref() } else { None }
     }
 
     pub(super) fn cluster_of(&self, id: usize) -> Option<usize> {
