@@ -29,6 +29,8 @@ pub(super) fn accidents(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_three(cluster)?;
     cluster.record_event("ALTER SYSTEM empties synchronous_standby_names");
     cluster.sql(a, "ALTER SYSTEM SET synchronous_standby_names = ''")?;
+    // `work_mem` only shows when the reload has happened. pgraft's own standby names, which begin
+    // with `pgraft_`, must still apply then.
     cluster.sql(a, "ALTER SYSTEM SET work_mem = '7MB'")?;
     cluster.sql(a, "SELECT pg_reload_conf()")?;
     cluster.wait_for_sql(a, "SHOW work_mem", "7MB")?;
@@ -43,6 +45,8 @@ pub(super) fn accidents(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let pgdata = cluster.members[&c].pgdata.clone();
     let copies = cluster.count_starts(&[c], PG_BASEBACKUP);
     cluster.stop(c)?;
+    // `MARKER` declares the directory part of a failover cluster. Without both files, single-user
+    // mode ends recovery and writes WAL of its own.
     for name in [MARKER, "standby.signal"] {
         fs::remove_file(pgdata.join(name)).map_err(at(&pgdata))?;
     }
@@ -57,6 +61,7 @@ pub(super) fn accidents(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
     cluster.record_event("the primary is stopped while failover is paused");
     let primary = cluster.wait_until_stable()?;
+    // The pause must not keep a primary that is stopped cleanly from handing over.
     cluster.pgraft(primary, "failover pause")?;
     let since_us = cluster.record_event("SIGTERM");
     cluster.stop(primary)?;
@@ -79,14 +84,17 @@ pub(super) fn commands(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let from = pgraft_servers::network::host(1);
         format!("--copy-command=pg_basebackup -h {from} -U postgres -c fast -X {wal} -D $PGDATA")
     };
+    // The hook appends to `roles` beside the data directory. It sleeps, so that a stop must wait
+    // for it.
     let announce = "--on-role-change=sleep 1; echo $PGRAFT_NAME $PGRAFT_ROLE >> ${PGDATA%/*}/roles";
     cluster.member(1).flags = vec![announce.to_owned()];
     cluster.member(2).flags = vec![announce.to_owned(), copy("stream")];
-    // This backup cannot start, so the next attempt must do without the command.
+    // Without WAL this backup cannot start, so n3 needs a second one, without the command.
     cluster.member(3).flags = vec![copy("none")];
     cluster.bootstrap()?;
     let copies = [2, 3].map(|node| cluster.count_starts(&[node], PG_BASEBACKUP));
     require(copies == [1, 2], &format!("n2 and n3 have made {copies:?} copies"))?;
+    // pgraft keeps a replaced data directory under this name.
     let kept = cluster.members[&3].home.join("pgdata.pgraft-old");
     require(!kept.exists(), "the useless copy was kept")?;
     cluster.make_primary(2)?;
@@ -96,6 +104,7 @@ pub(super) fn commands(cluster: &mut Cluster<'_>) -> Result<(), String> {
             |_: &Cluster<'_>| fs::read_to_string(&file).is_ok_and(|it| it.ends_with(last));
         cluster.wait_until("the roles are announced", is_there)?;
     }
+    // The stopping primary gives up its role, and must wait for the hook that announces this.
     cluster.stop(2)?;
     let roles = fs::read_to_string(cluster.members[&2].home.join("roles")).unwrap_or_default();
     require(roles.ends_with("n2 standby\n"), "n2 has ended before its last announcement")

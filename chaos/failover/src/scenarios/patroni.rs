@@ -55,11 +55,15 @@ pub(super) fn paths(cluster: &mut Cluster<'_>) -> Result<(), String> {
         return Ok(());
     };
     let all @ [a, b, c] = config::bootstrap_configurable(cluster)?;
+    // The first check saves a hash of `/config` in this file; later ones compare with it.
     let config =
         &*format!("cluster_config_has_changed --state-file={}/hash", cluster.folder.display());
     let timeline = &*format!("node_tl_has_changed --timeline={}", cluster.timeline(a)?);
+    // These are Nagios ranges of good values: `3:3` is exactly three, and `2:` at least two.
     let count = "cluster_node_count --critical=3:3 --healthy-critical=3:";
     let replicas = "cluster_has_replica --critical=2: --sync-critical=2: --max-lag=16MB";
+    // OK means "no alarm". So `cluster_is_in_maintenance` is OK while there is no pause. pgraft
+    // always reports 4.0.0 as Patroni's version.
     let healthy = [
         (a, &*format!("{config} --save"), OK),
         (b, "cluster_has_leader", OK),
@@ -76,6 +80,7 @@ pub(super) fn paths(cluster: &mut Cluster<'_>) -> Result<(), String> {
         (b, timeline, OK),
     ];
     wait_for_checks(cluster, &program, &healthy)?;
+    // `shared_buffers` makes a restart pending. "sesame" stands for a secret in the other three.
     set_config(
         cluster,
         a,
@@ -94,6 +99,8 @@ pub(super) fn paths(cluster: &mut Cluster<'_>) -> Result<(), String> {
             (b, "node_is_primary", CRITICAL),
         ],
     )?;
+    // The pause is Patroni's maintenance mode. It keeps the cluster without a primary after the
+    // kill.
     cluster.pgraft(a, "failover pause")?;
     let since_us = cluster.kill(&[a]);
     wait_for_checks(
@@ -126,6 +133,8 @@ fn check_history(
     new: u64,
 ) -> Result<(), String> {
     cluster.sql(a, "CREATE EXTENSION pgraft")?;
+    // The epoch counts appointments of a primary: 1 is the bootstrap, 2 the failover, and 3 the
+    // switchover. The restart below adds later ones.
     let history = "SELECT string_agg(concat_ws(' ', old_primary, new_primary, reason), ',') \
         FROM pgraft.failover_history WHERE epoch < 4 AND pause > '0' AND position > '0/0' \
         AND time BETWEEN now() - interval '1 hour' AND now()";
@@ -134,6 +143,7 @@ fn check_history(
     cluster.kill(&all);
     cluster.heal_and_start_all()?;
     cluster.wait_for_sql(c, history, &expected)?;
+    // The reason is followed by a timestamp, whose year begins with 20.
     require_any_of(&http_get(c, "/history")?, &[r#","switchover","20"#])?;
     require_any_of(&cluster.pgraft(c, "failover history")?, &["switchover"])
 }

@@ -91,6 +91,7 @@ pub(super) fn minor_upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
             if node == a {
                 cluster.wait_for_new_primary(since_us, a)?;
             }
+            // `bin`, beside `older`, has the programs of the version under test.
             cluster.member(node).bindir.set_file_name("bin");
             cluster.heal_and_start_all()?;
             require_any_of(&testbed.version, &[&cluster.sql(node, "SHOW server_version")?])?;
@@ -130,12 +131,16 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     let [a, b, c] = bootstrap_three(cluster)?;
     cluster.slow_clients_down();
+    // `shell` sets `$PGDATA` to its second argument, here the folder of the old release.
     let old_can_restore =
         cluster.testbed.shell("$PGDATA/pgraft failover restore --help", &old).is_ok();
+    // The memory map of a backend shows from which folder it has loaded the extension.
     let is_old = format!("SELECT pg_read_file('/proc/self/maps') ~ '{}'", old.display());
     cluster.forbid_starts(&[PG_BASEBACKUP], &[a, b, c], |cluster| {
         for node in [b, c, a] {
             require(cluster.sql(node, &is_old)? == "t", "the old extension is not loaded")?;
+            // Without `library`, the next start loads the new extension. The first restart keeps
+            // the old program, and the second one uses the new `pgraft`.
             cluster.member(node).settings.pop();
             for program in [cluster.members[&node].program.clone(), "pgraft".to_owned()] {
                 cluster.stop(node)?;
@@ -145,6 +150,8 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
             }
             require(cluster.sql(node, &is_old)? == "f", "the new extension is not loaded")?;
             cluster.wait_for_status(node, "tells whether the versions differ", |status| {
+                // This line groups the servers by version, with `;` between the groups. It
+                // disappears when `a`, the last server, is upgraded.
                 let line = status.lines().find(|it| it.starts_with("versions")).unwrap_or_default();
                 let group = |id| line.split(';').position(|it| it.contains(&format!(" n{id}")));
                 match (group(node), group(a)) {
@@ -152,13 +159,15 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
                     _ => node == a && line.is_empty() && status.contains("primary"),
                 }
             })?;
-            // A restore begins only if all servers know restores. It then finds no archive.
+            // A restore and a major upgrade are refused while a server is too old for them.
+            // Otherwise they fail later: the archive is empty, and `bindir` has no later version.
             let older = format!("n{a} runs an older pgraft");
             let bindir = format!("upgrade --bindir {}", cluster.members[&a].bindir.display());
-            for (words, last) in [("restore --to now", "is empty"), (&bindir, "a later one")] {
+            for (words, later_refusal) in [("restore --to now", "is empty"), (&bindir, "a later one")] {
                 let said =
                     super::require_refusal(cluster.pgraft(node, &format!("failover {words}")))?;
-                require_any_of(&said, &[if node == a || old_can_restore { last } else { &older }])?;
+                let all_can_restore = node == a || old_can_restore;
+                require_any_of(&said, &[if all_can_restore { later_refusal } else { &older }])?;
             }
             let since_us = cluster.kill(&[node]);
             cluster.wait_for_new_primary(since_us, node)?;
@@ -171,6 +180,7 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
 }
 
 /// Replaces the authority: all trust both, all get new certificates, all trust only the new one.
+/// `before_last_step` runs while the old authority is still trusted.
 pub(super) fn replace_authority(
     cluster: &mut Cluster<'_>,
     before_last_step: impl FnOnce(&Cluster<'_>) -> Result<(), String>,

@@ -13,7 +13,8 @@ use super::{require, require_any_of, require_refusal, tools};
 use crate::cluster::{Cluster, format_seconds};
 use crate::testbed::at;
 
-/// A database of the cluster without an address, and with words that look like one.
+/// An entry of `primary.ini` without an address. The script must add one, and must not change the
+/// quoted words that look like one.
 const NAMED: &str = "\nnamed = dbname=postgres application_name='it''s host=x port=1'\n";
 
 /// Starts the cluster, and a PgBouncer on each server. The shell commands in the file `trouble` run
@@ -30,12 +31,14 @@ pub(super) fn bootstrap_with_pools(
     let mut pools = Vec::new();
     for node in cluster.servers() {
         let home = cluster.members[&node].home.display().to_string();
+        // `primary.ini` lists the cluster's databases. The script rewrites their addresses.
         let file = tools::write(
             cluster,
             &format!("n{node}/primary.ini"),
             &(page::example(&manual, "* = host")? + NAMED),
         )?;
-        // The first pool serves only this cluster.
+        // The pool of n1 serves only this cluster, so the script pauses it as a whole. The others
+        // also have the database `other`, on the local socket, which the script must leave alone.
         let other =
             if node == 1 { String::new() } else { format!("other = host={home} dbname=postgres") };
         let text = page::example(&manual, "[pgbouncer]")?
@@ -89,6 +92,7 @@ pub(super) fn unnoticed(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let rounds = cluster.testbed.options.repetitions();
     let said = || fs::read_to_string(&log).unwrap_or_default();
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    // Each switchover lies between two neighbours in this list of times.
     let mut starts = Vec::new();
     cluster.wait_for_sql(1, "SELECT count(*) > 50 FROM pgbench_history", "t")?;
     for _ in 0..rounds {
@@ -114,11 +118,12 @@ pub(super) fn unnoticed(cluster: &mut Cluster<'_>) -> Result<(), String> {
         Some(whole.parse::<u64>().ok()? * 1_000_000 + us.parse::<u64>().ok()?)
     }));
     let mut pauses = Vec::from_iter(starts.windows(2).map(|round| {
-        let within =
-            |it: &&[u64]| (round[0].as_micros()..round[1].as_micros()).contains(&it[0].into());
-        ends.windows(2).filter(within).map(|it| it[1].saturating_sub(it[0])).max().unwrap_or(0)
+        let round_us = round[0].as_micros()..round[1].as_micros();
+        let gaps = ends.windows(2).filter(|gap| round_us.contains(&gap[0].into()));
+        gaps.map(|gap| gap[1].saturating_sub(gap[0])).max().unwrap_or(0)
     }));
     pauses.sort_unstable();
+    // These are percentiles by nearest rank.
     let [p50, p99] =
         [50, 99].map(|it| format_seconds(pauses[(pauses.len() * it).div_ceil(100) - 1]));
     let count = ends.len();
@@ -159,12 +164,15 @@ pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     // While all pools are paused, the successor dies, and then the primary.
     for kills_primary in [false, true] {
+        // `hang` is still in the file `trouble`. It holds each pool paused, and logs these words.
         let pauses = |it: &Cluster<'_>| it.logs().matches("pool is paused").count();
         let old = cluster.heal_and_start_all()?;
         let before = pauses(cluster);
         let successor = cluster.other_servers(old)[0];
         let _command = cluster.spawn_pgraft(old, &format!("failover switch n{successor}"))?;
         cluster.wait_until("all pools are paused", |it| pauses(it) >= before + 3)?;
+        // The database `other` must still answer. The last of the other servers is never n1, so its
+        // pool has that database.
         let other = format!("host={} port=6432 dbname=other", host(cluster.other_servers(old)[1]));
         cluster.login.connect(&other)?.ask("SELECT 1")?;
         let victim = if kills_primary { old } else { successor };
@@ -180,6 +188,7 @@ pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
             }
             false => wait_for_pool_target(cluster, &cluster.other_servers(victim), old)?,
         }
+        // The script has left a guard process, which closes the pool when `pgraft run` dies.
         wait_for_closed_pool(cluster, victim)?;
     }
     let primary = cluster.heal_and_start_all()?;
@@ -211,7 +220,8 @@ fn wait_for_closed_pool(cluster: &mut Cluster<'_>, node: u64) -> Result<(), Stri
 
 /// Calls the script as an operator would, which must open the closed pool of the stopped server n1.
 fn check_script_by_hand(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
-    // The pool must ask a server about this user.
+    // `guest` is not in the pool's list of users, so the pool must ask a server. Even then a closed
+    // pool must give no error, also at a second attempt.
     let login = format!(
         "psql -X -c '' 'host={} port=6432 user=guest dbname=postgres connect_timeout=2'",
         host(1)
@@ -225,10 +235,11 @@ fn check_script_by_hand(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), S
     let home = cluster.members[&1].home.display().to_string();
     let call =
         format!("PGRAFT_STEP=resume {home}/../pgraft-pgbouncer {home}/primary.ini host={home}");
-    // The KILL of an earlier call is undone. Without --close, the pool then stays open.
+    // Naming a primary resumes the databases that the script has closed with PgBouncer's KILL.
     cluster.shell(1, &format!("PGRAFT_PRIMARY_HOST={} {call}", host(primary)))?;
     wait_for_pool_target(cluster, &[1], primary)?;
     let mut idle = connect_to_pool(cluster, 1)?;
+    // Without `--close`, a call that names no primary must keep the pool and its sessions.
     cluster.shell(1, &call)?;
     idle.ask("SELECT 1").map(drop)
 }
@@ -242,10 +253,12 @@ pub(super) fn clients(cluster: &mut Cluster<'_>) -> Result<(), String> {
         it.login.connect(&format!("host={} port=6432 dbname={name}", host(3)))
     };
     wait_for_pool_target(cluster, &all, 1)?;
+    // The script has given `NAMED` the primary's address, and has kept its quoted value.
     require_any_of(&session(cluster, "named")?.ask("SELECT inet_server_addr()")?, &[&host(1)])?;
     cluster.shell(3, "grep \"it''s host=x port=1'\" ../primary.ini")?;
 
-    // The primary hangs with a statement. Its own pool still reaches it after the thaw.
+    // The primary hangs during a statement. The pool of n3 must end that session with an error
+    // about its database, and keep the session of `other`.
     let mut waiting = connect_to_pool(cluster, 3)?;
     let mut other = session(cluster, "other")?;
     waiting.ask("BEGIN")?;
@@ -259,17 +272,20 @@ pub(super) fn clients(cluster: &mut Cluster<'_>) -> Result<(), String> {
     )?;
     wait_for_pool_target(cluster, &[2, 3], new)?;
     other.ask("SELECT 1")?;
+    // n1 is still isolated. Its pool could reach the former primary, so it must close.
     cluster.thaw(1);
     wait_for_closed_pool(cluster, 1)?;
     cluster.heal_and_start_all()?;
     wait_for_pool_target(cluster, &all, new)?;
 
     let mut idle = connect_to_pool(cluster, 1)?;
+    // A stop must end even the idle sessions of the server's pool.
     cluster.stop(1)?;
     require_refusal(idle.ask("SELECT 1"))?;
     wait_for_closed_pool(cluster, 1)?;
     check_script_by_hand(cluster, new)?;
-    // Its pool follows a switchover although its PostgreSQL does not start.
+    // An invalid line keeps PostgreSQL on n1 from starting. Its pool must still follow a switchover
+    // between n2 and n3.
     cluster.shell(1, "echo x >> pg_hba.conf")?;
     cluster.start(1)?;
     wait_for_pool_target(cluster, &all, new)?;
@@ -278,6 +294,8 @@ pub(super) fn clients(cluster: &mut Cluster<'_>) -> Result<(), String> {
     wait_for_pool_target(cluster, &all, next)?;
     cluster.shell(1, "sed -i '/^x/d' pg_hba.conf")?;
 
+    // The script must refuse a file that PgBouncer does not include. `PG_VERSION` is just such a
+    // file.
     let home = cluster.members[&2].home.display().to_string();
     let call = format!("PGRAFT_STEP=pause {home}/../pgraft-pgbouncer PG_VERSION host={home}");
     require_any_of(&require_refusal(cluster.shell(2, &call))?, &["PgBouncer does not read"])

@@ -63,6 +63,7 @@ pub(super) fn during_bootstrap(cluster: &mut Cluster<'_>) -> Result<(), String> 
     if !cluster.can_cut_power_or_skip() {
         return Ok(());
     }
+    // `initdb` names the superuser after the account that runs it.
     cluster.login.user = run(cluster.testbed.command("/usr/bin/id").arg("-un"))?;
     type Stage = (&'static str, fn(&Cluster<'_>) -> bool);
     let stages: [Stage; 6] = [
@@ -81,6 +82,8 @@ pub(super) fn during_bootstrap(cluster: &mut Cluster<'_>) -> Result<(), String> 
     cluster.bootstrap_without_template()?;
     // A cut rarely hits the moment at which the new files are moved into place.
     cluster.kill(&[3]);
+    // So this imitates it: a complete base backup waits in `pgraft.ready`, and one file has not
+    // been moved out yet.
     cluster.shell(3, "mkdir pgraft.ready; mv postgresql.conf pgraft.ready")?;
     cluster.heal_and_start_all().map(drop)
 }
@@ -106,6 +109,7 @@ pub(super) fn during_resync(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.wait_until("the rewind begins", |it| resyncs(it) > before)?;
         let is_done =
             |it: &Cluster<'_>| it.started_programs(target).last().is_some_and(|it| it == POSTGRES);
+        // The rounds interrupt the resync zero, one and two times in turn.
         for _ in 0..round % 3 {
             cut_power_within_ms(cluster, &[target], 400);
             let before = cluster.started_programs(target).len();
@@ -115,7 +119,8 @@ pub(super) fn during_resync(cluster: &mut Cluster<'_>) -> Result<(), String> {
             })?;
         }
         cluster.wait_until("PostgreSQL starts", is_done)?;
-        cut_power_within_ms(cluster, &[target, source][..=round as usize % 2], 50);
+        let victims: &[u64] = if round % 2 == 1 { &[target, source] } else { &[target] };
+        cut_power_within_ms(cluster, victims, 50);
         let file = cluster.members[&target].pgdata.join("conf.d/own.conf");
         let primary = cluster.heal_and_start_all()?;
         let text = fs::read_to_string(&file).map_err(at(&file))?;
@@ -134,6 +139,7 @@ pub(super) fn during_release(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.bootstrap()?;
     let is_released = |it: &Cluster<'_>| it.status_of(1).role == Role::Released;
+    // The limit doubles from 100 ms, until a release gets far enough to survive the cut.
     for within_ms in (0..10).map(|round| 100 << round) {
         cluster.wait_until("failover resumes", |it| it.pgraft(1, "failover resume").is_ok())?;
         cluster.make_primary(1)?;
@@ -149,8 +155,11 @@ pub(super) fn during_release(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.kill(&ALL);
     cluster.stop_clients();
+    // The file `MARKER` declares a data directory part of a failover cluster.
     require(!cluster.members[&1].pgdata.join(MARKER).exists(), "n1 is not released")?;
     for node in ALL {
+        // Only the database of n1 is left for the new cluster. Raft's files go too, except `code`,
+        // the cache of compiled state machines.
         let member = &cluster.members[&node];
         run_and_sync(cluster, &member.data_dir, "find . -mindepth 1 ! -path './code*' -delete")?;
         run_and_sync(cluster, &member.pgdata, if node == 1 { "" } else { "rm -r ./*" })?;
@@ -171,10 +180,13 @@ pub(super) fn missing_sync(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.bootstrap()?;
     cluster.stop(1)?;
     let settings = fs::read(&file).map_err(at(&file))?;
+    // `program` is the harness's shell wrapper around `postgres`. `-D` marks the start of the
+    // server.
     let bug = format!("[ \"$1\" != -D ] || echo '# added' >> '{}'\nexec ", file.display());
     fs::write(&program, sound.replace("exec ", &bug)).map_err(at(&program))?;
     cluster.start(1)?;
     cluster.wait_for_role(1, Role::Primary)?;
+    // The checker runs within `kill`. Afterwards both files are repaired.
     cluster.kill(&[1]);
     fs::write(&program, sound).and_then(|()| fs::write(&file, settings)).map_err(at(&file))
 }
@@ -195,11 +207,14 @@ pub(super) fn two_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.make_primary(1)?;
         cluster.pgraft(1, "failover reinit n3")?;
         let began = std::time::Instant::now();
+        // This polls without a pause, so as not to miss the moving of the files.
         while cluster.status_of(3).role.name() != "copying"
             && began.elapsed() < pgraft_servers::PATIENCE
         {}
         cut_power_within_ms(cluster, &[3], 150);
         cluster.heal_and_start_all()?;
+        // The new `pg_wal` must lead to the other disk. The old directory must have its control
+        // file, and WAL segments in a folder other than that one.
         let old = "cd ../pgdata.pgraft-old; test -e global/pg_control; ls pg_wal/0*";
         cluster.shell(
             3,

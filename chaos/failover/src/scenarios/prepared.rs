@@ -23,6 +23,7 @@ pub(super) fn early_files(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, &format!("{old}; CHECKPOINT"))?;
     cluster.forbid_starts(&[PG_BASEBACKUP], &[a, b, c], |cluster| {
         let (source, _) = fail_over_with_diverged_wal(cluster, a)?;
+        // `a` is cut off and needs a rewind, which will copy the file that this checkpoint writes.
         cluster.sql(source, &format!("{BEGIN}; PREPARE TRANSACTION 'rewound'; CHECKPOINT"))?;
         cluster.heal_all()?;
         cluster.make_primary(a)?;
@@ -47,23 +48,29 @@ fn require_prepared(cluster: &Cluster<'_>, node: u64, expected: &str) -> Result<
 /// began after the last checkpoint, and the empty file of one that began before it.
 fn interrupt_checkpoint(cluster: &mut Cluster<'_>, primary: u64, node: u64) -> Result<(), String> {
     let mut session = cluster.login.connect_to(primary)?;
+    // This runs SQL in one lasting session on the primary, and waits for the standby's replay.
     let mut replicate = |cluster: &mut Cluster<'_>, sql: &str| {
         session.ask(sql)?;
         let end = session.ask("SELECT pg_current_wal_flush_lsn()")?;
         cluster.wait_for_sql(node, &format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"), "t")
     };
+    // The future 'torn' gets its xid before the checkpoint at which the standby's recovery will
+    // begin. So its xid does not tell that replay creates its file; only its PREPARE record does.
     replicate(cluster, &format!("{BEGIN}; CHECKPOINT"))?;
     cluster.sql(node, "CHECKPOINT")?;
+    // That record comes several segments after the checkpoint.
     let far = format!("SELECT pg_switch_wal(); {}", sql_writing_wal(3_000_000));
     let both = format!("PREPARE TRANSACTION 'torn'; {BEGIN}; PREPARE TRANSACTION 'later'");
     replicate(cluster, &format!("{far}; {both}"))?;
     cluster.kill(&[node]);
+    // The primary writes both files, which are then planted on the dead standby.
     cluster.sql(primary, "CHECKPOINT")?;
     let [from, to] = [primary, node].map(|it| cluster.members[&it].pgdata.join("pg_twophase"));
     let mut new = Vec::from_iter(file_names(&from).into_iter().filter(|it| !to.join(it).exists()));
     new.sort();
     require(new.len() == 2, &format!("expected two new files, but found {new:?}"))?;
     new.iter().for_each(|name| cluster.testbed.installation.copy(&from.join(name), &to));
+    // The names are xids, so the first file is that of 'torn'.
     fs::write(to.join(&new[0]), "").map_err(at(&to))?;
     cluster.start(node)
 }

@@ -77,6 +77,7 @@ pub(super) fn kill_the_successor(
     cluster.wait_for_commits(10)?;
     cluster.cut_links(links_between(&[a, b, c], &[a, b, c]), GATE)?;
     cluster.wait_until("the first standby has left", |it| it.has_left_primary(b))?;
+    // The report of `b` stays in Raft, so `b` is appointed even if it is dead.
     if !is_promoted {
         cluster.kill(&[b]);
     }
@@ -122,7 +123,10 @@ pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stall_gate_after(&[c], b, 300_000)?;
     let wal_position = |cluster: &Cluster<'_>, node| {
         let own = cluster.status_of(node);
-        own.wal.timeline.zip(own.wal.flush_lsn).filter(|_| own.running)
+        match (own.wal.timeline, own.wal.flush_lsn) {
+            (Some(timeline), Some(lsn)) if own.running => Some((timeline, lsn)),
+            _ => None,
+        }
     };
     let positions = [wal_position(cluster, b), wal_position(cluster, c)];
     cluster.kill(&[a]);
@@ -149,11 +153,10 @@ pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
             .wait_until("the standby has started and left", |it| it.has_left_primary(standby))?;
         let after = wal_position(cluster, standby);
         let is_blank = cluster.status_of(standby).health.blank;
+        // Positions compare by timeline, then by LSN. A missing one is below all others.
         require(after >= before && before.is_some(), &format!("{before:?} has become {after:?}"))?;
-        require(
-            after < Some((Timeline(timeline), Lsn::INVALID)),
-            "the standby was killed too late",
-        )?;
+        let lowest_on_new_timeline = Some((Timeline(timeline), Lsn::INVALID));
+        require(after < lowest_on_new_timeline, "the standby was killed too late")?;
         require(!is_blank, "the standby has become blank")?;
         cluster.heal_and_start_all().map(drop)
     })
@@ -170,6 +173,7 @@ pub(super) fn two_successors(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let others = &standbys[1..];
     cluster.cut_links(links_between(&[a], &[slow]), GATE)?;
     cluster.wait_for_commits(10)?;
+    // The successor will reach only `slow`. Two of five servers are too few for a commit.
     cluster.cut_links(links_between(others, others), GATE)?;
     let since_us = cluster.kill(&[a]);
     let successor = wait_for_appointment(cluster, slow, a)?;
@@ -195,9 +199,12 @@ fn kill_inside_a_record(
     let [a, b, c] = primary_and_standbys(cluster, primary);
     cluster.stop_clients();
     cluster.sql(a, "CHECKPOINT")?;
+    // The WAL writer would flush the end of the record.
     cluster.process(a).signal_titled("walwriter", libc::SIGSTOP);
     // What does not fit into the buffers is written, and each full segment is flushed.
     let text = "repeat('x', pg_size_bytes(current_setting('wal_buffers'))::int + 4000000)";
+    // Segments have 1 MB here, so an LSN at a boundary ends with five hexadecimal zeros. The query
+    // is completed below with the primary's flush LSN.
     let is_cut = "SELECT (pg_last_wal_receive_lsn() - '0/0') % (1 << 20) = 0
         AND pg_last_wal_receive_lsn() > pg_last_wal_replay_lsn() AND pg_last_wal_receive_lsn() =";
     let mut open = cluster.login.connect_to(a)?;
@@ -209,6 +216,7 @@ fn kill_inside_a_record(
     }
     if rest == RestOfRecord::Flushed {
         cluster.isolate(a)?;
+        // The commit flushes the rest of the record, but only on the isolated primary.
         open.send("COMMIT");
         cluster.wait_until("the primary closes", |it| !it.status_of(a).open)?;
     }
@@ -227,6 +235,7 @@ pub(super) fn cut_record(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
         cluster.wait_for_sql(standby, &format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"), "t")
     };
+    // No background work may flush the rest of the record.
     cluster.members.values_mut().for_each(|member| member.settings.push("autovacuum=off"));
     let first = cluster.bootstrap()?;
     let before = cluster.sql(first, "SELECT now()")?;
@@ -244,7 +253,8 @@ pub(super) fn cut_record(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, "ALTER FUNCTION pg_switch_wal RENAME TO hidden")?;
     let [b, c] = kill_inside_a_record(cluster, a, RestOfRecord::Lost)?;
     cluster.wait_for_commits(5)?;
-    // Nobody confirms this WAL, which has the place of the confirmed part of the record.
+    // `b` now switches segments while isolated. That WAL is unconfirmed, but lies at LSNs that were
+    // confirmed on the old timeline, for the partial record. Its removal must raise no alarm.
     let mut open = cluster.login.connect_to(b)?;
     cluster.isolate(b)?;
     open.ask("SELECT hidden()")?;

@@ -136,19 +136,24 @@ pub(super) fn proxies(cluster: &mut Cluster<'_>) -> Result<(), String> {
     drop(writers);
     let calls = cluster.folder.join("calls");
     let calls = fs::read_to_string(&calls).map_err(at(&calls))?;
+    // These are the arguments of a Patroni callback: action, role and cluster name.
     require_any_of(&calls, &["on_role_change replica main\n"])?;
     check_special_standbys(cluster)
 }
 
-/// A copy and a standby without a primary get reads. A blank standby gets none.
+/// A copy must pass HAProxy's checks for asynchronous standbys. A blank standby must get no reads,
+/// and a standby without a primary must still get them.
 fn check_special_standbys(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let primary = cluster.wait_until_stable()?;
     let [a, b, c] = primary_and_standbys(cluster, primary);
     cluster.pgraft(a, &format!("failover role n{c} copy"))?;
-    haproxy::wait_for_backends(cluster, a, &[b], &[c])?;
+    let voters = [b];
+    let copies = [c];
+    haproxy::wait_for_backends(cluster, a, &voters, &copies)?;
     cluster.pgraft(a, &format!("failover role n{c} voter"))?;
     cluster.wait_until_stable()?;
 
+    // The lag keeps `c` from catching up, so that it stays blank.
     tools::make_lagging(cluster, a, c)?;
     tools::make_blank(cluster, c)?;
     expect_roles(cluster, a, &[b])?;
@@ -187,7 +192,9 @@ fn expect_holders(cluster: &mut Cluster<'_>, expected: &[u64]) -> Result<(), Str
         for node in 1..=3 {
             let shown =
                 run(within(node, "ip").args(["address", "show", "to", &host(VIRTUAL_HOST)]))?;
-            holders.extend((!shown.is_empty()).then_some(node));
+            if !shown.is_empty() {
+                holders.insert(node);
+            }
         }
         Ok(holders)
     })

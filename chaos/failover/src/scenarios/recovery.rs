@@ -16,6 +16,7 @@ use crate::cluster::{Cluster, PG_BASEBACKUP};
 use crate::testbed::at;
 
 /// Copies both folders of a running server at one moment, as a snapshot of its volume does.
+/// `shell` runs in `pgdata`, which lies beside `node`.
 fn snapshot_volume(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     cluster.freeze(node);
     cluster.shell(node, "cd ..; mkdir backup; cp -a node pgdata backup")?;
@@ -43,11 +44,14 @@ pub(super) fn lost_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     rejoin(cluster, c)?;
     cluster.make_primary(a)?;
 
+    // Only `a` and `b` get the commits after the snapshot, and `b` then loses them.
     snapshot_volume(cluster, b)?;
     cluster.isolate(c)?;
     cluster.wait_for_commits(10)?;
     cluster.kill(&[a, b]);
     // The folder of the node stays the same one, as it does in a snapshot of a disk.
+    // Removing `run/notes`, the persistent state of `pgraft run`, is the manual's step that makes
+    // the server blank.
     cluster.shell(b, "cd ..; rm -r node/* pgdata; cp -a backup/* .; rm node/run/notes")?;
     cluster.start(b)?;
     cluster.heal_all()?;
@@ -57,6 +61,7 @@ pub(super) fn lost_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })?;
     cluster.start(a)?;
     cluster.wait_for_commits(10)?;
+    // A node writes this file if it finds that it must not take part in Raft with its old files.
     if cluster.members[&b].data_dir.join("excluded").exists() {
         rejoin(cluster, b)?;
     }
@@ -92,6 +97,7 @@ pub(super) fn forced(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster
         .wait_until("the lost commits are reported", |it| it.status_of(a).wal.has_removed_wal)?;
     cluster
+        // The saved segments must contain the name of the table `lost`.
         .shell(a, "grep -q lost ../node/run/removed-wal-*/0*; rm -r ../node/run/removed-wal-*")?;
     cluster.wait_for_sql(a, "SELECT to_regclass('lost') IS NULL", "t")
 }
@@ -136,15 +142,18 @@ pub(super) fn lost_majority(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// "Restore all volumes". The primary changes between the two backups, and again after them. The
 /// cluster must return with the rows, keys and settings of the backups, and survive a failover.
 pub(super) fn restored_volumes(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // No program is needed, but the manual is.
     if tools::find_or_skip(cluster, []).is_none() {
         return Ok(());
     }
+    // This is the manual's command that creates the file `moved` in `data_dir`.
     let confirm = page::example(&tools::document("docs/CONTAINERS.md")?, "/moved")?;
     cluster.bootstrap()?;
     cluster.make_primary(2)?;
     cluster.pgraft(2, "kv put colour blue")?;
     cluster.pgraft(2, "config set work_mem=7MB")?;
     cluster.stop_clients();
+    // n2 is saved as the primary, and n3 as a standby of n1. n1 has no backup.
     for (saved, next) in [(2, 1), (3, 3)] {
         snapshot_volume(cluster, saved)?;
         cluster.wait_until_stable()?;

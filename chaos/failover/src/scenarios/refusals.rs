@@ -20,6 +20,7 @@ pub(super) const OTHER_CLUSTER: [&str; 2] = ["system identifier", "another clust
 
 /// The names, sizes, modes and times of change of all files below a folder.
 pub(super) fn fingerprint(folder: &Path) -> Result<Vec<String>, String> {
+    // A folder gives only its name and mode, so a temporary file in it is no change.
     let files = ["-type", "d", "-printf", "%P %m\\n", "-o", "-printf", "%P %m %s %C@\\n"];
     let list = run(Command::new("find").arg(folder).args(files))?;
     let mut lines: Vec<String> = list.lines().map(str::to_owned).collect();
@@ -79,6 +80,7 @@ pub(super) fn bad_input(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let foreign = cluster.folder.join("foreign");
     create_foreign(cluster, &foreign)?;
     require_failed_start(cluster, c, &OTHER_CLUSTER, |it| it.pgdata.clone_from(&foreign))?;
+    // Any version other than the installed one will do.
     let major = if cluster.testbed.installation.major == 14 { 15 } else { 14 };
     fs::write(foreign.join("PG_VERSION"), format!("{major}\n")).map_err(at(&foreign))?;
     let named = [&format!("PostgreSQL {major}")[..], &format!("version {major}")];
@@ -95,6 +97,7 @@ pub(super) fn bad_input(cluster: &mut Cluster<'_>) -> Result<(), String> {
         it.data_dir = pgdata.join("node")
     })?;
     require_failed_start(cluster, c, &["certificate", "cert_file"], |it| it.certificates = None)?;
+    // PostgreSQL must refuse a start by hand, and point to `pgraft run`.
     require_unchanged(&pgdata, || {
         let log = cluster.folder.join("pg_ctl.log");
         let mut pg_ctl = cluster.testbed.command("pg_ctl");
@@ -118,6 +121,7 @@ fn check_too_little_room(cluster: &mut Cluster<'_>, node: u64) -> Result<(), Str
     let usual = cluster.members[&node].pgdata.clone();
     let small = cluster.folder.join("small");
     cluster.testbed.installation.folder(&small);
+    // The disk has 8 MB, less than an empty database.
     cluster.disks.push(Disk::in_memory(&small, 8)?);
     cluster.testbed.installation.own(&small);
     cluster.member(node).pgdata.clone_from(&small);
@@ -126,6 +130,7 @@ fn check_too_little_room(cluster: &mut Cluster<'_>, node: u64) -> Result<(), Str
     cluster.forbid_starts(&[PG_BASEBACKUP], &[node], |cluster| {
         cluster.start(node)?;
         let ended = cluster.wait_until("the log says that there is too little room", is_refused);
+        // The wait fails as soon as a server ends, which is right here if the log has the refusal.
         ended.or_else(|why| require(is_refused(cluster), &why))
     })?;
     cluster.kill_if_running(node);

@@ -32,6 +32,7 @@ fn http_status(node: u64, path: &str) -> Option<u16> {
 pub(super) fn full_raft_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut fillers = Vec::new();
     for node in [1, 2] {
+        // `data_dir` moves to its own disk of 192 MB, so PostgreSQL's disk does not fill up.
         let mount = cluster.members[&node].home.join("disk");
         cluster.testbed.installation.folder(&mount);
         cluster.disks.push(Disk::in_memory(&mount, 192)?);
@@ -47,10 +48,12 @@ pub(super) fn full_raft_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let epoch = cluster.overview_on(1).epoch;
     let since_us = cluster.record_event("fill the disks of n1 and n2");
     let put = format!("kv put key {}", "x".repeat(100_000));
-    // A node may release space that it has reserved.
+    // A node may release space that it has reserved, so each probe fills the disks again.
     let fill = || fillers.iter().try_for_each(|file| disks::fill(file));
+    // `None` waits on. The outer error is that of the wait, and the inner one that of `fill`.
     cluster.wait_for("Raft refuses writes", |it| match fill() {
-        Ok(()) => it.pgraft(3, &put).is_err().then_some(Ok(())),
+        Ok(()) if it.pgraft(3, &put).is_err() => Some(Ok(())),
+        Ok(()) => None,
         Err(why) => Some(Err(why)),
     })??;
     cluster.require_for_seconds(
@@ -98,9 +101,11 @@ pub(super) fn max_connections(cluster: &mut Cluster<'_>) -> Result<(), String> {
 fn write_wal(cluster: &mut Cluster<'_>, primary: u64, megabytes: u64) -> Result<u64, String> {
     let mut session = cluster.login.connect_to(primary)?;
     let mut largest = 0;
+    // Each round writes four records of 4 MB.
     for _ in 0..megabytes / 16 {
         (0..4).try_for_each(|_| session.ask(&sql_writing_wal(4 << 20)).map(drop))?;
         let size = session.ask("CHECKPOINT; SELECT sum(size)::bigint >> 20 FROM pg_ls_waldir()")?;
+        // An unreadable size counts as larger than any limit.
         largest = size.parse().unwrap_or(u64::MAX).max(largest);
     }
     Ok(largest)
@@ -116,6 +121,7 @@ pub(super) fn absent_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.testbed.installation.copy_template(&founder);
     // With these sizes, only its slot keeps the WAL for the standby.
     let sizes = "wal_keep_size = 4MB\nmin_wal_size = 4MB\nmax_wal_size = 32MB\n";
+    // At first the slot's limit is far above what the standby misses.
     let limit = format!("max_slot_wal_keep_size = {}MB\n", missed + 1024);
     let text = fs::read_to_string(&conf).map_err(at(&conf))? + sizes + &limit;
     fs::write(&conf, text).map_err(at(&conf))?;
@@ -131,6 +137,8 @@ pub(super) fn absent_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, "ALTER SYSTEM SET max_slot_wal_keep_size = '32MB'; SELECT pg_reload_conf()")?;
     cluster.stop(c)?;
     let copies = cluster.count_starts(&[c], PG_BASEBACKUP);
+    // The first 32 MB are not measured: `pg_wal` may still be large from the first part. The bound
+    // of 100 MB lies between the limit and the 160 MB that an unlimited slot would keep.
     write_wal(cluster, a, 32)?;
     let kept = write_wal(cluster, a, 128)?;
     require(kept < 100, &format!("the primary has kept {kept} MB, with a limit of 32 MB"))?;

@@ -26,11 +26,12 @@ pub(super) fn limits(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require_any_of(&why, &[&format!("n{c} does not work")])?;
     cluster.heal_and_start_all()?;
     cluster.forbid_starts(&[PG_REWIND, PG_BASEBACKUP], &all, |cluster| {
-        let before = all.map(|node| cluster.count_starts(&[node], POSTGRES) + 1);
+        let expected = all.map(|node| cluster.count_starts(&[node], POSTGRES) + 1);
         cluster.pgraft(a, "failover restart")?;
+        // Nothing is pending, so this must restart no server.
         cluster.pgraft(a, RESTART_PENDING)?;
         require(
-            all.map(|it| cluster.count_starts(&[it], POSTGRES)) == before,
+            all.map(|it| cluster.count_starts(&[it], POSTGRES)) == expected,
             "not one start each",
         )?;
         let raised =
@@ -48,8 +49,8 @@ pub(super) fn limits(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// keep its changes.
 fn check_lowered_limits(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a = cluster.wait_until_stable()?;
-    let follows = cluster.testbed.installation.major >= 17;
-    let option = if follows { ", failover => true" } else { "" };
+    let has_failover_slots = cluster.testbed.installation.major >= 17;
+    let option = if has_failover_slots { ", failover => true" } else { "" };
     cluster.sql(
         a,
         &format!("SELECT pg_create_logical_replication_slot('kept', 'test_decoding'{option})"),
@@ -89,11 +90,14 @@ const STEPS: [(&str, usize); 9] = [
     ("loading version", 1),
     ("for a trial", 1),
     ("loading version", 2),
+    // The rolling restart: the standbys go first, and then the primary makes a switchover.
     ("restarting PostgreSQL", 2),
     ("with a switchover", 1),
     ("handing over to", 1),
     ("promoting PostgreSQL", 1),
+    // A lower limit begins at the primary, which restarts without a switchover.
     ("stays the primary", 1),
+    // PostgreSQL prints this in single-user mode.
     ("stand-alone backend", 1),
 ];
 
@@ -102,6 +106,7 @@ const STEPS: [(&str, usize); 9] = [
 pub(super) fn killed(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let all = config::bootstrap_configurable(cluster)?;
     for (round, (words, times)) in STEPS.into_iter().enumerate() {
+        // Each round needs a new value. The cluster begins with 16 MB and 100 connections.
         let (name, value) = match round {
             ..FIRST_LOWERING_STEP => ("shared_buffers", format!("{}MB", 17 + round)),
             _ => ("max_connections", (100 - round).to_string()),
@@ -119,6 +124,7 @@ pub(super) fn killed(cluster: &mut Cluster<'_>) -> Result<(), String> {
             if round >= FIRST_RESTART_STEP { RESTART_PENDING } else { &change },
         )?;
         cluster.wait_until(words, |it| count(it) >= before + times)?;
+        // The switchover may have appointed another server by now.
         let primary = cluster.appointed_primary(old).unwrap_or(old);
         let since_us = cluster.kill(&[primary]);
         drop(command);

@@ -23,7 +23,8 @@ fn replace_pgdata(cluster: &mut Cluster<'_>, node: u64, backup: &Path) -> Result
     fs::remove_dir_all(pgdata).and_then(|()| fs::rename(backup, pgdata)).map_err(at(pgdata))
 }
 
-/// Lets the clients commit for some seconds, because a server notes its position once a second.
+/// Lets the clients commit for some seconds. Once a second, a server records its WAL position
+/// outside of the data directory; a restored directory is behind that record.
 fn commit_for_a_while(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_commits(50)?;
     cluster.require_for_seconds(3, "time passes", |_| true)
@@ -52,6 +53,7 @@ pub(super) fn standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })?;
     let name = format!("n{b}");
     cluster.wait_for_status(c, "calls the restored server blank", |status| {
+        // The second column of the status has the server's name.
         let row = status.lines().find(|line| line.split_whitespace().nth(1) == Some(&name));
         row.is_some_and(|it| it.contains("blank"))
     })
@@ -70,6 +72,7 @@ pub(super) fn primary(cluster: &mut Cluster<'_>) -> Result<(), String> {
             cluster.stop(a)?;
             cluster.testbed.installation.copy(&pgdata, &backup);
         } else {
+            // Without the pause, the freeze would cause a failover, and so a new timeline.
             cluster.pgraft(a, "failover pause")?;
             cluster.freeze(a);
             cluster.testbed.installation.copy(&pgdata, &backup);
@@ -111,6 +114,8 @@ pub(super) fn abandon(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_commit_on(since_us, |server| server == c)?;
     cluster.forbid_starts(&[PG_REWIND, PG_BASEBACKUP], &[c], |cluster| {
         cluster.start_all()?;
+        // `a` and `b` are a majority, and continue the old cluster. Their table must never reach
+        // `c`.
         let mut other =
             cluster.wait_for("the two continue", |it| it.login.connect_to_primary(&[a, b]).ok())?;
         other.ask("CREATE TABLE elsewhere AS SELECT 1 AS n")?;
@@ -130,8 +135,10 @@ pub(super) fn abandon(cluster: &mut Cluster<'_>) -> Result<(), String> {
         }
         Ok(())
     })?;
+    // The setting must come from the files again, not from pgraft's command line.
     let source = "SELECT source FROM pg_settings WHERE name = 'synchronous_standby_names'";
     cluster.wait_for_sql(c, source, "configuration file")?;
+    // The final checkers must look only at `c`, which has the clients' commits.
     cluster.kill_and_forget(a);
     cluster.kill_and_forget(b);
     cluster.wait_for_sql(c, "SELECT to_regclass('elsewhere') IS NULL", "t")

@@ -59,7 +59,8 @@ pub(super) fn primary_without_third(cluster: &mut Cluster<'_>) -> Result<(), Str
         let third = cluster.other_servers(a).into_iter().find(|node| *node != new).unwrap_or(a);
         cluster.kill(&[third]);
         cluster.wait_until("the new primary closes", |it| !it.status_of(new).open)?;
-        // A rewind would remove this file from the intact server, too.
+        // The source loses a file, which `pg_rewind` would then remove from `a`, too. `pgraft run`
+        // must write it again before the rewind.
         cluster.shell(new, "rm PG_VERSION")?;
         let since_us = cluster.journal.now_us();
         cluster.heal_all()?;
@@ -69,6 +70,7 @@ pub(super) fn primary_without_third(cluster: &mut Cluster<'_>) -> Result<(), Str
 
 /// Isolates the primary while it writes, so that it will need a rewind, and waits for the failover.
 /// Returns the new primary, and the number of the cut.
+/// [`Cluster::heal`] takes that number; the former primary is still isolated.
 pub(super) fn fail_over_with_diverged_wal(
     cluster: &mut Cluster<'_>,
     primary: u64,
@@ -83,6 +85,8 @@ pub(super) fn fail_over_with_diverged_wal(
 /// Returns when the former primary `target` is in the middle of a rewind, with its source.
 fn begin_rewind(cluster: &mut Cluster<'_>, target: u64) -> Result<u64, String> {
     let (source, isolation) = fail_over_with_diverged_wal(cluster, target)?;
+    // Only the source has this table of 8 MB, which is more than `STALL_BYTES`. So its file appears
+    // on the target, but the rewind cannot finish.
     let create = "DROP TABLE IF EXISTS ballast; CREATE TABLE ballast AS \
                   SELECT repeat('x', 1000) FROM generate_series(1, 8000); CHECKPOINT; \
                   SELECT pg_relation_filepath('ballast')";
@@ -95,6 +99,7 @@ fn begin_rewind(cluster: &mut Cluster<'_>, target: u64) -> Result<u64, String> {
 
 /// Waits until a server is in the middle of a new copy, after `before` earlier ones.
 fn wait_for_copy(cluster: &mut Cluster<'_>, node: u64, before: usize) -> Result<(), String> {
+    // A base backup is written into the subfolder `pgraft.new`.
     let new = cluster.members[&node].pgdata.join("pgraft.new/backup_label");
     cluster.wait_until("a new copy has begun", |it| {
         it.count_starts(&[node], PG_BASEBACKUP) > before
@@ -104,6 +109,7 @@ fn wait_for_copy(cluster: &mut Cluster<'_>, node: u64, before: usize) -> Result<
 }
 
 /// Fails unless the first program after the last rewind was that of a copy.
+/// The number of rewinds must still be `rewinds`: a second attempt is wrong, too.
 fn require_copy_after_rewind(
     cluster: &Cluster<'_>,
     node: u64,
@@ -123,6 +129,7 @@ pub(super) fn interruptions(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [target, ..] = bootstrap_three(cluster)?;
     let source = begin_rewind(cluster, target)?;
     let rewinds = cluster.count_starts(&[target], PG_REWIND);
+    // The stall from `begin_rewind` also holds each copy.
     for _ in 0..2 {
         cluster.kill(&[target]);
         let copies = cluster.count_starts(&[target], PG_BASEBACKUP);

@@ -17,6 +17,7 @@ use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, PG_BASEBACKUP, POSTGRES};
 fn delete_folders(cluster: &mut Cluster<'_>, node: u64, folders: &str) -> Result<(), String> {
     cluster.record_event(&format!("n{node} loses {folders}"));
     let member = &cluster.members[&node];
+    // `shell` sets `$PGDATA` to its second argument, here the parent of `node` and `pgdata`.
     cluster.testbed.shell(&format!("cd $PGDATA && rm -rf {folders}"), &member.home)?;
     if !member.data_dir.exists() {
         cluster.testbed.create_data_dir(&member.data_dir);
@@ -55,6 +56,7 @@ pub(super) fn grown_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.pgraft(1, &add)?;
     }
     cluster.make_primary(1)?;
+    // The status must warn that the settings of n1 list only itself.
     cluster.wait_for_status_text(2, "its settings would found a new cluster")?;
 
     // Its database knows of the others, even if they cannot call.
@@ -86,6 +88,7 @@ pub(super) fn grown_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// Without files and cut off, n1 cannot know of the others, and bootstraps a cluster of its own. It
 /// must stop serving as soon as it hears them, and must tell the operator.
 fn check_isolated_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // The clients avoid n1, whose new database will be thrown away.
     cluster.start_clients(&[2, 3]);
     cluster.slow_clients_down();
     cluster.kill(&[1]);
@@ -97,6 +100,8 @@ fn check_isolated_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     rejoin_founder(cluster)?;
     require(!cluster.wait_for_end(1)?.success(), "n1 has ended without an error")?;
     require_any_of(&cluster.log_since(1, 0), &["has served as a cluster of its own"])?;
+    // This deletes the second cluster's database and the state of `pgraft run`. The node has
+    // rejoined, and keeps its files.
     delete_folders(cluster, 1, "node/run pgdata")
 }
 
@@ -127,9 +132,10 @@ pub(super) fn founded_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stop(1)?;
     let mut session =
         cluster.wait_for("another leads", |it| it.login.connect_to_primary(&[2, 3]).ok())?;
+    // The founder n1 lacks this commit, which must survive.
     session.ask("CREATE TABLE later AS SELECT 1 AS n")?;
     lose_all_nodes(cluster)?;
-    // This server knows nothing, and invites the others.
+    // n3 has no files, so it knows no reason against a bootstrap. Only n2 has the table now.
     delete_folders(cluster, 3, "pgdata")?;
     require_refused_bootstrap(cluster, "`pgraft failover abandon` on n2")?;
 
@@ -141,7 +147,8 @@ pub(super) fn founded_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let flags = format!("--data-dir {folder} --name {name} --initial-cluster {members}");
         cluster.pgraft(node, &format!("snapshot restore {snapshot} {flags}"))?;
     }
-    // With `existing` in the settings, the list of the restore names the founder.
+    // `joins` makes the settings of n1 say `existing` cluster. The founder is then the first member
+    // in the list given to `snapshot restore`, which is n1 again.
     cluster.member(1).joins = true;
     require_refused_bootstrap(cluster, "n2 has more WAL")?;
     cluster.member(1).joins = false;

@@ -17,7 +17,8 @@ fn open_lock_holders(cluster: &Cluster<'_>, primary: u64) -> Result<[Sql; 2], St
     Ok([idle, busy])
 }
 
-/// Counts the sessions that still exist. Even a fenced primary answers an empty query.
+/// Counts the sessions that still exist. The query is empty, because a primary that is fenced, and
+/// so runs no statements, still answers that one.
 fn count_open(sessions: &mut [Sql]) -> usize {
     sessions.iter_mut().filter_map(|it| it.run("").ok()).count()
 }
@@ -46,6 +47,7 @@ pub(super) fn idle(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a = cluster.heal_and_start_all()?;
     let mut sessions = open_lock_holders(cluster, a)?;
     let since_us = cluster.journal.now_us();
+    // Only `pgraft run` is suspended, so the extension in PostgreSQL must end the sessions.
     cluster.process(a).signal(libc::SIGSTOP);
     let ended = cluster
         .wait_for_new_primary(since_us, a)

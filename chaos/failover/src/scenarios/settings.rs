@@ -28,11 +28,14 @@ pub(super) fn hostile(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let real = cluster.testbed.installation.programs();
     let program = program.display().to_string();
     let real = real.display();
+    // Each server runs this wrapper instead of `pgraft`.
     let script = format!("#!/bin/sh\nexport {VARIABLES}\nexec {real}/pgraft \"$@\"");
     cluster.shell(1, &format!("echo '{script}' > {program}; chmod +x {program}"))?;
     for member in cluster.members.values_mut() {
         member.program.clone_from(&program);
         member.settings.extend(["archive_mode=on", "archive_command=true"]);
+        // A standby that slept for this interval would delay a failover. pgraft must wake it, and
+        // leave the setting as it is.
         member.settings.push("wal_retrieve_retry_interval=1h");
     }
     // A data directory that last ran with `wal_level = minimal` is refused, with the remedy.
@@ -40,11 +43,13 @@ pub(super) fn hostile(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.start(1)?;
     require(!cluster.wait_for_end(1)?.success(), "wal_level = minimal was accepted")?;
     require_any_of(&cluster.log_since(1, 0), &["start and stop it once"])?;
+    // This run in single-user mode is also that remedy.
     let changes = DATABASE_SETTINGS.map(|it| format!("ALTER DATABASE own SET {it}\n")).concat();
     cluster
         .shell(1, &format!("echo 'CREATE DATABASE own\n{changes}' | postgres --single postgres"))?;
 
     let [a, b, c] = bootstrap_three(cluster)?;
+    // With archiving on, `pgraft run` creates this slot. So its statements work on a standby.
     let slot = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'pgraft_archive'";
     cluster.wait_for_sql(b, slot, "1")?;
     require_any_of(&cluster.sql(a, "SHOW wal_retrieve_retry_interval")?, &["1h"])?;
@@ -56,6 +61,7 @@ pub(super) fn hostile(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
     // The operator's libraries are loaded beside pgraft. A delay of the replay is overruled, and
     // the log says so.
+    // The first `sed` command inserts both lines at the top; `1d` removes that of the libraries.
     let edit = "1i shared_preload_libraries = auto_explain\\nrecovery_min_apply_delay = 1h";
     for (edit, expected) in [(edit, "auto_explain, pgraft"), ("1d", "pgraft")] {
         cluster.stop(c)?;

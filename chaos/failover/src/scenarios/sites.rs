@@ -29,7 +29,7 @@ enum Segments {
     Default,
 }
 
-/// A group of servers that are near to each other.
+/// A site: a group of servers that are near to each other.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Testbed {
     pub(super) name: &'static str,
@@ -80,6 +80,7 @@ pub(super) fn prepare_or_skip(cluster: &mut Cluster<'_>) -> Result<bool, String>
         }
     }
     EAST.expect_voters(cluster);
+    // A scenario can have fewer than six members.
     let far = WEST.servers.into_iter().filter(|it| cluster.members.contains_key(it)).collect();
     let line = Line { far, round_trip: ROUND_TRIP, kbit_per_second: None };
     if let Err(why) = cluster.change_line(&line) {
@@ -87,6 +88,7 @@ pub(super) fn prepare_or_skip(cluster: &mut Cluster<'_>) -> Result<bool, String>
         cluster.add_to_report(format!("no line between the sites: {why}"));
         return Ok(false);
     }
+    // Healing the network returns to `cluster.line`.
     cluster.line = line.clone();
     change_and_verify_line(cluster, &line).map(|()| true)
 }
@@ -98,8 +100,9 @@ fn bootstrap_sites(cluster: &mut Cluster<'_>, segments: Segments) -> Result<bool
     if !prepare_or_skip(cluster)? {
         return Ok(false);
     }
-    cluster.member(1).flags.extend(has_usual_segments.then(|| DEFAULT_SEGMENTS_FLAG.to_owned()));
     let primary = if has_usual_segments {
+        // The template database has small segments, so n1 must run `initdb`.
+        cluster.member(1).flags.push(DEFAULT_SEGMENTS_FLAG.to_owned());
         cluster.bootstrap_without_template()?
     } else {
         cluster.bootstrap()?
@@ -111,6 +114,8 @@ fn bootstrap_sites(cluster: &mut Cluster<'_>, segments: Segments) -> Result<bool
 /// Changes the line, and fails unless a transfer takes as long as its latency and bandwidth demand.
 fn change_and_verify_line(cluster: &mut Cluster<'_>, line: &Line) -> Result<(), String> {
     cluster.change_line(line)?;
+    // One byte shows the latency; a limit of the bandwidth needs a large transfer. n1 and n4 are at
+    // different sites, and n1 and n2 at the same one.
     let bytes = if line.kbit_per_second.is_some() { 2_000_000 } else { 1 };
     let took = network::exchange(1, 4, bytes)?;
     let least = line.round_trip + line.sending(bytes);
@@ -156,6 +161,7 @@ fn server_row(status: &Value, node: u64) -> &Value {
 fn voting_nodes(cluster: &Cluster<'_>, asked: u64) -> Vec<u64> {
     let members = pgraft_json(cluster, asked, "member list");
     let voters = members.as_array().into_iter().flatten().filter(|it| it["role"] == "voter");
+    // The name `n4` gives the number 4.
     let mut nodes = Vec::from_iter(voters.flat_map(|it| it["name"].as_str()?[1..].parse().ok()));
     nodes.sort_unstable();
     nodes

@@ -56,12 +56,15 @@ const CHECKS: [(&str, Passing); 15] = [
     ("GET /standby-leader", NOBODY),
 ];
 
+/// Lists the three servers. Clients go to `port`, and checks to the HTTP port of `pgraft run`.
 fn server_lines(port: u16) -> String {
     let line =
         |node| format!("server node{node} {}:{port} maxconn 100 check port 8008\n", host(node));
     [1, 2, 3].map(line).concat()
 }
 
+/// Starts HAProxy with the manual's sections `primary` and `standbys`, a section `usualPORT` for
+/// each of [`USUAL_PORTS`], and a section `checkN`, without clients, for each of [`CHECKS`].
 pub(super) fn start(cluster: &Cluster<'_>, program: &Path) -> Result<Process, String> {
     let mut parts = vec![
         format!("global\nmaxconn 200\nstats socket ipv4@*:{STATISTICS_PORT}\n"),
@@ -98,6 +101,7 @@ fn passing() -> io::Result<BTreeSet<String>> {
     // The status is "UP 1/3" before the first check, and while a server goes down.
     let is_up =
         |row: &Vec<&str>| row.get(STATUS_COLUMN).is_some_and(|status| status.starts_with("UP"));
+    // The name leaves out HAProxy's summary rows, such as `BACKEND`.
     let rows = rows.filter(is_up).filter(|row| row[1].starts_with("node"));
     Ok(rows.map(|row| format!("{} {}", row[0], row[1])).collect())
 }
@@ -112,7 +116,9 @@ pub(super) fn wait_for_backends(
     let mut sections = vec![("standbys".to_owned(), STANDBYS)];
     let to_primary = USUAL_PORTS.map(|port| format!("usual{port}")).into_iter();
     sections.extend(to_primary.chain(["primary".to_owned()]).map(|it| (it, PRIMARY)));
-    sections.extend(CHECKS.iter().enumerate().map(|(number, it)| (format!("check{number}"), it.1)));
+    for (number, (_, passes)) in CHECKS.into_iter().enumerate() {
+        sections.push((format!("check{number}"), passes));
+    }
     let primaries = [primary];
     let mut expected = BTreeSet::new();
     for (section, passes) in sections {
@@ -121,6 +127,7 @@ pub(super) fn wait_for_backends(
         let nodes = groups.into_iter().filter(|(_, passes)| *passes).flat_map(|(nodes, _)| nodes);
         expected.extend(nodes.map(|node| format!("{section} node{node}")));
     }
+    // The awaited value is an empty list of differences, so that a failure shows just those.
     tools::wait_for_value(
         cluster,
         "HAProxy has no wrong and no missing servers",

@@ -56,6 +56,8 @@ fn insert(client: u64, (session, server): &mut (Sql, u64), journal: &Journal) ->
     let begun = journal.begin_row(client, *server);
     let id = begun.number;
     let lsn = "pg_current_wal_insert_lsn()";
+    // The checkers need the row's place in the WAL. The first eight digits of a segment's name are
+    // its timeline.
     let insert = format!(
         "INSERT INTO entries VALUES ({id}, md5('{id}')) \
          RETURNING left(pg_walfile_name({lsn}), 8), {lsn}, {SERVER}"
@@ -70,11 +72,22 @@ fn insert(client: u64, (session, server): &mut (Sql, u64), journal: &Journal) ->
     };
     let result = session.ask_within(&insert, ANSWER_LIMIT).map_err(String::from);
     let result = result.and_then(|row| parse(&row).ok_or(row));
-    result.inspect(|it| journal.end(*it)).map_err(|why| journal.give_up(id, why)).ok()
+    match result {
+        Ok(answered) => {
+            journal.end(answered);
+            Some(answered)
+        }
+        Err(why) => {
+            journal.give_up(id, why);
+            None
+        }
+    }
 }
 
 /// The running writers. Dropping them waits for their last operations.
-pub(super) struct Writers(Vec<(&'static str, Writer<Answered>)>);
+pub(super) struct Writers {
+    by_route_name: Vec<(&'static str, Writer<Answered>)>,
+}
 
 impl Writers {
     pub(super) fn start(cluster: &Cluster<'_>, routes: &[Route]) -> Writers {
@@ -82,13 +95,17 @@ impl Writers {
             let login = cluster.login.clone();
             let journal = Arc::clone(&cluster.journal);
             let mut session = None;
+            // `Writer` repeats this in a thread. The session is put back only after a success, so
+            // the attempt after an error connects anew.
             let attempt = move |_| {
                 let mut open = session.take().or_else(|| connect(&login, route).ok())?;
-                insert(client, &mut open, &journal).inspect(|_| session = Some(open))
+                let answered = insert(client, &mut open, &journal)?;
+                session = Some(open);
+                Some(answered)
             };
             (route.name, Writer::start(PAUSE, attempt))
         });
-        Writers(started.collect())
+        Writers { by_route_name: started.collect() }
     }
 
     /// Waits until each route has brought a new commit to this server. Describes how long it took.
@@ -98,7 +115,7 @@ impl Writers {
         server: u64,
         since_us: u64,
     ) -> Result<String, String> {
-        let times = self.0.iter().map(|(name, writer)| {
+        let times = self.by_route_name.iter().map(|(name, writer)| {
             let what = format!("n{server} acknowledges a commit through {name}");
             let is_new = |it: &&Answered| it.server == server && it.began_us >= since_us;
             let at_us = cluster

@@ -46,6 +46,7 @@ fn fencing_token(cluster: &Cluster<'_>, node: u64) -> Result<u64, String> {
 
 /// Stops the clients, and writes a mark, a key and a setting. Waits until all servers have them,
 /// and returns the primary.
+/// All three have the value `name`. `marks` lists all marks that are expected afterwards.
 fn write_everywhere(cluster: &mut Cluster<'_>, name: &str, marks: &str) -> Result<u64, String> {
     cluster.stop_clients();
     let primary = cluster.wait_until_stable()?;
@@ -94,6 +95,7 @@ fn is_closed(cluster: &Cluster<'_>, node: u64) -> bool {
 
 /// Waits until these servers know of the take-over, and fails if one opens afterwards.
 fn require_closed(cluster: &mut Cluster<'_>, nodes: &[u64]) -> Result<(), String> {
+    // The note in the status of such a server advises `failover rejoin`.
     let knows =
         |it: &Cluster<'_>| nodes.iter().all(|node| it.status_of(*node).note.contains("rejoin"));
     cluster.wait_until(&format!("{nodes:?} know of the take-over"), knows)?;
@@ -129,10 +131,12 @@ pub(crate) fn cut_line(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.cut_links(links_between(&EAST.servers, &[4, 5]), Packets::All)?;
     commit_mark(cluster, a, "b")?;
     cluster.wait_for_sql(6, MARKS, "a b")?;
-    require_refusal(cluster.wait_for("n6 prevents a take-over", |it| {
-        Some(it.pgraft(4, TAKE_OVER))
-            .filter(|it| it.as_ref().err().is_none_or(|it| it.contains("n6")))
-    })?)?;
+    // A refusal for another reason is tried again. A success fails the scenario.
+    let outcome = cluster.wait_for("n6 prevents a take-over", |it| match it.pgraft(4, TAKE_OVER) {
+        Err(why) if !why.contains("n6") => None,
+        outcome => Some(outcome),
+    })?;
+    require_refusal(outcome)?;
     cluster.cut_between_sites()?;
     commit_mark(cluster, a, "lost")?;
     await_silence(cluster, 4)?;
@@ -144,6 +148,8 @@ pub(crate) fn cut_line(cluster: &mut Cluster<'_>) -> Result<(), String> {
     run_and_print(cluster, 4, TAKE_OVER)?;
     require(wait_until_site_works(cluster, WEST)? == 6, "the furthest server is not the primary")?;
     wait_for_data(cluster, &WEST.servers, "a", "a b")?;
+    // Repeating the command must change nothing. The epoch grows with each appointment of a
+    // primary.
     let epoch = cluster.overview_on(6).epoch;
     let _may_be_refused = run_and_print(cluster, 5, TAKE_OVER);
     require(
@@ -151,7 +157,8 @@ pub(crate) fn cut_line(cluster: &mut Cluster<'_>) -> Result<(), String> {
         "it ran twice",
     )?;
 
-    // The old site begins a timeline, too, and gives out tokens.
+    // The old site knows nothing yet: it begins a timeline, too, and gives out tokens. The
+    // take-over must have skipped enough of both to stay above them.
     let b = cluster.other_servers(a)[0];
     cluster.pgraft(a, &format!("failover switch n{b}"))?;
     commit_mark(cluster, b, "late")?;
@@ -237,11 +244,13 @@ pub(crate) fn lost_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     write_everywhere(cluster, "a", "a")?;
     cluster.kill(&EAST.servers);
     await_silence(cluster, 4)?;
+    // Without Raft's packets, the two cannot finish joining.
     cluster.cut_links([links_between(&[4], &[5, 6]), links_between(&[5], &[6])].concat(), RAFT)?;
     let command = cluster.spawn_pgraft(4, TAKE_OVER)?;
     let (others, founder) = cluster.wait_for("two servers join", |it| {
         let joins = |node: &u64| it.status_of(*node).note.contains("joins its cluster");
-        Some(WEST.servers.into_iter().partition::<Vec<_>, _>(joins)).filter(|it| it.0.len() == 2)
+        let (joining, rest) = WEST.servers.into_iter().partition::<Vec<_>, _>(joins);
+        (joining.len() == 2).then_some((joining, rest))
     })?;
     cluster.kill(&founder);
     drop(command);
@@ -272,6 +281,7 @@ fn take_over_with_power_cut(
     site: Testbed,
     on: u64,
 ) -> Result<(), String> {
+    // The delay is a power of two from 16 ms to 2 s, to hit both early and late steps.
     let after = Duration::from_millis(1 << cluster.rng.random_range(4..=11));
     let command = cluster.spawn_pgraft(on, TAKE_OVER)?;
     cluster.wait_until("a server has stored the take-over", |it| {
@@ -283,9 +293,16 @@ fn take_over_with_power_cut(
     site.servers.into_iter().try_for_each(|node| cluster.start(node))?;
     let mut said = String::new();
     let done = cluster.wait_for("the take-over is complete", |it| {
-        let mut is_repeated = || it.pgraft(on, TAKE_OVER).map_err(|why| said = why).is_ok();
-        let is_open = it.login.connect_to_primary(&site.servers).is_ok();
-        (is_open || is_repeated()).then_some(if is_open { "by itself" } else { "on command" })
+        if it.login.connect_to_primary(&site.servers).is_ok() {
+            return Some("by itself");
+        }
+        match it.pgraft(on, TAKE_OVER) {
+            Ok(_) => Some("on command"),
+            Err(why) => {
+                said = why;
+                None
+            }
+        }
     });
     let how = done.map_err(|why| format!("{why}\n{said}"))?;
     cluster.add_to_report(format!("a take-over that lost power after {after:?} continued {how}"));

@@ -54,6 +54,7 @@ fn work_at_home(cluster: &mut Cluster<'_>, round: u64) -> Result<(), String> {
     cluster.pgraft(new, &format!("failover switch n{old}"))?;
     cluster.wait_for_commit_on(since_us, |server| server == old)?;
     let settings = "SELECT current_setting('work_mem'), current_setting('max_connections')";
+    // Each round has its own values: 11MB and 111 in the first. `max_connections` needs a restart.
     let values = format!("1{round}MB|11{round}");
     for words in [
         format!("kv put round {round}"),
@@ -68,6 +69,7 @@ fn work_at_home(cluster: &mut Cluster<'_>, round: u64) -> Result<(), String> {
     EAST.servers.into_iter().try_for_each(|node| cluster.wait_for_sql(node, settings, &values))?;
     cluster.wait_for_commits(10)?;
 
+    // This heals the line and starts the far servers, which may have missed the restart.
     let primary = EAST.wait_until_home(cluster)?;
     cluster.pgraft(primary, "failover restart --pending")?;
     WEST.servers.into_iter().try_for_each(|node| {
@@ -81,11 +83,13 @@ fn work_at_home(cluster: &mut Cluster<'_>, round: u64) -> Result<(), String> {
 /// standby at home has confirmed.
 fn check_unconfirmed_wal_stays_home(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a = cluster.wait_until_stable()?;
+    // The pause keeps `a` the primary while its standbys at home do not hear it.
     cluster.pgraft(a, "failover pause")?;
     let mut session = cluster.login.connect_to(a)?;
     let before = cluster.status_of(a).wal.flush_lsn;
     cluster.cut_links(links_between(&[a], &EAST.servers), GATE)?;
     session.send(&sql_writing_wal(BACKLOG_BYTES));
+    // The commit lies beyond `goal`. A server that reports no LSN (`None`) compares as below it.
     let goal = before.map(|it| it + BACKLOG_BYTES);
     cluster.wait_until("the primary has stored the commit", |it| {
         it.status_of(a).wal.flush_lsn > goal
@@ -111,6 +115,7 @@ pub(crate) fn status(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let b = cluster.other_servers(a)[0];
     let status =
         await_status(cluster, b, "no lag", |it| has_lag_within(it, 0..BACKLOG_BYTES, 0.0..2.0))?;
+    // Each server has a zone of its own. n5 is the second server in the west.
     let place = server_row(&status, 5);
     let survives = status["survives"].to_string();
     require(place["site"] == "west" && place["zone"] == "west-2", &place.to_string())?;
@@ -125,11 +130,14 @@ pub(crate) fn status(cluster: &mut Cluster<'_>) -> Result<(), String> {
             has_lag_within(it, BACKLOG_BYTES..u64::MAX, 3.0..200.0)
         })?;
     }
+    // The metrics must show the least lag that the status has just shown. A line ends with its
+    // value.
     let metrics = patroni::http_get(a, "/metrics")?;
     for (unit, least) in [("lag_bytes", BACKLOG_BYTES as f64), ("lag_seconds", 3.0)] {
         let line = metrics.lines().find(|it| it.contains(unit) && it.contains("\"n5\""));
         let value = line.and_then(|it| it.rsplit(' ').next()?.parse::<f64>().ok());
-        require(value >= Some(least), &format!("no {unit} of n5 above {least} in:\n{metrics}"))?;
+        let is_shown = value.is_some_and(|value| value >= least);
+        require(is_shown, &format!("no {unit} of n5 above {least} in:\n{metrics}"))?;
     }
     cluster.heal_all()?;
     await_status(cluster, a, "no lag again", |it| has_lag_within(it, 0..BACKLOG_BYTES, 0.0..2.0))?;

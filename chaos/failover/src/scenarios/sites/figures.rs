@@ -52,6 +52,7 @@ pub(crate) fn measure(cluster: &mut Cluster<'_>) -> Result<(), String> {
             _ => {}
         }
         samples[line].push(measure_at_home(cluster)?);
+        // This heals the line, and starts the killed server.
         EAST.wait_until_home(cluster)?;
     }
     for (line, samples) in LINES.into_iter().zip(samples) {
@@ -61,6 +62,7 @@ pub(crate) fn measure(cluster: &mut Cluster<'_>) -> Result<(), String> {
         println!("   {line}: commit {commit}, switchover {switchover}, failover {failover}");
     }
     cluster.start_clients(&cluster.servers());
+    // Each move is requested on n1, and goes to the site that does not have the primary.
     let moves = (0..rounds).map(|_| move_to(cluster, Testbed::remote(cluster), 1));
     let moves = moves.collect::<Result<Vec<_>, String>>()?;
     let took = median_and_range(moves.iter().map(|it| it.command_us).collect());
@@ -89,7 +91,7 @@ fn measure_at_home(cluster: &mut Cluster<'_>) -> Result<HomeTimes, String> {
     cluster.pgraft(a, "failover switch")?;
     let switchover_us = pause_us(cluster, since_us, a)?;
 
-    // In a failover, the primary is usually the leader of the nodes.
+    // The primary is usually also Raft's leader, so the measured failover must include an election.
     let b = cluster.wait_until_stable_among(&EAST.servers)?;
     cluster.wait_until("the primary leads", |it| {
         it.pgraft(b, &format!("leader transfer {b}")).is_ok()

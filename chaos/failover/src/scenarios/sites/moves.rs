@@ -62,6 +62,7 @@ pub(crate) fn there_and_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
             let [took, pause] = [times.command_us, times.pause_us].map(format_seconds);
             cluster.add_to_report(format!("to the {} in {took}, with a pause of {pause}", to.name));
             let epoch = cluster.overview_on(on).epoch;
+            // The move is repeated on the corresponding server in the west.
             move_to(cluster, to, on + 3)?;
             require(
                 cluster.overview_on(on).epoch == epoch,
@@ -131,6 +132,7 @@ fn interrupt_moves(
     let steps = STEPS.iter().cycle().skip(cluster.rng.random_range(0..STEPS.len()));
     let mut outcomes = Vec::new();
     for (step, mishap) in steps.zip(interruptions) {
+        // The target is the site that does not have the primary.
         let to = Testbed::remote(cluster);
         let on = cluster.rng.random_range(1..=6);
         let count = |it: &Cluster<'_>| it.logs().matches(step).count();
@@ -138,6 +140,7 @@ fn interrupt_moves(
         let after_us = cluster.rng.random_range(0..400_000);
         let mut process = cluster.spawn_pgraft(on, &move_command(to))?;
         cluster.wait_for(step, |it| (count(it) > before || process.has_ended()).then_some(()))?;
+        // Dropping the process kills it.
         let mut command = Some(process);
         thread::sleep(Duration::from_micros(after_us));
         match mishap {
@@ -163,6 +166,7 @@ fn interrupt_moves(
         cluster.wait_until("all servers follow one primary", |it| {
             (1..=6).all(|node| {
                 let own = it.status_of(node);
+                // A server reports a lag only while it has a primary.
                 let is_level = own.wal.timeline == it.status_of(on).wal.timeline
                     && own.wal.lag_bytes.is_some();
                 own.works() && is_level && it.overview_on(node).epoch == it.overview_on(on).epoch
