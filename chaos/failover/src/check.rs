@@ -50,13 +50,18 @@ pub(crate) fn succession(history: &[Answered], histories: &Histories) -> Verdict
     // The lowest LSN at which a later timeline forks from this one. It is 0 if a later timeline
     // does not descend from this one.
     let earliest_end = |timeline: u32| {
+        // A history lists the ancestors with their ends. That of a skipped timeline is empty.
         let later = histories.range(timeline + 1..).filter(|(_, it)| !it.is_empty());
-        let ends =
-            later.map(|(_, it)| it.iter().find(|end| end.0 == timeline).map_or(0, |it| it.1));
+        let ends = later.map(|(_, ancestors)| {
+            let own = ancestors.iter().find(|(ancestor, _)| *ancestor == timeline);
+            own.map_or(0, |(_, end_lsn)| *end_lsn)
+        });
+        // Without a later timeline, nothing is cut off.
         ends.min().unwrap_or(u64::MAX)
     };
     let mut ends = BTreeMap::new();
     let is_cut_off = |commit: &&Answered| {
+        // `commit.lsn` was read before the commit's record, so a fork exactly there loses it.
         commit.lsn >= *ends.entry(commit.timeline).or_insert_with(|| earliest_end(commit.timeline))
     };
     let lost: Vec<_> = commits(history).filter(is_cut_off).collect();
@@ -66,6 +71,7 @@ pub(crate) fn succession(history: &[Answered], histories: &Histories) -> Verdict
 /// After a server has acknowledged a commit, no new operation is answered on an earlier timeline,
 /// or by another server on the same timeline. `history` is in the order of the answers.
 pub(crate) fn one_primary(history: &[Answered]) -> Verdict {
+    // The first commit of each timeline, in the order of both time and timelines.
     let mut first_commits: Vec<&Answered> = Vec::new();
     for commit in commits(history) {
         if first_commits.last().is_none_or(|last| last.timeline < commit.timeline) {
@@ -73,7 +79,8 @@ pub(crate) fn one_primary(history: &[Answered]) -> Verdict {
         }
     }
     let is_late = |it: &&Answered| {
-        // Of the later timelines, the next one had its first commit first.
+        // Two entries suffice: that of the operation's own timeline, and that of the next one,
+        // which is the earliest commit of all later timelines.
         let from = first_commits.partition_point(|first| first.timeline < it.timeline);
         first_commits[from..].iter().take(2).any(|first| {
             let was_replaced = first.timeline > it.timeline && first.ended_us < it.began_us;
@@ -110,6 +117,7 @@ pub(crate) fn expect_failure(verdicts: Verdicts, checker: &'static str) -> Verdi
     let verdict = match verdicts.iter().find(|(name, _)| *name == checker) {
         Some((_, it)) if it.rank == Rank::Fail => Verdict::pass(format!("found: {}", it.says)),
         Some((_, it)) => Verdict::fail(format!("the planted loss is missed: {}", it.says), vec![]),
+        // The checker has not run, because the scenario has failed earlier or was skipped.
         None if verdicts.iter().any(|(_, it)| it.rank != Rank::Pass) => return verdicts,
         None if verdicts.is_empty() => return verdicts,
         None => Verdict::fail("the planted loss is missed", vec![]),
@@ -123,6 +131,7 @@ mod tests {
 
     /// n1 is followed by n2. Its last commit is acknowledged late, which is allowed.
     fn history() -> Vec<Answered> {
+        // Number, kind, server, begin and end. n1 writes timeline 2, and n2 timeline 4.
         let operations = [
             (1, Kind::Row, 1, 0, 10),
             (2, Kind::Read, 1, 11, 12),
@@ -138,6 +147,7 @@ mod tests {
         operations.into()
     }
 
+    /// Timeline 3 is skipped. The last commit on timeline 2 is number 3, at the LSN 300.
     fn histories(end_of_second: u64) -> Histories {
         [(2, vec![(1, 50)]), (3, vec![]), (4, vec![(1, 50), (2, end_of_second)])].into()
     }
@@ -170,6 +180,8 @@ mod tests {
             change(&mut history[place]);
             history
         };
+        // n1 answers a write, and then a read, that began after n2's first commit at 40. In the
+        // third case, it writes on n2's timeline.
         assert_eq!(failed(one_primary(&changed(3, |it| it.began_us = 41))), [3]);
         assert_eq!(failed(one_primary(&changed(4, |it| (it.server, it.timeline) = (1, 2)))), [5]);
         assert_eq!(failed(one_primary(&changed(3, |it| it.timeline = 4))), [3]);

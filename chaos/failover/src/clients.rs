@@ -40,6 +40,7 @@ const CLIENTS: [(Task, Duration); 4] = [
 ];
 /// The additional clients of a scenario with power cuts: they use two-phase commits, fetch numbers
 /// of a sequence, and cancel their commits.
+/// The first client commits a prepared transaction when 10 have accumulated.
 const HARSH_JOBS: [Job; 3] = [Job::TwoPhases(10), Job::OnlyNumber, Job::Cancel];
 const RECONNECT_PAUSE_MS: u64 = 50;
 /// The longest pause between two operations of a client, usually and when it is slowed down.
@@ -119,6 +120,7 @@ impl Clients {
         let rng = ChaCha8Rng::from_rng(&mut self.rng);
         self.threads
             .push(thread::spawn(move || Client { shared, servers, task, limit, rng }.run()));
+        // The next client tries the servers in another order.
         self.servers.rotate_left(1);
     }
 
@@ -133,7 +135,7 @@ impl Clients {
         self.shared.pause_ms.store(SLOW_PAUSE_MS, Ordering::Relaxed);
     }
 
-    /// Makes most writes large, or few.
+    /// Makes half of the writes large, or few.
     pub(crate) fn write_large_rows(&self, often: bool) {
         self.shared.large_every.store(if often { 2 } else { LARGE_RARELY }, Ordering::Relaxed);
     }
@@ -174,6 +176,7 @@ impl Client {
 
     fn run(mut self) {
         while !self.must_stop() {
+            // Faults end sessions. The journal has the failed operation, so the error is dropped.
             let _is_in_the_history = self.run_session();
             thread::sleep(Duration::from_millis(RECONNECT_PAUSE_MS.max(self.pause_ms(false))));
         }
@@ -213,10 +216,13 @@ impl Client {
             Job::OnlyNumber => Kind::Number,
         };
         while !self.must_stop() {
-            let large =
-                self.large_record().filter(|_| matches!(kind, Kind::Write | Kind::TwoPhases));
+            let drawn = self.large_record();
+            let large = if matches!(kind, Kind::Write | Kind::TwoPhases) { drawn } else { None };
+            // The number 0 is replaced below, when the workload has numbered the transaction.
             let begun = Answered::begun(0, kind, server, journal.now_us());
             match client.run(job, &[&format!("{PLACE}{}", large.unwrap_or_default())]) {
+                // The workload records each transaction itself. Only a primary's answer also has a
+                // WAL position to record.
                 Ok(_) if client.is_standby() => {}
                 Ok(done) => {
                     let row = done.columns.join("|");
@@ -228,6 +234,7 @@ impl Client {
                 Err(failure) if !failure.keeps_session => return Err(failure.into()),
                 // A conflict with another transaction.
                 Err(failure) if CONFLICT_CODES.contains(&&*failure.code) => {}
+                // A reader stays on its server, but the others look for the primary again.
                 Err(_) if matches!(self.task, Task::ReadOn { .. }) => {}
                 Err(failure) => return Err(failure.into()),
             }

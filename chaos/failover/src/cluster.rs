@@ -209,6 +209,7 @@ impl<'a> Cluster<'a> {
             home,
         };
         self.testbed.create_data_dir(&member.data_dir);
+        // The files that the harness has created must survive the first power cut.
         self.power.disks.get(&node).into_iter().flatten().try_for_each(Disk::sync)?;
         self.issue_certificate(&self.folder.join("ca"), node)?;
         if !member.is_witness {
@@ -255,9 +256,11 @@ impl<'a> Cluster<'a> {
         } else {
             Vec::from_iter(first)
         };
+        // The founder comes first, because `false` sorts before `true`.
         known.sort_by_key(|it| *it != self.founder);
         let mut identity = Identity::in_network(node, &known, member.joins);
         identity.name.clone_from(&member.name);
+        // `identity.members` lists `nN=ADDRESS`, but a member may have another name.
         for (node, Member { name, .. }) in &self.members {
             identity.members = identity.members.replace(&format!("n{node}="), &format!("{name}="));
         }
@@ -274,9 +277,11 @@ impl<'a> Cluster<'a> {
             command.arg("--pgdata").arg(&member.pgdata).arg("--bindir").arg(&member.bindir);
             command.arg(format!("--http-address={}:{HTTP_PORT}", network::host(node)));
             command.args(self.failover_after.map(|time| format!("--failover-after={time}s")));
+            // PostgreSQL gets what follows `--`. `-k` is the folder of its socket.
             command.args(&member.flags).args(["--", "-k"]).arg(&member.home);
             let hba = format!("hba_file={}", self.testbed.hba_file().display());
             let all = [&*hba].into_iter().chain(SETTINGS).chain(member.settings.iter().copied());
+            // A bare name in `member.settings` suppresses the setting with that name.
             let is_given = |(name, _)| !member.settings.contains(&name);
             let given = all.filter(|it| it.split_once('=').is_some_and(is_given));
             command.args(given.flat_map(|it| ["-c", it]));
@@ -432,6 +437,7 @@ impl<'a> Cluster<'a> {
         }
         self.processes.values().for_each(Process::suspend);
         self.processes.values().for_each(power::remove_shared_memory);
+        // Dropping a process kills it.
         self.processes.clear();
         self.stop_clients();
         self.line = network::Line::default();

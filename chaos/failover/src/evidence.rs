@@ -27,6 +27,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     cluster.wait_for_sql(primary, busy, "0")?;
     cluster.read_all_lists(primary)?;
     let mut servers = cluster.servers();
+    // The primary comes first, because `false` sorts before `true`.
     servers.sort_by_key(|server| *server != primary);
     let end = await_replay(cluster, primary)?;
     // The WAL is compared first. Reading the tables sets hint bits, which writes WAL, so the
@@ -54,16 +55,19 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     in_wal.retain(|it| it.timeline >= cluster.first_timeline);
     let mut logs = cluster.logs();
     if cluster.may_panic {
+        // The scenario has damaged files on purpose. A PANIC ends with SIGABRT, which is signal 6.
         logs = logs.replace("PANIC:", "").replace("by signal 6", "");
     }
+    let (_, primary_wal) = &folders[0];
     verdicts.extend([
-        ("succession", check::succession(&in_wal, &timelines::histories(&folders[0].1)?)),
+        ("succession", check::succession(&in_wal, &timelines::histories(primary_wal)?)),
         ("one primary", check::one_primary(&history)),
         ("tables", check::equal_tables(&digests)),
         ("timelines", timelines),
         ("pg_amcheck", amcheck(cluster, &servers)),
         ("crashes", check::no_crashes(&logs)),
     ]);
+    // A cut that has dropped nothing has tested nothing. Without a cut, the field is `None`.
     if cluster.testbed.network.borrow().has_cut_packets == Some(false) {
         verdicts.push(("faults", Verdict::unknown("no cut of a link has dropped a packet")));
     }

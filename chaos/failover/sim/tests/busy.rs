@@ -6,6 +6,7 @@ use pgraft_failover_sim::{
     Disturbance, Event, FIRST_BUSY_SEED, PlantedBug, Property, run, run_disturbed,
 };
 
+/// The seed selects the kind of run: each eighth one is a busy day.
 fn seeds() -> impl Iterator<Item = u64> {
     (FIRST_BUSY_SEED..).step_by(8)
 }
@@ -31,7 +32,7 @@ fn rare_disturbances_do_no_harm() {
 #[test]
 fn the_hardest_case_of_each_kind_does_no_harm() {
     for kind in Disturbance::ALL {
-        // They have three, five and two servers.
+        // These seeds give clusters of three, five and two servers.
         for seed in [1_007, 1_015, 1_143] {
             let outcome = run_disturbed(seed, None, kind);
             assert!(outcome.violations.is_empty(), "{}seed {seed}, {kind:?}", outcome.trace);

@@ -1,11 +1,19 @@
-//! No second cluster begins by accident, each decision is reached, and each planted bug is found.
+//! Runs the simulation of founding (bootstrap), in which servers lose their Raft log or their data
+//! directory. No second cluster may begin by accident, each decision must be reached, and each
+//! planted bug must be found.
 
 use std::collections::BTreeSet;
 
 use pgraft_failover_sim::{PlantedBug, Property, run_founding};
 
 const SEEDS: u64 = 2_000;
-/// Each stage with its decisions.
+/// Each stage of a start with its decisions, which a run records in `plans` as "STAGE DECISION".
+///
+/// A server has no Raft log (`Node`), an empty one (`Electing`), a leader but no database
+/// (`Database`), or it serves clients (`Running`). It founds a cluster, or joins one. Or it waits:
+/// for `Calls` of an existing cluster, or for a member that is `Absent` or `Ahead` in the WAL. Or
+/// it refuses: another cluster has `Called` it, or no operator has taken its database out of a
+/// former cluster (`NoConsent`).
 const DECISIONS: [(&str, &str); 4] = [
     ("Node", "Found Join Calls Called NoConsent"),
     ("Electing", "Found Called"),

@@ -1,12 +1,14 @@
-//! The commands pass the runs with an operator, these runs reach each rule of the plans, and every
-//! planted bug fails them.
+//! Runs the simulation with an operator who gives random commands. Each command is refused, or gets
+//! a *plan*: its steps, and the losses that it announces. The runs must violate no property, and
+//! reach each refusal, step and loss. Each `canary` test plants bugs, which they must find.
 
 use std::collections::BTreeSet;
 use std::fs;
 
 use pgraft_failover_sim::{FIRST_SEED_WITH_SITES, PlantedBug, Property, run};
 
-/// Each command with its kinds of steps and losses.
+/// The first word is a command. The others are the kinds of steps and losses that its plans can
+/// have. A run records each that occurs as "COMMAND WORD", and a success as "COMMAND succeeds".
 const PLANS: [&str; 14] = [
     "Restore Send",
     "Accept Send Commits FutureCommits LogicalSlots Subscriptions PhysicalSlots Delay",
@@ -36,16 +38,19 @@ const NOT_SIMULATED: [&str; 6] = [
     "has no site",
 ];
 
+/// The seed selects the kind of run: these have an operator.
 fn seeds() -> impl Iterator<Item = u64> {
     (FIRST_SEED_WITH_SITES + 2..).step_by(4).take(1_500)
 }
 
+/// Finds the refusals in the planner's source, as "FILE:LINE". A run reports the same places.
 fn refusals() -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     let folder = fs::read_dir("../../../node/failover/supervisor/src/operator").expect("it exists");
     for file in folder.flatten().filter(|it| it.file_name() != "plans.rs") {
         let text = fs::read_to_string(file.path()).expect("it is text");
         let lines = Vec::from_iter(text.lines());
+        // The words of `NOT_SIMULATED` can be on the line of the call or on the next one.
         for (number, pair) in (1..).zip(lines.windows(2)) {
             let refuses = ["refuse(", "refuse_after(", "refuse_unless("]
                 .iter()
@@ -61,6 +66,7 @@ fn refusals() -> BTreeSet<String> {
 #[test]
 fn the_commands_keep_their_promises_and_each_rule_is_reached() {
     let mut left = refusals();
+    // This fails if the search in the source no longer finds the refusals.
     assert!(left.len() > 30, "{left:?}");
     for (command, parts) in PLANS.iter().filter_map(|it| it.split_once(' ')) {
         left.extend(parts.split(' ').chain(["succeeds"]).map(|it| format!("{command} {it}")));
@@ -71,7 +77,9 @@ fn the_commands_keep_their_promises_and_each_rule_is_reached() {
         assert!(outcome.violations.is_empty(), "{}{repeat}", outcome.trace);
         let name =
             |(file, line): &(&str, u32)| format!("{}:{line}", file.rsplit('/').next().unwrap());
-        outcome.refusals.iter().map(name).chain(outcome.plans).for_each(|it| _ = left.remove(&it));
+        for reached in outcome.refusals.iter().map(name).chain(outcome.plans) {
+            left.remove(&reached);
+        }
         if count % 100 == 0 {
             println!("not reached after {count} runs: {left:?}");
         }

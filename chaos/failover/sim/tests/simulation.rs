@@ -8,6 +8,7 @@ use pgraft_failover_sim::{
     Event, FIRST_SEED_WITH_SITES, Injection, PlantedBug, Property, Request, run, run_aimed,
 };
 
+/// The seed selects the kind of run. These have two sites, and the next of each has damaged files.
 fn seeds_with_sites() -> impl Iterator<Item = u64> {
     (FIRST_SEED_WITH_SITES..).step_by(4)
 }
@@ -27,7 +28,9 @@ fn the_protocol_is_safe_and_recovers() {
     let seeds = (0..30).chain(seeds_with_sites().take(8)).chain(seeds_with_damage().take(60));
     let mut happened = BTreeSet::from_iter(seeds.flat_map(checked));
     let mut further = 30..400;
-    // Each change of the keeper moves the rare events to other seeds.
+    // Each change of the keeper (a server's decisions) moves the rare events to other seeds, so
+    // more seeds run until each has happened. Three are exempt: `OperatorNeeded` needs the loss of
+    // many disks, and commands and disturbances belong to the runs of other tests.
     for (event, name) in Event::ALL {
         while !happened.contains(&event)
             && ![Event::OperatorNeeded, Event::Command, Event::Disturbance].contains(&event)
@@ -49,7 +52,8 @@ fn table() -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// Aims each injection at each kind of job, in this number of runs. Returns the used rows.
+/// Aims each injection (a fault or a request) at each kind of job, in this number of runs. Returns
+/// the pairs of a job and its successor that have occurred.
 fn inject_everywhere(times: usize) -> BTreeSet<(String, String)> {
     let names = table()
         .into_iter()
@@ -58,6 +62,8 @@ fn inject_everywhere(times: usize) -> BTreeSet<(String, String)> {
     let mut left = BTreeMap::from_iter(names.map(|it| (it, times)));
     let mut rows = BTreeSet::new();
     for seed in 0..1_000 {
+        // A run without an injection lists the jobs. The same seed repeats them up to the
+        // injection, which hits the middle one of the jobs with this name.
         let jobs = run(seed, None).jobs;
         for (name, left) in left.iter_mut().filter(|(_, left)| **left > 0) {
             let places = Vec::from_iter((0..jobs.len()).filter(|at| jobs[*at] == *name));
@@ -87,7 +93,7 @@ fn inject_everywhere(times: usize) -> BTreeSet<(String, String)> {
 fn each_job_survives_each_goal_a_failure_and_a_crash() {
     let reached = inject_everywhere(1);
     let mut listed = table();
-    // Each job can fail, which the diagram shows only if it has no other way.
+    // Each job can fail, and `InspectPgdata` then follows. The diagram omits most such pairs.
     listed.extend(reached.iter().filter(|(_, to)| to == "InspectPgdata").cloned());
     let differences = Vec::from_iter(reached.symmetric_difference(&listed));
     assert!(differences.is_empty(), "only reached or only in the manual: {differences:?}");
@@ -114,6 +120,7 @@ fn canary_a_broken_rule_of_the_keeper_is_found() {
 fn canary_a_broken_rule_of_the_sites_is_found() {
     let mut runs = seeds_with_sites().take(20).map(|it| run(it, Some(PlantedBug::FarServersVote)));
     assert!(runs.any(|it| it.violations.contains_key(&Property::HomeSuffices)));
+    // A primary learns during a checkpoint that another site has replaced it.
     let bug = Some(PlantedBug::ReplacedEndsCleanly);
     let injection = Injection::Request(Request::Replaced);
     let place = run(0, None).jobs.iter().position(|it| it == "Checkpoint").unwrap();
@@ -173,7 +180,8 @@ fn canary_planted_bugs_that_rarely_do_harm_are_found() {
     assert_found(PlantedBug::SilentPromotion, Property::RollingRestart);
 }
 
-/// It does harm only if the primary hears of its successor late.
+/// With this bug, a primary hands over before it has stopped. That does harm only if it hears of
+/// its successor late, so `LateNews` cuts it off from the Raft log during the job `Drain`.
 #[test]
 fn canary_an_early_hand_over_is_found() {
     let is_stale = |seed, bug| {

@@ -1,4 +1,5 @@
-//! Slots follow the primary, each decision is reached, and each planted bug is found.
+//! Runs the simulation of replication slots through crashes, rewinds and switchovers. Each new
+//! primary must have the slots, each decision must be reached, and each planted bug must be found.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +15,8 @@ fn slots_keep_the_wal_that_is_needed_and_no_more() {
         assert!(outcome.violations.is_empty(), "{}seed {seed}", outcome.trace);
         reached.extend(outcome.plans);
     }
+    // A run records its decisions in `plans`. The first five are those of a switchover, whose
+    // successor may lack slots. `Copy` means that a standby needs WAL that is gone.
     let all = ["Go", "Wait", "Choose", "Withdraw", "Lose", "Copy"];
     assert_eq!(reached, all.map(|it| format!("Slots {it}")).into());
 }

@@ -12,6 +12,7 @@ use pgraft_servers::{at, run};
 
 use super::Cluster;
 
+/// Builds the library. From `start_ns` on, its clock advances by `permille` ms in each second.
 fn compile(folder: &Path, start_ns: u64, permille: u32) -> Result<PathBuf, String> {
     let [source, library] = ["clock.c", "clock.so"].map(|name| folder.join(name));
     fs::write(&source, include_str!("clock.c")).map_err(at(&source))?;
@@ -39,6 +40,7 @@ mod tests {
     fn a_process_with_the_library_sees_a_slower_clock() {
         let folder = tempfile::tempdir().unwrap();
         let mut python = Command::new("python3");
+        // At half the speed since the boot, the clock shows half of the real time.
         python.env("LD_PRELOAD", compile(folder.path(), 0, 500).unwrap());
         python.args(["-c", "import time; print(time.clock_gettime_ns(time.CLOCK_BOOTTIME))"]);
         let before = now_ns();

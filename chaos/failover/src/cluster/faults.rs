@@ -118,6 +118,7 @@ impl Cluster<'_> {
         pairs: Vec<(u64, u64)>,
         packets: Packets,
     ) -> Result<usize, String> {
+        // A cut has the number that `record_event` gives to its event below.
         let number = self.faults + 1;
         let says = format!("cut {pairs:?}, packets: {packets:?}");
         self.cuts.push(number);

@@ -45,7 +45,8 @@ impl Cluster<'_> {
         for name in ["counted", "struck"] {
             let _absent = fs::remove_file(self.points_file(node, name));
         }
-        let (file, (first, last)) = (self.points_file(node, "fault"), passes.into_inner());
+        let file = self.points_file(node, "fault");
+        let (first, last) = passes.into_inner();
         fs::write(&file, format!("{point}\n{kind}\n{first}\n{last}\n")).map_err(at(&file))
     }
 
@@ -62,7 +63,10 @@ impl Cluster<'_> {
 
     /// Whether a member has ended by itself since the last call. It can then be started again.
     pub(crate) fn has_just_ended(&mut self, node: u64) -> bool {
-        self.processes.get_mut(&node).is_some_and(|it| it.has_ended())
-            && self.processes.remove(&node).is_some()
+        let has_ended = self.processes.get_mut(&node).is_some_and(|it| it.has_ended());
+        if has_ended {
+            self.processes.remove(&node);
+        }
+        has_ended
     }
 }

@@ -30,6 +30,7 @@ pub(super) struct Power {
 }
 
 /// The files that `pgraft run` must have synced before it starts PostgreSQL, with their contents.
+/// `MARKER` is the file by which it recognizes its data directory.
 fn durable_files(pgdata: &Path) -> Vec<(PathBuf, Option<Vec<u8>>)> {
     let folders = [pgdata.to_owned(), pgdata.join("conf.d")];
     let files = folders.iter().flat_map(|folder| {
@@ -86,14 +87,17 @@ impl Cluster<'_> {
         let Some(disks) = self.power.disks.get(&node) else { return self.kill_if_running(node) };
         let before = if has_started { durable_files(&self.members[&node].pgdata) } else { vec![] };
         remove_shared_memory(self.process(node));
+        // The disks stop taking writes first. Removing the handle then kills the processes.
         let cut = disks.iter().try_for_each(Disk::cut_power);
         self.processes.remove(&node);
         let restored = cut.and_then(|()| disks.iter().try_for_each(Disk::restore_power));
         self.power.cuts += 1;
         let changed = before.iter().find(|(file, content)| fs::read(file).ok() != *content);
-        let changed =
-            changed.map(|(file, _)| format!("a power cut has changed {}", file.display()));
-        let failure = restored.err().map(|why| ("disks", why)).or(changed.map(|why| (FILES, why)));
-        self.verdicts.extend(failure.map(|(checker, why)| (checker, Verdict::fail(why, vec![]))));
+        if let Err(why) = restored {
+            self.verdicts.push(("disks", Verdict::fail(why, vec![])));
+        } else if let Some((file, _)) = changed {
+            let why = format!("a power cut has changed {}", file.display());
+            self.verdicts.push((FILES, Verdict::fail(why, vec![])));
+        }
     }
 }

@@ -13,6 +13,8 @@ pub(crate) const POSTGRES: &str = "postgres";
 pub(crate) const PG_REWIND: &str = "pg_rewind";
 pub(crate) const PG_BASEBACKUP: &str = "pg_basebackup";
 /// With these options, a program only prints or checks something.
+/// An empty `--listen_addresses=` marks the second postmaster with which `pgraft run` tries
+/// settings.
 const READ_ONLY_OPTIONS: [&str; 5] =
     ["--version", "-V", "-C", "--describe-config", "--listen_addresses="];
 

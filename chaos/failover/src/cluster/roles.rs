@@ -37,12 +37,14 @@ fn ask_status(data_dir: &Path) -> (Overview, ServerStatus) {
 impl Cluster<'_> {
     /// What a server says about itself.
     pub(crate) fn status_of(&self, node: u64) -> ServerStatus {
-        ask_status(&self.members[&node].data_dir).1
+        let (_, own) = ask_status(&self.members[&node].data_dir);
+        own
     }
 
     /// What a server says about the cluster, without the list of servers.
     pub(crate) fn overview_on(&self, node: u64) -> Overview {
-        ask_status(&self.members[&node].data_dir).0
+        let (overview, _) = ask_status(&self.members[&node].data_dir);
+        overview
     }
 
     /// The server that was appointed last, as far as `node` knows.
@@ -67,7 +69,7 @@ impl Cluster<'_> {
             let (view, own) = ask_status(&self.members[&node].data_dir);
             let flags =
                 [("open", own.open), ("voter", own.membership.voter), ("blank", own.health.blank)];
-            let flags: Vec<&str> = flags.iter().filter(|it| it.1).map(|it| it.0).collect();
+            let flags = Vec::from_iter(flags.iter().filter(|(_, on)| *on).map(|(name, _)| *name));
             let place = own.wal.timeline.zip(own.wal.flush_lsn.map(|lsn| lsn.to_string()));
             let Overview { epoch, primary, standbys_needed: needed, .. } = view;
             let cluster = format!("epoch {epoch}, primary {primary:?}, {needed} needed");
@@ -90,6 +92,7 @@ impl RoleMonitor {
         let journal = Arc::clone(journal);
         thread::spawn(move || {
             let mut last = None;
+            // Nothing is ever sent. Dropping the monitor closes the channel, which ends the loop.
             while receiver.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let (view, own) = ask_status(&data_dir);
                 let role = match own.role {
@@ -99,7 +102,8 @@ impl RoleMonitor {
                     Role::Unknown => "down",
                     other => other.name(),
                 };
-                if last.replace((view.epoch, role)) != Some((view.epoch, role)) {
+                if last != Some((view.epoch, role)) {
+                    last = Some((view.epoch, role));
                     let role = history::Role { node, term: view.epoch.0, role: role.to_owned() };
                     journal.note(EventKind::Role(role));
                 }

@@ -30,6 +30,7 @@ fn kilobytes(folder: &Path, is_left_out: fn(&str) -> bool) -> u64 {
     sizes.sum()
 }
 
+/// The WAL is measured separately, and the clients' tables grow without any leak.
 fn is_wal_or_table(name: &str) -> bool {
     let relation = name.split(['.', '_']).next().and_then(|it| it.parse::<u32>().ok());
     name == "pg_wal" || relation.is_some_and(|number| number >= FIRST_USER_RELATION)
@@ -63,8 +64,10 @@ impl Cluster<'_> {
             let member = &self.members[&server];
             let mut values = vec![
                 (Quantity::DataDir, kilobytes(&member.data_dir, |_| false)),
+                // Each promotion rightly leaves one more history file.
                 (Quantity::Wal, kilobytes(&self.wal_dir(server), |name| name.contains(".history"))),
                 (Quantity::Pgdata, kilobytes(&member.pgdata, is_wal_or_table)),
+                // This counts the entries of the folder that contains the data directory.
                 (Quantity::Leftovers, file_names(&member.pgdata.with_file_name("")).len() as u64),
             ];
             if server == watched {
@@ -100,7 +103,9 @@ mod tests {
             assert_eq!(write(name), size, "{name}");
         }
         for name in ["base/5/1259", "pg_replslot/slot/state", "leftover"] {
-            assert!(std::mem::replace(&mut size, write(name)) < size, "{name}");
+            let grown = write(name);
+            assert!(size < grown, "{name}");
+            size = grown;
         }
     }
 

@@ -49,10 +49,8 @@ impl Cluster<'_> {
         let limit = if self.testbed.options.full { 10 * PATIENCE } else { PATIENCE };
         let result = poll(limit, || {
             let mut processes = self.processes.iter_mut();
-            let Some((node, status)) = processes.find_map(|(n, it)| Some((*n, it.status()?)))
-            else {
-                return probe(self).map(Ok);
-            };
+            let ended = processes.find_map(|(node, process)| Some((*node, process.status()?)));
+            let Some((node, status)) = ended else { return probe(self).map(Ok) };
             self.processes.remove(&node);
             let last = self.log_since(node, 0).lines().next_back().unwrap_or("").to_owned();
             Some(Err(format!("n{node} has ended with {status} before {what}: {last}")))
@@ -183,6 +181,7 @@ impl Cluster<'_> {
             let view = cluster.overview_on(*primary);
             // The goal is the primary's position at the first look, because the clients keep
             // writing.
+            // Positions are compared by timeline first, and then by LSN.
             let goal = *goal.get_or_insert((own.wal.timeline?, own.wal.flush_lsn?));
             let is_ready = all.iter().all(|(node, status)| {
                 let has_role = node == primary || status.role == Role::Standby;
@@ -190,13 +189,16 @@ impl Cluster<'_> {
                     status.open && !status.health.blank && status.wal.timeline == own.wal.timeline;
                 let votes_as_expected =
                     status.membership.voter != cluster.members[node].is_async_standby;
-                let has_caught_up = status.wal.timeline.zip(status.wal.flush_lsn) >= Some(goal);
+                let position = status.wal.timeline.zip(status.wal.flush_lsn);
+                let has_caught_up = position.is_some_and(|it| it >= goal);
                 has_role
                     && serves
                     && votes_as_expected
                     && has_caught_up
                     && cluster.overview_on(*node).epoch == view.epoch
             });
+            // The quorum has settled when the primary and the standbys that a commit needs are a
+            // majority of the voters.
             (is_ready && view.standbys_needed == voters / 2).then_some(*primary)
         })
     }

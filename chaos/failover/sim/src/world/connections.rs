@@ -27,6 +27,7 @@ pub(crate) type Connections = BTreeMap<(ServerId, Purpose), Connection>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionStage {
+    /// The standby has connected, and the primary has not accepted it yet.
     Asked,
     Accepted,
     /// The primary has closed the connection. The standby still gets what is on its way.
@@ -36,6 +37,7 @@ pub(crate) enum ConnectionStage {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) primary: ServerId,
+    /// The epoch (one choice of a primary) for which the standby has connected.
     pub(crate) epoch: Epoch,
     pub(crate) since_ms: u64,
     pub(crate) stage: ConnectionStage,
@@ -71,10 +73,12 @@ impl Queue {
         now_ms < self.retry_ms
     }
 
+    /// Delivers the next message. If its packet `is_lost`, it stays for a retransmission.
     fn pop(&mut self, now_ms: u64, is_lost: bool, pause_ms_max: u64) -> Option<Message> {
         if self.messages.is_empty() || self.awaits_retransmission(now_ms) {
             return None;
         } else if is_lost {
+            // A pause as long as the loss so far doubles each time, like TCP's backoff.
             let age_ms = now_ms - *self.lost_since_ms.get_or_insert(now_ms);
             self.pause_ms = age_ms.clamp(RETRANSMISSION_MS, pause_ms_max);
             self.retry_ms = now_ms + self.pause_ms;
@@ -89,6 +93,7 @@ impl Queue {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attempt {
     since_ms: u64,
+    /// When the next SYN is due.
     syn_ms: u64,
 }
 
@@ -97,6 +102,7 @@ impl Attempt {
         Attempt { since_ms: now_ms, syn_ms: now_ms }
     }
 
+    /// Whether a SYN is due. If so, this schedules the next one: the pauses are 1, 2, 4, ... s.
     pub(crate) fn sends_syn(&mut self, now_ms: u64) -> bool {
         let is_due = self.syn_ms <= now_ms;
         if is_due {
@@ -133,11 +139,16 @@ impl World {
         primary: ServerId,
         epoch: Epoch,
     ) {
-        let since_ms = self.now_ms;
-        let stage = ConnectionStage::Asked;
-        let (to_standby, to_primary, sent, free_ms) = Default::default();
-        let new =
-            Connection { primary, epoch, since_ms, stage, to_standby, to_primary, sent, free_ms };
+        let new = Connection {
+            primary,
+            epoch,
+            since_ms: self.now_ms,
+            stage: ConnectionStage::Asked,
+            to_standby: Queue::default(),
+            to_primary: Queue::default(),
+            sent: Position::default(),
+            free_ms: 0,
+        };
         self.day.connections.insert((standby, purpose), new);
     }
 
@@ -157,7 +168,8 @@ impl World {
         let is_lost = self.loses_packets(standby, primary);
         let pause_ms_max = if self.day.has_old_kernel { u64::MAX } else { PAUSE_MS_MAX };
         let Connection { to_standby, to_primary, .. } = self.connection(standby, purpose)?;
-        if id == standby { to_standby } else { to_primary }.pop(now_ms, is_lost, pause_ms_max)
+        let incoming = if id == standby { to_standby } else { to_primary };
+        incoming.pop(now_ms, is_lost, pause_ms_max)
     }
 
     /// Whether the standby has read to the end of its connection.

@@ -18,7 +18,8 @@ use crate::outcome::Property;
 
 #[derive(Debug, Default)]
 pub(super) struct Discards {
-    /// By operation: the losses that the operator has accepted.
+    /// By the number of an operation: the losses that the operator has accepted. A restore or an
+    /// upgrade has the number of the era that it begins.
     announced: BTreeMap<u64, Vec<Loss>>,
     /// By era and epoch: the last acknowledged commit of a client that has not been given up.
     commits: BTreeMap<Era, BTreeMap<Epoch, Prefix>>,
@@ -35,11 +36,16 @@ impl World {
         self.discards.announced.entry(operation).or_default().extend(losses);
     }
 
+    /// The primary `id` has acknowledged its WAL up to `lsn`. A commit is stored as a [`Prefix`],
+    /// which identifies all WAL up to its record.
     pub(super) fn note_commit(&mut self, id: ServerId, epoch: Epoch, lsn: Lsn) {
         let era = self.server(id).persistent.era;
         let commit = last_change(self.data(id), Change::Commit, lsn);
-        self.discards.commits.entry(era).or_default().extend(commit.map(|it| (epoch, it)));
-        commit.into_iter().for_each(|it| self.note_restorable(id, epoch, it));
+        let by_epoch = self.discards.commits.entry(era).or_default();
+        if let Some(commit) = commit {
+            by_epoch.insert(epoch, commit);
+            self.note_restorable(id, epoch, commit);
+        }
     }
 
     /// Whether this server still acts as a primary whose commits the operator has given up.
@@ -50,6 +56,7 @@ impl World {
     /// An operation takes effect in `epoch`. Returns whether it may lose acknowledged commits.
     fn apply_announced_losses(&mut self, operation: u64, epoch: Epoch) -> bool {
         let losses = self.discards.announced.remove(&operation).unwrap_or_default();
+        // `FutureCommits` are those that a replaced primary may still acknowledge.
         if losses.contains(&Loss::FutureCommits) {
             self.discards.first_epoch = epoch;
         }
@@ -63,6 +70,8 @@ impl World {
             self.discards.commits.remove(&cluster.eras.current.number);
             self.require_commits(BTreeMap::new());
         }
+        // A take-over (survivors found a new Raft cluster) can begin with an older state. The
+        // restores that this state does not know are given up.
         self.accepted_restores.retain(|era| *era <= cluster.eras.last_operation);
     }
 
@@ -74,14 +83,16 @@ impl World {
             self.discards.era_epoch = after.epoch;
         }
         let commits = &mut self.discards.commits;
-        let left = commits.get(&before.eras.current.number).cloned().filter(|_| !may_lose);
+        let inherited =
+            if may_lose { None } else { commits.get(&before.eras.current.number).cloned() };
         let required = commits.entry(after.eras.current.number).or_default();
-        required.extend(left.into_iter().flatten());
+        required.extend(inherited.unwrap_or_default());
         let required = required.clone();
         self.require_commits(required);
         if let Some(OperationKind::Restore { .. }) =
             after.eras.operation.as_ref().map(|it| &it.kind)
         {
+            // The restored database is the first backup of its era.
             let restored = self.restored.get(&after.eras.last_operation).cloned();
             self.followers.backups.extend(restored.map(|it| (after.eras.last_operation, it)));
         }
@@ -101,6 +112,8 @@ impl World {
     fn last_required_commit(&self, era: Era, data: &pgraft_model_postgres::Data) -> Option<Prefix> {
         let end = data.end().lsn;
         let required = self.discards.commits.get(&era)?.values().map(|it| it.end);
+        // The data may end before an epoch's last commit. They share its WAL up to the earlier of
+        // the two ends, if they are on its timeline there.
         let shared = required.filter_map(|it| {
             data.prefix(it.lsn.min(end)).filter(|own| own.end.timeline == it.timeline)
         });
@@ -110,10 +123,11 @@ impl World {
     /// The last acknowledged commit that a running server has, unless the operator wants another
     /// database anyway.
     pub(crate) fn savable(&self) -> Option<Prefix> {
-        let eras = &self
-            .cluster()
-            .filter(|it| it.eras.stage() < Some(pgraft_failover::OperationStage::Accepted))?
-            .eras;
+        let eras = &self.cluster()?.eras;
+        // From `Accepted` on, a restore or an upgrade replaces the database.
+        if eras.stage().is_some_and(|stage| stage >= pgraft_failover::OperationStage::Accepted) {
+            return None;
+        }
         let servers = self.ids().filter(|id| self.runs(*id)).map(|id| self.server(id));
         let able = servers.filter(|it| {
             it.status.running
@@ -128,13 +142,15 @@ impl World {
     /// commits, unless the loss is announced.
     pub(crate) fn check_finish(&mut self, eras: &BTreeSet<Era>, is_announced: bool) {
         let folders = self.servers.iter().filter(|it| !it.is_off).flat_map(|it| &it.era_folders);
-        let lacks = folders.filter(|it| eras.contains(it.0)).find_map(|(era, folder)| {
+        // An era folder keeps a former database beside the data directory.
+        let unarchived = folders.filter(|(era, _)| eras.contains(era)).find_map(|(era, folder)| {
             let (_, data) = folder.database.as_ref()?;
             let lsn = self.last_required_commit(*era, data)?.end.lsn;
+            // An LSN counts records from 1, and a record's content identifies it.
             let record = data.records[usize::try_from(lsn.0).ok()? - 1];
             (!self.followers.archived.contains(&record.content)).then_some((*era, lsn))
         });
-        if let Some(it) = lacks.filter(|_| !is_announced) {
+        if !is_announced && let Some(it) = unarchived {
             self.violate(Property::KeptUntilFinish, &format!("the archive lacks {it:?}"));
         }
     }

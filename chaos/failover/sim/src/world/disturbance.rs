@@ -7,7 +7,7 @@ use pgraft_failover::{Epoch, ServerId};
 use super::World;
 use super::pace::STALLED;
 
-/// The default, which all servers have on a busy day.
+/// How long a primary may be silent before a failover. All servers have this default.
 pub(crate) const FAILOVER_AFTER_MS: u32 = 2_000;
 /// The longest disturbance that must end no session.
 const SHORT_MS: u64 = FAILOVER_AFTER_MS as u64 / 4 * 3;
@@ -86,6 +86,7 @@ impl Episode {
     pub(crate) fn draw(world: &mut World) -> Episode {
         use Disturbance::*;
         let (primary, epoch) = world.cluster().map_or((0, Epoch(0)), |it| (it.primary, it.epoch));
+        // Half of the draws are limited to three kinds, which makes these more frequent.
         let kinds = if world.one_in(2) { &[Gap, Pause, Stall][..] } else { &Disturbance::ALL };
         let kind = world.pick(kinds);
         let standbys = Vec::from_iter(world.ids().filter(|id| *id != primary));
@@ -95,12 +96,15 @@ impl Episode {
             let is_hit = |id: &ServerId| are_all || *id == one || world.one_in(3);
             Vec::from_iter(standbys.iter().copied().filter(is_hit))
         };
+        // For the kinds that can hit any server: 0 hits standbys, 2 the primary, and 1 both.
         let hit = match (kind, world.draw(0..=2)) {
             (FrozenReceiver | MissingFolder | Switchover, _) => vec![world.pick(&standbys)],
             (SlowLink, _) | (Gap | Pause | Stall | SlowDisk, 0) => some_standbys(world),
             (Gap | Pause | Stall | SlowDisk, 1) => [vec![primary], some_standbys(world)].concat(),
             _ => vec![primary],
         };
+        // The ranges lie below, around and beyond the time at which the cluster reacts:
+        // `FAILOVER_AFTER_MS` for silence, and about 10 s more for a stalled disk.
         let range = match kind {
             Gap | Pause | Hang => world.pick(&[900..=SHORT_MS, SHORT_MS..=3_500, 100..=15_000]),
             Stall => world.pick(&[100..=5_000, 9_000..=14_000, 14_000..=30_000]),
@@ -114,6 +118,7 @@ impl Episode {
         let has_backlog = !matches!(kind, FrozenReceiver | MissingFolder) && !world.one_in(3);
         let backlog = has_backlog.then(|| Backlog {
             standbys: some_standbys(world),
+            // A repeated value is twice as likely. With `STALLED`, the replay stands still.
             replay_ms: world.pick(&[STALLED, STALLED, 150, 600]),
             lasts_ms: world.pick(&[lasts_ms / 2, lasts_ms + 6_000, lasts_ms + 15_000]),
         });
@@ -128,9 +133,12 @@ impl Episode {
         let (primary, epoch) = world.cluster().map_or((0, Epoch(0)), |it| (it.primary, it.epoch));
         let standbys = Vec::from_iter(world.ids().filter(|id| *id != primary));
         let (hit, lasts_ms) = match kind {
+            // The longest gap that must be harmless, or one that needs a failover.
             Gap => (vec![primary], world.pick(&[SHORT_MS, SHORT_MS, 10_000])),
+            // The primary returns soon after `FAILOVER_AFTER_MS`.
             Pause => (vec![primary], 3_000),
             Death | Hang => (vec![primary], 12_000),
+            // All disks are hit, so no failover can help.
             Stall | SlowDisk => (world.ids().collect(), 20_000),
             SlowLink => (standbys.clone(), 20_000),
             FrozenReceiver | MissingFolder => (vec![world.pick(&standbys)], FROZEN_MS),
@@ -154,6 +162,7 @@ impl Episode {
 
     /// Whether the servers that are not hit suffice for an appointment and for commits.
     pub(crate) fn spares_a_quorum(&self, world: &World) -> bool {
+        // Half of the servers suffice, because a cluster of two also has a witness.
         2 * self.hit.len() <= world.servers.len()
     }
 
@@ -169,6 +178,7 @@ impl Episode {
     pub(crate) fn silences_primary(&self, world: &World) -> bool {
         let is_hit = self.hit.contains(&self.primary);
         match self.kind {
+            // A standby without a network does not hear a healthy primary either.
             Disturbance::Gap => is_hit || 2 * self.hit.len() >= world.servers.len(),
             _ => self.calls_for_failover(world),
         }

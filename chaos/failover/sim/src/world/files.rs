@@ -31,7 +31,9 @@ pub(crate) struct Files {
     /// The file by which `pgraft run` recognizes its data directory.
     pub(crate) marker: Option<Marker>,
     pub(crate) has_backup_label: bool,
+    /// Whether PostgreSQL has shut down cleanly.
     pub(crate) is_shut_down: bool,
+    /// Whether `pgraft failover abandon` has made this server a primary outside of the cluster.
     pub(crate) is_abandoned: bool,
     /// Whether a rewind or a move is half done.
     pub(crate) is_mixed: bool,
@@ -49,7 +51,9 @@ pub(crate) struct Files {
     pub(crate) gets_no_error: bool,
     /// After damage to the WAL: the records whose changes are in the tables.
     pub(crate) tables: Option<Prefix>,
+    /// Whether damage makes the replay of the local WAL fail.
     pub(crate) fails_in_replay: bool,
+    /// Whether a timeline history file is damaged.
     pub(crate) has_wrong_history: bool,
     pub(crate) delay: Option<ReplayDelay>,
     /// Whether the server has the slot of the subscriber.
@@ -68,6 +72,7 @@ pub(crate) struct Files {
     pub(crate) saved_config_of: Option<ServerId>,
     pub(crate) clearing: Option<ClearingStage>,
     /// Whether the files that were moved aside had worked.
+    /// It is `None` if there are no such files.
     pub(crate) old_files_worked: Option<bool>,
     /// The last record of the primary, if `pgraft failover release` has ended the cluster.
     pub(crate) released: Option<Position>,

@@ -17,6 +17,8 @@ use crate::planted_bug::PlantedBug;
 
 /// The number of records in a file of the archive.
 pub(super) const SEGMENT: usize = 8;
+/// A record's content modulo this number is its [`Change`].
+pub(super) const CHANGE_KINDS: u64 = 4;
 
 /// The kind of a record, which is in the last two bits of its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,14 +35,18 @@ pub(crate) enum Change {
 /// The WAL up to the last such change at or before `lsn`.
 pub(crate) fn last_change(data: &Data, change: Change, lsn: Lsn) -> Option<Prefix> {
     let records = data.records.iter().take(usize::try_from(lsn.0).unwrap_or(usize::MAX));
-    let place = records.enumerate().skip(1).rfind(|(_, it)| it.content % 4 == change as u64)?.0;
+    // The first record is from `initdb`. Its content is the system identifier, and has no kind.
+    let mut changes = records.enumerate().skip(1);
+    let (place, _) = changes.rfind(|(_, it)| it.content % CHANGE_KINDS == change as u64)?;
     data.prefix(lsn_after(place + 1))
 }
 
 /// The beginning of the subscription, if it is enabled.
 pub(crate) fn subscription(data: &Data) -> Option<Lsn> {
     let lsn = |change| last_change(data, change, Lsn::MAX).map(|it| it.end.lsn);
-    lsn(Change::Subscribe).filter(|it| Some(*it) > lsn(Change::Unsubscribe))
+    let created = lsn(Change::Subscribe)?;
+    let is_enabled = lsn(Change::Unsubscribe).is_none_or(|disabled| disabled < created);
+    is_enabled.then_some(created)
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +65,7 @@ pub(crate) struct Followers {
 
 impl World {
     pub(crate) fn write_record(&mut self, id: ServerId, timeline: Timeline, change: Change) {
-        let content = self.draw(0..=u64::MAX) / 4 * 4 + change as u64;
+        let content = self.draw(0..=u64::MAX) / CHANGE_KINDS * CHANGE_KINDS + change as u64;
         self.append(id, timeline, content);
     }
 
@@ -83,18 +89,21 @@ impl World {
     /// What a restore on this server can recover.
     pub(crate) fn backup_for(&self, id: ServerId, era: Era) -> Option<&Data> {
         let server = self.server(id);
-        let own = server
-            .data
-            .as_ref()
-            .filter(|_| server.files.delay.is_some() && server.persistent.era == era);
-        own.or(self.followers.backups.get(&era))
+        // A delayed standby is a backup itself.
+        let is_delayed_in_era = server.files.delay.is_some() && server.persistent.era == era;
+        if is_delayed_in_era && let Some(own) = &server.data {
+            return Some(own);
+        }
+        self.followers.backups.get(&era)
     }
 
     /// The archived WAL, if it continues the timeline of a server that follows no primary.
     pub(crate) fn archived_continuation(&self, id: ServerId) -> Option<&Data> {
-        let server = Some(self.server(id)).filter(|it| {
-            it.gate == Gate::Closed && self.followers.outage_until_ms <= self.now_ms
-        })?;
+        let server = self.server(id);
+        // The gate is the server's replication proxy. While it is closed, no WAL is streamed.
+        if server.gate != Gate::Closed || self.now_ms < self.followers.outage_until_ms {
+            return None;
+        }
         let own = server.data.as_ref()?;
         let all = self.followers.backups.get(&server.persistent.era)?;
         (all.records.starts_with(&own.records) && all.end().timeline == own.end().timeline)
@@ -104,16 +113,18 @@ impl World {
     /// Replays archived WAL on a server, up to `end`.
     pub(crate) fn catch_up(&mut self, id: ServerId, end: Lsn) {
         let Some(all) = self.archived_continuation(id).cloned() else { return };
-        for (record, _) in all.records.iter().zip(0..end.0).skip(self.data(id).records.len()) {
+        let count = usize::try_from(end.0).unwrap_or(usize::MAX);
+        for record in all.records.iter().take(count).skip(self.data(id).records.len()) {
             self.append(id, all.end().timeline, record.content);
         }
     }
 
-    /// The ends of the databases that a server keeps.
+    /// The ends of the databases that a server keeps in era folders, beside its data directory.
     pub(crate) fn wal_tails(&self, id: ServerId) -> BTreeMap<Era, WalTail> {
         let all = self.server(id).era_folders.iter().filter_map(
             |(era, EraFolder { state, database })| {
-                let end = database.as_ref()?.1.end();
+                let (_, data) = database.as_ref()?;
+                let end = data.end();
                 let archived = Some(state.archived.map_or(Lsn::INVALID, |it| it.lsn));
                 Some((*era, WalTail { end, archived, is_whole: state.is_usable() }))
             },
@@ -125,14 +136,13 @@ impl World {
     /// last segment.
     pub(crate) fn archive_rest(&mut self, id: ServerId, era: Era, with_last: bool) -> Option<Lsn> {
         let (_, mut data) = self.server(id).era_folders.get(&era)?.database.clone()?;
-        data.records.truncate(if with_last {
-            usize::MAX
-        } else {
-            data.records.len() / SEGMENT * SEGMENT
-        });
+        if !with_last {
+            data.records.truncate(data.records.len() / SEGMENT * SEGMENT);
+        }
         if self.followers.outage_until_ms <= self.now_ms {
             self.store_in_archive(&data);
         } else if self.bug != Some(PlantedBug::ArchiveBelieved) {
+            // The archive is down. The planted bug reports a success nevertheless.
             return None;
         }
         Some(lsn_after(data.records.len()))
@@ -140,16 +150,24 @@ impl World {
 
     /// Adds the records from the end backwards, until one is archived already.
     fn store_in_archive(&mut self, data: &Data) {
-        data.records.iter().rev().all(|it| self.followers.archived.insert(it.content));
+        for record in data.records.iter().rev() {
+            let is_new = self.followers.archived.insert(record.content);
+            if !is_new {
+                break;
+            }
+        }
     }
 
-    /// The subscriber and the subscription go on behind their positions, whatever the server has.
+    /// Advances the subscriber and the cluster's subscription to the last confirmed commit. Each
+    /// continues after its last position, so it skips changes if the server's WAL lacks that one.
     pub(crate) fn replicate_logically(&mut self, id: ServerId, confirmed: Lsn) {
         let data = self.data(id);
         let files = self.server(id).files;
         let end = last_change(data, Change::Commit, confirmed);
         let skips = |it: &Prefix| !data.contains(*it);
-        let begun = subscription(data).filter(|_| !files.holds_subscriptions);
+        // A subscription that is held does not run. Its name is the content of the record that has
+        // created it, so a new subscription has no position yet.
+        let begun = if files.holds_subscriptions { None } else { subscription(data) };
         let name = begun
             .map(|lsn| data.records[usize::try_from(lsn.0).expect("it was a place") - 1].content);
         let misses = name.and_then(|it| self.followers.publisher.get(&it)).is_some_and(skips);
@@ -164,8 +182,12 @@ impl World {
                 &format!("the subscription of server {id} skips rows"),
             );
         }
-        self.followers.subscriber =
-            end.filter(|_| files.has_logical_slot).or(self.followers.subscriber);
-        self.followers.publisher.extend(name.zip(end));
+        let Some(end) = end else { return };
+        if files.has_logical_slot {
+            self.followers.subscriber = Some(end);
+        }
+        if let Some(name) = name {
+            self.followers.publisher.insert(name, end);
+        }
     }
 }

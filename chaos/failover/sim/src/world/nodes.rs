@@ -27,7 +27,7 @@ pub(crate) struct Nodes {
     pub(crate) removed: BTreeSet<ServerId>,
     /// The links with a fault, each with the lower id first.
     pub(crate) cuts: BTreeSet<(ServerId, ServerId)>,
-    /// When the line between the sites is repaired.
+    /// When the *line*, the network between the sites, is repaired.
     pub(crate) line_cut_until_ms: u64,
     pub(crate) is_witness_lost: bool,
     /// For a server that has joined again: its id before.
@@ -70,7 +70,11 @@ impl World {
         static FIRST: Generation = Generation { take_overs: Vec::new(), admitted: BTreeSet::new() };
         let server = self.server(id);
         let known = server.node.cluster.as_ref().map(|it| &it.sites.generation);
-        server.transition.as_ref().map(|it| &it.0).or(known).unwrap_or(&FIRST)
+        match &server.transition {
+            // During a take-over, the node does not have the new generation yet.
+            Some((generation, _)) => generation,
+            None => known.unwrap_or(&FIRST),
+        }
     }
 
     /// The first server that had the address of this one.
@@ -88,6 +92,8 @@ impl World {
     pub(crate) fn learns_generation(&self, id: ServerId, from: ServerId) -> bool {
         let theirs = self.members_of(from);
         let left_out = self.nodes.left_out.get(&from);
+        // `from` calls its members, and the left-out servers that are no longer members. `id` calls
+        // the addresses of its own members, at which a server may have a new id by now.
         let is_called = || left_out.iter().flat_map(|it| it.removed(theirs)).any(|it| it.id == id);
         let calls = self.members_of(id).contains_key(&self.address_of(from));
         let tells_removed = self.bug != Some(PlantedBug::RemovedNotTold);
@@ -99,7 +105,9 @@ impl World {
     /// it.
     pub(crate) fn gather_left_out(&mut self, id: ServerId) {
         let mut all = self.nodes.left_out.remove(&id).unwrap_or_default();
-        if self.server(id).transition.as_ref().is_some_and(|it| it.1 != TakeOverRole::Closed) {
+        if let Some((_, role)) = &self.server(id).transition
+            && *role != TakeOverRole::Closed
+        {
             all.merge(&LeftOut::of(self.members_of(id), self.generation(id)));
         }
         let callers = self.members_of(id).keys().filter(|from| self.reaches(id, **from));
@@ -115,11 +123,13 @@ impl World {
     /// Whether a node is in the cluster of the log, or is about to join it.
     fn is_in_newest_cluster(&self, id: ServerId) -> bool {
         if id == WITNESS {
-            return self.generation_rank().0 == 0;
+            // The witness is only in the first cluster.
+            let (take_overs, _) = self.generation_rank();
+            return take_overs == 0;
         }
         let is_closed = matches!(self.server(id).transition, Some((_, TakeOverRole::Closed)));
-        self.server(id).node.index == 0
-            || (!is_closed && self.generation(id).rank() == self.generation_rank())
+        let has_empty_log = self.server(id).node.index == 0;
+        has_empty_log || (!is_closed && self.generation(id).rank() == self.generation_rank())
     }
 
     /// All Raft members, as the server `own` sees them.
@@ -131,13 +141,16 @@ impl World {
         })
     }
 
+    /// Whether a server can use the Raft log, which the simulation models as one host, `LOG`.
     pub(crate) fn reaches_log(&self, id: ServerId) -> bool {
         if self.is_busy {
+            // Such a run has slow disks and links instead of an operator, and they decide.
             return self.has_working_nodes(id);
         }
         let voting = self.nodes_of(id).filter(|it| it.has_vote);
         let has_majority =
             || 2 * voting.clone().filter(|it| it.is_reached).count() > voting.count();
+        // Only runs with an operator model the votes.
         !self.has_operator
             || (self.is_in_newest_cluster(id)
                 && !self.nodes.removed.contains(&id)

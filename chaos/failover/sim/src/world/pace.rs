@@ -42,12 +42,15 @@ impl World {
     }
 
     pub(crate) fn loses_packets(&self, a: ServerId, b: ServerId) -> bool {
+        // `LOG`, the host that stands for the Raft log, is no server and has no pace.
         [a, b].into_iter().any(|id| id != LOG && self.pace(id).is_cut)
     }
 
     /// The position before the segment that gets the record after `lsn`.
     pub(crate) fn segment_start(&self, lsn: Lsn) -> Lsn {
-        let switch = self.day.switches.range(..=lsn).next_back().unwrap_or(&Lsn(1));
+        // Segments are counted from the last WAL switch, or else from the record of `initdb`.
+        const AFTER_INITDB: Lsn = Lsn(1);
+        let switch = self.day.switches.range(..=lsn).next_back().unwrap_or(&AFTER_INITDB);
         lsn - lsn.bytes_since(*switch) % SEGMENT_RECORDS
     }
 

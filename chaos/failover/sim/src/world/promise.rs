@@ -25,6 +25,7 @@ pub(crate) struct EpisodeWatch {
     /// The watched disturbance. It is `None` between disturbances, and while they overlap.
     episode: Option<Episode>,
     end_ms: u64,
+    /// The number of acknowledgements of commits at the last tick.
     acknowledgements: u64,
     /// The time without commits that counts against the cluster.
     waited_ms: u64,
@@ -48,13 +49,20 @@ impl World {
         let Some(episode) = &self.day.episode_watch.episode else { return };
         let epoch = self.cluster().map_or(Epoch(0), |it| it.epoch);
         let is_allowed = match (job, promoted_in) {
+            // This job empties the data directory for a base backup.
             (Job::ClearFolders(_), _) => false,
+            // A short disturbance ends well before a failover is due. `ReadWal` prepares one: a
+            // standby replays all its WAL to report the end.
             (Job::Stop(_) | Job::ReadWal, _) if episode.is_short() => false,
-            // It precedes a rewind.
+            // A patient stop precedes a rewind, which only a change of the primary justifies.
             (Job::Stop(StopMode::Patient), _) => epoch != episode.epoch,
+            // This primary has been replaced.
             (Job::Stop(_), Some(own)) if own != epoch => true,
+            // A switchover or a restart must shut the primary down cleanly.
             (Job::Stop(how), Some(_)) if episode.is_planned() => how == StopMode::Fast,
+            // The disturbed primary may stop if it is stuck and others can replace it.
             (Job::Stop(_), Some(own)) => own == episode.epoch && episode.calls_for_failover(self),
+            // A standby may stop only for a defect of its own.
             (Job::Stop(_), None) => {
                 matches!(episode.kind, FrozenReceiver | MissingFolder) && episode.hit == [id]
             }
@@ -73,6 +81,7 @@ impl World {
         let Some(episode) = &self.day.episode_watch.episode else { return };
         let hides_quorum = match episode.kind {
             Disturbance::Gap => episode.hit.contains(&id) || !episode.spares_a_quorum(self),
+            // A primary that was paused itself must not blame the standbys for the silence.
             Disturbance::Pause => !episode.hit.contains(&id) && !episode.spares_a_quorum(self),
             _ => false,
         };
@@ -98,9 +107,15 @@ impl World {
         let is_over = *end_ms <= self.now_ms;
         let limit = if is_over { self.limit_after(episode) } else { self.limit_during(episode) };
         let watch = &mut self.day.episode_watch;
-        let has_committed = std::mem::replace(&mut watch.acknowledgements, count) != count;
+        let has_committed = watch.acknowledgements != count;
+        watch.acknowledgements = count;
         let has_just_ended = is_over && self.now_ms < watch.end_ms + tick_ms;
-        match limit.filter(|_| !(has_just_ended || (has_committed && is_open))) {
+        // The limit after the disturbance counts from its end.
+        if has_just_ended || (has_committed && is_open) {
+            watch.waited_ms = 0;
+            return;
+        }
+        match limit {
             None => watch.waited_ms = 0,
             Some((_, limit_ms)) if watch.waited_ms < limit_ms => watch.waited_ms += tick_ms,
             Some((property, ms)) => {
@@ -126,6 +141,8 @@ impl World {
     fn limit_after(&self, episode: &Episode) -> Option<(Property, u64)> {
         // Plain replication waits for TCP, too, and for the replay before a new stream.
         let mut streams = self.day.connections.iter().filter(|((_, it), _)| *it == Purpose::Wal);
+        // On an old kernel, TCP's pauses have no limit. A standby with a backlog (unreplayed WAL)
+        // keeps its stream nevertheless, because a new one would begin only after the replay.
         let keeps_streams = self.day.has_old_kernel && episode.backlog.is_some();
         let awaits_tcp = keeps_streams
             && streams.any(|(_, it)| {
@@ -136,7 +153,8 @@ impl World {
         let ends_streams = matches!(episode.kind, Disturbance::SlowLink | Disturbance::Death);
         let property =
             if episode.is_planned() { Property::ChecksFirst } else { Property::PrimaryKept };
-        (!(awaits_tcp || (ends_streams && self.has_backlog()))).then_some((property, WAIT_MS_MAX))
+        let awaits_replay = ends_streams && self.has_backlog();
+        if awaits_tcp || awaits_replay { None } else { Some((property, WAIT_MS_MAX)) }
     }
 
     fn has_backlog(&self) -> bool {

@@ -15,12 +15,17 @@ use pgraft_supervisor::restore::{
     Backup, Branch, Fallback, PathStep, Restore, Shortfall, forks_within,
 };
 
+use super::followers::CHANGE_KINDS;
 use super::{Change, World};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 
 /// The number of records in a segment.
 const SEGMENT: u64 = super::followers::SEGMENT as u64;
+/// The end of the one record that `initdb` writes.
+const AFTER_INITDB: Lsn = Lsn(1);
+/// The first base backup ends with the record after that.
+const FIRST_BACKUP_END: Lsn = Lsn(2);
 /// The number of records between two base backups.
 const BACKUP_INTERVAL: u64 = 13;
 /// The number of records that are written during a base backup.
@@ -60,6 +65,7 @@ pub(crate) struct Recovered {
     pub(crate) is_at_target: bool,
 }
 
+/// The index of the record after `lsn`.
 fn record_index(lsn: Lsn) -> usize {
     usize::try_from(lsn.0).unwrap_or(usize::MAX)
 }
@@ -67,13 +73,17 @@ fn record_index(lsn: Lsn) -> usize {
 impl Source<'_> {
     /// The lines of a history file. Only a timeline with a record has one.
     fn history(&self, timeline: Timeline) -> Option<&[Position]> {
-        Some(&self.wal.0[..self.wal.0.iter().position(|it| it.timeline == timeline)?])
+        let WalHistory(timeline_ends) = &self.wal;
+        let ancestors = timeline_ends.iter().position(|it| it.timeline == timeline)?;
+        Some(&timeline_ends[..ancestors])
     }
 
     /// The record after `lsn`, in a segment with the name of this timeline.
     fn record(&self, timeline: Timeline, lsn: Lsn) -> Option<Record> {
         let fork = self.history(timeline)?.last().map_or(Lsn::INVALID, |it| it.lsn);
         let record = *self.data.records.get(record_index(lsn))?;
+        // A timeline's files begin with the segment of its fork, which includes the parent's
+        // records before the fork.
         (fork.segment_number(SEGMENT) <= lsn.segment_number(SEGMENT) && record.timeline <= timeline)
             .then_some(record)
     }
@@ -94,17 +104,23 @@ fn find_path(restore: &Restore, branch: Branch, sources: &[Source<'_>]) -> Optio
 /// The row that the machine writes, as far as a restore reads it.
 fn appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluster) -> Appointment {
     let Cluster { epoch, primary, timeline, .. } = *after;
+    // A server reports the end of its WAL when it *leaves* the old primary. The new primary's
+    // report is either this command or already in the state.
     let position = match command {
         Command::State { from, statement: Statement::Leave(it), .. } if *from == primary => {
             it.position
         }
         _ => before.leave_report(primary).map(|it| it.position).unwrap_or_default(),
     };
-    let reason = match command {
-        _ if before.eras.current.number != after.eras.current.number => AppointmentReason::Restore,
-        _ if before.sites.replaced.is_some() => AppointmentReason::TakeOver,
-        Command::Force(_) => AppointmentReason::Forced,
-        _ => AppointmentReason::Failover,
+    let reason = if before.eras.current.number != after.eras.current.number {
+        // A new era means that the cluster has another database.
+        AppointmentReason::Restore
+    } else if before.sites.replaced.is_some() {
+        AppointmentReason::TakeOver
+    } else if matches!(command, Command::Force(_)) {
+        AppointmentReason::Forced
+    } else {
+        AppointmentReason::Failover
     };
 
     Appointment { epoch, time_ms, reason, timeline, position, ..Appointment::default() }
@@ -119,13 +135,12 @@ impl World {
         self.restores.clock_ms += 1;
         self.restores.times_us.insert(content, self.restores.clock_ms * 1_000);
         let lsn = self.data(id).end().lsn;
-        if lsn == Lsn(2) || lsn.is_multiple_of(BACKUP_INTERVAL) {
+        if lsn == FIRST_BACKUP_END || lsn.is_multiple_of(BACKUP_INTERVAL) {
             let data = self.data(id).clone();
             let name = content.to_string();
-            let start =
-                data.prefix(lsn.saturating_sub(BACKUP_LENGTH).max(Lsn(1))).expect("it is early");
-            let first = data.records[record_index(start.end.lsn)];
-            let (start, start_us) = (start.end, self.time_us(first));
+            let start_lsn = lsn.saturating_sub(BACKUP_LENGTH).max(AFTER_INITDB);
+            let start = data.prefix(start_lsn).expect("it is early").end;
+            let start_us = self.time_us(data.records[record_index(start.lsn)]);
             self.restores.contents.insert(name.clone(), data);
             self.restores.backups.push(Backup { name, start, start_us, has_errors: false });
         }
@@ -152,8 +167,9 @@ impl World {
         let known = before.as_ref().map_or(Epoch(0), |it| it.epoch);
         self.restores.appointments.retain(|it| it.epoch <= known);
         self.restores.last_commits.retain(|epoch, _| *epoch <= known);
+        // `replaced` is set from a take-over by the surviving servers until its first appointment.
         let is_new = self.has_operator && known != after.epoch && after.sites.replaced.is_none();
-        if let Some(before) = before.filter(|_| is_new) {
+        if is_new && let Some(before) = before {
             self.restores.clock_ms += 1;
             let row = appointment(self.restores.clock_ms, &before, command, after);
             self.restores.appointments.push(row);
@@ -194,6 +210,8 @@ impl World {
         let appointments = self.restores.appointments.clone();
         let mut sources = self.sources();
         let restore = Restore { target, appointments, timeline: cluster.timeline };
+        // A forced promotion or a take-over splits the history. A restore first tries the branch
+        // with the discarded commits, and then the one that the cluster has kept.
         let first = find_path(&restore, Branch::Discarded, &sources)?;
         for backup in restore.backups(&first, &self.restores.backups) {
             let mut branch = Branch::Discarded;
@@ -208,12 +226,18 @@ impl World {
                 sources.pop();
                 let end_lsn = data.end().lsn;
                 let is_consistent = data.contains(content.all());
+                if is_at_target {
+                    if is_consistent {
+                        return Some(Recovered { data, is_at_target });
+                    }
+                    // The replay has stopped before the end of this backup, so try the next one.
+                    break;
+                }
                 let wal = Shortfall { end_lsn, cut_lsn: end_lsn, is_consistent };
-                match (!is_at_target).then(|| restore.fallback(branch, &path, backup, wal)) {
-                    None if !is_consistent => break,
-                    Some(Fallback::NextBackup) => break,
-                    Some(Fallback::KeptBranch) => branch = Branch::Kept,
-                    None | Some(Fallback::Refuse) => {
+                match restore.fallback(branch, &path, backup, wal) {
+                    Fallback::NextBackup => break,
+                    Fallback::KeptBranch => branch = Branch::Kept,
+                    Fallback::Refuse => {
                         return is_consistent.then_some(Recovered { data, is_at_target });
                     }
                 }
@@ -232,13 +256,14 @@ impl World {
         sources: &[Source<'_>],
     ) -> bool {
         while let Some(record) = self.next_record(path, data.end().lsn, sources) {
-            let is_commit = record.content % 4 == Change::Commit as u64;
-            let time_us = is_commit.then(|| self.time_us(record));
-            if matches!(target, RecoveryTarget::Time(us) if time_us > Some(us)) {
+            // As in PostgreSQL, only commits are compared with a target time.
+            let is_commit = record.content % CHANGE_KINDS == Change::Commit as u64;
+            let time_us = self.time_us(record);
+            if is_commit && matches!(target, RecoveryTarget::Time(us) if time_us > us) {
                 return true;
             }
             data.append(record.timeline, record.content);
-            if time_us.map(RecoveryTarget::Time) == Some(target)
+            if (is_commit && RecoveryTarget::Time(time_us) == target)
                 || RecoveryTarget::Lsn(data.end().lsn) == target
             {
                 return true;
@@ -251,7 +276,9 @@ impl World {
     /// too.
     fn next_record(&self, path: &WalHistory, lsn: Lsn, sources: &[Source<'_>]) -> Option<Record> {
         let start = lsn.align_down(SEGMENT);
-        let owner = path.0.iter().copied().find(|it| it.lsn >= start + SEGMENT);
+        let WalHistory(timeline_ends) = path;
+        // The segment's file has the name of the timeline at the segment's end.
+        let owner = timeline_ends.iter().copied().find(|it| it.lsn >= start + SEGMENT);
         let parents = forks_within(path, start..start + SEGMENT)
             .filter(|it| lsn < it.lsn && self.bug != Some(PlantedBug::ParentSegmentUnread));
         let mut files = owner.into_iter().chain(parents);
