@@ -99,6 +99,7 @@ impl Testbed {
     pub(crate) fn cache_compiled_modules(&self, data_dir: &Path) {
         let mut copy = Command::new("cp");
         copy.args(["--archive", "--no-clobber"]).arg(data_dir.join("code")).arg(self.folder.path());
-        let _compiled_again = copy.output();
+        // If the copy fails, the next node only has to compile them again.
+        let _best_effort = copy.output();
     }
 }

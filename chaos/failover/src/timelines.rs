@@ -52,8 +52,8 @@ pub(crate) fn histories(folder: &Path) -> Result<Histories, String> {
             Some((words.next()?.parse().ok()?, parse_lsn(words.next()?)?))
         });
         let is_ordered = |lines: &Ancestors| {
-            lines.is_sorted_by(|one, next| one.0 < next.0 && one.1 <= next.1)
-                && lines.last().is_none_or(|last| last.0 < timeline)
+            lines.is_sorted_by(|(one, end), (next, next_end)| one < next && end <= next_end)
+                && lines.last().is_none_or(|(parent, _)| *parent < timeline)
         };
         let ancestors = parsed.collect::<Option<Ancestors>>().filter(is_ordered);
         histories.insert(timeline, ancestors.ok_or(format!("{} is not in order", file.display()))?);
@@ -64,10 +64,13 @@ pub(crate) fn histories(folder: &Path) -> Result<Histories, String> {
 /// Compares the history files of all servers, and their WAL that leads to `end` on `timeline`. The
 /// first server is the primary. Returns the number of pages that were on two servers.
 pub(crate) fn compare(servers: &[(u64, PathBuf)], timeline: u32, end: u64) -> Result<u64, String> {
-    let mut known = histories(&servers[0].1)?;
+    let (_, primary_folder) = &servers[0];
+    let mut known = histories(primary_folder)?;
     let ancestors = known.get(&timeline).cloned().unwrap_or_default();
     // A server that began as a base backup lacks the history files of earlier timelines.
-    let parent = ancestors.last().map_or(1, |last| last.0);
+    // But the primary must have one for its own timeline, and for each number that its promotion
+    // has skipped.
+    let parent = ancestors.last().map_or(1, |(parent, _)| *parent);
     if let Some(gap) = (parent + 1..=timeline).find(|number| !known.contains_key(number)) {
         return Err(format!("the primary has no history file of timeline {gap}"));
     }
@@ -84,7 +87,10 @@ pub(crate) fn compare(servers: &[(u64, PathBuf)], timeline: u32, end: u64) -> Re
             segments.entry(name.clone()).or_default().push((*server, folder.join(name)));
         }
     }
-    let timeline_at = |lsn: u64| ancestors.iter().find(|it| lsn < it.1).map_or(timeline, |it| it.0);
+    let timeline_at = |lsn: u64| match ancestors.iter().find(|(_, end)| lsn < *end) {
+        Some((ancestor, _)) => *ancestor,
+        None => timeline,
+    };
     let mut pages = 0;
     for (name, files) in segments.iter().filter(|(_, files)| files.len() > 1) {
         // A checkpoint may remove a file meanwhile.
@@ -92,10 +98,11 @@ pub(crate) fn compare(servers: &[(u64, PathBuf)], timeline: u32, end: u64) -> Re
         let files: Vec<(u64, Vec<u8>)> = read.collect();
         let size = files.iter().map(|(_, bytes)| bytes.len() as u64).max().unwrap_or(0);
         let part = |from: usize| u64::from_str_radix(&name[from..from + 8], 16).unwrap_or(0);
-        let start = (part(8) << 32) + part(16) * size;
+        let [file_timeline, high_half, segment] = [0, 8, 16].map(part);
+        let start = (high_half << 32) + segment * size;
         let last = (start + size).min(end).saturating_sub(1);
         // If a timeline ends within a segment, only the file of the next one is complete.
-        if start < end && u64::from(timeline_at(last)) == part(0) {
+        if start < end && u64::from(timeline_at(last)) == file_timeline {
             pages +=
                 compare_pages(&files, start, last + 1).map_err(|it| format!("{name}: {it}"))?;
         }
@@ -167,10 +174,13 @@ mod tests {
 
     #[test]
     fn bytes_outside_of_the_history_may_differ() {
+        // The history has 4 pages in `FILES[0]`, 4 in `FILES[2]` and 3 in `FILES[3]`.
         assert_eq!(compared(1, |_| ()), Ok(11));
+        // These are in timeline 1's incomplete last segment, at `END`, and after it.
         for (file, offset) in [(1, 5_000), (3, 2 * PAGE_BYTES + 100), (4, 50)] {
             assert_eq!(with_changed_byte(file, offset), Ok(11), "{file}");
         }
+        // Byte 9 is in the page's address.
         assert_eq!(with_changed_byte(0, 9), Ok(10), "a page of a recycled file");
     }
 

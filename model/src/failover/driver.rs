@@ -25,6 +25,8 @@ impl World {
         let Some(task) = server.task.take() else { return };
         match task {
             Task::ReadWal => {
+                // Only a planted bug sets `read_early`. `lost` describes damaged WAL, which shows
+                // if the WAL ends before the flush position that the server has `remembered`.
                 let wal = server.read_early.take().unwrap_or_else(|| server.wal());
                 let input = match server.lost.filter(|lost| wal.end() < lost.remembered) {
                     Some(_) if scope.bug == Some(PlantedBug::DamageIsEnd) => Input::WalRead(wal),
@@ -39,6 +41,7 @@ impl World {
                 return self.step(scope, id, input);
             }
             Task::Promote(timeline) => {
+                // The promotion's record contains the server's id, so that rival ones differ.
                 server.append(timeline, id);
                 let began_with = server.records().to_vec();
                 let wal = server.wal();
@@ -55,6 +58,7 @@ impl World {
             Task::RefuseForeignDirectory | Task::RefuseForeignWal => return,
             Task::PrepareShutdown => return self.step(scope, id, Input::Prepared),
             Task::Drain => return self.step(scope, id, Input::Drained),
+            // A hand-over to itself is a plain restart.
             Task::HandOver(to) if to == id => {}
             Task::HandOver(_) => {
                 let Gate::Lead { epoch } = server.gate else { unreachable!("only a primary does") };
@@ -63,12 +67,17 @@ impl World {
             Task::Restart => {}
             Task::InitDb => server.data = Some(Data::create(server.run)),
             Task::BaseBackup(from) | Task::Rewind(from) => {
-                let kept = server.lost.filter(|_| scope.bug == Some(PlantedBug::TablesKept));
+                let lost_before = server.lost;
                 self.resync(id, from, task);
                 let server = self.server_mut(id);
-                let is_foreign =
-                    |it: &LostWal| server.data.iter().any(|data| !data.contains(it.tables));
-                server.lost = server.lost.or(kept.filter(is_foreign));
+                // With this bug, the tables keep changes that the new WAL lacks.
+                if scope.bug == Some(PlantedBug::TablesKept)
+                    && server.lost.is_none()
+                    && let Some(lost) = lost_before
+                    && server.data.as_ref().is_some_and(|data| !data.contains(lost.tables))
+                {
+                    server.lost = Some(lost);
+                }
             }
         }
         self.start(scope, id);
@@ -80,21 +89,27 @@ impl World {
         let source = self.server(from).clone();
         let is_reached = self.line.connects(id, from);
         let server = self.server_mut(id);
-        if server.unmounted.take().is_some() {
+        // The data on a disk that was not mounted is given up, with all its commits.
+        if server.unmounted.is_some() {
+            server.unmounted = None;
             server.contents = None;
         }
-        if let Some(lost) = server.lost.take_if(|_| matches!(task, Task::BaseBackup(_))) {
-            server.contents =
-                server.contents.filter(|_| lost.is_exact).map(|it| it.given_up(lost.remembered));
+        // A base backup ends the damage. In a failover, the server still counts with its old flush
+        // position if that is exact. Otherwise it is blank.
+        if let (Task::BaseBackup(_), Some(lost)) = (task, server.lost) {
+            server.lost = None;
+            server.contents = match server.contents {
+                Some(contents) if lost.is_exact => Some(contents.given_up(lost.remembered)),
+                _ => None,
+            };
         }
-        let from = source
-            .data
-            .filter(|_| is_reached)
-            .filter(|_| source.era == server.era && matches!(source.gate, Gate::Lead { .. }));
+        let is_primary = source.era == server.era && matches!(source.gate, Gate::Lead { .. });
+        let from = if is_reached && is_primary { source.data } else { None };
         match (task, &mut server.data, from) {
             (Task::Rewind(_), Some(data), Some(from)) if source.is_checkpointed => {
                 data.rewind_to(&from)
             }
+            // `pg_rewind` does nothing before the first checkpoint of a promoted source.
             (Task::Rewind(_), _, Some(_)) => {}
             (_, data, from) => *data = from,
         }
@@ -103,7 +118,7 @@ impl World {
     /// Restarts the server without its last record, or with an empty disk.
     pub(super) fn restore(&mut self, scope: &Scope, id: ServerId, is_empty: bool) {
         let server = self.server_mut(id);
-        if let Some(data) = server.data.as_mut().filter(|_| !is_empty) {
+        if !is_empty && let Some(data) = &mut server.data {
             data.records.pop();
         } else {
             server.data = None;
@@ -113,8 +128,10 @@ impl World {
             Some(PlantedBug::NeverBlank) if !is_empty => {}
             _ => server.contents = None,
         }
+        // Server 0 bootstraps the cluster. With this bug, it does so again.
         if scope.bug == Some(PlantedBug::FoundedAgain) && is_empty && id == 0 {
-            (self.cluster, self.commands) = (None, Vec::new());
+            self.cluster = None;
+            self.commands.clear();
         }
         self.start(scope, id);
     }
@@ -140,6 +157,9 @@ impl World {
     }
 
     /// A primary stops for its release, or a stopped one sends its last command.
+    /// A release turns the primary into an ordinary server. The command makes it the only voter. If
+    /// another primary has been appointed meanwhile, there is no command, and the server starts
+    /// again.
     pub(super) fn release(&mut self, scope: &Scope, id: ServerId) {
         let server = self.server_mut(id);
         if let Gate::Lead { epoch } = server.gate {
@@ -181,7 +201,11 @@ impl World {
             read_lease_ms: granted_lease_ms,
             run,
             system_id: system,
-            contents: contents.filter(|_| unmounted.is_none()).unwrap_or(Contents::Blank),
+            contents: match contents {
+                Some(contents) if unmounted.is_none() => contents,
+                _ => Contents::Blank,
+            },
+            // `InitDb` uses the number of its run as the system identifier.
             is_created: system == Some(server.run),
             consistent_at: Position::default(),
             cluster,
@@ -202,6 +226,7 @@ impl World {
         };
         self.carry_out(scope, id, effects);
         if scope.bug == Some(PlantedBug::OpenAtStart) {
+            // Any lease above 0 admits clients.
             self.server_mut(id).lease_ms = 1;
         }
     }
@@ -209,7 +234,8 @@ impl World {
     /// A standby asks for a read lease or a read index, and gets the primary's reply at once.
     pub(super) fn request_read_lease(&mut self, scope: &Scope, id: ServerId) {
         let server = self.server(id);
-        let (Gate::Follow { primary, epoch }, run) = (server.gate, server.run) else { return };
+        let Gate::Follow { primary, epoch } = server.gate else { return };
+        let run = server.run;
         let is_assumed = scope.bug == Some(PlantedBug::ReplayAssumed);
         let replayed = if is_assumed { server.records().len() } else { server.replayed };
         if self.server(primary).gate != (Gate::Lead { epoch }) {
@@ -249,6 +275,7 @@ impl World {
         if scope.bug == Some(PlantedBug::ReadBeforeClosing) && task == Some(Task::ReadWal) {
             server.read_early = Some(server.wal());
         }
+        // With that bug, the gate stays open until the task ends.
         if server.read_early.is_none() {
             server.gate = gate;
         }
@@ -276,11 +303,14 @@ impl World {
         if let Some(confirmed) = confirmed {
             self.acknowledge(id, confirmed.lsn);
         }
-        if let (Gate::Lead { epoch }, 1..) = (gate, lease_ms) {
+        if let Gate::Lead { epoch } = gate
+            && lease_ms > 0
+        {
             // Clients can read all that the primary began with, so it must not be lost either.
             let began_with = self.epochs.get(&epoch).map_or(0, |epoch| epoch.began_with.len());
             self.acknowledge(id, Lsn(began_with as u64));
         }
+        // Record what a standby's clients can see, which later primaries must keep.
         self.note_shown(scope, id);
         if let Some(command) = command.filter(|command| !self.commands.contains(command)) {
             self.commands.push(command);

@@ -20,9 +20,11 @@ use super::world::{Scope, World};
 pub(super) const NEW_ERA: Era = Era(99);
 
 /// The command that begins an operation on `server`, while the cluster is in the era `present`.
+/// Each operation, also an undo, needs a higher number than the last. Here they are the multiples
+/// of `NEW_ERA`. `Era(0)` is the first database, and also means that there was no operation yet.
 fn begin(last_operation: Era, present: Era, kind: OperationKind, server: ServerId) -> Command {
-    let [present, era] = [present, last_operation + NEW_ERA.0]
-        .map(|number| EraInfo { number, ..EraInfo::default() });
+    let present = EraInfo { number: present, ..EraInfo::default() };
+    let era = EraInfo { number: last_operation + NEW_ERA.0, ..EraInfo::default() };
     Command::Era(last_operation, EraChange::Begin { era, kind, server, is_alone: false, present })
 }
 
@@ -79,24 +81,26 @@ impl World {
     pub(super) fn stop_for_era(&mut self, scope: &Scope, id: ServerId) {
         let operation = self.cluster.as_ref().and_then(|it| it.eras.operation.clone());
         let server = self.server_mut(id);
-        let (Gate::Lead { epoch }, Some(it), Some(mut data)) =
+        let (Gate::Lead { epoch }, Some(operation), Some(mut data)) =
             (server.gate, operation, server.data.clone())
         else {
             return;
         };
-        if let OperationKind::Upgrade { .. } = it.kind {
+        if let OperationKind::Upgrade { .. } = operation.kind {
+            // This stands for `pg_upgrade`, whose result waits in an era folder.
             data.system = NEW_ERA.0;
             server.era_folders.insert(
                 NEW_ERA,
                 EraFolder { data: Some(data.clone()), contents: Some(Contents::Complete) },
             );
         }
+        // Stop the server. With the planted bug, it reports the stop but goes on.
         if scope.bug != Some(PlantedBug::SealBeforeStop) {
             (server.supervisor, server.gate, server.lease_ms) = Default::default();
             server.task = Some(Task::Restart);
         }
         let command =
-            Command::Era(it.era.number, EraChange::PrimaryStopped { epoch, system: data.system });
+            Command::Era(operation.era.number, EraChange::PrimaryStopped { epoch, system: data.system });
         if !self.commands.contains(&command) {
             self.commands.push(command);
         }
@@ -118,6 +122,7 @@ impl World {
         self.budget.restarts -= 1;
         let server = self.server_mut(id);
         (server.supervisor, server.gate, server.lease_ms, server.is_readable) = Default::default();
+        // This counts the time since the breakdown.
         server.broken_ms = Some(0);
     }
 
@@ -128,11 +133,11 @@ impl World {
         else {
             return;
         };
-        let Some(cluster) =
-            self.cluster.as_ref().filter(|_| self.stage() == Some(OperationStage::StopPrimary))
-        else {
-            return self.start(scope, id);
+        let cluster = match &self.cluster {
+            Some(cluster) if self.stage() == Some(OperationStage::StopPrimary) => cluster,
+            _ => return self.start(scope, id),
         };
+        // It may leave only when no lease can depend on it any more. The bug skips that wait.
         let absent_ms =
             if scope.bug == Some(PlantedBug::BrokenLeavesAtOnce) { u32::MAX } else { ms };
         let command =
@@ -143,28 +148,35 @@ impl World {
 
     /// Before a start: takes the database of the cluster's era.
     pub(super) fn switch_era(&mut self, scope: &Scope, id: ServerId) {
-        let is_other =
-            |it: &&pgraft_failover::Cluster| it.eras.current.number != self.server(id).era;
-        let Some(cluster) = self.cluster.as_ref().filter(is_other).cloned() else { return };
+        let Some(cluster) = &self.cluster else { return };
         let era = cluster.eras.current.number;
+        if era == self.server(id).era {
+            return;
+        }
+        let cluster = cluster.clone();
         let server = self.server_mut(id);
         let mut own = EraFolder { data: server.data.take(), contents: server.contents };
         if cluster.eras.former.iter().any(|it| it.is_linked && it.primary == id) {
-            // The new version changes the files.
+            // After `pg_upgrade --link`, the new version changes the old primary's files. The loss
+            // of records stands for that. So these files must not be kept for an undo.
             own.data.iter_mut().for_each(|data| data.records.truncate(1));
-            own = if scope.bug == Some(PlantedBug::LinkedFilesCount) {
-                own
-            } else {
-                EraFolder::default()
-            };
+            if scope.bug != Some(PlantedBug::LinkedFilesCount) {
+                own = EraFolder::default();
+            }
         }
-        server.era_folders.insert(std::mem::replace(&mut server.era, era), own);
-        let restored = (cluster.primary == id && era == NEW_ERA).then(|| {
-            (Data { system: cluster.system_id, ..Data::create(NEW_ERA.0) }, Contents::Complete)
-        });
-        (server.data, server.contents) = server
-            .era_folders
-            .remove(&era)
-            .map_or(restored.unzip(), |folder| (folder.data, folder.contents));
+        server.era_folders.insert(server.era, own);
+        server.era = era;
+        let next = match server.era_folders.remove(&era) {
+            Some(folder) => folder,
+            // The first primary after a restore has the restored backup.
+            None if cluster.primary == id && era == NEW_ERA => EraFolder {
+                data: Some(Data { system: cluster.system_id, ..Data::create(NEW_ERA.0) }),
+                contents: Some(Contents::Complete),
+            },
+            // Any other server begins empty, and needs a base backup.
+            None => EraFolder::default(),
+        };
+        server.data = next.data;
+        server.contents = next.contents;
     }
 }

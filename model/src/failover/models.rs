@@ -24,6 +24,8 @@ use crate::search::{ListedModel, listed};
 
 /// Models whose properties must hold. Each line has the name, the description, the bounds, the
 /// scope and the events that must happen.
+/// The bounds are `everything(servers)`, `to_depth(servers, actions)` or `walks(servers, actions
+/// per walk, states in all, seed)`.
 macro_rules! holding {
     ($($name:literal, $about:literal, $bounds:expr, $scope:expr, $events:expr;)*) => {
         vec![$(listed!(concat!("failover-", $name), $about, $bounds, Expected::Holds, |bounds| {
@@ -41,6 +43,7 @@ macro_rules! canaries {
         vec![$(listed!(
             concat!("failover-canary-", $name),
             $about,
+            // The first element is the given bounds, or else the default.
             [$($bounds,)? Bounds::everything(3)][0].clone(),
             Expected::Refuted($property),
             |bounds| planted($bug, $scope(size(bounds)))
@@ -48,6 +51,7 @@ macro_rules! canaries {
     };
 }
 
+/// The number of servers.
 fn size(bounds: &Bounds) -> u64 {
     bounds.size.clamp(2, 7) as u64
 }
@@ -216,6 +220,7 @@ fn far(servers: u64) -> Scope {
     at_sites(Sites::default(), silence(servers))
 }
 
+/// With sites, the check of progress includes a lasting cut of the line, the network between them.
 fn far_cut(servers: u64) -> Scope {
     Scope { checks_progress: true, ..far(servers) }
 }
@@ -248,6 +253,7 @@ fn taking_over_safely(servers: u64) -> Scope {
     Scope { checks_progress: false, ..taking_over(servers) }
 }
 
+/// A take-over skips a gap of timeline numbers. Here the replaced site uses more than those.
 fn exceeding_gap(servers: u64) -> Scope {
     at_sites(
         Sites { takes_over: true, exceeds_gap: true, is_calm: true, ..Sites::default() },
@@ -272,6 +278,7 @@ fn set_back_walks(servers: u64) -> Scope {
     Scope { operation: eras::restore(), orders: vec![eras::undo(); 3], ..progress(servers) }
 }
 
+/// Servers become unable to start during a restore. Each such breakdown uses up one of `restarts`.
 fn broken(servers: u64) -> Scope {
     Scope {
         operation: eras::restore(),
@@ -292,6 +299,8 @@ fn taken_back(servers: u64) -> Scope {
 const NOTHING: Budget = Budget { commits: 0, silences: 0, restarts: 0, restores: 0 };
 
 /// A running cluster in which all servers are voters, and no operator acts.
+/// Server 0 is the primary of epoch 1. Other scopes add `orders`, the operator's commands in their
+/// order, or lower `voters`, which makes the last servers copies.
 fn scope(servers: u64, budget: Budget) -> Scope {
     Scope {
         servers,
@@ -335,6 +344,7 @@ fn restart(servers: u64) -> Scope {
     }
 }
 
+/// One server gets an older or an empty disk.
 fn restore(servers: u64) -> Scope {
     scope(servers, Budget { commits: 1, silences: 1, restores: 1, ..NOTHING })
 }
@@ -368,6 +378,7 @@ fn replace(servers: u64) -> Scope {
     Scope { voters: servers - 1, orders, ..silence(servers) }
 }
 
+/// The last server joins and asks to become a voter (`Enlist`), and a switchover follows.
 fn switch(servers: u64) -> Scope {
     let last = servers - 1;
     let failover_after_ms = FAILOVER_AFTER_MS;
@@ -403,6 +414,7 @@ fn fresh_copy(servers: u64) -> Scope {
     Scope { voters: servers - 1, ..fresh(silence(servers)) }
 }
 
+/// The reader takes no lease, and asks the primary how far it must replay: the read index.
 fn index(servers: u64) -> Scope {
     Scope {
         voters: servers - 1,

@@ -24,7 +24,7 @@ pub(super) enum PlantedBug {
     PrimaryContinues,
     /// A founder that has lost its disk does not ask the others whether there is a cluster.
     FoundedAgain,
-    /// A new rule takes effect before the acknowledged commits satisfy it.
+    /// A new quorum rule takes effect before the acknowledged commits satisfy it.
     RuleChangedAtOnce,
     /// The position is read before the gate is closed.
     ReadBeforeClosing,
@@ -62,11 +62,11 @@ pub(super) enum PlantedBug {
     FounderOpensAlone,
     /// A server that cannot start leaves while leases can still depend on it.
     BrokenLeavesAtOnce,
-    /// The nodes of far copies still have their votes.
+    /// The copies at another site still have their votes in Raft.
     FarNodesVote,
-    /// The machine treats a move as a plain switchover.
+    /// The machine treats a planned move to another site as a plain switchover.
     MoveForgotten,
-    /// A take-over skips no timelines.
+    /// A take-over, by which one site replaces a lost one, skips no timeline numbers.
     NoGap,
     /// After a take-over, any majority of the voters can appoint a primary.
     FurthestNotAwaited,

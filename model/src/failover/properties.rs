@@ -33,6 +33,8 @@ pub(super) const CUT: &str = "if the line fails for good, one site takes commits
 
 /// Rounds of all fair actions in which a cluster must recover. Each is half of `RESEND_MS` long.
 const ROUNDS_MAX: usize = 60;
+/// An upper bound that includes every epoch.
+const ALL_EPOCHS: Epoch = Epoch::MAX;
 /// How much more often a walk picks a fair action than the rarest fault.
 pub(super) const FAIR_WEIGHT: usize = 40;
 
@@ -44,7 +46,7 @@ pub(super) struct Failover {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
-    /// Another server than the founder has acknowledged a commit.
+    /// Another server than the founder is an open primary.
     Takeover,
     Rewind,
     /// The primary of two voters has acknowledged a commit alone.
@@ -83,6 +85,8 @@ impl Model for Failover {
         if self.scope.begins_forked {
             fork(&self.scope, &mut world);
         }
+        // Each standby with fresh reads begins with a read index, and with a read lease unless it
+        // declines one.
         for id in self.scope.readers.iter().copied().filter(|id| *id > 0) {
             for action in
                 [Action::Replay(id), Action::RequestReadLease(id), Action::RequestReadLease(id)]
@@ -104,12 +108,12 @@ impl Model for Failover {
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        match self.scope.sites.filter(|_| self.scope.is_walk) {
-            Some(_) => world.weighted_fair_actions(&self.scope, actions),
-            None => {
-                let weight = if self.scope.is_walk { FAIR_WEIGHT } else { 1 };
-                (0..weight).for_each(|_| world.fair_actions(actions));
-            }
+        // A random walk picks evenly from the list, so repeating an action makes it likelier.
+        if self.scope.sites.is_some() && self.scope.is_walk {
+            world.weighted_fair_actions(&self.scope, actions);
+        } else {
+            let weight = if self.scope.is_walk { FAIR_WEIGHT } else { 1 };
+            (0..weight).for_each(|_| world.fair_actions(actions));
         }
         world.site_actions(&self.scope, actions);
         world.other_actions(&self.scope, actions);
@@ -128,15 +132,16 @@ impl Model for Failover {
             Property::always(NO_VANISHING, |_, world| keeps_what_was_shown(world)),
             Property::always(NO_STALE_READ, |_, world: &World| {
                 let mut open = world.servers.iter().filter(|server| server.lease_ms > 0);
-                open.all(|server| has_acknowledged(world, server.records(), Epoch::MAX))
+                open.all(|server| has_acknowledged(world, server.records(), ALL_EPOCHS))
             }),
         ];
         if !self.scope.readers.is_empty() {
             properties.push(Property::always(FRESH, |_, world: &World| {
                 let mut fresh = world.servers.iter().filter(|server| server.read_lease_ms > 0);
-                fresh.all(|it| has_acknowledged(world, &it.records()[..it.replayed], Epoch::MAX))
+                fresh.all(|it| has_acknowledged(world, &it.records()[..it.replayed], ALL_EPOCHS))
             }));
             properties.push(Property::always(COVERED, |_, world: &World| {
+                // `read_index` is the number of acknowledged records when the standby asked.
                 let mut readers = world.servers.iter().filter(|server| server.read_index > 0);
                 let acknowledged = world.acknowledged();
                 readers.all(|it| {
@@ -144,10 +149,13 @@ impl Model for Failover {
                 })
             }));
         }
-        // A search ends at its first violation, and the other bugs must lose a commit.
+        // A search ends at its first violation. The other planted bugs must get as far as a lost
+        // commit, so they run without this property.
         if self.scope.damages && self.scope.bug.is_none_or(|it| it == PlantedBug::TablesKept) {
             properties.push(Property::always(TABLES, |_, world: &World| {
                 let mut servers = world.servers.iter();
+                // `lost.tables` are the records whose changes were in the tables at the damage.
+                // `lost` is cleared when they return, so WAL that gets as far has other records.
                 servers.all(|it| it.lost.is_none_or(|lost| it.wal().end() < lost.tables.end))
             }));
         }
@@ -162,6 +170,7 @@ impl Model for Failover {
         if !self.scope.operation.is_empty() {
             properties.push(Property::always(ONE_ERA, |model: &Failover, world: &World| {
                 let Some(it) = &world.cluster else { return false };
+                // `rule.standbys` is the number of standbys that must confirm a commit.
                 let has_quorum = it.rule.standbys > 0 || model.scope.voters < 3;
                 let mut open = world.servers.iter().filter(|server| server.lease_ms > 0);
                 open.all(|server| server.era == it.eras.current.number && has_quorum)
@@ -228,7 +237,7 @@ impl Event {
             Event::Alone => Property::sometimes("a primary continues alone", |_, world: &World| {
                 let is_alone = world.cluster.as_ref().is_some_and(|it| it.rule.standbys == 0);
                 let lacks =
-                    |server: &Server| !has_acknowledged(world, server.records(), Epoch::MAX);
+                    |server: &Server| !has_acknowledged(world, server.records(), ALL_EPOCHS);
                 is_alone && world.servers.iter().any(lacks)
             }),
             Event::RuleChanged => Property::sometimes("the voters change", |model, world| {
@@ -248,6 +257,7 @@ impl Event {
             }),
             Event::Undone => {
                 Property::sometimes("the old database opens again", |_, world: &World| {
+                    // A server has a folder of the new era only after it has left that era.
                     world.servers[1..]
                         .iter()
                         .any(|it| it.lease_ms > 0 && it.era_folders.contains_key(&NEW_ERA))
@@ -255,7 +265,8 @@ impl Event {
             }
             Event::LeftBroken => {
                 Property::sometimes("a broken server leaves", |_, world: &World| {
-                    world.commands.iter().any(|it| world.server(sender(it)).broken_ms > Some(0))
+                    let mut senders = world.commands.iter().map(|it| world.server(sender(it)));
+                    senders.any(|server| server.broken_ms.is_some_and(|ms| ms > 0))
                 })
             }
             Event::MovedBack => Property::sometimes("a move leads back", |_, world: &World| {
@@ -274,6 +285,7 @@ impl Event {
             ),
             Event::Rejoined => {
                 Property::sometimes("a replaced server rejoins", |_, world: &World| {
+                    // `line.old` is the state of the site that a take-over has replaced.
                     let mut old = world.line.old.iter().flat_map(|it| &it.cluster);
                     old.any(|it| {
                         matches!(
@@ -295,6 +307,8 @@ fn has_acknowledged(world: &World, records: &[Record], epoch: Epoch) -> bool {
     world.epochs.range(..=epoch).all(|(_, earlier)| continues(records, &earlier.acknowledged))
 }
 
+/// Whether `later` has all of `earlier`. A restore drops commits on purpose, so WAL from before it
+/// is not compared with WAL from after it.
 fn continues(later: &[Record], earlier: &[Record]) -> bool {
     later.starts_with(earlier) || !are_related(later, earlier)
 }
@@ -315,6 +329,8 @@ fn keeps_what_was_shown(world: &World) -> bool {
     })
 }
 
+/// Whether any two servers of one database have the same records, as far as both have a timeline.
+/// `wal()` lists the end of each timeline, and an LSN is a number of records.
 fn timelines_have_one_content(world: &World) -> bool {
     let agree = |a: &Server, b: &Server| {
         a.wal().0.iter().all(|mine| {
@@ -356,6 +372,7 @@ fn undo(scope: &Scope, world: &mut World) {
     assert!(recover(scope, world), "the commit was not acknowledged: {world:?}");
     world.apply(scope, eras::undo());
     world.act(scope, Action::StopForEra(1));
+    // The only pending command is the primary's report of its stop.
     world.apply(scope, world.commands[0].clone());
 }
 
@@ -411,6 +428,8 @@ fn needs_an_operator(scope: &Scope, world: &World) -> bool {
         server.contents != Some(Contents::Complete) || server.system() != Some(cluster.system_id)
     };
     let unusable = cluster.rule.voters.iter().filter(|id| is_unusable(**id)).count();
+    // A commit is on the primary and on `rule.standbys` others, so it survives that many losses. A
+    // used budget of `restores` means that a disk was set back or wiped.
     !scope.damages
         && world.budget.restores < scope.budget.restores
         && unusable > cluster.rule.standbys

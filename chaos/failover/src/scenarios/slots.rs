@@ -26,6 +26,7 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // An unplanned checkpoint would store the positions of the slots.
     cluster.members.values_mut().for_each(|member| member.settings.push("max_wal_size=1GB"));
     let [a, b, c] = bootstrap_three(cluster)?;
+    // With `true`, the slot reserves WAL at once.
     let create = |name| format!("SELECT pg_create_physical_replication_slot('{name}', true)");
     cluster.sql(a, &create("backup"))?;
     let advance = "SELECT end_lsn FROM pg_replication_slot_advance('backup', pg_current_wal_lsn())";
@@ -36,10 +37,12 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
     [b, c].iter().try_for_each(|node| cluster.wait_for_sql(*node, place, &lsn))?;
     check_slot_reserved_by_reader(cluster, a, b)?;
     [b, c].iter().try_for_each(|node| cluster.wait_for_sql(*node, USER_SLOT_NAMES, "backup"))?;
+    // The slot keeps its position in a failover, and returns to `a`, whose rewind removes it.
     require_rewind(cluster, a, |cluster| fail_over_with_diverged_wal(cluster, a).map(drop))?;
     let new = cluster.wait_until_stable()?;
     require(cluster.sql(new, place)? == lsn, "the slot has moved in the failover")?;
     cluster.wait_for_sql(a, USER_SLOT_NAMES, "backup")?;
+    // `a` is a standby now. It must drop the mirrored slot, but keep its own.
     cluster.sql(a, &create("local"))?;
     cluster.sql(new, "SELECT pg_drop_replication_slot('backup')")?;
     cluster.wait_for_sql(a, USER_SLOT_NAMES, "local")?;
@@ -94,6 +97,7 @@ fn check_lost_slot_files(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), 
     cluster.wait_for_sql(b, USER_SLOT_NAMES, "idle,later")?;
     // A rewind or a base backup removes all slots, and the primary can fail before its next
     // heartbeat lists them.
+    // The `rm` imitates that on `b`. The cut leaves `c` behind, so that `b` must be promoted.
     let cut = cluster.cut_links(links_between(&[a], &[c]), GATE)?;
     cluster.sql(a, "CREATE TABLE only_on_two ()")?;
     cluster.kill(&[a, b]);
@@ -104,6 +108,7 @@ fn check_lost_slot_files(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), 
     cluster.wait_for_commit_on(since_us, |server| server == b)?;
     require(cluster.sql(b, USER_SLOT_NAMES)? == "idle,later", "the new primary lacks the slots")?;
 
+    // A file that is missing on the primary must not count as a drop of its slot.
     cluster.shell(b, "rm pg_replslot/idle/state")?;
     cluster.wait_until("the status names the file", |it| {
         it.status_of(b).note.contains("idle/state is")
@@ -140,7 +145,8 @@ pub(super) fn logical_ahead(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_until("the standby has the slot", |it| {
         it.sql(a, advance).is_ok() && it.sql(b, USER_SLOT_NAMES).is_ok_and(|names| names == "idle")
     })?;
-    // PostgreSQL starts this worker at most once in ten seconds.
+    // End the standby's synchronization, so that its copy stays behind. PostgreSQL starts this
+    // worker at most once in ten seconds.
     cluster.process(b).signal_titled("slotsync", libc::SIGTERM);
     cluster.wait_for_commits(10)?;
     let lsn = cluster.sql(a, advance)?;
@@ -161,9 +167,10 @@ pub(super) fn idle_reader(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.slow_clients_down();
     let create = "SELECT pg_create_logical_replication_slot";
     cluster.sql(a, &format!("{create}('feed', 'test_decoding', failover => true)"))?;
+    // `how` is `peek`, which leaves the slot where it is, or `get`, which advances it.
     let changes =
         |how| format!("SELECT count(*) FROM pg_logical_slot_{how}_changes('feed', NULL, NULL)");
-    let has_unread_change = |it: &mut Cluster<'_>, prefix| {
+    let require_unread_on_a = |it: &mut Cluster<'_>, prefix| {
         require(it.wait_until_stable()? == a, &format!("n{a} is not the primary"))?;
         it.wait_for_sql(a, &format!("{} WHERE data ~ 'prefix: {prefix}'", changes("peek")), "1")
     };
@@ -172,6 +179,7 @@ pub(super) fn idle_reader(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, &write("first"))?;
     [b, c].into_iter().try_for_each(|node| lose_slots(cluster, node))?;
     cluster.wait_for_status_text(a, LACKS)?;
+    // A slot without `failover` is never synchronized. The status lists it as `local`.
     cluster.sql(a, &format!("{create}('plain', 'test_decoding')"))?;
     cluster
         .wait_until("the status has both slots", |it| !it.status_of(a).slots.local.is_empty())?;
@@ -179,25 +187,25 @@ pub(super) fn idle_reader(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require_any_of(&why, &[&format!("stay on n{a}: plain"), "serves on", LACKS, "drop the slot"])?;
     cluster.sql(a, "SELECT pg_drop_replication_slot('plain')")?;
     cluster.pgraft(a, "failover restart")?;
-    has_unread_change(cluster, "first")?;
+    require_unread_on_a(cluster, "first")?;
 
     // A waiting switchover completes when the reader advances the slot.
     let _switch = cluster.spawn_pgraft(a, &format!("failover switch n{b}"))?;
     cluster.wait_until("the primary waits", |it| it.status_of(a).note.contains(LACKS))?;
     cluster.wait_until("the reader has made way for the switchover", |it| {
-        let _fails_after_it = it.sql(a, &changes("get"));
+        let _fails_after_switchover = it.sql(a, &changes("get"));
         it.appointed_primary(b) == Some(b)
     })?;
     cluster.wait_until_stable()?;
     cluster.wait_until("the new primary has the slot", |it| it.sql(b, &changes("get")).is_ok())?;
     cluster.sql(b, &write("second"))?;
 
-    // A stop passes over the preferred standby.
+    // A stop of `b` hands over to `a`, because the preferred standby `c` lacks the slot.
     lose_slots(cluster, c)?;
     cluster.pgraft(b, &format!("failover prefer n{c}"))?;
     cluster.stop(b)?;
     cluster.heal_and_start_all()?;
-    has_unread_change(cluster, "second")
+    require_unread_on_a(cluster, "second")
 }
 
 /// Removes the slots of a standby, as a rewind or a base backup does. It cannot synchronize a
@@ -222,14 +230,16 @@ pub(super) fn long_absence(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(a, &format!("SELECT xmin IS NOT NULL {slot}"), "t")?;
     cluster.wait_for_sql(b, &format!("SELECT count(*) {slot}"), "1")?;
     cluster.stop(c)?;
-    let copies = [b, c].map(|node| cluster.count_starts(&[node], PG_BASEBACKUP));
+    let [backups_of_b, backups_of_c] = [b, c].map(|node| cluster.count_starts(&[node], PG_BASEBACKUP));
     for (old, new) in [(a, b), (b, a)] {
+        // 12 MB is far more than `wal_keep_size`, so only the slot keeps this WAL.
         for _ in 0..3 {
             cluster.sql(old, &sql_writing_wal(4 << 20))?;
             [old, new].iter().try_for_each(|node| cluster.sql(*node, "CHECKPOINT").map(drop))?;
         }
         let switch = format!("failover switch n{new}");
         cluster.wait_until("the switchover succeeds", |it| it.pgraft(new, &switch).is_ok())?;
+        // The former primary's slot must not go on holding back VACUUM.
         cluster.wait_for_sql(old, &format!("SELECT xmin IS NULL {slot}"), "t")?;
         cluster.wait_for_commits(5)?;
     }
@@ -244,12 +254,13 @@ pub(super) fn long_absence(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_commits(5)?;
     cluster.start(c)?;
     cluster
-        .wait_until("the copy follows", |it| it.count_starts(&[b], PG_BASEBACKUP) > copies[0])?;
+        .wait_until("the copy follows", |it| it.count_starts(&[b], PG_BASEBACKUP) > backups_of_b)?;
     cluster.heal_and_start_all()?;
     require(
-        cluster.count_starts(&[c], PG_BASEBACKUP) == copies[1],
+        cluster.count_starts(&[c], PG_BASEBACKUP) == backups_of_c,
         "the absent standby was copied",
     )?;
+    // Now that `c` is back, its slot must advance on the primary and on the other standby.
     let end = cluster.sql(a, "SELECT pg_current_wal_lsn()")?;
     let has_passed = format!("SELECT restart_lsn > '{end}' {slot}");
     cluster.wait_for_sql(a, &has_passed, "t")?;

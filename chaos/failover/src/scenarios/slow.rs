@@ -53,11 +53,13 @@ pub(super) fn replay_backlog(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_three(cluster)?;
     cluster.slow_clients_down();
     require_harmless(cluster, |cluster| {
+        // With two servers isolated, all three are alone.
         [a, b].into_iter().try_for_each(|node| cluster.isolate(node).map(drop))?;
         wait_until_detached(cluster, [b, c])?;
         cluster.heal_all()
     })?;
 
+    // The startup process replays the WAL. The standbys still flush it, so commits go on.
     signal_process(cluster, &[b, c], "startup", libc::SIGSTOP)?;
     cluster.wait_for_commits(10)?;
     require_harmless(cluster, |cluster| {
@@ -66,6 +68,7 @@ pub(super) fn replay_backlog(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.thaw(a);
         waited
     })?;
+    // The write of a key shows that Raft works, so only the replay can cause the refusal.
     cluster.wait_until("the nodes have a leader", |it| it.pgraft(a, "kv put key value").is_ok())?;
     require_harmless(cluster, |cluster| {
         require_refusal(cluster.pgraft(a, &format!("failover switch n{b}")))?;
@@ -75,6 +78,7 @@ pub(super) fn replay_backlog(cluster: &mut Cluster<'_>) -> Result<(), String> {
         )
     })?;
 
+    // While a switchover waits for the replay, the primary must accept clients (`open`).
     let _command = cluster.spawn_pgraft(a, &format!("failover switch n{b}"))?;
     cluster.require_for_seconds(3, "the primary serves", |it| it.status_of(a).open)?;
     let since_us = cluster.record_event("the replay continues");
@@ -89,6 +93,7 @@ pub(super) fn slow_bystander(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_three(cluster)?;
     cluster.slow_clients_down();
     cluster.pgraft(a, &format!("failover prefer n{b}"))?;
+    // First the replay is only paused, which must not make the primary wait in vain.
     cluster.sql(c, "SELECT pg_wal_replay_pause()")?;
     cluster.stop(a)?;
     require(
@@ -97,6 +102,7 @@ pub(super) fn slow_bystander(cluster: &mut Cluster<'_>) -> Result<(), String> {
     )?;
     require(cluster.heal_and_start_all()? == b, "the successor is not the primary")?;
 
+    // Then the replay is frozen, so that pgraft cannot resume it.
     cluster.pgraft(b, &format!("failover prefer n{a}"))?;
     signal_process(cluster, &[c], "startup", libc::SIGSTOP)?;
     cluster.stop(b)?;
@@ -116,6 +122,7 @@ pub(super) fn stalled_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let stall = |cluster: &mut Cluster<'_>, nodes: &[u64]| {
         cluster.record_event(&format!("the disks of {nodes:?} stall"));
         let disks = nodes.iter().flat_map(|node| cluster.real_disks(*node));
+        // The disks work again when this value is dropped.
         let _stalls = Result::<Vec<_>, _>::from_iter(disks.map(Blockage::begin))?;
         let reads = |_: &Cluster<'_>| reader.borrow_mut().ask("SELECT 1").is_ok();
         cluster.require_for_seconds(PATIENCE_SECONDS, "reads work", reads)
@@ -131,14 +138,17 @@ pub(super) fn stalled_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// standby whose WAL receiver is frozen must be restarted.
 pub(super) fn slow_stream(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    // A plain `initdb` makes segments of 16 MB. The scenario fills 10 MB of a new one.
     cluster.member(1).flags.push("--init-command=initdb --username=postgres".to_owned());
     let a = cluster.bootstrap_without_template()?;
     cluster.slow_clients_down();
     cluster.sql(a, &format!("SELECT pg_switch_wal(); {}", sql_writing_wal(10 << 20)))?;
     cluster.wait_until_stable()?;
     // Each standby needs about 20 seconds to fetch the beginning of the segment again.
-    cluster.slow_link(a, 8_000)?;
+    let kbit_per_second = 8_000;
+    cluster.slow_link(a, kbit_per_second)?;
     require_harmless(cluster, |cluster| {
+        // End the standbys' WAL senders, so that both reconnect.
         let senders = "FROM pg_stat_replication WHERE sync_state = 'async'";
         cluster.sql(a, &format!("SELECT pg_terminate_backend(pid, 5000) {senders}")).map(drop)
     })?;
@@ -151,6 +161,7 @@ pub(super) fn slow_stream(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_role(b, Role::Stopping)?;
     cluster
         .wait_until("the standby starts again", |it| it.count_starts(&[b], POSTGRES) > starts)?;
+    // pgraft logs these words if PostgreSQL has not stopped in time.
     require(
         !cluster.log_since(b, 0).contains("harder signal"),
         "the stop has waited for a minute",

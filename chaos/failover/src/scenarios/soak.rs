@@ -52,7 +52,8 @@ pub(super) fn with_reads(cluster: &mut Cluster<'_>, pause_ms: u64) -> Result<(),
         cluster.add_to_report(format!("SKIPPED: the clocks have the same speed: {why}"));
     }
     cluster.bootstrap()?;
-    cluster.read_on_standbys(1, pause_ms);
+    let sessions_per_server = 1;
+    cluster.read_on_standbys(sessions_per_server, pause_ms);
     cluster.slow_clients_down();
     let began_us = cluster.journal.now_us();
     let watched = cluster.rng.random_range(1..=3);
@@ -60,6 +61,7 @@ pub(super) fn with_reads(cluster: &mut Cluster<'_>, pause_ms: u64) -> Result<(),
     let mut plan = FaultSchedule::default();
     let mut samples = Vec::new();
     let mut faults = 0;
+    // `line.far` lists the servers of the second site.
     plan.has_sites = !cluster.line.far.is_empty();
     let delayed = |cluster: &Cluster<'_>| cluster.testbed.network.borrow().delayed_packets();
     let delayed_before = delayed(cluster);
@@ -77,16 +79,21 @@ pub(super) fn with_reads(cluster: &mut Cluster<'_>, pause_ms: u64) -> Result<(),
         [PG_REWIND, PG_BASEBACKUP].map(|it| cluster.count_starts(&cluster.servers(), it));
     let longest =
         format_seconds(cluster.journal.longest_pause_us(began_us, cluster.journal.now_us()));
+    // The epoch counts the appointments of primaries.
     cluster.add_to_report(format!(
         "{faults} faults, {} appointments, {rewinds} rewinds, {copies} copies, {} delayed \
          packets, longest pause {longest}",
         cluster.overview_on(watched).epoch,
         delayed(cluster) - delayed_before
     ));
+    // A short run cannot tell a leak from warming up, so its verdict is only reported.
     let verdict = growth::levels_off(&samples, length);
-    if verdict.rank == Rank::Pass || length < growth::SECONDS_MIN {
+    let is_long_run = length >= growth::SECONDS_MIN;
+    if verdict.rank == Rank::Pass || !is_long_run {
         cluster.add_to_report(verdict.says.clone());
     }
-    cluster.verdicts.extend((length >= growth::SECONDS_MIN).then_some(("growth", verdict)));
+    if is_long_run {
+        cluster.verdicts.push(("growth", verdict));
+    }
     Ok(())
 }

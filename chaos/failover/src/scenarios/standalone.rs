@@ -25,7 +25,7 @@ pub(super) fn start(
         (server.has_ended() || answers(&server, "SELECT pg_is_in_recovery()", "f")).then_some(())
     })?;
     let ended = format!("a server has ended; see {}", server.log_path().display());
-    server.is_running().then_some(server).ok_or(ended)
+    if server.is_running() { Ok(server) } else { Err(ended) }
 }
 
 /// Waits until a query returns `result` on such a server.
@@ -39,6 +39,7 @@ pub(super) fn wait_for(
     cluster.wait_until(&what, |_| answers(server, sql, result))
 }
 
+/// Whether the query returns `result`. It sleeps first, because its callers poll.
 fn answers(server: &Server, sql: &str, result: &str) -> bool {
     std::thread::sleep(std::time::Duration::from_millis(100));
     server.try_connect("postgres").is_ok_and(|mut it| it.ask(sql).is_ok_and(|it| it == result))

@@ -33,7 +33,7 @@ enum Persistence {
     Lasting,
 }
 
-/// The points of `steps`, by words in their names.
+/// The cases of the quick scenario. Each selects its point by words in the name.
 const FEW: [(&str, Kind, Persistence); 3] = [
     ("CREATE_REPLICATION_SLOT PHYSICAL", Kind::Fail, Persistence::Lasting),
     ("the promotion: write in promotion.rs", Kind::Kill, Persistence::Once),
@@ -50,6 +50,7 @@ pub(super) fn few(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let (point, ways) = found.ok_or(format!("no point has the words {words:?}"))?;
         let Way { operation, victim, .. } = ways[0];
         let case = Case { point: point.clone(), operation, victim, pass: 1, kind, lasts };
+        // If the point is not reached, the same way gets two more tries.
         tally.run(cluster, &case, &[ways[0]; 2])?;
     }
     tally.judge(cluster)
@@ -63,30 +64,38 @@ pub(super) fn all(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let options = &cluster.testbed.options;
     let known = points.len();
     let mut tally = Tally::default();
-    let mut points = Vec::from_iter(points.into_iter().filter(|it| options.selects(&it.0)));
+    let mut points = Vec::from_iter(points.into_iter().filter(|(name, _)| options.selects(name)));
     require(!points.is_empty(), "no point has the words of --points")?;
     cluster.add_to_report(format!("{} of {known} points", points.len()));
     // The quick operations come first.
     points.sort_by_key(|(_, ways)| ways[0].operation.cost());
     points.iter().for_each(|(point, _)| println!("   point: {point}"));
     for (point, ways) in points {
+        // `OPERATIONS` is ordered by cost, so the quickest ways are the first ones.
         let quickest =
             ways.iter().filter(|way| way.operation.cost() == ways[0].operation.cost()).count();
-        let kinds = if is_read(&point) { 1 } else { 3 };
-        for kind in [Kind::Fail, Kind::Hang, Kind::Kill].into_iter().take(kinds) {
-            let one = cluster.rng.random_range(0..quickest);
-            for &Way { operation, victim, passes } in
-                if options.full { &ways } else { &ways[one..=one] }
-            {
+        // A step that only reads changes nothing, so it only gets the error.
+        let kinds: &[Kind] =
+            if is_read(&point) { &[Kind::Fail] } else { &[Kind::Fail, Kind::Hang, Kind::Kill] };
+        for &kind in kinds {
+            let drawn = cluster.rng.random_range(0..quickest);
+            let chosen_ways = if options.full { &ways[..] } else { &ways[drawn..=drawn] };
+            for &Way { operation, victim, passes } in chosen_ways {
+                // Draw from the first half, because the number of passes can vary between runs.
                 let pass = cluster.rng.random_range(1..=passes.div_ceil(2));
                 let case =
                     Case { point: point.clone(), operation, victim, pass, kind, lasts: true };
-                let spare = [Way { operation, victim, passes: 1 }, ways[ways.len() / 2]];
-                // A lasting fault that has struck once was also a single one.
-                if let Some((case, 2..)) =
-                    tally.run(cluster, &case, &spare[usize::from(pass == 1)..])?
+                // If the point is not reached, try the first pass of this way, unless that was the
+                // case itself, and then the way in the middle of the list.
+                let first_pass = Way { operation, victim, passes: 1 };
+                let middle_way = ways[ways.len() / 2];
+                let spare = if pass == 1 { vec![middle_way] } else { vec![first_pass, middle_way] };
+                let struck = tally.run(cluster, &case, &spare)?;
+                // A lasting fault that has struck only once has tested the single fault, too.
+                if let Some((case, strikes)) = struck
+                    && strikes > 1
                 {
-                    tally.run(cluster, &Case { lasts: false, ..case }, &spare[..1])?;
+                    tally.run(cluster, &Case { lasts: false, ..case }, &[first_pass])?;
                 }
             }
         }
@@ -107,11 +116,13 @@ fn discover_points(
     let mut points = BTreeMap::<String, Vec<Way>>::new();
     for operation in all.iter().copied() {
         let mut running = operation.prepare(cluster)?;
+        // A server appends a line to this file each time that it passes a point.
         let list = |victim| cluster.points_file(running.server(victim), "passed");
         let lists = Vec::from_iter(operation.victims().iter().map(|it| (*it, list(*it))));
         lists.iter().for_each(|(_, file)| drop(fs::remove_file(file)));
         running.begin(cluster)?;
         running.finish(cluster)?;
+        // Without a fault, the operator's command must succeed.
         running.answer().transpose()?;
         // Some periodic tasks pass their points a second later.
         cluster.require_for_seconds(2, "time passes", |_| true)?;
@@ -182,12 +193,12 @@ impl Tally {
 
     /// Fails if a case has broken a rule, or if there is one missed case for ten that have hit.
     fn judge(self, cluster: &mut Cluster<'_>) -> Result<(), String> {
-        let (Tally { struck, missed, broken, .. }, longest) =
-            (&self, format_seconds(self.longest_us));
+        let Tally { struck, missed, broken, longest_us } = self;
+        let longest = format_seconds(longest_us);
         cluster.add_to_report(format!(
             "{struck} faults, {missed} not reached; longest pause {longest}"
         ));
         require(broken.is_empty(), &broken.join("\n"))?;
-        require(missed * 10 < *struck, "too many points were not reached")
+        require(missed * 10 < struck, "too many points were not reached")
     }
 }

@@ -35,6 +35,7 @@ fn remove_member(cluster: &mut Cluster<'_>, node: u64) -> Result<Member, String>
 fn require_old_members_closed(cluster: &mut Cluster<'_>, old: [Member; 2]) -> Result<(), String> {
     cluster.members.extend([2, 3].into_iter().zip(old));
     [2, 3].into_iter().try_for_each(|node| cluster.start(node))?;
+    // Member 3 can be a witness, which `servers` omits.
     let servers = Vec::from_iter(cluster.servers().into_iter().filter(|it| [2, 3].contains(it)));
     cluster.wait_until("the old servers know of the take-over", |it| {
         servers.iter().all(|node| it.status_of(*node).membership.replaced)
@@ -63,11 +64,12 @@ pub(super) fn replaced_majority(cluster: &mut Cluster<'_>) -> Result<(), String>
     cluster.pgraft(1, "kv put colour blue")?;
     cluster.pgraft(1, "config set work_mem=7MB")?;
     cluster.make_primary(2)?;
-    // The survivor then has each acknowledged commit, as the checkers demand.
+    // With n3 down, each commit needs n1. So the survivor has them all, as the checkers demand.
     cluster.kill(&[3]);
     cluster.wait_for_commits(10)?;
 
     let since_us = cluster.kill(&[2]);
+    // The plan names the database that continues, and the servers that are left out.
     take_over(cluster, 1, &["present one of n1", "n2, n3", "keep them stopped"])?;
     cluster.wait_for_commit_on(since_us, |server| server == 1)?;
     require_any_of(&run_and_print(cluster, 1, "kv get colour")?, &["blue"])?;
@@ -77,7 +79,8 @@ pub(super) fn replaced_majority(cluster: &mut Cluster<'_>) -> Result<(), String>
         for (node, former) in [4, 5].into_iter().zip(&old) {
             cluster.create_member(node)?;
             let new = cluster.member(node);
-            (new.name, new.settings) = (former.name.clone(), former.settings.clone());
+            new.name.clone_from(&former.name);
+            new.settings.clone_from(&former.settings);
             run_and_print(
                 cluster,
                 1,
@@ -96,7 +99,8 @@ pub(super) fn replaced_majority(cluster: &mut Cluster<'_>) -> Result<(), String>
     config::wait_for_setting(cluster, "work_mem", "7MB")?;
     cluster.shell(1, &tool.backup)?;
 
-    // The old servers reach no server that they know, and the others have started since.
+    // n1, the only server that the old ones know, stays down. So they must learn of the take-over
+    // from the new servers, which restart first and thus know only what they have stored.
     cluster.stop_clients();
     cluster.kill(&[1, 4, 5]);
     [4, 5].into_iter().try_for_each(|node| cluster.start(node))?;
@@ -107,7 +111,7 @@ pub(super) fn replaced_majority(cluster: &mut Cluster<'_>) -> Result<(), String>
     require_any_of(&cluster.pgraft(5, "kv get colour")?, &["blue"])
 }
 
-/// Lets n1 take commits without its only standby.
+/// Lets n1 take commits without its only standby, n2. Member 3 is the witness.
 fn bootstrap_and_kill_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.bootstrap().and_then(|_| cluster.make_primary(1))?;
     cluster.start_clients(&[1]);
@@ -125,8 +129,10 @@ pub(super) fn lost_witness(cluster: &mut Cluster<'_>) -> Result<(), String> {
     take_over(cluster, 1, &["no commit of n1"])?;
     cluster.pgraft(1, "kv put colour blue")?;
     let old = [remove_member(cluster, 2)?, remove_member(cluster, 3)?];
+    // The slot that kept WAL for n2 must go with it.
     cluster.wait_for_sql(1, "SELECT count(*) FROM pg_replication_slots", "0")?;
-    // A take-over of release 1.2.0 has left no such file, so the old server must ask.
+    // `left-out` lists the servers that a take-over has left out. Release 1.2.0 wrote no such
+    // file. Without it, the old server must ask by itself.
     cluster.stop(1)?;
     cluster.shell(1, "rm ../node/run/left-out")?;
     cluster.heal_and_start_all()?;
@@ -142,9 +148,11 @@ pub(super) fn rejoined_primary(cluster: &mut Cluster<'_>) -> Result<(), String> 
     cluster.start_all()?;
     cluster.wait_until("the node joins anew", |it| it.pgraft(1, "member rejoin").is_ok())?;
     take_over(cluster, 1, &["present one of n1", "n3; afterwards"])?;
+    // The take-over has left the witness out. The file `rejoin` makes it join as a new member.
     cluster.stop(3)?;
     cluster.shell(1, &format!("touch {}/rejoin", cluster.members[&3].data_dir.display()))?;
     cluster.heal_and_start_all()?;
+    // Only the slot for n2 may remain.
     cluster.wait_for_sql(1, "SELECT count(*) FROM pg_replication_slots", "1")?;
     cluster.wait_for_status_text(1, "survives loss of any server")?;
     cluster.start_clients(&[1, 2]);
@@ -164,6 +172,7 @@ pub(super) fn lost_restore(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stop_clients();
     cluster.shell(1, &tool.backup)?;
     cluster.sql(1, "CREATE TABLE orders (id int)")?;
+    // The target lies before the INSERT, so only the database from before the restore has the row.
     let target = cluster.sql(1, "SELECT pg_current_wal_lsn()")?;
     cluster.sql(1, "INSERT INTO orders VALUES (1)")?;
     let backup = cluster.folder.join("backup");
@@ -173,6 +182,7 @@ pub(super) fn lost_restore(cluster: &mut Cluster<'_>) -> Result<(), String> {
         &[],
     )?;
     cluster.wait_for_sql(4, "TABLE orders", "1")?;
+    // A slow link between the sites keeps n4 in its base backup until the kill.
     cluster.change_line(&Line { kbit_per_second: Some(1_000), ..cluster.line.clone() })?;
     let command = cluster.spawn_pgraft(1, "failover restore --accept --lose-commits")?;
     cluster.wait_for_role(4, Role::Copying)?;
@@ -180,6 +190,7 @@ pub(super) fn lost_restore(cluster: &mut Cluster<'_>) -> Result<(), String> {
     drop(command);
     take_over(cluster, 4, &["the previous one"])?;
     (1..=3).for_each(|node| cluster.kill_and_forget(node));
+    // The final checks must expect n4 as the primary.
     cluster.member(4).is_async_standby = false;
     require(cluster.sql(4, "TABLE orders")? == "1", "n4 does not have the previous database")
 }

@@ -57,6 +57,7 @@ pub(super) fn document(path: &str) -> Result<String, String> {
 /// The example of the manual that contains these words, with the addresses of this network.
 pub(super) fn example(words: &str) -> Result<String, String> {
     let text = page::example(&document(MANUAL)?, words)?;
+    // The manual has 10.0.1.10 as the virtual address, and .11 to .13 as the servers.
     let addresses = [(10, VIRTUAL_HOST), (11, 1), (12, 2), (13, 3)];
     Ok(addresses
         .iter()
@@ -85,7 +86,8 @@ pub(super) fn start(
     let name = program.file_name().unwrap_or_default().display();
     let log = cluster.folder.join(format!("{name}-{node}.log"));
     let namespace = network::namespace(node);
-    // These programs do not end at the signal that ends PostgreSQL, and have their own libraries.
+    // If the test dies, these programs need SIGKILL: they do not end at the signal that ends
+    // PostgreSQL. The empty environment lets them use their own libraries.
     let mut command = cluster.testbed.installation.command_in(&namespace, "/usr/bin/setpriv");
     command.args(["--pdeathsig", "KILL", "env", "--ignore-environment"]).arg(program);
     Process::start(command.args(arguments), &log).map_err(at(&log))
@@ -107,12 +109,14 @@ pub(super) fn wait_for_value<T: PartialEq + std::fmt::Debug>(
     waited.map_err(|why| format!("expected {expected:?}, but found {last:?}: {why}"))
 }
 
-/// Lets a standby miss 32 MB of WAL, while it still hears from the primary. Returns the cut.
+/// Lets a standby miss 32 MB of WAL, while it still hears from the primary. Returns the number of
+/// the network fault, for `heal`.
 pub(super) fn make_lagging(
     cluster: &mut Cluster<'_>,
     primary: u64,
     standby: u64,
 ) -> Result<usize, String> {
+    // Each connection hangs after 512 kB. The WAL exceeds that, but the heartbeats do not.
     let cut = cluster.stall_gate_after(&[primary], standby, 512 << 10)?;
     cluster.sql(primary, &sql_writing_wal(32 << 20))?;
     Ok(cut)

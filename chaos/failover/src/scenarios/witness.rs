@@ -30,7 +30,8 @@ pub(super) fn faults(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let (a, b) = heal_both(cluster)?;
     let since_us = cluster.kill(&[b]);
     cluster.wait_for_commit_on(since_us, |server| server == a)?;
-    // A commit that began before the kill has waited, unless it was acknowledged at once.
+    // A commit that spans the moment `WAITING_US` after the kill has waited for the dead standby.
+    // It must succeed when the primary continues alone.
     let answered = cluster.journal.answered_since(since_us + WAITING_US);
     let has_waited = answered.iter().any(|it| it.began_us < since_us + WAITING_US);
     require(has_waited, "no waiting commit was acknowledged")?;
@@ -46,10 +47,11 @@ pub(super) fn faults(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.failover_wait_seconds(),
         "at most one server is an open primary",
         |it| {
-            ![a, b]
-                .iter()
-                .map(|node| it.status_of(*node))
-                .all(|it| it.role == Role::Primary && it.open)
+            let is_open_primary = |node| {
+                let status = it.status_of(node);
+                status.role == Role::Primary && status.open
+            };
+            !(is_open_primary(a) && is_open_primary(b))
         },
     )?;
 
@@ -58,8 +60,8 @@ pub(super) fn faults(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_new_primary(cluster.journal.now_us(), a).map(drop)
 }
 
-/// Cuts the gate until the primary continues alone, and returns the cut. The standby waits
-/// meanwhile, because it could take over otherwise.
+/// Cuts the gate until the primary continues alone, and returns the cut. Failover is paused
+/// meanwhile, because the standby could take over otherwise.
 fn continue_alone(cluster: &mut Cluster<'_>, a: u64, b: u64) -> Result<usize, String> {
     cluster.pgraft(a, "failover pause")?;
     let cut = cluster.cut_links(links_between(&[a], &[b]), GATE)?;
@@ -76,6 +78,7 @@ fn kill_lone_primary(cluster: &mut Cluster<'_>, a: u64, b: u64) -> Result<(), St
     let epoch = cluster.overview_on(a).epoch;
     cluster.kill(&[a]);
     cluster.wait_until("the standby has left", |it| it.has_left_primary(b))?;
+    // Without `--lose-commits`, even `force` must refuse, and warn of lost commits.
     require_any_of(
         &require_refusal(cluster.pgraft(b, &format!("failover force n{b}")))?,
         &["lost"],
@@ -95,6 +98,7 @@ pub(super) fn late_quorum(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let raft = cluster.cut_links(links_between(&[a], &[b, WITNESS]), RAFT)?;
     cluster.heal(gate)?;
     cluster.wait_for_role(b, Role::Standby)?;
+    // `b` and the witness are a majority. The pause keeps `b` from taking over at the next cut.
     cluster.wait_until("Raft has a leader", |it| it.pgraft(b, "kv put key value").is_ok())?;
     cluster.pgraft(b, "failover pause")?;
     cluster.wait_for_commits(200)?;
@@ -105,6 +109,7 @@ pub(super) fn late_quorum(cluster: &mut Cluster<'_>) -> Result<(), String> {
         "the primary does not continue alone while its statement can arrive",
         |it| it.journal.commits_since(since_us).is_empty(),
     )?;
+    // With Raft back, the primary can record again that it is alone, and commits go on.
     cluster.heal(raft)?;
     cluster.wait_for_commits(20)?;
     cluster.pgraft(a, "failover resume")?;

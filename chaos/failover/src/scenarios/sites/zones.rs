@@ -45,17 +45,19 @@ pub(crate) fn named(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.bootstrap()?;
     cluster.slow_clients_down();
+    // Zone a has two of the three servers, so its loss leaves no majority.
     wait_for_survivable_losses(cluster, &["any server", "zone b"], &["zone a"])?;
     restart_with_flags(cluster, 2, "--site=east --zone=c")?;
     wait_for_survivable_losses(cluster, &["any server", "zone a", "zone b", "zone c"], &[])?;
 
-    // A server that joins at another site needs no `initial_role`.
+    // A server that joins at another site becomes asynchronous without the setting
+    // `initial_role`. `is_async_standby` tells the harness to expect that. `a` is the primary.
     let a = cluster.wait_until_stable()?;
     cluster.create_member(4)?;
     cluster.member(4).flags = vec!["--site=west".to_owned()];
     cluster.member(4).is_async_standby = true;
-    let words = members::start_new(cluster, 4)?;
-    cluster.pgraft(a, &words)?;
+    let add_command = members::start_new(cluster, 4)?;
+    cluster.pgraft(a, &add_command)?;
     cluster.heal_and_start_all()?;
     await_votes(cluster, a, &[1, 2, 3])?;
     cluster.require_for_seconds(2, "the far node does not vote", |it| {

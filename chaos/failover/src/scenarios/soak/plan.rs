@@ -50,6 +50,7 @@ pub(super) enum Kind {
     Wipe,
 }
 
+/// A kind that is listed twice comes up twice as often.
 const KINDS: [Kind; 22] = [
     Kind::Kill(1),
     Kind::Kill(1),
@@ -118,8 +119,10 @@ impl FaultSchedule {
             self.remaining.shuffle(rng);
         }
         let mut faults: Vec<Fault> = Vec::new();
+        // The largest number of faults is twice as likely as each other one.
         for _ in 0..rng.random_range(1..=FAULTS_PER_ROUND_MAX + 1).min(FAULTS_PER_ROUND_MAX) {
             // Of two voters, one can be alone with a commit. So it must not lose its disk.
+            // A second of these kinds therefore stays in the list, and begins the next round.
             let is_unsafe = |it: Kind| matches!(it, Kind::Wipe | Kind::MakeCopy);
             let has_unsafe = faults.iter().any(|fault| is_unsafe(fault.kind));
             let Some(kind) = self.remaining.pop_if(|kind| !(has_unsafe && is_unsafe(*kind))) else {
@@ -129,6 +132,7 @@ impl FaultSchedule {
             let begin_ms = if kind == Kind::Wipe { 0 } else { rng.random_range(1..SPAN_MS) };
             let end_ms = begin_ms + rng.random_range(100..SPAN_MS);
             // The primary is three times as likely as each other target.
+            // The draws 0, 1 and 2 all become target 0.
             let target = rng.random_range(0..5 + usize::from(self.has_sites)).saturating_sub(2);
             faults.push(Fault { kind, begin_ms, end_ms, target, variant: rng.random() });
         }

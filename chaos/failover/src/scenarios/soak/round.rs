@@ -21,7 +21,8 @@ use crate::testbed::at;
 /// Sites have consecutive servers.
 const SERVERS_PER_SITE: usize = 3;
 
-/// Parts of the titles of backends. Each server has the last one.
+/// Parts of the titles of backends; the first is a client's session. If a server lacks the drawn
+/// one, the next is tried. Each server has the last one.
 const BACKENDS: [&str; 5] =
     [": postgres postgres 10.", ": walsender", ": walreceiver", ": startup", ": checkpointer"];
 
@@ -71,6 +72,7 @@ impl<'a, 'b> Round<'a, 'b> {
         let mut moments: Vec<_> =
             moments.flat_map(|(index, it)| [(it.begin_ms, index), (it.end_ms, index)]).collect();
         moments.sort_unstable();
+        // Each fault has two moments. The first stores here how to end it, and the second does so.
         let mut ends: Vec<Option<End>> = faults.iter().map(|_| None).collect();
         for (ms, index) in moments {
             let left_us = (began_us + ms * 1_000).saturating_sub(self.cluster.journal.now_us());
@@ -85,19 +87,23 @@ impl<'a, 'b> Round<'a, 'b> {
         self.finish()
     }
 
-    /// Begins a fault, and returns how to end it.
-    fn begin(&mut self, fault: &Fault) -> Result<End, String> {
+    /// All servers, beginning with the fault's own and the others of its site. `target` counts from
+    /// the primary (0) within its site, and 3 means the other site.
+    fn servers_from_target(&self, target: usize) -> Vec<u64> {
         let mut servers = self.cluster.servers();
         let primary = self.cluster.journal.last_commit().map(|it| it.server);
-        let first = servers.iter().position(|it| Some(*it) == primary).unwrap_or(0);
-        // Rotate the fault's server to the front, followed by the others of its site. Its `target`
-        // counts from the primary within the site, and 3 means the other site.
+        let primary_index = servers.iter().position(|it| Some(*it) == primary).unwrap_or(0);
+        let index_in_site = (primary_index + target) % SERVERS_PER_SITE;
+        servers.chunks_mut(SERVERS_PER_SITE).for_each(|site| site.rotate_left(index_in_site));
+        let site = primary_index / SERVERS_PER_SITE + target / SERVERS_PER_SITE;
+        let start_of_site = site * SERVERS_PER_SITE % servers.len();
+        servers.rotate_left(start_of_site);
         servers
-            .chunks_mut(SERVERS_PER_SITE)
-            .for_each(|site| site.rotate_left((first + fault.target) % SERVERS_PER_SITE));
-        let site = (first / SERVERS_PER_SITE + fault.target / SERVERS_PER_SITE) * SERVERS_PER_SITE
-            % servers.len();
-        servers.rotate_left(site);
+    }
+
+    /// Begins a fault, and returns how to end it. The random `variant` decides its details.
+    fn begin(&mut self, fault: &Fault) -> Result<End, String> {
+        let mut servers = self.servers_from_target(fault.target);
         let variant = fault.variant as usize;
         let node = servers[0];
         let other = servers[1 + variant % 2];
@@ -108,6 +114,7 @@ impl<'a, 'b> Round<'a, 'b> {
             Kind::CutGate => (all, GATE),
             Kind::CutRaft => (all, RAFT),
             Kind::CutOneWay => {
+                // `all` alternates between outgoing and incoming links. Cut one of the two kinds.
                 (all.into_iter().skip(variant % 2).step_by(2).collect(), Packets::All)
             }
             Kind::SlowLink => {
@@ -161,7 +168,7 @@ impl<'a, 'b> Round<'a, 'b> {
                 let end = self.kill(1, servers, &killable);
                 let pgdata = &self.cluster.members[&node].pgdata;
                 fs::remove_dir_all(pgdata).map_err(at(pgdata))?;
-                // Otherwise the next power cut could bring a part of it back.
+                // Sync the parent folder, or the next power cut could bring a part of it back.
                 let disk = fs::File::open(pgdata.with_file_name(""));
                 disk.and_then(|disk| disk.sync_all()).map_err(at(pgdata))?;
                 self.cluster.record_event(&format!("wipe the pgdata of n{node}"));
@@ -194,7 +201,8 @@ impl<'a, 'b> Round<'a, 'b> {
             }
             (Kind::Switch, _) => self.command(node, "switch", None)?,
             (Kind::Move, _) => {
-                let move_target = *self.move_target.insert(Testbed::remote(cluster));
+                let move_target = Testbed::remote(cluster);
+                self.move_target = Some(move_target);
                 self.command(node, &format!("switch --site {}", move_target.name), None)?;
             }
             (Kind::Pause, _) => self.command(node, "pause", Some("resume"))?,
@@ -214,7 +222,9 @@ impl<'a, 'b> Round<'a, 'b> {
         let killed = &killable[..count.min(killable.len())];
         self.cluster.kill(killed);
         self.busy.extend(killed);
-        if let Some(spared) = self.spared.filter(|it| killed.len() < count && servers.contains(it))
+        if let Some(spared) = self.spared
+            && killed.len() < count
+            && servers.contains(&spared)
         {
             self.kill_titled(spared, &[POSTMASTER]);
         }

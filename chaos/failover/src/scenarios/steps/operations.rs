@@ -95,10 +95,13 @@ pub(super) fn set_up(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.pgraft(primary, "config set work_mem=5MB").map(drop)
 }
 
+/// Runs shell commands in the server's home, which holds `pgdata` and pgraft's folder `node`. The
+/// home is passed in the variable `PGDATA`.
 fn shell_in_home(cluster: &Cluster<'_>, node: u64, line: &str) -> Result<(), String> {
     cluster.testbed.shell(&format!("cd $PGDATA; {line}"), &cluster.members[&node].home).map(drop)
 }
 
+/// Gives n2 and n3 an empty data directory, whose `pg_wal` links to a separate folder.
 fn empty_standbys(cluster: &Cluster<'_>) -> Result<(), String> {
     let line = "rm -rf pgdata* wal*; mkdir -m 700 pgdata wal; ln -s $PWD/wal pgdata/pg_wal";
     [2, 3].into_iter().try_for_each(|node| shell_in_home(cluster, node, line))
@@ -108,6 +111,7 @@ fn empty_standbys(cluster: &Cluster<'_>) -> Result<(), String> {
 fn delete_cluster(cluster: &mut Cluster<'_>) -> Result<(), String> {
     ALL.into_iter().for_each(|node| cluster.kill_if_running(node));
     for node in ALL {
+        // `code` only caches compiled modules, which take seconds to make again.
         shell_in_home(cluster, node, "cd node; find . -mindepth 1 ! -path './code*' -delete")?;
     }
     empty_standbys(cluster)
@@ -136,6 +140,7 @@ impl Operation {
 
     /// Brings the cluster into the state just before the operation.
     pub(super) fn prepare(self, cluster: &mut Cluster<'_>) -> Result<OperationRun, String> {
+        // These need fixed roles: n1 bootstraps, and only n3 has a `--copy-command`.
         if matches!(self, Copy | CopyByCommand | Release | Bootstrap | EmptyBootstrap) {
             cluster.make_primary(1)?;
         }
@@ -148,9 +153,15 @@ impl Operation {
             shell_in_home(cluster, node, &format!("cd pgdata; mkdir -p log; {line}"))?;
         }
         match self {
+            // Make n3 the standby that takes part.
             CopyByCommand => (b, c) = (c, b),
             Takeover => drop(cluster.pgraft(a, &format!("failover prefer n{b}"))?),
-            Rewind => (b, a) = (a, fail_over_with_diverged_wal(cluster, a)?.0),
+            Rewind => {
+                // The old primary becomes the standby. It stays isolated until `begin`.
+                let (new_primary, _cut) = fail_over_with_diverged_wal(cluster, a)?;
+                b = a;
+                a = new_primary;
+            }
             LowerLimit => {
                 let lower = "SELECT current_setting('max_connections')::int - 1";
                 let line = format!("config set max_connections={}", cluster.sql(a, lower)?);
@@ -160,6 +171,7 @@ impl Operation {
             EmptyBootstrap => {
                 cluster.stop_clients();
                 delete_cluster(cluster)?;
+                // `clean_up` puts this database back, since it has the clients' commits.
                 shell_in_home(cluster, 1, "mv pgdata kept")?;
             }
             _ => {}
@@ -169,7 +181,7 @@ impl Operation {
             servers: [a, b, c],
             began_us,
             answer: None,
-            restart_at_us: [0; 3],
+            restart_at_us: [None; 3],
         })
     }
 }
@@ -182,18 +194,23 @@ pub(super) struct OperationRun {
     began_us: u64,
     /// The answer to the operator's command, if the operation has one.
     answer: Option<Arc<OnceLock<Result<String, String>>>>,
-    /// When each server is started again, or 0 if no start is due.
-    restart_at_us: [u64; 3],
+    /// When each server is started again, if a start is due.
+    restart_at_us: [Option<u64>; 3],
 }
 
 impl OperationRun {
     pub(super) fn server(&self, victim: Victim) -> u64 {
-        self.servers[victim as usize]
+        let [primary, standby, _] = self.servers;
+        match victim {
+            Victim::Primary => primary,
+            Victim::Standby => standby,
+        }
     }
 
     /// Starts the operation, and does not wait for it.
     pub(super) fn begin(&mut self, cluster: &mut Cluster<'_>) -> Result<(), String> {
-        let ([a, b, c], name) = (self.servers, |node| format!("n{node}"));
+        let [a, b, c] = self.servers;
+        let name = |node| format!("n{node}");
         let (on, request) = match self.operation {
             Switchover => (c, Request::Switch { to: Some(name(b)), wait: true }),
             RestartOfPrimary | LowerLimit => (c, Request::Restart(name(a))),
@@ -204,8 +221,9 @@ impl OperationRun {
                 // So the chosen standby has the most WAL.
                 cluster.cut_links(links_between(&[a], &[c]), GATE)?;
                 // The primary returns one second after the standbys' `failover_after`.
+                // `failover_wait_seconds` is 4 s longer than that setting, and `RESTART_US` is 1 s.
                 let at_us = cluster.kill(&[a]) + (cluster.failover_wait_seconds() - 3) * RESTART_US;
-                self.restart_at_us[a as usize - 1] = at_us;
+                self.restart_at_us[a as usize - 1] = Some(at_us);
                 return cluster.heal_all();
             }
             Rewind => return cluster.heal_all(),
@@ -239,15 +257,19 @@ impl OperationRun {
             let now_us = cluster.journal.now_us();
             for (node, restart_at_us) in ALL.into_iter().zip(&mut self.restart_at_us) {
                 if cluster.has_just_ended(node) {
-                    *restart_at_us = now_us + RESTART_US;
-                } else if (1..=now_us).contains(restart_at_us) && cluster.start(node).is_ok() {
-                    *restart_at_us = 0;
+                    *restart_at_us = Some(now_us + RESTART_US);
+                } else if restart_at_us.is_some_and(|due_us| due_us <= now_us) {
+                    let has_started = cluster.start(node).is_ok();
+                    if has_started {
+                        *restart_at_us = None;
+                    }
                 }
             }
-            holds(cluster, self).then_some(()).or_else(|| {
-                thread::sleep(Duration::from_millis(80));
-                None
-            })
+            if holds(cluster, self) {
+                return Some(());
+            }
+            thread::sleep(Duration::from_millis(80));
+            None
         };
         poll(limit, probe).is_some()
     }
@@ -270,6 +292,8 @@ impl OperationRun {
     pub(super) fn can_spare(&self, cluster: &Cluster<'_>, node: u64) -> bool {
         let others = cluster.other_servers(node);
         let view = cluster.overview_on(others[0]);
+        // A primary whose commits wait for no standby may be alone with some. Before the first
+        // appointment, that is n1.
         let is_needed =
             view.standbys_needed == 0 && cluster.appointed_primary(others[0]).unwrap_or(1) == node;
         let is_filling = others.iter().any(|it| cluster.status_of(*it).health.blank);
@@ -284,6 +308,7 @@ impl OperationRun {
 
     /// Checks the files of the user, and gives the cluster its usual state again.
     pub(super) fn clean_up(&mut self, cluster: &mut Cluster<'_>) -> Result<(), String> {
+        // These servers have kept the data directory into which `prepare` wrote the files.
         let kept = match self.operation {
             EmptyBootstrap => &[][..],
             Bootstrap => &ALL[..1],
@@ -297,7 +322,8 @@ impl OperationRun {
                 has("pgdata/own.key") && has("pgdata/log/own"),
                 &format!("n{node} has lost an own file"),
             )?;
-            // pg_rewind replaces a file that no setting names.
+            // `other` need not stay in place: pg_rewind replaces a file that no setting names. But
+            // `reinit` must move it aside, or leave it where it was if the command fails.
             let is_copied =
                 matches!(self.operation, Copy | CopyByCommand) && *node == self.servers[1];
             let is_kept = has("pgdata.pgraft-old/other")

@@ -75,9 +75,12 @@ pub(super) fn run(
     let mut over_us = None;
     running.wait(cluster, LIMIT, |it, running| {
         let now_us = it.journal.now_us();
-        over_us = over_us.or(running.is_over(it).then_some(now_us));
+        if running.is_over(it) && over_us.is_none() {
+            over_us = Some(now_us);
+        }
         it.fault_hits(node) > 0 || over_us.is_some_and(|us| now_us > us + LATE_US)
     });
+    // Check rules 3 and 2 while the fault is in place. `clean_up` checks rule 1.
     let finding = (cluster.fault_hits(node) > 0).then(|| {
         require_report(cluster, &mut running, case, &logged)?;
         require_end_of_command(cluster, &mut running, case)?;
@@ -87,6 +90,7 @@ pub(super) fn run(
             running.wait(cluster, LIMIT, |it, running| commits(it) || !running.can_spare(it, node));
         require(holds, "no server takes commits")?;
         let pause_us = cluster.journal.longest_pause_us(began_us, cluster.journal.now_us());
+        // The pause counts as 0 if no commit was possible, or if the test had deleted the cluster.
         Ok(if commits(cluster) && case.operation != Operation::Bootstrap { pause_us } else { 0 })
     });
     let finding = finding
@@ -115,25 +119,31 @@ fn require_report(
     // The name of a point begins with the work to which its step belongs.
     let work = case.point.split(": ").next().unwrap_or_default();
     let names_it = |text: &str| {
-        text.split_once("has failed: ").is_some_and(|it| it.1.contains(INJECTED_ERROR))
+        text.split_once("has failed: ").is_some_and(|(_, error)| error.contains(INJECTED_ERROR))
     };
     let is_shown = running.wait(cluster, LIMIT / 2, |it, running| {
+        // The server has got past the step: this time has passed, and the operation is over.
         let is_past = |us| it.journal.now_us() > struck_us + us && running.is_over(it);
         match case.kind {
             Kind::Kill => !case.lasts || it.fault_hits(node) > 1 || is_past(SHOWN_US / 2),
             Kind::Hang => {
                 it.status_of(node).note.contains(&format!("{work} has spent")) || is_past(SHOWN_US)
             }
-            Kind::Fail
-                if !logged
-                    .iter()
-                    .any(|(node, from)| it.log_since(*node, *from).contains(INJECTED_ERROR)) =>
-            {
-                false
-            }
-            Kind::Fail if !case.lasts || it.status_of(node).role == Role::Unknown => true,
-            Kind::Fail if it.fault_hits(node) == 1 => is_past(SHOWN_US / 2),
             Kind::Fail => {
+                let is_logged = logged
+                    .iter()
+                    .any(|(node, from)| it.log_since(*node, *from).contains(INJECTED_ERROR));
+                if !is_logged {
+                    return false;
+                }
+                // The role is unknown if `pgraft run` does not answer, as when it has ended.
+                if !case.lasts || it.status_of(node).role == Role::Unknown {
+                    return true;
+                }
+                // A step that was not tried again need not stay in the status.
+                if it.fault_hits(node) == 1 {
+                    return is_past(SHOWN_US / 2);
+                }
                 logged.iter().any(|(node, _)| names_it(&it.status_of(*node).note))
                     || is_past(SHOWN_US)
             }
@@ -161,6 +171,7 @@ fn require_end_of_command(
     let words = match case.kind {
         Kind::Fail => INJECTED_ERROR,
         Kind::Hang => HANG_MESSAGE,
+        // A killed process cannot name the step, so any error will do.
         Kind::Kill => "",
     };
     require(message.contains(words), &format!("the command does not name the step: {message}"))
