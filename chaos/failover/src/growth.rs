@@ -36,6 +36,11 @@ pub(crate) enum Quantity {
 }
 
 impl Quantity {
+    fn name(self) -> &'static str {
+        let (name, _unit, _slack) = self.properties();
+        name
+    }
+
     /// The name, the unit, and the *slack*: the growth that does not count as a leak.
     fn properties(self) -> (&'static str, &'static str, u64) {
         match self {
@@ -66,10 +71,11 @@ pub(crate) struct Sample {
 impl fmt::Display for Sample {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Sample { second, server, quantity, value } = self;
-        write!(f, "{second}\tn{server}\t{}\t{value}", quantity.properties().0)
+        write!(f, "{second}\tn{server}\t{}\t{value}", quantity.name())
     }
 }
 
+/// `None` if there are too few values.
 fn median(mut values: Vec<u64>) -> Option<u64> {
     values.sort_unstable();
     (values.len() >= SAMPLES_MIN).then(|| values[values.len() / 2])
@@ -81,6 +87,7 @@ pub(crate) fn levels_off(samples: &[Sample], seconds: u64) -> Verdict {
     if seconds < SECONDS_MIN || samples.is_empty() {
         return Verdict::unknown(format!("growth is judged from --seconds {SECONDS_MIN} on"));
     }
+    // For each quantity and server, the values in each third of the run.
     let mut series: BTreeMap<(Quantity, u64), [Vec<u64>; 3]> = BTreeMap::new();
     for Sample { second, server, quantity, value } in samples.iter().copied() {
         let third = usize::try_from(second * 3 / seconds).map_or(2, |third| third.min(2));
@@ -92,22 +99,27 @@ pub(crate) fn levels_off(samples: &[Sample], seconds: u64) -> Verdict {
     let mut leaks = Vec::new();
     for ((quantity, server), [_, middle, last]) in series {
         let (name, unit, slack) = quantity.properties();
-        let Some((middle, last)) = median(middle).zip(median(last)) else {
+        let (Some(middle), Some(last)) = (median(middle), median(last)) else {
             return Verdict::unknown(format!("there are too few samples of {name} on n{server}"));
         };
-        let middle = largest_earlier_wal.filter(|_| quantity == Quantity::Wal).unwrap_or(middle);
+        let middle = match quantity {
+            Quantity::Wal => largest_earlier_wal.unwrap_or(middle),
+            _ => middle,
+        };
         let growth = last.saturating_sub(middle);
         let says = format!("{middle} to {last}{unit}");
         if growth > slack {
             leaks.push(format!("{name} on n{server} grows from {says}"));
         }
-        let entry = steepest.entry(quantity).or_insert((0, String::new()));
-        if growth >= entry.0 {
-            *entry = (growth, format!("{name} {says}"));
+        let (most, summary) = steepest.entry(quantity).or_insert((0, String::new()));
+        if growth >= *most {
+            *most = growth;
+            *summary = format!("{name} {says}");
         }
     }
+    let summaries = steepest.into_values().map(|(_, summary)| summary);
     match leaks.is_empty() {
-        true => Verdict::pass(Vec::from_iter(steepest.into_values().map(|it| it.1)).join(", ")),
+        true => Verdict::pass(Vec::from_iter(summaries).join(", ")),
         false => Verdict::fail(leaks.join("; "), Vec::new()),
     }
 }
@@ -136,6 +148,7 @@ mod tests {
         assert_eq!((warming.rank, &*warming.says), (Rank::Pass, "memory 80000 to 80000 kB"));
         let spikes = |second| if second > 3_000 && second % 100 == 0 { 500 } else { 30 };
         assert_eq!(judged(Descriptors, HOUR, spikes).rank, Rank::Pass);
+        // `pg_wal` fills in 1,000 s, and a base backup empties it after the first third.
         let copied_once =
             |second: u64| (if second < 1_200 { second } else { second - 1_200 }).min(1_000) * 40;
         assert_eq!(judged(Wal, HOUR, copied_once).rank, Rank::Pass);
@@ -144,11 +157,12 @@ mod tests {
 
     #[test]
     fn canary_slow_leaks_are_found() {
+        // The growth per hour. A third of it lies between the medians, and exceeds the slack.
         let counts = [Descriptors, Threads, Children, Leftovers].map(|it| (it, 15));
         let sizes = [(Memory, 8_000), (DataDir, 10_000), (Pgdata, 4_000), (Wal, 60_000)];
         for (quantity, hourly) in counts.into_iter().chain(sizes) {
             let verdict = judged(quantity, HOUR, |second| 50_000 + hourly * second / HOUR);
-            let expected = format!("{} on n2 grows from", quantity.properties().0);
+            let expected = format!("{} on n2 grows from", quantity.name());
             assert!(verdict.rank == Rank::Fail && verdict.says.contains(&expected), "{verdict:?}");
         }
     }

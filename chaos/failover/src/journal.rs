@@ -58,7 +58,8 @@ struct Records {
 }
 
 pub(crate) struct Journal {
-    /// Generates the transactions on lists, and keeps their history and the clock.
+    /// Generates transactions that append to and read lists of numbers, from which a checker infers
+    /// their order. It keeps their history and the clock.
     pub(crate) workload: Workload,
     records: Mutex<Records>,
 }
@@ -92,6 +93,8 @@ impl Journal {
         let at_us = self.now_us();
         let call = Call::Command;
         let says = format!("insert row {number}");
+        // The history has the format of calls to state machines. An insert counts as a command, and
+        // needs no principal, payload, key or facts.
         let invoke = Invoke {
             op: number,
             client,
@@ -110,9 +113,11 @@ impl Journal {
 
     /// Records an answer.
     pub(crate) fn end(&self, answered: Answered) {
+        // In the history, the LSN takes the place of the index in the Raft log.
         let Answered { number: op, timeline, lsn: index, .. } = answered;
         let mut records = self.records();
         let at_us = self.now_us();
+        // Only inserts have an `Invoke` event, from `begin_row`, that this answer completes.
         if answered.kind == Kind::Row {
             let says = format!("on timeline {timeline}");
             let reply = Reply::Accepted(Vec::new());

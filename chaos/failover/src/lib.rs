@@ -55,6 +55,7 @@ pub fn run(input: &Input<'_>) -> Result<bool, String> {
     if !network::is_root() {
         return Err("--failover needs root, because the servers run as another user".to_owned());
     }
+    // This restarts the program. The rest runs in the new namespaces.
     network::enter()?;
     let testbed = Testbed::new(input)?;
     let folder = input.keep.join(format!("failover-{}-{}", testbed.installation.major, input.seed));
@@ -84,16 +85,19 @@ fn run_one(
     fs::create_dir_all(folder).map_err(at(folder))?;
     testbed.network.borrow_mut().has_cut_packets = None;
     let mut cluster = Cluster::new(testbed, scenario.shape, folder)?;
+    // A panic fails only this scenario, which still gets its report.
     let checked = catch_unwind(AssertUnwindSafe(|| {
         (scenario.script)(&mut cluster)?;
         if cluster.is_skipped { Ok(Vec::new()) } else { evidence::check(&mut cluster) }
     }));
     let checked = checked.unwrap_or_else(|_| Err("the test has panicked".to_owned()));
     let mut verdicts = checked.unwrap_or_else(|why| vec![("scenario", Verdict::fail(why, vec![]))]);
+    // Such a scenario tests a checker: it does harm on purpose, and that checker must fail.
     if let Some(checker) = scenario.planted {
         verdicts = check::expect_failure(verdicts, checker);
     }
     let has_failed = verdicts.iter().any(|(_, verdict)| verdict.rank != Rank::Pass);
+    // The report shows the cycles of dependencies that were found among the transactions.
     let cycles = std::mem::take(&mut cluster.cycles);
     let mut notes = cluster.notes();
     let journal = cluster.end(has_failed)?;

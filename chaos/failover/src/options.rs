@@ -54,6 +54,7 @@ impl Options {
     /// assigns it.
     pub(crate) fn selects(&self, point: &str) -> bool {
         let sum = point.bytes().map(u32::from).sum::<u32>();
+        // This returns `None` if the text is not a share. Shares count from 1.
         let is_in_part = |text: &str| {
             let (part, of) = text.split_once('/')?;
             Some(sum.checked_rem(of.parse().ok()?)? + 1 == part.parse::<u32>().ok()?)

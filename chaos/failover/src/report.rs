@@ -73,6 +73,7 @@ pub(crate) fn phases(journal: &Journal) -> Option<String> {
             |it: &&HistoryEvent| matches!(&it.kind, EventKind::Phase(it) if it.name == name);
         events.iter().find(is_start).map(|it| it.at_us / 1_000_000)
     };
+    // "safety" begins after the bootstrap, and "liveness" with the final checks.
     let faults = start("safety")?;
     let checks = start("liveness")?;
     let end = start("end")?;
@@ -83,10 +84,13 @@ pub(crate) fn phases(journal: &Journal) -> Option<String> {
 pub(crate) fn summary(ranks: &[Option<Rank>]) -> (bool, String) {
     let ran = ranks.iter().flatten().count();
     let failed = ranks.iter().flatten().filter(|rank| **rank != Rank::Pass).count();
-    let line = match ranks.len() - ran {
-        _ if ran == 0 => "UNKNOWN: all scenarios were skipped".to_owned(),
-        0 => format!("{failed} of {ran} scenarios failed"),
-        skipped => format!("{failed} of {ran} scenarios failed, {skipped} more skipped"),
+    let skipped = ranks.len() - ran;
+    let line = if ran == 0 {
+        "UNKNOWN: all scenarios were skipped".to_owned()
+    } else if skipped == 0 {
+        format!("{failed} of {ran} scenarios failed")
+    } else {
+        format!("{failed} of {ran} scenarios failed, {skipped} more skipped")
     };
     (ran > 0 && failed == 0, line)
 }
@@ -98,6 +102,7 @@ pub(crate) fn save(
     journal: &Journal,
     cycles: Vec<Cycle>,
 ) -> Result<(), String> {
+    // A history begins with this event, which identifies the run.
     let run = Run {
         format: FORMAT,
         scenario: format!("failover {}", outcome.name),
@@ -109,6 +114,7 @@ pub(crate) fn save(
     };
     let mut events = journal.events();
     events.insert(0, HistoryEvent { at_us: 0, kind: EventKind::Run(run) });
+    // The transactions get a file of their own, in Jepsen's format.
     let transactions = journal.workload.recorder.history();
     let file = outcome.folder.join("history.edn");
     File::create(&file)

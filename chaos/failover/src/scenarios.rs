@@ -251,8 +251,8 @@ static ALL: &[Scenario] = &[
     scenario(60, "both-stuck", THREE, damage::both_stuck),
     scenario(60, "data-disks", THREE, damage::disks),
     scenario(0, "replaced-programs", THREE, damage::replaced_programs),
-    scenario(0, SWEEPS[3], THREE, damage::sweep::run),
-    scenario(0, SWEEPS[2], SIX, sites::figures::measure),
+    scenario(0, DAMAGED_FILES, THREE, damage::sweep::run),
+    scenario(0, SITES_FIGURES, SIX, sites::figures::measure),
     scenario(0, "upgrade", THREE, planned::upgrade),
     scenario(0, "accidents", THREE, operators::accidents),
     scenario(0, "founded-again", THREE, second_cluster::founded_again),
@@ -260,8 +260,8 @@ static ALL: &[Scenario] = &[
     scenario(0, "alerts", THREE, monitoring::alerts),
     scenario(0, "bad-input", THREE, refusals::bad_input),
     scenario(0, "steps", THREE, steps::few),
-    scenario(0, SWEEPS[0], THREE, steps::all),
-    scenario(0, SWEEPS[1], harsh(THREE), eras::sweep::run),
+    scenario(0, ALL_STEPS, THREE, steps::all),
+    scenario(0, ERA_STEPS, harsh(THREE), eras::sweep::run),
     scenario(0, "soak", harsh(THREE), soak::soak),
     Scenario { planted: Some(DURABILITY), ..scenario(0, "canary", TWO, witness::forced_loss) },
     Scenario {
@@ -271,17 +271,24 @@ static ALL: &[Scenario] = &[
 ];
 
 /// These scenarios take hours or only measure, so they run only if they are named.
-const SWEEPS: [&str; 4] = ["all-steps", "era-steps", "sites-figures", "damaged-files"];
+const SWEEPS: [&str; 4] = [ALL_STEPS, ERA_STEPS, SITES_FIGURES, DAMAGED_FILES];
+const ALL_STEPS: &str = "all-steps";
+const ERA_STEPS: &str = "era-steps";
+const SITES_FIGURES: &str = "sites-figures";
+const DAMAGED_FILES: &str = "damaged-files";
 /// The scenarios of `--quick`.
 const QUICK: &str =
     "kills,cut-off,switchovers,power-founding,prepared,doors,bad-input,steps,canary,canary-sync";
 
 /// The scenarios for a list of names, numbers and ranges of numbers, in their usual order.
 pub(crate) fn select(list: Option<&str>, quick: bool) -> Result<Vec<&'static Scenario>, String> {
-    let Some(list) = list.or(quick.then_some(QUICK)) else {
-        return Ok(ALL.iter().filter(|it| !SWEEPS.contains(&it.name)).collect());
+    let list = match list {
+        Some(list) => list,
+        None if quick => QUICK,
+        None => return Ok(ALL.iter().filter(|it| !SWEEPS.contains(&it.name)).collect()),
     };
     let matches = |scenario: &Scenario, word: &str| {
+        // A single number is a range of one. A word whose parts are not numbers is a name.
         let (first, last) = word.split_once('-').unwrap_or((word, word));
         match (first.parse(), last.parse(), scenario.number) {
             (Ok(first), Ok(last), Some(number)) => (first..=last).contains(&number),

@@ -34,11 +34,13 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
             .all(|(node, count)| logins(it, node) >= count + LOGINS_PER_FULL_CHECK)
     })?;
     let starts = all.map(|node| (node, cluster.log_bytes(node)));
-    // On a busy computer, each of the four checks of a round can need a login of its own.
+    // Count the log's "connection received". The limit is generous: on a busy computer, each of the
+    // four checks of a round can need a login of its own.
     cluster.require_for_seconds(30, "the servers open few connections", |it| {
         starts.iter().all(|(node, at)| it.log_since(*node, *at).matches("n received").count() <= 16)
     })?;
 
+    // In the last database, the catalog claims a version for which no files are installed.
     let host = pgraft_servers::network::host(a);
     let change = "CREATE EXTENSION amcheck; UPDATE pg_extension SET extversion = '99'";
     cluster.login.connect(&format!("host={host} dbname=d7"))?.ask(change)?;
@@ -61,6 +63,7 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let epoch = cluster.overview_on(a).epoch;
     // A primary that cannot fork keeps its sessions, until a failover is allowed.
     cluster.pgraft(a, "failover pause")?;
+    // The first line of this file is the postmaster's pid. With this limit, its forks fail.
     cluster.shell(a, "prlimit --nproc=1 --pid $(head -1 postmaster.pid)")?;
     cluster.wait_for_status_text(a, "cannot start a process")?;
     cluster.require_for_seconds(16, "a primary that nobody may replace stays open", |it| {
@@ -70,6 +73,7 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_until("a postmaster that cannot fork is replaced", |it| {
         it.overview_on(a).epoch > epoch
     })?;
+    // The limit ends with the process. The final checks start the server again.
     cluster.kill(&[a]);
     Ok(())
 }
@@ -88,13 +92,15 @@ pub(super) fn slow_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
     for (old, new) in [(1, 2), (2, 3)] {
         require_gapless_archive(cluster)?;
         [old, new].iter().try_for_each(|node| cluster.shell(*node, "touch ../hold").map(drop))?;
+        // Five segments pile up. The archiver hangs in its command for the first one.
         for _ in 0..5 {
             cluster
                 .wait_for_commits(1)
                 .and_then(|()| cluster.sql(old, "SELECT pg_switch_wal()"))?;
         }
-        if new == 2 {
-            // As after a recent copy, both standbys lack a file.
+        let successor_archives = new == 2;
+        if successor_archives {
+            // As after a recent base backup, both standbys lack one of these segments of 1 MB.
             let file = "SELECT pg_walfile_name(pg_current_wal_lsn() - 3 * 1024 * 1024)";
             let file = cluster.sql(old, file)?;
             cluster.sql(old, "CHECKPOINT").and_then(|_| cluster.wait_until_stable())?;
@@ -106,13 +112,13 @@ pub(super) fn slow_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let before = file_names(&archive).len();
         let _command = cluster.spawn_pgraft(new, &format!("failover switch n{new}"))?;
         cluster.wait_for("the new primary opens", |it| it.login.connect_to_primary(&[new]).ok())?;
-        let successor_archives = new == 2;
         let is_relieved = |it: &Cluster<'_>| it.log_since(old, 0).contains(RELIEVED);
         match successor_archives {
             true => cluster.wait_until("the old archiver is relieved", is_relieved)?,
             false => cluster
                 .require_for_seconds(6, "the only archiver goes on", |it| !is_relieved(it))?,
         }
+        // The new archiver still waits, so all files that arrive are from the old one.
         cluster.shell(old, "rm ../hold").and_then(|_| cluster.wait_until_stable())?;
         let count = file_names(&archive).len() - before;
         require(

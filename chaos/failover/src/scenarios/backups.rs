@@ -72,9 +72,14 @@ impl BackupTool {
         let file = if newer.exists() { newer } else { "pgbackrest".into() };
         let version = run(std::process::Command::new(&file).arg("version"));
         let minor = version.ok().and_then(|it| it.split('.').nth(1)?.trim().parse::<u32>().ok());
-        // Each major version of PostgreSQL, with the least minor version of pgBackRest 2 for it.
-        let needed = [(16, 48), (17, 53), (18, 55)].into_iter().rfind(|it| it.0 <= major);
-        if minor < Some(needed.map_or(36, |it| it.1)) {
+        // The least minor version of pgBackRest 2 that supports this PostgreSQL.
+        let needed = match major {
+            18.. => 55,
+            17 => 53,
+            16 => 48,
+            _ => 36,
+        };
+        if minor.is_none_or(|minor| minor < needed) {
             cluster.is_skipped = true;
             cluster.add_to_report(format!(
                 "this needs a pgBackRest for PostgreSQL {major}: run scripts/setup-tools pgbackrest"
@@ -122,6 +127,7 @@ pub(super) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let archive = cluster.folder.join("archive");
     restore_after_failovers(cluster, &tool)?;
     // The comparison must notice a gap among the history files, which PostgreSQL does not report.
+    // A placeholder is recognized by its parent timeline 0, which no real history has.
     let is_skipped =
         |name: &String| fs::read(archive.join(name)).is_ok_and(|it| it.starts_with(b"0\t"));
     let skipped =
@@ -151,6 +157,8 @@ pub(super) fn abandoned(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.kill(&[a, c]);
     cluster.wait_for_status_text(b, "failover abandon")?;
     pause_archiver(cluster, b)?;
+    // Even with a slow `restore_command`, the placeholders must await the archiver by the time that
+    // `abandon` returns.
     cluster.shell(b, "touch ../remote")?;
     cluster.pgraft(b, "failover abandon")?;
     require(
@@ -162,6 +170,7 @@ pub(super) fn abandoned(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.kill(&[b]);
     resume_archiver(cluster, b)?;
     cluster.start(b)?;
+    // With a working archive, the server must drop all slots, including `pgraft_archive`.
     cluster.wait_for_sql(b, "SELECT count(*) FROM pg_replication_slots", "0")?;
     require_new_commits_archived(cluster, &tool, b)?;
     cluster.wait_for_status_text(b, &format!("abandoned by     n{b}"))?;
@@ -180,14 +189,16 @@ pub(super) fn refounded(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_until_stable()?;
     [2, 3].into_iter().try_for_each(|node| pause_archiver(cluster, node))?;
     cluster.isolate(1)?;
-    let theirs =
+    let discarded_timeline =
         cluster.wait_for("a failover", |it| it.timeline(2).or_else(|_| it.timeline(3)).ok())?;
     cluster.kill(&[2, 3]);
     cluster.heal_all()?;
     cluster.pgraft(1, "failover abandon")?;
-    require(cluster.timeline(1)? > theirs, "a restore would follow the discarded timeline")?;
+    require(cluster.timeline(1)? > discarded_timeline, "a restore would follow the discarded timeline")?;
     cluster.kill(&[1]);
+    // Make the archiver forget its backlog, and take a history file out of the archive.
     cluster.shell(1, "rm pg_wal/archive_status/*.ready ../../archive/00000002.history")?;
+    // Without `node`, the folder of Raft, the servers bootstrap anew. Only n1 keeps its data.
     for node in [1, 2, 3] {
         cluster.shell(node, "rm -r ../node ../hold")?;
     }
@@ -228,7 +239,8 @@ fn restore_after_failovers(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     resume_archiver(cluster, a)?;
     cluster.heal_and_start_all()?;
 
-    // One skipped timeline is never begun. The other one is, and its server archives.
+    // Two successors die, so their timelines are skipped. The first dies before it begins its
+    // timeline. The second has begun its own, and archives.
     for moment in [KillMoment::BeforePromotion, KillMoment::AfterPromotion] {
         build_archive_backlog(cluster, primary)?;
         kill_the_successor(cluster, primary, moment)?;
@@ -347,6 +359,7 @@ fn require_new_commits_archived(
     cluster.start_clients(&[node]);
     cluster.wait_for_commits(3)?;
     cluster.stop_clients();
+    // The LSN before the switch point lies in the segment that has just ended.
     let last = cluster.sql(node, "SELECT pg_walfile_name(pg_switch_wal() - 1)")?;
     let mark = cluster.wal_dir(node).join(format!("archive_status/{last}.ready"));
     cluster.wait_until("the segment is archived", |_| !mark.exists())?;

@@ -14,6 +14,7 @@ use crate::cluster::{CALM_FAILOVER_AFTER, Cluster};
 /// Writes the settings, and returns the command for a shell.
 fn configure(cluster: &Cluster<'_>, program: &str) -> Result<String, String> {
     let server = page::example(&tools::document("docs/BACKUPS.md")?, "streaming_archiver")?;
+    // Replace the manual's example addresses. The manual calls the server `main`.
     let server = (1..=3).fold(server, |text, n| text.replace(&format!("10.0.1.1{n}"), &host(n)));
     let home = cluster.folder.display();
     let programs = cluster.testbed.installation.programs();
@@ -24,6 +25,7 @@ fn configure(cluster: &Cluster<'_>, program: &str) -> Result<String, String> {
         programs.display()
     );
     let file = tools::write(cluster, "barman.conf", &text)?;
+    // Barman needs the libraries of the system, not those of this PostgreSQL.
     Ok(format!("env -u LD_LIBRARY_PATH {program} --config {file}"))
 }
 
@@ -35,8 +37,10 @@ fn switch_and_archive_wal(
 ) -> Result<(), String> {
     let streams = "SELECT active FROM pg_replication_slots WHERE slot_name = 'barman'";
     cluster.wait_for_sql(primary, streams, "t")?;
+    // `pg_switch_wal` does nothing in an empty segment.
     cluster.sql(primary, &sql_writing_wal(1))?;
     let file = cluster.sql(primary, "SELECT pg_walfile_name(pg_switch_wal())")?;
+    // `shell` sets `$PGDATA` to its second argument, which here is Barman's home.
     let line = format!("sleep 1; {barman} archive-wal main; ls $PGDATA/main/wals/*/{file}");
     cluster.wait_until("Barman has the WAL", |it| it.testbed.shell(&line, &it.folder).is_ok())
 }
@@ -49,7 +53,7 @@ pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
     };
     let barman = configure(cluster, &program.display().to_string())?;
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
-    // `barman-wal-archive` does the same through SSH.
+    // Put each file atomically into Barman's `incoming`, as `barman-wal-archive` does through SSH.
     let to = cluster.folder.join("main").display().to_string();
     let command =
         format!("archive_command=cp %p {to}/%f.$$ && mv {to}/%f.$$ {to}/incoming/%f").leak();
@@ -65,6 +69,7 @@ pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
         tools::start(cluster, tools::TOOLS_HOST, "/bin/sh".as_ref(), &["-c", &receive])?;
     switch_and_archive_wal(cluster, &barman, a)?;
     cluster.shell(a, &format!("{barman} backup main"))?;
+    // pgraft duplicates the slot on the standbys, so that it survives a failover.
     for standby in cluster.other_servers(a) {
         let copies = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'barman'";
         cluster.wait_for_sql(standby, copies, "1")?;
@@ -81,6 +86,7 @@ pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stop_clients();
     switch_and_archive_wal(cluster, &barman, primary)?;
 
+    // The killed successor never began its timeline, which is the one before the present one.
     let name = format!("{:08X}.history", cluster.timeline(primary)? - 1);
     let line = format!("sleep 1; {barman} archive-wal main; ls $PGDATA/main/wals/{name}");
     cluster.wait_until("Barman has the placeholder", |it| {
@@ -88,6 +94,7 @@ pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })?;
     // Restore with the command of the manual.
     let pgdata = cluster.folder.join("restored");
+    // A shell function makes its `barman` use the scenario's settings.
     let restore = page::example(&tools::document("docs/BACKUPS.md")?, "barman recover")?;
     let line =
         format!("barman() {{ {barman} \"$@\"; }}; barman check-backup main latest; {restore}");

@@ -70,6 +70,7 @@ pub(super) fn from_a_server(cluster: &mut Cluster<'_>) -> Result<(), String> {
 pub(super) fn from_a_backup(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let earlier = cluster.folder.join("earlier");
     let pgdata = cluster.members[&1].pgdata.clone();
+    // n1 gets a cold backup of the server `earlier`, whose `pg_wal` then serves as the archive.
     cluster.testbed.installation.copy_template(&earlier);
     standalone::start(cluster, &earlier, &[])?.stop();
     cluster.testbed.installation.copy(&earlier, &pgdata);
@@ -85,6 +86,8 @@ pub(super) fn from_a_backup(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require_failed_start(cluster, 1, &["recovery_target_name"], |_| ())?;
     cluster.shell(1, "mv standby.signal recovery.signal && mv $PGDATA ../backup")?;
 
+    // Now n1 has no data directory, and `--init-command` fills it in place of initdb. That backup
+    // must be refused too, both at once and at the next start.
     cluster
         .member(1)
         .flags
@@ -113,6 +116,7 @@ pub(super) fn wiped_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let logged = cluster.log_since(1, 0).len();
     cluster.start(1)?;
     let is_closed = |cluster: &Cluster<'_>| cluster.login.connect_to(1).is_err();
+    // The wait also ends if n1 accepts a client, which is the failure.
     let has_served = cluster.wait_for("the log of n1 says how to add it again", |it| {
         let has_served = !is_closed(it);
         (has_served || it.log_since(1, logged).contains("rejoin")).then_some(has_served)

@@ -25,9 +25,9 @@ fn join_as_async_standby(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), 
         let machine = cluster.machine_state(primary);
         (machine["epoch"].as_u64(), machine["servers"][primary.to_string()]["statements"].as_u64())
     };
-    let before = statements(cluster);
+    let before @ (_epoch, statement_count) = statements(cluster);
     let servers = cluster.servers();
-    require(before.1.is_some(), "the primary has made no statement")?;
+    require(statement_count.is_some(), "the primary has made no statement")?;
     cluster.forbid_starts(&[POSTGRES], &servers, |cluster| {
         cluster.create_member(D)?;
         cluster.member(D).flags = vec!["--initial-role=copy".to_owned()];
@@ -59,6 +59,7 @@ pub(super) fn async_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_until("the primary leads", |it| {
         it.pgraft(a, &format!("leader transfer {a}")).is_ok()
     })?;
+    // 0 means that no leader is known. So this is false only once another server leads.
     let leads = format!("SELECT pgraft_get_leader() IN (0, {a})");
     cluster.wait_for_sql(D, &leads, "t")?;
 
@@ -67,6 +68,7 @@ pub(super) fn async_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut session = cluster.login.connect_to(a)?;
     cluster.cut_links(links_between(&[a], &[b, c]), GATE)?;
     let since_us = cluster.journal.now_us();
+    // `send` does not wait for the answer. This commit must hang, and never reach n4.
     session.send("CREATE TABLE lonely ()");
     let is_silent = |it: &Cluster<'_>| it.journal.commits_since(since_us).is_empty();
     cluster.require_for_seconds(
@@ -131,10 +133,11 @@ pub(super) fn preferred(cluster: &mut Cluster<'_>) -> Result<(), String> {
         it.status_of(2).wal.flush_lsn == it.status_of(3).wal.flush_lsn
     })?;
     cluster.freeze(1);
-    // An idle primary still writes a record now and then.
-    let is_level =
+    // An idle primary still writes a record now and then. If only n2 has got one, there is no tie,
+    // and n2 may win.
+    let n2_is_not_ahead =
         |it: &Cluster<'_>| it.status_of(2).wal.flush_lsn <= it.status_of(3).wal.flush_lsn;
-    let is_tie = cluster.require_for_seconds(1, "n2 is not ahead", is_level).is_ok();
+    let is_tie = cluster.require_for_seconds(1, "n2 is not ahead", n2_is_not_ahead).is_ok();
     cluster.kill(&[1]);
     let next =
         cluster.wait_for("a takeover", |it| it.appointed_primary(2).filter(|node| *node != 1))?;

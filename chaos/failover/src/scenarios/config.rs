@@ -11,6 +11,7 @@ use super::{bootstrap_three, require, require_any_of, require_refusal, tools};
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, PG_BASEBACKUP, PG_REWIND, POSTGRES};
 
 const SAME: &str = "these servers have the same value";
+/// Lines of `pg_hba.conf` that admit all clients over TCP, and over the Unix socket.
 pub(super) const NETWORK: &str = "host all all samenet trust\n";
 pub(super) const LOCAL: &str = "local all all trust\nlocal replication all trust\n";
 
@@ -18,6 +19,7 @@ pub(super) const LOCAL: &str = "local all all trust\nlocal replication all trust
 /// `pgraft config` can change both. Returns the primary and two standbys.
 pub(super) fn bootstrap_configurable(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
     cluster.failover_after = cluster.failover_after.or(Some(CALM_FAILOVER_AFTER));
+    // A name without a value takes that setting off the command line.
     cluster.members.values_mut().for_each(|it| it.settings.extend(["shared_buffers", "hba_file"]));
     cluster.testbed.installation.copy_template(&cluster.members[&1].pgdata);
     let own = "echo shared_buffers = 16MB >> postgresql.conf";
@@ -64,7 +66,9 @@ pub(super) fn wait_for_equal_settings(cluster: &mut Cluster<'_>) -> Result<(), S
 /// also a server that was down or has lost its files.
 pub(super) fn shared(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let all @ [a, b, c] = bootstrap_configurable(cluster)?;
+    // Before the first change, no file includes the cluster's settings.
     cluster.shell(a, "! grep pgraft.cluster *.conf")?;
+    // This value must survive quoting, and must not inject its second line as a setting.
     let odd = "it's \\ a \"text\" # größer\nfsync = off\r\n'";
     cluster.forbid_starts(&[POSTGRES], &all, |cluster| {
         set_config(cluster, b, &format!("Work_Mem=5MB|app.text={odd}"))?;
@@ -79,6 +83,7 @@ pub(super) fn shared(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // A server that was down or is copied gets the version. Alone, it starts with the last one.
     set_config(cluster, a, "shared_buffers=20MB")?;
     cluster.stop(c)?;
+    // The trial of this setting restarts a standby, and `b` is the only one left.
     require_any_of(
         &require_refusal(set_config(cluster, a, "wal_buffers=1MB"))?,
         &["would stop the commits"],
@@ -108,6 +113,8 @@ pub(super) fn shared(cluster: &mut Cluster<'_>) -> Result<(), String> {
 fn check_unusable_files(cluster: &mut Cluster<'_>, [a, b, _]: [u64; 3]) -> Result<(), String> {
     cluster.shell(b, "sed -i '1i one two three' postgresql.conf")?;
     require_any_of(&require_refusal(set_config(cluster, a, "work_mem=3MB"))?, &["syntax error"])?;
+    // Remove the bad line, and append a setting after the `include`. pgraft cannot move the
+    // `include` back to the end of a read-only file.
     let changed = "sed '1d; $a jit = on' postgresql.conf > new; chmod 400 new";
     cluster.shell(b, &format!("{changed}; mv new postgresql.conf"))?;
     require_any_of(
@@ -122,6 +129,7 @@ fn check_unusable_files(cluster: &mut Cluster<'_>, [a, b, _]: [u64; 3]) -> Resul
 /// The cluster outranks `postgresql.conf`, and `ALTER SYSTEM` outranks the cluster. `config show
 /// --diff` must show the values that are in force.
 fn check_precedence(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
+    // On `b`, replace the `include` with a competing value, and add a rule for the user x.
     let anew = "sed -i /pgraft.cluster/d postgresql.conf; echo work_mem = 1MB >> postgresql.conf";
     cluster.shell(b, &format!("{anew}; echo 'host all x ::1/128 reject' >> pg_hba.conf"))?;
     cluster.wait_until("the line is back", |it| {
@@ -135,7 +143,8 @@ fn check_precedence(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<()
     }
     cluster.sql(c, "ALTER SYSTEM RESET work_mem; SELECT pg_reload_conf()")?;
 
-    // The session of `pgraft run` has its own values for these settings.
+    // `ALTER ROLE ALL` also affects the session in which `pgraft run` reads the settings. The diff
+    // must still show the value that the server has loaded from its file, in its normal form.
     for (name, of_role, in_file, shown) in [
         ("statement_timeout", "1h", "77000", "77s"),
         ("pgraft.old_reads", "deny", "ALLOW", "allow"),
@@ -165,11 +174,13 @@ fn check_precedence(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<()
     require_any_of(&cluster.pgraft(a, "config show --diff pg_ident")?, &["cannot be read"])?;
     cluster.shell(b, "chmod 600 pg_ident.conf pg_hba.conf")?;
 
+    // A file as from Windows, with a byte order mark and CRLF. `pg_ident` gets only a comment.
     let rules =
         tools::write(cluster, "rules", &format!("\u{feff}{LOCAL}{NETWORK}").replace('\n', "\r\n"))?;
     cluster.pgraft(a, &format!("config set --hba {rules} pg_ident=#"))?;
     require_any_of(&cluster.pgraft(a, "config show --diff pg_hba")?, &[SAME])?;
     cluster.pgraft(a, "config rollback")?;
+    // The rollback must have brought back the rule for x, or `grep` fails. Then remove it.
     cluster.shell(b, "grep ' x ' pg_hba.conf; sed -i '/ x /d' pg_hba.conf").map(drop)
 }
 
@@ -198,10 +209,12 @@ fn check_edit_and_import(cluster: &mut Cluster<'_>, node: u64) -> Result<(), Str
             .env("VISUAL", editor)
             .env("TMPDIR", &cluster.folder))
     };
+    // The editors change nothing, insert a line without a value, and change `work_mem`.
     require_any_of(&edit("true")?, &["nothing has changed"])?;
     require_any_of(&require_refusal(edit("sed -i 1ijit"))?, &["Your text is in"])?;
     edit("sed -i s/5MB/7MB/")?;
     wait_for_setting(cluster, "work_mem", "7MB")?;
+    // The import must name what it leaves out: Patroni's `ttl`, and an obsolete setting.
     let parameters = r#"{"jit": false, "wal_log_hints": "on", "wal_keep_segments": 8}"#;
     let text = format!(r#"{{"ttl": 30, "postgresql": {{"parameters": {parameters}}}}}"#);
     let file = tools::write(cluster, "patroni.dynamic.json", &text)?;
@@ -216,6 +229,7 @@ fn check_privileges(cluster: &mut Cluster<'_>, a: u64) -> Result<(), String> {
     let grant = "GRANT ALL ON ALL FUNCTIONS IN SCHEMA public TO pgraft_admin, pgraft_writer";
     cluster.sql(a, &format!("CREATE EXTENSION pgraft; {grant}"))?;
     cluster.sql(a, "SELECT pgraft_config_set('app.key', 'sesame')")?;
+    // The superuser sees the secret in the Raft log, but `pgraft_admin` must not.
     let log = "SELECT count(*) FROM pgraft_get_log(1, 9999) WHERE command::text ~ 'sesame'";
     cluster.wait_for_sql(a, log, "1")?;
     cluster.wait_for_sql(a, &format!("SET ROLE pgraft_admin; {log}"), "0")?;
@@ -224,6 +238,7 @@ fn check_privileges(cluster: &mut Cluster<'_>, a: u64) -> Result<(), String> {
     {
         let why =
             require_refusal(cluster.sql(a, &format!("SET ROLE pgraft_admin; SELECT {function}")))?;
+        // A misspelled function would be refused too, and prove nothing.
         require(!why.contains("does not exist"), &why)?;
     }
     for statement in [
@@ -282,6 +297,7 @@ const BAD_SETTINGS: [(&str, &str); 30] = [
 pub(super) fn bad_values(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let all @ [a, b, c] = bootstrap_configurable(cluster)?;
     let epoch = cluster.overview_on(a).epoch;
+    // Only `b`, on which the trials run, may restart or get a file with the settings.
     for (pairs, words) in BAD_SETTINGS {
         let why = cluster
             .forbid_starts(&[POSTGRES], &[a, c], |it| require_refusal(set_config(it, a, pairs)))?;
@@ -294,7 +310,7 @@ pub(super) fn bad_values(cluster: &mut Cluster<'_>) -> Result<(), String> {
         .try_for_each(|it| cluster.shell(*it, "test ! -e pgraft.cluster.conf").map(drop))?;
     wait_for_equal_settings(cluster)?;
 
-    // A standby with a value of its own proves nothing.
+    // `ALTER SYSTEM` would hide the bad value on `b`, so the trial must move to `c`.
     cluster.sql(b, "ALTER SYSTEM SET shared_buffers = '16MB'")?;
     require_any_of(
         &require_refusal(set_config(cluster, a, "shared_buffers=7TB"))?,
@@ -322,6 +338,7 @@ pub(super) fn bad_values(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_status_text(a, "settings have failed")?;
     [a, c].iter().try_for_each(|node| cluster.shell(*node, library).map(drop))?;
     cluster.forbid_starts(&[PG_REWIND, PG_BASEBACKUP], &all, restart)?;
+    // The two further cases are the hidden value and the library.
     cluster.add_to_report(format!("{} bad values", BAD_SETTINGS.len() + 2));
     wait_for_equal_settings(cluster)
 }

@@ -18,9 +18,12 @@ const RESTART_PENDING: &str = "failover restart --pending";
 /// Sets values that `pgraft run` overrides, or that fail only on the primary. Each must be refused,
 /// or reported as not in force.
 pub(super) fn in_force(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // n3 serves etcd's API, so `config set` must warn that its snapshots expose the settings.
     cluster.member(3).flags.push("--client-address=127.0.0.1:2379".to_owned());
+    // A name without a value takes that setting off the command line.
     cluster.members.values_mut().for_each(|it| it.settings.push("max_prepared_transactions"));
     let all @ [a, b, _] = bootstrap_configurable(cluster)?;
+    // `pgraft run` overrides the unlimited delay (-1), because a failover waits for the replay.
     let said =
         set_config(cluster, a, "max_standby_streaming_delay=30s|max_standby_archive_delay=-1")?;
     require_any_of(&said, &["not in force on n1, n2, n3: max_standby_archive_delay;"])?;
@@ -36,6 +39,7 @@ pub(super) fn in_force(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.pgraft(a, RESTART_PENDING)?;
     wait_for_setting(cluster, "max_standby_streaming_delay", "30s")?;
     let primary = cluster.wait_until_stable()?;
+    // On the primary, a plain file is in the place of the log's folder.
     cluster.shell(primary, "touch ../logs")?;
     require_any_of(
         &require_refusal(set_config(cluster, a, "log_directory=../logs"))?,
@@ -49,6 +53,8 @@ pub(super) fn in_force(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// The trial passes, because only the primary lacks the certificate. The command must report the
 /// failure there, and the next change must succeed once the file exists.
 fn check_missing_certificate(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
+    // Any valid pair will do, so use that of n1. The first round turns TLS on, and the second
+    // changes the certificate to `next.crt`.
     let issued = cluster.folder.join("ca/n1").display().to_string();
     for (name, pair) in [("server", "ssl=on"), ("next", "ssl_cert_file=next.crt")] {
         let copy = format!("cp {issued}.crt {name}.crt; install -m 600 {issued}.key server.key");
@@ -58,9 +64,11 @@ fn check_missing_certificate(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> 
         require_any_of(&why, &[&format!("not in force on n{a}: ssl")])?;
         cluster.wait_for_status_text(1, "not in force: ssl")?;
         cluster.shell(a, &copy)?;
+        // This setting has no meaning. It only makes a new version.
         let said = set_config(cluster, a, &format!("app.certificate={name}"))?;
         require(!said.contains("not in force"), &said)?;
     }
+    // PostgreSQL 14 and later reject `clientcert=1`. It follows the two lines of `LOCAL`.
     let option = format!("pg_hba={LOCAL}hostssl all app all md5 clientcert=1\n{NETWORK}");
     require_any_of(&require_refusal(set_config(cluster, a, &option))?, &["line 3 of pg_hba"])?;
     set_config(cluster, a, &format!("pg_hba={NETWORK}{LOCAL}")).map(drop)
@@ -72,6 +80,8 @@ fn check_bad_rules_on_primary(
     cluster: &mut Cluster<'_>,
     [a, b, c]: [u64; 3],
 ) -> Result<(), String> {
+    // Edit the shared rules by hand, and add the invalid line `x` to `pg_hba.own.conf`, from which
+    // `config reset` restores the server's own rules.
     cluster
         .shell(a, "sed -i '1i local all guest reject' pg_hba.conf; echo x >> pg_hba.own.conf")?;
     let why = require_refusal(cluster.pgraft(a, "config reset pg_hba"))?;
@@ -79,6 +89,7 @@ fn check_bad_rules_on_primary(
     cluster.wait_for_status_text(1, "not in force: pg_hba")?;
     cluster.wait_for("the primary hands over", |it| it.login.connect_to_primary(&[b, c]).ok())?;
     cluster.wait_for_status_text(b, "lacks the accepted rules")?;
+    // pgraft must have saved the edited file. Remove the invalid line, and make a new version.
     cluster.shell(a, "grep guest pg_hba.edited-1.conf && sed -i '/^x/d' pg_hba.own.conf")?;
     cluster.pgraft(a, "config reset app.certificate")?;
     cluster.wait_until_stable().and_then(|_| cluster.make_primary(a)).map(drop)
@@ -97,11 +108,13 @@ fn check_refused_restarts(cluster: &mut Cluster<'_>, primary: u64) -> Result<(),
     set_config(cluster, primary, "max_prepared_transactions=0")?;
     refused(cluster, "pg_prepared_xacts lists 1")?;
     cluster.sql(primary, "ROLLBACK PREPARED 'x'")?;
+    // `check_missing_certificate` has made this file the `ssl_cert_file`.
     cluster.shell(primary, "mv next.crt away")?;
     refused(cluster, "next.crt")?;
     cluster.shell(primary, "mv away next.crt")?;
     cluster.sql(primary, "ALTER SYSTEM SET shared_preload_libraries = pgraft, absent")?;
     refused(cluster, "the library absent is missing")?;
+    // The quotes make this the name of a single library.
     cluster.sql(primary, "ALTER SYSTEM SET shared_preload_libraries = 'pgraft,plpgsql'")?;
     refused(cluster, "the library pgraft,plpgsql is missing")?;
     cluster.sql(primary, "ALTER SYSTEM RESET shared_preload_libraries")?;
@@ -116,6 +129,7 @@ pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let on_all = |it: &mut Cluster<'_>, line| {
         all.iter().try_for_each(|node| it.shell(*node, line).map(drop))
     };
+    // Version 1 is good, version 2 fails its trial, and version 3 needs the file `guests`.
     set_config(cluster, a, "work_mem=5MB")?;
     require_refusal(set_config(cluster, a, "session_preload_libraries=absent"))?;
     on_all(cluster, "echo guest > guests")?;
@@ -132,6 +146,7 @@ pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.shell(a, "sed -i /guests/d pg_hba.conf")?;
     let local = format!("host={}", cluster.members[&a].home.display());
     cluster.wait_until("a repair by hand works", |it| it.login.connect(&local).is_ok())?;
+    // No trial can run without a primary. So only one step back, to the accepted version 1, works.
     require_any_of(
         &require_refusal(cluster.pgraft(b, "config rollback 2"))?,
         &["without a primary"],
@@ -141,6 +156,7 @@ pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
         &["without a trial", "version 1 has changed pg_hba"],
     )?;
     require_refusal(cluster.pgraft(b, "config rollback"))?;
+    // `c` is still down, so this waits for `a` or `b`.
     cluster.wait_for_new_primary(since_us, c)?;
     cluster.heal_and_start_all()?;
     check_outdated_rules(cluster)?;
@@ -162,17 +178,20 @@ fn check_outdated_rules(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.shell(node, &format!("install -D {libdir}/auto_explain.so lib/own.so"))?;
     }
     let rules = |name| format!("pg_hba=host {name} all all reject\n{LOCAL}{NETWORK}");
+    // One version has both a library and a rule. The rule must apply even where the library fails.
     let both = format!("session_preload_libraries=lib/own|{}", rules("template1"));
     let why = require_refusal(set_config(cluster, a, &both))?;
     require_any_of(&why, &[&format!("not in force on n{a}: session_preload_libraries;")])?;
     require_any_of(&require_refusal(visit(cluster, a))?, &["rejects"])?;
     require_refusal(set_config(cluster, a, &both))?;
     cluster.pgraft(a, "config rollback")?;
+    // This setting allows only libraries in `$libdir/plugins`.
     for (value, words) in [("$libdir/plpgsql", "logins fail"), ("$libdir/plpgsql,", "empty item")] {
         let change = format!("local_preload_libraries={value}");
         require_any_of(&require_refusal(set_config(cluster, a, &change))?, &[words])?;
     }
 
+    // `@closed` reads the names of databases from the file `closed`, which `c` does not get.
     let supply = "echo template1 > closed";
     cluster.stop(c)?;
     [a, b].iter().try_for_each(|node| cluster.shell(*node, supply).map(drop))?;

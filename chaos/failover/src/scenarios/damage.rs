@@ -37,6 +37,7 @@ type FileOffset = (PathBuf, u64);
 
 /// Commits a text that [`find_in_wal`] can find.
 fn commit_marker(cluster: &Cluster<'_>, primary: u64) -> Result<String, String> {
+    // The record has the text twice, because a page header can split one of them.
     let text = format!("mark-{}", cluster.journal.now_us());
     cluster.sql(primary, &format!("SELECT pg_logical_emit_message(true, '{text}', '{text}')"))?;
     Ok(text)
@@ -49,6 +50,7 @@ fn find_in_wal(cluster: &Cluster<'_>, node: u64, text: &str) -> Result<FileOffse
         .rev()
         .filter(|name| name.len() == SEGMENT_NAME_LENGTH);
     let found = segments.map(|name| cluster.wal_dir(node).join(name)).find_map(|path| {
+        // grep prints `OFFSET:TEXT` for each match.
         let mut grep = Command::new("grep");
         let output = run(grep.env("LC_ALL", "C").args(["-abo", "-F", text]).arg(&path)).ok()?;
         Some((path, output.split(':').next()?.parse().ok()?))
@@ -106,6 +108,7 @@ pub(super) fn wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.kill(&[a, b]);
     flip_bit(&find_in_wal(cluster, b, &text)?)?;
     [b, c].into_iter().try_for_each(|node| cluster.start(node))?;
+    // A wrong appointment also ends the wait, and fails the next check.
     cluster.wait_until("both standbys have left", |it| {
         it.overview_on(b).epoch > epoch || (it.has_left_primary(b) && it.has_left_primary(c))
     })?;
@@ -117,6 +120,7 @@ pub(super) fn wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a =
         cluster.forbid_starts(&[PG_REWIND, PG_BASEBACKUP], &[a, c], Cluster::heal_and_start_all)?;
 
+    // Freeze only `pgraft run`, and overflow the WAL buffers, so that the text reaches the disk.
     // The gate has not heard of this WAL, but the tables can have its changes.
     let mut session = cluster.login.connect_to(a)?;
     let copies = cluster.count_starts(&[a], PG_BASEBACKUP);
@@ -164,6 +168,7 @@ pub(super) fn stuck_replay(cluster: &mut Cluster<'_>) -> Result<(), String> {
         query.ask("BEGIN; TABLE report")?;
         cluster.sql(b, "SELECT pg_wal_replay_pause()")?;
         cluster.sql(a, "DROP TABLE report")?;
+        // This only waits. `forbid_starts` fails if a standby restarts PostgreSQL meanwhile.
         cluster.require_for_seconds(18, "a pause and a query hold the replays up", |_| true)?;
         cluster.sql(b, "SELECT pg_wal_replay_resume()")
     })?;
@@ -184,6 +189,7 @@ pub(super) fn stuck_replay(cluster: &mut Cluster<'_>) -> Result<(), String> {
         require(find_in_wal(cluster, c, &text).is_err(), "the standby has stored damaged WAL")?;
         cluster
             .wait_until("the standby is copied", |it| it.started_programs(c).len() > before + 2)?;
+        // Expect the start above, one restart that does not help, and then the base backup.
         let starts = &cluster.started_programs(c)[before..][..3];
         require(
             starts == [POSTGRES, POSTGRES, PG_BASEBACKUP],
@@ -207,6 +213,7 @@ fn copy_last_standby(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(
     cluster.cut_links(links_between(&[a], &[c]), GATE)?;
     cluster.wait_for_commits(5)?;
     let mut session = cluster.login.connect_to(a)?;
+    // The stream to `b` stalls after 1 MB, in the middle of a record of 2 MB.
     let stall = cluster.stall_gate_after(&[a], b, 1_000_000)?;
     session.send(&sql_writing_wal(2 << 20));
     cluster.pgraft(b, &format!("failover reinit n{b}"))?;
@@ -217,12 +224,15 @@ fn copy_last_standby(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(
 /// The primary is lost while the only standby with the last commits is copied. That standby must
 /// return to its old files, so that a failover can follow.
 pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // n2 will be `b`. Its folders are mount points, so a copy keeps the old files in `pgraft.old`
+    // inside of each.
     for name in ["pgdata", "wal"] {
         super::disks::mount(cluster, &cluster.members[&2].home.join(name))?;
     }
     cluster.shell(2, "ln -s ../wal pg_wal")?;
     let [a, b, c] = bootstrap_with_few_wal_buffers(cluster)?;
     cluster.stop(b)?;
+    // This command replaces pg_basebackup. It writes one file, and hangs.
     cluster.member(b).flags.push("--copy-command=touch $PGDATA/half; sleep 200".to_owned());
     cluster.heal_and_start_all()?;
     // Only the primary and the server that is copied have the last commits.
@@ -235,6 +245,7 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_until("it waits for that part", |it| {
         it.status_of(b).note.contains("mount its disk")
     })?;
+    // The rename makes the whole folder appear at once.
     cluster.shell(b, "cp -a ../late ../wal/pgraft.new; mv ../wal/pgraft.new ../wal/pgraft.old")?;
     cluster.wait_for_new_primary(since_us, a)?;
     require_any_of(&cluster.log_since(b, 0), &["the old files are in use again"])?;
@@ -244,6 +255,7 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.heal_and_start_all()?;
     cluster.make_primary(b)?;
     // Two standbys must not be copied at the same time.
+    // The base backup of `a` stalls after 3 MB.
     let cut = cluster.stall_gate_after(&[b], a, 3_000_000)?;
     cluster.pgraft(a, &format!("failover reinit n{a}"))?;
     cluster.wait_for_role(a, Role::Copying)?;
@@ -280,11 +292,15 @@ fn back_up(cluster: &mut Cluster<'_>, primary: u64, standby: u64) -> Result<(), 
 /// that commits continue.
 pub(super) fn both_stuck(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_with_few_wal_buffers(cluster)?;
-    // The primary steps back and returns. With two blank standbys, it could not even return.
+    // The `restored` standbys return to a backup from before the segment that is deleted, which
+    // makes them blank. The `stopped` one misses that segment. In the first round, the primary
+    // steps back and returns. With two blank standbys, it could not even return.
     for (restored, stopped) in [(vec![b], Some(c)), (vec![b, c], None)] {
         cluster.make_primary(a)?;
         restored.iter().try_for_each(|node| back_up(cluster, a, *node))?;
-        stopped.into_iter().try_for_each(|node| cluster.stop(node))?;
+        if let Some(node) = stopped {
+            cluster.stop(node)?;
+        }
         cluster.sql(a, "SELECT pg_switch_wal()")?;
         let text = commit_marker(cluster, a)?;
         cluster.sql(a, "SELECT pg_switch_wal(); CHECKPOINT")?;
@@ -312,6 +328,7 @@ pub(super) fn older_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_with_few_wal_buffers(cluster)?;
     back_up(cluster, a, b)?;
     cluster.stop(b)?;
+    // This command replaces pg_basebackup. It creates `begun`, awaits `go`, and copies the backup.
     let command = "--copy-command=cd $PGDATA/..; touch begun; \
                    until test -e go; do sleep .1; done; cp -a backup/. $PGDATA";
     cluster.member(b).flags.push(command.to_owned());
@@ -324,8 +341,10 @@ pub(super) fn older_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.shell(b, "touch ../go")?;
     cluster.wait_until("the backup runs", |it| it.status_of(b).running)?;
     cluster.kill(&[b]);
+    // The file appears again when the copy is repeated.
     cluster.shell(b, "rm ../begun")?;
     cluster.start(b)?;
+    // `reinit` has declared the old files of `b` damaged, so `b` must hand over to `c`.
     require(
         cluster.wait_for_new_primary(since_us, a)? == c,
         "the damaged files have taken commits",
@@ -342,6 +361,8 @@ pub(super) fn disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     for (name, megabytes) in [("node-disk", 512), ("space", 16), ("tables", 512)] {
         cluster.testbed.installation.folder(&home.join(name));
         let disk = Disk::in_file(&home.join(name), megabytes);
+        // A `Blockage` makes a disk hang until it is dropped. Try whether this computer can do
+        // that.
         let Ok(disk) = disk.and_then(|it| Blockage::begin(&it).map(drop).map(|()| it)) else {
             cluster.is_skipped = true;
             cluster.add_to_report("this needs loop devices, mkfs.ext4 and fsfreeze".to_owned());
@@ -352,6 +373,7 @@ pub(super) fn disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.member(1).pgdata = home.join("tables/pgdata");
     cluster.testbed.installation.copy_template(&cluster.members[&1].pgdata);
+    // Move the WAL off the tables' disk, and `data_dir` onto its own. Links lead to both.
     cluster.shell(1, "mv pg_wal ../..; ln -s ../../pg_wal")?;
     cluster.shell(1, "cd ../..; mv node node-disk; ln -s node-disk/node")?;
     cluster.members.values_mut().for_each(|it| it.settings.push("allow_in_place_tablespaces=on"));
@@ -359,6 +381,7 @@ pub(super) fn disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, "CREATE TABLESPACE space LOCATION ''")?;
     cluster.stop(a)?;
     let space = home.join("space").display().to_string();
+    // Move the only tablespace, `$1`, to its disk, and leave a link.
     cluster.shell(a, &format!("set pg_tblspc/*; mv $1/* {space}; rmdir $1; ln -s {space} $1"))?;
     disks::fill(&home.join("space/filler"))?;
     cluster.heal_and_start_all()?;

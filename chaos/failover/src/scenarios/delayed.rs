@@ -45,6 +45,7 @@ pub(super) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     check_hold_and_advance(cluster, &times)?;
     check_restore_and_undo(cluster, &times)?;
     check_no_automatic_resync(cluster)?;
+    // With this setting, a standby answers only if it has all acknowledged commits.
     cluster.pgraft(2, "config set fresh_reads=on")?;
     cluster.wait_until("n4 refuses fresh reads", |it| it.sql(DELAYED, MARKS).is_err())?;
     let opted_out = format!("host={} options=-cpgraft.old_reads=allow", host(DELAYED));
@@ -72,10 +73,12 @@ fn require_intact(cluster: &mut Cluster<'_>, marks: &str) -> Result<(), String> 
         cluster.status_of(DELAYED).id
     );
     let primary = cluster.wait_until_stable()?;
+    // The slot of n4 must hold back neither WAL nor VACUUM on the primary.
     let keeps_nothing = format!("SELECT restart_lsn >= '{end}' AND xmin IS NULL {slot}");
     cluster.wait_for_sql(primary, &keeps_nothing, "t")?;
     require_marks(cluster, marks)?;
     cluster.sql(DELAYED, "SET lock_timeout = '5s'; TABLE victim")?;
+    // The database `shop` must be readable. The socket is in the folder n4, above `$PGDATA`.
     cluster
         .shell(DELAYED, "psql -h ${PGDATA%%/n4/*}/n4 -U postgres shop -c 'TABLE pg_am'")
         .map(drop)
@@ -105,6 +108,7 @@ fn check_short_delay(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.member(DELAYED).is_async_standby = true;
     run_failover_expecting(cluster, "role n4 copy --delay '4 seconds'", &["a delay of 4s"])?;
+    // Load balancers must send it no reads. The HTTP status follows the JSON body.
     require_any_of(&http_get(DELAYED, "/replica")?, &["}\n503", "}503"])?;
     for (new, all) in [("a", "a"), ("b", "ab")] {
         let since_us = cluster.journal.now_us();
@@ -113,6 +117,7 @@ fn check_short_delay(cluster: &mut Cluster<'_>) -> Result<(), String> {
             fail_over(cluster)?;
             cluster.kill(&[DELAYED]);
             cluster.start(DELAYED)?;
+            // This is more than `wal_keep_size`.
             sql_on_primary(cluster, &sql_writing_wal(40 << 20))?;
             run_failover_expecting(cluster, "switch", &[])?;
         }
@@ -144,14 +149,17 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
     // A damaged record after a good commit is not the end of the WAL.
     cluster.sql(primary, "CREATE TABLE before_damage ()")?;
-    // The highest byte of the length of the next record.
+    // Arguments for dd that address the highest byte of the next record's length. n4 stores its WAL
+    // in `pgraft.delayed`, with the timeline 0 in the names.
     let length = cluster.sql(
         primary,
         "SELECT format('of=pg_wal/pgraft.delayed/00000000%s seek=%s', substr(file_name, 9), \
          file_offset + 3) FROM pg_walfile_name_offset(pg_current_wal_insert_lsn())",
     )?;
     cluster.sql(primary, "SELECT pg_logical_emit_message(true, '', 'a_rotten_byte')")?;
-    let write = |letter| {
+    // Overwrites the first letter of that text in the stored WAL: `b` breaks the checksum, and `a`
+    // repairs it. `$1` is the file and `$2` the offset; `test` requires exactly one match.
+    let set_first_letter = |letter| {
         format!(
             "set -- $(grep -Habo _rotten_byte pg_wal/pgraft.delayed/0* | tr : ' '); test $# = 3; \
              printf {letter} | dd of=$1 bs=1 seek=$(($2 - 1)) conv=notrunc"
@@ -159,11 +167,11 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
     };
     cluster.wait_until("n4 has stored the record", |it| {
         it.testbed
-            .shell(&format!("cd $PGDATA; {}", write('b')), &it.members[&DELAYED].pgdata)
+            .shell(&format!("cd $PGDATA; {}", set_first_letter('b')), &it.members[&DELAYED].pgdata)
             .is_ok()
     })?;
     run_failover_expecting(cluster, "replay n4 --to now", &[REFUSED, "is damaged at"])?;
-    cluster.shell(DELAYED, &write('a'))?;
+    cluster.shell(DELAYED, &set_first_letter('a'))?;
     // A record that seems to be 16 MB longer is not the end of the WAL either.
     let lengthen = |by| format!("printf '\\{by}' | dd {length} bs=1 conv=notrunc");
     cluster.shell(DELAYED, &lengthen(1))?;
@@ -171,6 +179,7 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
     run_failover_expecting(cluster, "replay n4 --to now", &[REFUSED, "is damaged at"])?;
     let said =
         run_failover_expecting(cluster, "restore --to now --on n4", &[REFUSED, "is damaged at"])?;
+    // A replay up to the LSN that the refusal names must work.
     let place = said.rsplit("damaged at ").next().and_then(|it| it.split(';').next());
     run_failover_expecting(
         cluster,
@@ -191,9 +200,11 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// Drops a database and a table, which n4 must keep through failovers, crashes and restarts.
 fn check_drops_stay_unreplayed(cluster: &mut Cluster<'_>) -> Result<Targets, String> {
     run_failover_expecting(cluster, "role n4 copy --delay 1h30m", &["a delay of 1h30min"])?;
+    // A shorter delay would replay stored WAL at once, so it needs `--apply`.
     run_failover_expecting(cluster, "role n4 copy --delay 1m", &[REFUSED, "--apply"])?;
     run_failover_expecting(cluster, "role n4 voter", &[REFUSED, "delay of 1h30min"])?;
     run_failover_expecting(cluster, "role n4 copy", &["keeps its delay"])?;
+    // n4 has replayed the marks a and b, and must stay there. Each time is an ISO 8601 text.
     let before_c = sql_on_primary(cluster, "SELECT to_json(now()) #>> '{}'")?;
     let after_c = commit_mark(cluster, "c")?;
     fail_over(cluster)?;
@@ -240,6 +251,7 @@ fn check_hold_and_advance(cluster: &mut Cluster<'_>, times: &Targets) -> Result<
     // Only a disk of its own can be filled, which n4 has if this computer has loop devices.
     if cluster.members[&DELAYED].pgdata.parent() != Some(&cluster.members[&DELAYED].home) {
         let primary = cluster.wait_until_stable()?;
+        // Leave only 99 MB free.
         cluster.shell(
             DELAYED,
             "fallocate -l $(($(df -B1M --output=avail . | tail -1) - 99))M ../full",
@@ -258,6 +270,7 @@ fn check_restore_and_undo(cluster: &mut Cluster<'_>, times: &Targets) -> Result<
         &format!("restore --to {} --on n4", times.before_c),
         &[REFUSED, "has passed"],
     )?;
+    // Until `--accept`, the restore is only a preview, and must not advance n4 itself.
     run_failover_expecting(
         cluster,
         &format!("restore --to {} --on n4", times.before_drops),
@@ -277,7 +290,8 @@ fn check_restore_and_undo(cluster: &mut Cluster<'_>, times: &Targets) -> Result<
     wait_for_status_note(cluster, "delay 4h; replayed")?;
     require_intact(cluster, "abcd")?;
 
-    // n4 keeps the restored database, and then finds its former one with the stored WAL.
+    // The undo returns the cluster to the database with the drops. n4 keeps the restored one until
+    // `reinit`, and then finds its former one with the stored WAL and the hold.
     run_failover_expecting(cluster, "restore --undo", &[])?;
     wait_for_status_note(cluster, "another database")?;
     require_marks(cluster, "abcd")?;
@@ -299,6 +313,7 @@ fn check_no_automatic_resync(cluster: &mut Cluster<'_>) -> Result<(), String> {
     };
     let before = resyncs(cluster);
     cluster.stop(DELAYED)?;
+    // Without the slot, and after more than `wal_keep_size`, the primary removes WAL that n4 needs.
     cluster.sql(primary, &format!("SELECT pg_drop_replication_slot('pgraft_{id}')"))?;
     for _ in 0..3 {
         cluster.sql(primary, &sql_writing_wal(20 << 20))?;
@@ -312,6 +327,7 @@ fn check_no_automatic_resync(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.require_for_seconds(3, "n4 waits", |it| {
         resyncs(it) == before && it.status_of(DELAYED).role == Role::Waiting
     })?;
+    // `shop` must still exist, beside `postgres` and the two templates.
     cluster.shell(DELAYED, "test $(ls base | wc -l) = 4")?;
     cluster.sql(primary, "INSERT INTO marks VALUES ('g')")?;
     run_failover_expecting(cluster, "reinit n4", &[])?;

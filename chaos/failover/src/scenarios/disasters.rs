@@ -19,11 +19,12 @@ use super::sites::{self, run_and_print};
 use super::{config, require, require_any_of, require_refusal, tools};
 use crate::cluster::Cluster;
 
+/// The present time in ISO 8601, which has no space and so is one word of a command.
 const NOW: &str = "SELECT to_json(clock_timestamp()) #>> '{}'";
 
 /// Makes a backup with pgBackRest, whose settings are only in the data directories. Returns a
 /// client that adds orders on n1. The usual clients rest, because their checks allow no lost
-/// commit.
+/// commit. Returns `None` if the scenario is skipped for lack of pgBackRest.
 fn bootstrap_with_orders(cluster: &mut Cluster<'_>) -> Result<Option<Process>, String> {
     let Some(tool) = BackupTool::pgbackrest(cluster)? else { return Ok(None) };
 
@@ -39,11 +40,13 @@ fn bootstrap_with_orders(cluster: &mut Cluster<'_>) -> Result<Option<Process>, S
         cluster,
         "CREATE EXTENSION IF NOT EXISTS pgraft; CREATE TABLE orders (id serial)",
     )?;
+    // The scenarios take this role's access away after the backup. It must not come back.
     sql_on_primary(cluster, "CREATE ROLE former LOGIN IN ROLE pgraft_admin, pgraft_writer")?;
     cluster.shell(1, &tool.backup)?;
     let psql = cluster.testbed.installation.programs().join("psql");
     let file = cluster.folder.join("orders");
     let order = "'INSERT INTO orders DEFAULT VALUES RETURNING id'";
+    // The client appends each acknowledged id to the file, and ends at its first error.
     let line = format!(
         "while {} -h {} -U postgres -XAqtc {order} >> {}; do sleep 0.1; done",
         psql.display(),
@@ -66,7 +69,8 @@ fn acknowledged_orders(cluster: &Cluster<'_>) -> BTreeSet<String> {
 fn await_orders(cluster: &mut Cluster<'_>) -> Result<BTreeSet<String>, String> {
     let before = acknowledged_orders(cluster).len();
     cluster.wait_for("the client writes", |it| {
-        Some(acknowledged_orders(it)).filter(|it| it.len() > before + 9)
+        let orders = acknowledged_orders(it);
+        (orders.len() >= before + 10).then_some(orders)
     })
 }
 
@@ -96,7 +100,7 @@ fn archive_orders(cluster: &mut Cluster<'_>) -> Result<BTreeSet<String>, String>
 
 /// The position that follows these words in a message.
 fn lsn_after(said: &str, words: &str) -> Result<String, String> {
-    let rest = said.split_once(words).ok_or(said)?.1;
+    let (_, rest) = said.split_once(words).ok_or(said)?;
     Ok(rest.chars().take_while(|it| it.is_ascii_hexdigit() || *it == '/').collect())
 }
 
@@ -106,6 +110,7 @@ pub(super) fn deleted(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let Some(_client) = bootstrap_with_orders(cluster)? else { return Ok(()) };
     for node in cluster.servers() {
         cluster.shell(node, "sed -i '1i host all former all reject' pg_hba.conf")?;
+        // `pgraft run` keeps a copy of the configuration outside of the data directory.
         let copy = cluster.members[&node].data_dir.join("run/configuration/pg_hba.conf");
         cluster.wait_until("the rules are copied", |_| {
             fs::read_to_string(&copy).is_ok_and(|it| it.contains("former all"))
@@ -113,10 +118,12 @@ pub(super) fn deleted(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     let archived = archive_orders(cluster)?;
     cluster.kill(&[1, 2, 3]);
+    // n1 stays down, n2 loses a part of its data directory, and n3 all of it.
     for (node, line) in [(2, "rm -r base global *.conf"), (3, "rm -r ./*")] {
         cluster.shell(node, line).and_then(|_| cluster.start(node))?;
     }
     cluster.wait_for_status_text(2, "restore --to TIME --on n3")?;
+    // The last orders were never archived, so `now` cannot be reached.
     let said = run_failover_expecting(cluster, "restore --to now --on n3", &[REFUSED])?;
     let target = lsn_after(&said, "the last target that can be reached is ")?;
     run_failover_expecting(cluster, &format!("restore --to {target} --on n3"), &["--accept"])?;
@@ -135,16 +142,14 @@ pub(super) fn deleted(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// The link fails. When it is back, the home site is lost while the remote standby n4 takes a base
 /// backup. Its take-over must replay the archive, and so get each archived order.
 pub(super) fn lost_home(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(_client) = sites::prepare_or_skip(cluster)?
-        .then(|| bootstrap_with_orders(cluster))
-        .transpose()?
-        .flatten()
-    else {
+    if !sites::prepare_or_skip(cluster)? {
         return Ok(());
-    };
+    }
+    let Some(_client) = bootstrap_with_orders(cluster)? else { return Ok(()) };
     cluster.cut_between_sites().and_then(|_| archive_orders(cluster))?;
     cluster.heal_all()?;
     cluster.wait_until("n4 hears the primary", |it| it.status_of(4).wal.lag_bytes.is_some())?;
+    // On this slow line, the base backup of `reinit` still runs when the home site is lost.
     cluster.change_line(&Line { kbit_per_second: Some(2_000), ..cluster.line.clone() })?;
     cluster.wait_until("n4 accepts the order", |it| it.pgraft(4, "failover reinit n4").is_ok())?;
     cluster.wait_for_role(4, Role::Copying)?;
@@ -152,6 +157,7 @@ pub(super) fn lost_home(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let archived = archive_orders(cluster).and_then(|_| archive_orders(cluster))?;
     cluster.kill(&[1, 2, 3]);
     cluster.wait_for_status_text(4, "`pgraft failover take-over` on n4")?;
+    // Without `--lose-commits`, the command only prints its plan.
     require_any_of(
         &require_refusal(run_and_print(cluster, 4, "failover take-over"))?,
         &["is replayed first"],
@@ -174,6 +180,7 @@ pub(super) fn dropped_table(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(1, "BEGIN; SAVEPOINT it; LOCK prices; COMMIT")?;
     cluster.sql(1, "BEGIN; LOCK prices; PREPARE TRANSACTION 'x'")?;
     cluster.sql(1, "COMMIT PREPARED 'x'")?;
+    // The lock on the new table `fees` blocks no reader, so the replay must get as far as row 101.
     let mut migration = cluster.login.connect_to(1)?;
     migration.ask("BEGIN; CREATE TABLE fees (name text PRIMARY KEY)")?;
     cluster.sql(1, "INSERT INTO prices VALUES (101)")?;
@@ -190,6 +197,7 @@ pub(super) fn dropped_table(cluster: &mut Cluster<'_>) -> Result<(), String> {
             &["delayed standby"],
         )?;
     }
+    // The superuser on the Unix socket may still do so.
     let local = format!("host={}", cluster.members[&4].home.display());
     cluster.login.connect(&local)?.ask("SELECT pgraft_kv_put('a', 'b')")?;
 

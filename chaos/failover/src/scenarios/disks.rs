@@ -15,6 +15,7 @@ use super::{bootstrap_three, require, require_any_of, require_refusal};
 use crate::cluster::{Cluster, PG_BASEBACKUP, PG_REWIND};
 use crate::testbed::at;
 
+/// Counts the 99 rows of the table that [`layouts`] puts into a tablespace.
 const ROWS: &str = "SELECT count(*) FROM far";
 
 /// A new file system, with a folder `lost+found` that only root can read.
@@ -46,6 +47,8 @@ pub(super) fn layouts(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a = cluster.bootstrap()?;
     cluster.slow_clients_down();
     let mut session = cluster.login.connect_to(a)?;
+    // The servers share one computer, so a common path would collide. This makes a plain folder in
+    // each `pg_tblspc`.
     session.ask("SET allow_in_place_tablespaces = on")?;
     session.ask("CREATE TABLESPACE space LOCATION ''")?;
     session
@@ -55,6 +58,7 @@ pub(super) fn layouts(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.wait_for_sql(node, ROWS, "99")?;
         cluster.wait_until_stable()?;
         cluster.stop(node)?;
+        // `$1` is that folder, which becomes a link. `${PGDATA%/*}` is the server's own folder.
         let line = format!("set pg_tblspc/*; mkdir -p {to}; mv $1/* {to}; rmdir $1; ln -s {to} $1");
         cluster.shell(node, &line)?;
         if node == 1 {
@@ -69,6 +73,7 @@ pub(super) fn layouts(cluster: &mut Cluster<'_>) -> Result<(), String> {
         &require_refusal(cluster.pgraft(2, "failover reinit n1"))?,
         &["is the primary"],
     )?;
+    // A mount point cannot be renamed, so n2 keeps its old files inside of it.
     check_reinit_keeps_layout(cluster, 2, "pgraft.old/pgsql_tmp")?;
     check_reinit_keeps_layout(cluster, 3, "../pgdata.pgraft-old")?;
     cluster.make_primary(2)?;
@@ -123,6 +128,7 @@ pub(super) fn late_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
         all.iter().all(|node| cluster.status_of(*node).health.blank),
         "a server without data counts",
     )?;
+    // One server finds its data at a start, and two while they run. Dropping a disk unmounts it.
     cluster.kill(&all[..1]);
     cluster.disks.clear();
     cluster.forbid_starts(&[PG_BASEBACKUP], &all, Cluster::heal_and_start_all).map(drop)
@@ -133,17 +139,20 @@ pub(super) fn late_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
 pub(super) fn own_files(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.members.values_mut().for_each(|member| member.settings.push("ssl_key_file=tls/key"));
     cluster.testbed.installation.copy_template(&cluster.members[&1].pgdata);
+    // The base backups of the standbys must inherit this access for the group (750).
     cluster.shell(1, "chmod -R g+rX .")?;
     let all @ [a, ..] = bootstrap_three(cluster)?;
     require_any_of(&cluster.shell(2, "stat -c %a .")?, &["750"])?;
-    let (files, fill) =
-        ("tls/key local.inc log/crash", "mkdir -p tls log; echo \"# $PGDATA\" | tee");
+    let files = "tls/key local.inc log/crash";
+    // Each file gets a comment with the server's path, so that it differs between the servers.
+    let fill = "mkdir -p tls log; echo \"# $PGDATA\" | tee";
     for node in all {
         cluster.shell(
             node,
             &format!("{fill} {files}; echo \"include 'local.inc'\" >> postgresql.conf"),
         )?;
     }
+    // Prints the contents, modes and modification times.
     let look = format!("cat {files}; stat -c '%a %Y' {files}");
     let before = cluster.shell(a, &look)?;
     require_rewind(cluster, a, |cluster| {
@@ -158,6 +167,7 @@ pub(super) fn own_files(cluster: &mut Cluster<'_>) -> Result<(), String> {
         })?;
         cluster.heal_all()?;
         cluster.start(a)?;
+        // The fifth start shows that four have failed. The sessions end with this closure.
         cluster.wait_until("four rewinds have failed", |it| it.count_starts(&[a], PG_REWIND) > 4)
     })?;
     require(cluster.shell(a, &look)? == before, "the rewind has changed the server's files")?;
@@ -175,6 +185,7 @@ pub(super) fn files_of_root(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let all @ [a, ..] = bootstrap_three(cluster)?;
     cluster.slow_clients_down();
     for node in all {
+        // Turn TLS on, with a key and a certificate that differ on each server.
         cluster.shell(
             node,
             &format!(
@@ -194,6 +205,7 @@ pub(super) fn files_of_root(cluster: &mut Cluster<'_>) -> Result<(), String> {
     as_root(cluster, a, "umask 77; echo secret > old.conf")?;
     require_rewind(cluster, a, |cluster| fail_over_with_diverged_wal(cluster, a).map(drop))?;
     check(cluster, a)?;
+    // pgraft must have moved the unreadable file out of the way of pg_rewind.
     require_any_of(&as_root(cluster, a, "cat ../node/run/unreadable/old.conf.*")?, &["secret"])?;
 
     let b = cluster.wait_until_stable()?;
@@ -213,9 +225,11 @@ pub(super) fn slow_stop(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.stop_clients();
         cluster.kill(&[a]);
         cluster.start(a)?;
+        // `a` is still isolated, so after its recovery it reports that it lacks a majority.
         cluster.wait_until("it has replayed its WAL", |it| {
             it.status_of(a).note.contains("majority")
         })?;
+        // A clean stop waits for the checkpointer.
         cluster.process(a).signal_titled("checkpointer", libc::SIGSTOP);
         cluster.heal_all()?;
         cluster.wait_for_role(a, Role::Stopping)?;

@@ -59,6 +59,7 @@ fn archive_after_take_over(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     cluster.stop_clients();
     let place = cluster.sql(1, "SELECT pg_current_wal_flush_lsn()")?;
     cluster.wait_for_sql(4, &format!("SELECT pg_last_wal_replay_lsn() >= '{place}'"), "t")?;
+    // The old site begins and archives a timeline of which n4 hears nothing.
     cluster.cut_between_sites()?;
     cluster.pgraft(1, "failover switch n2").and_then(|_| wait_for_usable_archive(cluster, 2))?;
     let history = format!("{:08X}.history", cluster.timeline(2)?);
@@ -66,6 +67,7 @@ fn archive_after_take_over(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     cluster.shell(4, "touch ../remote ../hold")?;
     cluster.wait_for_status_text(4, "failover take-over")?;
     cluster.pgraft(4, "failover take-over --lose-commits")?;
+    // Tell the harness that n4 is no longer an asynchronous standby.
     cluster.member(4).is_async_standby = false;
     require(
         count_ready_files(cluster, 4) >= super::PLACEHOLDERS_MIN,
@@ -78,6 +80,7 @@ fn archive_after_take_over(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     let fetch = tool.fetch.replace("%f", &history).replace("%p", "$PGDATA.history");
     cluster.shell(2, &format!("{fetch}; cmp $PGDATA.history pg_wal/{history}"))?;
 
+    // Each primary of the old site must notice the take-over in the shared archive.
     wait_for_status_note(cluster, 2, "of a take-over")?;
     cluster.pgraft(2, "failover switch n3")?;
     require(cluster.timeline(3)? < cluster.timeline(4)?, "the old site has passed the new one")?;
@@ -85,7 +88,8 @@ fn archive_after_take_over(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     (1..=3).for_each(|node| cluster.kill_and_forget(node));
     require_new_commits_archived(cluster, tool, 4)?;
 
-    // Somebody tests a backup with `archive_mode = on`.
+    // Forge the history file of the next timeline, as the test of a backup with `archive_mode = on`
+    // would archive it. A recovery would follow it, until a restart gives n4 a later timeline.
     let own = cluster.timeline(4)?;
     let name = format!("{:08X}.history", own + 1);
     let push = tool.archive.replace("%f", &name).replace("%p", &format!("$PWD/{name}"));
@@ -100,6 +104,7 @@ fn archive_after_take_over(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
 /// the first case, and the status must report the gap in the second.
 pub(crate) fn inherited_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let tool = BackupTool::plain(cluster);
+    // n2, the successor, has its `pg_wal` on a small disk.
     let home = cluster.members[&2].home.clone();
     cluster.testbed.installation.folder(&home.join("pgdata"));
     cluster.testbed.installation.folder(&home.join("wal"));
@@ -110,6 +115,7 @@ pub(crate) fn inherited_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     bootstrap_with_backup(cluster, &tool)?;
     cluster.make_primary(1)?;
     [1, 2].into_iter().try_for_each(|node| pause_archiver(cluster, node))?;
+    // Write 2 MB at a time. The checkpoints let n2 remove WAL, so its disk must not fill up.
     for _ in 0..INHERITED_MB / 2 {
         cluster.sql(1, &sql_writing_wal(2 << 20))?;
         [1, 2].iter().try_for_each(|it| cluster.sql(*it, "CHECKPOINT").map(drop))?;
@@ -119,6 +125,8 @@ pub(crate) fn inherited_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.heal_all()?;
     wait_for_status_note(cluster, 1, "it keeps unarchived WAL")?;
     wait_for_status_note(cluster, 2, "a recovery does not reach")?;
+    // n2 must still have room for new WAL. A new epoch would mean that a primary was appointed
+    // again.
     let epoch = cluster.overview_on(2).epoch;
     cluster.sql(2, &sql_writing_wal(12 << 20)).and_then(|_| cluster.wait_for_commits(3))?;
     [1, 2].into_iter().try_for_each(|node| resume_archiver(cluster, node))?;
@@ -130,11 +138,13 @@ pub(crate) fn inherited_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.heal_and_start_all().and_then(|_| build_archive_backlog(cluster, 2))?;
     wipe_and_resync(cluster, 1)?;
     cluster.kill(&[2]);
+    // Empty the data directory and the WAL disk of n2, and end the pause of its archiver.
     cluster.shell(2, "rm -r ./* ../wal/* ../hold")?;
     cluster.heal_and_start_all()?;
     wait_for_status_note(cluster, 1, "make a base backup, then remove")?;
     cluster.kill(&[1]);
     cluster.heal_and_start_all()?;
     wait_for_status_note(cluster, 1, "make a base backup, then remove")?;
+    // This file records the gap. The operator removes it to end the warning.
     cluster.shell(1, "rm ../node/run/archive-gap").and_then(|_| wait_for_usable_archive(cluster, 1))
 }

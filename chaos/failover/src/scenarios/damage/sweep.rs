@@ -30,6 +30,7 @@ const FAILOVER_CHANCE_US: u64 = 3_000_000;
 const SELF_REPAIR_US: u64 = 10_000_000;
 
 /// The segment with the last commits, the newest history file, and a compiled module.
+/// [`Case::locate`] replaces the words in capitals with the real names.
 const WAL: &str = "pgdata/pg_wal/SEGMENT";
 const HISTORY: &str = "pgdata/pg_wal/HISTORY";
 const CODE: &str = "node/code/MODULE";
@@ -60,14 +61,16 @@ impl std::fmt::Display for Case<'_> {
 /// folder.
 fn files_to_damage(cluster: &Cluster<'_>, node: u64) -> BTreeSet<String> {
     let home = &cluster.members[&node].home;
+    // With fault points on, `pgraft run` lists the paths that it reads in this file.
     let read = fs::read_to_string(cluster.points_file(node, "read")).unwrap_or_default();
     let read = read.lines().filter_map(|it| Path::new(it).strip_prefix(home).ok()?.to_str());
     let of_node = file_names(&home.join("node")).into_iter().map(|name| format!("node/{name}"));
     let all = read.map(str::to_owned).chain(of_node);
-    let is_other = |it: &str| {
+    // The names of segments and history files change, so `WAL` and `HISTORY` stand for them.
+    let is_left_out = |it: &str| {
         !(it.starts_with("node/") || it.starts_with("pgdata/")) || it.starts_with("pgdata/pg_wal/0")
     };
-    let all = all.filter(|it| !is_other(it) && home.join(it).is_file());
+    let all = all.filter(|it| !is_left_out(it) && home.join(it).is_file());
     all.chain([WAL, HISTORY, CODE, CONTROL].map(String::from)).collect()
 }
 
@@ -76,6 +79,7 @@ fn files_to_damage(cluster: &Cluster<'_>, node: u64) -> BTreeSet<String> {
 pub(in crate::scenarios) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.members.values_mut().for_each(|it| it.has_fault_points = true);
     cluster.failover_after = Some(2);
+    // A `PANIC` of PostgreSQL is a right answer to such damage.
     cluster.may_panic = true;
     let [a, b, _] = config::bootstrap_configurable(cluster)?;
     if !cluster.has_fault_points_or_skip() {
@@ -132,6 +136,7 @@ fn wait_despite_exit(
     holds: impl Fn(&Cluster<'_>) -> bool,
 ) -> Result<(), String> {
     let held = poll(PATIENCE, || {
+        // This forgets the victim's process if it has exited, so that it can be started again.
         cluster.has_just_ended(victim);
         holds(cluster).then_some(())
     });
@@ -140,22 +145,26 @@ fn wait_despite_exit(
 
 impl Case<'_> {
     /// Returns whether the server has worked again without an operator.
+    /// Each case inserts one row into `cases`, so its `number`, from 1, is the expected count.
     fn run(&self, cluster: &mut Cluster<'_>, number: usize) -> Result<bool, String> {
         let primary = cluster.wait_until_stable()?;
         let [a, b, c] = primary_and_standbys(cluster, primary);
         let victim = if self.is_primary { a } else { b };
         let copies = cluster.count_starts(&cluster.other_servers(victim), PG_BASEBACKUP);
-        let logged = cluster.log_bytes(victim);
+        let log_offset = cluster.log_bytes(victim);
         // Make commits that `c` lacks, and damage the file.
         let cut = cluster.cut_links(links_between(&[a], &[c]), GATE)?;
         let text = commit_marker(cluster, a)?;
         cluster.sql(a, "INSERT INTO cases DEFAULT VALUES")?;
         if !self.is_running {
+            // The set avoids a second kill if the victim is `a`.
             cluster.kill(&Vec::from_iter(BTreeSet::from([a, victim])));
         }
         let place @ (path, _) = &self.locate(cluster, victim, &text)?;
         let original = fs::read(path).ok();
-        original.iter().try_for_each(|it| self.damage(place, it.is_empty()))?;
+        if let Some(bytes) = &original {
+            self.damage(place, bytes.is_empty())?;
+        }
         // Kill the primary, and start the servers again.
         let pause = |cluster: &mut Cluster<'_>, us| {
             let end_us = cluster.journal.now_us() + us;
@@ -182,11 +191,12 @@ impl Case<'_> {
             (may_refuse_clients || !it.journal.commits_since(since_us).is_empty())
                 && it.other_servers(victim).iter().all(|node| is_well(it.status_of(*node)))
         })?;
+        // The victim must also meet the damage at a start.
         if victim == b && self.is_running {
             cluster.kill_if_running(b);
             cluster.start(b)?;
         }
-        let works = self.repair(cluster, victim, logged, (path, original))?;
+        let works = self.repair(cluster, victim, log_offset, (path, original))?;
         let primary = cluster.wait_until_stable()?;
         let rows = cluster.sql(primary, "SELECT count(*) FROM cases")?;
         require(rows == number.to_string(), "an acknowledged commit is lost")?;
@@ -219,7 +229,8 @@ impl Case<'_> {
         }
         // Only bytes above a space are candidates, or most flips would hit padding.
         let bytes = fs::read(&path).unwrap_or_default();
-        let used = Vec::from_iter((0..).zip(bytes).filter(|it| it.1 > b' ').map(|it| it.0));
+        let used = (0..).zip(bytes).filter(|(_, byte)| *byte > b' ');
+        let used = Vec::from_iter(used.map(|(offset, _)| offset));
         let offset = used.get(cluster.rng.random_range(0..used.len().max(1)));
         Ok((path, offset.copied().unwrap_or(0)))
     }
@@ -243,13 +254,14 @@ impl Case<'_> {
         &self,
         cluster: &mut Cluster<'_>,
         node: u64,
-        logged: usize,
+        log_offset: usize,
         (path, original): (&Path, Option<Vec<u8>>),
     ) -> Result<bool, String> {
         // Messages name an SQLite database, and not its single files.
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let name = name.trim_end_matches("-wal").trim_end_matches("-shm");
         let name = if name.starts_with("state-") { "state" } else { name };
+        // The node writes this file when it must no longer take part in Raft.
         let excluded = cluster.members[&node].data_dir.join("excluded");
         let since_us = cluster.journal.now_us();
         wait_despite_exit(cluster, node, "the server works or names the file", |it| {
@@ -257,26 +269,31 @@ impl Case<'_> {
                 || it.status_of(node).health.failures > 2;
             let has_given_up = is_lasting || !it.is_running(node) || excluded.exists();
             it.status_of(node).works()
-                || (has_given_up && it.log_since(node, logged).contains(name))
+                || (has_given_up && it.log_since(node, log_offset).contains(name))
         })?;
         let works = cluster.status_of(node).works() && !excluded.exists();
+        // The operator's own configuration is put back even if the server works with the damage.
         let is_of_operator = name.ends_with(".conf") && !name.starts_with("pgraft");
         let _may_be_missing = fs::set_permissions(path, Permissions::from_mode(0o600));
         if works && !is_of_operator {
             return Ok(true);
         }
         cluster.kill_if_running(node);
-        match self.file {
-            _ if self.way == "unreadable" => {}
-            _ if name.ends_with(".db") => drop(cluster.shell(node, "touch ../node/rejoin")?),
-            WAL | CONTROL => drop(cluster.shell(node, "rm -rf ./*")?),
-            "node/run/notes" => fs::remove_file(path).map_err(at(path))?,
-            // A rewind or a copy has removed the folder of the slot.
-            _ if !path.with_file_name("").exists() => {}
-            _ => {
-                fs::write(path, original.unwrap_or_default()).map_err(at(path))?;
-                cluster.testbed.installation.own(path);
-            }
+        if self.way == "unreadable" {
+            // Restoring the permissions was the whole repair.
+        } else if name.ends_with(".db") {
+            // With this file, the node joins as a new member at its next start.
+            cluster.shell(node, "touch ../node/rejoin")?;
+        } else if [WAL, CONTROL].contains(&self.file) {
+            // A server with an empty data directory takes a base backup.
+            cluster.shell(node, "rm -rf ./*")?;
+        } else if self.file == "node/run/notes" {
+            // This is the persistent state of `pgraft run`.
+            fs::remove_file(path).map_err(at(path))?;
+        } else if path.with_file_name("").exists() {
+            // Put the file back, unless a rewind or a copy has removed its folder, as with a slot.
+            fs::write(path, original.unwrap_or_default()).map_err(at(path))?;
+            cluster.testbed.installation.own(path);
         }
         cluster.start(node)?;
         cluster.wait_until("the repaired server works", |it| {
