@@ -34,8 +34,8 @@ pub enum Injection {
 }
 
 impl Injection {
-    /// The injections that tests aim at every job. Random faults use only the first six; after a
-    /// release and after `abandon`, the cluster does not recover.
+    /// The injections that tests aim at every job: all but `LateNews`, which has its own test.
+    /// Random faults use only the first six, which do not take the server out of its cluster.
     pub const ALL: [Injection; 9] = [
         Injection::Failure,
         Injection::Request(Request::Crash),
@@ -52,7 +52,7 @@ impl Injection {
 /// A fault of one server that no restart removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LastingFault {
-    /// As the primary, it sends pulses, but no WAL.
+    /// As the primary, it sends heartbeats, but no WAL.
     Barren,
     /// Each job with this name fails.
     Fails(String),

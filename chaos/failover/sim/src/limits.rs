@@ -6,10 +6,12 @@
 pub(crate) struct Limits(pub(crate) [u64; 2]);
 
 impl Limits {
+    /// The higher value of each setting.
     pub(crate) fn at_least(self, other: Limits) -> Limits {
         Limits([0, 1].map(|at| self.0[at].max(other.0[at])))
     }
 
+    /// Whether both settings are at least as high as in `other`.
     pub(crate) fn covers(self, other: Limits) -> bool {
         self.at_least(other) == self
     }

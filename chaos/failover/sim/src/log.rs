@@ -27,6 +27,7 @@ const DELAY_MS_MAX: u64 = 4_000;
 pub(crate) struct Log {
     /// Commands, and the times at which they take effect.
     pending: Vec<(u64, Command)>,
+    /// The index of the state that was last sent to all servers.
     announced_index: u64,
     announced_ms: u64,
     /// Identifies the last take-over. Each founds a new Raft cluster, so pending commands are lost.
@@ -36,14 +37,15 @@ pub(crate) struct Log {
 impl Process for Log {
     fn tick(&mut self, world: &mut World, inbox: Vec<(ServerId, Message)>) {
         let now_ms = world.now_ms;
-        if std::mem::replace(&mut self.generation_rank, world.generation_rank())
-            != self.generation_rank
-        {
+        if self.generation_rank != world.generation_rank() {
+            self.generation_rank = world.generation_rank();
             self.pending.clear();
         }
         for (from, message) in inbox {
+            if !world.reaches_log(from) {
+                continue;
+            }
             match message {
-                _ if !world.reaches_log(from) => {}
                 Message::Command(command) => {
                     let delay_ms = if world.is_log_late { world.draw(0..=DELAY_MS_MAX) } else { 0 };
                     self.pending.push((now_ms + delay_ms, command));
@@ -72,6 +74,8 @@ fn send_state(world: &mut World, to: ServerId, job: Option<JobId>) {
 /// Lets a command take effect now.
 pub(crate) fn apply(world: &mut World, command: Command) {
     let before = world.machine.cluster.clone();
+    // The machine keeps two things beside the `Cluster`: PostgreSQL's settings, which an `Order`
+    // changes, and the servers' reports of where each timeline has forked.
     let mut settings = world.machine.settings.clone();
     if let Command::Order(order) = &command {
         let _refused = settings.apply(order);
@@ -92,6 +96,7 @@ pub(crate) fn apply(world: &mut World, command: Command) {
                     settings.on_appointment(before.primary, after.primary);
                 }
             }
+            // In a trial, one server tries new settings before the others get them.
             if world.machine.settings.is_trial_running() && !settings.is_trial_running() {
                 world.count(if settings.failure.is_some() {
                     Event::TakenBack
@@ -116,7 +121,7 @@ fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
         world.change_era(before, after);
         let is_new = after.eras.current.number > before.eras.current.number;
         world.count(if is_new { Event::NewEra } else { Event::Undo });
-        let founder = before
+        let restore = before
             .eras
             .operation
             .as_ref()
@@ -126,11 +131,10 @@ fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
                 && world.server(id).status.running
                 && !world.server(id).status.health.failing
         };
-        if after.eras.operation.is_none()
-            && founder.is_some_and(|it| {
-                is_well(it.server) && !world.has_faults && world.server(it.server).is_slow
-            })
-        {
+        // A change of the era that also ends the restore gives it up. A long replay (`is_slow`) on
+        // a healthy server is no reason for that.
+        let is_only_slow = |id| is_well(id) && !world.has_faults && world.server(id).is_slow;
+        if after.eras.operation.is_none() && restore.is_some_and(|it| is_only_slow(it.server)) {
             world.violate(Property::GoalHolds, "a restore is given up during its replay");
         }
         let is_upgrade = after.eras.current.major > before.eras.current.major;
@@ -153,7 +157,8 @@ fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
     }
     if after.rule != before.rule {
         world.count(Event::RuleChange);
-        if (after.rule.voters.len(), after.rule.standbys) == (2, 0) {
+        // `standbys` is the number of standbys that must confirm a commit.
+        if after.rule.voters.len() == 2 && after.rule.standbys == 0 {
             world.count(Event::Alone);
         }
     }
@@ -169,7 +174,10 @@ fn decide_with_bug(
     if let (Command::State { from, ticket, statement }, Some(cluster)) = (&mut command, &mut before)
     {
         match (bug, statement) {
+            // A ticket makes a server's statement valid only once. The bug renews a used one.
             (Some(PlantedBug::TicketIgnored), _) => ticket.number = cluster.ticket(*from).number,
+            // If each commit seems to be on one more standby, the machine appoints after one voter
+            // fewer has left the old primary.
             (Some(PlantedBug::TooFewLeft), Statement::Leave(_)) => extra_standbys = 1,
             _ => {}
         }

@@ -54,23 +54,27 @@ pub(crate) enum Message {
     /// The primary's heartbeat. `sent_ms` is the time on its clock, which the reply repeats.
     Pulse {
         pulse: Pulse,
+        /// What the primary lacks although it serves, such as a library.
         defects: Option<BTreeSet<u32>>,
         sent_ms: u64,
         serves: bool,
+        /// The primary's values of settings like `max_connections`.
         limits: Limits,
         progress: Activity,
     },
     /// Replaces the pulses while the sender is being promoted, or when it resigns.
     Announcement(Input),
-    /// Asks a server to pause its pool.
+    /// Asks a server to pause its connection pool.
     PausePool(PrimaryTime),
     PulseReply {
         reply: PulseReply,
         is_intact: bool,
+        /// Whether the standby may have forgotten commits, as after the loss of its disk.
         is_blank: bool,
         progress: Activity,
         sent_ms: u64,
     },
+    /// The records that follow the position `after`.
     Wal {
         epoch: Epoch,
         after: Position,
@@ -109,6 +113,7 @@ struct Envelope {
 /// The messages on their way. A datagram contains only the number of its message.
 #[derive(Debug, Default)]
 pub(crate) struct Mail {
+    /// All messages, by number. A delivered one is `None`.
     sent: Vec<Option<Envelope>>,
     /// The receivers and numbers of the messages of this tick.
     pub(crate) outbox: Vec<(ServerId, usize)>,

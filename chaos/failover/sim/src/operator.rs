@@ -36,9 +36,12 @@ impl Operator {
     pub(crate) fn act(&mut self, world: &mut World) {
         requests::inject_faults(world);
         self.survivors.inject_faults(world);
-        // With a slow start, the next command would nearly always come first.
+        // During a long replay, commands are rarer. Otherwise one would nearly always interrupt it.
         let is_waiting = world.servers.iter().any(|it| it.is_slow) && !world.one_in(20);
-        if let Some(on) = any_server(world).filter(|_| world.one_in(8) && !is_waiting) {
+        if let Some(on) = any_server(world)
+            && world.one_in(8)
+            && !is_waiting
+        {
             let request = self.survivors.draw(world, on).unwrap_or_else(|| requests::draw(world));
             self.send(world, on, request);
         }
@@ -47,7 +50,9 @@ impl Operator {
 
     /// Begins a command on the server `on`. Returns false if the command is refused.
     fn send(&mut self, world: &mut World, on: ServerId, request: Request) -> bool {
-        Command::begin(world, on, request).map(|it| self.commands.push(it)).is_some()
+        let Some(command) = Command::begin(world, on, request) else { return false };
+        self.commands.push(command);
+        true
     }
 
     /// Advances the running commands, and completes the removal of a Raft node when it is due.
@@ -56,9 +61,14 @@ impl Operator {
         self.survivors.check(world);
         let now_ms = world.now_ms;
         let has_log = world.ids().any(|id| world.reaches_log(id));
-        if let Some((id, _)) = world.nodes.leaving.take_if(|it| it.1 <= now_ms && has_log) {
+        if let Some((id, due_ms)) = world.nodes.leaving
+            && due_ms <= now_ms
+            && has_log
+        {
+            world.nodes.leaving = None;
             world.nodes.votes.remove(&id);
             world.nodes.removed.insert(id);
+            // The witness is a Raft node without a server.
             if id != WITNESS {
                 world.switch_off(id);
             }
@@ -66,7 +76,8 @@ impl Operator {
     }
 }
 
-/// The operator knows of the last take-over, and uses no server that has not heard of it.
+/// Picks a running server for a command. It must have heard of the last take-over, in which
+/// survivors founded a new Raft cluster. Each take-over raises the rank of the generation.
 fn any_server(world: &mut World) -> Option<ServerId> {
     let ranks =
         world.ids().filter(|id| !world.server(*id).is_off).map(|id| world.generation(id).rank());

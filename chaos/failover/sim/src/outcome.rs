@@ -215,7 +215,7 @@ pub struct Outcome {
     pub events: BTreeMap<Event, u64>,
     /// The names of the jobs that have begun, in order.
     pub jobs: Vec<String>,
-    /// Each pair of a job and its successor that has occurred.
+    /// The names of each two jobs that have followed each other on a server.
     pub rows: BTreeSet<(String, String)>,
     /// The places in the source of the refusals that were reached.
     pub refusals: BTreeSet<(&'static str, u32)>,

@@ -2,6 +2,8 @@
 //! `max_connections`. A standby needs at least its primary's limits, so the order matters. The real
 //! [`RestartRound`] chooses each restart and switchover.
 
+use std::collections::BTreeSet;
+
 use pgraft_failover::{Command, ServerId, SettingsCommand};
 use pgraft_supervisor::Gate;
 use pgraft_supervisor::restart::{RestartAction, RestartRound, RestartStatus};
@@ -17,6 +19,8 @@ pub(crate) fn restart_statuses(world: &World) -> Vec<RestartStatus> {
     let status = |id: ServerId| {
         let server = world.server(id);
         let is_primary = id == primary;
+        // `world.limits` are configured, and `server.limits` are in effect. A standby starts with
+        // at least the `required_limits` of its control file, which come from the primary.
         let next_limits =
             if is_primary { world.limits } else { world.limits.at_least(server.required_limits) };
         let follows = server.gate == Gate::Follow { primary, epoch }
@@ -38,14 +42,18 @@ pub(crate) fn restart_statuses(world: &World) -> Vec<RestartStatus> {
 }
 
 /// One run of the command.
-pub(crate) struct Restart(RestartRound);
+pub(crate) struct Restart {
+    round: RestartRound,
+}
 
 impl Restart {
     pub(crate) fn begin(world: &mut World) -> Restart {
         let limits = world.limits;
         let only_pending = world.one_in(2);
         world.trace(format_args!("a rolling restart begins, for {limits:?}"));
-        Restart(RestartRound::new(world.ids().filter(|_| !only_pending).collect()))
+        // The forced servers restart even if none of their settings waits for it.
+        let forced = if only_pending { BTreeSet::new() } else { world.ids().collect() };
+        Restart { round: RestartRound::new(forced) }
     }
 
     /// Takes the next step if all servers work. At the end, returns whether nothing is pending.
@@ -53,13 +61,14 @@ impl Restart {
         let cluster = world.cluster()?;
         let settings = &world.machine.settings;
         let servers = restart_statuses(world);
+        // A `successor` means a running switchover, and a `task` a restart or a trial of settings.
         if cluster.successor.is_some()
             || settings.task.is_some()
             || servers.iter().any(|it| !it.works)
         {
             return None;
         }
-        let command = match self.0.next(&servers) {
+        let command = match self.round.next(&servers) {
             None => return Some(true),
             Some((_, RestartAction::GiveUp)) => return Some(false),
             Some((server, RestartAction::Restart)) => {

@@ -95,6 +95,7 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
             return (0..AFTERMATH_MS / TICK_MS).try_for_each(|_| step(&mut sim, shared));
         }
     }
+    // All faults end, however long they were to last.
     faults.end_until(&mut sim, shared, u64::MAX);
     shared.borrow_mut().has_faults = false;
     for _ in 0..RECOVERY_MS_MAX / TICK_MS {
@@ -102,10 +103,14 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
         if shared.borrow().is_healthy() {
             shared.borrow_mut().trace(format_args!("the cluster has recovered"));
             let World { has_sites, has_damage, .. } = *shared.borrow();
+            if has_sites {
+                return drill::run(&mut sim, shared);
+            } else if has_damage {
+                return damage::run(&mut sim, shared);
+            } else if faults.has_changed_limits {
+                return restart(&mut sim, shared);
+            }
             return match seed % 9 {
-                _ if has_sites => drill::run(&mut sim, shared),
-                _ if has_damage => damage::run(&mut sim, shared),
-                _ if faults.has_changed_limits => restart(&mut sim, shared),
                 0 => leave(&mut sim, shared, Request::Release),
                 1 => leave(&mut sim, shared, Request::Abandon),
                 2..=4 => lasting_fault(&mut sim, shared),
@@ -117,6 +122,8 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
         }
     }
     let mut world = shared.borrow_mut();
+    // The cluster has not recovered. That is right only if too many disks were lost or set back to
+    // a backup, which `Event::Restore` counts.
     if world.outcome.events.contains_key(&Event::Restore) && world.needs_an_operator(None) {
         world.count(Event::OperatorNeeded);
     } else {
@@ -137,7 +144,9 @@ fn restart(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
             return Ok(());
         }
         world.check_limits();
-        has_succeeded = has_succeeded.or_else(|| restart.advance(world));
+        if has_succeeded.is_none() {
+            has_succeeded = restart.advance(world);
+        }
         let is_changed = world.servers.iter().all(|it| it.limits == world.limits);
         if has_succeeded == Some(true) && is_changed && world.is_healthy() {
             world.count(Event::RollingRestart);
@@ -152,11 +161,16 @@ fn restart(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
 
 /// A restore or an upgrade, and then its undoing, while jobs fail and servers crash.
 fn change_era(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
-    for number in [Era(10), Era(20)] {
+    const CHANGE: Era = Era(10);
+    const UNDO: Era = Era(20);
+    for number in [CHANGE, UNDO] {
         let faults_ms = begin_operation(&mut shared.borrow_mut(), number);
         // The first may be undone before its primary opens.
-        let is_hasty = number == Era(10) && shared.borrow_mut().one_in(3);
-        for ms in (0..).map(|tick| tick * TICK_MS).take_while(|ms| *ms < faults_ms || !is_hasty) {
+        let is_hasty = number == CHANGE && shared.borrow_mut().one_in(3);
+        for ms in (0..).map(|tick| tick * TICK_MS) {
+            if is_hasty && ms >= faults_ms {
+                break;
+            }
             step(sim, shared)?;
             let world = &mut *shared.borrow_mut();
             world.has_faults = ms < faults_ms;
@@ -178,11 +192,13 @@ fn change_era(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
 /// and its era (the new database). Returns how long the faults last.
 fn begin_operation(world: &mut World, number: Era) -> u64 {
     let Some(Cluster { eras, primary, .. }) = world.cluster().cloned() else { return 0 };
-    let (kind, server) = if eras.last_operation > Era(0) {
+    let has_changed = eras.last_operation > Era(0);
+    let (kind, server) = if has_changed {
         (OperationKind::Undo(UndoLoss::Commits), primary)
     } else if world.one_in(2) {
         (OperationKind::Upgrade { links: true, slots: Vec::new() }, primary)
     } else {
+        // The restore recovers the first half of the primary's WAL.
         let backup = {
             let data = world.data(primary).clone();
             world.restored.entry(number).or_insert(data)
@@ -215,19 +231,23 @@ fn has_left(world: &World) -> bool {
 
 /// Repeats the request on the primary until it has left the cluster, and then on the others.
 fn leave(sim: &mut Sim<'_>, shared: &RefCell<World>, request: Request) -> turmoil::Result {
-    let mut rounds_after = 0..2;
+    // A round takes a second. After the primary has left, all get the request for two more.
+    let mut rounds_after = 0;
     for _ in 0..RECOVERY_MS_MAX / 1_000 {
         {
             let world = &mut *shared.borrow_mut();
             let primary = world.cluster().map_or(0, |it| it.primary);
             let is_done = has_left(world);
-            if is_done && rounds_after.next().is_none() {
+            if is_done && rounds_after == 2 {
                 world.count(if request == Request::Release {
                     Event::Release
                 } else {
                     Event::Abandon
                 });
                 return Ok(());
+            }
+            if is_done {
+                rounds_after += 1;
             }
             for id in world.ids().filter(|id| is_done || *id == primary) {
                 world.server_mut(id).request.get_or_insert(request);
@@ -262,6 +282,7 @@ fn lasting_fault(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result 
             false => log::apply(world, Command::Switch { epoch: cluster.epoch, to }),
         }
     }
+    // Commits count only after the fault has had time to take effect.
     (0..AFTERMATH_MS * 5 / TICK_MS).try_for_each(|_| step(sim, shared))?;
     let before = shared.borrow().acknowledgements();
     for _ in 0..(PAUSE_MS_MAX - AFTERMATH_MS * 5) / TICK_MS {
@@ -283,8 +304,10 @@ fn drift(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
         Vec::from_iter(cluster.rule.voters.iter().copied().filter(|id| *id != cluster.primary));
     let count = shared.borrow_mut().pick(&[1, standbys.len() - 1, standbys.len()]);
     let (drifted, intact) = standbys.split_at(count);
+    // The number only identifies the defect. A server's initial defect is 1.
+    const NEW_DEFECT: u32 = 2;
     for (id, server) in (0..).zip(&mut shared.borrow_mut().servers) {
-        server.defect = drifted.contains(&id).then_some(2);
+        server.defect = drifted.contains(&id).then_some(NEW_DEFECT);
     }
     shared.borrow_mut().trace(format_args!("fault: the servers {drifted:?} have a defect"));
     (0..AFTERMATH_MS * 3 / TICK_MS).try_for_each(|_| step(sim, shared))?;
@@ -294,7 +317,7 @@ fn drift(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     }
     // A command or a fault from the first part of the run can take effect late.
     let is_same =
-        |it: &Cluster| (it.epoch, &it.rule, it.successor) == (cluster.epoch, &cluster.rule, None);
+        |it: &Cluster| it.epoch == cluster.epoch && it.rule == cluster.rule && it.successor.is_none();
     if !shared.borrow().cluster().is_some_and(is_same)
         || !standbys.iter().all(|id| shared.borrow().is_usable(*id))
     {

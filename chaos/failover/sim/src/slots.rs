@@ -33,6 +33,7 @@ struct State<'a> {
     /// The end of the primary's WAL.
     end: Lsn,
     /// The operator's slots, each with the position that its reader needs next.
+    /// It is `None` until the first read.
     readers: BTreeMap<&'static str, Option<Lsn>>,
     /// No older WAL is promised, because a primary has had no chance to keep it.
     promised_from: Lsn,
@@ -47,6 +48,7 @@ pub fn run_slots(seed: u64, bug: Option<PlantedBug>) -> Outcome {
 
 pub(crate) fn simulate(world: &mut World) {
     let ids = 0..world.draw(3..=5);
+    // Only the ids of the members matter here.
     let member = Member { name: String::new(), gate: String::new(), failover_after_ms: 0 };
     let members = ids.clone().map(|id| (id, member.clone())).collect();
     let cluster = Cluster { members, ..Cluster::default() };
@@ -97,6 +99,7 @@ impl State<'_> {
         self.world.outcome.plans.insert(format!("Slots {decision}"));
     }
 
+    /// In each step, the primary writes one record, and all running servers update their slots.
     fn run_steps(&mut self, steps: u32) {
         for _ in 0..steps {
             self.world.now_ms += STEP_MS;
@@ -107,6 +110,8 @@ impl State<'_> {
                 self.stream(id);
                 self.maintain_slots(id);
             }
+            // A server with an old release, or with a slot over its size limit, need not keep WAL
+            // for others. If it becomes the primary, the checks do not ask for that WAL.
             for it in self.servers.values_mut().filter(|it| it.runs_old_release || it.is_over_limit)
             {
                 it.keeps_wal_from = self.end + 1;
@@ -128,11 +133,13 @@ impl State<'_> {
             self.resync(id);
         }
         self.server(id).postgres.end = end;
+        // The standby's slot on the primary advances, and PostgreSQL synchronizes the logical slot.
         self.primary().postgres.read(&pgraft_supervisor::slots::name_for(id));
         let original = self.primary().postgres.slots.get(LOGICAL_SLOT).map(|it| it.restart_lsn);
         self.server(id).postgres.synchronize(LOGICAL_SLOT, original);
     }
 
+    /// The primary must have each slot, and must not have removed promised WAL that a reader needs.
     fn check_readers(&mut self) {
         let primary = &self.servers[&self.cluster.primary].postgres;
         for (name, needed) in &self.readers {
@@ -148,6 +155,7 @@ impl State<'_> {
     fn check_release_of_wal(&mut self) {
         let end = self.end;
         self.stopped_standbys().into_iter().for_each(|id| self.start(id));
+        // A new position takes several rounds: to the file at a checkpoint, then to the standbys.
         for _ in 0..3 {
             self.run_steps(PROPAGATION_STEPS);
             self.readers.clone().into_keys().for_each(|name| self.read(name));

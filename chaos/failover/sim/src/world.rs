@@ -261,6 +261,7 @@ impl World {
             let clock_speed = if is_busy { 1_000 } else { world.pick(&CLOCK_SPEEDS) };
             let failover_after_ms =
                 if is_busy { FAILOVER_AFTER_MS } else { world.pick(&[1_000, 1_000, 2_000]) };
+            // One server in four offers fresh reads. It has replayed nothing yet.
             let replayed = world.one_in(4).then_some(Lsn::INVALID);
             let has_archive = world.one_in(3);
             let defect = (seed % 4 == 3 && !is_busy && world.one_in(2)).then_some(1);
@@ -285,6 +286,7 @@ impl World {
         world
     }
 
+    /// Applies one of [`LAYOUTS`], or does nothing for an empty string.
     fn lay_out(&mut self, layout: &str) {
         for (id, letter) in (0..).zip(layout.chars()) {
             let is_spare = id + 1 == self.ids().end;
@@ -294,10 +296,17 @@ impl World {
                 'w' => "west",
                 _ => "",
             };
-            (server.is_off, server.replayed) = (is_spare, None);
-            self.nodes.votes.extend((!is_spare).then_some((id, letter != 'w')));
+            server.is_off = is_spare;
+            server.replayed = None;
+            if !is_spare {
+                let has_vote = letter != 'w';
+                self.nodes.votes.insert(id, has_vote);
+            }
         }
-        self.nodes.votes.extend((layout == LAYOUTS[0]).then_some((WITNESS, true)));
+        // The first layout has two servers and the spare one, so a witness has the third Raft vote.
+        if layout == LAYOUTS[0] {
+            self.nodes.votes.insert(WITNESS, true);
+        }
     }
 
     pub(crate) fn ids(&self) -> Range<ServerId> {
@@ -320,7 +329,10 @@ impl World {
     /// The WAL of a running server, as its history file describes it.
     pub(crate) fn wal(&self, id: ServerId) -> WalHistory {
         let mut wal = self.data(id).wal();
-        if let ([first, _, ..], true) = (&mut wal.0[..], self.server(id).files.has_wrong_history) {
+        // A wrong history file ends the first of several timelines one record early.
+        if self.server(id).files.has_wrong_history
+            && let [first, _, ..] = &mut wal.0[..]
+        {
             first.lsn -= 1;
         }
         wal
@@ -357,6 +369,7 @@ impl World {
     pub(crate) fn injection_at(&mut self, job: Job) -> Option<Injection> {
         let aimed = self.aimed_injection.take_if(|(place, _)| *place == self.outcome.jobs.len());
         self.outcome.jobs.push(job.name());
+        // Only the first six injections leave the server in its cluster.
         let random = (self.has_faults && self.one_in(40)).then(|| self.pick(&Injection::ALL[..6]));
         aimed.map(|(_, injection)| injection).or(random)
     }
@@ -371,7 +384,7 @@ impl World {
         let is_unnoticed = self.bug == Some(PlantedBug::NeverBlank);
         let has_backup_label = self.one_in(2);
         let server = self.server_mut(id);
-        let (files, data) = server.backup.clone().filter(|_| !is_empty).unzip();
+        let (files, data) = if is_empty { (None, None) } else { server.backup.clone().unzip() };
         // A backup of the present run is older than the last stored flush position.
         server.persistent.flushed =
             server.persistent.flushed.max(server.data.as_ref().map(Data::end).unwrap_or_default());
@@ -386,6 +399,7 @@ impl World {
         server.data = data;
         server.expected_files = None;
         server.moved_aside = None;
+        // The planted bug removes each sign by which the server could notice the replacement.
         if is_unnoticed {
             server.files.marker = Some(server.persistent.marker);
             server.files.has_backup_label = false;
@@ -400,14 +414,18 @@ impl World {
         let lost = self.pick(&[1, 2, 5, 40]);
         let loses_power = self.one_in(2);
         let server = self.server_mut(id);
-        let Some(data) = server.data.as_mut().filter(|_| server.gate != Gate::Closed) else {
+        if server.gate == Gate::Closed {
             return;
-        };
+        }
+        let Some(data) = server.data.as_mut() else { return };
         server.files.tables.get_or_insert(data.all());
         server.files.may_be_copied = true;
         data.records.truncate(data.records.len().saturating_sub(lost).max(1));
-        // The promise excepts a power cut together with damage to the WAL of its last second.
-        server.watermark.take_if(|_| loses_power && data.end() < server.persistent.flushed);
+        // A power cut loses the watermark. pgraft does not promise to notice damage to the last
+        // second's WAL then, so the power fails only if the stored position reveals the damage.
+        if loses_power && data.end() < server.persistent.flushed {
+            server.watermark = None;
+        }
     }
 
     /// The primary cannot give this standby its next WAL.

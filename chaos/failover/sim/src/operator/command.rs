@@ -29,10 +29,11 @@ pub(super) struct Command {
     question: Option<(Consent, Era)>,
     /// The goal that the command waits for, and since when.
     watch: Option<(GoalWatch, u64)>,
+    /// The command does nothing before this time.
     due_ms: u64,
 }
 
-/// The first word of a value's name.
+/// The name of an enum's variant. For `Request::Era`, it is that of the inner variant.
 fn kind(value: &impl std::fmt::Debug) -> String {
     let text = format!("{value:?}").replace("Era(", "");
     text.chars().take_while(char::is_ascii_alphabetic).collect()
@@ -46,15 +47,17 @@ fn plan(
     consent: Option<&Consent>,
 ) -> Option<(Plan, Consent)> {
     let mut facts = gather(world, on);
-    if operator::needs_majority(request) && !(facts.has_leader && facts.cluster.epoch > Epoch(0)) {
+    let is_bootstrapped = facts.cluster.epoch > Epoch(0);
+    if operator::needs_majority(request) && !(facts.has_leader && is_bootstrapped) {
         return None;
     }
     loop {
         match operator::plan(request, consent, &facts) {
             Ok(plan) => {
                 world.trace(format_args!("on server {on}, {request:?}: {:?}", plan.message()));
+                // The outcome records which steps and losses the run has covered.
                 let parts =
-                    plan.steps.iter().map(kind).chain(plan.losses.iter().map(|it| kind(&it.0)));
+                    plan.steps.iter().map(kind).chain(plan.losses.iter().map(|(loss, _)| kind(loss)));
                 world.outcome.plans.extend(parts.map(|part| format!("{} {part}", kind(request))));
                 let consent = plan.consent(&facts.cluster.eras);
                 return Some((plan, consent));
@@ -84,6 +87,7 @@ impl Command {
         let asks =
             matches!(request, Request::Era(EraRequest::Accept { .. } | EraRequest::Undo { .. }));
         let question = asks.then(|| (consent, last_operation(world)));
+        // A late confirmation lets other commands change the cluster after the question.
         let longest_ms = if asks && world.one_in(3) { 15_000 } else { 200 };
         let due_ms = world.now_ms + world.draw(0..=longest_ms);
         Some(Command { on, request, plan, question, watch: None, due_ms })
@@ -95,24 +99,28 @@ impl Command {
 
     /// Returns whether the command still runs.
     pub(super) fn advance(&mut self, world: &mut World) -> bool {
-        if !world.runs(self.on) || world.now_ms < self.due_ms {
-            return world.runs(self.on);
-        } else if let Some((consent, shown)) = self.question.take() {
-            let Some((plan, _)) = plan(
-                world,
-                self.on,
-                &self.request,
-                Some(&consent).filter(|_| world.bug != Some(PlantedBug::ConsentForgotten)),
-            ) else {
+        if !world.runs(self.on) {
+            return false;
+        }
+        if world.now_ms < self.due_ms {
+            return true;
+        }
+        // After the confirmation, the request is planned again. The new plan must concern the
+        // operation that was shown, and lose no more.
+        if let Some((consent, shown)) = self.question.take() {
+            let is_forgotten = world.bug == Some(PlantedBug::ConsentForgotten);
+            let consent = if is_forgotten { None } else { Some(&consent) };
+            let Some((plan, _)) = plan(world, self.on, &self.request, consent) else {
                 return false;
             };
-            let loses_more = plan.losses.iter().any(|it| !self.plan.loses(it.0));
+            let loses_more = plan.losses.iter().any(|(loss, _)| !self.plan.loses(*loss));
             if !plan.steps.is_empty() && (shown != last_operation(world) || loses_more) {
                 world.violate(Property::Consent, &format!("{:?} has another plan", self.request));
             }
             self.plan = plan;
             return true;
         }
+        // Each call performs one step, or checks a goal: that of an `Await`, or at last the plan's.
         let goal = match self.plan.steps.first().cloned() {
             None if world.bug == Some(PlantedBug::GoalUnwatched) => Goal::StepsDone,
             None => self.plan.goal.clone(),
@@ -125,9 +133,12 @@ impl Command {
         let (watch, since_ms) =
             self.watch.get_or_insert_with(|| (GoalWatch::new(goal), world.now_ms));
         let progress = watch.check(&gather(world, self.on), world.now_ms - *since_ms);
-        if progress.failure.is_some() || progress.is_running {
-            return progress.failure.is_none();
+        if progress.failure.is_some() {
+            return false;
+        } else if progress.is_running {
+            return true;
         } else if !self.plan.steps.is_empty() {
+            // The `Await` is over.
             self.plan.steps.remove(0);
             self.watch = None;
             return true;
@@ -146,7 +157,7 @@ impl Command {
 
     /// Returns whether the step has succeeded.
     fn perform_step(&self, world: &mut World, step: PlanStep) -> bool {
-        let losses = Vec::from_iter(self.plan.losses.iter().map(|it| it.0));
+        let losses = Vec::from_iter(self.plan.losses.iter().map(|(loss, _)| *loss));
         match step {
             PlanStep::Send(_) | PlanStep::RemoveNode(_) if !world.reaches_log(self.on) => {
                 return false;
@@ -175,10 +186,13 @@ impl Command {
                 change: ref change @ SiteChange::TakeOver { ref generation, .. },
                 former_era,
             } => {
-                if generation.rank().0 <= world.generation(id).rank().0 {
+                // A generation lists the take-overs, in which survivors found a new Raft cluster.
+                let (take_overs, take_over_id) = generation.rank();
+                let (known_take_overs, _) = world.generation(id).rank();
+                if take_overs <= known_take_overs {
                     return false;
                 }
-                world.announce_losses(generation.rank().1, losses);
+                world.announce_losses(take_over_id, losses);
                 world.server_mut(id).transition = Some((
                     generation.clone(),
                     TakeOverRole::Founding { change: change.clone(), former_era },
@@ -221,12 +235,12 @@ impl Command {
             _ => {}
         }
         world.accepted_restores.retain(|era| !after.eras.is_obsolete(*era));
-        world.accepted_restores.extend(
-            matches!(self.request, Request::Era(EraRequest::Accept { .. }))
-                .then_some(after.eras.last_operation),
-        );
+        if matches!(self.request, Request::Era(EraRequest::Accept { .. })) {
+            world.accepted_restores.insert(after.eras.last_operation);
+        }
         log::apply(world, command.clone());
         if let machine::Command::Force(_) = command {
+            // `force` has no number of an operation, so the time serves as its id.
             world.announce_losses(world.now_ms, losses);
             world.discard_as_announced(world.now_ms);
         }
@@ -247,11 +261,14 @@ impl Command {
             (Request::Force { name, .. }, _) => serves && primary.status.name == *name,
             (Request::TakeOver { .. }, _) => serves,
             (Request::Move(site), _) => {
+                // A move may stay incomplete if its output says so.
                 let are_there = cluster.rule.voters.iter().all(|id| world.server(*id).site == site);
                 primary.site == site
                     && ((serves && are_there) || output.contains("the other site still has"))
             }
             (Request::Era(EraRequest::Finish { .. }), _) => {
+                // Each reachable server has deleted its obsolete databases, unless it is in the
+                // middle of a take-over (`transition`).
                 let reached = cluster.members.keys().filter(|id| world.reaches(self.on, **id));
                 let mut servers =
                     reached.map(|id| world.server(*id)).filter(|it| it.transition.is_none());
@@ -262,7 +279,7 @@ impl Command {
                 })
             }
             (_, Goal::Era { era, .. }) => {
-                serves && [eras.current.number, primary.persistent.era] == [*era; 2]
+                serves && eras.current.number == *era && primary.persistent.era == *era
             }
             _ => true,
         }

@@ -21,6 +21,8 @@ pub(super) fn name(id: ServerId) -> String {
 /// copy of the cluster's state.
 pub(super) fn gather(world: &World, own: ServerId) -> Facts {
     let server = world.server(own);
+    // In a take-over, survivors found a new Raft cluster. A server has a `transition` until its
+    // node is in that cluster. It already knows the new generation (the list of take-overs).
     let has_node = server.transition.is_none();
     let has_leader = has_node && world.reaches_log(own);
     let state = if has_leader { &world.machine } else { &server.node };
@@ -39,6 +41,8 @@ pub(super) fn gather(world: &World, own: ServerId) -> Facts {
             status
         }
         false => {
+            // A silent server still accepts connections if it is suspended. So does a server that
+            // has rejoined at its address with a new id, but that is no sign of the old one.
             let has_address = |it| world.address_of(it) == id && world.reaches(own, it);
             let is_gone = has_rejoined(&cluster.members, id)
                 && world.bug != Some(PlantedBug::AddressIsServer);
@@ -53,7 +57,7 @@ pub(super) fn gather(world: &World, own: ServerId) -> Facts {
         now_us: world.now_ms * 1_000,
         history: world.era_appointments.clone(),
         servers: ids.map(status).collect(),
-        nodes: world.nodes_of(own).filter(|_| has_node).collect(),
+        nodes: if has_node { world.nodes_of(own).collect() } else { Vec::new() },
         node_names: nodes.map(|id| (*id, name(*id))).collect(),
         has_leader,
         last_pulse: server.last_pulse,
@@ -69,8 +73,11 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
     let fails = world.has_faults && world.one_in(30);
     let mut found = Findings::default();
     let server = world.server(id);
+    if fails {
+        found.problems.push("I/O error".to_owned());
+        return found;
+    }
     match inquiry {
-        _ if fails => found.problems.push("I/O error".to_owned()),
         Inquiry::Slots | Inquiry::Upgrade { .. } => {
             let slot = || FoundSlot { name: "feed".to_owned(), is_logical: true, is_active: true };
             found.slots.extend(server.files.has_logical_slot.then(slot));
@@ -81,18 +88,20 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
         Inquiry::SwitchWal => found.end = server.status.wal.flush_lsn,
         Inquiry::Restore => {}
         Inquiry::Undo(era) => {
-            match server.era_folders.get(&era.number) {
-                _ if server.persistent.era == era.number => {
-                    found.set_former_database(server.persistent, true)
-                }
-                Some(folder) => found.set_former_database(folder.state, folder.database.is_some()),
-                None => {}
+            // The database from before the restore or upgrade (the former era) is either still in
+            // the data directory, or in a folder beside it.
+            if server.persistent.era == era.number {
+                let has_database = true;
+                found.set_former_database(server.persistent, has_database);
+            } else if let Some(folder) = server.era_folders.get(&era.number) {
+                found.set_former_database(folder.state, folder.database.is_some());
             }
             found.is_unchanged = world.has_lease(id)
                 && (world.is_unchanged(id) || world.bug == Some(PlantedBug::UndoUnchecked));
         }
         Inquiry::WalTails => {
-            (found.wal_tails, found.uses_pgbackrest) = (world.wal_tails(id), Some(false))
+            found.wal_tails = world.wal_tails(id);
+            found.uses_pgbackrest = Some(false);
         }
         &Inquiry::ArchiveRest { era, with_last, .. } => {
             found.wal_tails = world.wal_tails(id);
@@ -110,6 +119,7 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
                 TakeOverReport { last_pulse, applied, has_leader, ..TakeOverReport::default() };
         }
         Inquiry::Target(to) => {
+            // A simulated target is an LSN in decimal. Any other text gets a dummy time.
             found.target = Some((
                 to.parse().map(Lsn).map_or(RecoveryTarget::Time(0), RecoveryTarget::Lsn),
                 to.clone(),

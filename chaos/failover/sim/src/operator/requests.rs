@@ -14,10 +14,12 @@ use crate::world::{Change, TakeOverRole, WITNESS, World, subscription};
 pub(super) fn draw(world: &mut World) -> Request {
     let cluster = world.cluster().cloned().unwrap_or_default();
     let id = if world.one_in(20) { WITNESS } else { world.draw(0..=world.ids().end - 1) };
-    let (name, lose_commits) = (name(id), world.one_in(2));
+    let name = name(id);
+    let lose_commits = world.one_in(2);
     let site = world.pick(&["east", "east", "west", "west", "north"]).to_owned();
     match world.draw(0..=39) {
         0..=2 => Request::Force { name, lose_commits },
+        // `force` is more frequent for a server that has left its primary and awaits the next.
         20..=27 if cluster.leave_report(id).is_some() => Request::Force { name, lose_commits },
         3..=5 => Request::TakeOver { lose_commits },
         6 if world.one_in(10) => Request::Abandon,
@@ -27,6 +29,8 @@ pub(super) fn draw(world: &mut World) -> Request {
         12 => Request::Rejoin { names: vec![name], site: None },
         13 => Request::Rejoin { names: Vec::new(), site: Some(site) },
         14..=16 => {
+            // The coin `lose_commits` is reused for `apply`. The delayed standby is always the
+            // server before the spare one.
             let delay =
                 DelayRequest::Delay { ms: world.pick(&[0, 1_000, 2_000]), apply: lose_commits };
             let order = world.pick(&[
@@ -52,18 +56,22 @@ fn draw_era(world: &mut World, cluster: &Cluster, name: String, lose_commits: bo
         .iter()
         .rfind(|it| it.reason != AppointmentReason::Undo)
         .is_some_and(|it| it.reason == AppointmentReason::Upgrade);
-    let of_upgrade = was_upgrade != world.one_in(6);
+    let names_wrong_kind = world.one_in(6);
+    let of_upgrade = if names_wrong_kind { !was_upgrade } else { was_upgrade };
     match world.draw(0..=11) {
+        // A restored database is `Ready` while it waits for the operator.
         0..=4 if eras.stage() == Some(OperationStage::Ready) => {
             EraRequest::Accept { alone, check, lose_commits }
         }
         0..=2 => {
             let end =
                 world.followers.backups.get(&eras.current.number).map_or(1, |it| it.end().lsn.0);
+            // The target lies in the second half of the restorable WAL, or just beyond its end.
             let to = world.draw(end.div_ceil(2)..=end + end / 8).to_string();
             EraRequest::Restore { to, on: Some(name), from: None }
         }
         3..=4 => {
+            // One upgrade in eight names the present version. A `bindir` is just its version.
             let major = eras.current.major.max(FIRST_MAJOR) + u32::from(!world.one_in(8));
             EraRequest::Upgrade { bindir: major.to_string(), alone, check, rehearsal: true }
         }
@@ -85,6 +93,7 @@ pub(super) fn inject_faults(world: &mut World) {
     let spare = world.ids().end - 1;
     let founds = matches!(world.server(any).transition, Some((_, TakeOverRole::Founding { .. })));
     match world.draw(0..=2_999) {
+        // A survivor is lost while it founds the new Raft cluster of a take-over.
         2_800.. if founds => world.switch_off(any),
         0..=1 => world.switch_off(id),
         2 if !world.server(id).site.is_empty() => {
@@ -99,13 +108,16 @@ pub(super) fn inject_faults(world: &mut World) {
             (0..spare).filter(|it| *it != any).for_each(|it| world.server_mut(it).loses_disk = true)
         }
         3..=8 => world.nodes.line_cut_until_ms = until_ms,
+        // The archive fails.
         9..=16 => world.followers.outage_until_ms = until_ms,
         17..=24 => world.idle_until_ms = until_ms,
+        // A node that has applied nothing has not joined yet. It joins without a vote.
         25..=28 if world.server(spare).node.index == 0 && world.reaches_log(id) => {
             world.trace(format_args!("server {spare} is added"));
             world.nodes.votes.insert(spare, false);
             world.server_mut(spare).is_off = world.nodes.removed.contains(&spare);
         }
+        // The server is a primary, and the operator has not replaced it by force.
         29..=228 if world.has_lease(id) && !world.is_deposed(id) => {
             restart_logical_replication(world, id)
         }

@@ -18,7 +18,10 @@ use crate::outcome::Property;
 use crate::world::{EraFolder, TakeOverRole, World};
 
 /// The time between two looks at the status.
+/// The first look is skipped.
 const LOOK_MS: u64 = 10_000;
+/// After this time, the run ends without a violation if no database is left to rescue.
+const HOPELESS_AFTER_MS: u64 = 6 * LOOK_MS;
 /// The time limit of the rescue. It allows for several slow starts of 80 s.
 const RESCUE_MS_MAX: u64 = 400_000;
 
@@ -47,20 +50,18 @@ impl Rescue {
         if age_ms <= LOOK_MS || !age_ms.is_multiple_of(LOOK_MS) {
             return true;
         }
-        let Some(on) = any_server(world).filter(|_| age_ms < 6 * LOOK_MS || has_database(world))
-        else {
+        let Some(on) = any_server(world) else { return false };
+        if age_ms >= HOPELESS_AFTER_MS && !has_database(world) {
             return false;
-        };
+        }
         // The primary must also reach a Raft majority, which the key-value store needs.
         let works = |id| world.has_lease(id) && world.reaches_log(id);
+        // A server that `has_left` serves without the cluster, as after `abandon`.
         let serves = |id: &ServerId| world.runs(*id) && (works(*id) || world.server(*id).has_left);
         let primary = world.ids().find(serves);
-        let waiting = self.operator.commands.first();
-        match (
-            primary,
-            waiting
-                .filter(|_| primary.is_some_and(|id| world.reaches_log(id) && world.has_lease(id))),
-        ) {
+        // Only a working cluster must bring the running commands to an end.
+        let waiting = if primary.is_some_and(works) { self.operator.commands.first() } else { None };
+        match (primary, waiting) {
             (Some(id), None) => {
                 if self.savable.is_some_and(|it| !world.data(id).contains(it)) {
                     world.violate(
@@ -98,11 +99,11 @@ impl Rescue {
     fn follow_advice(&mut self, world: &mut World, on: ServerId) {
         let facts = gather(world, on);
         let advice = advice(&facts).or_else(|| advice_for_nodes(&facts));
-        let Some(advice) =
-            advice.filter(|_| !self.operator.commands.iter().any(|it| it.is_asking()))
-        else {
+        let Some(advice) = advice else { return };
+        let awaits_confirmation = self.operator.commands.iter().any(|it| it.is_asking());
+        if awaits_confirmation {
             return;
-        };
+        }
         world.trace(format_args!("the status of server {on}: {}", advice.text));
         self.last_advice = advice.text;
         // A closed server does not know those that were added since. The operator does.
@@ -115,29 +116,33 @@ impl Rescue {
         let id = |name: &str| server_id(&facts.cluster, name).expect("the advice names members");
         // The advice can ask the operator to compare the archive with a closed server.
         let closed = advice.remedies.iter().find(|it| it.request == Request::Abandon);
-        let closed = closed.filter(|_| self.last_advice.contains("if the archive ends before"));
-        let closed_end = closed.and_then(|it| world.server(it.on).status.wal.flush_lsn);
+        let must_compare = self.last_advice.contains("if the archive ends before");
+        let closed_end = match closed {
+            Some(remedy) if must_compare => world.server(remedy.on).status.wal.flush_lsn,
+            _ => None,
+        };
         for Remedy { on, mut request } in advice.remedies {
             self.savable = self.savable.or_else(|| world.savable());
             match &mut request {
                 Request::Resume => return log::apply(world, Command::Pause(false)),
+                // The advised role is that of an asynchronous standby.
                 Request::Role { name, .. } => {
                     return log::apply(world, Command::MakeCopy(id(name)));
                 }
                 Request::Era(EraRequest::Restore { to, on: Some(name), .. }) => {
                     let backup = world.backup_for(id(name), facts.cluster.eras.current.number);
-                    let Some(backup) = backup.filter(|it| Some(it.end().lsn) >= closed_end) else {
+                    let Some(backup) = backup else { continue };
+                    if closed_end.is_some_and(|end| backup.end().lsn < end) {
                         continue;
-                    };
+                    }
                     *to = backup.end().lsn.0.to_string();
                 }
-                // The refusal on a delayed standby asks for this.
-                Request::Abandon => world
-                    .server_mut(on)
-                    .files
-                    .delay
-                    .iter_mut()
-                    .for_each(|delay| delay.is_held = true),
+                // A delayed standby refuses `abandon` until the operator has stopped its replay.
+                Request::Abandon => {
+                    if let Some(delay) = &mut world.server_mut(on).files.delay {
+                        delay.is_held = true;
+                    }
+                }
                 _ => {}
             }
             if self.operator.send(world, on, request) {

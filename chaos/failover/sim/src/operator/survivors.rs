@@ -33,8 +33,10 @@ impl Survivors {
         };
         let any = world.pick(&Vec::from_iter(cluster.members.keys().copied()));
         let id = world.pick(&[cluster.primary, any]);
-        // These states are short, so chance alone would rarely hit them.
-        let changes_database = cluster.eras.stage() >= Some(OperationStage::AwaitingQuorum);
+        // Two states are so short that chance alone would rarely hit them: the last stages of a
+        // restore or an upgrade, and a primary that commits without a standby.
+        let changes_database =
+            cluster.eras.stage().is_some_and(|stage| stage >= OperationStage::AwaitingQuorum);
         let is_alone = cluster.rule.standbys == 0 && world.has_lease(id);
         if world.one_in(if changes_database { 400 } else { 3_000 }) && world.runs(id) {
             self.lose_majority(world, id);
@@ -42,7 +44,8 @@ impl Survivors {
             rejoin(world, id);
         }
         for id in self.lost.clone() {
-            // Two take-overs that know nothing of each other use the same timelines.
+            // A lost server returns only when it can hear of the take-over. Otherwise it could take
+            // over too, and both clusters would use the same timelines.
             let is_replaced = world.generation(id).rank() < world.generation_rank()
                 && world.has_lease(cluster.primary)
                 && !world.is_line_cut(id, cluster.primary);
@@ -51,6 +54,7 @@ impl Survivors {
                 world.trace(format_args!("server {id} starts again"));
                 let server = world.server_mut(id);
                 server.is_off = false;
+                // A simulated crash starts a new process at once.
                 server.request = Some(injection::Request::Crash);
                 self.lost.remove(&id);
                 self.returned.insert(id, world.now_ms);
@@ -63,7 +67,10 @@ impl Survivors {
         world.nodes.is_witness_lost = true;
         for id in world.ids().filter(|id| *id != survivor) {
             if !world.server(id).is_off && !world.one_in(5) {
-                self.lost.extend(world.members_of(id).contains_key(&id).then_some(id));
+                let knows_its_membership = world.members_of(id).contains_key(&id);
+                if knows_its_membership {
+                    self.lost.insert(id);
+                }
                 world.switch_off(id);
             }
         }
@@ -88,6 +95,7 @@ impl Survivors {
             };
             let server = world.server(id);
             let is_replaced = world.ids().any(replaces);
+            // A server with a `transition` has heard of the take-over.
             let is_out = server.transition.is_some() || server.files.is_abandoned;
             if !is_replaced || is_out {
                 *since_ms = world.now_ms;
@@ -98,21 +106,24 @@ impl Survivors {
     }
 }
 
-/// A server loses its `data_dir`, and runs `member rejoin`. A host of the simulation has one id, so
-/// the spare host gets the address and the data directory.
+/// A server loses its `data_dir` (the Raft log), and runs `member rejoin`, which gives it a new id.
+/// A simulated host has one id, so the spare host gets the address and PostgreSQL's data directory.
 fn rejoin(world: &mut World, old: ServerId) {
     let new = world.ids().end - 1;
     let server = world.server(old);
     let others = world.nodes_of(old).filter(|it| it.has_vote && it.id != old);
+    // The others must be a majority of all votes, including that of `old`.
     let is_accepted = 2 * others.clone().filter(|it| it.is_reached).count() > others.count() + 1;
     let is_free = !world.nodes.votes.contains_key(&new) && !world.nodes.removed.contains(&new);
+    // Its database is intact, and no restore or upgrade has replaced it (the era is current).
     let is_whole = server.status.health.consistent
         && server.persistent.condition == PgdataCondition::Usable
         && world.cluster().is_some_and(|it| it.eras.current.number == server.persistent.era);
     if !(is_accepted && is_free && is_whole && world.reaches_log(old)) {
         return;
     }
-    let (data, site) = (server.data.clone(), server.site);
+    let data = server.data.clone();
+    let site = server.site;
     let files =
         Files { config_of: Some(new), saved_config_of: None, may_be_copied: true, ..server.files };
     world.trace(format_args!("fault: server {old} loses its data_dir, and joins again as {new}"));

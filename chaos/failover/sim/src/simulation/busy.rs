@@ -93,6 +93,8 @@ impl Run<'_, '_> {
         }
         self.shared.borrow_mut().watch_episode(Some(episode.clone()));
         self.set_disturbance(&episode, Switch::On);
+        // The slow replay (`backlog`) and the disturbance run together until the shorter one ends.
+        // Of the two waits after that, only the one for the longer takes any time.
         let backlog_ms = episode.backlog.as_ref().map_or(0, |it| it.lasts_ms);
         let first_ms = backlog_ms.min(episode.lasts_ms);
         self.run_for(first_ms)?;
@@ -101,6 +103,7 @@ impl Run<'_, '_> {
             if first_ms < backlog_ms { Switch::On } else { Switch::Off },
         );
         self.run_for(episode.lasts_ms - first_ms)?;
+        // By now, the standby must have got rid of a frozen WAL receiver by itself.
         if self.shared.borrow().servers.iter().any(|it| it.pace.has_frozen_receiver) {
             self.shared
                 .borrow_mut()
@@ -112,6 +115,8 @@ impl Run<'_, '_> {
         self.run_for(CALM_MS)?;
         self.recover()?;
         let world = &mut *self.shared.borrow_mut();
+        // A planned switchover or restart ends in a new epoch (appointment of a primary). Only a
+        // slow replay justifies its refusal.
         let is_done = |it: &pgraft_failover::Cluster| it.epoch > episode.epoch;
         if episode.is_planned()
             && episode.backlog.is_none()
@@ -147,12 +152,12 @@ impl Run<'_, '_> {
     /// Slows the replay of the episode's standbys down, or restores its speed.
     fn set_slow_replay(&self, episode: &Episode, switch: Switch) {
         let is_on = switch == Switch::On;
-        let (Some(backlog), world) = (&episode.backlog, &mut *self.shared.borrow_mut()) else {
-            return;
-        };
+        let world = &mut *self.shared.borrow_mut();
+        let Some(backlog) = &episode.backlog else { return };
         let replay_ms = if is_on { backlog.replay_ms } else { 0 };
         for &id in &backlog.standbys {
-            if std::mem::replace(&mut world.server_mut(id).pace.replay_ms, replay_ms) != replay_ms {
+            if world.server(id).pace.replay_ms != replay_ms {
+                world.server_mut(id).pace.replay_ms = replay_ms;
                 world.trace(format_args!("server {id} replays a record in {replay_ms} ms"));
             }
         }
@@ -169,6 +174,7 @@ impl Run<'_, '_> {
         } else {
             world.trace(format_args!("repaired: {kind:?} of {:?}", episode.hit));
         }
+        // In an idle episode, no client commits until a second after the repair.
         if episode.is_idle {
             world.idle_until_ms = if is_on { u64::MAX } else { world.now_ms + 1_000 };
         }
@@ -187,11 +193,16 @@ impl Run<'_, '_> {
                 Disturbance::SlowDisk => server.pace.sync_ms = while_on(5 * slow_ms),
                 Disturbance::SlowLink => {
                     server.pace.link_ms = while_on(slow_ms);
-                    let stream = world.connection(id, Purpose::Wal).filter(|_| is_on);
-                    stream.into_iter().for_each(|it| it.stage = ConnectionStage::Closed);
+                    // The standby must connect again, over the slow link.
+                    if let Some(stream) = world.connection(id, Purpose::Wal)
+                        && is_on
+                    {
+                        stream.stage = ConnectionStage::Closed;
+                    }
                 }
                 Disturbance::FrozenReceiver => server.pace.has_frozen_receiver = is_on && streams,
                 Disturbance::MissingFolder => {
+                    // The replay of the next new record needs a folder that this server lacks.
                     server.pace.lacks_folder_at = is_on.then_some(next_lsn)
                 }
                 Disturbance::Hang => server.postgres_hangs = is_on,

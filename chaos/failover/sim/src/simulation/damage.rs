@@ -49,6 +49,7 @@ struct Run<'a, 'b> {
 
 impl Run<'_, '_> {
     /// Returns whether the condition came true in time.
+    /// The wait also ends with true if a server has left the cluster by a release or `abandon`.
     fn until(&mut self, ms: u64, holds: impl Fn(&World) -> bool) -> turmoil::Result<bool> {
         for _ in 0..ms / TICK_MS {
             step(self.sim, self.shared)?;
@@ -57,6 +58,10 @@ impl Run<'_, '_> {
             }
         }
         Ok(false)
+    }
+
+    fn run_for(&mut self, ms: u64) -> turmoil::Result {
+        self.until(ms, |_| false).map(|_| ())
     }
 
     fn crash(&mut self, id: ServerId) {
@@ -77,7 +82,8 @@ impl Run<'_, '_> {
         [primary, successor, third]: [ServerId; 3],
     ) -> turmoil::Result {
         self.sim.partition(address(primary), address(third));
-        self.until(700, |_| false)?;
+        // This is shorter than any `failover_after`, so the third server only falls behind.
+        self.run_for(700)?;
         match damage {
             Damage::Wal { of_primary } => {
                 let id = if of_primary { primary } else { successor };
@@ -98,10 +104,12 @@ impl Run<'_, '_> {
                 let world = &mut *self.shared.borrow_mut();
                 let files = &mut world.server_mut(third).files;
                 files.fails_in_replay = true;
+                // This tells the checks that a base backup is justified.
                 files.may_be_copied = true;
             }
             Damage::Copy => {
                 self.shared.borrow_mut().block_stream(successor, StreamFault::WithError);
+                // The base backup has begun when the old files are moved aside.
                 self.until(PAUSE_MS_MAX, |world| world.server(successor).data.is_none())?;
             }
         }
@@ -115,7 +123,7 @@ impl Run<'_, '_> {
 pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     let mut run = Run { sim, shared };
     // A command from the first part of the run can take effect late.
-    run.until(5_000, |_| false)?;
+    run.run_for(5_000)?;
     run.until(PAUSE_MS_MAX, World::is_healthy)?;
     let Some(cluster) = shared.borrow().cluster().cloned() else { return Ok(()) };
     let primary = cluster.primary;
@@ -131,6 +139,7 @@ pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result
     let limit_ms = if needs_copy { REPAIR_MS_MAX } else { PAUSE_MS_MAX };
     let is_open =
         run.until(limit_ms, |world| world.has_lease(successor) || world.has_lease(third))?;
+    // With the successor's WAL damaged, only the stopped primary has all acknowledged commits.
     if !is_open && damage != (Damage::Wal { of_primary: false }) {
         shared.borrow_mut().violate(Property::OthersTakeOver, &format!("after {damage:?}"));
     }

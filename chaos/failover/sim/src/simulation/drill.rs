@@ -20,11 +20,13 @@ const ATTEMPTS_MAX: u32 = 6;
 pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     let (home, far) = sides(&shared.borrow());
     let links = || home.iter().flat_map(|a| far.iter().map(|b| (address(*a), address(*b))));
+    // The three servers come first. The host of the Raft log can follow them.
     let lost = shared.borrow_mut().pick(&home[..3]);
     shared.borrow_mut().trace(format_args!("fault: the line is cut, and server {lost} crashes"));
     links().for_each(|(a, b)| sim.partition(a, b));
     sim.crash(address(lost));
     shared.borrow_mut().stop_postgres(lost);
+    // Commits that were already on their way must not count.
     (0..5_000 / TICK_MS).try_for_each(|_| step(sim, shared))?;
     let before = shared.borrow().acknowledgements();
     if !until(sim, shared, Property::HomeSuffices, |it| it.acknowledgements() > before)? {
@@ -33,14 +35,19 @@ pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result
     links().for_each(|(a, b)| sim.repair(a, b));
     sim.bounce(address(lost));
     // A slow stop or a late pulse can let a server at the old site win; the operator then repeats.
-    let (mut moves, mut goal) = (0, None);
+    let mut moves = 0;
+    let mut goal = None;
     for _ in 0..ATTEMPTS_MAX {
         if !until(sim, shared, Property::Progress, World::is_healthy)? {
             return Ok(());
         }
         let world = &mut *shared.borrow_mut();
         let voters = world.cluster().into_iter().flat_map(|it| &it.rule.voters);
-        moves += u32::from(Vec::from_iter(voters.map(|id| Some(place(*id)))) == vec![goal; 3]);
+        let places = Vec::from_iter(voters.map(|id| place(*id)));
+        let has_arrived = goal.is_some_and(|goal| places == vec![goal; 3]);
+        if has_arrived {
+            moves += 1;
+        }
         if moves == 2 {
             world.count(Event::Drill);
             return Ok(());

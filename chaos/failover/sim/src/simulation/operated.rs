@@ -24,13 +24,18 @@ pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result
     shared.borrow_mut().has_faults = false;
     for _ in 0..COMMANDS_MS / POLL_MS {
         faults.advance(sim, shared);
+        // The run ends early at a violation, or when a server has left the cluster by `abandon`.
         if !run_until_poll(sim)? || super::has_left(&shared.borrow()) {
             return Ok(());
         }
         let world = &mut *shared.borrow_mut();
-        world.has_faults ^= world.one_in(if world.has_faults { 80 } else { 160 });
+        let mean_polls = if world.has_faults { 80 } else { 160 };
+        if world.one_in(mean_polls) {
+            world.has_faults = !world.has_faults;
+        }
         operator.act(world);
     }
+    // All faults end, however long they were to last.
     faults.end_until(sim, shared, u64::MAX);
     let mut rescue = Rescue::begin(operator, &mut shared.borrow_mut());
     while run_until_poll(sim)? && rescue.advance(&mut shared.borrow_mut()) {}

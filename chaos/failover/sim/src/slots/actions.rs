@@ -47,6 +47,7 @@ impl State<'_> {
         self.world.trace(format_args!("at {:?}: {action:?} (server {id}, {name})", self.end));
         match action {
             Create => self.create(name),
+            // A crash soon after a read tests a position that is not in the slot's file yet.
             Read => {
                 self.read(name);
                 if self.world.one_in(3) {
@@ -60,6 +61,7 @@ impl State<'_> {
             }
             Damage if name != LOGICAL_SLOT => self.primary().postgres.damage(name),
             Checkpoint => self.checkpoint(),
+            // One standby always runs, so that there is a successor.
             Stop if running.len() > 1 => self.server(id).stop(),
             Start if !absent.is_empty() => {
                 let id = self.world.pick(&absent);
@@ -77,6 +79,7 @@ impl State<'_> {
                 self.start(id);
             }
             PassLimit if !absent.is_empty() && !self.server(id).runs_old_release => {
+                // A slot with an invalid LSN keeps no WAL.
                 self.server(id).postgres.move_slot(&name_for(absent[0]), Lsn::INVALID);
                 self.server(id).is_over_limit = true;
             }
@@ -108,7 +111,10 @@ impl State<'_> {
         let all_run = self.stopped_standbys().is_empty();
         for server in self.servers.values_mut().filter(|it| it.runs) {
             server.postgres.checkpoint();
-            server.is_over_limit &= !all_run;
+            // Only the slot for a stopped server can be over its limit.
+            if all_run {
+                server.is_over_limit = false;
+            }
         }
     }
 
@@ -138,6 +144,8 @@ impl State<'_> {
             SwitchoverReason::AuthRules,
             SwitchoverReason::Stop,
         ]);
+        // A standby's copy of the logical slot becomes usable only when the reader has advanced the
+        // original. `None` is a reader that stays idle.
         let reads_at_ms = self.world.pick(&[Some(STEP_MS), Some(SLOT_WAIT_MS / 2), None]);
         let patience_ms = if self.has_bug(PlantedBug::SlotsNotAwaited) { 0 } else { SLOT_WAIT_MS };
         let mut wait = SlotWait::new(patience_ms);
@@ -161,16 +169,17 @@ impl State<'_> {
             );
             self.record_decision(format!("{decision:?}").split('(').next().unwrap_or_default());
             let has_other = others.iter().any(|it| it.slots.failover == own.slots.failover);
+            // `has_other`: a standby has all logical slots. It need not be chosen after a command.
+            let must_succeed =
+                reads_at_ms.is_some() || (has_other && motive != SwitchoverReason::Command);
+            // Each `break` is a violation.
             match decision {
                 HandOverDecision::Wait(_) => self.run_steps(1),
                 HandOverDecision::Choose(other) => to = other,
                 HandOverDecision::Go => return self.replace_primary(to),
-                _ if reads_at_ms.is_some()
-                    || (has_other && motive != SwitchoverReason::Command) =>
-                {
-                    break;
-                }
+                HandOverDecision::Withdraw(_) | HandOverDecision::Lose(_) if must_succeed => break,
                 HandOverDecision::Withdraw(_) => return,
+                // Only a primary that must stop may hand over without the slot.
                 HandOverDecision::Lose(_) if motive == SwitchoverReason::Stop => {
                     return self.fail_over(to);
                 }

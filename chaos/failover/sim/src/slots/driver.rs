@@ -62,6 +62,8 @@ impl Server {
 
 impl State<'_> {
     pub(super) fn start(&mut self, id: ServerId) {
+        // The slots for other servers survive a start only if this server will advance them
+        // (`follows`), which the old release does not.
         let follows = (!self.server(id).runs_old_release
             || self.has_bug(PlantedBug::OldReleaseKeepsSlots))
             && !self.has_bug(PlantedBug::StartDropsSlots);
@@ -74,13 +76,15 @@ impl State<'_> {
 
     /// A rewind or a copy.
     pub(super) fn resync(&mut self, id: ServerId) {
-        let (end, server) = (self.end, self.server(id));
+        let end = self.end;
+        let server = self.server(id);
         server.stop();
         server.postgres = Postgres::at(end);
         server.keeps_wal_from = end;
         self.start(id);
     }
 
+    /// The new primary gets a slot for each other server, and those that a rewind has removed.
     pub(super) fn promote(&mut self, id: ServerId) {
         self.world.trace(format_args!("server {id} is promoted at {:?}", self.end));
         self.cluster.primary = id;
@@ -91,8 +95,13 @@ impl State<'_> {
         postgres.drop_temporary();
         let existing = Vec::from_iter(postgres.slots.keys().cloned());
         slots::obsolete(&existing, &wanted).iter().for_each(|it| _ = postgres.slots.remove(it));
-        wanted.extend(slots::missing(remembered_slots, &existing).into_iter().filter(|_| !forgets));
-        wanted.iter().for_each(|name| _ = postgres.create(name, SlotKind::Physical, true));
+        if !forgets {
+            wanted.extend(slots::missing(remembered_slots, &existing));
+        }
+        let keeps_wal = true;
+        for name in &wanted {
+            postgres.create(name, SlotKind::Physical, keeps_wal);
+        }
     }
 
     pub(super) fn status(&self, id: ServerId) -> ServerStatus {
@@ -124,10 +133,15 @@ impl State<'_> {
         let server = self.server(id);
         let mut files = server.postgres.files();
         let before = server.listing.clone().unwrap_or_default();
-        files.0.retain(|_, it| it.is_some() || bug != Some(PlantedBug::DamagedSlotUnlisted));
+        if bug == Some(PlantedBug::DamagedSlotUnlisted) {
+            // A damaged file is `None`.
+            files.0.retain(|_, file| file.is_some());
+        }
+        // Memory is needed for a damaged file, and on the primary for a file without an LSN.
         let asks = files.needs_query(leads && bug != Some(PlantedBug::FirstPositionUntold));
         let own = files.listing(asks.then(|| server.postgres.memory()).as_ref(), &before)?;
         if leads {
+            // A crash before the next checkpoint would lose a slot's first LSN.
             if files.needs_checkpoint(&own, &before)
                 && bug != Some(PlantedBug::FirstPositionUnstored)
             {
@@ -143,11 +157,13 @@ impl State<'_> {
 
     /// Creates, advances and drops the slots of a server, to match the primary's listing.
     pub(super) fn maintain_slots(&mut self, id: ServerId) {
-        let Some((own, primary)) = self.list_slots(id).zip(self.primary().listing.clone()) else {
-            return;
-        };
+        let Some(own) = self.list_slots(id) else { return };
+        let Some(primary) = self.primary().listing.clone() else { return };
         let leads = id == self.cluster.primary;
+        // As the primary, it would need one slot for each other server.
         let reserved = self.servers.len() - 1;
+        // In the first step after a start, the replay LSN is unknown. The server may count as
+        // caught up even so.
         let is_early = self.world.one_in(2);
         let Server {
             postgres, duplicates, remembered_slots, runs_old_release, knows_replay, ..

@@ -32,6 +32,7 @@ impl Postgres {
         Postgres { slots: BTreeMap::new(), oldest: end, end, redo: end }
     }
 
+    /// The contents of `pg_replslot`. A damaged file is `None`.
     pub(super) fn files(&self) -> SlotFiles {
         let file = |it: &Slot| {
             (!it.is_damaged).then_some(StoredSlot { kind: it.kind, restart_lsn: it.stored_lsn })
@@ -57,10 +58,11 @@ impl Postgres {
 
     /// Advances a physical slot. The slot is created anew if it must begin or cease to keep WAL.
     pub(super) fn move_slot(&mut self, name: &str, lsn: Lsn) {
-        self.slots.retain(|other, it| {
-            other != name || (it.restart_lsn > Lsn::INVALID) == (lsn > Lsn::INVALID)
-        });
-        let slot = self.create(name, SlotKind::Physical, lsn > Lsn::INVALID);
+        let keeps_wal = lsn > Lsn::INVALID;
+        if self.slots.get(name).is_some_and(|it| (it.restart_lsn > Lsn::INVALID) != keeps_wal) {
+            self.slots.remove(name);
+        }
+        let slot = self.create(name, SlotKind::Physical, keeps_wal);
         slot.restart_lsn = slot.restart_lsn.max(lsn);
     }
 
@@ -71,6 +73,7 @@ impl Postgres {
         }
     }
 
+    /// Damages a slot's file, if it has an LSN. The next checkpoint writes it anew.
     pub(super) fn damage(&mut self, name: &str) {
         if let Some(slot) = self.slots.get_mut(name) {
             slot.is_damaged = slot.stored_lsn > Lsn::INVALID;
@@ -78,6 +81,7 @@ impl Postgres {
     }
 
     /// The copy of a logical slot is temporary until the original has reached its position.
+    /// Until then its kind is `Useless`. `original` is the LSN of the primary's slot, if it exists.
     pub(super) fn synchronize(&mut self, name: &str, original: Option<Lsn>) {
         let Some(lsn) = original else {
             self.slots.remove(name);
@@ -97,9 +101,10 @@ impl Postgres {
 
     pub(super) fn checkpoint(&mut self) {
         self.redo = self.end;
-        self.slots
-            .values_mut()
-            .for_each(|it| (it.stored_lsn, it.is_damaged) = (it.restart_lsn, false));
+        for slot in self.slots.values_mut() {
+            slot.stored_lsn = slot.restart_lsn;
+            slot.is_damaged = false;
+        }
         let kept = self.slots.values().map(|it| it.restart_lsn).filter(|it| *it > Lsn::INVALID);
         self.oldest = self.oldest.max(kept.fold(self.redo, Lsn::min));
     }
@@ -107,8 +112,9 @@ impl Postgres {
     /// The operator repairs damaged files before the next start.
     pub(super) fn crash(&mut self) {
         self.drop_temporary();
-        self.slots
-            .values_mut()
-            .for_each(|it| (it.restart_lsn, it.is_damaged) = (it.stored_lsn, false));
+        for slot in self.slots.values_mut() {
+            slot.restart_lsn = slot.stored_lsn;
+            slot.is_damaged = false;
+        }
     }
 }

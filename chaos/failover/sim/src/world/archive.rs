@@ -27,6 +27,7 @@ const DISK_SEGMENTS: u64 = 8;
 pub(crate) enum Content {
     /// A placeholder has no lines.
     History(Vec<Position>),
+    /// Identifies the WAL up to the segment's end. It is `None` if the server's WAL is shorter.
     Segment(Option<Prefix>),
 }
 
@@ -45,6 +46,7 @@ pub(crate) struct Archive {
 #[derive(Debug, Default)]
 pub(crate) struct WalFolder {
     pub(crate) statuses: BTreeMap<WalFile, ArchiveStatus>,
+    /// The files that it has fetched from other servers, to archive them.
     pub(crate) fetched: BTreeSet<WalFile>,
     /// The folder has all segments from this LSN on.
     pub(crate) first: Lsn,
@@ -54,7 +56,8 @@ pub(crate) struct WalFolder {
 
 impl WalFolder {
     pub(crate) fn next_ready(&self) -> Option<WalFile> {
-        self.statuses.iter().find(|it| *it.1 == ArchiveStatus::Ready).map(|it| *it.0)
+        let (name, _) = self.statuses.iter().find(|(_, status)| **status == ArchiveStatus::Ready)?;
+        Some(*name)
     }
 }
 
@@ -70,6 +73,7 @@ impl PgWalFolder for WalFolder {
     }
 
     fn has(&self, name: WalFile) -> Result<bool, Infallible> {
+        // A history file has no LSN, and is always there.
         Ok(name.lsn().is_none_or(|lsn| lsn >= self.first) || self.fetched.contains(&name))
     }
 
@@ -111,6 +115,8 @@ impl World {
         match name {
             WalFile::Segment(start) => Content::Segment(self.data(id).prefix(start.lsn + SEGMENT)),
             WalFile::History(timeline) => {
+                // The file lists the ends of all earlier timelines. For a timeline that is not in
+                // this WAL, it is a placeholder.
                 let mut ends = self.data(id).wal().0;
                 ends.truncate(ends.iter().position(|it| it.timeline == timeline).unwrap_or(0));
                 Content::History(ends)
@@ -151,6 +157,8 @@ impl World {
     pub(crate) fn fail_over_at_old_site(&mut self, replaced: Timeline) {
         let own = self.archive.of_old_sites.last().map_or(replaced, |it| replaced.max(*it));
         let search = self.search_archive(own, own);
+        // The old site must ignore placeholders at the end, and so stay below the timeline of the
+        // survivors that have replaced it. With the bug, `latest` leads to the old site.
         let passes = self.bug == Some(PlantedBug::OldSitePasses);
         let timeline = if passes { search.last() } else { search.timeline_to_pass() } + 1;
         self.archive.of_old_sites.insert(timeline);

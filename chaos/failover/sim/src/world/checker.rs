@@ -42,11 +42,14 @@ impl World {
     pub(crate) fn check_append(&mut self, id: ServerId) {
         let system = self.data(id).system;
         let all = self.data(id).all();
+        // After damage to the WAL, `tables` is the WAL whose changes the tables have. It is
+        // compared and forgotten when the WAL has that length again.
         let tables = self.server_mut(id).files.tables.take_if(|it| it.end <= all.end);
         if tables.is_some_and(|it| !self.data(id).contains(it)) {
             self.violate(Property::WholeFiles, &format!("server {id} has changes of lost WAL"));
         }
-        if *self.checker.written.entry((system, all.end)).or_insert(all) != all {
+        let first_written = *self.checker.written.entry((system, all.end)).or_insert(all);
+        if first_written != all {
             let how = format!("server {id} has other records up to {:?}", all.end);
             self.violate(Property::OneContent, &how);
         }
@@ -56,13 +59,18 @@ impl World {
     pub(super) fn require_commits(&mut self, commits: BTreeMap<Epoch, Prefix>) {
         let Checker { acknowledged, history, began_with, .. } = &mut self.checker;
         *acknowledged = commits;
+        // The length of `history` is a clock, and must stay. So each entry is reduced to the first
+        // record of the WAL, and no longer demands any commit.
         let first = std::mem::take(began_with).into_values().find_map(|data| data.prefix(Lsn(1)));
-        first.into_iter().for_each(|first| history.fill(first));
+        if let Some(first) = first {
+            history.fill(first);
+        }
     }
 
     pub(crate) fn check_promotion(&mut self, id: ServerId, epoch: Epoch) {
         // A promotion can end after the cluster has given its database up.
         let era = self.cluster().map_or(Era(0), |it| it.eras.current.number);
+        // The primaries before `first_epoch` are deposed.
         if epoch < self.discards.first_epoch || self.server(id).persistent.era != era {
             return;
         }
@@ -75,12 +83,16 @@ impl World {
     /// The primary of this epoch tells its clients that all commits up to `lsn` have succeeded.
     pub(crate) fn acknowledge(&mut self, id: ServerId, epoch: Epoch, lsn: Lsn) {
         let prefix = self.data(id).prefix(lsn).expect("a primary confirms only its own WAL");
-        if epoch < self.discards.era_epoch && !self.is_deposed(id) {
+        if self.is_deposed(id) {
+            return;
+        }
+        let is_era_given_up = epoch < self.discards.era_epoch;
+        if is_era_given_up {
             // A quorum has had these commits before the era ended.
             return self.note_commit(id, epoch, lsn);
-        } else if self.is_deposed(id)
-            || self.checker.acknowledged.insert(epoch, prefix) == Some(prefix)
-        {
+        }
+        let previous = self.checker.acknowledged.insert(epoch, prefix);
+        if previous == Some(prefix) {
             return;
         }
         self.count(Event::Acknowledgement);
@@ -95,16 +107,19 @@ impl World {
         }
     }
 
+    /// A bad version is never stored as good, and is written only on the server that tries it.
     pub(crate) fn check_settings(&mut self, id: ServerId) {
-        let is_bad = |it| {
-            matches!(
-                self.settings_versions[&it].0,
-                SettingsEffect::ShutsOut | SettingsEffect::Unstartable
-            )
+        let is_bad = |version| {
+            let (effect, _) = self.settings_versions[&version];
+            matches!(effect, SettingsEffect::ShutsOut | SettingsEffect::Unstartable)
+        };
+        let is_tried_here = |version| {
+            let (_, tried_on) = self.settings_versions[&version];
+            tried_on == id
         };
         let written = self.server(id).written_settings;
         let stored = self.server(id).stored_settings;
-        if is_bad(stored.good) || (is_bad(written) && self.settings_versions[&written].1 != id) {
+        if is_bad(stored.good) || (is_bad(written) && !is_tried_here(written)) {
             let how = format!("server {id} has version {written}, and {stored:?}");
             self.violate(Property::NoBadSettings, &how);
         }
@@ -112,9 +127,10 @@ impl World {
 
     /// The program ends. After a refusal, the operator empties the data directory.
     pub(crate) fn check_exit(&mut self, id: ServerId, is_planned: bool, has_postgres: bool) {
-        let is_excused = (self.outcome.events.contains_key(&Event::Restore)
-            || self.generation_rank().0 > 0)
-            && !self.is_usable(id);
+        // A server may refuse a database that a replaced disk or a take-over has made unusable.
+        let (take_overs, _) = self.generation_rank();
+        let was_disk_replaced = self.outcome.events.contains_key(&Event::Restore);
+        let is_excused = (was_disk_replaced || take_overs > 0) && !self.is_usable(id);
         if has_postgres || !(is_planned || is_excused) {
             self.violate(Property::Progress, &format!("server {id} has ended"));
         }
@@ -157,7 +173,8 @@ impl World {
     /// A server that answers reads must show each acknowledged commit.
     pub(crate) fn check_read(&mut self, id: ServerId) {
         let mut acknowledged = self.checker.acknowledged.values();
-        let replayed = self.server(id).replayed.filter(|_| self.has_read_lease(id));
+        // A standby with a read lease must also have replayed the commits.
+        let replayed = if self.has_read_lease(id) { self.server(id).replayed } else { None };
         let lacks = |it: &&Prefix| {
             !self.data(id).contains(**it) || replayed.is_some_and(|lsn| lsn < it.end.lsn)
         };
@@ -181,7 +198,8 @@ impl World {
     pub(crate) fn check_read_index(&mut self, id: ServerId, covered: u64) {
         let count = usize::try_from(covered).expect("it was a length");
         let Some(&needed) = self.checker.history[..count].last() else { return };
-        if !self.data(id).contains(needed) || self.server(id).replayed < Some(needed.end.lsn) {
+        let has_replayed = self.server(id).replayed.is_some_and(|lsn| lsn >= needed.end.lsn);
+        if !self.data(id).contains(needed) || !has_replayed {
             let how = format!("the read index of server {id} lacks {:?}", needed.end);
             self.violate(Property::NoStaleRead, &how);
         }
@@ -196,16 +214,16 @@ impl World {
         let takes_part = |id: ServerId| {
             let server = self.server(id);
             let follows = Gate::Follow { primary, epoch };
+            // `replayed` is `None` on a server that offers no fresh reads.
+            let needs_read_lease =
+                id != primary && server.replayed.is_some() && !cluster.is_remote_standby(id);
             server.gate == if id == primary { Gate::Lead { epoch } } else { follows }
                 && self.is_usable(id)
                 && server.pool_leads_to == Some(epoch)
                 && server.limits.covers(self.server(primary).limits)
-                && (id == primary
-                    || server.replayed.is_none()
-                    || self.has_read_lease(id)
-                    || cluster.is_remote_standby(id))
-                && [server.written_settings, server.stored_settings.good]
-                    == [self.machine.settings.accepted; 2]
+                && (!needs_read_lease || self.has_read_lease(id))
+                && server.written_settings == self.machine.settings.accepted
+                && server.stored_settings.good == self.machine.settings.accepted
                 && self.data(id).all() == acknowledged
                 && cluster.members.contains_key(&id)
         };
@@ -224,6 +242,7 @@ impl World {
     pub(crate) fn needs_an_operator(&self, lost: Option<ServerId>) -> bool {
         let Some(cluster) = self.cluster() else { return false };
         let is_lost = |id: &&ServerId| Some(**id) == lost || !self.is_usable(**id);
+        // Each acknowledged commit is on the primary and on this number of standbys.
         match cluster.rule.standbys {
             0 => is_lost(&&cluster.primary),
             standbys => cluster.rule.voters.iter().filter(is_lost).count() > standbys,
