@@ -66,6 +66,7 @@ pub(super) struct Server {
     /// It answers the reads that began when this number of records was acknowledged.
     pub(super) read_index: usize,
     pub(super) is_checkpointed: bool,
+    /// What the supervisor has ordered and still waits for, such as a promotion or a rewind.
     pub(super) task: Option<Task>,
     /// The WAL as it was read too early, with a planted bug.
     pub(super) read_early: Option<WalHistory>,
@@ -80,6 +81,7 @@ impl Server {
         self.data.as_ref().map_or(&[], |data| &data.records)
     }
 
+    /// The system identifier of its database.
     pub(super) fn system(&self) -> Option<u64> {
         self.data.as_ref().map(|data| data.system)
     }
@@ -91,6 +93,9 @@ impl Server {
     pub(super) fn append(&mut self, timeline: Timeline, content: u64) {
         let data = self.data.as_mut().expect("PostgreSQL runs");
         data.append(timeline, content);
-        self.lost.take_if(|lost| data.contains(lost.tables));
+        // The loss is repaired once the WAL again has all records that the tables reflect.
+        if self.lost.is_some_and(|lost| data.contains(lost.tables)) {
+            self.lost = None;
+        }
     }
 }

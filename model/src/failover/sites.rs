@@ -49,6 +49,7 @@ impl World {
             self.apply(scope, Command::Register(id, member));
             let place = Place { site, ..Place::default() };
             self.apply(scope, Command::Site(SiteChange::Place(id, place)));
+            // This makes copies only of the servers at the second site.
             self.apply(scope, Command::Site(SiteChange::JoinAsCopy(id)));
         }
         self.ids().for_each(|id| self.act(scope, Action::Observe(id)));
@@ -63,14 +64,18 @@ impl World {
 
     /// The change of a Raft vote that the primary would make now.
     pub(super) fn next_vote(&self) -> Option<VoteChange> {
-        let cluster = self.cluster.as_ref().filter(|_| self.line.first_far > 0)?;
+        let has_sites = self.line.first_far > 0;
+        if !has_sites {
+            return None;
+        }
+        let cluster = self.cluster.as_ref()?;
         let node = |id| {
             let is_reached = self.line.connects(cluster.primary, id) && self.isolated != Some(id);
             RaftMember { id, has_vote: self.line.votes.contains(&id), is_reached }
         };
         let is_open = self.server(cluster.primary).lease_ms > 0;
-        votes::next_change(cluster, &Vec::from_iter(self.ids().map(node)))
-            .filter(|_| is_open && self.line.reaches_log(cluster.primary))
+        let change = votes::next_change(cluster, &Vec::from_iter(self.ids().map(node)))?;
+        (is_open && self.line.reaches_log(cluster.primary)).then_some(change)
     }
 
     /// Adds each action that happens without faults many times, so that a random walk prefers it.
@@ -89,17 +94,21 @@ impl World {
 
     /// The operator's commands and the line, each as often as its weight in a walk.
     pub(super) fn site_actions(&self, scope: &Scope, actions: &mut Vec<Action>) {
-        let Some(sites) = scope.sites.filter(|_| scope.is_walk) else { return };
+        let Some(sites) = scope.sites else { return };
+        if !scope.is_walk {
+            return;
+        }
         let (cluster, line) = (self.machine(), &self.line);
         let mut add = |possible: bool, weight: usize, action| {
-            let copies = weight * usize::from(possible);
-            actions.extend(std::iter::repeat_n(Action::Site(action), copies));
+            let repeats = weight * usize::from(possible);
+            actions.extend(std::iter::repeat_n(Action::Site(action), repeats));
         };
         let may_take_over = sites.takes_over && line.old.is_none();
+        // While a take-over is possible, the line is mostly cut. Otherwise it mostly works.
         let weight = if line.cut.is_some() == may_take_over { 4 } else { 30 };
         add(line.gone.is_empty(), weight, SiteAction::Line);
         add(cluster.sites.moving.is_some(), 4, SiteAction::Withdraw);
-        // The command that has led here has waited for the votes.
+        // The operator's previous command ends only when the Raft votes have settled.
         let is_settled = line.cut.is_none()
             && self.server(cluster.primary).lease_ms > 0
             && cluster.sites.moving.is_none()
@@ -112,7 +121,9 @@ impl World {
             add(may_take_over && is_apart, 20, SiteAction::TakeOver(id));
             add(line.gone.contains(&id), 3, SiteAction::Rejoin(id));
         }
-        if let Some(old) = line.old.as_ref().filter(|_| !line.gone.is_empty()) {
+        if let Some(old) = &line.old
+            && !line.gone.is_empty()
+        {
             let mut theirs = Vec::new();
             old.weighted_fair_actions(scope, &mut theirs);
             old.other_actions(scope, &mut theirs);
@@ -156,10 +167,13 @@ impl World {
     fn take_over(&mut self, scope: &Scope, own: ServerId) {
         let survivors = self.site_with(own);
         let has_leader = self.line.reaches_log(own);
-        let known = self.line.cut.as_deref().filter(|_| !has_leader).unwrap_or(self.machine());
+        let known = match self.line.cut.as_deref() {
+            Some(state_at_cut) if !has_leader => state_at_cut,
+            _ => self.machine(),
+        };
         let complete = |id: &ServerId| {
             let server = self.server(*id);
-            server.data.as_ref().filter(|_| server.contents == Some(Contents::Complete))
+            if server.contents == Some(Contents::Complete) { server.data.as_ref() } else { None }
         };
         let candidate = |id: &ServerId| {
             let Server { gate, task, .. } = self.server(*id);
@@ -170,16 +184,18 @@ impl World {
                 knows_primary: *gate != Gate::Closed || matches!(task, Some(Task::Promote(_))),
                 end: complete(id).map(|data| data.end()),
                 is_fit: true,
+                // Any Raft index above 0 means that the node answers.
                 applied: 1,
                 has_leader,
             }
         };
         let candidates = survivors.iter().map(|id| (*id, candidate(id))).collect();
         let Ok(plan) = take_over::plan(known, own, &candidates, 1) else { return };
-        // What the command has promised takes the place of all earlier commits.
+        // A take-over may lose commits. From now on, only the furthest survivor's WAL must last.
         let furthest = survivors.iter().filter_map(complete).max_by_key(|data| data.end());
         let acknowledged = furthest.expect("the plan has one").records.clone();
-        let (known, mut old) = (known.clone(), self.clone());
+        let known = known.clone();
+        let mut old = self.clone();
         self.cluster = Some(known);
         self.commands = Vec::new();
         self.handed_over = None;
@@ -198,13 +214,19 @@ impl World {
             }
             _ => {}
         }
-        if let Some(it) =
-            old.cluster.as_mut().filter(|_| scope.sites.is_some_and(|it| it.exceeds_gap))
+        // Pretend that the replaced site has had so many failovers that it has used up the gap.
+        if scope.sites.is_some_and(|it| it.exceeds_gap)
+            && let Some(it) = &mut old.cluster
         {
             it.timeline += TAKE_OVER_GAP + 1;
             it.epoch += u64::from(TAKE_OVER_GAP + 1);
             it.servers.clear();
         }
+        self.split_off(scope, old, survivors);
+    }
+
+    /// Restarts the survivors in this world, and leaves the other servers to the world `old`.
+    fn split_off(&mut self, scope: &Scope, mut old: World, survivors: BTreeSet<ServerId>) {
         for id in self.ids() {
             if survivors.contains(&id) {
                 old.remove(id);
@@ -219,6 +241,7 @@ impl World {
         self.show_old_data(scope);
     }
 
+    /// Takes a server out of this world. `line.gone` lists those that are in the other one.
     fn remove(&mut self, id: ServerId) -> Server {
         self.line.gone.insert(id);
         std::mem::take(self.server_mut(id))
@@ -227,11 +250,10 @@ impl World {
     /// Copies the replaced site's WAL into this world, so that the check of the timelines covers
     /// both. It does not if that site has exceeded the gap.
     fn show_old_data(&mut self, scope: &Scope) {
-        let Some(old) =
-            self.line.old.as_ref().filter(|_| scope.sites.is_some_and(|it| !it.exceeds_gap))
-        else {
+        let Some(old) = &self.line.old else { return };
+        if scope.sites.is_none_or(|it| it.exceeds_gap) {
             return;
-        };
+        }
         let pairs = (0..).zip(&mut self.servers).filter(|(id, _)| self.line.gone.contains(id));
         pairs.for_each(|(id, server)| server.data.clone_from(&old.server(id).data));
     }
@@ -281,6 +303,7 @@ impl World {
             return true;
         }
         let mut actions = Vec::new();
+        // A standby streams one record per round, so each record may need a further round.
         let records: usize = self.servers.iter().map(|server| server.records().len()).sum();
         (0..ROUNDS_MAX as usize + records).any(|round| {
             self.fair_actions(&mut actions);
@@ -298,14 +321,15 @@ impl World {
     fn needs_the_log(&self) -> bool {
         let Cluster { primary, epoch, ref rule, .. } = *self.machine();
         let follows = |id: &&ServerId| self.server(**id).gate == Gate::Follow { primary, epoch };
-        let is_whole = self.server(primary).gate == Gate::Lead { epoch }
+        let primary_has_quorum = self.server(primary).gate == Gate::Lead { epoch }
             && rule.voters.iter().filter(follows).count() >= rule.standbys;
         rule.voters.is_subset(&self.site_with(primary))
             && !self.line.reaches_log(primary)
-            && !is_whole
+            && !primary_has_quorum
     }
 
-    /// Rewinds that lose their source are further faults, as they are at a single site.
+    /// Whether more voters are cut off or incomplete than a failover can spare, and not by the cut
+    /// alone. A rewind that loses its source is a further fault, as it is at a single site.
     fn has_lost_too_many(&self) -> bool {
         let QuorumRule { voters, standbys } = &self.machine().rule;
         let is_unusable = |id| self.server(id).contents != Some(Contents::Complete);

@@ -33,7 +33,7 @@ pub(super) struct Scope {
     pub(super) voters: u64,
     /// Whether the model begins with empty disks instead of a running cluster.
     pub(super) from_empty: bool,
-    /// Whether it begins after two takeovers, whose primaries have different WAL.
+    /// Whether it begins after two failovers, whose primaries have different WAL.
     pub(super) begins_forked: bool,
     pub(super) budget: Budget,
     /// What the operator does, in this order.
@@ -51,7 +51,7 @@ pub(super) struct Scope {
     pub(super) is_walk: bool,
     /// Whether the operator releases the founder.
     pub(super) releases: bool,
-    /// The servers with fresh reads.
+    /// The standbys with fresh reads, which must show every acknowledged commit.
     pub(super) readers: Vec<ServerId>,
     /// Whether they use only read indexes.
     pub(super) declines_lease: bool,
@@ -66,6 +66,7 @@ pub(super) struct Budget {
     pub(super) commits: u8,
     pub(super) silences: u8,
     pub(super) restarts: u8,
+    /// Faults of a disk: it is set back, damaged, wiped or not mounted.
     pub(super) restores: u8,
 }
 
@@ -137,6 +138,7 @@ pub(super) struct EpochInfo {
     pub(super) acknowledged: Vec<Record>,
     /// What a standby has shown beyond that, if there are at most three voters or it is a fresh
     /// copy.
+    /// Every later primary must begin with these records.
     pub(super) shown: Vec<Record>,
 }
 
@@ -189,15 +191,25 @@ impl World {
             _ => self.line.reaches_log(sender(command)),
         });
         actions.extend(commands.cloned().map(Action::Apply));
-        actions.extend(self.next_vote().map(|_| Action::Site(SiteAction::Vote)));
+        if self.next_vote().is_some() {
+            actions.push(Action::Site(SiteAction::Vote));
+        }
         for (id, server) in (0..).zip(&self.servers) {
-            actions.extend(server.task.map(|_| Action::Finish(id)));
-            actions.extend(server.unmounted.iter().map(|_| Action::Mount(id)));
+            if server.task.is_some() {
+                actions.push(Action::Finish(id));
+            }
+            if server.unmounted.is_some() {
+                actions.push(Action::Mount(id));
+            }
             if !is_connected(id) {
                 continue;
             }
-            actions.extend(self.line.reaches_log(id).then_some(Action::Observe(id)));
-            actions.extend(server.broken_ms.map(|_| Action::Retry(id)));
+            if self.line.reaches_log(id) {
+                actions.push(Action::Observe(id));
+            }
+            if server.broken_ms.is_some() {
+                actions.push(Action::Retry(id));
+            }
             match server.gate {
                 Gate::Follow { primary, .. }
                     if is_connected(primary) && self.line.connects(id, primary) =>
@@ -205,10 +217,9 @@ impl World {
                     actions.push(Action::Stream(id));
                 }
                 Gate::Lead { .. } => {
-                    actions.extend(
-                        (self.stage() == Some(OperationStage::StopPrimary))
-                            .then_some(Action::StopForEra(id)),
-                    );
+                    if self.stage() == Some(OperationStage::StopPrimary) {
+                        actions.push(Action::StopForEra(id));
+                    }
                     let others = (0..self.servers.len() as u64).filter(|to| *to != id);
                     let others =
                         others.filter(|to| is_connected(*to) && self.line.connects(id, *to));
@@ -244,6 +255,7 @@ impl World {
                     add(scope.releases && epoch == Epoch(1), 1, Action::Release(id))
                 }
                 Gate::Follow { primary, epoch } => {
+                    // A primary must let its read leases expire before it says that it has stopped.
                     let may_resign = self.server(primary).granted_lease_ms == 0
                         || scope.bug == Some(PlantedBug::ResignedWithLoan);
                     add(
@@ -347,12 +359,14 @@ impl World {
             let server = self.server_mut(id);
             server.lease_ms = server.lease_ms.saturating_sub(ms);
             server.granted_lease_ms = server.granted_lease_ms.saturating_sub(ms);
+            // The cap keeps the number of states finite.
             server.broken_ms = server.broken_ms.map(|it| (it + ms).min(3 * FAILOVER_AFTER_MS));
             self.step(scope, id, Input::Elapsed(ms));
         }
     }
 
     fn commit(&mut self, scope: &Scope, id: ServerId) {
+        // Each commit gets a content of its own, so that diverged WAL differs.
         let content = FIRST_COMMIT + u64::from(scope.budget.commits - self.budget.commits);
         self.budget.commits -= 1;
         let server = self.server_mut(id);
@@ -364,6 +378,7 @@ impl World {
     pub(super) fn acknowledge(&mut self, id: ServerId, lsn: Lsn) {
         let server = self.server(id);
         let Gate::Lead { epoch } = server.gate else { panic!("server {id} is not the primary") };
+        // In the model, an LSN is a number of records.
         let records: Vec<Record> = (0..lsn.0).zip(server.records()).map(|(_, it)| *it).collect();
         let acknowledged = &mut self.epochs.entry(epoch).or_default().acknowledged;
         if records.len() > acknowledged.len() {
@@ -377,7 +392,8 @@ impl World {
         all.max_by_key(|records| records.len()).unwrap_or_default()
     }
 
-    /// Clients read all that an open standby has.
+    /// Records in `shown` the unacknowledged WAL that clients can read on this standby. Only a
+    /// voter among at most three servers, or a copy with fresh reads, promises that it will last.
     pub(super) fn note_shown(&mut self, scope: &Scope, id: ServerId) {
         let server = self.server(id);
         let Gate::Follow { epoch, .. } = server.gate else { return };
@@ -404,7 +420,8 @@ impl World {
         let next = source.and_then(|data| data.after(end).first().copied());
         let may_send =
             self.server(primary).supervisor.iter().all(|it| it.may_send(id, end.lsn + 1));
-        let next = next.filter(|_| may_send || scope.bug == Some(PlantedBug::CopyAhead));
+        let is_sent = may_send || scope.bug == Some(PlantedBug::CopyAhead);
+        let next = if is_sent { next } else { None };
         if let Some(record) = next {
             self.server_mut(id).append(record.timeline, record.content);
         }
@@ -437,12 +454,15 @@ impl World {
             (&mut command, &mut before)
         {
             match (scope.bug, statement) {
+                // A ticket lets the machine refuse a late statement. This makes each look new.
                 (Some(PlantedBug::TicketIgnored), _) => {
                     ticket.number = cluster.ticket(*from).number
                 }
+                // A server leaves a lost primary by stating its LSN. This reverses their order.
                 (Some(PlantedBug::SecondBest), Statement::Leave(left)) => {
                     left.position.lsn = Lsn::MAX - left.position.lsn.0;
                 }
+                // If commits seem to be on one more standby, one voter fewer must leave.
                 (Some(PlantedBug::TooFewLeft), Statement::Leave(_)) => extra_standbys = 1,
                 _ => {}
             }
@@ -472,12 +492,15 @@ impl World {
     fn observe(&mut self, scope: &Scope, id: ServerId) {
         let fetched = self.server_mut(id).fetched.take();
         let Some(mut cluster) = fetched.or_else(|| self.cluster.clone()) else { return };
+        // With this bug, a primary takes the timeline after its own, not the assigned one.
         if scope.bug == Some(PlantedBug::OwnTimeline) && cluster.primary == id {
             let server = self.server(id);
             let is_promoted = matches!(server.gate, Gate::Lead { .. });
             cluster.timeline = server.wal().end().timeline + u32::from(!is_promoted);
         }
-        cluster.eras.operation.take_if(|_| scope.bug == Some(PlantedBug::FounderOpensAlone));
+        if scope.bug == Some(PlantedBug::FounderOpensAlone) {
+            cluster.eras.operation = None;
+        }
         self.step(scope, id, Input::Observed(cluster));
     }
 }

@@ -14,16 +14,20 @@ fn founding(timeline: Timeline, failover_after_ms: u32) -> Command {
     Command::Found { founder: 1, run: 10, system: 7, timeline, wanted_voters, failover_after_ms }
 }
 
+/// Sends a server's statement with its current ticket, by which the machine tells it from late
+/// ones.
 fn state(cluster: &Cluster, from: ServerId, statement: Statement) -> Result<Cluster, Refusal> {
     decide(Some(cluster.clone()), Command::State { from, ticket: cluster.ticket(from), statement })
 }
 
-/// Server 1 is the primary, on timeline 2.
+/// Server 1 is the primary of epoch 1, on timeline 2. A commit needs it and `standbys` others, so
+/// `voters - standbys` must leave for an appointment, which begins the next epoch.
 fn cluster(voters: u64, standbys: usize) -> Cluster {
     let rule = QuorumRule { voters: (1..=voters).collect(), standbys };
     state(&decide(None, founding(Timeline(1), 2_000)).unwrap(), 1, Statement::Quorum(rule)).unwrap()
 }
 
+/// The LSN also serves as the `run` (the id of a server's start), which an appointment repeats.
 fn leave(timeline: u32, lsn: u64, fitness: Fitness) -> Statement {
     Statement::Leave(LeaveReport {
         position: Position { timeline: Timeline(timeline), lsn: Lsn(lsn) },
@@ -100,6 +104,7 @@ fn only_a_voter_that_has_left_with_data_can_be_forced() {
     };
     assert_eq!(force(leave(2, 5, Blank), 2).unwrap().primary, 2);
     assert_eq!(force(Statement::Follow, 2), Err(Refusal::CannotBeForced(2)));
+    // Position 0 means that the server has no data.
     assert_eq!(force(leave(0, 0, Blank), 2), Err(Refusal::CannotBeForced(2)));
     assert_eq!(force(leave(2, 5, Fit), 4), Err(Refusal::CannotBeForced(4)));
 }
@@ -124,6 +129,7 @@ fn impossible_commands_are_refused() {
     assert_eq!(state(&three, 2, quorum(&[1, 2], 1)), Err(Refusal::Rule(2)));
     assert_eq!(state(&three, 1, quorum(&[2, 3], 1)), Err(Refusal::Rule(1)));
     assert_eq!(state(&three, 1, quorum(&[1, 2], 2)), Err(Refusal::Rule(1)));
+    // The limits are 7 voters and 64 servers.
     let grown = (4..=8).try_fold(three.clone(), |it, id| decide(Some(it), Command::MakeVoter(id)));
     assert_eq!(grown, Err(Refusal::TooManyVoters(8)));
     let crowded = (2..=65).try_fold(three, |it, id| state(&it, id, Statement::Follow));
@@ -141,10 +147,10 @@ fn register(id: ServerId, failover_after_ms: u32) -> Command {
 #[test]
 fn the_successor_wins_a_tie_in_one_epoch() {
     let switch = |epoch, to| Command::Switch { epoch, to: Some(to) };
-    let wished =
+    let switching =
         after(cluster(3, 1), [Command::Prefer(Some(2)), switch(Epoch(1), 3), register(3, 5_000)]);
-    assert_eq!(appointed(wished.clone(), &[(3, 2, 4, Fit), (2, 2, 5, Fit)]), Some(2));
-    let next = state(&state(&wished, 2, leave(2, 5, Fit)).unwrap(), 3, leave(2, 5, Fit)).unwrap();
+    assert_eq!(appointed(switching.clone(), &[(3, 2, 4, Fit), (2, 2, 5, Fit)]), Some(2));
+    let next = state(&state(&switching, 2, leave(2, 5, Fit)).unwrap(), 3, leave(2, 5, Fit)).unwrap();
     assert_eq!((next.primary, next.successor, next.failover_after_ms), (3, None, 5_000));
     assert_eq!(decide(Some(next), switch(Epoch(1), 2)), Err(Refusal::PrimaryChanged));
     for other in [1, 4] {
@@ -171,22 +177,27 @@ fn other_machines_cannot_send_commands() {
     host.init(b"").unwrap();
     let found = Encoding::Compact.encode(&founding(Timeline(1), 2_000));
     host.set_principal("sys:machine/mine");
+    // 113 is the code of `Refusal::FromMachine`.
     assert_eq!(host.apply(1, &found).unwrap_err().code, 113);
     host.set_principal("pgraft run");
     host.apply(2, &found).unwrap();
 }
 
+/// Server 1 was appointed for timeline 2, but its WAL still ends on timeline 1.
 #[test]
 fn a_server_whose_promotion_has_failed_loses_the_tie() {
     let preferring = after(cluster(3, 1), [Command::Prefer(Some(1))]);
     assert_eq!(appointed(preferring, &[(1, 1, 5, Fit), (3, 1, 5, Fit)]), Some(3));
 }
 
+/// An era is one database of the cluster. A restore leads from era 0 to a new one, and an undo
+/// back. Each passes through stages, needs the primary to stop, and ends when it passes `Open`.
 #[test]
 fn an_undo_can_be_taken_back_only_while_it_runs() {
     let step =
         |it: Cluster, step| decide(Some(it.clone()), Command::Era(it.eras.last_operation, step));
     let begin = |it: Cluster, kind| {
+        // The operator's commands skip one number, which is reserved for take-overs.
         let (era, present) = (
             EraInfo { number: it.eras.last_operation + 2, ..EraInfo::default() },
             it.eras.current.clone(),
@@ -209,6 +220,7 @@ fn an_undo_can_be_taken_back_only_while_it_runs() {
 
     let undone = undo(restored.clone()).unwrap();
     assert_eq!((undone.eras.current.number, undone.rule.standbys), (Era(0), 1));
+    // A second undo is refused once the first has ended. Before that, it returns to the restore.
     assert_eq!(undo(pass(undone.clone(), OperationStage::Open)), Err(Refusal::Busy));
     let back = pass(undo(undone).unwrap(), OperationStage::Open);
     assert_eq!(back.rule, restored.rule);
@@ -230,36 +242,37 @@ fn move_to(cluster: &Cluster, successor: ServerId) -> Result<Cluster, Refusal> {
     decide(Some(cluster.clone()), Command::Site(SiteChange::Move { epoch, successor, voters }))
 }
 
-/// The primary states the rule of the wanted voters.
-fn obey(cluster: &Cluster) -> Cluster {
+/// The primary makes the voters that the operator wants the ones that count for commits.
+fn adopt_voters(cluster: &Cluster) -> Cluster {
     let rule = QuorumRule::majority(cluster.wanted_voters.clone());
     state(cluster, cluster.primary, Statement::Quorum(rule)).unwrap()
 }
 
-/// These servers leave, each with its position.
+/// These servers leave, each at its LSN. If they are enough, the furthest becomes the primary.
 fn elect(cluster: Cluster, leaves: &[(ServerId, u64)]) -> Cluster {
     leaves.iter().fold(cluster, |it, (id, lsn)| state(&it, *id, leave(2, *lsn, Fit)).unwrap())
 }
 
 #[test]
 fn a_tie_goes_to_the_site_of_the_primary() {
-    let stretched = obey(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
+    let stretched = adopt_voters(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
     let west = elect(stretched, &[(2, 5), (3, 5), (6, 6)]);
     assert_eq!(elect(west, &[(2, 7), (3, 7), (5, 7)]).primary, 5);
 }
 
 #[test]
 fn a_move_there_and_back_keeps_the_copies_and_the_delays() {
-    let home = obey(&after(two_sites(), [Command::MakeCopy(3), Command::Delay(6, 1_000)]));
-    let asked = obey(&move_to(&home, 4).unwrap());
+    let home = adopt_voters(&after(two_sites(), [Command::MakeCopy(3), Command::Delay(6, 1_000)]));
+    let asked = adopt_voters(&move_to(&home, 4).unwrap());
+    // During a move, only the successor joins the voters, and no role may change.
     assert_eq!(asked.rule.voters, [1, 2, 4].into());
     for command in [Command::MakeVoter(5), Command::MakeCopy(2), Command::Delay(5, 1)] {
         assert_eq!(decide(Some(asked.clone()), command), Err(Refusal::Busy));
     }
-    let west = obey(&elect(asked, &[(2, 5), (4, 5)]));
+    let west = adopt_voters(&elect(asked, &[(2, 5), (4, 5)]));
     assert_eq!((west.primary, &west.rule.voters, &west.sites.moving), (4, &[4, 5].into(), &None));
     assert_eq!(move_to(&west, 3), Err(Refusal::Successor(3)));
-    let back = obey(&elect(obey(&move_to(&west, 2).unwrap()), &[(5, 6), (2, 6)]));
+    let back = adopt_voters(&elect(adopt_voters(&move_to(&west, 2).unwrap()), &[(5, 6), (2, 6)]));
     assert_eq!((back.primary, back.rule, back.copies), (2, home.rule, home.copies));
     let change = SiteChange::Move { epoch: west.epoch, successor: 6, voters: [6].into() };
     assert_eq!(decide(Some(west), Command::Site(change)), Err(Refusal::IsDelayed(6)));
@@ -268,9 +281,10 @@ fn a_move_there_and_back_keeps_the_copies_and_the_delays() {
 #[test]
 fn the_wanted_voters_are_at_the_site_of_the_primary_however_a_move_ends() {
     let (east, west) = (two_sites().wanted_voters, two_sites().copies);
-    let asked = obey(&move_to(&two_sites(), 4).unwrap());
+    let asked = adopt_voters(&move_to(&two_sites(), 4).unwrap());
     let withdrawn = after(asked.clone(), [Command::Switch { epoch: Epoch(1), to: None }]);
     let switched = elect(asked.clone(), &[(2, 5), (4, 5)]);
+    // A failover leads back to the east before server 4 has completed the move.
     let failed = elect(switched.clone(), &[(2, 6), (3, 6)]);
     for (cluster, expected) in [
         (elect(asked, &[(4, 5), (2, 6)]), &east),
@@ -281,18 +295,19 @@ fn the_wanted_voters_are_at_the_site_of_the_primary_however_a_move_ends() {
         (switched.clone(), &west),
     ] {
         assert_eq!(&cluster.wanted_voters, expected);
-        assert!(expected.contains(&cluster.primary) && obey(&cluster).sites.moving.is_none());
+        assert!(expected.contains(&cluster.primary) && adopt_voters(&cluster).sites.moving.is_none());
     }
+    // After the switch, a change of a role ends the move.
     let overruled = after(switched, [Command::MakeCopy(6)]);
     assert_eq!((overruled.wanted_voters, overruled.sites.moving), ([4, 5].into(), None));
 }
 
 #[test]
 fn a_failover_to_a_voter_at_the_other_site_resumes_no_failed_move() {
-    let stretched = obey(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
+    let stretched = adopt_voters(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
     for successor in [4, 5] {
         let asked = move_to(&stretched, successor).unwrap();
-        let withdrawn = obey(&after(asked, [Command::Switch { epoch: Epoch(1), to: None }]));
+        let withdrawn = adopt_voters(&after(asked, [Command::Switch { epoch: Epoch(1), to: None }]));
         let later = elect(withdrawn, &[(2, 5), (3, 5), (5, 6)]);
         assert_eq!((later.primary, &later.wanted_voters), (5, &stretched.wanted_voters));
     }
@@ -300,15 +315,16 @@ fn a_failover_to_a_voter_at_the_other_site_resumes_no_failed_move() {
 
 #[test]
 fn a_server_that_enlists_during_a_move_neither_stays_a_copy_nor_holds_the_move_up() {
-    let asked = obey(&move_to(&two_sites(), 4).unwrap());
+    let asked = adopt_voters(&move_to(&two_sites(), 4).unwrap());
     let enlist = || [register(7, 2_000), Command::Enlist(7)];
     let withdrawn =
         after(after(asked.clone(), enlist()), [Command::Switch { epoch: Epoch(1), to: None }]);
     assert_eq!(after(withdrawn, enlist()).wanted_voters, [1, 2, 3, 7].into());
-    let west = obey(&after(elect(asked, &[(2, 5), (4, 5)]), enlist()));
+    let west = adopt_voters(&after(elect(asked, &[(2, 5), (4, 5)]), enlist()));
     assert_eq!((west.rule.voters, west.sites.moving), ((4..=7).collect(), None));
 }
 
+/// The west takes over, and skips 100 timelines. Server 5 has the most WAL.
 fn take_over(id: u64) -> Command {
     let take_overs = vec![TakeOver {
         id,
@@ -327,12 +343,14 @@ fn no_primary_after_a_take_over_lacks_wal_of_the_furthest_copy() {
     let begun = after(move_to(&two_sites(), 4).unwrap(), [take_over(9)]);
     assert_eq!((&begun.copies, &begun.sites.moving), (&[1, 2, 3].into(), &None));
     let waiting = elect(begun, &[(4, 5), (6, 5)]);
+    // Neither a repeated take-over nor an earlier rival changes anything.
     assert_eq!(after(waiting.clone(), [take_over(9), take_over(8)]), waiting);
     assert_eq!(state(&waiting, 5, leave(2, 6, Unfit)).unwrap().epoch, waiting.epoch);
     let first = elect(waiting, &[(5, 6)]);
     assert!(first.primary == 5 && first.timeline > Timeline(102) && first.sites.replaced.is_none());
+    // Until server 5 has stated a new quorum rule, the other two cannot replace it.
     assert_eq!(elect(first.clone(), &[(4, 5), (6, 5)]).epoch, first.epoch);
-    assert_eq!(elect(obey(&first), &[(4, 6), (6, 6)]).primary, 4);
+    assert_eq!(elect(adopt_voters(&first), &[(4, 6), (6, 6)]).primary, 4);
 }
 
 #[test]
@@ -352,6 +370,8 @@ fn an_older_fork_needs_two_servers_that_agree() {
         (QuorumRule::majority([0, 1, 2].into()), [0, 1, 2].map(|id| (id, member.clone())));
     let cluster = Cluster { rule, members: members.into(), ..decide(None, found).unwrap() };
     let at = |lsn| Position { timeline: Timeline(1), lsn: Lsn(lsn) };
+    // A claim is a server and the LSN at which it says that the timeline has forked. Server 0 is
+    // the primary of timeline 9, so its word suffices for that one. An agreed fork is final.
     for (timeline, claims, known) in [
         (9, &[(0, 5)][..], Some(5)),
         (9, &[(1, 5)], None),

@@ -5,6 +5,11 @@
 use pgraft_failover::*;
 use pgraft_sdk::native::Host;
 
+/// The error code of `Refusal::Busy`.
+const BUSY: u32 = 114;
+/// The error code of `Refusal::TooLarge`.
+const TOO_LARGE: u32 = 115;
+
 /// The failover state machine in the SDK's test host.
 struct Machine(Host<Failover>);
 
@@ -31,6 +36,13 @@ impl Machine {
         self.ask(Query::State)
     }
 
+    fn settings(&mut self) -> SettingsState {
+        let (_, settings) = self.state();
+        settings
+    }
+
+    /// Begins a trial on server 2, with server 3 as the next tester. `after` must be the number of
+    /// the last task. The new task and its version of the settings get the next number.
     fn propose(&mut self, after: u64, value: &str) -> Result<(), u32> {
         let (settings, testers) = ([("a".to_owned(), value.to_owned())].into(), vec![2, 3]);
         self.send(&Command::Order(SettingsCommand::Propose {
@@ -44,7 +56,7 @@ impl Machine {
     /// Ends a task, and returns the versions that the servers 1 to 3 must then use.
     fn finish(&mut self, job: u64, server: u64, verdict: TaskResult) -> [u64; 3] {
         self.send(&Command::Order(SettingsCommand::Finish { job, server, verdict })).unwrap();
-        [1, 2, 3].map(|id| self.state().1.version_for(id))
+        [1, 2, 3].map(|id| self.settings().version_for(id))
     }
 
     /// Restarts the only voter, so that it is appointed again.
@@ -60,18 +72,22 @@ impl Machine {
 #[test]
 fn one_job_runs_at_a_time_and_only_its_server_ends_it() {
     let mut machine = Machine::founded();
-    assert_eq!(machine.propose(0, &"x".repeat(SETTINGS_BYTES_MAX)), Err(115));
+    assert_eq!(machine.propose(0, &"x".repeat(SETTINGS_BYTES_MAX)), Err(TOO_LARGE));
     machine.propose(0, "first").unwrap();
     assert_eq!(
         machine.send(&Command::Order(SettingsCommand::Restart { after: 1, server: 3 })),
-        Err(114)
+        Err(BUSY)
     );
+    // It is server 2's turn, so the result of server 3 is ignored.
     assert_eq!(machine.finish(1, 3, TaskResult::Good), [0, 1, 0]);
+    // Server 2 overrides the setting locally, so the trial passes on to server 3.
     assert_eq!(machine.finish(1, 2, TaskResult::Overruled), [0, 1, 1]);
     assert_eq!(machine.finish(1, 3, TaskResult::Good), [1, 1, 1]);
-    assert_eq!(machine.propose(0, "made without knowing the first"), Err(114));
+    assert_eq!(machine.propose(0, "made without knowing the first"), Err(BUSY));
     machine.propose(1, "second").unwrap();
+    // A late result of task 1 does not end task 2.
     assert_eq!(machine.finish(1, 2, TaskResult::Good), [1, 2, 1]);
+    // A new appointment rejects the version on trial.
     machine.appoint();
     assert_eq!(machine.finish(2, 2, TaskResult::Good), [1, 1, 1]);
     assert!(
@@ -105,12 +121,13 @@ fn the_histories_have_limits_but_keep_the_accepted_version() {
     machine.propose(0, "good").unwrap();
     machine.finish(1, 2, TaskResult::Good);
     for _ in 0..2 * APPOINTMENTS_MAX {
-        let after = machine.state().1.task_number;
+        let after = machine.settings().task_number;
         machine.propose(after, "taken back").unwrap();
         machine.appoint();
     }
     assert_eq!(machine.ask::<SettingsVersion>(Query::Version(1)).settings["a"], "good");
     assert_eq!(machine.ask::<Vec<Appointment>>(Query::History).len() as u64, APPOINTMENTS_MAX);
+    // The machine has 6 rows besides the two limited histories.
     assert_eq!(machine.0.rows().len() as u64, 6 + VERSIONS_MAX + APPOINTMENTS_MAX);
 }
 

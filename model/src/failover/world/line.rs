@@ -17,7 +17,7 @@ pub(in crate::failover) struct Sites {
     pub(in crate::failover) exceeds_gap: bool,
     /// Whether faults are so rare that a walk completes several moves.
     pub(in crate::failover) is_calm: bool,
-    /// Whether the model begins with a cut line, and a commit that the copies lack.
+    /// Whether the model begins with a cut line, and a commit that the second site lacks.
     pub(in crate::failover) begins_cut: bool,
 }
 
@@ -64,6 +64,7 @@ pub(in crate::failover) struct Line {
 }
 
 impl Line {
+    /// Whether the server is at the second site. Without sites, this holds for all servers.
     pub(in crate::failover) fn is_far(&self, id: ServerId) -> bool {
         id >= self.first_far
     }
@@ -80,6 +81,7 @@ impl Line {
         2 * near.count() > self.votes.len()
     }
 
+    /// Whether the server can read and write the Raft log of this world.
     pub(in crate::failover) fn reaches_log(&self, id: ServerId) -> bool {
         !self.gone.contains(&id) && (self.cut.is_none() || self.has_majority(id))
     }

@@ -24,11 +24,14 @@ type Record = (Timeline, u64);
 struct World {
     bug: Option<PlantedBug>,
     now_ms: u64,
+    /// Where each earlier timeline of the primary ends.
     history: Vec<Position>,
     primary: Vec<Record>,
+    /// What the standby has received. The schedule *releases* it for replay after the delay.
     stored: Vec<Record>,
     replayed: Vec<Record>,
     is_held: bool,
+    /// The standby's schedule, of which `disk` is the last saved state.
     memory: DelaySchedule,
     disk: DelaySchedule,
 }
@@ -47,11 +50,14 @@ impl World {
     }
 
     fn pass(&mut self, ms: u64) {
-        (self.now_ms, self.memory.clock_ms) = (self.now_ms + ms, self.memory.clock_ms + ms);
+        self.now_ms += ms;
+        self.memory.clock_ms += ms;
     }
 
     fn receive(&mut self) -> Result<(), DelayConflict> {
         let (wal, arrivals) = (self.wal(), self.memory.arrivals.clone());
+        // `follow` gives up the stored WAL after a fork. Its closure says whether a whole record is
+        // stored at a position.
         self.memory.follow(&wal, |_| true)?;
         if self.bug == Some(PlantedBug::OldArrivals) {
             self.memory.arrivals = arrivals;
@@ -64,10 +70,14 @@ impl World {
 
     /// Stores the schedule, and replays the released WAL. Returns the guarantee that is broken.
     fn save_and_replay(&mut self) -> Result<(), &'static str> {
-        self.memory.released = self.memory.due_release().map_or(self.memory.released, |it| it.0);
+        if let Some((lsn, _)) = self.memory.due_release() {
+            self.memory.released = lsn;
+        }
         if self.memory.must_replace(&self.disk) {
             self.disk = self.memory.clone();
-            self.disk.hold.take_if(|_| self.bug == Some(PlantedBug::HoldNotStored));
+            if self.bug == Some(PlantedBug::HoldNotStored) {
+                self.disk.hold = None;
+            }
         }
         let released = self.stored.get(..self.disk.released.0 as usize).ok_or("WAL is missing")?;
         let new = released.strip_prefix(&self.replayed[..]).ok_or("replayed WAL is replaced")?;
@@ -91,8 +101,8 @@ impl World {
             // A failover begins a new timeline, and can lose the last records.
             19 => {
                 // A fork before the replay ends the work of the server, so it is rare.
-                let (wal, least) =
-                    (self.wal(), if size < 900 { self.memory.released } else { Lsn(1) });
+                let wal = self.wal();
+                let least = if size < 900 { self.memory.released } else { Lsn(1) };
                 let lsn = wal.end().lsn.saturating_sub(size % 4).max(least).min(wal.end().lsn);
                 if lsn > self.history.last().map_or(Lsn::INVALID, |it| it.lsn) {
                     self.primary.truncate(lsn.0 as usize);
@@ -128,18 +138,18 @@ fn run(seed: u64, bug: Option<PlantedBug>) -> Result<bool, &'static str> {
     world.act(22, 999);
     if let Err(conflict) = world.receive() {
         let has_forked = !world.primary.starts_with(&world.replayed);
-        return (has_forked && matches!(conflict, DelayConflict::Replayed(_)))
-            .then_some(false)
-            .ok_or("the primary is refused");
+        let is_justified = has_forked && matches!(conflict, DelayConflict::Replayed(_));
+        return if is_justified { Ok(false) } else { Err("the primary is refused") };
     }
     world.pass(world.memory.delay_ms);
     world.save_and_replay()?;
-    (world.replayed == world.primary).then_some(true).ok_or("old WAL is not replayed")
+    if world.replayed == world.primary { Ok(true) } else { Err("old WAL is not replayed") }
 }
 
 #[test]
 fn nothing_young_is_replayed_and_all_old_wal_is() {
     let ends = (0..500).map(|seed| run(seed, None).unwrap_or_else(|why| panic!("{seed}: {why}")));
+    // Both ends must occur: many runs catch up, and some have replayed beyond a fork.
     assert!((100..500).contains(&ends.filter(|has_caught_up| *has_caught_up).count()));
 }
 
@@ -167,7 +177,10 @@ fn neither_a_former_primary_nor_a_fork_takes_records_from_a_held_server() {
         DelaySchedule { delay_ms: 1, hold: Some(Lsn::INVALID), ..DelaySchedule::default() };
     schedule.begin(wal(&[(1, 5)]), 0);
     schedule.on_stored(&wal(&[(1, 7), (2, 9)]), Lsn(9));
+    // A former primary is still on timeline 1.
     assert_eq!(schedule.follow(&wal(&[(1, 8)]), |_| false), Err(DelayConflict::Outdated));
+    // Timeline 3 forks at 8, and the standby has stored up to 9. The hold forbids giving that up if
+    // it is a whole record (`true`), but not if it is only a part of one.
     let forked = wal(&[(1, 7), (2, 8), (3, 20)]);
     assert_eq!(schedule.follow(&forked, |_| true), Err(DelayConflict::Held(Lsn(8))));
     assert_eq!(schedule.follow(&forked, |_| false).map(|()| schedule.end().lsn), Ok(Lsn(8)));

@@ -51,8 +51,11 @@ fn send_until_job(
     let mut events = vec![event];
     while let Some(event) = events.pop() {
         let orders = keeper.step(0, event);
-        events.extend(orders.store.map(|_| Event::StateStored(Ok(()))));
+        if orders.store.is_some() {
+            events.push(Event::StateStored(Ok(())));
+        }
         let Some((id, job)) = orders.begin else { continue };
+        // The expected marker makes the keeper recognize the data directory as its own.
         let marker = Some(keeper.persistent_state().marker);
         let outcome = match job {
             Job::InspectPgdata => JobOutcome::Inspected(InspectedDirectory::Found(
@@ -102,6 +105,7 @@ fn first_cluster() -> Cluster {
     }
 }
 
+/// Shows the keeper a state of the machine. The epoch serves as its Raft index, as both only grow.
 fn cluster_event(cluster: Cluster) -> Event {
     Event::Observed(Observation::ClusterState {
         index: cluster.epoch.0,
@@ -110,11 +114,13 @@ fn cluster_event(cluster: Cluster) -> Event {
     })
 }
 
+/// The standby has a *copy command*, which fills the data directory from an existing backup.
 fn start_standby(state: PersistentState) -> Keeper {
     let setup = KeeperSetup { has_copy_command: true, ..KeeperSetup::default() };
     let mut keeper = Keeper::new(setup, state, Default::default(), 0);
     send(&mut keeper, cluster_event(first_cluster()));
     send(&mut keeper, Event::Observed(Observation::Joined(1)));
+    // The gate is the replication proxy, and leads only on a primary.
     assert!(!keeper.gate_leads());
     keeper
 }
@@ -157,6 +163,7 @@ fn a_new_process_opens_only_when_it_knows_that_it_has_no_new_defect() {
         let state = PersistentState { primary_defect_mask: 1 << 3, ..PersistentState::default() };
         let keeper = &mut start_primary(state);
         send(keeper, Event::Tick);
+        // Until its check is done, it stays closed, ready to hand over to a server without defects.
         assert!(keeper.passes_appointment_on() && keeper.is_intact().is_none());
         let has_checked_all = true;
         let check =
@@ -167,6 +174,7 @@ fn a_new_process_opens_only_when_it_knows_that_it_has_no_new_defect() {
     }
 }
 
+/// A server that was the primary can have commits that no other has, so its files are kept.
 #[test]
 fn a_new_copy_is_deleted_only_if_it_was_never_the_primary() {
     for (is_forced, expected) in [(false, Clearing::Remove), (true, Clearing::MoveAside)] {
@@ -181,6 +189,7 @@ fn a_new_copy_is_deleted_only_if_it_was_never_the_primary() {
     }
 }
 
+/// `catches_up` in the status means that the standby lacks WAL, or awaits a `reinit`.
 #[test]
 fn a_voter_that_has_caught_up_stops_counting_when_it_falls_behind() {
     let keeper = &mut start_standby(PersistentState::default());
@@ -206,6 +215,8 @@ fn a_standby_stops_counting_as_soon_as_it_accepts_a_reinit() {
     assert!(keeper.status(ServerStatus::default()).wal.catches_up);
 }
 
+/// A kept era is a database from before a restore or an upgrade. The copy command could deliver
+/// that one, so the base backup must come from server 0.
 #[test]
 fn no_backup_fills_a_server_while_a_former_database_is_kept() {
     for (kept, expected) in [(None, Job::RunCopyCommand), (Some(Era(7)), Job::BaseBackup(0))] {
@@ -234,6 +245,7 @@ fn a_failed_copy_command_is_not_repeated_because_the_old_files_have_caught_up() 
         send_until_job(keeper, Event::Requested(KeeperRequest::Reinit), is_copy).unwrap();
     assert_eq!(job, Job::RunCopyCommand);
     let failure = Event::JobDone(id, JobOutcome::Failed("there is no backup".to_owned()));
+    // The old files are put back, and catch up while the next attempt checks the free space.
     let (id, _) = send_until_job(keeper, failure, |job| matches!(job, Job::CheckSpace(_))).unwrap();
     catch_up(keeper);
     assert_eq!(
@@ -249,6 +261,7 @@ fn only_a_command_replaces_a_delayed_standby_whatever_the_machine_says() {
         send(keeper, Event::Observed(Observation::StoredDelay(delay_ms)));
         send(keeper, cluster_event(Cluster { epoch: Epoch(3), ..first_cluster() }));
         let wal = WalHistory(vec![
+            // The primary has forked at 4, before this server's end at 5.
             Position { lsn: Lsn(4), ..WAL_END },
             Position { timeline: Timeline(2), lsn: Lsn(9) },
         ]);
@@ -268,6 +281,7 @@ fn only_a_command_replaces_a_delayed_standby_whatever_the_machine_says() {
     }
 }
 
+/// A release takes the primary out of pgraft's control.
 #[test]
 fn a_refused_release_does_not_advise_to_wait_for_a_delayed_standby() {
     for (delay_ms, advice) in [(None, "wait until"), (Some(9), "role late copy --delay 0")] {
@@ -294,6 +308,7 @@ fn a_refused_release_does_not_advise_to_wait_for_a_delayed_standby() {
 #[test]
 fn the_primary_believes_no_position_that_it_has_not_sent() {
     let keeper = &mut start_primary(PersistentState::default());
+    // The WAL ends at 6 after the promotion, so no standby can have flushed 7.
     for (lsn, commit_lsn) in [(Lsn(7), Lsn(0)), (Lsn(6), Lsn(6))] {
         send(keeper, Event::Protocol(Input::Flushed(0, Position { timeline: Timeline(2), lsn })));
         assert_eq!(keeper.commit_lsn(), commit_lsn);
@@ -304,6 +319,8 @@ fn the_primary_believes_no_position_that_it_has_not_sent() {
 fn idle_sessions_end_only_on_a_primary_that_may_have_been_replaced() {
     let own_timeline = first_cluster().timeline;
     // The pause of the process, the voter's timeline in the first 3 s, and the end of the sessions.
+    // Sessions of a primary without a lease outlast the earliest possible failover by 5 s, plus one
+    // or two ticks. A voter on the same timeline shows that none has happened yet.
     let cases = [
         (0, None, 5_200),
         (0, Some(own_timeline + 1), 5_200),
@@ -315,7 +332,9 @@ fn idle_sessions_end_only_on_a_primary_that_may_have_been_replaced() {
         assert_eq!(keeper.voters_to_ask(), [0]);
         let end_ms = (100..9_000).step_by(100).find(|ms| {
             _ = keeper.step(pause_ms + ms, Event::Tick);
-            if let Some(timeline) = timeline.filter(|_| *ms <= 3_000) {
+            if let Some(timeline) = timeline
+                && *ms <= 3_000
+            {
                 let answer = Observation::OnTimeline { server: 0, timeline };
                 _ = keeper.step(pause_ms + ms, Event::Observed(answer));
             }
@@ -330,7 +349,7 @@ fn a_stalled_primary_falls_silent_only_for_a_standby_that_can_write() {
     let slow_disk = PostgresEvent::AwaitsDisk(Probe::WalDisk);
     let hung_postmaster = PostgresEvent::ProbeSucceeded(Probe::WalSender);
     // Each case has the primary's repeated event, the time between two writes of the standby if
-    // that runs, and whether the primary stops its pulses. If only the `Counter` check succeeds,
+    // that runs, and whether the primary stops its pulses. If only the `WalSender` probe succeeds,
     // the postmaster hangs.
     let cases = [
         (&slow_disk, None, false),
@@ -368,6 +387,7 @@ fn a_standby_with_two_slow_disks_shows_each_finished_write() {
         (0, PostgresEvent::AwaitsDisk(Probe::DataDisks), Activity::AwaitsDisk),
         (100, PostgresEvent::ProbeSucceeded(Probe::WalDisk), Activity::AwaitsDisk),
         (200, PostgresEvent::AwaitsDisk(Probe::WalDisk), Activity::AwaitsDisk),
+        // A write that was awaited has ended. For a short time, that outranks the other disk.
         (300, PostgresEvent::ProbeSucceeded(Probe::WalDisk), Activity::Advancing),
         (500, PostgresEvent::AwaitsDisk(Probe::DataDisks), Activity::Advancing),
         (1_000, PostgresEvent::AwaitsDisk(Probe::DataDisks), Activity::AwaitsDisk),

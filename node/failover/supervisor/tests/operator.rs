@@ -35,10 +35,16 @@ fn facts() -> Facts {
     let mut facts = Facts { own_id: 1, has_leader: true, ..Facts::default() };
     let it = &mut facts.cluster;
     let rule = QuorumRule::majority([0, 1, 2].into());
-    (it.epoch, it.timeline, it.copies, it.wanted_voters, it.rule) =
-        (Epoch(1), Timeline(2), [3].into(), rule.voters.clone(), rule.clone());
-    (it.eras.current.number, it.eras.last_operation, it.eras.kept) =
-        (Era(9), Era(9), [Era(0)].into());
+    it.epoch = Epoch(1);
+    it.timeline = Timeline(2);
+    it.copies = [3].into();
+    it.wanted_voters = rule.voters.clone();
+    it.rule = rule.clone();
+    // The upgrade has led from era 0, which is kept for an undo, to era 9. `is_linked` says that
+    // `pg_upgrade --link` has used up n0's old files. "shelves" are the eras on a server's record.
+    it.eras.current.number = Era(9);
+    it.eras.last_operation = Era(9);
+    it.eras.kept = [Era(0)].into();
     it.eras.former =
         Some(FormerEra { era: EraInfo::default(), system: 0, primary: 0, rule, is_linked: true });
     facts.history.push(Appointment { reason: "upgrade".into(), ..Appointment::default() });
@@ -56,6 +62,7 @@ fn facts() -> Facts {
     facts
 }
 
+/// Makes these servers silent: their status has only an id and a name.
 fn without(mut facts: Facts, lost: &[usize]) -> Facts {
     for at in lost {
         let ServerStatus { id, name, .. } = facts.servers[*at].clone();
@@ -64,6 +71,7 @@ fn without(mut facts: Facts, lost: &[usize]) -> Facts {
     facts
 }
 
+/// n1 has restored a database, which waits for the operator to accept it.
 fn with_ready_restore() -> Facts {
     let mut facts = facts();
     let kind = OperationKind::Restore { target: RecoveryTarget::Lsn(Lsn(1)), from: None };
@@ -73,8 +81,9 @@ fn with_ready_restore() -> Facts {
     facts
 }
 
-/// Plans the request, and asserts that its message has all the words. The message ends with
-/// `refused` or `planned`.
+/// Plans the request, and asserts that its message has all the words. `refused`, or `planned`
+/// and the steps, are appended to it. If the plan first asks a server, `answer` gets the id and the
+/// question, and fills in that server's findings.
 #[track_caller]
 fn assert_plan(
     mut facts: Facts,
@@ -101,6 +110,7 @@ fn no_findings(_: u64, _: &Inquiry, _: &mut Findings) {}
 
 #[test]
 fn the_undo_of_an_upgrade_loses_commits_only_with_the_flag() {
+    // This sets `lose_commits`. `is_unchanged` says that no client has written since the upgrade.
     let with_flag = UNDO.replacen("false", "true", 1);
     for (request, is_unchanged, words) in [
         (UNDO, true, ["planned", "none is lost"]),
@@ -116,6 +126,7 @@ fn the_undo_of_an_upgrade_loses_commits_only_with_the_flag() {
     }
 }
 
+/// Only n1 can offer the former database, up to `END`. That of n0 had ended at `lsn`.
 #[test]
 fn one_standby_is_enough_for_an_undo_if_it_has_all_wal_of_the_linked_primary() {
     for (lsn, words) in [(END.lsn, "planned"), (END.lsn + 1, "former database: n0, n2 refused")] {
@@ -127,6 +138,7 @@ fn one_standby_is_enough_for_an_undo_if_it_has_all_wal_of_the_linked_primary() {
     }
 }
 
+/// With `of_upgrade` false, a request comes from `restore`, and otherwise from `upgrade`.
 #[test]
 fn a_flag_of_the_other_command_names_the_right_one() {
     assert_plan(
@@ -175,6 +187,8 @@ fn a_restore_needs_only_enough_servers() {
     assert_plan(on_copy, ACCEPT, no_findings, &["refused", "is a copy"]);
 }
 
+/// `--finish` deletes era 0, so its WAL must be archived first. n0 has the most of it, and the
+/// archive stays at 0/40. `with_last` asks for the unfinished last segment, too.
 #[test]
 fn only_the_furthest_server_archives_an_unfinished_file() {
     let answer = |id, inquiry: &Inquiry, it: &mut Findings| {
@@ -247,7 +261,9 @@ fn the_messages_fit_a_cluster_that_has_lost_all_its_databases() {
 #[test]
 fn older_releases_are_named() {
     let mut old = without(with_ready_restore(), &[0]);
+    // n2 reports no era, as up to release 1.1.0, and the failover state machine is older than 1.3.
     (old.servers[2].eras.current, old.cluster.discards.is_unsupported) = (None, true);
+    // Only a server that has left its primary, by stating the end of its WAL, can be forced.
     old.cluster.servers.entry(1).or_default().left =
         Some(LeaveReport { position: END, fitness: Fitness::Fit, run: 1 });
     assert_plan(
@@ -257,6 +273,7 @@ fn older_releases_are_named() {
         &["drop all logical slots", "upgrade of pgraft on n0, n2"],
     );
     assert_plan(without(old.clone(), &[2]), ACCEPT, no_findings, &["refused", "older pgraft"]);
+    // Now n2 lacks the list of eras, too, and the machine is older than 1.2, which added sites.
     (old.servers[2].eras.recorded, old.cluster.sites.is_unsupported) = (None, true);
     let delay = r#"{"delay": {"name": "n3", "order": {"delay": {"ms": 9, "apply": false}}}}"#;
     for request in [ACCEPT, TAKE_OVER, delay] {
@@ -301,6 +318,8 @@ fn each_server_that_archives_as_a_standby_must_get_rid_of_its_backlog() {
 #[test]
 fn a_take_over_uses_the_archive_but_does_not_need_it() {
     let request = r#"{"take_over": {"lose_commits": true}}"#;
+    // Each case has the end of the archive if that answers, and a later timeline in it. A take-over
+    // skips 100 timelines, so 150 leads to 250.
     for (end, later, words) in [
         (Some(0x100), None, "up to 0/100"),
         (None, None, "not used: silence"),
@@ -323,6 +342,8 @@ fn a_take_over_uses_the_archive_but_does_not_need_it() {
     }
 }
 
+/// The network fails while the primary moves to n3. The east knows n3 as the only voter; the west
+/// still sees the move running, and has no Raft leader.
 #[test]
 fn after_a_cut_in_a_move_each_site_says_where_to_continue() {
     let mut east = without(facts(), &[0, 3]);
@@ -377,12 +398,14 @@ fn a_restore_whose_database_is_lost_can_be_repeated_with_the_same_target() {
 fn the_advice_says_when_a_closed_server_has_more_than_the_archive() {
     let mut facts = emptied(facts());
     assert!(!advice(&facts).unwrap().text.contains("abandon"));
+    // A take-over has closed n3, which still has its database.
     (facts.servers[3].health.consistent, facts.servers[3].membership.replaced) = (true, true);
     let text = advice(&facts).unwrap().text;
     assert!(text.contains("on n3, which loses less if the archive ends before 0/80"), "{text}");
 }
 
-/// Without sites. The witness n4 is lost, too.
+/// A cluster without sites and without a Raft leader, as `own` sees it. Besides the `lost` servers,
+/// the witness n4 (a Raft node without PostgreSQL) is lost.
 fn survivors(own: u64, lost: &[usize]) -> Facts {
     let mut facts = Facts { own_id: own, has_leader: false, ..without(facts(), lost) };
     facts.cluster.sites.places.clear();
@@ -391,7 +414,8 @@ fn survivors(own: u64, lost: &[usize]) -> Facts {
     facts
 }
 
-fn with_keys(_: u64, _: &Inquiry, it: &mut Findings) {
+/// The server's Raft node answers, the archive goes beyond `END`, and the former database exists.
+fn survivor_findings(_: u64, _: &Inquiry, it: &mut Findings) {
     (it.take_over.applied, it.end, it.has_former, it.former_end) =
         (1, Some(Lsn(0x100)), true, Some(END));
 }
@@ -402,7 +426,8 @@ fn a_single_survivor_is_told_to_take_over_unless_that_cannot_work() {
     let text = advice(&facts).unwrap().text;
     assert!(text.contains("take-over` on n1; to leave pgraft instead"), "{text}");
     let words = ["planned", "present one of n1", "commit n0, n2, n3", "stopped", " n4; afterwards"];
-    assert_plan(facts.clone(), TAKE_OVER, with_keys, &words);
+    assert_plan(facts.clone(), TAKE_OVER, survivor_findings, &words);
+    // A failover state machine before version 1.2 cannot store a take-over.
     facts.cluster.sites.is_unsupported = true;
     assert_eq!(advice(&facts).unwrap().remedies, [Remedy { on: 1, request: Request::Abandon }]);
 }
@@ -414,15 +439,16 @@ fn an_open_primary_takes_over_only_without_a_majority_and_keeps_its_own_wal() {
     facts.servers[1].wal.flush_lsn = Some(END.lsn + 8);
     assert!(advice_for_nodes(&facts).unwrap().text.contains("take-over` on n0"));
     let words = ["planned", "furthest server  n0", "no commit of n0", "delivers no later WAL"];
-    assert_plan(facts.clone(), TAKE_OVER, with_keys, &words);
+    assert_plan(facts.clone(), TAKE_OVER, survivor_findings, &words);
     // With the witness, the nodes are only in an election.
     facts.nodes[4].is_reached = true;
     assert!(advice_for_nodes(&facts).is_none());
-    assert_plan(facts, TAKE_OVER, with_keys, &["refused", "n0 is a primary"]);
+    assert_plan(facts, TAKE_OVER, survivor_findings, &["refused", "n0 is a primary"]);
 }
 
 #[test]
 fn a_survivor_that_was_changing_its_database_uses_the_latest_whole_one() {
+    // Each case has the era of n1's unusable data directory, and the eras that it keeps beside it.
     for (era, kept, words) in [
         (9, vec![0], "the previous one"),
         (0, vec![], "the previous one"),
@@ -434,10 +460,10 @@ fn a_survivor_that_was_changing_its_database_uses_the_latest_whole_one() {
             Default::default();
         (it.eras.current, it.eras.kept) = (Some(Era(era)), kept.into_iter().map(Era).collect());
         assert!(advice(&facts).unwrap().text.contains("take-over` on n1"));
-        assert_plan(facts.clone(), TAKE_OVER, with_keys, &["planned", words]);
+        assert_plan(facts.clone(), TAKE_OVER, survivor_findings, &["planned", words]);
         // This server has the present database, and is about to start it.
         (facts.servers[1].eras.current, facts.servers[1].health.complete) = (Some(Era(9)), true);
-        assert_plan(facts, TAKE_OVER, with_keys, &["refused", "a running PostgreSQL"]);
+        assert_plan(facts, TAKE_OVER, survivor_findings, &["refused", "a running PostgreSQL"]);
     }
 }
 
@@ -455,6 +481,8 @@ fn abandon_does_no_more_than_its_check_has_shown() {
 
 #[test]
 fn a_switchover_prefers_the_standby_for_which_it_waits_least() {
+    // The arguments are the lags of n1 and n2, the preferred server, and the servers with a
+    // failover slot. The preference outweighs only a small lag, and the slot outweighs both.
     let chosen = |megabytes: [Option<u64>; 2], preferred, with_slot: &[u64]| {
         let mut facts = facts();
         facts.cluster.preferred = preferred;
@@ -498,6 +526,8 @@ fn the_reinit_of_the_last_working_standby_says_what_it_waits_for() {
     };
     let mut two = without(facts(), &[2]);
     two.cluster.rule = QuorumRule::majority([0, 1].into());
+    // It waits only in the first case. In the others, n2 works, n1 is down anyway, or the primary
+    // of two voters can continue alone.
     let all = [without(facts(), &[2]), facts(), without(facts(), &[1, 2]), two];
     assert_eq!(all.map(waits), [true, false, false, false]);
 }

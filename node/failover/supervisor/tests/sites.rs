@@ -39,7 +39,9 @@ fn cluster(layout: &str) -> Cluster {
     Cluster { rule: QuorumRule::majority(it.wanted_voters.clone()), ..it }
 }
 
-/// The arguments have one bit for each node.
+const ALL_NODES: u64 = !0;
+
+/// In `votes` and `reached`, bit n stands for node n.
 fn nodes(layout: &str, votes: u64, reached: u64) -> Vec<RaftMember> {
     let node =
         |id| RaftMember { id, has_vote: votes >> id & 1 == 1, is_reached: reached >> id & 1 == 1 };
@@ -69,11 +71,13 @@ fn settle(cluster: &Cluster, nodes: &mut [RaftMember]) -> Vec<ServerId> {
 #[test]
 fn the_votes_of_every_small_cluster_settle_at_home_and_keep_their_majority() {
     const KINDS: [&str; 6] = ["ve", "ce", "cw", "we", "wx", "w"];
+    // The layouts are the primary and each multiset of 1 to 4 kinds, found by counting in base 6.
     let choices = (0..6_usize.pow(4)).map(|number| [1, 6, 36, 216].map(|at| number / at % 6));
     let words = choices.filter(|it| it.is_sorted()).map(|it| it.map(|at| KINDS[at]));
     let layouts = words.flat_map(|it| (1..=4).map(move |n| format!("ve {}", it[..n].join(" "))));
     for layout in BTreeSet::from_iter(layouts) {
         let (cluster, all) = (cluster(&layout), 1 << layout.split(' ').count());
+        // Try all sets of voting and of reached nodes. `reached` is odd, as node 0 reaches itself.
         for (votes, reached) in (0..all).flat_map(|a| (1..all).step_by(2).map(move |b| (a, b))) {
             let mut nodes = nodes(&layout, votes, reached);
             if !has_majority(&nodes) {
@@ -82,6 +86,7 @@ fn the_votes_of_every_small_cluster_settle_at_home_and_keep_their_majority() {
             let voting = settle(&cluster, &mut nodes);
             let far = voting.iter().filter(|id| cluster.is_at_other_site(**id)).count();
             if reached == all - 1 {
+                // A node at another site may vote only to break a tie between two.
                 assert!(far == 0 || (far, voting.len()) == (1, 3), "{layout}: {nodes:?}");
                 assert!(cluster.rule.voters.iter().all(|id| voting.contains(id)), "{layout}");
             }
@@ -101,7 +106,7 @@ fn only_copies_and_witnesses_that_can_be_spared_lose_their_votes() {
         ("ve ve w cw", &[0, 1, 2]),
         ("ve cw cw", &[0]),
     ] {
-        assert_eq!(settle(&cluster(layout), &mut nodes(layout, !0, !0)), expected, "{layout}");
+        assert_eq!(settle(&cluster(layout), &mut nodes(layout, ALL_NODES, ALL_NODES)), expected, "{layout}");
     }
 }
 
@@ -123,23 +128,24 @@ fn the_status_names_the_losses_that_are_not_survived() {
         ("vea vea veb cwa", None, "zone a of e, site e"),
         ("ve ce ce", None, "any server, site e"),
     ] {
-        let (cluster, mut nodes) = (cluster(layout), nodes(layout, !0, !0));
+        let (cluster, mut nodes) = (cluster(layout), nodes(layout, ALL_NODES, ALL_NODES));
         settle(&cluster, &mut nodes);
         nodes.iter_mut().for_each(|it| it.is_reached = Some(it.id) != down);
         let working = cluster.members.keys().copied().filter(|id| Some(*id) != down).collect();
         let fatal =
-            losses::survived_losses(&cluster, &nodes, &working).into_iter().filter(|it| !it.1);
-        assert_eq!(Vec::from_iter(fatal.map(|it| it.0)).join(", "), expected, "{layout}");
+            losses::survived_losses(&cluster, &nodes, &working).into_iter().filter(|(_, ok)| !ok);
+        assert_eq!(Vec::from_iter(fatal.map(|(name, _)| name)).join(", "), expected, "{layout}");
     }
 }
 
-/// For each server that answers: the end of its WAL or 0, and the index of its node.
+/// For each server that answers: its id, the end of its WAL (0 without data), and the last Raft
+/// index that its node has applied (0 if the node is down).
 fn candidates(all: &[(ServerId, u64, u64)]) -> BTreeMap<ServerId, Candidate> {
-    let estate = |&(id, lsn, applied)| {
+    let candidate = |&(id, lsn, applied)| {
         let end = (lsn > 0).then_some(Position { timeline: Timeline(2), lsn: Lsn(lsn) });
         (id, Candidate { end, applied, is_fit: true, is_complete: true, ..Candidate::default() })
     };
-    all.iter().map(estate).collect()
+    all.iter().map(candidate).collect()
 }
 
 #[test]
@@ -147,6 +153,9 @@ fn a_take_over_uses_the_most_wal_and_the_newest_keys_of_its_site() {
     let mut cluster = cluster("ve ve ve cw cw cw cw cw");
     cluster.sites.delays.insert(6, 1_000);
     let candidates = candidates(&[(2, 9, 9), (3, 5, 8), (4, 7, 1), (5, 0, 1), (6, 8, 1)]);
+    // Server 5 plans take-over 77 for the west. There, 3 has the newest Raft state, and so founds
+    // the new cluster. 4 has the most WAL but for the delayed 6. `present` are the voters with
+    // data.
     let it = plan(&cluster, 5, &candidates, 77).unwrap();
     let (generation, present, voters) = (it.generation, [3, 4].into(), [3, 4, 5, 7].into());
     assert_eq!((it.founder, &generation.admitted), (3, &(3..=7).collect()));
@@ -159,11 +168,13 @@ fn a_take_over_uses_the_most_wal_and_the_newest_keys_of_its_site() {
 #[test]
 fn a_take_over_is_refused_while_it_is_needless_or_impossible() {
     let cluster = cluster("ve ve ve cw cw");
+    // Server 3 plans, and `change` edits the first candidate.
     let objection = |all: &[_], change: fn(&mut Candidate)| {
         let mut candidates = candidates(all);
         candidates.values_mut().take(1).for_each(change);
         plan(&cluster, 3, &candidates, 1).err()
     };
+    // One or two voters answer. Two suffice for an ordinary failover, if Raft has a leader.
     let (one, two) = ([(2, 5, 1), (3, 5, 1)], [(1, 5, 1), (2, 5, 1), (3, 5, 1)]);
     assert_eq!(objection(&one, |it| it.knows_primary = true), Some(Objection::Primary(2)));
     assert_eq!(objection(&one, |it| it.has_leader = true), None);
@@ -178,6 +189,8 @@ fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
     let (cluster, candidates) = (cluster("ve cw cx"), candidates(&[(1, 5, 1), (2, 5, 1)]));
     let [earlier, mut later] =
         [1, 2].map(|id| plan(&cluster, id, &candidates, id).unwrap().generation);
+    // A generation lists the take-overs, and the servers admitted after the last. `react` takes a
+    // server, its generation, whether it is closed, and the generation of which it hears.
     let first = &cluster.sites.generation;
     assert_eq!(react(0, first, false, &earlier), Some(Reaction::Close));
     assert_eq!(react(1, first, false, &earlier), Some(Reaction::Join));
@@ -194,8 +207,10 @@ fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
         &later,
         &Cluster { timeline, epoch: Epoch(1), ..Cluster::default() }
     ));
+    // Epoch and timeline grow together, so this cluster was founded on timeline 2.
     let epoch = Epoch(timeline.0.into()) - 1;
     assert!(!predates_bootstrap(&later, &Cluster { timeline, epoch, ..Cluster::default() }));
+    // From this timeline on, both sides can have used the same number, so a rewind is unsafe.
     let timeline = Timeline(2) + TAKE_OVER_GAP;
     assert!(
         !needs_base_backup(first, timeline - 1, &later)
@@ -210,20 +225,23 @@ fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
 #[test]
 fn a_wait_for_all_ends_when_each_server_has_its_role() {
     let awaited = |it: &Cluster, reached, working: &[u64]| {
-        losses::unready_nodes(it, &nodes("v v v", 7, reached), &working.iter().copied().collect())
+        losses::unready_nodes(it, &nodes("v v v", 0b111, reached), &working.iter().copied().collect())
     };
     for layout in ["v v v", "v v w", "v c c"] {
-        assert_eq!(awaited(&cluster(layout), 7, &[0, 1, 2]), [0_u64; 0], "{layout}");
-        assert_eq!(awaited(&cluster(layout), 3, &[0, 2]), [1, 2], "{layout}");
+        assert_eq!(awaited(&cluster(layout), 0b111, &[0, 1, 2]), [0_u64; 0], "{layout}");
+        assert_eq!(awaited(&cluster(layout), 0b011, &[0, 2]), [1, 2], "{layout}");
     }
+    // Server 1 has yet to become a voter.
     let founded = Cluster { rule: QuorumRule::majority([0].into()), ..cluster("v v w") };
-    assert_eq!(awaited(&founded, 7, &[0, 1]), [1]);
-    assert_eq!(awaited(&cluster("v w w"), 7, &[0]), [1, 2]);
+    assert_eq!(awaited(&founded, 0b111, &[0, 1]), [1]);
+    // A single server needs no witness, so the others count as servers that have yet to register.
+    assert_eq!(awaited(&cluster("v w w"), 0b111, &[0]), [1, 2]);
 }
 
 #[test]
 fn a_cluster_from_an_older_backup_is_told_from_the_one_that_has_taken_over() {
     let at = |timeline, epoch| Cluster { timeline, epoch, ..Cluster::default() };
+    // The first timeline identifies a bootstrap. It is timeline - epoch + 1, here 2.
     let taken_over = first_timeline(&at(Timeline(104), Epoch(103)));
     assert!(is_other_bootstrap(taken_over, &at(Timeline(12), Epoch(1))));
     assert!(!is_other_bootstrap(taken_over, &at(Timeline(12), Epoch(11))));
@@ -246,6 +264,8 @@ fn a_server_that_was_left_out_is_still_known_after_its_removal() {
     assert_eq!(Vec::from_iter(removed.iter().map(|it| &it.member.gate)), ["n2:1"]);
 }
 
+/// An era is one database of the cluster. A restore leads from era 0 (system identifier 3) to era
+/// 9, but the survivors need era 0. Era 9 must not become obsolete, which would delete it.
 #[test]
 fn a_take_over_returns_to_the_former_database_from_each_stage_and_keeps_the_other() {
     use OperationStage::{Accepted, AwaitingQuorum, Open, Preparing, Ready, StopPrimary};

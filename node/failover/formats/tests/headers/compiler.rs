@@ -17,7 +17,8 @@ pub(crate) fn contradictions(pg_config: &Path, assumptions: &[Assumption]) -> Ve
     );
     let source = format!("{}int main(void) {{\n{prints}}}\n", include_str!("prelude.h"));
 
-    // prelude.h declares all that is needed from OpenSSL.
+    // PostgreSQL's headers include those of OpenSSL, which need not be installed. Empty files
+    // stand in for them, and prelude.h declares all that is needed.
     let empty_headers = tempfile::tempdir().expect("a temporary folder");
     let openssl = empty_headers.path().join("openssl");
     fs::create_dir(&openssl).expect("the folder is writable");

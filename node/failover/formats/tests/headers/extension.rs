@@ -26,7 +26,7 @@ const IMPORTS: &str = "
     }
 ";
 
-/// For an array that stands for several members, this is the name of the first one.
+/// The C name of a Rust field. An array that stands for several members gets the first one's name.
 fn member_in_c(field: &str) -> &str {
     match field {
         "can_accept_connections" => "canAcceptConnections",
@@ -51,6 +51,8 @@ pub(crate) fn read_sources(folder: &Path) -> String {
 }
 
 /// The offset of each field of each copied structure. `sources` must have the layout of rustfmt.
+/// This writes and runs a Rust program that prints lines such as `offsetof(Port, sock)=0`: a C
+/// expression, and the value that it has in the Rust copy.
 pub(crate) fn assumptions(sources: &str, major: u32) -> Vec<Assumption> {
     let mut declarations = String::new();
     // PostgreSQL calls through the extension's own `Methods`, so that copy must be complete.

@@ -48,6 +48,7 @@ fn each_number_is_that_of_the_headers() {
 #[test]
 fn canary_a_wrong_offset_and_a_missing_field_are_found() {
     let Some(pg_config) = pg_config_or_skip(default_major()) else { return };
+    // Without this field, the later field `ssl` moves in the extension's copy of `Port`.
     let sources = extension_sources().replace("    peer_cert_valid: bool,\n", "");
     let mut assumptions = all_assumptions(&sources, default_major());
     assumptions.iter_mut().find(|it| it.expression.contains("nextXid")).unwrap().value += 8;
@@ -78,6 +79,7 @@ fn no_parser_defines_a_field_or_a_flag_that_the_comparison_would_miss() {
 #[test]
 fn exactly_the_major_versions_of_the_extension_are_accepted() {
     let manifest = fs::read_to_string(root().join("pgrx-ext/Cargo.toml")).unwrap();
+    // The line of a feature begins like `pg17 = `.
     let feature = |line: &str| line.strip_prefix("pg")?.split_once(" = ")?.0.parse::<u32>().ok();
     assert_eq!(
         Vec::from_iter((0..100).filter(|number| Major::new(*number).is_ok())),

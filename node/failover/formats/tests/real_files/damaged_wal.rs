@@ -1,5 +1,10 @@
 //! Cuts and changes the WAL of real servers at random places. No parser may panic or accept a
 //! damaged record, and no decision may become one that loses data. `PGRAFT_SEED` sets the seed.
+//!
+//! One such decision is which files in `pg_twophase` to delete before a recovery, because replay
+//! creates them again. Each recording has a base backup and three prepared transactions. The one
+//! named `before` was prepared before the backup's checkpoint, so its file must never be deleted.
+//! A recording's `dump` has the line of `pg_waldump` for each record.
 
 use pgraft_failover::Lsn;
 use pgraft_formats::control::ControlData;
@@ -11,16 +16,19 @@ use pgraft_random::{Rng, test_seed};
 use crate::recording::{DumpLine, Pages, Recording, SIZES, recordings};
 
 const ROUNDS: usize = 100;
+/// The size of the pieces in which WAL is streamed to the validator.
+const PIECE_BYTES: usize = 1000;
 
 /// Checks WAL whose first damaged or incomplete record is the one with this index.
 fn assert_safe(recording: &Recording, originals: &[Record], wal: &Pages, index: usize) {
     let line = &recording.dump[index];
-    assert!(wal.records_from(recording.start()) == originals[..index], "{}", line.0);
-    let objection = recording.first_invalid_in_stream(wal, 1000);
-    assert!(objection.is_some_and(|lsn| lsn <= line.lsn()), "{}", line.0);
-    assert!(!wal.is_unchanged(&(line.lsn()..originals[index].next)), "{}", line.0);
+    assert!(wal.records_from(recording.start()) == originals[..index], "{}", line.text);
+    let objection = recording.first_invalid_in_stream(wal, PIECE_BYTES);
+    assert!(objection.is_some_and(|lsn| lsn <= line.lsn()), "{}", line.text);
+    // Unreadable WAL must not pass as proof that no client has changed anything.
+    assert!(!wal.is_unchanged(&(line.lsn()..originals[index].next)), "{}", line.text);
     let deleted = recording.deleted_transactions(wal, &recording.backup_label).unwrap_or_default();
-    assert!(!deleted.contains(&"before".to_owned()), "{}", line.0);
+    assert!(!deleted.contains(&"before".to_owned()), "{}", line.text);
 }
 
 /// A copy of the WAL in which `change` has edited one record, whose checksum is then right again.
@@ -29,6 +37,7 @@ fn with_rewritten_record(wal: &Pages, line: &DumpLine, change: impl FnOnce(&mut 
     let positions = line.byte_positions();
     let mut record = Vec::from_iter(positions.iter().map(|lsn| *wal.byte(*lsn)));
     change(&mut record);
+    // PostgreSQL's checksum covers the body first, and then the header up to the checksum.
     let covered = [&record[pg::SizeOfXLogRecord..], &record[..XLogRecord::xl_crc.offset]].concat();
     XLogRecord::xl_crc.write(&mut record, crc32c::crc32c(&covered));
     for (lsn, byte) in positions.into_iter().zip(record) {
@@ -61,6 +70,8 @@ fn the_wal_ends_before_a_changed_or_cut_record() {
 #[should_panic(expected = "desc: INSERT")]
 fn canary_an_accepted_change_is_found() {
     let recording = recordings().next().unwrap();
+    // The first record is an INSERT. The reader accepts this change, so `assert_safe` must panic
+    // with that record's line.
     let wal = with_rewritten_record(&recording.wal, &recording.dump[0], |record| {
         XLogRecord::xl_xid.write(record, 1);
     });
@@ -73,9 +84,9 @@ fn a_record_is_incomplete_only_if_the_end_of_a_page_cuts_it() {
         let mut cut_records = 0;
         for line in &recording.dump[1..] {
             let end = line.lsn().align_up(SIZES.page_bytes);
-            let is_cut = line.byte_positions().last() >= Some(&end);
+            let is_cut = line.byte_positions().last().is_some_and(|last| *last >= end);
             let wal = recording.wal.cut_at(end);
-            assert_eq!(wal.reader().is_incomplete(line.lsn(), end), is_cut, "{}", line.0);
+            assert_eq!(wal.reader().is_incomplete(line.lsn(), end), is_cut, "{}", line.text);
             cut_records += usize::from(is_cut);
         }
         assert!(cut_records > 0);
@@ -98,7 +109,7 @@ fn nonsense_behind_a_right_checksum_causes_no_panic() {
             let record =
                 wal.reader().record_at(line.lsn()).unwrap().expect("the checksum is right");
             tracker.apply(&record, line.lsn());
-            assert!(tracker.locked_since() <= Some(line.lsn()));
+            assert!(tracker.locked_since().is_none_or(|since| since <= line.lsn()));
             record.commit_time_us();
             record.checkpoint(recording.major);
             record.backup_start();
@@ -124,12 +135,13 @@ fn a_huge_length_or_count_is_not_allocated() {
             XLogRecord::xl_tot_len.write(record, u32::MAX);
         });
         assert_eq!(wal.records_from(commit.lsn()), []);
-        assert!(recording.first_invalid_in_stream(&wal, 1000).is_some());
+        assert!(recording.first_invalid_in_stream(&wal, PIECE_BYTES).is_some());
         let wal = with_rewritten_record(&recording.wal, commit, |record| {
             record[pg::SizeOfXLogRecord..].fill(u8::MAX);
         });
         assert_eq!(wal.records_from(commit.lsn())[0].subtransactions(), None);
     }
+    // An allocation of the forged size would have raised the peak to at least 4 GB.
     assert!(peak_virtual_bytes().unwrap() < u32::MAX.into());
 }
 
@@ -141,6 +153,7 @@ fn a_commit_can_be_older_than_the_year_2000() {
         let main_data = &mut record[pg::SizeOfXLogRecord + pg::SizeOfXLogRecordDataHeaderShort..];
         pg::xl_xact_commit::xact_time.write(main_data, (-1_i64).cast_unsigned());
     });
+    // PostgreSQL counts microseconds from 2000, which is second 946,684,800 of Unix time.
     assert_eq!(wal.records_from(commit.lsn())[0].commit_time_us(), Some(946_684_799_999_999));
 }
 
@@ -154,7 +167,8 @@ fn a_record_that_begins_after_the_given_end_may_continue() {
 #[test]
 fn no_file_is_deleted_if_the_label_points_to_no_checkpoint() {
     for recording in recordings() {
-        let others = recording.dump.iter().filter(|line| !line.0.contains(" redo "));
+        // Only the lines of checkpoints name a redo LSN.
+        let others = recording.dump.iter().filter(|line| !line.text.contains(" redo "));
         for lsn in others.filter_map(|line| line.word("lsn:")).chain(["0/0", "FFFFFFFF/FFFFFFFF"]) {
             let label = format!("CHECKPOINT LOCATION: {lsn}");
             assert_eq!(recording.deleted_transactions(&recording.wal, &label), None, "{label}");
@@ -172,11 +186,15 @@ fn no_file_is_deleted_because_lines_of_the_control_data_are_missing_or_garbled()
             lines.truncate(rng.index(lines.len()));
             for line in &mut lines {
                 if rng.chance(20) {
+                    // A character of two bytes also finds a parser that slices text at a fixed
+                    // offset.
                     line.insert(rng.index(line.len()), 'é');
                 }
             }
             recording.control = ControlData::parse(recording.major, &lines.join("\n"));
             assert!(recording.control.checkpoint().is_none_or(|it| it.redo != Lsn::INVALID));
+            // Without a backup label, recovery begins at the control file's checkpoint. That one
+            // follows all three transactions, so it needs all their files.
             let deleted = recording.deleted_transactions(&recording.wal, "").unwrap_or_default();
             assert_eq!(deleted, [""; 0], "{lines:#?}");
         }

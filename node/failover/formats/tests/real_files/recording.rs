@@ -28,6 +28,7 @@ impl PageSource for &Pages {
     type Error = Infallible;
 
     fn page(&mut self, _: Lsn, start: Lsn) -> Result<Option<&[u8]>, Infallible> {
+        // A page whose header lacks its own address, such as a zeroed one, counts as missing.
         Ok(self.0.get(&start).map(Vec::as_slice).filter(|it| page::address(it) == Some(start)))
     }
 }
@@ -41,6 +42,7 @@ impl Pages {
             let timeline = file_names::timeline_of(&name)?;
             assert_eq!(file_names::segment_name(timeline, start, SIZES.segment_bytes), name);
             let mut bytes = fs::read(pg_wal.join(name)).ok()?;
+            // The segments are stored without their trailing zeros.
             bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
             for page in bytes.chunks(PAGE_BYTES) {
                 pages.insert(start, page.to_vec());
@@ -80,6 +82,7 @@ impl Pages {
         &mut page[lsn.offset_in(SIZES.page_bytes) as usize]
     }
 
+    /// Whether the WAL in this range proves that no client has changed any data.
     pub(crate) fn is_unchanged(&self, range: &Range<Lsn>) -> bool {
         changes::is_unchanged(&mut self.cut_at(range.end).reader(), range.start, range.end)
             == Ok(true)
@@ -87,12 +90,14 @@ impl Pages {
 }
 
 /// A line that `pg_waldump` has printed for one record.
-pub(crate) struct DumpLine(pub(crate) String);
+pub(crate) struct DumpLine {
+    pub(crate) text: String,
+}
 
 impl DumpLine {
     /// The word that follows the first occurrence of `label`.
     pub(crate) fn word(&self, label: &str) -> Option<&str> {
-        self.0.split_once(label)?.1.trim_start().split([' ', ',', ';']).next()
+        self.text.split_once(label)?.1.trim_start().split([' ', ',', ';']).next()
     }
 
     pub(crate) fn number(&self, label: &str) -> Option<u32> {
@@ -106,7 +111,7 @@ impl DumpLine {
     /// The LSN of each byte of the record. Page headers can lie between them.
     pub(crate) fn byte_positions(&self) -> Vec<Lsn> {
         // For example, "len (rec/tot): 67/ 3463, tx: 763".
-        let before_xid = self.0.split(", tx:").next();
+        let before_xid = self.text.split(", tx:").next();
         let length = before_xid.and_then(|it| it.rsplit('/').next()?.trim().parse().ok());
         let is_after_header = |lsn: &Lsn| {
             lsn.offset_in(SIZES.page_bytes) >= SIZES.header_bytes(lsn.align_down(SIZES.page_bytes))
@@ -116,6 +121,8 @@ impl DumpLine {
     }
 }
 
+/// The files of one server. `dump` has one line for each record of the workload, and `control` is
+/// from a later checkpoint than `backup_label`.
 pub(crate) struct Recording {
     pub(crate) major: Major,
     pub(crate) folder: PathBuf,
@@ -143,7 +150,7 @@ impl Recording {
         Some(Recording {
             major,
             wal: Pages::load(&folder.join("pg_wal"))?,
-            dump: text("waldump.txt")?.lines().map(|line| DumpLine(line.to_owned())).collect(),
+            dump: text("waldump.txt")?.lines().map(|it| DumpLine { text: it.to_owned() }).collect(),
             control: ControlData::parse(major, &text("controldata.txt")?),
             backup_label: text("backup_label")?,
             folder,
@@ -156,7 +163,7 @@ impl Recording {
     }
 
     pub(crate) fn first_line_with(&self, text: &str) -> &DumpLine {
-        self.dump.iter().find(|line| line.0.contains(text)).expect("the workload has this record")
+        self.dump.iter().find(|line| line.text.contains(text)).expect("the workload has this record")
     }
 
     /// The rows of a file with tab-separated values.
@@ -173,7 +180,8 @@ impl Recording {
         rows.map(|[name, start, end]| (name, lsn(start)..lsn(end))).collect()
     }
 
-    /// The sorted names of the prepared transactions whose files would be deleted; `None` if the
+    /// The sorted names of the prepared transactions whose files in `pg_twophase` would be deleted
+    /// before a recovery with this backup label, because replay creates them again; `None` if the
     /// checkpoint is not found. They are named `before`, `across` and `after`, by their relation to
     /// the checkpoint of the backup.
     pub(crate) fn deleted_transactions(&self, wal: &Pages, label: &str) -> Option<Vec<String>> {

@@ -29,6 +29,8 @@ fn each_file_agrees_with_the_view() {
             assert_eq!(file.is_invalidated(), wal_status == "lost", "{name}");
             assert_eq!(file.restart_lsn(), Lsn::parse(&lsn), "{name}");
             assert_eq!(file.has_failover(), name == "failover", "{name}");
+            // An edit returns `None` if it has nothing to change. Only a failover slot can be
+            // marked as synced.
             assert_eq!(file.clone().marked_as_synced().is_some(), name == "failover", "{name}");
             assert_eq!(file.without_xmins().is_none(), xmin.is_empty(), "{name}");
         }
@@ -44,6 +46,7 @@ fn an_edit_changes_only_its_field_and_the_checksum() {
         let edited = file.without_xmins().unwrap();
         assert!(edited.is_intact() && slot_data(&edited) == expected);
 
+        // Failover slots exist since PostgreSQL 17.
         if recording.major.number() >= 17 {
             let file = load(&recording, "failover");
             let mut expected = slot_data(&file).to_vec();

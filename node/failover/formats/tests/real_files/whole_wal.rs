@@ -1,5 +1,8 @@
 //! Compares what the parsers read in undamaged WAL of real servers with the output of `pg_waldump`
 //! and `pg_controldata`, and with the SQL that has written this WAL.
+//!
+//! That SQL consists of named steps, in `record.py`. A name begins with `change-` if a client
+//! changes data in the step, and with `none-` otherwise, as in `none-vacuum`.
 
 use pgraft_failover::Lsn;
 use pgraft_formats::locks::LockTracker;
@@ -52,7 +55,7 @@ fn time_of_day(us: u64) -> String {
 }
 
 fn assert_agrees(record: &Record, line: &DumpLine, major: Major) {
-    let text = &line.0;
+    let text = &line.text;
     let relfilenode = |label| line.word(label)?.rsplit('/').next()?.parse::<u32>().ok();
     assert_eq!(record.kind, kind_in(line).unwrap_or(RecordKind::Other), "{text}");
     assert_eq!(Some(record.xid), line.number("tx:"), "{text}");
@@ -63,11 +66,13 @@ fn assert_agrees(record: &Record, line: &DumpLine, major: Major) {
     assert_eq!(record.message_prefix(), prefix, "{text}");
     let has_right_time = record.commit_time_us().is_some_and(|us| text.contains(&time_of_day(us)));
     assert_eq!(has_right_time, text.contains("desc: COMMIT"), "{text}");
+    // Version 14 has other flags for full-page images, which the parser need not understand.
     if text.contains("blkref #0") && major.number() >= 15 {
         assert_eq!(record.first_relfilenode(), relfilenode("blkref #0: rel"), "{text}");
     }
     match record.kind {
         RecordKind::Commit | RecordKind::Abort => {
+            // No transaction of the workload has more than one subtransaction.
             let xids = line.number("subxacts:").map(|xid| vec![xid]);
             assert_eq!(record.subtransactions(), xids, "{text}");
         }
@@ -75,6 +80,7 @@ fn assert_agrees(record: &Record, line: &DumpLine, major: Major) {
             assert_eq!(record.locked_relation(), line.number(" rel "), "{text}");
         }
         RecordKind::HeapInplace | RecordKind::HeapDelete => {
+            // 1664 is the tablespace `pg_global`, which has the shared catalogs.
             assert_eq!(record.shared_relfilenode(), line.number("rel 1664/0/"), "{text}");
         }
         RecordKind::ParameterChange => {
@@ -118,6 +124,7 @@ fn the_control_data_agree_with_the_wal() {
 #[test]
 fn pg_controldata_prints_each_label_that_is_read() {
     let source = include_str!("../../src/control.rs");
+    // Each string literal that is the first argument of a call there is taken for a label.
     let labels = Vec::from_iter(source.split("(\"").skip(1).filter_map(|it| it.split('"').next()));
     assert!(labels.contains(&"WAL block size"), "{labels:?}");
     for recording in recordings() {
@@ -149,6 +156,8 @@ fn only_the_writes_of_clients_count_as_changes() {
     }
 }
 
+/// Replay creates these files in `pg_twophase` again. Of the three recorded transactions, `before`
+/// was prepared before the backup's checkpoint, `across` had only begun, and `after` began later.
 #[test]
 fn only_the_files_of_transactions_prepared_after_the_checkpoint_are_deleted() {
     for recording in recordings() {
@@ -171,10 +180,13 @@ fn an_exclusive_lock_is_held_until_its_transaction_ends() {
                 was_locked_before_last_record = tracker.locked_since().is_some();
                 tracker.apply(&record, lsn);
                 lsn = record.next;
+                // DROP DATABASE begins with an in-place update of `pg_database`, which VACUUM also
+                // makes. `confirm` reads ahead for the delete that tells them apart.
                 if let Some(drop) = tracker.possible_drop() {
                     has_confirmed_drop |= drop.confirm(&mut recording.wal.reader(), lsn).is_some();
                 }
             }
+            // These steps take an ACCESS EXCLUSIVE lock, and their last record releases it.
             let takes_lock = ["-lock-", "truncate", "drop"].iter().any(|it| name.contains(it));
             assert_eq!(was_locked_before_last_record, takes_lock, "{name}");
             assert_eq!(has_confirmed_drop, name == "change-drop-database", "{name}");
