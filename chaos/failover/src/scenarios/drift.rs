@@ -43,6 +43,7 @@ pub(super) fn wait_for_defects(
         let own = cluster.status_of(node);
         let mut found = Vec::from_iter(own.health.defects.iter().map(|it| it.kind.as_str()));
         found.sort_unstable();
+        // `works` means that it serves clients; these defects do not count against that.
         found == kinds && own.health.fit == fit && own.works()
     })
 }
@@ -58,8 +59,10 @@ fn install_library_and_locale(cluster: &mut Cluster<'_>, node: u64) -> Result<()
         "\nexport LOCPATH='{}'\ntest -e $LOCPATH/other.so && export LD_PRELOAD=$LOCPATH/other.so\n",
         home.display()
     );
+    // The harness's `postgres` is a shell script. The variables go after its first line.
     let script = fs::read_to_string(&program).map_err(at(&program))?;
     fs::write(&program, script.replacen('\n', &variables, 1)).map_err(at(&program))?;
+    // `$PGDATA` is `home` here. Later commands run in the data directory, and reach it as `..`.
     let copies = "cd $PGDATA && cp -r /usr/lib/locale/C.utf8 xx && \
                   cp $(pg_config --pkglibdir)/autoinc.so numbers.so";
     cluster.testbed.shell(copies, &home).map(drop)
@@ -84,11 +87,14 @@ fn bootstrap_equal_servers(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String
 /// a failover, it must hand over to the other standby without taking commits.
 pub(super) fn one_differs(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_equal_servers(cluster)?;
+    // Without its locale, the database `shop` cannot be opened.
     cluster.shell(b, "mv ../xx ../yy")?;
     wait_for_defects(cluster, b, &["database"], Fitness::Unfit)?;
     cluster.shell(b, "mv ../yy ../xx")?;
     wait_for_defects(cluster, b, &[], Fitness::Fit)?;
     cluster.stop(b)?;
+    // Another version of the C library affects the collation. A missing library counts as a defect
+    // of the kind `extension`.
     let source = r#"const char *gnu_get_libc_version(void) { return "2.99"; }"#;
     cluster.shell(
         b,
@@ -113,6 +119,7 @@ pub(super) fn one_differs(cluster: &mut Cluster<'_>) -> Result<(), String> {
     )?;
     require_any_of(&cluster.log_since(b, 0), &[&format!("handing over to n{c}")])?;
     cluster.heal_and_start_all()?;
+    // A difference is a defect only while a database depends on it.
     cluster.sql(c, "DROP DATABASE shop")?;
     wait_for_defects(cluster, b, &[], Fitness::Fit)
 }
@@ -129,6 +136,7 @@ pub(super) fn all_differ(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let next = cluster.wait_for_new_primary(since_us, a)?;
     cluster.shell(a, "rm ../numbers.so")?;
     cluster.heal_and_start_all()?;
+    // All servers now have two defects: they lack `numbers`, and version 99 of amcheck.
     cluster.sql(next, "UPDATE pg_extension SET extversion = '99' WHERE extname = 'amcheck'")?;
     all.iter()
         .try_for_each(|node| wait_for_defects(cluster, *node, &["extension"; 2], Fitness::Fit))?;
@@ -160,6 +168,7 @@ pub(super) fn advice(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     let [a, b, c] = bootstrap_three(cluster)?;
     cluster.stop_clients();
+    // `c` first loses the primary's replication, and then Raft's messages, too.
     cluster.cut_links(links_between(&[a], &[c]), GATE)?;
     cluster.wait_until("the standby has left", |it| it.has_left_primary(c))?;
     wait_for_advice(cluster, c, &format!("n{b} heard from it"), Advice::Safe)?;
@@ -168,11 +177,13 @@ pub(super) fn advice(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.heal_all()?;
     cluster.wait_until_stable()?;
 
+    // The kernel still accepts connections for a frozen server, unlike for a killed one.
     [a, b].into_iter().for_each(|node| _ = cluster.freeze(node));
     wait_for_advice(cluster, c, "its gate listens", Advice::Safe)?;
     cluster.kill(&[a, b]);
     wait_for_advice(cluster, c, "start the missing servers", Advice::Destructive)?;
 
+    // `a` returns with a certificate of another authority: it runs, but `c` cannot talk to it.
     let usual = cluster.members[&a].certificates.clone();
     let other = cluster.folder.join("other");
     run(cluster.testbed.command("pgraft").args(["cert", "init"]).arg(&other))?;

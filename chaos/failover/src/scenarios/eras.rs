@@ -72,6 +72,7 @@ fn bootstrap_with_archive(
     cluster.failover_after = Some(2 * CALM_FAILOVER_AFTER);
     tool.configure(cluster);
     cluster.testbed.installation.copy_template(&cluster.members[&1].pgdata);
+    // Each server's `pg_wal` becomes a link to `../wal`. Only n1 has WAL to move there yet.
     for name in ["pgdata", "wal", "space"].into_iter().filter(|_| layout == Layout::MountPoints) {
         disks::mount(cluster, &cluster.members[&2].home.join(name))?;
     }
@@ -84,10 +85,13 @@ fn bootstrap_with_archive(
         .bootstrap_without_template()
         .and_then(|primary| cluster.login.connect_to(primary))?;
     cluster.stop_clients();
+    // The servers share one computer, so they cannot share a tablespace's path. It is created
+    // inside the data directory, and each server then moves it to its own `../space`.
     session.ask("SET allow_in_place_tablespaces = on")?;
     session.ask("CREATE TABLESPACE space LOCATION ''")?;
     session.ask("CHECKPOINT; CREATE EXTENSION pgraft")?;
     for node in cluster.servers() {
+        // The extensions are plpgsql, amcheck and pgraft. The last follows the tablespace.
         cluster.wait_for_sql(node, "SELECT count(*) FROM pg_extension", "3")?;
         cluster.sql(node, "CHECKPOINT")?;
         let line =
@@ -104,6 +108,7 @@ fn bootstrap_with_archive(
 fn back_up(cluster: &mut Cluster<'_>, name: &str, format: &str) -> Result<String, String> {
     let primary = cluster.wait_until_stable()?;
     let all = cluster.folder.join("backups").display().to_string();
+    // A plain backup needs a folder of its own for the tablespace.
     let to = format!("-D {all}/{name} -T ${{PGDATA%/*}}/space={all}-{name} {format}");
     // Only the server's own version of the program is sure to work.
     let bin = cluster.sql(primary, "SELECT setting FROM pg_config WHERE name = 'BINDIR'")?;
@@ -132,6 +137,7 @@ fn check_cancel_of_failed_undo(
     command: &str,
     marks: &str,
 ) -> Result<(), String> {
+    // A former database is kept in `pgdata.pgraft-N`, where N is its era.
     let in_former_databases = |cluster: &mut Cluster<'_>, line: &str| {
         let line = format!("for it in $PGDATA.pgraft-[0-9]*/global; do (cd $it; {line}); done");
         cluster.servers().into_iter().try_for_each(|node| cluster.shell(node, &line).map(drop))
@@ -164,6 +170,8 @@ fn require_key_and_setting(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
 /// Waits until each server has deleted its former databases.
 fn wait_for_cleanup(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // Former databases lie beside a folder, or in `pgraft.old` inside a mount point. The one match
+    // that must remain is the present database's folder in the tablespace.
     let find = "cd $PGDATA/..; ls -d *.pgraft-[0-9]* */pgraft.old/*.[0-9]* space/PG_* | wc -l";
     cluster.servers().into_iter().try_for_each(|node| {
         cluster.wait_until(&format!("n{node} has only one database"), |it| {
@@ -179,6 +187,7 @@ pub(super) fn require_gapless_archive(cluster: &mut Cluster<'_>) -> Result<(), S
     let archive = cluster.folder.join("archive");
     let end = cluster.sql(primary, &(sql_writing_wal(1) + "; SELECT pg_switch_wal()"))?;
     let end = end.lines().last().unwrap_or_default();
+    // With this slot, pgraft keeps the WAL that it does not yet know to be archived.
     let slot = "FROM pg_replication_slots WHERE slot_name = 'pgraft_archive'";
     cluster.wait_for_sql(primary, &format!("SELECT restart_lsn >= '{end}' {slot}"), "t")?;
     let timeline = cluster.timeline(primary)?;
@@ -191,10 +200,11 @@ pub(super) fn require_gapless_archive(cluster: &mut Cluster<'_>) -> Result<(), S
     let (bytes, end) = bytes.parse::<u64>().ok().zip(parse_lsn(end)).ok_or("no position")?;
     // The name of each segment up to `end`, on the timeline that has its complete file.
     let path = (0..end.div_ceil(bytes)).map(|number| {
-        let owner = all[&timeline].iter().find(|it| it.1 / bytes > number);
-        format!("{:08X}{number:016X}", owner.map_or(timeline, |it| it.0))
+        let ancestor = all[&timeline].iter().find(|(_, end_lsn)| end_lsn / bytes > number);
+        format!("{:08X}{number:016X}", ancestor.map_or(timeline, |&(owner, _)| owner))
     });
     let present = file_names(&archive);
+    // The archive need not reach back to segment 0: it counts from its first segment on.
     let needed = Vec::from_iter(path.skip_while(|name| !present.contains(name)));
     let is_whole = |name: &String| archive.join(name).metadata().is_ok_and(|it| it.len() == bytes);
     let lacking = Vec::from_iter(needed.iter().filter(|name| !is_whole(name)));

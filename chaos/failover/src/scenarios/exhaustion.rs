@@ -25,10 +25,12 @@ fn sql_creating_slots(count: u32) -> String {
 /// switchover must be refused. A failover must still succeed.
 pub(super) fn slots(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    // Only the primary n1 has room for more than 20 slots.
     cluster.member(1).settings.push("max_replication_slots=40");
     cluster.bootstrap()?;
     cluster.make_primary(1)?;
     cluster.slow_clients_down();
+    // Each replication connection occupies a WAL sender of n2, even while it only sleeps.
     let keywords = format!("host={} user=postgres replication=database", network::host(2));
     let log = cluster.folder.join("readers.log");
     let readers = (0..20).map(|_| {
@@ -44,6 +46,7 @@ pub(super) fn slots(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // Each standby has a slot for the other one, until it lacks room for those of a primary.
     cluster.wait_for_sql(2, COUNT, "1")?;
     cluster.sql(2, &sql_creating_slots(19))?;
+    // There would be 20, but n2 gives up its slot for n3.
     cluster.wait_for_sql(2, COUNT, "19")?;
     cluster.sql(2, "SELECT pg_create_physical_replication_slot('s20')")?;
     wait_for_defects(cluster, 2, &["slots"], Fitness::Unfit)?;
@@ -86,6 +89,7 @@ fn write_until_slot_is_emptied(
     let fill = "fallocate -l $(($(df -k --output=avail . | tail -1) - 40000))K ../filler";
     cluster.shell(node, fill)?;
     let mut was_named = false;
+    // At most 30 times 2 MB are written, which is more than the free space.
     for _ in 0..30 {
         cluster.sql(primary, &sql_writing_wal(2 << 20))?;
         [primary, node].iter().try_for_each(|it| cluster.sql(*it, "CHECKPOINT").map(drop))?;
@@ -106,6 +110,7 @@ pub(super) fn disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
     for node in [1, 2] {
         let mount = cluster.members[&node].home.join("disk");
         cluster.testbed.installation.folder(&mount);
+        // The size is in MB.
         cluster.disks.push(Disk::in_memory(&mount, 256)?);
         cluster.testbed.installation.own(&mount);
         cluster.member(node).pgdata = mount.join("pgdata");
@@ -114,10 +119,13 @@ pub(super) fn disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let epoch = cluster.overview_on(1).epoch;
     let slot = format!("pgraft_{} of n3", cluster.status_of(3).id);
     cluster.kill(&[3]);
+    // The standby n2 and the primary n1 each keep WAL for n3, in a slot of their own.
     write_until_slot_is_emptied(cluster, 1, 2, &slot)?;
     cluster.wait_for_sql(2, COUNT, "0")?;
     write_until_slot_is_emptied(cluster, 1, 1, &slot)?;
     cluster.sql(1, "SELECT pg_create_physical_replication_slot('forgotten', true)")?;
+    // The standby mirrors the user's slot. Only its duplicate may be emptied, so `forgotten`
+    // remains as the primary's one inactive slot with WAL.
     write_until_slot_is_emptied(cluster, 1, 2, "forgotten")?;
     cluster.wait_for_sql(
         1,
@@ -125,6 +133,7 @@ pub(super) fn disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
         "1",
     )?;
     cluster.heal_and_start_all()?;
+    // The first base backup was at the bootstrap. A second one shows that n3's WAL was gone.
     require(
         cluster.count_starts(&[3], PG_BASEBACKUP) > 1,
         "the WAL for the absent standby was kept",
@@ -145,12 +154,15 @@ pub(super) fn old_rows(cluster: &mut Cluster<'_>) -> Result<(), String> {
             "DO 'BEGIN FOR n IN 1..{count} LOOP PERFORM txid_current(); ROLLBACK; END LOOP; END'"
         )
     };
+    // Each standby's feedback gives its slot an `xmin`.
     cluster.wait_for_sql(a, &holding, "2")?;
     cluster.kill(&[c]);
     cluster.sql(a, &sql_writing_wal(8 << 20))?;
+    // The status names a slot that is older than 1/200 of `autovacuum_freeze_max_age`: 500.
     cluster.sql(a, &transactions(1_000))?;
     cluster
         .wait_until("the status names the slot", |it| it.status_of(a).note.contains("old rows"))?;
+    // The age now exceeds half of that setting. Only the live standby's `xmin` may remain.
     cluster.sql(a, &transactions(50_000))?;
     cluster.wait_for_sql(a, &holding, "1")
 }

@@ -23,7 +23,9 @@ fn set_expiry(cluster: &Cluster<'_>, end: i64) -> Result<(), String> {
     let authority = Issued { certificate: read("ca.crt")?, key: read("ca.key")? };
     let authority = Authority::open(&authority).map_err(|it| it.to_string())?;
     for name in cluster.servers().iter().map(|node| format!("n{node}.crt")) {
-        let short = authority.renew(&Certificate::from_pem(&read(&name)?)?, 0, end);
+        // A renewal at the time `end` that is valid for no day expires at `end`.
+        let valid_days = 0;
+        let short = authority.renew(&Certificate::from_pem(&read(&name)?)?, valid_days, end);
         fs::write(folder.join(name), short.map_err(|it| it.to_string())?).map_err(at(&folder))?;
     }
     Ok(())
@@ -31,13 +33,14 @@ fn set_expiry(cluster: &Cluster<'_>, end: i64) -> Result<(), String> {
 
 /// Gives a standby the certificate and key of another server. Its gate must keep using its own.
 fn check_wrong_certificate(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
+    // All servers read their files from the folder `ca`. `cp -b` keeps the originals with a `~`.
     let each = |line: &str| format!("cd ../../ca; for end in crt key; do {line}; done");
     cluster.shell(b, &each(&format!("cp -b n{c}.$end n{b}.$end")))?;
     cluster.process(b).signal(libc::SIGHUP);
     cluster.wait_until("the gate refuses the files", |it| {
         it.log_since(b, 0).contains(&format!("not for n{b}"))
     })?;
-    // This needs new connections.
+    // A switchover needs new connections, so it shows that `b` still uses its own certificate.
     cluster.make_primary(b)?;
     cluster.shell(a, &each(&format!("mv n{b}.$end~ n{b}.$end"))).map(drop)
 }
@@ -51,6 +54,7 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(all[0], "CREATE EXTENSION pgraft")?;
     check_wrong_certificate(cluster, all)?;
 
+    // Restart all servers with short-lived certificates. `all[1]` is the primary by now.
     let now = cluster.sql(all[1], "SELECT extract(epoch FROM now())::bigint")?;
     let end = now.parse::<i64>().map_err(|it| it.to_string())? + LIFETIME_SECONDS;
     cluster.kill(&all);
@@ -62,6 +66,7 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let metric = format!("pgraft_certificate_expiry_timestamp_seconds {end}");
     require_any_of(&patroni::http_get(a, "/metrics")?, &[&metric])?;
 
+    // After the expiry, replication (the commits) and Raft (`kv put`) keep their connections.
     let epoch = cluster.overview_on(a).epoch;
     cluster.wait_for_sql(a, &format!("SELECT now() > to_timestamp({end})"), "t")?;
     cluster
@@ -69,6 +74,7 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_commits(10)?;
     cluster.pgraft(a, "kv put after expiry")?;
     cluster.wait_for_status_text(a, "has expired on")?;
+    // A restarted standby needs new connections, so it stays closed.
     let b = cluster.other_servers(a)[0];
     cluster.kill(&[b]);
     cluster.start(b)?;
@@ -79,6 +85,7 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     )?;
     cluster.wait_for_commits(10)?;
 
+    // The running servers must pick up the renewed files.
     run(cluster.testbed.command("pgraft").args(["cert", "renew"]).arg(cluster.folder.join("ca")))?;
     cluster.heal_and_start_all()?;
     cluster.wait_for_sql(a, &format!("{count} > now() + '4 years'"), "3")?;

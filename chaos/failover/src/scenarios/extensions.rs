@@ -12,6 +12,7 @@ use crate::cluster::{CALM_FAILOVER_AFTER, Cluster};
 
 /// The version for which scripts/setup-tools has pg_cron and pgaudit.
 const MAJOR: u32 = 17;
+/// Compiles the two libraries and copies their SQL scripts, unless they are installed.
 const INSTALL: &str = r#"
     at() { "$PG_CONFIG" "--$1"; }
     build() {
@@ -23,6 +24,7 @@ const INSTALL: &str = r#"
     build pg_cron -Ipg_cron/include pg_cron/src/*.c -L"$(at libdir)" -Wl,-rpath,"$(at libdir)" -lpq
     [ -e "$(at sharedir)/extension/pg_cron.control" ] || cp scripts/* "$(at sharedir)/extension"
 "#;
+/// Returns 1 if the slot is usable. A standby's slot is temporary until it is synchronized.
 const HAS_SLOT: &str = "SELECT count(*) FROM pg_replication_slots \
     WHERE slot_name = 'feed' AND NOT temporary AND invalidation_reason IS NULL";
 
@@ -70,10 +72,13 @@ pub(super) fn scheduler(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // A rewind would remove the slot, but whether one happens depends on the moment of the kill.
     cluster.shell(a, "rm -r pg_replslot/feed")?;
     wait_for_next_job(cluster)?;
-    // The reader is behind, so the slot cannot be copied yet. A refusal is right, but no loss.
-    let early = cluster.pgraft(a, &format!("failover switch n{a}"));
-    early.map(drop).or_else(|why| require_any_of(&why, &["feed"]))?;
+    // The reader is behind, so `a` may not have synchronized the slot yet. The switchover may be
+    // refused for that reason. If it succeeds, the next read requires that the slot still exists.
+    if let Err(why) = cluster.pgraft(a, &format!("failover switch n{a}")) {
+        require_any_of(&why, &["feed"])?;
+    }
     reader.read_until_copied(cluster)?;
+    // From these offsets in the logs on, all stops are planned, and must be clean.
     let logged = cluster.servers().into_iter().map(|node| (node, cluster.log_bytes(node)));
     let logged = Vec::from_iter(logged);
     cluster.make_primary(a)?;
@@ -93,7 +98,7 @@ pub(super) fn scheduler(cluster: &mut Cluster<'_>) -> Result<(), String> {
     reader.read(cluster, primary)?;
     cluster.add_to_report(format!("{} jobs have run", jobs.split(' ').count()));
     require(jobs.split(' ').all(|id| reader.changes.contains(id)), "the reader has missed a job")?;
-    // A job can still run.
+    // A job that began before `unschedule` could still insert a row.
     cluster.sql(primary, "DROP TABLE jobs").map(drop)
 }
 
@@ -123,6 +128,8 @@ fn stop_all(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
                 && admin.ask(&query).is_ok_and(|it| it == "1")
         })
     };
+    // The lock holds the launcher's next write back until the standbys are gone. Its commit then
+    // waits for them, which must not prevent a clean shutdown.
     launcher_waits("relation", "BEGIN; LOCK cron.job_run_details IN SHARE MODE", cluster)?;
     cluster.other_servers(primary).into_iter().try_for_each(|node| cluster.stop(node))?;
     launcher_waits("SyncRep", "ROLLBACK", cluster)?;
@@ -143,6 +150,7 @@ impl SlotReader {
     fn read(&mut self, cluster: &Cluster<'_>, primary: u64) -> Result<(), String> {
         let changes = "SELECT string_agg(data, ' ') \
             FROM pg_logical_slot_get_changes('feed', NULL, NULL) WHERE data ^@ 'table public.jobs'";
+        // A logical slot's `restart_lsn` advances only at such records of the running transactions.
         cluster.sql(primary, "SELECT pg_log_standby_snapshot()")?;
         self.changes += &cluster.sql(primary, changes)?;
         Ok(())
@@ -186,6 +194,8 @@ pub(super) fn audit(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.wait_until("four checks in a row log only their logins", |it| {
             std::thread::sleep(std::time::Duration::from_millis(500));
             let log = it.log_since(node, 0);
+            // Only a line after the login has the application's name as its prefix. So no check has
+            // logged anything else since the last such prefix.
             let since_last = log.rsplit("<pgraft> ").next().unwrap_or_default();
             since_last.matches("application_name=pgraft\n").count() >= 4
         })?;
@@ -203,6 +213,7 @@ pub(super) fn workers(cluster: &mut Cluster<'_>) -> Result<(), String> {
         return Ok(());
     }
     let [a, ..] = config::bootstrap_configurable(cluster)?;
+    // `set_config` splits its argument at `|`. Both libraries start workers of their own.
     let with =
         |limit| format!("shared_preload_libraries=pg_cron,pg_prewarm|max_worker_processes={limit}");
     require_any_of(
@@ -215,6 +226,7 @@ pub(super) fn workers(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a = cluster.heal_and_start_all()?;
     cluster.sql(a, "CREATE EXTENSION pgraft")?;
     cluster.make_primary(cluster.other_servers(a)[0])?;
+    // Taking a lock shows that pgraft's SQL functions work with this minimum.
     for node in cluster.servers() {
         cluster.wait_for_sql(node, &format!("SELECT count(*) FROM pgraft_lock('{node}')"), "1")?;
     }
@@ -223,8 +235,10 @@ pub(super) fn workers(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
 /// After the manual's script, autovacuum sees the rows that were deleted on the former primary.
 pub(super) fn autovacuum(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // The script analyzes, only on a primary, each table that was not analyzed since the start.
     let script = page::example(&tools::document("docs/CLUSTER.md")?, "last_autoanalyze")?;
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    // A name without a value makes the harness leave that setting to `ALTER SYSTEM`.
     cluster
         .members
         .values_mut()
@@ -245,6 +259,7 @@ pub(super) fn autovacuum(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.make_primary(b)?;
     let of_orders = |it| format!("SELECT {it} FROM pg_stat_user_tables WHERE relname = 'orders'");
     require(cluster.sql(b, &of_orders("n_dead_tup"))? == "0", "the counters have followed")?;
+    // The script runs twice on each server, but must analyze the table only once.
     for node in [all, all].concat() {
         let home = cluster.members[&node].home.display();
         let user = &cluster.login.user;

@@ -26,6 +26,7 @@ use crate::testbed::at;
 const READ: &str = "SELECT count(*) FROM probes";
 /// Pairs of a preparation and a reading statement.
 const READS: [(&str, &str); 3] = [("", READ), ("BEGIN", READ), ("", "SHOW ALL")];
+/// Generates the statements that commit what the probes named `control` have left prepared.
 const COMMIT_ALL_PREPARED: &str = "SELECT format('COMMIT PREPARED %L', gid) \
      FROM pg_prepared_xacts WHERE gid ^@ 'control'";
 const WRITE: &str = "INSERT INTO probes VALUES (1)";
@@ -53,7 +54,9 @@ pub(super) fn kills(cluster: &mut Cluster<'_>) -> Result<(), String> {
 }
 
 /// Sessions on a primary that will be replaced, each with a statement that must not succeed.
-struct Probes(Vec<(String, Sql)>);
+struct Probes {
+    sessions: Vec<(String, Sql)>,
+}
 
 impl Probes {
     /// Opens a session for each pair of a preparation and a statement.
@@ -63,18 +66,19 @@ impl Probes {
             session.ask(preparation)?;
             Ok((format!("{statement} /* after {preparation} */"), session))
         });
-        opened.collect::<Result<_, String>>().map(Probes)
+        Ok(Probes { sessions: opened.collect::<Result<_, String>>()? })
     }
 
     fn send(&mut self) {
-        self.0.iter_mut().for_each(|(statement, session)| session.send(statement));
+        self.sessions.iter_mut().for_each(|(statement, session)| session.send(statement));
     }
 
     /// On a healthy primary, this shows that the statements have no errors of their own.
     fn require_successes(mut self) -> Result<(), String> {
         self.send();
-        self.0.into_iter().try_for_each(|(statement, mut session)| {
+        self.sessions.into_iter().try_for_each(|(statement, mut session)| {
             match session.receive(PATIENCE) {
+                // One probe has a limit of 300 ms, which a busy computer can exceed.
                 Err(why) if !why.message.contains("statement timeout") => {
                     Err(format!("{statement}: {why}"))
                 }
@@ -84,7 +88,7 @@ impl Probes {
     }
 
     fn require_errors(self) -> Result<(), String> {
-        self.0.into_iter().try_for_each(|(statement, mut session)| {
+        self.sessions.into_iter().try_for_each(|(statement, mut session)| {
             require(session.receive(PATIENCE).is_err(), &format!("this succeeded: {statement}"))
         })
     }
@@ -104,15 +108,16 @@ fn commit_probes(cluster: &Cluster<'_>, node: u64, name: &str) -> Result<Probes,
         ("SET synchronous_commit = remote_write", WRITE),
         (&format!("{begin}; SET LOCAL synchronous_commit = off"), "COMMIT"),
         (&begin, &format!("PREPARE TRANSACTION '{second}'")),
+        // The timeout tries to cancel the commit's wait for the standbys.
         (&format!("{prepare}; SET statement_timeout = 300"), &commit),
     ];
     let mut probes = Probes::open(cluster, node, &probes)?;
     let mut ordinary = Login { user: "ordinary".to_owned() }.connect_to(node)?;
     ordinary.ask("SET synchronous_commit = off")?;
-    probes.0.push((format!("{WRITE} /* as an ordinary user */"), ordinary));
+    probes.sessions.push((format!("{WRITE} /* as an ordinary user */"), ordinary));
     let local = format!("host={}", cluster.members[&node].home.display());
     let statement = format!("SET synchronous_commit = off; {WRITE} /* on the Unix socket */");
-    probes.0.push((statement, cluster.login.connect(&local)?));
+    probes.sessions.push((statement, cluster.login.connect(&local)?));
     Ok(probes)
 }
 
@@ -174,10 +179,13 @@ pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.heal_and_start_all()?;
     early.require_errors()?;
     late.require_errors()?;
+    // The journal records the operations of the background clients.
     let commits = cluster.journal.commits_since(since_us);
     require(commits.iter().all(|it| it.server != a), "the cut-off primary has acknowledged")?;
     // The publisher does not send again what the former primary has confirmed.
+    // So it must have confirmed none of the rows 1 to 10. Row 0 is from before the cut.
     cluster.wait_for_sql(new, "SELECT count(*) FROM published", "11")?;
+    // `commit_probes` prepared these two before the cut, and their commits have failed.
     cluster.sql(new, "DROP SUBSCRIPTION sink; COMMIT PREPARED 'early'; COMMIT PREPARED 'late'")?;
     let answered = cluster.journal.answered_since(since_us);
     let last = answered.iter().rfind(|it| it.server == a && it.kind == Kind::Read);
@@ -191,6 +199,7 @@ pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
 /// Causes a fault of the primary that lasts until a failover, and at least `seconds_min`. The
 /// former primary then gets a read and a write, before `end` ends the fault. Both must fail.
+/// `end` gets the value that `begin` has returned.
 fn fail_over_and_probe<T>(
     cluster: &mut Cluster<'_>,
     seconds_min: u64,
@@ -229,6 +238,7 @@ pub(super) fn blocked_disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let installation = &cluster.testbed.installation;
     let mount = cluster.folder.join("disk");
     installation.folder(&mount);
+    // A trial blockage of the new disk of 1024 MB shows whether this computer supports it.
     match Disk::in_file(&mount, 1024).and_then(|it| Blockage::begin(&it).map(drop).map(|()| it)) {
         Ok(disk) => cluster.disks.push(disk),
         Err(why) => {
@@ -238,6 +248,7 @@ pub(super) fn blocked_disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
             return Ok(());
         }
     }
+    // Move n1's `pg_wal` to that disk before the first start.
     let wal = cluster.wal_dir(1);
     installation.copy_template(&cluster.members[&1].pgdata);
     run(Command::new("cp").arg("--archive").arg(&wal).arg(&mount))?;
@@ -269,6 +280,7 @@ pub(super) fn bad_links(cluster: &mut Cluster<'_>) -> Result<(), String> {
     };
     cluster.forbid_starts(&[POSTGRES, PG_REWIND, PG_BASEBACKUP], &[a, b, c], |cluster| {
         let since_us = cluster.journal.now_us();
+        // A single pair drops only the packets from its first server to its second.
         for links in
             [links_between(&[a], &[b]), vec![(a, c)], vec![(b, a)], links_between(&[b], &[c])]
         {
@@ -276,6 +288,7 @@ pub(super) fn bad_links(cluster: &mut Cluster<'_>) -> Result<(), String> {
             require_no_failover_for(cluster, 7)?;
             cluster.heal_and_start_all()?;
         }
+        // The link flaps: it is cut for up to 5 s at a time.
         for _ in 0..5 {
             let cut = cluster.cut_links(links_between(&[a], &[c]), Packets::All)?;
             let time = cluster.rng.random_range(0..6);

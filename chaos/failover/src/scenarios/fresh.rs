@@ -25,14 +25,18 @@ const WRITE_AND_READ_SCRIPT: &str = "chaos/failover/tests/write_and_read.py";
 /// Whether a standby holds a read lease. The status says only that it is fresh, so the log decides.
 pub(super) fn has_lease(cluster: &Cluster<'_>, standby: u64) -> bool {
     let log = cluster.log_since(standby, 0);
-    cluster.status_of(standby).wal.fresh == Some(true)
-        && log.rfind("takes a read lease") >= log.rfind("fresh reads now ask the primary")
+    // The later message counts. A missing one (`None`) sorts first, and a standby that has logged
+    // neither counts as holding a lease.
+    let took_lease_at = log.rfind("takes a read lease");
+    let gave_up_lease_at = log.rfind("fresh reads now ask the primary");
+    cluster.status_of(standby).wal.fresh == Some(true) && took_lease_at >= gave_up_lease_at
 }
 
 /// Opens a session. A standby that is late can refuse the first attempts.
 pub(super) fn connect(cluster: &Cluster<'_>, standby: u64) -> Result<Wire, String> {
     let attempt = || {
         let mut wire = Wire::start(dial(&host(standby), 5432).ok()?, &cluster.login.user);
+        // The answer to a login is empty unless it is an error.
         wire.answer().is_empty().then_some(wire)
     };
     poll(PATIENCE, attempt).ok_or_else(|| format!("n{standby} refuses each login"))
@@ -65,6 +69,7 @@ fn bootstrap_with_fresh_reads(cluster: &mut Cluster<'_>) -> Result<[u64; 3], Str
     )?;
     cluster.pgraft(a, "config set fresh_reads=on")?;
     cluster.demand_fresh_reads(&all);
+    // One more session reads on each server, with pauses of at most 10 ms.
     cluster.read_on_standbys(1, 10);
     heal_and_wait_for_leases(cluster).map(|_| all)
 }
@@ -75,6 +80,7 @@ fn allow_old_reads_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let primary = cluster.heal_and_start_all()?;
     let standbys = cluster.judge_transactions()?.standbys;
     require(standbys.values().any(|reads| reads.all > 0), "no standby has answered a read")?;
+    // From now on, the checker demands fresh reads of no server.
     cluster.demand_fresh_reads(&[]);
     cluster.sql(primary, "ALTER ROLE postgres SET pgraft.old_reads = allow")?;
     wait_for_setting(cluster, "pgraft.old_reads", "allow")
@@ -102,6 +108,7 @@ pub(super) fn faults(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_with_fresh_reads(cluster)?;
     cluster
         .sql(a, "CREATE EXTENSION pgraft; CREATE TABLE report (); CREATE TABLE bulk (t text)")?;
+    // Two standbys are fresh, and the primary shows how long its commits wait for them.
     cluster.wait_for_sql(
         a,
         "SELECT count(*) FROM pgraft.servers WHERE fresh OR fresh_delay > '0'",
@@ -134,6 +141,8 @@ pub(super) fn faults(cluster: &mut Cluster<'_>) -> Result<(), String> {
     measure_pause(cluster, "blocked replay", |cluster| {
         let mut report =
             cluster.login.connect(&format!("host={} options=-cpgraft.old_reads=allow", host(c)))?;
+        // This session's lock blocks the replay of the DROP. Another session must then be refused,
+        // or see the drop, but never read the table.
         report.ask("BEGIN; TABLE report")?;
         cluster.sql(a, "DROP TABLE report")?;
         require_any_of(
@@ -148,6 +157,7 @@ pub(super) fn faults(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut open = cluster.login.connect_to(a)?;
     let is_cut = "SELECT (pg_current_wal_flush_lsn() - '0/0') % 8192 = 0";
     cluster.wait_for("the standbys are fresh inside of a record", |it| {
+        // Repeat until the flushed WAL ends at a page boundary. No commit flushes the rest.
         let _repeated = open.ask("BEGIN; INSERT INTO bulk SELECT generate_series(1, 500)");
         std::thread::sleep(std::time::Duration::from_secs(1));
         (has_lease(it, b) && it.sql(a, is_cut).ok()? == "t").then_some(())
@@ -176,6 +186,7 @@ pub(super) fn async_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.read_on_standbys(1, 10);
     cluster.wait_until("the copy is fresh", |it| it.status_of(4).wal.fresh == Some(true))?;
     let mut writer = cluster.login.connect_to(a)?;
+    // n2 and n3 are the voters, one of which will be promoted.
     // A standby counts as fresh for five more seconds, in which it could reach the next primary.
     cluster.cut_links(links_between(&[4], &[2, 3]), GATE)?;
     cluster.cut_links(links_between(&[a], &[2, 3]), Packets::All)?;
@@ -210,6 +221,7 @@ pub(super) fn two_pools(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let _program =
         Process::start(command.env_clear().env("PGUSER", "postgres"), &log).map_err(at(&log))?;
     let said = || std::fs::read_to_string(&log).unwrap_or_default();
+    // The script prints its progress. Waiting in steps gives each step its own time limit.
     for done in (500..=10_000).step_by(500) {
         let words = format!("{done} reads");
         cluster.wait_until(&words, |_| said().contains(&words) || said().contains("Traceback"))?;
@@ -231,7 +243,8 @@ pub(super) fn two_pools(cluster: &mut Cluster<'_>) -> Result<(), String> {
 pub(super) fn soak(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.members.values_mut().for_each(|it| it.flags.push("--fresh-reads".to_owned()));
     cluster.demand_fresh_reads(&ALL);
-    soak::with_reads(cluster, 0)?;
+    let read_pause_ms = 0;
+    soak::with_reads(cluster, read_pause_ms)?;
     allow_old_reads_again(cluster)
 }
 

@@ -34,10 +34,12 @@ const MAINTENANCE: [&str; 9] = [
     "DELETE FROM orders WHERE id > 0",
     "VACUUM orders",
 ];
+/// Returns the counter. The join makes the read depend on the table under maintenance.
 const READ: &str = "SELECT n FROM counter, orders WHERE id = 0";
+/// `READ` in the extended protocol: with the unnamed statement, and no limit of rows (0).
 const EXTENDED: &[Message<'_>] = &[Parse(READ), Describe(""), Bind(""), Execute(0), Sync];
 const COMMIT: &[Message<'_>] = &[Parse("COMMIT"), Bind(""), Execute(0), Sync];
-/// The requests that each reader repeats.
+/// For each kind of reader, the requests that it repeats. A request's messages are sent at once.
 const READERS: [&[&[Message<'_>]]; 5] = [
     &[&[Query("SELECT twice()")]],
     &[&[Query(READ)]],
@@ -62,6 +64,7 @@ impl Workload {
         for request in requests.iter().cycle().take_while(|_| !self.is_over.load(SeqCst)) {
             let least = self.acknowledged.load(SeqCst);
             wire.send(request);
+            // The answer is the last row, an error, or empty as for `BEGIN` and `COMMIT`.
             let answer = wire.answer();
             let is_fresh = answer.parse().is_ok_and(|n: u64| n >= least);
             require(
@@ -106,6 +109,7 @@ fn read_during_maintenance(
                 let update = "UPDATE counter SET n = n + 1 RETURNING n";
                 match writer.as_mut().ok().and_then(|it| it.ask(update).ok()?.parse().ok()) {
                     Some(n) => workload.acknowledged.store(n, SeqCst),
+                    // The switchover ends the writer's session.
                     None => writer = login.connect_to_primary(&all),
                 }
                 sleep(PAUSE);
@@ -115,7 +119,8 @@ fn read_during_maintenance(
         let readers = Vec::from_iter(sessions.into_iter().map(start));
         let maintained = workload.maintain(cluster, all);
         workload.is_over.store(true, SeqCst);
-        readers.into_iter().try_for_each(|it| it.join().expect("it does not panic")).and(maintained)
+        readers.into_iter().try_for_each(|it| it.join().expect("it does not panic"))?;
+        maintained
     })?;
     let reads = workload.reads.load(SeqCst);
     cluster.add_to_report(format!("{reads} fresh answers"));
@@ -128,12 +133,16 @@ pub(super) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let all @ [a, b, c] = bootstrap_without_clients(cluster)?;
     cluster.sql(a, TABLES)?;
     read_during_maintenance(cluster, all)?;
+    // The round has made `b` the primary.
     cluster.wait_until("a standby has a read lease", |it| has_lease(it, a) || has_lease(it, c))?;
     let mut session = connect(cluster, b)?;
+    // With a lease, commits wait for the replay. This one fails, being in a transaction block, and
+    // must not leave a stricter `synchronous_commit` behind.
     session.ask("BEGIN; SAVEPOINT s; COMMIT PREPARED 'none'");
     let level = session.ask("ROLLBACK TO s; SHOW synchronous_commit; COMMIT");
     require(level == "on", &format!("a failed COMMIT PREPARED has left {level}"))?;
     cluster.pgraft(b, "config set pgraft.read_lease=off")?;
+    // The primary reports `fresh_delay_us` only while its commits wait for a lease holder.
     cluster.wait_until("no commit waits for the replay", |it| {
         it.status_of(b).wal.fresh_delay_us.is_none()
     })?;

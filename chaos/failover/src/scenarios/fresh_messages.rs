@@ -22,8 +22,8 @@ use crate::cluster::Cluster;
 const ROUNDS_PER_PAUSE: usize = 3;
 
 const SESSIONS: usize = 40;
-/// Only the first pauses of the replay wait for a lease, because each doubles the time until the
-/// next one.
+/// The test waits for a lease only before this many pauses of the replay. Each pause costs the
+/// standby its lease, and doubles the time until it takes another.
 const PAUSES_WITH_LEASE: usize = 3;
 const PAUSES: usize = 30;
 const OBJECTS: &str = "CREATE TABLE versions AS SELECT 0 AS n;
@@ -32,6 +32,7 @@ const OBJECTS: &str = "CREATE TABLE versions AS SELECT 0 AS n;
     CREATE FUNCTION new_snapshot() RETURNS int LANGUAGE plpgsql
         AS 'BEGIN RETURN (TABLE latest); END';
     CREATE PROCEDURE output(OUT n int) LANGUAGE plpgsql AS 'BEGIN n := same_snapshot(); END'";
+/// Ways to read the latest number. `commit_number` defines `in_catalog`.
 const READS: [&str; 7] = [
     "TABLE latest",
     "SELECT same_snapshot()",
@@ -53,6 +54,7 @@ struct Script {
 }
 
 impl Script {
+    /// Either a single read, or a block with up to two parts that commits or fails.
     fn random(rng: &mut ChaCha8Rng, is_repeatable_read: bool) -> Script {
         let mut script = Script { is_repeatable_read, ..Script::default() };
         let read = |rng: &mut ChaCha8Rng| READS[rng.random_range(0..READS.len())];
@@ -81,11 +83,18 @@ impl Script {
         if rng.random_ratio(1, 3) {
             return self.messages.push_back((Message::Query(text), reads));
         }
+        // Each session has prepared `READS[0]`. Only the unnamed statement needs a Parse.
         let name = if text == READS[0] && rng.random() { "prepared" } else { "" };
         let messages = &mut self.messages;
-        messages.extend(name.is_empty().then_some((Message::Parse(text), reads)));
-        messages.extend(rng.random_ratio(2, 3).then_some((Message::Describe(name), reads)));
+        if name.is_empty() {
+            messages.push_back((Message::Parse(text), reads));
+        }
+        if rng.random_ratio(2, 3) {
+            messages.push_back((Message::Describe(name), reads));
+        }
+        // Execute, here without a limit of rows, uses the snapshot of Bind.
         messages.extend([(Message::Bind(name), reads), (Message::Execute(0), false)]);
+        // After an error, the server would skip the following statements up to a Sync.
         if is_last || text == FAILING || rng.random() {
             messages.push_back((Message::Sync, false));
         }
@@ -130,16 +139,20 @@ impl Session {
     /// Sends the next few messages, and begins a new transaction if the last one is complete.
     fn send(&mut self, rng: &mut ChaCha8Rng, acknowledged: u64) {
         if self.script.messages.is_empty() {
-            (self.script, self.least) = (Script::random(rng, self.script.is_repeatable_read), None);
+            self.script = Script::random(rng, self.script.is_repeatable_read);
+            self.least = None;
         }
+        // A piece has up to 1, 2, 4, 8 or 16 messages.
         let count = self.script.messages.len().min(1 << rng.random_range(0..5));
         for (message, takes_snapshot) in self.script.messages.drain(..count) {
-            if takes_snapshot && !(self.script.is_repeatable_read && self.least.is_some()) {
+            let keeps_first_snapshot = self.script.is_repeatable_read && self.least.is_some();
+            if takes_snapshot && !keeps_first_snapshot {
                 self.least = Some(acknowledged);
             }
             self.pending.push((message, self.least));
         }
         let mut messages = Vec::from_iter(self.pending.iter().map(|(message, _)| *message));
+        // After other messages, the server holds its replies back until a Flush.
         if !matches!(messages.last(), Some(Message::Sync | Message::Query(_))) {
             messages.push(Message::Flush);
         }
@@ -165,8 +178,11 @@ impl Session {
             });
             self.is_skipping = !is_last && answer.starts_with("ERROR");
             match answer.parse::<u64>() {
-                Ok(n) if Some(n) < least => return Err(format!("old answer {n}: {recent:?}")),
+                Ok(n) if least.is_some_and(|least| n < least) => {
+                    return Err(format!("old answer {n}: {recent:?}"));
+                }
                 Ok(_) => results.reads += 1,
+                // An answer without a row, or the division by zero of `FAILING`.
                 Err(_) if ["", "ERROR 22012"].contains(&&*answer) => {}
                 Err(_) => {
                     results.failures.push(format!("{answer} for {message:?}: {recent:?}"));
@@ -238,6 +254,7 @@ fn read_on(
             std::thread::sleep(Duration::from_millis(cluster.rng.random_range(50..200)));
             admin.ask("SELECT pg_wal_replay_resume()")?;
         }
+        // A session with an unexpected error is dropped, and replaced in the next round.
         for mut session in std::mem::take(&mut sessions) {
             if session.receive(results)? {
                 sessions.push(session);

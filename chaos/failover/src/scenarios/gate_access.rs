@@ -25,6 +25,9 @@ fn connect_to_gate(
     to: u64,
     folder: &Path,
 ) -> Result<(Process, String), String> {
+    // A connection begins with one line of JSON. It must match the database's system identifier and
+    // the epoch (the number of the primary's appointment), which Raft's state machine stores. The
+    // purpose `tool` asks for a session as for a rewind or a base backup.
     let machine = cluster.machine_state(to);
     let hello = json!({
         "version": 1, "system": machine["system"], "major": cluster.testbed.installation.major,
@@ -32,6 +35,7 @@ fn connect_to_gate(
         "purpose": {"tool": {"epoch": machine["epoch"], "parameters": {}}},
     });
     let input = tools::write(cluster, "hello", &format!("{hello}\n"))?;
+    // The gate listens one port above Raft. `-quiet` keeps the connection after the input ends.
     let line = format!(
         "exec openssl s_client -quiet -connect {}:{} -cert n{from}.crt -key n{from}.key < {input}",
         host(to),
@@ -42,6 +46,7 @@ fn connect_to_gate(
     let process = process.map_err(at(&log))?;
     let reply = cluster.wait_for("the gate replies", |_| {
         let text = String::from_utf8_lossy(&fs::read(&log).ok()?).into_owned();
+        // The reply is a JSON string or object, among the messages of openssl.
         text.lines().find(|line| line.starts_with(['"', '{'])).map(str::to_owned)
     })?;
     Ok((process, reply))
@@ -62,8 +67,11 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     let issue = ["cert", "issue", "--client", "--name", &format!("n{b}")];
     run(cluster.testbed.command("pgraft").args(issue).arg(&clients))?;
-    require_any_of(&connect_to_gate(cluster, b, a, &clients)?.1, &["but for the client"])?;
+    let (client, refusal) = connect_to_gate(cluster, b, a, &clients)?;
+    require_any_of(&refusal, &["but for the client"])?;
+    drop(client);
 
+    // `stolen` stands for a thief of `b`'s key. openssl exits when the gate ends its session.
     let (mut stolen, first) = connect_to_gate(cluster, b, a, &servers)?;
     let (mut removed, second) = connect_to_gate(cluster, c, a, &servers)?;
     [first, second].iter().try_for_each(|reply| require_any_of(reply, &["accepted"]))?;
@@ -71,6 +79,7 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster
         .wait_until("the removal", |it| it.pgraft(a, &format!("failover remove n{c}")).is_ok())?;
     cluster.wait_for("the session of the removed server ends", |_| removed.status())?;
+    // The closure runs while the servers still trust both the old and the new authority.
     replace_authority(cluster, |_| require(!stolen.has_ended(), "a valid session has ended"))?;
     cluster.wait_for("the session of the old authority ends", |_| stolen.status()).map(drop)
 }

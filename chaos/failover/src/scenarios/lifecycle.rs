@@ -41,6 +41,7 @@ pub(super) fn needed_stop(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_commits(1)?;
     let pause_us = cluster.journal.longest_pause_us(since_us, cluster.journal.now_us());
     cluster.add_to_report(format!("writers paused {}", crate::cluster::format_seconds(pause_us)));
+    // `pgraft run` logs these words if it has waited a shutdown's whole time limit.
     require(!cluster.log_since(a, 0).contains("within 60 s"), "the stop has used its whole limit")
 }
 
@@ -51,6 +52,8 @@ pub(super) fn killed_release(cluster: &mut Cluster<'_>) -> Result<(), String> {
     freeze_worker(cluster, a)?;
     let _release = cluster.spawn_pgraft(a, "failover release")?;
     cluster.wait_for_role(a, Role::Stopping)?;
+    // `run/notes` is the persistent state of `pgraft run`. A release that paused failover this
+    // early would end the wait, too, and fail the check below.
     let notes = cluster.members[&a].data_dir.join("run/notes");
     cluster.wait_until("the release has begun", |it| {
         it.overview_on(b).paused
@@ -69,6 +72,7 @@ pub(super) fn failed_starts(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(3).settings.push("logging_collector=on");
     cluster.bootstrap()?;
     cluster.make_primary(1)?;
+    // This is the harmless last change that must not be blamed.
     cluster.pgraft(1, "config set work_mem=5MB")?;
     // The second message reaches only the collector's file.
     for (damage, words, repair) in [
@@ -81,6 +85,7 @@ pub(super) fn failed_starts(cluster: &mut Cluster<'_>) -> Result<(), String> {
     ] {
         let before = cluster.status_of(3).health.failures;
         cluster.shell(3, damage)?;
+        // After this immediate shutdown, `pgraft run` tries to start PostgreSQL again.
         cluster.process(3).signal_titled(POSTMASTER, libc::SIGQUIT);
         cluster.wait_until("the start fails again and again", |it| {
             it.status_of(3).health.failures > before + 3
@@ -110,6 +115,7 @@ pub(super) fn waiting_reinit(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(3).pgdata = small.join("pgdata");
     cluster.bootstrap()?;
     cluster.make_primary(1)?;
+    // Leave 80 MB of the disk's 500 MB free.
     cluster.shell(3, "fallocate -l $(($(df -m --output=avail . | tail -1) - 80))M ../ballast")?;
     let copies = cluster.count_starts(&[3], PG_BASEBACKUP);
     cluster.pgraft(1, "failover reinit n3")?;
@@ -119,7 +125,7 @@ pub(super) fn waiting_reinit(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(!cluster.status_of(3).health.fit, "the damaged standby can be appointed")?;
     let waited = cluster.pgraft(2, "failover status --wait=all --timeout 3s");
     require(waited.is_err_and(|it| it.contains("n3")), "n3 counts as ready before its copy")?;
-    // It has the most WAL when the primary fails, so it must take part.
+    // n1 gets no more WAL, so only n3 has the last commits. n1 must get them from it.
     cluster.cut_links(links_between(&[2], &[1]), GATE)?;
     cluster.wait_for_commits(5)?;
     let since_us = cluster.kill(&[2]);
@@ -140,6 +146,8 @@ pub(super) fn orphaned_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.bootstrap()?;
     cluster.make_primary(1)?;
     cluster.stop(3)?;
+    // The writer runs for 90 s in a session of its own, which a signal to the command's process
+    // group misses. The `sleep` keeps the copy unfinished.
     let writer = "for n in $(seq 900); do date > $PGDATA/stray; sleep .1; done";
     cluster.member(3).flags = vec![format!("--copy-command=setsid -f sh -c '{writer}'; sleep 200")];
     cluster.heal_and_start_all()?;
@@ -147,6 +155,7 @@ pub(super) fn orphaned_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let stray = cluster.members[&3].pgdata.join("stray");
     cluster.wait_until("the command writes", |_| stray.exists())?;
     cluster.wait_for_commits(5)?;
+    // A failover must work meanwhile, although it needs n3 for a majority.
     cluster.kill(&[1]);
     cluster
         .wait_until("n2 is appointed during the copy", |it| it.appointed_primary(2) == Some(2))?;
@@ -166,11 +175,14 @@ pub(super) fn overlapping_work(cluster: &mut Cluster<'_>) -> Result<(), String> 
     }
     cluster.make_primary(1)?;
     cluster.pgraft(1, "config set work_mem=5MB")?;
-    // The first version takes more steps than later ones.
+    // `hang_at` picks the last matching point. The first change of the settings passes more points
+    // than later ones, so only a second change shows one that will be passed again.
     cluster.pgraft(1, "config set work_mem=7MB")?;
     hang_at(cluster, "settings or restart: write in writing.rs")?;
     let _change = cluster.spawn_pgraft(1, "config set work_mem=6MB")?;
     check_copy_waits(cluster)?;
+    // n3 becomes a former primary that needs a rewind. That hangs at a write of the server's own
+    // files, such as its configuration.
     cluster.make_primary(3)?;
     hang_at(cluster, "own files: write in own_files.rs")?;
     fail_over_with_diverged_wal(cluster, 3)?;
@@ -205,6 +217,8 @@ pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), Strin
         cluster.shell(3, &format!("chmod u+w .{folder}"))?;
         require_any_of(&refused?, &[&format!("{folder} cannot be written")])?;
     }
+    // The cases: a mode that PostgreSQL rejects, a log folder that is read-only, one whose parent
+    // is read-only or missing, and a syntax error. Each has its message and its repair.
     cluster.shell(3, "mkdir --mode=500 own")?;
     let logs = |folder| {
         format!("printf 'logging_collector=on\\nlog_directory={folder}\\n' >>postgresql.conf")
@@ -226,7 +240,7 @@ pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), Strin
         cluster.shell(3, repair)?;
         require_any_of(&refused?, &[words])?;
     }
-    // PostgreSQL does not write to the administrator's folders.
+    // PostgreSQL does not write to the administrator's folders, so these must cause no refusal.
     cluster.shell(3, "mkdir --mode=500 certificates pg_hba.d pg_certs pg_wal/20261231")?;
 
     // A failure of this read ends each request of n3 for a stream of WAL.
@@ -246,6 +260,7 @@ pub(super) fn behind(cluster: &mut Cluster<'_>) -> Result<(), String> {
         return Ok(());
     }
     cluster.make_primary(2)?;
+    // This read fails at every pass, which ends each request of n3 for a stream of WAL.
     let point = point_with(cluster, "a request: read in timelines.rs")?;
     cluster.inject_fault(3, &point, "fail", 1..=usize::MAX)?;
     cluster.pgraft(1, "failover switch n1")?;
@@ -272,6 +287,7 @@ fn check_n3_counts_only_with_wal(cluster: &mut Cluster<'_>) -> Result<(), String
     let waited =
         super::require_refusal(cluster.pgraft(1, "failover status --wait=all --timeout 1s"));
     cluster.remove_fault(3);
+    // Without n3, commits need both other servers.
     require_any_of(&status, &["stops at loss of any server"])?;
     // A busy server that misses the last question is named, too.
     require_any_of(&waited?, &["not ready: n3", "not ready: n2, n3"])?;
@@ -283,6 +299,7 @@ fn check_n3_counts_only_with_wal(cluster: &mut Cluster<'_>) -> Result<(), String
 fn check_copy_waits(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_until("a thread hangs", |it| it.fault_hits(3) > 0)?;
     let copies = cluster.count_starts(&[3], PG_BASEBACKUP);
+    // A copy begins by moving the old files aside, so `base` would vanish.
     let file = cluster.members[&3].pgdata.join("base");
     cluster.pgraft(1, "failover reinit n3")?;
     cluster.require_for_seconds(4, "the copy waits", |it| {

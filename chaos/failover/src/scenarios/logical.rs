@@ -37,11 +37,13 @@ pub(super) fn subscriber(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // The server on which the slot was created must continue with it later.
     cluster.forbid_starts(&[PG_REWIND], &[a], |cluster| cluster.make_primary(b))?;
     wait_for_subscriber(cluster, &subscriber)?;
+    // The slot on `a`, now a standby, must follow the new primary's slot beyond this LSN.
     let place = cluster.sql(b, "SELECT pg_current_wal_lsn()")?;
     let has_moved = format!("{IS_READY} AND confirmed_flush_lsn > '{place}'");
     cluster.wait_for_sql(a, &has_moved, "1")?;
     cluster.make_primary(a)?;
 
+    // A stopped standby must not hold the subscriber back.
     cluster.stop(c)?;
     wait_for_subscriber(cluster, &subscriber)?;
     cluster.heal_and_start_all()?;
@@ -54,6 +56,7 @@ pub(super) fn subscriber(cluster: &mut Cluster<'_>) -> Result<(), String> {
     wait_for_slots(cluster, next)?;
     cluster.make_primary(a)?;
     cluster.stop_clients();
+    // The digest is the number of the clients' rows, and after a `|` a checksum of them.
     let rows = cluster.sql(a, DIGEST)?;
     standalone::wait_for(cluster, &subscriber, DIGEST, &rows)?;
     require(subscriber.connect().ask(UNCONFIRMED)? == "0", "the subscriber has a lost row")?;
@@ -75,6 +78,8 @@ fn subscribe(cluster: &mut Cluster<'_>, primary: u64) -> Result<Server, String> 
     let hosts = format!("host={} target_session_attrs=read-write", hosts.join(","));
     let from = format!("CONNECTION '{hosts} user=postgres dbname=postgres' PUBLICATION everything");
     let subscription = format!("CREATE SUBSCRIPTION follows {from} WITH (failover = true)");
+    // The background clients write two tables: `entries` (`TABLE`), and one of lists. With
+    // `unconfirmed`, three tables must reach the state `r` (ready).
     let lists = cluster.journal.workload.tables();
     subscriber.connect().ask(&format!("{TABLE}; {lists}; {table}; {subscription}"))?;
     let is_copied = "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate = 'r'";
@@ -82,7 +87,8 @@ fn subscribe(cluster: &mut Cluster<'_>, primary: u64) -> Result<Server, String> 
     Ok(subscriber)
 }
 
-/// Waits until both standbys have the slot. The snapshots shorten this.
+/// Waits until both standbys have the slot. They can keep it only once it has advanced, which needs
+/// records of the running transactions; `pg_log_standby_snapshot` writes one at once.
 fn wait_for_slots(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
     let [_, standbys @ ..] = primary_and_standbys(cluster, primary);
     cluster.wait_until("the standbys have the slot", |cluster| {
@@ -95,6 +101,7 @@ fn wait_for_slots(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String>
 /// Waits until the subscriber has a new commit.
 fn wait_for_subscriber(cluster: &mut Cluster<'_>, subscriber: &Server) -> Result<(), String> {
     let since_us = cluster.journal.now_us();
+    // The journal records the clients' commits. The number of an insert is the id of its row.
     let last = cluster.wait_for("a row is inserted", |it| {
         Some(it.journal.commits_since(since_us).iter().find(|it| it.kind == Kind::Row)?.number)
     })?;
@@ -115,6 +122,7 @@ fn lose_unconfirmed_commit(
 ) -> Result<u64, String> {
     let mut session = cluster.login.connect_to(a)?;
     session.ask("SELECT pg_create_logical_replication_slot('plain', 'test_decoding')")?;
+    // pgraft makes each commit wait for the standbys, unless the session opts out like this.
     session.ask("SET pgraft.async_commits = allow; SET synchronous_commit = local")?;
     cluster.cut_links(links_between(&[a], &cluster.other_servers(a)), GATE)?;
     session.ask("INSERT INTO unconfirmed VALUES (1)")?;

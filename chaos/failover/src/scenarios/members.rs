@@ -68,6 +68,7 @@ fn prepare(cluster: &mut Cluster<'_>, step: Step, primary: u64) -> Result<Change
         Step::RemovePrimary => primary,
         _ => standbys[cluster.rng.random_range(0..standbys.len())],
     };
+    // The command runs on a standby that stays, or on the primary if there is none.
     let asked = standbys.into_iter().find(|it| *it != node).unwrap_or(primary);
     if step == Step::Add(node) {
         cluster.create_member(node)?;
@@ -79,6 +80,8 @@ fn prepare(cluster: &mut Cluster<'_>, step: Step, primary: u64) -> Result<Change
     if step == Step::RemoveDead {
         cluster.kill(&[node]);
     }
+    // A live server must end by itself after its removal. Its process is taken from the harness
+    // first, so `kill_and_forget` only strikes it from the list of servers.
     let leaving = (step != Step::RemoveDead).then(|| cluster.take_process(node));
     cluster.kill_and_forget(node);
     Ok(Change { node, asked, words, leaving })
@@ -95,7 +98,7 @@ fn complete(cluster: &mut Cluster<'_>, change: Change) -> Result<u64, String> {
     cluster.wait_until("the machine has only the present servers", |it| {
         it.machine_state(primary)["members"].as_object().is_some_and(|all| all.len() == count)
     })?;
-    // A slot would keep WAL for ever.
+    // One slot for each standby must remain. A removed server's slot would keep WAL for ever.
     let slots = "SELECT count(*) FROM pg_replication_slots";
     cluster.wait_for_sql(primary, slots, &(count - 1).to_string())?;
     Ok(primary)
@@ -144,16 +147,21 @@ pub(super) fn with_kills(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut primary = bootstrap_one(cluster)?;
     let mut repeated = 0;
     for step in STEPS {
+        // The primary is killed and must return, so it is never the server that is removed.
         let step = if step == Step::RemovePrimary { Step::RemoveStandby } else { step };
         let before = cluster.servers().len();
         let change = prepare(cluster, step, primary)?;
         let staying = cluster.other_servers(change.node).into_iter().filter(|it| *it != primary);
         let starts: Vec<_> =
             staying.map(|node| (node, cluster.started_programs(node).len())).collect();
-        repeated += u32::from(!interrupt(cluster, &change, primary, before)?);
+        let has_succeeded_at_once = interrupt(cluster, &change, primary, before)?;
+        if !has_succeeded_at_once {
+            repeated += 1;
+        }
         primary = complete(cluster, change)?;
         for (node, before) in starts {
-            // A standby can have more WAL than the new primary.
+            // A standby can have more WAL than the new primary. So it has either started no program
+            // during the step, or `pg_rewind` first.
             let started = cluster.started_programs(node).split_off(before);
             let is_needed = started.first().is_none_or(|first| first == PG_REWIND);
             require(is_needed, &format!("n{node} has started {started:?}"))?;
@@ -173,6 +181,7 @@ fn interrupt(
 ) -> Result<bool, String> {
     let Change { node, asked, words, .. } = change;
     let mut command = cluster.spawn_pgraft(*asked, words)?;
+    // `prepare` has already changed the harness's list, so `after > before` means an addition.
     let after = cluster.servers().len();
     let mut longest_ms = 400;
     if after > before && cluster.rng.random_ratio(2, 3) {
@@ -189,6 +198,7 @@ fn interrupt(
     let has_succeeded = cluster.wait_for("the command ends", |_| command.status())?.success();
     if !has_succeeded {
         cluster.record_event(&format!("on n{asked}, again: {words}"));
+        // The failed attempt may have added the server, in which case a repetition can be refused.
         let is_listed = |list: String| list.contains(&network::address(*node));
         cluster.wait_until("the command succeeds", |it| {
             it.pgraft(*asked, words).is_ok()

@@ -26,7 +26,8 @@ use crate::testbed::at;
 use crate::timelines::file_names;
 
 const RULES: &str = "docs/monitoring/alerts.yaml";
-/// The first job reads `client_address`, and the second one `http_address`.
+/// The scrape jobs. The first reads the Raft node's `client_address`, and the second the health
+/// checks' `http_address`. Alerts about failover fire for both, those about Raft for the first.
 const JOBS: [&str; 2] = ["pgraft", "http"];
 /// The alerts about Raft nodes that are judged, too. The others depend on the computer, or on the
 /// leader.
@@ -42,6 +43,8 @@ fn start_prometheus(cluster: &Cluster<'_>, program: &Path) -> Result<Process, St
     });
     tools::write(cluster, "alerts.yaml", &lines.collect::<String>())?;
     let targets = [1, 2, 3].map(|node| format!("'{}:{HTTP_PORT}'", host(node))).join(", ");
+    // This text goes before `rule_files:` in the manual's example. It adds TLS to the example's
+    // job, and then the second job and short intervals.
     let more = format!(
         "    scheme: https\n    tls_config: {{insecure_skip_verify: true}}\n  \
          - {{job_name: http, static_configs: [{{targets: [{targets}]}}]}}\n\
@@ -82,8 +85,11 @@ fn firing() -> Result<BTreeSet<String>, String> {
             for alert in items(&rule["alerts"]).filter(|it| is_judged && it["state"] == "firing") {
                 let summary = text(&alert["annotations"]["summary"]);
                 let labels = &alert["labels"];
+                // A missing label leaves a gap in the summary, and a broken template leaves
+                // `<error`.
                 let has_gap = ["  ", " .", "<error"].iter().any(|gap| summary.contains(gap));
                 require(!has_gap, &format!("{name} has a broken summary: {summary}"))?;
+                // An alert that aggregates servers can lack these labels.
                 let job = labels["job"].as_str().unwrap_or(JOBS[0]);
                 let address = text(&labels["instance"]).split(':').next().unwrap_or("");
                 found.insert(format!("{name} {job} {address}"));
@@ -101,6 +107,7 @@ fn panel_values(panel: &Value) -> Result<Vec<String>, String> {
     let values = queries.map(|query| {
         let answer =
             ask_prometheus("query", &query.replace("$__range", "1h").replace("$__interval", "1s"))?;
+        // A sample is a pair of a time and a value.
         let value = answer["result"][0]["value"][1].as_str();
         value.map(str::to_owned).ok_or(format!("no data for {query}"))
     });
@@ -149,8 +156,10 @@ impl Observer {
     /// Ends all faults. Then no alert fires, and each panel has data.
     fn heal_and_expect_no_alert(&mut self, cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
         let primary = cluster.heal_and_start_all()?;
+        // Commits need one of the two standbys, so the other is spare.
         self.wait_for_panel(cluster, "Spare standbys", 1)?;
         self.wait_for_alerts(cluster, &[])?;
+        // There is no value to compare: this waits until no query fails.
         tools::wait_for_value(cluster, "each panel has data", &(), || {
             items(&self.dashboard["panels"]).try_for_each(|panel| panel_values(panel).map(drop))
         })?;
@@ -197,6 +206,7 @@ fn cause_primary_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> R
     let a = cluster.wait_until_stable()?;
     cluster.pgraft(a, "failover pause")?;
     observer.wait_for_alerts(cluster, &[("FailoverPaused", WHOLE_CLUSTER)])?;
+    // The panel shows whether failover is paused.
     observer.wait_for_panel(cluster, "Automatic failover", 1)?;
     cluster.pgraft(a, "failover resume")?;
 
@@ -208,7 +218,7 @@ fn cause_primary_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> R
     let mark = format!("{segment}.ready");
     cluster
         .wait_until("a segment waits for the archiver", |_| file_names(&marks).contains(&mark))?;
-    // It has waited for a long time.
+    // Backdate the `.ready` file, so that the segment seems to have waited for a long time.
     let mark = marks.join(mark);
     File::open(&mark).and_then(|it| it.set_modified(UNIX_EPOCH)).map_err(at(&mark))?;
     observer.wait_for_alerts(cluster, &[("ArchiveBehind", a)])?;
@@ -220,6 +230,7 @@ fn cause_primary_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> R
 
     cluster.pgraft(a, "failover switch")?;
     observer.wait_for_alerts(cluster, &[("PrimaryChanged", WHOLE_CLUSTER)])?;
+    // The epoch counts the choices of a primary. The bootstrap's is no change of the primary.
     let appointments = i64::try_from(cluster.overview_on(a).epoch.0).unwrap_or(0);
     observer.wait_for_panel(cluster, "New primaries in this period", appointments - 1)
 }
@@ -227,6 +238,8 @@ fn cause_primary_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> R
 /// Gives a standby the files that report lost WAL, cuts it off, lets it lag, and makes it blank.
 fn cause_standby_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> Result<(), String> {
     let [a, _, c] = observer.heal_and_expect_no_alert(cluster)?;
+    // The folder stands for confirmed WAL that a rewind has removed. `archive-gap` names a file
+    // that the archive may lack. Each causes its alert until the operator removes it.
     cluster.shell(c, "cd ../node/run; mkdir removed-wal-1; echo 00000002.history > archive-gap")?;
     observer.wait_for_alerts(cluster, &[("CommitsRemoved", c), ("ArchiveLeadsElsewhere", c)])?;
     cluster.shell(c, "cd ../node/run; rm -r removed-wal-1 archive-gap")?;
@@ -245,6 +258,7 @@ fn cause_standby_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> R
 /// Leaves the primary without a synchronous standby, and then without a majority.
 fn cause_quorum_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> Result<(), String> {
     let [a, b, c] = observer.heal_and_expect_no_alert(cluster)?;
+    // With only two voters, the primary continues alone when the other one fails.
     cluster.pgraft(a, &format!("failover role n{c} copy"))?;
     cluster.wait_until("there are two voters", |it| !it.status_of(c).membership.voter)?;
     cluster.kill(&[b]);
@@ -261,12 +275,14 @@ fn cause_quorum_alerts(cluster: &mut Cluster<'_>, observer: &mut Observer) -> Re
         cluster,
         &[&of_nodes[..], &[("QuorumLost", a), ("NoPrimary", WHOLE_CLUSTER)]].concat(),
     )?;
+    // One standby is needed, and none is left.
     observer.wait_for_panel(cluster, "Spare standbys", -1)?;
     // An abandoned server takes commits, and follows nobody.
     cluster.pgraft(a, "failover abandon")?;
     cluster.wait_for_role(a, Role::Abandoned)?;
     observer.wait_for_alerts(cluster, &of_nodes)?;
     observer.wait_for_panel(cluster, "Primary", 1)?;
+    // The final checks must ignore the servers that `a` has left behind.
     cluster.kill_and_forget(b);
     cluster.kill_and_forget(c);
     Ok(())

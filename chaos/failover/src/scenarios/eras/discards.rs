@@ -60,6 +60,8 @@ pub(crate) fn logical_replication(cluster: &mut Cluster<'_>) -> Result<(), Strin
     sql_on_primary(cluster, TABLE)?;
     let from = back_up(cluster, "plain", "-Fp")?;
 
+    // The restore and its undo. `preview_restore` prepares the database that `--accept` installs.
+    // Each list has words that the output must contain; `REFUSED` would demand a failure.
     create_slot_and_subscription(cluster, &publisher, "restored")?;
     let time = commit_mark(cluster, "a")?;
     preview_restore(cluster, &format!("{time} {from}"), "a")?;
@@ -68,21 +70,26 @@ pub(crate) fn logical_replication(cluster: &mut Cluster<'_>) -> Result<(), Strin
         "restore --accept",
         &["new copy: feed", "created again: restored"],
     )?;
-    order().and_then(|_| require_replication_stopped(cluster, 2))?;
+    order()?;
+    require_replication_stopped(cluster, 2)?;
     run_failover_expecting(cluster, "restore --undo", &["new copy: feed"])?;
     cluster.wait_until_stable()?;
     [1, 2].into_iter().try_for_each(|node| require_replication_stopped(cluster, node))?;
 
     // n2 misses an order, and then becomes the primary without it.
     for (name, command) in [("forced", "force n2 --lose-commits"), ("abandoned", "abandon")] {
+        // The slot is created on n2, so that n2 has one to drop.
         run_failover_expecting(cluster, "switch n2", &[])?;
         create_slot_and_subscription(cluster, &publisher, name)?;
         run_failover_expecting(cluster, "switch n1", &[])?;
         cluster.wait_until_stable()?;
         cluster.kill(&[2]);
-        order().and_then(|_| cluster.wait_for_sql(1, "SELECT count(*) FROM orders", "1"))?;
+        order()?;
+        cluster.wait_for_sql(1, "SELECT count(*) FROM orders", "1")?;
         cluster.kill(&[1]);
-        order().and_then(|_| cluster.start(2))?;
+        // A subscription that stayed enabled would fetch this second order.
+        order()?;
+        cluster.start(2)?;
         cluster.wait_until("n2 has stated its position", |it| it.has_left_primary(2))?;
         run_failover_expecting(cluster, command, &["feed", name])?;
         require_replication_stopped(cluster, 2)?;
@@ -90,6 +97,7 @@ pub(crate) fn logical_replication(cluster: &mut Cluster<'_>) -> Result<(), Strin
             cluster.start(1).and_then(|()| cluster.wait_until_stable())?;
         }
     }
+    // `abandon` has taken n2 out of the cluster, so the final checks must ignore the others.
     cluster.kill(&[3]);
     [1, 3].into_iter().for_each(|node| cluster.kill_and_forget(node));
     Ok(())
@@ -105,12 +113,15 @@ pub(crate) fn last_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let from = back_up(cluster, "plain", "-Fp")?;
     let first = commit_mark(cluster, "a")?;
     preview_restore(cluster, &format!("{first} {from}"), "a")?;
+    // The archive becomes read-only (`$PGDATA` is the second argument). The marks b and c then lie
+    // in unarchived WAL of two timelines.
     cluster.testbed.shell("chmod 500 $PGDATA", &archive)?;
     commit_mark(cluster, "b")?;
     run_failover_expecting(cluster, "switch n3", &[])?;
     sql_on_primary(cluster, "SELECT pg_switch_wal()")?;
     let last = commit_mark(cluster, "c")?;
     let file = sql_on_primary(cluster, "SELECT pg_walfile_name(pg_current_wal_lsn())")?;
+    // With failover paused, no server replaces the dead n3.
     run_failover_expecting(cluster, "pause", &[])?;
     cluster.kill(&[3]);
     run_failover_expecting(cluster, "restore --accept", &[REFUSED, "n3 can still take commits"])?;
@@ -121,6 +132,7 @@ pub(crate) fn last_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
         "restore --finish",
         &[REFUSED, "the archive lacks the WAL", "Permission denied"],
     )?;
+    // The archive is writable again, but has zeros under the name of the last segment.
     cluster
         .testbed
         .shell(&format!("chmod 700 $PGDATA; truncate -s 1M $PGDATA/{file}"), &archive)?;
@@ -130,6 +142,8 @@ pub(crate) fn last_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.start(3)?;
     require_marks_on_all(cluster, "a").and_then(|()| wait_for_cleanup(cluster))?;
     preview_restore(cluster, &format!("{last} {from}"), "abc")?;
+    // A segment's name begins with its timeline. That timeline's history must be the real one,
+    // which lists timeline 1, and no placeholder for a skipped number.
     cluster.testbed.shell(&format!("grep -q ^1 $PGDATA/{}.history", &file[..8]), &archive)?;
     run_failover_expecting(cluster, "restore --cancel", &[]).map(drop)
 }
@@ -140,6 +154,7 @@ pub(crate) fn shared_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let tool = BackupTool::plain(cluster);
     let archive = cluster.folder.join("archive");
     bootstrap_with_archive(cluster, &tool, Layout::PlainFolders)?;
+    // `bootstrap_with_archive` has created this physical slot, which would keep old WAL.
     sql_on_primary(cluster, "SELECT pg_drop_replication_slot('theirs')")?;
     let from = back_up(cluster, "plain", "-Fp")?;
     let occupy_timeline = |it: &Cluster<'_>, timeline: u32| {

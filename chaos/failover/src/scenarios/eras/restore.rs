@@ -20,8 +20,13 @@ use super::{
 };
 use crate::cluster::Cluster;
 
-/// Runs `restore --to`, and requires these marks in the preview. Returns the `psql` command that
-/// the restore has printed.
+/// Returns the present time as a restore's target, after a commit that adds no visible mark.
+fn new_target_time(cluster: &mut Cluster<'_>) -> Result<String, String> {
+    commit_mark(cluster, "")
+}
+
+/// Runs `restore --to`, and requires these marks in the preview. `to` is the target and further
+/// flags. Returns the `psql` command that the restore has printed.
 pub(super) fn preview_restore(
     cluster: &mut Cluster<'_>,
     to: &str,
@@ -39,11 +44,12 @@ pub(super) fn preview_restore(
 pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let tool = BackupTool::plain(cluster);
     bootstrap_with_archive(cluster, &tool, Layout::MountPoints)?;
-    let early = commit_mark(cluster, "")?;
+    let before_backup = new_target_time(cluster)?;
     commit_mark(cluster, "a")?;
+    // `from` is `--from FOLDER`, the folder of all backups. `{from}/NAME` selects one of them.
     let from = back_up(cluster, "plain", "-Fp")?;
     for (to, why) in [
-        (&*early, "the first target is"),
+        (&*before_backup, "the first target is"),
         ("'2999-01-01 10:00 Asia/Tokyo'", "the last target"),
         ("FF/0", "the last target"),
         ("12", "neither a time"),
@@ -51,6 +57,7 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
         run_failover_expecting(cluster, &format!("restore --to {to} {from}"), &[REFUSED, why])?;
     }
     let backup = cluster.folder.join("backups/plain");
+    // `testbed.shell` sets `$PGDATA` to its second argument, here the backup.
     cluster.testbed.shell("chmod 0 $PGDATA", &backup)?;
     run_failover_expecting(
         cluster,
@@ -62,14 +69,20 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     check_damaged_backups(cluster, &from)?;
     check_restore_and_undo(cluster, &from)?;
     require_gapless_archive(cluster)?;
+    check_tar_backup_and_dead_cluster(cluster, &from)
+}
 
-    // The next backup is newer than the first target, and is the only one for the second.
+/// Adds the backup `tar`, and restores it while no server can start. The marks begin as "abde".
+fn check_tar_backup_and_dead_cluster(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
+    // The target `time` precedes the new backup, and so needs the older one. `lsn` follows it.
     let time = commit_mark(cluster, "f")?;
     back_up(cluster, "tar", "-Ft -Z1 -X none")?;
     commit_mark(cluster, "g")?;
     let lsn = sql_on_primary(cluster, "SELECT pg_current_wal_flush_lsn()")?;
     commit_mark(cluster, "h")?;
     let archives = cluster.folder.join("backups/tar");
+    // The files named like checksums and signatures must not be taken for archives. The `sed`
+    // damages the manifest, so the refusal must suggest the older backup.
     let line = "cd $PGDATA; for it in md5 sig asc; do md5sum base.tar.gz > base.tar.gz.$it; done; \
                 sed -i.good 's/\"Size\": 8192/\"Size\": 8191/' backup_manifest";
     cluster.testbed.shell(line, &archives)?;
@@ -86,6 +99,7 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.kill(&[1, 2, 3]);
     (1..=3).try_for_each(|node| cluster.shell(node, "echo > global/pg_control").map(drop))?;
     cluster.start_all()?;
+    // A server that does not answer appears with epoch 0. Each choice of a primary raises it.
     cluster.wait_until("all servers answer", |it| {
         (1..=3).all(|node| it.overview_on(node).epoch > Epoch(0))
     })?;
@@ -108,18 +122,20 @@ fn check_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let standby = cluster.other_servers(primary)[0];
     let folder = cluster.folder.display().to_string();
     let bin = cluster.sql(standby, "SELECT setting FROM pg_config WHERE name = 'BINDIR'")?;
-    commit_mark(cluster, "")?;
+    new_target_time(cluster)?;
     let flags = format!("-U postgres -Nc fast -Ft --manifest-checksums=none -D {folder}/standby");
     cluster.shell(standby, &format!("{bin}/pg_basebackup -h {} {flags}", host(standby)))?;
+    // The frozen archiver keeps the segment `last` out of the archive.
     cluster.process(primary).signal_titled("archiver", libc::SIGSTOP);
     let last = "SELECT pg_walfile_name(pg_logical_emit_message(true, '', 'a_rotten_byte'))";
     let last = cluster.sql(primary, last)?;
-    let restore = format!("restore --to {} --from {folder}/standby", commit_mark(cluster, "")?);
+    let restore = format!("restore --to {} --from {folder}/standby", new_target_time(cluster)?);
     run_failover_expecting(cluster, &restore, &["has no checksums"])?;
     cluster.process(primary).signal_titled("archiver", libc::SIGCONT);
     run_failover_expecting(cluster, "restore --cancel", &[])
         .and_then(|_| require_gapless_archive(cluster))?;
 
+    // In the archived segment, 'b' breaks the CRC of the message above, and 'a' repairs it.
     let write = |letter| format!("sed -i s/[ab]_rotten/{letter}_rotten/ {folder}/archive/{last}");
     cluster.shell(on, &write('b'))?;
     run_failover_expecting(cluster, &restore, &["WAL of the servers is used", &last])?;
@@ -127,6 +143,7 @@ fn check_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let on_all = |it: &mut Cluster<'_>, line: &str| {
         (1..=3).try_for_each(|node| it.shell(node, line).map(drop))
     };
+    // Now no intact copy of the segment can be read.
     on_all(cluster, &format!("chmod 0 pg_wal/{last}"))?;
     run_failover_expecting(cluster, &restore, &[REFUSED, "is damaged", &last])?;
     on_all(cluster, &format!("chmod 600 pg_wal/{last}"))?;
@@ -136,22 +153,26 @@ fn check_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// Damages a copy of the backup in several ways. The restore must name each problem.
 fn check_damaged_backups(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
     let backups = cluster.folder.join("backups");
-    let time = commit_mark(cluster, "")?;
+    let time = new_target_time(cluster)?;
     let table = sql_on_primary(cluster, "SELECT pg_relation_filepath('marks')")?;
     for (change, words) in [
+        // An emptied table, a changed byte, and a missing catalog (2619 is `pg_statistic`).
         (&*format!(": > {table}"), &[REFUSED, "copy cannot be used", &table][..]),
         ("printf x | dd of=pg_xact/0000 conv=notrunc", &[REFUSED, "pg_xact/0000"]),
         ("rm base/1/2619", &[REFUSED, "base/1/2619"]),
         (": > backup_label", &[REFUSED, "backup_label is missing or incomplete"]),
         ("truncate -s 99 backup_manifest", &[REFUSED, "backup_manifest is damaged"]),
+        // One more digit in an LSN leaves valid JSON, but breaks the manifest's own checksum.
         ("sed -i 's,Start-LSN\": \"0,&1,' backup_manifest", &[REFUSED, "checksum mismatch"]),
         ("rm global/pg_control", &[REFUSED, "unfinished"]),
+        // Tar backups with a link among the databases, and with a link to an existing tablespace.
         ("ln -s .. base/9; tar cf ../base.tar .; mv ../base.tar .", &[REFUSED, "is a link"]),
         (
             "mkdir -m 500 ../space; ln -s $PGDATA/space pg_tblspc/9; \
              tar cf ../base.tar .; mv ../base.tar .",
             &[REFUSED, "may be in use"],
         ),
+        // A backup without its manifest and empty folders works, with a warning.
         ("rm backup_manifest; find . -type d -empty -delete", &["not verified"]),
     ] {
         let line = format!("cd $PGDATA; rm -rf copy; cp -RL plain copy; cd copy; {change}");
@@ -186,14 +207,17 @@ pub(crate) fn after_failed_promotion(cluster: &mut Cluster<'_>) -> Result<(), St
     let epoch = cluster.overview_on(1).epoch;
     commit_mark(cluster, "b")?;
     cluster.kill(&[1]);
+    // The file `passed` lists the full names of the points that n1 has passed so far.
     let passed = cluster.points_file(1, "passed").display().to_string();
     let point =
         cluster.shell(1, &format!("grep -m1 'promotion: write in promotion.rs' {passed}"))?;
-    cluster.inject_fault(1, point.trim(), "hang", 1..=99)?;
+    let every_attempt = 1..=99;
+    cluster.inject_fault(1, point.trim(), "hang", every_attempt)?;
     cluster.start(1)?;
     cluster.wait_until("the promotion begins", |it| it.fault_hits(1) > 0)?;
 
-    // PostgreSQL writes the history file before the first record.
+    // Forge the history file, which PostgreSQL writes before the timeline's first record. Each
+    // choice of a primary raises the epoch by one, and uses up one timeline number.
     let timeline = u64::from(parent) + cluster.overview_on(1).epoch.0 - epoch.0;
     let history = format!("pg_wal/{timeline:08X}.history");
     let fork = cluster.status_of(1).wal.flush_lsn.ok_or("n1 has no position")?;
@@ -202,6 +226,7 @@ pub(crate) fn after_failed_promotion(cluster: &mut Cluster<'_>) -> Result<(), St
     preview_restore(cluster, &format!("{time} {from}"), "a")?;
     run_failover_expecting(cluster, "restore --cancel", &[])?;
 
+    // Without a primary, `now` cannot be reached. The target that the refusal names must work.
     cluster.shell(1, &format!("rm {history}"))?;
     let said = run_failover_expecting(
         cluster,
@@ -230,12 +255,15 @@ pub(crate) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let label = said.rsplit("; use ").next().and_then(|it| it.lines().next()).unwrap_or_default();
     preview_restore(cluster, &format!("now --from {label}"), "a")?;
     run_failover_expecting(cluster, "restore --cancel", &[])?;
+    // pgBackRest needs no `--from`.
     check_restore_and_undo(cluster, "")
 }
 
-/// The primary n2 must not lose its former database in a rewind. An undo needs all folders.
+/// The primary n2 must not lose its former database in a rewind. A server that lacks one folder of
+/// that database cannot undo: the cluster tolerates one such server of three, but not two.
 fn check_undo_stays_possible(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut session = cluster.login.connect_to(2)?;
+    // n2 writes WAL that no other server gets, so it will need a rewind.
     cluster.isolate(2)?;
     session.send(&sql_writing_wal(100_000));
     cluster.wait_for("a standby takes over", |it| {
@@ -244,6 +272,7 @@ fn check_undo_stays_possible(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.heal_all()?;
     require_marks_on_all(cluster, "ab")?;
     for (node, words) in [(1, &[][..]), (3, &[REFUSED, "former database: n1, n3"])] {
+        // This is the WAL folder of the cluster's first database, which the restore has set aside.
         cluster.shell(node, "rm -r ../wal.pgraft-0")?;
         run_failover_expecting(cluster, "restore --undo --check", words)?;
     }
@@ -252,6 +281,7 @@ fn check_undo_stays_possible(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
 /// Drops a database after a failover, and restores the time before the drop. Then restores the
 /// discarded history, and undoes that. `from` is the flag that names the backups.
+/// The marks begin as "a", and end as "abde".
 fn check_restore_and_undo(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
     sql_on_primary(cluster, "CREATE DATABASE shop")?;
     let old = cluster.wait_until_stable()?;
@@ -268,6 +298,7 @@ fn check_restore_and_undo(cluster: &mut Cluster<'_>, from: &str) -> Result<(), S
     write_key_and_setting(cluster)?;
     let psql = preview_restore(cluster, &format!("'{as_in_log}' --on n2 {from}"), "ab")?;
     cluster.shell(2, &format!("{psql} -d shop -c 'TABLE pg_am'"))?;
+    // `theirs` is a user's slot from `bootstrap_with_archive`. A restore names it, and drops it.
     run_failover_expecting(
         cluster,
         "restore --accept --check",

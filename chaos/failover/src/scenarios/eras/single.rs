@@ -29,6 +29,7 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
         return Ok(());
     }
     restore_and_undo(cluster)?;
+    // The flag skips the trial run that precedes an upgrade.
     upgrade_and_undo(cluster, &(upgrade + " --no-rehearsal"))?;
     require_marks_on_all(cluster, "abc").and_then(|()| require_gapless_archive(cluster))
 }
@@ -48,9 +49,12 @@ fn restore_and_undo(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let time = commit_mark(cluster, "b")?;
     restart_with(cluster, "10")?;
     commit_mark(cluster, "c")?;
+    // The mark b was written with 150 connections. This recovers the backup beside the running
+    // database, and requires the marks a and b there; `--accept` then installs it.
     preview_restore(cluster, &format!("{time} {from}"), "ab")?;
 
     run_failover_expecting(cluster, "restore --accept", &[])?;
+    // `REFUSED` demands a failure, and the output must contain the other words.
     run_failover_expecting(cluster, "upgrade --finish", &[REFUSED, "restore --finish"])?;
 
     check_cancel_of_failed_undo(cluster, "restore", "ab")?;
@@ -63,6 +67,7 @@ fn restore_and_undo(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// command.
 fn upgrade_and_undo(cluster: &mut Cluster<'_>, upgrade: &str) -> Result<(), String> {
     let before = sql_on_primary(cluster, CARRIED_SETTINGS)?;
+    // Only the first pass of the point hangs.
     cluster.inject_fault(1, "the work on the stopped database: run pg_upgrade", "hang", 1..=1)?;
     let _command = cluster.spawn_pgraft(1, &format!("failover {upgrade}"))?;
     cluster.wait_until("pg_upgrade is to run", |it| it.fault_hits(1) > 0)?;
@@ -75,7 +80,8 @@ fn upgrade_and_undo(cluster: &mut Cluster<'_>, upgrade: &str) -> Result<(), Stri
     let after = sql_on_primary(cluster, CARRIED_SETTINGS)?;
     require(is_upgraded(cluster)? && after == before, &format!("{before} has become {after}"))?;
 
-    // The server's files stay as they are, so the old version must accept them.
+    // An undo keeps the present configuration files: the new line of `pg_hba.conf` must survive. So
+    // the old version must accept them, and `io_workers` exists only from PostgreSQL 18 on.
     cluster.shell(1, "echo 'local all fired reject' > pg_hba.conf")?;
     sql_on_primary(cluster, "ALTER SYSTEM SET io_workers = 2")?;
     run_failover_expecting(cluster, "upgrade --undo", &[REFUSED, "io_workers"])?;

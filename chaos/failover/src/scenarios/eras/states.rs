@@ -25,6 +25,7 @@ pub(crate) fn backups(cluster: &mut Cluster<'_>) -> Result<(), String> {
     commit_mark(cluster, "a")?;
     check_backup_of_n1(cluster, &tool, "primary", "a")?;
 
+    // n3 becomes an asynchronous standby (`copy`) that replays four hours late.
     run_failover_expecting(cluster, "role n3 copy --delay 4h", &[])?;
     for (node, state) in [(2, "standby"), (3, "delayed")] {
         let folder = cluster.folder.join(format!("{state}-backup")).display().to_string();
@@ -32,21 +33,26 @@ pub(crate) fn backups(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.shell(node, &line)?;
         // The label has whole seconds, so a target in that second could precede the backup.
         cluster.sql(1, "SELECT pg_sleep_until(date_trunc('second', now()) + '1s')")?;
+        // This recovers the backup beside n1's database, and requires the mark a in it.
         preview_restore(cluster, &format!("now --on n1 --from {folder}"), "a")?;
+        // With `recovery.signal`, the copy ends its recovery instead of staying a standby.
         let copy = format!("cp -a {folder} $PGDATA; cd $PGDATA; mv standby.signal recovery.signal");
         require_standalone_start(cluster, &tool, state, &copy, "a")?;
+        // The last preview is accepted, which makes n1 the restored primary for the next backup.
         run_failover_expecting(
             cluster,
             if node == 2 { "restore --cancel" } else { "restore --accept" },
             &[],
         )?;
     }
+    // n3 replays the delayed WAL, and becomes a synchronous standby again.
     run_failover_expecting(cluster, "role n3 copy --delay 0 --apply", &[])?;
     run_failover_expecting(cluster, "role n3 voter", &[])?;
     commit_mark(cluster, "b")?;
     check_backup_of_n1(cluster, &tool, "restored", "ab")?;
     run_failover_expecting(cluster, "restore --finish", &[])?;
 
+    // Without a majority, n1 refuses clients until `abandon`, which also drops pgraft's slots.
     cluster.kill(&[2, 3]);
     cluster.wait_until("n1 closes", |it| !it.status_of(1).open)?;
     cluster.pgraft(1, "failover abandon")?;
@@ -54,7 +60,8 @@ pub(crate) fn backups(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(1, "SELECT count(*) FROM pg_replication_slots", "0")?;
     check_backup_of_n1(cluster, &tool, "abandoned", "abc")?;
 
-    // In the new cluster, that backup fills a standby, and then replaces the database.
+    // Without the Raft state in `../node`, n1 bootstraps a new cluster from its data. There the
+    // abandoned server's backup fills the standby n3, and then replaces the database.
     cluster.kill(&[1]);
     cluster.shell(1, "rm -r ../node")?;
     for node in [2, 3] {

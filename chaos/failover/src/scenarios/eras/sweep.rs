@@ -59,6 +59,7 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     for operation in [None, Some(&*upgrade)] {
         let servers =
             cluster.wait_until_stable().map(|primary| primary_and_standbys(cluster, primary))?;
+        // A server appends the name of each point that it passes to its file `passed`.
         let lists = [0, 1].map(|role| cluster.points_file(servers[role], "passed"));
         lists.iter().for_each(|file| drop(fs::remove_file(file)));
         round(cluster, operation, None)?;
@@ -89,6 +90,7 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     for ((point, ways), cuts_power) in
         cases.filter(|((point, _), cuts_power)| !(*cuts_power && is_read(point)))
     {
+        // Choose an operation and a role that pass the point, and then one of their passes.
         let way = ways.iter().nth(cluster.rng.random_range(0..ways.len()));
         let (&(operation, role), passes) = way.ok_or("no server passes the point")?;
         let node = cluster
@@ -105,14 +107,17 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
         println!("   {case}: {} strikes; carried out: {is_done}", cluster.fault_hits(node));
         struck += cluster.fault_hits(node).min(1);
         cluster.remove_fault(node);
+        // `fault_hits` counts the hits in this file, and the next round must begin with none.
         let _absent = fs::remove_file(cluster.points_file(node, "struck"));
     }
     cluster.add_to_report(format!("{} of {known} points, {struck} faults", points.len()));
     require_gapless_archive(cluster)?;
+    // A round need not reach the chosen pass again, so not every fault has to hit.
     require(2 * struck > points.len(), "too many points were not reached")
 }
 
 /// Upgrades or restores, and undoes it. Returns whether the cluster had the new database.
+/// `upgrade` is the upgrade's command, or `None` for a restore.
 fn round(
     cluster: &mut Cluster<'_>,
     upgrade: Option<&str>,
@@ -125,6 +130,7 @@ fn round(
         require(has_succeeded || has_fault, &format!("{words} fails without a fault"))?;
         Ok::<_, String>(has_succeeded)
     };
+    // The restore's target lies between the marks a and b, so a restored database has only a.
     let has_new_database = |it: &mut Cluster<'_>| {
         Ok::<_, String>(upgrade::is_upgraded(it)? || sql_on_primary(it, MARKS)? == "a")
     };
@@ -144,7 +150,8 @@ fn round(
     require(is_done || !has_succeeded, "the command has reported a success in vain")?;
     require_marks_on_all(cluster, if is_done && upgrade.is_none() { "a" } else { "ab" })?;
     let command = upgrade.map_or("restore", |_| "upgrade");
-    // Each strike can end one command. The first undo can be refused, and two must succeed.
+    // Undo, and then delete the other database with `--finish`. Up to `FAILURES + 1` commands can
+    // meet the fault, the first undo can be refused, and one undo and one finish must succeed.
     for attempt in 0..=FAILURES + 3 {
         if has_new_database(cluster)? {
             let loss = if attempt > 0 { " --lose-commits" } else { "" };
@@ -157,17 +164,25 @@ fn round(
 }
 
 /// Runs a command, and waits until the cluster rests. Returns whether the command has succeeded.
+/// Cuts the power once, as soon as the injected hang has begun, and then clears `cut`.
 fn run_to_end(cluster: &mut Cluster<'_>, words: &str, cut: &mut PowerCut) -> Result<bool, String> {
     let mut command = cluster.spawn_pgraft(3, &format!("failover {words}"))?;
     let ended = poll(5 * PATIENCE, || {
         thread::sleep(Duration::from_millis(200));
-        if let Some((node, all)) = cut.take_if(|(node, _)| cluster.fault_hits(*node) > 0) {
-            cluster.kill(&all);
+        let is_hanging = cut.as_ref().is_some_and(|(node, _)| cluster.fault_hits(*node) > 0);
+        if is_hanging {
+            let (node, losing_power) = cut.take()?;
+            cluster.kill(&losing_power);
             cluster.remove_fault(node);
         }
+        // A fault may end a server. Asking for that allows `start_all` to start it again.
         (1..=3).for_each(|node| _ = cluster.has_just_ended(node));
-        let status = cluster.start_all().ok().and(command.status())?;
-        (1..=3).all(|node| cluster.status_of(node).works()).then_some(())?;
+        let have_started = cluster.start_all().is_ok();
+        let status = command.status()?;
+        if !have_started || !(1..=3).all(|node| cluster.status_of(node).works()) {
+            return None;
+        }
+        // The servers can continue an operation after its command has ended.
         let now = control::ask(&cluster.members[&3].data_dir, &Request::Era(Progress), PATIENCE);
         matches!(now, Ok(Response::Data(it)) if it["is_running"] == false)
             .then_some(status.success())

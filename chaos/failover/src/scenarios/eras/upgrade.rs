@@ -66,11 +66,14 @@ pub(crate) fn with_undo(cluster: &mut Cluster<'_>) -> Result<(), String> {
     check_obstacles_are_named(cluster, &upgrade, keeps_logical_slots)?;
 
     // The first upgrade must keep the statistics and the slots; logical ones from PostgreSQL 17 on.
+    // `pg_upgrade` refuses a logical slot with unread WAL, so a reader confirms it each second.
     let reader = cluster.testbed.installation.programs().join("pg_recvlogical");
     let words = format!("-h {} -U postgres -d postgres -S feed --start -s1 -F1 -f -", host(1));
     let reader = tools::start(cluster, 1, &reader, &Vec::from_iter(words.split(' ')))?;
+    // Only logical slots have a plugin.
     cluster.wait_for_sql(1, "SELECT active FROM pg_replication_slots WHERE plugin > ''", "t")?;
     cluster.sql(1, UNUSUAL_OBJECTS)?;
+    // The output must contain these words: it names the slots and the objects that need care.
     run_failover_expecting(
         cluster,
         &upgrade,
@@ -90,6 +93,7 @@ pub(crate) fn with_undo(cluster: &mut Cluster<'_>) -> Result<(), String> {
     run_failover_expecting(
         cluster,
         "upgrade --undo",
+        // Every output contains the empty string.
         &["none is lost", if keeps_logical_slots { "feed" } else { "" }],
     )?;
     cluster.start(3)?;
@@ -106,6 +110,7 @@ pub(crate) fn with_undo(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let since_us = cluster.journal.now_us();
     run_failover_expecting(cluster, &upgrade, &[])?;
     resume_archiver(cluster, primary)?;
+    // The WAL begins anew after an upgrade, which the final checkers must know.
     cluster.first_timeline = cluster.timeline(primary)?;
     cluster.wait_for_commits(5)?;
     let pause_us = cluster.journal.longest_pause_us(since_us, cluster.journal.now_us());
@@ -134,6 +139,8 @@ fn check_obstacles_are_named(
         1,
         "CREATE TABLE odd (it regproc); CREATE VIEW old AS SELECT wal_sync FROM pg_stat_wal",
     )?;
+    // n2's data directory is a mount point, so the old database would be kept inside it, in the
+    // folder that this occupies.
     cluster.shell(2, "mkdir -p pgraft.old/pgsql_tmp.0/other")?;
     let words = [REFUSED, "public.odd.it", "wal_sync", "move it away", "drop them: feed"];
     let expected = if keeps_logical_slots { &words[..] } else { &words[..words.len() - 1] };
@@ -152,17 +159,20 @@ pub(crate) fn among_restores(cluster: &mut Cluster<'_>) -> Result<(), String> {
     commit_mark(cluster, "a")?;
     restore::preview_restore(cluster, &format!("now {from}"), "a")?;
     run_failover_expecting(cluster, "restore --accept", &[])?;
+    // PostgreSQL 18 lacks this column, so the upgrade fails.
     sql_on_primary(cluster, "CREATE VIEW old AS SELECT wal_sync FROM pg_stat_wal")?;
     run_failover_expecting(cluster, &upgrade, &[REFUSED, "wal_sync"])?;
     sql_on_primary(cluster, "DROP VIEW old")?;
     sql_on_primary(cluster, "CREATE SEQUENCE invoices")?;
     // An interrupted command begins nothing. The next check waits for the end of its rehearsal.
     let socket = cluster.members[&2].data_dir.join("pgraft.sock");
+    // The command is killed as soon as the folder `pgdata.pgraft-1` appears on n2.
     let interrupt = "timeout 60 sh -c 'until [ -e $PGDATA.pgraft-1 ]; do sleep 0.1; done'; kill $!";
     let call = format!("pgraft --socket {} failover {upgrade}", socket.display());
     cluster.shell(2, &format!("{call} & {interrupt}"))?;
     run_failover_expecting(cluster, &format!("{upgrade} --check"), &[])?;
     run_failover_expecting(cluster, &upgrade, &["the archive continues"])?;
+    // Even a used number of a sequence is a change that an undo would lose.
     sql_on_primary(cluster, "SELECT nextval('invoices')")?;
     run_failover_expecting(cluster, "upgrade --undo", &[REFUSED, "--lose-commits"])?;
     back_up(cluster, "new", "-Ft -X none")?;
@@ -193,6 +203,7 @@ pub(crate) fn alone(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let script = tools::write(cluster, "insert", "INSERT INTO wide VALUES ('');\n\\sleep 50 ms")?;
     let mut pgbench = cluster.testbed.command("pgbench");
     let log = cluster.folder.join("said");
+    // Two clients write through PgBouncer's port until they are stopped, and log each latency.
     pgbench.args(format!("-h {} -p 6432 -U postgres -nlc2 -T9999 -f {script}", host(1)).split(' '));
     let writers = Process::start(pgbench.current_dir(&cluster.folder), &log).map_err(at(&log))?;
     run_failover_expecting(cluster, &format!("{upgrade} --alone"), &[])?;
@@ -208,8 +219,9 @@ pub(crate) fn alone(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.testbed.shell(longest, &cluster.folder)?.trim().parse().unwrap_or(0),
     );
     let log = cluster.log_since(1, 0);
-    let own =
-        log.lines().find_map(|it| it.split_once("pg_upgrade has taken")).unwrap_or_default().1;
+    let (_, own) =
+        log.lines().find_map(|it| it.split_once("pg_upgrade has taken")).unwrap_or_default();
     cluster.add_to_report(format!("writers paused {pause}, and pg_upgrade took{own}"));
+    // `own` is the duration with its unit, or empty if the log lacks the line.
     require_any_of(own, &["s"])
 }
