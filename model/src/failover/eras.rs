@@ -99,8 +99,10 @@ impl World {
             (server.supervisor, server.gate, server.lease_ms) = Default::default();
             server.task = Some(Task::Restart);
         }
-        let command =
-            Command::Era(operation.era.number, EraChange::PrimaryStopped { epoch, system: data.system });
+        let command = Command::Era(
+            operation.era.number,
+            EraChange::PrimaryStopped { epoch, system: data.system },
+        );
         if !self.commands.contains(&command) {
             self.commands.push(command);
         }

@@ -150,7 +150,8 @@ fn the_successor_wins_a_tie_in_one_epoch() {
     let switching =
         after(cluster(3, 1), [Command::Prefer(Some(2)), switch(Epoch(1), 3), register(3, 5_000)]);
     assert_eq!(appointed(switching.clone(), &[(3, 2, 4, Fit), (2, 2, 5, Fit)]), Some(2));
-    let next = state(&state(&switching, 2, leave(2, 5, Fit)).unwrap(), 3, leave(2, 5, Fit)).unwrap();
+    let next =
+        state(&state(&switching, 2, leave(2, 5, Fit)).unwrap(), 3, leave(2, 5, Fit)).unwrap();
     assert_eq!((next.primary, next.successor, next.failover_after_ms), (3, None, 5_000));
     assert_eq!(decide(Some(next), switch(Epoch(1), 2)), Err(Refusal::PrimaryChanged));
     for other in [1, 4] {
@@ -255,7 +256,8 @@ fn elect(cluster: Cluster, leaves: &[(ServerId, u64)]) -> Cluster {
 
 #[test]
 fn a_tie_goes_to_the_site_of_the_primary() {
-    let stretched = adopt_voters(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
+    let stretched =
+        adopt_voters(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
     let west = elect(stretched, &[(2, 5), (3, 5), (6, 6)]);
     assert_eq!(elect(west, &[(2, 7), (3, 7), (5, 7)]).primary, 5);
 }
@@ -295,7 +297,9 @@ fn the_wanted_voters_are_at_the_site_of_the_primary_however_a_move_ends() {
         (switched.clone(), &west),
     ] {
         assert_eq!(&cluster.wanted_voters, expected);
-        assert!(expected.contains(&cluster.primary) && adopt_voters(&cluster).sites.moving.is_none());
+        assert!(
+            expected.contains(&cluster.primary) && adopt_voters(&cluster).sites.moving.is_none()
+        );
     }
     // After the switch, a change of a role ends the move.
     let overruled = after(switched, [Command::MakeCopy(6)]);
@@ -304,10 +308,12 @@ fn the_wanted_voters_are_at_the_site_of_the_primary_however_a_move_ends() {
 
 #[test]
 fn a_failover_to_a_voter_at_the_other_site_resumes_no_failed_move() {
-    let stretched = adopt_voters(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
+    let stretched =
+        adopt_voters(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
     for successor in [4, 5] {
         let asked = move_to(&stretched, successor).unwrap();
-        let withdrawn = adopt_voters(&after(asked, [Command::Switch { epoch: Epoch(1), to: None }]));
+        let withdrawn =
+            adopt_voters(&after(asked, [Command::Switch { epoch: Epoch(1), to: None }]));
         let later = elect(withdrawn, &[(2, 5), (3, 5), (5, 6)]);
         assert_eq!((later.primary, &later.wanted_voters), (5, &stretched.wanted_voters));
     }

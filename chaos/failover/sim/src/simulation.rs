@@ -316,8 +316,9 @@ fn drift(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
         (0..AFTERMATH_MS / 2 / TICK_MS).try_for_each(|_| step(sim, shared))?;
     }
     // A command or a fault from the first part of the run can take effect late.
-    let is_same =
-        |it: &Cluster| it.epoch == cluster.epoch && it.rule == cluster.rule && it.successor.is_none();
+    let is_same = |it: &Cluster| {
+        it.epoch == cluster.epoch && it.rule == cluster.rule && it.successor.is_none()
+    };
     if !shared.borrow().cluster().is_some_and(is_same)
         || !standbys.iter().all(|id| shared.borrow().is_usable(*id))
     {

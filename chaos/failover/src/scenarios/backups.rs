@@ -194,7 +194,10 @@ pub(super) fn refounded(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.kill(&[2, 3]);
     cluster.heal_all()?;
     cluster.pgraft(1, "failover abandon")?;
-    require(cluster.timeline(1)? > discarded_timeline, "a restore would follow the discarded timeline")?;
+    require(
+        cluster.timeline(1)? > discarded_timeline,
+        "a restore would follow the discarded timeline",
+    )?;
     cluster.kill(&[1]);
     // Make the archiver forget its backlog, and take a history file out of the archive.
     cluster.shell(1, "rm pg_wal/archive_status/*.ready ../../archive/00000002.history")?;

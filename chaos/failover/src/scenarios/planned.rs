@@ -163,7 +163,9 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
             // Otherwise they fail later: the archive is empty, and `bindir` has no later version.
             let older = format!("n{a} runs an older pgraft");
             let bindir = format!("upgrade --bindir {}", cluster.members[&a].bindir.display());
-            for (words, later_refusal) in [("restore --to now", "is empty"), (&bindir, "a later one")] {
+            for (words, later_refusal) in
+                [("restore --to now", "is empty"), (&bindir, "a later one")]
+            {
                 let said =
                     super::require_refusal(cluster.pgraft(node, &format!("failover {words}")))?;
                 let all_can_restore = node == a || old_can_restore;

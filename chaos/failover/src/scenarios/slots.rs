@@ -230,7 +230,8 @@ pub(super) fn long_absence(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(a, &format!("SELECT xmin IS NOT NULL {slot}"), "t")?;
     cluster.wait_for_sql(b, &format!("SELECT count(*) {slot}"), "1")?;
     cluster.stop(c)?;
-    let [backups_of_b, backups_of_c] = [b, c].map(|node| cluster.count_starts(&[node], PG_BASEBACKUP));
+    let [backups_of_b, backups_of_c] =
+        [b, c].map(|node| cluster.count_starts(&[node], PG_BASEBACKUP));
     for (old, new) in [(a, b), (b, a)] {
         // 12 MB is far more than `wal_keep_size`, so only the slot keeps this WAL.
         for _ in 0..3 {

@@ -39,7 +39,7 @@
 //! | **Base** | | **knows no part** |
 //! | `era_folders` | | the databases of other eras |
 //! | `generation`, `founding` | | what a server remembers of take-overs and earlier clusters |
-//! | `instance`, `node`, `state_files` | | a running PostgreSQL, the Raft node, the keeper's files |
+//! | `instance`, `node`, `state_files` | | a running PostgreSQL, the node, the keeper's files |
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
 //! | `interfaces` | | what the gate, the archive and the settings need from each other |

@@ -88,9 +88,8 @@ impl Restore {
 
     /// If the branch has discarded commits: their timeline, and where the cluster has left them.
     pub fn discarded(&self, branch: Branch) -> Option<Position> {
-        let next = self
-            .appointments_after_target()
-            .find(|it| it.begins_era() || discards_commits(it))?;
+        let next =
+            self.appointments_after_target().find(|it| it.begins_era() || discards_commits(it))?;
         if branch == Branch::Kept || !discards_commits(next) {
             return None;
         }

@@ -255,7 +255,7 @@ pub fn is_other_bootstrap(theirs: Option<Timeline>, cluster: &Cluster) -> bool {
 /// Whether these take-overs have happened before the founding. This tells an earlier cluster of
 /// release 1.2.0, which does not name its first timeline.
 pub fn predates_bootstrap(heard: &Generation, cluster: &Cluster) -> bool {
-    heard.take_overs.first().is_some_and(|it| Some(it.timeline.into()) < first_timeline(cluster))
+    heard.take_overs.first().is_some_and(|it| Some(it.timeline) < first_timeline(cluster))
 }
 
 /// Decides what the server `id` of the generation `own` does when it hears of a generation. Returns

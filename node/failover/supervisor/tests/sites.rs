@@ -106,7 +106,11 @@ fn only_copies_and_witnesses_that_can_be_spared_lose_their_votes() {
         ("ve ve w cw", &[0, 1, 2]),
         ("ve cw cw", &[0]),
     ] {
-        assert_eq!(settle(&cluster(layout), &mut nodes(layout, ALL_NODES, ALL_NODES)), expected, "{layout}");
+        assert_eq!(
+            settle(&cluster(layout), &mut nodes(layout, ALL_NODES, ALL_NODES)),
+            expected,
+            "{layout}"
+        );
     }
 }
 
@@ -225,7 +229,11 @@ fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
 #[test]
 fn a_wait_for_all_ends_when_each_server_has_its_role() {
     let awaited = |it: &Cluster, reached, working: &[u64]| {
-        losses::unready_nodes(it, &nodes("v v v", 0b111, reached), &working.iter().copied().collect())
+        losses::unready_nodes(
+            it,
+            &nodes("v v v", 0b111, reached),
+            &working.iter().copied().collect(),
+        )
     };
     for layout in ["v v v", "v v w", "v c c"] {
         assert_eq!(awaited(&cluster(layout), 0b111, &[0, 1, 2]), [0_u64; 0], "{layout}");

@@ -178,7 +178,7 @@ impl Driver {
             Duration::from_millis(stream.backoff_ms),
             keeper.has_unreplayed_wal(),
             is_async_standby,
-            ) && (has_just_returned || keeper.activity() == Activity::Idle)
+        ) && (has_just_returned || keeper.activity() == Activity::Idle)
         {
             world.trace(format_args!("server {} replaces its stream", self.id));
             world.hang_up(self.id, Purpose::Wal);

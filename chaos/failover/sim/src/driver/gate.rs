@@ -107,7 +107,7 @@ impl Driver {
             self.on_job_reply(job, None);
         }
     }
-    
+
     /// Whether a cut between the sites, or a take-over, separates this server from another.
     fn is_separated(&self, world: &World, other: ServerId) -> bool {
         world.is_line_cut(other, self.id)

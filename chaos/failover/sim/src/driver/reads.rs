@@ -114,8 +114,7 @@ impl Driver {
             // The grant is late, and its connection has been replaced.
             return;
         }
-        if let Some(asked_ms) = self.lease_client.requested_ms.take()
-        {
+        if let Some(asked_ms) = self.lease_client.requested_ms.take() {
             self.lease_client.due_ms = self.now_ms + u64::from(LEASE_REQUEST_MS);
             if world.bug == Some(PlantedBug::IndexTimedAtAnswer) {
                 // The bug dates the request anew, so its read index also counts for reads that

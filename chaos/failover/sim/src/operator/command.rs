@@ -56,8 +56,11 @@ fn plan(
             Ok(plan) => {
                 world.trace(format_args!("on server {on}, {request:?}: {:?}", plan.message()));
                 // The outcome records which steps and losses the run has covered.
-                let parts =
-                    plan.steps.iter().map(kind).chain(plan.losses.iter().map(|(loss, _)| kind(loss)));
+                let parts = plan
+                    .steps
+                    .iter()
+                    .map(kind)
+                    .chain(plan.losses.iter().map(|(loss, _)| kind(loss)));
                 world.outcome.plans.extend(parts.map(|part| format!("{} {part}", kind(request))));
                 let consent = plan.consent(&facts.cluster.eras);
                 return Some((plan, consent));

@@ -60,7 +60,8 @@ impl Rescue {
         let serves = |id: &ServerId| world.runs(*id) && (works(*id) || world.server(*id).has_left);
         let primary = world.ids().find(serves);
         // Only a working cluster must bring the running commands to an end.
-        let waiting = if primary.is_some_and(works) { self.operator.commands.first() } else { None };
+        let waiting =
+            if primary.is_some_and(works) { self.operator.commands.first() } else { None };
         match (primary, waiting) {
             (Some(id), None) => {
                 if self.savable.is_some_and(|it| !world.data(id).contains(it)) {

@@ -56,7 +56,8 @@ pub(crate) struct WalFolder {
 
 impl WalFolder {
     pub(crate) fn next_ready(&self) -> Option<WalFile> {
-        let (name, _) = self.statuses.iter().find(|(_, status)| **status == ArchiveStatus::Ready)?;
+        let (name, _) =
+            self.statuses.iter().find(|(_, status)| **status == ArchiveStatus::Ready)?;
         Some(*name)
     }
 }

@@ -132,10 +132,11 @@ pub(crate) fn cut_line(cluster: &mut Cluster<'_>) -> Result<(), String> {
     commit_mark(cluster, a, "b")?;
     cluster.wait_for_sql(6, MARKS, "a b")?;
     // A refusal for another reason is tried again. A success fails the scenario.
-    let outcome = cluster.wait_for("n6 prevents a take-over", |it| match it.pgraft(4, TAKE_OVER) {
-        Err(why) if !why.contains("n6") => None,
-        outcome => Some(outcome),
-    })?;
+    let outcome =
+        cluster.wait_for("n6 prevents a take-over", |it| match it.pgraft(4, TAKE_OVER) {
+            Err(why) if !why.contains("n6") => None,
+            outcome => Some(outcome),
+        })?;
     require_refusal(outcome)?;
     cluster.cut_between_sites()?;
     commit_mark(cluster, a, "lost")?;

@@ -163,7 +163,10 @@ impl Recording {
     }
 
     pub(crate) fn first_line_with(&self, text: &str) -> &DumpLine {
-        self.dump.iter().find(|line| line.text.contains(text)).expect("the workload has this record")
+        self.dump
+            .iter()
+            .find(|line| line.text.contains(text))
+            .expect("the workload has this record")
     }
 
     /// The rows of a file with tab-separated values.

@@ -145,8 +145,11 @@ pub(crate) async fn before_leaving(
 pub(super) async fn after_leaving(hub: &Hub, archive: &Archive) -> Result<()> {
     let instance = hub.running_instance()?;
     let timelines = TimelineFiles::of(&hub.options.pgdata);
-    let known =
-        if instance.configured.archives() { hub.keeper().persistent_state().archived } else { None };
+    let known = if instance.configured.archives() {
+        hub.keeper().persistent_state().archived
+    } else {
+        None
+    };
     let timeline =
         change_backlog(hub.options, archive, instance.segment_bytes, move |backlog, pg_wal| {
             let timeline = timelines.newest()?;

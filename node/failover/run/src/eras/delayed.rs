@@ -41,7 +41,10 @@ const NO_LIMIT: u64 = u64::MAX;
 enum HoldOutcome {
     HeldAt(Lsn),
     /// The WAL is released up to `lsn`, where the last commit has the time `commit_us`.
-    TargetPassed { lsn: Lsn, commit_us: u64 },
+    TargetPassed {
+        lsn: Lsn,
+        commit_us: u64,
+    },
 }
 
 /// Holds the replay where it is, unless it has passed the target. Returns the position.

@@ -234,9 +234,11 @@ pub(super) async fn command(
         let all = quoted(&server_options(hub, staging, &configured, pgdata).await?);
         command.args([options_flag, &format!("{all} -p {port}"), port_flag, &port.to_string()]);
     }
-    command
-        .args(uses_hard_links.then_some("--link"))
-        .arg(if live_port.is_some() { "--check" } else { "--no-sync" });
+    command.args(uses_hard_links.then_some("--link")).arg(if live_port.is_some() {
+        "--check"
+    } else {
+        "--no-sync"
+    });
     command.arg(format!(
         "--jobs={}",
         std::thread::available_parallelism().map_or(1, |it| it.get().min(8))

@@ -23,11 +23,7 @@ const WORK: &str = "the announcement of the role";
 fn role(hub: &Hub, keeper: &Keeper) -> Role {
     let is_alone = keeper.phase() == Phase::Abandoned && hub.instance().is_some();
     let admits_clients_as_primary = keeper.gate_leads() && hub.fence.is_open();
-    if is_alone || admits_clients_as_primary {
-        Role::Primary
-    } else {
-        Role::Standby
-    }
+    if is_alone || admits_clients_as_primary { Role::Primary } else { Role::Standby }
 }
 
 /// Announces each change. Returns when `pgraft run` is about to exit, and the last role is

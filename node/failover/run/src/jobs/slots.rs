@@ -93,7 +93,8 @@ async fn await_slots(
         let Some(reason) = hub.keeper().switchover_reason() else { return Ok(()) };
         // A switchover is a remedy for damaged files, so they are only reported.
         let (files, file_check) = run_blocking(|| slots::read(pgdata)).await?;
-        let current = ApprovedSwitchover { successor: id, reason, slots: UserSlotNames::of(&files) };
+        let current =
+            ApprovedSwitchover { successor: id, reason, slots: UserSlotNames::of(&files) };
         // `failover` has the logical slots that standbys synchronize; the other ones are `local`.
         let UserSlotNames { physical, failover, .. } = current.slots.clone();
         let earlier_approval = jobs.approved.take();
@@ -132,7 +133,9 @@ async fn await_slots(
             }
             HandOverDecision::Wait(missing) => {
                 jobs.show_and_log(format!("the switchover waits, because {name} lacks {missing}"));
-                if let Ok(lsn) = with_timeout(COMMAND_LIMIT, speed_up_slot_sync(hub, &missing)).await {
+                if let Ok(lsn) =
+                    with_timeout(COMMAND_LIMIT, speed_up_slot_sync(hub, &missing)).await
+                {
                     confirmed_flush_lsn = lsn;
                 }
             }

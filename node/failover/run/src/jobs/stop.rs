@@ -163,8 +163,10 @@ async fn end_readers(gateway: &Gateway, jobs: &Jobs, postmaster: u32, limit: Dur
         sleep(limit).await;
         jobs.progress.replace("waiting for the end of PostgreSQL".to_owned());
         for pid in process_tree::children(postmaster, "walsender") {
-            let serves_standby =
-                gateway.standbys().values().any(|it| it.stream_id.is_some() && it.sender_pid == pid);
+            let serves_standby = gateway
+                .standbys()
+                .values()
+                .any(|it| it.stream_id.is_some() && it.sender_pid == pid);
             if !serves_standby {
                 process_tree::signal(pid, Signal::TERM);
             }

@@ -95,7 +95,8 @@ pub(super) fn first_error(log: &str) -> Option<String> {
     // For these two errors, PostgreSQL logs the cause in the message before. Message 0 is no cause:
     // it only says that the server starts.
     let follows_cause = has(at, &["could not load", "could not create any"]) && at > 1;
-    let cause = if follows_cause { messages[..at].iter().rfind(|it| it.level == "LOG") } else { None };
+    let cause =
+        if follows_cause { messages[..at].iter().rfind(|it| it.level == "LOG") } else { None };
     let details = messages[at + 1..].iter().take_while(|it| ["DETAIL", "HINT"].contains(&it.level));
     let lines = cause.into_iter().chain([&messages[at]]).chain(details);
     Some(Vec::from_iter(lines.map(|it| it.text.trim_end_matches('.'))).join("; "))

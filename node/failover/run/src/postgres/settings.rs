@@ -171,7 +171,9 @@ impl ConfiguredSettings {
         let mut all = self.for_extension(options);
         all.extend(FIXED_SETTINGS.map(|(name, value)| (name, value.to_owned())));
         if self.has_failover_slots() {
-            all.extend(slot_files::SLOT_SYNC_SETTINGS.map(|(name, value)| (name, value.to_owned())));
+            all.extend(
+                slot_files::SLOT_SYNC_SETTINGS.map(|(name, value)| (name, value.to_owned())),
+            );
         }
         let disk_bytes = files::space(&options.pgdata.join("pg_wal"))?.total_bytes;
         // `unwanted` has values as `postgres -C` prints them: without a unit, and -1 for no limit.
