@@ -31,26 +31,26 @@ enum Segments {
 
 /// A site: a group of servers that are near to each other.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Testbed {
+pub(super) struct Site {
     pub(super) name: &'static str,
     servers: [u64; 3],
 }
 
-const EAST: Testbed = Testbed { name: "east", servers: [1, 2, 3] };
-const WEST: Testbed = Testbed { name: "west", servers: [4, 5, 6] };
+const EAST: Site = Site { name: "east", servers: [1, 2, 3] };
+const WEST: Site = Site { name: "west", servers: [4, 5, 6] };
 const ROUND_TRIP: Duration = Duration::from_millis(80);
 const SLOW_KBIT_PER_SECOND: u32 = 10_000;
 /// Creates the database with segments of the default size. Sending one takes seconds on the slow
 /// line.
 const DEFAULT_SEGMENTS_FLAG: &str = "--init-command=initdb -U postgres --locale=C --wal-segsize=16";
 
-impl Testbed {
+impl Site {
     /// The site whose servers the scenario expects to be copies.
-    pub(super) fn remote(cluster: &Cluster<'_>) -> Testbed {
+    pub(super) fn remote(cluster: &Cluster<'_>) -> Site {
         if cluster.members[&1].is_async_standby { EAST } else { WEST }
     }
 
-    fn other(self) -> Testbed {
+    fn other(self) -> Site {
         if self == EAST { WEST } else { EAST }
     }
 
@@ -73,7 +73,7 @@ impl Testbed {
 /// Gives each server its site and zone, and delays the packets between the sites. If this computer
 /// cannot do that, skips the scenario and returns false.
 pub(super) fn prepare_or_skip(cluster: &mut Cluster<'_>) -> Result<bool, String> {
-    for Testbed { name, servers } in [EAST, WEST] {
+    for Site { name, servers } in [EAST, WEST] {
         for (zone, node) in (1..).zip(servers) {
             let flags = [format!("--site={name}"), format!("--zone={name}-{zone}")];
             cluster.members.entry(node).and_modify(|it| it.flags.extend(flags));

@@ -6,7 +6,7 @@
 //! # The protocol
 //!
 //! All replication passes through the *gate* of a server. The primary acknowledges a commit when a
-//! [rule](pgraft_failover::Rule) is satisfied: it and `standbys` other voters have flushed it.
+//! [rule](pgraft_failover::QuorumRule) holds: it and `standbys` other voters have flushed it.
 //!
 //! The primary sends *pulses*. A standby that hears none for `failover_after_ms` *leaves*: it
 //! closes its gate, then reads the end of its WAL, and states this position to the state machine

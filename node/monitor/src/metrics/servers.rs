@@ -127,7 +127,7 @@ pub(super) fn of_patroni(own: &Overview) -> Vec<Metric> {
         gauge(
             "patroni_quorum_standby",
             "1 on a standby that is a voter",
-            follows && membership.voter,
+            follows && server.membership.voter,
         ),
         gauge("patroni_sync_standby", "Always 0", false),
         gauge("patroni_standby_leader", "Always 0", false),

@@ -56,7 +56,8 @@ impl Driver {
             }
             // A fault keeps the next WAL from this standby, with an error or silently.
             Message::Wal { .. } if world.server(self.id).files.lacks_new_wal => {
-                if !world.server(self.id).files.gets_no_error {
+                let is_silent = world.server(self.id).files.gets_no_error;
+                if !is_silent {
                     self.on_postgres_event(world, PostgresEvent::StreamFailed);
                 }
             }

@@ -17,7 +17,7 @@ use rand::RngExt as _;
 
 use super::super::{require, require_any_of, require_refusal};
 use super::moves::move_command;
-use super::{EAST, Segments, Testbed, WEST, await_votes, bootstrap_sites, run_and_print};
+use super::{EAST, Segments, Site, WEST, await_votes, bootstrap_sites, run_and_print};
 use crate::cluster::{Cluster, RAFT, links_between};
 use crate::timelines::file_names;
 
@@ -78,7 +78,7 @@ fn await_silence(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
 }
 
 /// Waits until a site works alone, and gives it the clients. Returns its primary.
-fn wait_until_site_works(cluster: &mut Cluster<'_>, site: Testbed) -> Result<u64, String> {
+fn wait_until_site_works(cluster: &mut Cluster<'_>, site: Site) -> Result<u64, String> {
     site.expect_voters(cluster);
     let primary = cluster.wait_until_stable_among(&site.servers)?;
     await_votes(cluster, primary, &site.servers)?;
@@ -277,11 +277,7 @@ fn kill_and_require_no_primary(cluster: &mut Cluster<'_>, killed: &[u64]) -> Res
 }
 
 /// A take-over that was cut short must go on by itself, or with the same command.
-fn take_over_with_power_cut(
-    cluster: &mut Cluster<'_>,
-    site: Testbed,
-    on: u64,
-) -> Result<(), String> {
+fn take_over_with_power_cut(cluster: &mut Cluster<'_>, site: Site, on: u64) -> Result<(), String> {
     // The delay is a power of two from 16 ms to 2 s, to hit both early and late steps.
     let after = Duration::from_millis(1 << cluster.rng.random_range(4..=11));
     let command = cluster.spawn_pgraft(on, TAKE_OVER)?;

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use super::super::sql_writing_wal;
 use super::moves::move_to;
-use super::{DEFAULT_SEGMENTS_FLAG, EAST, Testbed, prepare_or_skip, slow_line};
+use super::{DEFAULT_SEGMENTS_FLAG, EAST, Site, prepare_or_skip, slow_line};
 use crate::cluster::Cluster;
 
 /// The times of one round at the home site.
@@ -63,7 +63,7 @@ pub(crate) fn measure(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.start_clients(&cluster.servers());
     // Each move is requested on n1, and goes to the site that does not have the primary.
-    let moves = (0..rounds).map(|_| move_to(cluster, Testbed::remote(cluster), 1));
+    let moves = (0..rounds).map(|_| move_to(cluster, Site::remote(cluster), 1));
     let moves = moves.collect::<Result<Vec<_>, String>>()?;
     let took = median_and_range(moves.iter().map(|it| it.command_us).collect());
     let pause = median_and_range(moves.iter().map(|it| it.pause_us).collect());

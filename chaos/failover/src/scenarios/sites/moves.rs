@@ -12,7 +12,7 @@ use rand::RngExt as _;
 
 use super::super::{require, require_any_of, require_refusal};
 use super::keys::KeyWriter;
-use super::{EAST, Segments, Testbed, WEST, bootstrap_sites, voting_nodes};
+use super::{EAST, Segments, Site, WEST, bootstrap_sites, voting_nodes};
 use crate::cluster::{Cluster, PG_BASEBACKUP, PG_REWIND, format_seconds};
 
 /// The times of one move.
@@ -23,16 +23,12 @@ pub(super) struct MoveTimes {
 }
 
 /// The command that moves the cluster.
-pub(in crate::scenarios) fn move_command(to: Testbed) -> String {
+pub(in crate::scenarios) fn move_command(to: Site) -> String {
     format!("failover switch --site {}", to.name)
 }
 
 /// Moves the cluster with a command on the server `on`, and waits until all servers work.
-pub(super) fn move_to(
-    cluster: &mut Cluster<'_>,
-    to: Testbed,
-    on: u64,
-) -> Result<MoveTimes, String> {
+pub(super) fn move_to(cluster: &mut Cluster<'_>, to: Site, on: u64) -> Result<MoveTimes, String> {
     let since_us = cluster.record_event(&format!("on n{on}: {}", move_command(to)));
     cluster.pgraft(on, &move_command(to))?;
     let command_us = cluster.journal.now_us() - since_us;
@@ -133,7 +129,7 @@ fn interrupt_moves(
     let mut outcomes = Vec::new();
     for (step, mishap) in steps.zip(interruptions) {
         // The target is the site that does not have the primary.
-        let to = Testbed::remote(cluster);
+        let to = Site::remote(cluster);
         let on = cluster.rng.random_range(1..=6);
         let count = |it: &Cluster<'_>| it.logs().matches(step).count();
         let before = count(cluster);

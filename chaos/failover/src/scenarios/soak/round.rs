@@ -15,7 +15,7 @@ use pgraft_servers::network::{Line, Packets};
 use super::plan::{Fault, Kind};
 use crate::cluster::{Cluster, GATE, POSTMASTER, RAFT, links_between};
 use crate::scenarios::require;
-use crate::scenarios::sites::{Testbed, moves};
+use crate::scenarios::sites::{Site, moves};
 use crate::testbed::at;
 
 /// Sites have consecutive servers.
@@ -49,7 +49,7 @@ pub(super) struct Round<'a, 'b> {
     /// The commands that the end of the round runs to undo the effects of `commands`.
     undo_commands: Vec<String>,
     /// The site to which a command moves the primary. The end of the round completes that move.
-    move_target: Option<Testbed>,
+    move_target: Option<Site>,
 }
 
 impl<'a, 'b> Round<'a, 'b> {
@@ -201,7 +201,7 @@ impl<'a, 'b> Round<'a, 'b> {
             }
             (Kind::Switch, _) => self.command(node, "switch", None)?,
             (Kind::Move, _) => {
-                let move_target = Testbed::remote(cluster);
+                let move_target = Site::remote(cluster);
                 self.move_target = Some(move_target);
                 self.command(node, &format!("switch --site {}", move_target.name), None)?;
             }

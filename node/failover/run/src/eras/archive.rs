@@ -420,10 +420,8 @@ impl WalFetcher<'_> {
             if self.is_slow.get() && limit < FILE_LIMIT {
                 limit = FILE_LIMIT;
             } else if !may_come || began.elapsed() > ARCHIVER_LIMIT {
-                return Ok((
-                    search,
-                    retryable(format!("{why}, and no server that answers has more")),
-                ));
+                let why = format!("{why}, and no server that answers has more");
+                return Ok((search, retryable(why)));
             }
             sleep(RETRY_INTERVAL).await;
         }
