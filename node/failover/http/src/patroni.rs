@@ -53,7 +53,7 @@ pub(super) fn server(overview: &Overview, own: &ServerStatus) -> Value {
             "replayed_location": own.wal.replay_lsn,
         }),
     };
-    // The version is 0 until PostgreSQL has answered after its start.
+    // The version is 0 after each start or reload, until PostgreSQL has been queried again.
     let known = if postgres.version > 0 { Some(postgres) } else { None };
     let has_no_primary = own.wal.lag_bytes.is_none();
     without_empty_fields(json!({

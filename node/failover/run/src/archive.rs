@@ -1,14 +1,17 @@
 //! Keeps the WAL archive complete across failovers.
 //!
 //! PostgreSQL archives only the WAL that it has written as the primary, so what a failed primary
-//! had not archived would be missing for ever. Therefore the primary's *pulses* (heartbeats) say
-//! how far the archive is complete, and every server keeps the later WAL in a slot. A new primary
-//! *inherits* these files, and the history files of skipped timelines. They form its *backlog*, and
-//! get the status `.ready` for PostgreSQL's archiver, which takes the oldest first. The other
-//! servers send the primary those that it lacks (`segments`).
+//! had not archived would be missing for ever. Therefore the primary's *pulses* (heartbeats) name
+//! the *end of the archive*, up to which no file is missing, and every server keeps the later WAL
+//! in a slot. A new primary *inherits* these files, and the history files of skipped timelines.
+//! They form its *backlog*, and get the status `.ready` for PostgreSQL's archiver, which takes the
+//! oldest first. The other servers send the primary those that it lacks (`segments`).
 //!
 //! An *abandoned* server, which has left its cluster to run alone, also inherits its files.
 //! [`pgraft_supervisor::archive`] decides; this file has the state and the periodic work.
+//!
+//! The *keeper* is this server's decision logic. It stores the end of the archive as `archived`,
+//! and its `gate_leads` says that this server works as the cluster's primary.
 
 pub(crate) mod faults;
 pub(crate) mod foreign_timelines;
@@ -82,7 +85,8 @@ pub(crate) struct Archive {
     /// Whether this standby has some of these files, for which the primary has no room yet.
     /// `None` until it has answered the primary's present request.
     owes_wal: Cell<Option<bool>>,
-    /// The sender of the last pulse, if its archiver works.
+    /// The sender of the last pulse, if its archiver works. A former primary that is still shutting
+    /// down can then end its own archiver.
     successor: Cell<Option<ArchivingPrimary>>,
 }
 
@@ -130,8 +134,7 @@ impl Archive {
         }
     }
 
-    /// How long the oldest file has waited; zero on a standby. The keeper holds this server's
-    /// decisions, and `gate_leads` says that its replication proxy works as that of a primary.
+    /// How long the oldest file has waited for the archiver; zero on a standby.
     pub(crate) fn archive_delay(&self) -> Duration {
         let writes =
             self.hub.keeper().gate_leads() || self.hub.keeper().phase() == Phase::Abandoned;
@@ -157,8 +160,8 @@ impl ArchiveInPulses for Archive {
     }
 
     /// Notes whether the primary of this epoch (term of office) asks for files, and whether its
-    /// archiver works. This must precede [`Slots::note_listing`], so that `listed_epoch` is still
-    /// the epoch of the previous pulse.
+    /// archiver works. A pulse of another epoch begins a new request. To notice that, this must run
+    /// before [`Slots::note_listing`], while `listed_epoch` is still that of the previous pulse.
     fn on_pulse(&self, epoch: Epoch, lacks_wal: bool, archives: bool) {
         let is_same_request = lacks_wal && self.slots.listed_epoch() == epoch;
         if !is_same_request {
@@ -206,6 +209,7 @@ async fn change_backlog<T: Send + 'static>(
     result
 }
 
+/// Signals the archiver if the backlog has changed a file's status, as it can sleep for a minute.
 async fn wake_archiver(hub: &Hub, archive: &Archive) -> Result<()> {
     let _guard = archive.backlog_lock.lock().await;
     let postmaster = hub.running_instance()?.pid;
@@ -231,7 +235,8 @@ pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
     let has_inherited = archive.backlog.borrow().has_inherited();
     let reviewed =
         if has_inherited { review_backlog(hub, archive, is_alone).await } else { Ok(()) };
-    // Commits up to here may be acknowledged. The LSN is invalid until there is such a point.
+    // Commits up to here may be acknowledged, so every later primary has this WAL. The end of the
+    // archive does not advance beyond it. The LSN is invalid until there is such a point.
     let confirmed = Position { timeline, lsn: *hub.released_lsn().borrow() };
     let advance = move |backlog: &mut ArchiveBacklog, pg_wal: &mut WalFolder| {
         Ok((
@@ -242,7 +247,8 @@ pub(crate) async fn watch(hub: &Hub, archive: &Archive) -> Result<()> {
     let (archived, history) =
         change_backlog(hub.options, archive, instance.segment_bytes, advance).await?;
     archive.lacks_history.set(history == Some(ArchiveStatus::Ready));
-    // An abandoned server keeps its slot only for the inherited files.
+    // An abandoned server has no successor, so it drops its slot once no inherited file is pending.
+    // A primary gives the new end to the keeper, for the pulses and the slot.
     if is_alone && !has_inherited && hub.keeper().persistent_state().archived.is_some() {
         sql::run(hub, &drop_slot_sql()).await?;
         hub.observe(Observation::Archived(None));
@@ -305,8 +311,9 @@ fn drop_slot_sql() -> String {
     )
 }
 
-/// Reads the record of a gap again, and measures the age of the oldest `.ready` file. A standby
-/// does not measure, because it can have such files from its time as the primary.
+/// Measures the age of the oldest `.ready` file, except on a standby, which can have such files
+/// from its time as the primary. On every server, it also reloads `gap` from its file, which the
+/// operator removes after a new base backup.
 pub(crate) async fn measure_delay(hub: &Hub, archive: &Archive) -> Result<()> {
     faults::read_gap(hub.options, archive).await?;
     if !hub.keeper().gate_leads() && !is_alone(hub) {

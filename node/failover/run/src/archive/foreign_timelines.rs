@@ -2,6 +2,10 @@
 //! a backup. A recovery follows them, and the archive would refuse a second use of their numbers.
 //! So they are shown in the status, and reported to the failover state machine, which assigns the
 //! timeline of each new primary.
+//!
+//! Usually such a timeline is *passable*: if the cluster is on 5 and the test has archived 6, the
+//! next primary begins above 6, and a recovery reaches the cluster again. A *replacing* timeline is
+//! never passed, because an operator has begun it to replace this cluster after a disaster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,7 +27,8 @@ const SEARCH_EVERY: Duration = Duration::from_secs(30);
 /// How long a planned change of the primary waits for the archive.
 const SWITCHOVER_LIMIT: Duration = Duration::from_secs(3);
 
-/// The circumstances of the last search. A change of the timeline or the slots causes a new one.
+/// The circumstances of the last search. It is repeated at once if the own timeline changes, or the
+/// number of the operator's physical slots, on which `skips_one` in `report` depends.
 #[derive(Clone, Copy)]
 pub(crate) struct LastTimelineSearch {
     timeline: Timeline,
@@ -47,11 +52,13 @@ async fn search(
     lookup::search(hub, archive, pgdata, &mut search).await.map(|()| Some(search))
 }
 
-/// Tells the state machine the last timeline in the archive, and whether promotions may skip a
-/// number, which another program may take before the next search.
+/// Tells the state machine the last passable timeline, and `skips_one`: whether a failover should
+/// leave out one more number. A failover does not wait for a new search, and another server may
+/// have taken the next number since this one.
 async fn report(hub: &Hub, slots: &Slots, search: Option<&TimelineSearch>) -> Result<()> {
-    // A skipped number needs a placeholder history file in the archive. A program that streams the
-    // WAL through a slot, such as `pg_receivewal`, would not get that file.
+    // A recovery stops at the first missing number, so a skipped one needs an empty history file in
+    // the archive. A program that streams the WAL through a slot, such as `pg_receivewal`, would
+    // not get that file. So `skips_one` is off while the operator has a physical slot.
     let skips_one = search.is_some()
         && super::pg_wal_if_archiving(hub).is_some()
         && slots.physical_slot_names().is_empty();
@@ -109,6 +116,7 @@ pub(crate) async fn watch(
     archive: &Archive,
     last: &mut Option<LastTimelineSearch>,
 ) -> Result<()> {
+    // Only a server that has left its cluster has a final phase. It searches, but does not report.
     let is_member = hub.keeper().final_phase().is_none();
     let own = if !is_member {
         own_timeline(hub)

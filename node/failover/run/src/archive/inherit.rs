@@ -1,11 +1,15 @@
 //! Finds the files that a server must archive for its predecessors when it begins a timeline, and
 //! puts them into its *backlog*. PostgreSQL itself would archive only the new timeline.
 //!
-//! These files are the unarchived segments, and a *placeholder* history file for each skipped
-//! timeline, because a recovery stops searching at the first missing number. Many numbers are
-//! skipped by a *take-over*, in which the survivors of a disaster form a new cluster, and by
-//! `abandon`, with which one server leaves its cluster. A file that the archive may have already is
-//! first looked up with `restore_command`.
+//! The *end of the archive* is a position with two independent parts: the archive has the history
+//! files up to its timeline, and the segments before its LSN. The backlog gets all later files.
+//! These include an empty *placeholder* history file for each skipped timeline, because a recovery
+//! stops searching at the first missing number. About 100 numbers (`TAKE_OVER_GAP`) are skipped by
+//! a *take-over*, in which the survivors of a disaster form a new cluster, and by `abandon`, with
+//! which one server leaves its cluster.
+//!
+//! A *lookup* asks `restore_command` whether the archive has a file already. A placeholder waits
+//! for its lookup, because it could overwrite a real history file there.
 
 use std::time::Duration;
 
@@ -46,15 +50,17 @@ pub(crate) async fn inherit(hub: &Hub, archive: &Archive, timeline: Timeline) ->
     archive.reset();
     let has_predecessor = hub.keeper().epoch() > Epoch(1);
     let known = if has_predecessor { hub.keeper().persistent_state().archived } else { None };
-    // The archive is complete up to `from`. The cluster's first primary (epoch 1) has no record of
-    // that position. Era 0 is the original database, before any restore or major upgrade.
+    // `from` is the end of the archive, or `None` unless `archive_mode` is `on`. Usually it is
+    // `known` from the previous primary's heartbeats, but the first primary (epoch 1) has got none.
     let from = match (pg_wal_if_archiving(hub), known) {
         (None, _) => None,
         (_, Some(known)) => Some(Position { lsn: known.lsn.min(end.lsn), ..known }),
+        // Era 0 is the cluster's original database, which can be older than the cluster.
         (Some(pg_wal), None) if hub.keeper().persistent_state().era == Era(0) => {
             Some(estimate_archive_end(hub.options, archive.config, &pg_wal, end).await?)
         }
-        // The archive ends before the first file that still has the status `.ready`.
+        // pgraft's restore or major upgrade has made this database. The archive ends before the
+        // first file that still has the status `.ready`.
         (Some(pg_wal), None) => {
             Some(pg_wal.ready()?.into_iter().fold(end, WalFile::limit_archive_end))
         }
@@ -104,7 +110,8 @@ async fn estimate_archive_end(
         from.lsn = end.lsn.min(lsn.align_down(pg_wal.segment_bytes));
     }
     if config.setting("restore_command").await?.is_empty() {
-        // Nothing can be looked up, so only the placeholders of the last gap are offered.
+        // Nothing can be looked up, so earlier history files count as archived. But if a take-over
+        // or `abandon` has begun this timeline, say 105 from 5, those after 5 are archived again.
         let parent = TimelineFiles::of(pgdata).fork(end.timeline)?.map(|it| it.timeline);
         from.timeline =
             parent.filter(|it| *it + TAKE_OVER_GAP <= end.timeline).unwrap_or(end.timeline);
@@ -119,8 +126,8 @@ async fn estimate_archive_end(
     Ok(pg_wal.ready()?.into_iter().fold(from, WalFile::limit_archive_end))
 }
 
-/// Before the start at which an abandoned server leaves this timeline. The end of its WAL is not
-/// known yet, so it inherits only the placeholders.
+/// Fills the backlog before the start at which an abandoned server ends `timeline` and begins its
+/// own. The end of its WAL is not known yet, so it inherits only the placeholders.
 pub(crate) async fn before_leaving(
     hub: &Hub,
     archive: &Archive,
@@ -167,8 +174,9 @@ pub(super) async fn after_leaving(hub: &Hub, archive: &Archive) -> Result<()> {
     Ok(())
 }
 
-/// Marks the placeholders before the archiver starts, so that it takes them before any WAL of the
-/// new timeline. [`look_up`] does what is left.
+/// Looks the placeholders up, and marks the missing ones as `.ready` before the archiver starts, so
+/// that it takes them before any WAL of the new timeline. It stops at the first obstacle, and
+/// [`look_up`] later does what is left.
 async fn queue_placeholders(hub: &Hub, archive: &Archive, segment_bytes: u64) {
     let deadline = Instant::now() + LOOKUP_LIMIT;
     while let Some(pending @ PendingLookup { name: WalFile::History(timeline), .. }) =
@@ -179,7 +187,8 @@ async fn queue_placeholders(hub: &Hub, archive: &Archive, segment_bytes: u64) {
         else {
             return tracing::warn!("the archive is slow, so the new timeline begins without it");
         };
-        // Only a primary may write the real history in the place of a placeholder.
+        // If a server has really used this timeline, the archive should get its real history. Only
+        // a primary may write that over the placeholder, so this is left to `look_up`.
         let may_be_real =
             !is_found && real_history(hub, archive.history, timeline).await != Ok(None);
         if may_be_real {
@@ -192,7 +201,8 @@ async fn queue_placeholders(hub: &Hub, archive: &Archive, segment_bytes: u64) {
     }
 }
 
-/// Asks the archive for the files that it may have already. A new primary begins at once.
+/// Waits until this server has its own timeline and the backlog wants lookups, and makes them all.
+/// A placeholder that the archive lacks is replaced by the real history, if there is one.
 pub(crate) async fn look_up(hub: &Hub, archive: &Archive) -> Result<()> {
     let due = || if own_timeline(hub).is_some() { next_lookup(archive) } else { None };
     hub.wait_until(|_| due().is_some()).await;
@@ -248,8 +258,9 @@ async fn is_archived(
         )
 }
 
-/// Gives the backlog the result of a lookup. Records a gap if a file that was given up is not
-/// found.
+/// Gives the backlog the result of a lookup. The backlog *gives up* a file that no server has, or
+/// that the archive keeps refusing, and then asks for a last lookup. If that does not find the file
+/// either, it is reported as a gap in the archive.
 async fn note_lookup(
     options: &Options,
     archive: &Archive,

@@ -33,8 +33,8 @@ const INCOMING: &str = "pgraft.incoming";
 
 /// Runs periodically on a standby, and sends files if the primary has asked for them.
 pub(crate) async fn offer_if_asked(hub: &Hub, archive: &Archive) -> Result<()> {
-    // This server knows the end of its WAL only after PostgreSQL has started and read it.
-    // `has_active_run` says that. `live_primary_wal_end` exists while heartbeats arrive.
+    // `has_active_run`: PostgreSQL has been started as a member of the cluster.
+    // `live_primary_wal_end` exists only while the primary's heartbeats arrive.
     let can_answer = hub.keeper().has_active_run()
         && hub.keeper().live_primary_wal_end().is_some()
         && archive.wal_requested_since.get().is_some();
@@ -52,7 +52,8 @@ pub(crate) fn must_keep_wal(hub: &Hub, archive: &Archive) -> bool {
     let waited_ms = archive.wal_requested_since.get().map(|it| it.elapsed().as_millis());
     // `owes_wal` is `None` until this server has answered the request.
     let may_owe = archive.owes_wal.get() != Some(false);
-    // The keeper (this server's decision logic) gives the WAL up if commits may wait for us.
+    // Keeping the WAL delays a rewind or fills the disk. So the keeper (this server's decision
+    // logic) gives it up if the primary may be unable to commit without this standby.
     may_owe
         && waited_ms.is_some_and(|ms| hub.keeper().keeps_unarchived_wal(ms.try_into().unwrap_or(0)))
 }
@@ -92,8 +93,9 @@ async fn offer_flushed(hub: &Hub, archive: &Archive, primary: ServerId) -> Resul
     offer_until(hub, archive, primary, end).await
 }
 
-/// On the stopping primary of this timeline: sends the new primary what it lacks. Returns whether
-/// files wait for the archiver here, and the new primary has all of them and will archive them.
+/// Runs repeatedly on the former primary of `timeline`, whose shutdown waits for its archiver, and
+/// sends the new primary what it lacks. Returns true when the caller may end that archiver: files
+/// wait for it here, but the new primary has all of them and will archive them.
 pub(crate) async fn send_to_successor(
     hub: &Hub,
     archive: &Archive,
@@ -106,11 +108,13 @@ pub(crate) async fn send_to_successor(
     let Some(pg_wal) = archive::pg_wal_if_archiving(hub) else { return Ok(false) };
     let Some((primary, wal)) = hub.keeper().other_serving_primary(epoch) else { return Ok(false) };
     if lacks_wal {
-        // This server has written all that any history has of its timeline.
+        // This server has written the whole timeline, so no LSN limits what it can send. A later
+        // heartbeat shows whether the new primary still lacks files.
         offer_until(hub, archive, primary, Position { timeline, lsn: Lsn::MAX }).await?;
         return Ok(false);
     }
-    // As a standby, this server would delete the files beyond this limit.
+    // As a standby, this server would delete unarchived files beyond `max_slot_wal_keep_size`. If
+    // so many wait, its own archiver goes on.
     let kept_mb = hub.running_instance()?.configured.get("max_slot_wal_keep_size").parse::<u64>();
     // The value -1, which means no limit, fails to parse.
     let kept_segments = kept_mb.map_or(u64::MAX, |it| (it << 20) / pg_wal.segment_bytes);
@@ -123,8 +127,8 @@ pub(crate) async fn send_to_successor(
     .await
 }
 
-/// Sends the requested files that are whole in this server's WAL up to `end`, until the primary
-/// requests no more.
+/// Sends the requested files that are whole in this server's WAL up to `end`, with one connection
+/// for each batch. When the primary requests no more, it sets `owes_wal`.
 async fn offer_until(hub: &Hub, archive: &Archive, primary: ServerId, end: Position) -> Result<()> {
     let Some(pg_wal) = archive::pg_wal_if_archiving(hub) else {
         return Ok(());
@@ -181,7 +185,7 @@ async fn send_file(link: &mut Link, mut file: File) -> Result<()> {
     }
 }
 
-/// On the primary: asks a standby for the lacking files.
+/// On the primary: receives one batch from the server `from`, which has opened `link`.
 pub(crate) async fn fetch(
     hub: &Hub,
     archive: &Archive,

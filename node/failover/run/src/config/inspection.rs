@@ -3,6 +3,10 @@
 //! The results serve the status, the verification of a new version of the cluster's settings, and
 //! the comparison of the servers. A [`Difference`] is one row of that comparison: a setting with
 //! its value and source. The *rules* (`pg_hba.conf`, `pg_ident.conf`) count as two settings.
+//!
+//! `pg_settings` alone is not enough. At each start, `pgraft run` reads some settings from the
+//! files, adjusts them, and puts them on the command line; for example, it adds its library to
+//! `shared_preload_libraries`. PostgreSQL knows neither the origin nor the next value of these.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -55,7 +59,8 @@ const VALUES_QUERY: &str = "
      WHERE name !~ '^(in_hot_standby|transaction_(read_only|iso|def)|shared_memory_size|num_os_)'";
 
 pub(crate) type Values = BTreeMap<String, Difference>;
-/// The names of the settings whose value in our session may differ from the server's.
+/// The names of the settings whose value in our session may differ from the server's, for example
+/// because of `ALTER ROLE ... SET`.
 type SessionSettings = Vec<String>;
 
 /// Reads all values in effect, and caches a summary for the status.
@@ -114,12 +119,12 @@ async fn compare_with_next_start(
     let old = &instance.configured;
     // What `pgraft run` has put on the present command line, and would put on the next one. The
     // limits are not included; they follow below.
-    let [before, after] = [old, new].map(|it| {
+    let [present_args, next_args] = [old, new].map(|it| {
         let mut all = BTreeMap::from_iter(it.for_cluster(options, instance.segment_bytes)?);
         all.extend(["unix_socket_directories"].map(|name| (name, it.get(name).to_owned())));
         Result::Ok(all)
     });
-    let (before, after) = (before?, after?);
+    let (present_args, next_args) = (present_args?, next_args?);
     let mut lowers = false;
     // A standby's limits are raised to the primary's, which its control file records.
     let is_primary = keeper.gate_leads();
@@ -130,7 +135,7 @@ async fn compare_with_next_start(
     for Difference { name, value, source, pending_restart, .. } in values.values_mut() {
         let name = name.as_str();
         // The command line has both pgraft's values and the operator's `postgres_options`.
-        let is_ours = before.contains_key(name)
+        let is_ours = present_args.contains_key(name)
             || name == "restore_command"
             || instance.raised_limits.iter().any(|(raised, _)| *raised == name);
         *source = match source.rsplit('/').next().unwrap_or_default() {
@@ -146,10 +151,11 @@ async fn compare_with_next_start(
             // PostgreSQL lets a standby have fewer slots than its primary.
             lowers |= *next < running && name != "max_replication_slots";
         } else if name == "max_slot_wal_keep_size" {
-            // Our value depends on the size of the file system, which can vary.
-            *pending_restart = before.contains_key(name) != after.contains_key(name);
+            // pgraft computes this value from the size of the file system, which can vary. So a
+            // restart is pending only if pgraft would begin or cease to set it.
+            *pending_restart = present_args.contains_key(name) != next_args.contains_key(name);
         } else {
-            *pending_restart |= before.get(name) != after.get(name);
+            *pending_restart |= present_args.get(name) != next_args.get(name);
         }
         // The command line replaces these two, but the operator's values are shown.
         match name {
@@ -223,6 +229,7 @@ pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
 /// `source`.
 async fn values_and_rules(hub: &Hub, config: &Configuration) -> Result<Vec<Difference>> {
     let (mut values, session_settings) = inspect(hub, config).await?;
+    // Read these again in a replication session, which gets no settings of a role or a database.
     let shown = with_timeout(QUERY_LIMIT, sql::values_of_server(hub, &session_settings)).await;
     let shown =
         shown.unwrap_or_else(|why| vec![unreadable(hub.options, &why); session_settings.len()]);
@@ -249,7 +256,8 @@ fn unreadable(options: &Options, why: &Error) -> String {
     format!("cannot be read on {}: {why}", options.name)
 }
 
-/// The row and the path of each file of rules.
+/// The row and the path of each file of rules. The row's value is the text without comments, or, if
+/// the file is unreadable, the error after the prefix `AUTH_FILE_REMARK`.
 async fn rules(hub: &Hub, config: &Configuration) -> Result<Vec<(Difference, PathBuf)>> {
     let [_, rules @ ..] = writing::config_paths(hub.programs, hub.options).await?;
     let rules = rules.iter().zip(AUTH_FILES).map(|(path, name)| {

@@ -1,10 +1,14 @@
 //! Rolls out the cluster's settings on this server, and does its part of a rolling restart.
 //!
 //! The failover state machine holds numbered versions of the settings. It gives one server at a
-//! time a *task*, such as to try a new version or to restart. From this, the keeper (this server's
-//! decision logic) derives each [`RolloutAction`], and this file carries it out. The *accepted*
-//! version is the one that all servers should use, and the *good* one is the last that has worked
-//! here. Two periodic checks are here, too: [`keep_included`] and [`oversee`].
+//! time a *task*: to restart, or to give a new version a *trial*. From this, the keeper (this
+//! server's decision logic) derives each [`RolloutAction`], and this file carries it out.
+//!
+//! After its trial, a version is *accepted* for all servers. Each one still *verifies* it, by a
+//! reload and checks. If these fail, it returns to its *good* version, the last that has worked
+//! there. The *written* version is the one in PostgreSQL's files.
+//!
+//! Two periodic checks are here, too: [`keep_included`] and [`oversee`].
 
 use std::time::Duration;
 
@@ -109,7 +113,8 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
         reload(hub, config, number).await?;
         for _ in 1..ATTEMPTS {
             match check().await {
-                // An error may pass, unless the server is already known to be unfit as a primary.
+                // The error can be temporary, so check again, unless another check has already
+                // found that this server could not work as the primary.
                 Err(why) if hub.keeper().promotion_obstacle().is_none() => {
                     tracing::info!("the check of version {number} is repeated: {why}");
                     sleep(RETRY).await;
@@ -131,6 +136,8 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
         }
         Ok(mut values) => {
             values.retain(|name, _| changed.contains_key(name));
+            // If `ALTER SYSTEM` or the command line hides a changed value here, that value is
+            // untested, and another server should try it.
             let is_overruled =
                 values.values().any(|it| OVERRULING_SOURCES.contains(&it.source.as_str()));
             let is_risky = |name: &String| CHECKED_AT_START.iter().any(|it| name.starts_with(it));
@@ -138,14 +145,17 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
             (if is_overruled { TaskResult::Overruled } else { TaskResult::Good }, needs_start)
         }
     };
-    // New rules can rely on new settings for TLS or on a new map, and would then admit nobody.
-    let is_separable = changed.keys().any(|name| name != HBA)
+    // If the accepted version has failed, its `pg_hba` may still work alone; see `rescue_hba`. That
+    // is pointless if nothing else has changed. It is not tried either with new settings for TLS or
+    // a new `pg_ident`, because rules that rely on those would admit nobody.
+    let can_try_hba_alone = changed.keys().any(|name| name != HBA)
         && !changed.keys().any(|name| name.starts_with("ssl") || name == "pg_ident");
     if matches!(verdict, TaskResult::Bad(_)) && number == hub.keeper().settings_state().accepted {
         if !changed.contains_key(HBA) {
-            // The good version's rules are the accepted ones, so an earlier rescue is outdated.
+            // The good version already has the accepted `pg_hba`, so one that was rescued from an
+            // earlier failed version is outdated.
             config.known.borrow_mut().rescued_hba = None;
-        } else if is_separable && let Some(rules) = new.get(HBA) {
+        } else if can_try_hba_alone && let Some(rules) = new.get(HBA) {
             rescue_hba(hub, config, number, rules).await;
         }
     }
@@ -154,7 +164,8 @@ async fn verify(hub: &Hub, config: &Configuration, number: u64) -> Result<()> {
 }
 
 /// Tries the `pg_hba` of an accepted version that has failed here, together with the good version's
-/// other values. A primary goes on serving, and should not admit clients by outdated rules.
+/// other values. A primary goes on serving, and should not admit clients by outdated rules. While
+/// `rescued_hba` is set, a `reload` of the good version writes these rules instead of its own.
 async fn rescue_hba(hub: &Hub, config: &Configuration, number: u64, rules: &str) {
     let good = hub.keeper().rollout().stored.good;
     let candidate = RescuedHba { version: number, rules: rules.to_owned() };
@@ -225,11 +236,13 @@ async fn report(hub: &Hub, mut command: SettingsCommand) -> Result<()> {
         keeper.followed_primary().is_some()
             && keeper.id().is_some_and(|id| keeper.is_remote_standby(id))
     };
+    // `gate_leads` is true on the primary, which has nobody to catch up with.
     let is_back = |keeper: &Keeper| {
         (keeper.has_caught_up() || keeper.gate_leads() || is_remote(keeper))
             && !keeper.health_problems().cannot_lead
     };
     match &mut command {
+        // A failure is sent after the wait, even if this server is not back by then.
         SettingsCommand::Finish { verdict: TaskResult::Bad(why), .. } => {
             hub.wait_at_most(QUERY_LIMIT, is_back).await;
             *why = format!("on {}, {why}", hub.options.name);
@@ -294,7 +307,8 @@ pub(crate) async fn oversee(hub: &Hub, links: &Links, watchdog: &mut TaskWatchdo
         return Ok(());
     }
     let command = if hub.keeper().is_old_machine() {
-        // The upgrade waits until all servers run this release, so that each can be downgraded.
+        // The upgrade waits until all servers run a pgraft that knows settings. Until then, each of
+        // them can still return to the older pgraft.
         for id in cluster.members.keys().filter(|id| **id != cluster.primary) {
             // A server reports no version of the settings if it is silent or has an old release.
             if status::ask(hub, links, *id, COMMAND_LIMIT).await.settings.version.is_none() {
@@ -303,7 +317,7 @@ pub(crate) async fn oversee(hub: &Hub, links: &Links, watchdog: &mut TaskWatchdo
         }
         if let Err(error) = hub.node.install(&hub.options.upgrade).await {
             tracing::warn!("the machine of the failover cannot be upgraded yet: {error}");
-            // Each attempt writes the machine's WebAssembly module into the Raft log.
+            // Wait a minute, as each attempt writes the machine's module into the Raft log.
             hub.wait_at_most(QUERY_LIMIT * 6, |keeper| !keeper.is_old_machine()).await;
         }
         None
