@@ -1,11 +1,13 @@
 //! Chooses the timelines, the base backup and the WAL files of a point-in-time restore, without
 //! I/O. The *path* is the chain of timelines that leads to the target. It comes from history files,
 //! and from the *appointments*: the failover state machine's record of each new primary. An *era*
-//! is the use of one database, which an earlier restore, upgrade or undo has ended.
+//! is the time in which the cluster uses one database. A restore, a major upgrade, or the *undo* of
+//! one begins the next era, and is recorded as an appointment, too.
 //!
 //! The machine gives out a timeline before the promotion, which can fail. A timeline can therefore
-//! lack its history file, its first segment, or both. No commit before it may depend on these: the
-//! appointment has the fork, and the parent's file has the WAL up to the fork.
+//! lack its history file, its first segment, or both. The earlier commits must still be restorable.
+//! So the fork is then taken from the appointment, and the WAL up to the fork from the parent
+//! timeline's file of that segment.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -27,6 +29,9 @@ pub struct Restore {
 
 /// Which side a restore follows if an operator has discarded commits after the target, by a forced
 /// promotion or by the take-over of another site.
+///
+/// For example, a standby with the commits up to 10:00 is forced to become the primary at 10:10. A
+/// restore to 10:05 needs the old primary's WAL beyond the fork, which the archive may still have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Branch {
     /// The discarded commits, if there are any. A restore tries this first.
@@ -53,7 +58,7 @@ pub struct Backup {
 pub struct Shortfall {
     /// The end of the last record.
     pub end_lsn: Lsn,
-    /// The last place at which the database could end.
+    /// The last LSN in this WAL at which the restore could stop its replay.
     pub cut_lsn: Lsn,
     /// Whether the WAL has the end of the backup.
     pub is_consistent: bool,
@@ -62,9 +67,10 @@ pub struct Shortfall {
 /// What a restore does after a [`Shortfall`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
-    /// No discarded commit is left, so it follows [`Branch::Kept`].
+    /// The WAL that was found has no discarded commit, so the restore follows [`Branch::Kept`].
     KeptBranch,
-    /// The backup has ended on a replaced primary, so it takes the next one.
+    /// The path leaves the backup's timeline before the backup's end, as after a failover during
+    /// the backup. It can never become consistent on this path, so the next backup is tried.
     NextBackup,
     /// It fails, and names the last possible target.
     Refuse,
@@ -86,7 +92,8 @@ impl Restore {
         self.appointments_after_target().find(|it| it.begins_era()).map(|it| it.timeline - 1)
     }
 
-    /// If the branch has discarded commits: their timeline, and where the cluster has left them.
+    /// The timeline of the discarded commits, and the LSN after which they lie. `None` for the kept
+    /// branch, or if nothing was discarded between the target and the end of its era.
     pub fn discarded(&self, branch: Branch) -> Option<Position> {
         let next =
             self.appointments_after_target().find(|it| it.begins_era() || discards_commits(it))?;
@@ -140,11 +147,13 @@ impl Restore {
     }
 }
 
-/// Goes back from the last timeline of a path, until the caller finds the history of one.
+/// Goes back from the last timeline of a path, until the caller finds the history file of one. For
+/// example, if that of 8 is missing, and the appointment says that 8 has forked from 4, the path is
+/// the history of 4, then 4 up to that fork, and then 8.
 #[derive(Debug)]
 pub struct PathSearch<'a> {
     appointments: &'a [Appointment],
-    /// The end of the path, oldest first.
+    /// The last timelines of the path, as far as they are known, each with its end; oldest first.
     ends: Vec<Position>,
 }
 
@@ -178,8 +187,8 @@ impl PathSearch<'_> {
             |fork: &Position| (Timeline(1)..timeline).contains(&fork.timeline);
         match given.map(|appointment| appointment.position).filter(has_earlier_timeline) {
             Some(fork) => self.ends.insert(0, fork),
-            // No server has got this number, so the path ends on an earlier timeline. That is at
-            // least 2, because the first primary was promoted, too.
+            // The last number was skipped, so try the one below it. A path cannot end on timeline
+            // 1, because even the cluster's first primary began with a promotion.
             None if self.ends.len() == 1 && timeline > Timeline(2) => self.ends[0].timeline -= 1,
             None => return PathStep::Missing,
         }

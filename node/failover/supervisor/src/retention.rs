@@ -76,7 +76,9 @@ mod tests {
     use super::RetentionAction::{Empty, Keep, Report};
     use super::*;
 
-    /// A slot is reported above 50 bytes or an age of 10, and emptied above 100 or 1,000.
+    /// With these limits, a slot is reported above 50 bytes, or above an age of 1,000 (10 without a
+    /// reader). One of pgraft is emptied above 100 bytes, or above an age of 1,000 if its standby
+    /// is absent.
     const LIMITS: RetentionLimits =
         RetentionLimits { free_bytes: 100, kept_bytes: 10, freeze_age: 2_000 };
 

@@ -1,10 +1,13 @@
 //! Decides which version of the cluster's PostgreSQL settings one server uses. The *driver* does
 //! the I/O: it carries out each [`RolloutAction`], and reports starts and failures.
 //!
-//! The failover state machine runs one *task* at a time: it tells a server to restart, or to give a
-//! new version a *trial* before it is *accepted* for all. An accepted version can still fail here,
-//! for example without a library. So each server verifies each version, and keeps two to roll back
-//! to. A version on trial is never stored.
+//! The failover state machine runs one *task* at a time: it tells a server to restart, or to give
+//! the `newest` version a *trial* before it is *accepted* for all. Its `version_for` is the newest
+//! version for a server that the trial has reached, and otherwise the accepted one.
+//!
+//! An accepted version can still fail here, for example without a library. So each server verifies
+//! each version, and stores two to roll back to: `good` after a failed verification, and `started`
+//! after failed starts. A version on trial is never stored.
 
 use std::collections::BTreeSet;
 
@@ -84,10 +87,11 @@ pub struct Rollout {
     verification: Option<Verification>,
     /// The number of failed starts since the last successful one.
     failed_starts: u32,
-    /// The version that may have caused the failed starts, until an older version is tried.
+    /// The version that has just failed to start twice. It becomes `unstartable` if the next start,
+    /// with the older version `stored.started`, succeeds.
     suspect: Option<FailedStart>,
-    /// The error of the last failed start with that older version. It clears a suspect that has
-    /// failed with the same error.
+    /// The error of the last failed start with `stored.started`. A suspect that has failed with the
+    /// same error is not blamed, because that error does not depend on the version.
     fallback_error: Option<String>,
     /// The version with which PostgreSQL has not started, although it has with an older one.
     unstartable: Option<FailedStart>,
@@ -110,7 +114,8 @@ impl Rollout {
         self.verification_failure(version).or(unstartable.map(|start| start.error.as_str()))
     }
 
-    /// Whether the authentication rules are outdated by a failure. A new attempt does not end this.
+    /// Whether an accepted version with new authentication rules has failed here, so that the old
+    /// rules may admit the wrong clients. It stays true while that version is verified again.
     pub fn lacks_auth_rules(&self) -> bool {
         self.missed_rules.is_some_and(|missed| missed > self.stored.good)
     }
@@ -205,9 +210,13 @@ impl Rollout {
 
     /// Whether a server that has just started should start again, for a version that it has missed.
     pub fn is_outdated(&self, settings: &SettingsState) -> bool {
-        // Until a failed trial has ended, each start uses the last good version.
-        let is_held = settings.is_trial_running() && self.failure(settings.newest).is_some();
-        settings.accepted > self.written && self.failure(settings.accepted).is_none() && !is_held
+        // Until a failed trial has ended, each start uses the good version, so another start would
+        // not bring the accepted one.
+        let awaits_end_of_trial =
+            settings.is_trial_running() && self.failure(settings.newest).is_some();
+        settings.accepted > self.written
+            && self.failure(settings.accepted).is_none()
+            && !awaits_end_of_trial
     }
 
     /// [`RolloutAction::Verify`] is done.
@@ -263,16 +272,16 @@ impl Rollout {
         if !is_own_task {
             return None;
         }
-        // `version_for` is the version on trial (`newest`) on a server that tries it, and otherwise
-        // the accepted one. The verdict is reported once no restart is due.
+        // This server has the task. It first restarts if that is due, and then reports the verdict.
         let (verdict, restarts) = match (self.failure(settings.version_for(id)), verification) {
-            // The task is a restart.
+            // The task is a restart. It is still due if PostgreSQL started before the task began.
             (why, _) if !settings.is_trial_running() => {
                 (why.map_or(TaskResult::Good, failed), task_at_start < settings.task_number)
             }
-            // The trial has failed. A standby that has started with that version must get rid of
+            // The trial has failed. A standby that has started with that version restarts without
             // it.
             (Some(why), _) => (failed(why), running == settings.newest && !is_primary),
+            // The trial's reload has worked. A standby also tests a start, if a setting needs one.
             (None, Some(Verification { result, needs_start, .. })) => {
                 (result.clone(), *needs_start && running != wanted && !is_primary)
             }
@@ -308,7 +317,8 @@ impl TaskWatchdog {
         let server = settings.task.as_ref()?.server;
         let is_same_task = self.task_number == task_number && self.server == server;
         let before = if is_same_task { *self } else { TaskWatchdog::default() };
-        // The times add up, because a program that is killed at each start answers in between.
+        // An answer does not reset the silence, because a `pgraft run` that is killed after each
+        // start answers in between.
         let silent_ms = before.silent_ms.saturating_add(if answers { 0 } else { ms });
         let age_ms = before.age_ms.saturating_add(ms);
         *self = TaskWatchdog { task_number, server, silent_ms, age_ms };

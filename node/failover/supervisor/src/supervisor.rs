@@ -5,8 +5,13 @@
 //! its WAL. If it hears the primary's *pulses* (heartbeats), it follows, after a rewind or base
 //! backup if necessary. If the primary is silent, it *leaves*: it closes the gate, and reports the
 //! end of its WAL to the failover state machine. That machine appoints the next primary, which
-//! begins an *epoch*. Each statement to the machine uses up a *ticket*, so a late one has no
-//! effect. A *blank* server may have lost commits, and does not count until it has caught up.
+//! begins an *epoch*. A server's *statements* to the machine (`Leave`, `Follow`, `Quorum`) each use
+//! up a numbered *ticket*, so a late one has no effect.
+//!
+//! The *voters* are the servers that count for commits. By answering a pulse, a standby promises
+//! not to leave for `failover_after_ms`. Enough such promises are the primary's *lease*, without
+//! which it refuses clients. A *read lease* is something else: the primary grants it to a standby
+//! for *fresh* (linearizable) reads, and commits then wait for that standby's replay.
 
 use pgraft_failover::{
     Cluster, Command, Epoch, Era, Fitness, LeaveReport, Lsn, OperationStage, Position, ServerId,
@@ -57,6 +62,8 @@ pub struct Supervisor {
     run: u64,
     /// PostgreSQL's system identifier, or `None` without a usable data directory.
     system_id: Option<u64>,
+    /// Whether the data directory has all commits that this server has confirmed. A `Blank` one may
+    /// have lost some, and does not count in a failover until it has caught up.
     contents: Contents,
     /// The damage that the last replay has found in the WAL, until the server has caught up.
     damage: Option<WalDamage>,
@@ -69,9 +76,10 @@ pub struct Supervisor {
     cluster: Option<Cluster>,
     role: SupervisorRole,
     switchover: Switchover,
-    /// Whether the primary has resigned, and this server waits for its turn to leave.
+    /// Whether the primary has *resigned* (announced that it has stopped serving for good), and
+    /// this server waits for its turn to leave.
     primary_has_resigned: bool,
-    /// Whether this standby may show all WAL that it has, and all that its gate lets in.
+    /// Whether clients may read on this standby. They must see no commit that a failover can undo.
     is_readable: bool,
     /// The read lease of a standby that serves linearizable reads, while its gate is open.
     standby_lease: Option<StandbyLease>,
@@ -87,7 +95,8 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Begins a run. The silence begins now, because the previous run may have answered a pulse.
+    /// Begins a run. The primary's silence is counted from now, because the previous run may just
+    /// have answered a pulse, and its promise still holds.
     pub fn start(config: SupervisorConfig, start: RunStart) -> (Supervisor, Effects) {
         let RunStart {
             run,
@@ -190,7 +199,9 @@ impl Supervisor {
         if let (SupervisorRole::Following(catch_up_to), Some(cluster)) = (&self.role, &self.cluster)
         {
             let stores = !self.health.stores_nothing;
-            // Without an answer, the primary of two continues alone. A primary of more would close.
+            // With two voters, a standby that cannot store WAL stays silent, so that the primary
+            // goes on alone. With more, it answers, because the primary could otherwise lose its
+            // lease.
             let answers = is_pulse && (stores || cluster.rule.voters.len() != 2);
             let caught_up = catch_up_to.is_none() && stores;
             effects.pulse_reply = answers.then_some(PulseReply { epoch: cluster.epoch, caught_up });
@@ -298,7 +309,8 @@ impl Supervisor {
             && self.cluster.iter().any(|it| self.is_primary_silent(it))
     }
 
-    /// Whether the primary's time is over. While failovers are paused, only a switchover ends it.
+    /// Whether the primary has been silent for `failover_after_ms`. While the operator has paused
+    /// failovers, silence counts only during a switchover.
     fn is_primary_silent(&self, cluster: &Cluster) -> bool {
         let may_leave = !cluster.paused || cluster.successor.is_some();
         self.silence_ms == cluster.failover_after_ms && may_leave
@@ -363,7 +375,7 @@ impl Supervisor {
         let HealthProblems { cannot_lead, cannot_release_commits, hangs, cannot_leave, .. } =
             self.health;
         let is_foreign = self.system_id.is_some_and(|system| system != cluster.system_id);
-        // A primary that has left has no lease.
+        // A primary that has left serves no clients, so no standby need wait for its lease to end.
         let primary_has_left = cluster.leave_report(cluster.primary).is_some();
         let must_leave = self.is_primary_silent(&cluster) || primary_has_left;
         match &mut self.role {
@@ -379,14 +391,16 @@ impl Supervisor {
                 let wal = wal.clone();
                 self.advance_closed(&cluster, &wal, must_leave, &mut effects);
             }
+            // A primary restarts, and so leaves, if it cannot acknowledge commits, or if it lacks
+            // something that a primary needs and too few standbys store its WAL.
             SupervisorRole::Primary(primary)
                 if cannot_release_commits || (cannot_lead && !primary.is_followed(&cluster)) =>
             {
                 self.end_run(Task::Restart, &mut effects);
             }
             SupervisorRole::Primary(primary) => {
-                // If a primary that hangs changed the rule to go on alone, no standby could replace
-                // it.
+                // A primary that hangs keeps the quorum rule. If it made itself the only voter, no
+                // standby could replace it.
                 let wanted_rule = primary.advance(&cluster);
                 let rule = if hangs { None } else { wanted_rule };
                 effects.gate = Gate::Lead { epoch: cluster.epoch };
@@ -407,13 +421,15 @@ impl Supervisor {
                 self.damage = None;
                 self.store_contents(Contents::Complete, &mut effects);
             }
-            // Established means that a quorum has the primary's timeline, so its older WAL stays.
+            // Once a quorum has a record of the primary's timeline, that timeline is *established*:
+            // no failover can lose the WAL with which it began.
             let is_established = self.pulse.as_ref().is_some_and(|pulse| pulse.is_established);
             self.is_readable |= is_established || catch_up_to.is_none();
         }
         self.is_readable &=
             !matches!(self.role, SupervisorRole::Promoting | SupervisorRole::Ending);
-        // Until a new database opens, the cluster can give it up with all that it contains.
+        // A restored or upgraded database can still be given up while it waits for its quorum, so
+        // no client may read it yet.
         effects.is_readable =
             self.is_readable && cluster.eras.stage() != Some(OperationStage::AwaitingQuorum);
         effects.fresh_ms = self.standby_lease.as_ref().map_or(0, StandbyLease::fresh_ms);
@@ -468,10 +484,10 @@ impl Supervisor {
         let needed = Some(self.consistent_at).filter(|needed| needed.lsn > wal.end().lsn);
         let first_timeline = crate::take_over::first_timeline(cluster).unwrap_or(Timeline(0));
         let is_other_timeline = wal.end().timeline != end.timeline;
-        // Such WAL was written outside of the cluster, and a rewind would silently remove it.
+        // Whether some WAL was written outside of the cluster. A rewind would silently remove it.
         let is_from_outside = wal.is_from_outside(&pulse.wal, first_timeline);
         if self.damage.is_some() && (is_other_timeline || is_from_outside) {
-            // The tables can have changes of the lost WAL, which no rewind would find.
+            // The tables can have changes from the damaged WAL, which `pg_rewind` would not find.
             self.end_run(Task::BaseBackup(cluster.primary), effects);
         } else if is_from_outside {
             self.end_run(Task::RefuseForeignWal, effects);
@@ -497,6 +513,8 @@ impl Supervisor {
             let target = needed.map_or(end, |needed| needed.max(end));
             self.role = SupervisorRole::Following((target > wal.end()).then_some(target));
         } else {
+            // This withdraws a `Leave`, and uses up the ticket of any that is still on its way.
+            // When the machine shows the next ticket, the branch above opens the gate.
             self.send_statement(cluster, Statement::Follow, effects);
         }
     }

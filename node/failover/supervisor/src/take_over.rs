@@ -5,9 +5,11 @@
 //!
 //! [`plan`] chooses the servers, and [`react`] decides what a server does when it hears of a
 //! take-over. The servers tell each other their *generation*: the list of all take-overs, with the
-//! servers that are admitted after the last one. A server's *node* is its Raft member, and its
-//! *gate* is its replication proxy. An *era* is one database of the cluster; a restore or a major
-//! upgrade begins the next.
+//! servers that are *admitted* to the new cluster after the last one.
+//!
+//! A server's *node* is its Raft member, and its *gate* is its replication proxy. *Voters* count
+//! for PostgreSQL's commits, not for Raft. An *era* is one database of the cluster; a restore or a
+//! major upgrade begins the next, and an *undo* returns to the former one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +32,7 @@ pub struct Candidate {
     pub is_primary: bool,
     /// The end of its WAL, if it could be promoted with this WAL.
     pub end: Option<Position>,
-    /// Whether its position counts for a failover.
+    /// Whether its data directory needs nothing from a primary, so that it counts in a failover.
     pub is_complete: bool,
     /// Whether nothing speaks against it as the primary.
     pub is_fit: bool,
@@ -85,8 +87,8 @@ pub fn plan(
     }
     let has_data = |id: &ServerId| candidates.get(id).is_some_and(|it| it.end.is_some());
     let counts = |id: &ServerId| has_data(id) && candidates[id].is_complete;
-    // Each commit is on the primary and on `rule.standbys` other voters. An ordinary failover needs
-    // so many voters that one of them must have it.
+    // Each commit is on the primary and on `rule.standbys` other voters. So if at most
+    // `rule.standbys` voters are missing, one of the rest has it, and a failover is possible.
     let can_appoint = match rule.standbys {
         0 => counts(&cluster.primary),
         _ => {
@@ -97,7 +99,7 @@ pub fn plan(
         return Err(Objection::Failover);
     }
     // Silent servers at the primary's site may still commit, so they are left out. At another site
-    // they are only down, and are admitted.
+    // they are admitted, unless they have since joined under a new id.
     let is_primary_site = site == cluster.site_of(cluster.primary);
     let mut admitted = cluster.servers_at(site);
     admitted.retain(|id| {
@@ -108,8 +110,8 @@ pub fn plan(
     let able =
         survivors().filter(|(id, it)| it.end.is_some() && !cluster.sites.delays.contains_key(id));
     let furthest = able.max_by_key(|(id, it)| {
-        // On the same timeline a primary wins, whatever LSN it has reported: its WAL can have
-        // grown.
+        // The latest timeline wins. On it, a primary wins whatever LSN it has reported, because its
+        // WAL can have grown since. Then the LSN decides, and the rest breaks ties.
         let writer = (it.end.map(|end| end.timeline), it.is_primary);
         (writer, (it.end, it.is_fit, site_voters.contains(id), Reverse(**id)))
     });
@@ -142,11 +144,14 @@ pub fn plan(
     Ok(TakeOverPlan { founder, furthest, generation, change })
 }
 
-/// The commands that the founder sends before the take-over, and again after a crash. They return
-/// to the database of `former_era`, if there is one. No server acts on the states in between.
+/// The commands that the founder sends to the failover state machine before the take-over, and
+/// again after a crash. They protect the database of a running restore from deletion. If the
+/// survivors must use the database of `former_era`, they also return to it. No server acts on the
+/// states in between.
 pub fn preparing_commands(cluster: &Cluster, former_era: Option<Era>) -> Vec<Command> {
     let eras = &cluster.eras;
-    // A restore can have been accepted without these servers, so the others must keep its database.
+    // The lost servers may have accepted a running restore, and committed to its database. Only an
+    // accepted database is kept, so the restore is marked as accepted here, too.
     let restore =
         eras.operation.as_ref().filter(|it| matches!(it.kind, OperationKind::Restore { .. }));
     // Passing these two stages marks the restore as accepted. The empty text is their report.
@@ -164,13 +169,14 @@ fn return_to(eras: &Eras, former: &FormerEra) -> Vec<EraChange> {
         OperationStage::Preparing | OperationStage::Ready | OperationStage::Accepted => {
             Some(EraChange::Cancel(String::new()))
         }
-        // The database can have opened, and is then kept, too.
+        // The lost servers may have committed to the new database. Passing this stage keeps it.
         OperationStage::AwaitingQuorum => Some(EraChange::StageDone(stage, String::new())),
         OperationStage::StopPrimary | OperationStage::Open => None,
     });
     let undo = EraChange::Begin {
         // The operator's commands skip this number, so the replaced servers cannot have used it.
         era: EraInfo { number: eras.last_operation + 1, ..former.era.clone() },
+        // This kind of undo may lose commits, and does not wait for the primary to stop.
         kind: OperationKind::Undo(UndoLoss::Primary),
         server: former.primary,
         is_alone: false,
@@ -179,13 +185,15 @@ fn return_to(eras: &Eras, former: &FormerEra) -> Vec<EraChange> {
     first.into_iter().chain([undo]).collect()
 }
 
-/// Whether a later member has the address of this one. What listens there is no sign of its life.
+/// Whether a member with a higher id has the address of this one, as after it has joined anew. An
+/// answer from that address then comes from the new member.
 pub fn has_rejoined(members: &BTreeMap<ServerId, Member>, id: ServerId) -> bool {
     let Some(own) = members.get(&id) else { return false };
     members.range(id..).skip(1).any(|(_, it)| it.gate == own.gate)
 }
 
-/// A server that is told of take-overs.
+/// A server that a take-over has not admitted. It must be told so when it returns, so that it
+/// stops.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct LeftOutServer {
     /// The id with which it has registered.
@@ -195,7 +203,8 @@ pub struct LeftOutServer {
 }
 
 /// The servers that take-overs have left out, by the address of their gate. They can be a majority
-/// of their old cluster. The machine forgets a removed server, so the servers pass this list on.
+/// of their old cluster, and so can commit until they are told. The state machine forgets a server
+/// that the operator removes, so the servers pass this list on themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct LeftOut(BTreeMap<String, LeftOutServer>);
 
@@ -238,22 +247,22 @@ pub enum Reaction {
     Join,
 }
 
-/// The timeline on which the cluster was bootstrapped. No take-over changes it, because the epoch
-/// (which counts the primaries) and the timeline grow together. A cluster that is bootstrapped from
-/// this one's data has a later one.
+/// The timeline of the cluster's very first primary. The epoch begins at 1, and each change of the
+/// primary or take-over raises it as much as the timeline. So timeline 104 in epoch 103 gives 2. A
+/// separate cluster that is bootstrapped from this one's data has a later first timeline.
 pub fn first_timeline(cluster: &Cluster) -> Option<Timeline> {
     let later_epochs = u32::try_from(cluster.epoch.0.checked_sub(1)?).ok()?;
     cluster.timeline.0.checked_sub(later_epochs).map(Timeline)
 }
 
-/// Whether a server with this [`first_timeline`] comes from another founding of the same database.
-/// The take-overs of one cluster do not concern the other.
+/// Whether a server with this [`first_timeline`] belongs to a separate cluster that was
+/// bootstrapped from the same database. The take-overs of one cluster do not concern the other.
 pub fn is_other_bootstrap(theirs: Option<Timeline>, cluster: &Cluster) -> bool {
     matches!((theirs, first_timeline(cluster)), (Some(theirs), Some(own)) if theirs != own)
 }
 
-/// Whether these take-overs have happened before the founding. This tells an earlier cluster of
-/// release 1.2.0, which does not name its first timeline.
+/// Whether the first of these take-overs is older than this cluster, so that they concern an
+/// earlier one. This is needed for servers of pgraft 1.2.0, which send no first timeline.
 pub fn predates_bootstrap(heard: &Generation, cluster: &Cluster) -> bool {
     heard.take_overs.first().is_some_and(|it| Some(it.timeline) < first_timeline(cluster))
 }
@@ -274,8 +283,9 @@ pub fn react(
     must_react.then_some(if is_admitted { Reaction::Join } else { Reaction::Close })
 }
 
-/// Whether a server of the generation `own` with this newest timeline must be copied instead of
-/// rewound. Both sites may have given that number to a timeline, which no program would notice.
+/// Whether a server of the generation `own` needs a base backup instead of a rewind to join `new`.
+/// It does if its `newest` timeline has reached that of the first take-over that it has missed.
+/// Both sides may then have used one number for different WAL, which no program would notice.
 pub fn needs_base_backup(own: &Generation, newest: Timeline, new: &Generation) -> bool {
     new.first_after(own).is_some_and(|it| newest >= it.timeline)
 }

@@ -1,9 +1,11 @@
 //! Tests single decisions in the plans of the operator's commands, and the advice in the status.
-//! Each test builds the facts about a cluster, and checks the resulting message. The simulation
-//! checks these decisions together, but only with servers of one release.
+//! Each test builds the facts about a cluster, and looks for fragments of the resulting message.
+//! The simulation checks these decisions together, but only with one version of pgraft.
 //!
-//! An *era* is one database of the cluster; a restore or an upgrade begins the next. In a
-//! *take-over*, the surviving servers form a new Raft cluster, and *close* the others.
+//! An *era* is one database of the cluster. A restore or a major upgrade begins the next; `undo`
+//! returns to the former database, and `finish` deletes it. In a *take-over*, the surviving servers
+//! form a new Raft cluster, and *close* (stop) the others. With `abandon`, one server leaves the
+//! cluster to run alone. A *voter* counts for commits, and a *copy* is an asynchronous standby.
 
 #![allow(clippy::unwrap_used, reason = "a wrong request fails the test")]
 
@@ -126,7 +128,8 @@ fn the_undo_of_an_upgrade_loses_commits_only_with_the_flag() {
     }
 }
 
-/// Only n1 can offer the former database, up to `END`. That of n0 had ended at `lsn`.
+/// Only n1 has the former database, up to `END`: n2 is silent, and `pg_upgrade --link` has used up
+/// that of n0, which had ended at `lsn`. If n1 is behind that, the refusal names the other two.
 #[test]
 fn one_standby_is_enough_for_an_undo_if_it_has_all_wal_of_the_linked_primary() {
     for (lsn, words) in [(END.lsn, "planned"), (END.lsn + 1, "former database: n0, n2 refused")] {
@@ -161,6 +164,8 @@ fn a_flag_of_the_other_command_names_the_right_one() {
     );
 }
 
+/// Two of the three voters can accept a restore; absent servers get the database when they return.
+/// n1 by itself needs `--alone`, and is even then refused, because n0 may still take commits.
 #[test]
 fn a_restore_needs_only_enough_servers() {
     let alone = ACCEPT.replacen("false", "true", 1);
@@ -200,6 +205,7 @@ fn only_the_furthest_server_archives_an_unfinished_file() {
     };
     assert_plan(facts(), FINISH, answer, &["refused", "lacks the WAL from 0/40 to 0/80"]);
     assert_plan(
+        // n0 archives, but nobody reports where era 0 ends, so the archive "can lack" its last WAL.
         without(facts(), &[1, 2, 3]),
         FINISH,
         |_, _, it| it.uses_pgbackrest = Some(false),
@@ -263,7 +269,8 @@ fn older_releases_are_named() {
     let mut old = without(with_ready_restore(), &[0]);
     // n2 reports no era, as up to release 1.1.0, and the failover state machine is older than 1.3.
     (old.servers[2].eras.current, old.cluster.discards.is_unsupported) = (None, true);
-    // Only a server that has left its primary, by stating the end of its WAL, can be forced.
+    // A forced promotion needs a server that has *left*: it has reported the end of its WAL. The
+    // plan then tells the operator to drop the logical slots by hand, until n0 and n2 are upgraded.
     old.cluster.servers.entry(1).or_default().left =
         Some(LeaveReport { position: END, fitness: Fitness::Fit, run: 1 });
     assert_plan(
@@ -301,6 +308,8 @@ fn rare_states_are_refused_with_their_remedy() {
     assert_plan(facts(), r#""pause""#, no_findings, &["refused", "no plan"]);
 }
 
+/// With `archive_mode = always`, each server archives for itself. n2 has only reached 0/40 in era
+/// 0, and fails to archive the rest, so `--finish` must not delete that database.
 #[test]
 fn each_server_that_archives_as_a_standby_must_get_rid_of_its_backlog() {
     let answer = |id, inquiry: &Inquiry, it: &mut Findings| {
@@ -425,6 +434,8 @@ fn a_single_survivor_is_told_to_take_over_unless_that_cannot_work() {
     let mut facts = survivors(1, &[0, 2, 3]);
     let text = advice(&facts).unwrap().text;
     assert!(text.contains("take-over` on n1; to leave pgraft instead"), "{text}");
+    // The plan uses n1's present database. It warns that n0, n2 and n3 can still commit and must be
+    // kept stopped, and says what to do with the witness n4 afterwards.
     let words = ["planned", "present one of n1", "commit n0, n2, n3", "stopped", " n4; afterwards"];
     assert_plan(facts.clone(), TAKE_OVER, survivor_findings, &words);
     // A failover state machine before version 1.2 cannot store a take-over.
@@ -435,12 +446,12 @@ fn a_single_survivor_is_told_to_take_over_unless_that_cannot_work() {
 #[test]
 fn an_open_primary_takes_over_only_without_a_majority_and_keeps_its_own_wal() {
     let mut facts = survivors(1, &[2, 3]);
-    // The standby has answered later.
+    // The standby n1 was asked later, and so reports more WAL than its primary. n0 must still win.
     facts.servers[1].wal.flush_lsn = Some(END.lsn + 8);
     assert!(advice_for_nodes(&facts).unwrap().text.contains("take-over` on n0"));
     let words = ["planned", "furthest server  n0", "no commit of n0", "delivers no later WAL"];
     assert_plan(facts.clone(), TAKE_OVER, survivor_findings, &words);
-    // With the witness, the nodes are only in an election.
+    // With the witness, three of five nodes answer. They can elect a leader without a take-over.
     facts.nodes[4].is_reached = true;
     assert!(advice_for_nodes(&facts).is_none());
     assert_plan(facts, TAKE_OVER, survivor_findings, &["refused", "n0 is a primary"]);
@@ -448,7 +459,8 @@ fn an_open_primary_takes_over_only_without_a_majority_and_keeps_its_own_wal() {
 
 #[test]
 fn a_survivor_that_was_changing_its_database_uses_the_latest_whole_one() {
-    // Each case has the era of n1's unusable data directory, and the eras that it keeps beside it.
+    // Each case has the era of n1's unusable data directory, the eras that it keeps beside it, and
+    // the plan's words for the chosen database: era 0 in the first two cases, and then era 9.
     for (era, kept, words) in [
         (9, vec![0], "the previous one"),
         (0, vec![], "the previous one"),
@@ -467,6 +479,8 @@ fn a_survivor_that_was_changing_its_database_uses_the_latest_whole_one() {
     }
 }
 
+/// The *consent* stands for the losses that the check has shown to the operator. Once n2 has more
+/// WAL than n1, `abandon` would lose more, so that consent is no longer enough.
 #[test]
 fn abandon_does_no_more_than_its_check_has_shown() {
     let mut facts = survivors(1, &[0, 3]);
@@ -501,6 +515,8 @@ fn a_switchover_prefers_the_standby_for_which_it_waits_least() {
     assert_eq!(chosen([Some(0), Some(99)], Some(1), &[0, 2]), 2);
 }
 
+/// The command for a switchover to n1 waits even after 9,000 s, while n1 is the requested
+/// `successor`. It fails as soon as that request is withdrawn.
 #[test]
 fn a_command_waits_while_its_request_stands_and_names_the_backlog() {
     let mut facts = facts();

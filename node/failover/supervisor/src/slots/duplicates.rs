@@ -28,9 +28,10 @@ pub struct SlotView {
     pub own: SlotListing,
     /// The slots of the present primary.
     pub primary: SlotListing,
-    /// The number of all its slots.
+    /// The number of all its slots. It is only compared, so that a change causes a new decision.
     pub used: usize,
-    /// The number of slots that it would have as the primary.
+    /// The number of slots that it would have as the primary: pgraft's own, and all others that
+    /// exist here now.
     pub needed: usize,
 }
 
@@ -57,7 +58,7 @@ struct SlotTargets {
     /// `None` while the standby catches up.
     users: Option<SlotPositions>,
     servers: SlotPositions,
-    /// The local slots for other servers that keep no WAL any more.
+    /// The local slots for other servers that have lost their LSN, because they kept too much WAL.
     emptied: Vec<String>,
     used: usize,
     needed: usize,
@@ -95,14 +96,16 @@ impl SlotView {
         SlotTargets { users, servers, emptied, used: self.used, needed: self.needed }
     }
 
-    /// Whether the changes depend on `max_replication_slots`.
+    /// Whether the changes depend on `max_replication_slots`, which the caller passes as
+    /// `max_slots`.
     pub fn needs_limit(&self) -> bool {
         let SlotTargets { users, servers, .. } = self.targets();
         !self.is_primary && (!servers.is_empty() || users.is_some_and(|it| !it.is_empty()))
     }
 
-    /// The changes of the operator's slots. `recorded` is the last [`SlotChange::RecordNames`].
-    /// They leave room for the slots of a primary, and existing duplicates are preferred.
+    /// The changes of the operator's slots. `recorded` is the last [`SlotChange::RecordNames`]. A
+    /// standby keeps only as many duplicates as leave room for the slots that it would need after a
+    /// promotion. If not all fit, the existing ones are preferred.
     pub fn user_slot_changes(
         &self,
         recorded: &BTreeSet<String>,
@@ -112,13 +115,15 @@ impl SlotView {
         let exists = |name: &String| self.own.users.contains_key(name);
         let duplicates = BTreeSet::from_iter(recorded.iter().filter(|name| exists(name)).cloned());
         let mut wanted = Vec::from_iter(wanted);
-        // A slot that the operator has created on this standby is left alone, despite its name.
+        // A slot that exists here but is not recorded is the operator's own on this standby. It is
+        // left alone, even if the primary has one of the same name.
         wanted.retain(|(name, _)| {
             is_user_slot(name) && (self.is_primary || duplicates.contains(name) || !exists(name))
         });
         if !self.is_primary {
             wanted.sort_by_key(|(name, _)| !duplicates.contains(name));
-            // `needed` includes the existing duplicates. The rest of it is not available for them.
+            // For example, if `needed` is 7 and includes 2 duplicates, 5 slots are reserved. With
+            // `max_slots` = 8, there is room for 3 duplicates.
             let reserved = self.needed.saturating_sub(duplicates.len());
             wanted.truncate(max_slots.saturating_sub(reserved));
         }
@@ -154,11 +159,12 @@ impl Duplicates {
         }
         let SlotTargets { servers: mut wanted, emptied, .. } = view.targets();
         let listed = |name: &String| view.primary.servers.get(name).copied();
-        // A slot was emptied because it kept too much. It is given up until its original moves.
+        // An emptied slot is dropped, and is not created again until the primary's slot has moved.
         self.given_up.retain(|name, lsn| listed(name) == Some(*lsn));
         self.given_up.extend(emptied.iter().filter_map(|it| Some((it.clone(), listed(it)?))));
-        // A new primary without room restarts with a higher `max_replication_slots`, but only if it
-        // has no slot for any standby. So a standby keeps all of these slots, or none.
+        // A new primary with too few slots restarts with a higher `max_replication_slots`, but only
+        // if it has no slot for any standby. So if not all needed slots fit, a standby keeps none
+        // for the other servers.
         wanted.retain(|name, _| !self.given_up.contains_key(name) && view.needed <= max_slots);
         let unwanted = view.own.servers.keys().filter(|it| !wanted.contains_key(*it));
         let mut changes = Vec::from_iter(unwanted.cloned().map(SlotChange::Drop));

@@ -135,7 +135,7 @@ impl SlotWait {
         let end = *self.end.get_or_insert(own.wal.flush_lsn.unwrap_or(Lsn::INVALID));
         let replayed = successor.wal.replay_lsn.unwrap_or(Lsn::INVALID);
         // A logical slot is copied when its reader and the replay are far enough. Progress of
-        // either restarts the time limit.
+        // either restarts the time limit, unless `pgraft run` must stop.
         for (best, now) in [(&mut self.read, read), (&mut self.replayed, replayed)] {
             if now.min(end) > *best && reason != SwitchoverReason::Stop {
                 *best = now;
