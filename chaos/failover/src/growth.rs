@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn canary_slow_leaks_are_found() {
-        // The growth per hour. A third of it lies between the medians, and exceeds the slack.
+        // Each number is the growth per hour. The checker sees a third of it, between the two
+        // medians, and for `Wal` a sixth, from the earlier maximum on. That exceeds the slack.
         let counts = [Descriptors, Threads, Children, Leftovers].map(|it| (it, 15));
         let sizes = [(Memory, 8_000), (DataDir, 10_000), (Pgdata, 4_000), (Wal, 60_000)];
         for (quantity, hourly) in counts.into_iter().chain(sizes) {

@@ -24,7 +24,8 @@ pub(crate) enum Kind {
     Number,
 }
 
-/// An operation that a primary has answered. Times are microseconds since the scenario began.
+/// An operation of a client on a primary. It is created before it is sent, but the journal stores
+/// it only once it is answered. Times are microseconds since the scenario began.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answered {
     pub(crate) number: u64,
@@ -150,7 +151,7 @@ impl Journal {
         self.records().answered.iter().rev().find(|it| it.is_write()).copied()
     }
 
-    /// The longest time between two moments in which no write was acknowledged.
+    /// The longest time without an acknowledged write, between `from_us` and the later `to_us`.
     pub(crate) fn longest_pause_us(&self, from_us: u64, to_us: u64) -> u64 {
         let writes = self.answered_since(from_us).into_iter().filter(|it| it.is_write());
         let ends = writes.map(|it| it.ended_us).filter(|us| *us < to_us);

@@ -10,7 +10,8 @@ use super::{bootstrap_three, require, require_any_of};
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, POSTMASTER};
 use crate::timelines::file_names;
 
-/// A server has checked all databases of the scenario after this number of logins.
+/// A check logs in to each database, of which `quiet_checks` creates eight. The scenario takes the
+/// check for complete after this number of logins.
 const LOGINS_PER_FULL_CHECK: usize = 11;
 
 /// On an idle cluster with many databases, the checks must open few connections. They must still
@@ -34,8 +35,9 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
             .all(|(node, count)| logins(it, node) >= count + LOGINS_PER_FULL_CHECK)
     })?;
     let starts = all.map(|node| (node, cluster.log_bytes(node)));
-    // Count the log's "connection received". The limit is generous: on a busy computer, each of the
-    // four checks of a round can need a login of its own.
+    // Count the log's "connection received". The checks run every 15 s, so this covers about two
+    // rounds. The limit is generous: on a busy computer, each of the four checks of a round can
+    // need a login of its own.
     cluster.require_for_seconds(30, "the servers open few connections", |it| {
         starts.iter().all(|(node, at)| it.log_since(*node, *at).matches("n received").count() <= 16)
     })?;
@@ -59,9 +61,11 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     replaced?;
 
     let a = cluster.heal_and_start_all()?;
+    // Wait until the cluster can survive the loss of any server again.
     require_any_of(&cluster.pgraft(a, "failover status --wait=all")?, &["survives loss of any"])?;
     let epoch = cluster.overview_on(a).epoch;
-    // A primary that cannot fork keeps its sessions, until a failover is allowed.
+    // A primary that cannot fork still serves its existing sessions. So it must stay open while the
+    // failover is paused, and be replaced afterwards.
     cluster.pgraft(a, "failover pause")?;
     // The first line of this file is the postmaster's pid. With this limit, its forks fail.
     cluster.shell(a, "prlimit --nproc=1 --pid $(head -1 postmaster.pid)")?;
@@ -78,9 +82,12 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Switches twice while the archivers wait for the removal of the file `hold`. The first former
-/// primary must finish one file, and leave the others to its successor. The second must archive
-/// all, because the `archive_command` of n3 fails.
+/// Makes two switchovers while the archivers wait for the removal of the file `hold`. Each time,
+/// the new primary must accept clients although the former one has unarchived WAL.
+///
+/// * From n1 to n2: n2 can archive that WAL, so n1's archiver is *relieved*. It is told to end, and
+///   must finish only the file that it has begun.
+/// * From n2 to n3: the `archive_command` of n3 always fails, so n2 must archive all its files.
 pub(super) fn slow_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
     const RELIEVED: &str = "the archiver ends after its present file";
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
@@ -100,7 +107,8 @@ pub(super) fn slow_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
         }
         let successor_archives = new == 2;
         if successor_archives {
-            // As after a recent base backup, both standbys lack one of these segments of 1 MB.
+            // Remove one of these segments of 1 MB from both standbys, as if they came from a
+            // recent base backup. n1 must send it to n2 before its archiver can be relieved.
             let file = "SELECT pg_walfile_name(pg_current_wal_lsn() - 3 * 1024 * 1024)";
             let file = cluster.sql(old, file)?;
             cluster.sql(old, "CHECKPOINT").and_then(|_| cluster.wait_until_stable())?;

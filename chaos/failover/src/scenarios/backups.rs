@@ -1,8 +1,9 @@
 //! Scenarios in which a base backup and the WAL archive must restore every commit, although the
 //! primary has changed while its archiver was behind.
 //!
-//! The archiver of a server waits while the file `hold` is in its folder. The slot `pgraft_archive`
-//! keeps the WAL that is not archived yet.
+//! The archiver of a server waits while the file `hold` is in its folder, the parent of its data
+//! directory. On every server, the slot `pgraft_archive` keeps the WAL that is not archived yet, so
+//! that a new primary can archive it. The text of a `require` describes the failure.
 //!
 //! A *placeholder* is the history file of a skipped timeline; without it, a recovery would not find
 //! the later timelines. `failover abandon` makes one server a primary on its own, outside of the
@@ -23,10 +24,11 @@ use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, PG_BASEBACKUP};
 use crate::testbed::at;
 use crate::timelines::file_names;
 
-/// `abandon` and `take-over` skip timelines, so at least this many files then await the archiver.
+/// `failover abandon` and `failover take-over` skip this many timelines. Each gets a placeholder.
 const PLACEHOLDERS_MIN: usize = 100;
 
-/// The segments that a slow archiver leaves behind. The servers keep only one by themselves.
+/// The number of segments that pile up behind a paused archiver. `wal_keep_size` keeps only one, so
+/// a standby has the others only because of its slot.
 const BACKLOG: usize = 6;
 
 /// The shell commands of a backup tool. `$PGDATA` is the data directory.
@@ -42,7 +44,8 @@ pub(super) struct BackupTool {
 }
 
 impl BackupTool {
-    /// With the command of PostgreSQL's manual, which fails if the file exists.
+    /// Uses `pg_basebackup`, and the `archive_command` of PostgreSQL's manual, which fails if the
+    /// file exists.
     pub(super) fn plain(cluster: &Cluster<'_>) -> BackupTool {
         let archive = cluster.folder.join("archive");
         let backup = cluster.folder.join("backup");
@@ -126,8 +129,8 @@ pub(super) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let tool = BackupTool::plain(cluster);
     let archive = cluster.folder.join("archive");
     restore_after_failovers(cluster, &tool)?;
-    // The comparison must notice a gap among the history files, which PostgreSQL does not report.
-    // A placeholder is recognized by its parent timeline 0, which no real history has.
+    // This tests the test: a recovery silently stops at a missing history file, and the digest of
+    // the rows must reveal that. A placeholder is recognized by its parent timeline 0.
     let is_skipped =
         |name: &String| fs::read(archive.join(name)).is_ok_and(|it| it.starts_with(b"0\t"));
     let skipped =
@@ -157,14 +160,16 @@ pub(super) fn abandoned(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.kill(&[a, c]);
     cluster.wait_for_status_text(b, "failover abandon")?;
     pause_archiver(cluster, b)?;
-    // Even with a slow `restore_command`, the placeholders must await the archiver by the time that
-    // `abandon` returns.
+    // The placeholders must be queued before the new timeline has any WAL, so that they are
+    // archived first. The server asks `restore_command` which numbers are free. Even if that is
+    // slow, their `.ready` files must exist when `abandon` returns.
     cluster.shell(b, "touch ../remote")?;
     cluster.pgraft(b, "failover abandon")?;
     require(
         count_ready_files(cluster, b) >= PLACEHOLDERS_MIN,
         "the new timeline can overtake its placeholders",
     )?;
+    // The archiver is still paused, so the status must warn that the archive is incomplete.
     cluster.wait_for_status_text(b, "a recovery does not reach")?;
     cluster.shell(b, "rm ../remote")?;
     cluster.kill(&[b]);
@@ -178,8 +183,9 @@ pub(super) fn abandoned(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// A replaced primary abandons the cluster. It bootstraps a new one while the archive lacks files
-/// that have no `.ready` file. The archive must still become complete.
+/// n1 is cut off and replaced, and then abandons the cluster. Its timeline must be above that of
+/// its successor, of which it has never heard. Then n1 bootstraps a new cluster, while the archive
+/// lacks files that have no `.ready` file. The archive must still become complete.
 pub(super) fn refounded(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let tool = BackupTool::plain(cluster);
     bootstrap_with_backup(cluster, &tool)?;
@@ -259,7 +265,8 @@ fn restore_after_failovers(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     let primary = only_the_primary_has_the_backlog(cluster, primary)?;
     require_complete_archive(cluster, tool, primary)?;
 
-    // The primary has long removed the WAL that follows the backup.
+    // Rebuild `b` from the old backup: `--copy-command` runs in place of `pg_basebackup`. The
+    // primary has long removed the WAL that follows that backup, so `b` needs the archive.
     let [_, b, _] = primary_and_standbys(cluster, primary);
     cluster.member(b).flags.push(format!("--copy-command={}", tool.restore));
     cluster.forbid_starts(&[PG_BASEBACKUP], &[b], |cluster| wipe_and_resync(cluster, b))?;
@@ -327,7 +334,8 @@ fn build_archive_backlog(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), 
     require(count_ready_files(cluster, primary) >= BACKLOG, "the archiver is not behind")
 }
 
-/// Waits until the primary calls the archive complete, and checks this with a restore.
+/// Stops the clients, and waits until the slot `pgraft_archive` has passed their last commit, by
+/// which the primary says that the archive is complete. Checks this with a restore.
 pub(super) fn require_complete_archive(
     cluster: &mut Cluster<'_>,
     tool: &BackupTool,
@@ -341,7 +349,8 @@ pub(super) fn require_complete_archive(
           WHERE slot_name = 'pgraft_archive'"
     );
     cluster.wait_until("the archive is complete", |cluster| {
-        // A file that has failed is tried again only after the archive has taken another one.
+        // A file that has failed is tried again only after the archive has taken another one. So
+        // give an idle archiver a new segment.
         if count_ready_files(cluster, primary) == 0 {
             let _shown_by_the_slot =
                 cluster.sql(primary, &(sql_writing_wal(1) + "; SELECT pg_switch_wal()"));
@@ -353,7 +362,8 @@ pub(super) fn require_complete_archive(
     require_equal_restore(cluster, tool, primary)
 }
 
-/// Makes new commits, and restores them as soon as the archiver has taken their segment.
+/// Makes new commits, and restores them as soon as the archiver has taken their segment. Unlike
+/// `require_complete_archive`, this does not wait for the slot.
 fn require_new_commits_archived(
     cluster: &mut Cluster<'_>,
     tool: &BackupTool,

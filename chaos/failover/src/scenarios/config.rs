@@ -10,6 +10,7 @@ use pgraft_servers::run;
 use super::{bootstrap_three, require, require_any_of, require_refusal, tools};
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, PG_BASEBACKUP, PG_REWIND, POSTGRES};
 
+/// What `config show --diff` prints if it finds no difference.
 const SAME: &str = "these servers have the same value";
 /// Lines of `pg_hba.conf` that admit all clients over TCP, and over the Unix socket.
 pub(super) const NETWORK: &str = "host all all samenet trust\n";
@@ -80,10 +81,11 @@ pub(super) fn shared(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })?;
     check_unusable_files(cluster, all)?;
 
-    // A server that was down or is copied gets the version. Alone, it starts with the last one.
+    // `shared_buffers` takes effect only at a start, and is checked at the end. First, `c` is down
+    // during a change. The commands must name it, and it must get the change when it returns.
     set_config(cluster, a, "shared_buffers=20MB")?;
     cluster.stop(c)?;
-    // The trial of this setting restarts a standby, and `b` is the only one left.
+    // The trial of this setting would restart `b`, the only standby left to confirm commits.
     require_any_of(
         &require_refusal(set_config(cluster, a, "wal_buffers=1MB"))?,
         &["would stop the commits"],
@@ -95,8 +97,10 @@ pub(super) fn shared(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.heal_and_start_all()?;
     wait_for_setting(cluster, "work_mem", "9MB")?;
     cluster.stop(b)?;
+    // `b` loses its data directory, and must have the settings again after its base backup.
     cluster.shell(b, "rm -r ./*")?;
     cluster.heal_and_start_all()?;
+    // `a` starts alone and without its file. It must still use the last version that it knew.
     cluster.kill(&all);
     cluster.shell(a, "rm pgraft.cluster.conf")?;
     cluster.start(a)?;
@@ -318,14 +322,16 @@ pub(super) fn bad_values(cluster: &mut Cluster<'_>) -> Result<(), String> {
     )?;
     cluster.wait_until_stable()?;
 
-    // Only the standby that tries it has the library.
+    // Only `b` has the library, so the trial passes. The rolling restart must then be refused
+    // before any server stops.
     let library = "cp \"$(pg_config --pkglibdir)/auto_explain.so\" ../own.so";
     cluster.shell(b, library)?;
     set_config(cluster, a, "shared_preload_libraries=../own.so")?;
     let restart = |it: &mut Cluster<'_>| it.pgraft(a, "failover restart --pending");
     let why = cluster.forbid_starts(&[POSTGRES], &all, |it| require_refusal(restart(it)))?;
     require_any_of(&why, &["own.so is missing"])?;
-    // Only a start shows that a file is no library.
+    // Now `a` and `c` have a file of that name, which is no library. Only a start shows that, so
+    // standbys may restart, but the command must fail before it reaches the primary.
     [a, c].iter().try_for_each(|node| cluster.shell(*node, "echo x > ../own.so").map(drop))?;
     require_any_of(
         &cluster.forbid_starts(&[POSTGRES], &[a], |it| require_refusal(restart(it)))?,

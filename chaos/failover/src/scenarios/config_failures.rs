@@ -2,8 +2,14 @@
 //! servers. The commands and the status must say so, and a rollback must repair it. *Rules* are the
 //! lines of `pg_hba.conf`.
 //!
-//! A change of the settings is a new *version*, which is accepted after a *trial* on one server. In
-//! the code, `a` is the primary at the start, and `b` and `c` are its standbys.
+//! A change of the settings is a new *version*, which is accepted after a *trial* on one server. If
+//! another server then cannot apply it, the version stays accepted, but is *not in force* there,
+//! and the command fails. So `require_refusal`, which returns the message of a failed command, does
+//! not imply that nothing has changed.
+//!
+//! `set_config` takes `name=value` pairs that `|` separates. `LOCAL` and `NETWORK` are rules that
+//! admit all clients. Shell commands run in the data directory. In the code, `a` is the primary at
+//! the start, and `b` and `c` are its standbys.
 
 use pgraft_servers::network::host;
 
@@ -35,6 +41,7 @@ pub(super) fn in_force(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.pgraft(a, "config reset max_standby_archive_delay")?;
     cluster.forbid_starts(&[POSTGRES], &[a], |it| check_missing_certificate(it, all))?;
     check_bad_rules_on_primary(cluster, all)?;
+    // The remaining cases need prepared transactions and a log file, and so a rolling restart.
     set_config(cluster, a, "max_prepared_transactions=25|logging_collector=on")?;
     cluster.pgraft(a, RESTART_PENDING)?;
     wait_for_setting(cluster, "max_standby_streaming_delay", "30s")?;
@@ -74,8 +81,8 @@ fn check_missing_certificate(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> 
     set_config(cluster, a, &format!("pg_hba={NETWORK}{LOCAL}")).map(drop)
 }
 
-/// The servers return to their own rules, which are invalid only on the primary. It must hand over
-/// to a standby.
+/// `config reset pg_hba` ends the shared rules, and each server returns to those that it had
+/// before. These are invalid only on the primary, which must then hand over to a standby.
 fn check_bad_rules_on_primary(
     cluster: &mut Cluster<'_>,
     [a, b, c]: [u64; 3],
@@ -136,7 +143,8 @@ pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
     set_config(cluster, a, &format!("pg_hba=local all @guests reject\n{LOCAL}{NETWORK}"))?;
     let since_us = cluster.kill(&all);
     on_all(cluster, "rm guests")?;
-    // Like a locale that an upgrade of the system has removed.
+    // `b` also gets an invalid value in the file of the shared settings, as if an upgrade of the
+    // system had removed a locale.
     cluster.shell(b, "echo lc_time = xx_YY >> pgraft.cluster.conf")?;
     for node in [a, b] {
         cluster.start(node)?;
@@ -146,7 +154,8 @@ pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.shell(a, "sed -i /guests/d pg_hba.conf")?;
     let local = format!("host={}", cluster.members[&a].home.display());
     cluster.wait_until("a repair by hand works", |it| it.login.connect(&local).is_ok())?;
-    // No trial can run without a primary. So only one step back, to the accepted version 1, works.
+    // No trial can run without a primary. Version 2 was never accepted and would need one, so it is
+    // refused. The plain rollback goes to the accepted version 1, which needs none.
     require_any_of(
         &require_refusal(cluster.pgraft(b, "config rollback 2"))?,
         &["without a primary"],
@@ -155,6 +164,7 @@ pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
         &cluster.pgraft(b, "config rollback")?,
         &["without a trial", "version 1 has changed pg_hba"],
     )?;
+    // A second rollback would bring the bad version 3 back, which must not happen without a trial.
     require_refusal(cluster.pgraft(b, "config rollback"))?;
     // `c` is still down, so this waits for `a` or `b`.
     cluster.wait_for_new_primary(since_us, c)?;
@@ -170,6 +180,7 @@ pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
 fn check_outdated_rules(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a = cluster.wait_until_stable()?;
     let [b, c] = [0, 1].map(|it| cluster.other_servers(a)[it]);
+    // The rules below reject the database `template1`, so this login must fail.
     let visit = |it: &Cluster<'_>, node| {
         it.login.connect(&format!("host={} dbname=template1", host(node)))?.ask("SELECT 1")
     };
@@ -183,6 +194,7 @@ fn check_outdated_rules(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let why = require_refusal(set_config(cluster, a, &both))?;
     require_any_of(&why, &[&format!("not in force on n{a}: session_preload_libraries;")])?;
     require_any_of(&require_refusal(visit(cluster, a))?, &["rejects"])?;
+    // Repeating the command must not report a success.
     require_refusal(set_config(cluster, a, &both))?;
     cluster.pgraft(a, "config rollback")?;
     // This setting allows only libraries in `$libdir/plugins`.
@@ -191,7 +203,8 @@ fn check_outdated_rules(cluster: &mut Cluster<'_>) -> Result<(), String> {
         require_any_of(&require_refusal(set_config(cluster, a, &change))?, &[words])?;
     }
 
-    // `@closed` reads the names of databases from the file `closed`, which `c` does not get.
+    // `@closed` reads the names of databases from the file `closed`, which `c` does not get. So `c`
+    // cannot load the rules. It must neither serve clients nor become the primary.
     let supply = "echo template1 > closed";
     cluster.stop(c)?;
     [a, b].iter().try_for_each(|node| cluster.shell(*node, supply).map(drop))?;

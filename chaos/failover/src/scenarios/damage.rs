@@ -2,7 +2,9 @@
 //! were replaced. The damage must not spread, and must cost no acknowledged commit.
 //!
 //! A server is *copied* when a base backup replaces its data directory; `failover reinit` requests
-//! that.
+//! that. Its *old files* are moved aside, and return if the copy fails. A server is *fit* if it can
+//! be appointed as the primary. A commit needs the primary and one of the two standbys. The text of
+//! a `require` describes the failure, and that of a wait the expected state.
 //!
 //! The *gate* is the proxy in `pgraft run` that carries all replication. The *epoch* grows each
 //! time that a primary is appointed. A standby has *left* when it has stopped following the primary
@@ -68,7 +70,8 @@ fn flip_bit((path, offset): &FileOffset) -> Result<(), String> {
     flipped.map_err(at(path))
 }
 
-/// Removes the WAL that no server needs, in which the last check would find the damage.
+/// Heals the cluster, and deletes the segments before a new checkpoint on all servers. Otherwise
+/// the comparison of their WAL at the end of the scenario would find the planted damage.
 fn drop_old_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let primary = cluster.heal_and_start_all()?;
     cluster.sql(primary, "SELECT pg_switch_wal(); CHECKPOINT")?;
@@ -100,7 +103,8 @@ fn bootstrap_with_few_wal_buffers(cluster: &mut Cluster<'_>) -> Result<[u64; 3],
 /// Flips a bit in the WAL of the only standby with the last commit: no standby may be promoted.
 /// Then does so in WAL that the primary has not sent: that server must be copied.
 pub(super) fn wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    // The kill comes before `pgraft run` has stored that the standby has flushed this commit.
+    // `c` is down, so only `a` and `b` get the marker. `b` is killed at once, before `pgraft run`
+    // has written its flush LSN to the disk. It must still notice that its WAL ends too early.
     let [a, b, c] = bootstrap_with_few_wal_buffers(cluster)?;
     let epoch = cluster.overview_on(a).epoch;
     cluster.kill(&[c]);
@@ -120,8 +124,9 @@ pub(super) fn wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a =
         cluster.forbid_starts(&[PG_REWIND, PG_BASEBACKUP], &[a, c], Cluster::heal_and_start_all)?;
 
-    // Freeze only `pgraft run`, and overflow the WAL buffers, so that the text reaches the disk.
-    // The gate has not heard of this WAL, but the tables can have its changes.
+    // Freeze only `pgraft run`, so that the gate neither sees nor sends the next WAL. The large
+    // record pushes the text out of the WAL buffers to the disk. After the damage, the replay ends
+    // there, but the tables can have later changes. So the server needs a base backup.
     let mut session = cluster.login.connect_to(a)?;
     let copies = cluster.count_starts(&[a], PG_BASEBACKUP);
     session.ask("BEGIN")?;
@@ -140,8 +145,8 @@ pub(super) fn wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     drop_old_wal(cluster)
 }
 
-/// The standby gets its last segment again, from a primary that has a damaged one. Its intact WAL
-/// must stay.
+/// After a restart, a standby streams its last segment again from the beginning. The primary has a
+/// flipped bit in that segment, which must not overwrite the intact WAL of the standby.
 fn check_damage_does_not_spread(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stop_clients();
     let a = cluster.wait_until_stable()?;
@@ -173,7 +178,8 @@ pub(super) fn stuck_replay(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.sql(b, "SELECT pg_wal_replay_resume()")
     })?;
 
-    // The gate refuses the first damage. For the second one, the primary sends an error.
+    // Damage a segment on the primary that `c` has yet to get. The gate refuses WAL with a flipped
+    // bit. For an emptied file, the primary itself sends an error.
     let empty = |(path, _): &FileOffset| fs::write(path, "").map_err(at(path));
     for damage in [flip_bit, empty] {
         cluster.stop(c)?;
@@ -198,7 +204,8 @@ pub(super) fn stuck_replay(cluster: &mut Cluster<'_>) -> Result<(), String> {
         drop_old_wal(cluster)?;
     }
 
-    // An unreadable table makes PostgreSQL exit at each attempt to replay.
+    // An unreadable table makes PostgreSQL exit at each attempt to replay. Nobody repairs the file,
+    // so `c` gets the row only by being copied.
     let file = cluster.sql(a, "CREATE TABLE t (); CHECKPOINT; SELECT pg_relation_filepath('t')")?;
     cluster.wait_for_sql(c, "SELECT count(*) FROM t", "0")?;
     cluster.stop(c)?;
@@ -208,7 +215,8 @@ pub(super) fn stuck_replay(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(c, "SELECT count(*) FROM t", "1")
 }
 
-/// Cuts `c` off, and lets `b` begin a copy after further commits. It must first stop confirming.
+/// Cuts `c` off, so that only `a` and `b` get the next commits, and lets `b` begin a copy. A copy
+/// is postponed while commits depend on the standby, so the stream to `b` is stalled first.
 fn copy_last_standby(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
     cluster.cut_links(links_between(&[a], &[c]), GATE)?;
     cluster.wait_for_commits(5)?;
@@ -239,7 +247,8 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     copy_last_standby(cluster, [a, b, c])?;
     let half = cluster.members[&b].pgdata.join("half");
     cluster.wait_until("the command writes", |_| half.exists())?;
-    // A part of the old files comes late, as its disk could.
+    // Hide the old WAL, as if its disk were not mounted yet. When the primary is lost, `b` must
+    // wait for that folder before it returns to its old files.
     cluster.shell(b, "mv ../wal/pgraft.old ../late")?;
     let since_us = cluster.kill(&[a]);
     cluster.wait_until("it waits for that part", |it| {
@@ -250,12 +259,13 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_new_primary(since_us, a)?;
     require_any_of(&cluster.log_since(b, 0), &["the old files are in use again"])?;
     cluster.wait_until("the copy is repeated", |it| it.status_of(b).health.fit)?;
+    // `pg_wal` must still lead to its own disk, and the file of the failed copy must be gone.
     cluster.shell(b, "test pg_wal -ef ../wal; test ! -e half")?;
 
     cluster.heal_and_start_all()?;
     cluster.make_primary(b)?;
-    // Two standbys must not be copied at the same time.
-    // The base backup of `a` stalls after 3 MB.
+    // Two standbys must not be copied at the same time. Now `b` is the primary. The base backup of
+    // `a` stalls after 3 MB, and `c` must report that it waits for `a`.
     let cut = cluster.stall_gate_after(&[b], a, 3_000_000)?;
     cluster.pgraft(a, &format!("failover reinit n{a}"))?;
     cluster.wait_for_role(a, Role::Copying)?;
@@ -292,9 +302,9 @@ fn back_up(cluster: &mut Cluster<'_>, primary: u64, standby: u64) -> Result<(), 
 /// that commits continue.
 pub(super) fn both_stuck(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_with_few_wal_buffers(cluster)?;
-    // The `restored` standbys return to a backup from before the segment that is deleted, which
-    // makes them blank. The `stopped` one misses that segment. In the first round, the primary
-    // steps back and returns. With two blank standbys, it could not even return.
+    // Each round deletes a segment on the primary that both standbys need. The `restored` standbys
+    // are reset to a backup from before it, which also makes them blank. The `stopped` one is down
+    // while it is written. So one standby is blank in the first round, and both are in the second.
     for (restored, stopped) in [(vec![b], Some(c)), (vec![b, c], None)] {
         cluster.make_primary(a)?;
         restored.iter().try_for_each(|node| back_up(cluster, a, *node))?;

@@ -6,8 +6,14 @@
 //! `restore_command`.
 //!
 //! In a *take-over*, the operator lets the survivors continue without a lost majority or site,
-//! which can lose commits. A *placeholder* is the history file of a skipped timeline; without it, a
-//! recovery would not find the later timelines.
+//! which can lose commits. They skip 100 timelines, to stay above those that the old site may still
+//! begin. A recovery stops its search for the latest timeline at the first missing history file, so
+//! each skipped timeline gets a dummy one, a *placeholder*.
+//!
+//! A new primary *inherits* the WAL that the former one has not archived. It fetches the files that
+//! it lacks from the other servers, as far as it has room, and archives them.
+//!
+//! The text of a `require` describes the failure, and that of a wait the expected state.
 
 use pgraft_servers::disks::Disk;
 
@@ -19,7 +25,7 @@ use super::{
 };
 use crate::cluster::Cluster;
 
-/// The free space of the successor, and the WAL that it inherits.
+/// In `inherited_wal`, the successor's WAL disk is smaller than the WAL that it inherits.
 const FREE_MB: u64 = 40;
 const INHERITED_MB: u64 = 60;
 
@@ -34,13 +40,14 @@ pub(crate) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
     BackupTool::pgbackrest(cluster)?.map_or(Ok(()), |tool| archive_after_take_over(cluster, &tool))
 }
 
+/// Waits until the warnings in a server's status contain these words.
 fn wait_for_status_note(cluster: &mut Cluster<'_>, node: u64, words: &str) -> Result<(), String> {
     cluster.wait_until(&format!("n{node} notes: {words}"), |it| {
         it.status_of(node).note.contains(words)
     })
 }
 
-/// Waits until a server accepts clients, and no longer warns that the archive leads elsewhere.
+/// Waits until a server accepts clients, and its status says that a recovery would reach it.
 fn wait_for_usable_archive(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     cluster.wait_until("the archive leads to the primary", |it| {
         let own = it.status_of(node);
@@ -64,6 +71,10 @@ fn archive_after_take_over(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     cluster.pgraft(1, "failover switch n2").and_then(|_| wait_for_usable_archive(cluster, 2))?;
     let history = format!("{:08X}.history", cluster.timeline(2)?);
 
+    // The placeholders must be queued before the new timeline has any WAL, so that they are
+    // archived first. n4 asks `restore_command` which numbers are free, and `remote` makes that
+    // slow (except with pgBackRest), so a take-over that did not wait for it would return too
+    // early. `hold` keeps the `.ready` files from vanishing before they are counted.
     cluster.shell(4, "touch ../remote ../hold")?;
     cluster.wait_for_status_text(4, "failover take-over")?;
     cluster.pgraft(4, "failover take-over --lose-commits")?;
@@ -75,12 +86,13 @@ fn archive_after_take_over(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     )?;
     resume_archiver(cluster, 4)?;
     require_new_commits_archived(cluster, tool, 4)?;
-    // No placeholder has replaced the old site's history file, and its timelines stay below that of
-    // n4.
+    // n2's timeline is among those that n4 has skipped. The archive must still have its real
+    // history file, and not a placeholder.
     let fetch = tool.fetch.replace("%f", &history).replace("%p", "$PGDATA.history");
     cluster.shell(2, &format!("{fetch}; cmp $PGDATA.history pg_wal/{history}"))?;
 
-    // Each primary of the old site must notice the take-over in the shared archive.
+    // Each primary of the old site must warn that a recovery now follows the timeline of a
+    // take-over. Its next timeline must stay below n4's, or a recovery would follow the old site.
     wait_for_status_note(cluster, 2, "of a take-over")?;
     cluster.pgraft(2, "failover switch n3")?;
     require(cluster.timeline(3)? < cluster.timeline(4)?, "the old site has passed the new one")?;
@@ -88,8 +100,9 @@ fn archive_after_take_over(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     (1..=3).for_each(|node| cluster.kill_and_forget(node));
     require_new_commits_archived(cluster, tool, 4)?;
 
-    // Forge the history file of the next timeline, as the test of a backup with `archive_mode = on`
-    // would archive it. A recovery would follow it, until a restart gives n4 a later timeline.
+    // Forge the history file of the next timeline, as a trial restore with `archive_mode = on`
+    // would archive it. A recovery would follow it, so the status must advise a restart, which
+    // gives n4 a later timeline. The shell runs with `-e`, so `rm` does not hide a failed push.
     let own = cluster.timeline(4)?;
     let name = format!("{:08X}.history", own + 1);
     let push = tool.archive.replace("%f", &name).replace("%p", &format!("$PWD/{name}"));
@@ -99,12 +112,15 @@ fn archive_after_take_over(cluster: &mut Cluster<'_>, tool: &BackupTool) -> Resu
     require_new_commits_archived(cluster, tool, 4)
 }
 
-/// The successor has room for only a part of the unarchived WAL, and the former primary needs a
-/// rewind. Later, the only server with such WAL loses its disk. The archive must become complete in
-/// the first case, and the status must report the gap in the second.
+/// Tests inherited WAL on two servers, n1 and n2, so that each is the other's only successor.
+///
+/// * Part 1: n2 becomes the primary, but has room for only a part of n1's unarchived WAL. The
+///   archive must still become complete.
+/// * Part 2: the only server with unarchived WAL loses its disk. The status must report the gap.
 pub(crate) fn inherited_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let tool = BackupTool::plain(cluster);
-    // n2, the successor, has its `pg_wal` on a small disk.
+    // Part 1. Put n2's `pg_wal` on a small disk. `folder` creates a folder, and `own` gives the
+    // mounted disk to the user of PostgreSQL.
     let home = cluster.members[&2].home.clone();
     cluster.testbed.installation.folder(&home.join("pgdata"));
     cluster.testbed.installation.folder(&home.join("wal"));
@@ -121,6 +137,8 @@ pub(crate) fn inherited_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
         [1, 2].iter().try_for_each(|it| cluster.sql(*it, "CHECKPOINT").map(drop))?;
         cluster.require_for_seconds(1, "the standby runs", |it| it.status_of(2).running)?;
     }
+    // n1 is cut off while it writes, so it needs a rewind. It must delay that rewind, because it
+    // still has WAL that n2 cannot fetch yet. n2 must warn that the archive is incomplete.
     fail_over_with_diverged_wal(cluster, 1)?;
     cluster.heal_all()?;
     wait_for_status_note(cluster, 1, "it keeps unarchived WAL")?;
@@ -129,16 +147,19 @@ pub(crate) fn inherited_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // again.
     let epoch = cluster.overview_on(2).epoch;
     cluster.sql(2, &sql_writing_wal(12 << 20)).and_then(|_| cluster.wait_for_commits(3))?;
+    // With a working archiver, n2 can fetch and archive the rest, a part at a time.
     [1, 2].into_iter().try_for_each(|node| resume_archiver(cluster, node))?;
     cluster.heal_and_start_all().and_then(|_| wait_for_usable_archive(cluster, 2))?;
     require(cluster.overview_on(2).epoch == epoch, "the successor has failed")?;
     require_complete_archive(cluster, &tool, 2)?;
 
-    // Only n2 has the unarchived WAL, and loses it. The warning must survive a restart.
+    // Part 2. The archiver of the primary n2 falls behind again. n1 is then rebuilt from a base
+    // backup, which has no older WAL. So only n2 has the unarchived segments.
     cluster.heal_and_start_all().and_then(|_| build_archive_backlog(cluster, 2))?;
     wipe_and_resync(cluster, 1)?;
     cluster.kill(&[2]);
-    // Empty the data directory and the WAL disk of n2, and end the pause of its archiver.
+    // Empty the data directory and the WAL disk of n2, and end the pause of its archiver. n1
+    // becomes the primary. It must report the gap and advise a new base backup, also after a crash.
     cluster.shell(2, "rm -r ./* ../wal/* ../hold")?;
     cluster.heal_and_start_all()?;
     wait_for_status_note(cluster, 1, "make a base backup, then remove")?;
