@@ -1,8 +1,10 @@
 //! Reads the failover state machine from the local Raft node, and gives each state through the hub
 //! to the keeper, which makes this server's decisions.
 //!
-//! It also moves Raft's leadership: to the node of a new primary, and away from a *closed* primary,
-//! which takes no commits. The standbys may not reach that node, and a failover needs a leader.
+//! It also moves Raft's leadership, which is independent of the role of PostgreSQL. A new primary
+//! asks for it, which saves applications a network hop to the key-value store. A *closed* primary,
+//! which takes no commits, gives it away: the standbys may be cut off from its node, and they need
+//! a leader for a failover.
 
 use std::time::Duration;
 
@@ -26,6 +28,7 @@ const NO_LEADER: u64 = 0;
 const RETRY: Duration = Duration::from_millis(50);
 /// A silent node is reported only after this time, because it needs some time to start.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
+/// The name under which a failure is reported.
 const WORK: &str = "the reading of the cluster's state";
 /// Limits the queries while the Raft log is busy with commands for other state machines.
 const QUERY_PAUSE: Duration = Duration::from_millis(10);
@@ -47,8 +50,8 @@ pub(crate) async fn read_linearizably(hub: &Hub, limit: Duration) -> Result<()> 
 /// Brings the leadership to a new primary, and away from a closed one.
 pub(crate) async fn move_leadership(hub: &Hub, transfer: &mut LeadershipTransfer) -> Result<()> {
     let is_closed = hub.keeper().phase() == Phase::Primary && !hub.keeper().takes_commits();
-    // `transfer` counts these calls, one each second, and gives way from the second in a row at
-    // which the primary is closed.
+    // This function is called once a second. `gives_way` is true if the primary was closed both at
+    // this call and at the previous one.
     let gives_way = transfer.gives_way(is_closed);
     if !gives_way {
         return take_leadership(hub, transfer).await;
@@ -69,13 +72,15 @@ pub(crate) async fn move_leadership(hub: &Hub, transfer: &mut LeadershipTransfer
     Ok(())
 }
 
-/// Asks for the leadership on a new primary, unless an election would then delay its failover.
+/// Asks for the leadership on a new primary. If that server fails, Raft must then elect a leader
+/// before a failover is possible. So it asks only if two elections fit into `failover_after`.
 async fn take_leadership(hub: &Hub, transfer: &mut LeadershipTransfer) -> Result<()> {
     let epoch = hub.keeper().epoch();
     let after_ms = hub.keeper().failover_after_ms();
     let is_harmless =
         LeadershipTransfer::may_primary_lead(hub.options.election_timeout_ms, after_ms);
-    // `is_checking` holds only for the first few checks of each epoch (the term of one primary).
+    // `is_checking` holds only at the beginning of each epoch (the term of one primary), for up to
+    // 60 checks. So a later transfer, such as one by the operator, is not undone.
     if !(is_harmless && hub.keeper().serving_port().is_some() && transfer.is_checking(epoch)) {
         return Ok(());
     }

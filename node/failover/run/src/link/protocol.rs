@@ -3,9 +3,15 @@
 //! [`Reply`]; what follows depends on the [`Purpose`].
 //!
 //! An *epoch* is the term of one primary, and a *pulse* is its heartbeat. An *era* is one database
-//! of the cluster; a restore or major upgrade begins the next. In a *take-over*, the survivors of a
-//! disaster form a new Raft cluster. The *generation* lists a cluster's take-overs. Each handshake
-//! compares the generations, and so a server learns that it has been replaced.
+//! of the cluster; a restore or major upgrade begins the next. The `Hub` has this server's shared
+//! state, including the *keeper*, its decision logic. A *release* is a version of pgraft, named by
+//! its number or its commit.
+//!
+//! In a *take-over*, the survivors of a disaster form a new Raft cluster. The *generation* lists a
+//! cluster's take-overs. Its *rank* is their number and then the time of the last, and the higher
+//! rank wins. Each handshake compares the generations. A server that hears of a higher one
+//! (`Hub::on_generation`) stops serving, and joins the new cluster if that has admitted it. Until
+//! it has joined, `Hub::take_over_text` is `Some`, and describes its state.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,7 +98,8 @@ impl Hello {
         })
     }
 
-    /// Whether the generations differ only because the two servers are in different clusters.
+    /// Whether the sender has another generation, but belongs to a cluster that was bootstrapped
+    /// separately from the same database. Its take-overs do not concern this cluster.
     fn is_foreign(&self, hub: &Hub) -> bool {
         self.generation != hub.generation()
             && hub.last_cluster().is_some_and(|it| is_other_bootstrap(self.first_timeline, &it))
@@ -109,7 +116,8 @@ pub(crate) enum Purpose {
     Wal { epoch: Epoch },
     /// PostgreSQL's protocol after the login, for a tool.
     Tool { epoch: Epoch, parameters: Parameters },
-    /// Requests read leases. The standby sends `[wants_lease, replayed]`, and the primary answers
+    /// Requests read leases. While a standby holds one, commits wait for its replay, so its reads
+    /// miss none of them. The standby sends `[wants_lease, replayed]`, and the primary answers
     /// `[ms, released, waiting]`: the length of the lease, the LSN up to which commits may be
     /// acknowledged, and the LSN up to which they wait only for the holders of leases.
     Reads { epoch: Epoch },
@@ -123,13 +131,15 @@ pub(crate) enum Purpose {
     Approach(Lsn),
     /// Asks for [`Reply::Status`].
     Status,
-    /// Asks for [`Reply::Lacking`], and sends these files.
+    /// Offers the primary unarchived WAL. It names files in [`Reply::Lacking`], and the opening
+    /// server sends those that it has.
     Archive,
     /// Asks a standby to replace its data directory by a base backup.
     Reinit,
     /// Asks for [`Reply::Values`].
     Values,
-    /// Asks a server to pause its pool. It closes the connection when that is done.
+    /// Asks a server to pause its connection pool for a switchover. It closes this connection when
+    /// that is done.
     Pause(pgraft_supervisor::pool::PrimaryTime),
     /// Asks a question for an operator's command, such as a restore. [`Reply::Findings`] answers
     /// it.
@@ -143,7 +153,8 @@ pub(crate) enum Purpose {
     Found(SiteChange),
     /// Like `Found`, but with the database of this former era. Releases up to 1.2.0 refuse it.
     FoundInEra { change: SiteChange, era: Era },
-    /// Asks for each copy of a segment. `true` precedes a content, and `false` follows the last.
+    /// Asks for all files that a server has of one WAL segment. It sends the message `true` and the
+    /// raw bytes for each file, and `false` at the end.
     Segment(SegmentRequest),
 }
 
@@ -236,8 +247,8 @@ pub(crate) enum FromPrimary {
         /// The port of PostgreSQL, while it takes new transactions.
         #[serde(default)]
         serves_at: Option<u16>,
-        /// The codes of the primary's defects, which the standby compares with its own. `None`
-        /// unless the primary serves and knows them.
+        /// The codes of the primary's defects, such as a missing library, which the standby
+        /// compares with its own. `None` unless the primary serves and knows them.
         #[serde(default)]
         defects: Option<BTreeSet<u32>>,
         /// How far a quorum has its WAL.
@@ -275,7 +286,8 @@ pub(crate) struct PulseAnswer {
     /// Whether it wants [`Purpose::Pause`].
     #[serde(default)]
     pub(crate) has_pool: bool,
-    /// Whether nothing speaks against it as the primary. Releases up to 3509273 do not send it.
+    /// Whether the standby knows of no problem that would keep it from being a good primary. `None`
+    /// until it has checked all databases, and from releases up to 3509273.
     #[serde(default)]
     pub(crate) is_intact: Option<bool>,
     /// Whether the standby may have lost commits, and so does not count until it has caught up.
@@ -377,7 +389,8 @@ pub(super) async fn dial_timed(
     match link.receive().await? {
         Reply::Refused(why) => retryable(why),
         Reply::Replaced(generation) => {
-            // The node of a new server can still be applying the log from before the take-over.
+            // Only a registered server concludes that it is replaced. A new one may just look
+            // outdated, because its node is still applying the log from before the take-over.
             if hub.member(from).is_some() {
                 hub.on_generation(&generation);
             }
@@ -396,7 +409,8 @@ pub(super) async fn dial_timed(
     }
 }
 
-/// Tells a removed server of this one's generation. Nothing that it answers is believed.
+/// Sends a `Hello` to a server that a take-over has left out, so that it learns the generation and
+/// stops serving. The reply counts only as a receipt, and its content is ignored.
 pub(crate) async fn tell_removed(
     hub: &Hub,
     links: &Links,
@@ -479,9 +493,10 @@ pub(crate) async fn accept_link(
     with_timeout(HELLO_LIMIT, greeting).await
 }
 
-/// Whether the sender has another generation, and can be trusted with it. The new site can have
-/// replaced all servers that this one knows, so any server with a certificate of the cluster's
-/// authority is believed, except for a removed one.
+/// Whether the sender has another generation, and can be trusted with it. This does not require a
+/// known member: since the take-over, the new cluster can have replaced all servers that this one
+/// knows. So any server with a certificate of the cluster's authority is believed, unless the local
+/// Raft node lists it as removed.
 async fn brings_trusted_generation(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> bool {
     let system = hub.known_members().unwrap_or_default().system;
     let new = &hello.generation;
@@ -500,7 +515,8 @@ async fn brings_trusted_generation(hub: &Hub, links: &Links, hello: &Hello, peer
     });
     // A server that has joined again has several entries, and the highest id is the present one.
     let is_removed = sender_nodes.max_by_key(|it| it.id).is_some_and(|it| it.role == "gone");
-    // No report is required of a node that a take-over has already left outside of the cluster.
+    // Without the node's report, a removal cannot be ruled out, so the sender is not believed. The
+    // exception is a node that a take-over has left outside of the cluster, which may not answer.
     let is_outside_cluster = hub.take_over_text().is_some();
     (report.is_ok() || is_outside_cluster) && !is_removed
 }
@@ -512,10 +528,9 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
     let generation = hub.generation();
     let refused = |why| Some(Reply::Refused(why));
     let KnownMembers { system, members } = hub.known_members().unwrap_or_default();
-    // The servers are *related* if they have the same database, or had it at a take-over: since
-    // then, one site can have upgraded without the other. A generation with a higher `rank`
-    // replaces one with a lower. `take_over_text` is `Some` while this server's node is not in the
-    // cluster of the last take-over.
+    // The servers are *related* if they have the same system identifier. If a take-over separates
+    // them, one side can have changed its identifier by a major upgrade since. It then suffices
+    // that a take-over has recorded the identifier of either side.
     let mut take_overs = hello.generation.take_overs.iter().chain(&generation.take_overs);
     let spans_take_over =
         || hello.generation.rank() != generation.rank() || hub.take_over_text().is_some();
@@ -534,8 +549,9 @@ fn refusal(hub: &Hub, links: &Links, hello: &Hello, peer: &Peer) -> Option<Reply
         ));
     }
     let member = if is_related { members.get(&hello.from) } else { None };
-    // This precedes the checks of both ids: the take-over can have removed the sender, and this
-    // server can have the address of another one.
+    // An outdated sender must learn that it is replaced, even if `hello.from` and `hello.to` are
+    // wrong: the take-over can have removed the sender, and this server can have the address of a
+    // former one. So this precedes the checks of these ids.
     if is_outdated && (peer.is_server(tls) || peer.refusal(member, tls).is_none()) {
         return Some(Reply::Replaced(generation));
     }
@@ -563,8 +579,8 @@ fn refusal_of_purpose(hub: &Hub, hello: &Hello) -> Option<Reply> {
         return None;
     }
     if let Some(text) = hub.take_over_text() {
-        // The server that founds the new cluster can be lost, and another take-over must then
-        // follow.
+        // This server has not joined the new cluster yet. If the founder of that cluster is lost,
+        // another take-over must follow, so the requests for one are still served.
         if hello.purpose.is_for_take_over() {
             return None;
         }

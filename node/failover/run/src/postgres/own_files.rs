@@ -4,7 +4,12 @@
 //! * The *usual* files are at its top, and have a suffix such as `.conf` or `.key`.
 //! * The *named* files are the log, and all other paths that the settings mention.
 //!
-//! An *immovable* folder belongs to another user, so its files are rewritten in place.
+//! For example, `server.key` is saved as `saved/server.key`, and a script `bin/push` from
+//! `archive_command` as `saved/named/bin/push`. The file `saved/list` has all named paths, also
+//! those that do not exist here, so that the primary's files at these paths can be removed.
+//!
+//! `files::replace` lets a closure fill a temporary path, `fresh`, and then renames that. An
+//! *immovable* folder belongs to another user, so its files are rewritten in place instead.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -32,6 +37,7 @@ const NAMED: &str = "named";
 /// a command or in the setting of an extension.
 struct PathFinder<'a> {
     pgdata: &'a Path,
+    /// The files that have been scanned. This ends a circle of includes.
     scanned: BTreeSet<PathBuf>,
     /// The paths, relative to the data directory.
     found: BTreeSet<PathBuf>,
@@ -64,7 +70,8 @@ impl PathFinder<'_> {
         }
     }
 
-    /// Scans a setting, an option, or a line of `pg_hba.conf`, in which `@` includes a file.
+    /// Scans a setting, an option, or a line of `pg_hba.conf`, in which `@` includes a file. An
+    /// included path is relative to `folder`, and any other to the data directory.
     fn scan_line(&mut self, line: &str, folder: &Path) {
         let line = line.trim().trim_start_matches("--");
         let Some((name, value)) = line.split_once([' ', '\t', '=', '\'']) else { return };
@@ -102,6 +109,7 @@ impl PathFinder<'_> {
         for path in links.chain([resolved(path)]) {
             let Ok(inner) = path.strip_prefix(self.pgdata) else { continue };
             let top = inner.iter().next().and_then(|top| top.to_str());
+            // `SHARED` lists the names of PostgreSQL's data, such as `base` and `pg_wal`.
             let is_own =
                 |top: &str| !top.starts_with("pgraft.") && !SHARED.split(' ').any(|it| it == top);
             if top.is_some_and(is_own) && inner.to_str().is_some() {
@@ -136,10 +144,10 @@ fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> 
         Vec::from_iter(mentioned(pgdata, options)?.into_iter().filter(|it| !has_data(it)));
     // The paths are sorted, so the content of a folder follows it directly.
     found.dedup_by(|inner, outer| inner.starts_with(outer));
-    let is_copied = |top: &std::ffi::OsStr| {
+    let is_saved_as_usual = |top: &std::ffi::OsStr| {
         is_usual(&top.to_string_lossy()) && pgdata.join(top).metadata().is_ok()
     };
-    found.retain(|path| !path.iter().next().is_some_and(is_copied));
+    found.retain(|path| !path.iter().next().is_some_and(is_saved_as_usual));
     Ok(found)
 }
 
@@ -206,8 +214,8 @@ fn move_if_unreadable(options: &Options, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Restores the content of the files in an immovable folder, where a rewind can have changed
-/// nothing else.
+/// Overwrites the files in an immovable folder with their saved content. A rewind cannot create or
+/// delete files there, so only the content of writable files can have changed.
 fn put_in_place(copy: &Path, path: &Path) -> Result<()> {
     if files::is_folder(copy) {
         return files::names(copy)?
@@ -224,6 +232,7 @@ fn put_in_place(copy: &Path, path: &Path) -> Result<()> {
     }
 }
 
+/// Like `save_from` for this server's data directory, but first moves unreadable files out of it.
 pub(crate) fn save(options: &Options, to: &Path) -> Result<()> {
     for_each_own_file(options, |path| move_if_unreadable(options, path))?;
     save_from(&options.pgdata, options, to)
@@ -288,6 +297,8 @@ pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
             files::clear(&path)?;
         }
         if copy.symlink_metadata().is_ok() {
+            // `path` can be a mount point, which `clear` has only emptied, and which no rename can
+            // replace. So the copy is made beside it, and `move_tree` moves the content in.
             let fresh = files::with_suffix(&path, ".own");
             files::create_private_folder(path.parent().unwrap_or(pgdata))?;
             files::replace(&fresh, |fresh| files::copy_tree(&copy, fresh))?;

@@ -22,9 +22,11 @@ pub(crate) struct RestoreEnd {
     pub(crate) lsn: Lsn,
     /// The time of the last commit before it, in microseconds since 1970.
     pub(crate) commit_us: Option<u64>,
-    /// The highest `max_connections` and similar values in the WAL.
+    /// The highest values that the WAL records for `max_connections` and the four other settings
+    /// that must be at least as high in a hot standby as on the primary.
     pub(crate) limits: [u32; 5],
-    /// If a table or a database is locked there: the last position at which none was.
+    /// Set if a transaction has locked a table or a database at the cut, which could then not be
+    /// read. It is the last LSN without such a lock, and is offered to the operator as a target.
     #[serde(default)]
     pub(crate) before_lock: Option<Lsn>,
 }
@@ -53,6 +55,7 @@ pub(crate) struct TargetSearch {
     pub(crate) next_lsn: Lsn,
     /// The best cut so far.
     pub(crate) cut: RestoreEnd,
+    /// Follows the locks in the records that have been read.
     locks: LockTracker,
     /// The last record before the cut that may have begun a `DROP DATABASE`.
     possible_drop: Option<PossibleDrop>,
@@ -80,8 +83,8 @@ pub(crate) struct FoundCut {
     pub(crate) is_target_reached: bool,
 }
 
-/// Finds the next cut for a delayed standby, which has the WAL before `start`, in the stored WAL
-/// before `end`.
+/// Finds the next cut for a delayed standby, whose WAL pgraft stores and gives to PostgreSQL only
+/// later. `start` is the previous cut, and `end` is the end of the stored WAL.
 ///
 /// Unless `bytes_max` is `u64::MAX`, this reads only a batch of about that size. In a full batch
 /// without a commit, the cut follows the last record.
@@ -102,7 +105,8 @@ pub(crate) fn cut_after(
     while at < end && at - start < bytes_max && target != RecoveryTarget::Lsn(at) {
         let record = match reader.record_at(at) {
             Ok(Some(record)) if record.next <= end => record,
-            // A batch ends before a damaged or unreadable record, which the next batch reports.
+            // No whole record is readable here. A batch that has advanced the cut returns that
+            // progress. If the cause is damage, the next batch reports it.
             _ if is_batch && cut.lsn != start => break,
             Err(why) => return Err(why),
             // An invalid record is damage, unless it may only lack its part after `end`.
@@ -205,8 +209,9 @@ impl TargetSearch {
     }
 }
 
-/// Whether the WAL between two positions is the checkpoint of a shutdown. With an archive, that
-/// record begins a segment, which is never archived.
+/// Whether the WAL between two positions consists only of a shutdown checkpoint. An archive can
+/// lack such WAL: with archiving on, PostgreSQL writes that record into a new segment, which it
+/// does not archive before it exits.
 pub(crate) fn is_only_shutdown(reader: &mut WalReader, start: Lsn, end: Lsn) -> Result<bool> {
     Ok(reader
         .record_at(start)?
@@ -243,6 +248,9 @@ pub(crate) fn last_commit(mut reader: WalReader, mut at: Lsn, flushed: Lsn) -> R
             last = Some(at);
         }
     }
+    // The valid records may end before `flushed` only if the flush has split a record.
+    // `is_incomplete` is a stricter test for that than `may_continue`: it also requires that
+    // `flushed` is a page boundary, and that the record has a plausible header.
     let is_wal_complete = flushed <= at || reader.is_incomplete(at, flushed);
     Ok(LastCommit { end: last, is_wal_complete })
 }

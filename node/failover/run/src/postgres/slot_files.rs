@@ -1,6 +1,10 @@
 //! Reads the files of replication slots in `pg_replslot`, and edits or removes them before a start
 //! of PostgreSQL.
 //!
+//! pgraft has physical slots of its own: one that keeps unarchived WAL, and *server slots*, each of
+//! which keeps the WAL that one other server needs. `slots::server_of` recognizes the names of
+//! those. Standbys have server slots, too, because they can become the primary.
+//!
 //! This file also has the settings that let logical slots with the option `failover` survive a
 //! change of the primary, from PostgreSQL 17 on: each standby synchronizes these slots, and the
 //! primary sends subscribers only WAL that a quorum of the servers has.
@@ -35,8 +39,7 @@ pub(crate) fn all_slot_names(pgdata: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// The name and the file `state` of each slot, except the physical slots that pgraft keeps for the
-/// cluster's servers.
+/// The name and the file `state` of each slot, except the server slots.
 fn state_files(pgdata: &Path) -> Result<Vec<(String, SlotFile)>> {
     let mut all = Vec::new();
     for name in all_slot_names(pgdata)?.into_iter().filter(|it| slots::server_of(it).is_none()) {
@@ -78,20 +81,24 @@ fn parse(state: &SlotFile) -> Option<StoredSlot> {
     state.is_intact().then_some(StoredSlot { kind, restart_lsn })
 }
 
-/// Removes the slots of pgraft that the policy does not keep, because they would hold WAL for ever.
-/// Clears `xmin` in the remaining slots for other servers, so that they do not hold back `VACUUM`;
-/// SQL could do that only by dropping them. PostgreSQL must not run.
+/// Removes those of pgraft's slots that nothing would advance after this start, because they would
+/// hold WAL for ever. PostgreSQL must not run. `policy.keeps` decides:
+///
+/// * A server slot stays if its file is valid, and this server will follow the primary.
+/// * The slot for the archive stays if this server keeps WAL for the archive.
+/// * The operator's slots always stay.
+///
+/// It also clears `xmin` in the remaining server slots, so that they do not hold back `VACUUM`. SQL
+/// could do that only by dropping them.
 pub(crate) fn prune_own_slots(pgdata: &Path, policy: SlotPolicy) -> Result<()> {
     require_stopped(pgdata)?;
     for name in all_slot_names(pgdata)? {
         let folder = pgdata.join("pg_replslot").join(&name);
-        // A slot for another server stays only if its file is valid and this server `follows` the
-        // primary, and so can advance it. All other cases are decided by the name: the archive's
-        // slot stays if the policy archives, and the operator's slots always. Their `state` stays
-        // empty, so they are never rewritten.
+        // Only the file of a server slot that may stay is read. For all others, `state` is empty,
+        // so `parse` and `without_xmins` return `None`, and nothing is rewritten.
         let mut state = SlotFile::default();
         if policy.follows && slots::server_of(&name).is_some() {
-            // A slot with an unreadable file is removed, so that the next start succeeds.
+            // An unreadable file fails this start. Its slot is removed, so that the next succeeds.
             let read = files::read(&folder.join("state"));
             let bytes = read.or_else(|why| files::remove(&folder).and(Err(why)))?;
             state = SlotFile(bytes.unwrap_or_default());
@@ -112,10 +119,10 @@ pub(crate) fn stored_restart_lsn(pgdata: &Path, slot: &str) -> Result<Option<Lsn
     Ok(lsn.filter(|it| *it > Lsn::INVALID))
 }
 
-/// Sets `synced` in the failover slots that were created on this server. A standby stops
-/// synchronizing all slots if it has an unsynced one of the same name. To drop that slot would
-/// leave the server without it for a while, and SQL cannot change the flag. PostgreSQL must not
-/// run.
+/// Sets `synced` in the failover slots that were created while this server was the primary. As a
+/// standby, it would stop synchronizing all slots if one of the primary's existed here without that
+/// flag. To drop that slot would leave the server without it for a while, and SQL cannot change the
+/// flag. PostgreSQL must not run.
 pub(crate) fn mark_as_synced(pgdata: &Path) -> Result<()> {
     require_stopped(pgdata)?;
     for (name, state) in state_files(pgdata)? {

@@ -27,7 +27,8 @@ pub(crate) fn folder_if_pgdata_lost(options: &Options) -> Result<Option<PathBuf>
     Ok(is_needed.then(|| resolved(&spare_folder(options))))
 }
 
-/// Whether the data directory has lost a file that nobody deletes on purpose.
+/// Whether one of the three main configuration files is in the spare copy, but no longer in the
+/// data directory.
 pub(crate) fn has_lost_files(options: &Options) -> bool {
     let is_lost = |name| {
         modified_at(&spare_folder(options).join(name)).is_some()
@@ -36,14 +37,16 @@ pub(crate) fn has_lost_files(options: &Options) -> bool {
     ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"].into_iter().any(is_lost)
 }
 
-/// Whether an essential part of the database is missing. Then no missing configuration file counts
-/// as deleted on purpose.
+/// Whether an essential part of the database itself is missing. That shows an accident, which can
+/// also have removed any configuration file.
 fn has_lost_data(pgdata: &Path) -> bool {
     let parts = ["base", "global/pg_control", "pg_wal", "pg_xact"];
     parts.into_iter().any(|it| modified_at(&pgdata.join(it)).is_none())
 }
 
-/// Restores the missing configuration files of a data directory that has lost a part of its files.
+/// Restores the missing configuration files of a data directory that still has `PG_VERSION`, but
+/// has lost a main configuration file or data. Without such a sign of an accident, a missing file
+/// counts as deleted on purpose.
 pub(crate) fn put_back(options: &Options) -> Result<()> {
     let (pgdata, spare) = (&options.pgdata, resolved(&spare_folder(options)));
     if major_of(pgdata)?.is_none() || !(has_lost_files(options) || has_lost_data(pgdata)) {
@@ -69,8 +72,9 @@ fn modified_at(path: &Path) -> Option<SystemTime> {
 }
 
 impl SpareCopy {
-    /// Makes a new copy if a file has changed, unless the data directory is being deleted.
-    /// `are_moved` says that the settings name the main files elsewhere.
+    /// Makes a new copy if a file has changed, unless the data directory looks damaged. `are_moved`
+    /// says that `config_file`, `hba_file` and `ident_file` all name existing files. A main file
+    /// that is missing from the data directory has then been moved, which is no damage.
     pub(crate) fn refresh(self, options: &Options, are_moved: bool) -> Result<SpareCopy> {
         let (pgdata, spare) = (&options.pgdata, spare_folder(options));
         let SpareCopy(known) = &self;
@@ -89,9 +93,9 @@ impl SpareCopy {
         if is_damaged {
             return Ok(self);
         }
-        // The time of a subfolder reveals new files in it. The empty path is the data directory,
-        // which also changes for other reasons. The times are taken first, so a change during the
-        // copy leads to another one.
+        // Watch each file and its parent folders, whose times reveal new files. The data directory
+        // itself (the empty path) is left out, because it also changes for other reasons. The times
+        // are taken before the copy, so a change during the copy leads to another one.
         let watched = names.iter().flat_map(|it| it.ancestors()).filter(|it| *it != Path::new(""));
         let copied =
             SpareCopy(watched.map(|it| (pgdata.join(it), modified_at(&pgdata.join(it)))).collect());

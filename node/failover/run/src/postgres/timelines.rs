@@ -4,6 +4,15 @@
 //! The failover state machine assigns the number of each new timeline, so that no two servers begin
 //! the same one. PostgreSQL takes the first number that has no history file, so the numbers to skip
 //! get a *placeholder* file.
+//!
+//! A `Position` is a timeline and an LSN. A *fork* is the position at which a timeline leaves its
+//! parent. When a replay stands still, its next record is in one of these states:
+//!
+//! * It is whole, and on the same timeline (`can_replay_after`). PostgreSQL is only busy.
+//! * It is whole, but beyond a fork (`continues_at`). PostgreSQL can be stuck there: if the old
+//!   timeline ends inside of a record, it keeps waiting for the rest of that one.
+//! * Only its beginning has arrived (`has_only_partial_record`).
+//! * It is missing or damaged.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +32,8 @@ use crate::postgres::process_tree::require_stopped;
 /// The history of a skipped timeline. An empty file would never be archived, and Barman rejects one
 /// without a parent. No server can follow timeline 0.
 const PLACEHOLDER: &str = "0\t0/0\tthis timeline was given to another server\n";
-/// The number of timelines before the newest one that get a history file at a start.
+/// Limits the files that `write_missing_histories` writes: it looks only this many timelines back
+/// from the newest one.
 const RECREATED_HISTORIES_MAX: u32 = 250;
 /// An upper bound for the length of the record that begins a timeline, with a page header.
 const FIRST_RECORD_BYTES_MAX: u64 = 160;
@@ -93,8 +103,8 @@ impl TimelineFiles {
         self.write_placeholders(from, newest)
     }
 
-    /// Whether a valid record begins at the `end` of a replay, on its timeline or on the newest
-    /// one.
+    /// Whether a whole, valid record begins at the LSN of `end`, be it on the timeline of `end` or
+    /// in the history of the newest timeline.
     pub(crate) fn has_record_after(&self, end: Position, sizes: WalSizes) -> Result<bool> {
         Ok(self.has_record_at(end.timeline, end.lsn, sizes)?
             || self.has_record_at(self.newest()?, end.lsn, sizes)?)
@@ -103,6 +113,7 @@ impl TimelineFiles {
     /// Whether a replay that stands at `end` has its next record, and need not change the timeline
     /// for it. Such a replay is only busy, or waits for a query.
     pub(crate) fn can_replay_after(&self, end: Position, sizes: WalSizes) -> Result<bool> {
+        // The record exists, and is not the first one beyond a fork.
         Ok(self.has_record_after(end, sizes)? && !self.continues_at(end, sizes)?)
     }
 
@@ -116,13 +127,17 @@ impl TimelineFiles {
         if end.timeline == flushed.timeline {
             return Ok(self.reader(end.timeline, sizes)?.is_incomplete(end.lsn, flushed.lsn));
         }
-        // The replay stands at a fork, so the next record is the short one that begins a timeline.
-        // PostgreSQL sends a part of a record only up to the end of a page.
+        // `flushed` is on a later timeline. If only a part of one record lies between the two,
+        // `end` is the fork, and that record is the short one that begins a timeline. PostgreSQL
+        // splits a record only at the end of a page. The record is not read, so a whole one that
+        // ends exactly there also counts as partial.
         let is_in_first_record = (end.lsn..end.lsn + FIRST_RECORD_BYTES_MAX).contains(&flushed.lsn);
         Ok(is_in_first_record && flushed.lsn.is_multiple_of(sizes.page_bytes))
     }
 
-    /// The start of the last page after the `end` of a replay that was written on its timeline.
+    /// Looks beyond the `end` of a replay for WAL pages of the same timeline, and returns the start
+    /// of the last one. After a crash, this shows how far the WAL had been written, so that a
+    /// damaged record is not mistaken for the end of the WAL.
     pub(crate) fn last_written_page(
         &self,
         end: Position,
@@ -146,13 +161,14 @@ impl TimelineFiles {
         Ok(self.history(timeline)?.pop())
     }
 
-    /// Whether an ancestor of the newest timeline ends here, and the next record is complete.
+    /// Whether the WAL continues on another timeline here: `fork` is a fork in the history of the
+    /// newest timeline, and the first record beyond it is whole.
     pub(crate) fn continues_at(&self, fork: Position, sizes: WalSizes) -> Result<bool> {
         let newest = self.newest()?;
         Ok(self.history(newest)?.contains(&fork) && self.has_record_at(newest, fork.lsn, sizes)?)
     }
 
-    /// The WAL that ends at this position.
+    /// The ends of all ancestors of the timeline of `end`, followed by `end` itself.
     pub(crate) fn wal_history(&self, end: Position) -> Result<WalHistory> {
         Ok(WalHistory(self.history(end.timeline)?.into_iter().chain([end]).collect()))
     }
@@ -171,7 +187,7 @@ impl TimelineFiles {
     pub(crate) fn unused(&self, control: &ControlData) -> Result<Option<Timeline>> {
         let newest = self.newest()?;
         let sizes = control.wal_sizes();
-        Ok((newest > control.timeline() && !self.has_record(newest, sizes)?).then_some(newest))
+        Ok((newest > control.timeline() && !self.is_begun(newest, sizes)?).then_some(newest))
     }
 
     /// Removes the files of unused timelines. PostgreSQL must not run.
@@ -198,11 +214,12 @@ impl TimelineFiles {
         )
     }
 
-    /// Whether the first record of a timeline is complete.
-    fn has_record(&self, timeline: Timeline, sizes: WalSizes) -> Result<bool> {
+    /// Whether a timeline has begun in these files, which means that its first record is whole.
+    fn is_begun(&self, timeline: Timeline, sizes: WalSizes) -> Result<bool> {
         self.fork(timeline)?.map_or(Ok(false), |fork| self.has_record_at(timeline, fork.lsn, sizes))
     }
 
+    /// Whether a whole, valid record begins at `lsn`, on this timeline or on an ancestor.
     fn has_record_at(&self, timeline: Timeline, lsn: Lsn, sizes: WalSizes) -> Result<bool> {
         Ok(self.reader(timeline, sizes)?.record_at(lsn)?.is_some())
     }
@@ -229,7 +246,7 @@ mod tests {
     const SIZES: WalSizes = WalSizes { segment_bytes: 1 << 20, page_bytes: 8192 };
 
     /// Timeline 3 begins at `start`, with a record of 50 bytes of which `written` have arrived.
-    fn has_record(start: u64, written: usize) -> bool {
+    fn is_begun(start: u64, written: usize) -> bool {
         let folder = tempfile::tempdir().unwrap();
         let timelines = TimelineFiles(folder.path().to_owned());
         fs::write(
@@ -258,13 +275,13 @@ mod tests {
             fs::write(folder.path().join(format!("00000003{number:016X}")), segment).unwrap();
         }
         assert_eq!(timelines.newest(), Ok(Timeline(3)));
-        timelines.has_record(Timeline(3), SIZES).unwrap()
+        timelines.is_begun(Timeline(3), SIZES).unwrap()
     }
 
     #[test]
     fn only_a_whole_record_counts_also_across_pages_and_segments() {
         for start in [96, 8192 - 8, 8192, (1 << 20) - 16, 1 << 20] {
-            assert_eq!([0, 49, 50].map(|written| has_record(start, written)), [false, false, true]);
+            assert_eq!([0, 49, 50].map(|written| is_begun(start, written)), [false, false, true]);
         }
     }
 
@@ -312,7 +329,7 @@ mod tests {
             [Position { timeline: Timeline(1), lsn: Lsn(0xA_0000_0010) }]
         );
         assert_eq!(
-            (timelines.history(Timeline(4)), timelines.has_record(Timeline(4), SIZES)),
+            (timelines.history(Timeline(4)), timelines.is_begun(Timeline(4), SIZES)),
             (Ok(vec![]), Ok(false))
         );
     }
