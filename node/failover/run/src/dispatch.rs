@@ -68,7 +68,8 @@ async fn perform_checked(parts: &Parts, id: JobId, job: Job) -> Result<JobOutcom
 }
 
 /// Checks what a job presupposes. An *era* is one database of the cluster; a restore or a major
-/// upgrade begins the next. The databases of other eras lie in folders beside the data directory.
+/// upgrade begins the next. The databases of other eras lie in folders beside or inside the data
+/// directory.
 fn check_files(options: &Options, job: Job, era: Era) -> Result<()> {
     let pgdata = &options.pgdata;
     // These two wait by themselves until no process uses the data directory.

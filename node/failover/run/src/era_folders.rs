@@ -1,7 +1,7 @@
 //! Keeps track of the databases that a server has besides the running one. An era is one database
 //! of the cluster; a restore or a major upgrade begins the next.
 //!
-//! The files of such a database lie in an *era folder* beside the data directory
+//! The files of such a database lie in an *era folder* beside or inside the data directory
 //! ([`layout::era_folder`]). Its *metadata folder*, in pgraft's `data_dir`, has the persistent
 //! state with which the server would run it. One more file records which PostgreSQL programs each
 //! era needs.

@@ -6,6 +6,11 @@
 //! *operation* through stages. [`serve`] does this server's work for a stage, reports the result,
 //! and deletes era folders that are no longer needed.
 //!
+//! The stages are `Preparing` (one server makes the new database), `Ready` (the operator can look
+//! at a restored one), `Accepted` (its second server stops), `StopPrimary` (the old primary stops),
+//! `AwaitingQuorum` (the new era has begun, and its primary waits for a standby), and `Open` (that
+//! primary takes commits, and finishes the operation).
+//!
 //! * `restore`, `backups`, `manifest`, `archive`: recover a backup, and show it to the operator
 //! * `delayed`: uses a delayed standby instead of a backup
 //! * `sources`: the WAL that the servers have, and the archive lacks
@@ -175,7 +180,8 @@ impl Staging {
         )
     }
 
-    /// Tags a program that writes into an era folder, so that `claim_era_folder` can end it.
+    /// Tags a program that writes into an era folder with an environment variable, by which
+    /// `claim_era_folder` can find and kill it.
     fn as_writer<'a>(&self, command: &'a mut Command) -> &'a mut Command {
         command.env(WRITER_VARIABLE, self.writer_id()).stderr(Stdio::piped())
     }
@@ -272,7 +278,7 @@ impl Staging {
         let is_same = |current: &Operation| current.era == operation.era && current.stage == stage;
         let has_left = |keeper: &Keeper| !keeper.operation().is_some_and(is_same);
         while !has_left(&self.hub.keeper()) {
-            let _is_repeated = self.hub.node.command(&command).await;
+            let _retried_on_error = self.hub.node.command(&command).await;
             self.hub.wait_at_most(RETRY_INTERVAL, has_left).await;
         }
     }
@@ -295,8 +301,8 @@ pub(crate) async fn serve(hub: &'static Hub, staging: &'static Staging) {
             continue;
         }
         let Some(operation) = hub.keeper().staging_operation().cloned() else { continue };
-        // The stages are `Preparing`, `Ready`, `Accepted`, `StopPrimary`, `AwaitingQuorum` and
-        // `Open`. One piece of work spans the first four, in which the old database still counts.
+        // One call of `run_stage` spans the early stages, so a change from one of them to the next
+        // must not cancel it. Any other change of the stage or the operation does.
         let is_early = |it: &Operation| it.stage <= OperationStage::StopPrimary;
         let is_same = |current: &Operation| {
             current.era == operation.era
@@ -334,6 +340,7 @@ async fn run_stage(hub: &Hub, staging: &Staging, operation: &Operation) {
             restore::run(hub, staging, operation, *target, from.as_deref()).await
         }
     };
+    // The operation can have advanced during the work, so the result is for its latest stage.
     let stage = hub.keeper().operation().map_or(operation.stage, |current| current.stage);
     let change = match result.map_err(|why| format!("on {}, {why}", hub.options.name)) {
         Err(why) if stage < OperationStage::AwaitingQuorum => EraChange::Cancel(why),

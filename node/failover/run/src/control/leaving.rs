@@ -101,7 +101,8 @@ async fn release_standby(parts: &Parts, cluster: &Cluster) -> Result<()> {
 /// Leaves the cluster, and waits until PostgreSQL serves as an ordinary server.
 pub(super) async fn abandon(parts: &Parts) -> Result<()> {
     let hub = parts.hub;
-    // The server is held until its subscriptions are disabled, because it may have lost commits.
+    // The server may have lost commits, so its logical subscriptions are held (kept from
+    // connecting) until they are disabled. The command also waits for that.
     let serves = |keeper: &Keeper| {
         keeper.phase() == Phase::Abandoned && serves_alone(hub) && !is_held_after_abandon(hub)
     };

@@ -130,7 +130,7 @@ pub(super) async fn switch(
     let cluster = read_cluster(hub).await?;
     let facts = status::facts(parts, status::COMMAND_LIMIT).await;
     let requested = to.map(|name| id_of(&cluster, name)).transpose()?;
-    // There is advice for the operator only while no server takes commits.
+    // `advice` is `None` if a server takes commits, unless a take-over has replaced this server.
     if requested == Some(cluster.primary) && operator::advice(&facts).is_none() {
         return done(format!("{} is the primary already", to.unwrap_or_default()), to);
     }

@@ -5,6 +5,11 @@
 //! trial or a restart is a *task*, of which one runs at a time. This file sends the command that
 //! begins a task, and waits until the *keeper*, which has this server's view of the state machine,
 //! shows its end.
+//!
+//! To compare the servers, each is asked for its *rows*, of the type `Difference`. A row has the
+//! value of one setting, and as its `source` the place where that is set. Two rows are no settings,
+//! and use `source` for an error message: `RESTART` says why a restart would fail, and "version",
+//! which comes last, why the accepted version has failed or the other rows are missing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,8 +47,9 @@ const TASK_LIMIT: Duration = Duration::from_mins(20);
 /// How long a command waits until a change has reached all servers.
 const ROLLOUT_LIMIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
-/// Ends the author of a version that a rollback has made.
+/// A rollback appends this to the name of its author, so that the next rollback can recognize it.
 const BY_ROLLBACK: &str = " (rollback)";
+/// The refusal if the state machine or a server is too old to know the cluster's settings.
 const OLD_MACHINE: &str =
     "this needs the present release on all servers; upgrade and start them, and wait a minute";
 
@@ -135,11 +141,12 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
             before.newest
         ));
     }
-    let is_repeated =
+    let follows_rollback =
         entries.iter().any(|it| it.version == accepted && it.author.ends_with(BY_ROLLBACK));
     // Keep the earlier accepted versions. Only a rejected one has a `reason`.
     entries.retain(|it| it.version < state.accepted && it.reason.is_none());
-    // Version 0 has no settings. It is the fallback while the history is complete.
+    // Without an earlier accepted version, the target is version 0, which has no settings. That is
+    // only safe while the history, which keeps `VERSIONS_MAX` versions, has dropped none.
     let first = (state.newest <= VERSIONS_MAX).then_some(0);
     let Some(to) = to.or(entries.last().map(|it| it.version)).or(first) else {
         return retryable("no earlier version is kept; see `pgraft config history`");
@@ -148,9 +155,10 @@ async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Res
     let settings = config::settings(hub, parts.config, to).await?;
     let changed = changes(&config::settings(hub, parts.config, accepted).await?, &settings);
     let names = Vec::from_iter(changed.keys().cloned()).join(", ");
-    // A rollback right after a rollback may be a retry, whose default target is the very version
-    // that the first has removed. That must not come back without a trial.
-    let may_be_retry = is_default_target && is_repeated;
+    // Suppose that version 5 is bad, and a rollback has made version 6 with the settings of 4. If
+    // the operator repeats the command, its default target is 5. So the bad settings would come
+    // back, which must not happen without a trial.
+    let may_be_retry = is_default_target && follows_rollback;
     let author = format!("{author} on {}{BY_ROLLBACK}", hub.options.name);
     let trial = match was_accepted && !may_be_retry {
         true => TrialPolicy::IfAllServersWork,
@@ -195,7 +203,8 @@ async fn apply_changes(
         };
         let mut objection = writing::refusal_reason(&name, &value);
         let one = [(name, value)].into();
-        // Patroni ignores what this version of PostgreSQL does not know.
+        // An import takes the settings of Patroni, which ignores those that PostgreSQL does not
+        // know. So each is checked alone here, and can be skipped.
         if is_import && objection.is_none() {
             let checked = writing::check_new(programs, options, &one).await;
             objection = checked.err().map(|why| why.to_string());
@@ -238,7 +247,8 @@ async fn propose(
 ) -> Result<String> {
     let hub = parts.hub;
     if config::settings(hub, parts.config, state.accepted).await? == settings {
-        // A retry must not turn the failure of this version into a success.
+        // The operator may be repeating a command whose version was accepted, but has failed on a
+        // server. `await_rollout` then returns that error again, instead of a success.
         let servers = status::all(parts, status::COMMAND_LIMIT).await.servers;
         if servers.iter().any(|it| it.settings.failed) {
             let is_tried = true;
@@ -289,13 +299,15 @@ fn choose_testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) ->
     // Remote and delayed standbys never try a version, and the primary only if no other is left.
     servers.retain(|it| !it.membership.remote && it.delay.is_none());
     if servers.len() > 1 {
-        // The new version may be the remedy for a standby that is closed for lack of the rules.
-        // `drifted` says that such a defect, which the primary lacks, is its only problem.
+        // A standby on which the accepted version has failed can lack the cluster's rules for
+        // clients (`pg_hba.conf`), and then admits none. It may still try the new version, which
+        // can be the remedy. `drifted` says that it could be promoted, apart from such a lack.
         let can_try = |it: &ServerStatus| it.works() || (it.settings.failed && it.health.drifted);
         servers.retain(|it| it.role == Role::Standby && can_try(it));
     }
-    // `false` sorts first. Best is a server that admits clients; then another than this one, where
-    // the trial could end the asking session; then one that commits and failovers need least.
+    // `false` sorts first, so the order prefers: a server that admits clients (is `open`); another
+    // server than this one, where the trial could end the operator's session; one that does not
+    // count for commits; and one that is not the preferred primary.
     servers.sort_by_key(|it| {
         (!it.open, Some(it.id) == hub.keeper().id(), it.membership.voter, it.membership.preferred)
     });
@@ -306,7 +318,10 @@ fn choose_testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) ->
 }
 
 /// Waits until the servers have the accepted version `number`, and describes what remains to do.
-/// Without a trial, this also waits for the servers that the version should bring back.
+/// Returns that text as an error if the version has failed on a server.
+///
+/// After a trial (`is_tried`), only the servers that admit clients are awaited. A version without a
+/// trial should bring servers back, so all that answer are awaited, and for longer.
 async fn await_rollout(parts: &'static Parts, number: u64, is_tried: bool) -> Result<String> {
     let hub = parts.hub;
     let has_version = |it: &ServerStatus| {
@@ -400,7 +415,9 @@ pub(super) async fn restart(parts: &Parts, name: &str) -> Result<Response> {
     }
 }
 
-/// The status, in which no pending restart is missing. It is refused if a restart would fail.
+/// Returns the status of all servers for a rolling restart. It first waits for a running task,
+/// which can change the restarts that are pending. It fails if a server knows that it could not
+/// restart.
 pub(super) async fn pending(parts: &'static Parts) -> Result<Response> {
     let hub = parts.hub;
     idle_state(hub).await?;
@@ -445,7 +462,8 @@ async fn history(hub: &Hub) -> Result<Vec<HistoryEntry>> {
     Ok(entries)
 }
 
-/// All values of each server, by its name.
+/// The rows of each server, by the server's name. One that does not answer gets only the row
+/// "version", with the reason.
 async fn ask_all(
     hub: &'static Hub,
     links: &'static Links,
@@ -486,6 +504,7 @@ fn differences(servers: BTreeMap<String, Vec<Difference>>, shared: &Settings) ->
         // These two rows are no settings. Their `source` is an error message, or empty.
         source if ["version", RESTART].contains(&&*it.name) => !source.is_empty(),
         CLUSTER_SOURCE => it.pending_restart,
+        // The value has another source. If the cluster sets it, too, this server overrules that.
         _ => it.pending_restart || shared.contains_key(&it.name),
     };
     let matters = |rows: &Vec<Difference>| {

@@ -2,10 +2,14 @@
 //! planned ([`facts`]), and the overview that `pgraft failover status` shows ([`all`]).
 //!
 //! The values come from the [`Keeper`], which makes the decisions of this server; from its *gate*,
-//! the replication proxy, which *leads* on the primary; from the *fence*, the lease without which
-//! PostgreSQL refuses clients; and from its Raft *node*. An *era* is one database of the cluster; a
-//! restore or a major upgrade begins the next. A *blank* server may have lost commits, and a *fit*
-//! one can be promoted.
+//! the replication proxy (`gate_leads` means that this server is the primary); from the *fence*,
+//! the lease without which PostgreSQL refuses clients; and from its Raft *node*.
+//!
+//! A server is *open* if it serves clients, *fit* if it can be promoted, and *blank* if it may have
+//! lost commits. Its *note* is the free text in its row of the status, in which a "copy" is a base
+//! backup. A *defect* is something that it would lack as the primary, such as a library. An *era*
+//! is one database of the cluster; a restore or a major upgrade begins the next. In a *take-over*,
+//! the survivors of a disaster form a new Raft cluster.
 
 use std::time::Duration;
 
@@ -41,7 +45,7 @@ use crate::{steps, transactions};
 
 /// How many defects, and how many slots, a note names.
 const NAMED_MAX: usize = 3;
-const REPLACED: &str =
+const OLD_PROGRAMS: &str =
     "PostgreSQL runs programs that were replaced (run `pgraft failover restart`)";
 
 /// The status of this server. A delayed standby reports the WAL that its gate has stored, because
@@ -96,18 +100,21 @@ fn own_without_delay(parts: &Parts) -> ServerStatus {
     let defects = parts.check_results.defects();
     remarks.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
     remarks.extend(parts.check_results.slot_warnings().into_iter().take(NAMED_MAX));
+    // These are the reasons why a recovery from the archive would not reach the primary's timeline.
     let faults = archive::faults::status_notes(hub, parts.archive);
     remarks.extend(faults.iter().cloned().chain(segments::status_note(hub, parts.archive)));
     remarks.extend(parts.check_results.removed_wal().map(|folder| {
         format!("a rewind has removed confirmed commits (examine {folder}, then remove it)")
     }));
-    remarks.extend(parts.check_results.runs_replaced_programs().then(|| REPLACED.to_owned()));
+    remarks.extend(parts.check_results.runs_replaced_programs().then(|| OLD_PROGRAMS.to_owned()));
     remarks.extend(parts.check_results.warning().filter(|_| open));
     // This remark can end with a command for the shell, so nothing may follow it.
     remarks.push(parts.staging.progress());
     remarks.retain(|part| !part.is_empty());
     let details = details(parts, &keeper);
-    // The keeper adds the fields that it knows itself, such as the role.
+    // The status has three layers: `details` is the base, the fields below are added to it, and the
+    // keeper adds what it knows itself, such as the role. It also corrects `consistent` (the server
+    // could be promoted with the WAL that it has), for which being open is only one sign.
     keeper.status(ServerStatus {
         running: hub.instance().is_some(),
         open,
@@ -138,8 +145,8 @@ fn own_without_delay(parts: &Parts) -> ServerStatus {
     })
 }
 
-/// Why this server is not fit or not open, apart from the failures of steps. Only the first reason
-/// that applies is shown.
+/// Why this server is not fit or not open. Only the first reason that applies is shown. The caller
+/// adds the errors of failed work (`keeper.failures()`).
 fn condition_note(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> String {
     let role = keeper.role();
     // This text exists while the node is outside of the cluster that a take-over has formed.
@@ -157,8 +164,8 @@ fn condition_note(hub: &Hub, jobs: &Jobs, keeper: &Keeper, is_stuck: bool, open:
     } else if role == Role::Released {
         "its data directory is released, and only its node runs"
     } else if keeper.is_excluded() && keeper.supervisor().is_none() {
-        // An excluded node takes no part in Raft. Without a supervisor, the server has not begun
-        // to act as a primary or standby either.
+        // An excluded node takes no part in Raft. The keeper has no `supervisor` (its state in the
+        // failover protocol) until the server begins to act as a primary or standby.
         Keeper::EXCLUDED
     } else if let Some(why) = keeper.wal_damage() {
         why
@@ -316,8 +323,8 @@ fn standby_lags(gateway: &Gateway, keeper: &Keeper) -> Vec<StandbyLag> {
     let others = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
     let lag = |(id, member): (&ServerId, &Member)| {
         let reported = gateway.standbys().get(id).map_or(Lsn::INVALID, |it| it.applied);
-        // `keeper.wal()` was read before the promotion, so only this primary's own WAL counts as
-        // lag.
+        // `keeper.wal()` ends where this primary was promoted. The lag counts from there at the
+        // earliest, also for a standby that has not reported yet.
         let lsn = reported.max(keeper.wal().end().lsn);
         let bytes = keeper.flushed().lsn.bytes_since(lsn);
         let seconds = keeper.lag_ms(lsn) / 1_000;
@@ -338,8 +345,8 @@ pub(crate) async fn of(parts: &Parts, id: ServerId) -> ServerStatus {
     }
 }
 
-/// Asks all servers and the own node, and waits at most `limit` for each. It asks again if a
-/// restore or an upgrade has advanced meanwhile, so that all answers belong to the same stage.
+/// Asks all servers and this server's Raft node, and waits at most `limit` for each. It asks again
+/// if a restore or an upgrade has advanced meanwhile, so that all answers belong to the same stage.
 pub(super) async fn facts(parts: &'static Parts, limit: Duration) -> Facts {
     let hub = parts.hub;
     let ask_node = async || {
@@ -391,6 +398,7 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
     let hub = parts.hub;
     let facts = facts(parts, limit).await;
     let mut problem = operator::advice(&facts).map(|it| it.text);
+    // If the node reaches no Raft leader, a local cause replaces the general advice.
     let is_cut_off = problem.is_some() && !facts.has_leader && hub.take_over_text().is_none();
     if is_cut_off && hub.keeper().is_excluded() {
         let report = with_timeout(ANSWER_LIMIT, hub.node.report(Op::Status)).await;
@@ -414,8 +422,9 @@ pub(crate) async fn all(parts: &'static Parts, limit: Duration) -> Overview {
         own.note = format!("{}{separator}{}", advice.text, own.note);
     }
 
-    // `status --wait=all` waits until this list is empty. Until the real list can be computed, the
-    // own name keeps it waiting.
+    // `status --wait=all` waits until this list is empty. The real list needs a primary and the
+    // node's report. Without them, this server's name is a placeholder that keeps the command
+    // waiting.
     overview.awaited = Some(vec![hub.options.name.clone()]);
     if overview.problem.is_none() && !facts.nodes.is_empty() {
         add_fault_tolerance(&mut overview, &facts);
@@ -441,7 +450,7 @@ fn add_fault_tolerance(overview: &mut Overview, facts: &Facts) {
             overview.does_not_survive.push(loss);
         }
     }
-    // A voting node without a site or zone is worth a mention only if other nodes have one.
+    // A node with a vote in Raft that has no site or zone is listed only if other nodes have one.
     let places = &cluster.sites.places;
     let unplaced =
         nodes.iter().filter(|it| !places.is_empty() && it.has_vote && !places.contains_key(&it.id));

@@ -2,9 +2,12 @@
 //! of an extension or a collation, or free replication slots. The status shows them, and the keeper
 //! (this server's decision logic) compares them with those of the primary.
 //!
-//! [`check`] runs once a second, and opens few sessions, however many databases there are. To
-//! *visit* a database is to log in and query its needs. A database is visited again only if its
-//! needs or the installed packages can have changed, apart from a periodic sample.
+//! [`check`] runs once a second, and opens few sessions, however many databases there are. Once per
+//! `ROUND` (15 s), it queries the needs of the whole server, and a *fingerprint* that changes with
+//! each commit, each reload, and each change of the installed packages. To *visit* a database is to
+//! log in and query its own needs. A database is visited again in a later round, and only if the
+//! fingerprint has changed. The exception is the *sample*: once a minute, the fingerprint is
+//! ignored for one visit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,12 +37,14 @@ use crate::{files, sql};
 const SAMPLE_EVERY: Duration = Duration::from_secs(60);
 /// This pause is long because PostgreSQL logs each refused login.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(3600);
-/// The databases that one call visits after a start or a reload. Later calls visit one.
+/// The most databases that one call visits, while some are new or unchecked since a start or a
+/// reload. Otherwise a call visits at most one.
 const FIRST_VISITS: usize = 10;
 /// The SQLSTATEs of a server that is busy or stops, and of a conflict with other work.
 const BUSY: [&str; 5] = ["08", "40", "53", "55", "57"];
 const TOO_MANY_CONNECTIONS: [&str; 1] = ["53300"];
-/// Besides those of its standbys, a primary needs WAL senders for the commits and for statements.
+/// Besides those of its standbys, a primary needs two WAL senders for pgraft: one through which it
+/// confirms the commits, and one for its SQL statements.
 const OWN_SENDERS: usize = 2;
 
 #[derive(Default)]
@@ -48,8 +53,7 @@ struct DatabaseCheck {
     /// The error with which PostgreSQL has ended the last visit.
     error: Option<String>,
     is_visited: bool,
-    /// [`ServerNeeds::fingerprint`] before the last visit, if that has succeeded. The value changes
-    /// with each commit, each reload, and each change of the installed packages.
+    /// [`ServerNeeds::fingerprint`] before the last visit, if that has succeeded.
     fingerprint: Option<String>,
     /// The earliest time of the next visit. `None` means at once, and sorts first.
     due: Option<Instant>,
@@ -125,7 +129,8 @@ pub(super) async fn check(
         *survey = Survey { era, ..Survey::default() };
     }
     // After a start of all servers, the choice of the first primary needs the result. So the first
-    // check runs as soon as this server takes part in the cluster (has a supervisor), or has left.
+    // check runs as soon as this server takes part in the failover protocol (has a `supervisor`),
+    // or has left the cluster for good (has a `final_phase`).
     if survey.server.is_none() {
         hub.wait_until(|keeper| keeper.supervisor().is_some() || keeper.final_phase().is_some())
             .await;
@@ -154,12 +159,13 @@ pub(super) async fn check(
     due.retain(|(_, it)| is_due(it.due));
     due.sort_by_key(|(_, it)| it.due);
     let fingerprint = survey.server.as_ref().map(|it| it.fingerprint.clone());
+    // `periods::next` is the next multiple of the period, so this does not postpone the sample.
     let sample_due = survey.sample_due.replace(periods::next(SAMPLE_EVERY));
     if !is_due(sample_due) {
         due.retain(|(_, it)| it.fingerprint != fingerprint);
     }
-    // Databases without a time are new, or were reset above. Of the others, one is visited per
-    // call.
+    // The urgent databases have no due time: they are new, or were reset above. Only if none is
+    // urgent, one other is visited, namely the one that has been due for longest.
     let urgent = due.partition_point(|(_, database)| database.due.is_none());
     due.truncate(urgent.clamp(1, FIRST_VISITS));
     for (name, database) in due {
@@ -175,8 +181,7 @@ fn is_due(time: Option<Instant>) -> bool {
 
 impl DatabaseCheck {
     async fn visit(&mut self, hub: &Hub, name: &str, fingerprint: Option<String>) -> Result<()> {
-        // This is the time of the retry if the visit fails. `ROUND` is the period of all SQL
-        // checks.
+        // This is the time of the retry if the visit fails.
         self.due = Some(periods::next(if self.is_visited { ROUND } else { SECOND }));
         self.fingerprint = None;
         // The inner error is PostgreSQL's, with an SQLSTATE. A busy database keeps its last result.
@@ -319,7 +324,8 @@ async fn find_shortages(
 ) -> Result<()> {
     let (instance, pgdata) = (hub.running_instance()?, &hub.options.pgdata);
     let mut names = BTreeSet::from_iter(run_blocking(|| sql::other_slots(pgdata)).await?);
-    // pgraft reserves slots for its own use; `names` are those of others.
+    // `names` are the slots of the operator's programs, and `reserved_slots` counts pgraft's own.
+    // `server.slots` is the limit for both together.
     if names.len() + sql::reserved_slots(hub, &instance.configured) > server.slots {
         hub.on_postgres_event(&instance, PostgresEvent::LacksSlots);
     }
@@ -328,6 +334,7 @@ async fn find_shortages(
     if is_primary || has_left_cluster {
         return Ok(());
     }
+    // As the primary, this standby would also need the operator's slots of the present primary.
     names.extend(slots.primary_slots().unwrap_or_default().users.into_keys());
     let needed = names.len() + sql::reserved_slots(hub, &instance.configured);
     if needed > server.slots {

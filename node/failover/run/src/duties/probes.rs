@@ -29,11 +29,14 @@ use crate::postgres::{process_tree, wire};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{directory, files, sql};
 
+/// The name of `probe_table_disks` in the status and the log.
 pub(super) const TABLES: &str = "the probe of the disks of the tables";
 /// A disk with less free space counts as full.
 const FREE_BYTES_MIN: u64 = 32 << 20;
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
-/// The settings of the operator's files that lose against the command line.
+/// Lists the settings whose value in the configuration files is overruled by the command line. It
+/// leaves out two lists that pgraft only extends, and `restore_command`, which pgraft replaces on
+/// purpose for some starts.
 const OVERRULED: &str = "SELECT string_agg(name, ', ') FROM pg_settings s JOIN (
         SELECT DISTINCT ON (1) lower(name) AS name, setting FROM pg_file_settings
          ORDER BY 1, seqno DESC) f USING (name)
@@ -49,9 +52,13 @@ pub(super) struct ReadinessCheck {
     fingerprint: Option<String>,
 }
 
-/// Checks that nothing would prevent a promotion: the data directory is complete, and pgraft can
-/// log in. After a start or a reload, it warns of overruled settings. Finally it stores the layout
-/// of the data directory.
+/// Checks that there is no *obstacle* to a promotion: the data directory is complete, and pgraft
+/// can log in, both for SQL and for replication. The files are checked at each call. After a
+/// success, the SQL is repeated only once per round (15 s), and the login for replication only if a
+/// *fingerprint* of the server's state has changed.
+///
+/// After a start or a reload, it also warns of overruled settings. Finally it stores where the
+/// links for WAL and tablespaces lead, in case the data directory is emptied later.
 pub(super) async fn check_readiness(
     hub: &Hub,
     last_success: &mut Option<ReadinessCheck>,
@@ -72,8 +79,9 @@ pub(super) async fn check_readiness(
     // A start, a reload, or a known obstacle to a promotion voids the last success.
     let has_obstacle = hub.keeper().promotion_obstacle().is_some();
     let last = last_success.as_ref().filter(|it| it.generation == generation && !has_obstacle);
-    let is_new = last.is_none();
+    let is_first_check = last.is_none();
     let is_due = last.is_none_or(|it| periods::is_due(it.at));
+    // In a steady phase, the server is not changing its role.
     if !takes_connections || !hub.keeper().phase().is_steady() || !is_due {
         return Ok(());
     }
@@ -91,8 +99,9 @@ pub(super) async fn check_readiness(
         if fingerprint.is_none() || last.is_none_or(|it| it.fingerprint != fingerprint) {
             sql::read_as(hub, sql::PHYSICAL_REPLICATION, "IDENTIFY_SYSTEM").await?;
         }
-        // Without a fingerprint, no statement has worked yet, so this query is also the test.
-        if is_new || fingerprint.is_none() {
+        // The first check needs this query for its warning. If the query for the fingerprint was
+        // skipped or has failed, this one also serves as the test that SQL works.
+        if is_first_check || fingerprint.is_none() {
             sql::row(hub, OVERRULED).await
         } else {
             Ok(Vec::new())
@@ -105,7 +114,7 @@ pub(super) async fn check_readiness(
     };
     hub.on_postgres_event(&instance, PostgresEvent::PromotionObstacle(None));
     *last_success = Some(ReadinessCheck { generation, at: Instant::now(), fingerprint });
-    if is_new
+    if is_first_check
         && let Some(names) = row.first()
         && !names.is_empty()
     {
@@ -172,7 +181,8 @@ pub(super) async fn detect_replaced_programs(
     Ok(())
 }
 
-/// Runs the write of a probe, and reports while it waits.
+/// Runs the write of a probe, and reports its success. Until the write returns, it tells the keeper
+/// every `PROBE_MS` that the probe still waits for the disk.
 async fn watch_write(
     hub: &Hub,
     instance: &Instance,
@@ -234,9 +244,9 @@ pub(super) async fn probe_table_disks(hub: &Hub) -> Result<()> {
     Ok(())
 }
 
-/// Writes once to each device. `open` has the probe's file for each folder that has taken a write.
-/// A tablespace that never has is ignored: it may be read-only on all servers, where no failover
-/// would help.
+/// Writes once to each device except that of the WAL. `open` has the probe's file for each folder
+/// that has taken a write. An error is ignored for a tablespace that has never taken one: it may be
+/// read-only on all servers, where no failover would help.
 fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> Result<()> {
     let wal = pgdata.join(directory::WAL);
     let device = |folder: &Path| Result::Ok(files::metadata(folder)?.map(|it| it.dev()));
@@ -266,9 +276,11 @@ pub(super) async fn probe_postmaster(hub: &Hub) -> Result<()> {
         return Ok(());
     }
     if !process_tree::is_listening(instance.pid) {
-        // It may be taking the login of a check.
+        // The postmaster may just be busy with the connection of another check, so it gets a moment
+        // to return to its wait.
         sleep_until(Instant::now() + TICK).await;
     }
+    // `connected_at` is the time of the last connection for which the postmaster has forked.
     let is_recent = |at: Instant| at.elapsed() < periods::ROUND + SECOND;
     let seems_alive = instance.connected_at.get().is_some_and(is_recent)
         && process_tree::is_listening(instance.pid);

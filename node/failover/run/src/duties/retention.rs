@@ -22,6 +22,8 @@ use crate::scope::{run_blocking, with_timeout};
 use crate::{periods, slots, sql};
 
 const DROP_LIMIT: Duration = Duration::from_secs(5);
+/// Returns `wal_keep_size` in bytes, `autovacuum_freeze_max_age`, and a `Slot` for each slot except
+/// the invalidated logical ones.
 const QUERY: &str = "SELECT json_build_array(pg_size_bytes(current_setting('wal_keep_size')),
         current_setting('autovacuum_freeze_max_age')::int, coalesce(json_agg(slots), '[]'))
     FROM (SELECT slot_name AS name, restart_lsn - '0/0' AS start, active,
@@ -67,15 +69,17 @@ pub(super) async fn limit(
     let wal = pgdata.join(WAL);
     let list = slots::duplicates_file(hub.options);
     let read_files = move || {
-        let copies = slots::read_duplicate_names(&list)?;
+        let duplicate_names = slots::read_duplicate_names(&list)?;
         let disk = files::space(&wal)?;
         let wal_files = files::names(&wal)?.len();
-        Result::Ok((disk, wal_files, copies, process_tree::is_ready(pgdata)))
+        Result::Ok((disk, wal_files, duplicate_names, process_tree::is_ready(pgdata)))
     };
-    let (disk, wal_files, copies, is_ready) = run_blocking(read_files).await?;
+    let (disk, wal_files, duplicate_names, is_ready) = run_blocking(read_files).await?;
     // Some file systems report no sizes.
     let free_bytes = if disk.total_bytes == 0 { u64::MAX } else { disk.free_bytes };
     let phase = hub.keeper().phase();
+    // A slot is reported when it retains more than half of the free space. That is only possible if
+    // `pg_wal` as a whole is so large.
     let is_space_low = wal_files as u64 * instance.segment_bytes > free_bytes / 2;
     // In a steady phase, the server is a standby or the primary, and is not changing its role.
     if !is_ready || !phase.is_steady() {
@@ -89,20 +93,27 @@ pub(super) async fn limit(
         sql::query_json(hub, None, QUERY).await?.or_else(|it| retryable(it.text))?;
     let limits = RetentionLimits {
         free_bytes,
+        // PostgreSQL keeps about this much WAL without any slot, so a slot is not blamed for it.
         kept_bytes: kept_bytes + 2 * instance.segment_bytes,
         freeze_age,
     };
-    let mut holders = Vec::new();
+    let mut warnings = Vec::new();
     let mut has_emptied = false;
     for slot in &all_slots {
         // After a change of the role, other rules apply to the slots.
         if hub.keeper().phase() != phase {
             break;
         }
-        let is_copy = (copies.contains(&slot.name) || slot.standby().is_some()) && !slot.active;
+        // A duplicate is a standby's copy of a slot of the primary. Those of the operator's slots
+        // are listed in a file, and those for other standbys are recognized by their names.
+        let is_inactive_duplicate =
+            (duplicate_names.contains(&slot.name) || slot.standby().is_some()) && !slot.active;
         let is_primary = hub.keeper().gate_leads();
-        // Only WAL that the quorum has counts, so a standby that commits wait for keeps its slot.
+        // The retained WAL is measured up to `end`. On the primary, that is the LSN which the
+        // quorum has confirmed. A standby that commits wait for is not behind it, and so keeps its
+        // slot.
         let end = if is_primary { hub.keeper().commit_lsn() } else { hub.keeper().replayed() };
+        // `is_ours` says whether pgraft may empty the slot.
         let is_ours = if is_primary {
             // The archive's slot is not emptied on a primary, which keeps unarchived WAL anyway.
             slot.standby().is_some()
@@ -110,15 +121,15 @@ pub(super) async fn limit(
             // The slot is spared while this standby may have the last copy of unarchived WAL.
             !segments::must_keep_wal(hub, archive)
         } else {
-            is_copy
+            is_inactive_duplicate
         };
         let bytes = slot.start.map(|start| end.bytes_since(start));
-        let is_duplicate = is_copy && !is_primary;
+        let is_duplicate = is_inactive_duplicate && !is_primary;
         let usage =
             SlotUsage { bytes, age: slot.age, is_active: slot.active, is_ours, is_duplicate };
         match limits.action_for(usage) {
             RetentionAction::Keep => {}
-            RetentionAction::Report => holders.push(slot.describe(hub, usage, limits)),
+            RetentionAction::Report => warnings.push(slot.describe(hub, usage, limits)),
             RetentionAction::Empty => {
                 require(is_ours, "only a slot that pgraft has created may be emptied")?;
                 // The lock also keeps the standby from connecting again.
@@ -129,7 +140,7 @@ pub(super) async fn limit(
             }
         }
     }
-    check_results.slot_warnings.replace(holders);
+    check_results.slot_warnings.replace(warnings);
     // Only a checkpoint removes the WAL that is no longer retained.
     if has_emptied { sql::run(hub, "CHECKPOINT").await } else { Ok(()) }
 }

@@ -5,8 +5,9 @@
 //! Each segment comes from the archive or, failing that, from a server. A [`TargetSearch`] reads
 //! the records as they arrive, and finds the *cut*: the LSN at which the restore ends. The *path*
 //! is the chain of timelines that leads to the target. Where a forced promotion has discarded
-//! commits, there are two paths, and a [`Branch`] selects one. An era is one database of the
-//! cluster; a restore or a major upgrade begins the next.
+//! commits, there are two paths, and a [`Branch`] selects one: `Discarded` follows those commits
+//! and is tried first, and `Kept` follows the history that the cluster has continued. An era is one
+//! database of the cluster; a restore or a major upgrade begins the next.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -76,10 +77,12 @@ impl WalFetcher<'_> {
         let file_name = wal_folder.file_name(name);
         let file = wal_folder.path(name);
         let incoming = self.era_folder.join(INCOMING);
-        // pgBackRest needs a control file to find the archive.
-        let is_filled = files::exists(&self.era_folder.join("global"))?;
-        let pgdata = if is_filled { self.era_folder } else { &self.hub.options.pgdata };
-        let to = if is_filled { INCOMING.into() } else { incoming.to_string_lossy() };
+        // pgBackRest needs a data directory with a control file to find the archive. History files
+        // are fetched before the backup is in the era folder. The running server's data directory
+        // stands in then, and the destination is given with its whole path.
+        let has_backup = files::exists(&self.era_folder.join("global"))?;
+        let pgdata = if has_backup { self.era_folder } else { &self.hub.options.pgdata };
+        let to = if has_backup { INCOMING.into() } else { incoming.to_string_lossy() };
         let mut command =
             lookup::command(self.hub.programs, &self.restore_command, pgdata, &file_name, &to);
         command.current_dir(self.era_folder);
@@ -159,6 +162,7 @@ impl WalFetcher<'_> {
         let label =
             String::from_utf8_lossy(&files::required(&self.era_folder.join(LABEL))?).into_owned();
         let is_of_standby = backups::label_field(&label, "BACKUP FROM") == Some("standby");
+        // If this is true, the backup is used only if its WAL has a commit before the cut.
         let needs_commit = self.may_precede_backup(&label).await;
         let reader = wal_reader(self.era_folder.join(WAL), path.clone(), control.wal_sizes());
         // A standby writes no record for the end of its backup; the control file has that LSN.
@@ -186,8 +190,10 @@ impl WalFetcher<'_> {
             (search, finding) =
                 self.search_segment(search, &wal_folder, path, (&unread, wanted)).await?;
             unread.push(wanted);
-            // Usually a later commit proves that the target is reached. At the end of an era there
-            // is none, so its recorded end counts, if that surely has all commits (`is_whole`).
+            // Usually a commit after the target proves that the target is reached. If the target
+            // lies after the last commit of a former era, there is no such commit. The search then
+            // ends where the cluster has recorded the end of that era's WAL (`tail`), provided that
+            // no commit can lie beyond it (`is_whole`).
             let tail = if fork.is_none() { self.era_end(last).map(|it| it.tail) } else { None };
             let is_at_end = tail.is_some_and(|it| it.is_whole && it.end.lsn <= search.next_lsn);
             let is_undecided = matches!(finding, Err(_) | Ok(TargetSearchOutcome::NeedsMoreWal));
@@ -202,14 +208,16 @@ impl WalFetcher<'_> {
                     return self.end_at(wal_folder, path, search.cut).await;
                 }
                 Ok(TargetSearchOutcome::NewTablespace) => {
+                    // The replay of that record would write into a folder of the running server.
                     why = "a tablespace was created then, so a later target needs a later backup"
                         .to_owned()
                 }
             }
             break;
         }
-        // The usable WAL has ended. The exact time of its last commit is still a valid target,
-        // because the refusal below offers it.
+        // The usable WAL has ended without a commit after the target. The refusal of `fall_back`
+        // names the time of the last commit as the last reachable target. So exactly that time must
+        // be accepted, if the WAL reaches the end of the backup (`is_consistent`).
         if search.is_consistent() && search.cut.commit_us.map(RecoveryTarget::Time) == Some(target)
         {
             return self.end_at(wal_folder, path, search.cut).await;
@@ -251,8 +259,9 @@ impl WalFetcher<'_> {
         }
     }
 
-    /// Whether the target may lie before the start of the backup, whose label has whole seconds.
-    /// Only a commit between that start and the target then proves that it does not.
+    /// Whether the target may lie before the start of the backup. The label has only whole seconds:
+    /// with a start at 12:00:00, the target 12:00:00.4 can be earlier or later. It is surely later
+    /// if the WAL after that start has a commit up to the target.
     async fn may_precede_backup(&self, label: &str) -> bool {
         let start_time = backups::label_field(label, "START TIME").unwrap_or_default();
         let start_us = times::parse(self.staging.config, start_time).await;
@@ -260,6 +269,7 @@ impl WalFetcher<'_> {
         matches!(self.restore.target, RecoveryTarget::Time(us) if us < surely_started_us)
     }
 
+    /// Truncates the fetched WAL at the cut, and returns the cut with its timeline.
     async fn end_at(
         &self,
         wal_folder: WalFolder,
@@ -342,8 +352,11 @@ impl WalFetcher<'_> {
     }
 
     /// Continues the search through the `wanted` segment: first in the file of the archive or the
-    /// backup, then in the other copies. Waits for a segment that is about to be archived. The
-    /// inner error says why no copy was good.
+    /// backup, then in the other copies. The slice in `segments` has the earlier segments in which
+    /// the next record can begin. The inner error says why no copy was good.
+    ///
+    /// If none is good, all are tried again in two cases: `restore_command` has timed out and can
+    /// get more time, or the primary is about to archive the segment.
     async fn search_segment(
         &self,
         mut search: TargetSearch,
@@ -375,12 +388,13 @@ impl WalFetcher<'_> {
                     .await?;
             // No finding means that the file is missing, short or damaged. Then each copy of each
             // other source is written over the unread part, until the search gets through.
-            let is_archived = finding.is_some();
+            let is_first_copy_good = finding.is_some();
             let mut other_sources = other_sources.iter();
             let mut copies = Vec::new();
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
-                    // Before the first good record, the whole file is replaced.
+                    // The records that the search has read stay. If it has read none yet, the whole
+                    // file is replaced.
                     let valid_up_to = if search.next_lsn > search.backup_start {
                         search.next_lsn
                     } else {
@@ -404,8 +418,9 @@ impl WalFetcher<'_> {
             }
             let file = wal_folder.file_name(name);
             let lsn = search.next_lsn;
-            // The operator is warned of a gap or damage in the archive, but not of a mere delay.
-            if !is_archived && (!may_come || fetched.is_ok()) {
+            // The operator is warned if the archive should have the file by now (a gap), or has
+            // delivered a bad one (damage). A file that is still on its way is no fault.
+            if !is_first_copy_good && (!may_come || fetched.is_ok()) {
                 self.first_missing_file.set(self.first_missing_file.take().or(Some(file.clone())));
             }
             let may_come = may_come && fetched.is_err();
@@ -444,7 +459,8 @@ pub(super) fn truncate_wal(
     let start = (lsn - 1).align_down(wal_folder.segment_bytes);
     let last = Position { timeline, lsn: start };
     let kept = wal_folder.path(WalFile::Segment(last));
-    // The last segment of a timeline is archived only as the first one of the next.
+    // A segment that contains a fork was fetched under the name of the later timeline. If the cut
+    // lies before that fork, the file needs the name of the earlier one.
     wal_folder
         .segments(path, start)
         .take(1)

@@ -1,9 +1,14 @@
-//! Lists the base backups for a restore, and copies one into an era folder (a database kept beside
-//! the data directory). A backup is a folder from `pg_basebackup`, in plain or tar format, or
-//! belongs to pgBackRest. A delayed standby copies itself instead.
+//! Lists the base backups for a restore, and copies one into an *era folder*, such as
+//! `/pg/data.pgraft-4` beside the data directory `/pg/data`. An era is one database of the cluster,
+//! and the restore begins a new one, here number 4. A backup is a folder from `pg_basebackup`, in
+//! plain or tar format, or belongs to pgBackRest. A delayed standby copies itself instead.
 //!
-//! The present database keeps running. So the copy gets its own folders for WAL and tablespaces,
-//! and a link that could lead into the running server or the backup is refused.
+//! The present (*live*) database keeps running. So the copy gets its own folders for WAL and
+//! tablespaces, and must have no link into the live files or the backup. A link in a plain backup
+//! is replaced by a copy of its target, and one that comes out of a tar archive is refused.
+//!
+//! `Staging` is the shared state of the work on era folders. Its `as_writer` tags a program with an
+//! environment variable, so that later work can find and kill it if it is left over.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -212,18 +217,20 @@ pub(super) fn start_of(label: &str) -> Option<Position> {
 /// the running server.
 pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<'_>) -> Result<()> {
     let pgdata = &hub.options.pgdata;
-    // Its `links` map `pg_wal` and each `pg_tblspc/OID` to the running server's folder.
+    // A layout's `links` map `pg_wal` and each `pg_tblspc/OID` to the folder that they lead to.
     let live_layout = Layout::with_stored_links(hub.options, hub.programs.major())?;
     let era_folder = layout::era_folder(pgdata, era);
-    // Chooses the folder for a tablespace. `former` is its location at the time of the backup.
+    // Chooses the new folder for a tablespace, by adding the era's suffix to a base: `/ssd/ts`
+    // becomes `/ssd/ts.pgraft-4`. The base is the tablespace's folder on the running server; or
+    // else `former`, its folder at the time of the backup; or else `PGDATA.tablespace-OID`.
     let place = |oid: &str, former: Option<&str>| {
-        let live_folder = live_layout
+        let base_folder = live_layout
             .links
             .get(&format!("{TABLESPACES}/{oid}"))
             .cloned()
             .or(former.map(PathBuf::from));
         live_layout.folder_in_era(
-            &live_folder
+            &base_folder
                 .unwrap_or_else(|| files::with_suffix(pgdata, &format!(".tablespace-{oid}"))),
             era,
         )
@@ -249,7 +256,9 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
     }
     let wal = live_layout.links.get(WAL).map(|folder| live_layout.folder_in_era(folder, era));
     run_blocking(move || {
-        // `live_folder` succeeds for a folder whose name has the suffix of this era.
+        // Each link of the copy must lead into the era folder, or to a folder with this era's
+        // suffix. `live_folder` strips that suffix, and so returns `None` for any other folder.
+        // `Layout::without_major` reads the copy's links from the disk.
         let belongs_to_era =
             |it: &Path| it.starts_with(&era_folder) || layout::live_folder(it, era).is_some();
         if let Some((link, _)) =
@@ -304,6 +313,7 @@ async fn copy_from_folder(
 ) -> Result<()> {
     // An archive need not have this file, which only proposes places for the tablespaces.
     let map = read_backup_file(from, TABLESPACE_MAP).await.unwrap_or_default();
+    // This maps the name of each part ("base", "pg_wal" or an OID) to its archive or its folder.
     let mut parts = tar_files(from)?;
     let is_plain_format = !parts.contains_key("base");
     if is_plain_format {
@@ -320,6 +330,7 @@ async fn copy_from_folder(
             ));
         }
         let former = map.lines().find_map(|line| line.strip_prefix(&part)?.strip_prefix(' '));
+        // `to` is the part's destination. A tablespace also needs a link to it in `pg_tblspc`.
         let (to, link) = match &*part {
             "base" => (era_folder.to_owned(), None),
             WAL => (era_folder.join(WAL), None),
@@ -336,6 +347,8 @@ async fn copy_from_folder(
             files::create_private_folder(&folder)
         })
         .await?;
+        // The command becomes `tar -xpf ARCHIVE -C TO` or `cp -RL NAMES TO`. Both get `to` as their
+        // last argument when they are run below.
         let (name, mut command) = if source.is_file() {
             ("tar", tar_command(&source))
         } else {
@@ -347,7 +360,8 @@ async fn copy_from_folder(
             let mut names = files::names(&source)?;
             // The WAL and the tablespaces are parts of their own.
             names.retain(|it| ![WAL, TABLESPACES, files::LOST_AND_FOUND].contains(&&**it));
-            // A link to a log or a key can lead nowhere on this server.
+            // `cp -L` would fail at a dangling link, such as one to a log or a key that this server
+            // lacks. Those at the top of the part are left out.
             names.retain(|it| !matches!(source.join(it).try_exists(), Ok(false)));
             if names.is_empty() {
                 continue;
@@ -365,7 +379,7 @@ async fn copy_from_folder(
 }
 
 /// Fails at any symbolic link, through which the recovery would write into the backup or the
-/// running server.
+/// running server. The folder `except` is skipped: it has the links to the new tablespaces.
 fn refuse_links(folder: &Path, except: &Path) -> Result<()> {
     for name in files::names(folder)? {
         let path = folder.join(&name);
