@@ -4,6 +4,11 @@
 //! A server *leaves* a lost primary by stating where its WAL ends. It is *unfit* if it cannot be
 //! promoted, and *blank* if it may have lost commits. A *copy* is an asynchronous standby. A *move*
 //! is a planned change to another site, and a *take-over* is one after a disaster.
+//!
+//! A *voter* counts for commits. `wanted_voters` are those that the operator has asked for, and
+//! `rule.voters` those that the primary has put in force. The *furthest* server has the most WAL,
+//! by timeline and then by LSN. The *successor* is the target of a requested switchover, and
+//! `Switch { to: None }` withdraws that request. The *epoch* grows with each appointment.
 #![allow(clippy::unwrap_used, reason = "a refused command fails the test")]
 
 use pgraft_failover::Fitness::{Blank, Fit, Unfit};
@@ -27,7 +32,9 @@ fn cluster(voters: u64, standbys: usize) -> Cluster {
     state(&decide(None, founding(Timeline(1), 2_000)).unwrap(), 1, Statement::Quorum(rule)).unwrap()
 }
 
-/// The LSN also serves as the `run` (the id of a server's start), which an appointment repeats.
+/// The statement of a server that leaves with this end of its WAL. `run` identifies a start of the
+/// server, and an appointment copies it into the cluster. Here it is the LSN, so that a test can
+/// tell whose statement was copied.
 fn leave(timeline: u32, lsn: u64, fitness: Fitness) -> Statement {
     Statement::Leave(LeaveReport {
         position: Position { timeline: Timeline(timeline), lsn: Lsn(lsn) },
@@ -64,6 +71,8 @@ fn copies_and_blank_servers_do_not_count() {
 #[test]
 fn an_unfit_server_counts_but_is_never_appointed() {
     assert_eq!(appointed(cluster(3, 1), &[(2, 2, 5, Unfit), (3, 2, 5, Fit)]), Some(3));
+    // The unfit server 2 has more WAL than server 3, so the machine waits for a fit one with as
+    // much.
     let further = [(2, 2, 6, Unfit), (3, 2, 5, Fit), (1, 2, 6, Fit)];
     assert_eq!(appointed(cluster(3, 1), &further), Some(1));
 }
@@ -126,6 +135,7 @@ fn impossible_commands_are_refused() {
         state(&three, 2, leave(3, 5, Fit)),
         Err(Refusal::Timeline { timeline: Timeline(3), max: Timeline(2) })
     );
+    // A rule must come from the primary, include it, and need no more standbys than it has.
     assert_eq!(state(&three, 2, quorum(&[1, 2], 1)), Err(Refusal::Rule(2)));
     assert_eq!(state(&three, 1, quorum(&[2, 3], 1)), Err(Refusal::Rule(1)));
     assert_eq!(state(&three, 1, quorum(&[1, 2], 2)), Err(Refusal::Rule(1)));
@@ -136,6 +146,7 @@ fn impossible_commands_are_refused() {
     assert_eq!(crowded, Err(Refusal::TooManyServers));
 }
 
+/// The cluster after these commands, which must all succeed.
 fn after(cluster: Cluster, commands: impl IntoIterator<Item = Command>) -> Cluster {
     commands.into_iter().fold(cluster, |cluster, command| decide(Some(cluster), command).unwrap())
 }
@@ -164,6 +175,7 @@ fn the_successor_wins_a_tie_in_one_epoch() {
 
 #[test]
 fn only_a_registered_server_that_is_no_copy_enlists() {
+    // With `Enlist`, a server that has caught up asks to be a voter. Server 6 is not registered.
     let commands = [register(4, 2_000), register(5, 2_000), Command::MakeCopy(5)];
     let grown = after(after(cluster(3, 1), commands), [4, 5, 6].map(Command::Enlist));
     assert_eq!(grown.wanted_voters, [1, 2, 3, 4].into());
@@ -206,16 +218,17 @@ fn an_undo_can_be_taken_back_only_while_it_runs() {
         step(it, EraChange::Begin { era, kind, server: 1, is_alone: true, present })
     };
     let pass = |it, stage| step(it, EraChange::StageDone(stage, String::new())).unwrap();
+    // The primary stops by leaving, which switches the cluster to the other era.
     let stop = |it: Cluster| state(&it, 1, leave(0, 0, Blank)).unwrap();
     let undo = |it| begin(it, OperationKind::Undo(UndoLoss::Commits)).map(stop);
     let restore = begin(
         cluster(3, 1),
         OperationKind::Restore { target: RecoveryTarget::Lsn(Lsn(1)), from: None },
     );
-    let due =
+    let early =
         [OperationStage::Preparing, OperationStage::Ready, OperationStage::Accepted].into_iter();
     let restored = pass(
-        pass(stop(due.fold(restore.unwrap(), pass)), OperationStage::AwaitingQuorum),
+        pass(stop(early.fold(restore.unwrap(), pass)), OperationStage::AwaitingQuorum),
         OperationStage::Open,
     );
 
@@ -258,6 +271,7 @@ fn elect(cluster: Cluster, leaves: &[(ServerId, u64)]) -> Cluster {
 fn a_tie_goes_to_the_site_of_the_primary() {
     let stretched =
         adopt_voters(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
+    // Server 6 in the west becomes the primary. In the next tie, only server 5 is at its site.
     let west = elect(stretched, &[(2, 5), (3, 5), (6, 6)]);
     assert_eq!(elect(west, &[(2, 7), (3, 7), (5, 7)]).primary, 5);
 }
@@ -273,6 +287,7 @@ fn a_move_there_and_back_keeps_the_copies_and_the_delays() {
     }
     let west = adopt_voters(&elect(asked, &[(2, 5), (4, 5)]));
     assert_eq!((west.primary, &west.rule.voters, &west.sites.moving), (4, &[4, 5].into(), &None));
+    // Server 3 was a copy before the move, so it cannot be the target of the move back.
     assert_eq!(move_to(&west, 3), Err(Refusal::Successor(3)));
     let back = adopt_voters(&elect(adopt_voters(&move_to(&west, 2).unwrap()), &[(5, 6), (2, 6)]));
     assert_eq!((back.primary, back.rule, back.copies), (2, home.rule, home.copies));
@@ -289,8 +304,12 @@ fn the_wanted_voters_are_at_the_site_of_the_primary_however_a_move_ends() {
     // A failover leads back to the east before server 4 has completed the move.
     let failed = elect(switched.clone(), &[(2, 6), (3, 6)]);
     for (cluster, expected) in [
+        // Server 2 has more WAL than the successor 4, so the move fails.
         (elect(asked, &[(4, 5), (2, 6)]), &east),
+        // After a withdrawal, server 4 no longer wins a tie.
         (elect(withdrawn.clone(), &[(4, 5), (2, 5)]), &east),
+        // But it is a voter until the rule changes. If it is appointed for having the most WAL, the
+        // withdrawn or failed move goes on.
         (elect(withdrawn, &[(4, 6), (2, 5)]), &west),
         (elect(failed.clone(), &[(4, 8), (3, 7)]), &west),
         (failed, &east),
@@ -348,6 +367,7 @@ fn take_over(id: u64) -> Command {
 fn no_primary_after_a_take_over_lacks_wal_of_the_furthest_copy() {
     let begun = after(move_to(&two_sites(), 4).unwrap(), [take_over(9)]);
     assert_eq!((&begun.copies, &begun.sites.moving), (&[1, 2, 3].into(), &None));
+    // Two of the three voters have left, but nobody is appointed without server 5.
     let waiting = elect(begun, &[(4, 5), (6, 5)]);
     // Neither a repeated take-over nor an earlier rival changes anything.
     assert_eq!(after(waiting.clone(), [take_over(9), take_over(8)]), waiting);
@@ -376,8 +396,9 @@ fn an_older_fork_needs_two_servers_that_agree() {
         (QuorumRule::majority([0, 1, 2].into()), [0, 1, 2].map(|id| (id, member.clone())));
     let cluster = Cluster { rule, members: members.into(), ..decide(None, found).unwrap() };
     let at = |lsn| Position { timeline: Timeline(1), lsn: Lsn(lsn) };
-    // A claim is a server and the LSN at which it says that the timeline has forked. Server 0 is
-    // the primary of timeline 9, so its word suffices for that one. An agreed fork is final.
+    // Each case has a timeline, the claims about it, and the LSN of its fork that the machine then
+    // knows. A claim is a server and the LSN at which it says that the timeline has forked. Server
+    // 0 is the primary of timeline 9, so its word suffices for that one. An agreed fork is final.
     for (timeline, claims, known) in [
         (9, &[(0, 5)][..], Some(5)),
         (9, &[(1, 5)], None),

@@ -8,6 +8,10 @@
 //! server is to choose it as the primary. An *era* is one database of the cluster; a restore or a
 //! major upgrade begins the next. In a *take-over*, the survivors of a disaster form a new Raft
 //! cluster. `Servers` is the request for the status of all servers.
+//!
+//! A *voter* is a server that counts for commits, which is not the same as a node's vote in Raft.
+//! In the comments of a server's fields, "it" is that server. The releases 486c60c and 3509273 are
+//! named by their commits, because both have the number 1.0.0.
 
 use pgraft_failover::{Epoch, Era, Lsn, Timeline};
 use serde::{Deserialize, Serialize};
@@ -39,10 +43,10 @@ pub struct Overview {
     /// The servers by their version of pgraft, if those that answer differ. Only `Servers` reports
     /// it.
     pub mixed_versions: Option<String>,
-    /// The losses of servers, zones and sites that the cluster would survive now. Only `Servers`
-    /// reports these four.
+    /// The losses that the cluster would survive now: "any server", a zone or a site. Only
+    /// `Servers` reports this field and the next three.
     pub survives: Vec<String>,
-    /// The other losses.
+    /// The losses that it would not survive.
     pub does_not_survive: Vec<String>,
     /// The nodes with a vote that have named neither a site nor a zone.
     pub unplaced: Vec<String>,
@@ -70,7 +74,8 @@ pub struct ServerStatus {
     pub open: bool,
     /// Whether its gate has accepted the connection, but has given no status.
     pub listens: bool,
-    /// Why it is not fit or not open, or the progress of a copy. May be empty.
+    /// Why it cannot be appointed or serves no clients, or the progress of a base backup. May be
+    /// empty.
     pub note: String,
     /// `None` unless it is a delayed standby. Such a server is `fit` while it can store WAL.
     pub delay: Option<crate::delay::DelayStatus>,
@@ -106,7 +111,8 @@ pub struct ServerStatus {
 }
 
 impl ServerStatus {
-    /// Whether it serves clients, and is complete. It can still be [behind](Self::is_behind).
+    /// Whether it serves clients and could be appointed, if only as the last resort. It can still
+    /// be [behind](Self::is_behind).
     pub fn works(&self) -> bool {
         self.open && (self.health.fit || self.health.drifted)
     }
@@ -114,7 +120,8 @@ impl ServerStatus {
     /// Whether it has yet to catch up with the present primary, which is one of `servers`. Until
     /// then it confirms no commit, although it can serve clients.
     pub fn is_behind(&self, servers: &[ServerStatus]) -> bool {
-        // It may not have heard of that primary yet.
+        // A standby that has not heard of a new primary does not report `catches_up`. Its lower
+        // timeline shows that it is behind.
         let is_ahead =
             |it: &ServerStatus| it.role == Role::Primary && it.wal.timeline > self.wal.timeline;
         self.wal.catches_up || (self.delay.is_none() && servers.iter().any(is_ahead))
@@ -189,13 +196,16 @@ pub struct HealthStatus {
     pub drifted: bool,
     /// What it lacks to serve all databases as the primary.
     pub defects: Vec<Defect>,
-    /// Whether its data directory needs nothing from a primary.
+    /// Whether it has every commit that it has confirmed, with undamaged WAL, in the cluster's
+    /// present era. `fit` also requires that the server is healthy.
     pub complete: bool,
-    /// Whether its PostgreSQL runs, and could be promoted with the WAL that it has.
+    /// Whether its PostgreSQL runs, and could be promoted with the WAL that it has. Unlike a
+    /// `complete` server, it may lack commits.
     pub consistent: bool,
     /// Whether it is a primary that is closed only because too few standbys answer.
     pub lacks_standbys: bool,
-    /// Whether a step has failed, and has not succeeded since.
+    /// Whether a step of its work, such as a start of PostgreSQL or a periodic check, has failed,
+    /// and has not succeeded since.
     pub failing: bool,
     /// How many of its steps have failed since `pgraft run` started.
     pub failures: u64,
@@ -254,7 +264,8 @@ pub struct EraStatus {
     /// The era of its data directory. `None` up to release 1.1.0.
     #[serde(rename = "era")]
     pub current: Option<Era>,
-    /// The eras of which it has a record. `None` up to release 3509273.
+    /// The eras for which it has a folder besides its data directory, usable or not. `None` up to
+    /// release 3509273.
     #[serde(rename = "shelves")]
     pub recorded: Option<Vec<Era>>,
     /// The other eras of which it has a usable database.
@@ -377,7 +388,8 @@ pub enum Role {
     Primary,
     /// It follows the primary.
     Standby,
-    /// It has no primary: it starts, has left, or waits for the cluster to be founded.
+    /// It has no primary: it starts, has given up a lost one, or waits for the cluster to be
+    /// founded.
     Waiting,
     /// It has been appointed.
     Promoting,

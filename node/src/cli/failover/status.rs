@@ -41,8 +41,9 @@ pub(super) fn text(overview: &Overview) -> String {
     let mut list = |title: &str, items: &[String]| {
         lines.extend((!items.is_empty()).then(|| format!("{title:17}{}", items.join(", "))));
     };
-    // The two lists name the servers, zones and sites whose loss the cluster would survive, or
-    // would not. If it survives the loss of each zone, one entry stands for all zones.
+    // The two lists name the losses that the cluster would survive, or would not. An entry is "any
+    // server", a zone or a site. If it survives the loss of each zone, one entry stands for all
+    // zones.
     let mut survives = overview.survives.clone();
     let is_zone = |loss: &String| loss.starts_with("zone ");
     if !overview.does_not_survive.iter().any(is_zone) {

@@ -12,6 +12,15 @@
 //! * between two messages of the extended protocol, when it frees the memory of the first one.
 //!
 //! The later statements of a simple query get their proofs after each CommandComplete.
+//!
+//! For example, a client sends Parse, Bind, Execute and Sync together. `flush` has sent the last
+//! ReadyForQuery, and calls `before_message`, which waits for the Parse and then for a proof.
+//! `on_message_end` calls it again before each further message. Bind and Execute had arrived before
+//! the wait, so they share that proof. `on_sent` ends it at CommandComplete.
+//!
+//! A failed wait raises no error here. The session stores it as a *refusal*, which the module
+//! `check` raises when the statement uses a snapshot. `check` also waits for any proof that this
+//! module has missed.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::sync::atomic::Ordering::Relaxed;
@@ -38,7 +47,7 @@ use crate::failover::port;
 const PREVIEW_BYTES: usize = 8192;
 
 /// Whether the next flush sends ReadyForQuery.
-static IS_READY: AtomicBool = AtomicBool::new(false);
+static IS_READY_QUEUED: AtomicBool = AtomicBool::new(false);
 /// Whether PostgreSQL will call [`on_message_end`].
 static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
 /// Where the present statement ends in the text of a simple query, or 0 if nothing follows.
@@ -90,7 +99,7 @@ pub(crate) fn on_sent(kind: u8) {
         // A `REPEATABLE READ` snapshot outlives the proof, so it records now whether it is fresh.
         check::mark_transaction_snapshot(fence);
         state::update_session(Session::on_end);
-        IS_READY.store(kind == READY_FOR_QUERY, Relaxed);
+        IS_READY_QUEUED.store(kind == READY_FOR_QUERY, Relaxed);
         let end = STATEMENT_END.swap(0, Relaxed);
         if kind == COMMAND_COMPLETE && end > 0 && state::session().is_simple_query() {
             before_statement(fence, end);
@@ -107,8 +116,9 @@ pub(crate) fn on_error() {
     state::update_session(|session| *session = Session::UNKNOWN);
 }
 
-/// Holds an error back if an old catalog may have caused it, and returns whether it has done so.
-/// The session waits for a proof later, when the rollback has released its locks.
+/// Holds an error back if an old catalog may have caused it, and returns whether it has done so. An
+/// example is "relation does not exist" in a function, for a table that was created after the
+/// request's proof. `on_message_end` sends it when the rollback has released the session's locks.
 pub(crate) fn hold_error(body: &[u8]) -> bool {
     let lacks_lease = state::fence().is_some_and(|fence| !state::is_leased(fence));
     let waits =
@@ -145,11 +155,12 @@ fn send_held_error(error: &HeldError) {
 pub(crate) fn flush(send: impl FnOnce() -> c_int) -> c_int {
     // `reads_next_message` holds in the extended protocol before Sync, where PostgreSQL reads the
     // next message without sending ReadyForQuery.
-    if !IS_READY.load(Relaxed) && !state::session().reads_next_message() {
+    if !IS_READY_QUEUED.load(Relaxed) && !state::session().reads_next_message() {
         return send();
     }
-    let is_ready = IS_READY.swap(false, Relaxed);
-    // A flush uses the socket, but reads no new input, so this flag is restored afterwards.
+    let is_ready = IS_READY_QUEUED.swap(false, Relaxed);
+    // `before_message` takes an untouched socket as the sign that PostgreSQL has read no new input.
+    // Sending clears that flag, too, although it reads nothing. So the flag is restored below.
     let was_untouched = port::is_untouched();
     let result = send();
     if is_ready {
@@ -261,7 +272,8 @@ fn next_message(fence: &Fence) -> Option<u8> {
     port::next_kind()
 }
 
-/// Shows the unread input to the session, which finds the requests that need no proof.
+/// Shows the unread input to the session, which finds the requests that need no proof, such as
+/// `COMMIT`.
 #[pg_guard]
 extern "C-unwind" fn preview_input() {
     let mut bytes = [0; PREVIEW_BYTES];
@@ -274,7 +286,8 @@ fn before_statement(fence: &Fence, start: usize) {
     // SAFETY: the text of a simple query exists until its end.
     let rest = || unsafe { bytes_of(pg_sys::debug_query_string) }?.get(start..);
     let reads = |text| preview::reads(text, Backend.is_repeatable());
-    // With a lease, the proof is free, so the text is not scanned. An unknown text may read.
+    // With a lease (`is_fresh_now`), the proof needs no wait, so the text is not scanned. Otherwise
+    // the wait is skipped only if the text is known, and the statement reads no data.
     if state::is_fresh_now(fence) || rest().is_none_or(reads) {
         interrupts::with_cancels_held(|| prove(fence, FinishedPortal::Keep));
     } else {
@@ -306,8 +319,9 @@ extern "C-unwind" fn wait_for_proof(fence: &Fence, portal: FinishedPortal) {
     let is_shorter = !statement_timeout.is_zero() && statement_timeout < settings::timeout();
     let limit = if is_shorter { statement_timeout } else { settings::timeout() };
     let result = match wait::for_proof(fence, limit, interrupts::process_while_waiting) {
-        // `Behind` ends the session, and `Timeout` only the statement. Even a client with a short
-        // timeout must leave a standby that does not keep up, and so lags by seconds.
+        // The wait has run out of time. If `statement_timeout` was the limit, only the statement
+        // fails (`Timeout`). But if the standby lags by seconds (it does not keep up), the result
+        // stays `Behind`, which ends the session, so that the client goes to another server.
         Err(ReadRefusal::Behind) if is_shorter && fence.keeps_up() => Err(ReadRefusal::Timeout),
         result => result,
     };
@@ -315,6 +329,7 @@ extern "C-unwind" fn wait_for_proof(fence: &Fence, portal: FinishedPortal) {
 }
 
 /// The unnamed portal keeps the snapshot of the previous query until the next one replaces it.
+/// That snapshot could block the replay, so this drops the portal if it has run to its end.
 fn drop_finished_portal() {
     // SAFETY: no portal is active between two messages.
     unsafe {

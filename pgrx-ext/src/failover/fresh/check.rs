@@ -7,6 +7,19 @@
 //! brings the snapshot up to date, or raises an error. The result is stored in the snapshot as its
 //! [`Mark`]. The *fence* is the memory that the server shares with `pgraft run`. `state::fence`
 //! returns none if this session needs no checks.
+//!
+//! A request's proof covers the snapshots that are taken until its statement begins to run.
+//! `Session::judge` gives one of four verdicts on a snapshot:
+//!
+//! * `Fresh`: it is marked as fresh, or a proof or a lease covers it.
+//! * `Renew`: a running statement has taken it, for example in a `VOLATILE` function. The session
+//!   waits for a new proof, and updates the snapshot in place.
+//! * `RenewAndCheckCatalog`: the same, but the request had no proof at all. It was perhaps parsed
+//!   with an old catalog, and so fails if the catalog turns out to have changed.
+//! * `Refuse`: an earlier wait has failed, or the snapshot was already used as an old one.
+//!
+//! `Snapshot::of_transaction` is the one snapshot of a `REPEATABLE READ` transaction, and is absent
+//! in `READ COMMITTED`.
 
 use std::ffi::{CStr, c_int};
 use std::sync::atomic::Ordering::Relaxed;
@@ -41,8 +54,8 @@ pub(crate) unsafe fn before_query(query: *mut QueryDesc, flags: c_int) {
         let of_transaction = Snapshot::of_transaction();
         let of_query = Snapshot::at((*query).snapshot);
         let snapshots = [of_transaction, of_query];
-        // This verdict only predicts whether `check` will wait. `Renew` is for a query inside of a
-        // running statement, such as a function's, whose new snapshot the proof does not cover.
+        // This verdict only predicts whether `check` will wait. It asks whether there is a lease
+        // now. `check` asks `is_leased`: whether the lease began before the snapshot was taken.
         let verdict = state::session().judge(of_query.mark(), || state::is_fresh_now(fence));
         let check = || check_snapshots(fence, snapshots, &CatalogUse::Used);
         plan::keep_current(query, flags, verdict == Verdict::Renew, check);
@@ -52,7 +65,8 @@ pub(crate) unsafe fn before_query(query: *mut QueryDesc, flags: c_int) {
 /// Turns the checks on in a parallel worker, whose functions can take new snapshots. The leader has
 /// checked the snapshots that the worker inherits, but their marks are not passed on.
 fn enable_in_parallel_worker() {
-    // The worker inherits `FENCES_WORKERS` from its leader. It is off if the leader is exempt.
+    // A process is *fenced* if the checks apply to it. The worker inherits `FENCES_WORKERS` from
+    // its leader, where it is on for all clients except a superuser on the Unix socket.
     if let Some(fence) = shared_fence()
         && fence.demands_fresh_reads()
         && state::RecoveryInProgress()
@@ -62,7 +76,7 @@ fn enable_in_parallel_worker() {
         Snapshot::of_transaction().set_mark(Mark::Fresh);
         Snapshot::active().set_mark(Mark::Fresh);
         state::refresh_catalog(fence);
-        use_proof();
+        use_up_proof();
     }
 }
 
@@ -79,11 +93,14 @@ pub(crate) unsafe fn before_utility(statement: *mut pg_sys::Node) {
                 let set = &*statement.cast::<pg_sys::VariableSetStmt>();
                 let is =
                     |name: &[u8]| CStr::from_ptr(set.name).to_bytes().eq_ignore_ascii_case(name);
-                // The role outlasts the transaction, so the mark of a snapshot is not enough.
+                // A change of the role outlasts the transaction, so it needs the newest catalog
+                // even if the transaction's snapshot is marked as fresh. Hence no snapshot is
+                // passed.
                 if !set.args.is_null() && (is(b"role") || is(b"session_authorization")) {
                     check_snapshots(fence, [Snapshot::NONE; 2], &CatalogUse::Unused);
                 }
             }
+            // These take no new snapshot. That of a cursor was checked when it was opened.
             NodeTag::T_VariableShowStmt | NodeTag::T_DiscardStmt | NodeTag::T_DeallocateStmt => {}
             NodeTag::T_FetchStmt | NodeTag::T_ClosePortalStmt | NodeTag::T_TransactionStmt => {}
             NodeTag::T_DoStmt | NodeTag::T_CallStmt => before_call(),
@@ -102,11 +119,12 @@ pub(crate) unsafe fn before_utility(statement: *mut pg_sys::Node) {
 pub(crate) fn before_call() {
     let Some(fence) = state::fence() else { return };
     check_snapshots(fence, [Snapshot::of_transaction(), Snapshot::active()], &CatalogUse::Used);
-    use_proof();
+    use_up_proof();
 }
 
-/// A running function is about to take a snapshot that no query will use. A `STABLE` one uses the
-/// snapshot that its caller has `taken`.
+/// Gets a proof for a statement or an expression in a running function, which the executor's hooks
+/// do not see. `taken` is the snapshot that it has already, if any. In a `STABLE` function, that is
+/// the snapshot of the caller.
 pub(super) fn before_expression(taken: Snapshot) {
     let Some(fence) = state::fence() else { return };
     let snapshot = Snapshot::of_transaction();
@@ -119,19 +137,19 @@ pub(super) fn before_expression(taken: Snapshot) {
     }
 }
 
-/// The executor runs a query. Without an active portal, the client's statement is still being
-/// planned.
+/// Called when the executor runs a query. This uses up the proof, unless no portal is active: then
+/// the planner is evaluating a function, and the client's statement still needs the proof.
 pub(crate) fn on_executor_run() {
     // SAFETY: the pointer is null or valid.
     if let Some(portal) = unsafe { pg_sys::ActivePortal.as_ref() }
         && portal.status == pg_sys::PortalStatus::PORTAL_ACTIVE
     {
-        use_proof();
+        use_up_proof();
     }
 }
 
 /// Notes that the statement runs, so that its proof covers no later snapshot.
-fn use_proof() {
+fn use_up_proof() {
     if let Err(why) = state::update_session(Session::on_run) {
         refusal::raise(&why);
     }
@@ -166,12 +184,15 @@ pub(super) fn needs_newest_catalog() -> bool {
     !is_proven && !settings::allows_old_reads() && !unsafe { pg_sys::am_walsender }
 }
 
-/// Before a proof ends: marks the snapshot that a transaction has taken without running a query.
+/// Called before a proof ends. A `REPEATABLE READ` transaction can have taken its snapshot without
+/// running a query, so that no check has marked it. This marks it while it is still known whether a
+/// proof covers it.
 pub(super) fn mark_transaction_snapshot(fence: &Fence) {
     let snapshot = Snapshot::of_transaction();
     if snapshot.exists() && snapshot.mark().is_none() {
         let verdict = state::session().judge(None, || state::is_leased(fence));
-        // The snapshot of a new replication slot must match its stream.
+        // A WAL sender's snapshot always counts as fresh. That of a new replication slot must match
+        // the start of the slot's stream, and so must not be renewed.
         // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
         let is_fresh = verdict == Verdict::Fresh || unsafe { pg_sys::am_walsender };
         snapshot.set_mark(if is_fresh { Mark::Fresh } else { Mark::Old });

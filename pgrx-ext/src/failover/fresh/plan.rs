@@ -8,6 +8,10 @@
 //! So the planner's hook attaches an [`Origin`] to such a plan: a copy of the query, and the
 //! session's *plan generation*, which grows when a wait changes the catalog. [`keep_current`]
 //! compares the generation before the executor starts.
+//!
+//! A new plan starts from the parsed query, in which the names are already resolved to OIDs. That
+//! is wrong if, for example, the replay has given a table's name to another table. So `hash_names`
+//! is compared before and after the wait, and a difference fails the statement.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -26,10 +30,12 @@ type Plan = *mut PlannedStmt;
 /// The planner hook of a library that was loaded earlier.
 static NEXT: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
 
-/// All that is needed to make a plan again. The fields are the three cells of a `List`, which is
-/// the last of the plan's `invalItems`, and so is copied and freed with the plan. PostgreSQL reads
-/// that list as a `PlanInvalItem`, and takes its length for the id of a cache that plans do not
-/// use.
+/// All that is needed to make a plan again.
+///
+/// A plan has no field for the data of an extension. So these fields are the three cells of a
+/// `List`, which is appended to the plan's `invalItems`, and so is copied and freed with the plan.
+/// PostgreSQL takes each entry there for a `PlanInvalItem`, and reads the list's length, 3, as its
+/// `cacheId`. Plans do not depend on the cache with that id, so the entry never matches.
 #[repr(C)]
 struct Origin {
     query: *mut Query,
@@ -71,8 +77,10 @@ unsafe extern "C-unwind" fn on_plan(
         // A query with another text than the client's comes from a function.
         let is_nested = text != pg_sys::debug_query_string;
         let lacks_lease = state::fence().is_some_and(|fence| !state::is_leased(fence));
-        // A function's plan can still be in use after the lease has ended.
-        // The generation is 0 until the session needs fresh reads.
+        // Only a plan that may have to wait needs an origin. Without a lease, each may. With a
+        // lease, a function's plan may, because it can still be in use after the lease has ended.
+        // That applies only on a standby, and once the session needs fresh reads (the generation is
+        // above 0).
         let may_wait_later = lacks_lease
             || (is_nested && state::plan_generation() > 0 && state::RecoveryInProgress());
         if !may_wait_later {
@@ -103,7 +111,8 @@ unsafe extern "C-unwind" fn new_origin(query: *mut Query, facts: *const Facts) -
     }
 }
 
-/// Gives `query` the last successor of its plan, and returns the origin of that plan.
+/// A cached plan may have been replaced before, even several times. This follows the chain of
+/// successors, puts the last plan into `query`, and returns its origin, if it has one.
 unsafe fn use_latest_plan<'a>(query: *mut QueryDesc) -> Option<(&'a mut Origin, &'a mut Facts)> {
     // SAFETY: a list is never empty, each node begins with its tag, and only we add a list.
     unsafe {
@@ -123,9 +132,9 @@ unsafe fn use_latest_plan<'a>(query: *mut QueryDesc) -> Option<(&'a mut Origin, 
     }
 }
 
-/// Runs `check`, and then brings the plan up to date. `waits` says whether `check` is expected to
-/// wait. If a new plan is needed, the statement fails if the old one has no origin, or if its names
-/// now mean other objects.
+/// Runs `check`, which waits for the replay if the query's snapshot needs that, and then brings the
+/// plan up to date. `waits` says whether `check` is expected to wait. If a new plan is needed, the
+/// statement fails if the old one has no origin, or if its names now mean other objects.
 ///
 /// # Safety
 /// `query` must be about to start with these `flags`.

@@ -7,8 +7,11 @@
 //! before its first use in a transaction. So once a transaction has used a function that reads
 //! large objects, each of its statements in PL/pgSQL gets a proof.
 //!
-//! An exception handler can hide an error from an old catalog. So a query in a subtransaction also
-//! gets a proof before it is parsed.
+//! A query is parsed before the executor's hooks wait. If the standby has not yet replayed a
+//! `CREATE TABLE`, a query of that table fails in the parser. On its way to the client, such an
+//! error is checked by the module `arrival`. But `EXCEPTION WHEN undefined_table` would catch it
+//! first, and act on the old catalog. A block with a handler runs in a subtransaction, so there a
+//! query gets a proof before it is parsed. `is_query` lists the subqueries that this misses.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64};
@@ -28,25 +31,30 @@ static READING_TRANSACTION: AtomicI64 = AtomicI64::new(0);
 /// An expression that calls `function` is being prepared.
 pub(crate) fn note_function(function: Oid) {
     install_if_needed();
-    // `state::fence` is `None` if the session needs no proofs.
+    // `state::fence` is `Some` if the session may need proofs. On a standby, that is so even while
+    // the setting `fresh_reads` is off.
     if LARGE_OBJECT_READERS.contains(&u32::from(function)) && state::fence().is_some() {
         READING_TRANSACTION.store(state::GetCurrentTransactionStartTimestamp(), Relaxed);
+        // `install_if_needed` does nothing while `fresh_reads` has never been on. But it can be
+        // turned on during this transaction, and PostgreSQL will not report this function again.
         install_plugin();
         // The present statement has already begun, so the plugin comes too late for it.
         check::before_expression(Snapshot::active());
     }
 }
 
-/// Installs the plugin once the session needs fresh reads.
+/// Installs the plugin once the session has seen the setting `fresh_reads` turned on.
 pub(super) fn install_if_needed() {
     static IS_DONE: AtomicBool = AtomicBool::new(false);
-    // The generation of the plans is 0 until then.
+    // This counts how often fresh reads have dropped the session's cached plans. They first do so
+    // when the session sees the setting on.
     if state::plan_generation() > 0 && !IS_DONE.swap(true, Relaxed) {
         install_plugin();
     }
 }
 
-/// PL/pgSQL has room for one plugin. A debugger or a profiler keeps its place.
+/// Installs the plugin, unless there is one already: PL/pgSQL has room for only one. So with a
+/// debugger or a profiler, `on_statement` never runs, as docs/FRESH_READS.md warns.
 #[pg_guard]
 extern "C-unwind" fn install_plugin() {
     // SAFETY: the variable and the plugin last as long as the process. PL/pgSQL skips null hooks.
@@ -77,7 +85,11 @@ unsafe extern "C-unwind" fn on_statement(
     }
 }
 
-/// An expression counts as a query until PL/pgSQL has found it to be simple.
+/// Whether a statement may parse a query. An assignment, `IF` or `RETURN` counts as one until
+/// PL/pgSQL has found its expression to be simple, which means that it reads no table.
+///
+/// A subquery in `DECLARE`, `ELSIF`, `EXIT`, `CONTINUE`, `RETURN NEXT` or `RAISE` is missed.
+/// docs/FRESH_READS.md lists these as exceptions.
 unsafe fn is_query(statement: *mut PLpgSQL_stmt) -> bool {
     use pg_sys::PLpgSQL_stmt_type::*;
     // SAFETY: `cmd_type` says which type a statement has.
@@ -86,7 +98,9 @@ unsafe fn is_query(statement: *mut PLpgSQL_stmt) -> bool {
             PLPGSQL_STMT_ASSIGN => (*statement.cast::<pg_sys::PLpgSQL_stmt_assign>()).expr,
             PLPGSQL_STMT_IF => (*statement.cast::<pg_sys::PLpgSQL_stmt_if>()).cond,
             PLPGSQL_STMT_RETURN => (*statement.cast::<pg_sys::PLpgSQL_stmt_return>()).expr,
+            // These run no query themselves. The statements in a body get their own calls.
             PLPGSQL_STMT_BLOCK | PLPGSQL_STMT_LOOP | PLPGSQL_STMT_GETDIAG => return false,
+            // The expressions of these are not examined; see above.
             PLPGSQL_STMT_EXIT | PLPGSQL_STMT_RETURN_NEXT | PLPGSQL_STMT_RAISE => return false,
             _ => return true,
         };
