@@ -35,7 +35,8 @@ pub(super) fn switchovers(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })
 }
 
-/// The leadership of the nodes follows each new primary, and stays where an operator has put it.
+/// Raft's leadership must move to each new primary. If an operator transfers it to a standby, the
+/// present primary must not take it back.
 pub(super) fn leadership(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_three(cluster)?;
     let leads = |node| {
@@ -57,7 +58,8 @@ pub(super) fn leadership(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// succeed.
 pub(super) fn slow_successor(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut primary = cluster.bootstrap()?;
-    // Both standbys, because the command waits anyway for the one whose node is the leader.
+    // Each standby is the successor once. If the frozen one is Raft's leader, the command waits for
+    // it anyway, and that round proves nothing.
     for wished in cluster.other_servers(primary) {
         let mut command = cluster.pgraft_command(primary, &format!("failover switch n{wished}"));
         cluster.freeze(wished);
@@ -106,9 +108,10 @@ pub(super) fn minor_upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// The servers of an earlier release get first the new extension and then the new program, one by
-/// one. Each is the primary after both steps, and is then killed. The mixed versions must work
-/// together, and the status must show them.
+/// Upgrades a cluster from an earlier release of pgraft, one server at a time. A server is
+/// restarted first with the new extension, and then also with the new program. After each restart
+/// it is made the primary, and at the end it is killed. The mixed versions must work together, and
+/// the status must show them.
 pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let Some(release) = &cluster.testbed.options.release else {
         cluster.is_skipped = true;
@@ -122,6 +125,7 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.testbed.installation.folder(&old.join("lib"));
     for name in ["pgraft", "pgraft-compile", "libpgraft.so"] {
         let file = release.join(name);
+        // `libpgraft.so` becomes `lib/pgraft.so`. The two programs keep their names.
         fs::copy(&file, old.join(name.replace("lib", "lib/"))).map_err(at(&file))?;
     }
     let library = format!("dynamic_library_path={}/lib:$libdir", old.display()).leak();
@@ -159,8 +163,9 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
                     _ => node == a && line.is_empty() && status.contains("primary"),
                 }
             })?;
-            // A restore and a major upgrade are refused while a server is too old for them.
-            // Otherwise they fail later: the archive is empty, and `bindir` has no later version.
+            // While `a` runs a release without restores and major upgrades, both commands must be
+            // refused for that reason. Otherwise they must pass that check, and fail at a later
+            // one: the archive "is empty", and the PostgreSQL in `bindir` is not "a later one".
             let older = format!("n{a} runs an older pgraft");
             let bindir = format!("upgrade --bindir {}", cluster.members[&a].bindir.display());
             for (words, later_refusal) in
@@ -181,8 +186,9 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })
 }
 
-/// Replaces the authority: all trust both, all get new certificates, all trust only the new one.
-/// `before_last_step` runs while the old authority is still trusted.
+/// Replaces the certificate authority in three steps, each followed by a reload: the servers trust
+/// both authorities, they get new certificates, and they trust only the new authority. The primary
+/// must keep accepting clients. `before_last_step` runs before the third step.
 pub(super) fn replace_authority(
     cluster: &mut Cluster<'_>,
     before_last_step: impl FnOnce(&Cluster<'_>) -> Result<(), String>,

@@ -1,6 +1,10 @@
 //! Scenarios with a PgBouncer, a *pool*, on each server. `pgraft run` calls the shipped script
 //! `pgraft-pgbouncer` as its `--switchover-command`. The script pauses the pool for a switchover,
 //! points it at the new primary, and closes it while its server knows no primary.
+//!
+//! A *paused* pool makes its clients wait. A *closed* pool leaves logins unanswered, so that a
+//! client with a list of hosts tries the next one. The script reads its step, `pause` or `resume`,
+//! from `PGRAFT_STEP`. The servers are n1 to n3, and n1 is the first primary.
 
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -17,8 +21,11 @@ use crate::testbed::at;
 /// quoted words that look like one.
 const NAMED: &str = "\nnamed = dbname=postgres application_name='it''s host=x port=1'\n";
 
-/// Starts the cluster, and a PgBouncer on each server. The shell commands in the file `trouble` run
-/// after each call of the script. Returns `None` if the scenario is skipped.
+/// Starts the cluster, and a PgBouncer with the manual's configuration on each server. Returns
+/// `None` if the scenario is skipped.
+///
+/// After each successful call of the script, the shell commands in the file `trouble` run. That
+/// file is empty at first. A scenario fills it to make the `--switchover-command` fail or hang.
 pub(super) fn bootstrap_with_pools(
     cluster: &mut Cluster<'_>,
 ) -> Result<Option<Vec<Process>>, String> {
@@ -49,6 +56,7 @@ pub(super) fn bootstrap_with_pools(
             .replace("scram-sha-256", "trust\nauth_user = postgres");
         let main = tools::write(cluster, &format!("n{node}/pgbouncer.ini"), &text)?;
         pools.push(tools::start(cluster, node, &program, &[&main])?);
+        // The script's arguments are the file to rewrite, and the address of the pool's console.
         let flag =
             format!("--switchover-command={script} --close {file} host={home} && . {trouble}");
         cluster.member(node).flags.push(flag);
@@ -139,7 +147,7 @@ pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let Some(_pools) = bootstrap_with_pools(cluster)? else { return Ok(()) };
     let all = [1, 2, 3];
     wait_for_pool_target(cluster, &all, 1)?;
-    // One transaction ends in time, and one never does.
+    // The switchover must let `short` commit, but must not wait forever for `endless`.
     let mut short = cluster.login.connect_to(1)?;
     let mut endless = connect_to_pool(cluster, 2)?;
     short.ask("BEGIN; CREATE TABLE finished ()")?;
@@ -149,7 +157,8 @@ pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
     short.receive(PATIENCE).map_err(|why| format!("a running transaction was ended: {why}"))?;
     cluster.sql(2, "TABLE finished")?;
     wait_for_pool_target(cluster, &all, 2)?;
-    // The script fails, and then hangs. The switchover must go on, and report that.
+    // The `--switchover-command` first fails, and then hangs after it has paused the pool. Both
+    // switchovers must succeed, and `failover switch` must mention the problem.
     let hang = "[ $PGRAFT_STEP = resume ] || { echo pool is paused; sleep 999; }";
     for trouble in ["false", hang] {
         cluster.heal_and_start_all()?;
@@ -162,7 +171,9 @@ pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let primary = cluster.heal_and_start_all()?;
         wait_for_pool_target(cluster, &all, primary)?;
     }
-    // While all pools are paused, the successor dies, and then the primary.
+    // A server dies while all pools are paused. In the first round it is the successor, and the
+    // pools must return to the old primary. In the second it is the primary, and they must follow
+    // the failover.
     for kills_primary in [false, true] {
         // `hang` is still in the file `trouble`. It holds each pool paused, and logs these words.
         let pauses = |it: &Cluster<'_>| it.logs().matches("pool is paused").count();
@@ -294,8 +305,8 @@ pub(super) fn clients(cluster: &mut Cluster<'_>) -> Result<(), String> {
     wait_for_pool_target(cluster, &all, next)?;
     cluster.shell(1, "sed -i '/^x/d' pg_hba.conf")?;
 
-    // The script must refuse a file that PgBouncer does not include. `PG_VERSION` is just such a
-    // file.
+    // The script must refuse a file that PgBouncer's configuration does not include. `PG_VERSION`
+    // serves as an example, because `shell` runs in the data directory.
     let home = cluster.members[&2].home.display().to_string();
     let call = format!("PGRAFT_STEP=pause {home}/../pgraft-pgbouncer PG_VERSION host={home}");
     require_any_of(&require_refusal(cluster.shell(2, &call))?, &["PgBouncer does not read"])

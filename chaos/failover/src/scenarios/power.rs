@@ -1,8 +1,9 @@
 //! Power cuts at random moments of each kind of work that writes files.
 //!
-//! A cut loses all writes that were not synced. The cluster must recover by itself. Clients write
-//! meanwhile, and checkers look for lost commits after each scenario. The *founder* is the first
-//! primary of a new cluster.
+//! In these scenarios, `Cluster::kill` is a power cut: the server's disks lose all writes that were
+//! not synced. The cluster must recover by itself. Clients write meanwhile, and checkers look for
+//! lost commits after each scenario. The *founder*, n1, is the first primary of a new cluster. A
+//! *resync* is a rewind or a base backup (a *copy*).
 
 use std::path::Path;
 use std::process::Command;
@@ -22,7 +23,7 @@ use crate::testbed::at;
 
 const ALL: [u64; 3] = [1, 2, 3];
 
-/// Cuts the power of these servers within a number of milliseconds.
+/// Cuts the power of these servers after a random delay of less than `within_ms`.
 fn cut_power_within_ms(cluster: &mut Cluster<'_>, nodes: &[u64], within_ms: u64) {
     thread::sleep(Duration::from_micros(cluster.rng.random_range(0..within_ms * 1_000)));
     cluster.kill(nodes);
@@ -80,10 +81,10 @@ pub(super) fn during_bootstrap(cluster: &mut Cluster<'_>) -> Result<(), String> 
         cut_power_within_ms(cluster, &ALL, 300);
     }
     cluster.bootstrap_without_template()?;
-    // A cut rarely hits the moment at which the new files are moved into place.
+    // A complete base backup lies in `pgraft.ready`, from where its files are moved into the data
+    // directory. A random cut rarely hits that short step.
     cluster.kill(&[3]);
-    // So this imitates it: a complete base backup waits in `pgraft.ready`, and one file has not
-    // been moved out yet.
+    // This imitates such a cut, with one file left to move. The next start must finish the step.
     cluster.shell(3, "mkdir pgraft.ready; mv postgresql.conf pgraft.ready")?;
     cluster.heal_and_start_all().map(drop)
 }
@@ -119,6 +120,8 @@ pub(super) fn during_resync(cluster: &mut Cluster<'_>) -> Result<(), String> {
             })?;
         }
         cluster.wait_until("PostgreSQL starts", is_done)?;
+        // The last cut comes just after the resync, whose files must be on disk by now. In every
+        // other round, it also hits the new primary.
         let victims: &[u64] = if round % 2 == 1 { &[target, source] } else { &[target] };
         cut_power_within_ms(cluster, victims, 50);
         let file = cluster.members[&target].pgdata.join("conf.d/own.conf");
@@ -130,9 +133,10 @@ pub(super) fn during_resync(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// All servers lose power ever later during `failover release`, which makes the primary an ordinary
-/// server. The release must be finished or forgotten. The checkers read a new cluster, which is
-/// bootstrapped from the released server.
+/// All servers lose power during `failover release`, which makes the primary an ordinary server.
+/// After each cut, n1 must either be released or serve in the cluster again. At the end, the
+/// scenario prepares a new cluster with the database of n1, in which the checkers look for the
+/// commits.
 pub(super) fn during_release(cluster: &mut Cluster<'_>) -> Result<(), String> {
     if !cluster.can_cut_power_or_skip() {
         return Ok(());
@@ -167,8 +171,9 @@ pub(super) fn during_release(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// The planted bug: a line is added to `postgresql.conf` before the start, without a sync. The
-/// checker of the files must notice that a power cut changes it.
+/// Tests the harness with a planted bug: a line is added to `postgresql.conf` before the start,
+/// without a sync. The checker that compares files before and after each power cut must notice the
+/// loss of that line.
 pub(super) fn missing_sync(cluster: &mut Cluster<'_>) -> Result<(), String> {
     if !cluster.can_cut_power_or_skip() {
         return Ok(());

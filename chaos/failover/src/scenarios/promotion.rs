@@ -6,6 +6,9 @@
 //! following the primary and has reported the end of its WAL, so that a successor can be chosen. A
 //! *blank* server may lack commits, so it does not count until it has caught up. In the code, `a`
 //! is the primary at the start, and `b` and `c` are its standbys.
+//!
+//! Raft *appoints* the server with the most WAL as the successor when enough servers have left: two
+//! of three, or three of five. A cut of `GATE` stops replication and heartbeats, but not Raft.
 
 use std::path::PathBuf;
 
@@ -63,7 +66,8 @@ pub(super) fn unreplayed_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_new_primary(since_us, a).map(drop)
 }
 
-/// Kills a server just before or after its promotion, and returns it. The gates stay cut.
+/// Causes a failover, kills the successor just before or after its promotion, and returns that
+/// server. The gates stay cut.
 pub(super) fn kill_the_successor(
     cluster: &mut Cluster<'_>,
     primary: u64,
@@ -72,7 +76,8 @@ pub(super) fn kill_the_successor(
     let is_promoted = moment == KillMoment::AfterPromotion;
     let [a, b, c] = primary_and_standbys(cluster, primary);
     let timeline = cluster.timeline(a)? + 1;
-    // `b` gets ahead of `c` and leaves. It is appointed as soon as `c` reaches a majority.
+    // While `c` is isolated, `b` gets more WAL. The cut of all gates then makes `b` leave. Its
+    // appointment also needs the report of `c`, so it happens only when the isolation is healed.
     let isolation = cluster.isolate(c)?;
     cluster.wait_for_commits(10)?;
     cluster.cut_links(links_between(&[a, b, c], &[a, b, c]), GATE)?;
@@ -115,7 +120,9 @@ pub(super) fn killed_successor(cluster: &mut Cluster<'_>) -> Result<(), String> 
 pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_three(cluster)?;
     let timeline = cluster.timeline(a)? + 1;
-    // The new timeline begins late in a segment, and the standby gets only the first part of it.
+    // A timeline's first segment repeats the old timeline's WAL up to the fork. Here the fork lies
+    // about 800 kB into a segment of 1 MB, but a connection between `b` and `c` hangs after 300 kB.
+    // So the one that stays a standby gets a file of the new timeline that ends before its old WAL.
     cluster.stop_clients();
     cluster.sql(a, &format!("SELECT pg_switch_wal(); {}", sql_writing_wal(800_000)))?;
     cluster.wait_until_stable()?;
@@ -134,7 +141,8 @@ pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
         true => (c, positions[1]),
         false => (b, positions[0]),
     };
-    // Its first connection may hang in the old timeline, whose last segment it fetches again.
+    // The standby's first connection may have used up its 300 kB on the old timeline, whose last
+    // segment it fetches again. So end its WAL receiver, which makes it connect anew.
     cluster.wait_until("it knows the new timeline", |it| {
         history_file(it, standby, timeline).exists()
     })?;
@@ -146,6 +154,7 @@ pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
             .any(|name| name.len() == SEGMENT_NAME_LENGTH && name.starts_with(&prefix))
     })?;
     cluster.kill(&[standby]);
+    // The cut keeps the restarted standby from fetching more, so it reports what is on its disk.
     cluster.cut_links(links_between(&[b], &[c]), GATE)?;
     cluster.forbid_starts(&[PG_BASEBACKUP], &[standby], |cluster| {
         cluster.start(standby)?;
@@ -201,7 +210,8 @@ fn kill_inside_a_record(
     cluster.sql(a, "CHECKPOINT")?;
     // The WAL writer would flush the end of the record.
     cluster.process(a).signal_titled("walwriter", libc::SIGSTOP);
-    // What does not fit into the buffers is written, and each full segment is flushed.
+    // The record is 4 MB larger than `wal_buffers`. PostgreSQL must therefore write out its
+    // beginning, and flushes each segment that it fills. The end of the record stays in memory.
     let text = "repeat('x', pg_size_bytes(current_setting('wal_buffers'))::int + 4000000)";
     // Segments have 1 MB here, so an LSN at a boundary ends with five hexadecimal zeros. The query
     // is completed below with the primary's flush LSN.
@@ -227,8 +237,14 @@ fn kill_inside_a_record(
     Ok(if cluster.wait_for_new_primary(since_us, a)? == b { [b, c] } else { [c, b] })
 }
 
-/// Causes failovers while the standbys have only a part of a WAL record. The other standby must
-/// follow without a restart, and no server may report lost commits (`removed-wal`).
+/// Causes failovers while the standbys have only a part of a WAL record. The standby that is not
+/// promoted must follow without a restart.
+///
+/// If a rewind removes WAL that a quorum has confirmed, the server saves it in a folder
+/// `removed-wal-N` and logs that, as an alarm for lost commits. The partial record was confirmed,
+/// but is no commit, so no server may raise this alarm.
+///
+/// Here the primaries are, in this order, `first`, `a`, `b` and `c`.
 pub(super) fn cut_record(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let wait_for_replay = |cluster: &mut Cluster<'_>, primary, standby| {
         cluster.stop_clients();
@@ -248,8 +264,10 @@ pub(super) fn cut_record(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let is_quiet = !cluster.log_since(first, 0).contains("removed-wal");
     require(is_quiet, "a confirmed part of a record raises the alarm for lost commits")?;
 
-    // Without `pg_switch_wal`, the next primary cannot end the standby's wait for the rest of the
-    // record. So the standby stores commits that it does not replay, and that only it will have.
+    // A standby waits for the rest of the record until it sees the segment in which that rest would
+    // lie. pgraft normally makes the new primary reach that segment with `pg_switch_wal`. Renaming
+    // the function prevents this. So `c` stores the commits of `b` without replaying them, and is
+    // the only server that has them once `b` is killed.
     cluster.sql(a, "ALTER FUNCTION pg_switch_wal RENAME TO hidden")?;
     let [b, c] = kill_inside_a_record(cluster, a, RestOfRecord::Lost)?;
     cluster.wait_for_commits(5)?;

@@ -1,9 +1,14 @@
 //! Scenarios in which servers lose their folders, but keep the settings with which they once
 //! bootstrapped the cluster. No second cluster, and none with older data, may come of it.
 //!
-//! The *founder* is the first primary of a new cluster. A *node* is the Raft member of a server;
-//! its files are in `data_dir`, the folder `node`. `failover abandon` makes one server a primary on
-//! its own, outside of the cluster.
+//! The *founder* is the first primary of a new cluster, usually n1. A server has two folders:
+//! `pgdata` has its database, and `node` (its `data_dir`) has the files of its *node*, the Raft
+//! member. The other nodes keep *calling* (connecting to) a member that has lost its files, which
+//! tells it that its cluster still exists.
+//!
+//! A database that has been in a cluster with other members may found a new one only with the
+//! operator's consent. The operator gives it with `failover abandon`, which makes the server a
+//! primary on its own, or by restoring the nodes from a snapshot.
 
 use pgraft_run_types::status::Role;
 use pgraft_servers::Identity;
@@ -33,16 +38,16 @@ fn rejoin_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.pgraft(1, "--timeout 30000 member rejoin").map(drop)
 }
 
-/// One server grows to three, and then follows "After a lost disk" in docs/FAILOVER.md. Its
-/// settings still list only itself, but it must join the others, and the archive must stay
-/// complete.
+/// A cluster of only n1 grows to three servers. Then n1 loses folders, and follows "After a lost
+/// disk" in docs/FAILOVER.md. Its settings still list only itself, but it must join the others, and
+/// the WAL archive must stay complete.
 pub(super) fn grown_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let Some(tool) = BackupTool::pgbackrest(cluster)? else { return Ok(()) };
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     tool.configure(cluster);
     cluster.bootstrap()?;
     cluster.shell(1, &tool.backup)?;
-    // While it is alone, it needs no command.
+    // While n1 is the only member, it must recover from the loss of `node` without an operator.
     cluster.kill(&[1]);
     delete_folders(cluster, 1, "node")?;
     cluster.heal_and_start_all()?;
@@ -59,7 +64,8 @@ pub(super) fn grown_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // The status must warn that the settings of n1 list only itself.
     cluster.wait_for_status_text(2, "its settings would found a new cluster")?;
 
-    // Its database knows of the others, even if they cannot call.
+    // n1 loses `node` again, and is isolated, so that no call reaches it. Its `pgdata` records that
+    // the cluster has had other members, which must keep it from starting PostgreSQL.
     let since_us = cluster.kill(&[1]);
     cluster.wait_for_new_primary(since_us, 1)?;
     delete_folders(cluster, 1, "node")?;
@@ -73,7 +79,8 @@ pub(super) fn grown_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
         rejoin_founder(cluster).and_then(|()| cluster.heal_and_start_all())
     })?;
 
-    // Without any files, it hears them before it creates a database.
+    // n1 loses both folders, but is reachable. The calls of the others must stop it before it runs
+    // a new database.
     cluster.kill(&[1]);
     delete_folders(cluster, 1, "node pgdata")?;
     cluster.start(1)?;
@@ -98,6 +105,7 @@ fn check_isolated_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_role(1, Role::Primary)?;
     cluster.heal_all()?;
     rejoin_founder(cluster)?;
+    // Back in its first cluster, n1 has a foreign database, so `pgraft run` must end with an error.
     require(!cluster.wait_for_end(1)?.success(), "n1 has ended without an error")?;
     require_any_of(&cluster.log_since(1, 0), &["has served as a cluster of its own"])?;
     // This deletes the second cluster's database and the state of `pgraft run`. The node has
@@ -111,7 +119,8 @@ fn lose_all_nodes(cluster: &mut Cluster<'_>) -> Result<(), String> {
     (1..=3).try_for_each(|node| delete_folders(cluster, node, "node"))
 }
 
-/// Starts all servers. None may start its database, and the founder says why.
+/// Starts all servers, and waits until the founder's status gives a reason with these `words`. No
+/// server may start PostgreSQL meanwhile.
 fn require_refused_bootstrap(cluster: &mut Cluster<'_>, words: &str) -> Result<(), String> {
     cluster.forbid_starts(&[POSTGRES], &[1, 2, 3], |cluster| {
         cluster.start_all()?;
@@ -135,11 +144,13 @@ pub(super) fn founded_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // The founder n1 lacks this commit, which must survive.
     session.ask("CREATE TABLE later AS SELECT 1 AS n")?;
     lose_all_nodes(cluster)?;
-    // n3 has no files, so it knows no reason against a bootstrap. Only n2 has the table now.
+    // n3 also loses its database, so only n2 has the table. n1 has no consent for a bootstrap, and
+    // its advice must name n2, as the server with the most WAL.
     delete_folders(cluster, 3, "pgdata")?;
     require_refused_bootstrap(cluster, "`pgraft failover abandon` on n2")?;
 
     lose_all_nodes(cluster)?;
+    // Restoring the snapshot gives the consent, but n1 must still refuse because of the WAL of n2.
     for node in 1..=3 {
         let folder = cluster.members[&node].data_dir.display().to_string();
         let Identity { name, members, .. } = Identity::in_network(node, &[1, 2, 3], false);
@@ -157,8 +168,9 @@ pub(super) fn founded_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.heal_and_start_all()?;
     cluster.wait_for_sql(1, "TABLE later", "1")?;
 
-    // The restored snapshot allows only one bootstrap, so the next one needs `abandon`. The other
-    // servers keep their databases.
+    // That bootstrap has used up the consent. So after another loss of the nodes, even the last
+    // primary n2 must refuse, and show how far its WAL goes, until the operator runs `abandon`. The
+    // other servers keep their databases.
     cluster.make_primary(2)?;
     lose_all_nodes(cluster)?;
     require_refused_bootstrap(cluster, "this one is on timeline")?;

@@ -2,9 +2,9 @@
 //! physical slots on the standbys, and PostgreSQL 17 synchronizes logical failover slots. Slots
 //! named `pgraft_ID` keep the WAL for the cluster's own servers.
 //!
-//! The *gate* is the proxy in `pgraft run` that carries all replication. The role `copy` is an
-//! asynchronous standby; a *voter* counts for commits and can be promoted. In the code, `a` is the
-//! primary at the start, and `b` and `c` are its standbys.
+//! The *gate* is the proxy in `pgraft run` that carries all replication. A slot's *reader* is the
+//! client that consumes its WAL. In the code, `a` is the primary at the start, and `b` and `c` are
+//! its standbys.
 
 use pgraft_servers::Process;
 use pgraft_servers::network::host;
@@ -47,7 +47,8 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(new, "SELECT pg_drop_replication_slot('backup')")?;
     cluster.wait_for_sql(a, USER_SLOT_NAMES, "local")?;
 
-    // An unreadable file of a slot, on the primary and on a standby, keeps no slot from following.
+    // The state file of the slot `idle` becomes unreadable on the primary and on the standby `a`.
+    // Both must report that, and `a` must still mirror the creation and the drop of other slots.
     cluster.sql(new, &format!("{}, pg_create_physical_replication_slot('idle')", create("old")))?;
     cluster.wait_for_sql(a, USER_SLOT_NAMES, "idle,local,old")?;
     for node in [new, a] {
@@ -95,9 +96,9 @@ fn check_slot_reserved_by_reader(
 fn check_lost_slot_files(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
     let [a, b, c] = primary_and_standbys(cluster, primary);
     cluster.wait_for_sql(b, USER_SLOT_NAMES, "idle,later")?;
-    // A rewind or a base backup removes all slots, and the primary can fail before its next
-    // heartbeat lists them.
-    // The `rm` imitates that on `b`. The cut leaves `c` behind, so that `b` must be promoted.
+    // A rewind or a base backup removes a standby's slots, and the primary can fail before its next
+    // heartbeat lists them again. The `rm` imitates that on `b`, which must nevertheless have both
+    // slots once it is promoted. The cut keeps a commit from `c`, so that `b` is the successor.
     let cut = cluster.cut_links(links_between(&[a], &[c]), GATE)?;
     cluster.sql(a, "CREATE TABLE only_on_two ()")?;
     cluster.kill(&[a, b]);
@@ -108,7 +109,8 @@ fn check_lost_slot_files(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), 
     cluster.wait_for_commit_on(since_us, |server| server == b)?;
     require(cluster.sql(b, USER_SLOT_NAMES)? == "idle,later", "the new primary lacks the slots")?;
 
-    // A file that is missing on the primary must not count as a drop of its slot.
+    // A file that is missing on the primary must not count as a drop of its slot. So when `c` has
+    // mirrored the real drop of `later`, it must still have `idle`.
     cluster.shell(b, "rm pg_replslot/idle/state")?;
     cluster.wait_until("the status names the file", |it| {
         it.status_of(b).note.contains("idle/state is")
@@ -119,7 +121,8 @@ fn check_lost_slot_files(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), 
     cluster.heal_and_start_all().map(drop)
 }
 
-/// Returns whether PostgreSQL can copy logical slots. Otherwise the scenario is skipped.
+/// Sets `wal_level = logical`. If this PostgreSQL cannot synchronize logical slots, marks the
+/// scenario as skipped and returns false.
 fn use_logical_slots(cluster: &mut Cluster<'_>) -> bool {
     if cluster.testbed.installation.major < 17 {
         cluster.is_skipped = true;
@@ -129,8 +132,8 @@ fn use_logical_slots(cluster: &mut Cluster<'_>) -> bool {
     !cluster.is_skipped
 }
 
-/// A logical slot is ahead of its copy on the standby when a switchover begins. The new primary
-/// must have the later position.
+/// A logical slot is further on the primary than on the standby when a switchover begins. The new
+/// primary must have the later position.
 pub(super) fn logical_ahead(cluster: &mut Cluster<'_>) -> Result<(), String> {
     if !use_logical_slots(cluster) {
         return Ok(());
@@ -145,7 +148,7 @@ pub(super) fn logical_ahead(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_until("the standby has the slot", |it| {
         it.sql(a, advance).is_ok() && it.sql(b, USER_SLOT_NAMES).is_ok_and(|names| names == "idle")
     })?;
-    // End the standby's synchronization, so that its copy stays behind. PostgreSQL starts this
+    // End the standby's synchronization, so that its slot stays behind. PostgreSQL starts this
     // worker at most once in ten seconds.
     cluster.process(b).signal_titled("slotsync", libc::SIGTERM);
     cluster.wait_for_commits(10)?;
@@ -170,6 +173,8 @@ pub(super) fn idle_reader(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // `how` is `peek`, which leaves the slot where it is, or `get`, which advances it.
     let changes =
         |how| format!("SELECT count(*) FROM pg_logical_slot_{how}_changes('feed', NULL, NULL)");
+    // `a` must be the primary, and its slot must still offer the message that `write` has emitted
+    // with this prefix.
     let require_unread_on_a = |it: &mut Cluster<'_>, prefix| {
         require(it.wait_until_stable()? == a, &format!("n{a} is not the primary"))?;
         it.wait_for_sql(a, &format!("{} WHERE data ~ 'prefix: {prefix}'", changes("peek")), "1")
@@ -217,8 +222,9 @@ fn lose_slots(cluster: &mut Cluster<'_>, standby: u64) -> Result<(), String> {
     cluster.heal_and_start_all().map(drop)
 }
 
-/// A standby misses two switchovers, and a `reinit` of the other one waits for its return. Each
-/// primary must keep the WAL for the absent standby, so that it needs no base backup.
+/// The stopped standby `c` misses two switchovers. Each primary must keep the WAL for it, so that
+/// it needs no base backup. A `reinit` of `b`, which replaces its data directory by a base backup,
+/// must wait until `c` is back.
 pub(super) fn long_absence(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     let settings = ["wal_keep_size=2MB", "min_wal_size=2MB", "hot_standby_feedback=on"];
@@ -227,6 +233,7 @@ pub(super) fn long_absence(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.slow_clients_down();
     let slot =
         format!("FROM pg_replication_slots WHERE slot_name = 'pgraft_{}'", cluster.status_of(c).id);
+    // `slot` selects the slot for `c`. The standby `b` must have it too, as a possible primary.
     cluster.wait_for_sql(a, &format!("SELECT xmin IS NOT NULL {slot}"), "t")?;
     cluster.wait_for_sql(b, &format!("SELECT count(*) {slot}"), "1")?;
     cluster.stop(c)?;
@@ -245,7 +252,10 @@ pub(super) fn long_absence(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.wait_for_commits(5)?;
     }
 
-    // No command takes the last standby away.
+    // Commits now depend on `b` alone, so two commands must be put off. `role copy` would make `b`
+    // an asynchronous standby, and only promises that for "when enough voters are near";
+    // `role voter` withdraws the request. `reinit` would stop `b` for a base backup, which the
+    // texts below also call a copy.
     require_any_of(&cluster.pgraft(a, &format!("failover role n{b} copy"))?, &["when enough"])?;
     cluster.wait_for_commits(5)?;
     cluster.pgraft(a, &format!("failover role n{b} voter"))?;

@@ -148,7 +148,9 @@ pub(super) fn slow_stream(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let kbit_per_second = 8_000;
     cluster.slow_link(a, kbit_per_second)?;
     require_harmless(cluster, |cluster| {
-        // End the standbys' WAL senders, so that both reconnect.
+        // End the standbys' WAL senders, so that both reconnect. PostgreSQL lists them as `async`:
+        // its only synchronous standby is a local connection of the gate, which counts the
+        // standbys' confirmations itself.
         let senders = "FROM pg_stat_replication WHERE sync_state = 'async'";
         cluster.sql(a, &format!("SELECT pg_terminate_backend(pid, 5000) {senders}")).map(drop)
     })?;

@@ -6,6 +6,10 @@
 //! which can lose commits. The *line* is the network link between the *home* site, which has the
 //! primary, and the *far* site. A *mark* is a row of the table `marks`; the marks show which
 //! commits a database has.
+//!
+//! A server of the old site that learns of the take-over *closes*: it refuses all clients until
+//! `failover rejoin` admits it to the new cluster. *Keys* are those of pgraft's key-value store.
+//! Raft replicates them and the cluster's settings, whereas marks travel in the WAL.
 
 use std::process::Command;
 use std::thread;
@@ -27,8 +31,8 @@ const TAKE_OVER: &str = "failover take-over --lose-commits";
 const MARKS: &str = "SELECT string_agg(mark, ' ' ORDER BY mark) FROM marks";
 const TOKEN: &str = "SELECT pgraft_xact_lock('drill')";
 
-/// The text by which a mark is found in the WAL. It is written twice, because a page header can
-/// split one occurrence.
+/// The text by which a mark is found in the WAL. `commit_mark` writes it twice, because a page
+/// header can split one occurrence.
 fn text_in_wal(mark: &str) -> String {
     format!("the mark {mark} was here")
 }
@@ -44,9 +48,9 @@ fn fencing_token(cluster: &Cluster<'_>, node: u64) -> Result<u64, String> {
     cluster.sql(node, TOKEN).and_then(|it| it.parse().map_err(|_| it))
 }
 
-/// Stops the clients, and writes a mark, a key and a setting. Waits until all servers have them,
-/// and returns the primary.
-/// All three have the value `name`. `marks` lists all marks that are expected afterwards.
+/// Stops the clients, and writes `name` as a new mark, as the value of a key, and as that of a
+/// setting. Waits until all servers have the three, and returns the primary. `marks` lists all
+/// marks that are expected then, for example "a b" when "b" is written after "a".
 fn write_everywhere(cluster: &mut Cluster<'_>, name: &str, marks: &str) -> Result<u64, String> {
     cluster.stop_clients();
     let primary = cluster.wait_until_stable()?;
@@ -70,7 +74,8 @@ fn wait_for_data(
         .try_for_each(|node| cluster.wait_for_sql(*node, &sql, &format!("{name}|{name}|{marks}")))
 }
 
-/// Waits until no server of the site hears a primary, and the command tells the loss.
+/// Waits until a take-over on `node` is possible, because no server of its site hears a primary.
+/// The preview shows this by asking for `--lose-commits`.
 fn await_silence(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     cluster.wait_until("the command tells what is lost", |it| {
         it.pgraft(node, TAKE_OVER_PREVIEW).is_err_and(|said| said.contains("--lose-commits"))
@@ -125,13 +130,16 @@ pub(crate) fn cut_line(cluster: &mut Cluster<'_>) -> Result<(), String> {
     if !bootstrap_sites(cluster, Segments::Small)? {
         return Ok(());
     }
+    // The marks "a" and "b" will reach the west and survive; "lost" and "late" will not. The
+    // variables `a` and `b` are servers: the east's first primary, and its successor there.
     let a = write_everywhere(cluster, "a", "a")?;
     require_any_of(&require_refusal(run_and_print(cluster, 4, TAKE_OVER))?, &["primary"])?;
     // Only n6 still hears the primary, and gets the mark b.
     cluster.cut_links(links_between(&EAST.servers, &[4, 5]), Packets::All)?;
     commit_mark(cluster, a, "b")?;
     cluster.wait_for_sql(6, MARKS, "a b")?;
-    // A refusal for another reason is tried again. A success fails the scenario.
+    // The take-over must be refused because n6 hears the primary. The command is repeated while its
+    // refusal does not name n6. A success fails the scenario.
     let outcome =
         cluster.wait_for("n6 prevents a take-over", |it| match it.pgraft(4, TAKE_OVER) {
             Err(why) if !why.contains("n6") => None,
@@ -141,6 +149,7 @@ pub(crate) fn cut_line(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.cut_between_sites()?;
     commit_mark(cluster, a, "lost")?;
     await_silence(cluster, 4)?;
+    // The preview must name n6, which has the most WAL, and must not promote it.
     require_any_of(&require_refusal(run_and_print(cluster, 4, TAKE_OVER_PREVIEW))?, &["n6"])?;
     require(
         cluster.login.connect_to_primary(&WEST.servers).is_err(),
@@ -158,8 +167,9 @@ pub(crate) fn cut_line(cluster: &mut Cluster<'_>) -> Result<(), String> {
         "it ran twice",
     )?;
 
-    // The old site knows nothing yet: it begins a timeline, too, and gives out tokens. The
-    // take-over must have skipped enough of both to stay above them.
+    // The old site does not know of the take-over yet. A switchover there begins a new timeline,
+    // and a lock gets a new fencing token. The take-over must have skipped so many numbers that the
+    // west's timeline and tokens are still higher.
     let b = cluster.other_servers(a)[0];
     cluster.pgraft(a, &format!("failover switch n{b}"))?;
     commit_mark(cluster, b, "late")?;
@@ -201,6 +211,7 @@ pub(crate) fn power_cuts(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.slow_clients_down();
     let a = cluster.wait_until_stable()?;
+    // First only two servers of the east fail, and return without a take-over.
     kill_and_require_no_primary(cluster, &[a, cluster.other_servers(a)[0]])?;
     EAST.wait_until_home(cluster)?;
     for (site, name, marks) in [(WEST, "a", "a"), (EAST, "b", "a b")] {
@@ -236,8 +247,8 @@ pub(crate) fn power_cuts(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// A take-over bootstraps a new Raft cluster on one server, the founder. It is killed while the
-/// other two join. A second take-over must succeed without it.
+/// A take-over bootstraps a new Raft cluster on one server, the founder. That server is killed
+/// while the other two of its site join. A second take-over must succeed without it.
 pub(crate) fn lost_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     if !bootstrap_sites(cluster, Segments::Small)? {
         return Ok(());

@@ -39,12 +39,14 @@ enum End {
 
 pub(super) struct Round<'a, 'b> {
     cluster: &'a mut Cluster<'b>,
-    /// The server whose `pgraft run` must not end.
+    /// The server whose `pgraft run` must not end, because the soak watches that process for leaks.
     spared: Option<u64>,
     /// The servers that are down, frozen or stopping. They get no second fault of a process.
     busy: BTreeSet<u64>,
-    /// Servers that have got SIGTERM, and commands. Both can take until the other faults end.
+    /// The servers that have got SIGTERM. A stop can last until the other faults end, so only
+    /// `finish` waits for it.
     stopping: Vec<(u64, Process)>,
+    /// The `pgraft failover` commands that were started. `finish` waits for them, too.
     commands: Vec<Process>,
     /// The commands that the end of the round runs to undo the effects of `commands`.
     undo_commands: Vec<String>,
@@ -87,8 +89,12 @@ impl<'a, 'b> Round<'a, 'b> {
         self.finish()
     }
 
-    /// All servers, beginning with the fault's own and the others of its site. `target` counts from
-    /// the primary (0) within its site, and 3 means the other site.
+    /// All servers, in the order in which a fault chooses its victims: its target, the others of
+    /// that site, and then the other site. `target` is 0 for the primary, 1 and 2 for the next
+    /// servers of its site, and 3 for the server at the primary's place in the other site.
+    ///
+    /// With six servers and n2 as the primary, target 1 gives `[3, 1, 2, 6, 4, 5]`, and target 3
+    /// gives `[5, 6, 4, 2, 3, 1]`.
     fn servers_from_target(&self, target: usize) -> Vec<u64> {
         let mut servers = self.cluster.servers();
         let primary = self.cluster.journal.last_commit().map(|it| it.server);
@@ -154,8 +160,8 @@ impl<'a, 'b> Round<'a, 'b> {
         End::UsualLine
     }
 
-    /// Causes a fault of a process, or runs a command, on the first of these servers that may have
-    /// it.
+    /// Causes a fault of a process, or runs a command, on the first of `servers`. A fault that ends
+    /// `pgraft run` passes over the spared server. Nothing happens if no server is left.
     fn begin_process_fault(&mut self, fault: &Fault, servers: &[u64]) -> Result<End, String> {
         let killable =
             Vec::from_iter(servers.iter().copied().filter(|it| Some(*it) != self.spared));
