@@ -6,6 +6,10 @@
 //!
 //! This file also reports to the state machine where a replaced database ends and which timelines
 //! the WAL archive has, and decides how long a standby keeps WAL that the archive lacks.
+//!
+//! A *job* is one step of the work on PostgreSQL or its files. A *voter* is a server that counts
+//! for commits. To *abandon* the cluster is to become a standalone server, which is a discard of
+//! its own unless that server was the serving primary.
 
 use pgraft_failover::{Command, DiscardChange, Era, Timeline, WalTail};
 
@@ -29,8 +33,8 @@ impl Keeper {
         self.cluster.as_ref().map_or(NO_TIMELINE, |it| it.discards.timeline)
     }
 
-    /// Whether the running `Configure`, `Promote` or `Abandon` must drop all logical slots.
-    /// These jobs prepare a start, promote the server, and make it a standalone one.
+    /// Whether the running job must drop all logical slots. `Configure`, which prepares a start,
+    /// and `Promote` must do so if there was a discard since this server last dropped them.
     pub fn must_drop_logical_slots(&self) -> bool {
         match self.running_job() {
             Some(Job::Abandon) => !self.discard.has_all_commits,
@@ -44,7 +48,8 @@ impl Keeper {
             || (self.running_job() == Some(Job::Abandon) && self.must_drop_logical_slots())
     }
 
-    /// If this primary must disable its subscriptions: the command that reports it afterwards.
+    /// The command that this primary is to send when it has disabled its subscriptions. Returns
+    /// `None` if it need not disable them, or takes no commits yet.
     pub fn subscriptions_disabled_command(&self) -> Option<Command> {
         let is_due = self.takes_commits() && self.must_block_subscriptions();
         is_due.then(|| Command::Discard(DiscardChange::Settled(self.epoch())))
@@ -68,8 +73,10 @@ impl Keeper {
         Some(cluster.timeline.max(cluster.discards.last_foreign_timeline))
     }
 
-    /// The command that reports the `last` timeline in the WAL archive, and whether a failover must
-    /// skip a number that another program may take. Returns `None` if the state machine knows both.
+    /// The command that keeps the cluster from reusing a timeline that another program has begun in
+    /// the WAL archive. `last` is the highest one that a search has found there. With `skips_one`,
+    /// a failover leaves out one number, which such a program may have taken since that search.
+    /// Returns `None` if the state machine knows both values, or cannot record them.
     pub fn archive_timelines_command(&self, last: Timeline, skips_one: bool) -> Option<Command> {
         let is_new = last > self.last_taken_timeline()?;
         let foreign_timeline = if is_new { last } else { NO_TIMELINE };
@@ -77,15 +84,17 @@ impl Keeper {
         is_due.then_some(Command::Discard(DiscardChange::Archive(foreign_timeline, skips_one)))
     }
 
-    /// Whether this server still keeps the WAL that the primary has been requesting for its archive
-    /// for `asked_ms`. That delays a rewind or fills the disk, so a voter gives the WAL up when
-    /// commits may be waiting for this voter.
+    /// The primary's archive lacks WAL, and the primary has been asking this server for it for
+    /// `asked_ms`. Returns whether this server goes on keeping that WAL.
+    ///
+    /// Keeping it delays a rewind or fills the disk. So a voter gives it up if the primary is alive
+    /// but takes no commits, because the primary may be waiting for this voter.
     pub fn keeps_unarchived_wal(&self, asked_ms: u64) -> bool {
-        let pulse_ms = self.last_pulse.map_or(0, |it| it.at_ms);
-        let served_ms = self.last_serving.map_or(0, |it| it.at_ms);
+        let heartbeat_at_ms = self.last_pulse.map_or(0, |it| it.at_ms);
+        let served_at_ms = self.last_serving.map_or(0, |it| it.at_ms);
         let asked_at_ms = self.now_ms.saturating_sub(asked_ms);
         // For this long since its request, the primary has sent heartbeats but taken no commits.
-        let closed_ms = pulse_ms.saturating_sub(served_ms.max(asked_at_ms));
+        let closed_ms = heartbeat_at_ms.saturating_sub(served_at_ms.max(asked_at_ms));
         let commits_may_wait = self.id.is_some_and(|id| self.is_voter(id))
             && closed_ms > u64::from(self.failover_after_ms());
         let is_standby_in_cluster = !self.gate_leads() && self.final_phase.is_none();
@@ -94,7 +103,8 @@ impl Keeper {
             && !self.has_stored_request(PendingRequest::Reinit)
     }
 
-    /// Called when a job begins. A discard that becomes known during the job needs another job.
+    /// Notes, when a job begins, the discard for which it will drop the slots. Its success counts
+    /// only for that discard, so one that becomes known during the job needs another job.
     pub(super) fn choose_discard_for(&mut self, job: Job) {
         let can_drop_slots = matches!(
             job,

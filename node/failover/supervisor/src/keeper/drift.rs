@@ -7,7 +7,9 @@
 //! to an intact voter. A server does the same while a `reinit` is pending, or if it could not load
 //! the cluster's *rules* for clients (`pg_hba.conf`).
 //!
-//! Each wait has a limit, and the safety of commits does not depend on this file.
+//! A *voter* is a server that counts for commits and can be promoted. `reinit` is the operator's
+//! request to replace a data directory. Each appointment begins a new *epoch*. Each wait in this
+//! file has a limit, and the safety of commits does not depend on this file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,13 +36,15 @@ pub(super) struct Drift {
     own_defects: BTreeSet<u32>,
     /// Whether the last check for defects has covered all databases.
     has_checked_all: bool,
-    /// Whether any check in this process has. Until then, the server may have any defect.
+    /// Whether any check in this process has covered all databases. Until then, the server may have
+    /// defects that are not in `own_defects`.
     is_known: bool,
     /// The defects of the last primary that has served.
     primary_defects: Option<BTreeSet<u32>>,
     /// On the primary: whether each standby has last called itself intact.
     standbys: BTreeMap<ServerId, Timestamped<bool>>,
-    /// The epoch that a switchover to this server, or its planned restart, is about to end.
+    /// Set while this server is chosen on purpose as the next primary, by a switchover or by its
+    /// own planned restart. The value is the epoch that this change ends.
     chosen_in: Option<Epoch>,
     /// While this server passes its appointment on: how long it has waited for an intact voter.
     pass_on_wait_ms: Option<u32>,
@@ -58,15 +62,17 @@ fn defect_mask(defects: &BTreeSet<u32>) -> u64 {
 }
 
 impl Keeper {
-    /// Whether this server is known to have a defect that the last primary did not have.
+    /// Whether this server is shown as drifted. This is stricter than `is_impaired`: a defect
+    /// counts only once this process knows the primary's defects, and not by the stored bit mask.
     pub fn has_drifted(&self) -> bool {
         let is_known = self.drift.primary_defects.is_some() || self.rollout.lacks_auth_rules();
         // A primary that takes commits is itself the measure for the others.
         is_known && self.is_impaired() && !self.takes_commits()
     }
 
-    /// Whether this server has a new defect, or lacks the rules for clients. Until a primary has
-    /// reported its defects, the stored bit mask stands in for them.
+    /// Whether this server has a defect that the last serving primary did not have, or lacks the
+    /// rules for clients. Until this process has learned that primary's defects, it compares with
+    /// the bit mask that an earlier process has stored.
     fn is_impaired(&self) -> bool {
         let has_new_defect = match &self.drift.primary_defects {
             Some(primary_defects) => !self.drift.own_defects.is_subset(primary_defects),
@@ -147,8 +153,9 @@ impl Keeper {
         (self.now_ms < at_ms + u64::from(self.failover_after_ms())).then_some(is_intact)
     }
 
-    /// Restarts a new primary that has too few replication slots to get any commit confirmed. It
-    /// does so even if no other server could replace it.
+    /// Called when PostgreSQL has too few replication slots for a primary; its next start will have
+    /// enough. Restarts a primary for which no quorum has confirmed any WAL within `failover_after`
+    /// of its appointment. It does so even if no other server could replace it.
     pub(super) fn on_lack_of_slots(&mut self) {
         if self.gate_leads()
             && self.commit_lsn() == Lsn::INVALID
@@ -159,7 +166,8 @@ impl Keeper {
         }
     }
 
-    /// Whether this standby has a defect, and another voter had none when it last answered.
+    /// On the primary: whether the standby `id` has recently said that it is not intact, while
+    /// another voter was intact in its last answer, however old that is.
     pub(super) fn has_intact_alternative(&self, id: ServerId) -> bool {
         let mut voters = self.drift.standbys.iter().filter(|(id, _)| self.is_voter(**id));
         self.says_intact(id) == Some(false) && voters.any(|(_, is_intact)| is_intact.value)
@@ -238,7 +246,9 @@ impl Keeper {
         let (Some(waited_ms), Some(cluster)) = (self.drift.pass_on_wait_ms, &self.cluster) else {
             return;
         };
-        // Without a lease it is closed anyway, and the steps of a switchover have their own limits.
+        // The wait counts only the time in which this server could serve instead. It could not
+        // without a lease, which it has while a quorum answers its heartbeats. Nor does the wait
+        // count the checkpoint and the draining of a switchover, which have their own limits.
         if self.run.effects.lease_ms == 0
             || self.running_job() == Some(Job::PrepareShutdown)
             || self.is_draining()
@@ -257,7 +267,8 @@ impl Keeper {
         }
         let to = self.intact_voter();
         self.drift.pass_on_wait_ms = Some(waited_ms + elapsed_ms);
-        // Without a reason, the server only waits for the end of its own check for defects.
+        // If `has_reason` is false here, the server's own check for defects has not ended. It then
+        // stays closed, but asks for no switchover.
         if has_reason
             && to.is_some()
             && cluster.successor.is_none()

@@ -1,13 +1,22 @@
 //! A server's part in an *operation* that replaces the cluster's database: a restore, a major
 //! upgrade, or the undoing of one. The time in which the cluster uses one database is an *era*.
 //!
-//! The failover state machine records the operation's stage. One server prepares the new database,
-//! the primary stops, and the new era begins. Its primary stays closed to clients until a quorum
-//! has the database; if that fails, the servers ask the state machine to give up.
+//! The failover state machine records the operation's stage:
+//!
+//! - `Preparing`, `Ready`, `Accepted`: `operation.server` makes the new database beside the running
+//!   one. The operator can look at a restored database, and accepts it.
+//! - `StopPrimary`: the primary of the old database stops.
+//! - `AwaitingQuorum`: the new era has begun, with `operation.server` as its primary. That server
+//!   refuses clients until a quorum has the database. If it or enough others *give up* waiting, the
+//!   cluster returns to the former database.
+//! - `Open`: the new primary takes commits, and finishes the operation.
 //!
 //! Each server follows one rule. If its database is not that of the cluster's era, it moves the
 //! database and its persistent state to an *era folder* beside the data directory. It then moves
 //! the right database in from another era folder, or else takes a base backup of the primary.
+//!
+//! A *job* is one step of the work on PostgreSQL or its files. The *supervisor* runs the failover
+//! protocol; a server has none while its PostgreSQL fails to start.
 
 use pgraft_failover::{
     Cluster, Command, Era, EraChange, Eras, Fitness, LeaveReport, Operation, OperationKind,
@@ -56,9 +65,13 @@ pub struct UnstartableServer {
 }
 
 impl UnstartableServer {
-    /// The command by which this server *leaves* the primary as *blank*: it reports that it
-    /// confirms no more WAL, and vouches for none. A restore needs enough such reports, and damaged
-    /// data directories must not hold it up. Returns `None` until all leases have expired.
+    /// The command by which this server *leaves* the primary: it promises to confirm no more WAL. A
+    /// restore needs enough such reports, and damaged data directories must not hold it up. The
+    /// report is *blank*, which means that it names no WAL position. So it is sent only for an
+    /// operation that may lose commits anyway.
+    ///
+    /// Returns `None` while clients may still be served under a *lease*, a permission for a limited
+    /// time, that depends on this server.
     pub fn leave_command(self, cluster: &Cluster) -> Option<Command> {
         let UnstartableServer { id: from, run, absent_ms, read_lease_ms } = self;
         let operation =
@@ -114,13 +127,15 @@ impl Keeper {
 
     /// The server whose new database this one waits for.
     pub fn awaited_era_primary(&self) -> Option<ServerId> {
-        let founder =
+        let new_primary =
             self.operation().filter(|it| it.stage == OperationStage::AwaitingQuorum)?.server;
-        (Some(founder) != self.id).then_some(founder)
+        (Some(new_primary) != self.id).then_some(new_primary)
     }
 
-    /// Whether the folder of this era is to be deleted now. The era must be obsolete, and a primary
-    /// must serve the present one, unless this is a delayed standby that stays in another era.
+    /// Whether the folder of this era is to be deleted now. The cluster must never need the era
+    /// again. In addition, a server in the cluster's era waits until the present primary has
+    /// served. A delayed standby, which stays in a former era on purpose, does not wait for that,
+    /// but spares its own era. A server that has yet to change its database deletes nothing.
     pub fn must_delete_era(&self, era: Era) -> bool {
         let is_served = self.last_serving_primary().is_some_and(|it| it.at.epoch == self.epoch());
         let keeps_other_database =
@@ -168,8 +183,8 @@ impl Keeper {
         let replays_restore = self.operation().is_some_and(|it| {
             Some(it.server) == self.id && matches!(it.kind, OperationKind::Restore { .. })
         });
-        // Either this server is that primary, and can release commits or replays its restore, or it
-        // hears that primary's heartbeats.
+        // The new primary itself counts as running when it is ready to acknowledge commits, and at
+        // any time in a restore. The other servers go by its heartbeats.
         let new_primary_runs = self.run.receives_confirmations
             || replays_restore
             || self.live_primary_wal_end().is_some();
@@ -190,6 +205,7 @@ impl Keeper {
         } else {
             0
         };
+        // `age_ms` is positive from the stage `StopPrimary` on.
         let is_switching = timers.age_ms > 0 && stage != Some(OperationStage::Open);
         is_switching && timers.age_ms < POOL_PAUSE_MS_MAX
     }
@@ -291,8 +307,9 @@ impl Keeper {
     fn on_cluster_state_read(&mut self) -> Job {
         let state = self.persistent.latest;
         let eras = self.eras().cloned().unwrap_or_default();
-        // The data of a server that is new in this cluster does not count, and needs no era folder.
-        // The exception is a new primary, which has restored the cluster's database.
+        // A server that has never started PostgreSQL in this cluster has no database of a former
+        // era to keep, and only adopts the era's number. The exception is a new primary, which has
+        // restored the cluster's database.
         let is_new = state.marker.starts == 0
             && self.cluster.as_ref().is_none_or(|it| Some(it.primary) != self.id);
         // An era has the number of its operation, so a higher one is not from this cluster.
@@ -315,8 +332,10 @@ impl Keeper {
         let former = self.eras().and_then(|eras| eras.former.as_ref());
         match former.filter(|it| it.era.number == state.era && Some(it.primary) == self.id) {
             Some(former) if former.is_linked => {
-                // `pg_upgrade --link` has made these files unusable. Their WAL position still
-                // counts in an undo, so one standby with the same WAL is enough.
+                // This server was the primary, and `pg_upgrade --link` has reused its files, so
+                // they must never start again. `given_up` keeps the end of their WAL. After an
+                // undo, the server reports that position, which lets a single standby with the same
+                // WAL become the primary.
                 let contents = state.contents.given_up(self.exact_flush_position());
                 PersistentState { condition: PgdataCondition::Ruined, contents, ..state }
             }
@@ -328,7 +347,8 @@ impl Keeper {
     /// WAL, but may still lack history files of the present era.
     pub fn state_for_new_era(&self, era: Era, system: u64, flushed: Position) -> PersistentState {
         // `archived` says that the archive has the history files up to its timeline, and the WAL up
-        // to its LSN. Without an earlier value, `MAX` leaves the cluster's timeline.
+        // to its LSN. The LSN becomes that of `flushed`. The timeline is the cluster's, or the one
+        // recorded so far if that is lower.
         let archived_timeline =
             self.persistent.latest.archived.map_or(Timeline::MAX, |it| it.timeline);
         let timeline = self.cluster.as_ref().map(|it| it.timeline.min(archived_timeline));

@@ -6,6 +6,14 @@
 //! hears of it. It reaches the synced persistent state within a second. A power cut loses the
 //! watermark, so the stored position is then only a lower bound. The *commit LSN*, up to which a
 //! quorum has had the WAL, is kept in the same way.
+//!
+//! `knows_flush_lsn` says whether the position is exact. The persistent state also has the
+//! `Contents` of the data directory, which decide how the server counts in a failover:
+//!
+//! - `Complete`: it has every commit that it has confirmed, and can be promoted.
+//! - `Rewound(position)`: a rewind or a base backup has begun to replace its files. It still counts
+//!   with that position of its former WAL, but cannot be promoted.
+//! - `Blank`: it may have lost confirmed commits, and does not count.
 
 use pgraft_failover::{Cluster, Command, Fitness, LeaveReport, Lsn, Position, Statement, Timeline};
 
@@ -34,7 +42,8 @@ impl Keeper {
         // The last process may have ended before the marker of its last start was in the state
         // file.
         if [state.marker, state.next_marker()].contains(&marker) {
-            // The commit LSN of the later timeline wins, even if it is lower.
+            // The commit LSN of the later timeline wins, even if it is lower: a new timeline
+            // overwrites an incomplete last record of the old one, which a quorum may have had.
             let (_, newest_commit_lsn) =
                 (state.flushed.timeline, state.commit_lsn).max((flushed.timeline, commit_lsn));
             state.flushed = state.flushed.max(flushed);
@@ -83,6 +92,8 @@ impl Keeper {
         let state = self.persistent.latest;
         let cannot_replay = self.has_failed_to_start() || self.uses_archive();
         // `absent_ms` is the time for which this server has taken no part in the failover protocol.
+        // Its last answer to a heartbeat has promised not to leave for `failover_after`. As a
+        // primary, it may also have allowed standbys to serve reads for a time (a read lease).
         let have_leases_expired =
             self.era_switch.absent_ms > cluster.failover_after_ms && self.read_lease_ms() == 0;
         let is_primary_silent = self.live_primary_wal_end().is_none();
@@ -98,8 +109,8 @@ impl Keeper {
             && knows_position
             && takes_part
             && do_others_wait;
-        // This is the highest position that the server vouches for, also from before a rewind. A
-        // blank server has none.
+        // `given_up` changes nothing here. It only computes the position with which the server
+        // counts: `flushed`, or that in `Rewound` if it is higher. A blank server has none.
         let Contents::Rewound(position) = state.contents.given_up(state.flushed) else {
             return None;
         };
@@ -135,8 +146,8 @@ impl Keeper {
         self.run.flushed = self.run.flushed.max(end);
         self.knows_flush_lsn = true;
         let state = &mut self.persistent.latest;
-        // `Rewound` has the end of the WAL that the server had before its files were replaced.
-        // There is no supervisor until the first replay after a start has ended.
+        // `is_new_copy` marks a base backup that has not caught up yet. The supervisor, which runs
+        // the failover protocol, is absent only in the first replay after a start.
         let has_all_old_wal = matches!(state.contents, Contents::Rewound(kept) if kept <= end);
         if state.is_new_copy
             && replay.is_consistent
@@ -159,8 +170,9 @@ impl Keeper {
     ) -> Option<String> {
         let end = wal.end();
         let flushed = self.persistent.latest.flushed;
-        // Each epoch (choice of a primary) takes at least one timeline, so the cluster's last
-        // `epoch` timelines began in it. These have a parent, which their history file must name.
+        // A timeline that began in this cluster has a parent, which its history file must name.
+        // `epoch` counts the choices of a primary, and each takes at least one new timeline. So in
+        // epoch 3 on timeline 10, at least the timelines 8 to 10 are from the cluster's time.
         let began_in_cluster =
             |it: &Cluster| u64::from(end.timeline.0) + it.epoch.0 > it.timeline.0.into();
         let has_no_parent = wal.0.len() == 1;
@@ -206,7 +218,8 @@ impl Keeper {
         }
     }
 
-    /// Returns the watermark that the driver must save, if it is exact and has changed.
+    /// On a primary, first records the present commit LSN in the state. Then returns the watermark
+    /// that must be saved, if it is exact and has changed.
     pub(super) fn changed_watermark(&mut self) -> Option<FlushWatermark> {
         self.persistent.latest.commit_lsn =
             self.persistent.latest.commit_lsn.max(self.commit_lsn());

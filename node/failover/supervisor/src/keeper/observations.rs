@@ -5,6 +5,9 @@
 //! register the server's address, site and role. A server that cannot run PostgreSQL may also have
 //! to *leave*: to report its WAL position so that a failover can proceed. A command can be lost, so
 //! each report is repeated until the state machine shows it.
+//!
+//! The *node* is the server's member of the Raft cluster. A *voter* is a server that counts for
+//! commits and can be promoted.
 
 use pgraft_failover::{
     Cluster, Command, Member, Place, SettingsCommand, SettingsState, SiteChange, VOTERS_MAX,
@@ -50,6 +53,8 @@ impl Keeper {
             }
             Observation::PrimaryServes(serving) => {
                 if serving.at.epoch == self.epoch() {
+                    // The cluster works again, so this server's failures as a primary are
+                    // forgotten.
                     self.persistent.latest.failed_appointments = 0;
                 }
                 self.note_serving_primary(serving);
@@ -161,6 +166,7 @@ impl Keeper {
     fn note_serving_primary(&mut self, serving: ServingPrimary) {
         let epoch = serving.at.epoch;
         self.pool.on_served(serving.at);
+        // This counts how often this server has tried to hand over to a better one without serving.
         self.drift.pass_on_attempts = 0;
         let previous = self.last_serving.replace(self.timestamped(serving));
         if let Some(before) = previous
@@ -215,8 +221,8 @@ impl Keeper {
             (cluster.members.get(&id) != Some(&member)).then_some(Command::Register(id, member))
         };
         if entry.is_some() {
-            // A server whose data directory is refused must not appear.
-            // A run, in which PostgreSQL takes part in the cluster, begins only after that check.
+            // A server whose data directory is refused must not be registered. An active *run*, in
+            // which the server takes part in the cluster, shows that it has passed that check.
             return if self.has_active_run() { entry } else { None };
         } else if let Some(command) = self.delay_registration() {
             return Some(command);
@@ -233,6 +239,7 @@ impl Keeper {
             // The role depends on the site, which this state machine cannot store.
             return None;
         }
+        // `Enlist` asks to make this server a voter.
         let has_room = cluster.wanted_voters.len() < VOTERS_MAX;
         (self.has_caught_up() && has_room && !has_role).then_some(Command::Enlist(id))
     }

@@ -57,7 +57,8 @@ pub struct PersistentState {
     pub marker: Marker,
     /// The system identifier at the last start.
     pub system_id: u64,
-    /// What the data directory is known to contain.
+    /// Whether the data directory has all commits that this server has confirmed (`Complete`), is
+    /// being rewound or copied (`Rewound`), or may lack commits (`Blank`).
     pub contents: Contents,
     /// Its WAL was flushed up to this position, which can lie inside of a record.
     pub flushed: Position,
@@ -125,8 +126,9 @@ impl PersistentState {
             primary_defect_mask: wanted.primary_defect_mask,
             ..*self
         };
-        // An older `flushed` is a safe lower bound, with one exception. In a copy, the default
-        // means that it has confirmed no WAL, which would let the old files return.
+        // An older `flushed` is a safe lower bound, with one exception. While the old files lie
+        // aside, the default position says that the copy has confirmed no WAL. If that were out of
+        // date after a crash, the old files could replace a copy that has newer commits.
         let claims_no_wal =
             self.old_files == OldFiles::Aside && self.flushed == Position::default();
         let is_lower_bound = self.flushed < wanted.flushed && !claims_no_wal;
@@ -181,7 +183,8 @@ impl StateWriter {
         StateWriter { latest: stored, stored, ..StateWriter::default() }
     }
 
-    /// Whether the write can be put off, because only the WAL positions have grown, a moment ago.
+    /// Whether the write can be put off: only the WAL positions have changed, and less than
+    /// `POSITION_WRITE_DELAY_MS` ago. The first call that sees a change starts that time.
     pub(super) fn can_defer_write(&mut self, now_ms: u64) -> bool {
         let last = self.uncertain.unwrap_or(self.stored);
         let PersistentState { flushed, commit_lsn, .. } = self.latest;

@@ -87,7 +87,8 @@ impl Keeper {
     }
 
     /// Records that a health check has returned. A standby with two slow disks always waits for one
-    /// of them, so it briefly reports `Advancing` after each slow write.
+    /// of them, and would look as if a disk hung. So it briefly reports `Advancing` after each slow
+    /// write.
     pub(super) fn on_probe_done(&mut self, probe: Probe) {
         let until_ms = std::mem::take(&mut self.activity.awaits_disk_until_ms[probe as usize]);
         let has_waited = until_ms > self.now_ms;
@@ -144,7 +145,8 @@ impl Keeper {
         self.followed_primary().is_some_and(|id| self.activity_of(id) == Activity::AwaitsDisk)
     }
 
-    /// Whether this primary waits for its disk or its postmaster. Its sessions can still work.
+    /// Whether this server is the primary (`gate_leads`) and is *stalled*: it waits for its disk or
+    /// its postmaster. Its sessions can still work.
     pub(super) fn is_stalled(&self) -> bool {
         self.gate_leads()
             && (self.activity() == Activity::AwaitsDisk || self.health.lacks_only_postmaster())
@@ -155,29 +157,32 @@ impl Keeper {
         self.activity.stalled_ms > STUCK_MS
     }
 
-    /// Advances the timeouts of the health checks. During a stall, the time counts only while other
-    /// servers could replace the primary. Standbys with slow but working disks can, but the last
-    /// tick, at which the primary gives up, counts only when they are not waiting for their disks.
+    /// Advances the timeouts of the health checks, at whose end a primary gives up. While the
+    /// primary is stalled, a tick counts only if enough other voters could replace it.
+    ///
+    /// A voter that waits for its own disk is no replacement. But if one of its writes has returned
+    /// during this stall (`recovered`), its disk is only slow, and its wait is excused. No wait is
+    /// excused in the tick that would make the primary give up.
     pub(super) fn advance_health(&mut self, elapsed_ms: u32, expected_work: ExpectedWork) {
         // The tick is tried on a clone, to see whether it would make a health check fail.
         let mut advanced = self.health.clone();
         let is_stalled = self.is_stalled();
         advanced.on_elapsed(elapsed_ms, expected_work);
         let gives_up = advanced.failure(self.failover_after_ms()).is_some();
-        let may_wait = |id: &ServerId| !gives_up && self.activity.recovered.contains(id);
-        if !is_stalled || self.has_replacement(may_wait) {
+        let is_excused = |id: &ServerId| !gives_up && self.activity.recovered.contains(id);
+        if !is_stalled || self.has_replacement(is_excused) {
             self.health = advanced;
         }
         self.activity.stalled_ms =
             if is_stalled { self.activity.stalled_ms.saturating_add(elapsed_ms) } else { 0 };
     }
 
-    /// Whether enough other voters run for a failover. A voter that waits for its disk counts only
-    /// if `may_wait` allows it.
-    fn has_replacement(&self, may_wait: impl Fn(&ServerId) -> bool) -> bool {
+    /// Whether failovers are not paused, and enough other voters run for one. A voter that waits
+    /// for its disk counts only if it `is_excused`.
+    fn has_replacement(&self, is_excused: impl Fn(&ServerId) -> bool) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|it| !it.paused) else { return false };
         let is_able = |id: &ServerId| match self.reported_activity(*id) {
-            Some(activity) => activity != Activity::AwaitsDisk || may_wait(id),
+            Some(activity) => activity != Activity::AwaitsDisk || is_excused(id),
             None => {
                 // A voter that answers no pulse still helps if it is known to run, or if it has
                 // already reported the end of its WAL for a failover.
@@ -186,7 +191,8 @@ impl Keeper {
             }
         };
         let able = self.other_voters().filter(is_able).count();
-        // A failover needs all voters but as many as the standbys that a commit needs.
+        // A commit is on the primary and on `rule.standbys` other voters. So a failover can do
+        // without `rule.standbys` voters: it needs two of three, or three of five.
         able + cluster.rule.standbys >= cluster.rule.voters.len()
     }
 

@@ -110,7 +110,9 @@ impl Keeper {
         let state = self.persistent.latest;
         // `Ruined` means that a rewind or a copy has begun and not ended.
         let is_whole = state.condition != PgdataCondition::Ruined && !self.was_pgdata_missing();
-        // A server that has lost its persistent state can still have the last database.
+        // Normally the persistent state shows that this server has started the database. A server
+        // that has lost that state can still have the cluster's last database. So if it knows no
+        // cluster, any database that it has found will do.
         let has_started_before = state.marker.starts > 0;
         let has_found_database = self.run.system_id.is_some();
         let is_known = has_started_before || (self.cluster.is_none() && has_found_database);
@@ -143,9 +145,10 @@ impl Keeper {
         }
     }
 
-    /// Begins the release, if all standbys are `streaming` and have nearly caught up. The shutdown
-    /// sends the last WAL only to those, and nothing sends it later. The failover is not paused
-    /// meanwhile, because a crash would leave it paused.
+    /// Begins the release, if all standbys are `streaming` and have nearly caught up. PostgreSQL's
+    /// shutdown sends the last WAL only to such standbys, and nothing sends it later. The standbys
+    /// are told to wait meanwhile. `failover pause` is not used for that, because it would stay in
+    /// effect after a crash.
     fn release_primary(&mut self, streaming: &[ServerId]) -> Result<(), String> {
         let cluster = match &self.cluster {
             Some(cluster) if self.phase() == Phase::Primary => cluster,
@@ -208,8 +211,9 @@ impl Keeper {
         self.persistent.end_write(self.now_ms, result.is_ok());
         if let Err(why) = &result {
             let stored = self.persistent.stored;
-            // Old files that are recorded as damaged also stand for a stored `reinit`: it is due
-            // again when they return after a failed copy.
+            // A `reinit` is not new if the disk already has it, in one of two forms: as the pending
+            // request, or as the record that the files from before its copy are damaged. That
+            // record renews the request when a failed copy puts those files back.
             let is_accepted = stored.pending_request.is_some() || stored.keeps_damaged_files();
             if self.awaits_reinit() && !is_accepted {
                 self.persistent.latest.pending_request = None;
@@ -228,11 +232,13 @@ impl Keeper {
             self.cluster.iter().filter_map(|it| it.successor).chain(self.preferred_successor());
         let is_able = |id: &ServerId| self.run.supervisor.iter().any(|it| it.can_succeed(*id));
         let able = favorites.chain(standbys.iter().copied()).filter(is_able);
-        // The first one without a reported defect wins, or else the first of all.
+        // A *defect* is something that a standby lacks as a primary, such as a library. The first
+        // candidate that reports none wins (`false` sorts first), or else the first of all.
         let reports_defect = |id: &ServerId| self.says_intact(*id) == Some(false);
         let to = able.min_by_key(reports_defect);
-        // Do not hand over to a standby that lacks a library or the like, if another voter is
-        // intact. A chosen successor opens at once, whereas a failover waits for the intact voter.
+        // If the winner has a defect, but a standby that is not ready has none, stop without a
+        // switchover. A chosen successor would serve at once despite its defect, whereas a failover
+        // waits for the intact standby.
         let to = to.filter(|id| !self.has_intact_alternative(*id));
         if to.is_none() || self.is_leaving_cluster() {
             return self.shut_down(Ok(()));
@@ -279,7 +285,8 @@ impl Keeper {
     fn await_hand_over(&mut self, epoch: Epoch, until_ms: u64) {
         let successor = self.cluster.as_ref().and_then(|cluster| cluster.successor);
         let until_ms = match self.jobs.running() {
-            // The time for the election begins after the stop, which gets at most `SHUTDOWN_MS`.
+            // While PostgreSQL stops, the deadline stays `ELECTION_MS` ahead, so that this time is
+            // left afterwards. It no longer moves once the stop has taken `SHUTDOWN_MS`.
             Some((Job::Stop(_), since_ms)) if self.handed_over.is_some() => {
                 self.now_ms.min(since_ms + SHUTDOWN_MS) + ELECTION_MS
             }

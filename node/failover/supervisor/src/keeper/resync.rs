@@ -10,6 +10,15 @@
 //! server's configuration files are saved. If the primary fails meanwhile, the *appointment* of the
 //! next one may need this server to *leave*: to report the end of its WAL to the failover state
 //! machine. A server that does not know this end is *blank*, and vouches for no WAL.
+//!
+//! Three fields of the persistent state let the server continue after a crash:
+//!
+//! - `condition` is `Ruined` while the files are being changed, and must not be started.
+//! - `contents` is `Complete` while the server has all commits that it has confirmed. During a
+//!   rewind or a copy it is `Rewound`, with the WAL position that the server reports, or `Blank`.
+//! - `old_files` tracks the files that a copy moves aside. They *return* if the copy fails.
+//!
+//! `reinit` is the operator's request for a copy. A *voter* is a server that counts for commits.
 
 use pgraft_failover::{
     Command, Fitness, LeaveReport, Lsn, Position, ServerId, Statement, Timeline,
@@ -45,7 +54,7 @@ pub(super) struct Resync {
     /// Whether the data directory or its WAL was missing when the copy began.
     was_missing: bool,
     /// Whether the stop was cut short, which can make `pg_rewind` fail. The next stop gets more
-    /// time, so this failure does not count toward the limit of rewinds.
+    /// time, so a failure that has changed no file does not count toward the limit of rewinds.
     pub(super) was_hurried: bool,
     pub(super) folders: FolderContents,
     /// Where the WAL begins that the rewind removes.
@@ -127,7 +136,8 @@ impl Keeper {
         let Some(cluster) = self.cluster.as_ref().filter(|it| Some(it.primary) != self.id) else {
             return false;
         };
-        // While the failover is paused, an appointment needs the primary's own report.
+        // While the operator has paused failovers, this server expects an appointment only if the
+        // primary itself has left. The state machine does not check the pause when it appoints.
         let mut others = cluster.rule.voters.iter().filter(|id| Some(**id) != self.id);
         self.live_primary_wal_end().is_none()
             && (!cluster.paused || cluster.leave_report(cluster.primary).is_some())
@@ -151,8 +161,7 @@ impl Keeper {
     pub(super) fn leave_during_resync(&self) -> Option<Command> {
         let from = self.id?;
         let cluster = self.cluster.as_ref()?;
-        // `Rewound` holds the position with which the server counts, during a copy too. The
-        // condition `Ruined` means that the files are being changed, and must not be started.
+        // A blank server has no position to report.
         let Contents::Rewound(position) = self.persistent.latest.contents else { return None };
         let is_due = matches!(self.phase(), Phase::Rewinding | Phase::Copying)
             && self.persistent.is_safely_stored()
@@ -171,8 +180,8 @@ impl Keeper {
         let source = self.resync.source;
         let rewinds = self.resync.kind == Some(Phase::Rewinding);
         Some(match (job, outcome) {
-            // That job also creates missing tablespace folders, which may repair a failing replay.
-            // So `take_last_start` allows one more start before a copy for that reason.
+            // `CheckSpace` also creates missing tablespace folders. If the copy is due because the
+            // replay keeps failing, that may have repaired it, so PostgreSQL gets one more start.
             (Job::CheckSpace(_), JobOutcome::Done)
                 if !self.awaits_reinit() && self.escalation.take_last_start() =>
             {
@@ -186,7 +195,8 @@ impl Keeper {
             }
             (Job::InspectFolders(_), JobOutcome::Folders(folders)) => {
                 self.resync.folders = folders;
-                // After a failed rewind, the files in the data directory are not this server's own.
+                // After a failed rewind, the configuration files in the data directory can be the
+                // primary's. They must not overwrite those that the earlier attempt has saved.
                 let is_saved = folders.has_saved_config
                     && self.persistent.latest.condition == PgdataCondition::Ruined;
                 if rewinds || (folders.has_data && !is_saved) {
@@ -213,8 +223,8 @@ impl Keeper {
                 self.on_rewind_failed(job, how_far, &why)
             }
             (Job::RemoveFailedCopy | Job::RestoreOldFiles, outcome) => {
-                // The old files can have logical slots that a loss of commits has made invalid.
-                // Timeline 0 means that they were never dropped.
+                // A server must drop its logical slots after an operator has given up commits, and
+                // the old files may have missed that. Timeline 0 records that no drop has happened.
                 self.persistent.latest.slots_dropped_for = Timeline(0);
                 self.after_rollback(outcome)
             }
@@ -251,7 +261,8 @@ impl Keeper {
         if self.persistent.latest.old_files == OldFiles::MovingAside {
             self.persistent.latest.old_files = OldFiles::Aside;
         }
-        // `begin_copy` allows the command at every other attempt, as its backup may be too old.
+        // `attempts.begin_copy` counts this attempt. It allows the operator's command only every
+        // other time, because the backup that the command restores may be too old.
         let uses_command = self.may_use_copy_command() && self.attempts.begin_copy();
         if !uses_command {
             return Job::BaseBackup(self.resync.source);
@@ -271,8 +282,8 @@ impl Keeper {
         state.commit_lsn =
             if rewinds { state.commit_lsn.min(self.resync.fork) } else { Lsn::INVALID };
         state.is_new_copy |= !rewinds;
-        // A copy fulfills a pending `reinit`. Even the damaged files can have commits that the copy
-        // lacks, so they can still return.
+        // A copy fulfills a pending `reinit`. The old files can still return, because they may have
+        // commits that the copy lacks. Marking them as damaged makes the `reinit` due again then.
         let fulfills_reinit = !rewinds && state.pending_request.take().is_some();
         state.are_old_files_damaged |= fulfills_reinit;
         self.resync.kind = None;
@@ -288,8 +299,12 @@ impl Keeper {
         self.setup.has_copy_command && !has_era_folders && self.delay_ms().is_none()
     }
 
-    /// Gives the data directory up, and returns the job that empties it. The files are moved aside.
-    /// Only those of a copy that never worked are deleted, so that they do not displace older data.
+    /// Records that a copy replaces the data directory, and returns the job that empties it. It
+    /// decides, in this order, with which WAL position the server still counts, whether the files
+    /// are moved aside or deleted, and whether they may return.
+    ///
+    /// Only the files of a copy that never worked are deleted. Moving those aside would replace the
+    /// old files that already lie there.
     fn give_up_pgdata(&mut self) -> Job {
         let folders = self.resync.folders;
         let state = self.persistent.latest;
@@ -302,7 +317,8 @@ impl Keeper {
         }
         let is_usable = state.condition == PgdataCondition::Usable;
         if folders.has_data {
-            // After a power cut, `flushed` is only a lower bound. The default means no position.
+            // After a power cut, `flushed` is only a lower bound. The server may have confirmed
+            // more, so it must not report that position. The default means that none is recorded.
             if is_usable && !self.knows_flush_lsn && state.flushed != Position::default() {
                 self.make_blank("the end of its WAL is not known");
             }
@@ -323,7 +339,8 @@ impl Keeper {
             FolderContents { .. } => Clearing::Remove,
         };
         if how == Clearing::MoveAside {
-            // `state` is from before the changes above.
+            // The files may return only if they were complete when this function began (`state`),
+            // and the checks above have not made the server blank (`latest`).
             let latest = &mut self.persistent.latest;
             let has_all_commits =
                 state.contents == Contents::Complete && latest.contents != Contents::Blank;

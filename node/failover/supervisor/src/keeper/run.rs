@@ -7,6 +7,10 @@
 //! which does the I/O. The supervisor controls the *gate*, the server's replication proxy, which is
 //! closed, follows a primary, or leads. A *pulse* is a heartbeat of the primary, and a server is
 //! *appointed* when the cluster chooses it as the primary.
+//!
+//! The primary may serve only under a *lease*, which the answers to its pulses renew. It grants
+//! *read leases*, under which standbys serve linearizable reads for a limited time. A *copy* is a
+//! new base backup.
 
 use pgraft_failover::{Command, Lsn, Position, ServerId, Timeline};
 
@@ -62,7 +66,8 @@ pub(super) struct RunState {
     health_problems: HealthProblems,
     /// Whether this server has been appointed in this run.
     pub(super) is_appointed: bool,
-    /// Whether the connection works through which the gate releases the primary's commits.
+    /// Whether the gate's connection to this primary works, through which it tells PostgreSQL that
+    /// a quorum has a commit.
     pub(super) receives_confirmations: bool,
     /// On a primary that stops: the time at which its gate closes.
     pub(super) gate_closes_at_ms: Option<u64>,
@@ -119,7 +124,8 @@ impl Keeper {
         if how == StopMode::Immediate || !self.gate_leads() {
             return self.end_run();
         }
-        // After a release, the server has left the cluster, so no WAL can be sent later.
+        // `failover release` takes the server out of the cluster, so it cannot send any WAL later.
+        // Its gate therefore gets no deadline.
         let at_ms = if how == StopMode::ForRelease { NEVER_MS } else { self.now_ms + CLOSING_MS };
         self.run.gate_closes_at_ms =
             Some(self.run.gate_closes_at_ms.map_or(at_ms, |earlier| earlier.min(at_ms)));
@@ -138,8 +144,8 @@ impl Keeper {
     }
 
     /// Ends the run of a stopping primary when its WAL is sent or its time is over. In a
-    /// switchover, it first takes back the standbys' read leases, which it could later only wait
-    /// out.
+    /// switchover, the run lasts until the standbys have given their read leases back. With a
+    /// closed gate, the server could only wait for the leases to expire.
     pub(super) fn close_gate_if_due(&mut self) {
         let is_due = |at_ms| at_ms <= self.now_ms || self.jobs.postgres.is_none();
         let awaits_read_leases = || self.is_draining() && self.read_lease_ms() > 0;
@@ -148,9 +154,9 @@ impl Keeper {
         }
     }
 
-    /// Passes the elapsed time to the supervisor. A standby counts little of a suspension of its
-    /// process, so it reads the waiting pulses before it gives the primary up. A primary counts all
-    /// of it, because its lease must expire.
+    /// Passes the elapsed time to the supervisor. If the process was suspended, a standby counts at
+    /// most `STEP_MS_MAX` of that time. It so reads the pulses that have arrived meanwhile before
+    /// it gives the primary up. A primary counts all the time, because its lease must expire.
     pub(super) fn advance_clock(&mut self, now_ms: u64) {
         assert!(self.now_ms <= now_ms, "the time went back from {} to {now_ms}", self.now_ms);
         let ms = saturating_u32(now_ms - self.now_ms);
@@ -177,7 +183,8 @@ impl Keeper {
         self.pool.on_elapsed(ms);
         let is_withheld = self.is_wal_withheld();
         let has_all_wal = self.last_pulse.is_some_and(|end| self.run.flushed >= end.value);
-        // A standby that has nothing to store is not stuck.
+        // A standby has nothing to store if the primary withholds its WAL, has no more, or is
+        // falling silent. `on_wal_stored` resets the timer by which it would count as stuck.
         if is_withheld || has_all_wal || self.doubts_primary() {
             self.health.on_wal_stored();
         }
@@ -223,11 +230,13 @@ impl Keeper {
     /// Tells the supervisor when this server's health problems have changed.
     pub(super) fn check_health(&mut self) {
         let mut problems = self.health_problems();
+        // After a failed appointment or with a defect, a server lets the others try first.
         problems.cannot_lead |= self.defers_to_others();
         // A primary does not give way to standbys that could do no better.
         if self.gate_leads() && self.are_standbys_slow() {
             problems.cannot_lead = false;
         }
+        // To *leave* is to stop following, and to report the end of the WAL for a failover.
         problems.cannot_leave = self.cannot_leave();
         if self.run.supervisor.is_some() && self.run.health_problems != problems {
             self.run.health_problems = problems;
@@ -301,7 +310,8 @@ impl Keeper {
             }
             PostgresEvent::ReplayableUpTo(position) if self.run.supervisor.is_some() => {
                 self.persistent.latest.on_flushed(position, &self.primary_wal.history);
-                // A standby without a stream has no receiver that would report it.
+                // This standby has given its primary up, and may still be replaying. It has no WAL
+                // receiver that would report the replay's position, so this event stands in.
                 if self.waits_to_leave() {
                     self.run.replayed = position.lsn;
                 }
@@ -380,7 +390,8 @@ impl Keeper {
         }
         if let Some(contents) = effects.contents.take() {
             self.persistent.latest.contents = contents;
-            // The files that a base backup has moved aside must no longer return.
+            // A copy keeps the former files, to put them back if it fails. They must not be put
+            // back once the supervisor has judged the contents of the new ones.
             self.persistent.latest.old_files = OldFiles::Unneeded;
             // `Complete` means that the server has every commit that it has confirmed.
             if contents == Contents::Complete {
@@ -395,6 +406,7 @@ impl Keeper {
                 self.on_working();
             }
         }
+        // A `Switch` without a target withdraws the switchover.
         if let Some(Command::Switch { to: None, .. }) = effects.command {
             self.log_warning("no switchover, because the successor is silent or too far behind");
         }
@@ -463,6 +475,8 @@ impl Keeper {
             Task::BaseBackup(source) => self.begin_copy(source, IfCopyCannotBegin::Restart),
             Task::Rewind(source) => self.begin_rewind(source),
             Task::RefuseForeignDirectory => {
+                // The call begins the shutdown. The supervisor has found a foreign system
+                // identifier, so the call must find it, too.
                 return assert!(self.shut_down_if_foreign(self.persistent.latest.system_id));
             }
             Task::RefuseForeignWal => {

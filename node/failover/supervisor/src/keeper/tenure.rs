@@ -8,6 +8,9 @@
 //!   commits, or if the stop is to repair a stuck standby.
 //!
 //! This file also decides what the standbys are told while their primary is promoted or restarts.
+//!
+//! A *voter* is a server that counts for commits. Standbys give up a primary that is silent for
+//! `failover_after`. A stuck standby tries its own *remedies*, first a restart after `STUCK_MS`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,9 +23,9 @@ use crate::health::Probe;
 use crate::interface::Input;
 use crate::phase::Phase;
 
-/// How long commits may wait for stuck standbys, unless `failover_after` is longer. The fault may
-/// be the primary's, so it acts before they do. The time doubles when resigning has not helped,
-/// because that also interrupts their remedies.
+/// How long commits may wait for stuck standbys before the primary resigns, unless `failover_after`
+/// is longer. The fault may be the primary's, so it resigns two seconds before the standbys would
+/// try a remedy. A resignation interrupts their remedies, so the time doubles if it has not helped.
 const STALL_MS: u32 = STUCK_MS - 2_000;
 /// An appointment has succeeded when the primary has taken commits for this time.
 const SUCCESS_AFTER_MS: u32 = 2_000;
@@ -104,9 +107,12 @@ impl Tenure {
 }
 
 impl Keeper {
-    /// What a server that sends no heartbeats tells the standbys of its last tenure.
-    /// [`Input::Promoting`] makes them wait. [`Input::Resigned`] lets them fail over at once, so it
-    /// waits for the end of the read leases that this server has granted. A hung server is silent.
+    /// What this server tells the standbys of its last tenure while it sends no heartbeats.
+    ///
+    /// - [`Input::Promoting`] makes them wait, during its promotion or a planned stop. If the
+    ///   server hangs, it says nothing, so that they give it up.
+    /// - [`Input::Resigned`] lets them fail over at once. Unless the next epoch has begun, it is
+    ///   held back while a standby may still serve reads under a lease from this server.
     pub fn announcement(&self) -> Option<Input> {
         let epoch = self.tenure.epoch;
         let was_never_appointed = epoch == Epoch(0);
@@ -200,6 +206,7 @@ impl Keeper {
         let Some(cluster) = &self.cluster else { return false };
         let limit_ms = DEFER_MS << (failed_appointments - 1).min(DEFER_DOUBLINGS_MAX);
         let can_fail_over = cluster.rule.standbys > 0 && !cluster.paused;
+        // The deferral is below this limit if it is from an earlier epoch, or has waited less.
         let limit = Deferral { epoch: cluster.epoch, waited_ms: limit_ms };
         can_fail_over && !self.run.is_appointed && self.tenure.deferral < limit
     }
@@ -221,9 +228,10 @@ impl Keeper {
             self.tenure.deferral =
                 Deferral { epoch, waited_ms: waited_ms.saturating_add(elapsed_ms) };
         }
-        // These two health checks fail only a primary that can be replaced. Older answers count
-        // here, because a primary with a failed disk gets none while its standbys wait to take
-        // over.
+        // A primary that cannot be replaced must not give up because a data disk hangs, or because
+        // the postmaster cannot fork a process. So these two health checks then count as passed.
+        // Answers older than `failover_after` count here, because a primary with a failed disk gets
+        // no new ones while its standbys wait to take over.
         if !self.can_be_replaced(cluster.failover_after_ms + STALL_MS / 2) {
             self.health.on_probe_success(Probe::DataDisks);
             self.health.on_probe_success(Probe::Fork);
@@ -252,7 +260,8 @@ impl Keeper {
         let standbys = cluster.rule.voters.iter().filter_map(|id| self.tenure.standbys.get(id));
         let answering =
             standbys.filter(|it| self.now_ms < it.answered_at_ms + u64::from(within_ms));
-        // A commit needs `rule.standbys` standbys, so a failover can do without that many voters.
+        // A commit is on the primary and on `rule.standbys` other voters. So a failover can do
+        // without `rule.standbys` voters: it needs two of three, or three of five.
         answering.count() + cluster.rule.standbys >= cluster.rule.voters.len()
             && cluster.rule.voters.intersection(&self.tenure.blank).count() <= cluster.rule.standbys
     }
@@ -295,7 +304,9 @@ impl Keeper {
         let is_remedy = self.escalation.has_restarted && self.jobs.next == Some(Job::InspectPgdata);
         // Any other stop may take its time for as long as some primary serves.
         let served_ms = if is_remedy { 0 } else { self.last_serving.map_or(0, |it| it.at_ms) };
-        // A failover may need a voter back, unless it is leaving the cluster or has left it.
+        // A stop is hurried only if something waits for the next start: the remedy, or a failover
+        // that may need this voter. Nothing waits for a server that is about to quit the cluster
+        // (`Job::Release`), or has done so (`final_phase`).
         let is_start_awaited = (is_remedy || self.id.is_some_and(|id| self.is_voter(id)))
             && self.jobs.next.is_some_and(|it| !matches!(it, Job::Release(_)))
             && self.final_phase.is_none();
@@ -306,7 +317,8 @@ impl Keeper {
                 "PostgreSQL is slow to stop, and makes no progress; ending it at once",
             );
             self.tenure.hurried_stops += 1;
-            // A rewind that now fails is excused, as long as the next stop gets more time.
+            // `pg_rewind` can fail after an immediate stop. If it has changed nothing, that does
+            // not count as an attempt, as long as the next stop gets more time.
             self.resync.was_hurried = self.tenure.hurried_stops <= DOUBLINGS_MAX;
             self.jobs.stop(StopMode::Immediate);
         }

@@ -7,6 +7,11 @@
 //! chooses the further jobs. A *marker* file shows whether the data directory is the one that this
 //! server has last started. If it is not, `AwaitCluster` comes first, and the server becomes
 //! *blank*: it vouches for no WAL until it has caught up with a primary.
+//!
+//! An *era* is one database of the cluster; a restore or a major upgrade begins the next, and each
+//! server must then *switch* its database. A *copy* is a new base backup, and `reinit` is the
+//! operator's request for one. A server quits the cluster for good when it is *released* (stopped,
+//! for use without pgraft) or *abandoned* (run as a standalone server).
 
 use pgraft_failover::{Command, Era, EraChange, Position, Timeline};
 
@@ -39,8 +44,8 @@ impl Keeper {
         }
     }
 
-    /// Returns the next job. `None` leaves the choice to the supervisor, or to the code that has
-    /// ordered a stop.
+    /// Returns the next job. An arm without `return` gives `None`, which leaves the choice to the
+    /// supervisor, or to the code that has ordered a stop.
     fn next_job(&mut self, job: Job, outcome: JobOutcome) -> Option<Job> {
         use JobOutcome::{Done, Failed};
         match (job, outcome) {
@@ -112,7 +117,8 @@ impl Keeper {
                 self.run.port = port;
                 Some(Job::ReadWal)
             }
-            // Replication is blocked during `ReadWal`, so the run can outlast this restart.
+            // No WAL comes in during `ReadWal`, so the supervisor need not know of this restart.
+            // `jobs.stop` stops only PostgreSQL, whereas `start_again` would also end the run.
             (Job::ReadWal, NeedsRestart) => {
                 self.jobs.stop(StopMode::Immediate);
                 Some(Job::Configure(StartMode::Standby))
@@ -208,6 +214,7 @@ impl Keeper {
     /// directory that this server does not know is left alone until the cluster's state is read.
     fn check_pgdata(&mut self, found: Option<FoundDirectory>) -> Job {
         self.final_phase = None;
+        // A completed release would have been found as `Released`, so this one was interrupted.
         if self.persistent.latest.pending_request == Some(PendingRequest::Release) {
             self.persistent.latest.pending_request = None;
             self.record_failure(Job::RemoveMarkers.description(), "it was interrupted; try again");
@@ -261,6 +268,7 @@ impl Keeper {
             }
             // `None` is an unusable directory. The supervisor replaces it, like a missing one.
             None | Some(DirectoryVerdict::AsExpected | DirectoryVerdict::Missing) => {}
+            // The directory is not the one that this server has last started.
             Some(verdict) => {
                 let why = match verdict {
                     DirectoryVerdict::Blank(why) => why,
@@ -268,8 +276,9 @@ impl Keeper {
                 };
                 self.make_blank(why);
                 self.persistent.latest.is_new_copy = false;
-                // A directory that has run as a primary without pgraft can have WAL of its own on a
-                // timeline of the cluster. So it may only bootstrap a new cluster.
+                // Such a directory is synced and then started, unless it has run as a primary
+                // without pgraft. It can then have WAL of its own on a timeline of the cluster, so
+                // it is started only to bootstrap a new cluster.
                 if verdict != DirectoryVerdict::RanOutsideCluster || self.cluster.is_none() {
                     // PostgreSQL does not sync files that were shut down cleanly and then copied.
                     return Some(Job::SyncPgdata);
@@ -296,7 +305,8 @@ impl Keeper {
         self.failures.since_start = 0;
         self.failures.resolve(START_STEP);
         if self.run.uses_archive {
-            // `restore_command` would add WAL that the protocol does not know, so start without it.
+            // The archive's WAL is replayed. From now on, `restore_command` could add WAL without
+            // the supervisor's knowledge, so PostgreSQL starts again without it.
             self.jobs.stop(StopMode::Fast);
             return Some(Job::Configure(StartMode::Standby));
         }
@@ -344,8 +354,8 @@ impl Keeper {
             ));
         }
         self.persistent.latest.forget_wal();
-        // Logical slots are dropped after each loss of commits. 0 means that these files may have
-        // missed that.
+        // A server must drop its logical slots after an operator has given up commits, and these
+        // files may have missed that. Timeline 0 records that no drop has happened.
         self.persistent.latest.slots_dropped_for = Timeline(0);
     }
 
