@@ -1,6 +1,11 @@
 //! The result of a simulated run: the violated properties, the counts of notable events, and a
 //! trace. Tests also read from it which jobs (steps of a server, such as a rewind) and decisions
 //! the run has reached.
+//!
+//! The *voters* are the primary and its synchronous standbys. A *lease* lets the primary serve
+//! clients, and a *read lease* lets a standby answer reads that must not be stale. A *copy* is a
+//! base backup that replaces a data directory. In a *take-over*, the operator lets the survivors of
+//! a lost majority found a new Raft cluster, which *replaces* the other servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,8 +15,9 @@ use std::fmt;
 pub enum Property {
     /// Every later primary has each acknowledged commit.
     NoLoss,
-    /// A second cluster acknowledges commits only after a command has announced it, or until the
-    /// first contact of a founder without files.
+    /// A server bootstraps a second cluster only if an operator's command has announced that, or if
+    /// it has lost its files and cannot know of the first. In the latter case, it must stop
+    /// committing once the first cluster reaches it.
     OneCluster,
     /// No timeline has two contents.
     OneContent,
@@ -21,10 +27,10 @@ pub enum Property {
     NoStaleRead,
     /// A bad version of the settings is never stored, and reaches only the server that tries it.
     NoBadSettings,
-    /// A data directory is not copied if a rewind would work, and none has been made.
+    /// A data directory is not replaced by a copy while a rewind would suffice.
     NoNeedlessCopy,
-    /// No mixture of two servers is started, no job changes files that are in use, and neither data
-    /// that have worked nor a server's own files are deleted.
+    /// PostgreSQL never starts on a mixture of two servers' files, and no job changes files that
+    /// are in use. Neither a database that has worked nor a server's own configuration is deleted.
     WholeFiles,
     /// While one voter has a lasting fault, the others take commits.
     OthersTakeOver,
@@ -32,7 +38,8 @@ pub enum Property {
     HomeSuffices,
     /// A server that hears of a take-over closes at once, and begins no job but a stop.
     ReplacedCloses,
-    /// After the loss of the primary, a server with a defect opens only if no voter is intact.
+    /// After the loss of the primary, a server with a defect, such as a missing library, succeeds
+    /// it only if all remaining voters have one.
     IntactFirst,
     /// When the faults end, a primary takes commits and all servers and pools follow it.
     Progress,
@@ -55,7 +62,8 @@ pub enum Property {
     InheritedWalFits,
     /// A command does no more than the plan that the operator has seen.
     Consent,
-    /// Only an operator deletes an accepted database, or commits that the archive lacks.
+    /// Only an operator deletes a restored database that was accepted, or a former database with
+    /// commits that the archive lacks.
     KeptUntilFinish,
     /// A restore finds each acknowledged commit that the archive or a running server has.
     RestoreComplete,
@@ -73,7 +81,8 @@ pub enum Property {
     /// No server is stopped or copied while it progresses or waits for its disk, unless it is a
     /// primary that working servers can replace.
     SlowIsNotStuck,
-    /// A primary that is dead or hangs is replaced within a second after its time is over.
+    /// A primary that is dead or hangs is replaced within `failover_after` and one second, plus the
+    /// time that it needs to notice a hang.
     FastFailover,
     /// A replaced primary ends its idle sessions, and one that reaches its quorum does not.
     SessionsEnd,
@@ -125,7 +134,8 @@ impl fmt::Display for Property {
 pub enum Event {
     /// A primary has acknowledged more of its WAL.
     Acknowledgement,
-    /// Another server than the last primary was appointed, without a request.
+    /// An automatic failover has made another server the primary. This is not the operator's
+    /// take-over.
     Takeover,
     /// The requested successor was appointed.
     Switchover,
@@ -133,13 +143,14 @@ pub enum Event {
     RuleChange,
     /// The primary of two voters continues alone.
     Alone,
-    /// A statement came too late and was refused.
+    /// A server's report to the failover state machine came too late, and was refused.
     StaleStatement,
     /// A server has copied the primary.
     Copy,
     /// A server was rewound.
     Rewind,
-    /// A server was restored from an older copy, or lost its disk.
+    /// One server was set back to a backup, or lost its disk. A restore of the whole cluster is
+    /// `NewEra`.
     Restore,
     /// The WAL of a server was damaged.
     Damage,
@@ -155,7 +166,7 @@ pub enum Event {
     RollingRestart,
     /// A program has ended after SIGTERM.
     End,
-    /// The primary was released.
+    /// `pgraft failover release` has given the primary's data directory back to the operator.
     Release,
     /// The primary has abandoned the cluster.
     Abandon,
@@ -167,7 +178,7 @@ pub enum Event {
     LastingFault,
     /// A cluster with two sites has survived a cut, and has moved there and back.
     Drill,
-    /// Something has disturbed a busy day.
+    /// Something has disturbed a busy day (a run in which replay, disks and links take time).
     Disturbance,
     /// The simulated operator has sent a command.
     Command,
@@ -217,9 +228,10 @@ pub struct Outcome {
     pub jobs: Vec<String>,
     /// The names of each two jobs that have followed each other on a server.
     pub rows: BTreeSet<(String, String)>,
-    /// The places in the source of the refusals that were reached.
+    /// The file and line of each refusal of an operator's command that the run has reached.
     pub refusals: BTreeSet<(&'static str, u32)>,
-    /// Each kind of command with each kind of step and of loss that its plans had.
+    /// The decisions that the run has reached. For example, "Force Commits" says that a plan for
+    /// the command `force` has announced a loss of commits.
     pub plans: BTreeSet<String>,
     /// The faults, commands and jobs with their times, one in each line.
     pub trace: String,

@@ -6,6 +6,10 @@
 //! machine a *statement* with the end of its WAL. A *ticket* makes a statement valid only once. A
 //! *founder* bootstraps a cluster. In a take-over, the surviving servers found a new Raft cluster
 //! without a lost majority.
+//!
+//! The *voters* are the primary and its synchronous standbys. The primary serves clients while it
+//! has a *lease*, and is *closed* otherwise. A *read lease* lets a standby answer reads that must
+//! not be stale. A *job* is one step of a server, such as a rewind or a *copy* (a base backup).
 
 use pgraft_supervisor::keeper::PostgresEvent;
 
@@ -14,26 +18,27 @@ use pgraft_supervisor::keeper::PostgresEvent;
 pub enum PlantedBug {
     /// A statement takes effect although its ticket is used up.
     TicketIgnored,
-    /// The machine appoints when one voter too few has left.
+    /// The machine chooses a new primary although one voter too few has left the old one.
     TooFewLeft,
     /// A restored server does not notice that it has forgotten commits.
     NeverBlank,
-    /// A founder does not look at the marker in its data directory.
+    /// A founder ignores the marker file, which shows that its database has been in a cluster.
     SettingsAreConsent,
-    /// The file of `abandon` outlives the founding.
+    /// The file with which `abandon` allows one bootstrap stays, and so allows further ones.
     ConsentKept,
-    /// A server without files founds at once.
+    /// A server without files bootstraps at once, without waiting for an existing cluster to
+    /// contact it.
     NoListening,
-    /// A running node ignores the calls of its former cluster.
+    /// A running Raft node ignores that its former cluster contacts it as a member.
     CallsIgnored,
     /// A node forgets that an operator has begun its cluster.
     OriginForgotten,
-    /// A founder does not ask what the other first members have.
+    /// A founder does not ask whether another server of `initial_cluster` has more WAL.
     WalNotCompared,
     /// A server takes a damaged record for the end of its WAL.
     DamageIsEnd,
-    /// A new process ignores the flush watermark, and knows only the older position in its
-    /// persistent state.
+    /// A new process ignores the exact record of how far the server has flushed (the watermark),
+    /// and knows only the older position in its persistent state.
     OnlyNotes,
     /// No history file is compared with the machine.
     HistoryUnchecked,
@@ -63,7 +68,8 @@ pub enum PlantedBug {
     SilentPromotion,
     /// A standby gives its read lease back, and goes on using it.
     ReturnedLeaseKept,
-    /// A read index counts for the reads that began after its question.
+    /// A read index (the LSN that a standby must replay before a read) also counts for reads that
+    /// began after the standby asked for it.
     IndexTimedAtAnswer,
     /// A standby drops a silent connection, and then makes one attempt to connect at a time.
     OneAttempt,
@@ -77,11 +83,13 @@ pub enum PlantedBug {
     DiskWaitUnseen,
     /// A standby that fetches the start of its segment again counts as stuck.
     ArrivalUnseen,
-    /// No start lies between the creation of a missing folder and the copy.
+    /// The missing folder of a tablespace is created only as part of a copy, so the standby cannot
+    /// first try a restart with it.
     FolderOnlyByCopy,
     /// A shutdown that waits for a frozen process counts as slow.
     ShutdownAlwaysWrites,
-    /// A closed primary does not ask the voters for their timelines.
+    /// A closed primary does not ask the voters for their timelines, which would show that it is
+    /// replaced.
     VotersNotAsked,
     /// A closed primary assumes that a silent voter is still on the primary's timeline.
     SilenceIsAnswer,
@@ -97,9 +105,11 @@ pub enum PlantedBug {
     OldFactsKept,
     /// An accepted `reinit` is kept only in memory.
     RequestNotStored,
-    /// No standby tells a primary with a defect that it could take over.
+    /// No standby tells a primary with a defect, such as a missing library, that it could replace
+    /// it.
     NeverIntact,
-    /// After an undo, the files that the new version has used count as the old database.
+    /// After the undo of a `pg_upgrade --link`, the files that the new version has used count as
+    /// the old database.
     LinkedFilesCount,
     /// A new server at another site becomes a voter.
     FarServersVote,
@@ -109,7 +119,7 @@ pub enum PlantedBug {
     OldSitePasses,
     /// A new primary archives no history file but its own.
     NoPlaceholders,
-    /// Nobody is told of a file that is given up.
+    /// A primary gives up a WAL file that the archive lacks, and does not report the gap.
     GapUnreported,
     /// A new primary fetches all unarchived WAL at once.
     FetchesAll,
@@ -135,7 +145,7 @@ pub enum PlantedBug {
     FirstPositionUnstored,
     /// After a loss of commits, the subscriptions run until they are disabled.
     SubscriptionsRun,
-    /// The answer to a question counts for any plan.
+    /// The operator's confirmation of a command also counts for another plan than the one shown.
     ConsentForgotten,
     /// A command ends after its steps, without waiting for its goal.
     GoalUnwatched,

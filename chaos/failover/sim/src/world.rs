@@ -2,9 +2,10 @@
 //! true time, the random numbers, and all that the checks look at. It outlives the crash of a
 //! process. The seed chooses the kind of run and the servers.
 //!
-//! The gate is a server's replication proxy, and a job is one step of a server, such as a rewind.
-//! An epoch is one choice of a primary. An era is one database of the cluster; a restore or a major
-//! upgrade begins the next.
+//! The gate is a server's replication proxy, and a job is one step of a server, such as a rewind or
+//! a *copy* (a base backup of the primary). An epoch is one choice of a primary. An era is one
+//! database of the cluster; a restore of the whole cluster or a major upgrade begins the next. A
+//! standby with *fresh reads* must show every acknowledged commit.
 
 pub(crate) mod archive;
 mod checker;
@@ -46,20 +47,21 @@ use crate::network::{MachineState, Mail};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
 
-/// From this seed on, each fourth run has two sites. The next has damaged files, and the third
-/// has an operator.
+/// From this seed on, `seed % 4` selects the kind of run: 0 has two sites, 1 has damaged files, and
+/// 2 has a simulated operator.
 pub const FIRST_SEED_WITH_SITES: u64 = 1_000;
 /// From this seed on, each eighth run is a busy day.
 pub const FIRST_BUSY_SEED: u64 = 1_007;
 /// The number of servers at each site.
 pub(crate) const SITE_SERVERS: u64 = 3;
 
-/// The speeds of clocks, in thousandths. The lease allows the slowest to be four fifths of the
-/// fastest; the rest is for the rounding to milliseconds.
+/// The speeds of clocks, in thousandths. The primary's lease is safe while the slowest clock has at
+/// least four fifths of the speed of the fastest. That would allow 1125; the difference is a margin
+/// for the rounding to milliseconds.
 const CLOCK_SPEEDS: [u64; 3] = [900, 1000, 1120];
 
 /// In runs with an operator: one letter for the site of each server (east, west or none). The last
-/// server is added later.
+/// server is a spare, which is off until it is added. Those in the west begin without a Raft vote.
 const LAYOUTS: [&str; 8] = ["---", "----", "----", "eww", "eewww", "eeeww", "ewwww", "eeewwwe"];
 
 /// What a version of the settings does to a server.
@@ -98,6 +100,7 @@ pub(crate) enum StreamFault {
 pub(crate) struct Server {
     pub(crate) data: Option<Data>,
     pub(crate) files: Files,
+    /// The operator's last backup of this server, to which a fault can set it back.
     pub(crate) backup: Option<(Files, Data)>,
     /// What a copy has moved aside.
     pub(crate) moved_aside: Option<(Files, Data)>,
@@ -107,10 +110,11 @@ pub(crate) struct Server {
     /// How far the server has flushed. This record survives the process, but no power cut.
     pub(crate) watermark: Option<FlushWatermark>,
     pub(crate) stored_settings: StoredVersions,
+    /// The version of the cluster's settings that is in PostgreSQL's configuration files.
     pub(crate) written_settings: u64,
     /// Whether it has `restore_command` and `copy_command`.
     pub(crate) has_archive: bool,
-    /// What reaches it in the next tick.
+    /// The crash, signal or operator's command that hits the server in the next tick.
     pub(crate) request: Option<Request>,
     pub(crate) lasting_fault: Option<LastingFault>,
     /// Stands for something that the server lacks to serve all databases, such as a library.
@@ -143,7 +147,7 @@ pub(crate) struct Server {
     pub(crate) failover_after_ms: u32,
     clock_speed: u64,
     pub(crate) pace: pace::Pace,
-    // The others matter only in runs with an operator.
+    // The following fields matter only in runs with an operator.
     pub(crate) site: &'static str,
     /// Whether the server has crashed, and not started again.
     pub(crate) is_down: bool,
@@ -153,7 +157,7 @@ pub(crate) struct Server {
     pub(crate) loses_disk: bool,
     /// Whether its last job is a long replay.
     pub(crate) is_slow: bool,
-    /// The copy of the machine on its node.
+    /// The state of the machine as this server's Raft node knows it.
     pub(crate) node: MachineState,
     /// The server's role while survivors take the cluster over without a lost majority.
     pub(crate) transition: Option<(Generation, TakeOverRole)>,
@@ -188,7 +192,7 @@ pub(crate) struct World {
     /// The newest state of the machine.
     pub(crate) machine: MachineState,
     pub(crate) forks: BTreeMap<(Era, Timeline), Fork>,
-    /// Whether the log holds back commands.
+    /// Whether the Raft log holds back commands.
     pub(crate) is_log_late: bool,
     /// Clients commit on each primary in one of so many ticks.
     pub(crate) ticks_per_commit: u64,
@@ -264,6 +268,7 @@ impl World {
             // One server in four offers fresh reads. It has replayed nothing yet.
             let replayed = world.one_in(4).then_some(Lsn::INVALID);
             let has_archive = world.one_in(3);
+            // Only every fourth seed begins with defects. The 1 merely identifies the defect.
             let defect = (seed % 4 == 3 && !is_busy && world.one_in(2)).then_some(1);
             world.servers.push(Server {
                 has_archive,
@@ -385,7 +390,9 @@ impl World {
         let has_backup_label = self.one_in(2);
         let server = self.server_mut(id);
         let (files, data) = if is_empty { (None, None) } else { server.backup.clone().unzip() };
-        // A backup of the present run is older than the last stored flush position.
+        // A backup made since PostgreSQL's last start has the right marker (the file by which
+        // pgraft recognizes its data directory). The server can still notice that its WAL ends
+        // before the stored flush position, so that position is brought up to date here.
         server.persistent.flushed =
             server.persistent.flushed.max(server.data.as_ref().map(Data::end).unwrap_or_default());
         server.is_restored |= data != server.data;
@@ -421,8 +428,9 @@ impl World {
         server.files.tables.get_or_insert(data.all());
         server.files.may_be_copied = true;
         data.records.truncate(data.records.len().saturating_sub(lost).max(1));
-        // A power cut loses the watermark. pgraft does not promise to notice damage to the last
-        // second's WAL then, so the power fails only if the stored position reveals the damage.
+        // A power cut loses the watermark, and leaves only `persistent.flushed`, which is written
+        // with a delay. pgraft cannot notice damage beyond that position then. So the power fails
+        // only if the WAL now ends before it.
         if loses_power && data.end() < server.persistent.flushed {
             server.watermark = None;
         }

@@ -2,8 +2,10 @@
 //! `pgraft failover status` advises. This must lead to a primary in time, with all acknowledged
 //! commits that could still be saved.
 //!
-//! A *closed* server is one that the others have left out when they took the cluster over. An era
-//! folder holds a database from before or after a restore or a major upgrade.
+//! In a *take-over*, the survivors of a lost majority found a new Raft cluster. A server that they
+//! leave out is *closed*. With `abandon`, one server leaves its cluster and serves alone. An *era*
+//! is one database of the cluster; a restore or a major upgrade begins the next, and the servers
+//! keep the former one in an era folder.
 
 use pgraft_failover::{Command, OperationStage, ServerId};
 use pgraft_model_postgres::Prefix;
@@ -28,7 +30,8 @@ const RESCUE_MS_MAX: u64 = 400_000;
 pub(crate) struct Rescue {
     operator: Operator,
     since_ms: u64,
-    /// The last acknowledged commit that a running server had at the first advice with a loss.
+    /// The last acknowledged commit that a running server had when the operator began to try the
+    /// advised commands. The primary at the end must have it.
     savable: Option<Prefix>,
     last_advice: String,
 }
@@ -59,7 +62,8 @@ impl Rescue {
         // A server that `has_left` serves without the cluster, as after `abandon`.
         let serves = |id: &ServerId| world.runs(*id) && (works(*id) || world.server(*id).has_left);
         let primary = world.ids().find(serves);
-        // Only a working cluster must bring the running commands to an end.
+        // The operator's unfinished commands must end, too, unless the primary has left the
+        // cluster.
         let waiting =
             if primary.is_some_and(works) { self.operator.commands.first() } else { None };
         match (primary, waiting) {
@@ -76,7 +80,8 @@ impl Rescue {
                 world.violate(Property::GoalHolds, &format!("{:?} never ends", it.request));
             }
             (Some(id), Some(_)) => {
-                // A waiting command advises to cancel an operation whose server is gone.
+                // A command may wait for a restore or an upgrade whose server is gone. The operator
+                // cancels that operation, unless the primary has been told to stop.
                 let running = world.cluster().and_then(|it| it.eras.operation.clone());
                 if running.is_some_and(|it| {
                     !world.runs(it.server) && it.stage < OperationStage::StopPrimary
@@ -107,7 +112,8 @@ impl Rescue {
         }
         world.trace(format_args!("the status of server {on}: {}", advice.text));
         self.last_advice = advice.text;
-        // A closed server does not know those that were added since. The operator does.
+        // A closed server does not know the servers that were added after the take-over. So the
+        // operator ignores its advice while a server that is not closed has a consistent database.
         let is_closed = |id| matches!(world.server(id).transition, Some((_, TakeOverRole::Closed)));
         let is_new =
             |id| world.runs(id) && world.server(id).status.health.consistent && !is_closed(id);
@@ -115,7 +121,9 @@ impl Rescue {
             return;
         }
         let id = |name: &str| server_id(&facts.cluster, name).expect("the advice names members");
-        // The advice can ask the operator to compare the archive with a closed server.
+        // The advice can offer both a restore from the archive and `abandon` on a closed server,
+        // and leave it to the operator to find out which loses less. `closed_end` is then the end
+        // of that server's WAL, and the restore is skipped if the archive ends before it.
         let closed = advice.remedies.iter().find(|it| it.request == Request::Abandon);
         let must_compare = self.last_advice.contains("if the archive ends before");
         let closed_end = match closed {
@@ -153,8 +161,9 @@ impl Rescue {
     }
 }
 
-/// Whether a command could give the cluster a primary. Without a majority of the nodes, a backup
-/// needs a new cluster.
+/// Whether a command could give the cluster a primary. That needs a member whose PostgreSQL runs,
+/// or that can take over with the former era's database (`kept`). With a Raft majority, it also
+/// suffices that a member can return to that database, or restore a backup.
 fn has_database(world: &World) -> bool {
     let Some(cluster) = world.cluster() else { return false };
     let eras = &cluster.eras;

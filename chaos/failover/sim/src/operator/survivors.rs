@@ -1,6 +1,7 @@
 //! Simulates the loss of a majority in runs with an operator. The survivors *take over*: they found
-//! a new Raft cluster, whose generation has a higher rank. The operator removes the lost servers.
-//! Some of these return later, and must then learn that they are replaced.
+//! a new Raft cluster. The operator removes the lost servers. Some of these return later, and must
+//! then learn that they are replaced. A server's *generation* lists the take-overs that it knows
+//! of, so one whose generation has a lower rank has missed a take-over.
 //!
 //! This file also simulates `pgraft member rejoin` of a server that has lost its Raft log.
 
@@ -22,7 +23,8 @@ const CLOSING_MS_MAX: u64 = 2_000;
 pub(super) struct Survivors {
     /// The servers that the operator believes to be gone for good.
     lost: BTreeSet<ServerId>,
-    /// Those that have started again, and since when a server of the new cluster reaches each.
+    /// The lost servers that have started again, each with the time since which the new primary
+    /// could have told it of the take-over.
     returned: BTreeMap<ServerId, u64>,
 }
 
@@ -46,11 +48,11 @@ impl Survivors {
         for id in self.lost.clone() {
             // A lost server returns only when it can hear of the take-over. Otherwise it could take
             // over too, and both clusters would use the same timelines.
-            let is_replaced = world.generation(id).rank() < world.generation_rank()
+            let may_return = world.generation(id).rank() < world.generation_rank()
                 && world.has_lease(cluster.primary)
                 && !world.is_line_cut(id, cluster.primary);
             let is_removed = !cluster.members.contains_key(&id);
-            if is_replaced && world.one_in(if is_removed { 30 } else { 300 }) {
+            if may_return && world.one_in(if is_removed { 30 } else { 300 }) {
                 world.trace(format_args!("server {id} starts again"));
                 let server = world.server_mut(id);
                 server.is_off = false;
@@ -62,6 +64,8 @@ impl Survivors {
         }
     }
 
+    /// Switches off the witness (a Raft node without PostgreSQL), and on average four in five of
+    /// the other servers. Only those that know that they are members can return later.
     fn lose_majority(&mut self, world: &mut World, survivor: ServerId) {
         world.trace(format_args!("fault: server {survivor} loses its majority"));
         world.nodes.is_witness_lost = true;
@@ -76,7 +80,8 @@ impl Survivors {
         }
     }
 
-    /// Now and then, the next command of the manual's procedure.
+    /// Now and then, returns the operator's next command on the server `on`: a take-over while it
+    /// has no Raft majority, and then the removal of each lost server.
     pub(super) fn draw(&self, world: &mut World, on: ServerId) -> Option<Request> {
         let lost = self.lost.iter().find(|id| !world.nodes.removed.contains(id))?;
         world.one_in(4).then(|| match world.reaches_log(on) {
@@ -94,10 +99,10 @@ impl Survivors {
                     && world.generation(id).rank() < world.generation(other).rank()
             };
             let server = world.server(id);
-            let is_replaced = world.ids().any(replaces);
+            let can_be_told = world.ids().any(replaces);
             // A server with a `transition` has heard of the take-over.
             let is_out = server.transition.is_some() || server.files.is_abandoned;
-            if !is_replaced || is_out {
+            if !can_be_told || is_out {
                 *since_ms = world.now_ms;
             } else if *since_ms + CLOSING_MS_MAX < world.now_ms {
                 world.violate(Property::ReplacedCloses, &format!("server {id} is not told"));
@@ -107,7 +112,9 @@ impl Survivors {
 }
 
 /// A server loses its `data_dir` (the Raft log), and runs `member rejoin`, which gives it a new id.
-/// A simulated host has one id, so the spare host gets the address and PostgreSQL's data directory.
+/// A simulated host cannot change its id. So `old` is switched off, and the last host, which is a
+/// spare, gets its address and PostgreSQL's data directory. Nothing happens if the spare is used
+/// up.
 fn rejoin(world: &mut World, old: ServerId) {
     let new = world.ids().end - 1;
     let server = world.server(old);
@@ -127,6 +134,7 @@ fn rejoin(world: &mut World, old: ServerId) {
     let files =
         Files { config_of: Some(new), saved_config_of: None, may_be_copied: true, ..server.files };
     world.trace(format_args!("fault: server {old} loses its data_dir, and joins again as {new}"));
+    // This event also counts lost disks.
     world.count(crate::Event::Restore);
     world.switch_off(old);
     let votes = world.nodes.votes.remove(&old).unwrap_or(false);

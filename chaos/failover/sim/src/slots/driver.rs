@@ -1,6 +1,10 @@
 //! In the simulation of replication slots, this models how `pgraft run` carries out the real
 //! decisions. The primary lists its slots in its heartbeats. Each standby keeps duplicates of them,
 //! so that it has the slots and their WAL after a promotion.
+//!
+//! There are two groups of slots: the operator's, and those that pgraft makes to keep WAL for each
+//! other server. Each test of a `PlantedBug` breaks a rule on purpose, so that tests can show that
+//! the simulation notices.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +26,7 @@ pub(super) struct Server {
     pub(super) runs: bool,
     /// Whether it runs release 1.2.0, whose standbys have no slots for servers.
     pub(super) runs_old_release: bool,
-    /// Whether the slot for a server has passed its limit here.
+    /// Whether its slot for a stopped server has exceeded the size limit, and given its WAL up.
     pub(super) is_over_limit: bool,
     /// The server has had no chance to keep WAL before this LSN.
     pub(super) keeps_wal_from: Lsn,
@@ -74,7 +78,7 @@ impl State<'_> {
         server.runs = true;
     }
 
-    /// A rewind or a copy.
+    /// A rewind or a base backup, after which the server has no slots and no old WAL.
     pub(super) fn resync(&mut self, id: ServerId) {
         let end = self.end;
         let server = self.server(id);
@@ -126,7 +130,8 @@ impl State<'_> {
         }
     }
 
-    /// Reads a server's slots from their files, and from memory where these do not suffice.
+    /// Reads a server's slots from their files, and from memory where these do not suffice. The
+    /// primary also publishes the result as its `listing`, after a checkpoint if that is needed.
     fn list_slots(&mut self, id: ServerId) -> Option<SlotListing> {
         let leads = id == self.cluster.primary;
         let bug = self.world.bug;
@@ -141,7 +146,8 @@ impl State<'_> {
         let asks = files.needs_query(leads && bug != Some(PlantedBug::FirstPositionUntold));
         let own = files.listing(asks.then(|| server.postgres.memory()).as_ref(), &before)?;
         if leads {
-            // A crash before the next checkpoint would lose a slot's first LSN.
+            // A slot's first LSN is only in memory until the next checkpoint. It is stored before
+            // the standbys hear of it, because a crash would lose it.
             if files.needs_checkpoint(&own, &before)
                 && bug != Some(PlantedBug::FirstPositionUnstored)
             {
@@ -162,8 +168,8 @@ impl State<'_> {
         let leads = id == self.cluster.primary;
         // As the primary, it would need one slot for each other server.
         let reserved = self.servers.len() - 1;
-        // In the first step after a start, the replay LSN is unknown. The server may count as
-        // caught up even so.
+        // In the first step after a start, the replay LSN is unknown. In half of these cases, the
+        // server counts as caught up already, so that both orders of the two events are tested.
         let is_early = self.world.one_in(2);
         let Server {
             postgres, duplicates, remembered_slots, runs_old_release, knows_replay, ..

@@ -4,6 +4,10 @@
 //! PostgreSQL's search for `latest` ends at the first missing history file, so a primary archives a
 //! *placeholder* for each skipped timeline. An era is one database of the cluster; a restore or a
 //! major upgrade begins the next.
+//!
+//! In a *take-over*, one site goes on without the other, and skips a range of timelines. The
+//! *replaced* (old) site may still run, fail over, and write to the same archive. A recovery must
+//! never follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -129,7 +133,8 @@ impl World {
         self.archive.removed.get(&id).map_or(Lsn::INVALID, |lsn| lsn.align_down(SEGMENT))
     }
 
-    /// Reads the history files that the real search for other servers' timelines asks for.
+    /// Runs pgraft's real search for timelines after `own` that other servers have archived, and
+    /// gives it each history file that it asks for.
     pub(crate) fn search_archive(&self, own: Timeline, known: Timeline) -> TimelineSearch {
         let mut search = TimelineSearch::new(own, known);
         while let Some(Content::History(lines)) =
@@ -154,20 +159,23 @@ impl World {
         self.archive.files.entry(WalFile::History(timeline)).or_insert(history);
     }
 
-    /// The site that a take-over has replaced on this timeline appoints another primary.
+    /// The old site fails over, and so begins a timeline. `replaced` is its timeline at the
+    /// take-over.
     pub(crate) fn fail_over_at_old_site(&mut self, replaced: Timeline) {
         let own = self.archive.of_old_sites.last().map_or(replaced, |it| replaced.max(*it));
         let search = self.search_archive(own, own);
-        // The old site must ignore placeholders at the end, and so stay below the timeline of the
-        // survivors that have replaced it. With the bug, `latest` leads to the old site.
+        // A new primary chooses a timeline above those in the archive. But placeholders at the end
+        // must not count: the survivors may be archiving them right now, on the way to their own
+        // timeline. The planted bug counts them, so that `latest` can lead to the old site.
         let passes = self.bug == Some(PlantedBug::OldSitePasses);
         let timeline = if passes { search.last() } else { search.timeline_to_pass() } + 1;
         self.archive.of_old_sites.insert(timeline);
         self.begin_elsewhere(own, timeline);
     }
 
-    /// Checks a primary's claim that the archive is complete up to `archived`. `warns` says whether
-    /// its status warns of another server's timeline, which a recovery may then follow.
+    /// Checks a primary's claim that the archive is complete up to `archived`. The archive must
+    /// have its segments since the backup and its history file, and `latest` must be its timeline.
+    /// A later timeline is excused if the status `warns` of it, unless it is that of an old site.
     pub(crate) fn check_recovery(&mut self, id: ServerId, archived: Position, warns: bool) {
         let backup = self.archive.backups[&self.server(id).persistent.era];
         let latest = self.latest(backup.timeline);

@@ -5,6 +5,9 @@
 //! only one primary has a lease. An epoch is one choice of a primary. An era is one database of the
 //! cluster; a restore or a major upgrade begins the next. A primary is *deposed* if the operator
 //! has replaced it by force, and has given up its further commits.
+//!
+//! A `Prefix` identifies all WAL up to one record, and stands for the commits in it. A server's
+//! *gate* is its replication proxy, which leads, follows a primary, or is closed.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +25,8 @@ pub(super) struct Checker {
     /// By epoch: all that its primary has acknowledged.
     acknowledged: BTreeMap<Epoch, Prefix>,
 
-    /// After each acknowledgement: all that the latest primary has acknowledged.
+    /// One entry for each acknowledgement: all that the latest primary had acknowledged by then. A
+    /// read that begins when there are n entries must see the commits of the nth.
     history: Vec<Prefix>,
     /// By system identifier and position: the WAL of the first server that reached it.
     written: BTreeMap<(u64, Position), Prefix>,
@@ -55,18 +59,20 @@ impl World {
         }
     }
 
-    /// From now on, each primary must have these commits instead of all acknowledged ones.
+    /// From now on, each primary must have these commits instead of all acknowledged ones. This is
+    /// called when the operator gives commits up, and when the era changes.
     pub(super) fn require_commits(&mut self, commits: BTreeMap<Epoch, Prefix>) {
         let Checker { acknowledged, history, began_with, .. } = &mut self.checker;
         *acknowledged = commits;
-        // The length of `history` is a clock, and must stay. So each entry is reduced to the first
-        // record of the WAL, and no longer demands any commit.
+        // Running reads refer to `history` by its length, so it cannot be cleared. Instead, each
+        // entry is reduced to the first record of the WAL, and no longer demands any commit.
         let first = std::mem::take(began_with).into_values().find_map(|data| data.prefix(Lsn(1)));
         if let Some(first) = first {
             history.fill(first);
         }
     }
 
+    /// A new primary must have all that the earlier ones have acknowledged.
     pub(crate) fn check_promotion(&mut self, id: ServerId, epoch: Epoch) {
         // A promotion can end after the cluster has given its database up.
         let era = self.cluster().map_or(Era(0), |it| it.eras.current.number);
@@ -88,7 +94,8 @@ impl World {
         }
         let is_era_given_up = epoch < self.discards.era_epoch;
         if is_era_given_up {
-            // A quorum has had these commits before the era ended.
+            // The acknowledgement comes after the operator has given this era up. The present
+            // database need not have these commits, but a return to that era must find them.
             return self.note_commit(id, epoch, lsn);
         }
         let previous = self.checker.acknowledged.insert(epoch, prefix);
@@ -98,6 +105,7 @@ impl World {
         self.count(Event::Acknowledgement);
         self.note_commit(id, epoch, lsn);
         self.checker.history.extend(self.checker.acknowledged.values().next_back());
+        // A former primary can acknowledge late, when its successors are already promoted.
         let present = self.cluster().map_or(Epoch(0), |cluster| cluster.epoch);
         for later in (epoch.0 + 1..=present.0).map(Epoch) {
             self.check_succession(epoch, later);
@@ -125,7 +133,8 @@ impl World {
         }
     }
 
-    /// The program ends. After a refusal, the operator empties the data directory.
+    /// `pgraft run` ends, and must not leave PostgreSQL running. An end that is not planned means
+    /// that it refuses its data directory, which the simulated operator then empties.
     pub(crate) fn check_exit(&mut self, id: ServerId, is_planned: bool, has_postgres: bool) {
         // A server may refuse a database that a replaced disk or a take-over has made unusable.
         let (take_overs, _) = self.generation_rank();
@@ -137,6 +146,7 @@ impl World {
         if is_planned { self.count(Event::End) } else { self.empty_pgdata(id) }
     }
 
+    /// No replicating standby may have lower limits, such as `max_connections`, than the primary.
     pub(crate) fn check_limits(&mut self) {
         let Some(primary) = self.ids().find(|id| self.has_lease(*id)) else { return };
         let needed = self.server(primary).limits;
@@ -170,7 +180,8 @@ impl World {
         }
     }
 
-    /// A server that answers reads must show each acknowledged commit.
+    /// A server with a lease or a read lease must show each acknowledged commit. So must a
+    /// *released* one, which the operator has taken out of the cluster to use it without pgraft.
     pub(crate) fn check_read(&mut self, id: ServerId) {
         let mut acknowledged = self.checker.acknowledged.values();
         // A standby with a read lease must also have replayed the commits.
@@ -194,7 +205,8 @@ impl World {
         self.checker.history.len() as u64
     }
 
-    /// A standby answers the reads that began after this number of acknowledgements.
+    /// A standby without a read lease claims that it may answer a read that began when there were
+    /// `covered` acknowledgements. It must have replayed the commits of all these.
     pub(crate) fn check_read_index(&mut self, id: ServerId, covered: u64) {
         let count = usize::try_from(covered).expect("it was a length");
         let Some(&needed) = self.checker.history[..count].last() else { return };
@@ -205,8 +217,9 @@ impl World {
         }
     }
 
-    /// Whether the primary has acknowledged all its WAL and every other server has it, and all
-    /// servers are voters unless an operator has made them copies.
+    /// Whether the cluster is at rest: the primary has acknowledged all its WAL, every other server
+    /// has it, and no change is in progress. All servers must count for the quorum, except the
+    /// asynchronous standbys (`copies`).
     pub(crate) fn is_healthy(&self) -> bool {
         let Some(cluster) = self.cluster() else { return false };
         let (primary, epoch) = (cluster.primary, cluster.epoch);
@@ -249,7 +262,9 @@ impl World {
         }
     }
 
-    /// Whether the server has an undamaged and complete database of this cluster, and keeps it.
+    /// Whether the server has an undamaged and complete database of this cluster, and no accepted
+    /// command such as `reinit` is pending. A data directory that was replaced unnoticed
+    /// (`is_restored`) counts only while the server replicates with it.
     pub(crate) fn is_usable(&self, id: ServerId) -> bool {
         let server = self.server(id);
         server.persistent.contents == Contents::Complete

@@ -1,9 +1,9 @@
 //! Checks that only announced commits disappear, from the database and from the archive.
 //!
-//! A command such as `force` or a restore *announces* its losses to the operator. This file records
-//! them, and reduces the commits that later primaries must have accordingly. An epoch is one choice
-//! of a primary. An era is one database of the cluster; a restore or a major upgrade begins the
-//! next.
+//! A command such as `force` (a forced promotion) or a restore *announces* its losses to the
+//! operator. This file records them, and reduces the commits that later primaries must have
+//! accordingly. An epoch is one choice of a primary. An era is one database of the cluster; a
+//! restore or a major upgrade begins the next, and an undo returns to the former.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +25,12 @@ pub(super) struct Discards {
     commits: BTreeMap<Era, BTreeMap<Epoch, Prefix>>,
     /// By era: the last commit that an upgrade has carried over.
     pub(super) upgraded: BTreeMap<Era, Option<Prefix>>,
-    /// The operator has given up what the primaries of earlier epochs still acknowledge.
+    /// The primaries of earlier epochs were replaced by force, and may still run. The checks ignore
+    /// whatever they acknowledge from now on.
     pub(super) first_epoch: Epoch,
-    /// The first epoch after the last era whose commits the operator has given up.
+    /// The epoch of the last change of the era that was allowed to lose commits. A late
+    /// acknowledgement of an earlier epoch is still recorded in `commits`, for an undo, but the
+    /// present era need not have it.
     pub(super) era_epoch: Epoch,
 }
 
@@ -75,8 +78,9 @@ impl World {
         self.accepted_restores.retain(|era| *era <= cluster.eras.last_operation);
     }
 
-    /// The cluster changes its database. The next one must have the commits that it has
-    /// acknowledged itself before, and those of the previous one unless their loss was announced.
+    /// The cluster changes its era. The next database must have the commits of the previous one,
+    /// unless their loss was announced. After an undo, it must also have those that were
+    /// acknowledged when it was last in use.
     pub(crate) fn change_era(&mut self, before: &Cluster, after: &Cluster) {
         let may_lose = self.apply_announced_losses(after.eras.last_operation.0, after.epoch);
         if may_lose {
@@ -112,16 +116,18 @@ impl World {
     fn last_required_commit(&self, era: Era, data: &pgraft_model_postgres::Data) -> Option<Prefix> {
         let end = data.end().lsn;
         let required = self.discards.commits.get(&era)?.values().map(|it| it.end);
-        // The data may end before an epoch's last commit. They share its WAL up to the earlier of
-        // the two ends, if they are on its timeline there.
+        // For each epoch, find how much of its acknowledged WAL the data have. If its last commit
+        // is at LSN 9 and the data end at 7, they share the WAL up to 7, provided that their record
+        // 7 is on the timeline of that commit. The longest shared WAL has the result.
         let shared = required.filter_map(|it| {
             data.prefix(it.lsn.min(end)).filter(|own| own.end.timeline == it.timeline)
         });
         last_change(data, Change::Commit, shared.map(|it| it.end.lsn).max()?)
     }
 
-    /// The last acknowledged commit that a running server has, unless the operator wants another
-    /// database anyway.
+    /// The last acknowledged commit of the current era that a running server has, apart from
+    /// delayed standbys. An operator who follows the advice of the status must not lose it. `None`
+    /// also if the operator has chosen another database anyway.
     pub(crate) fn savable(&self) -> Option<Prefix> {
         let eras = &self.cluster()?.eras;
         // From `Accepted` on, a restore or an upgrade replaces the database.

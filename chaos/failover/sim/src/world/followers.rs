@@ -69,7 +69,8 @@ impl World {
         self.append(id, timeline, content);
     }
 
-    /// Archives the whole files of a primary. Returns how far the archive is complete.
+    /// Archives a primary's full segments up to `confirmed`, unless the archive is down. Returns
+    /// the end of the last full segment up to which the archive has this server's WAL.
     pub(crate) fn archive_records(&mut self, id: ServerId, confirmed: Lsn) -> Position {
         let era = self.server(id).persistent.era;
         let data = self.data(id);
@@ -82,8 +83,8 @@ impl World {
             self.followers.backups.insert(era, whole);
         }
         let data = self.data(id);
-        let lsn = data.records.partition_point(|it| self.followers.archived.contains(&it.content));
-        Position { lsn: lsn_after(lsn / SEGMENT * SEGMENT), ..data.end() }
+        let len = data.records.partition_point(|it| self.followers.archived.contains(&it.content));
+        Position { lsn: lsn_after(len / SEGMENT * SEGMENT), ..data.end() }
     }
 
     /// What a restore on this server can recover.
@@ -158,20 +159,25 @@ impl World {
         }
     }
 
-    /// Advances the subscriber and the cluster's subscription to the last confirmed commit. Each
-    /// continues after its last position, so it skips changes if the server's WAL lacks that one.
+    /// Advances logical replication in both directions to the last confirmed commit of the primary
+    /// `id`. Neither direction may continue if the primary has lost the commit at which it stood.
+    ///
+    /// An outside *subscriber* reads from the cluster's slot. It would continue after the lost
+    /// commit, and skip what the primary has written in its place. The cluster's own *subscription*
+    /// reads from an outside publisher, which never sends the rows of the lost commit again.
     pub(crate) fn replicate_logically(&mut self, id: ServerId, confirmed: Lsn) {
         let data = self.data(id);
         let files = self.server(id).files;
         let end = last_change(data, Change::Commit, confirmed);
-        let skips = |it: &Prefix| !data.contains(*it);
-        // A subscription that is held does not run. Its name is the content of the record that has
-        // created it, so a new subscription has no position yet.
+        let is_lost = |it: &Prefix| !data.contains(*it);
+        // After a loss of commits, pgraft *holds* the subscription, which then does not run. A
+        // subscription's `name` is the content of the record that has created it, so the publisher
+        // has no position for one that was created anew.
         let begun = if files.holds_subscriptions { None } else { subscription(data) };
         let name = begun
             .map(|lsn| data.records[usize::try_from(lsn.0).expect("it was a place") - 1].content);
-        let misses = name.and_then(|it| self.followers.publisher.get(&it)).is_some_and(skips);
-        if files.has_logical_slot && self.followers.subscriber.as_ref().is_some_and(skips) {
+        let misses = name.and_then(|it| self.followers.publisher.get(&it)).is_some_and(is_lost);
+        if files.has_logical_slot && self.followers.subscriber.as_ref().is_some_and(is_lost) {
             self.violate(
                 Property::SubscriberRight,
                 &format!("the subscriber of server {id} skips commits"),

@@ -38,7 +38,7 @@ impl World {
     }
 
     /// Checks that the disturbance justifies a job that begins, such as a stop. `promoted_in` is
-    /// the epoch in which the server's PostgreSQL became the primary.
+    /// the epoch in which the server's PostgreSQL became the primary, or `None` on a standby.
     pub(crate) fn check_job_is_needed(
         &mut self,
         id: ServerId,
@@ -125,21 +125,25 @@ impl World {
     }
 
     /// How long commits may wait during the disturbance, and the property that sets this limit.
+    /// There is a limit only if a failover is due and clients try to commit.
     fn limit_during(&self, episode: &Episode) -> Option<(Property, u64)> {
         let noticed_ms = match episode.kind {
             Disturbance::Hang => HANG_MS,
             Disturbance::Stall => DISK_MS,
             _ => 0,
         };
-        // A standby can state its position only at the end of its replay.
+        // A failover needs the end of the standbys' WAL, which they report only when they have
+        // replayed it. So there is no limit while a replay is slow.
         let is_due = episode.calls_for_failover(self) && !episode.is_idle && !self.has_backlog();
         let limit_ms = noticed_ms + u64::from(FAILOVER_AFTER_MS) + APPOINTMENT_MS;
         is_due.then_some((Property::FastFailover, limit_ms))
     }
 
     /// How long commits may wait after the disturbance, and the property that sets this limit.
+    /// There is none while plain replication would wait, too: for TCP's next retransmission on a
+    /// stream that has survived, or for a slow replay, which must end before a new stream begins.
     fn limit_after(&self, episode: &Episode) -> Option<(Property, u64)> {
-        // Plain replication waits for TCP, too, and for the replay before a new stream.
+        // Only the connections that carry WAL matter here, not those for heartbeats.
         let mut streams = self.day.connections.iter().filter(|((_, it), _)| *it == Purpose::Wal);
         // On an old kernel, TCP's pauses have no limit. A standby with a backlog (unreplayed WAL)
         // keeps its stream nevertheless, because a new one would begin only after the replay.
@@ -157,10 +161,13 @@ impl World {
         if awaits_tcp || awaits_replay { None } else { Some((property, WAIT_MS_MAX)) }
     }
 
+    /// Whether the replay of any server is slowed down right now.
     fn has_backlog(&self) -> bool {
         self.servers.iter().any(|it| it.pace.replay_ms > 0)
     }
 
+    /// Records a violation. During a short disturbance, any harm counts against `ShortIsHarmless`
+    /// instead of `property`.
     pub(crate) fn violate_in_episode(&mut self, property: Property, how: &str) {
         let Some(episode) = &self.day.episode_watch.episode else {
             return self.violate(property, how);

@@ -2,6 +2,9 @@
 //! [`Restore`] chooses the backup, and the *path*: the timelines that lead to the target. At each
 //! appointment of a primary, which begins an epoch, this file checks that a restore finds the last
 //! acknowledged commits that still exist. An LSN counts records.
+//!
+//! A *fork* is where a timeline branches off its parent. In a *take-over*, the survivors of a lost
+//! majority found a new Raft cluster. A record's random `content` identifies it.
 
 use std::collections::BTreeMap;
 
@@ -101,7 +104,8 @@ fn find_path(restore: &Restore, branch: Branch, sources: &[Source<'_>]) -> Optio
     }
 }
 
-/// The row that the machine writes, as far as a restore reads it.
+/// Builds the entry that the failover state machine adds to its history of appointments, with only
+/// the fields that a restore reads.
 fn appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluster) -> Appointment {
     let Cluster { epoch, primary, timeline, .. } = *after;
     // A server reports the end of its WAL when it *leaves* the old primary. The new primary's
@@ -127,7 +131,8 @@ fn appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluste
 }
 
 impl World {
-    /// A server has appended a record. Each primary makes backups, also one that is replaced.
+    /// Gives a new record its time, and makes a base backup if one is due. Only the first server
+    /// that appends a record counts, so the backups come from primaries, including replaced ones.
     pub(super) fn note_record(&mut self, id: ServerId, content: u64) {
         if !self.has_operator || self.restores.times_us.contains_key(&content) {
             return;
@@ -159,11 +164,13 @@ impl World {
         }
     }
 
-    /// The machine is about to get the state `after`. A new timeline has no file yet, as after
-    /// a failed promotion, so this is the moment for a check.
+    /// The state machine is about to get the state `after`. If that appoints a primary, this
+    /// records the appointment and checks the restores. The new timeline has no file yet, so the
+    /// check also covers what a failed promotion leaves behind.
     pub(crate) fn note_appointment(&mut self, command: &Command, after: &Cluster) {
         let before = self.machine.cluster.clone();
-        // A new Raft cluster begins with an older state, or with none.
+        // A new Raft cluster begins with an older state, or with none. The epochs that it does not
+        // know are forgotten here, too.
         let known = before.as_ref().map_or(Epoch(0), |it| it.epoch);
         self.restores.appointments.retain(|it| it.epoch <= known);
         self.restores.last_commits.retain(|epoch, _| *epoch <= known);
@@ -177,6 +184,8 @@ impl World {
         }
     }
 
+    /// For the last commit of each recent epoch: if any source still has it, a restore to its time
+    /// must recover it.
     fn check_restores(&mut self, cluster: &Cluster) {
         let sources = self.sources();
         let commits = self.restores.last_commits.values().rev().take(CHECKED_EPOCHS);
@@ -191,6 +200,8 @@ impl World {
         }
     }
 
+    /// The archive of each database, and all that the running servers have: former databases, files
+    /// that a base backup has moved aside, and the data directory.
     fn sources(&self) -> Vec<Source<'_>> {
         let servers = self.ids().filter(|id| self.runs(*id)).map(|id| self.server(id));
         let folders = servers.flat_map(|server| {
@@ -205,7 +216,8 @@ impl World {
         all.map(|data| Source { data, wal: data.wal() }).collect()
     }
 
-    /// What `pgraft failover restore --to` recovers.
+    /// What `pgraft failover restore --to` recovers. It tries one backup after the other, and
+    /// replays the WAL along the path. `None` if it gets no consistent database.
     pub(crate) fn recover(&self, cluster: &Cluster, target: RecoveryTarget) -> Option<Recovered> {
         let appointments = self.restores.appointments.clone();
         let mut sources = self.sources();
@@ -233,6 +245,7 @@ impl World {
                     // The replay has stopped before the end of this backup, so try the next one.
                     break;
                 }
+                // The WAL ends before the target. The real code decides what to try next.
                 let wal = Shortfall { end_lsn, cut_lsn: end_lsn, is_consistent };
                 match restore.fallback(branch, &path, backup, wal) {
                     Fallback::NextBackup => break,
@@ -272,8 +285,8 @@ impl World {
         false
     }
 
-    /// Reads the record after `lsn`. If the segment has a fork, the parent timeline's file serves
-    /// too.
+    /// Reads the record after `lsn`. If timeline 2 forks from 1 within its segment, the file of
+    /// timeline 2 is tried first. A record before the fork can also come from that of timeline 1.
     fn next_record(&self, path: &WalHistory, lsn: Lsn, sources: &[Source<'_>]) -> Option<Record> {
         let start = lsn.align_down(SEGMENT);
         let WalHistory(timeline_ends) = path;
