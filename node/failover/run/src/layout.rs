@@ -6,8 +6,12 @@
 //! the primary) replaces it. An *era folder* keeps the database of another era. An era is one
 //! database of the cluster; a restore or a major upgrade begins the next.
 //!
-//! The links are also stored in pgraft's `data_dir`, because an emptied data directory has lost
-//! them.
+//! For `/pg/data`, these are `/pg/data.pgraft-old` and, for era 7, `/pg/data.pgraft-7`. If it is a
+//! mount point, they are `pgsql_tmp` and `pgsql_tmp.7` in `/pg/data/pgraft.old`. Each linked folder
+//! outside of the data directory has its own.
+//!
+//! The links are also stored in `data_dir`, which is pgraft's own folder and not PostgreSQL's,
+//! because an emptied data directory has lost them.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -107,7 +111,8 @@ impl Layout {
         files::update(&Layout::file(options), &files::seal(&json))
     }
 
-    /// What belongs to this server in the folder of a link. Major versions can share a tablespace.
+    /// The names that belong to this server in the folder of a link: all for the WAL, but only
+    /// `PG_17_*` in a tablespace of version 17, because major versions can share that folder.
     pub(crate) fn own_names(&self, link: &str, folder: &Path) -> Result<Vec<String>> {
         let (mut names, prefix) = (contents(folder)?, format!("PG_{}_", self.major));
         names.retain(|name| link == WAL || name.starts_with(&prefix));
@@ -167,8 +172,8 @@ impl Layout {
         files::check_readable(self.links.get(WAL).unwrap_or(&inner), 1, is_left_out)
     }
 
-    /// Fails at a folder of PostgreSQL in which no file may be created. The folders of the
-    /// databases are not listed, because they can have millions of files.
+    /// Fails at a folder of PostgreSQL in which no file may be created. The folder of each database
+    /// is checked, but its entries are not read, because there can be millions.
     pub(crate) fn check_writable(&self) -> Result<()> {
         // `files::check_writable` takes a depth, and a test for the names that it skips.
         let is_foreign: fn(&str) -> bool = |name| !SUBFOLDERS.contains(&name);
@@ -214,7 +219,8 @@ impl Layout {
     /// Removes a folder of another database, unless this database has its WAL or a tablespace in
     /// it. A link can lead there after an operator has moved or copied folders.
     pub(crate) fn remove_unused(&self, doomed: &Path) -> Result<()> {
-        // A link that is only remembered does not count, so correcting the real one is enough.
+        // The links are read anew, because `self` can include stored ones that no longer exist. So
+        // the removal succeeds as soon as the operator has corrected the real link.
         for used in Layout::of(&self.pgdata, self.major)?.links.values().chain([&self.pgdata]) {
             let is_inside = resolved(used).starts_with(resolved(doomed));
             let rule = format!("no link in the data directory may lead to {}", doomed.display());
@@ -239,8 +245,9 @@ impl Layout {
         let old = destination(&self.pgdata);
         let lacks_wal = files::exists(&old)? && !files::exists(&old.join(WAL))?;
         let is_link = |name: &str| old.join(name).is_symlink() || (name == WAL && lacks_wal);
-        // `self` can know a folder under another link, if the primary has reused it for another
-        // tablespace. So each link in `old` that leads to a moved folder is corrected, too.
+        // `self` can lack a link that `old` has: if the primary has dropped tablespace 1 and reused
+        // its folder for tablespace 2, `self` knows only link 2, and `old` only link 1. So each
+        // link in `old` that leads to a moved folder is corrected, too.
         let mut links = Layout::of(&old, self.major)?.links;
         links.retain(|_, folder| self.links.values().any(|moved| moved == folder));
         links.extend(self.links.clone());
@@ -255,7 +262,8 @@ impl Layout {
     /// links in the `new` data directory.
     pub(crate) fn move_new_content_up(&self, new: &Path) -> Result<()> {
         for (link, folder) in self.links.iter().filter(|(link, _)| new.join(link).is_symlink()) {
-            // A primary of release 486c60c does not tell its links, so they have no subfolder.
+            // A primary with an early version of pgraft (486c60c) does not report its tablespaces.
+            // `pg_basebackup` has then written to the folder itself, and nothing needs to move.
             if !files::exists(&folder.join(NEW))? {
                 continue;
             }
@@ -305,7 +313,8 @@ pub(crate) fn era_folder(folder: &Path, era: Era) -> PathBuf {
     }
 }
 
-/// The folder whose [`era_folder`] this is.
+/// The inverse of [`era_folder`]: `/pg/data` for `/pg/data.pgraft-7`. `None` if the path is no
+/// folder of this era.
 pub(crate) fn live_folder(era_folder: &Path, era: Era) -> Option<PathBuf> {
     without_suffix(era_folder, [format!("/{OLD}/pgsql_tmp.{era}"), format!(".pgraft-{era}")])
 }
@@ -356,8 +365,9 @@ fn move_back(
                 .and_then(|()| files::link(&kept_pgdata.join(link), &live))?;
         }
     }
-    // These names stay in `pgdata` and cannot be replaced: the parent of the kept folders, and
-    // the read-only folders of other users.
+    // Two kinds of entries have stayed in `pgdata` and cannot be replaced: `OLD`, which holds the
+    // old folder and the era folders, and read-only folders of other users. The kept database's
+    // entries of the same names are therefore deleted instead of moved.
     for name in
         files::names(&kept_pgdata)?.iter().filter(|it| *it == OLD || is_immovable(pgdata, it))
     {

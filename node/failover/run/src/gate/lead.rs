@@ -24,8 +24,9 @@ use crate::slots::Slots;
 use crate::{files, periods, sql};
 
 const PULSE_EVERY: Duration = Duration::from_millis(100);
-/// No commit waits for the WAL sender of a standby, so it gets at most one report in this time. A
-/// standby repeats its last report every second.
+/// A standby's WAL sender gets at most one of its routine reports in this time. Dropping the others
+/// delays no commit: the gate reads them all, and confirms commits to PostgreSQL on a connection of
+/// its own. A standby repeats its last report every second.
 const REPORT_EVERY_NS: u64 = 20 * NS_PER_MS;
 
 /// Serves a connection that only the primary of `epoch` accepts.
@@ -117,7 +118,8 @@ async fn send_wal(
     let mut receiver = ReceiverScanner::default();
     let mut last_report_ns = 0;
     let mut sender = Scanner::default();
-    // A receiver uses only whole messages, and each has the end of the primary's flushed WAL.
+    // Each message with WAL says in its header how far the primary has flushed. The gate thus
+    // learns that LSN before the standby can confirm that WAL.
     let outward = async |piece: &[u8]| {
         let mut end = None;
         sender.scan(piece, |kind, body| {
@@ -176,19 +178,21 @@ fn note_progress(hub: &Hub, gateway: &Gateway, from: ServerId, progress: Standby
     if flushed > before {
         hub.on_input(report);
     }
-    // The replay matters only while commits wait for it (a standby has a *read lease*), or before a
-    // planned switchover or restart.
+    // The keeper is told of the replay only while a standby has a *read lease*, which makes all
+    // commits wait for its replay, or before a planned switchover or restart.
     if hub.keeper().read_lease_ms() > 0 {
         hub.on_input(Input::Replayed(from, applied));
     }
     if hub.keeper().plans_hand_over() {
         hub.observe(Observation::StandbyReplayed(from, applied));
     }
+    // Commits with `synchronous_commit = remote_apply` always need the replay LSN.
     counter::update_quorum_replay(hub, gateway);
 }
 
-/// While there are no pulses, tells the standby that the promotion is running, and finally that
-/// this server has resigned, if it has. Returns whether it is now the primary of `epoch`.
+/// Runs before and after the pulses. Waits until this server is the primary of `epoch`, and returns
+/// true; during the promotion, it keeps telling the standby so. If the epoch ends or the server
+/// resigns instead, it sends `Resigned` and returns false.
 async fn announce_until_leading(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<bool> {
     let is_over =
         |it: &Keeper| it.epoch() != epoch || it.announcement() == Some(Input::Resigned(epoch));
@@ -215,7 +219,8 @@ async fn send_pulses(
     if !announce_until_leading(hub, &mut link, epoch).await? {
         return Ok(());
     }
-    // The WAL that was read before the promotion ends where the new timeline begins.
+    // `wal()` has the end of each timeline, as read before the promotion. Its last entry is thus
+    // where the new timeline begins, and the list is the content of that timeline's history file.
     let history = hub.keeper().wal().0.clone();
     link.send(&FromPrimary::History(history)).await?;
     let mut due = Instant::now();
@@ -273,8 +278,9 @@ fn next_pulse(
     })
 }
 
-/// Passes a standby's answer to the keeper. The primary's lease counts from the sending of the
-/// pulse.
+/// Passes a standby's answer to the keeper. Answers extend the primary's *lease*, the time for
+/// which it may serve clients, counted from the sending of the pulse. A *blank* standby may lack
+/// commits that it has confirmed. An *intact* one has no defect, such as a missing library.
 fn note_answer(hub: &Hub, gateway: &Gateway, from: ServerId, epoch: Epoch, answered: &PulseAnswer) {
     let PulseAnswer { sent_ns, caught_up, has_pool, is_intact, is_blank, progress } = *answered;
     hub.observe(Observation::PeerActivity(from, progress));

@@ -2,9 +2,12 @@
 //!
 //! With *fresh reads*, queries on a standby see every acknowledged commit. The standby asks the
 //! primary again and again for a lease, during which commits wait for its replay. Without a lease,
-//! the answer serves as Raft's read index. The *keeper* of each server decides; this file carries
-//! the messages, and determines how far the standby has replayed. Sessions see the result in the
-//! *fence*, which is shared memory.
+//! the answer serves as Raft's *read index*: once the standby has replayed the LSN in it, it may
+//! answer the queries that began before the request.
+//!
+//! The *keeper* (decision logic) of each server decides; this file carries the messages, and
+//! determines how far the standby has replayed. Sessions see the result in the *fence*, which is
+//! shared memory.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,7 +33,8 @@ use crate::scope::{run_blocking, with_timeout};
 
 const GRANT_DURATION: Duration = Duration::from_millis(READ_LEASE_MS_MAX as u64);
 const ASK_EVERY: Duration = Duration::from_millis(LEASE_REQUEST_MS as u64);
-/// The WAL receiver reports the replay of a commit at once, but not that of other records.
+/// How long the WAL receiver gets after a flush to report the replay. It reports that of a commit
+/// at once, but not that of other records.
 const REPORT_WAIT: Duration = Duration::from_millis(3);
 /// How often the position of the replay is read while a session waits for it.
 const REPLAY_POLL: Duration = Duration::from_millis(1);
@@ -54,9 +58,9 @@ pub(super) async fn grant_leases(
         }
         let request = Input::LeaseRequested(holder, LeaseRequest { wants_lease, replayed });
         let Some(grant) = hub.answer_input(request).lease_grant else { return Ok(()) };
-        // The lease lasts `ms`, and begins when the standby has replayed up to `released`, as far
-        // as commits may have been acknowledged. Commits up to `waiting` wait only for lease
-        // holders.
+        // Commits up to `released` may have been acknowledged, so the lease begins only when the
+        // standby has replayed that far. It ends `ms` after the standby has sent its request.
+        // Commits up to `waiting` have their quorum, and wait only for the replay of lease holders.
         link.send(&(grant.ms, grant.released, grant.waiting)).await?;
     }
 }
@@ -103,6 +107,8 @@ pub(super) async fn request_leases(hub: &'static Hub, links: &'static Links) {
             sleep(RETRY).await;
             continue;
         }
+        // The standby stops using the lease before it gives it back, also if only the primary has
+        // changed.
         hub.on_input(Input::FreshReadsOff);
         if let Some(mut link) = link {
             let _ends_by_itself = timeout(ASK_EVERY, link.send(&GIVE_BACK)).await;
@@ -147,7 +153,8 @@ async fn exchange_requests(hub: &Hub, link: &mut Link, epoch: Epoch) -> Result<(
 
 /// Whether fresh reads are demanded, and no lease is valid now.
 fn sessions_need_read_index(hub: &Hub) -> bool {
-    // Any valid lease covers a snapshot of this time, whenever the lease has begun.
+    // `is_fresh_since` asks for a valid lease that began no later than the given time. With the
+    // greatest time, any valid lease will do. It is also true if fresh reads are not demanded.
     let latest_snapshot_ns = u64::MAX;
     !hub.fence.is_fresh_since(latest_snapshot_ns)
 }
@@ -162,7 +169,8 @@ async fn until_update(hub: &Hub, flushed: &mut watch::Receiver<Lsn>, asked_for_l
         }
         let lsn = *flushed.borrow();
         sleep(REPORT_WAIT).await;
-        // The WAL receiver has not reported the replay of this WAL, for which commits may wait.
+        // The WAL receiver has not reported the replay of this WAL, for which commits may wait. A
+        // request carries the replay LSN, too, so one is sent now.
         if asked_for_lease && hub.keeper().replayed() < lsn {
             return;
         }
@@ -204,9 +212,12 @@ fn next_request(keeper: &Keeper) -> LeaseRequest {
     keeper.supervisor().map(Supervisor::lease_request).unwrap_or_default()
 }
 
-/// A position up to which all whole records are replayed. The flushed WAL can end inside of a
-/// record, whose rest comes only with the next commit. `None` if all flushed WAL is already known
-/// to be replayed, or PostgreSQL does not answer.
+/// A position up to which all whole records are replayed. `None` if all flushed WAL is already
+/// known to be replayed, or PostgreSQL does not answer.
+///
+/// Usually this is PostgreSQL's replay LSN. But the flushed WAL can end inside of a record, whose
+/// rest comes only with the next commit. If only that part is left to replay, the result is the
+/// flush LSN, so that nobody waits for a replay that cannot advance.
 async fn read_replayed_lsn(hub: &Hub) -> Option<Lsn> {
     let flushed = hub.keeper().flushed();
     let known = next_request(&hub.keeper()).replayed;

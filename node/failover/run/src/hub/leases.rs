@@ -25,7 +25,8 @@ const NO_HOLD: u64 = 0;
 /// Measures how long commits wait for the replay of standbys with a read lease.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ReplayDelay {
-    /// An LSN that the quorum has flushed but that is not released yet, and since when, in ns.
+    /// An LSN that the quorum has flushed but that may not be acknowledged yet, and since when, in
+    /// ns.
     waiting: Option<(Lsn, u64)>,
     /// The exponential moving average of the waits.
     mean_ns: u64,
@@ -42,20 +43,24 @@ impl Hub {
         self.durable.subscribe()
     }
 
+    /// How long commits wait on average for the replay of standbys with a read lease.
     pub(crate) fn fresh_delay_ns(&self) -> u64 {
         self.replay_delay.get().mean_ns
     }
 
+    /// Whether fresh reads are on. This server's own option overrides the cluster's setting.
     pub(crate) fn has_fresh_reads(&self) -> bool {
         self.options.fresh_reads.or_else(|| *self.fresh_reads.borrow()) == Some(true)
     }
 
-    /// Whether fresh reads are on, but the extension has not declared that it supports them. An
-    /// earlier release would answer with old data.
+    /// Whether fresh reads are on, but pgraft's extension in PostgreSQL has not declared that it
+    /// supports them. An older version of it would answer with old data.
     pub(crate) fn ignores_fresh_reads(&self) -> bool {
         !self.fence.knows_fresh_reads.load(Ordering::Acquire) && self.has_fresh_reads()
     }
 
+    /// Writes the result of a step into the fence. The durations in `effects` count from the time
+    /// of that step, and 0 means that there is no such lease.
     pub(super) fn set_fence(&self, effects: &Effects) {
         let time_ns = self.time_ms.get() * NS_PER_MS;
         let is_primary = self.keeper().gate_leads();
@@ -68,7 +73,8 @@ impl Hub {
         let fresh_until = if !self.has_fresh_reads() {
             None
         } else if is_primary {
-            // A promoted standby keeps the check, because a snapshot from before can be old.
+            // A primary needs no read lease. But a promoted standby can have sessions with a stale
+            // snapshot from before. So if the check was on, it stays on, with an endless lease.
             self.fence.demands_fresh_reads().then_some(FOREVER)
         } else {
             Some(deadline_after(effects.fresh_ms))
@@ -108,12 +114,12 @@ impl Hub {
     /// Lets the commits up to this position be acknowledged, and measures their wait for the
     /// replay.
     pub(super) fn release_commits(&self, lsn: Lsn) {
-        self.released.send_if_modified(|flushed| std::mem::replace(flushed, lsn) != lsn);
+        self.released.send_if_modified(|released| std::mem::replace(released, lsn) != lsn);
         let keeper = self.keeper();
         let durable = if keeper.gate_leads() { keeper.commit_lsn() } else { keeper.flushed().lsn };
         let is_new = self.durable.send_if_modified(|it| std::mem::replace(it, durable) != durable);
-        // One LSN at a time is measured, from its quorum to its release. On a standby, nothing is
-        // put back, which resets the measurement.
+        // One LSN at a time is measured, from its flush by the quorum until it may be acknowledged.
+        // `take` resets the measurement, and only a primary stores it again.
         let ReplayDelay { mut waiting, mut mean_ns } = self.replay_delay.take();
         if keeper.gate_leads() {
             if waiting.is_none() && is_new {

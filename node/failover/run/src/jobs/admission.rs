@@ -5,6 +5,11 @@
 //! A *node* is the Raft member of a server. The *first members* are those in `initial_cluster`.
 //! Founding needs an answer from each of them, because one could have more commits than the
 //! founder.
+//!
+//! A database that has been in a cluster with other members must not found a second one by
+//! accident. It needs the operator's *consent*: a file that `pgraft failover release` or `abandon`
+//! leaves in the data directory, and that counts only once. That directory is `pgdata`; `data_dir`
+//! is pgraft's own folder, with the Raft log and the server's random *identity*.
 
 use std::time::Duration;
 
@@ -43,8 +48,8 @@ pub(crate) async fn inspect_pgdata(
     if let Some(position) = run_blocking(|| leaving::released_at(options)).await? {
         return Ok(InspectedDirectory::Released(position));
     }
-    // A new `data_dir` gives the server a new identity, with which it can found a cluster from an
-    // abandoned data directory.
+    // The directory counts as abandoned only for the identity that has abandoned it. With a new
+    // `data_dir`, the server has another identity, and can found a cluster from the directory.
     let abandonment = run_blocking(|| leaving::read_abandonment(pgdata)).await?;
     if abandonment.is_some_and(|it| it.identity == state.marker.identity) {
         return Ok(InspectedDirectory::Abandoned);
@@ -56,7 +61,8 @@ pub(crate) async fn inspect_pgdata(
     }
     // A complete base backup can still lie in its subfolder.
     run_blocking(|| directory::move_ready_content_up(pgdata)).await?;
-    // The schedule shows whether this is a delayed standby.
+    // A delayed standby has a stored schedule for its replay, so loading it shows whether this
+    // server is one.
     gateway.load_schedule().await?;
     if is_usable {
         // An unfinished `pg_upgrade --link` has renamed `pg_control`.
@@ -102,8 +108,8 @@ pub(crate) async fn await_cluster(
                 Err(error) => error.to_string(),
             },
         };
-        // The text would mislead if the node must first join anew, or its cluster has been
-        // replaced.
+        // "Waiting for" would mislead if the node is excluded from Raft because it has lost files,
+        // or if the survivors of a disaster have formed a new Raft cluster (a take-over).
         if !hub.keeper().is_excluded() && hub.take_over_text().is_none() {
             jobs.show_and_log(format!("waiting for {waits_for}"));
         } else {
@@ -146,10 +152,12 @@ async fn prepare_founding(hub: &Hub) -> Result<Report> {
             database: if has_raft_log { answer.and_then(|it| it.database.clone()) } else { None },
         }
     };
-    // The list of a restored snapshot can have more members than the settings.
+    // Each voting node counts as a first member, too, because a restored Raft snapshot can have
+    // more members than `initial_cluster`.
     let is_first = |it: &&Member| it.role == "voter" || options.first_members.contains(&it.name);
     let others = leader.current_members().filter(is_first).filter(|it| it.id != node.node_id);
     let others = Vec::from_iter(others.map(first_member));
+    // A server that is to be an asynchronous standby (`joins_as_copy`) never founds the cluster.
     let is_founder =
         founding_report.origin.is_founder(&options.first_members, &options.name, node.node_id)
             && !options.joins_as_copy;
@@ -222,8 +230,9 @@ fn reason_to_wait(
     })
 }
 
-/// Runs twice. Before the first start of PostgreSQL, it refuses an unfinished recovery. After the
-/// start, it uses up the operator's consent and records the members.
+/// The keeper can order `await_cluster` both before and after the start of PostgreSQL. Before the
+/// start, this refuses an unfinished recovery. After it, this uses up the operator's consent, and
+/// records whether the server is the only member, which may found its cluster again without one.
 async fn begin_founding(hub: &Hub, node: Report) -> Result<()> {
     let options = hub.options;
     let marker = hub.keeper().persistent_state().marker;

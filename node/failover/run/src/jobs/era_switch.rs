@@ -2,10 +2,14 @@
 //! or a major upgrade begins the next. The databases of other eras lie in *era folders* beside the
 //! data directory.
 //!
-//! The stopped primary finishes the next database, and tells the failover state machine, which
-//! begins the era. Then each server saves its state and configuration, moves its data directory to
-//! an era folder, and moves the next database in if it has it. An *undo* returns to the former era
-//! in the same way.
+//! The stopped primary finishes the next database (`finish_database`), and tells the failover state
+//! machine (`begin_era`). Then each server saves its state and configuration (`save_era_state`),
+//! moves its data directory to an era folder (`move_era_out`), and moves the next database in if it
+//! has it (`move_era_in`). An *undo* returns to the former era in the same way.
+//!
+//! The *keeper*, this server's decision logic, orders the jobs. `claim_directory` ends the programs
+//! that earlier jobs have tagged with `as_writer`, and waits until no process uses the data
+//! directory.
 
 use std::path::Path;
 use std::time::Duration;
@@ -90,7 +94,8 @@ pub(crate) async fn finish_database(hub: &Hub, staging: &Staging, jobs: &Jobs) -
     let end = Position { timeline: control.timeline(), lsn: control.checkpoint_lsn() };
     let state = hub.keeper().state_for_new_era(operation.era.number, control.system_id(), end);
     run_blocking(move || {
-        // The server gets its own settings, which may lie in another folder.
+        // The default files of `initdb` are removed, because `move_era_in` brings the server's own
+        // configuration. That may lie in another folder, and would then not overwrite them.
         let of_initdb = ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"];
         of_initdb.iter().try_for_each(|name| files::remove(&era_folder.join(name)))?;
         era_folders::mark_complete(options, state)
@@ -100,8 +105,9 @@ pub(crate) async fn finish_database(hub: &Hub, staging: &Staging, jobs: &Jobs) -
 }
 
 /// Gives `pg_control` its name back after an upgrade that was not completed. `pg_upgrade --link`
-/// renames it to keep the old version from starting. But the old database stays valid until the new
-/// version runs, and from then on the persistent state marks it as `Ruined`.
+/// renames it to keep the old version from starting. The old database stays valid until the new
+/// version runs. From then on, the persistent state marks it as unusable (`Ruined`), and this
+/// function must not be called for it.
 pub(super) fn restore_control_file(options: &Options) -> Result<()> {
     let control = options.pgdata.join("global/pg_control");
     let hidden = files::with_suffix(&control, ".old");
@@ -160,7 +166,8 @@ pub(crate) async fn read_cluster_state(hub: &Hub) -> Result<()> {
 pub(crate) async fn save_era_state(hub: &Hub, jobs: &Jobs) -> Result<()> {
     let (options, major) = (hub.options, hub.programs.major());
     let state = hub.keeper().state_for_era_folder();
-    // `Ruined` means that a rewind, a base backup or a move of the files has begun and not ended.
+    // `Ruined` means that a rewind, a base backup or a move of the files has begun and not ended,
+    // or that the server still awaits its base backup in a new era.
     let is_ruined = hub.keeper().persistent_state().condition == PgdataCondition::Ruined;
     // The cluster's current era is the next one for this server.
     let next = hub.keeper().eras().map(|eras| eras.current.clone()).unwrap_or_default();
@@ -183,8 +190,9 @@ pub(crate) async fn save_era_state(hub: &Hub, jobs: &Jobs) -> Result<()> {
         // A base backup can lie in a subfolder: a complete one is used, an unfinished one removed.
         directory::move_ready_content_up(pgdata)?;
         files::remove(&pgdata.join(NEW))?;
-        // The configuration comes from the data directory, unless that is ruined and an earlier job
-        // has saved it. If the data directory is lost, the spare copy is used.
+        // The configuration is saved from the data directory, unless that is ruined and an earlier
+        // job has saved it already. If the data directory is lost and nothing is saved, it comes
+        // from the *spare* files, a duplicate that pgraft refreshes periodically.
         if major_of(pgdata)?.is_some() && !(is_ruined && files::exists(&saved)?) {
             spare_files::put_back(options).and_then(|()| own_files::save(options, &saved))?;
         } else if let Some(spare) = spare_files::folder_if_pgdata_lost(options)?

@@ -72,8 +72,9 @@ pub(crate) async fn read_wal(
             continue;
         } else if is_at_end {
             let known = history::recorded_forks(hub, history, report.timeline).await;
-            // Wait for the Raft node, which knows the timeline's history and is needed to report
-            // the position anyway. A delayed standby has no supervisor, and reports none.
+            // The Raft node has not answered with the timeline's history. A server that takes part
+            // in failovers (it has a `supervisor`) tries again, because it needs the node anyway to
+            // report its position. One that is still starting, or a delayed standby, goes on.
             if known.is_err() && hub.keeper().supervisor().is_some() {
                 sleep(REPLAY_POLL).await;
                 continue;
@@ -95,7 +96,8 @@ pub(crate) async fn read_wal(
             // The disk has a newer timeline, but the replay waits for the rest of a cut-off record.
             true
         } else {
-            // The server would stay bound to a timeline of which it has only the history.
+            // `pg_wal` has the history file of a newer timeline, but none of its records.
+            // PostgreSQL would keep aiming at that timeline, which the next start removes.
             timelines.newest()? > report.timeline
                 && timelines.unused(&hub.programs.control_data(pgdata).await?)?.is_some()
         };
@@ -118,10 +120,13 @@ async fn examine_end(hub: &Hub, end: Position) -> Result<EndOfWal> {
     let state = hub.keeper().persistent_state();
     let sizes = instance.wal_sizes();
     let segment_bytes = sizes.segment_bytes;
-    // A primary flushes WAL before the gate learns of it, so the files can have more than was
-    // recorded. They can be trusted after a crash, but not after a power cut, which tears writes.
-    // The exact flush LSN is kept in memory that a reboot clears, so knowing it rules out a power
-    // cut. Without an active *run*, the server has not taken part in the cluster since this start.
+    // A primary flushes WAL before the gate learns of it, so after its crash, the files can have
+    // more than `state.flushed`. A written page beyond `end` then reveals damage. That does not
+    // hold after a power cut, which can leave gaps between the last writes.
+    //
+    // So the pages are searched only at the first reading after the start, before the server takes
+    // part in the cluster (`has_active_run`), and only if the keeper knows its exact flush LSN. A
+    // power cut loses that LSN.
     let has_no_gaps = instance.follows_crash
         && (hub.keeper().knows_flush_lsn() && !hub.keeper().has_active_run())
         && state.flushed.timeline == end.timeline;
@@ -137,6 +142,7 @@ async fn examine_end(hub: &Hub, end: Position) -> Result<EndOfWal> {
         let written = if has_no_gaps { timelines.last_written_page(end, sizes)? } else { None };
         let written = written.unwrap_or_default();
         let flushed = state.flushed.max(written);
+        // A replay that ends before the flushed WAL is harmless if only part of one record is left.
         let is_cut = end < flushed && timelines.has_only_partial_record(end, flushed, sizes)?;
         let file =
             WalFolder::new(pgdata, segment_bytes).path(WalFile::Segment(end)).display().to_string();
@@ -188,7 +194,9 @@ pub(crate) async fn promote(
     }
     // This server must archive the WAL that the former primary has not.
     archive::inherit(hub, archive, timeline).await?;
-    // Logical replication must not simply continue if this promotion gives up commits.
+    // Logical replication must not simply continue if this promotion gives up commits, as a forced
+    // one can. This server's subscriptions would miss changes, so they are *held*: a file keeps
+    // them from connecting. Its subscribers can be ahead of it, so their slots are dropped below.
     let holds_subscriptions = hub.keeper().must_block_subscriptions();
     let drops_slots = hub.keeper().must_drop_logical_slots();
     if holds_subscriptions {
@@ -206,15 +214,17 @@ pub(crate) async fn promote(
             sleep(POLL_INTERVAL).await;
         }
     };
-    // The checkpoint after the promotion would remove WAL that absent servers need. A standby does
-    // not always take connections, so `checkpoint` repeats this.
+    // The standbys' slots are created during the promotion, because the checkpoint after it would
+    // remove WAL that absent servers need. This can fail, since a standby does not always take
+    // connections, so the job `checkpoint` repeats it.
     let (_tried, report) =
         tokio::join!(timeout(SLOTS_LIMIT, sql::sync_standby_slots(hub)), promoted);
     let wal = timelines.wal_history(Position { timeline, lsn: report?.flushed })?;
     // `wal` has the end of each timeline. The last but one is where the new timeline begins.
     let actual_fork = wal.0.iter().rev().nth(1);
     let forked_as_planned = timelines.newest()? == timeline && actual_fork == Some(&fork);
-    // The gate still confirms nothing, so no subscriber has got a change.
+    // It is not too late to drop the logical slots: the gate has confirmed no WAL of the new
+    // primary yet, so no subscriber has got a change from it.
     while forked_as_planned
         && drops_slots
         && !run_blocking(|| slot_files::logical_slot_names(pgdata)).await?.is_empty()

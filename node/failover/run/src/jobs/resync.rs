@@ -6,9 +6,10 @@
 //! put the configuration back. If the copy fails, two more jobs remove its remains and move the old
 //! files back.
 //!
-//! A crash can interrupt each job. So new content is written to a subfolder of the data directory,
-//! and moved up when it is complete. The primary gives out *turns*, which limit how many servers
-//! copy at once.
+//! A crash can interrupt each job. So new content is written to the subfolder `NEW`, and moved up
+//! when it is complete. A `Layout` lists the folders of the WAL and the tablespaces, to which the
+//! data directory has symbolic links; the parameter `links` is unrelated, and connects to other
+//! servers. The primary gives out *turns*, which limit how many servers copy at once.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -39,7 +40,7 @@ use crate::{sql, state_files};
 /// This flag file lies beside the saved configuration while the old files are being moved aside.
 const MOVING: &str = "moving";
 /// The flag file has this name once the old files are out of the way.
-const RESTORING: &str = "restoring";
+const MOVED: &str = "restoring";
 /// Room for the WAL that arrives during a copy.
 const SPARE_BYTES: u64 = 64 << 20;
 /// How long the primary may take to measure its size.
@@ -64,7 +65,8 @@ pub(super) struct CopyTarget {
     options: Vec<OsString>,
     /// The size of the primary's database.
     bytes: u64,
-    /// A rewind would fail at this file of the primary. A copy does not read it.
+    /// The error at a file in the primary's `pg_wal` that cannot be read. A rewind would fail at
+    /// it, but a copy does not read it.
     pub(super) unreadable_wal: Option<String>,
 }
 
@@ -201,8 +203,9 @@ pub(crate) async fn check_space(hub: &Hub, links: &Links, primary: ServerId) -> 
     let (options, major) = (hub.options, hub.programs.major());
     let (size, pgdata) = (ask_for_size(hub, links, primary).await?, &options.pgdata);
     run_blocking(move || {
-        // A copy first deletes an unfinished copy, and older files that lie aside if the present
-        // ones replace them. So their space counts as free.
+        // Two things count as free space, because `clear_folders` deletes them: an unfinished copy,
+        // and the files that an earlier copy has moved aside. The latter are deleted only if the
+        // data directory has files that take their place.
         let has_present_files = !contents(pgdata)?.is_empty();
         let old_bytes = if has_present_files { files::size(&old_folder(pgdata)) } else { 0 };
         let room = old_bytes + files::size(&pgdata.join(NEW)) + files::space(pgdata)?.free_bytes;
@@ -275,7 +278,7 @@ pub(crate) async fn inspect_folders(
             marker: state_files::describe_pgdata(pgdata, 0).unwrap_or_default().marker,
             has_saved_config: files::exists(&saved)?,
             is_moving: files::exists(&saved.join(MOVING))?,
-            is_moved: files::exists(&saved.join(RESTORING))? && files::exists(&old_folder(pgdata))?,
+            is_moved: files::exists(&saved.join(MOVED))? && files::exists(&old_folder(pgdata))?,
         };
         Result::Ok((folders, copy_target))
     })
@@ -284,13 +287,14 @@ pub(crate) async fn inspect_folders(
     Ok(folders)
 }
 
-/// Adds the primary's tablespaces to the folders of this server. The options lead
-/// `pg_basebackup` to their subfolders, because it accepts only empty ones.
+/// Chooses and creates a folder on this server for each of the primary's tablespaces. The options
+/// lead `pg_basebackup` to the subfolder `NEW` of each, because it accepts only empty folders.
 fn prepare_target(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
     let mut options = Vec::new();
     for (link, (primary_folder, identity)) in &size.links {
-        // A tablespace keeps its folder on this server. A new one gets the path that it has on the
-        // primary; an equal `identity` shows that this is the very same folder.
+        // A known tablespace keeps its folder on this server. A new one gets the path that it has
+        // on the primary. If both servers share a computer, that can be the primary's own folder,
+        // which an equal `identity` reveals.
         let folder = layout.links.get(link).cloned();
         let folder = folder.unwrap_or_else(|| pgraft_client::socket::resolved(primary_folder));
         let is_ours = layout.links.values().any(|known| *known == folder);
@@ -306,7 +310,7 @@ fn prepare_target(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
         let [from, to] =
             [primary_folder, &folder.join(NEW)].map(|it| it.to_string_lossy().replace('=', "\\="));
         options.push(format!("--tablespace-mapping={from}={to}").into());
-        // The folder may have been that of a tablespace that is dropped.
+        // If a dropped tablespace has used the same folder, its link is forgotten.
         layout.links.retain(|other, known| *known != folder || other == WAL);
         layout.links.insert(link.clone(), folder);
     }
@@ -317,7 +321,9 @@ fn prepare_target(mut layout: Layout, size: &CopySize) -> Result<CopyTarget> {
     Ok(CopyTarget { layout, options, bytes: size.bytes, unreadable_wal: None })
 }
 
-/// Empties the data directory and its linked folders for a copy.
+/// Empties the data directory and its linked folders. `MoveAside` keeps their files, in place of
+/// those that an earlier copy has moved aside, and `Resume` completes an interrupted move. `Remove`
+/// deletes the files, which are only the remains of a copy.
 pub(crate) async fn clear_folders(
     options: &'static Options,
     jobs: &Jobs,
@@ -326,7 +332,7 @@ pub(crate) async fn clear_folders(
     let layout = jobs.copy_target.borrow().layout.clone();
     run_blocking(move || {
         let saved = own_files::saved_folder(options);
-        let (moving, restoring) = (saved.join(MOVING), saved.join(RESTORING));
+        let (moving, moved) = (saved.join(MOVING), saved.join(MOVED));
         layout.store(options)?;
         files::create_private_folder(&saved)?;
         for folder in layout.links.values().chain([&options.pgdata]) {
@@ -334,14 +340,14 @@ pub(crate) async fn clear_folders(
         }
         match how {
             Clearing::Remove => {
-                return layout.remove_files().and_then(|()| files::write(&restoring, ""));
+                return layout.remove_files().and_then(|()| files::write(&moved, ""));
             }
             Clearing::MoveAside => {
                 layout.remove_old_files().and_then(|()| files::write(&moving, ""))?
             }
             Clearing::Resume => {}
         }
-        layout.move_to(old_folder).and_then(|()| files::rename(&moving, &restoring))
+        layout.move_to(old_folder).and_then(|()| files::rename(&moving, &moved))
     })
     .await
 }
@@ -404,13 +410,16 @@ pub(crate) async fn restore_config(hub: &Hub) -> Result<u64> {
 
 /// The first step of the rollback of a failed copy: empties the folders, but only if the old files
 /// still exist. If those were never moved, the rollback ends here.
+///
+/// Returns `HasOldFiles(true)` if they lie aside, ready for the second step, `HasOldFiles(false)`
+/// if they are given up, and `SystemId` if they are still in place.
 pub(crate) async fn remove_failed_copy(hub: &Hub, jobs: &Jobs) -> Result<JobOutcome> {
     let (options, major) = (hub.options, hub.programs.major());
     let pgdata = &options.pgdata;
     let old_files_are_aside = hub.keeper().persistent_state().old_files == OldFiles::Aside;
     jobs.claim_directory().await?;
     let names = run_blocking(|| files::names(&own_files::saved_folder(options))).await?;
-    let [is_moving, is_moved] = [MOVING, RESTORING].map(|name| names.iter().any(|it| it == name));
+    let [is_moving, is_moved] = [MOVING, MOVED].map(|name| names.iter().any(|it| it == name));
     // The flag files show how far the old files have got. An interrupted move is completed, so that
     // all return from one place. If no move has begun, they are still in place. Otherwise the data
     // directory has only the remains of the copy.

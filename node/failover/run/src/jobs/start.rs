@@ -92,7 +92,8 @@ pub(crate) async fn configure(
     // The schedule says how much of its stored WAL a delayed standby may replay.
     gateway.load_or_create_schedule().await?;
     config::before_start(hub, config).await?;
-    // The list in this server's own file matters only if the cluster has none for all servers.
+    // This server's own `shared_preload_libraries` matters only if the cluster's settings have no
+    // value for all servers.
     if config.cluster_value(PRELOAD).is_none() {
         hub.report_result(
             "the update of shared_preload_libraries",
@@ -112,7 +113,8 @@ pub(crate) async fn configure(
             return Ok(JobOutcome::LacksCheckpoint(file));
         }
     }
-    // This removes the file that blocks subscriptions after an accepted loss of commits.
+    // After a loss of commits, a file keeps the logical subscriptions from connecting. A standby
+    // runs none, so the file is removed; a promotion writes it again if it is still needed.
     discards::release_subscriptions(hub.options).await?;
     prepare_logical_slots(hub, &launch).await?;
     preload::add(programs, pgdata).await?;
@@ -146,9 +148,9 @@ async fn prepare_logical_slots(hub: &Hub, launch: &Launch) -> Result<()> {
     Ok(())
 }
 
-/// Repairs the timelines' history files from the cluster's record. Without its history, the WAL of
-/// a timeline would be removed as unused. A start must work without the Raft node, so the check is
-/// repeated at the end of the replay.
+/// Repairs the timelines' history files from the record in Raft, because `become_standby` would
+/// remove the WAL of a timeline without a history as unused. If the Raft node does not answer, the
+/// start goes on without the repair. A later job repeats it at the end of the replay.
 async fn correct_histories(hub: &Hub, history: &History, control: &ControlData) -> Result<()> {
     let newest = TimelineFiles::of(&hub.options.pgdata).newest()?;
     let flushed_timeline = hub.keeper().persistent_state().flushed.timeline;
@@ -204,7 +206,8 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
     let (options, programs) = (hub.options, hub.programs);
     let pgdata = &options.pgdata;
     let sockets = hub.sockets;
-    // `archived` is how far the cluster's WAL archive is known to be complete.
+    // This applies only to a start outside of the cluster. The slot for unarchived WAL then stays
+    // only if it is known how far the archive is complete (`archived`).
     let keeps_wal_for_archive =
         launch.configured.archives() && hub.keeper().persistent_state().archived.is_some();
     if matches!(launch.mode, LaunchMode::Standby { .. }) {
@@ -243,7 +246,8 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
             .await?;
     }
     // The fence is shared memory through which pgraft tells its extension whether to serve clients.
-    // The new process sets this flag again if its version of the extension supports fresh reads.
+    // The new process sets this flag again if its version of the extension supports fresh reads
+    // (reads on a standby that see every acknowledged commit).
     hub.fence.knows_fresh_reads.store(false, Ordering::Release);
     let fence = matches!(launch.mode, LaunchMode::Standby { .. }).then_some(&hub.fence_memory);
     let socket = hub.sockets.join(socket_name(&launch.configured));
@@ -257,8 +261,11 @@ pub(crate) async fn start(hub: &Hub, archive: &Archive, jobs: &Jobs, id: JobId) 
     Ok(port)
 }
 
-/// Prepares the files for a start as a standby. With `must_check_prepared`, it fails if the files
-/// of prepared transactions cannot be checked.
+/// Prepares the files for a start as a standby.
+///
+/// Files in `pg_twophase` that are newer than the checkpoint are removed, because PostgreSQL 17 and
+/// 18 can silently lose their prepared transactions. Finding them needs the checkpoint's record. If
+/// there are files and `pg_wal` lacks that record, `must_check_prepared` makes this fail.
 fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> Result<()> {
     TimelineFiles::of(pgdata).remove_unused(&launch.control)?;
     TimelineFiles::of(pgdata).write_missing_histories()?;

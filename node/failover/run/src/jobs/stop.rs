@@ -142,7 +142,8 @@ async fn report_last_wal(hub: &Hub, gateway: &Gateway, instance: &Instance) {
 /// would wait. With SIGTERM, the archiver finishes its present file; a killed command could leave
 /// half a file in the archive. This never returns.
 async fn relieve_archiver(hub: &Hub, archive: &Archive, instance: &Instance) {
-    // Only a primary that archives has an `own_timeline`.
+    // Only a server that archives has an `own_timeline`: a primary, or one that has abandoned its
+    // cluster.
     let Some(timeline) = instance.own_timeline.get() else { return std::future::pending().await };
     // `true` means that files wait for the archiver here, and the new primary has all of them.
     while segments::send_to_successor(hub, archive, timeline).await != Ok(true) {
