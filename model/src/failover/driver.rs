@@ -2,9 +2,17 @@
 //! protocol. This file starts a server, applies the supervisor's effects, performs its tasks, such
 //! as a promotion or a rewind, and injects the faults of disks.
 //!
-//! The gate is the server's replication proxy. A *run* is one start of a server, and an epoch is
-//! one choice of a primary. A server whose `contents` are `None` is *blank*: it may have lost
-//! commits.
+//! - The *gate* is the server's replication proxy. A *run* is one start of a server, and an *epoch*
+//!   is one choice of a primary. An *era* is one database of the cluster.
+//! - `data` is the data directory. Its WAL is a list of records, and an LSN is a number of records.
+//! - `contents` is stored outside of it, and says whether it has all commits that the server has
+//!   confirmed. With `None`, the server is *blank*: it does not count in a failover.
+//! - `lost` is set after damage to the WAL. It has the flush position that the server `remembered`,
+//!   whether that `is_exact`, and the records whose changes are in the `tables`.
+//! - A primary admits clients for `lease_ms`. A standby serves linearizable reads for
+//!   `read_lease_ms`, and its primary must honour such leases for `granted_lease_ms`.
+//!
+//! Each branch for a `PlantedBug` is wrong on purpose, to prove that the checker finds the error.
 
 use pgraft_failover::{Lsn, Position, ServerId};
 use pgraft_model_postgres::Data;
@@ -25,8 +33,9 @@ impl World {
         let Some(task) = server.task.take() else { return };
         match task {
             Task::ReadWal => {
-                // Only a planted bug sets `read_early`. `lost` describes damaged WAL, which shows
-                // if the WAL ends before the flush position that the server has `remembered`.
+                // Only a planted bug sets `read_early`. A server notices damage if its WAL ends
+                // before the remembered position. If that is exact, it has confirmed nothing later
+                // (`Before`). Otherwise it may have confirmed any position (`Unbounded`).
                 let wal = server.read_early.take().unwrap_or_else(|| server.wal());
                 let input = match server.lost.filter(|lost| wal.end() < lost.remembered) {
                     Some(_) if scope.bug == Some(PlantedBug::DamageIsEnd) => Input::WalRead(wal),
@@ -111,6 +120,7 @@ impl World {
             }
             // `pg_rewind` does nothing before the first checkpoint of a promoted source.
             (Task::Rewind(_), _, Some(_)) => {}
+            // This is a base backup, or a failure, in which `from` is `None`.
             (_, data, from) => *data = from,
         }
     }
@@ -136,8 +146,9 @@ impl World {
         self.start(scope, id);
     }
 
-    /// Damages a record, and restarts the server. After a power cut, the remembered flush position
-    /// lacks the last record, and the damage lies before that record.
+    /// Damages a record, and restarts the server. With records 1 to 5, a kill leaves 1 to 4
+    /// readable, and the server remembers 5. A power cut leaves 1 to 3, and the server remembers
+    /// only 4, although it may have confirmed 5. In both cases, the tables reflect all five.
     pub(super) fn damage(&mut self, scope: &Scope, id: ServerId, crash: Crash) {
         let is_exact = crash == Crash::Kill;
         let server = self.server_mut(id);
@@ -156,10 +167,9 @@ impl World {
         self.start(scope, id);
     }
 
-    /// A primary stops for its release, or a stopped one sends its last command.
-    /// A release turns the primary into an ordinary server. The command makes it the only voter. If
-    /// another primary has been appointed meanwhile, there is no command, and the server starts
-    /// again.
+    /// Performs the next step of a *release*, which turns the primary into an ordinary server. The
+    /// first call stops it. The second makes it the only voter, so that no other server can be
+    /// appointed. If one has been appointed between the calls, the server starts again instead.
     pub(super) fn release(&mut self, scope: &Scope, id: ServerId) {
         let server = self.server_mut(id);
         if let Gate::Lead { epoch } = server.gate {
@@ -205,7 +215,8 @@ impl World {
                 Some(contents) if unmounted.is_none() => contents,
                 _ => Contents::Blank,
             },
-            // `InitDb` uses the number of its run as the system identifier.
+            // Whether the previous run has created the database: `InitDb` uses the number of its
+            // run as the system identifier.
             is_created: system == Some(server.run),
             consistent_at: Position::default(),
             cluster,
@@ -242,7 +253,9 @@ impl World {
             return;
         }
         self.step(scope, id, Input::Replayed(id, Lsn(replayed as u64)));
-        // The number of acknowledged records serves as the clock.
+        // The number of acknowledged records serves as the clock. The supervisor returns this time
+        // as `fresh_as_of` once it has replayed the read index. The checker then knows how many
+        // records the standby must have.
         let at = self.acknowledged().len() as u64;
         self.step(scope, id, Input::RequestingLease { at, declines_lease: scope.declines_lease });
         let request =

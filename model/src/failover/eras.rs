@@ -2,6 +2,11 @@
 //! upgrade begins the next. The primary stops, and reports that to the failover state machine. Each
 //! server then moves its data directory into an era folder, and takes the database of the new era.
 //! An *undo* returns to the former era.
+//!
+//! Such an *operation* passes these stages in the state machine: `Preparing`; for a restore,
+//! `Ready` and `Accepted`; `StopPrimary`; and in the new era, `AwaitingQuorum` and `Open`. The
+//! models begin at `StopPrimary`. At first, server 0 is the primary. A restore makes server 1 the
+//! primary. Each branch for a `PlantedBug` is wrong on purpose, so that the checker must find it.
 
 use pgraft_failover::{
     Command, Era, EraChange, EraInfo, Lsn, OperationKind, OperationStage, RecoveryTarget, ServerId,
@@ -15,13 +20,18 @@ use super::planted_bug::PlantedBug;
 use super::server::{EraFolder, Server};
 use super::world::{Scope, World};
 
-/// The number of the new era. It is also the first record of a restored database, and the system
-/// identifier of an upgraded one, which has the same records as before.
+/// The number of the new era. The same number marks the new database: a restored one has it as the
+/// content of its first record. An upgraded one keeps its records, and has it as its system
+/// identifier.
 pub(super) const NEW_ERA: Era = Era(99);
 
 /// The command that begins an operation on `server`, while the cluster is in the era `present`.
-/// Each operation, also an undo, needs a higher number than the last. Here they are the multiples
-/// of `NEW_ERA`. `Era(0)` is the first database, and also means that there was no operation yet.
+/// Operations are numbered with the type `Era`, because a new era gets the number of its operation.
+/// Each needs a higher number than `last_operation`:
+///
+/// - The restore or upgrade is number 99, and leads from era 0 to era 99.
+/// - Its undo is number 198, and leads back to era 0.
+/// - The undo of that undo is number 297, and leads to era 99 again.
 fn begin(last_operation: Era, present: Era, kind: OperationKind, server: ServerId) -> Command {
     let present = EraInfo { number: present, ..EraInfo::default() };
     let era = EraInfo { number: last_operation + NEW_ERA.0, ..EraInfo::default() };
@@ -128,8 +138,9 @@ impl World {
         server.broken_ms = Some(0);
     }
 
-    /// A server that cannot start reports that it has left the primary, so that the operation can
-    /// go on. It starts when the operation no longer waits for the primary's stop.
+    /// While the operation waits for the primary's stop, a server that cannot start *leaves*: it
+    /// reports that it confirms no more commits. If the primary or enough others do so, a restore
+    /// goes on without that stop. In any other stage, the server starts again.
     pub(super) fn retry_start(&mut self, scope: &Scope, id: ServerId) {
         let &Server { broken_ms: Some(ms), run, granted_lease_ms: lent_ms, .. } = self.server(id)
         else {
@@ -148,7 +159,9 @@ impl World {
         self.commands.extend(new);
     }
 
-    /// Before a start: takes the database of the cluster's era.
+    /// Runs before each start. If the cluster is in another era, the server puts its database into
+    /// an era folder, and takes that era's. `contents`, which says whether a database has all
+    /// commits that the server has confirmed, moves with it.
     pub(super) fn switch_era(&mut self, scope: &Scope, id: ServerId) {
         let Some(cluster) = &self.cluster else { return };
         let era = cluster.eras.current.number;

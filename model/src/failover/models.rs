@@ -2,10 +2,21 @@
 //! model. Small scopes are searched breadth first, and large ones by random walks. A *canary* has a
 //! planted bug, and must violate a given property.
 //!
-//! In a *silence*, `failover_after` passes without a heartbeat. A *copy* is an asynchronous
-//! standby, and a *far* one is at another site. A standby with *fresh* reads must show each
-//! acknowledged commit. An era is one database of the cluster; a restore or a major upgrade begins
-//! the next.
+//! The descriptions use these words:
+//!
+//! - In a *silence*, `failover_after` passes without a heartbeat. Standbys then *leave* the
+//!   primary: each closes its *gate* (replication proxy), and sends a *statement* with the end of
+//!   its WAL.
+//! - A *takeover* is an ordinary failover or switchover. In a *take-over*, the operator lets one
+//!   site replace the other. A *move* is a planned change of the site. The *line* links the sites.
+//! - The *voters* are the primary and its synchronous standbys. A *copy* is an asynchronous
+//!   standby, and a *far* one is at another site. A standby with *fresh* reads must show each
+//!   acknowledged commit.
+//! - A *restored server* has an older disk; `restores` counts such faults. A restore of the cluster
+//!   (*set-back*) or a major upgrade begins a new *era*, with another database. The *seal* is the
+//!   old primary's report that it has stopped for that.
+//! - The *founder* is the first primary. A *release* makes the primary an ordinary server.
+//! - *Progress* means that the cluster recovers from each state when the faults end.
 
 use pgraft_failover::Command::{Enlist, MakeCopy, MakeVoter, Pause, Prefer, Register, Switch};
 use pgraft_failover::{Epoch, Member};
@@ -249,6 +260,7 @@ fn taking_over(servers: u64) -> Scope {
     at_sites(Sites { moves: true, takes_over: true, ..Sites::default() }, moving(servers))
 }
 
+/// Checks only the safety properties, and not progress.
 fn taking_over_safely(servers: u64) -> Scope {
     Scope { checks_progress: false, ..taking_over(servers) }
 }
@@ -291,6 +303,7 @@ fn broken_walks(servers: u64) -> Scope {
     Scope { breaks: true, ..set_back_walks(servers) }
 }
 
+/// Begins just after the undo of a restore. The operator then undoes that undo.
 fn taken_back(servers: u64) -> Scope {
     Scope { begins_undone: true, orders: vec![eras::take_back()], ..broken_walks(servers) }
 }
@@ -435,6 +448,8 @@ fn founding(servers: u64) -> Scope {
     }
 }
 
+/// Random walks with all kinds of faults. It is unrelated to `Bounds::everything`, which asks for
+/// an exhaustive search.
 fn everything(servers: u64) -> Scope {
     let orders = vec![Prefer(Some(1)), Pause(true), Pause(false)];
     Scope {

@@ -1,10 +1,18 @@
 //! Connects the model of the failover to the model checker stateright. It builds the first state,
-//! and defines what must always hold and which events a search must reach. To check progress, a
-//! copy of each state runs with only the *fair* actions, which happen when nothing fails.
+//! and defines what must always hold and which events a search must reach. Progress is checked as
+//! an invariant: a clone of each state must recover when it runs with only the *fair* actions,
+//! which happen when nothing fails.
 //!
-//! Server 0 is the *founder*, the first primary. A primary is *open* while it has a lease. An epoch
-//! is one choice of a primary, and the *line* is the network between two sites. An era is one
-//! database of the cluster; a restore or a major upgrade begins the next.
+//! - Server 0 is the *founder*, the first primary. An *epoch* is one choice of a primary. A primary
+//!   is *open* (admits clients) while its `lease_ms` is above 0.
+//! - `world.cluster` is the failover state machine, which Raft replicates. Its *rule* names the
+//!   *voters* (the primary and its synchronous standbys), and how many `standbys` must confirm a
+//!   commit. The primary adapts the rule to the operator's `wanted_voters`.
+//! - A server's `gate`, its replication proxy, shows whether it leads or follows.
+//! - An *era* is one database of the cluster. An *operation* (a point-in-time restore or a major
+//!   upgrade) begins the next, and an *undo* returns to the former one.
+//! - The *line* is the network between two sites. A *move* brings the primary to the other site as
+//!   planned. In a *take-over*, the operator lets one site replace the other after a disaster.
 
 use pgraft_failover::{Cluster, Epoch, Lsn, OperationStage, QuorumRule};
 use pgraft_model_postgres::Record;
@@ -19,15 +27,24 @@ use super::world::{Action, Budget, FIRST_COMMIT, Knowledge, Scope, Sites, World,
 pub(super) const NO_LOSS: &str = "every later primary has each acknowledged commit";
 pub(super) const ONE_CONTENT: &str = "no timeline has two contents";
 pub(super) const NO_STALE_READ: &str = "a server that admits clients has each acknowledged commit";
+/// With at most three servers, what a client could read on a synchronous standby survives each
+/// failover, even if the primary had not acknowledged it yet.
 pub(super) const NO_VANISHING: &str = "every later primary has what one of three voters has shown";
+/// A standby can ask the primary how far it must replay before a read, as with Raft's read index.
+/// It then has each commit that was acknowledged before it asked.
 pub(super) const COVERED: &str = "a read index has each commit from before its question";
 pub(super) const FRESH: &str = "a standby with a read lease has replayed each acknowledged commit";
+/// This makes two claims. An open primary has the database of the current era. And with three or
+/// more voters, no primary is open under a rule that lets it commit without a standby.
 pub(super) const ONE_ERA: &str =
     "only the present database is open, and of three voters none alone";
 pub(super) const TABLES: &str = "no server goes on with changes whose WAL it has lost";
+/// To *release* the primary is to end the cluster, and to make it an ordinary PostgreSQL server.
 const LAST_PRIMARY: &str = "no server is appointed after a released one";
 pub(super) const PROGRESS: &str = "when the faults end, a primary opens and all servers follow it";
+/// A *copy* is an asynchronous standby.
 pub(super) const CONFIRMED: &str = "a copy has only acknowledged WAL, and is never rewound";
+/// "One site votes" means that the primary's site has all voters, and the majority in Raft.
 pub(super) const ONE_SITE: &str = "when the faults end, all servers follow, and one site votes";
 pub(super) const CUT: &str = "if the line fails for good, one site takes commits";
 
@@ -46,7 +63,7 @@ pub(super) struct Failover {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
-    /// Another server than the founder is an open primary.
+    /// An ordinary failover or switchover has happened: another server than the founder is open.
     Takeover,
     Rewind,
     /// The primary of two voters has acknowledged a commit alone.
@@ -57,16 +74,17 @@ pub(super) enum Event {
     Released,
     /// A server takes commits in a new era.
     NewEra,
-    /// A server takes commits in the first era again.
+    /// After an undo, another server than the founder takes commits in the first era again.
     Undone,
-    /// A server that cannot start has left its primary.
+    /// A server that cannot start has sent its report that it no longer follows the primary.
     LeftBroken,
     /// The first site has all voters again, after a move from the second one.
     MovedBack,
-    /// The limit of [`CUT`]: the line fails after the log has taken the rule of the new site, and
-    /// before the primary there has seen that. No protocol can exclude such a moment.
+    /// A moment of a move at which a cut would close both sites. The state machine has stored the
+    /// rule with only the new site's voters, so the old site cannot continue. The primary has not
+    /// seen that yet, and still needs the old site. [`CUT`] exempts this moment.
     Stranded,
-    /// A server of the replaced site is rewound or copied.
+    /// After a take-over, the primary of the replaced site is rewound or takes a base backup.
     Rejoined,
 }
 
@@ -85,8 +103,9 @@ impl Model for Failover {
         if self.scope.begins_forked {
             fork(&self.scope, &mut world);
         }
-        // Each standby with fresh reads begins with a read index, and with a read lease unless it
-        // declines one.
+        // `readers` are the standbys with linearizable reads. The first request gives each a read
+        // index, and shows that it keeps up. Only then does it want a read lease, which the second
+        // request gets, unless the scope declines leases.
         for id in self.scope.readers.iter().copied().filter(|id| *id > 0) {
             for action in
                 [Action::Replay(id), Action::RequestReadLease(id), Action::RequestReadLease(id)]
@@ -154,8 +173,10 @@ impl Model for Failover {
         if self.scope.damages && self.scope.bug.is_none_or(|it| it == PlantedBug::TablesKept) {
             properties.push(Property::always(TABLES, |_, world: &World| {
                 let mut servers = world.servers.iter();
-                // `lost.tables` are the records whose changes were in the tables at the damage.
-                // `lost` is cleared when they return, so WAL that gets as far has other records.
+                // Suppose that the tables reflect records 1 to 5, and damage cuts the WAL back to
+                // 4. `lost.tables.end` is then 5. If the server streams the same record 5 again,
+                // `lost` is cleared. So if its WAL reaches 5 while `lost` is still set, it has got
+                // a different record, and the tables no longer match the WAL.
                 servers.all(|it| it.lost.is_none_or(|lost| it.wal().end() < lost.tables.end))
             }));
         }
@@ -198,6 +219,7 @@ fn site_properties(scope: &Scope) -> impl Iterator<Item = Property<Failover>> {
     let properties = [
         always(!moves && !takes_over, CONFIRMED, |_, it| it.copies_have_only_confirmed_wal()),
         always(scope.checks_progress && !takes_over, CUT, |model, world| {
+            // With `Newest`, each server reads the state machine just before the cut.
             world.clone().survives_cut(&model.scope, Knowledge::Newest)
         }),
         always(scope.checks_progress, ONE_SITE, |model, world| {
@@ -208,7 +230,9 @@ fn site_properties(scope: &Scope) -> impl Iterator<Item = Property<Failover>> {
     properties.into_iter().flatten()
 }
 
-/// A search must reach a commit and each kind of fault, if its scope allows them.
+/// A search must reach a commit and each kind of fault, if its scope allows them. The budget counts
+/// how many are left. In a *silence*, `failover_after` passes without a heartbeat. `restores`
+/// counts faults of one server's disk, and not point-in-time restores.
 fn budget_properties(budget: Budget) -> impl Iterator<Item = Property<Failover>> {
     let Budget { commits, silences, restarts, restores } = budget;
     let used = |count: u8, name, holds: fn(&Failover, &World) -> bool| {
@@ -265,6 +289,8 @@ impl Event {
             }
             Event::LeftBroken => {
                 Property::sometimes("a broken server leaves", |_, world: &World| {
+                    // `commands` are on their way to the state machine. `broken_ms` is the time for
+                    // which a server has been unable to start.
                     let mut senders = world.commands.iter().map(|it| world.server(sender(it)));
                     senders.any(|server| server.broken_ms.is_some_and(|ms| ms > 0))
                 })
@@ -276,10 +302,12 @@ impl Event {
             Event::Stranded => Property::sometimes(
                 "a cut would close both sites",
                 |model: &Failover, world: &World| {
-                    let is_new = |it: &Cluster| {
+                    // The rule is final, but the Raft majority has yet to follow it.
+                    let only_voters_moved = |it: &Cluster| {
                         it.rule.voters == it.wanted_voters && !world.is_at_one_site()
                     };
-                    world.cluster.iter().any(is_new)
+                    // With `Unchanged`, the servers do not read the state machine before the cut.
+                    world.cluster.iter().any(only_voters_moved)
                         && !world.clone().survives_cut(&model.scope, Knowledge::Unchanged)
                 },
             ),
@@ -307,12 +335,14 @@ fn has_acknowledged(world: &World, records: &[Record], epoch: Epoch) -> bool {
     world.epochs.range(..=epoch).all(|(_, earlier)| continues(records, &earlier.acknowledged))
 }
 
-/// Whether `later` has all of `earlier`. A restore drops commits on purpose, so WAL from before it
-/// is not compared with WAL from after it.
+/// Whether `later` has all of `earlier`. A point-in-time restore drops commits on purpose, so WAL
+/// from before it is not compared with WAL from after it.
 fn continues(later: &[Record], earlier: &[Record]) -> bool {
     later.starts_with(earlier) || !are_related(later, earlier)
 }
 
+/// Whether each primary began with the commits of all earlier epochs, and still has those and its
+/// own while it leads.
 fn loses_nothing(world: &World) -> bool {
     let mut epochs = world.epochs.iter();
     epochs.all(|(number, epoch)| has_acknowledged(world, &epoch.began_with, *number - 1))
@@ -429,7 +459,9 @@ fn needs_an_operator(scope: &Scope, world: &World) -> bool {
     };
     let unusable = cluster.rule.voters.iter().filter(|id| is_unusable(**id)).count();
     // A commit is on the primary and on `rule.standbys` others, so it survives that many losses. A
-    // used budget of `restores` means that a disk was set back or wiped.
+    // used budget of `restores` means that a disk has failed. With `damages`, that fault is a
+    // damaged record on one server while all others are intact, which the cluster must repair by
+    // itself.
     !scope.damages
         && world.budget.restores < scope.budget.restores
         && unusable > cluster.rule.standbys

@@ -1,10 +1,19 @@
-//! Models two sites: the *line* (the network between them), the votes of their Raft nodes, planned
-//! moves of the primary, and a take-over, in which one site continues without the other.
+//! Models two sites: cuts of the *line* (the network between them), planned *moves* of the primary
+//! to the other site, and a *take-over*, in which one site continues without the other.
 //!
-//! The first voters are at one site, and the *copies* (asynchronous standbys) at the other. While
-//! the line is cut, only a site with a majority of the votes can change the failover state machine.
-//! A take-over restarts the servers of its site in one step, and skips a *gap* of timelines. The
-//! replaced site goes on as a second [`World`], until its servers rejoin.
+//! There are two separate quorums:
+//!
+//! - The *voters* are the primary and its synchronous standbys. A commit needs the primary and
+//!   `rule.standbys` other voters. The remaining servers are *copies* (asynchronous standbys).
+//! - The *votes* belong to the servers' Raft nodes. A server *reaches the log* if it reaches a
+//!   majority of them. Only then can it use the failover state *machine*, which a failover needs.
+//!
+//! At first, the voters are at one site, and the copies at the other, the *far* one. A move brings
+//! the voters there, and the primary then moves the votes one by one.
+//!
+//! A take-over skips a *gap* of timelines and of epochs (the numbers of the primaries), because the
+//! replaced site may still use them. That site goes on as a second [`World`], `line.old`, until its
+//! servers rejoin.
 
 use std::collections::BTreeSet;
 
@@ -92,7 +101,8 @@ impl World {
         (0..weight).for_each(|_| actions.extend_from_slice(&fair));
     }
 
-    /// The operator's commands and the line, each as often as its weight in a walk.
+    /// Adds the operator's commands, and cuts and repairs of the line. A random walk picks evenly
+    /// from the list, so each action is repeated as often as its weight says.
     pub(super) fn site_actions(&self, scope: &Scope, actions: &mut Vec<Action>) {
         let Some(sites) = scope.sites else { return };
         if !scope.is_walk {
@@ -104,7 +114,9 @@ impl World {
             actions.extend(std::iter::repeat_n(Action::Site(action), repeats));
         };
         let may_take_over = sites.takes_over && line.old.is_none();
-        // While a take-over is possible, the line is mostly cut. Otherwise it mostly works.
+        // `SiteAction::Line` toggles the line. It should mostly be cut while a take-over is
+        // possible, and mostly work otherwise. So a toggle is rare (4) if the line is in that state
+        // already, and frequent (30) if it is not.
         let weight = if line.cut.is_some() == may_take_over { 4 } else { 30 };
         add(line.gone.is_empty(), weight, SiteAction::Line);
         add(cluster.sites.moving.is_some(), 4, SiteAction::Withdraw);
@@ -134,6 +146,8 @@ impl World {
     pub(super) fn act_at_sites(&mut self, scope: &Scope, action: SiteAction) {
         let epoch = self.machine().epoch;
         match action {
+            // `line.cut` is `None` while the line works. A cut stores the machine's present state
+            // there, which is the last that the site without the Raft majority can know.
             SiteAction::Line if self.line.cut.is_some() => self.line.cut = None,
             SiteAction::Line => self.line.cut = self.cluster.clone().map(Box::new),
             SiteAction::Vote => match self.next_vote() {
@@ -146,7 +160,7 @@ impl World {
             SiteAction::TakeOver(id) => self.take_over(scope, id),
             SiteAction::Old(action) => {
                 self.line.old.iter_mut().for_each(|old| old.act(scope, (*action).clone()));
-                self.show_old_data(scope);
+                self.mirror_old_wal(scope);
             }
             SiteAction::Rejoin(id) => self.rejoin(scope, id),
         }
@@ -163,7 +177,8 @@ impl World {
         }
     }
 
-    /// The site of the server `own` takes over, unless the real plan refuses.
+    /// The site of the server `own` takes over in one step, unless the real planner refuses. It
+    /// continues from the last state of the machine that it can know.
     fn take_over(&mut self, scope: &Scope, own: ServerId) {
         let survivors = self.site_with(own);
         let has_leader = self.line.reaches_log(own);
@@ -171,6 +186,7 @@ impl World {
             Some(state_at_cut) if !has_leader => state_at_cut,
             _ => self.machine(),
         };
+        // A server's data, if it still has every commit that it has confirmed.
         let complete = |id: &ServerId| {
             let server = self.server(*id);
             if server.contents == Some(Contents::Complete) { server.data.as_ref() } else { None }
@@ -178,6 +194,7 @@ impl World {
         let candidate = |id: &ServerId| {
             let Server { gate, task, .. } = self.server(*id);
             Candidate {
+                // An incomplete server gets no `end`, and the planner then ignores this flag.
                 is_complete: true,
                 is_joining: false,
                 is_primary: false,
@@ -190,6 +207,7 @@ impl World {
             }
         };
         let candidates = survivors.iter().map(|id| (*id, candidate(id))).collect();
+        // The 1 is the id of the take-over. A walk has at most one.
         let Ok(plan) = take_over::plan(known, own, &candidates, 1) else { return };
         // A take-over may lose commits. From now on, only the furthest survivor's WAL must last.
         let furthest = survivors.iter().filter_map(complete).max_by_key(|data| data.end());
@@ -199,12 +217,14 @@ impl World {
         self.cluster = Some(known);
         self.commands = Vec::new();
         self.handed_over = None;
+        // That WAL counts as acknowledged in the first epoch, so every later primary must have it.
         self.epochs = [(Epoch(1), EpochInfo { acknowledged, ..EpochInfo::default() })].into();
         self.apply(scope, Command::Site(plan.change));
         let cluster = self.cluster.as_mut().expect("it is founded");
         assert_eq!(cluster.sites.generation, plan.generation, "the machine has refused the plan");
         match scope.bug {
             Some(PlantedBug::NoGap) => {
+                // Take back the gap, and the one number that the take-over itself has used.
                 cluster.timeline -= TAKE_OVER_GAP + 1;
                 cluster.epoch -= u64::from(TAKE_OVER_GAP + 1);
             }
@@ -220,6 +240,7 @@ impl World {
         {
             it.timeline += TAKE_OVER_GAP + 1;
             it.epoch += u64::from(TAKE_OVER_GAP + 1);
+            // These are the servers' reports to the machine, which each new epoch deletes.
             it.servers.clear();
         }
         self.split_off(scope, old, survivors);
@@ -238,7 +259,7 @@ impl World {
         self.line.cut = None;
         self.line.votes = survivors;
         self.line.old = Some(Box::new(old));
-        self.show_old_data(scope);
+        self.mirror_old_wal(scope);
     }
 
     /// Takes a server out of this world. `line.gone` lists those that are in the other one.
@@ -247,9 +268,10 @@ impl World {
         std::mem::take(self.server_mut(id))
     }
 
-    /// Copies the replaced site's WAL into this world, so that the check of the timelines covers
-    /// both. It does not if that site has exceeded the gap.
-    fn show_old_data(&mut self, scope: &Scope) {
+    /// Mirrors the replaced site's WAL into this world, so that the check that no timeline has two
+    /// contents covers both sites. If that site has exceeded the gap, such a clash is expected, and
+    /// nothing is mirrored.
+    fn mirror_old_wal(&mut self, scope: &Scope) {
         let Some(old) = &self.line.old else { return };
         if scope.sites.is_none_or(|it| it.exceeds_gap) {
             return;
@@ -258,6 +280,9 @@ impl World {
         pairs.for_each(|(id, server)| server.data.clone_from(&old.server(id).data));
     }
 
+    /// Brings a server of the replaced site into this world. If both sites may have used the number
+    /// of its timeline, it loses its data, and takes a base backup. A `generation` lists the
+    /// take-overs that a site knows.
     fn rejoin(&mut self, scope: &Scope, id: ServerId) {
         let old = self.line.old.as_mut().expect("a site has taken over");
         let mut server = old.remove(id);
@@ -293,13 +318,15 @@ impl World {
         self.isolated = None;
         for id in self.ids() {
             self.act(scope, Action::SetHealth(id, HealthProblems::default()));
+            // Drop any old state of the machine that is on its way to the server. With `Newest`,
+            // the server then reads the present one. Otherwise it keeps what it has seen last.
             self.server_mut(id).fetched = None;
             if knowledge == Knowledge::Newest {
                 self.act(scope, Action::Observe(id));
             }
         }
         self.line.cut = self.cluster.clone().map(Box::new);
-        if scope.sites.is_some_and(|it| it.moves) && self.needs_the_log() {
+        if scope.sites.is_some_and(|it| it.moves) && self.is_stuck_without_raft() {
             return true;
         }
         let mut actions = Vec::new();
@@ -317,8 +344,10 @@ impl World {
         }) || self.has_lost_too_many()
     }
 
-    /// A site with all voters but without the log can only keep the primary that it has.
-    fn needs_the_log(&self) -> bool {
+    /// The first valid reason to take no commits: a move has brought all voters to the new site,
+    /// but the Raft majority is still at the old one. The new site can then keep a working primary,
+    /// but cannot appoint one. So it is stuck if, for example, its primary has just restarted.
+    fn is_stuck_without_raft(&self) -> bool {
         let Cluster { primary, epoch, ref rule, .. } = *self.machine();
         let follows = |id: &&ServerId| self.server(**id).gate == Gate::Follow { primary, epoch };
         let primary_has_quorum = self.server(primary).gate == Gate::Lead { epoch }
@@ -328,8 +357,11 @@ impl World {
             && !primary_has_quorum
     }
 
-    /// Whether more voters are cut off or incomplete than a failover can spare, and not by the cut
-    /// alone. A rewind that loses its source is a further fault, as it is at a single site.
+    /// The second valid reason: the site with the Raft majority has a voter with incomplete data,
+    /// and together with the voters beyond the cut, more are lost than a failover can spare.
+    ///
+    /// For example, three voters can spare one. If the primary is beyond the cut, and a standby was
+    /// being rewound from it, two are lost. That would stop a cluster at a single site, too.
     fn has_lost_too_many(&self) -> bool {
         let QuorumRule { voters, standbys } = &self.machine().rule;
         let is_unusable = |id| self.server(id).contents != Some(Contents::Complete);

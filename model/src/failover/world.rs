@@ -6,6 +6,14 @@
 //! (replication proxy). A pulse is the primary's heartbeat, an epoch is one choice of a primary,
 //! and a *copy* is an asynchronous standby. A *blank* server may have lost commits. An era is one
 //! database of the cluster; a restore or a major upgrade begins the next.
+//!
+//! `cluster` is the state of the machine. Its *rule* names the *voters* (the primary and its
+//! synchronous standbys), and how many `standbys` must confirm a commit. For a failover, servers
+//! *leave* the primary: each sends the machine a *statement* with the end of its WAL. A statement
+//! needs its sender's current *ticket*, and uses it up, so that a late one is refused.
+//!
+//! The *line* is the network between two sites. A *walk* is a random search, in contrast to an
+//! exhaustive one.
 
 mod line;
 
@@ -38,22 +46,25 @@ pub(super) struct Scope {
     pub(super) budget: Budget,
     /// What the operator does, in this order.
     pub(super) orders: Vec<Command>,
-    /// What has made a restore or an upgrade due when the model begins.
+    /// The commands that are applied before the search, to bring an *operation* (a point-in-time
+    /// restore or a major upgrade) to the stage in which the primary must stop.
     pub(super) operation: Vec<Command>,
     /// Whether that operation is complete, and the machine has just undone it.
     pub(super) begins_undone: bool,
-    /// Whether servers can break down while an operation is due.
+    /// Whether servers can become unable to start while the operation waits for that stop.
     pub(super) breaks: bool,
     /// Whether a fault of a disk damages a record, instead of setting the disk back.
     pub(super) damages: bool,
     /// For random walks: every task takes a step of its own, servers can see old states of the
     /// machine, and a server can be cut off for many steps.
     pub(super) is_walk: bool,
-    /// Whether the operator releases the founder.
+    /// Whether the operator *releases* the founder: ends the cluster, and makes that server an
+    /// ordinary PostgreSQL server.
     pub(super) releases: bool,
     /// The standbys with fresh reads, which must show every acknowledged commit.
     pub(super) readers: Vec<ServerId>,
-    /// Whether they use only read indexes.
+    /// Whether the `readers` take no read lease, during which commits would wait for their replay.
+    /// They then ask the primary how far they must replay, as with Raft's read index.
     pub(super) declines_lease: bool,
     pub(super) sites: Option<Sites>,
     pub(super) checks_progress: bool,
@@ -81,7 +92,7 @@ pub(super) enum Crash {
 pub(super) enum Action {
     /// A client commits on this primary, and waits.
     Commit(ServerId),
-    /// The client cancels its wait.
+    /// The client cancels its wait, and its commit is acknowledged. Only a planted bug allows this.
     Cancel(ServerId),
     /// A standby gets one record, and confirms it.
     Stream(ServerId),
@@ -100,7 +111,7 @@ pub(super) enum Action {
     Release(ServerId),
     /// The primary stops for a restore or an upgrade.
     StopForEra(ServerId),
-    /// The founder of the new era gives up before it opens.
+    /// The first primary of the new era gives up waiting for standbys, so the former era returns.
     GiveUpEra,
     /// PostgreSQL ends, and does not start again until the operation has replaced its files.
     Break(ServerId),
@@ -120,7 +131,7 @@ pub(super) enum Action {
     /// The task of a server is done.
     Finish(ServerId),
     Restart(ServerId),
-    /// A server is restarted without its last record.
+    /// One server's disk is set back: it restarts without its last record. The era stays the same.
     Restore(ServerId),
     /// A server crashes, and restarts with a damaged record.
     Damage(ServerId, Crash),
@@ -136,9 +147,8 @@ pub(super) enum Action {
 pub(super) struct EpochInfo {
     pub(super) began_with: Vec<Record>,
     pub(super) acknowledged: Vec<Record>,
-    /// What a standby has shown beyond that, if there are at most three voters or it is a fresh
-    /// copy.
-    /// Every later primary must begin with these records.
+    /// The longest WAL that clients could read on a standby before it was acknowledged. Every later
+    /// primary must begin with these records. `note_shown` says which standbys count.
     pub(super) shown: Vec<Record>,
 }
 
@@ -152,7 +162,7 @@ pub(super) struct World {
     pub(super) orders_done: usize,
     pub(super) isolated: Option<ServerId>,
     pub(super) line: Line,
-    /// The last epoch whose primary has stopped for a switchover.
+    /// The last epoch whose primary has stopped for a switchover or a release.
     pub(super) handed_over: Option<Epoch>,
     pub(super) servers: Vec<Server>,
 }
@@ -186,6 +196,8 @@ impl World {
     pub(super) fn fair_actions(&self, actions: &mut Vec<Action>) {
         let is_connected = |id| self.isolated != Some(id);
         let commands = self.commands.iter().filter(|command| is_connected(sender(command)));
+        // While the line is cut, only commands from the site with the Raft majority arrive. A
+        // `Switch` names no sender, so the primary's site decides.
         let commands = commands.filter(|command| match (command, &self.cluster) {
             (Command::Switch { .. }, Some(cluster)) => self.line.reaches_log(cluster.primary),
             _ => self.line.reaches_log(sender(command)),
@@ -230,8 +242,8 @@ impl World {
         }
     }
 
-    /// What clients, the operator and faults can do. A walk picks each entry equally often, so it
-    /// gets several copies of the more common actions.
+    /// What clients, the operator and faults can do. `add` takes a condition, a weight and an
+    /// action. A walk picks evenly from the list, so the action is repeated `weight` times.
     pub(super) fn other_actions(&self, scope: &Scope, actions: &mut Vec<Action>) {
         let Budget { commits, silences, restarts, restores } = self.budget;
         let mut add = |possible: bool, weight: usize, action| {
@@ -248,6 +260,7 @@ impl World {
         let is_whole = |it: &Server| it.lost.is_none() && it.contents == Some(Contents::Complete);
         let may_damage = scope.damages && restores > 0 && self.servers.iter().all(is_whole);
         let may_restore = may_restore && !scope.damages;
+        // After one site has replaced the other, the servers in `gone` act in a separate world.
         for (id, server) in (0..).zip(&self.servers).filter(|(id, _)| !self.line.gone.contains(id))
         {
             match server.gate {
@@ -300,6 +313,7 @@ impl World {
             add(scope.is_walk, 6, Action::SetHealth(id, well));
             add(restarts > 0, 2, Action::Restart(id));
             add(restarts > 0 && self.can_break(scope, id), 40, Action::Break(id));
+            // A fault must leave one record. A power cut removes two, and the others remove one.
             add(may_restore && server.records().len() > 1, 1, Action::Restore(id));
             add(may_damage && server.records().len() > 1, 4, Action::Damage(id, Crash::Kill));
             add(may_damage && server.records().len() > 2, 4, Action::Damage(id, Crash::PowerCut));
@@ -392,19 +406,21 @@ impl World {
         all.max_by_key(|records| records.len()).unwrap_or_default()
     }
 
-    /// Records in `shown` the unacknowledged WAL that clients can read on this standby. Only a
-    /// voter among at most three servers, or a copy with fresh reads, promises that it will last.
+    /// Records in `shown` the unacknowledged WAL that clients can read on this standby. Two kinds
+    /// of standby promise that it will last. A voter among at most three servers forms a quorum
+    /// with the primary. A copy with fresh reads gets only WAL that a quorum has; it is checked
+    /// only in scopes without `orders`, where no role changes.
     pub(super) fn note_shown(&mut self, scope: &Scope, id: ServerId) {
         let server = self.server(id);
         let Gate::Follow { epoch, .. } = server.gate else { return };
         let is_voter = self.cluster.iter().any(|it| it.rule.voters.contains(&id));
-        let is_new =
+        let shows_more =
             |it: &EpochInfo| server.records().len() > it.acknowledged.len().max(it.shown.len());
-        let answers = server.read_lease_ms > 0 || server.read_index > 0;
-        let is_fresh_copy = answers && !is_voter && scope.orders.is_empty();
+        let serves_fresh_reads = server.read_lease_ms > 0 || server.read_index > 0;
+        let is_fresh_copy = serves_fresh_reads && !is_voter && scope.orders.is_empty();
         if (is_fresh_copy || (scope.servers <= 3 && is_voter))
             && server.is_readable
-            && self.epochs.get(&epoch).is_some_and(is_new)
+            && self.epochs.get(&epoch).is_some_and(shows_more)
         {
             self.epochs.entry(epoch).or_default().shown = server.records().to_vec();
         }

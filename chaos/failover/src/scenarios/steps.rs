@@ -1,4 +1,5 @@
-//! Lets each I/O step of `pgraft run` fail, hang, or kill the process: once, and lastingly.
+//! Injects six faults into each I/O step of `pgraft run`: the step fails, hangs, or kills the
+//! process, and does so either once or each time.
 //!
 //! Each operation, such as a switchover, first runs without a fault, and the servers list the steps
 //! that they pass, the *points*. So no list has to be maintained. Then each point gets its six
@@ -17,7 +18,8 @@ use self::rules::{Case, Kind};
 use super::require;
 use crate::cluster::{Cluster, format_seconds, is_read};
 
-/// A way to reach a point.
+/// A way to reach a point: an operation, and the server that executes the step in it. Each
+/// execution is a *pass*.
 #[derive(Clone, Copy)]
 struct Way {
     operation: Operation,
@@ -85,13 +87,15 @@ pub(super) fn all(cluster: &mut Cluster<'_>) -> Result<(), String> {
                 let pass = cluster.rng.random_range(1..=passes.div_ceil(2));
                 let case =
                     Case { point: point.clone(), operation, victim, pass, kind, lasts: true };
-                // If the point is not reached, try the first pass of this way, unless that was the
-                // case itself, and then the way in the middle of the list.
+                // These are the retries if the point is not reached. A retry always aims at pass 1.
+                // It uses the same way, unless pass 1 was drawn anyway, and then the way in the
+                // middle of the list.
                 let first_pass = Way { operation, victim, passes: 1 };
                 let middle_way = ways[ways.len() / 2];
                 let spare = if pass == 1 { vec![middle_way] } else { vec![first_pass, middle_way] };
                 let struck = tally.run(cluster, &case, &spare)?;
-                // A lasting fault that has struck only once has tested the single fault, too.
+                // Repeat the case with a single fault. That is needless if the lasting fault has
+                // struck only once, because it has then acted as a single one.
                 if let Some((case, strikes)) = struck
                     && strikes > 1
                 {
@@ -156,8 +160,9 @@ struct Tally {
 }
 
 impl Tally {
-    /// A point can depend on the timing, or on what an earlier fault has left. So the `spare` ways
-    /// are tried, too. Returns the case in which the fault has struck, and how often.
+    /// Runs the case `first`, and counts its result. Whether its point is reached can depend on the
+    /// timing, or on what an earlier fault has left. If it is not, the `spare` ways are tried in
+    /// turn, each at pass 1. Returns the case in which the fault has struck, and how often.
     fn run(
         &mut self,
         cluster: &mut Cluster<'_>,

@@ -5,9 +5,10 @@
 //! The cluster uses all features that add steps: an archive, shared settings, slots, separate
 //! folders for the WAL, and the operator's commands.
 //!
-//! A server is *open* while it accepts clients. An *unfit* server has a defect because of which it
-//! should not be the primary. A *blank* server may lack commits, so it does not count until it has
-//! caught up. In the code, `a` is the primary at the start, and `b` and `c` are its standbys.
+//! A server is *open* while it accepts clients, *fit* if it could be the primary, and a *voter* if
+//! it counts for commits. A *blank* server may lack commits, so it does not count until it has
+//! caught up. In the code, `a` is the primary at the start, `b` is the standby that takes part in
+//! the operation, and `c` is the other one.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -211,6 +212,7 @@ impl OperationRun {
     pub(super) fn begin(&mut self, cluster: &mut Cluster<'_>) -> Result<(), String> {
         let [a, b, c] = self.servers;
         let name = |node| format!("n{node}");
+        // `on` is the server that gets the operator's command.
         let (on, request) = match self.operation {
             Switchover => (c, Request::Switch { to: Some(name(b)), wait: true }),
             RestartOfPrimary | LowerLimit => (c, Request::Restart(name(a))),
@@ -218,7 +220,7 @@ impl OperationRun {
             Copy | CopyByCommand => (c, Request::Reinit(name(b))),
             Release => (a, Request::Release),
             Takeover => {
-                // So the chosen standby has the most WAL.
+                // Cut the replication to `c`, so that it cannot get ahead of the preferred `b`.
                 cluster.cut_links(links_between(&[a], &[c]), GATE)?;
                 // The primary returns one second after the standbys' `failover_after`.
                 // `failover_wait_seconds` is 4 s longer than that setting, and `RESTART_US` is 1 s.
@@ -274,7 +276,8 @@ impl OperationRun {
         poll(limit, probe).is_some()
     }
 
-    /// Whether the command has ended, and all servers work or the primary is released.
+    /// Whether the command has ended, and all servers work on one timeline. After a `Release`, it
+    /// is enough that n1 (`all[0]`) has left the cluster.
     pub(super) fn is_over(&self, cluster: &Cluster<'_>) -> bool {
         let has_answer = self.answer().is_some();
         let all = ALL.map(|node| cluster.status_of(node));
@@ -288,16 +291,17 @@ impl OperationRun {
         has_answer && (all[0].role == Role::Released || all.iter().all(works))
     }
 
-    /// Whether two servers could take commits without this one.
+    /// Whether the clients can expect commits from the other two servers while `node` has a fault.
+    /// They never can in `EmptyBootstrap`, for which the clients are stopped.
     pub(super) fn can_spare(&self, cluster: &Cluster<'_>, node: u64) -> bool {
         let others = cluster.other_servers(node);
         let view = cluster.overview_on(others[0]);
-        // A primary whose commits wait for no standby may be alone with some. Before the first
-        // appointment, that is n1.
+        // If commits wait for no standby, only the primary is sure to have them all, so no other
+        // server may replace it. Until a primary is appointed, n1 has that part.
         let is_needed =
             view.standbys_needed == 0 && cluster.appointed_primary(others[0]).unwrap_or(1) == node;
-        let is_filling = others.iter().any(|it| cluster.status_of(*it).health.blank);
-        self.operation != EmptyBootstrap && !is_needed && !is_filling
+        let is_other_blank = others.iter().any(|it| cluster.status_of(*it).health.blank);
+        self.operation != EmptyBootstrap && !is_needed && !is_other_blank
     }
 
     /// Waits until the operation is over, and fails if it never is.
@@ -344,6 +348,7 @@ impl OperationRun {
             cluster.start_clients(&ALL);
             cluster.slow_clients_down();
         }
+        // Without a name, `prefer` clears the preference that `prepare` has set.
         if self.operation == Takeover {
             cluster
                 .wait_until("nobody is preferred", |it| it.pgraft(1, "failover prefer").is_ok())?;
