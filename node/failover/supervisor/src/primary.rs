@@ -3,9 +3,15 @@
 //! its *pulses* (heartbeats), it computes its *lease*: the time in which no other server can become
 //! the primary. It also grants read leases, for whose holders each commit waits.
 //!
-//! The *rule* says which voters must flush a commit. To change it, the primary obeys the old and
-//! the new rule, as in Raft's joint consensus. It *states* (sends) the new one to the failover
-//! state machine when all acknowledged commits satisfy it. A *copy* is an asynchronous standby.
+//! The *rule* names the *voters* (the primary and its synchronous standbys), and how many
+//! `standbys` among them must flush a commit. `cluster` is the failover state *machine*, which
+//! stores the rule and the operator's `wanted_voters`. To change the rule, the primary obeys the
+//! old and the new one, as in Raft's joint consensus. It *states* (sends) the new one to the
+//! machine when all acknowledged commits satisfy it. A *copy* is an asynchronous standby.
+//!
+//! So a commit is first *flushed* here, then *confirmed* by a quorum, and then *released* to its
+//! client, when each standby with a read lease has replayed it. Such a standby can therefore serve
+//! linearizable (*fresh*) reads.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +49,8 @@ struct Standby {
     /// Whether its last answer said that it stores WAL, and has all that the primary had when it
     /// began to follow.
     caught_up: bool,
-    /// If it has asked for a read lease: the end of the WAL that it may have before the quorum.
+    /// The end of the WAL that it may have been sent without waiting for the quorum. It is `None`
+    /// until the standby's first request for a read lease.
     sent_unconfirmed: Option<Position>,
 }
 
@@ -91,7 +98,8 @@ impl Primary {
     }
 
     pub(crate) fn on_flushed(&mut self, cluster: &Cluster, server: ServerId, position: Position) {
-        // An older record can still lose against a later timeline, however many servers have it.
+        // A record of an earlier timeline can be lost in a failover however many servers have it,
+        // as in figure 8 of the paper about Raft. So such a report is ignored.
         if position.timeline != self.start.timeline {
             return;
         }
@@ -128,21 +136,26 @@ impl Primary {
         let id = holder.server;
         let is_non_voter = is_non_voter(cluster, id);
         let standby = self.standbys.entry(id).or_default();
-        // From its first request on, a non-voter gets only confirmed WAL; see `may_send`.
+        // A non-voter must not show a commit that a failover could lose. From its first request on,
+        // `may_send` gives it only confirmed WAL, so the mark stays where the WAL ended then. A
+        // voter goes on getting all WAL, so its mark moves with each request.
         if !is_non_voter || standby.sent_unconfirmed.is_none() {
             standby.sent_unconfirmed = Some(self.pulse.wal.end());
         }
-        // It gets no lease until all that it was sent earlier is confirmed. (`None` is the least.)
+        // If the WAL ended at 100 then, and 90 is confirmed, the non-voter gets no lease until 100
+        // is confirmed. A `confirmed` of `None` is less than any position.
         let may_show_unconfirmed = is_non_voter && standby.sent_unconfirmed > self.confirmed;
         let limit_ms = if may_grant && !may_show_unconfirmed { self.lease_ms(cluster) } else { 0 };
         let ms = self.read_leases.grant(holder, request, limit_ms);
+        // Commits up to `waiting` lack only the standbys' replay. `None` asks for the lease back.
         let waiting = if may_grant { self.confirmed.map(|it| it.lsn) } else { None };
         LeaseGrant { epoch: cluster.epoch, ms, released: self.read_leases.released, waiting }
     }
 
     /// Whether a standby may get the WAL up to `lsn` now. A copy gets only confirmed WAL, so that
-    /// it shows no commit that can vanish, and needs no rewind after a failover. A server without a
-    /// role gets all WAL, because the quorum may need it.
+    /// it shows no commit that can vanish, and needs no rewind after a failover. So does any other
+    /// non-voter with fresh reads. The rest get all WAL, even a new server that is neither a voter
+    /// nor a copy yet, because the quorum may need it.
     pub(crate) fn may_send(&self, cluster: &Cluster, to: ServerId, lsn: Lsn) -> bool {
         let has_fresh_reads =
             self.standbys.get(&to).is_some_and(|it| it.sent_unconfirmed.is_some());
@@ -176,6 +189,7 @@ impl Primary {
 
     /// Whether a standby stores WAL, and has answered in the last half of `failover_after_ms`.
     pub(crate) fn answers(&self, cluster: &Cluster, id: ServerId) -> bool {
+        // The lease counts down from its full length, so its remainder tells the answer's age.
         let least_ms = full_lease_ms(cluster) - cluster.failover_after_ms / 2;
         self.standbys.get(&id).is_some_and(|it| it.caught_up && it.lease_ms > least_ms)
     }
@@ -225,9 +239,9 @@ impl Primary {
         if self.released(cluster).is_some() { leases.min().unwrap_or(0) } else { 0 }
     }
 
-    /// The rule to change to: a majority of the wanted voters, if enough of them keep up. Of two
-    /// voters, the primary continues alone while the other is silent: the machine then appoints
-    /// nobody without it.
+    /// The rule to change to: a majority of the wanted voters, if enough of them keep up. With two
+    /// voters and a silent standby, it is a rule that needs no standby. That is safe, because the
+    /// machine then appoints no successor until this primary has reported the end of its WAL.
     fn wanted_rule(&self, cluster: &Cluster) -> Option<QuorumRule> {
         let mut voters = cluster.wanted_voters.clone();
         voters.insert(cluster.primary);

@@ -15,6 +15,11 @@
 //! No commit waits for this.
 //!
 //! All positions are in the WAL of one primary, so they need no timeline.
+//!
+//! Commits wait for the holder of a lease, so a standby asks for one only while it *keeps up*. Each
+//! grant names the position up to which commits are `waiting`, and the standby measures how long it
+//! takes to replay that, also while it has no lease. If it is too slow, it gives its lease back,
+//! and must keep up for a time of *probation* before it asks again.
 
 use std::collections::BTreeMap;
 
@@ -31,10 +36,11 @@ const LAG_MS_MAX: u32 = 90;
 const PROBATION_MS_MIN: u32 = 500;
 /// Each relapse doubles the probation up to this time. Keeping up for this much longer resets it.
 const PROBATION_MS_MAX: u32 = 16_000;
-/// A grant of this length is only a read index. It is over before it arrives, so standbys of
-/// release 3509273 ignore it.
+/// A grant of this length is only a read index. An older standby, which knows no read indexes,
+/// takes it for a lease that has expired on its way, and so ignores it.
 pub const READ_INDEX_MS: u32 = 1;
-/// A standby that replays nothing forgets the oldest read indexes. A later one covers their times.
+/// The most read indexes that wait for the replay. Beyond it, the oldest is dropped. Its reads then
+/// wait for a later index, which includes all its commits.
 const INDEXES_MAX: usize = 4096;
 
 /// A standby's request for a read lease or a read index.
@@ -136,9 +142,10 @@ pub(crate) struct StandbyLease {
     /// The lease begins when this is replayed.
     released: Lsn,
     replayed: Lsn,
-    /// The positions for which commits would wait, with their ages.
+    /// The `waiting` positions of the grants that are not replayed yet, each with its age in ms.
     waiting: BTreeMap<Lsn, u32>,
-    /// Whether it has reached the last of these in time.
+    /// Whether it has replayed such a position within `LAG_MS_MAX`, and has not fallen behind
+    /// since.
     keeps_up: bool,
     /// The time since the primary's last answer.
     silence_ms: u32,
@@ -183,6 +190,7 @@ impl StandbyLease {
 
     /// Gives the lease up, and begins a probation.
     pub(crate) fn fall_behind(&mut self) {
+        // The probation doubles only if the last one was passed. Otherwise it just begins again.
         if self.request().wants_lease {
             self.probation_ms = (2 * self.probation_ms).clamp(PROBATION_MS_MIN, PROBATION_MS_MAX);
         }
@@ -203,6 +211,7 @@ impl StandbyLease {
 
     /// Takes the answer to the request that was sent `age_ms` ago.
     pub(crate) fn on_grant(&mut self, grant: LeaseGrant, age_ms: u32) {
+        // Without `waiting`, the primary wants the lease back, so the standby starts afresh.
         let Some(waiting) = grant.waiting else {
             *self = StandbyLease { replayed: self.replayed, ..StandbyLease::default() };
             return;
@@ -247,10 +256,9 @@ mod tests {
 
     const HOLDER: LeaseHolder = LeaseHolder { server: 1, connection: 0 };
 
-    /// A commit in each millisecond of a minute. Returns the longest wait, and how often the
-    /// standby has begun to serve fresh reads.
-    /// The LSN equals the time. The arguments say at which times the standby replays, and reaches
-    /// the primary.
+    /// Simulates a minute with a commit in each millisecond, so that the LSN equals the time. The
+    /// arguments say at which times the standby replays, and reaches the primary. Returns the
+    /// longest wait of a commit, and how often the standby has begun to serve fresh reads.
     fn run(replays: impl Fn(u64) -> bool, is_reached: impl Fn(u64) -> bool) -> (u64, u32) {
         let (mut granted, mut standby) = (GrantedLeases::default(), StandbyLease::default());
         let (mut longest, mut openings) = (0, 0);

@@ -2,10 +2,12 @@
 //! does the I/O, reads them. All answers are for the time of the keeper's last step.
 //!
 //! - The *machine* is the failover state machine, which the servers' Raft *nodes* replicate. It
-//!   *appoints* one primary for each *epoch*.
-//! - The *gate* is the server's replication proxy. A *pulse* is a heartbeat of the primary.
+//!   *appoints* one primary for each *epoch*. The *voters* are the servers that count for commits.
+//! - The *gate* is the server's replication proxy. It *leads* on the primary, *follows* on a
+//!   standby, or is closed. A *pulse* is a heartbeat of the primary.
 //! - A *run* is the time in which one start of PostgreSQL takes part in the cluster. Its
 //!   *supervisor* implements the failover protocol.
+//! - A *job* is slow work that the driver does for the keeper, such as a rewind.
 
 use pgraft_failover::{Cluster, Epoch, Lsn, Position, ServerId, SettingsState, Timeline};
 
@@ -33,7 +35,8 @@ impl Keeper {
         self.id
     }
 
-    /// Whether the node must join anew before it takes part.
+    /// Whether the node's files lack something that it has confirmed, so that it must join Raft as
+    /// a new member.
     pub fn is_excluded(&self) -> bool {
         self.is_excluded
     }
@@ -81,7 +84,8 @@ impl Keeper {
 
     /// What the server does.
     pub fn phase(&self) -> Phase {
-        // A release is complete only when its last job has removed pgraft's files.
+        // `pgraft failover release` gives the data directory back to the operator. It is complete
+        // only when its last job has removed pgraft's files.
         let is_releasing =
             self.final_phase == Some(Phase::Released) && self.jobs.current().is_some();
         if self.is_stopping() || is_releasing {
@@ -148,7 +152,8 @@ impl Keeper {
         self.run.verdict == Some(DirectoryVerdict::Missing)
     }
 
-    /// What the data directory contains in this run.
+    /// Whether the data directory has all commits that this server has confirmed. `Blank` means
+    /// that it may lack any of them, so that the server does not count in a failover.
     pub fn contents(&self) -> Contents {
         let contents = self.persistent.latest.contents;
         match self.was_pgdata_missing() {
@@ -187,8 +192,9 @@ impl Keeper {
         if let Gate::Follow { primary, .. } = self.gate() { Some(primary) } else { None }
     }
 
-    /// Whether this primary can acknowledge commits: it has a lease from a quorum, the gate can
-    /// release waiting commits, and it neither stops nor stays closed for a better server.
+    /// Whether this primary can acknowledge commits. It needs a lease from a quorum, and PostgreSQL
+    /// must get the standbys' confirmations from the gate. It must not be stopping, or refusing
+    /// clients because it has a defect and is about to hand over to an intact server.
     pub fn takes_commits(&self) -> bool {
         self.run.effects.lease_ms > 0
             && self.run.receives_confirmations
@@ -345,7 +351,7 @@ impl Keeper {
         self.run.uses_archive
     }
 
-    /// Whether a start has failed since the last replay.
+    /// Whether no run is active, and something has failed since PostgreSQL last completed a start.
     pub fn has_failed_to_start(&self) -> bool {
         self.failures.since_start > 0 && !self.has_active_run()
     }

@@ -8,6 +8,14 @@
 //! have sent a *leave report* with the end of their WAL. The report of a *blank* server, which may
 //! have lost commits, does not count. In a *take-over*, the operator lets the surviving servers
 //! form a new Raft cluster.
+//!
+//! `Advice::wait` is only a text, whereas a *remedy* recommends a command. `with_cause` puts a text
+//! in front, so the texts that end in a comma continue like this: "start the missing servers; if
+//! they are gone for good, see `pgraft failover force n2`".
+//!
+//! A server that has sent no status has the role `Unknown`. It `listens` if its gate has at least
+//! accepted the connection. It is `open` if it serves clients, `complete` if its data directory
+//! needs nothing from a primary, and *fit* if it can be appointed. Its `note` says what is wrong.
 
 use pgraft_failover::{Epoch, Fitness, OperationStage, ServerId};
 use pgraft_run_types::control::Request;
@@ -24,7 +32,7 @@ const CUT_OFF: &str = "the site of the primary does not answer; it may still ser
                        line. If it is lost,";
 
 /// Says why no server takes commits, and what the operator can do. Returns `None` while a server
-/// takes commits.
+/// takes commits, except on a server that a take-over has left out and that does not serve itself.
 pub fn advice(facts: &Facts) -> Option<Advice> {
     let own = facts.status(facts.own_id);
     let serves = |it: &ServerStatus| it.open && matches!(it.role, Role::Primary | Role::Abandoned);
@@ -80,8 +88,13 @@ fn is_primary_site_silent(facts: &Facts) -> bool {
         && facts.answering().all(|it| facts.cluster.is_at_other_site(it.id))
 }
 
-/// Which site can continue after a cut in a planned move. Only the site with the majority of the
-/// nodes knows that, because the change of the voters takes effect there.
+/// Says which site can continue if the network between the sites fails during a *move*, a planned
+/// change of the primary's site. The cases are:
+///
+/// - This site has the Raft majority, but the primary, with all commits, is at the silent site.
+/// - This is the new site, and has no Raft majority. It cannot know whether the change of the
+///   voters has taken effect, so it refers to the status at the old site.
+/// - Otherwise, the missing servers are treated as in any other outage.
 fn unfinished_move_text(facts: &Facts) -> String {
     let cluster = &facts.cluster;
     let former_voter = cluster.sites.moving.as_ref().and_then(|it| it.former.first());
@@ -144,6 +157,7 @@ fn without_majority(facts: &Facts) -> Advice {
         voting.clone().filter(|it| it.role != Role::Unknown && !it.membership.replaced).count();
     let rescue =
         |cause: &str| remedy_unless_starting(facts, remedies::without_majority).with_cause(cause);
+    // The first four cases can be resolved without a loss, so only the others get a remedy.
     let why = match facts.servers.iter().find(|it| it.listens) {
         _ if let Some(sign) = sign_of_life(facts) => {
             format!("{sign}. If it has lost its files, stop it, and look here again")
@@ -169,6 +183,7 @@ fn with_majority(facts: &Facts) -> Advice {
     let cluster = &facts.cluster;
     let primary = facts.status(facts.cluster.primary);
     let ServerStatus { name, note, .. } = &primary;
+    // A restore or a major upgrade is switching the database, so the outage is planned.
     let is_changing = matches!(
         cluster.eras.stage(),
         Some(OperationStage::StopPrimary | OperationStage::AwaitingQuorum)
@@ -204,6 +219,8 @@ fn awaiting_standbys(facts: &Facts, name: &str) -> Advice {
         0 => format!("{name} is closed until its standbys answer"),
         needed => format!("{name} is closed until {needed} of its standbys answer"),
     };
+    // `wanted_voters` have the role of a voter. A remedy is needed only if one of them is gone, and
+    // the rest are too few for a quorum.
     let mut wanted = cluster.wanted_voters.iter().map(|id| facts.status(*id));
     let gone = wanted.find(|it| !facts.takes_part(it.id) && !it.listens);
     let Some(ServerStatus { name, .. }) = gone else { return Advice::wait(cause) };
@@ -225,14 +242,17 @@ fn awaiting_standbys(facts: &Facts, name: &str) -> Advice {
     remedy.with_cause(&format!("{cause}; {IF_GONE}"))
 }
 
-/// Explains why the state machine has appointed no new primary, with the state of each voter.
+/// Explains why the state machine has appointed no new primary. For example: "an appointment needs
+/// the positions of 2 voters: n1 has not stated one, n2 has stated it, n3 is blank". To state a
+/// position is to send the leave report.
 fn why_no_appointment(facts: &Facts) -> Advice {
     let cluster = &facts.cluster;
     let if_alive = |id| {
         facts.servers.iter().find(|it| it.id == id && (it.role != Role::Unknown || it.listens))
     };
     let voters = &cluster.rule.voters;
-    // A commit needs this many standbys. With 0, only the primary is sure to have all commits.
+    // A commit is on the primary and on `needed` standbys, so any `voters - needed` reports include
+    // a server that has it. With 0, only the primary is sure to have all commits.
     let needed = cluster.rule.standbys;
     let describe = |id: &ServerId| {
         let what = match cluster.leave_report(*id).map(|left| left.fitness) {
@@ -262,12 +282,13 @@ fn why_no_appointment(facts: &Facts) -> Advice {
         0 => may_count(&cluster.primary),
         _ => voters.iter().filter(|id| may_count(id)).count() >= voters.len() - needed,
     };
-    // A server with complete data is unfit only for a time, or until it is repaired.
-    let can_change = |id: ServerId| {
+    // Waiting helps only if a report can still change: it is missing, or its sender may yet become
+    // fit. A server with complete data is unfit only for a time, or until it is repaired.
+    let can_improve = |id: ServerId| {
         let can_be_fit = if_alive(id).is_some_and(|it| it.health.complete || it.listens);
         cluster.leave_report(id).is_none_or(|left| left.fitness != Fitness::Fit && can_be_fit)
     };
-    let can_appoint_later = are_enough && voters.iter().any(|id| may_count(id) && can_change(*id));
+    let can_appoint_later = are_enough && voters.iter().any(|id| may_count(id) && can_improve(*id));
     let advice = match can_appoint_later {
         true => Advice::wait("enough servers run, so wait, or see their notes"),
         false if cluster.sites.moving.is_some() || is_primary_site_silent(facts) => {

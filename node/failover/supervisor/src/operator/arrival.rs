@@ -4,6 +4,11 @@
 //! A restore or an upgrade (an *operation*) gives the cluster a new database, which begins a new
 //! *era*. Each server keeps the databases of other eras until `--finish`. A server whose status has
 //! no `eras.current` runs release 1.1.0 or older.
+//!
+//! The stages of an operation are `Preparing`; for a restore, `Ready` and `Accepted`;
+//! `StopPrimary`; and with the new database, `AwaitingQuorum` and `Open`. Then the operation ends,
+//! and has no stage. The command still waits until the standbys have *arrived*: they run the new
+//! database, and have the primary's physical slots.
 
 use pgraft_failover::{Era, EraEnd, OperationStage};
 use pgraft_run_types::eras::{CommandProgress, STEPS};
@@ -14,8 +19,9 @@ use super::facts::{Facts, failure_reason};
 use super::plans::listed;
 use super::progress::operation_text;
 
-/// The primary, if it takes commits, and has disabled its subscriptions after the last discard of
-/// commits. An older release never disables them, so nothing waits for that.
+/// The primary, if it takes commits and has nothing left to clean up. After a command has discarded
+/// commits, the primary must disable its logical subscriptions, which could otherwise skip rows. An
+/// older release never disables them, so nothing waits for that.
 pub(super) fn settled_primary(facts: &Facts) -> Option<&ServerStatus> {
     facts
         .serving_primary()
@@ -45,7 +51,9 @@ fn is_awaited(facts: &Facts, primary: &ServerStatus, server: &ServerStatus) -> b
         && server.health.complete
         && server.role != Role::Waiting
         && !lacks_slots;
-    // A server that is left behind is a delayed standby that still runs a former database.
+    // A deletion is awaited only if it can be expected. `cannot_delete` means that it has failed. A
+    // delayed standby that still runs a former database (`left_behind`) deletes nothing if its
+    // release is old. Any other server is given up if it both refuses clients and keeps failing.
     let can_delete = !server.eras.cannot_delete
         && if server.eras.left_behind {
             server.eras.current.is_some()
@@ -53,6 +61,7 @@ fn is_awaited(facts: &Facts, primary: &ServerStatus, server: &ServerStatus) -> b
             server.open || !server.health.failing
         };
     let is_deleting = has_obsolete_database(facts, server) && can_delete;
+    // A delayed standby keeps its database until a `reinit`, so it is not expected to arrive.
     let is_changing_database = !(has_arrived || server.health.failing || server.delay.is_some());
     facts.takes_part(server.id) && (is_deleting || is_changing_database)
 }
@@ -66,6 +75,8 @@ fn old_backups_hint(facts: &Facts) -> Option<String> {
         "to restore a backup of PostgreSQL {} by hand, set recovery_target_timeline = {timeline}",
         old.major
     );
+    // `tail` says where the old version's WAL ends, and how far it is archived. If no archived
+    // position is known, there is no hint at all.
     if tail.archived? < tail.end.lsn {
         text += "\nthe archive lacks the last WAL of that version; --finish archives it, but with \
                  pgBackRest only before `stanza-upgrade`";
@@ -138,6 +149,7 @@ pub(super) fn progress_with_step(facts: &Facts, era: Era) -> CommandProgress {
         Some(OperationStage::StopPrimary) => Some(2),
         Some(OperationStage::AwaitingQuorum) => Some(3),
         Some(OperationStage::Open) => Some(4),
+        // The last step, number `STEPS`, is the wait for the standbys.
         None => settled_primary(facts).map(|_| STEPS),
     };
     CommandProgress { step, ..progress(facts, era) }

@@ -85,8 +85,9 @@ pub(super) fn add_losses(
 /// reports that itself, or so many voters leave it (stop confirming its WAL) that it has no quorum.
 pub(super) fn can_stop_primary(facts: &Facts) -> bool {
     let cluster = &facts.cluster;
-    // No standby leaves by itself while the failover is paused. A commit needs the primary and
-    // `rule.standbys` others, so it is enough if at most `rule.standbys` voters stay.
+    // While the failover is paused, a standby leaves only for a switchover or after the primary has
+    // left, so only existing reports count then. A commit needs the primary and `rule.standbys`
+    // others, so it is enough if at most `rule.standbys` voters stay.
     let will_leave =
         |id| cluster.leave_report(id).is_some() || (facts.takes_part(id) && !cluster.paused);
     let leaving = cluster.rule.voters.iter().filter(|id| will_leave(**id)).count();

@@ -1,9 +1,14 @@
 //! Plans `--undo` and `--cancel` of `pgraft failover restore` and `upgrade`.
 //!
-//! A restore or an upgrade (an *operation*) gives the cluster a new database, which begins a new
-//! *era*, and the servers keep the former database. `--cancel` ends an operation before that
-//! change, which happens when the stage `AwaitingQuorum` begins. `--undo` returns to the former
-//! database afterwards. An undo is an operation too, which `--cancel` reverses with a second undo.
+//! A restore or an upgrade (an *operation*) switches the cluster to a new database, which begins a
+//! new *era* with a higher number. The servers keep the *former* database. The last stages are
+//! `StopPrimary`, then the switch, `AwaitingQuorum` (no commits yet), and `Open` (commits are
+//! allowed). With an operation that leads from database A to B:
+//!
+//! - Before the switch, `--cancel` ends the operation, and the cluster keeps A.
+//! - After the switch, `--undo` returns to A. The undo is an operation too, and goes from its own
+//!   switch directly to `Open`.
+//! - If A then does not start, `--cancel` *reverses* the undo: a second undo leads to B again.
 //!
 //! `of_upgrade` is true if the operator has typed `upgrade`, and false for `restore`. Each command
 //! acts only on its own operations.
@@ -32,8 +37,11 @@ pub(super) fn check_command(facts: &Facts, of_upgrade: bool, flag: &str) -> Plan
     ))
 }
 
-/// Fails unless the servers that answer could appoint a primary for this database. If the present
-/// database does not serve either, one server is enough: `force` then appoints it.
+/// Fails unless enough of the former database's voters (its primary and synchronous standbys)
+/// answer to choose a primary with all its commits. Returns the servers' answers.
+///
+/// If the present database does not serve either, one server with the files is enough, which the
+/// operator can later promote with `force`. The possible loss is then added to `plan`.
 fn check_can_return_to<'a>(
     facts: &'a Facts,
     former: &FormerEra,
@@ -44,7 +52,8 @@ fn check_can_return_to<'a>(
     let has_files = |id: &ServerId| answers.get(id).is_some_and(|it| it.has_former);
     let furthest_end =
         voters.iter().filter(|id| has_files(id)).map(|id| answers[id].former_end).max().flatten();
-    // A voter without the files still counts, if a voter with the files has at least as much WAL.
+    // A voter that was being rewound has no usable files, but knows where its WAL ended. It still
+    // counts, if a voter with the files has at least as much WAL.
     let counts = |id: &ServerId| {
         has_files(id)
             || answers
@@ -70,7 +79,8 @@ fn check_can_return_to<'a>(
     if problems.is_empty() { Ok(answers) } else { refuse(problems.join("\n")) }
 }
 
-/// Completes the plan for a return that discards these commits.
+/// Plans an undo that discards commits. `commits` is the line that tells the operator which ones.
+/// Of `plan`, only the losses are kept.
 fn plan_lossy_return(
     facts: &Facts,
     to: &FormerEra,
@@ -123,7 +133,8 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
         }
         _ => {}
     }
-    // After an undo, `former` is the undone database, which has the higher number.
+    // From an undo's switch until its end, `former` is the undone database, which has the higher
+    // number. Afterwards it is `None`.
     let Some(former) = eras.former.as_ref().filter(|it| it.era.number < eras.current.number) else {
         return refuse(format!(
             "no {what} can be undone: only the last operation can, once, and before --finish"
@@ -137,7 +148,9 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
     );
     let answers = check_can_return_to(facts, former, &mut plan)?;
     let is_unchanged = answers.get(&facts.cluster.primary).is_some_and(|it| it.is_unchanged);
-    // With the flag, the undo also goes on if a client commits before the primary has stopped.
+    // The undo of an upgrade is lossless if no client has written since. Such an undo fails if a
+    // client still commits before the primary has stopped. So `--lose-commits` always selects the
+    // lossy kind, which goes on in that case.
     if of_upgrade
         && !lose_commits
         && (is_unchanged || eras.stage() == Some(OperationStage::AwaitingQuorum))
@@ -187,8 +200,8 @@ pub(super) fn cancel(facts: &Facts, of_upgrade: bool) -> Planned {
     }
 }
 
-/// Reverses an undo whose database has not opened. That database can still open at any time, so the
-/// plan must expect to discard commits.
+/// Reverses an undo whose database takes no commits yet. It can begin to take some at any time, so
+/// the plan must expect to discard commits.
 fn reverse_undo(facts: &Facts) -> Planned {
     let eras = &facts.cluster.eras;
     let Some(before_undo) = eras.former.as_ref().filter(|it| it.era.number > eras.current.number)

@@ -5,6 +5,11 @@
 //! An *era* is one database of the cluster; a restore or a major upgrade begins the next, and the
 //! servers keep the former one. In a *take-over*, the surviving servers form a new Raft cluster. A
 //! server that has not joined it is *replaced*, and may join only if it is *admitted*.
+//!
+//! The *voters* are the primary and its synchronous standbys; they are unrelated to the nodes'
+//! votes in Raft. In a status, `open` means that the server serves clients, `complete` that its
+//! data directory needs nothing from a primary, and `consistent` that its PostgreSQL runs and could
+//! be promoted with the WAL that it has.
 
 use std::collections::BTreeMap;
 
@@ -120,7 +125,8 @@ pub struct Findings {
     pub archives_always: bool,
     /// For an undo: whether the server has the former database.
     pub has_former: bool,
-    /// For an undo: the position with which it counts in that database, also without the files.
+    /// For an undo: the end of its WAL in the former database. Even without usable files, this
+    /// shows that a server with at least as much WAL has all commits that this one has confirmed.
     pub former_end: Option<Position>,
     /// For an undo: whether it is the primary, and has no new commit.
     pub is_unchanged: bool,
@@ -194,7 +200,7 @@ pub struct TakeOverReport {
     pub applied: u64,
     /// Whether its node reaches a leader.
     pub has_leader: bool,
-    /// The time since its node last reached a leader.
+    /// The time since its node last reached a leader, and so the age of its key-value store.
     pub keys_age_ms: Option<u64>,
 }
 
@@ -272,7 +278,7 @@ impl Facts {
         })
     }
 
-    /// Whether enough of the wanted voters answer for this primary to open.
+    /// Whether enough servers with the role of a voter answer to give this primary a quorum.
     pub(super) fn has_standbys_for(&self, primary: ServerId) -> bool {
         // With the primary, half of the others (rounded up) are a majority.
         let others = self.cluster.wanted_voters.iter().filter(|id| **id != primary);
@@ -284,10 +290,12 @@ impl Facts {
         server.health.consistent && self.is_in_current_era(server) && self.may_be_promoted(server)
     }
 
+    /// Rules out a server that a take-over has left out, and a delayed standby. The delay can show
+    /// in the server's status or in the state machine.
     fn may_be_promoted(&self, server: &ServerStatus) -> bool {
-        let is_closed = server.membership.replaced
+        let is_left_out = server.membership.replaced
             && !self.cluster.sites.generation.admitted.contains(&server.id);
-        !is_closed && server.delay.is_none() && !self.is_delayed(server.id)
+        !is_left_out && server.delay.is_none() && !self.is_delayed(server.id)
     }
 
     /// The servers that have the database of an era, but need a majority to start it.
@@ -301,8 +309,9 @@ impl Facts {
         self.answering().filter(keeps).filter(|server| self.may_be_promoted(server))
     }
 
-    /// The era whose stopped database a take-over must use, because the majority was lost while the
-    /// servers changed their database. The current era is preferred.
+    /// The era whose stopped database a take-over must use, if no running one is left. For example,
+    /// a standby has put its database aside for a restore, and the other servers are lost before it
+    /// has copied the new one. It then has only the former era. The current era is preferred.
     pub(super) fn kept_era(&self) -> Option<&EraInfo> {
         let starts = |it: &ServerStatus| {
             it.health.complete
@@ -337,18 +346,20 @@ impl Facts {
         server.eras.current.is_none_or(|era| era == self.cluster.eras.current.number)
     }
 
-    /// The server with the most WAL, if it has more than `chosen`. It can be a replaced server.
+    /// The server with the most WAL, if it has more than `chosen`. Unlike `furthest`, this includes
+    /// servers that a take-over has left out, so that the operator can be told of their commits.
     pub(super) fn further_than(&self, chosen: &ServerStatus) -> Option<&ServerStatus> {
         let able = self
             .answering()
             .filter(|it| it.health.consistent && self.is_in_current_era(it) && it.delay.is_none());
-        // A primary can have written more since its answer.
+        // The statuses are from different moments, so a standby can seem to be ahead of its
+        // primary. Only a later timeline is really further than a primary.
         let able =
             able.filter(|it| chosen.role != Role::Primary || it.wal.timeline > chosen.wal.timeline);
         able.max_by_key(|it| wal_end(it)).filter(|it| wal_end(it) > wal_end(chosen))
     }
 
-    /// Of the servers with the database, the one with the most WAL.
+    /// The best server to promote: of those for which `has_database` holds, the one with most WAL.
     pub(super) fn furthest(&self) -> Option<&ServerStatus> {
         // On one timeline the primary wins, because it can have written more since its answer. Ties
         // go to a server with all commits that it has confirmed, then a voter, then this one.

@@ -47,11 +47,14 @@ pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
     plan.refuse_unless(is_accepted)
 }
 
-/// Lets the servers archive the last WAL of an era. This harms nothing, so it happens during the
-/// planning. Returns a warning if the archive may still lack some of that WAL.
-/// `all` has each server's tails: where the WAL ends, and how far it is known to be archived.
+/// Lets the servers archive the last WAL of an era, and returns a warning if the archive may still
+/// lack some. `all` has each server's tails: where the WAL ends, and how far it is archived.
+///
+/// `facts.ask` with `ArchiveRest` makes a server archive, and gives its answer. That harms nothing,
+/// so it happens during the planning, even if the command is then refused.
 fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<String>> {
-    // Merge what the state machine knows of the era's end with the servers' tails, longest first.
+    // Merge what the failover state machine knows of the era's end with the servers' tails.
+    // `ending.tail` then has the furthest end, and the furthest archived LSN, that anyone reports.
     let mut ending =
         facts.cluster.discards.end_of_era(era).map(|(_, end)| end.clone()).unwrap_or_default();
     let holders = all.iter().filter_map(|(id, it)| Some((*id, *it.wal_tails.get(&era)?)));
@@ -66,11 +69,13 @@ fn archive_rest(facts: &Facts, era: Era, all: &Answers<'_>) -> Planned<Option<St
     let silent = facts.names(members.filter(is_silent));
     let WalTail { end, is_whole, .. } = ending.tail;
     let mut why = facts.problems(all);
-    // A silent server could have more WAL, unless enough voters have reported their ends
-    // (`is_whole`). With `archive_mode = always`, it could also have a backlog of its own.
+    // A silent server could have more commits, unless the reports include a member of every
+    // possible commit quorum (`is_whole`). With `archive_mode = always`, it could also have
+    // unarchived segments that only it knows of.
     let is_end_certain =
         silent.is_empty() || (is_whole && all.values().all(|it| !it.archives_always));
-    // With `archive_mode = always`, each server must archive its own backlog.
+    // With `archive_mode = always`, a server knows only its own backlog, so each archives that. The
+    // last, partial segment (`with_last`) is left to the next loop.
     for (id, tail) in holders.iter().filter(|(id, _)| all[id].archives_always) {
         let inquiry = Inquiry::ArchiveRest {
             era,

@@ -5,6 +5,11 @@
 //! `force` promotes a voter, and needs a majority of the Raft nodes. `take-over` forms a new Raft
 //! cluster from the survivors, and *closes* the servers that it leaves out. `abandon` makes one
 //! server an ordinary PostgreSQL server, outside of the cluster.
+//!
+//! `facts.furthest()` is the server with the most WAL among those that may be promoted, which
+//! closed servers and delayed standbys may not. `facts.further_than` includes closed servers. A
+//! server is `consistent`, or *readable*, if its PostgreSQL runs and has reached a consistent
+//! state. `a.or(b)` recommends both commands, with `a` as the first choice.
 
 use pgraft_failover::{Operation, OperationKind, OperationStage, ServerId};
 use pgraft_run_types::control::Request;
@@ -89,8 +94,9 @@ fn abandon_furthest(facts: &Facts) -> Option<Advice> {
     all.max_by_key(|it| (it.wal.timeline, it.wal.flush_lsn)).map(abandon)
 }
 
-/// A server that a take-over has closed can have more commits than the archive, or far fewer. The
-/// status does not read the archive, so the operator must compare them.
+/// Advises `abandon` on the closed server with the most WAL, as an alternative to a restore. That
+/// server can have more commits than the archive, or far fewer. The status does not read the
+/// archive, so the operator must compare them.
 fn abandon_closed(facts: &Facts) -> Option<Advice> {
     // The caller has found no server that may be promoted, so any with WAL is a closed one.
     let without_wal = ServerStatus::default();
@@ -121,6 +127,8 @@ pub(super) fn without_majority(facts: &Facts) -> Advice {
         Some(server) if server.membership.replaced || facts.nodes.is_empty() => {
             take_over(server).or(Some(abandon(server)))
         }
+        // The last two cases for a server differ only in the text. During a move between sites, or
+        // for a standby at another site, it does not mention `abandon`.
         Some(server) if cluster.sites.moving.is_some() || cluster.is_remote_standby(server.id) => {
             take_over(server)
         }
@@ -130,7 +138,8 @@ pub(super) fn without_majority(facts: &Facts) -> Advice {
     }
 }
 
-/// The remedy for servers that have lost their majority while they changed their database.
+/// The remedy if the majority was lost in the middle of a restore or an upgrade, and the survivors
+/// have only a stopped (*kept*) database. A take-over can start that one.
 fn take_over_with_kept(facts: &Facts) -> Option<Advice> {
     let era = facts.kept_era()?;
     // Of the servers that keep that database, this one is preferred.
@@ -139,7 +148,8 @@ fn take_over_with_kept(facts: &Facts) -> Option<Advice> {
         true => advice,
         false => advice.with_remark(", which returns to the previous database"),
     };
-    // A closed or delayed server can have the present one.
+    // A closed or delayed server may still run the current era's database. A take-over cannot use
+    // it, so `abandon` on that server is the first choice.
     let present =
         facts.answering().filter(|it| it.health.consistent && facts.is_in_current_era(it));
     Some(match present.max_by_key(|it| (it.wal.timeline, it.wal.flush_lsn)) {
@@ -181,7 +191,9 @@ fn return_to_former(facts: &Facts) -> Option<Advice> {
     })
 }
 
-/// Lets the new database of an operation open, if necessary without standbys.
+/// Advises to repeat the command of a waiting restore or upgrade, with the flags that let it go on.
+/// `--alone` lets the new database take commits without standbys. `lose_commits` lets a restore go
+/// on although nobody can confirm that the old primary has stopped.
 pub(super) fn continue_operation(facts: &Facts, operation: &Operation) -> Advice {
     let alone = !facts.has_standbys_for(operation.server);
     let check = false;
@@ -225,7 +237,8 @@ pub(super) fn with_majority(facts: &Facts) -> Advice {
             Advice::run(&format!("force {name}"), facts.own_id, request)
         }
         (_, Some(it)) => take_over(it),
-        // No server has the database. A restore goes on, and any other operation makes way for one.
+        // No server has the database, so only a restore helps. One that has begun is continued. Any
+        // other operation must be canceled first.
         (Some(it), None) if it.stage < OperationStage::AwaitingQuorum && restores(it) => {
             continue_operation(facts, it)
         }

@@ -25,7 +25,8 @@ pub(super) enum AbandonMode {
 pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
     let cluster = &facts.cluster;
     let id = facts.id(name)?;
-    // `advice` explains why no server takes commits, and is `None` while one does.
+    // `advice` is `None` if a server takes commits, unless a take-over (a new Raft cluster after a
+    // disaster) has left this server out.
     if advice(facts).is_none() {
         return refuse("the cluster has a primary; use `pgraft failover switch`");
     } else if cluster.is_async_standby(id) {
@@ -89,7 +90,8 @@ pub(super) fn position_text(Position { timeline, lsn }: Position) -> String {
 pub(super) fn abandon(facts: &Facts, mode: AbandonMode) -> Planned {
     let is_check = mode == AbandonMode::CheckOnly;
     let own @ ServerStatus { name, .. } = &facts.status(facts.own_id);
-    // A server is `open` while it serves clients. The only open server may always leave.
+    // A server is `open` while it serves clients. If no other one is, the cluster does not count as
+    // working, even if this server is its primary.
     let are_others_closed = facts.servers.iter().all(|it| it.id == own.id || !it.open);
     let cluster_works = advice(facts).is_none() && !are_others_closed;
     // `held` means that the operator has stopped the replay, and so has chosen the last commit.

@@ -2,6 +2,11 @@
 //! backup beside the running database, which loses nothing. `restore --accept` then replaces the
 //! cluster's database by the recovered one, which begins a new *era* and discards all later
 //! commits. The failover state machine records the stage of this *operation*.
+//!
+//! The stages are, in this order: `Preparing` (the recovery), `Ready` (it waits for `--accept`),
+//! `Accepted`, `StopPrimary`, and then with the new database `AwaitingQuorum` (no commits until
+//! standbys have it) and `Open`. The step `StageDone` ends a stage. A *voter* is the primary or a
+//! synchronous standby, and a server that "is a copy" is an asynchronous standby.
 
 use pgraft_failover::{
     Command, DiscardChange, EraChange, OperationKind, OperationStage, RecoveryTarget, ServerId,
@@ -31,9 +36,9 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
     let serves =
         if facts.serving_primary().is_some() { "; the cluster goes on serving" } else { "" };
     let report = format!("restoring to {text} on {name}{serves}");
-    // From the stage `AwaitingQuorum` on, an earlier operation has replaced the database. It is
-    // stuck if that database is lost: no server could be promoted with it (`furthest`), and the
-    // advice about the missing primary calls for the operator. Only then may a restore displace it.
+    // A restore is normally refused while another operation runs. But that one can never end if it
+    // has replaced the database, and the new one is lost. This is assumed if no server could be
+    // promoted (`furthest`), and the status advises a command instead of waiting.
     let is_lost =
         facts.furthest().is_none() && advice(facts).is_some_and(|it| !it.remedies.is_empty());
     let stuck_stage = eras.stage().filter(|it| *it >= OperationStage::AwaitingQuorum && is_lost);
@@ -43,6 +48,7 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
         }
         facts.check_idle()?;
     }
+    // Only the server that recovers the backup must be present.
     facts.check_servers(|it| it == id)?;
     // Only a delayed standby is left behind: it has stayed with the database of a former era.
     if facts.status(id).eras.left_behind {

@@ -56,8 +56,8 @@ fn check_standby(facts: &Facts, id: ServerId) -> Planned<()> {
     refuse(format!("{} is the primary; run `pgraft failover switch` first", facts.name(id)))
 }
 
-/// Plans that a standby replaces its data directory by a base backup.
-/// In these messages, "copy" means that backup, and not the role.
+/// Plans that a standby replaces its data directory by a base backup. The messages call that backup
+/// a "copy". Only in the command `role NAME copy`, which `why_needed` can quote, is it the role.
 pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
     let id = facts.id(name)?;
     check_standby(facts, id)?;

@@ -2,10 +2,15 @@
 //! servers form a new Raft cluster without the others. [`crate::take_over`] chooses the servers.
 //! This file gathers its input, words its objections, and reports what will be lost.
 //!
-//! The *founder* has the newest Raft state (the *keys*), and bootstraps the new cluster. The
-//! *furthest* server has the most WAL. If no server runs the cluster's database, a *kept* one is
-//! used, which a restore or an upgrade (a change of the *era*) has left stopped. A *replaced*
-//! server has not joined the cluster of an earlier take-over. A *pulse* is the primary's heartbeat.
+//! - The *founder* has the newest Raft state (the *keys*), and bootstraps the new cluster. The
+//!   *furthest* server has the most WAL. A *node* is a Raft member; a *witness* has no PostgreSQL.
+//! - An *era* is one database of the cluster; a restore or an upgrade begins the next. If the
+//!   disaster has interrupted that change, the survivors may have only a stopped, *kept* database.
+//! - A take-over *admits* servers to its cluster, and *closes* the others. A *replaced* server has
+//!   not joined the cluster of an earlier take-over.
+//! - A *pulse* is the primary's heartbeat.
+//!
+//! The report is a table, so its texts begin with a padded title.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +47,8 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
             .or_else(|why| explain_objection(facts, why))
     };
     // The new timeline must lie above the archive's last one, or a recovery could follow that one.
-    // So the servers are chosen again, after the furthest one has looked into the archive.
+    // So `choose` runs twice. The first call only finds the server that looks into the archive. The
+    // second knows the archive's last timeline, and computes the new one from it.
     let furthest = choose(cluster)?.furthest;
     let mut known = cluster.clone();
     if kept.is_none() {
@@ -65,14 +71,15 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
     plan.report.push(format!("furthest server  {}, at {}", best.name, position_text(end)));
     let lost = match kept {
         Some(era) => describe_kept(facts, era.number, &mut plan),
-        None => describe_running(facts, &answers, &best, &mut plan)?,
+        None => plan_with_running(facts, &answers, &best, &mut plan)?,
     };
     plan.report.push(match answers[&chosen.founder].take_over.keys_age_ms {
         Some(ms) => format!("keys as of       {} s ago", ms / 1_000),
         None => format!("keys as of       the last change on {}", facts.name(chosen.founder)),
     });
     describe_others(facts, &chosen, &mut plan);
-    // Any running server of the current era is further than a kept database.
+    // Any running server of the current era is further than a kept database. So that database is
+    // represented by an empty status, which has no WAL.
     let baseline = if kept.is_some() { ServerStatus::default() } else { best };
     warn_of_more_wal(facts, &baseline, &mut plan);
     discard::add_losses(
@@ -99,7 +106,8 @@ fn use_kept_database<'a>(
         return Ok(None);
     }
     let keeping = facts.servers_keeping(era).map(|it| it.id);
-    // This inquiry changes nothing. A server can know the end although it has lost the files.
+    // `Inquiry::Undo` undoes nothing: it asks whether a server has usable files of this era
+    // (`has_former`), and where their WAL ends. An end without the files is of no use here.
     for (id, found) in facts.ask(keeping, Inquiry::Undo(era.clone()))? {
         let end = if found.has_former { found.former_end } else { None };
         candidates.entry(id).and_modify(|it| it.end = end);
@@ -112,7 +120,8 @@ fn check_preconditions(facts: &Facts) -> Planned<()> {
     let cluster = &facts.cluster;
     let own = facts.status(facts.own_id);
     let is_admitted = cluster.sites.generation.admitted.contains(&own.id);
-    // `advice` explains a missing primary, and has remedies if the operator must act.
+    // A replaced server may begin another take-over only if the earlier one has admitted it, but is
+    // stuck. The status then advises a command (`remedies`) instead of waiting.
     let needs_operator = || advice(facts).is_some_and(|it| !it.remedies.is_empty());
     if own.membership.replaced && !(is_admitted && needs_operator()) {
         return refuse(own.note);
@@ -145,13 +154,16 @@ fn candidate(facts: &Facts, answers: &Answers<'_>, id: ServerId) -> Candidate {
     let TakeOverReport { last_pulse, applied, has_leader, .. } = answers[&id].take_over;
     let lacks_majority =
         facts.lacks_majority() && answers.values().all(|it| !it.take_over.has_leader);
-    // A primary that has lost its standbys or its nodes is one of the survivors.
+    // A live primary normally forbids a take-over, which `knows_primary` reports. The exception is
+    // a primary at this site that refuses clients or has lost the Raft majority. It takes part in
+    // the take-over as one of the survivors.
     let survives = |it: &ServerStatus| {
         it.role == Role::Primary
             && (!it.open || lacks_majority)
             && cluster.site_of(it.id) == cluster.site_of(facts.own_id)
     };
-    // A pulse is attributed to a surviving primary by its timeline, and is then no objection.
+    // A recent pulse proves a live primary, too, unless it came from such a survivor. The stored
+    // pulse names no sender, so its timeline decides.
     let is_from_survivor = |end: Position| {
         facts.servers.iter().any(|it| survives(it) && it.wal.timeline >= Some(end.timeline))
     };
@@ -189,11 +201,12 @@ fn explain_objection<T>(facts: &Facts, why: Objection) -> Planned<T> {
                 }
                 _ => "see `pgraft failover status`".to_owned(),
             };
-            // The last heartbeat of a server that has just failed is still new.
-            // The command is then planned again until that heartbeat has expired.
-            let can_pass = !facts.answers(cluster.primary) || !facts.has_standbys_for(id);
+            // The objection may soon end: the pulse of a primary that has just failed expires, and
+            // a primary without enough standbys stops serving. `refuse_after` then has the command
+            // planned again for up to `failover_after_ms`.
+            let may_end = !facts.answers(cluster.primary) || !facts.has_standbys_for(id);
             refuse_after(
-                if can_pass { u64::from(cluster.failover_after_ms) } else { 0 },
+                if may_end { u64::from(cluster.failover_after_ms) } else { 0 },
                 format!("{name} {verb} a primary; {remedy}, or stop that primary first"),
             )
         }
@@ -220,7 +233,7 @@ fn explain_objection<T>(facts: &Facts, why: Objection) -> Planned<T> {
 
 /// If the archive continues the WAL of `best`, adds a first step that fetches the rest. Returns the
 /// LSN that the server will then have.
-fn use_archive(facts: &Facts, best: &ServerStatus, plan: &mut Plan) -> Planned<Lsn> {
+fn plan_archive_fetch(facts: &Facts, best: &ServerStatus, plan: &mut Plan) -> Planned<Lsn> {
     let id = best.id;
     let own = best.wal.flush_lsn.unwrap_or(Lsn::INVALID);
     let found = facts.ask([id], Inquiry::ArchiveEnd)?[&id];
@@ -245,7 +258,8 @@ fn use_archive(facts: &Facts, best: &ServerStatus, plan: &mut Plan) -> Planned<L
     Ok(end.unwrap_or(own))
 }
 
-/// Says which database is used, and returns what it lacks.
+/// Adds to the report which kept database is used. Returns the text that says what is lost. A later
+/// era has a higher number, so the cluster can have left such a one only by an undo.
 fn describe_kept(facts: &Facts, era: Era, plan: &mut Plan) -> String {
     let (database, lost) = match era.cmp(&facts.cluster.eras.current.number) {
         std::cmp::Ordering::Less => (
@@ -265,8 +279,9 @@ fn describe_kept(facts: &Facts, era: Era, plan: &mut Plan) -> String {
     lost.to_owned()
 }
 
-/// Says which database is used, and returns a lower bound of what it lacks.
-fn describe_running(
+/// Completes the plan for the running database of `best`: adds the report, and any step that
+/// fetches WAL from the archive. Returns the text that says how much is lost at least.
+fn plan_with_running(
     facts: &Facts,
     answers: &Answers<'_>,
     best @ ServerStatus { name, .. }: &ServerStatus,
@@ -276,7 +291,7 @@ fn describe_running(
         if best.health.blank { ", which is blank: pgraft does not know its past" } else { "" };
     plan.report.push(format!("database         the present one of {name}{doubt}"));
     if best.role == Role::Primary {
-        use_archive(facts, best, plan)?;
+        plan_archive_fetch(facts, best, plan)?;
         return Ok(format!("no commit of {name}, but all commits of a later primary"));
     }
     let pulses = || answers.values().filter_map(|it| it.take_over.last_pulse);
@@ -288,7 +303,7 @@ fn describe_running(
         Some(ms) => format!("last pulse       {} s ago", ms / 1_000),
         None => "last pulse       unknown, because pgraft run has started since".to_owned(),
     });
-    let reached = use_archive(facts, best, plan)?;
+    let reached = plan_archive_fetch(facts, best, plan)?;
     let ends = facts.answering().filter_map(wal_end).chain(pulses().map(|pulse| pulse.primary_end));
     let missing = ends.max().unwrap_or_default().lsn.bytes_since(reached);
     let uses_archive = best.wal.flush_lsn.is_none_or(|flushed| reached > flushed);
@@ -302,13 +317,15 @@ fn describe_running(
     Ok(format!("{missing} bytes of WAL for certain, and all commits after {last}"))
 }
 
-/// Names the servers and witnesses that do not take part.
+/// Adds to the plan the servers and witnesses that are left out, and the admitted servers whose WAL
+/// is unknown.
 fn describe_others(facts: &Facts, chosen: &take_over::TakeOverPlan, plan: &mut Plan) {
     let members = &facts.cluster.members;
     let admitted = &chosen.generation.admitted;
     let line = |title: &str, ids: Vec<ServerId>, advice: &str| {
         (!ids.is_empty()).then(|| format!("{title:16} {}{advice}", facts.names(ids)))
     };
+    // `has_rejoined` marks the old id of a server that has since joined under a new one.
     let others = members.keys().filter(|id| !admitted.contains(id) && !has_rejoined(members, **id));
     let (closed, absent) = others.partition(|id| facts.answers(**id));
     plan.report.extend(line("will be closed", closed, "; see `pgraft failover rejoin`"));
