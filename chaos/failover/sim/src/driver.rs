@@ -2,9 +2,13 @@
 //! without I/O. This driver gives the keeper its events in each tick, and carries out its orders on
 //! the simulated [`World`]: it runs jobs, writes the persistent state, and sends messages.
 //!
-//! The gate is the server's replication proxy, and a pulse is the primary's heartbeat. On a busy
-//! day, which is one kind of run, replay, disks and links take time. In a take-over, the surviving
-//! servers found a new Raft cluster without a lost majority.
+//! The gate is the server's replication proxy, and a pulse is the primary's heartbeat. A run is one
+//! simulation; in the kind that is called a busy day, replay, disks and links take time. In a
+//! take-over, the survivors of a lost majority found a new Raft cluster, which *replaces* the old
+//! one. A planted bug is a deliberate mistake that the checker must find.
+//!
+//! The driver also keeps two flags for the checker, in whose names a copy is a base backup:
+//! `may_be_copied` says that one would be justified, and `owes_copy` that one must follow.
 
 mod archive;
 mod damage;
@@ -111,6 +115,8 @@ impl Process for Driver {
             world.empty_pgdata(self.id);
             *self = Driver::new(world, self.id);
         }
+        // With this bug, the keeper's clock advances by at most `STEP_MS_MAX` in a tick, so a
+        // standby does not notice that its process was suspended.
         if world.bug == Some(PlantedBug::SleepUnnoticed) && !self.keeper.gate_leads() {
             self.slept_ms += u64::from(self.age_ms(world, self.now_ms).saturating_sub(STEP_MS_MAX));
         }
@@ -183,7 +189,7 @@ impl Driver {
         let joins_as_voter = world.bug == Some(PlantedBug::FarServersVote);
         let gate = format!("server{}:7002", world.address_of(id));
         let server = world.server_mut(id);
-        // `may_be_copied` tells the checker that a base backup would be justified.
+        // `Ruined` means that the data directory cannot be started, as after half a rewind.
         server.files.may_be_copied |= server.persistent.condition == PgdataCondition::Ruined;
         server.is_down = false;
         let name = format!("server{id}");
@@ -344,6 +350,7 @@ impl Driver {
         begin.into_iter().for_each(|(id, job)| self.begin_job(world, id, job));
         cancel.into_iter().for_each(|id| self.cancel_job(world, id));
         if let Some(state) = store {
+            // The planted bug reports the write as done at once, although it is slow.
             let is_early = world.bug == Some(PlantedBug::JobBeforeNotes);
             let longest_ms =
                 if is_early || (world.one_in(40) && !world.is_busy) { 1_000 } else { 0 };
@@ -372,12 +379,15 @@ impl Driver {
         if !fails || world.one_in(2) {
             let server = world.server_mut(self.id);
             server.persistent = state;
-            // These flags are for the checker. A replaced data directory is unnoticed while the
-            // stored state still calls it complete, and a base backup is a mere copy until the
-            // keeper calls it complete.
+            // The three flags are only for the checker. `is_restored` means that a fault has
+            // swapped the data directory. It ends when the stored state admits that commits may be
+            // missing, that is, when it is no longer `Complete`.
             server.is_restored &= state.contents == Contents::Complete;
+            // A stored request, such as `reinit`, justifies a base backup. So does a write that has
+            // marked the directory as unusable, although it is reported as failed.
             server.files.may_be_copied |= state.pending_request.is_some()
                 || (fails && state.condition != PgdataCondition::Usable);
+            // `is_copy` marks a base backup that the keeper has never called complete.
             server.files.is_copy &= self.keeper.persistent_state().contents != Contents::Complete;
         }
         if world.bug != Some(PlantedBug::JobBeforeNotes) {
@@ -393,7 +403,8 @@ impl Driver {
 
     /// Sets the gate and the leases as the keeper has ordered, and acknowledges confirmed commits.
     fn apply_effects(&mut self, world: &mut World, effects: &Effects) {
-        // The clients of the simulation read only with a lease. The models check all standbys.
+        // This call handles a standby's read lease. `lease_ms` below is the primary's lease: the
+        // time for which it may serve clients.
         self.apply_leases(world, effects);
         let Effects { gate, lease_ms, confirmed, pulse_reply, .. } = *effects;
         let id = self.id;
@@ -418,7 +429,8 @@ impl Driver {
         };
         server.gate = gate;
         self.is_readable = effects.is_readable;
-        // The database works, so earlier faults no longer justify a base backup.
+        // The database works, so earlier faults no longer justify a base backup. Only a pending
+        // request still does, or WAL that the primary cannot send.
         if pulse_reply.is_some_and(|it| it.caught_up) || lease_ms > 0 {
             server.files.has_worked = true;
             server.files.may_be_copied &=

@@ -4,6 +4,10 @@
 //! A new primary *inherits* the WAL that its predecessor has not archived. The real
 //! [`ArchiveBacklog`] decides which files it fetches, archives or gives up. A *review* is one round
 //! of this work.
+//!
+//! A recovery to `latest` follows the archive's history files, and must arrive at the present
+//! primary. So a skipped timeline gets a *placeholder*, an empty history file. A *foreign*
+//! timeline, which a server outside of the cluster has archived, can lead the recovery astray.
 
 use std::collections::BTreeSet;
 
@@ -46,6 +50,8 @@ pub(super) struct Archiving {
 
 impl Driver {
     /// A standby learns how far the primary has archived. A primary archives, and reports that.
+    /// The keeper, which makes the server's decisions, sets the gate (replication proxy) to
+    /// `Follow` on a standby, and to `Lead` on a primary.
     pub(super) fn advance_archiving(&mut self, world: &mut World) {
         if let Gate::Follow { primary, epoch } = self.keeper.gate() {
             let primary_server = world.server(primary);
@@ -63,6 +69,7 @@ impl Driver {
             let others = self.keeper.cluster().into_iter().flat_map(|it| it.members.keys());
             let others = others.copied().filter(|id| *id != self.id).collect();
             self.archiving.review(world, self.id, &others);
+            // A deposed primary is one whose commits the operator has given up.
             if self.keeper.takes_commits() && !world.is_deposed(self.id) {
                 self.report_archive(world);
             }
@@ -82,7 +89,7 @@ impl Driver {
         }
         self.handle(world, Event::Observed(Observation::Archived(Some(from))));
         if world.bug == Some(PlantedBug::NoPlaceholders) {
-            // With this bug, no earlier timeline is left to inherit.
+            // With this bug, no history file is inherited, so no placeholder is archived.
             from.timeline = timeline;
         }
         let mut folder = WalFolder {
@@ -94,6 +101,7 @@ impl Driver {
         world.archive.removed.insert(self.id, folder.first);
         let mut backlog = ArchiveBacklog::default();
         let refuses_duplicates = world.one_in(2);
+        // With `Timeline(0)`, each history file is archived without a prior lookup.
         let Ok(()) = backlog.inherit(&mut folder, &wal, from, timeline, Timeline(0));
         self.archiving = Archiving {
             timeline,
@@ -113,7 +121,8 @@ impl Driver {
         let Ok(archived) = backlog
             .advance_archive_end(folder, Position { timeline, lsn: self.keeper.commit_lsn() });
         let is_complete = !backlog.has_inherited() && archived.timeline == timeline;
-        // The simulated restores read single records instead of files.
+        // The world has a second model of the archive, with records instead of files, from which
+        // restores read. This call fills it. Only WAL that both models have counts as archived.
         let lsn = world.archive_records(self.id, self.keeper.commit_lsn()).lsn.min(archived.lsn);
         self.handle(
             world,
@@ -131,14 +140,18 @@ impl Driver {
         {
             world.fail_over_at_old_site(first - TAKE_OVER_GAP);
         } else if is_complete && world.one_in(50) {
-            // Somebody has tested a backup.
+            // Somebody tests a backup, and that server archives the next free timeline.
             world.begin_elsewhere(timeline, world.search_archive(timeline, Timeline(0)).last() + 1);
         }
+        // The primary searches for foreign timelines. If it finds one, its status warns, which can
+        // excuse a recovery that goes astray.
         let search = world
             .search_archive(timeline, self.keeper.last_taken_timeline().unwrap_or(Timeline(0)));
         if is_complete {
             world.check_recovery(self.id, archived, search.foreign().is_some());
         }
+        // The failover state machine learns the timeline above which the next primary must begin.
+        // `true` makes a failover skip one more number, which may be taken after this search.
         if let Some(command) =
             self.keeper.archive_timelines_command(search.timeline_to_pass(), true)
         {
@@ -148,8 +161,10 @@ impl Driver {
 }
 
 impl Archiving {
+    /// Archives, fetches missing segments from the `others`, and gives up those that none has. It
+    /// checks that the disk does not fill up, and that the backlog does not stand still.
     fn review(&mut self, world: &mut World, id: ServerId, others: &BTreeSet<ServerId>) {
-        let before = self.backlog.pending().len();
+        let old_count = self.backlog.pending().len();
         self.run_archiver(world, id);
         let Ok(()) = self.backlog.on_archiver_stats(&mut self.pg_wal, self.archiver);
         let Ok(_) = self.backlog.make_room(&mut self.pg_wal);
@@ -165,7 +180,7 @@ impl Archiving {
         let can_progress = world.archive_works()
             && answering.len() == others.len()
             && self.archiver.last_failed != Some(WalFile::History(self.timeline));
-        let is_idle = can_progress && before > 0 && before == self.backlog.pending().len();
+        let is_idle = can_progress && old_count > 0 && old_count == self.backlog.pending().len();
         self.idle_reviews = if is_idle { self.idle_reviews + 1 } else { 0 };
         if self.idle_reviews > REVIEWS_MAX {
             world.violate(Property::ArchiveLeads, &format!("server {id} keeps {:?}", self.backlog));

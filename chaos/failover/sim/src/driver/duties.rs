@@ -3,9 +3,14 @@
 //! reacts to take-overs. The real keeper (the decisions of one server, without I/O) says what is
 //! due.
 //!
-//! In a take-over, the surviving servers found a new Raft cluster without a lost majority. A
-//! server's generation lists the take-overs that it knows of. An era is one database of the
-//! cluster; a restore or a major upgrade begins the next.
+//! In a take-over, the survivors of a lost majority found a new Raft cluster. A server's
+//! *generation* lists the take-overs that it knows of. Until its node is in the new cluster, the
+//! server has a `transition`: the new generation, and its own role. It is `Founding` that cluster,
+//! `Joining` it, or `Closed`, which means that it is left out and refuses clients.
+//!
+//! Commits are *discarded* when the operator gives them up, as in a take-over. A primary that still
+//! runs with them is *deposed*. An era is one database of the cluster; a restore or a major upgrade
+//! begins the next.
 
 use std::rc::Rc;
 
@@ -39,11 +44,13 @@ impl Driver {
         // Only a server that stays out of the new cluster keeps its logical slot.
         server.files.has_logical_slot &= role == TakeOverRole::Closed;
         let former = node.cluster.map(|it| it.sites.generation.clone()).unwrap_or_default();
-        let is_copied = server.files.delay.is_none()
+        // If both clusters may have used the number of this server's newest timeline, it needs a
+        // base backup instead of a rewind. A delayed standby keeps its data.
+        let needs_reinit = server.files.delay.is_none()
             && needs_base_backup(&former, newest.unwrap_or(Timeline(0)), &new);
         self.transition = server.transition.clone();
         self.handle(world, Event::Observed(Observation::Joined(self.id)));
-        if role == TakeOverRole::Joining && is_copied {
+        if role == TakeOverRole::Joining && needs_reinit {
             self.handle(world, Event::Requested(KeeperRequest::Reinit));
         }
     }
@@ -88,6 +95,9 @@ impl Driver {
             keeper.wal_end_in_last_pulse().zip(keeper.primary_silence_ms()).map(LastPulse::from);
     }
 
+    /// Does one round of the tasks. While this server waits for the first primary of a new era, it
+    /// also tells the keeper that PostgreSQL runs there, so that a long replay is not taken for
+    /// silence.
     pub(super) fn do_duties(&mut self, world: &mut World) {
         self.follow_take_overs(world);
         if self
@@ -130,8 +140,9 @@ impl Driver {
         }
     }
 
-    /// Disables the subscription after commits were discarded. Returns the command that reports
-    /// this, as soon as the quorum has the change.
+    /// Disables the subscription after commits were discarded, because its publisher would never
+    /// send their changes again. Returns the command that reports this, as soon as the quorum has
+    /// the change.
     fn disable_subscription(&self, world: &mut World) -> Option<Command> {
         let command = self.keeper.subscriptions_disabled_command()?;
         let data = world.data(self.id);
@@ -139,13 +150,14 @@ impl Driver {
             world.server_mut(self.id).next_change = Some(world::Change::Unsubscribe);
             return None;
         }
-        let is_safe = last_change(data, world::Change::Unsubscribe, Lsn::MAX)
+        let is_committed = last_change(data, world::Change::Unsubscribe, Lsn::MAX)
             .is_none_or(|it| it.end.lsn <= self.keeper.commit_lsn());
-        world.server_mut(self.id).files.holds_subscriptions &= !is_safe;
-        is_safe.then_some(command)
+        world.server_mut(self.id).files.holds_subscriptions &= !is_committed;
+        is_committed.then_some(command)
     }
 
-    /// Drops the logical slot and holds the subscription, if commits were discarded.
+    /// If commits were discarded, drops the logical slot, and *holds* the subscription: it cannot
+    /// connect until `disable_subscription` has disabled it in the catalog.
     pub(super) fn stop_logical_replication(&self, world: &mut World) {
         let bug = world.bug;
         let files = &mut world.server_mut(self.id).files;
@@ -161,7 +173,9 @@ impl Driver {
         self.handle(world, Event::Observed(Observation::StoredDelay(ms)));
     }
 
-    /// On the primary: adds or removes one vote, and checks that its own site keeps the majority.
+    /// On the primary: makes the cluster forget a server whose Raft node was removed, and gives or
+    /// takes one node's vote in Raft. A change for an asynchronous standby must not cost the
+    /// primary's site its majority of these votes.
     fn adjust_nodes(&self, world: &mut World) {
         let Some(cluster) = self.keeper.cluster() else { return };
         if world.nodes.leaving.is_some() {
@@ -193,6 +207,7 @@ impl Driver {
     /// Learns of take-overs from the other servers, and ends this process if its role changes. On
     /// the founder of a take-over, it creates the new Raft cluster.
     fn follow_take_overs(&mut self, world: &mut World) {
+        // A server ignores take-overs before it knows a cluster, and after it has left it.
         let can_hear =
             world.server(self.id).node.cluster.is_some() && self.keeper.final_phase().is_none();
         for from in world.ids().filter(|_| can_hear) {
@@ -211,13 +226,15 @@ impl Driver {
             };
             world.server_mut(self.id).transition = Some((world.generation(from).clone(), role));
         }
+        // The server also learns which servers were left out, so that it can tell them.
         world.gather_left_out(self.id);
         match world.server(self.id).transition.clone() {
             // The process is already about to end.
             _ if self.replaced_until_ms.is_some() => {}
             // The take-over or the role differs from the one with which this process has started.
             now if now != self.transition => self.on_request(world, Request::Replaced),
-            // A generation of a higher rank replaces the present one.
+            // The founder acts after a random delay, unless a later take-over has won. The rank is
+            // the number of take-overs, and then the id (the time) of the last one.
             Some((new, TakeOverRole::Founding { change, former_era }))
                 if new.rank() > world.generation_rank() && world.one_in(5) =>
             {
@@ -228,6 +245,7 @@ impl Driver {
                     cluster = decide(Some(cluster), command).expect("it was planned");
                 }
                 world.trace(format_args!("server {} founds the cluster of a take-over", self.id));
+                // At first, only the founder has a vote in the new Raft cluster.
                 world.nodes.votes.iter_mut().for_each(|(id, votes)| *votes = *id == self.id);
                 world.machine = MachineState {
                     index: world.machine.index + 1,

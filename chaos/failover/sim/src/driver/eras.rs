@@ -3,6 +3,16 @@
 //! An era is one database of the cluster; a restore or a major upgrade begins the next. A server
 //! keeps the databases of other eras in era folders, beside its data directory. The keeper, which
 //! makes the server's decisions, orders the jobs that move a database between the two.
+//!
+//! An *operation* is a restore, an upgrade, or the undo of one. A restore begins with three stages:
+//! one server recovers the database (`Preparing`), the operator inspects it (`Ready`), and the
+//! server stores it in an era folder (`Accepted`). These jobs then change the era:
+//!
+//! * `FinishDatabase` does the work that needs the old primary stopped, such as `pg_upgrade`.
+//! * `BeginEra` tells the failover state machine that this primary has stopped.
+//! * `SaveEraState` saves a server's persistent state and its configuration files.
+//! * `MoveEraOut` moves the data directory into the folder of its era.
+//! * `MoveEraIn` fills the data directory from the folder of the next era.
 
 use pgraft_failover::{
     Command, Era, EraChange, Lsn, OperationKind, OperationStage, RecoveryTarget, UndoLoss,
@@ -69,7 +79,8 @@ impl Driver {
             let records = own.records.get(..usize::try_from(lsn.0).ok()?)?.to_vec();
             return Some(Data { system: own.system, records });
         }
-        // After the faults, the operator accepts the last target that can be reached.
+        // If the archive ends before the target, the restore fails while faults are injected. In
+        // the calm end of a run, the operator accepts what could be recovered.
         let found = world.recover(cluster, RecoveryTarget::Lsn(lsn))?;
         (found.is_at_target || !world.has_faults).then_some(found.data)
     }
@@ -92,6 +103,7 @@ impl Driver {
                     server.era_folders.get_mut(&number)
                 {
                     files.has_logical_slot = server.files.has_logical_slot;
+                    // With `--link`, the new database shares its files with that of this era.
                     files.linked = links.then_some(server.persistent.era);
                 }
                 JobOutcome::SystemId(number.0)
@@ -141,6 +153,8 @@ impl Driver {
                     self.keeper.state_for_era_folder()
                 };
                 server.era_folders.insert(era, EraFolder { state, database: None });
+                // Both fields name the server whose configuration it is. One that was saved earlier
+                // is not overwritten.
                 server.files.saved_config_of =
                     server.files.saved_config_of.or(server.files.config_of);
             }
@@ -173,10 +187,12 @@ fn move_era_in(server: &mut Server, era: Era) -> JobOutcome {
             clearing,
             old_files_worked,
             config_of: saved_config_of,
+            // The checker allows a base backup after a change of the era.
             may_be_copied: true,
             ..files
         };
-        // The new version now changes the files that it shares with the old one.
+        // After `pg_upgrade --link`, the new version changes the files that it shares with the old
+        // one. `is_mixed` makes the checker report any later start of the old database.
         let linked = server.files.linked.take().and_then(|it| server.era_folders.get_mut(&it));
         if let Some((old_files, _)) = linked.and_then(|folder| folder.database.as_mut()) {
             old_files.is_mixed = true;

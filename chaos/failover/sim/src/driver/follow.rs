@@ -38,9 +38,10 @@ fn millis(duration: Duration) -> u64 {
 #[derive(Default)]
 pub(super) struct Dial {
     epoch: Epoch,
-    /// When the first round of attempts began. The pauses grow from then on.
+    /// When the first round of attempts began. The pauses between attempts grow from then on.
     first_ms: u64,
-    /// When the present round begins.
+    /// When the present round begins, which can lie in the future. A round ends with a connection,
+    /// a failure or a timeout.
     since_ms: u64,
     /// When the next attempt begins.
     next_ms: u64,
@@ -52,6 +53,7 @@ impl Dial {
         Dial { epoch, first_ms: since_ms, since_ms, next_ms: since_ms, attempts: Vec::new() }
     }
 
+    /// Drops all attempts, and begins a new round at `at_ms`. The pauses keep their length.
     fn restart(&mut self, at_ms: u64) {
         *self = Dial { first_ms: self.first_ms.min(at_ms), ..Dial::at(at_ms, self.epoch) };
     }
@@ -87,10 +89,12 @@ pub(super) enum Receiver {
     Streaming(Stream),
 }
 
+/// One stream of WAL, which has been open since `since_ms`.
 #[derive(Default)]
 pub(super) struct Stream {
     since_ms: u64,
-    /// The end of the WAL that it has brought to the disk.
+    /// How far this stream has written. It begins at the start of a segment, so this can lie before
+    /// the end of the standby's WAL.
     written: Position,
     /// The received records that wait for the disk, since `syncs_since_ms`.
     unflushed: Vec<Record>,
@@ -100,13 +104,14 @@ pub(super) struct Stream {
     /// The longest pause between TCP's retransmissions while the primary was silent.
     backoff_ms: u64,
     /// The last time at which the primary was silent.
-    doubted_ms: u64,
+    last_silent_ms: u64,
     reported: ReceiverReport,
     reported_ms: u64,
 }
 
 impl Driver {
-    /// Reads the pulses that have arrived. Each one postpones the next attempt to connect.
+    /// Reads the pulses that have arrived, and keeps their connection alive. A new connection is
+    /// always scheduled, but each pulse postpones it. So the standby dials only after a silence.
     pub(super) fn hear_pulses(&mut self, world: &mut World) {
         let Some(cluster) = self.keeper.cluster() else { return };
         let id = self.id;
@@ -130,7 +135,8 @@ impl Driver {
         } else if world.bug == Some(PlantedBug::OneAttempt) && dial_ms == self.now_ms {
             world.hang_up(id, Purpose::Pulses);
         } else if self.pulse_dial.advance(world, id, primary) && world.runs(primary) {
-            // It has listened on the old connection until now.
+            // The new connection replaces the old one, on which the standby has listened while it
+            // dialled. With the planted bug above, it hangs up as soon as it begins to dial.
             world.connect(id, Purpose::Pulses, primary, epoch);
             self.pulse_dial = Dial::at(self.now_ms + millis(after), epoch);
         }
@@ -156,7 +162,12 @@ impl Driver {
         };
     }
 
-    /// Replaces the WAL stream if the primary is back, but TCP would still wait long to retransmit.
+    /// Ends the WAL stream if the primary is back, but TCP would still wait long to retransmit. The
+    /// receiver then opens a new one.
+    ///
+    /// For example, an outage has raised TCP's pause to 6 s. A standby that has replayed all its
+    /// WAL hangs up as soon as pulses arrive again. One that still replays keeps the stream,
+    /// because PostgreSQL would open no new one yet. It hangs up if it becomes idle within the 6 s.
     fn watch_backoff(&mut self, world: &mut World) {
         let (Receiver::Streaming(stream), Some(connection)) =
             (&mut self.timed.receiver, world.connection(self.id, Purpose::Wal))
@@ -164,14 +175,14 @@ impl Driver {
             return;
         };
         let keeper = &self.keeper;
-        let age_ms = self.now_ms - stream.doubted_ms;
+        let back_for_ms = self.now_ms - stream.last_silent_ms;
         let is_async_standby = false;
-        let has_just_returned = age_ms <= TICK_MS;
+        let has_just_returned = back_for_ms <= TICK_MS;
         if keeper.doubts_primary() {
             // The primary has been silent for half of `failover_after`.
             stream.backoff_ms = stream.backoff_ms.max(connection.to_primary.pause_ms);
-            stream.doubted_ms = self.now_ms;
-        } else if age_ms > stream.backoff_ms {
+            stream.last_silent_ms = self.now_ms;
+        } else if back_for_ms > stream.backoff_ms {
             // TCP has retransmitted by now.
             stream.backoff_ms = 0;
         } else if replaces_stream(
@@ -234,7 +245,8 @@ impl Driver {
         Receiver::Waiting(dial)
     }
 
-    /// While the receiver waits for its disk, it neither reports nor notices the end of its stream.
+    /// Reads the WAL that has arrived, flushes it, and reports to the primary. While the receiver
+    /// waits for its disk, it neither reports nor notices the end of its stream.
     fn receive(&mut self, world: &mut World, mut stream: Stream) -> Receiver {
         let id = self.id;
         if stream.unflushed.is_empty() {
@@ -257,7 +269,8 @@ impl Driver {
         let applied = world.pace(id).replayed;
         let report = ReceiverReport { written: stream.written.lsn, flushed, applied };
         let Some(connection) = world.connection(id, Purpose::Wal) else { return Receiver::Absent };
-        // The replay asks for a report when it has used up its WAL.
+        // The receiver reports when it has written more, when the replay has just used up the WAL,
+        // and otherwise once in `STATUS_MS`.
         if report.written != stream.reported.written
             || (applied != stream.reported.applied && applied == flushed.lsn)
             || stream.reported_ms + STATUS_MS <= self.now_ms

@@ -2,7 +2,13 @@
 //! start, a promotion or a rewind. Each job takes a random time, and can fail, hang, be canceled,
 //! or be cut short by a crash. Most have their effect on the [`World`] when they end.
 //!
-//! `keeper.running_job()` is `None` while a canceled job still runs.
+//! A canceled job runs on for a moment. `keeper.running_job()` is `None` meanwhile, which is how
+//! this file recognizes it.
+//!
+//! The *marker* is the file by which `pgraft run` recognizes its data directory. *Limits* are
+//! settings such as `max_connections`, which must be as high on a standby as on its primary. A
+//! *release* ends the cluster in order, and `Abandon` takes one server out of it. On a *busy day*,
+//! which is one kind of simulation, the disk and the replay determine how long a job takes.
 
 use pgraft_failover::{Epoch, Lsn, OperationStage, Position, Timeline};
 use pgraft_model_postgres::Data;
@@ -51,6 +57,7 @@ impl Driver {
     pub(super) fn begin_job(&mut self, world: &mut World, id: JobId, job: Job) {
         world.trace(format_args!("server {} begins {job:?}", self.id));
         world.check_job_is_needed(self.id, job, self.timed.promoted_in);
+        // A job takes up to 15 ms, but one in so many takes up to 1.5 s.
         let slow_one_in = match job {
             Job::Stop(_) if self.keeper.gate_leads() => 2,
             Job::Promote(_)
@@ -73,6 +80,8 @@ impl Driver {
         due_ms += if world.server(self.id).is_slow { SLOW_START_MS } else { 0 };
         let mut fails =
             world.server(self.id).lasting_fault == Some(LastingFault::Fails(job.name()));
+        // A fault can be aimed at this job. With `LateNews`, the job is slow, and the server hears
+        // nothing from the Raft log. With a request, the job lasts until that has arrived.
         let injection = world.injection_at(job);
         match injection {
             Some(Injection::LateNews) => due_ms = since_ms + 1_500,
@@ -111,11 +120,13 @@ impl Driver {
         }
     }
 
-    /// A thread cannot be stopped, so the job may still have its effect.
+    /// Lets a job end within 200 ms. A real job's thread cannot be stopped, so the job may still
+    /// have its effect.
     pub(super) fn cancel_job(&mut self, world: &mut World, id: JobId) {
         // An event at the end of a job can cancel that very job.
         let Some(work) = self.jobs.iter_mut().find(|it| it.id == id) else { return };
-        // A job that still waits for a reply has no effect, nor has a stop. Others have it by luck.
+        // A canceled stop has no effect, nor has a job that still waits for a reply. Any other job
+        // has its effect in half of the cases.
         let was_waiting = std::mem::take(&mut work.awaits_reply);
         work.fails |= was_waiting || matches!(work.job, Job::Stop(_)) || world.one_in(2);
         work.is_forgotten = world.bug == Some(PlantedBug::CanceledJobGoesOn);
@@ -218,6 +229,7 @@ impl Driver {
             {
                 return JobOutcome::LacksCheckpoint("a segment".to_owned());
             }
+            // Any rewind or base backup is over, so the records of its progress are removed.
             Job::Configure(_) => {
                 server.files.saved_config_of = None;
                 server.files.clearing = None;
@@ -232,7 +244,8 @@ impl Driver {
             Job::Promote(timeline) => return self.promote(world, timeline, has_rare_fault),
             Job::Checkpoint => self.is_checkpointed = world.bug != Some(PlantedBug::NoCheckpoint),
             Job::LowerLimits if server.files.is_shut_down => {
-                // The lower limits are written without the standbys.
+                // The stopped primary writes the lowered limits into its WAL. Its next start, which
+                // is as a standby, then no longer requires the old ones.
                 world.server_mut(self.id).required_limits = world.limits;
                 world.write_record(self.id, world.data(self.id).end().timeline, Change::Nothing);
             }
@@ -264,7 +277,9 @@ impl Driver {
         JobOutcome::Done
     }
 
-    /// Some jobs also stop logical replication after a loss of commits, or load the replay delay.
+    /// Applies two side effects of jobs. Before a start, a promotion or `Abandon`, logical
+    /// replication is stopped if the operator has given up commits. `Configure` stores the delay of
+    /// a new delayed standby, and both it and `InspectPgdata` tell the keeper the stored delay.
     fn apply_discards_and_delay(&mut self, world: &mut World, job: Job) {
         if let Job::Configure(StartMode::Standby | StartMode::Archive)
         | Job::Promote(_)
@@ -285,9 +300,12 @@ impl Driver {
     /// configuration.
     fn start(&mut self, world: &mut World, id: JobId, mode: StartMode) -> JobOutcome {
         self.check_pgdata_unused(world);
-        let (version, _) = world.settings_versions[&self.keeper.rollout().written];
+        let (effect, _) = world.settings_versions[&self.keeper.rollout().written];
         let limits = world.limits;
+        // Half of the starts with `restore_command` find the WAL that the server lacks.
         let archive_has_wal = mode == StartMode::Archive && world.one_in(2);
+        // `is_mixed` means that a rewind or a move is half done. `config_of` names the server whose
+        // configuration files the directory has. After the first start, that must be this one.
         let Files { is_mixed, config_of, .. } = world.server(self.id).files;
         let expected = world.server(self.id).expected_files;
         let has_wrong_config = expected.is_some() && config_of != expected;
@@ -295,7 +313,7 @@ impl Driver {
             let how = format!("server {} starts with {:?}", self.id, world.server(self.id).files);
             world.violate(Property::WholeFiles, &how);
         }
-        if version == SettingsEffect::Unstartable && mode != StartMode::Standalone {
+        if effect == SettingsEffect::Unstartable && mode != StartMode::Standalone {
             return JobOutcome::Failed("a setting is wrong".to_owned());
         }
         let server = world.server_mut(self.id);
@@ -321,7 +339,8 @@ impl Driver {
         timeline: Timeline,
         has_rare_fault: bool,
     ) -> JobOutcome {
-        // A promotion to a wrong timeline costs the server its data directory. So the fault is left
+        // The rare fault is a promotion to a wrong timeline. It costs the server its data
+        // directory, so it is counted like a restored disk, and justifies a base backup. It is left
         // out if no other server is sure to have all acknowledged commits.
         if has_rare_fault
             && self.keeper.running_job().is_some()
@@ -374,7 +393,7 @@ impl Driver {
         };
         log::apply(world, command);
         let end = world.data(self.id).end();
-        // Each simulated record has the length 1.
+        // The result is the start of the last record, and each simulated record has the length 1.
         JobOutcome::LastRecord(Position { lsn: end.lsn - 1, ..end })
     }
 }

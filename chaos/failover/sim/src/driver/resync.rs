@@ -4,6 +4,17 @@
 //!
 //! The keeper, which makes the server's decisions, orders each step as a job. This file checks that
 //! no job deletes needed data, changes files in use, or copies without need.
+//!
+//! In names, a *copy* is a base backup. A directory is modelled by the flags of `Files`:
+//!
+//! * `is_mixed`: a rewind or a move is half done, so PostgreSQL must not start.
+//! * `has_worked`: the database has caught up or taken commits. `old_files_worked` says the same of
+//!   the files that lie aside, and is `None` if there are none.
+//! * `may_be_copied`: something has happened that justifies a base backup.
+//! * `lacks_old_wal`: WAL that a rewind needs is missing.
+//! * `config_of`, `saved_config_of`: whose configuration files are in the data directory, and whose
+//!   are saved outside of it.
+//! * `clearing`: how far the old files have been moved aside.
 
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::directory::RewindResult;
@@ -16,6 +27,8 @@ use crate::planted_bug::PlantedBug;
 use crate::world::{ClearingStage, Files, World};
 
 impl Driver {
+    /// No job may change the data directory while PostgreSQL runs, or after `pgraft failover
+    /// release` has handed it to the operator.
     pub(super) fn check_pgdata_unused(&self, world: &mut World) {
         if self.postgres.is_some() || world.server(self.id).files.released.is_some() {
             world.violate(
@@ -33,8 +46,8 @@ impl Driver {
         }
         self.check_pgdata_unused(world);
         let server = world.server(self.id);
-        // A base backup is justified by an earlier fault (`may_be_copied`), by half-changed files
-        // (`is_mixed`), or by an accepted `reinit` (`owes_copy`).
+        // A base backup is also justified by an accepted `reinit` (`owes_copy`). Simulations with
+        // an operator do not make this check.
         let is_needless =
             server.data.is_some() && !server.files.may_be_copied && !server.files.is_mixed;
         if matches!(job, Job::ClearFolders(_))
@@ -76,9 +89,12 @@ impl Driver {
     }
 
     /// Ends `pg_rewind`. `source` is `None` if the job fails, or the primary has not answered.
+    ///
+    /// A failure is `Unconnected` if the primary was not reached, `Unchanged` if it came before the
+    /// first change, and `Broken` if it may have left a mixture of both servers.
     pub(super) fn rewind(&self, world: &mut World, source: Option<PrimaryData>) -> JobOutcome {
         let loses_wal = world.one_in(8) && !world.is_busy;
-        let is_broken = world.one_in(2);
+        let fails_midway = world.one_in(2);
         let bug = world.bug;
         let server = world.server_mut(self.id);
         let files = &mut server.files;
@@ -86,13 +102,15 @@ impl Driver {
         files.lacks_old_wal |= loses_wal;
         let is_canceled = self.keeper.running_job().is_none();
         files.may_be_copied |= files.lacks_old_wal || is_canceled;
-        files.is_mixed = source.is_none() && is_broken;
+        files.is_mixed = source.is_none() && fails_midway;
         match (source, &mut server.data) {
-            (None, _) if is_broken => {
+            (None, _) if fails_midway => {
                 files.config_of = None;
                 failure(RewindResult::Broken)
             }
             (None, _) | (_, None) => failure(RewindResult::Unconnected),
+            // Only a base backup helps now. The first planted bug hides that, so that the rewind is
+            // repeated. The second takes the backup without an order of the keeper.
             (Some(PrimaryData { data: source, .. }), _) if files.lacks_old_wal => match bug {
                 Some(PlantedBug::EndlessRewinds) => failure(RewindResult::Unconnected),
                 Some(PlantedBug::JobCallsAnother) => {
@@ -102,10 +120,12 @@ impl Driver {
             },
             (Some(PrimaryData { data: source, is_checkpointed }), Some(data)) => {
                 // Before the new primary's first checkpoint, `pg_rewind` succeeds but rewinds
-                // nothing. The checker must not excuse the base backup that this bug causes.
+                // nothing.
                 if is_checkpointed {
                     data.rewind_to(&source);
                 }
+                // The checker allows a base backup after a rewind. The exception is the planted bug
+                // that omits the checkpoint, which it must find by the needless backup.
                 files.may_be_copied |= bug != Some(PlantedBug::NoCheckpoint);
                 // `pg_rewind` also overwrites the server's own files, such as its configuration.
                 files.marker = None;
@@ -118,6 +138,8 @@ impl Driver {
         }
     }
 
+    /// Applies the effect of `initdb`, or of any step of a resync but the rewind. `source` is the
+    /// primary's database, if the job has fetched it.
     pub(super) fn perform_resync_job(
         &self,
         world: &mut World,
@@ -179,6 +201,7 @@ impl Driver {
             }
             Job::RestoreConfig => {
                 files.config_of = files.saved_config_of;
+                // A `reinit` is fulfilled once its new base backup has the server's configuration.
                 server.owes_copy &= !files.is_new_copy();
                 return self.write_marker(world);
             }
@@ -188,16 +211,18 @@ impl Driver {
         JobOutcome::Done
     }
 
-    /// Removes a failed base backup, or moves the old files back.
+    /// Does one of the two steps of a rollback. `RemoveFailedCopy` empties the data directory, but
+    /// only if old files exist. `RestoreOldFiles` then moves those back.
     fn roll_back_resync(&self, world: &mut World, job: Job) -> JobOutcome {
-        let is_leaving = self.keeper.persistent_state().old_files == OldFiles::MovingAside;
+        let is_mid_move = self.keeper.persistent_state().old_files == OldFiles::MovingAside;
         let bug = world.bug;
-        if job == Job::RemoveFailedCopy && !is_leaving {
+        // In the middle of the move, the directory still has the old files, and no failed backup.
+        if job == Job::RemoveFailedCopy && !is_mid_move {
             self.check_deletion(world);
         }
         let server = world.server_mut(self.id);
         // The move was recorded but has not begun, so the old files are still in place.
-        if is_leaving && server.files.clearing.is_none() {
+        if is_mid_move && server.files.clearing.is_none() {
             return self.write_marker(world);
         }
         if bug == Some(PlantedBug::NoWayBack) {

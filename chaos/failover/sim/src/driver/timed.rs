@@ -1,6 +1,10 @@
 //! Simulates PostgreSQL on a busy day (a run in which replay, disks and links take time), and the
 //! periodic checks with which `pgraft run` watches it. From their results, the keeper (the
 //! decisions of one server, without I/O) must tell a slow server from a stuck one.
+//!
+//! A server's `pace` has its present speeds and its replay LSN. An LSN counts records. Pulses are
+//! the primary's heartbeats. The gate is the replication proxy: it *leads* on a primary, and is
+//! closed while the server is neither a primary nor follows one.
 
 use pgraft_failover::{Epoch, Lsn};
 use pgraft_supervisor::keeper::{Event, Job, Observation, PostgresEvent, StopMode};
@@ -16,11 +20,12 @@ use crate::world::pace::STALLED;
 
 /// The records that an undisturbed replay applies in one tick.
 const REPLAY_RECORDS: u64 = 8;
-/// How often `ReadWal` looks at the replay.
+/// How often the job `ReadWal`, which awaits the replay of the local WAL after a start, polls.
 const REPLAY_POLL_MS: u64 = 200;
+/// How often a standby looks for unreplayed WAL while its primary is silent.
 const BACKLOG_POLL_MS: u64 = 20;
 pub(super) const SECOND_MS: u64 = 1_000;
-/// A fast shutdown becomes an immediate one after this time.
+/// A fast shutdown that waits for a frozen WAL receiver becomes an immediate one after this time.
 const FAST_STOP_MS: u64 = 60_000;
 /// An immediate shutdown sends SIGKILL after this time.
 const SIGKILL_MS: u64 = 5_000;
@@ -34,15 +39,15 @@ pub(super) struct TimedPostgres {
     /// Since when a commit waits for the disk.
     pub(super) commit_ms: Option<u64>,
     /// Since when the health probe waits for the disk.
-    probe_ms: Option<u64>,
+    probe_since_ms: Option<u64>,
     /// Since when the replay works on its present record.
-    record_ms: u64,
+    record_since_ms: u64,
     /// How long this primary has kept its idle sessions while another one was open.
     pub(super) overlap_ms: u64,
     /// The replay LSN at the last periodic check.
-    watched: Lsn,
+    lsn_at_check: Lsn,
     /// The replay LSN at the last poll of the job `ReadWal`.
-    polled: Lsn,
+    lsn_at_poll: Lsn,
     /// Whether a connection has failed since the last periodic check, which explains a lack of WAL.
     pub(super) has_failed_to_connect: bool,
 }
@@ -58,6 +63,8 @@ impl Driver {
                 self.run_receiver(world);
                 self.replay(world);
                 let server = world.server_mut(self.id);
+                // `server.replayed` repeats the replay LSN for the checks of fresh reads (reads on
+                // a standby that show all acknowledged commits). It is `None` if those are off.
                 let has_fresh_reads = server.replayed.is_some();
                 if has_fresh_reads {
                     server.replayed = Some(server.pace.replayed);
@@ -81,13 +88,14 @@ impl Driver {
         // On a busy day, the `due_ms` of a write is the time at which it begins to wait for the
         // disk.
         let mut writes =
-            self.timed.probe_ms.iter().chain(self.state_write.iter().map(|it| &it.due_ms));
+            self.timed.probe_since_ms.iter().chain(self.state_write.iter().map(|it| &it.due_ms));
         if self.is_every(SECOND_MS) && writes.any(|since_ms| since_ms + STUCK_MS < self.now_ms) {
             self.handle(world, Event::Observed(Observation::WorkHangs("a write hangs".to_owned())));
         }
     }
 
     /// True once in `ms` milliseconds. Each server has another offset, so they do not act together.
+    /// The clock advances in ticks of 10 ms, so `ms` and the offset must be multiples of 10.
     pub(super) fn is_every(&self, ms: u64) -> bool {
         (self.now_ms + self.id * 370).is_multiple_of(ms)
     }
@@ -96,8 +104,8 @@ impl Driver {
         let pace = world.pace(self.id);
         let end = world.data(self.id).end().lsn;
         if pace.replayed == end || pace.sync_ms == STALLED || self.keeper.is_stopping() {
-            self.timed.record_ms = self.now_ms;
-        } else if self.timed.record_ms + pace.replay_ms <= self.now_ms {
+            self.timed.record_since_ms = self.now_ms;
+        } else if self.timed.record_since_ms + pace.replay_ms <= self.now_ms {
             let next = end.min(pace.replayed + if pace.replay_ms > 0 { 1 } else { REPLAY_RECORDS });
             // The record creates a tablespace whose folder is missing, so PostgreSQL crashes. The
             // replay is blamed only after a start has failed, too.
@@ -108,21 +116,21 @@ impl Driver {
                 return self.on_request(world, Request::CrashOfPostgres);
             }
             world.server_mut(self.id).pace.replayed = next;
-            self.timed.record_ms = self.now_ms;
+            self.timed.record_since_ms = self.now_ms;
         }
     }
 
     fn probe_disk(&mut self, world: &mut World) {
         if self.is_every(SECOND_MS) {
-            self.timed.probe_ms.get_or_insert(self.now_ms);
+            self.timed.probe_since_ms.get_or_insert(self.now_ms);
             // The tables have no disk of their own.
             self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::DataDisks));
         }
-        if self.timed.probe_ms.is_some_and(|since_ms| world.has_synced(self.id, since_ms)) {
-            self.timed.probe_ms = None;
+        if self.timed.probe_since_ms.is_some_and(|since_ms| world.has_synced(self.id, since_ms)) {
+            self.timed.probe_since_ms = None;
             self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::WalDisk));
         } else if self.is_every(PROBE_MS.into())
-            && self.timed.probe_ms.is_some_and(|it| it < self.now_ms)
+            && self.timed.probe_since_ms.is_some_and(|it| it < self.now_ms)
         {
             self.on_postgres_event(world, PostgresEvent::AwaitsDisk(Probe::WalDisk));
         }
@@ -155,6 +163,8 @@ impl Driver {
         }
     }
 
+    /// Reports that the postmaster reacts to a connection and forks a process for it, and on a
+    /// primary that the WAL sender answers.
     fn probe_postgres(&mut self, world: &mut World) {
         if self.is_every(PROBE_MS.into()) && self.keeper.gate() != Gate::Closed {
             self.on_postgres_event(world, PostgresEvent::ProbeSucceeded(Probe::Postmaster));
@@ -165,7 +175,12 @@ impl Driver {
         }
     }
 
-    /// Reports a replay that stands still without a good reason: it is blocked, or lacks WAL.
+    /// Reports a replay that stands still without a good reason. It is `Blocked` if its next record
+    /// is on disk, and otherwise `LacksWal`.
+    ///
+    /// There are two detectors, and each compares the replay LSN with the one that it saw last. The
+    /// first is for a standby that follows a primary, and the second for the job `ReadWal`. If both
+    /// are due in one tick, the second decides.
     fn check_replay(&mut self, world: &mut World) {
         let lsn = world.pace(self.id).replayed;
         let data = world.data(self.id);
@@ -173,30 +188,31 @@ impl Driver {
         if self.timed.promoted_in.is_some() {
             return;
         }
-        let has_record = lsn < data.end().lsn;
+        let has_next = lsn < data.end().lsn;
         let mut is_stuck = false;
         if self.is_every(SECOND_MS) {
             self.on_postgres_event(world, PostgresEvent::ReplayableUpTo(replayed.end));
             // Without a live primary, the end is 0, so the standby is not behind.
-            let end = self.keeper.live_primary_wal_end().unwrap_or_default();
+            let primary_end = self.keeper.live_primary_wal_end().unwrap_or_default();
+            // A missing record is excused if the standby could not connect, or already has all WAL.
             let awaits_primary = std::mem::take(&mut self.timed.has_failed_to_connect)
-                || self.keeper.flushed() >= end;
-            let stands_still = std::mem::replace(&mut self.timed.watched, lsn) == lsn;
+                || self.keeper.flushed() >= primary_end;
+            let stands_still = std::mem::replace(&mut self.timed.lsn_at_check, lsn) == lsn;
             is_stuck = stands_still
-                && lsn < end.lsn
+                && lsn < primary_end.lsn
                 && self.keeper.followed_primary().is_some()
-                && (has_record || !awaits_primary);
+                && (has_next || !awaits_primary);
         }
-        // The job `ReadWal` replays the local WAL after a start. A waiting WAL receiver shows that
-        // the replay has reached the end.
+        // During `ReadWal`, the only excuse is the end of the local WAL. A waiting WAL receiver
+        // shows that the replay has reached it.
         if self.is_every(REPLAY_POLL_MS) && self.keeper.running_job() == Some(Job::ReadWal) {
-            let stands_still = std::mem::replace(&mut self.timed.polled, lsn) == lsn;
+            let stands_still = std::mem::replace(&mut self.timed.lsn_at_poll, lsn) == lsn;
             is_stuck = stands_still && !matches!(self.timed.receiver, Receiver::Waiting(_));
         }
         if is_stuck {
             self.on_postgres_event(
                 world,
-                if has_record { PostgresEvent::Blocked } else { PostgresEvent::LacksWal(lsn) },
+                if has_next { PostgresEvent::Blocked } else { PostgresEvent::LacksWal(lsn) },
             );
         }
     }
@@ -209,6 +225,8 @@ impl Driver {
             // The job is canceled.
             Job::ReadWal | Job::Stop(_) if self.keeper.running_job().is_none() => false,
             Job::ReadWal => !matches!(self.timed.receiver, Receiver::Waiting(_)),
+            // All remaining jobs first wait for one write to the disk. After that, only a stop can
+            // wait longer: until a frozen receiver is killed, or the standbys have all WAL.
             _ if !world.has_synced(self.id, since_ms) => true,
             Job::Stop(StopMode::Immediate) => is_frozen && self.now_ms < since_ms + SIGKILL_MS,
             Job::Stop(_) if is_frozen => self.now_ms < since_ms + FAST_STOP_MS + SIGKILL_MS,

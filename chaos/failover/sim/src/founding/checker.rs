@@ -1,12 +1,18 @@
 //! The checks of the simulation of foundings (bootstraps). A second cluster may begin only if an
 //! operator's command has announced it, or if its founder could not know of the first. The checks
 //! use what has really happened, and not the files of the servers.
+//!
+//! The nodes of a cluster keep *calling* (connecting to) their missing members, which is how a
+//! server without files can learn of its cluster. `Process::contacts` counts the steps in a row in
+//! which `is_contacted` was true. The *genesis* has a cluster's first members, and the Raft
+//! snapshot from which an operator has restored it, if any.
 
 use super::state::{STEP_MS, State};
 use crate::outcome::Property;
 
 impl State<'_> {
-    /// Whether a server reaches another cluster that has a database, and has it as a member.
+    /// Whether server `id` reaches a node of another cluster that has a database and lists `id` as
+    /// a member.
     pub(super) fn is_contacted(&self, id: usize) -> bool {
         let own = self.cluster_of(id);
         self.reachable_nodes(id).filter_map(|(_, it)| it.cluster).any(|number| {
@@ -24,8 +30,9 @@ impl State<'_> {
         let server = &self.servers[id];
         let first = &self.clusters[number].genesis.members;
         let process = server.process.unwrap_or_default();
-        // A founder must listen for `LISTEN_MS`. It could know of its cluster if that has reached
-        // it for so long, or since its start, or if its database has been in a cluster with others.
+        // A founder must listen for calls for `LISTEN_MS`. So it could know of its cluster if the
+        // contact has lasted that long, or for the whole life of a younger process. It could also
+        // know if its database has been in a cluster with others (`was_shared`).
         let was_reached =
             u64::from(process.contacts) * STEP_MS >= process.age_ms.min(pgraft_founding::LISTEN_MS);
         if !is_announced && (was_reached || server.pgdata.iter().any(|it| it.was_shared)) {
@@ -33,6 +40,7 @@ impl State<'_> {
             self.world.violate(Property::OneCluster, &how);
         }
         let Some(own) = &server.pgdata else { return };
+        // `all` is the WAL that the previous cluster of the founder's database has acknowledged.
         let Some(all) = own.cluster.and_then(|it| self.clusters[it].acknowledged) else { return };
         // Only a database that a cluster has started (`is_marked`) counts. Between databases that
         // were recovered by hand, the operator chooses.
@@ -58,7 +66,9 @@ impl State<'_> {
         }
     }
 
-    /// A server is excluded. That must not happen in a cluster that has grown, or was restored.
+    /// Runs when a server shuts itself out because it has learned of another cluster. That is meant
+    /// for accidental foundings, so it must not hit a member of a cluster that has several members,
+    /// or that an operator has restored from a snapshot.
     pub(super) fn check_closing(&mut self, id: usize) {
         let cluster = self.cluster_of(id).map(|it| &self.clusters[it]);
         if cluster.is_some_and(|it| it.members.len() > 1 || it.genesis.snapshot.is_some()) {

@@ -3,8 +3,13 @@
 //! the real `decide` says whether it may go on.
 //!
 //! A *call* is a connection from a node that has this server as a member, so it can reveal an
-//! earlier cluster. A *genesis* is the first state of a Raft cluster, and an *incarnation*
-//! identifies one set of a node's files.
+//! earlier cluster. A founder therefore *listens* for calls before it acts. A server that such a
+//! call stops is *excluded*: it takes part in no cluster until it joins anew.
+//!
+//! A *genesis* is the first state of a Raft cluster, and an *incarnation* identifies one set of a
+//! node's files. A node's *origin* says whether its settings or an operator's command began its
+//! cluster. The *past* is what a server's files say about an earlier cluster: a data directory is
+//! *marked* once a cluster has started it, and *released* if an operator allows it one founding.
 
 use pgraft_founding::{
     Call, Caller, Database, Decision, Facts, Files, FirstMember, LISTEN_MS, Origin, Past, Position,
@@ -33,8 +38,10 @@ impl State<'_> {
         process.age_ms += STEP_MS;
         let call =
             self.call(id).filter(|_| process.age_ms >= FIRST_CALL_MS || self.world.one_in(3));
-        // The process remembers its most serious call. `None` is less than any call.
+        // The process remembers its most serious call. The order is: none, a node before its first
+        // election, an invitation, another cluster, and this server's own former cluster.
         process.call = process.call.max(call);
+        // Only the checker uses this count of the steps in a row with a contact to another cluster.
         process.contacts = if self.is_contacted(id) { process.contacts + 1 } else { 0 };
         self.servers[id].process = Some(process);
 
@@ -42,8 +49,8 @@ impl State<'_> {
         let members = node.cluster.map(|it| self.clusters[it].members.len());
         let stage = members.map_or(Stage::Electing, |members| Stage::Running { members });
         let is_forgotten = self.has_bug(PlantedBug::OriginForgotten);
-        // The past says whether a call may close the node: only if it has founded its cluster
-        // because of its settings alone.
+        // A call can exclude only a node that has founded its cluster because of its settings
+        // alone. The planted bug treats each node like that.
         let past = if is_forgotten { Origin::Settings } else { node.origin }.past_of_node();
         let call = if self.has_bug(PlantedBug::CallsIgnored) { None } else { call };
         match (self.decide(id, stage, past, call), node.cluster) {
@@ -85,22 +92,24 @@ impl State<'_> {
         self.node(id).map_or_else(from_settings, |it| it.genesis.clone())
     }
 
-    /// The most serious call of a node that this server does not have as a member.
+    /// The most serious call that reaches this server now. Calls of its fellow members, which have
+    /// the same genesis and which its node lists, do not count.
     fn call(&self, id: usize) -> Option<Call> {
         let genesis = self.genesis(id);
         let own = self.node(id);
+        // The incarnation under which `node` knows `member`, or `None` if it does not list it.
         let incarnation_at = |node: &Node, member: usize| match node.cluster {
             Some(cluster) => self.clusters[cluster].members.get(&member).copied(),
             None => node.genesis.members.contains(&member).then_some(NEVER_RAN),
         };
         let calls = self.reachable_nodes(id).filter_map(|(from, caller)| {
-            let called = incarnation_at(caller, id)?;
+            let known_as = incarnation_at(caller, id)?;
             let has_same_genesis = caller.genesis == genesis;
             if has_same_genesis && own.is_some_and(|it| incarnation_at(it, from).is_some()) {
                 return None;
             }
             let knows_other_files =
-                called != NEVER_RAN && own.is_none_or(|it| it.incarnation != called);
+                known_as != NEVER_RAN && own.is_none_or(|it| it.incarnation != known_as);
             Caller { has_cluster: caller.cluster.is_some(), has_same_genesis, knows_other_files }
                 .call()
         });
@@ -115,6 +124,8 @@ impl State<'_> {
         }
     }
 
+    /// On a server without a Raft log: creates the log of a new cluster, joins a cluster that
+    /// expects this server as a new member, or waits.
     fn start_node(&mut self, id: usize, call: Option<Call>) {
         let genesis = self.genesis(id);
         let past = self.files(id).into();
@@ -161,6 +172,7 @@ impl State<'_> {
         }
     }
 
+    /// Describes a server's database, so that the founder can see whether another has more WAL.
     fn database(&self, id: usize) -> Database {
         if self.has_bug(PlantedBug::WalNotCompared) {
             return Database::Empty;
@@ -204,7 +216,9 @@ impl State<'_> {
         self.commit(id, cluster);
     }
 
-    /// A server with all commits leads, unless it reaches a primary that has them.
+    /// Commits one record, if this server reaches a majority and has all acknowledged commits. It
+    /// first becomes the primary, unless it reaches another primary that has them too. Replication
+    /// is modelled by copying its data directory to each member that it reaches.
     fn commit(&mut self, id: usize, number: usize) {
         let Some(present) = self.majority(id, number) else { return };
         let content = self.random();
