@@ -4,6 +4,10 @@
 //! [`replace`] and its users write under a temporary name and then rename, so after a power cut a
 //! file is whole or unchanged. Each change is registered as a [step](crate::steps), so that the
 //! status can name one that hangs. Changes block, and must not run on the thread of the event loop.
+//!
+//! `write` is the usual way to store a file, and `update` and `stream` are variants of it.
+//! `overwrite`, `rewrite`, `write_at`, `zero_from` and `append` change a file in place, so a power
+//! cut can leave a part of their change.
 
 mod in_memory;
 mod reading;
@@ -125,7 +129,8 @@ pub(crate) fn write_at(path: &Path, length: u64, offset: u64, content: &[u8]) ->
     })
 }
 
-/// Replaces the end of a file by zeros. A power cut can leave it shorter.
+/// Replaces the end of a file by zeros. It does not sync, so a power cut can undo the change, or
+/// leave the file shorter.
 #[track_caller]
 pub(crate) fn zero_from(path: &Path, offset: u64) -> Result<()> {
     steps::file("write", path, || {
@@ -135,7 +140,7 @@ pub(crate) fn zero_from(path: &Path, offset: u64) -> Result<()> {
     })
 }
 
-/// Adds to a file that a power cut may lose. It is created if necessary.
+/// Appends to a file, which is created if necessary. It does not sync.
 #[track_caller]
 pub(crate) fn append(path: &Path, content: &[u8]) -> Result<()> {
     steps::file("write", path, || {
@@ -151,6 +156,7 @@ pub(crate) fn rename_or_create(from: &Path, to: &Path) -> Result<()> {
     steps::file("write", to, || fs::rename(from, to).or_else(|_| File::create(to).map(drop)).at(to))
 }
 
+/// Sets the permissions. It does not sync.
 #[track_caller]
 pub(crate) fn set_mode(path: &Path, mode: u32) -> Result<()> {
     steps::file("change", path, || {
@@ -158,7 +164,8 @@ pub(crate) fn set_mode(path: &Path, mode: u32) -> Result<()> {
     })
 }
 
-/// For [`replace`]: copies a file, a link, or a folder with its content.
+/// Copies a file, a link, or a folder with its content. It does not sync, because it is meant to
+/// fill the temporary path of [`replace`], which does.
 #[track_caller]
 pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
     steps::file("copy", from, || {
@@ -188,8 +195,8 @@ pub(crate) fn is_ours(found: &fs::Metadata) -> bool {
     found.uid() == rustix::process::geteuid().as_raw()
 }
 
-/// The mode for our copy of another user's file. PostgreSQL lets the group read a key only if root
-/// owns the key.
+/// The mode for our copy of another user's file. PostgreSQL accepts a private key that the group
+/// can read only if root owns it. The copy belongs to us, so a key gets the mode 0600.
 fn mode_as_owner(copy: &Path, original: &fs::Metadata) -> u32 {
     let has_key = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains("PRIVATE KEY-----");
     let is_key = copy.extension().is_some_and(|it| it == "key")
@@ -199,7 +206,8 @@ fn mode_as_owner(copy: &Path, original: &fs::Metadata) -> u32 {
     if is_key && original.is_file() { 0o600 } else { mode | 0o600 | ((mode << 3) & 0o100) }
 }
 
-/// Replaces the content of a file in a folder that cannot be changed. A power cut can leave a part.
+/// Replaces the content of a file in place, for a folder in which no temporary file can be created.
+/// A power cut can leave a part.
 #[track_caller]
 pub(crate) fn rewrite(path: &Path, content: &[u8]) -> Result<()> {
     steps::file("write", path, || fs::write(path, content).at(path).and_then(|()| sync(path)))
@@ -246,7 +254,8 @@ pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
                 Err(it)
                     if matches!(it.kind(), ErrorKind::CrossesDevices | ErrorKind::ResourceBusy) => {
                 }
-                // The rights that count are those of the folder that a mount point hides.
+                // A mount point can also give this error, because the rename checks the permissions
+                // of the folder that is hidden beneath it.
                 Err(it) if it.kind() == ErrorKind::PermissionDenied && is_folder(from) => {}
                 renamed => return renamed.at(from).and(sync_parent(to)).and(sync_parent(from)),
             }
@@ -283,6 +292,7 @@ pub(crate) fn link(path: &Path, target: &Path) -> Result<()> {
     replace(path, |temporary| symlink(target, temporary).at(temporary))
 }
 
+/// Removes a folder, and fails unless it is empty. It does not sync.
 #[track_caller]
 pub(crate) fn remove_empty(folder: &Path) -> Result<()> {
     steps::file("remove", folder, || fs::remove_dir(folder).at(folder))
@@ -304,7 +314,7 @@ fn sync_tree(path: &Path) -> Result<()> {
     if is_folder(path) {
         fs::read_dir(path).at(path)?.try_for_each(|entry| sync_tree(&entry.at(path)?.path()))?;
     }
-    // A link is stored in its folder.
+    // A link cannot be synced by itself. The sync of its folder covers it.
     if path.is_symlink() { Ok(()) } else { sync(path) }
 }
 

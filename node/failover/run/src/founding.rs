@@ -6,6 +6,11 @@
 //!   identity.
 //! * [`ALONE`] shows that its cluster has never had a second member.
 //! * [`RELEASED`] and [`ABANDONED`] show that an operator has taken the server out of its cluster.
+//!
+//! The commands `pgraft failover release` and `abandon` write the last two. Either file is the
+//! operator's *consent* to one founding. A server that has always been alone needs none, because no
+//! other member can continue its cluster. The *node* is the server's member of Raft, and the
+//! *persistent state* is what `pgraft run` stores outside of the data directory.
 
 use std::path::Path;
 
@@ -42,7 +47,8 @@ pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
     })
 }
 
-/// Like [`files_in`], without the marker that an unfinished founding has written.
+/// Like [`files_in`], but ignores the marker that an unfinished founding has written. Otherwise a
+/// server that crashes during its founding would look like a former member, and could not go on.
 pub(crate) fn files_before_founding(pgdata: &Path, state: PersistentState) -> Result<Files> {
     let identity = describe_pgdata(pgdata, ANY_SYSTEM_ID)?.marker.map(|it| it.identity);
     // The marker is this server's own, but no quorum has ever had any of its WAL.
@@ -83,8 +89,9 @@ fn has_identity(alone: &str, identity: u64) -> bool {
     alone.starts_with(&format!("{identity} "))
 }
 
-/// Records whether this server could found its cluster again without an operator. A node that has
-/// just started can know fewer members than there are `servers`.
+/// Writes or removes `ALONE`. The file is written if the cluster has one member, and did not begin
+/// with an operator's command, before which there can have been others. A node that has just
+/// started may not know all members yet, so the number of `servers` counts if it is higher.
 pub(crate) fn record_if_alone(
     pgdata: &Path,
     identity: u64,
@@ -97,8 +104,9 @@ pub(crate) fn record_if_alone(
     }
 }
 
-/// Refuses a data directory that has served alone while its node belonged to another cluster. Its
-/// timelines can have the numbers of that cluster, and a rewind would remove its commits.
+/// Before a server joins a cluster: refuses a data directory that has run as another cluster, of
+/// one member. Both clusters may have used the same timeline numbers, and a rewind would remove its
+/// commits. A base backup is exempt, because its files describe the server from which it was taken.
 pub(crate) fn check_same_cluster(
     options: &Options,
     identity: u64,
@@ -118,8 +126,9 @@ pub(crate) fn check_same_cluster(
     ))
 }
 
-/// Describes the database of the stopped server for the founder: its system identifier, and the end
-/// of its WAL. The WAL is read only if the persistent state records no commit.
+/// Describes the database of the stopped server: its system identifier, and the end of its WAL. The
+/// founder compares these, and waits while another first member may have commits that it lacks. The
+/// WAL is read only if the persistent state records no commit.
 pub(crate) async fn database(
     programs: &Programs,
     options: &Options,
@@ -127,7 +136,7 @@ pub(crate) async fn database(
 ) -> Database {
     let pgdata = &options.pgdata;
     let read = async {
-        // `Ruined` means that a rewind, a base backup or a move of the files is unfinished.
+        // A `Ruined` directory cannot be started, for example after half a rewind or base backup.
         if state.condition == PgdataCondition::Ruined || major_of(pgdata)?.is_none() {
             return Result::Ok(Database::Empty);
         }
@@ -139,8 +148,9 @@ pub(crate) async fn database(
         };
         let has = |name| files::exists(&pgdata.join(name));
         let is_managed = has(MARKER)? || has(ABANDONED)?;
-        // The forks are the lines of the timeline's history file. They are reported only for a
-        // database that pgraft has never managed.
+        // In a managed database, a later timeline has all acknowledged commits of the earlier ones,
+        // so its end is enough for the comparison. A recovery by hand can leave commits out. So any
+        // other database also reports its forks: the lines of its timeline's history file.
         let forks = if is_managed {
             Vec::new()
         } else {

@@ -4,6 +4,9 @@
 //! On a delayed standby, the gate (pgraft's replication proxy) keeps arriving WAL in a *store*, and
 //! *releases* it to PostgreSQL after the delay. The *schedule* records how far it is released, and
 //! a *hold* stops further releases. The *cut* is the LSN at which the replay must end for a target.
+//!
+//! `Staging` is the shared state of the work on restores and upgrades. The hub gives access to the
+//! keeper, which makes this server's decisions and knows the primary's last heartbeat.
 
 use std::time::Duration;
 
@@ -74,7 +77,8 @@ pub(crate) async fn hold(
     }
 }
 
-/// Holds the replay, and returns where it must end for a target.
+/// Holds the replay, and searches the unreleased WAL for the cut. It releases nothing. If the
+/// stored WAL ends before the target, `is_target_reached` is false in the result.
 async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<FoundCut> {
     let sizes = hub.running_instance()?.wal_sizes();
     let store = staging.gateway.store;
@@ -82,12 +86,14 @@ async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<Fo
         return retryable(format!("the target lies in the future; the last one is {last}"));
     }
     hold(staging.config, staging.gateway, Some(target)).await?;
-    // A repeated search continues from the previous cut, in a private copy of the schedule.
-    let mut known: Option<(Timeline, RestoreEnd)> = None;
+    // The search is repeated as WAL arrives, and begins at `schedule.released`. To continue from
+    // the previous cut, it moves that field in a private copy of the schedule. After a change of
+    // the timeline, it begins anew.
+    let mut resume_at: Option<(Timeline, RestoreEnd)> = None;
     let mut search = async || {
         let mut schedule = store.schedule().unwrap_or_default();
         let end = schedule.end();
-        if let Some((_, cut)) = known.filter(|(timeline, _)| *timeline == end.timeline) {
+        if let Some((_, cut)) = resume_at.filter(|(timeline, _)| *timeline == end.timeline) {
             schedule.released = cut.lsn;
             schedule.commit_us = cut.commit_us.unwrap_or(schedule.commit_us);
         }
@@ -99,11 +105,12 @@ async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<Fo
         cut.commit_us.get_or_insert(earlier_us);
         // `before_lock` is set if a table is locked at the cut: it is the last LSN without a lock.
         // A search that continued from such a cut would miss that lock.
-        known = cut.before_lock.is_none().then_some((end.timeline, cut));
+        resume_at = cut.before_lock.is_none().then_some((end.timeline, cut));
         Result::Ok(FoundCut { cut, is_target_reached })
     };
-    // Only a record after the target proves that nothing is missing. The primary is asked more
-    // than once, because its clock can be behind.
+    // Only a record after the target proves that nothing is missing, and an idle primary writes
+    // none. So it is asked for a commit. If its clock is behind, that commit can still lie before a
+    // target time, so the request is repeated.
     let mut found = search().await?;
     let began = Instant::now();
     while !found.is_target_reached
@@ -116,9 +123,12 @@ async fn find(hub: &Hub, staging: &Staging, target: RecoveryTarget) -> Result<Fo
     if found.is_target_reached { Ok(found) } else { search().await }
 }
 
-/// Returns the fields of [`find`]'s result, but refuses a target at which a table or a database is
-/// locked. An LSN after which no commit is stored is allowed, because `pgraft failover abandon`
-/// needs it.
+/// Like [`find`], and returns the cut and whether the target is reached. But it refuses a cut at
+/// which a transaction has locked a table or a database: the replay would stop with the lock held,
+/// and the operator could not read the data.
+///
+/// The exception is a target that is an LSN, and after which no commit is stored. It replays all
+/// stored commits, which `pgraft failover abandon` needs.
 pub(crate) async fn find_readable(
     hub: &Hub,
     staging: &Staging,
@@ -130,12 +140,13 @@ pub(crate) async fn find_readable(
     let sizes = hub.running_instance()?.wal_sizes();
     let Some(before_lock) = cut.before_lock else { return Ok(found) };
     let rest = DelaySchedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
-    // Every commit lies after time 0, so this search tells whether any commit follows the cut.
-    let later = run_blocking(move || {
+    // A target time is reached at the first commit after it. So a search of the rest for the time 0
+    // reaches its target exactly if any commit follows the cut.
+    let next_commit = run_blocking(move || {
         store.find_release_end(&rest, sizes, rest.end().lsn, RecoveryTarget::Time(0), NO_LIMIT)
     })
     .await;
-    let alternative = match (later, target) {
+    let alternative = match (next_commit, target) {
         (Ok(FoundCut { is_target_reached: true, .. }), _) => String::new(),
         (_, RecoveryTarget::Lsn(_)) => return Ok(found),
         _ => format!("For all stored commits with the lock, name {} instead. ", cut.lsn),
@@ -172,9 +183,9 @@ async fn last_target_if_in_future(
     }
 }
 
-/// Lets the primary write an empty commit. That commit follows all commits that were acknowledged
-/// before this call, also the asynchronous ones. A closed primary would not do, because it can be
-/// deposed.
+/// Asks the primary for an empty commit, and returns whether it has made one. That commit follows
+/// all commits that were acknowledged before this call, also the asynchronous ones. The primary
+/// must be `open` to clients; otherwise another one may have replaced it, and have later commits.
 async fn commit_on_primary(hub: &Hub, links: &Links) -> bool {
     // A primary that is known to be silent is not waited for.
     if hub.keeper().live_primary_wal_end().is_none() {
@@ -214,6 +225,7 @@ pub(super) async fn build(
         .unwrap_or_default()
         .lsn;
     let sizes = control.wal_sizes();
+    // `path` is the chain of the stored timelines, with no end to the last one.
     let path = store.schedule().unwrap_or_default().wal().until(Lsn::MAX);
     let [live_wal, wal_folder] =
         [&hub.options.pgdata, &era_folder].map(|it| WalFolder::new(it, sizes.segment_bytes));

@@ -5,6 +5,10 @@
 //! fetches the WAL up to the *cut*: the LSN at which the restore ends. A second, read-only
 //! PostgreSQL replays that WAL, and the operator can inspect it. When the operator accepts the
 //! result, the folder is marked as complete. Other code then makes it the data directory.
+//!
+//! The `Operation` is the cluster's record of the restore, with the stages `Preparing`, `Ready` and
+//! `Accepted`. `Staging` is this server's state for such work; its `progress` appears in the
+//! status. The hub gives access to the keeper, which makes this server's decisions.
 
 use std::path::{Path, PathBuf};
 
@@ -56,7 +60,9 @@ pub(super) async fn run(
     if is_complete {
         return Ok(());
     }
+    // Claiming ends the programs of an earlier attempt, but keeps their files.
     let era_folder = staging.claim_era_folder(era).await?;
+    // This file is written when the backup and its WAL are in place, and so marks a finished copy.
     let cut_file = era_folders::metadata_folder(options, era).join("cut");
     let work = async {
         let (timeline, cut) = match files::load(&cut_file, "begin the restore again")? {
@@ -93,7 +99,8 @@ pub(super) async fn run(
     .await
 }
 
-/// Keeps what `ALTER SYSTEM` has written, which need not be UTF-8, without the lines of pgBackRest.
+/// Writes the hidden `ALTER SYSTEM` file back under its usual name, without the recovery settings
+/// that pgBackRest has appended. It works on bytes, because the file need not be UTF-8.
 fn bring_back_settings(hidden: &Path, used: &Path) -> Result<()> {
     const ADDED: &[u8] = b"# Recovery settings generated";
     let Some(text) = files::read(hidden)? else { return Ok(()) };
@@ -117,6 +124,8 @@ async fn prepare_start(programs: &Programs, era_folder: &Path) -> Result<()> {
     programs.sync(era_folder).await
 }
 
+/// Watches the disks of the running database: those of its data directory, and of its links to WAL
+/// and tablespaces. It returns only with an error.
 async fn fail_when_disk_is_full(options: &'static Options) -> Result<()> {
     let pgdata = &options.pgdata;
     let is_full = |it: &PathBuf| {
@@ -172,8 +181,12 @@ async fn build_from_backup(
         format!("; if this is a backup, repair it or its permissions: {why}")
     });
     // The path is the chain of timelines to the target. If a forced promotion has discarded commits
-    // after the target, their branch is tried first. `all` has the newest backup first.
+    // after the target, the history has two branches: the discarded one, and the one that the
+    // cluster has continued. The discarded one is tried first. If there is none,
+    // `Branch::Discarded` gives the ordinary history.
     let path = archive.path(Branch::Discarded).await?;
+    // `all` has the newest backup first. The oldest one on the path is needed only for errors,
+    // which tell the operator the earliest possible target.
     let Some(oldest) = all.iter().rfind(|it| path.leads_to(it.start)) else {
         let place = from.unwrap_or("pgBackRest");
         return retryable(format!(
@@ -186,9 +199,9 @@ async fn build_from_backup(
         "the first target is the end of the backup {}, which began {time} at {lsn}{skipped}",
         oldest.name
     );
-    let all = restore.backups(&path, &all);
-    for backup in &all {
-        let remedy = match all.iter().find(|it| it.start < backup.start) {
+    let candidates = restore.backups(&path, &all);
+    for backup in &candidates {
+        let remedy = match candidates.iter().find(|it| it.start < backup.start) {
             Some(older) => format!("; for an older one, use --from {}", older.name),
             None => "; to use another one, name it with --from".to_owned(),
         };
@@ -198,7 +211,8 @@ async fn build_from_backup(
         }
         let found = archive.fetch_up_to_target(Branch::Discarded, &path, backup).await;
         let Some(found) = found.or_else(|why| retryable(format!("{why}; {range}")))? else {
-            // This backup does not end before the target, so an older one is tried.
+            // This backup does not end before the target, or lies on another branch. The next
+            // candidate is tried.
             continue;
         };
         if let Some(file) = archive.first_missing_file.take() {
@@ -279,6 +293,7 @@ async fn serve_until_accepted(
     let control = hub.programs.control_data(era_folder).await?;
     let mut command = hub.programs.tool("postgres");
     let [used, _hidden] = AUTO_CONF_NAMES.map(|name| era_folder.join(name));
+    // The second server must read no `ALTER SYSTEM` file. The backup's stays under its hidden name.
     run_blocking(move || files::remove(&used)).await?;
     command
         .args(staging.isolating_options(era_folder))
@@ -343,7 +358,9 @@ struct RestoreReplay {
     waits_for_wal: bool,
 }
 
-/// Waits until the replay is at `end`, and returns the last result of [`query_replay`].
+/// Waits until the replay is at `end`, and returns the last result of [`query_replay`]. All WAL up
+/// to `end` is in place. So if two polls in a row find the replay waiting for WAL at the same
+/// earlier LSN, PostgreSQL has rejected the next record.
 async fn await_replay(
     programs: &Programs,
     staging: &Staging,

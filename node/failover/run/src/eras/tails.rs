@@ -39,7 +39,8 @@ pub(super) struct CachedTail {
     tail: WalTail,
 }
 
-/// The tails of the databases that this server keeps until `--finish`.
+/// The tails of the databases that this server keeps until `--finish`. It fails while the server
+/// has yet to switch its data directory to the cluster's present era.
 pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<Era, WalTail>> {
     let options = hub.options;
     let mut all = BTreeMap::new();
@@ -64,8 +65,7 @@ pub(super) async fn all(hub: &Hub, staging: &Staging) -> Result<BTreeMap<Era, Wa
     Ok(all)
 }
 
-/// Sends the tails to the failover state machine, as far as the keeper, which makes this server's
-/// decisions, finds that necessary.
+/// Sends each tail to the failover state machine, unless that would learn nothing from it.
 pub(super) async fn report(hub: &Hub, staging: &Staging) -> Result<()> {
     if hub.keeper().must_switch_database() {
         return Ok(());
@@ -96,8 +96,14 @@ fn wal_folder_of(era_folder: &Path) -> Result<Option<WalFolder>> {
     Ok(bytes.is_power_of_two().then(|| WalFolder::new(era_folder, bytes)))
 }
 
-/// Reads the tail from the files of a stopped database. Its `is_whole` says that this server surely
-/// has every commit that it has confirmed.
+/// Reads the tail from the files of a stopped database. `state` is what pgraft last stored about
+/// that database, so its positions can be behind the files. The result has three parts:
+///
+/// * `end`: no commit lies after it. It begins as the stored flush position, and is corrected from
+///   the WAL, because records after the last commit need not be archived.
+/// * `archived`: the archive has the WAL before it. It begins as the stored value, and is corrected
+///   from `archive_status`.
+/// * `is_whole`: this server surely has every commit that it has confirmed.
 async fn read_tail(
     options: &Options,
     config: &Configuration,
@@ -126,14 +132,17 @@ async fn read_tail(
             // After a power cut, the WAL can have commits after the stored flush position.
             let last_commit = scan::last_commit(reader, checkpoint, state.flushed.lsn)?;
             is_whole = last_commit.is_wal_complete;
-            // If the WAL since the checkpoint is complete, records after the last commit do not
-            // count. Otherwise a commit can hide anywhere up to the flush position.
+            // The WAL is complete if it can be read from the checkpoint to the flush position. Say
+            // these are at 100 and 300, and the last commit that was read ends at 200. With
+            // complete WAL, the end is 200, or 100 without that commit. Otherwise it is 300,
+            // because the unreadable part can hide a commit.
             let earliest_end = if is_whole { checkpoint.min(end.lsn) } else { end.lsn };
             end.lsn = last_commit.end.unwrap_or(Lsn::INVALID).max(earliest_end);
         }
         let was_primary = !files::exists(&era_folder.join("standby.signal"))?;
-        // If no archived position is stored, the oldest file with the status `.ready` gives one.
-        // With `archive_mode = always`, a server without such files has archived its full segments.
+        // If no archived position is stored, the archive ends at the oldest segment with the status
+        // `.ready`. If there is none, and `archive_mode` is `always`, the server has archived all
+        // segments before its last one.
         let mut archived = state.archived.map(|it| it.lsn);
         if archived.is_none() && (archives_always || !pg_wal.ready()?.is_empty()) {
             let last_segment = Position { lsn: segment_start, ..end };
@@ -141,8 +150,10 @@ async fn read_tail(
                 pg_wal.ready()?.into_iter().fold(last_segment, WalFile::limit_archive_end).lsn,
             );
         }
-        // A primary goes on archiving during its shutdown. The status `.done` proves this only for
-        // the segments of its own timeline.
+        // A primary goes on archiving during its shutdown, so `archived` is advanced over each
+        // segment with the status `.done`. That status is a proof only on the primary's own
+        // timeline, which begins at `fork`: a standby also gives it to the segments that it
+        // receives.
         let fork = TimelineFiles::of(&era_folder).fork(end.timeline)?.unwrap_or_default().lsn;
         while was_primary
             && let Some(lsn) = archived
@@ -177,6 +188,7 @@ pub(super) async fn archive(
     else {
         return Ok(());
     };
+    // `segments` lists only whole segments, so rounding the end up adds the last one.
     let lsn = if with_last { end.lsn.align_up(pg_wal.segment_bytes) } else { end.lsn };
     let wal = TimelineFiles::of(&era_folder).wal_history(Position { lsn, ..end })?;
     for (name, next_number) in
@@ -216,7 +228,8 @@ async fn archive_file(
     } else if archive_command.is_empty() {
         return retryable("archive_command is empty");
     }
-    // pgBackRest needs a control file. If the command runs elsewhere for that, `%p` is absolute.
+    // pgBackRest needs a control file in the directory in which it runs. If the era folder has
+    // none, the command runs in another directory, and `%p` must then be an absolute path.
     let pgdata = lookup::directory_with_control_file(hub.options, era_folder)?;
     let path =
         if pgdata == era_folder { Path::new("pg_wal").join(&file_name) } else { pg_wal.path(name) };

@@ -4,7 +4,9 @@
 //! slots and the planner's statistics.
 //!
 //! An era is one database of the cluster; a restore or a major upgrade begins the next. Its
-//! [`EraInfo`] names the new version and the folder of its programs.
+//! [`EraInfo`] names the new version and the folder of its programs. `hub.programs` are those of
+//! the version that this server runs: the old one at first, and the new one in `complete`.
+//! `Staging` is the shared state of the work on era folders.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,7 +26,8 @@ use crate::postgres::settings::{ConfiguredSettings, PRELOAD, without_pgraft};
 use crate::scope::run_blocking;
 use crate::{era_folders, files, sql};
 
-/// The first version that has checksums by default, and that takes the statistics over.
+/// The first version whose `initdb` enables checksums by default, whose `pg_upgrade` keeps the
+/// planner's statistics, and that has `ANALYZE ONLY`.
 const MODERN_MAJOR: u32 = 18;
 /// `pg_upgrade` is ended if neither its logs nor the new files grow for this time.
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
@@ -36,8 +39,11 @@ const AUTO_CONF: &str = "postgresql.auto.conf";
 /// The file in the era's metadata folder that names the superuser which `initdb` has created.
 const OWNER_FILE: &str = "owner";
 
-/// Builds the command for a client program, whose sessions get no limits from the settings of
-/// servers, databases and roles.
+/// Builds the command for one of PostgreSQL's programs. Its sessions get pgraft's own settings,
+/// which override those of servers, databases and roles, such as timeouts.
+///
+/// `as_writer` tags the program with the environment variable `WRITER_VARIABLE`. By this tag,
+/// pgraft finds and kills leftover processes that could still write into an era folder.
 pub(super) fn client(hub: &Hub, staging: &Staging, programs: &Programs, name: &str) -> Command {
     // Some programs print their errors to the standard output, so a shell redirects it.
     let mut command = programs.tool(SHELL);
@@ -74,7 +80,8 @@ pub(super) async fn psql(
 ) -> Result<()> {
     let mut command = client(hub, staging, hub.programs, "psql");
     connect(hub, &mut command)?.env("PGDATABASE", database).envs(user.map(|it| ("PGUSER", it)));
-    // `client` has set this tag. When a tagged program ends, all others with the tag are killed.
+    // The tag that `client` has set is removed. Otherwise the end of this `psql` would kill all
+    // other tagged programs.
     command.env_remove(WRITER_VARIABLE).args([
         "-Xq",
         "-o",
@@ -123,7 +130,8 @@ pub(super) async fn init_new_version(
     let owner_file = era_folders::metadata_folder(hub.options, era.number).join(OWNER_FILE);
     let owner_name = owner.clone();
     run_blocking(move || {
-        // After a power cut, the version tells which folders in the tablespaces are to be removed.
+        // The new version gets its own subfolder in each tablespace. A cleanup after a power cut
+        // needs `PG_VERSION` to tell which subfolders to remove.
         files::sync(&era_folder.join("PG_VERSION"))?;
         files::write(
             &era_folder.join(AUTO_CONF),
@@ -135,8 +143,8 @@ pub(super) async fn init_new_version(
     Ok(owner.clone())
 }
 
-/// The options of `postgres` for the old or the new data directory.
-/// Both read the server's settings.
+/// The options with which `postgres` runs on the old or the new data directory during an upgrade.
+/// Both read this server's configuration files, but listen only on a private socket.
 pub(super) async fn server_options(
     hub: &Hub,
     staging: &Staging,
@@ -145,8 +153,10 @@ pub(super) async fn server_options(
 ) -> Result<Vec<String>> {
     let own = hub.options.postgres_options.iter().map(|it| it.to_string_lossy().into_owned());
     let control = hub.programs.control_data(&hub.options.pgdata).await?;
-    // pgraft runs PostgreSQL with some limits above the configured ones, and the existing slots
-    // need these and `wal_level` here, too. The last limit is `max_replication_slots`.
+    // pgraft runs PostgreSQL with some settings above the configured values, and they are raised
+    // here too. In particular, PostgreSQL does not start with more slots than
+    // `max_replication_slots` (the last entry of `limits`), or with slots and `wal_level =
+    // minimal`.
     let mut settings = configured.raised(Some(&control));
     let [.., (slots_setting, configured_slots)] = configured.limits(None);
     settings
@@ -165,7 +175,8 @@ pub(super) async fn server_options(
     Ok(own.chain(staging.isolating_options(pgdata)).chain(settings).collect())
 }
 
-/// `pg_upgrade` puts the options into double quotes for one shell, and `pg_ctl` calls a second one.
+/// Quotes options for two shells. The single quotes are for the shell that `pg_ctl` calls. The
+/// backslashes are for the one before it, for which `pg_upgrade` puts all into double quotes.
 fn quoted(options: &[String]) -> String {
     let words = Vec::from_iter(options.iter().map(|it| format!("'{}'", it.replace('\'', r"'\''"))));
     ['\\', '"', '$', '`']
@@ -226,7 +237,8 @@ pub(super) async fn command(
     command
         .args(["-U", &String::from_utf8_lossy(&files::required(&owner)?)])
         .current_dir(staging.socket_folder());
-    // A check refuses equal ports, although the sockets are in different folders.
+    // `pg_upgrade --check` refuses the running server's port for the new one, although their
+    // sockets are in different folders.
     let old_port = live_port.unwrap_or(PORT);
     let new_port = if live_port == Some(PORT) { PORT + 1 } else { PORT };
     let servers = [("-o", "-p", &options.pgdata, old_port), ("-O", "-P", &era_folder, new_port)];
@@ -310,7 +322,8 @@ async fn until_idle(era_folder: PathBuf) {
     }
 }
 
-/// On the new primary: brings back what `pg_upgrade` leaves out.
+/// On the new primary: recreates the physical `slots` and the planner's statistics, as far as
+/// `pg_upgrade` has left them out.
 pub(super) async fn complete(hub: &Hub, staging: &Staging, slots: &[String]) -> Result<()> {
     // Any statement makes pgraft find and remember a role that can log in, which `connect` uses.
     sql::run(hub, "SELECT").await?;

@@ -41,7 +41,8 @@ use crate::replay::ReplayWatch;
 use crate::scope::with_timeout;
 
 const WORK: &str = "the stream of WAL from the primary";
-/// The SQLSTATE `object_in_use`. A resync would not cure it, so it is no failure of the stream.
+/// The SQLSTATE `object_in_use`: another WAL sender still has the standby's slot. The keeper is not
+/// told that the stream has failed, because a rewind or a base backup would not help.
 const SLOT_IN_USE: &str = "55006";
 const TOOL_DIAL_LIMIT: Duration = Duration::from_secs(30);
 const SLOT_WORKER_LIMIT: Duration = Duration::from_secs(60);
@@ -133,8 +134,10 @@ async fn answer_pulses(
                 confirmed,
                 progress,
             } => {
-                // A pulse also carries reports for other parts of this server, which are only
-                // passed on.
+                // A pulse also carries reports that are only passed on to other parts of this
+                // server: what the primary lacks, such as a library (`defects`), its port while it
+                // takes transactions (`serves_at`), how far a quorum has its WAL (`confirmed`), and
+                // the state of its archive and its slots.
                 if let Some(defects) = defects {
                     hub.observe(Observation::Drift(DriftEvent::PrimaryDefects(defects)));
                 }
@@ -156,13 +159,17 @@ async fn answer_pulses(
                 if let Some(PulseReply { caught_up, .. }) =
                     hub.answer_input(Input::Pulse(pulse)).pulse_reply
                 {
+                    // The answer tells the primary whether this standby has a connection pool to
+                    // pause in a switchover, whether nothing speaks against it as a primary
+                    // (intact), and whether it may have lost commits (blank).
                     let has_pool = hub.options.switchover_command.is_some();
                     let is_intact = hub.keeper().is_intact();
                     let is_blank = hub.keeper().is_blank();
                     let progress = hub.keeper().activity();
                     let answer =
                         PulseAnswer { sent_ns, caught_up, has_pool, is_intact, is_blank, progress };
-                    // A primary that has closed the connection may have resigned before.
+                    // A failed send is ignored. The primary may have sent `Resigned` before it
+                    // closed the connection, and that message must still be read.
                     let _next_receive_fails = with_timeout(limit, link.send(&answer)).await;
                 }
             }
@@ -261,8 +268,10 @@ async fn until_backed_off(hub: &Hub, backoff: impl Fn() -> Duration) {
         let is_due = |it: &Keeper| {
             replaces_stream(longest_backoff, it.has_unreplayed_wal(), is_async_standby(it))
         };
-        // The standby can finish the WAL that it has before TCP retransmits. The primary would then
-        // see no progress, and conclude that it is stuck itself.
+        // A standby with unreplayed WAL keeps its stream for now, because PostgreSQL would open a
+        // new one only at the end of the replay. But the replay can end before TCP retransmits. The
+        // primary would then see no progress, and conclude that it is stuck itself. So the stream
+        // is also replaced if the standby becomes idle within the backoff.
         let is_due_and_idle = |it: &Keeper| is_due(it) && it.activity() == keeper::Activity::Idle;
         let is_due_now = is_due(&hub.keeper());
         if is_due_now || hub.wait_at_most(longest_backoff, is_due_and_idle).await {
@@ -281,8 +290,9 @@ async fn proxy_slot_worker(
     parameters: Parameters,
 ) {
     let follows = |keeper: &Keeper| matches!(keeper.gate(), Gate::Follow { .. });
-    // In a phase that is not steady, such as a promotion or a stop, the wait ends, and the first
-    // branch below drops the worker unless the gate is open.
+    // The worker waits for the gate to open. A phase that is not steady, such as a promotion or a
+    // stop, ends the wait early. If the gate is closed then, the first branch below disconnects the
+    // worker at once.
     if hub.wait_at_most(SLOT_WORKER_LIMIT, |it| follows(it) || !it.phase().is_steady()).await {
         tokio::select! {
             biased;
@@ -337,7 +347,8 @@ async fn receive_wal(
     let incoming_wal = Cell::new(None);
     let traffic = Traffic::default();
     let if_open = |action| if hub.keeper().gate() == gate { action } else { PieceAction::End };
-    // The receiver sends commands and status updates. A *piece* is the bytes of one read.
+    // `outward` gets each *piece* (the bytes of one read) from the receiver, and `inward` each from
+    // the primary. A piece from the receiver that has no status update may be a command.
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
             let checked = check_request(hub, gateway, gate, piece, &incoming_wal).await;
@@ -348,12 +359,12 @@ async fn receive_wal(
             return if_open(checked.unwrap_or_else(failed));
         };
         traffic.on_report();
-        // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
-        // The first is dropped if another will follow (`has_more`), and the piece has nothing but
-        // reports that ask for no reply (`is_alone`).
+        // A receiver reports new WAL twice: when it is written, and when it is flushed. The first
+        // report is dropped if no commit waits for it, the second will follow (`has_more`), and the
+        // piece has nothing but reports that ask for no reply (`is_alone`).
         let is_awaited = note_progress(hub, &instance, progress);
-        let is_early = !is_awaited && progress.has_more && progress.is_alone;
-        if_open(if is_early { PieceAction::Skip } else { PieceAction::Pass })
+        let is_needless = !is_awaited && progress.has_more && progress.is_alone;
+        if_open(if is_needless { PieceAction::Skip } else { PieceAction::Pass })
     };
     let inward = async |piece: &[u8]| {
         sender.scan(piece, |kind, body| match kind {
@@ -368,7 +379,8 @@ async fn receive_wal(
                 }
                 hub.report_result(WORK, retryable(wire::error_field(body, tags::FIELD_MESSAGE)));
             }
-            // At the end of a timeline, the receiver stays and waits for the replay.
+            // These messages end and begin the stream of one timeline. In between, the receiver
+            // waits for the replay. It counts as absent then, so that `keep_replay_awake` works.
             tags::COPY_DONE | tags::COPY_BOTH_RESPONSE => {
                 traffic.set_streaming(kind == tags::COPY_BOTH_RESPONSE);
                 set_receiver_connected(hub, gateway, kind == tags::COPY_BOTH_RESPONSE);
@@ -418,10 +430,10 @@ async fn check_request(
     };
     let corrected = fork::corrected_start(hub, gateway.links, primary, &request).await?;
     let lsn = corrected.unwrap_or(request.start.lsn);
-    let (new, before_damage) =
+    let (new, refetch_from) =
         IncomingWal::of(hub, gateway, Position { lsn, ..request.start }).await?;
     incoming_wal.set(Some(new));
-    Ok(before_damage
+    Ok(refetch_from
         .or(corrected)
         .map_or(PieceAction::Pass, |lsn| PieceAction::Replace(request.starting_at(lsn))))
 }

@@ -3,8 +3,9 @@
 //!
 //! The old timeline can end inside of a record. If its next part belongs to the next segment,
 //! PostgreSQL keeps waiting for that part, and asks for the new timeline from there. An idle
-//! primary refuses this. A busy one leaves a gap in the standby's WAL, whose reports still count.
-//! So the stream is made to begin with the segment of the fork.
+//! primary refuses this. A busy one sends from there, and the standby would confirm commits
+//! although it lacks the WAL between the fork and that segment. So the stream is made to begin with
+//! the segment of the fork.
 
 use std::time::Duration;
 
@@ -48,6 +49,7 @@ pub(crate) async fn corrected_start(
     let segment_bytes = instance.segment_bytes;
     let switches = async {
         for _ in fork.lsn.segment_number(segment_bytes)..lsn.segment_number(segment_bytes) {
+            // Each such request switches one segment, if the primary's WAL still ends before `lsn`.
             dial(hub, links, primary, Purpose::Approach(lsn)).await?;
         }
         Ok(())

@@ -53,6 +53,11 @@ pub(super) struct IncomingWal {
 impl IncomingWal {
     /// Prepares for a stream that the WAL receiver has asked to begin at `asked`. Also returns
     /// where it must begin instead, if it would continue a record whose stored part may be damaged.
+    ///
+    /// For example, the replay stands near the end of segment 5, at a record that continues in
+    /// segment 6, and the receiver asks for segment 6. The record can be validated only as a whole,
+    /// so its beginning is read from the standby's own file. If that part is missing or invalid, or
+    /// the record has arrived damaged before, the stream must begin with segment 5.
     pub(super) async fn of(
         hub: &Hub,
         gateway: &Gateway,
@@ -76,9 +81,11 @@ impl IncomingWal {
                 timeline_start: timelines.fork(asked.timeline)?.map_or(Lsn::INVALID, |it| it.lsn),
                 magic: stored.page_at(end.lsn.saturating_sub(1)).and_then(page::magic),
             };
-            // The validator first gets the stored pages between the replay and the stream.
+            // The validator begins at `end`, the end of the replay. `is_valid` feeds it the stored
+            // pages from there to the start of the stream. If they must be fetched again, it is
+            // reset.
             let mut validator = StreamValidator::new(end.lsn, expected);
-            // If one is missing or invalid, the stream must begin with the segment of the replay.
+            // There are no such pages if the stream begins before the page of the replay.
             let mut page_starts = end.lsn.starts_until(asked.lsn, page_bytes);
             let is_valid = |start| {
                 !was_refused
@@ -102,6 +109,7 @@ impl IncomingWal {
     }
 
     /// Sets `damaged` at the first invalid record. The validator gets no more bytes after that.
+    /// PostgreSQL ends a message only at the end of a record or a page, so any other end is damage.
     fn validate(&mut self, lsn: Lsn, bytes: &[u8], ends_message: bool) {
         let is_valid = self.damaged.is_none()
             && self.validator.feed(lsn, bytes)
@@ -109,7 +117,8 @@ impl IncomingWal {
         self.damaged = (!is_valid).then_some(self.validator.record_start());
     }
 
-    /// The length of the current message with its type; that of a frame until this is known.
+    /// The length of the current message, including its *frame*: the type byte and the four bytes
+    /// of the length. Until the frame has arrived, this is the length of the frame alone.
     fn message_bytes(&self) -> usize {
         let Some([_kind, length @ ..]) = self.head.first_chunk::<FRAME_BYTES>() else {
             return FRAME_BYTES;

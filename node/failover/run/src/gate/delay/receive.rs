@@ -25,7 +25,8 @@ use crate::postgres::wire;
 use crate::scope::{run_blocking, with_timeout};
 use crate::sql;
 
-/// The WAL is written when this much has arrived, or after this time.
+/// The WAL is written when this much has arrived, or after `BUFFER_TIME`. A message that has begun
+/// to arrive is always read to its end first.
 const BUFFER_BYTES: usize = 8 << 20;
 const BUFFER_TIME: Duration = Duration::from_millis(500);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(3);
@@ -158,7 +159,8 @@ async fn stream(
     run_blocking(|| check_room(store)).await?;
     let dialed = dial(hub, gateway.links, primary, Purpose::Wal { epoch });
     let (mut link, _) = with_timeout(hub.failover_after() * 2, dialed).await?;
-    // If a timeline ends within a segment, only the file of the next one is sure to exist.
+    // The stream asks for the timeline at the end of the segment that contains `end`. If a timeline
+    // ends within that segment, only the file of the next one is sure to exist.
     let timeline = wal.until(end.align_down(segment_bytes) + segment_bytes).end().timeline;
     let slot = sql::slot(hub.keeper().id().unwrap_or_default());
     let start = format!("START_REPLICATION SLOT {slot} {end} TIMELINE {timeline}");
