@@ -4,8 +4,12 @@
 //!
 //! The clients are stopped whenever commits are lost on purpose.
 //!
-//! A *mark* is a row of the table `marks`; the marks show which commits a database has. The role
-//! `copy` is an asynchronous standby; a *voter* counts for commits and can be promoted.
+//! `run_failover_expecting` runs `pgraft failover`, whose output must contain each listed text.
+//! With `REFUSED` in the list, the command must fail.
+//!
+//! A *mark* is a letter in the table `marks`: "abc" means that a database has the commits of a, b
+//! and c. The role `copy` is an asynchronous standby; a *voter* counts for commits and can be
+//! promoted.
 
 use pgraft_run_types::status::Role;
 use pgraft_servers::network::host;
@@ -23,12 +27,13 @@ struct Targets {
     before_drops: String,
 }
 
-/// The delayed server. Commands run on n2.
+/// The delayed server. Commands run on n2, unless a call names another server.
 const DELAYED: u64 = 4;
 const SHORT_DELAY_US: u64 = 4_000_000;
 
-/// Runs the phases below on one cluster. At last, n4 must refuse reads that demand current data,
-/// and must become an ordinary standby again only with `--apply`.
+/// Runs the phases below on one cluster, which commit the marks a to g. At last, n4 must refuse
+/// reads that demand current data. Its delay must end only with `--apply`, by which the operator
+/// agrees that the stored WAL is replayed now.
 pub(super) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     for node in cluster.servers() {
@@ -124,6 +129,8 @@ fn check_short_delay(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.wait_for_sql(DELAYED, MARKS, all)?;
         require(cluster.journal.now_us() > since_us + SHORT_DELAY_US, "n4 has replayed too soon")?;
     }
+    // n4 must also replay the newest timeline. Its WAL receiver must have passed the end of each
+    // earlier one without PostgreSQL's "error reading result of streaming command".
     let end = sql_on_primary(cluster, &sql_writing_wal(1))?;
     cluster.wait_for_sql(DELAYED, &format!("SELECT pg_last_wal_replay_lsn() > '{end}'"), "t")?;
     require(
@@ -136,6 +143,7 @@ fn check_short_delay(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// lack commits.
 fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
     const REPLAY: &str = "failover replay n4 --to now";
+    // These words are from the warning that n4 may not have all commits.
     const DOUBT: &str = "can lack some";
     let primary = cluster.wait_until_stable()?;
     // With the WAL writer frozen, only the command can flush this asynchronous commit.
@@ -149,8 +157,9 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
     // A damaged record after a good commit is not the end of the WAL.
     cluster.sql(primary, "CREATE TABLE before_damage ()")?;
-    // Arguments for dd that address the highest byte of the next record's length. n4 stores its WAL
-    // in `pgraft.delayed`, with the timeline 0 in the names.
+    // The second damage below hits the length field of the record that is written next. These
+    // arguments for dd address its highest byte. n4 stores its WAL in `pgraft.delayed`, with the
+    // timeline 0 in the names.
     let length = cluster.sql(
         primary,
         "SELECT format('of=pg_wal/pgraft.delayed/00000000%s seek=%s', substr(file_name, 9), \
@@ -165,6 +174,7 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
              printf {letter} | dd of=$1 bs=1 seek=$(($2 - 1)) conv=notrunc"
         )
     };
+    // The script fails until the record has arrived. Its first success does the damage.
     cluster.wait_until("n4 has stored the record", |it| {
         it.testbed
             .shell(&format!("cd $PGDATA; {}", set_first_letter('b')), &it.members[&DELAYED].pgdata)
@@ -172,7 +182,8 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })?;
     run_failover_expecting(cluster, "replay n4 --to now", &[REFUSED, "is damaged at"])?;
     cluster.shell(DELAYED, &set_first_letter('a'))?;
-    // A record that seems to be 16 MB longer is not the end of the WAL either.
+    // With a 1 in the highest byte of its length, the record seems 16 MB longer, as if its rest had
+    // yet to arrive. That is not the end of the WAL either. `lengthen(0)` repairs it.
     let lengthen = |by| format!("printf '\\{by}' | dd {length} bs=1 conv=notrunc");
     cluster.shell(DELAYED, &lengthen(1))?;
     cluster.sql(primary, &sql_writing_wal(10_000))?;
@@ -231,6 +242,7 @@ fn check_drops_stay_unreplayed(cluster: &mut Cluster<'_>) -> Result<Targets, Str
 fn check_hold_and_advance(cluster: &mut Cluster<'_>, times: &Targets) -> Result<(), String> {
     run_failover_expecting(cluster, "replay n4 --to '2999-01-01 10:00'", &[REFUSED, "future"])?;
     run_failover_expecting(cluster, "replay n4 --hold", &["is held at"])?;
+    // After this, only the hold keeps n4 from replaying the drops.
     run_failover_expecting(cluster, "role n4 copy --delay 1s --apply", &["still held"])?;
     cluster.isolate(DELAYED)?;
     cluster.kill(&[DELAYED]);
@@ -270,7 +282,8 @@ fn check_restore_and_undo(cluster: &mut Cluster<'_>, times: &Targets) -> Result<
         &format!("restore --to {} --on n4", times.before_c),
         &[REFUSED, "has passed"],
     )?;
-    // Until `--accept`, the restore is only a preview, and must not advance n4 itself.
+    // Until `--accept`, the restore is only a preview: a second database beside n4's own, for which
+    // the command prints a `psql` line. It must not advance n4's own replay.
     run_failover_expecting(
         cluster,
         &format!("restore --to {} --on n4", times.before_drops),
@@ -285,13 +298,15 @@ fn check_restore_and_undo(cluster: &mut Cluster<'_>, times: &Targets) -> Result<
     require_intact(cluster, "abcd")?;
     run_failover_expecting(cluster, "restore --accept", &["n4 is the primary"])?;
     cluster.wait_for_sql(1, "SELECT count(*) FROM pg_database WHERE datname = 'shop'", "1")?;
+    // When n4 has handed the primary's role over, its delay must apply again.
     let is_done = |it: &Cluster<'_>| it.pgraft(2, "failover switch n1").is_ok();
     cluster.wait_until("n1 is the primary", is_done)?;
     wait_for_status_note(cluster, "delay 4h; replayed")?;
     require_intact(cluster, "abcd")?;
 
-    // The undo returns the cluster to the database with the drops. n4 keeps the restored one until
-    // `reinit`, and then finds its former one with the stored WAL and the hold.
+    // The undo returns the cluster to the database with the drops. A delayed standby does not
+    // follow by itself, so n4 keeps the restored database. `reinit` makes it return to its own
+    // former data directory, which still has the stored WAL and the hold.
     run_failover_expecting(cluster, "restore --undo", &[])?;
     wait_for_status_note(cluster, "another database")?;
     require_marks(cluster, "abcd")?;
@@ -322,6 +337,8 @@ fn check_no_automatic_resync(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.start(DELAYED)?;
     wait_for_status_note(cluster, "has removed the next segment")?;
     require_marks(cluster, "abcd")?;
+    // After this promotion by hand, n4 cannot follow the primary. It must wait for the operator,
+    // because a rewind or a base backup would destroy the data from before the drops.
     cluster.sql(DELAYED, "SELECT pg_promote(false)")?;
     wait_for_status_note(cluster, "cannot be started")?;
     cluster.require_for_seconds(3, "n4 waits", |it| {

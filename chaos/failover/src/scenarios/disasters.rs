@@ -5,6 +5,9 @@
 //! In a *take-over*, the operator lets the survivors continue without a lost majority or site,
 //! which can lose commits. The *line* is the network link between the *home* site, which has the
 //! primary, and the *far* site.
+//!
+//! `run_failover_expecting` runs `pgraft failover`, whose output must contain each listed text.
+//! With `REFUSED` in the list, the command must fail.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -98,7 +101,7 @@ fn archive_orders(cluster: &mut Cluster<'_>) -> Result<BTreeSet<String>, String>
     await_orders(cluster).map(|_| orders)
 }
 
-/// The position that follows these words in a message.
+/// The LSN that follows these words in a message.
 fn lsn_after(said: &str, words: &str) -> Result<String, String> {
     let (_, rest) = said.split_once(words).ok_or(said)?;
     Ok(rest.chars().take_while(|it| it.is_ascii_hexdigit() || *it == '/').collect())
@@ -122,6 +125,7 @@ pub(super) fn deleted(cluster: &mut Cluster<'_>) -> Result<(), String> {
     for (node, line) in [(2, "rm -r base global *.conf"), (3, "rm -r ./*")] {
         cluster.shell(node, line).and_then(|_| cluster.start(node))?;
     }
+    // The status must advise this command.
     cluster.wait_for_status_text(2, "restore --to TIME --on n3")?;
     // The last orders were never archived, so `now` cannot be reached.
     let said = run_failover_expecting(cluster, "restore --to now --on n3", &[REFUSED])?;
@@ -139,8 +143,9 @@ pub(super) fn deleted(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require_orders(cluster, 3, &archived)
 }
 
-/// The link fails. When it is back, the home site is lost while the remote standby n4 takes a base
-/// backup. Its take-over must replay the archive, and so get each archived order.
+/// The line fails while the home site (n1 to n3) archives more orders. When it is back, that site
+/// is lost while the far standby n4 takes a base backup. The take-over on n4 must replay the
+/// archive, and so get each archived order.
 pub(super) fn lost_home(cluster: &mut Cluster<'_>) -> Result<(), String> {
     if !sites::prepare_or_skip(cluster)? {
         return Ok(());
@@ -149,7 +154,8 @@ pub(super) fn lost_home(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.cut_between_sites().and_then(|_| archive_orders(cluster))?;
     cluster.heal_all()?;
     cluster.wait_until("n4 hears the primary", |it| it.status_of(4).wal.lag_bytes.is_some())?;
-    // On this slow line, the base backup of `reinit` still runs when the home site is lost.
+    // `reinit` requests a base backup of n4 (the "order" in the next text is this request). On the
+    // slow line, that backup still runs when the home site is lost.
     cluster.change_line(&Line { kbit_per_second: Some(2_000), ..cluster.line.clone() })?;
     cluster.wait_until("n4 accepts the order", |it| it.pgraft(4, "failover reinit n4").is_ok())?;
     cluster.wait_for_role(4, Role::Copying)?;
@@ -157,7 +163,8 @@ pub(super) fn lost_home(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let archived = archive_orders(cluster).and_then(|_| archive_orders(cluster))?;
     cluster.kill(&[1, 2, 3]);
     cluster.wait_for_status_text(4, "`pgraft failover take-over` on n4")?;
-    // Without `--lose-commits`, the command only prints its plan.
+    // Without `--lose-commits`, the command only prints its plan, which must say that the archive's
+    // WAL is replayed before the promotion.
     require_any_of(
         &require_refusal(run_and_print(cluster, 4, "failover take-over"))?,
         &["is replayed first"],
@@ -174,13 +181,17 @@ pub(super) fn dropped_table(cluster: &mut Cluster<'_>) -> Result<(), String> {
     const COUNT: &str = "SELECT count(*) FROM prices";
     let Some(_client) = bootstrap_with_orders(cluster)? else { return Ok(()) };
     cluster.member(4).is_async_standby = true;
+    // The role `copy` is an asynchronous standby. This one replays four hours late.
     run_failover_expecting(cluster, "role n4 copy --delay 4h", &[])?;
-    // These locks are over, and must not keep the replay from advancing.
+    // `replay --to` refuses a target at which a transaction holds an exclusive lock, because the
+    // table could not be read there. The next three locks are released, each in another way, and
+    // must not count.
     cluster.sql(1, "CREATE TABLE prices AS SELECT generate_series(1, 100); DROP ROLE former")?;
     cluster.sql(1, "BEGIN; SAVEPOINT it; LOCK prices; COMMIT")?;
     cluster.sql(1, "BEGIN; LOCK prices; PREPARE TRANSACTION 'x'")?;
     cluster.sql(1, "COMMIT PREPARED 'x'")?;
-    // The lock on the new table `fees` blocks no reader, so the replay must get as far as row 101.
+    // The migration locks `fees` before row 101 is inserted, and `prices` after it. No reader sees
+    // the new table `fees`, so only the second lock may limit the replay: row 101 must be rescued.
     let mut migration = cluster.login.connect_to(1)?;
     migration.ask("BEGIN; CREATE TABLE fees (name text PRIMARY KEY)")?;
     cluster.sql(1, "INSERT INTO prices VALUES (101)")?;
@@ -188,7 +199,8 @@ pub(super) fn dropped_table(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let time = await_orders(cluster).and_then(|_| cluster.sql(1, NOW))?;
     migration.ask("COMMIT")?;
 
-    // The dropped role still exists on n4, but must not reach the present cluster through it.
+    // The dropped role still exists on n4. pgraft's SQL functions act on the present state in Raft,
+    // so n4 must refuse them to that role.
     let mut former =
         cluster.login.connect(&format!("host={} user=former dbname=postgres", host(4)))?;
     for call in ["kv_get('a')", "kv_put('a', 'b')", "failover_pause()"] {

@@ -4,7 +4,11 @@
 //!
 //! The clients are stopped whenever commits are lost on purpose.
 //!
-//! A *mark* is a row of the table `marks`; the marks show which commits a database has.
+//! A *mark* is a letter in the table `marks`: "abc" means that a database has the commits of a, b
+//! and c.
+//!
+//! `cluster.shell` runs a line in a server's data directory, `$PGDATA`, so `${PGDATA%/*}` is the
+//! server's own folder. `testbed.shell` sets `$PGDATA` to its second argument, whatever that is.
 
 pub(super) mod discards;
 pub(super) mod restore;
@@ -91,11 +95,13 @@ fn bootstrap_with_archive(
     session.ask("CREATE TABLESPACE space LOCATION ''")?;
     session.ask("CHECKPOINT; CREATE EXTENSION pgraft")?;
     for node in cluster.servers() {
-        // The extensions are plpgsql, amcheck and pgraft. The last follows the tablespace.
+        // A server with all three extensions (plpgsql, amcheck, pgraft) has also replayed the
+        // tablespace, which was created before the last one.
         cluster.wait_for_sql(node, "SELECT count(*) FROM pg_extension", "3")?;
         cluster.sql(node, "CHECKPOINT")?;
         let line =
             "set pg_tblspc/* ${PGDATA%/*}/space; mv $1/* $2; rmdir $1; ln -s $2 $1; sync -f .";
+        // `set` makes `$1` the tablespace's folder and `$2` its new place. `$1` becomes a link.
         cluster.shell(node, line)?;
         cluster.sql(node, &format!("ALTER SYSTEM SET work_mem = '1{node}MB'"))?;
         cluster.sql(node, "SELECT pg_reload_conf()")?;
@@ -131,7 +137,8 @@ fn require_marks_on_all(cluster: &mut Cluster<'_>, marks: &str) -> Result<(), St
 }
 
 /// Damages the former database, so that an undo cannot start it, and cancels the undo. The cluster
-/// must then have these marks again. Repairs the former database for the next undo.
+/// must then have these marks again. Repairs the former database for the next undo. `command` is
+/// `restore` or `upgrade`.
 fn check_cancel_of_failed_undo(
     cluster: &mut Cluster<'_>,
     command: &str,
@@ -180,8 +187,9 @@ fn wait_for_cleanup(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })
 }
 
-/// The plain archive gets each history file and each segment that leads to the present. The primary
-/// must know this without further WAL, or the next one would offer the same files again.
+/// Fails unless the folder `archive` has each history file, and each segment that a recovery to the
+/// present needs. The primary must notice that all is archived even if no further WAL is written.
+/// Otherwise its successor would try to archive the same files again.
 pub(super) fn require_gapless_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let primary = cluster.wait_until_stable()?;
     let archive = cluster.folder.join("archive");
@@ -198,7 +206,8 @@ pub(super) fn require_gapless_archive(cluster: &mut Cluster<'_>) -> Result<(), S
     let bytes =
         cluster.sql(primary, "SELECT pg_size_bytes(current_setting('wal_segment_size'))")?;
     let (bytes, end) = bytes.parse::<u64>().ok().zip(parse_lsn(end)).ok_or("no position")?;
-    // The name of each segment up to `end`, on the timeline that has its complete file.
+    // The name of each segment up to `end`. The whole file belongs to the first timeline that goes
+    // beyond the segment: if timeline 2 ends inside of segment 7, it has 6, and its child has 7.
     let path = (0..end.div_ceil(bytes)).map(|number| {
         let ancestor = all[&timeline].iter().find(|(_, end_lsn)| end_lsn / bytes > number);
         format!("{:08X}{number:016X}", ancestor.map_or(timeline, |&(owner, _)| owner))

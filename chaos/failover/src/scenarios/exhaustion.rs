@@ -1,9 +1,13 @@
 //! Scenarios in which replication slots, WAL senders or disk space run out, or a slot holds vacuum
 //! back. The status must name the problem, and the cluster must keep working.
 //!
+//! The primary has a slot for each standby. Each standby keeps *duplicates* of the primary's
+//! physical slots, except its own, so that they survive a failover. To *empty* a slot means to give
+//! up the WAL that it keeps.
+//!
 //! An *unfit* server has a defect because of which it should not be the primary. The *gate* is the
 //! proxy in `pgraft run` that carries all replication. The *epoch* grows each time that a primary
-//! is appointed. In the code, `a` is the primary at the start, and `b` and `c` are its standbys.
+//! is appointed.
 
 use pgraft_servers::disks::Disk;
 use pgraft_servers::{Process, network};
@@ -39,18 +43,20 @@ pub(super) fn slots(cluster: &mut Cluster<'_>) -> Result<(), String> {
     });
     let _readers: Vec<_> = readers.collect::<Result<_, _>>().map_err(at(&log))?;
     let senders = "FROM pg_stat_replication WHERE application_name = 'psql'";
+    // As the primary, n2 would need 4 of its 20 senders: two for standbys, and two for pgraft.
     cluster.wait_for_sql(2, &format!("SELECT count(*) > 16 {senders}"), "t")?;
     wait_for_defects(cluster, 2, &["senders"], Fitness::Unfit)?;
     cluster.sql(2, &format!("SELECT pg_terminate_backend(pid) {senders}"))?;
 
-    // Each standby has a slot for the other one, until it lacks room for those of a primary.
+    // At first, n2 has only its duplicate of the slot for n3.
     cluster.wait_for_sql(2, COUNT, "1")?;
     cluster.sql(2, &sql_creating_slots(19))?;
-    // There would be 20, but n2 gives up its slot for n3.
+    // There would be 20. But as the primary, n2 would need these 19 and two for its standbys. A
+    // standby without that room drops its duplicates for other servers. `s20` takes the last slot.
     cluster.wait_for_sql(2, COUNT, "19")?;
     cluster.sql(2, "SELECT pg_create_physical_replication_slot('s20')")?;
     wait_for_defects(cluster, 2, &["slots"], Fitness::Unfit)?;
-    // The standbys mirror the primary's slots, and n3 has no room for all of these.
+    // n3 duplicates only 18 of these 22, to leave room for two standbys. Its 19th slot is for n2.
     cluster.sql(1, &sql_creating_slots(22))?;
     cluster.wait_for_sql(3, COUNT, "19")?;
     wait_for_defects(cluster, 3, &["slots"], Fitness::Unfit)?;
@@ -124,8 +130,8 @@ pub(super) fn disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(2, COUNT, "0")?;
     write_until_slot_is_emptied(cluster, 1, 1, &slot)?;
     cluster.sql(1, "SELECT pg_create_physical_replication_slot('forgotten', true)")?;
-    // The standby mirrors the user's slot. Only its duplicate may be emptied, so `forgotten`
-    // remains as the primary's one inactive slot with WAL.
+    // n2 must empty only its duplicate of the user's slot. So `forgotten` remains as the primary's
+    // one inactive slot with WAL.
     write_until_slot_is_emptied(cluster, 1, 2, "forgotten")?;
     cluster.wait_for_sql(
         1,
@@ -141,8 +147,8 @@ pub(super) fn disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(cluster.overview_on(1).epoch == epoch, "there was a takeover")
 }
 
-/// The slot of a dead standby keeps old rows through its `xmin`. The status must say so, and the
-/// primary must release the `xmin` when it grows too old.
+/// The slot of the dead standby `c` keeps old rows through its `xmin`. The status must say so, and
+/// the primary `a` must release the `xmin` when it grows too old.
 pub(super) fn old_rows(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, _, c] = bootstrap_with_little_wal(
         cluster,

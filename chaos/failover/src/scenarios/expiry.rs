@@ -1,8 +1,7 @@
 //! The certificates of all servers expire, and are renewed afterwards.
 //!
 //! The *gate* is the proxy in `pgraft run` that carries all replication. The *epoch* grows each
-//! time that a primary is appointed. A server is *open* while it accepts clients. In the code, `a`
-//! is the primary at the start, and `b` and `c` are its standbys.
+//! time that a primary is appointed. A server is *open* while it accepts clients.
 
 use std::fs;
 
@@ -31,7 +30,8 @@ fn set_expiry(cluster: &Cluster<'_>, end: i64) -> Result<(), String> {
     Ok(())
 }
 
-/// Gives a standby the certificate and key of another server. Its gate must keep using its own.
+/// Gives the standby `b` the certificate and key of the standby `c`. Its gate must keep using its
+/// own. `b` then replaces `a` as the primary.
 fn check_wrong_certificate(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
     // All servers read their files from the folder `ca`. `cp -b` keeps the originals with a `~`.
     let each = |line: &str| format!("cd ../../ca; for end in crt key; do {line}; done");
@@ -54,7 +54,8 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(all[0], "CREATE EXTENSION pgraft")?;
     check_wrong_certificate(cluster, all)?;
 
-    // Restart all servers with short-lived certificates. `all[1]` is the primary by now.
+    // Restart all servers with short-lived certificates. `all[1]` is the primary before the
+    // restart, and `a` the one after it.
     let now = cluster.sql(all[1], "SELECT extract(epoch FROM now())::bigint")?;
     let end = now.parse::<i64>().map_err(|it| it.to_string())? + LIFETIME_SECONDS;
     cluster.kill(&all);

@@ -1,7 +1,8 @@
 //! Scenarios in which other extensions (pg_cron, pgaudit, pg_stat_statements) and autovacuum must
 //! keep working under `pgraft run`, also when the primary changes.
 //!
-//! In the code, `a` is the primary at the start, and `b` is a standby.
+//! In the code, `a` is the primary at the start, and `b` is a standby. The text of a `require`
+//! names the failure, whereas that of a `wait_until` names the awaited state.
 
 use std::process::Command;
 
@@ -66,12 +67,12 @@ pub(super) fn scheduler(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut reader = SlotReader::default();
     reader.read_until_copied(cluster)?;
 
-    wait_for_next_job(cluster)?;
+    start_all_and_await_job(cluster)?;
     let since_us = cluster.kill(&[a]);
     cluster.wait_for_new_primary(since_us, a)?;
     // A rewind would remove the slot, but whether one happens depends on the moment of the kill.
     cluster.shell(a, "rm -r pg_replslot/feed")?;
-    wait_for_next_job(cluster)?;
+    start_all_and_await_job(cluster)?;
     // The reader is behind, so `a` may not have synchronized the slot yet. The switchover may be
     // refused for that reason. If it succeeds, the next read requires that the slot still exists.
     if let Err(why) = cluster.pgraft(a, &format!("failover switch n{a}")) {
@@ -82,17 +83,17 @@ pub(super) fn scheduler(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let logged = cluster.servers().into_iter().map(|node| (node, cluster.log_bytes(node)));
     let logged = Vec::from_iter(logged);
     cluster.make_primary(a)?;
-    wait_for_next_job(cluster)?;
+    start_all_and_await_job(cluster)?;
     reader.read_until_copied(cluster)?;
     cluster.pgraft(a, "failover restart")?;
-    let primary = wait_for_next_job(cluster)?;
+    let primary = start_all_and_await_job(cluster)?;
     let has_crashed =
         |(node, at): &(u64, usize)| cluster.log_since(*node, *at).contains("immediate shut");
     require(!logged.iter().any(has_crashed), "a planned change has stopped a server at once")?;
 
     reader.read_until_copied(cluster)?;
     stop_all(cluster, primary)?;
-    let primary = wait_for_next_job(cluster)?;
+    let primary = start_all_and_await_job(cluster)?;
     cluster.sql(primary, "SELECT cron.unschedule('job')")?;
     let jobs = cluster.sql(primary, "SELECT string_agg(id::text, ' ') FROM jobs")?;
     reader.read(cluster, primary)?;
@@ -102,8 +103,9 @@ pub(super) fn scheduler(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(primary, "DROP TABLE jobs").map(drop)
 }
 
-/// Waits until a new job has run, and pg_stat_statements has counted it. Returns the primary.
-fn wait_for_next_job(cluster: &mut Cluster<'_>) -> Result<u64, String> {
+/// Starts the servers that are down, and waits until a new job has run and pg_stat_statements has
+/// counted it. Returns the primary.
+fn start_all_and_await_job(cluster: &mut Cluster<'_>) -> Result<u64, String> {
     let primary = cluster.heal_and_start_all()?;
     let calls = "coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query ^@ 'INSERT INTO jobs'";
     for count in [calls, "count(*) FROM jobs"] {

@@ -27,8 +27,8 @@ fn freeze_worker(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     require(frozen == 1, "there is no worker to freeze")
 }
 
-/// The primary's shutdown hangs in a switchover, while the third server is down. Commits need the
-/// former primary, so its stop must be cut short.
+/// The primary's shutdown hangs in a switchover, while the third server is down. The next primary
+/// can commit only with the former one as its standby, so that shutdown must be cut short.
 pub(super) fn needed_stop(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = bootstrap_three(cluster)?;
     cluster.stop(c)?;
@@ -52,8 +52,9 @@ pub(super) fn killed_release(cluster: &mut Cluster<'_>) -> Result<(), String> {
     freeze_worker(cluster, a)?;
     let _release = cluster.spawn_pgraft(a, "failover release")?;
     cluster.wait_for_role(a, Role::Stopping)?;
-    // `run/notes` is the persistent state of `pgraft run`. A release that paused failover this
-    // early would end the wait, too, and fail the check below.
+    // `pgraft run` records an accepted release in its state file, `run/notes`. The release must not
+    // pause failover yet, or nobody would replace the killed primary. The wait also ends at such a
+    // pause, so that the check below reports it.
     let notes = cluster.members[&a].data_dir.join("run/notes");
     cluster.wait_until("the release has begun", |it| {
         it.overview_on(b).paused
@@ -74,7 +75,8 @@ pub(super) fn failed_starts(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.make_primary(1)?;
     // This is the harmless last change that must not be blamed.
     cluster.pgraft(1, "config set work_mem=5MB")?;
-    // The second message reaches only the collector's file.
+    // PostgreSQL prints the first case's error to stderr. That of the second reaches only the file
+    // of the logging collector, where `pgraft run` must find it, too.
     for (damage, words, repair) in [
         ("chmod 770 .", "has invalid permissions", "chmod 700 ."),
         (
@@ -105,8 +107,9 @@ pub(super) fn failed_starts(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_until("reinit is accepted", |it| it.pgraft(1, "failover reinit n3").is_ok())
 }
 
-/// n3 lacks the room for a requested copy. Meanwhile it must be unfit, but pass its WAL on in a
-/// failover. The request must survive a restart.
+/// n3 lacks the room for a requested copy. The request marks its data as damaged, so it must be
+/// unfit while it waits, but must still pass its WAL on in a failover. The request must survive a
+/// restart.
 pub(super) fn waiting_reinit(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let small = cluster.folder.join("small");
     cluster.testbed.installation.folder(&small);
@@ -140,8 +143,8 @@ pub(super) fn waiting_reinit(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_until("n3 is copied", |it| it.count_starts(&[3], PG_BASEBACKUP) > copies)
 }
 
-/// The children of `copy_command` outlive a killed `pgraft run`, and write on. They must be ended
-/// before the next copy.
+/// `copy_command` is the operator's replacement for `pg_basebackup`. Its children outlive a killed
+/// `pgraft run`, and write on. They must be ended before the next copy.
 pub(super) fn orphaned_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.bootstrap()?;
     cluster.make_primary(1)?;
@@ -166,7 +169,8 @@ pub(super) fn orphaned_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(!stray.exists(), "a child of the command has written into the new copy")
 }
 
-/// A copy must wait for a thread that still writes, be it that of the settings or of a rewind.
+/// A copy must not begin while another thread of `pgraft run` can still write into the data
+/// directory. Such a thread of n3 hangs first in a change of the settings, and then in a rewind.
 pub(super) fn overlapping_work(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.members.values_mut().for_each(|member| member.has_fault_points = true);
     cluster.bootstrap()?;
@@ -175,8 +179,9 @@ pub(super) fn overlapping_work(cluster: &mut Cluster<'_>) -> Result<(), String> 
     }
     cluster.make_primary(1)?;
     cluster.pgraft(1, "config set work_mem=5MB")?;
-    // `hang_at` picks the last matching point. The first change of the settings passes more points
-    // than later ones, so only a second change shows one that will be passed again.
+    // `hang_at` picks the matching fault point that n3 has passed last. The first change of the
+    // settings passes points that later ones do not. After this second change, the last point is
+    // one that the third will pass again.
     cluster.pgraft(1, "config set work_mem=7MB")?;
     hang_at(cluster, "settings or restart: write in writing.rs")?;
     let _change = cluster.spawn_pgraft(1, "config set work_mem=6MB")?;
@@ -190,7 +195,8 @@ pub(super) fn overlapping_work(cluster: &mut Cluster<'_>) -> Result<(), String> 
     check_copy_waits(cluster)
 }
 
-/// The last point with these words that the third server has passed.
+/// The full name of the last fault point with these words that n3 has passed. A name has the form
+/// `work: verb in file:line`, and the callers leave the line number out.
 fn point_with(cluster: &Cluster<'_>, words: &str) -> Result<String, String> {
     let passed = fs::read_to_string(cluster.points_file(3, "passed")).unwrap_or_default();
     let point = passed.lines().rfind(|point| point.contains(words));
@@ -287,9 +293,10 @@ fn check_n3_counts_only_with_wal(cluster: &mut Cluster<'_>) -> Result<(), String
     let waited =
         super::require_refusal(cluster.pgraft(1, "failover status --wait=all --timeout 1s"));
     cluster.remove_fault(3);
-    // Without n3, commits need both other servers.
+    // The status says which losses the cluster survives. Without n3, commits need both other
+    // servers, so it must say that the cluster stops at the loss of any.
     require_any_of(&status, &["stops at loss of any server"])?;
-    // A busy server that misses the last question is named, too.
+    // On a busy computer, n2 may not answer the command's last poll in time, and is named, too.
     require_any_of(&waited?, &["not ready: n3", "not ready: n2, n3"])?;
     cluster.wait_until_stable()?;
     require_any_of(&cluster.pgraft(1, "failover status --wait=all")?, &["survives loss of any"])

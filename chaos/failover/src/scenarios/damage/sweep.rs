@@ -1,11 +1,11 @@
-//! Damages each file that `pgraft run` or its node reads, in each way, and then kills the primary.
-//! The third server lacks the last commits. The servers list the files themselves.
+//! Damages each file that `pgraft run` or its node reads, in each of five ways. In each case, the
+//! primary `a` makes commits that only the standby `b` gets, one file of `a` or `b` is damaged, and
+//! `a` is killed. The standby `c` is intact, but must not become the primary without those commits.
 //!
 //! No commit, setting or slot may be lost. The damaged server, the *victim*, must either repair
-//! itself or name the file, and must work after the repair that the manual describes. A *node* is
-//! the Raft member of a server; its files are in `data_dir`, the folder `node`. The *gate* is the
-//! proxy in `pgraft run` that carries all replication. In the code, `a` is the primary at the
-//! start, and `b` and `c` are its standbys.
+//! itself or name the file in its log, and must work after the repair that the manual describes. A
+//! *node* is the Raft member of a server; its files are in `data_dir`, the folder `node`. The
+//! *gate* is the proxy in `pgraft run` that carries all replication.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -29,8 +29,8 @@ const FAILOVER_CHANCE_US: u64 = 3_000_000;
 /// A server that does not work after this time needs the operator.
 const SELF_REPAIR_US: u64 = 10_000_000;
 
-/// The segment with the last commits, the newest history file, and a compiled module.
-/// [`Case::locate`] replaces the words in capitals with the real names.
+/// The segment with the last commits, the newest history file, and the node's compiled code of a
+/// state machine. [`Case::locate`] replaces the words in capitals with the real names.
 const WAL: &str = "pgdata/pg_wal/SEGMENT";
 const HISTORY: &str = "pgdata/pg_wal/HISTORY";
 const CODE: &str = "node/code/MODULE";
@@ -61,7 +61,8 @@ impl std::fmt::Display for Case<'_> {
 /// folder.
 fn files_to_damage(cluster: &Cluster<'_>, node: u64) -> BTreeSet<String> {
     let home = &cluster.members[&node].home;
-    // With fault points on, `pgraft run` lists the paths that it reads in this file.
+    // With `has_fault_points`, a development build of `pgraft run` appends each path that it reads
+    // to this file.
     let read = fs::read_to_string(cluster.points_file(node, "read")).unwrap_or_default();
     let read = read.lines().filter_map(|it| Path::new(it).strip_prefix(home).ok()?.to_str());
     let of_node = file_names(&home.join("node")).into_iter().map(|name| format!("node/{name}"));
@@ -120,7 +121,8 @@ pub(in crate::scenarios) fn run(cluster: &mut Cluster<'_>) -> Result<(), String>
     Ok(())
 }
 
-/// No damage may cost the operator's slot. Without the slot, its own cases would damage nothing.
+/// Waits until each server has the operator's slot `reader`, which the standbys duplicate. No case
+/// may lose it, and the cases that damage the slot's file need that file to exist.
 fn wait_for_slot(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster
         .servers()
@@ -176,16 +178,20 @@ impl Case<'_> {
         if victim == b && !self.is_running {
             cluster.start(b)?;
         }
+        // `a` stays down for a while, so that the damaged `b` has the only reachable last commits.
         pause(cluster, if victim == b { FAILOVER_CHANCE_US } else { 0 })?;
         cluster.start(a)?;
         let since_us = cluster.journal.now_us();
         wait_despite_exit(cluster, victim, "the intact servers work", |it| {
-            // Such damage can leave valid rules, which the operator could have written.
+            // The clients must commit again, with one exception: a damaged `pg_hba.conf` can still
+            // be valid but lock them out. If the victim is the primary, it cannot tell that from
+            // the operator's intent.
             let may_refuse_clients = self.file == RULES
                 && ["flipped", "cut short"].contains(&self.way)
                 && it.appointed_primary(c) == Some(victim)
                 && it.status_of(victim).works();
-            // Neither a rewind nor a copy can pass a file that the primary cannot read.
+            // An intact server must work, unless its status blames the victim's unreadable file: a
+            // rewind or a base backup from the victim fails at that file.
             let unreadable = format!("n{victim} cannot read {}", path.display());
             let is_well = |own: ServerStatus| own.works() || own.note.contains(&unreadable);
             (may_refuse_clients || !it.journal.commits_since(since_us).is_empty())
@@ -203,9 +209,11 @@ impl Case<'_> {
         config::wait_for_setting(cluster, "work_mem", "16MB")?;
         wait_for_slot(cluster)?;
         if self.file == WAL {
+            // The scenario's final check of the WAL would otherwise report this damage.
             drop_old_wal(cluster)?;
         }
-        // A server that has replayed the WAL becomes the primary, and cannot pass that WAL on.
+        // No intact server may need a base backup, except here: the running `b` has replayed the
+        // segment before the damage, and so can become the primary, but cannot send that segment.
         let needs_copies = self.file == WAL && self.is_running && victim == b;
         let is_unharmed = needs_copies
             || cluster.count_starts(&cluster.other_servers(victim), PG_BASEBACKUP) == copies;
@@ -286,6 +294,7 @@ impl Case<'_> {
             cluster.shell(node, "touch ../node/rejoin")?;
         } else if [WAL, CONTROL].contains(&self.file) {
             // A server with an empty data directory takes a base backup.
+            // `shell` runs in that directory.
             cluster.shell(node, "rm -rf ./*")?;
         } else if self.file == "node/run/notes" {
             // This is the persistent state of `pgraft run`.

@@ -1,6 +1,12 @@
-//! Scenarios for the commands that discard commits: `restore`, `force` and `abandon`. Logical
-//! replication must stop, because its other end may have seen those commits. The archive must still
-//! be able to restore them.
+//! Scenarios for the commands that discard commits. `restore` sets the cluster back to an earlier
+//! time, `force` promotes a standby that may lack commits, and `abandon` makes one server a primary
+//! outside of the cluster. Logical replication must stop, because its other end may have seen the
+//! discarded commits. The archive must still be able to restore them.
+//!
+//! `preview_restore` recovers a backup beside the running database, and requires the given marks in
+//! it. `restore --accept` installs it, and keeps the former database until `--finish`.
+//! `run_failover_expecting` runs `pgraft failover`, whose output must contain each listed text.
+//! With `REFUSED` in the list, the command must fail.
 //!
 //! A *mark* is a row of the table `marks`; the marks show which commits a database has. A standby
 //! has *left* when it has stopped following the primary and has reported the end of its WAL, so
@@ -43,6 +49,8 @@ fn require_replication_stopped(cluster: &mut Cluster<'_>, node: u64) -> Result<(
 
 /// A cluster with a logical slot and a subscription goes through a restore, its undo, `force` and
 /// `abandon`. Each must drop the slot and disable the subscription, and say so.
+///
+/// Only n1 and n2 have a database, so n1 can commit alone while n2 is down.
 pub(crate) fn logical_replication(cluster: &mut Cluster<'_>) -> Result<(), String> {
     const TABLE: &str = "CREATE TABLE orders (id int)";
     cluster.members.values_mut().for_each(|it| it.settings.push("wal_level=logical"));
@@ -60,8 +68,8 @@ pub(crate) fn logical_replication(cluster: &mut Cluster<'_>) -> Result<(), Strin
     sql_on_primary(cluster, TABLE)?;
     let from = back_up(cluster, "plain", "-Fp")?;
 
-    // The restore and its undo. `preview_restore` prepares the database that `--accept` installs.
-    // Each list has words that the output must contain; `REFUSED` would demand a failure.
+    // The restore must name the slot `feed`, whose subscriber needs a new copy of the data, and the
+    // subscription `restored`, which must be created again. The undo must name the slot, too.
     create_slot_and_subscription(cluster, &publisher, "restored")?;
     let time = commit_mark(cluster, "a")?;
     preview_restore(cluster, &format!("{time} {from}"), "a")?;
@@ -138,18 +146,20 @@ pub(crate) fn last_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
         .shell(&format!("chmod 700 $PGDATA; truncate -s 1M $PGDATA/{file}"), &archive)?;
     run_failover_expecting(cluster, "restore --finish", &[REFUSED, &file])?;
     cluster.testbed.shell(&format!("rm $PGDATA/{file}"), &archive)?;
+    // Now it succeeds, and says that the dead n3 will delete its former database later.
     run_failover_expecting(cluster, "restore --finish", &["when they return: n3"])?;
     cluster.start(3)?;
     require_marks_on_all(cluster, "a").and_then(|()| wait_for_cleanup(cluster))?;
     preview_restore(cluster, &format!("{last} {from}"), "abc")?;
-    // A segment's name begins with its timeline. That timeline's history must be the real one,
-    // which lists timeline 1, and no placeholder for a skipped number.
+    // A segment's name begins with its timeline. pgraft archives a history file without a parent
+    // for each timeline number that it skips. The discarded timeline must have its real one
+    // instead, which has a line for timeline 1.
     cluster.testbed.shell(&format!("grep -q ^1 $PGDATA/{}.history", &file[..8]), &archive)?;
     run_failover_expecting(cluster, "restore --cancel", &[]).map(drop)
 }
 
 /// A foreign server begins timelines in the archive, whose numbers new primaries must skip. Then
-/// `force` discards commits, which a restore must still reach.
+/// `force` discards commits, which a restore must still reach. Only n1 and n2 have a database.
 pub(crate) fn shared_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let tool = BackupTool::plain(cluster);
     let archive = cluster.folder.join("archive");
@@ -170,7 +180,8 @@ pub(crate) fn shared_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for("n1 takes over", |it| it.login.connect_to_primary(&[1]).ok())?;
     require(cluster.timeline(1)? > first + 4, "the failover has used a number twice")?;
 
-    // Only the files that the rewind of n1 has saved have the mark b.
+    // The dead n2 misses the marks b and c, which `force` then discards. Their segment is not
+    // archived, so the restore can find b only in the WAL that n1 saves before its rewind.
     cluster.sql(1, "INSERT INTO marks VALUES ('b')")?;
     let time = cluster.sql(1, "SELECT to_json(now()) #>> '{}'")?;
     cluster.sql(1, "INSERT INTO marks VALUES ('c')")?;

@@ -5,8 +5,12 @@
 //! `--accept` makes it the cluster's database. `--undo` returns to the former one, until `--finish`
 //! deletes that.
 //!
-//! A *mark* is a row of the table `marks`; the marks show which commits a database has. A *fault
-//! point* is a named I/O step of `pgraft run` at which a development build can inject a fault.
+//! A *mark* is a letter in the table `marks`: "abc" means that a database has the commits of a, b
+//! and c. `commit_mark` returns a time just after its commit. A *fault point* is a named I/O step
+//! of `pgraft run` at which a development build can inject a fault.
+//!
+//! `run_failover_expecting` runs `pgraft failover`, whose output must contain each listed text.
+//! With `REFUSED` in the list, the command must fail.
 
 use pgraft_run_types::Epoch;
 use pgraft_servers::network::host;
@@ -48,6 +52,8 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     commit_mark(cluster, "a")?;
     // `from` is `--from FOLDER`, the folder of all backups. `{from}/NAME` selects one of them.
     let from = back_up(cluster, "plain", "-Fp")?;
+    // The targets lie before the backup, in the future, and beyond the end of the WAL; the last is
+    // malformed. A refusal must name the first or the last target that can be reached.
     for (to, why) in [
         (&*before_backup, "the first target is"),
         ("'2999-01-01 10:00 Asia/Tokyo'", "the last target"),
@@ -108,14 +114,17 @@ fn check_tar_backup_and_dead_cluster(cluster: &mut Cluster<'_>, from: &str) -> R
     cluster.shell(2, &format!("chmod 0 {histories}"))?;
     preview_restore(cluster, &format!("{lsn} {from}/tar"), "abdefg")?;
     cluster.shell(2, &format!("chmod 600 {histories}"))?;
+    // `--alone` takes commits before a standby has the new database. The output must warn that no
+    // primary can list the slots that are lost.
     run_failover_expecting(cluster, "restore --accept --alone", &["no primary"])?;
     require_marks_on_all(cluster, "abdefg")?;
     run_failover_expecting(cluster, "restore --finish", &[])?;
     wait_for_cleanup(cluster)
 }
 
-/// The target lies in the last segment of the backup, after the part that the backup has. If the
-/// archive lacks that segment or has a damaged one, the restore must use the servers' WAL.
+/// Restores a backup of a standby. Such a backup ends inside of a segment, here `last`, and the
+/// target lies later in that segment. If the archive lacks the segment or has a damaged one, the
+/// restore must take it from a server's `pg_wal`.
 fn check_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let primary = cluster.wait_until_stable()?;
     let on = command_server(cluster);
@@ -130,6 +139,7 @@ fn check_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let last = "SELECT pg_walfile_name(pg_logical_emit_message(true, '', 'a_rotten_byte'))";
     let last = cluster.sql(primary, last)?;
     let restore = format!("restore --to {} --from {folder}/standby", new_target_time(cluster)?);
+    // It succeeds, and only warns that the backup's manifest was made without checksums.
     run_failover_expecting(cluster, &restore, &["has no checksums"])?;
     cluster.process(primary).signal_titled("archiver", libc::SIGCONT);
     run_failover_expecting(cluster, "restore --cancel", &[])
@@ -150,7 +160,8 @@ fn check_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.shell(on, &write('a')).map(drop)
 }
 
-/// Damages a copy of the backup in several ways. The restore must name each problem.
+/// Copies the backup `plain` to a backup named `copy`, and damages that in several ways. The
+/// restore must name each problem.
 fn check_damaged_backups(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
     let backups = cluster.folder.join("backups");
     let time = new_target_time(cluster)?;
@@ -182,8 +193,9 @@ fn check_damaged_backups(cluster: &mut Cluster<'_>, from: &str) -> Result<(), St
     run_failover_expecting(cluster, "restore --cancel", &[])?;
     // The refused restore has not changed the folder to which the link leads.
     cluster.testbed.shell("cd $PGDATA; test $(stat -c %a space) = 500 && rmdir space", &backups)?;
-    // The following restores show that these changes are no damage, and that no restore writes
-    // into the backup.
+    // These changes stay in `plain`, and the later restores from it must accept them. `pg_xact`
+    // becomes a link: a restore that kept the link would write into the backup, which the next one
+    // would then find damaged.
     let harmless = "touch README; echo >> postgresql.conf; rm pg_ident.conf; ln -s nowhere key; \
                     mv pg_xact ../../pg_xact; ln -s $PGDATA/../pg_xact .";
     cluster
@@ -192,8 +204,9 @@ fn check_damaged_backups(cluster: &mut Cluster<'_>, from: &str) -> Result<(), St
         .map(drop)
 }
 
-/// The last commits are only in `pg_wal`, in a segment in which a timeline without a record begins.
-/// A restore must reach them while the promotion hangs.
+/// The only server is killed, and its next promotion hangs. So its last commits are in an
+/// unarchived segment, and a history file says that a new timeline begins in that segment, although
+/// no WAL of this timeline exists. A restore must still reach these commits.
 pub(crate) fn after_failed_promotion(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(1).has_fault_points = true;
     let tool = BackupTool::plain(cluster);
@@ -259,8 +272,9 @@ pub(crate) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
     check_restore_and_undo(cluster, "")
 }
 
-/// The primary n2 must not lose its former database in a rewind. A server that lacks one folder of
-/// that database cannot undo: the cluster tolerates one such server of three, but not two.
+/// After a restore, each server keeps the former database for `--undo`. n2 must keep it even
+/// through a rewind. Then n1 and n3 lose a folder of theirs in turn. The undo must be possible
+/// without n1's, which shows that n2's is intact, and must be refused without both.
 fn check_undo_stays_possible(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut session = cluster.login.connect_to(2)?;
     // n2 writes WAL that no other server gets, so it will need a rewind.
@@ -279,9 +293,9 @@ fn check_undo_stays_possible(cluster: &mut Cluster<'_>) -> Result<(), String> {
     run_failover_expecting(cluster, "switch n2", &[]).map(drop)
 }
 
-/// Drops a database after a failover, and restores the time before the drop. Then restores the
-/// discarded history, and undoes that. `from` is the flag that names the backups.
-/// The marks begin as "a", and end as "abde".
+/// Commits the mark b, drops a database, commits c, and restores the time before the drop ("ab").
+/// After d and e, a second restore goes to the discarded branch ("abc"), and its undo brings "abde"
+/// back. The marks begin as "a". `from` is the flag that names the backups.
 fn check_restore_and_undo(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
     sql_on_primary(cluster, "CREATE DATABASE shop")?;
     let old = cluster.wait_until_stable()?;

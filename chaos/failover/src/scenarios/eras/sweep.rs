@@ -1,9 +1,10 @@
-//! Lets each step of a point-in-time restore, of a major upgrade and of their undoing fail, and
-//! cuts the power at it. All servers must end up with the same database, and the undo must bring
-//! all commits back.
+//! Injects faults into each step of a point-in-time restore, of a major upgrade and of their undo.
+//! In one round the step fails; in another it hangs, and the power is then cut. All servers must
+//! end up with the same database, and the undo must bring all commits back.
 //!
 //! A *fault point* is a named I/O step of `pgraft run` at which a development build can inject a
-//! fault. A *mark* is a row of the table `marks`; the marks show which commits a database has.
+//! fault. A *pass* is one execution of that step, and a fault *strikes* when it is really injected.
+//! A *mark* is a letter in the table `marks`; the marks show which commits a database has.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +23,8 @@ use super::{
 };
 use crate::cluster::{Cluster, is_read};
 
-/// So many failures make a server give up a new database.
+/// A lasting failure repeats this often after its first strike. That is enough to make a server
+/// give up a new database, which it does after five failures.
 const FAILURES: usize = 6;
 /// The beginnings of the names of these operations' fault points. The scenario `all-steps` covers
 /// the other points.
@@ -84,8 +86,7 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.testbed.options.selects(point) && !(point.starts_with(WORK[0]) && is_read(point))
     });
     println!("   {} of {known} points", points.len());
-    // Each point gets a power cut, unless it only reads, and a failure. A wide cut hits all
-    // servers, and a wide failure repeats.
+    // Each point gets one round with a failure and, unless it only reads, one with a power cut.
     let cases = points.iter().flat_map(|it| [(it, true), (it, false)]);
     for ((point, ways), cuts_power) in
         cases.filter(|((point, _), cuts_power)| !(*cuts_power && is_read(point)))
@@ -97,10 +98,11 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
             .wait_until_stable()
             .map(|primary| primary_and_standbys(cluster, primary)[role])?;
         let pass = cluster.rng.random_range(1..=*passes);
-        let is_wide = cluster.rng.random();
-        let last = if is_wide && !cuts_power { pass + FAILURES } else { pass };
+        // A hard failure repeats at the following passes, and a hard power cut hits all servers.
+        let is_hard = cluster.rng.random();
+        let last = if is_hard && !cuts_power { pass + FAILURES } else { pass };
         cluster.inject_fault(node, point, if cuts_power { "hang" } else { "fail" }, pass..=last)?;
-        let cut = cuts_power.then(|| (node, if is_wide { cluster.servers() } else { vec![node] }));
+        let cut = cuts_power.then(|| (node, if is_hard { cluster.servers() } else { vec![node] }));
         let case =
             format!("{}, pass {pass} of \"{point}\", cut {cut:?}", operation.unwrap_or("restore"));
         let is_done = round(cluster, operation, cut).map_err(|why| format!("{case}: {why}"))?;
@@ -124,6 +126,7 @@ fn round(
     mut cut: PowerCut,
 ) -> Result<bool, String> {
     sql_on_primary(cluster, "DELETE FROM marks")?;
+    // Unlike the function that it wraps, this lets a command fail only after a fault has struck.
     let mut run_to_end = |cluster: &mut Cluster<'_>, words: &str| {
         let has_succeeded = run_to_end(cluster, words, &mut cut)?;
         let has_fault = (1..=3).any(|node| cluster.fault_hits(node) > 0);
@@ -141,12 +144,14 @@ fn round(
     let restore = format!("restore --to {time} {from} --on n{}", cluster.wait_until_stable()?);
     let mut has_succeeded = run_to_end(cluster, upgrade.unwrap_or(&restore))?;
     if upgrade.is_none() {
+        // `--to` has only prepared the restored database. This makes it the cluster's.
         has_succeeded = run_to_end(cluster, "restore --accept")?;
         if !has_succeeded {
             run_to_end(cluster, "restore --cancel")?;
         }
     }
     let is_done = has_new_database(cluster)?;
+    // A failed command may still have been carried out, but a successful one must have been.
     require(is_done || !has_succeeded, "the command has reported a success in vain")?;
     require_marks_on_all(cluster, if is_done && upgrade.is_none() { "a" } else { "ab" })?;
     let command = upgrade.map_or("restore", |_| "upgrade");
@@ -163,8 +168,9 @@ fn round(
     require_marks_on_all(cluster, "ab").and_then(|()| wait_for_cleanup(cluster)).map(|()| is_done)
 }
 
-/// Runs a command, and waits until the cluster rests. Returns whether the command has succeeded.
-/// Cuts the power once, as soon as the injected hang has begun, and then clears `cut`.
+/// Runs a command on n3, and waits until all servers work and no restore or upgrade is running.
+/// Returns whether the command has succeeded. Cuts the power once, as soon as the injected hang has
+/// begun, and then clears `cut`.
 fn run_to_end(cluster: &mut Cluster<'_>, words: &str, cut: &mut PowerCut) -> Result<bool, String> {
     let mut command = cluster.spawn_pgraft(3, &format!("failover {words}"))?;
     let ended = poll(5 * PATIENCE, || {
@@ -175,7 +181,8 @@ fn run_to_end(cluster: &mut Cluster<'_>, words: &str, cut: &mut PowerCut) -> Res
             cluster.kill(&losing_power);
             cluster.remove_fault(node);
         }
-        // A fault may end a server. Asking for that allows `start_all` to start it again.
+        // A fault may end a server. `has_just_ended` makes the harness forget such a process, so
+        // that `start_all` starts it again.
         (1..=3).for_each(|node| _ = cluster.has_just_ended(node));
         let have_started = cluster.start_all().is_ok();
         let status = command.status()?;

@@ -5,6 +5,9 @@
 //! `theirs` is a physical slot of the user, and `feed` a logical one.
 //!
 //! A *mark* is a row of the table `marks`; the marks show which commits a database has.
+//!
+//! `run_failover_expecting` runs `pgraft failover`, whose output must contain each listed text.
+//! With `REFUSED` in the list, the command must fail.
 
 use std::fs;
 
@@ -24,8 +27,8 @@ use crate::testbed::at;
 /// With a fillfactor of 10, each row of the table `wide` takes a page of 8 kB.
 const ROWS_PER_MEGABYTE: u64 = 128;
 
-/// Objects that need care: `pg_upgrade` keeps the old version of the extension, but neither the
-/// replication origin nor the extended statistics.
+/// Objects that need care. `pg_upgrade` keeps the old version of the extension. It loses the
+/// replication origin, the setting for all roles, and the data of the extended statistics.
 const UNUSUAL_OBJECTS: &str = "
     CREATE EXTENSION pg_stat_statements VERSION '1.8';
     CREATE VIEW slow AS SELECT blk_read_time FROM pg_stat_statements;
@@ -73,7 +76,8 @@ pub(crate) fn with_undo(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // Only logical slots have a plugin.
     cluster.wait_for_sql(1, "SELECT active FROM pg_replication_slots WHERE plugin > ''", "t")?;
     cluster.sql(1, UNUSUAL_OBJECTS)?;
-    // The output must contain these words: it names the slots and the objects that need care.
+    // The output must name both slots, the origin and the lost setting, and must say which timeline
+    // a restore of an old backup needs.
     run_failover_expecting(
         cluster,
         &upgrade,
@@ -122,6 +126,7 @@ pub(crate) fn with_undo(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(is_upgraded(cluster)?, "the old version runs after a restart")?;
     require_key_and_setting(cluster)?;
     run_failover_expecting(cluster, "upgrade --finish", &[])?;
+    // The old database is deleted by now.
     run_failover_expecting(cluster, "upgrade --undo", &[REFUSED, "before --finish"])?;
     require_marks_on_all(cluster, "a").and_then(|()| wait_for_cleanup(cluster))
 }
@@ -139,8 +144,9 @@ fn check_obstacles_are_named(
         1,
         "CREATE TABLE odd (it regproc); CREATE VIEW old AS SELECT wal_sync FROM pg_stat_wal",
     )?;
-    // n2's data directory is a mount point, so the old database would be kept inside it, in the
-    // folder that this occupies.
+    // n2's data directory is a mount point, which cannot be renamed. So the upgrade would keep the
+    // old database inside it, in `pgraft.old/pgsql_tmp.0`. It must ask the operator to move these
+    // foreign contents away.
     cluster.shell(2, "mkdir -p pgraft.old/pgsql_tmp.0/other")?;
     let words = [REFUSED, "public.odd.it", "wal_sync", "move it away", "drop them: feed"];
     let expected = if keeps_logical_slots { &words[..] } else { &words[..words.len() - 1] };
@@ -164,19 +170,23 @@ pub(crate) fn among_restores(cluster: &mut Cluster<'_>) -> Result<(), String> {
     run_failover_expecting(cluster, &upgrade, &[REFUSED, "wal_sync"])?;
     sql_on_primary(cluster, "DROP VIEW old")?;
     sql_on_primary(cluster, "CREATE SEQUENCE invoices")?;
-    // An interrupted command begins nothing. The next check waits for the end of its rehearsal.
+    // A command that is killed during its rehearsal must not begin the upgrade. The `--check` after
+    // it waits for the end of that rehearsal, and must then succeed.
     let socket = cluster.members[&2].data_dir.join("pgraft.sock");
     // The command is killed as soon as the folder `pgdata.pgraft-1` appears on n2.
     let interrupt = "timeout 60 sh -c 'until [ -e $PGDATA.pgraft-1 ]; do sleep 0.1; done'; kill $!";
     let call = format!("pgraft --socket {} failover {upgrade}", socket.display());
     cluster.shell(2, &format!("{call} & {interrupt}"))?;
     run_failover_expecting(cluster, &format!("{upgrade} --check"), &[])?;
+    // The new version goes on writing to the same archive, and the output must say so.
     run_failover_expecting(cluster, &upgrade, &["the archive continues"])?;
     // Even a used number of a sequence is a change that an undo would lose.
     sql_on_primary(cluster, "SELECT nextval('invoices')")?;
     run_failover_expecting(cluster, "upgrade --undo", &[REFUSED, "--lose-commits"])?;
     back_up(cluster, "new", "-Ft -X none")?;
     commit_mark(cluster, "b")?;
+    // `from` names the folder of both backups. The new one has no WAL of its own (`-X none`). This
+    // recovers it beside the running database, and requires both marks there.
     restore::preview_restore(cluster, &format!("now {from}"), "ab")?;
     run_failover_expecting(cluster, "restore --cancel", &[])?;
     check_cancel_of_failed_undo(cluster, "upgrade", "ab")?;
