@@ -3,7 +3,9 @@
 //! decision logic) and the parts that do its I/O.
 //!
 //! The *gate* is the proxy for all replication. The *fence* is memory shared with the extension,
-//! through which `pgraft run` tells PostgreSQL whether it may serve clients.
+//! through which `pgraft run` tells PostgreSQL whether it may serve clients. The *hub* is the
+//! shared state through which all parts reach the keeper. `pgdata` is PostgreSQL's data directory,
+//! and `data_dir` is pgraft's own folder.
 
 use std::fs::File;
 use std::os::fd::{AsFd, IntoRawFd};
@@ -64,11 +66,12 @@ pub(crate) async fn check(
         era_folders::find_programs(options, era_folders::installations(options)?.get(&state.era))
             .await?;
     if files::exists(&options.pgdata.join(directory::READY))? {
-        // A finished copy is only partly moved into the data directory. The first job moves the
-        // rest.
+        // A finished base backup is only partly moved into the data directory, which therefore
+        // cannot be checked. The keeper's first job moves the rest.
         return Ok((tls, programs, state));
     }
-    // `Ruined` means that a rewind, a copy or a move of the files was interrupted.
+    // `Ruined` means that the files are no usable database: a rewind, a base backup or a move of
+    // them is unfinished, or the server still awaits the base backup of a new era.
     if state.condition != PgdataCondition::Ruined {
         directory::check_contents(&options.pgdata)?;
         writing::check_own_files(&programs, options).await?;
@@ -80,7 +83,7 @@ pub(crate) async fn check(
         && let Ok(control) = programs.control_data(&options.pgdata).await
     {
         control.check_wal_level()?;
-        // A copy that was interrupted is replaced anyway.
+        // An interrupted base backup is replaced anyway, so its recovery need not be finished.
         if state.condition == PgdataCondition::Usable {
             recovery::check_finished(&programs, options).await?;
         }
@@ -97,8 +100,8 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
     let take_over = generation::read(&options)?;
     let network = TcpListener::bind(address).await;
     if network.is_ok() {
-        // The free address shows that no other `pgraft run` serves here. Its programs can have
-        // outlived it, such as the server that `pg_upgrade` starts.
+        // The free address shows that no other `pgraft run` serves here. So any program that one
+        // has started for this `data_dir` is left over, such as the server of a `pg_upgrade`.
         children::kill_all(None, layout::folder_identity(&options.data_dir).as_deref());
     }
     process_tree::wait_until_unused(&options.pgdata).await?;
@@ -106,17 +109,20 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Parts, Lis
         fatal(format!("the gate cannot listen at {address}: {error}; set --gate-address"))
     })?;
 
-    // `Closed` means that a take-over has left this server out.
+    // In a take-over, the survivors of a disaster form a new cluster. `Closed` means that they have
+    // left this server out.
     let is_in_take_over = take_over.as_ref().is_some_and(|it| it.stage != TakeOverStage::Closed);
     if is_in_take_over {
-        // A take-over after a lost majority can lose commits that logical slots have passed on. A
-        // failover state machine before version 1.3 does not record this, so they are dropped here.
+        // A take-over can lose commits that logical slots have passed on, so these slots must go.
+        // The failover state machine (the cluster's state in Raft) records such a loss only from
+        // its version 1.3 on, so they are dropped here without asking it.
         slot_files::drop_logical_slots(&options.pgdata)?;
     }
     files::create_private_folder(&folder.join(local::FOLDER))?;
     let is_first_start = state.marker.starts == 0;
     if is_first_start {
-        // The identity is stored before any file in the data directory gets it.
+        // `state` has the server's new random identity, which a marker file in the data directory
+        // will repeat. It is stored here first. If that fails, the keeper writes the state again.
         let _repeated_by_the_keeper = state_files::create(&folder, state);
     }
 

@@ -1,7 +1,7 @@
 //! Checks PostgreSQL's replay once a second, and reports to the *keeper*, which makes this server's
 //! decisions: how far the replay has come, whether it has paused or ended, and why it stands still.
-//! A replay that lacks WAL may need the archive or a resync, whereas one that is only blocked needs
-//! neither.
+//! A replay that lacks WAL may need the archive, a rewind or a base backup, whereas one that is
+//! only blocked needs none of these. The *hub* holds the keeper and the state that all tasks share.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -52,8 +52,9 @@ pub(crate) fn serves_alone(hub: &Hub) -> bool {
         && files::exists(&pgdata.join("recovery.signal")) == Ok(false)
 }
 
-/// Reports a position that every later replay must reach, and a replay that has paused or ended.
-/// `before` is its position at the last call.
+/// Makes one check. It reports the replayed position, a promotion that the cluster has not ordered,
+/// and the reason for a standstill, and it deals with a paused replay. `before` is the replayed LSN
+/// at the last call.
 pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> Result<()> {
     let instance = hub.running_instance()?;
     // The operator has taken this server out of its cluster. Only the end of its recovery matters.
@@ -74,7 +75,8 @@ pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> 
         hub.on_postgres_event(&instance, PostgresEvent::Promoted);
     }
 
-    // Look for a standstill. A silent primary's WAL ends at 0 here, so nobody is behind it.
+    // A standstill matters only if the primary has more WAL. Without a recent heartbeat of the
+    // primary, `primary_end` is 0, so nothing is diagnosed.
     let was_refused = replay.was_refused.take();
     let primary_end = hub.keeper().live_primary_wal_end().unwrap_or_default();
     let stands_still = *before == report.replayed;
@@ -102,6 +104,7 @@ pub(crate) async fn watch(hub: &Hub, replay: &ReplayWatch, before: &mut Lsn) -> 
         tracing::warn!("resuming the paused replay, because the primary is about to change");
         instance.resume_replay().await?;
     }
+    // Apart from the replay, this check also repairs the file that records the flushed position.
     hub.check_watermark_file()
 }
 
@@ -112,8 +115,9 @@ pub(crate) async fn needs_higher_settings(
     instance: &Instance,
 ) -> Result<bool> {
     let control = programs.control_data(&options.pgdata).await?;
-    // pg_control has the primary's values. Compare the limits that a start would raise now with
-    // those that the last start has raised.
+    // At a start, pgraft raises limits such as `max_connections` to the primary's values, which the
+    // replay writes to pg_control. If a start would now choose other values than the last one did,
+    // the primary has changed one since.
     Ok(instance.configured.raised(Some(&control)) != instance.raised_limits)
 }
 
@@ -128,9 +132,12 @@ pub(crate) fn waits_at_fork(
     TimelineFiles::of(&options.pgdata).continues_at(replayed(report), sizes)
 }
 
-/// Finds out why the replay has not moved, and tells the keeper. If the next record is on the disk,
-/// PostgreSQL is only busy, or waits for a query. `awaits_primary` says that the primary has no
-/// more WAL or gives no stream, so that it is normal to need more.
+/// Finds out why the replay has not moved, and tells the keeper. It is `Blocked` if the disk is
+/// full, or if the next record is there, so that PostgreSQL is only busy or waits for a query.
+/// Otherwise it `LacksWal`, and `StreamFailed` adds that waiting for the stream will not help.
+///
+/// `awaits_primary` says that the primary has no more WAL or gives no stream. A replay that has
+/// used up its WAL is then normal, and nothing is reported.
 pub(crate) async fn diagnose_standstill(
     hub: &Hub,
     instance: &Instance,
@@ -158,8 +165,9 @@ pub(crate) async fn diagnose_standstill(
             flushed.lsn <= end.lsn || timelines.has_only_partial_record(end, flushed, sizes)?;
         let is_disk_full = follows && files::is_full(&pgdata.join(WAL), 2 * segment_bytes)?;
         let is_blocked = is_disk_full || timelines.can_replay_after(end, sizes)?;
-        // Streaming cannot help if the next record has arrived but cannot be replayed. It can also
-        // fail after a minor upgrade, whose WAL receiver library may not load into the old process.
+        // Streaming cannot help if the next record has arrived but cannot be replayed. A server
+        // that follows no primary yet also cannot count on it if a minor upgrade has replaced its
+        // program: the new library of the WAL receiver may not load into the old process.
         let is_program_replaced = || is_replaced(pid);
         let has_stream_failed = !needs_more || (!follows && is_program_replaced());
         Result::Ok(if is_blocked {

@@ -6,6 +6,8 @@
 //!
 //! A *user* slot belongs to a program of the operator. The others are pgraft's own, among them the
 //! *server* slots, each of which keeps WAL for one other server. The listing has both kinds.
+//!
+//! The *keeper* is this server's decision logic, which knows its role and the cluster's state.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,8 +33,9 @@ use crate::{files, sql};
 
 /// The lowest valid LSN. "Advancing" a missing slot to it creates the slot, and does not move it.
 const LOWEST_LSN: Lsn = Lsn(1);
+/// The limit for statements that hold up nothing but the work on the slots.
 const LIMIT: Duration = Duration::from_secs(60);
-/// The limit for statements that delay a promotion, or a listing that can do without them.
+/// The limit for a statement that holds up a promotion, or a listing that can be made without it.
 const SHORT_LIMIT: Duration = Duration::from_secs(3);
 const REMEDY: &str =
     "repair the file or drop the slot on this server, or PostgreSQL cannot start again";
@@ -120,7 +123,7 @@ impl UserSlotNames {
 /// The inner result is the error of the first damaged file; the other entries are still usable.
 pub(crate) fn read(pgdata: &Path) -> Result<(SlotFiles, Result<()>)> {
     let mut all = BTreeMap::new();
-    let mut damage = Ok(());
+    let mut intact = Ok(());
     for name in slot_files::all_slot_names(pgdata)? {
         let is_server_slot = slots::server_of(&name).is_some();
         if !is_server_slot && !slots::is_user_slot(&name) {
@@ -132,14 +135,14 @@ pub(crate) fn read(pgdata: &Path) -> Result<(SlotFiles, Result<()>)> {
             Ok(Some(stored)) => _ = all.insert(name, Some(stored)),
             Err(why) => {
                 let remedy = if is_server_slot { "the next start replaces it" } else { REMEDY };
-                if damage.is_ok() {
-                    damage = retryable(format!("{why}; {remedy}"));
+                if intact.is_ok() {
+                    intact = retryable(format!("{why}; {remedy}"));
                 }
                 all.insert(name, None);
             }
         }
     }
-    Ok((SlotFiles(all), damage))
+    Ok((SlotFiles(all), intact))
 }
 
 /// Asks PostgreSQL for the positions if the files are not enough: one is damaged, or a slot of the
@@ -174,8 +177,9 @@ pub(crate) fn duplicates_file(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("slots")
 }
 
-/// Creates the listed duplicates that do not exist. Runs on a promoted server before its first
-/// pulse, whose listing would otherwise make the standbys drop their duplicates, too.
+/// Creates the duplicates that this server has recorded in its file but has lost, as in a rewind or
+/// a base backup. Runs on a promoted server before its first pulse, whose listing would otherwise
+/// lack them, and make the standbys drop theirs, too.
 pub(crate) async fn create_missing(hub: &Hub) -> Result<()> {
     let (pgdata, path) = (hub.options.pgdata.clone(), duplicates_file(hub.options));
     let (noted, own) =
@@ -212,11 +216,13 @@ pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncSt
     let id = hub.keeper().id().unwrap_or_default();
 
     // List this server's slots. On the primary, its last listing supplies unknown positions.
-    let (files, damage) = run_blocking(|| read(pgdata)).await?;
+    // `intact` is `Ok` unless a file is damaged, and is the result however far this function gets.
+    let (files, intact) = run_blocking(|| read(pgdata)).await?;
     let in_memory = query_if_needed(hub, &files, is_primary).await;
     let last_published =
         if is_primary { slots.primary_slots().unwrap_or_default() } else { SlotListing::default() };
-    let Some(own) = files.listing(in_memory.as_ref(), &last_published) else { return damage };
+    // There is no listing if it could lack a slot, because the standbys would drop their duplicate.
+    let Some(own) = files.listing(in_memory.as_ref(), &last_published) else { return intact };
     let names = UserSlotNames {
         physical: own.users.keys().cloned().collect(),
         ..UserSlotNames::of(&files)
@@ -224,7 +230,8 @@ pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncSt
     slots.on_disk.replace(SlotsOnDisk { pid: instance.pid, names });
 
     if is_primary {
-        // Publish them. Without a checkpoint, a crash would lose the first LSN of a slot.
+        // A slot that has just got its first LSN has it only in memory, so a checkpoint saves it.
+        // The next pulses then carry the listing.
         if files.needs_checkpoint(&own, &last_published) {
             let _goes_on = with_timeout(SHORT_LIMIT, sql::run(hub, "CHECKPOINT")).await;
         }
@@ -236,7 +243,7 @@ pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncSt
     }
 
     // Make the duplicates follow the primary's listing.
-    let Some(primary) = slots.primary_slots() else { return damage };
+    let Some(primary) = slots.primary_slots() else { return intact };
     let SlotFiles(by_name) = &files;
     let non_pgraft_count = by_name.keys().filter(|it| !slots::is_pgraft_slot(it)).count();
     let view = SlotView {
@@ -254,17 +261,18 @@ pub(crate) async fn synchronize(hub: &Hub, slots: &Slots, state: &mut SlotSyncSt
     let can_change_slots =
         || is_primary || (phase == Phase::Standby && process_tree::is_ready(pgdata));
     if !state.duplicates.are_due(&view) || !can_change_slots() {
-        return damage;
+        return intact;
     }
     // Another primary or role makes the view outdated, and cancels the remaining changes.
     tokio::select! {
         biased;
-        () = hub.wait_until(|_| epoch_and_phase() != (epoch, phase)) => damage,
-        updated = update_duplicates(hub, &view, &mut state.duplicates) => damage.and(updated),
+        () = hub.wait_until(|_| epoch_and_phase() != (epoch, phase)) => intact,
+        updated = update_duplicates(hub, &view, &mut state.duplicates) => intact.and(updated),
     }
 }
 
-/// A switchover to this standby can wait for that worker, which sleeps for up to 30 seconds.
+/// Wakes PostgreSQL's worker that synchronizes the logical slots. A switchover to this standby can
+/// wait for those slots, and the worker sleeps for up to 30 seconds.
 fn wake_slot_sync_worker(postmaster_pid: u32) {
     for pid in process_tree::children(postmaster_pid, "slotsync") {
         process_tree::signal(pid, Signal::USR1);
@@ -308,11 +316,13 @@ async fn apply(hub: &Hub, changes: Vec<SlotChange>) -> Result<()> {
     Ok(())
 }
 
-/// PostgreSQL stops copying all logical slots while one copy is ahead of its original, which
-/// happens after a change of the primary. The reader has confirmed the position of the copy, so the
-/// original may advance to it. `done` is the last epoch in which no copy was ahead.
+/// Gets PostgreSQL's synchronization of logical slots going again. It stops for all slots while one
+/// *copy* (on a standby) is ahead of its *original* (on the primary). For example, the reader has
+/// confirmed LSN 90 to the old primary, and this standby has copied that, but the new primary had
+/// copied only 80. The reader needs nothing before 90, so the original may advance to it.
 ///
-/// A standby does this: it reads its own copies, and advances the originals on the primary.
+/// A standby does this: it reads its own copies, and advances the originals on the primary. `done`
+/// is the last epoch in which no copy was ahead any more, so that the work ends for that epoch.
 pub(crate) async fn advance_originals(hub: &Hub, done: &mut Epoch) -> Result<()> {
     let epoch = hub.keeper().epoch();
     let has_failover_slots = hub.running_instance()?.configured.has_failover_slots();

@@ -56,13 +56,15 @@ struct StateFile {
     #[serde(rename = "failed_turns")]
     failed_appointments: u8,
     #[serde(default)]
+    /// `primary_defect_mask`: a bit for each thing, such as a library, that the primary lacked.
     usual_defects: u64,
     /// The current era, and the one to which the server is switching.
     #[serde(default)]
     era: (Era, Option<Era>),
     // The files of release c743ec1 end here.
-    /// `commit_lsn`, an index into [`OLD_FILES`], and `slots_dropped_for`. The sector has no room
-    /// for their names.
+    /// The LSN up to which a quorum has had the WAL, an index into [`OLD_FILES`], and the timeline
+    /// of the last loss of commits for which logical slots were dropped. The sector has no room for
+    /// their names.
     #[serde(default)]
     more: (Lsn, usize, Timeline),
 }

@@ -4,6 +4,10 @@
 //! Each server writes to disk what it has learned of a take-over (its *record*), and sends its
 //! generation to the others, so that replaced servers close. One chosen server *founds*
 //! (bootstraps) the new cluster from a snapshot of its Raft node.
+//!
+//! The record's stage says what the server's Raft node does at its next start: it founds the new
+//! cluster, joins it, or stays `Closed` because the server is *left out*. The record is removed
+//! when the node has joined. The *hub* holds it in memory, where other tasks can set it.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -37,7 +41,7 @@ const WORK: &str = "the note about the take-over";
 const REPEAT: Duration = Duration::from_secs(30);
 /// Together with the caller's own pause, this makes one call a second to a silent server.
 const RETRY: Duration = Duration::from_millis(800);
-/// The request that has begun a take-over gets this time for its answer.
+/// The pause before the shutdown, in which the operator's request for the take-over is answered.
 const LAST_ANSWER: Duration = Duration::from_millis(200);
 
 /// The state of a take-over that is not stored in a file.
@@ -47,17 +51,20 @@ pub(crate) struct TakeOverState {
     founding: Mutex<()>,
 }
 
-/// Keeps the file equal to the record in memory. When a new record is on disk, it requests a
-/// shutdown, after which `pgraft run` starts again with that record.
+/// First acts on the record that this start has found, if any. Then keeps the file equal to the
+/// record in memory. When a new record is on disk, it requests a shutdown, after which `pgraft run`
+/// starts again with that record.
 pub(crate) async fn persist_record(hub: &'static Hub) {
     let options = hub.options;
     let mut stored = hub.take_over_record();
     if let Some(record) = &stored {
         tracing::warn!("{}", record.text());
+        // The node may not be running, so the server takes its id from the record.
         hub.observe(Observation::Joined(record.id));
-        // `former` is this server's generation before the take-over. If the old and the new cluster
-        // may have used one timeline number, a rewind is unsafe. In doubt (`Timeline::MAX`), the
-        // server takes a base backup, but a delayed standby keeps its files.
+        // `former` is this server's generation before the take-over. If the server has reached the
+        // timeline at which the new cluster began, both may have used one number for different WAL,
+        // which `pg_rewind` would not notice. It then requests a base backup (`Reinit`), and also
+        // if its timeline cannot be read (`Timeline::MAX`). A delayed standby keeps its files.
         let newest = TimelineFiles::of(&options.pgdata).newest().unwrap_or(Timeline::MAX);
         let is_delayed = files::exists(&options.pgdata.join(DELAY_SCHEDULE)) != Ok(false);
         if record.stage == TakeOverStage::Joining
@@ -89,14 +96,16 @@ pub(crate) async fn persist_record(hub: &'static Hub) {
         }
         hub.report_result(WORK, written);
         sleep(pause).await;
-        // `must_restart` says that the record has changed since this process began.
+        // `must_restart` says that a new record was set since this start. The removal of a record
+        // needs no restart.
         if hub.must_restart() && hub.take_over_record() == stored {
             let _never_refused = hub.request(KeeperRequest::ShutDown(Vec::new()));
         }
     }
 }
 
-/// Merges the list of the servers that take-overs have left out with its file, in both directions.
+/// Keeps the list of the servers that take-overs have left out, so that they can be told to close
+/// when they return. The list in memory and its file each get the entries of the other.
 pub(crate) async fn persist_left_out(hub: &'static Hub, links: &'static Links) {
     const WORK: &str = "the note about the replaced servers";
     let options = hub.options;
@@ -128,8 +137,9 @@ pub(crate) async fn persist_left_out(hub: &'static Hub, links: &'static Links) {
     }
 }
 
-/// Compares this server's generation with that of each other one. Each connection carries it, so a
-/// question for the status is enough, and the side with the earlier one closes.
+/// Makes sure that each other server hears of this server's generation. Every connection between
+/// servers begins with the generation, so it is enough to ask for the status. The server with the
+/// earlier generation then stops serving its old cluster.
 #[derive(Default)]
 pub(crate) struct TakeOverNotifier {
     generation: Generation,
@@ -239,7 +249,8 @@ pub(crate) async fn begin_founding(
     let SiteChange::TakeOver { generation, .. } = change.clone() else {
         return retryable("this is no take-over");
     };
-    // Another take-over can arrive during each `await`, so this check is repeated.
+    // Another take-over can arrive during each `await`, so this check is repeated. Its record would
+    // have set `must_restart`.
     let check_is_newest = || {
         let is_later = generation.take_overs.len() > hub.generation().take_overs.len();
         if is_later && !hub.must_restart() {
@@ -274,7 +285,8 @@ pub(crate) async fn begin_founding(
 }
 
 /// On the founder, after its restart: adds the other nodes under their old ids, and then records
-/// the take-over in the failover state machine. Does nothing on other servers.
+/// the take-over in the failover state machine, which Raft replicates. Does nothing on other
+/// servers.
 pub(crate) async fn finish_founding(hub: &Hub) -> Result<()> {
     if hub.must_restart() {
         return Ok(());
@@ -296,13 +308,15 @@ pub(crate) async fn finish_founding(hub: &Hub) -> Result<()> {
         if report.name_of(id).is_none() {
             hub.node.change_members(&Membership::Add { id, name, address }).await?;
         }
-        // A node that is left out is demoted, or the leader would give it a vote as soon as it
-        // returns. The primary gives the vote back only to a node that the machine knows.
+        // A node that is left out is demoted, or Raft's leader would give it a vote as soon as it
+        // returns. A node that the state machine does not know is spared, because the primary,
+        // which later gives the votes back, would never give it one.
         let is_known = cluster.members.contains_key(&id) || cluster.sites.places.contains_key(&id);
         if is_known && !generation.admitted.contains(&id) {
             hub.node.change_members(&Membership::Demote { id }).await?;
         }
     }
+    // These commands settle a restore that was under way, and return to `former_era` if it is set.
     for command in preparing_commands(&cluster, former_era) {
         hub.node.command(&command).await?;
     }

@@ -6,6 +6,9 @@
 //! standby has all acknowledged commits. The result is a *proof*. It holds for the messages that
 //! had arrived by then, and ends when a statement begins to run.
 //!
+//! For example, if Parse, Bind and Execute arrive together, only Parse waits. If Bind arrives
+//! later, it waits again, because the client may have learned of another commit in between.
+//!
 //! A snapshot that is taken during a proof gets a [`Mark`]. Each later use of this snapshot is
 //! fresh, too: a cursor, a `STABLE` function, a `REPEATABLE READ` transaction. A snapshot without a
 //! mark, for example in a procedure, needs a proof of its own.
@@ -42,7 +45,8 @@ pub enum ReadRefusal {
 pub enum Mark {
     /// It has all commits that were acknowledged before its statement began.
     Fresh,
-    /// It may lack some.
+    /// It may lack some, as when the session allowed old reads. It has been used, so it cannot be
+    /// brought up to date any more.
     Old,
 }
 
@@ -80,6 +84,7 @@ pub struct Session {
     proof: Proof,
     /// The type of the message that PostgreSQL handles, if its arrival was seen.
     message: Option<u8>,
+    /// Knows how many of the next messages read neither data nor the catalog, and so need no proof.
     preview: Preview,
 }
 
@@ -104,6 +109,7 @@ impl Session {
         let reads = !self.preview.pop_is_harmless(kind) && can_read;
         // The result of a wait also covers the messages that had arrived before it.
         let is_covered = !is_new && matches!(self.proof, Proof::Held | Proof::Failed(_));
+        // Sync, Flush and Close read nothing, but are ordinary parts of a request.
         if !can_read && !matches!(kind, SYNC | FLUSH | CLOSE) {
             // Any other message, such as CopyData outside of a COPY. PostgreSQL ignores that
             // without an answer, so the session would not see where the next message begins.
@@ -169,6 +175,8 @@ impl Session {
     }
 
     /// Whether this ErrorResponse can come from a part of the catalog that no proof has covered.
+    /// For example, a running function misses a table that was created after its statement's proof.
+    /// The caller then holds the error back until it has a new proof.
     pub fn suspects_old_catalog(&self, body: &[u8]) -> bool {
         let has = |start: &[u8]| protocol::has_error_field(body, start);
         match self.proof {
@@ -176,7 +184,8 @@ impl Session {
             // a name or a privilege (SQLSTATE 42...), a schema (3F...), or the text of an internal
             // query (field q).
             Proof::Used => has(b"W") && (has(b"C42") || has(b"C3F") || has(b"q")),
-            // SET has failed with insufficient_privilege or invalid_parameter_value.
+            // A statement that has not waited, such as SET, has failed with insufficient_privilege
+            // or invalid_parameter_value. The grant or the named object may not be replayed yet.
             Proof::Needless => has(b"C42501") || has(b"C22023"),
             Proof::Missing | Proof::Held | Proof::Failed(_) => false,
         }

@@ -30,14 +30,15 @@ pub struct DelaySchedule {
     pub hold: Option<Lsn>,
     /// How long the server has run since its delay began.
     pub clock_ms: u64,
-    /// The stored WAL, as the ends of its timelines. It is empty until the first replay has ended.
+    /// The stored WAL, as the ends of its timelines. It is empty until `begin` is first called.
     pub stored: Vec<Position>,
     /// PostgreSQL may have the WAL up to this position, which is the end of a record.
     pub released: Lsn,
     /// The time of the last released commit, in microseconds since 1970. At first, it is the time
     /// at which the delay has begun.
     pub commit_us: u64,
-    /// Positions, each with a time on the clock at which all WAL before it had arrived.
+    /// When the stored WAL has arrived, oldest first. `(lsn, at_ms)` says that all WAL before `lsn`
+    /// was here when `clock_ms` was `at_ms`, so it is due at `at_ms + delay_ms`.
     pub arrivals: Vec<(Lsn, u64)>,
 }
 
@@ -73,8 +74,9 @@ impl DelaySchedule {
         has_changed || (has_waiting_wal && self.clock_ms >= old.clock_ms + CLOCK_SAVE_MS)
     }
 
-    /// Begins anew at the end of the WAL that PostgreSQL has `replayed`, which is more than was
-    /// stored. `now_us` is the time of day.
+    /// Starts the schedule at the end of the WAL that PostgreSQL has `replayed` from its own
+    /// `pg_wal`. The caller does this if that is beyond `released`, as when a delay begins. A hold
+    /// moves there, because a replay cannot go back. `now_us` is the time of day.
     pub fn begin(&mut self, replayed: WalHistory, now_us: u64) {
         let end = replayed.end().lsn;
         self.stored = replayed.0;
@@ -98,8 +100,9 @@ impl DelaySchedule {
     ) -> Result<(), DelayConflict> {
         // The primary's last timeline still grows, so its known end is no fork.
         let endless = primary.until(Lsn::MAX);
-        // Two sites can have given one number to different timelines. So the stored timelines count
-        // only up to the first whose end differs from the primary's.
+        // After a disaster, two parts of a cluster can have given one number to different
+        // timelines, so equal numbers prove nothing after a fork. `own` has the stored timelines
+        // that end where the primary's do, and one more, in which the fork lies.
         let same = self.stored.iter().zip(&endless.0).take_while(|(one, other)| one == other);
         let own = WalHistory(self.stored.iter().copied().take(same.count() + 1).collect());
         let fork = own.shared_with(&endless).lsn;
@@ -132,8 +135,9 @@ impl DelaySchedule {
         self.arrivals.partition_point(|(_, at_ms)| at_ms + self.delay_ms <= self.clock_ms)
     }
 
-    /// How far the WAL may be released now, and the target that selects a record before that. The
-    /// usual release ends with a commit, so that no `DROP` is half done.
+    /// The LSN up to which WAL is due, if that is beyond `released`. It can lie inside of a record,
+    /// so the target tells the caller at which record before it to end. The usual release ends with
+    /// the last commit, so that no `DROP` is half done.
     pub fn due_release(&self) -> Option<(Lsn, RecoveryTarget)> {
         let end = self.end().lsn;
         let (lsn, target) = if let Some(hold) = self.hold {
@@ -155,8 +159,9 @@ impl DelaySchedule {
         }
     }
 
-    /// Whether the server should store more WAL. After the delay has ended, it stops when the
-    /// replay is near, and the primary keeps the rest until PostgreSQL streams it directly.
+    /// Whether the server should store more WAL. When the delay is set to 0, it stops storing once
+    /// at most one batch is left to release, so that the store runs empty. The primary keeps the
+    /// later WAL until PostgreSQL streams it directly.
     pub fn wants_wal(&self) -> bool {
         self.delay_ms > 0 || self.end().lsn > self.released + BATCH_BYTES
     }

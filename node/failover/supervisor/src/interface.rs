@@ -3,8 +3,12 @@
 //!
 //! All replication passes through each server's *gate*, a proxy. The primary sends *pulses*
 //! (heartbeats). A standby that hears none *leaves*: it closes its gate, and reports the end of its
-//! WAL to the failover state machine. That machine appoints the next primary, which begins an
-//! *epoch*. With *fresh reads*, a standby serves linearizable reads under a read lease.
+//! WAL to the failover state machine, which Raft replicates. That machine appoints the next
+//! primary, which begins an *epoch*. The *voters* are the primary and its synchronous standbys.
+//!
+//! There are two kinds of lease. The primary serves clients only during its own *lease*, which the
+//! answers to its pulses renew. A standby with *fresh* (linearizable) reads can hold a *read
+//! lease*, during which the primary acknowledges no commit that this standby has not replayed.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +36,8 @@ pub struct SupervisorConfig {
 pub enum Contents {
     /// Every commit that this server has confirmed.
     Complete,
-    /// A rewind began, which keeps the WAL up to this position. The server cannot be promoted.
+    /// A rewind or a replacement of the files has begun. In a failover, the server still counts as
+    /// having the WAL up to this position, but it cannot be promoted.
     Rewound(Position),
     /// The directory is new or from an older backup, so it may lack commits. The server does not
     /// count in a failover until it has caught up.
@@ -43,8 +48,8 @@ pub enum Contents {
 /// What is known about WAL that ends before the position up to which it was flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WalDamage {
-    /// The server has confirmed nothing after this position. It counts for the appointment of a
-    /// server that is at least as far.
+    /// The server has confirmed nothing after this position. So a candidate that has reached it has
+    /// all that this server has lost, and this server can count toward that candidate's quorum.
     Before(Position),
     /// After a power cut, it may have confirmed any position. It counts as blank.
     Unbounded,
@@ -126,7 +131,8 @@ pub enum Input {
     RequestingLease {
         /// The time on any clock of the driver, for [`Effects::fresh_as_of`].
         at: u64,
-        /// Whether it wants only read indexes, so that no commit waits for it.
+        /// Whether it declines the lease, so that no commit waits for it. The answer then only says
+        /// how far it must replay, like Raft's read index.
         declines_lease: bool,
     },
     /// A standby asks for a read lease.
@@ -142,8 +148,8 @@ pub enum Input {
     FreshReadsOff,
     /// A primary has sent a pulse.
     Pulse(Pulse),
-    /// The primary of this epoch is being promoted. If that were silence, a slow promotion would be
-    /// ended again and again.
+    /// The primary of this epoch is being promoted, and sends no pulse yet. Without this sign of
+    /// life, the standbys would leave each primary whose promotion is slow.
     Promoting(Epoch),
     /// The primary of this epoch has closed for good, so nobody need wait for the end of its lease.
     Resigned(Epoch),
@@ -193,10 +199,11 @@ pub enum Task {
     Checkpoint,
     /// Make a checkpoint, so that the coming shutdown is short.
     PrepareShutdown,
-    /// Pause the pools, hold new transactions back, and let the others end.
+    /// Pause the connection poolers, hold new transactions back, and let the running ones end.
     Drain,
-    /// Shut down, and wait as [`HandedOver`](crate::HandedOver) says. Inputs go on until the stop.
-    /// A primary that hands over to itself does not resign, and starts again at once.
+    /// Shut down for a switchover to this server, and delay the next start as
+    /// [`HandedOver`](crate::HandedOver) says, so that the successor is appointed first. Inputs go
+    /// on until the stop. A primary that names itself only restarts: it does not resign or wait.
     HandOver(ServerId),
     /// Stop PostgreSQL.
     Restart,
@@ -222,13 +229,14 @@ pub struct Effects {
     pub lease_ms: u32,
     /// Whether clients may read on this server as a standby. It applies before more WAL passes.
     pub is_readable: bool,
-    /// How long after the time of the input this standby has replayed all acknowledged commits.
+    /// How long this standby's read lease lasts, from the time of the input.
     pub fresh_ms: u32,
     /// This standby has replayed all commits that were acknowledged before this time, which is 0 or
     /// from an [`Input::RequestingLease`].
     pub fresh_as_of: u64,
-    /// On the primary: how long a standby may rely on a read lease. The driver sends no
-    /// [`Input::Resigned`] before, even if the run ends.
+    /// On the primary: how long a standby may still rely on a read lease. Until that is over, the
+    /// driver sends no [`Input::Resigned`], even if the run ends. Otherwise the next primary could
+    /// acknowledge commits that this standby lacks.
     pub read_lease_ms: Option<u32>,
     /// On the primary: commits up to this position may be acknowledged.
     pub confirmed: Option<Position>,

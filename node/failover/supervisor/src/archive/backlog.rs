@@ -3,13 +3,17 @@
 //! the I/O: it polls `pg_stat_archiver`, fetches files from other servers, and looks files up in
 //! the archive.
 //!
+//! A file is *lacking* if this primary's `pg_wal` does not have it. A *lookup* asks whether the
+//! archive has it. A *placeholder* is an empty history file for a skipped timeline number, without
+//! which a recovery to `latest` would stop at the gap.
+//!
 //! The former primary may have archived an inherited file after its last heartbeat, and many
 //! commands for archiving fail if the file exists. So an inherited file that fails is deferred, and
 //! is looked up in the archive. If that does not find it, the file is given up when it has failed
 //! again and again while the archive took other files.
 //!
-//! The former primary can have failed because these very files have filled its disk. So those that
-//! must come from other servers pass through a small part of the free space.
+//! The former primary can have failed because these very files have filled its disk. So lacking
+//! segments are fetched only a few at a time, and archived ones are removed to make room for more.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,9 +63,9 @@ pub struct ArchiveBacklog {
 enum FileState {
     /// The file is neither here, nor on these servers, which have been asked.
     Lacking(BTreeSet<ServerId>),
-    /// The file is an empty history for a skipped timeline, and waits for its lookup. The archive
-    /// can have the real history file of a database that was given up, and pgBackRest would
-    /// overwrite that.
+    /// The file is a placeholder, and is archived only if its lookup finds nothing. The archive can
+    /// have a real history file of that number, from a database that the cluster has discarded, and
+    /// pgBackRest would overwrite that.
     Placeholder,
     /// A history file from before the cluster's bootstrap, which waits for its lookup, too.
     OldHistory,
@@ -70,7 +74,7 @@ enum FileState {
     /// The file has failed at this `archived_count`, and is tried again when that has grown. It has
     /// no archive status, so no checkpoint removes it.
     Deferred { failures: u32, archived_count: u64 },
-    /// It waits for a last lookup.
+    /// The file will not be archived. It waits for a last lookup, which may still find it.
     GivenUp(GiveUpReason),
 }
 
@@ -181,7 +185,7 @@ impl ArchiveBacklog {
         !self.inherited.is_empty()
     }
 
-    /// Whether the archiver has had the time to fail, and has not.
+    /// Whether nothing inherited is pending, or the last few polls have shown no failing file.
     pub fn archiver_works(&self) -> bool {
         self.healthy_polls >= HEALTHY_POLLS_MIN || !self.has_inherited()
     }
@@ -236,7 +240,8 @@ impl ArchiveBacklog {
     pub fn make_room<W: PgWalFolder>(&mut self, folder: &mut W) -> Result<usize, W::Error> {
         let free_bytes = folder.free_bytes()?;
         let first = self.pending().find_map(WalFile::lsn).unwrap_or(self.own_unarchived);
-        // Once set, this stays set, and `slot_lsn` no longer holds WAL back for lacking files.
+        // The disk is tight if the WAL from the first pending segment to the end of the own
+        // archived WAL exceeds half of the free space. This stays set, and changes `slot_lsn`.
         if self.own_unarchived.bytes_since(first) > free_bytes / 2 {
             self.is_disk_tight = true;
         }
@@ -265,18 +270,19 @@ impl ArchiveBacklog {
         self.fetched.iter().any(|file| file.lsn().is_some_and(|lsn| lsn >= self.own_unarchived))
     }
 
-    /// The LSN of the slot that keeps WAL for the archive, which is complete up to `archived`. A
-    /// file that only an absent server has must not make the primary fill its disk with archived
-    /// WAL.
+    /// The LSN of the slot that keeps WAL for the archive. Usually that is `archived`, up to which
+    /// the archive is complete. But a lacking file that only an absent server has keeps `archived`
+    /// from advancing, and the slot would fill the disk with later WAL that is long archived. So on
+    /// a tight disk, the slot begins at the first unarchived segment that is here and not fetched.
     pub fn slot_lsn(&self, archived: Lsn) -> Lsn {
         let here = self.files_where(|state| !matches!(state, FileState::Lacking(_)));
         let first = here.filter(|it| !self.fetched.contains(it)).find_map(WalFile::lsn);
         if self.is_disk_tight { first.unwrap_or(self.own_unarchived) } else { archived }
     }
 
-    /// The next file to look up in the archive. Every server archives a history file for each
-    /// number below its timeline, at worst one of them late. So after two absent ones, the rest of
-    /// the skipped timelines need no lookup.
+    /// The next file to look up in the archive. Not each placeholder needs a real lookup. Whoever
+    /// begins a timeline archives a history file for each lower number, at worst one of them late.
+    /// So if the archive lacks both 11 and 12, nobody has begun 13, which counts as absent, too.
     pub fn next_lookup(&self) -> Option<PendingLookup> {
         let name = *self.lookups.first()?;
         let is_absent = match (name, self.inherited.get(&name)) {
@@ -298,8 +304,8 @@ impl ArchiveBacklog {
         }
     }
 
-    /// Takes the result of a lookup. Files are archived in their order, so if this one was found,
-    /// the next is looked up before it can fail, too.
+    /// Takes the result of a lookup. If the former primary has archived this file, it may also have
+    /// archived the next one. So that is looked up now, before the archiver fails at it.
     pub fn on_lookup_result<W: PgWalFolder>(
         &mut self,
         folder: &mut W,
@@ -394,8 +400,10 @@ impl ArchiveBacklog {
         self.retry(folder, archived_count, has_recovered)
     }
 
-    /// Each failure holds the archiver up for seconds, and it takes old files first. So only one
-    /// file is tried again at a time, after the newer ones, until such an attempt succeeds.
+    /// Gives deferred files back to the archiver. Each failure holds it up for seconds, and it
+    /// takes old files first, so retries could starve new WAL. Hence only one file is tried at a
+    /// time, and only while no other inherited file waits. After a success (`has_recovered`), all
+    /// are.
     fn retry<W: PgWalFolder>(
         &mut self,
         folder: &mut W,
@@ -404,7 +412,8 @@ impl ArchiveBacklog {
     ) -> Result<(), W::Error> {
         let is_trying = self.inherited.values().any(|it| matches!(it, FileState::Ready { .. }));
         let is_idle = folder.is_idle()?;
-        // Without other files, nothing shows that the archive works again.
+        // A retry usually waits until another file has been archived, which shows that the archive
+        // works. An idle archiver has no other file, so then it is due after some polls.
         let is_overdue = is_idle && self.polls.is_multiple_of(RETRY_AFTER_POLLS);
         let due = self.inherited.clone().into_iter().filter_map(|(name, state)| {
             let FileState::Deferred { failures, archived_count: count_at_failure } = state else {
@@ -442,7 +451,9 @@ impl ArchiveBacklog {
         self.all_lacking().count()
     }
 
-    /// How far the archive is complete. Only the WAL up to `confirmed` is in every later primary.
+    /// Moves `own_unarchived` past the archived segments, and returns how far the archive is
+    /// complete. It stops at `confirmed`, the end of the WAL that a quorum has, because a later
+    /// primary may not share the WAL beyond that.
     pub fn advance_archive_end<W: PgWalFolder>(
         &mut self,
         folder: &W,

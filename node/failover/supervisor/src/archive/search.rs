@@ -4,7 +4,12 @@
 //! If such a timeline comes from, say, the test of a backup, the next primary *passes* it: it
 //! begins a higher one, so that a recovery to `latest` reaches the cluster again. But it never
 //! passes the timelines of a take-over or of `pgraft failover abandon`. With these, an operator has
-//! replaced this cluster, and has skipped [`TAKE_OVER_GAP`] numbers to stay above it.
+//! let some servers, or one, continue in the place of this cluster. They have skipped
+//! [`TAKE_OVER_GAP`] numbers to stay above it.
+//!
+//! For example, the cluster is on timeline 5. If the archive has a real history file 6, the next
+//! primary begins 7. If it has a hundred placeholders from 6 on, and then a real file whose parent
+//! is 5, the cluster has been replaced.
 
 use pgraft_failover::{Position, TAKE_OVER_GAP, Timeline};
 
@@ -34,7 +39,8 @@ pub struct TimelineSearch {
 }
 
 impl TimelineSearch {
-    /// Begins after the `own` timeline. The cluster already leaves out all numbers up to `known`.
+    /// Begins after the server's `own` timeline. `known` is the highest number that the cluster
+    /// already knows to be taken, so its next primary begins above that in any case.
     pub fn new(own: Timeline, known: Timeline) -> TimelineSearch {
         TimelineSearch {
             own,
@@ -57,8 +63,9 @@ impl TimelineSearch {
     pub fn on_history_found(&mut self, history: &[Position]) {
         self.last = self.wanted();
         if let Some(parent) = history.last() {
-            // A take-over shows as a real history file after a placeholder, far above its parent. A
-            // recovery to an early target has a distant parent, too, but skips no number.
+            // A take-over shows as a real history file after a placeholder, far above its parent.
+            // The distance alone is not enough: the test of an old backup can have a distant
+            // parent, too, but takes the next free number, and so needs no placeholder.
             let follows_placeholder = self.is_placeholder;
             let is_distant = self.last.count_since(parent.timeline) >= TAKE_OVER_GAP;
             if follows_placeholder && is_distant && self.last > self.known {
@@ -82,7 +89,8 @@ impl TimelineSearch {
         self.to_pass
     }
 
-    /// Where a recovery ends, unless that is the own timeline.
+    /// The timeline at which a recovery to `latest` ends, unless that is the own one. It counts as
+    /// `Replacing` whenever the next primary would not pass it, so also if it is a placeholder.
     pub fn foreign(&self) -> Option<ForeignTimeline> {
         let is_passed = self.to_pass.max(self.known) >= self.last;
         let kind = if is_passed { ForeignTimeline::Passable } else { ForeignTimeline::Replacing };

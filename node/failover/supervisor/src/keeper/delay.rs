@@ -4,9 +4,11 @@
 //! rewound or copied automatically. Only `pgraft failover reinit`, or the acceptance of a restore
 //! that it has made itself, replaces its data directory.
 //!
-//! The failover state machine only begins a delay. From then on, the
-//! [`DelaySchedule`](crate::delay::DelaySchedule) in the data directory decides, so neither an
-//! outdated state of the machine nor a new node id can end the delay.
+//! The delay is recorded in two places. The *registered* one is in the failover state machine,
+//! which Raft replicates, and serves only to begin a delay. The next start of PostgreSQL writes it
+//! into a [`DelaySchedule`](crate::delay::DelaySchedule) in the data directory. From then on this
+//! *stored* one decides, so neither an outdated state of the machine nor a new node id can end the
+//! delay.
 
 use pgraft_failover::{Command, Epoch, ServerId};
 
@@ -24,7 +26,8 @@ pub(super) struct DelayState {
 }
 
 impl Keeper {
-    /// The delay of this server. A server that still counts for commits has none.
+    /// The stored delay, or else the registered one. The latter does not apply while the server is
+    /// still a voter, that is, while it counts for commits and can be promoted.
     pub fn delay_ms(&self) -> Option<u64> {
         let has_left_cluster = self.final_phase.is_some();
         if has_left_cluster {
@@ -70,6 +73,7 @@ impl Keeper {
         let state = self.persistent.latest;
         let has_ever_started = state.marker.starts > 0;
         let has_switch_begun = state.next_era.is_some();
+        // A `reinit` shows as the pending request.
         let keeps_old_database = self.delay.stored_ms.is_some()
             && has_ever_started
             && !has_switch_begun
@@ -78,8 +82,9 @@ impl Keeper {
         self.is_in_other_era() && !keeps_old_database
     }
 
-    /// Lets the server work as a delayed standby, or first restarts PostgreSQL if the data
-    /// directory has no schedule yet. Returns false if the server must run as an ordinary one.
+    /// Decides how the server runs after a start. Returns false if it must run as an ordinary one.
+    /// Otherwise it now works as a delayed standby, or PostgreSQL is first restarted, because only
+    /// a start creates the missing schedule.
     pub(super) fn begin_delayed_run(&mut self) -> bool {
         let has_data = self.run.system_id.is_some()
             && self.persistent_state().condition == PgdataCondition::Usable;
@@ -91,7 +96,8 @@ impl Keeper {
             self.start_again(StopMode::Fast);
             return true;
         }
-        // When the delay ends, the server must catch up before it counts in a failover.
+        // The server gives up its record of the WAL that it has confirmed. So when the delay ends,
+        // it must catch up before it counts in a failover.
         let state = &mut self.persistent.latest;
         state.forget_wal();
         state.is_new_copy = false;
@@ -103,7 +109,8 @@ impl Keeper {
         true
     }
 
-    /// A delay begins and ends with a start of PostgreSQL.
+    /// Restarts PostgreSQL if its delay begins or has ended, or if a delayed standby must switch to
+    /// another database. Each of these takes effect only at a start.
     pub(super) fn restart_if_delay_changed(&mut self) {
         let is_rewound_or_copied_now = self.resync.kind.is_some();
         if self.is_shutting_down() || self.is_leaving_cluster() || is_rewound_or_copied_now {
