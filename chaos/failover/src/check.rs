@@ -103,9 +103,10 @@ pub(crate) fn equal_tables(digests: &[(u64, String)]) -> Verdict {
     }
 }
 
-/// No line of a log shows a crash. A killed process has not crashed.
+/// No line of a log shows a crash or a violated invariant. A killed process has not crashed.
 pub(crate) fn no_crashes(log: &str) -> Verdict {
-    const SIGNS: [&str; 4] = ["PANIC:", "panicked at", "by signal 11", "by signal 6"];
+    const SIGNS: [&str; 5] =
+        ["an invariant is violated", "PANIC:", "panicked at", "by signal 11", "by signal 6"];
     match log.lines().find(|line| SIGNS.iter().any(|sign| line.contains(sign))) {
         Some(line) => Verdict::fail(line, Vec::new()),
         None => Verdict::pass("none in the logs"),
@@ -196,6 +197,7 @@ mod tests {
         assert_eq!(rank(["a", "a", "b"]), Rank::Fail);
         assert_eq!(rank(["", "", ""]), Rank::Unknown);
         assert_eq!(no_crashes("was terminated by signal 9: Killed").rank, Rank::Pass);
+        assert_eq!(no_crashes("the rewind has failed: an invariant is violated").rank, Rank::Fail);
         assert_eq!(no_crashes("ready\nwas terminated by signal 11: Segm").rank, Rank::Fail);
     }
 
