@@ -146,7 +146,8 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
         return Some(why);
     }
     // The files are usable. Now ask the running server about the rules, and whether its slots and
-    // prepared transactions fit the next settings.
+    // prepared transactions fit the next settings. Without the control data, all remaining checks
+    // are skipped, including the trial start.
     let control = ok_or_report(hub, programs.control_data(&options.pgdata).await)?;
     let views = RULE_VIEWS.into_iter().filter(|view| programs.major() >= view.first_major);
     let is_shared = false;
@@ -261,7 +262,7 @@ fn libraries(list: &str) -> impl Iterator<Item = &str> {
     list_items(list).map(|it| it.trim().trim_matches('"')).filter(move |_| has_items)
 }
 
-/// Shows an error in the status and goes on: a check that cannot be made must not stop a restart.
+/// Only shows an error in the status: a check that cannot be made must not stop a restart.
 fn ok_or_report<T>(hub: &Hub, result: Result<T>) -> Option<T> {
     result.map_err(|why| hub.report_result("a check before the restart", Err(why))).ok()
 }

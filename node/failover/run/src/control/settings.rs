@@ -5,11 +5,6 @@
 //! trial or a restart is a *task*, of which one runs at a time. This file sends the command that
 //! begins a task, and waits until the *keeper*, which has this server's view of the state machine,
 //! shows its end.
-//!
-//! To compare the servers, each is asked for its *rows*, of the type `Difference`. A row has the
-//! value of one setting, and as its `source` the place where that is set. Two rows are no settings,
-//! and use `source` for an error message: `RESTART` says why a restart would fail, and "version",
-//! which comes last, why the accepted version has failed or the other rows are missing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,6 +56,39 @@ enum TrialPolicy {
     IfAllServersWork,
 }
 
+/// One server's answer when the servers are compared.
+struct ServerReport {
+    /// A row has the value of one setting, and as its `source` the place where that is set. Two
+    /// rows are no settings, and use `source` for an error: `RESTART`, and the last one, "version".
+    rows: Vec<Difference>,
+}
+
+impl ServerReport {
+    fn unanswered(why: String) -> ServerReport {
+        ServerReport { rows: vec![inspection::row("version", String::new(), why)] }
+    }
+
+    fn has_settings(&self) -> bool {
+        self.rows.len() > 1
+    }
+
+    /// The row whose `source` says why a restart of the server would fail.
+    fn restart_error(&self) -> Option<&Difference> {
+        self.rows.iter().find(|row| row.name == RESTART)
+    }
+
+    /// Why this very version has failed on the server.
+    fn version_error(&self, number: u64) -> Option<&str> {
+        self.rows.last()?.source.strip_prefix(&format!("version {number} has failed: "))
+    }
+}
+
+struct RollbackPlan {
+    /// The version whose settings come back.
+    to: u64,
+    trial: TrialPolicy,
+}
+
 pub(super) async fn respond(parts: &'static Parts, request: ConfigRequest) -> Result<Response> {
     let hub = parts.hub;
     // The last version that has worked here (`good`) is on disk, and so is known even while this
@@ -81,8 +109,8 @@ pub(super) async fn respond(parts: &'static Parts, request: ConfigRequest) -> Re
         }
         ConfigRequest::Values(name) => {
             let servers = ask_all(hub, parts.links, parts.config).await;
-            let values = Vec::from_iter(servers.iter().filter_map(|(server, rows)| {
-                let row = rows.iter().find(|it| it.name.eq_ignore_ascii_case(&name))?;
+            let values = Vec::from_iter(servers.iter().filter_map(|(server, report)| {
+                let row = report.rows.iter().find(|it| it.name.eq_ignore_ascii_case(&name))?;
                 Some(Difference { server: server.clone(), ..row.clone() })
             }));
             let differences =
@@ -110,65 +138,83 @@ pub(super) async fn respond(parts: &'static Parts, request: ConfigRequest) -> Re
     }))
 }
 
-/// Proposes the settings of the version `to`, or of the previous accepted one. This needs only a
-/// majority of the nodes, because the present version may keep all servers down.
-async fn rollback(parts: &'static Parts, to: Option<u64>, author: String) -> Result<String> {
+/// Proposes the settings of the `requested` version, or of the previous accepted one. This needs
+/// only a majority of the nodes, because the present version may keep all servers down.
+async fn rollback(parts: &'static Parts, requested: Option<u64>, author: String) -> Result<String> {
     let hub = parts.hub;
     read_cluster(hub).await?;
     let before = hub.keeper().settings_state().clone();
-    // The primary ends the task of a server that is down. With a `problem` there is no primary, so
-    // the rollback ends the task itself.
-    if let Some(task) = &before.task
-        && status::all(parts, status::COMMAND_LIMIT).await.problem.is_some()
-    {
-        let verdict = TaskResult::Bad("a rollback has ended it".to_owned());
-        let command =
-            SettingsCommand::Finish { job: before.task_number, server: task.server, verdict };
-        send(hub, &Command::Order(command)).await?;
-    }
+    end_task_without_primary(parts, &before).await?;
     let state = idle_state(hub).await?;
-    let mut entries = history(hub).await?;
-    let is_default_target = to.is_none();
+    let entries = history(hub).await?;
     let accepted = state.accepted;
-    // If a trial has just ended without being accepted, that was the change to take back.
-    if is_default_target
-        && before.is_trial_running()
-        && state.task.is_none()
-        && accepted == before.accepted
-    {
+    let was_trial_rejected =
+        before.is_trial_running() && state.task.is_none() && accepted == before.accepted;
+    if requested.is_none() && was_trial_rejected {
         return Ok(format!(
             "version {} was on trial, and is taken back; the version is still {accepted}",
             before.newest
         ));
     }
-    let follows_rollback =
-        entries.iter().any(|it| it.version == accepted && it.author.ends_with(BY_ROLLBACK));
-    // Keep the earlier accepted versions. Only a rejected one has a `reason`.
-    entries.retain(|it| it.version < state.accepted && it.reason.is_none());
-    // Without an earlier accepted version, the target is version 0, which has no settings. That is
-    // only safe while the history, which keeps `VERSIONS_MAX` versions, has dropped none.
-    let first = (state.newest <= VERSIONS_MAX).then_some(0);
-    let Some(to) = to.or(entries.last().map(|it| it.version)).or(first) else {
+    let Some(RollbackPlan { to, trial }) = plan_rollback(&state, &entries, requested) else {
         return retryable("no earlier version is kept; see `pgraft config history`");
     };
-    let was_accepted = to == 0 || entries.iter().any(|it| it.version == to);
     let settings = config::settings(hub, parts.config, to).await?;
     let changed = changes(&config::settings(hub, parts.config, accepted).await?, &settings);
     let names = Vec::from_iter(changed.keys().cloned()).join(", ");
-    // Suppose that version 5 is bad, and a rollback has made version 6 with the settings of 4. If
-    // the operator repeats the command, its default target is 5. So the bad settings would come
-    // back, which must not happen without a trial.
-    let may_be_retry = is_default_target && follows_rollback;
     let author = format!("{author} on {}{BY_ROLLBACK}", hub.options.name);
-    let trial = match was_accepted && !may_be_retry {
-        true => TrialPolicy::IfAllServersWork,
-        false => TrialPolicy::Always,
-    };
     let text = propose(parts, &state, settings, author, trial).await?;
     Ok(match changed.is_empty() {
         true => text,
         false => format!("{text}\nthe rollback to version {to} has changed {names}"),
     })
+}
+
+/// Ends a running task if there is no primary, which otherwise does that for a server that is down.
+async fn end_task_without_primary(parts: &'static Parts, state: &SettingsState) -> Result<()> {
+    let Some(task) = &state.task else { return Ok(()) };
+    let lacks_primary = status::all(parts, status::COMMAND_LIMIT).await.problem.is_some();
+    if lacks_primary {
+        let verdict = TaskResult::Bad("a rollback has ended it".to_owned());
+        let command =
+            SettingsCommand::Finish { job: state.task_number, server: task.server, verdict };
+        send(parts.hub, &Command::Order(command)).await?;
+    }
+    Ok(())
+}
+
+/// Returns `None` if no version is requested, and the history has dropped all earlier ones.
+fn plan_rollback(
+    state: &SettingsState,
+    history: &[HistoryEntry],
+    requested: Option<u64>,
+) -> Option<RollbackPlan> {
+    const EMPTY_VERSION: u64 = 0;
+    let was_accepted_earlier = |entry: &HistoryEntry| {
+        let is_rejected = entry.reason.is_some();
+        entry.version < state.accepted && !is_rejected
+    };
+    let previous = history.iter().rfind(|it| was_accepted_earlier(it));
+    let is_history_complete = state.newest <= VERSIONS_MAX;
+    let to = match (requested, previous) {
+        (Some(version), _) => version,
+        (None, Some(previous)) => previous.version,
+        (None, None) if is_history_complete => EMPTY_VERSION,
+        (None, None) => return None,
+    };
+    let was_accepted = to == EMPTY_VERSION
+        || history.iter().any(|it| it.version == to && was_accepted_earlier(it));
+    let follows_rollback =
+        history.iter().any(|it| it.version == state.accepted && it.author.ends_with(BY_ROLLBACK));
+    // Suppose that version 5 is bad, and a rollback has made version 6 with the settings of 4. If
+    // the operator repeats the command, its default target is 5. So the bad settings would come
+    // back, which must not happen without a trial.
+    let may_be_retry = requested.is_none() && follows_rollback;
+    let trial = match was_accepted && !may_be_retry {
+        true => TrialPolicy::IfAllServersWork,
+        false => TrialPolicy::Always,
+    };
+    Some(RollbackPlan { to, trial })
 }
 
 /// Reads the settings state, after waiting up to a minute for the end of a running task. A command
@@ -296,14 +342,11 @@ fn choose_testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) ->
     } else if servers.iter().any(has_old_release) {
         return retryable(OLD_MACHINE);
     }
-    // Remote and delayed standbys never try a version, and the primary only if no other is left.
+    // Remote and delayed standbys never try a version. The primary does so only if there is no
+    // other standby, not even a broken one.
     servers.retain(|it| !it.membership.remote && it.delay.is_none());
     if servers.len() > 1 {
-        // A standby on which the accepted version has failed can lack the cluster's rules for
-        // clients (`pg_hba.conf`), and then admits none. It may still try the new version, which
-        // can be the remedy. `drifted` says that it could be promoted, apart from such a lack.
-        let can_try = |it: &ServerStatus| it.works() || (it.settings.failed && it.health.drifted);
-        servers.retain(|it| it.role == Role::Standby && can_try(it));
+        servers.retain(|it| it.role == Role::Standby && (it.works() || may_be_repaired(it)));
     }
     // `false` sorts first, so the order prefers: a server that admits clients (is `open`); another
     // server than this one, where the trial could end the operator's session; one that does not
@@ -317,17 +360,24 @@ fn choose_testers(hub: &Hub, Overview { mut servers, problem, .. }: Overview) ->
     Ok(servers.iter().map(|it| it.id).collect())
 }
 
+/// Whether new settings can be the remedy for a standby. If the accepted version has failed on it,
+/// it can lack the cluster's rules for clients (`pg_hba.conf`), and then admits none.
+fn may_be_repaired(standby: &ServerStatus) -> bool {
+    let only_differs_from_primary = standby.health.drifted;
+    standby.settings.failed && only_differs_from_primary
+}
+
+fn has_version(server: &ServerStatus, number: u64) -> bool {
+    let postgres_has_answered = server.postgres.version > 0;
+    server.settings.version.is_some_and(|written| written >= number) && postgres_has_answered
+}
+
 /// Waits until the servers have the accepted version `number`, and describes what remains to do.
 /// Returns that text as an error if the version has failed on a server.
 ///
 /// After a trial (`is_tried`), only the servers that admit clients are awaited. A version without a
 /// trial should bring servers back, so all that answer are awaited, and for longer.
 async fn await_rollout(parts: &'static Parts, number: u64, is_tried: bool) -> Result<String> {
-    let hub = parts.hub;
-    let has_version = |it: &ServerStatus| {
-        let postgres_has_answered = it.postgres.version > 0;
-        it.settings.version.is_some_and(|written| written >= number) && postgres_has_answered
-    };
     let is_absent = |it: &ServerStatus| if is_tried { !it.open } else { it.role == Role::Unknown };
     let began = Instant::now();
     let limit = ROLLOUT_LIMIT * if is_tried { 1 } else { 3 };
@@ -336,37 +386,46 @@ async fn await_rollout(parts: &'static Parts, number: u64, is_tried: bool) -> Re
         sleep(POLL).await;
         let servers = status::all(parts, status::COMMAND_LIMIT).await.servers;
         let are_done =
-            servers.iter().all(|it| has_version(it) || it.settings.failed || is_absent(it));
+            servers.iter().all(|it| has_version(it, number) || it.settings.failed || is_absent(it));
         if are_done || began.elapsed() > limit {
             break servers;
         }
     };
+    describe_rollout(parts, &servers, number, is_tried).await
+}
+
+async fn describe_rollout(
+    parts: &'static Parts,
+    servers: &[ServerStatus],
+    number: u64,
+    is_tried: bool,
+) -> Result<String> {
     let mut text = format!("version {number} is accepted");
     text += if is_tried { "" } else { " without a trial, because not all servers worked" };
-    let mut has_failed = false;
+    let mut has_failed_anywhere = false;
     if servers.iter().any(|it| it.settings.failed) {
-        // The status omits the reason, which can contain secrets. It is in the `source` of each
-        // server's last row, where the prefix also shows that this very version has failed.
-        let start = format!("version {number} has failed: ");
-        for (name, rows) in ask_all(hub, parts.links, parts.config).await {
-            if let Some(why) = rows.last().and_then(|it| it.source.strip_prefix(&start)) {
+        // The status omits the reason, which can contain secrets.
+        for (name, report) in ask_all(parts.hub, parts.links, parts.config).await {
+            if let Some(why) = report.version_error(number) {
                 text += &format!("\nit has failed on {name}: {why}");
-                has_failed = true;
+                has_failed_anywhere = true;
             }
         }
     }
-    for it in servers.iter().filter(|it| has_failed && it.settings.failed && !it.open) {
+    // `settings.failed` names no version, so it counts only if this one has failed somewhere.
+    let counts_as_failed = |it: &ServerStatus| has_failed_anywhere && it.settings.failed;
+    for it in servers.iter().filter(|it| counts_as_failed(it) && !it.open) {
         text += &format!("\n{} admits no clients", it.name);
     }
-    let late = servers.iter().filter(|it| !(has_version(it) || (it.settings.failed && has_failed)));
+    let late = servers.iter().filter(|it| !has_version(it, number) && !counts_as_failed(it));
     let late = Vec::from_iter(late.map(|it| &*it.name)).join(", ");
     if !late.is_empty() {
         text += &format!("\nit has not yet reached {late}");
     }
-    for (names, on) in grouped(&servers, |it| &it.postgres.not_in_force) {
+    for (names, on) in grouped(servers, |it| &it.postgres.not_in_force) {
         text += &format!("\nnot in force on {on}: {names}; see `pgraft config show --diff`");
     }
-    for (names, on) in grouped(&servers, |it| &it.postgres.pending_restart) {
+    for (names, on) in grouped(servers, |it| &it.postgres.pending_restart) {
         let remedy = "run `pgraft failover restart --pending`";
         text += &format!("\na restart is pending on {on} for {names}; {remedy}");
     }
@@ -374,7 +433,7 @@ async fn await_rollout(parts: &'static Parts, number: u64, is_tried: bool) -> Re
     {
         text += "\nto lower a limit, the standbys restart after the primary";
     }
-    if has_failed { retryable(text) } else { Ok(text) }
+    if has_failed_anywhere { retryable(text) } else { Ok(text) }
 }
 
 /// Each list of settings, with the servers that report it.
@@ -426,10 +485,11 @@ pub(super) async fn pending(parts: &'static Parts) -> Result<Response> {
     let is_remote = |name: &str| {
         cluster.iter().any(|it| id_of(it, name).is_ok_and(|id| it.is_remote_standby(id)))
     };
-    for (name, rows) in ask_all(hub, parts.links, parts.config).await {
-        // A server sends this row only if its restart would fail, with the reason as the `source`.
-        if let Some(it) = rows.iter().find(|it| it.name == RESTART && !is_remote(&name)) {
-            return retryable(format!("a restart of {name} would fail: {}", it.source));
+    for (name, report) in ask_all(hub, parts.links, parts.config).await {
+        if let Some(row) = report.restart_error()
+            && !is_remote(&name)
+        {
+            return retryable(format!("a restart of {name} would fail: {}", row.source));
         }
     }
     Ok(Response::Servers(status::all(parts, status::COMMAND_LIMIT).await))
@@ -462,40 +522,39 @@ async fn history(hub: &Hub) -> Result<Vec<HistoryEntry>> {
     Ok(entries)
 }
 
-/// The rows of each server, by the server's name. One that does not answer gets only the row
-/// "version", with the reason.
+/// The report of each server, by the server's name.
 async fn ask_all(
     hub: &'static Hub,
     links: &'static Links,
     config: &'static Configuration,
-) -> BTreeMap<String, Vec<Difference>> {
+) -> BTreeMap<String, ServerReport> {
     let mut asked = JoinSet::new();
     let cluster = hub.keeper().cluster().cloned();
     for (id, member) in cluster.into_iter().flat_map(|it| it.members) {
         asked.spawn_local(async move {
             if hub.keeper().id() == Some(id) {
-                return (member.name, inspection::comparison_rows(hub, config).await);
+                let rows = inspection::comparison_rows(hub, config).await;
+                return (member.name, ServerReport { rows });
             }
             let is_remote = hub.keeper().is_remote_standby(id);
             let limit = if is_remote { status::COMMAND_LIMIT } else { inspection::QUERY_LIMIT };
             let why = match with_timeout(limit, dial(hub, links, id, Purpose::Values)).await {
-                Ok((_, Reply::Values(rows))) => return (member.name, rows),
+                Ok((_, Reply::Values(rows))) => return (member.name, ServerReport { rows }),
                 Ok((_, other)) => format!("it has answered {other:?}"),
                 Err(error) => format!("it cannot be reached: {error}"),
             };
-            (member.name, vec![inspection::row("version", String::new(), why)])
+            (member.name, ServerReport::unanswered(why))
         });
     }
     asked.join_all().await.into_iter().collect()
 }
 
 /// The rows of each setting that differs, is pending, or does not have the cluster's value.
-fn differences(servers: BTreeMap<String, Vec<Difference>>, shared: &Settings) -> Vec<Difference> {
-    // A server that has not answered has only one row, which gives the reason.
-    let answered = servers.values().filter(|rows| rows.len() > 1).count();
+fn differences(servers: BTreeMap<String, ServerReport>, shared: &Settings) -> Vec<Difference> {
+    let answered = servers.values().filter(|report| report.has_settings()).count();
     let mut by_name: BTreeMap<String, Vec<Difference>> = BTreeMap::new();
-    for (server, rows) in servers {
-        for row in rows {
+    for (server, report) in servers {
+        for row in report.rows {
             let rows = by_name.entry(row.name.clone()).or_default();
             rows.push(Difference { server: server.clone(), ..row });
         }

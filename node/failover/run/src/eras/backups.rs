@@ -27,7 +27,6 @@ use crate::directory::WAL;
 use crate::error::{Error, Result, retryable};
 use crate::hub::Hub;
 use crate::layout::{self, Layout};
-use crate::options::Options;
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::pgbackrest;
 use crate::postgres::programs::Programs;
@@ -213,59 +212,73 @@ pub(super) fn start_of(label: &str) -> Option<Position> {
     Some(Position { timeline: label_field(label, "START TIMELINE")?.parse().ok()?, lsn })
 }
 
+/// The folders of the live database, and those that the copy gets beside them.
+struct CopyPlaces<'a> {
+    pgdata: &'a Path,
+    /// Its `links` map `pg_wal` and each `pg_tblspc/OID` to the folder that they lead to.
+    live_layout: &'a Layout,
+    era: Era,
+    era_folder: &'a Path,
+}
+
+/// Where one part of a backup goes.
+struct PartDestination {
+    folder: PathBuf,
+    /// For a tablespace: the link in `pg_tblspc` that must lead to the folder.
+    link: Option<PathBuf>,
+}
+
+impl CopyPlaces<'_> {
+    /// The new folder of a tablespace: in era 4, `/ssd/ts` becomes `/ssd/ts.pgraft-4`.
+    fn tablespace_folder(&self, oid: &str, folder_at_backup: Option<&str>) -> PathBuf {
+        let live_folder = self.live_layout.links.get(&format!("{TABLESPACES}/{oid}"));
+        let base = match (live_folder, folder_at_backup) {
+            (Some(live), _) => live.clone(),
+            (None, Some(former)) => PathBuf::from(former),
+            (None, None) => files::with_suffix(self.pgdata, &format!(".tablespace-{oid}")),
+        };
+        self.live_layout.folder_in_era(&base, self.era)
+    }
+
+    /// Returns `None` for a name that is no part of a backup.
+    fn destination_of(&self, part: &str, tablespace_map: &str) -> Option<PartDestination> {
+        match part {
+            "base" => Some(PartDestination { folder: self.era_folder.to_owned(), link: None }),
+            WAL => Some(PartDestination { folder: self.era_folder.join(WAL), link: None }),
+            oid if oid.parse::<u32>().is_ok() => {
+                let folder_at_backup = tablespace_map
+                    .lines()
+                    .find_map(|line| line.strip_prefix(oid)?.strip_prefix(' '));
+                Some(PartDestination {
+                    folder: self.tablespace_folder(oid, folder_at_backup),
+                    link: Some(self.era_folder.join(TABLESPACES).join(oid)),
+                })
+            }
+            _ => None,
+        }
+    }
+
+    fn is_live_folder(&self, path: &Path) -> bool {
+        let linked = self.live_layout.links.values().map(PathBuf::as_path);
+        linked.chain([self.pgdata]).any(|live| live == resolved(path))
+    }
+}
+
 /// Copies a backup into the empty folder of `era`. Its WAL and its tablespaces go beside those of
 /// the running server.
 pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<'_>) -> Result<()> {
     let pgdata = &hub.options.pgdata;
-    // A layout's `links` map `pg_wal` and each `pg_tblspc/OID` to the folder that they lead to.
     let live_layout = Layout::with_stored_links(hub.options, hub.programs.major())?;
     let era_folder = layout::era_folder(pgdata, era);
-    // Chooses the new folder for a tablespace, by adding the era's suffix to a base: `/ssd/ts`
-    // becomes `/ssd/ts.pgraft-4`. The base is the tablespace's folder on the running server; or
-    // else `former`, its folder at the time of the backup; or else `PGDATA.tablespace-OID`.
-    let place = |oid: &str, former: Option<&str>| {
-        let base_folder = live_layout
-            .links
-            .get(&format!("{TABLESPACES}/{oid}"))
-            .cloned()
-            .or(former.map(PathBuf::from));
-        live_layout.folder_in_era(
-            &base_folder
-                .unwrap_or_else(|| files::with_suffix(pgdata, &format!(".tablespace-{oid}"))),
-            era,
-        )
-    };
-    if let Source::Folder(backup) = source {
-        copy_from_folder(hub.options, staging, Path::new(backup), &era_folder, &live_layout, place)
-            .await?;
-    } else if let Source::PgBackRest(backup) = source {
-        let mut command = pgbackrest(hub.programs, staging.config, "restore", &era_folder).await?;
-        command.args(["--type=standby", "--target-timeline=current", "--no-delta"]);
-        command.args(["--no-link-all", "--reset-link-map", &format!("--set={backup}")]);
-        // This catches any tablespace that is not mapped below, which would go to its old place.
-        command.arg(format!("--tablespace-map-all={}/pgraft.tablespaces", era_folder.display()));
-        let described =
-            pgbackrest_info(hub.programs, staging.config, &era_folder, Some(backup)).await?;
-        for it in described.iter().filter_map(|it| it["tablespace"].as_array()).flatten() {
-            let place = place(&it["oid"].to_string(), it["destination"].as_str());
-            command.arg(format!("--tablespace-map={}={}", it["oid"], place.display()));
-        }
-        run_tool("pgbackrest restore", staging.as_writer(&mut command)).await?;
-    } else {
-        copy_running_server(hub, staging, &era_folder, |oid| place(oid, None)).await?;
+    let places = CopyPlaces { pgdata, live_layout: &live_layout, era, era_folder: &era_folder };
+    match source {
+        Source::Folder(backup) => copy_from_folder(staging, Path::new(backup), &places).await?,
+        Source::PgBackRest(label) => copy_from_pgbackrest(hub, staging, label, &places).await?,
+        Source::RunningServer => copy_running_server(hub, staging, &places).await?,
     }
     let wal = live_layout.links.get(WAL).map(|folder| live_layout.folder_in_era(folder, era));
     run_blocking(move || {
-        // Each link of the copy must lead into the era folder, or to a folder with this era's
-        // suffix. `live_folder` strips that suffix, and so returns `None` for any other folder.
-        // `Layout::without_major` reads the copy's links from the disk.
-        let belongs_to_era =
-            |it: &Path| it.starts_with(&era_folder) || layout::live_folder(it, era).is_some();
-        if let Some((link, _)) =
-            Layout::without_major(&era_folder)?.links.iter().find(|(_, it)| !belongs_to_era(it))
-        {
-            return retryable(format!("{link} of the backup leads to a folder that may be in use"));
-        }
+        refuse_links_out_of_era(&era_folder, era)?;
         [TABLESPACE_MAP, "recovery.signal", "pg_replslot"]
             .iter()
             .try_for_each(|it| files::remove(&era_folder.join(it)))?;
@@ -281,19 +294,47 @@ pub(super) async fn fill(hub: &Hub, staging: &Staging, era: Era, source: Source<
     .await
 }
 
-async fn copy_running_server(
+/// Fails if the copy's WAL or one of its tablespaces lies in a folder that is not this era's.
+fn refuse_links_out_of_era(era_folder: &Path, era: Era) -> Result<()> {
+    let links_on_disk = Layout::without_major(era_folder)?.links;
+    for (link, target) in &links_on_disk {
+        let has_era_suffix = layout::live_folder(target, era).is_some();
+        if !target.starts_with(era_folder) && !has_era_suffix {
+            return retryable(format!("{link} of the backup leads to a folder that may be in use"));
+        }
+    }
+    Ok(())
+}
+
+async fn copy_from_pgbackrest(
     hub: &Hub,
     staging: &Staging,
-    era_folder: &Path,
-    place: impl Fn(&str) -> PathBuf,
+    backup: &str,
+    places: &CopyPlaces<'_>,
 ) -> Result<()> {
+    let era_folder = places.era_folder;
+    let mut command = pgbackrest(hub.programs, staging.config, "restore", era_folder).await?;
+    command.args(["--type=standby", "--target-timeline=current", "--no-delta"]);
+    command.args(["--no-link-all", "--reset-link-map", &format!("--set={backup}")]);
+    // This catches any tablespace that is not mapped below, which would go to its old place.
+    command.arg(format!("--tablespace-map-all={}/pgraft.tablespaces", era_folder.display()));
+    let described = pgbackrest_info(hub.programs, staging.config, era_folder, Some(backup)).await?;
+    for it in described.iter().filter_map(|it| it["tablespace"].as_array()).flatten() {
+        let place = places.tablespace_folder(&it["oid"].to_string(), it["destination"].as_str());
+        command.arg(format!("--tablespace-map={}={}", it["oid"], place.display()));
+    }
+    run_tool("pgbackrest restore", staging.as_writer(&mut command)).await
+}
+
+async fn copy_running_server(hub: &Hub, staging: &Staging, places: &CopyPlaces<'_>) -> Result<()> {
     let mut command = hub.programs.tool("pg_basebackup");
     let tablespaces = hub.options.pgdata.join(TABLESPACES);
     command.args(["--checkpoint=fast", "--wal-method=fetch", "--no-manifest", "--no-sync", "-D"]);
-    command.arg(era_folder);
+    command.arg(places.era_folder);
     for oid in files::names(&tablespaces)? {
         let Some(folder) = files::link_text(&tablespaces.join(&oid))? else { continue };
-        let [from, to] = [folder, place(&oid)].map(|it| it.to_string_lossy().replace('=', "\\="));
+        let [from, to] = [folder, places.tablespace_folder(&oid, None)]
+            .map(|it| it.to_string_lossy().replace('=', "\\="));
         command.arg(format!("--tablespace-mapping={from}={to}"));
     }
     // Any statement makes pgraft find and remember a role that can log in, which `connect` uses.
@@ -302,15 +343,9 @@ async fn copy_running_server(
 }
 
 /// Copies or extracts each part of a backup: the data directory (`base`), the WAL, and each
-/// tablespace, for which `place` chooses the folder.
-async fn copy_from_folder(
-    options: &Options,
-    staging: &Staging,
-    from: &Path,
-    era_folder: &Path,
-    live_layout: &Layout,
-    place: impl Fn(&str, Option<&str>) -> PathBuf,
-) -> Result<()> {
+/// tablespace.
+async fn copy_from_folder(staging: &Staging, from: &Path, places: &CopyPlaces<'_>) -> Result<()> {
+    let era_folder = places.era_folder;
     // An archive need not have this file, which only proposes places for the tablespaces.
     let map = read_backup_file(from, TABLESPACE_MAP).await.unwrap_or_default();
     // This maps the name of each part ("base", "pg_wal" or an OID) to its archive or its folder.
@@ -323,21 +358,14 @@ async fn copy_from_folder(
     }
     let mut copies = Vec::new();
     for (part, source) in parts {
-        if live_layout.links.values().chain([&options.pgdata]).any(|it| *it == resolved(&source)) {
+        if places.is_live_folder(&source) {
             return retryable(format!(
                 "{} has the files of this server, not a backup",
                 source.display()
             ));
         }
-        let former = map.lines().find_map(|line| line.strip_prefix(&part)?.strip_prefix(' '));
-        // `to` is the part's destination. A tablespace also needs a link to it in `pg_tblspc`.
-        let (to, link) = match &*part {
-            "base" => (era_folder.to_owned(), None),
-            WAL => (era_folder.join(WAL), None),
-            oid if oid.parse::<u32>().is_ok() => {
-                (place(oid, former), Some(era_folder.join(TABLESPACES).join(oid)))
-            }
-            _ => continue,
+        let Some(PartDestination { folder: to, link }) = places.destination_of(&part, &map) else {
+            continue;
         };
         let folder = to.clone();
         let tablespaces = era_folder.join(TABLESPACES);
@@ -347,28 +375,12 @@ async fn copy_from_folder(
             files::create_private_folder(&folder)
         })
         .await?;
-        // The command becomes `tar -xpf ARCHIVE -C TO` or `cp -RL NAMES TO`. Both get `to` as their
-        // last argument when they are run below.
-        let (name, mut command) = if source.is_file() {
-            ("tar", tar_command(&source))
-        } else {
-            ("cp", Command::new("cp"))
-        };
         if source.is_file() {
-            command.arg("-C");
+            run_tool("tar", staging.as_writer(tar_command(&source).arg("-C").arg(&to))).await?;
         } else {
-            let mut names = files::names(&source)?;
-            // The WAL and the tablespaces are parts of their own.
-            names.retain(|it| ![WAL, TABLESPACES, files::LOST_AND_FOUND].contains(&&**it));
-            // `cp -L` would fail at a dangling link, such as one to a log or a key that this server
-            // lacks. Those at the top of the part are left out.
-            names.retain(|it| !matches!(source.join(it).try_exists(), Ok(false)));
-            if names.is_empty() {
-                continue;
-            }
-            command.args(["-RL", "--preserve=mode", "--"]).args(names).current_dir(&source);
+            let Some(mut command) = cp_command(&source, &to)? else { continue };
+            run_tool("cp", staging.as_writer(&mut command)).await?;
         }
-        run_tool(name, staging.as_writer(command.arg(&to))).await?;
         copies.push(to.clone());
         let tablespaces = era_folder.join(TABLESPACES);
         run_blocking(move || refuse_links(&to, &tablespaces)).await?;
@@ -376,6 +388,22 @@ async fn copy_from_folder(
     // A backup may be protected against changes. `chmod` follows no link inside of the copies.
     run_tool("chmod", staging.as_writer(Command::new("chmod").args(["-R", "u+w"]).args(copies)))
         .await
+}
+
+/// Builds the command that copies one part of a plain backup, unless there is nothing to copy.
+fn cp_command(source: &Path, to: &Path) -> Result<Option<Command>> {
+    let mut names = files::names(source)?;
+    // The WAL and the tablespaces are parts of their own.
+    names.retain(|it| ![WAL, TABLESPACES, files::LOST_AND_FOUND].contains(&&**it));
+    // `cp -L` would fail at a dangling link, such as one to a log or a key that this server lacks.
+    // Those at the top of the part are left out.
+    names.retain(|it| !matches!(source.join(it).try_exists(), Ok(false)));
+    if names.is_empty() {
+        return Ok(None);
+    }
+    let mut command = Command::new("cp");
+    command.args(["-RL", "--preserve=mode", "--"]).args(names).arg(to).current_dir(source);
+    Ok(Some(command))
 }
 
 /// Fails at any symbolic link, through which the recovery would write into the backup or the

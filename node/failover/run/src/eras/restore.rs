@@ -10,6 +10,7 @@
 //! `Accepted`. `Staging` is this server's state for such work; its `progress` appears in the
 //! status. The hub gives access to the keeper, which makes this server's decisions.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 
 use pgraft_failover::{
@@ -99,8 +100,8 @@ pub(super) async fn run(
     .await
 }
 
-/// Writes the hidden `ALTER SYSTEM` file back under its usual name, without the recovery settings
-/// that pgBackRest has appended. It works on bytes, because the file need not be UTF-8.
+/// Writes the hidden `ALTER SYSTEM` file back under its usual name. It drops the recovery settings
+/// that pgBackRest has appended, and all that follows them. The file need not be UTF-8.
 fn bring_back_settings(hidden: &Path, used: &Path) -> Result<()> {
     const ADDED: &[u8] = b"# Recovery settings generated";
     let Some(text) = files::read(hidden)? else { return Ok(()) };
@@ -155,36 +156,27 @@ async fn build_from_backup(
     from: Option<&str>,
 ) -> Result<(Timeline, RestoreEnd)> {
     let era_folder = &staging.new_era_folder(era).await?;
-    let restore_command = staging.config.setting("restore_command").await?;
-    if restore_command.is_empty() {
-        return retryable(
-            "restore_command is empty; set it with `pgraft config set`, or without a primary \
- in postgres_options of this server's run.toml",
-        );
-    }
-    // The timeline is read first, so that the list of appointments (choices of a primary) covers
-    // it.
-    let timeline = hub.keeper().cluster().map_or(Timeline(1), |cluster| cluster.timeline);
-    let appointments = hub.node.query(Query::History).await?.unwrap_or_default();
-    let restore = &Restore { target, appointments, timeline };
+    let restore_command = required_restore_command(staging).await?;
+    let restore = &restore_with_history(hub, target).await?;
     let archive = WalFetcher {
         hub,
         staging,
         era_folder,
         restore_command,
         restore,
-        first_missing_file: None.into(),
-        is_slow: false.into(),
+        // The fetcher notes here if the archive lacks a file, or `restore_command` times out.
+        first_missing_file: Cell::new(None),
+        is_slow: Cell::new(false),
     };
     let (all, unreadable) = backups::list(hub.programs, staging.config, era_folder, from).await?;
     let skipped = unreadable.map_or_else(String::new, |why| {
         format!("; if this is a backup, repair it or its permissions: {why}")
     });
-    // The path is the chain of timelines to the target. If a forced promotion has discarded commits
-    // after the target, the history has two branches: the discarded one, and the one that the
-    // cluster has continued. The discarded one is tried first. If there is none,
-    // `Branch::Discarded` gives the ordinary history.
-    let path = archive.path(Branch::Discarded).await?;
+    // The path is the chain of timelines to the target, usually the cluster's own history. But the
+    // target can lie among commits that a forced promotion has discarded, so their branch is
+    // preferred. If none of them is left, `fetch_up_to_target` falls back to the cluster's history.
+    let preferred_branch = Branch::Discarded;
+    let path = archive.path(preferred_branch).await?;
     // `all` has the newest backup first. The oldest one on the path is needed only for errors,
     // which tell the operator the earliest possible target.
     let Some(oldest) = all.iter().rfind(|it| path.leads_to(it.start)) else {
@@ -193,23 +185,16 @@ async fn build_from_backup(
             "{place} has no full base backup of the database that ran at the target{skipped}"
         ));
     };
-    let time = times::format_time(staging.config, oldest.start_us).await?;
-    let lsn = oldest.start.lsn;
-    let range = format!(
-        "the first target is the end of the backup {}, which began {time} at {lsn}{skipped}",
-        oldest.name
-    );
+    let range = earliest_target_hint(staging, oldest, &skipped).await?;
     let candidates = restore.backups(&path, &all);
     for backup in &candidates {
-        let remedy = match candidates.iter().find(|it| it.start < backup.start) {
-            Some(older) => format!("; for an older one, use --from {}", older.name),
-            None => "; to use another one, name it with --from".to_owned(),
-        };
         let is_folder = from.is_some_and(|it| !is_pgbackrest_label(it));
         if let Err(why) = copy_and_check(hub, staging, era, backup, is_folder).await {
+            let older = candidates.iter().find(|it| it.start < backup.start);
+            let remedy = other_backup_hint(older.copied());
             return retryable(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
         }
-        let found = archive.fetch_up_to_target(Branch::Discarded, &path, backup).await;
+        let found = archive.fetch_up_to_target(preferred_branch, &path, backup).await;
         let Some(found) = found.or_else(|why| retryable(format!("{why}; {range}")))? else {
             // This backup does not end before the target, or lies on another branch. The next
             // candidate is tried.
@@ -226,6 +211,42 @@ async fn build_from_backup(
         return Ok(found);
     }
     retryable(format!("the target is too early: {range}"))
+}
+
+async fn required_restore_command(staging: &Staging) -> Result<String> {
+    let restore_command = staging.config.setting("restore_command").await?;
+    if restore_command.is_empty() {
+        return retryable(
+            "restore_command is empty; set it with `pgraft config set`, or without a primary \
+ in postgres_options of this server's run.toml",
+        );
+    }
+    Ok(restore_command)
+}
+
+/// Reads the *appointments*, the recorded changes of the primary. They show which timeline the
+/// cluster had at the target.
+async fn restore_with_history(hub: &Hub, target: RecoveryTarget) -> Result<Restore> {
+    // The timeline is read first, so that the appointments cover it.
+    let timeline = hub.keeper().cluster().map_or(Timeline(1), |cluster| cluster.timeline);
+    let appointments = hub.node.query(Query::History).await?.unwrap_or_default();
+    Ok(Restore { target, appointments, timeline })
+}
+
+async fn earliest_target_hint(staging: &Staging, oldest: &Backup, skipped: &str) -> Result<String> {
+    let time = times::format_time(staging.config, oldest.start_us).await?;
+    let lsn = oldest.start.lsn;
+    Ok(format!(
+        "the first target is the end of the backup {}, which began {time} at {lsn}{skipped}",
+        oldest.name
+    ))
+}
+
+fn other_backup_hint(older: Option<&Backup>) -> String {
+    match older {
+        Some(older) => format!("; for an older one, use --from {}", older.name),
+        None => "; to use another one, name it with --from".to_owned(),
+    }
 }
 
 async fn add_warning(options: &Options, era: Era, text: String) -> Result<()> {

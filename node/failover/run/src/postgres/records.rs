@@ -14,7 +14,8 @@ use pgraft_supervisor::WalHistory;
 use crate::error::{AtPath, Error, Result};
 use crate::files;
 
-/// This many pages in a row without WAL can be damaged ones. More are the unused rest of a segment.
+/// How many pages the search looks beyond the last one with WAL, or beyond its first page. A gap
+/// that ends within them can be damage. A longer one is the unused rest of a segment.
 const DAMAGED_PAGES_MAX: u64 = 16;
 
 pub(crate) type WalReader = RecordReader<SegmentFiles>;

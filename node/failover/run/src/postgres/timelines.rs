@@ -6,13 +6,7 @@
 //! get a *placeholder* file.
 //!
 //! A `Position` is a timeline and an LSN. A *fork* is the position at which a timeline leaves its
-//! parent. When a replay stands still, its next record is in one of these states:
-//!
-//! * It is whole, and on the same timeline (`can_replay_after`). PostgreSQL is only busy.
-//! * It is whole, but beyond a fork (`continues_at`). PostgreSQL can be stuck there: if the old
-//!   timeline ends inside of a record, it keeps waiting for the rest of that one.
-//! * Only its beginning has arrived (`has_only_partial_record`).
-//! * It is missing or damaged.
+//! parent.
 
 use std::path::{Path, PathBuf};
 
@@ -59,6 +53,18 @@ pub(crate) fn parse_history(text: &str) -> Vec<Position> {
     let lines = text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with('#'));
     let ends: Option<Vec<Position>> = lines.map(ancestor).collect();
     ends.into_iter().flatten().filter(|it| it.timeline > Timeline(0)).collect()
+}
+
+/// Where the record is that a standing replay needs next.
+#[derive(PartialEq, Eq)]
+enum NextRecord {
+    /// It has not arrived, is incomplete, or is damaged.
+    Missing,
+    /// PostgreSQL can replay it, and so is only busy or waits for a query.
+    SameTimeline,
+    /// PostgreSQL can be stuck: if the old timeline ends inside of a record, it keeps waiting for
+    /// the rest of that one.
+    AfterFork,
 }
 
 /// The folder `pg_wal` of a data directory.
@@ -111,10 +117,19 @@ impl TimelineFiles {
     }
 
     /// Whether a replay that stands at `end` has its next record, and need not change the timeline
-    /// for it. Such a replay is only busy, or waits for a query.
+    /// for it.
     pub(crate) fn can_replay_after(&self, end: Position, sizes: WalSizes) -> Result<bool> {
-        // The record exists, and is not the first one beyond a fork.
-        Ok(self.has_record_after(end, sizes)? && !self.continues_at(end, sizes)?)
+        Ok(self.next_record(end, sizes)? == NextRecord::SameTimeline)
+    }
+
+    fn next_record(&self, end: Position, sizes: WalSizes) -> Result<NextRecord> {
+        if !self.has_record_after(end, sizes)? {
+            Ok(NextRecord::Missing)
+        } else if self.continues_at(end, sizes)? {
+            Ok(NextRecord::AfterFork)
+        } else {
+            Ok(NextRecord::SameTimeline)
+        }
     }
 
     /// Whether the WAL between the `end` of a replay and `flushed` is only a part of one record.

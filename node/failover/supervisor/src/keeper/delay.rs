@@ -9,6 +9,12 @@
 //! into a [`DelaySchedule`](crate::delay::DelaySchedule) in the data directory. From then on this
 //! *stored* one decides, so neither an outdated state of the machine nor a new node id can end the
 //! delay.
+//!
+//! A delay ends in this order, so that the registered one cannot begin it again:
+//! 1. The operator sets the stored delay to 0.
+//! 2. `delay_registration` removes the registered one.
+//! 3. When no WAL is held back any more, the schedule is removed, and `stored_ms` becomes `None`.
+//! 4. `restart_if_delay_changed` restarts PostgreSQL as an ordinary standby.
 
 use pgraft_failover::{Command, Epoch, ServerId};
 
@@ -23,6 +29,14 @@ pub(super) struct DelayState {
     pub(super) stored_ms: Option<u64>,
     /// Whether this process has read the state machine linearizably.
     pub(super) has_read_cluster: bool,
+}
+
+/// How a server goes on when its start has ended, with or without a running PostgreSQL.
+enum DelayDecision {
+    Ordinary,
+    /// Only a start of PostgreSQL creates the missing schedule.
+    RestartForSchedule,
+    Delayed,
 }
 
 impl Keeper {
@@ -68,45 +82,60 @@ impl Keeper {
     }
 
     /// Whether this server must switch to the database that a restore or a major upgrade has given
-    /// the cluster (its present *era*). A delayed standby keeps its old one until `reinit`.
+    /// the cluster (its present *era*).
     pub fn must_switch_database(&self) -> bool {
-        let state = self.persistent.latest;
-        let has_ever_started = state.marker.starts > 0;
-        let has_switch_begun = state.next_era.is_some();
-        // A `reinit` shows as the pending request.
-        let keeps_old_database = self.delay.stored_ms.is_some()
-            && has_ever_started
-            && !has_switch_begun
-            && state.pending_request.is_none()
-            && !self.id.is_some_and(|id| self.is_voter(id));
-        self.is_in_other_era() && !keeps_old_database
+        self.is_in_other_era() && !self.keeps_old_database()
     }
 
-    /// Decides how the server runs after a start. Returns false if it must run as an ordinary one.
-    /// Otherwise it now works as a delayed standby, or PostgreSQL is first restarted, because only
-    /// a start creates the missing schedule.
+    /// A delayed standby keeps its old database until `reinit`, if it has ever run one. A voter
+    /// counts for commits, and is not treated as a delayed standby here.
+    fn keeps_old_database(&self) -> bool {
+        let state = self.persistent.latest;
+        let is_voter = self.id.is_some_and(|id| self.is_voter(id));
+        let is_delayed_standby = self.delay.stored_ms.is_some() && !is_voter;
+        let has_ever_started = state.marker.starts > 0;
+        let has_switch_begun = state.next_era.is_some();
+        let is_reinit_requested = state.pending_request.is_some();
+        is_delayed_standby && has_ever_started && !has_switch_begun && !is_reinit_requested
+    }
+
+    /// Returns false if the caller must run the server as an ordinary one instead.
     pub(super) fn begin_delayed_run(&mut self) -> bool {
+        match self.delay_decision() {
+            DelayDecision::Ordinary => return false,
+            DelayDecision::RestartForSchedule => self.start_again(StopMode::Fast),
+            DelayDecision::Delayed => self.become_delayed_standby(),
+        }
+        true
+    }
+
+    fn delay_decision(&self) -> DelayDecision {
         let has_data = self.run.system_id.is_some()
             && self.persistent_state().condition == PgdataCondition::Usable;
         let has_schedule = self.delay.stored_ms.is_some();
-        // A server without a database first gets its base backup as an ordinary standby.
-        if self.delay_ms().is_none() || !(has_schedule || has_data) {
-            return false;
-        } else if !has_schedule && self.jobs.postgres.is_some() {
-            self.start_again(StopMode::Fast);
-            return true;
+        let needs_base_backup_first = !has_schedule && !has_data;
+        let postgres_runs = self.jobs.postgres.is_some();
+        if self.delay_ms().is_none() || needs_base_backup_first {
+            DelayDecision::Ordinary
+        } else if !has_schedule && postgres_runs {
+            DelayDecision::RestartForSchedule
+        } else {
+            DelayDecision::Delayed
         }
+    }
+
+    fn become_delayed_standby(&mut self) {
         // The server gives up its record of the WAL that it has confirmed. So when the delay ends,
         // it must catch up before it counts in a failover.
         let state = &mut self.persistent.latest;
         state.forget_wal();
-        state.is_new_copy = false;
         self.run.is_delayed = true;
-        // It is behind on purpose, so it counts as working from now on.
+        // It is behind on purpose, so it counts as working, and no longer as a new base backup that
+        // has yet to catch up.
+        state.is_new_copy = false;
         self.run.caught_up = true;
         self.health.on_wal_stored();
         self.on_working();
-        true
     }
 
     /// Restarts PostgreSQL if its delay begins or has ended, or if a delayed standby must switch to

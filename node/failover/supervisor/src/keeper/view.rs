@@ -26,7 +26,7 @@ use crate::supervisor::Supervisor;
 use crate::wal::WalHistory;
 
 /// How long a reported obstacle to a promotion is valid. It must expire, because a standby may stop
-/// taking the connections that would show that it is gone.
+/// taking the connections on which a new check would find the obstacle removed.
 const OBSTACLE_MS: u64 = 15_000;
 
 impl Keeper {
@@ -127,9 +127,12 @@ impl Keeper {
 
     /// Whether the base backup that is being prepared must wait while another voter takes one.
     pub fn needs_turn_to_copy(&self) -> bool {
+        // The turn is requested before the copy begins. A standby that streams on after a refusal
+        // can afford to wait.
         let keeps_running = self.resync.if_copy_cannot_begin == IfCopyCannotBegin::KeepRunning;
-        // That holds for a standby that still streams, and for one whose replay keeps failing.
-        (keeps_running && self.followed_primary().is_some()) || self.escalation.is_copy_due()
+        let streams_while_waiting = keeps_running && self.followed_primary().is_some();
+        let replay_keeps_failing = self.escalation.is_copy_due();
+        streams_while_waiting || replay_keeps_failing
     }
 
     /// Whether PostgreSQL is being stopped.
@@ -152,18 +155,21 @@ impl Keeper {
         self.run.verdict == Some(DirectoryVerdict::Missing)
     }
 
-    /// Whether the data directory has all commits that this server has confirmed. `Blank` means
-    /// that it may lack any of them, so that the server does not count in a failover.
+    /// What the data directory is known to contain, which decides the server's part in a failover:
+    /// - `Complete`: all commits that it has confirmed. It counts, and can be promoted.
+    /// - `Rewound`: it counts with the position that it once had, but cannot be promoted.
+    /// - `Blank`: it may lack any commit, and does not count.
     pub fn contents(&self) -> Contents {
-        let contents = self.persistent.latest.contents;
-        match self.was_pgdata_missing() {
-            // Only WAL is missing, and the server still knows how far it had flushed.
-            true if self.run.system_id.is_some() && self.knows_flush_lsn => {
-                // It counts in a failover with that position, but cannot be promoted.
-                contents.given_up(self.exact_flush_position())
-            }
-            true => Contents::Blank,
-            false => contents,
+        let stored = self.persistent.latest.contents;
+        if !self.was_pgdata_missing() {
+            return stored;
+        }
+        let is_only_wal_missing = self.run.system_id.is_some();
+        if is_only_wal_missing && self.knows_flush_lsn {
+            // This turns `Complete` into `Rewound`, if the position is known.
+            stored.given_up(self.exact_flush_position())
+        } else {
+            Contents::Blank
         }
     }
 
@@ -255,7 +261,8 @@ impl Keeper {
         self.supervisor().map_or(Lsn::INVALID, Supervisor::commit_lsn)
     }
 
-    /// How long a standby may still serve fresh reads under a lease from this server.
+    /// How long a standby may still serve fresh reads, which see every acknowledged commit, under
+    /// a lease from this server.
     pub fn read_lease_ms(&self) -> u32 {
         saturating_u32(self.read_lease_until_ms.saturating_sub(self.now_ms))
     }
@@ -268,15 +275,18 @@ impl Keeper {
     /// The timeline on which this server leads or has last followed, with the history that the
     /// primary had at its promotion. No later damage to a file changes it.
     pub fn timeline_history(&self) -> Option<(Timeline, &[Position])> {
-        // A `WalHistory` lists the end of each timeline. `run.wal` was read before the promotion,
-        // whereas the list in a pulse also has the present timeline as its last entry.
         let timeline = self.run.flushed.timeline;
         if self.gate_leads() {
-            return Some((timeline, &self.run.wal.0));
+            // This was read before the promotion, and so lacks the present timeline.
+            let WalHistory(ancestor_ends) = &self.run.wal;
+            return Some((timeline, ancestor_ends.as_slice()));
         }
-        let (end, history) = self.primary_wal.history.0.split_last()?;
-        (end.timeline == timeline && self.run.followed_timeline == timeline)
-            .then_some((timeline, history))
+        let WalHistory(ends_in_last_pulse) = &self.primary_wal.history;
+        let (primary_end, ancestor_ends) = ends_in_last_pulse.split_last()?;
+        // After a failover, the pulse can describe a timeline that this server has not reached.
+        let pulse_describes_timeline = primary_end.timeline == timeline;
+        let has_answered_its_primary = self.run.followed_timeline == timeline;
+        (pulse_describes_timeline && has_answered_its_primary).then_some((timeline, ancestor_ends))
     }
 
     /// The end of the flushed WAL, or the default if it is not known.
@@ -289,9 +299,11 @@ impl Keeper {
         self.run.replayed
     }
 
-    /// Whether this standby has told the primary that it has caught up.
+    /// Whether this standby has caught up with a primary that it still follows. Its `contents` must
+    /// be on disk, so that other servers may rely on them.
     pub fn has_caught_up(&self) -> bool {
-        self.run.caught_up && !self.waits_to_leave() && self.persistent.has_stored_contents()
+        let has_given_primary_up = self.waits_to_leave();
+        self.run.caught_up && !has_given_primary_up && self.persistent.has_stored_contents()
     }
 
     /// The end of the primary's WAL in its last pulse.
@@ -313,8 +325,8 @@ impl Keeper {
         let is_heard = self.primary_wal.epoch == epoch
             && self.epoch() == epoch
             && self.live_primary_wal_end().is_some();
-        (is_heard && !self.is_in_other_era())
-            .then(|| (serving.primary, self.primary_wal.history.clone()))
+        let has_same_database = !self.is_in_other_era();
+        (is_heard && has_same_database).then(|| (serving.primary, self.primary_wal.history.clone()))
     }
 
     /// What keeps this server from working.
