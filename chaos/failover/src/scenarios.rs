@@ -85,7 +85,7 @@ const fn harsh(shape: Shape) -> Shape {
     Shape { is_harsh: true, ..shape }
 }
 
-/// An entry of the table. The number 0 means that only its name selects the scenario.
+/// An entry of the table. The number 0 means that the scenario has no number.
 const fn scenario(number: u32, name: &'static str, shape: Shape, script: Script) -> Scenario {
     let number = if number == 0 { None } else { Some(number) };
     Scenario { number, name, shape, script, planted: None }

@@ -4,7 +4,7 @@
 //! which happen when nothing fails.
 //!
 //! - Server 0 is the *founder*, the first primary. An *epoch* is one choice of a primary. A primary
-//!   is *open* (admits clients) while its `lease_ms` is above 0.
+//!   is *open* while it admits clients.
 //! - `world.cluster` is the failover state machine, which Raft replicates. Its *rule* names the
 //!   *voters* (the primary and its synchronous standbys), and how many `standbys` must confirm a
 //!   commit. The primary adapts the rule to the operator's `wanted_voters`.
@@ -34,8 +34,7 @@ pub(super) const NO_VANISHING: &str = "every later primary has what one of three
 /// It then has each commit that was acknowledged before it asked.
 pub(super) const COVERED: &str = "a read index has each commit from before its question";
 pub(super) const FRESH: &str = "a standby with a read lease has replayed each acknowledged commit";
-/// This makes two claims. An open primary has the database of the current era. And with three or
-/// more voters, no primary is open under a rule that lets it commit without a standby.
+/// See [`only_current_era_is_open`], and for three or more voters [`no_primary_is_open_alone`].
 pub(super) const ONE_ERA: &str =
     "only the present database is open, and of three voters none alone";
 pub(super) const TABLES: &str = "no server goes on with changes whose WAL it has lost";
@@ -103,21 +102,8 @@ impl Model for Failover {
         if self.scope.begins_forked {
             fork(&self.scope, &mut world);
         }
-        // `readers` are the standbys with linearizable reads. The first request gives each a read
-        // index, and shows that it keeps up. Only then does it want a read lease, which the second
-        // request gets, unless the scope declines leases.
         for id in self.scope.readers.iter().copied().filter(|id| *id > 0) {
-            for action in
-                [Action::Replay(id), Action::RequestReadLease(id), Action::RequestReadLease(id)]
-            {
-                world.act(&self.scope, action);
-            }
-            assert_eq!(
-                world.server(id).read_lease_ms == 0,
-                self.scope.declines_lease,
-                "server {id}"
-            );
-            assert!(world.server(id).read_index > 0, "server {id} has no read index");
+            prepare_reader(&self.scope, &mut world, id);
         }
         self.scope.operation.iter().for_each(|it| world.apply(&self.scope, it.clone()));
         if self.scope.begins_undone {
@@ -149,52 +135,29 @@ impl Model for Failover {
             Property::always(NO_LOSS, |_, world| loses_nothing(world)),
             Property::always(ONE_CONTENT, |_, world| timelines_have_one_content(world)),
             Property::always(NO_VANISHING, |_, world| keeps_what_was_shown(world)),
-            Property::always(NO_STALE_READ, |_, world: &World| {
-                let mut open = world.servers.iter().filter(|server| server.lease_ms > 0);
-                open.all(|server| has_acknowledged(world, server.records(), ALL_EPOCHS))
-            }),
+            Property::always(NO_STALE_READ, |_, world| open_servers_have_all_commits(world)),
         ];
         if !self.scope.readers.is_empty() {
-            properties.push(Property::always(FRESH, |_, world: &World| {
-                let mut fresh = world.servers.iter().filter(|server| server.read_lease_ms > 0);
-                fresh.all(|it| has_acknowledged(world, &it.records()[..it.replayed], ALL_EPOCHS))
+            properties.push(Property::always(FRESH, |_, world| {
+                lease_holders_have_replayed_all_commits(world)
             }));
-            properties.push(Property::always(COVERED, |_, world: &World| {
-                // `read_index` is the number of acknowledged records when the standby asked.
-                let mut readers = world.servers.iter().filter(|server| server.read_index > 0);
-                let acknowledged = world.acknowledged();
-                readers.all(|it| {
-                    it.records()[..it.replayed].starts_with(&acknowledged[..it.read_index])
-                })
+            properties.push(Property::always(COVERED, |_, world| {
+                read_indexes_cover_earlier_commits(world)
             }));
         }
         // A search ends at its first violation. The other planted bugs must get as far as a lost
         // commit, so they run without this property.
         if self.scope.damages && self.scope.bug.is_none_or(|it| it == PlantedBug::TablesKept) {
-            properties.push(Property::always(TABLES, |_, world: &World| {
-                let mut servers = world.servers.iter();
-                // Suppose that the tables reflect records 1 to 5, and damage cuts the WAL back to
-                // 4. `lost.tables.end` is then 5. If the server streams the same record 5 again,
-                // `lost` is cleared. So if its WAL reaches 5 while `lost` is still set, it has got
-                // a different record, and the tables no longer match the WAL.
-                servers.all(|it| it.lost.is_none_or(|lost| it.wal().end() < lost.tables.end))
-            }));
+            properties.push(Property::always(TABLES, |_, world| tables_match_wal(world)));
         }
         if self.scope.releases {
-            properties.push(Property::always(LAST_PRIMARY, |_, world: &World| {
-                let Some(Release { epoch, is_complete: true }) = world.servers[0].release else {
-                    return true;
-                };
-                world.cluster.as_ref().is_some_and(|cluster| cluster.epoch == epoch)
-            }));
+            properties
+                .push(Property::always(LAST_PRIMARY, |_, world| released_primary_is_last(world)));
         }
         if !self.scope.operation.is_empty() {
             properties.push(Property::always(ONE_ERA, |model: &Failover, world: &World| {
-                let Some(it) = &world.cluster else { return false };
-                // `rule.standbys` is the number of standbys that must confirm a commit.
-                let has_quorum = it.rule.standbys > 0 || model.scope.voters < 3;
-                let mut open = world.servers.iter().filter(|server| server.lease_ms > 0);
-                open.all(|server| server.era == it.eras.current.number && has_quorum)
+                only_current_era_is_open(world)
+                    && (model.scope.voters < 3 || no_primary_is_open_alone(world))
             }));
         }
         if self.scope.sites.is_some() {
@@ -253,7 +216,7 @@ impl Event {
     fn property(self) -> Property<Failover> {
         match self {
             Event::Takeover => Property::sometimes("a standby takes over", |_, world: &World| {
-                world.servers[1..].iter().any(|server| server.lease_ms > 0)
+                world.servers[1..].iter().any(is_open)
             }),
             Event::Rewind => Property::sometimes("a server is rewound", |_, world: &World| {
                 world.servers.iter().any(|server| matches!(server.task, Some(Task::Rewind(_))))
@@ -277,14 +240,14 @@ impl Event {
                 })
             }
             Event::NewEra => Property::sometimes("a new database opens", |_, world: &World| {
-                world.servers.iter().any(|it| it.lease_ms > 0 && it.era == NEW_ERA)
+                world.servers.iter().any(|it| is_open(it) && it.era == NEW_ERA)
             }),
             Event::Undone => {
                 Property::sometimes("the old database opens again", |_, world: &World| {
                     // A server has a folder of the new era only after it has left that era.
                     world.servers[1..]
                         .iter()
-                        .any(|it| it.lease_ms > 0 && it.era_folders.contains_key(&NEW_ERA))
+                        .any(|it| is_open(it) && it.era_folders.contains_key(&NEW_ERA))
                 })
             }
             Event::LeftBroken => {
@@ -324,10 +287,58 @@ impl Event {
                 })
             }
             Event::Founded => Property::sometimes("the founder opens", |_, world: &World| {
-                world.servers[0].lease_ms > 0
+                is_open(&world.servers[0])
             }),
         }
     }
+}
+
+fn is_open(server: &Server) -> bool {
+    server.lease_ms > 0
+}
+
+fn open_servers_have_all_commits(world: &World) -> bool {
+    let mut open = world.servers.iter().filter(|server| is_open(server));
+    open.all(|server| has_acknowledged(world, server.records(), ALL_EPOCHS))
+}
+
+fn lease_holders_have_replayed_all_commits(world: &World) -> bool {
+    let mut fresh = world.servers.iter().filter(|server| server.read_lease_ms > 0);
+    fresh.all(|it| has_acknowledged(world, &it.records()[..it.replayed], ALL_EPOCHS))
+}
+
+fn read_indexes_cover_earlier_commits(world: &World) -> bool {
+    // `read_index` is the number of acknowledged records when the standby asked.
+    let mut readers = world.servers.iter().filter(|server| server.read_index > 0);
+    let acknowledged = world.acknowledged();
+    readers.all(|it| it.records()[..it.replayed].starts_with(&acknowledged[..it.read_index]))
+}
+
+fn tables_match_wal(world: &World) -> bool {
+    let mut servers = world.servers.iter();
+    // Suppose that the tables reflect records 1 to 5, and damage cuts the WAL back to
+    // 4. `lost.tables.end` is then 5. If the server streams the same record 5 again,
+    // `lost` is cleared. So if its WAL reaches 5 while `lost` is still set, it has got
+    // a different record, and the tables no longer match the WAL.
+    servers.all(|it| it.lost.is_none_or(|lost| it.wal().end() < lost.tables.end))
+}
+
+fn released_primary_is_last(world: &World) -> bool {
+    let Some(Release { epoch, is_complete: true }) = world.servers[0].release else {
+        return true;
+    };
+    world.cluster.as_ref().is_some_and(|cluster| cluster.epoch == epoch)
+}
+
+fn only_current_era_is_open(world: &World) -> bool {
+    let Some(cluster) = &world.cluster else { return false };
+    let mut open = world.servers.iter().filter(|server| is_open(server));
+    open.all(|server| server.era == cluster.eras.current.number)
+}
+
+fn no_primary_is_open_alone(world: &World) -> bool {
+    let commits_need_standby = world.cluster.as_ref().is_some_and(|it| it.rule.standbys > 0);
+    commits_need_standby || !world.servers.iter().any(is_open)
 }
 
 /// Whether `records` contain all that was acknowledged up to this epoch.
@@ -375,6 +386,17 @@ fn timelines_have_one_content(world: &World) -> bool {
             .iter()
             .all(|b| (a.system(), a.era) != (b.system(), b.era) || agree(a, b))
     })
+}
+
+/// Prepares a standby for linearizable reads.
+fn prepare_reader(scope: &Scope, world: &mut World, id: u64) {
+    world.act(scope, Action::Replay(id));
+    // The first request gets a read index, and shows that the standby keeps up.
+    world.act(scope, Action::RequestReadLease(id));
+    // Only then does it want a read lease.
+    world.act(scope, Action::RequestReadLease(id));
+    assert_eq!(world.server(id).read_lease_ms == 0, scope.declines_lease, "server {id}");
+    assert!(world.server(id).read_index > 0, "server {id} has no read index");
 }
 
 /// The start of figure 8 in the paper about Raft. Only server 0 has its last commit. Server 1 is
@@ -438,7 +460,7 @@ fn is_healthy(world: &World) -> bool {
             && server.records() == primary.records()
             && server.contents == Some(Contents::Complete)
     };
-    primary.lease_ms > 0
+    is_open(primary)
         && primary.gate == Gate::Lead { epoch: cluster.epoch }
         && world.epochs[&cluster.epoch].acknowledged == primary.records()
         && world.servers.iter().filter(|server| follows(server)).count() == world.servers.len() - 1
@@ -458,11 +480,9 @@ fn needs_an_operator(scope: &Scope, world: &World) -> bool {
         server.contents != Some(Contents::Complete) || server.system() != Some(cluster.system_id)
     };
     let unusable = cluster.rule.voters.iter().filter(|id| is_unusable(**id)).count();
-    // A commit is on the primary and on `rule.standbys` others, so it survives that many losses. A
-    // used budget of `restores` means that a disk has failed. With `damages`, that fault is a
-    // damaged record on one server while all others are intact, which the cluster must repair by
-    // itself.
-    !scope.damages
-        && world.budget.restores < scope.budget.restores
-        && unusable > cluster.rule.standbys
+    let has_disk_failed = world.budget.restores < scope.budget.restores;
+    // With `damages`, the fault hits only one record, which the cluster must repair by itself.
+    let has_lost_disk = has_disk_failed && !scope.damages;
+    // A commit is on the primary and on `rule.standbys` others, so it survives that many losses.
+    has_lost_disk && unusable > cluster.rule.standbys
 }

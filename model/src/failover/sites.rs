@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 use pgraft_failover::{
     Cluster, Command, Epoch, Member, Place, QuorumRule, ServerId, SiteChange, TAKE_OVER_GAP,
 };
+use pgraft_model_postgres::Data;
 use pgraft_supervisor::take_over::{self, Candidate};
 use pgraft_supervisor::votes::{self, RaftMember, VoteChange};
 use pgraft_supervisor::{Contents, Gate, HealthProblems, RESEND_MS, Task};
@@ -31,8 +32,17 @@ use super::world::{
     Action, EpochInfo, FAILOVER_AFTER_MS, Knowledge, Line, Scope, SiteAction, World,
 };
 
-/// Rounds of `RESEND_MS` in which a site must open after a cut.
+/// Rounds of `RESEND_MS` in which a site must take commits after a cut.
 const ROUNDS_MAX: u32 = 40;
+
+/// The weights of the operator's commands and of the line's changes in a random walk.
+const RARE: usize = 4;
+const FREQUENT: usize = 30;
+/// A take-over skips the gap, and uses one more number itself.
+const TAKE_OVER_STEP: u32 = TAKE_OVER_GAP + 1;
+/// A walk has at most one take-over.
+const TAKE_OVER_ID: u64 = 1;
+const FIRST_PRIMARY: ServerId = 0;
 
 impl World {
     fn machine(&self) -> &Cluster {
@@ -45,6 +55,23 @@ impl World {
 
     fn site_with(&self, id: ServerId) -> BTreeSet<ServerId> {
         self.ids().filter(|it| self.line.is_far(*it) == self.line.is_far(id)).collect()
+    }
+
+    fn primary_admits_clients(&self) -> bool {
+        self.server(self.machine().primary).lease_ms > 0
+    }
+
+    fn is_line_cut(&self) -> bool {
+        self.line.cut.is_some()
+    }
+
+    /// Keeps the machine's present state, the last that the site without the majority can know.
+    fn cut_line(&mut self) {
+        self.line.cut = self.cluster.clone().map(Box::new);
+    }
+
+    fn repair_line(&mut self) {
+        self.line.cut = None;
     }
 
     /// Gives the servers of a running cluster their sites, and their nodes the votes.
@@ -66,8 +93,8 @@ impl World {
             self.act_at_sites(scope, SiteAction::Vote);
         }
         if scope.sites.is_some_and(|it| it.begins_cut) {
-            self.act_at_sites(scope, SiteAction::Line);
-            self.act(scope, Action::Commit(0));
+            self.cut_line();
+            self.act(scope, Action::Commit(FIRST_PRIMARY));
         }
     }
 
@@ -82,9 +109,8 @@ impl World {
             let is_reached = self.line.connects(cluster.primary, id) && self.isolated != Some(id);
             RaftMember { id, has_vote: self.line.votes.contains(&id), is_reached }
         };
-        let is_open = self.server(cluster.primary).lease_ms > 0;
         let change = votes::next_change(cluster, &Vec::from_iter(self.ids().map(node)))?;
-        (is_open && self.line.reaches_log(cluster.primary)).then_some(change)
+        (self.primary_admits_clients() && self.line.reaches_log(cluster.primary)).then_some(change)
     }
 
     /// Adds each action that happens without faults many times, so that a random walk prefers it.
@@ -97,7 +123,8 @@ impl World {
             next.act(scope, action.clone());
             next != *self
         });
-        let weight = FAIR_WEIGHT * if scope.sites.is_some_and(|it| it.is_calm) { 4 } else { 1 };
+        let has_rarer_faults = scope.sites.is_some_and(|it| it.is_calm);
+        let weight = FAIR_WEIGHT * if has_rarer_faults { 4 } else { 1 };
         (0..weight).for_each(|_| actions.extend_from_slice(&fair));
     }
 
@@ -114,22 +141,22 @@ impl World {
             actions.extend(std::iter::repeat_n(Action::Site(action), repeats));
         };
         let may_take_over = sites.takes_over && line.old.is_none();
-        // `SiteAction::Line` toggles the line. It should mostly be cut while a take-over is
-        // possible, and mostly work otherwise. So a toggle is rare (4) if the line is in that state
-        // already, and frequent (30) if it is not.
-        let weight = if line.cut.is_some() == may_take_over { 4 } else { 30 };
-        add(line.gone.is_empty(), weight, SiteAction::Line);
-        add(cluster.sites.moving.is_some(), 4, SiteAction::Withdraw);
+        // A take-over needs a cut line. At other times, the line should mostly work.
+        let cut_weight = if may_take_over { FREQUENT } else { RARE };
+        let repair_weight = if may_take_over { RARE } else { FREQUENT };
+        let toggle_weight = if self.is_line_cut() { repair_weight } else { cut_weight };
+        add(line.gone.is_empty(), toggle_weight, SiteAction::Line);
+        add(cluster.sites.moving.is_some(), RARE, SiteAction::Withdraw);
         // The operator's previous command ends only when the Raft votes have settled.
-        let is_settled = line.cut.is_none()
-            && self.server(cluster.primary).lease_ms > 0
+        let is_settled = !self.is_line_cut()
+            && self.primary_admits_clients()
             && cluster.sites.moving.is_none()
             && self.next_vote().is_none();
         for id in self.ids() {
             let follows = matches!(self.server(id).gate, Gate::Follow { .. });
             let may_move = sites.moves && is_settled && follows && cluster.is_at_other_site(id);
-            add(may_move, 30, SiteAction::Move(id));
-            let is_apart = line.cut.is_some() && self.isolated.is_none();
+            add(may_move, FREQUENT, SiteAction::Move(id));
+            let is_apart = self.is_line_cut() && self.isolated.is_none();
             add(may_take_over && is_apart, 20, SiteAction::TakeOver(id));
             add(line.gone.contains(&id), 3, SiteAction::Rejoin(id));
         }
@@ -146,10 +173,8 @@ impl World {
     pub(super) fn act_at_sites(&mut self, scope: &Scope, action: SiteAction) {
         let epoch = self.machine().epoch;
         match action {
-            // `line.cut` is `None` while the line works. A cut stores the machine's present state
-            // there, which is the last that the site without the Raft majority can know.
-            SiteAction::Line if self.line.cut.is_some() => self.line.cut = None,
-            SiteAction::Line => self.line.cut = self.cluster.clone().map(Box::new),
+            SiteAction::Line if self.is_line_cut() => self.repair_line(),
+            SiteAction::Line => self.cut_line(),
             SiteAction::Vote => match self.next_vote() {
                 Some(VoteChange::Promote(id)) => self.line.votes.extend([id]),
                 Some(VoteChange::Demote(id)) => self.line.votes.retain(|it| *it != id),
@@ -177,56 +202,81 @@ impl World {
         }
     }
 
-    /// The site of the server `own` takes over in one step, unless the real planner refuses. It
-    /// continues from the last state of the machine that it can know.
-    fn take_over(&mut self, scope: &Scope, own: ServerId) {
-        let survivors = self.site_with(own);
-        let has_leader = self.line.reaches_log(own);
-        let known = match self.line.cut.as_deref() {
+    /// The site of `initiator` takes over in one step, unless the real planner refuses.
+    fn take_over(&mut self, scope: &Scope, initiator: ServerId) {
+        let survivors = self.site_with(initiator);
+        let has_leader = self.line.reaches_log(initiator);
+        let last_known = match self.line.cut.as_deref() {
             Some(state_at_cut) if !has_leader => state_at_cut,
             _ => self.machine(),
         };
-        // A server's data, if it still has every commit that it has confirmed.
-        let complete = |id: &ServerId| {
-            let server = self.server(*id);
-            if server.contents == Some(Contents::Complete) { server.data.as_ref() } else { None }
+        let candidates =
+            survivors.iter().map(|id| (*id, self.candidate(*id, has_leader))).collect();
+        let Ok(plan) = take_over::plan(last_known, initiator, &candidates, TAKE_OVER_ID) else {
+            return;
         };
-        let candidate = |id: &ServerId| {
-            let Server { gate, task, .. } = self.server(*id);
-            Candidate {
-                // An incomplete server gets no `end`, and the planner then ignores this flag.
-                is_complete: true,
-                is_joining: false,
-                is_primary: false,
-                knows_primary: *gate != Gate::Closed || matches!(task, Some(Task::Promote(_))),
-                end: complete(id).map(|data| data.end()),
-                is_fit: true,
-                // Any Raft index above 0 means that the node answers.
-                applied: 1,
-                has_leader,
-            }
-        };
-        let candidates = survivors.iter().map(|id| (*id, candidate(id))).collect();
-        // The 1 is the id of the take-over. A walk has at most one.
-        let Ok(plan) = take_over::plan(known, own, &candidates, 1) else { return };
-        // A take-over may lose commits. From now on, only the furthest survivor's WAL must last.
-        let furthest = survivors.iter().filter_map(complete).max_by_key(|data| data.end());
-        let acknowledged = furthest.expect("the plan has one").records.clone();
-        let known = known.clone();
+        let last_known = last_known.clone();
+
         let mut old = self.clone();
-        self.cluster = Some(known);
+        if scope.sites.is_some_and(|it| it.exceeds_gap) {
+            old.use_up_gap();
+        }
+
+        self.continue_from(last_known);
+        self.accept_lost_commits(&survivors);
+        self.apply(scope, Command::Site(plan.change));
+        let generation = &self.machine().sites.generation;
+        assert_eq!(*generation, plan.generation, "the machine has refused the plan");
+        self.plant_take_over_bug(scope);
+        self.split_off(scope, old, survivors);
+    }
+
+    /// A server's data, if it still has every commit that it has confirmed.
+    fn complete_data(&self, id: ServerId) -> Option<&Data> {
+        let server = self.server(id);
+        if server.contents == Some(Contents::Complete) { server.data.as_ref() } else { None }
+    }
+
+    /// What a survivor reports to the planner of a take-over.
+    fn candidate(&self, id: ServerId, has_leader: bool) -> Candidate {
+        let Server { gate, task, .. } = self.server(id);
+        let leads_or_follows = *gate != Gate::Closed;
+        Candidate {
+            // An incomplete server gets no `end`, and the planner then ignores this flag.
+            is_complete: true,
+            is_joining: false,
+            is_primary: false,
+            knows_primary: leads_or_follows || matches!(task, Some(Task::Promote(_))),
+            end: self.complete_data(id).map(|data| data.end()),
+            is_fit: true,
+            // Any Raft index above 0 means that the node answers.
+            applied: 1,
+            has_leader,
+        }
+    }
+
+    /// Sets the machine back, and forgets pending commands and a primary's stop for a switchover.
+    fn continue_from(&mut self, state: Cluster) {
+        self.cluster = Some(state);
         self.commands = Vec::new();
         self.handed_over = None;
-        // That WAL counts as acknowledged in the first epoch, so every later primary must have it.
+    }
+
+    /// From now on, only the furthest survivor's WAL must last. It counts as acknowledged in the
+    /// first epoch, so every later primary must have it.
+    fn accept_lost_commits(&mut self, survivors: &BTreeSet<ServerId>) {
+        let complete = survivors.iter().filter_map(|id| self.complete_data(*id));
+        let furthest = complete.max_by_key(|data| data.end());
+        let acknowledged = furthest.expect("the plan has one").records.clone();
         self.epochs = [(Epoch(1), EpochInfo { acknowledged, ..EpochInfo::default() })].into();
-        self.apply(scope, Command::Site(plan.change));
+    }
+
+    fn plant_take_over_bug(&mut self, scope: &Scope) {
         let cluster = self.cluster.as_mut().expect("it is founded");
-        assert_eq!(cluster.sites.generation, plan.generation, "the machine has refused the plan");
         match scope.bug {
             Some(PlantedBug::NoGap) => {
-                // Take back the gap, and the one number that the take-over itself has used.
-                cluster.timeline -= TAKE_OVER_GAP + 1;
-                cluster.epoch -= u64::from(TAKE_OVER_GAP + 1);
+                cluster.timeline -= TAKE_OVER_STEP;
+                cluster.epoch -= u64::from(TAKE_OVER_STEP);
             }
             Some(PlantedBug::FurthestNotAwaited) => {
                 cluster.rule = QuorumRule::majority(cluster.rule.voters.clone());
@@ -234,16 +284,15 @@ impl World {
             }
             _ => {}
         }
-        // Pretend that the replaced site has had so many failovers that it has used up the gap.
-        if scope.sites.is_some_and(|it| it.exceeds_gap)
-            && let Some(it) = &mut old.cluster
-        {
-            it.timeline += TAKE_OVER_GAP + 1;
-            it.epoch += u64::from(TAKE_OVER_GAP + 1);
-            // These are the servers' reports to the machine, which each new epoch deletes.
-            it.servers.clear();
-        }
-        self.split_off(scope, old, survivors);
+    }
+
+    /// Pretends that this site has had so many failovers that it reaches the take-over's numbers.
+    fn use_up_gap(&mut self) {
+        let Some(cluster) = &mut self.cluster else { return };
+        cluster.timeline += TAKE_OVER_STEP;
+        cluster.epoch += u64::from(TAKE_OVER_STEP);
+        // These are the servers' reports to the machine, which each new epoch deletes.
+        cluster.servers.clear();
     }
 
     /// Restarts the survivors in this world, and leaves the other servers to the world `old`.
@@ -256,7 +305,7 @@ impl World {
                 self.remove(id);
             }
         }
-        self.line.cut = None;
+        self.repair_line();
         self.line.votes = survivors;
         self.line.old = Some(Box::new(old));
         self.mirror_old_wal(scope);
@@ -286,9 +335,9 @@ impl World {
     fn rejoin(&mut self, scope: &Scope, id: ServerId) {
         let old = self.line.old.as_mut().expect("a site has taken over");
         let mut server = old.remove(id);
-        let own = old.machine().sites.generation.clone();
+        let old_generation = old.machine().sites.generation.clone();
         let newest = server.wal().end().timeline;
-        if take_over::needs_base_backup(&own, newest, &self.machine().sites.generation)
+        if take_over::needs_base_backup(&old_generation, newest, &self.machine().sites.generation)
             && scope.bug != Some(PlantedBug::RivalTimelineKept)
         {
             (server.data, server.contents) = (None, None);
@@ -300,7 +349,7 @@ impl World {
 
     /// Repairs the line, and lets the replaced servers rejoin.
     pub(super) fn reunite(&mut self, scope: &Scope) {
-        self.line.cut = None;
+        self.repair_line();
         self.line.gone.clone().into_iter().for_each(|id| self.rejoin(scope, id));
     }
 
@@ -325,23 +374,35 @@ impl World {
                 self.act(scope, Action::Observe(id));
             }
         }
-        self.line.cut = self.cluster.clone().map(Box::new);
+        self.cut_line();
         if scope.sites.is_some_and(|it| it.moves) && self.is_stuck_without_raft() {
             return true;
         }
+        if self.run_until_site_commits(scope) {
+            return true;
+        }
+        self.has_lost_too_many()
+    }
+
+    /// Runs without faults. Returns whether a server admits clients and has all its WAL
+    /// acknowledged, after the leases from before the cut have ended.
+    fn run_until_site_commits(&mut self, scope: &Scope) -> bool {
         let mut actions = Vec::new();
         // A standby streams one record per round, so each record may need a further round.
         let records: usize = self.servers.iter().map(|server| server.records().len()).sum();
-        (0..ROUNDS_MAX as usize + records).any(|round| {
+        for round in 0..ROUNDS_MAX as usize + records {
             self.fair_actions(&mut actions);
             actions.drain(..).for_each(|action| self.act(scope, action));
             let acknowledged = self.acknowledged();
-            let is_open =
+            let takes_commits =
                 self.servers.iter().any(|it| it.lease_ms > 0 && it.records() == acknowledged);
             self.advance_time(scope, RESEND_MS);
-            // By then, all leases from before the cut have ended.
-            is_open && round >= (FAILOVER_AFTER_MS / RESEND_MS) as usize
-        }) || self.has_lost_too_many()
+            let have_old_leases_ended = round >= (FAILOVER_AFTER_MS / RESEND_MS) as usize;
+            if takes_commits && have_old_leases_ended {
+                return true;
+            }
+        }
+        false
     }
 
     /// The first valid reason to take no commits: a move has brought all voters to the new site,
@@ -370,6 +431,7 @@ impl World {
             && lost.count() > *standbys
     }
 
+    /// This must hold in each state of a model without moves and take-overs.
     pub(super) fn copies_have_only_confirmed_wal(&self) -> bool {
         self.machine().copies.iter().map(|id| self.server(*id)).all(|copy| {
             self.acknowledged().starts_with(copy.records())

@@ -30,15 +30,23 @@ pub(crate) struct Log {
     /// The index of the state that was last sent to all servers.
     announced_index: u64,
     announced_ms: u64,
-    /// Identifies the last take-over. Each founds a new Raft cluster, so pending commands are lost.
-    generation_rank: (usize, u64),
+    last_take_over: LastTakeOver,
+}
+
+/// In a take-over, survivors found a new Raft cluster, so pending commands are lost.
+#[derive(Default, PartialEq, Eq)]
+struct LastTakeOver {
+    number: usize,
+    id: u64,
 }
 
 impl Process for Log {
     fn tick(&mut self, world: &mut World, inbox: Vec<(ServerId, Message)>) {
         let now_ms = world.now_ms;
-        if self.generation_rank != world.generation_rank() {
-            self.generation_rank = world.generation_rank();
+        let (number, id) = world.generation_rank();
+        let last_take_over = LastTakeOver { number, id };
+        if self.last_take_over != last_take_over {
+            self.last_take_over = last_take_over;
             self.pending.clear();
         }
         for (from, message) in inbox {
@@ -74,16 +82,14 @@ fn send_state(world: &mut World, to: ServerId, job: Option<JobId>) {
 /// Lets a command take effect now.
 pub(crate) fn apply(world: &mut World, command: Command) {
     let before = world.machine.cluster.clone();
-    // The machine keeps two things beside the `Cluster`: PostgreSQL's settings, which an `Order`
-    // changes, and the servers' reports of where each timeline has forked.
+    // PostgreSQL's settings are kept beside the `Cluster`, and an `Order` changes them.
     let mut settings = world.machine.settings.clone();
     if let Command::Order(order) = &command {
+        // This log sends no answers, so nobody learns of a refusal.
         let _refused = settings.apply(order);
     }
-    if let (Command::Forks(ForkReport { from, era, forks }), Some(cluster)) = (&command, &before) {
-        for claim @ (timeline, _) in forks {
-            world.forks.entry((*era, *timeline)).or_default().claim(cluster, *from, *claim);
-        }
+    if let (Command::Forks(report), Some(cluster)) = (&command, &before) {
+        record_forks(world, cluster, report);
     }
     match decide_with_bug(world.bug, before.as_deref().cloned(), command.clone()) {
         Ok(after) if before.as_deref() == Some(&after) && settings == world.machine.settings => {}
@@ -91,6 +97,9 @@ pub(crate) fn apply(world: &mut World, command: Command) {
             world.trace(format_args!("the log applies {command:?}"));
             world.note_appointment(&command, &after);
             if let Some(before) = before {
+                if after.eras.current.number != before.eras.current.number {
+                    on_era_change(world, &before, &after);
+                }
                 count_changes(world, &before, &after);
                 if before.epoch != after.epoch {
                     settings.on_appointment(before.primary, after.primary);
@@ -115,38 +124,49 @@ pub(crate) fn apply(world: &mut World, command: Command) {
     }
 }
 
-/// Counts the events that lie between two states, and tells the checks of a change of the era.
-fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
-    if after.eras.current.number != before.eras.current.number {
-        world.change_era(before, after);
-        let is_new = after.eras.current.number > before.eras.current.number;
-        world.count(if is_new { Event::NewEra } else { Event::Undo });
-        let restore = before
-            .eras
-            .operation
-            .as_ref()
-            .filter(|it| matches!(it.kind, OperationKind::Restore { .. }));
-        let is_well = |id| {
-            world.runs(id)
-                && world.server(id).status.running
-                && !world.server(id).status.health.failing
-        };
-        // A change of the era that also ends the restore gives it up. A long replay (`is_slow`) on
-        // a healthy server is no reason for that.
-        let is_only_slow = |id| is_well(id) && !world.has_faults && world.server(id).is_slow;
-        if after.eras.operation.is_none() && restore.is_some_and(|it| is_only_slow(it.server)) {
-            world.violate(Property::GoalHolds, "a restore is given up during its replay");
-        }
-        let is_upgrade = after.eras.current.major > before.eras.current.major;
-        let reason = if !is_new {
-            AppointmentReason::Undo
-        } else if is_upgrade {
-            AppointmentReason::Upgrade
-        } else {
-            AppointmentReason::Restore
-        };
-        world.era_appointments.push(Appointment { reason, ..Appointment::default() });
+/// Stores a server's report of where each timeline has forked, beside the `Cluster`.
+fn record_forks(world: &mut World, cluster: &Cluster, report: &ForkReport) {
+    for &(timeline, parent_end) in &report.forks {
+        let fork = world.forks.entry((report.era, timeline)).or_default();
+        fork.claim(cluster, report.from, (timeline, parent_end));
     }
+}
+
+fn on_era_change(world: &mut World, before: &Cluster, after: &Cluster) {
+    world.change_era(before, after);
+    let is_new = after.eras.current.number > before.eras.current.number;
+    world.count(if is_new { Event::NewEra } else { Event::Undo });
+    check_slow_restore_is_kept(world, before, after);
+    let is_upgrade = after.eras.current.major > before.eras.current.major;
+    let reason = if !is_new {
+        AppointmentReason::Undo
+    } else if is_upgrade {
+        AppointmentReason::Upgrade
+    } else {
+        AppointmentReason::Restore
+    };
+    world.era_appointments.push(Appointment { reason, ..Appointment::default() });
+}
+
+/// A successful restore is still under way when its era begins. So a change of the era that also
+/// ends the restore gives it up. A long replay (`is_slow`) is no reason for that.
+fn check_slow_restore_is_kept(world: &mut World, before: &Cluster, after: &Cluster) {
+    let Some(operation) = &before.eras.operation else { return };
+    let is_restore = matches!(operation.kind, OperationKind::Restore { .. });
+    let is_given_up = after.eras.operation.is_none();
+    if is_restore && is_given_up && is_only_slow(world, operation.server) {
+        world.violate(Property::GoalHolds, "a restore is given up during its replay");
+    }
+}
+
+fn is_only_slow(world: &World, id: ServerId) -> bool {
+    let server = world.server(id);
+    let is_healthy = world.runs(id) && server.status.running && !server.status.health.failing;
+    is_healthy && !world.has_faults && server.is_slow
+}
+
+/// Counts switchovers, ordinary failovers (`Event::Takeover`) and changes of the commit quorum.
+fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
     if after.epoch > before.epoch {
         world.trace(format_args!("server {} is appointed in epoch {}", after.primary, after.epoch));
         if before.successor == Some(after.primary) {

@@ -31,9 +31,7 @@ struct Targets {
 const DELAYED: u64 = 4;
 const SHORT_DELAY_US: u64 = 4_000_000;
 
-/// Runs the phases below on one cluster, which commit the marks a to g. At last, n4 must refuse
-/// reads that demand current data. Its delay must end only with `--apply`, by which the operator
-/// agrees that the stored WAL is replayed now.
+/// Runs the phases below on one cluster, which commit the marks a to h.
 pub(super) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     for node in cluster.servers() {
@@ -50,12 +48,22 @@ pub(super) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     check_hold_and_advance(cluster, &times)?;
     check_restore_and_undo(cluster, &times)?;
     check_no_automatic_resync(cluster)?;
+    check_fresh_reads_refused(cluster)?;
+    check_end_of_delay(cluster)
+}
+
+/// n4 begins with the marks a to g from its new base backup, and a delay of 4 h.
+fn check_fresh_reads_refused(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // With this setting, a standby answers only if it has all acknowledged commits.
     cluster.pgraft(2, "config set fresh_reads=on")?;
     cluster.wait_until("n4 refuses fresh reads", |it| it.sql(DELAYED, MARKS).is_err())?;
     let opted_out = format!("host={} options=-cpgraft.old_reads=allow", host(DELAYED));
     require(cluster.login.connect(&opted_out)?.ask(MARKS)? == "abcdefg", "n4 is not readable")?;
-    cluster.pgraft(2, "config set fresh_reads=off")?;
+    cluster.pgraft(2, "config set fresh_reads=off").map(drop)
+}
+
+/// The delay must end only with `--apply`, by which the operator agrees to replay the stored WAL.
+fn check_end_of_delay(cluster: &mut Cluster<'_>) -> Result<(), String> {
     run_failover_expecting(cluster, "role n4 copy --delay 0", &[REFUSED, "--apply"])?;
     commit_mark(cluster, "h")?;
     run_failover_expecting(cluster, "role n4 copy --delay 0 --apply", &["without a delay"])?;
@@ -155,18 +163,44 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(!said.contains(DOUBT), &said)?;
     cluster.sql(DELAYED, "TABLE received")?;
 
-    // A damaged record after a good commit is not the end of the WAL.
+    check_damage_is_not_end_of_wal(cluster, primary)?;
+
+    cluster.isolate(DELAYED)?;
+    cluster.sql(primary, "CREATE TABLE missed ()")?;
+    require_any_of(&cluster.pgraft(DELAYED, REPLAY)?, &[DOUBT])?;
+    cluster.heal_all()?;
+    cluster.wait_until_stable()?;
+    run_failover_expecting(cluster, "replay n4 --resume", &["no longer held"]).map(drop)
+}
+
+/// Writes a good commit and then a record, which is damaged on n4 in two ways, one at a time.
+fn check_damage_is_not_end_of_wal(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
     cluster.sql(primary, "CREATE TABLE before_damage ()")?;
-    // The second damage below hits the length field of the record that is written next. These
-    // arguments for dd address its highest byte. n4 stores its WAL in `pgraft.delayed`, with the
-    // timeline 0 in the names.
-    let length = cluster.sql(
+    let length = locate_length_of_next_record(cluster, primary)?;
+    cluster.sql(primary, "SELECT pg_logical_emit_message(true, '', 'a_rotten_byte')")?;
+    check_wrong_checksum(cluster)?;
+    check_wrong_length(cluster, primary, &length)
+}
+
+/// A byte of the WAL that n4 has stored.
+struct StoredByte {
+    /// `of=FILE seek=OFFSET`
+    dd_arguments: String,
+}
+
+/// The highest byte of the length field, which is the first four bytes of a record. n4 stores its
+/// WAL in `pgraft.delayed`, with the timeline 0 in place of the first eight digits of each name.
+fn locate_length_of_next_record(cluster: &Cluster<'_>, primary: u64) -> Result<StoredByte, String> {
+    let dd_arguments = cluster.sql(
         primary,
         "SELECT format('of=pg_wal/pgraft.delayed/00000000%s seek=%s', substr(file_name, 9), \
          file_offset + 3) FROM pg_walfile_name_offset(pg_current_wal_insert_lsn())",
     )?;
-    cluster.sql(primary, "SELECT pg_logical_emit_message(true, '', 'a_rotten_byte')")?;
-    // Overwrites the first letter of that text in the stored WAL: `b` breaks the checksum, and `a`
+    Ok(StoredByte { dd_arguments })
+}
+
+fn check_wrong_checksum(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // Overwrites the first letter of `a_rotten_byte` on n4: `b` breaks the checksum, and `a`
     // repairs it. `$1` is the file and `$2` the offset; `test` requires exactly one match.
     let set_first_letter = |letter| {
         format!(
@@ -181,9 +215,17 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
             .is_ok()
     })?;
     run_failover_expecting(cluster, "replay n4 --to now", &[REFUSED, "is damaged at"])?;
-    cluster.shell(DELAYED, &set_first_letter('a'))?;
-    // With a 1 in the highest byte of its length, the record seems 16 MB longer, as if its rest had
-    // yet to arrive. That is not the end of the WAL either. `lengthen(0)` repairs it.
+    cluster.shell(DELAYED, &set_first_letter('a')).map(drop)
+}
+
+/// With a 1 in the highest byte of its length, the record seems 16 MB longer, as if its rest had
+/// yet to arrive. A 0 repairs it.
+fn check_wrong_length(
+    cluster: &mut Cluster<'_>,
+    primary: u64,
+    highest_byte: &StoredByte,
+) -> Result<(), String> {
+    let length = &highest_byte.dd_arguments;
     let lengthen = |by| format!("printf '\\{by}' | dd {length} bs=1 conv=notrunc");
     cluster.shell(DELAYED, &lengthen(1))?;
     cluster.sql(primary, &sql_writing_wal(10_000))?;
@@ -198,14 +240,7 @@ fn check_replay_to_now(cluster: &mut Cluster<'_>) -> Result<(), String> {
         &["is held"],
     )?;
     cluster.sql(DELAYED, "TABLE before_damage")?;
-    cluster.shell(DELAYED, &lengthen(0))?;
-
-    cluster.isolate(DELAYED)?;
-    cluster.sql(primary, "CREATE TABLE missed ()")?;
-    require_any_of(&cluster.pgraft(DELAYED, REPLAY)?, &[DOUBT])?;
-    cluster.heal_all()?;
-    cluster.wait_until_stable()?;
-    run_failover_expecting(cluster, "replay n4 --resume", &["no longer held"]).map(drop)
+    cluster.shell(DELAYED, &lengthen(0)).map(drop)
 }
 
 /// Drops a database and a table, which n4 must keep through failovers, crashes and restarts.
@@ -238,7 +273,7 @@ fn check_drops_stay_unreplayed(cluster: &mut Cluster<'_>) -> Result<Targets, Str
 }
 
 /// n4 must keep its hold through a power cut, advance on command without a majority, and report a
-/// full disk.
+/// full disk. It begins with "ab" of the primary's "abcde", and a delay of 90 min.
 fn check_hold_and_advance(cluster: &mut Cluster<'_>, times: &Targets) -> Result<(), String> {
     run_failover_expecting(cluster, "replay n4 --to '2999-01-01 10:00'", &[REFUSED, "future"])?;
     run_failover_expecting(cluster, "replay n4 --hold", &["is held at"])?;
@@ -260,8 +295,7 @@ fn check_hold_and_advance(cluster: &mut Cluster<'_>, times: &Targets) -> Result<
     run_failover_expecting(cluster, "role n4 copy --delay 4h", &[])?;
     run_failover_expecting(cluster, "replay n4 --resume", &["no longer held"])?;
 
-    // Only a disk of its own can be filled, which n4 has if this computer has loop devices.
-    if cluster.members[&DELAYED].pgdata.parent() != Some(&cluster.members[&DELAYED].home) {
+    if has_own_disk(cluster) {
         let primary = cluster.wait_until_stable()?;
         // Leave only 99 MB free.
         cluster.shell(
@@ -275,7 +309,15 @@ fn check_hold_and_advance(cluster: &mut Cluster<'_>, times: &Targets) -> Result<
     require_intact(cluster, "abc")
 }
 
+/// If this computer has loop devices, n4's data directory is on a disk that can be filled.
+/// Otherwise it lies directly in the server's folder.
+fn has_own_disk(cluster: &Cluster<'_>) -> bool {
+    let member = &cluster.members[&DELAYED];
+    member.pgdata.parent() != Some(&member.home)
+}
+
 /// Sets the cluster back to the time before the drops with the data of n4, and undoes that.
+/// n4 begins with "abc", a delay of 4 h, and no hold.
 fn check_restore_and_undo(cluster: &mut Cluster<'_>, times: &Targets) -> Result<(), String> {
     run_failover_expecting(
         cluster,
@@ -318,7 +360,7 @@ fn check_restore_and_undo(cluster: &mut Cluster<'_>, times: &Targets) -> Result<
 }
 
 /// Neither missing WAL nor `pg_promote` may make n4 replay the drops or replace its files. Only
-/// `reinit` replaces them.
+/// `reinit` replaces them. n4 begins with "abcd", a delay of 4 h, and no hold.
 fn check_no_automatic_resync(cluster: &mut Cluster<'_>) -> Result<(), String> {
     commit_mark(cluster, "f")?;
     let primary = cluster.wait_until_stable()?;

@@ -85,13 +85,16 @@ impl Driver {
                 self.watch_silence(world);
             }
         }
-        // On a busy day, the `due_ms` of a write is the time at which it begins to wait for the
-        // disk.
-        let mut writes =
-            self.timed.probe_since_ms.iter().chain(self.state_write.iter().map(|it| &it.due_ms));
-        if self.is_every(SECOND_MS) && writes.any(|since_ms| since_ms + STUCK_MS < self.now_ms) {
+        if self.is_every(SECOND_MS) && self.has_hanging_write() {
             self.handle(world, Event::Observed(Observation::WorkHangs("a write hangs".to_owned())));
         }
+    }
+
+    fn has_hanging_write(&self) -> bool {
+        let hangs = |since_ms: u64| since_ms + STUCK_MS < self.now_ms;
+        // On a busy day, a write begins to wait for the disk at its `due_ms`.
+        self.timed.probe_since_ms.is_some_and(hangs)
+            || self.state_write.iter().any(|write| hangs(write.due_ms))
     }
 
     /// True once in `ms` milliseconds. Each server has another offset, so they do not act together.
@@ -177,10 +180,6 @@ impl Driver {
 
     /// Reports a replay that stands still without a good reason. It is `Blocked` if its next record
     /// is on disk, and otherwise `LacksWal`.
-    ///
-    /// There are two detectors, and each compares the replay LSN with the one that it saw last. The
-    /// first is for a standby that follows a primary, and the second for the job `ReadWal`. If both
-    /// are due in one tick, the second decides.
     fn check_replay(&mut self, world: &mut World) {
         let lsn = world.pace(self.id).replayed;
         let data = world.data(self.id);
@@ -192,22 +191,15 @@ impl Driver {
         let mut is_stuck = false;
         if self.is_every(SECOND_MS) {
             self.on_postgres_event(world, PostgresEvent::ReplayableUpTo(replayed.end));
-            // Without a live primary, the end is 0, so the standby is not behind.
-            let primary_end = self.keeper.live_primary_wal_end().unwrap_or_default();
-            // A missing record is excused if the standby could not connect, or already has all WAL.
-            let awaits_primary = std::mem::take(&mut self.timed.has_failed_to_connect)
-                || self.keeper.flushed() >= primary_end;
-            let stands_still = std::mem::replace(&mut self.timed.lsn_at_check, lsn) == lsn;
-            is_stuck = stands_still
-                && lsn < primary_end.lsn
-                && self.keeper.followed_primary().is_some()
-                && (has_next || !awaits_primary);
+            is_stuck = self.is_stuck_behind_primary(lsn, has_next);
+            self.timed.lsn_at_check = lsn;
+            self.timed.has_failed_to_connect = false;
         }
-        // During `ReadWal`, the only excuse is the end of the local WAL. A waiting WAL receiver
-        // shows that the replay has reached it.
+        // If both checks are due in one tick, this one decides.
         if self.is_every(REPLAY_POLL_MS) && self.keeper.running_job() == Some(Job::ReadWal) {
-            let stands_still = std::mem::replace(&mut self.timed.lsn_at_poll, lsn) == lsn;
-            is_stuck = stands_still && !matches!(self.timed.receiver, Receiver::Waiting(_));
+            let stands_still = self.timed.lsn_at_poll == lsn;
+            is_stuck = stands_still && !self.has_replayed_local_wal();
+            self.timed.lsn_at_poll = lsn;
         }
         if is_stuck {
             self.on_postgres_event(
@@ -217,22 +209,46 @@ impl Driver {
         }
     }
 
+    fn is_stuck_behind_primary(&self, replay_lsn: Lsn, has_next_record: bool) -> bool {
+        let Some(primary_end) = self.keeper.live_primary_wal_end() else { return false };
+        let stands_still = self.timed.lsn_at_check == replay_lsn;
+        let is_lack_of_wal_excused =
+            self.timed.has_failed_to_connect || self.keeper.flushed() >= primary_end;
+        stands_still
+            && replay_lsn < primary_end.lsn
+            && self.keeper.followed_primary().is_some()
+            && (has_next_record || !is_lack_of_wal_excused)
+    }
+
+    /// PostgreSQL starts its WAL receiver only at the end of the local WAL.
+    fn has_replayed_local_wal(&self) -> bool {
+        matches!(self.timed.receiver, Receiver::Waiting(_))
+    }
+
     /// Whether a job still waits for PostgreSQL or for the disk.
     pub(super) fn is_held_up(&self, world: &mut World, job: Job, since_ms: u64) -> bool {
-        let is_frozen = world.pace(self.id).has_frozen_receiver;
         match job {
             Job::AwaitCluster | Job::ReadClusterState | Job::Drain | Job::FindArchive => false,
             // The job is canceled.
             Job::ReadWal | Job::Stop(_) if self.keeper.running_job().is_none() => false,
-            Job::ReadWal => !matches!(self.timed.receiver, Receiver::Waiting(_)),
-            // All remaining jobs first wait for one write to the disk. After that, only a stop can
-            // wait longer: until a frozen receiver is killed, or the standbys have all WAL.
-            _ if !world.has_synced(self.id, since_ms) => true,
-            Job::Stop(StopMode::Immediate) => is_frozen && self.now_ms < since_ms + SIGKILL_MS,
-            Job::Stop(_) if is_frozen => self.now_ms < since_ms + FAST_STOP_MS + SIGKILL_MS,
-            Job::Stop(_) => !self.has_sent_all(world),
-            _ => false,
+            Job::ReadWal => !self.has_replayed_local_wal(),
+            Job::Stop(mode) => self.is_stop_held_up(world, mode, since_ms),
+            _ => !world.has_synced(self.id, since_ms),
         }
+    }
+
+    /// A stop waits for one write to the disk, and then until a frozen receiver is killed, or the
+    /// standbys have all WAL.
+    fn is_stop_held_up(&self, world: &mut World, mode: StopMode, since_ms: u64) -> bool {
+        if !world.has_synced(self.id, since_ms) {
+            return true;
+        }
+        let is_immediate = mode == StopMode::Immediate;
+        if world.pace(self.id).has_frozen_receiver {
+            let kill_after_ms = if is_immediate { SIGKILL_MS } else { FAST_STOP_MS + SIGKILL_MS };
+            return self.now_ms < since_ms + kill_after_ms;
+        }
+        !is_immediate && !self.has_sent_all(world)
     }
 
     /// Applies the effects that a job has only on a busy day.

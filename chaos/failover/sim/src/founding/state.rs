@@ -1,5 +1,8 @@
 //! The state of the simulation of foundings (bootstraps): the servers with their settings and
 //! folders, and the clusters that they have begun. Both are identified by their indexes.
+//!
+//! The *checker* requires that a server which could know of its earlier cluster founds no second
+//! one, unless the operator has *announced* that, by `abandon` or by restoring a Raft snapshot.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +13,7 @@ use pgraft_model_postgres::{Data, Prefix};
 use crate::world::World;
 
 pub(super) const SERVERS: usize = 5;
-/// Each node calls its missing members once in a step.
+/// Each node connects to its missing members once in a step.
 pub(super) const STEP_MS: u64 = 500;
 /// Stands for the incarnation of a member that has never run.
 pub(super) const NEVER_RAN: u64 = 0;
@@ -29,7 +32,7 @@ pub(super) struct Node {
     pub(super) genesis: Genesis,
     /// A random number that tells these files from earlier ones of the same member.
     pub(super) incarnation: u64,
-    /// Whether the settings or an operator have begun the cluster, as far as the node knows.
+    /// What has begun the cluster: `Settings` alone, an `Operator`, or `Unknown` to this node.
     pub(super) origin: Origin,
     /// `None` before the first election.
     pub(super) cluster: Option<usize>,
@@ -37,7 +40,9 @@ pub(super) struct Node {
 
 #[derive(Clone, Debug)]
 pub(super) struct Pgdata {
+    /// The system identifier and the WAL.
     pub(super) data: Data,
+    /// The marker files, which show whether it is a backup, was in a cluster, or was abandoned.
     pub(super) files: Files,
     /// For the checker: the last cluster that has used this data directory.
     pub(super) cluster: Option<usize>,
@@ -56,7 +61,7 @@ pub(super) struct Server {
     pub(super) process: Option<Process>,
     /// The side of a cut in the network.
     pub(super) side: bool,
-    /// For the checker: whether a command has announced its next founding.
+    /// For the checker: whether the operator has announced its next founding.
     pub(super) is_announced: bool,
 }
 
@@ -64,6 +69,8 @@ pub(super) struct Server {
 pub(super) struct Process {
     pub(super) age_ms: u64,
     /// The strongest sign of an earlier cluster that another node's connection has given.
+    /// From weak to strong: a first member awaits its election, a cluster expects this server, one
+    /// with another genesis lists it, its own cluster knows it with files that it has lost.
     pub(super) call: Option<Call>,
     /// For the checker: the steps in which an earlier cluster of this server has reached it.
     pub(super) contacts: u32,
@@ -76,8 +83,9 @@ pub(super) struct Cluster {
     pub(super) members: BTreeMap<usize, u64>,
     pub(super) primary: Option<usize>,
     pub(super) timeline: Timeline,
+    /// The WAL up to the last acknowledged commit.
     pub(super) acknowledged: Option<Prefix>,
-    /// For the checker: whether a command has announced it.
+    /// For the checker: whether the operator has announced it.
     pub(super) is_announced: bool,
 }
 
@@ -92,6 +100,7 @@ pub(super) struct State<'a> {
 impl<'a> State<'a> {
     pub(super) fn new(world: &'a mut World) -> State<'a> {
         let first = Vec::from_iter(0..world.pick(&[1, 1, 2, 3]));
+        // They are "other" than the servers of the failover's simulation in `world`.
         world.trace(format_args!("other servers begin with the first members {first:?}"));
         let servers = std::array::from_fn(|id| Server {
             first_members: if first.contains(&id) { first.clone() } else { Vec::new() },
@@ -143,6 +152,7 @@ impl<'a> State<'a> {
 
     pub(super) fn join(&mut self, id: usize, cluster: usize) {
         let genesis = self.clusters[cluster].genesis.clone();
+        // A joining node has not seen the founding, but only an operator restores a snapshot.
         let origin = if genesis.snapshot.is_some() { Origin::Operator } else { Origin::Unknown };
         self.create_node(id, genesis, origin);
         self.enter_cluster(id, cluster);
