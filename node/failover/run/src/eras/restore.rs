@@ -218,7 +218,7 @@ async fn required_restore_command(staging: &Staging) -> Result<String> {
     if restore_command.is_empty() {
         return retryable(
             "restore_command is empty; set it with `pgraft config set`, or without a primary \
- in postgres_options of this server's run.toml",
+             in postgres_options of this server's run.toml",
         );
     }
     Ok(restore_command)

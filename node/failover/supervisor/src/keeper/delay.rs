@@ -103,7 +103,9 @@ impl Keeper {
     pub(super) fn begin_delayed_run(&mut self) -> bool {
         match self.delay_decision() {
             DelayDecision::Ordinary => return false,
-            DelayDecision::RestartForSchedule => self.start_again(StopMode::Fast),
+            DelayDecision::RestartForSchedule => {
+                self.start_again(StopMode::Fast);
+            }
             DelayDecision::Delayed => self.become_delayed_standby(),
         }
         true
