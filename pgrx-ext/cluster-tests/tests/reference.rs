@@ -261,6 +261,8 @@ fn word(text: &str) -> (&str, &str) {
 /// The text in quotation marks at the beginning of the next argument, if there is one.
 fn literal(rest: &str) -> Option<String> {
     let rest = rest.trim_start_matches(|c: char| c == ',' || c.is_whitespace());
+    // The argument can also be the next field of a struct.
+    let rest = rest.trim_start_matches("message: ");
     let rest = rest.trim_start_matches("format!(").trim_start().strip_prefix('"')?;
     let ends = rest.match_indices('"').map(|(at, _)| at);
     let end = ends.into_iter().find(|at| rest[at + 1..].starts_with([',', ')', '\n']))?;
