@@ -115,8 +115,8 @@ pub(super) enum Command {
     },
     /// Set the database back to an earlier time, or only look at it as it was then.
     ///
-    /// Keys, state machines, roles and settings stay. The work goes on if the command is
-    /// interrupted.
+    /// PostgreSQL's roles and passwords go back with the tables. Keys, state machines and settings
+    /// stay. The work goes on if the command is interrupted.
     Restore(eras::Restore),
     /// Upgrade all servers to a new major version of PostgreSQL.
     ///
