@@ -9,8 +9,9 @@ WORKDIR /pgraft
 COPY . .
 # The copy lacks .git. For `pgraft --version`, build with --build-arg PGRAFT_COMMIT=$(git rev-parse HEAD).
 ARG PGRAFT_COMMIT
+# The output of scripts/install advises to configure the server, which the image does itself.
 RUN --mount=type=cache,target=target --mount=type=cache,target=/usr/local/cargo/registry \
-    scripts/setup 17 && scripts/install --dev --pg-config $PGRAFT_PG_HOME/17/bin/pg_config
+    scripts/setup 17 && scripts/install --dev --pg-config $PGRAFT_PG_HOME/17/bin/pg_config > /dev/null
 
 FROM debian:bookworm-slim
 RUN useradd postgres && install --directory --owner=postgres /data /certificates
