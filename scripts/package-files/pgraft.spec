@@ -16,7 +16,8 @@ Recommends: libpq.so.5()(64bit)
 %global _build_id_links none
 
 %description
-pgraft stores keys and values on several servers and elects a leader among them.
+pgraft provides automatic failover: when the primary of PostgreSQL fails, it
+promotes a standby. It also replicates keys and locks, and elects a leader.
 Built from commit %{commit}.
 
 %install
@@ -24,6 +25,7 @@ cp --archive %{root}/. %{buildroot}
 cd %{buildroot}
 find . ! -type d ! -path './etc/*' -printf '/%%P\n' > %{_builddir}/files
 find . ! -type d -path './etc/*' -printf '%%%%config(noreplace) /%%P\n' >> %{_builddir}/files
+find . -type d -path './usr/share/doc/*' -printf '%%%%dir /%%P\n' >> %{_builddir}/files
 
 %files -f %{_builddir}/files
 %defattr(-,root,root)
