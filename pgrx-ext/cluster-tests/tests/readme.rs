@@ -1,7 +1,7 @@
 //! Runs the statements and settings from README.md, docs/INSTALL.md and docs/MACHINES.md.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
-use pgraft_cluster_tests::{Cluster, Installation, Module, Server, free_ports, until};
+use pgraft_cluster_tests::{Cluster, Installation, Module, Psql, Server, free_ports, until};
 use pgraft_servers::page;
 
 const README: &str = "README.md";
@@ -21,6 +21,12 @@ fn block(page: &str, first: &str) -> Vec<String> {
 fn the_statements_of_the_readme_and_the_installation_work_as_written() {
     let cluster = Cluster::start(3);
     cluster.leader();
+    // The README comes first, because its fencing token is that of a new cluster.
+    let blocks = page::blocks(&page::read(README));
+    let example = blocks.iter().find(|block| block.language == "sql").unwrap();
+    let output = Psql::start(&cluster.installation, &cluster.servers[0]).run(&example.text);
+    assert_eq!(output.trim_end(), example.expected().unwrap().trim_end());
+
     cluster.connect(1).run("CREATE DATABASE readme").unwrap();
     let mut sql = cluster.servers[1].try_connect("readme").unwrap();
     let statements = block(&page::read(INSTALL), "CREATE EXTENSION");
@@ -28,10 +34,7 @@ fn the_statements_of_the_readme_and_the_installation_work_as_written() {
         sql.run(statement).unwrap();
     }
     assert!(statements.len() >= 8, "only {statements:?}");
-    let readme = page::read(README);
-    let first_use = readme.split('`').find(|code| code.starts_with("SELECT ")).unwrap();
-    sql.run(first_use).unwrap();
-    assert_eq!(sql.get("app/config").unwrap().as_deref(), Some("on"));
+    assert_eq!(sql.get("app/mode").unwrap().as_deref(), Some("normal"));
 }
 
 #[test]
