@@ -2,7 +2,7 @@
 //! payload.
 //!
 //! Layout, little endian: version u8 = 1, kind u8, then the fields of the kind in the order of
-//! [`Command`]. A u32 length precedes strings and bytes. docs/FORMATS.md lists every byte.
+//! [`Command`]. A u32 length precedes strings and bytes.
 
 pub(crate) mod change;
 pub(crate) mod fields;

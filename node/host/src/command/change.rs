@@ -2,7 +2,7 @@
 //! the reserved machine name [`MACHINES`]; their payload is a [`Change`].
 //!
 //! Layout, little endian: version u8, kind u8, then the fields of the kind in the order of
-//! [`Change`]. docs/FORMATS.md lists every byte. `apply/lifecycle.rs` carries the changes out.
+//! [`Change`]. `apply/lifecycle.rs` carries the changes out.
 
 use crate::command::CommandError;
 use crate::command::fields::{Malformed, Reader, Writer};

@@ -2,8 +2,7 @@
 //! running.
 //!
 //! Layout, little endian: version u8 = 2, id u32, SHA-256 of the module, schema u32, limits (u64
-//! each, in the order of [`LimitName::ALL`]), then the other fields. docs/FORMATS.md lists every
-//! byte.
+//! each, in the order of [`LimitName::ALL`]), then the other fields.
 
 use pgraft_replica::Index;
 
