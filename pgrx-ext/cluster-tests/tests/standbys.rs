@@ -1,4 +1,4 @@
-//! Runs the section about standbys in docs/HIGH_AVAILABILITY.md with embedded and with attached
+//! Runs the section about standbys in docs/WITHOUT_FAILOVER.md with embedded and with attached
 //! nodes.
 //!
 //! The first line of a block names its servers. If a block of text follows, the block is repeated
@@ -12,7 +12,7 @@ use pgraft_client::Client;
 use pgraft_cluster_tests::{Installation, Node, Server, free_ports, poll, until};
 use pgraft_servers::page;
 
-const PAGE: &str = "docs/HIGH_AVAILABILITY.md";
+const PAGE: &str = "docs/WITHOUT_FAILOVER.md";
 const SECTION: &str = "A primary with two standbys";
 /// A script that still contains one of these would reach beyond the folders of the test.
 const OUTSIDE: [&str; 5] = ["10.0.", "0.0.0.0", "/var/lib", "/etc/", "/run/"];
