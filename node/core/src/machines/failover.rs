@@ -26,14 +26,14 @@ pub fn upgrade() -> Vec<Op> {
     after_upload(newest, &changes, false)
 }
 
-/// The same for the machine `membership`, whose earlier versions cannot demote a node. It needs
-/// only a majority, because the node that is to be demoted may be cut off.
+/// The same for the machine `membership`, which cannot demote a node before version 1.2.0. It needs
+/// only a majority, because the node that is to be demoted may be cut off. That node may also run
+/// an earlier release, so later versions are left to the administrator.
 pub fn membership_upgrade() -> Vec<Op> {
-    let is_it = |it: &&pgraft_bundle::Module| it.name == MEMBERSHIP;
-    let newest = pgraft_bundle::modules().iter().find(is_it).expect("it is built in");
-    let earlier = pgraft_bundle::earlier().iter().filter(is_it);
-    let changes = Vec::from_iter(earlier.map(|it| upgrade_of(MEMBERSHIP, it, newest)));
-    after_upload(newest, &changes, true)
+    let versions =
+        Vec::from_iter(pgraft_bundle::earlier().iter().filter(|it| it.name == MEMBERSHIP));
+    let [v1_0, v1_1, v1_2, ..] = versions[..] else { unreachable!("they are built in") };
+    after_upload(v1_2, &[v1_0, v1_1].map(|it| upgrade_of(MEMBERSHIP, it, v1_2)), true)
 }
 
 fn upgrade_of(machine: &str, from: &pgraft_bundle::Module, to: &pgraft_bundle::Module) -> Change {
@@ -120,4 +120,16 @@ fn queries_with_the_state_of_the_settings_are_secret() {
         assert!(!is_public(query.as_bytes()), "{query}");
     }
     assert!(is_public(br#""cluster""#));
+}
+
+#[test]
+fn the_automatic_upgrade_of_membership_keeps_the_way_back() {
+    let module = include_bytes!("../../../../statemachines/released/membership-1.2.0.wasm");
+    let expected = pgraft_bundle::Module::new(MEMBERSHIP, module).sha256;
+    let targets = membership_upgrade().into_iter().filter_map(|op| {
+        let Op::Change { change, .. } = op else { return None };
+        let Ok(Change::Upgrade { sha256, .. }) = Change::decode(&change) else { return None };
+        Some(sha256)
+    });
+    assert_eq!(Vec::from_iter(targets), [expected; 2]);
 }

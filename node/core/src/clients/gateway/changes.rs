@@ -92,6 +92,9 @@ impl Gateway {
             let message = format!("node {id} has a version of pgraft that cannot start a timer");
             return Err(Failure::new(FailureKind::BadRequest, message).hint("Upgrade it first."));
         }
+        if enables_reuse_of_ids(&change) {
+            self.require_release_1_3(deadline).await?;
+        }
         let (gateway, change, wait) = (self, &change, deadline - Instant::now());
         let changing = Changing { gateway, principal, change, options, deadline, wait };
         match changing.run().await {
@@ -99,6 +102,14 @@ impl Gateway {
             Ok(answer) | Err(Ended(answer)) => Ok(answer),
         }
     }
+}
+
+/// Whether the change installs this program's module `membership`. It lets a member have the id of
+/// a removed one, and releases up to 1.2.0 can mistake such a member for the removed one.
+fn enables_reuse_of_ids(change: &Change) -> bool {
+    let Change::Upgrade { machine, sha256, .. } = change else { return false };
+    machine == MEMBERSHIP
+        && pgraft_bundle::modules().iter().any(|it| it.name == MEMBERSHIP && it.sha256 == *sha256)
 }
 
 struct Changing<'a> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pgraft_host::{HostCode, Rejection, Sha256Bytes};
+use pgraft_membership::{Member, Role};
 use pgraft_replica::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -30,6 +31,27 @@ impl Gateway {
             }
         }
         None
+    }
+
+    /// Fails unless each member shows now that it runs release 1.3 or later. No answer is stored,
+    /// because a node can return to its earlier release.
+    pub(super) async fn require_release_1_3(&self, deadline: Instant) -> Result<(), Failure> {
+        let answer = self.ask(|reply| DriverRequest::Voters { reply }).await;
+        let (own, _) = answer.ok_or_else(stopping)?;
+        let members = self.members_after_change(Instant::now(), deadline).await?;
+        for Member { id, name, .. } in members.iter().filter(|it| it.role != Role::Gone) {
+            let Some(node) = NodeId::new(*id).filter(|node| *node != own) else { continue };
+            let until = deadline.min(Instant::now() + self.shared.election_wait);
+            // Earlier releases do not know this request.
+            let (problem, hint) = match self.call(node, &PeerRequest::LogTime, until).await {
+                Ok(PeerReply::LogTime(_)) => continue,
+                Ok(_) => ("runs an earlier release", "Upgrade pgraft there first."),
+                Err(_) => ("does not answer", "Start it, or remove it from the cluster."),
+            };
+            let message = format!("all members need pgraft 1.3 for this, but {name} {problem}");
+            return Err(Failure::new(FailureKind::NotReady, message).hint(hint));
+        }
+        Ok(())
     }
 
     /// Waits until the voters have loaded a module.
