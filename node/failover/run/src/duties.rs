@@ -299,7 +299,12 @@ async fn follow_members(hub: &Hub, check_results: &CheckResults) -> Result<()> {
     let Ok(report) = hub.node.report(Op::Status).await else { return Ok(()) };
     let warning = report.other.get(pgraft_founding::Report::WARNING);
     check_results.warning.replace(warning.and_then(|it| it.as_str()).map(str::to_owned));
-    let Some(cluster) = cluster_if_primary(hub) else { return Ok(()) };
+    let pgdata = &hub.options.pgdata;
+    let marker = hub.keeper().persistent_state().marker;
+    let Some(cluster) = cluster_if_primary(hub) else {
+        let remove = move || founding::remove_outdated_alone(pgdata, marker.identity, &report);
+        return run_blocking(remove).await;
+    };
     // After a take-over, Raft does not list the nodes that were removed before it. So a node that
     // is absent from an up-to-date report counts as removed.
     let is_current = reaches_leader(&report) && report.applied_index >= hub.keeper().raft_index();
@@ -313,8 +318,6 @@ async fn follow_members(hub: &Hub, check_results: &CheckResults) -> Result<()> {
         hub.wait_at_most(SECOND, |keeper| keeper.raft_index() >= index).await;
         sql::sync_standby_slots(hub).await;
     }
-    let pgdata = &hub.options.pgdata;
-    let marker = hub.keeper().persistent_state().marker;
     run_blocking(move || {
         founding::record_if_alone(pgdata, marker.identity, &report, cluster.members.len())
     })

@@ -104,6 +104,13 @@ pub(crate) fn record_if_alone(
     }
 }
 
+/// On a standby: removes `ALONE` if the cluster that it names has grown. Release 1.2.0 leaves the
+/// file behind. That of another cluster stays for [`check_same_cluster`].
+pub(crate) fn remove_outdated_alone(pgdata: &Path, identity: u64, node: &NodeStatus) -> Result<()> {
+    let is_this_cluster = files::text(&pgdata.join(ALONE))? == alone_text(identity, node);
+    if is_this_cluster && node.members.len() > 1 { remove(pgdata, ALONE) } else { Ok(()) }
+}
+
 /// Before a server joins a cluster: refuses a data directory that has run as another cluster, of
 /// one member. Both clusters may have used the same timeline numbers, and a rewind would remove its
 /// commits. A base backup is exempt, because its files describe the server from which it was taken.
