@@ -40,6 +40,13 @@ fn the_protocol_is_safe_and_recovers() {
     }
 }
 
+/// With this seed, a server of the other site catches up before the founder's site is recorded.
+#[test]
+fn a_remote_server_that_joins_early_becomes_no_voter() {
+    let outcome = run(5172, None);
+    assert!(outcome.violations.is_empty(), "{}", outcome.trace);
+}
+
 /// Reads the manual's diagram of which job can follow which, as pairs of names.
 fn table() -> BTreeSet<(String, String)> {
     let manual = std::fs::read_to_string("../../../docs/INTERNALS.md").expect("the page exists");

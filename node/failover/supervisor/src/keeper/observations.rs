@@ -239,6 +239,10 @@ impl Keeper {
             // The role depends on the site, which this state machine cannot store.
             return None;
         }
+        // The role also depends on the primary's site, which a founder reports before it registers.
+        if !setup.place.site.is_empty() && !cluster.members.contains_key(&cluster.primary) {
+            return None;
+        }
         // `Enlist` asks to make this server a voter.
         let has_room = cluster.wanted_voters.len() < VOTERS_MAX;
         (self.has_caught_up() && has_room && !has_role).then_some(Command::Enlist(id))
