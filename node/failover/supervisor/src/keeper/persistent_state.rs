@@ -135,6 +135,17 @@ impl PersistentState {
         (self.flushed == wanted.flushed || is_lower_bound) && *wanted == updated
     }
 
+    /// Whether `later` is the same state, apart from WAL positions that have advanced.
+    fn only_lags_behind(&self, later: &PersistentState) -> bool {
+        let advanced = PersistentState {
+            flushed: self.flushed.max(later.flushed),
+            commit_lsn: self.commit_lsn.max(later.commit_lsn),
+            archived: self.archived.max(later.archived),
+            ..*self
+        };
+        advanced == *later
+    }
+
     /// Records that the WAL is flushed up to `end`. A new timeline overwrites an incomplete last
     /// record of the old one, so the commit LSN goes back to the fork in `history`.
     pub(super) fn on_flushed(&mut self, end: Position, history: &WalHistory) {
@@ -169,8 +180,8 @@ pub(super) struct StateWriter {
     pub(super) latest: PersistentState,
     /// The state of the last successful write.
     pub(super) stored: PersistentState,
-    /// The state of a write that runs or has failed. It may be on disk instead of `stored`.
-    uncertain: Option<PersistentState>,
+    /// The states of the writes since then, oldest first. Each may be on disk instead of `stored`.
+    uncertain: Vec<PersistentState>,
     is_writing: bool,
     /// After a failed write, the next one waits until this time.
     retry_at_ms: u64,
@@ -186,7 +197,7 @@ impl StateWriter {
     /// Whether the write can be put off: only the WAL positions have changed, and less than
     /// `POSITION_WRITE_DELAY_MS` ago. The first call that sees a change starts that time.
     pub(super) fn can_defer_write(&mut self, now_ms: u64) -> bool {
-        let last = self.uncertain.unwrap_or(self.stored);
+        let last = self.uncertain.last().copied().unwrap_or(self.stored);
         let PersistentState { flushed, commit_lsn, .. } = self.latest;
         if last == self.latest {
             return false;
@@ -204,17 +215,25 @@ impl StateWriter {
             return None;
         }
         self.is_writing = true;
-        self.uncertain = Some(self.latest);
+        // The positions can advance for as long as the writes fail. The first and the last state of
+        // such a series stand for those in between, so that the list stays short.
+        if let [.., before, last] = &self.uncertain[..]
+            && before.only_lags_behind(last)
+            && last.only_lags_behind(&self.latest)
+        {
+            self.uncertain.pop();
+        }
+        self.uncertain.push(self.latest);
         self.changed_at_ms = None;
-        self.uncertain
+        Some(self.latest)
     }
 
     pub(super) fn end_write(&mut self, now_ms: u64, has_succeeded: bool) {
         assert!(self.is_writing, "nothing was to be stored");
         self.is_writing = false;
-        if has_succeeded && let Some(written) = self.uncertain {
+        if has_succeeded && let Some(written) = self.uncertain.pop() {
             self.stored = written;
-            self.uncertain = None;
+            self.uncertain.clear();
         } else {
             self.retry_at_ms = now_ms + RETRY_MS;
         }
@@ -292,5 +311,22 @@ mod tests {
         writer.latest.contents = Contents::Blank;
         assert!(!writer.is_safely_stored() && writer.begin_write(1).is_none());
         assert_eq!(writer.begin_write(RETRY_MS), Some(PersistentState::default()));
+    }
+
+    #[test]
+    fn a_failed_write_counts_until_a_later_one_has_succeeded() {
+        let mut writer = StateWriter::default();
+        writer.latest.contents = Contents::Complete;
+        for attempt in 0..10 {
+            writer.latest.flushed.lsn = Lsn(attempt);
+            assert!(writer.begin_write(attempt * RETRY_MS).is_some());
+            assert!(!writer.has_stored_contents(), "attempt {attempt}");
+            writer.end_write(attempt * RETRY_MS, false);
+            writer.latest.contents = Contents::Blank;
+        }
+        assert_eq!(Vec::from_iter(writer.uncertain.iter().map(|it| it.flushed.lsn.0)), [0, 1, 9]);
+        assert!(writer.begin_write(10 * RETRY_MS).is_some());
+        writer.end_write(10 * RETRY_MS, true);
+        assert!(writer.is_on_disk(|it| *it == writer.latest));
     }
 }
