@@ -137,6 +137,10 @@ pub(crate) async fn watch(
     let reported =
         if is_member { report(hub, archive.slots, search.as_ref()).await } else { Ok(()) };
     let mut foreign = search.as_ref().and_then(TimelineSearch::foreign);
+    if foreign.is_none() && search.as_ref().is_some_and(TimelineSearch::has_timed_out) {
+        // The status keeps the result of the previous search, and also shows this error.
+        return reported.and(Err(lookup::timed_out()));
+    }
     // Even without a later timeline, another server may have used the number of ours. That is
     // passable: the next promotion begins a timeline above it.
     if search.is_some() && foreign.is_none() && is_used_twice(hub, archive, own).await? {

@@ -11,7 +11,7 @@ use pgraft_supervisor::archive::{EndSearch, TimelineSearch};
 use tokio::process::Command;
 
 use crate::archive::Archive;
-use crate::error::{Result, retryable};
+use crate::error::{Error, Result, retryable};
 use crate::files;
 use crate::hub::Hub;
 use crate::options::Options;
@@ -86,15 +86,25 @@ pub(crate) async fn fetch(
     let leftover = incoming.clone();
     run_blocking(move || files::remove(&leftover)).await?;
     let mut command = command(hub.programs, &setting, pgdata, name, INCOMING);
-    let is_fetched =
-        with_timeout(LIMIT, run_tool("restore_command", command.stderr(Stdio::null())))
-            .await
-            .is_ok();
+    let has_succeeded = run_restore_command(&mut command, LIMIT).await;
     run_blocking(move || {
-        let archived = files::read(&incoming)?.filter(|it| is_fetched && !it.is_empty());
-        files::remove(&incoming).map(|()| archived)
+        let archived = files::read(&incoming)?;
+        files::remove(&incoming)?;
+        let is_fetched = has_succeeded?;
+        Ok(archived.filter(|it| is_fetched && !it.is_empty()))
     })
     .await
+}
+
+/// Whether the command has succeeded. A timeout is an error, because the file may exist.
+async fn run_restore_command(command: &mut Command, limit: Duration) -> Result<bool> {
+    let run = run_tool("restore_command", command.stderr(Stdio::null()));
+    tokio::time::timeout(limit, run).await.map(|ended| ended.is_ok()).map_err(|_| timed_out())
+}
+
+/// The error of a lookup that the archive has not answered in time.
+pub(super) fn timed_out() -> Error {
+    Error::Retryable(format!("restore_command has not ended within {LIMIT:?}; check the archive"))
 }
 
 /// The lines of a history file in the archive.
@@ -111,7 +121,7 @@ pub(super) async fn history(
     Ok(content.map(|it| parse_history(&String::from_utf8_lossy(&it))))
 }
 
-/// Gives `search` the history files that it asks for, until the archive lacks one.
+/// Gives `search` the history files that it asks for, until the archive lacks one or times out.
 pub(super) async fn search(
     hub: &Hub,
     archive: &Archive,
@@ -119,9 +129,15 @@ pub(super) async fn search(
     search: &mut TimelineSearch,
 ) -> Result<()> {
     for _ in 0..TIMELINES_MAX {
-        match history(hub, archive, pgdata, search.wanted()).await? {
-            Some(lines) => search.on_history_found(&lines),
-            None => return Ok(()),
+        match history(hub, archive, pgdata, search.wanted()).await {
+            Ok(Some(lines)) => search.on_history_found(&lines),
+            Ok(None) => return Ok(()),
+            // The next primary must still pass the timelines that have been found so far.
+            Err(why) if why == timed_out() => {
+                search.on_timeout();
+                return Ok(());
+            }
+            Err(why) => return Err(why),
         }
     }
     retryable(ENDLESS)
@@ -160,8 +176,11 @@ pub(crate) async fn is_archived(
     name: WalFile,
     end: Lsn,
 ) -> Result<bool> {
-    let Some(archived) = fetch(hub, archive, pgdata, &pg_wal.file_name(name)).await? else {
-        return Ok(false);
+    let archived = match fetch(hub, archive, pgdata, &pg_wal.file_name(name)).await {
+        Ok(Some(archived)) => archived,
+        Err(why) if why != timed_out() => return Err(why),
+        // After a timeout, the archive is offered the file again, which is harmless.
+        _ => return Ok(false),
     };
     let local_path = pg_wal.path(name);
     let is_full = archived.len() as u64 == pg_wal.segment_bytes;
@@ -172,4 +191,16 @@ pub(crate) async fn is_archived(
             && files::read(&local_path)?.is_none_or(|it| it.starts_with(&archived[..length])))
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_timeout_is_not_taken_for_a_missing_file() {
+        assert_eq!(run_restore_command(&mut Command::new("false"), LIMIT).await, Ok(false));
+        let hanging = run_restore_command(Command::new("sleep").arg("60"), Duration::ZERO).await;
+        assert_eq!(hanging, Err(timed_out()));
+    }
 }

@@ -36,6 +36,7 @@ pub struct TimelineSearch {
     to_pass: Timeline,
     /// Whether the timeline of a take-over or of `abandon` has been found.
     is_replaced: bool,
+    has_timed_out: bool,
 }
 
 impl TimelineSearch {
@@ -49,6 +50,7 @@ impl TimelineSearch {
             is_placeholder: false,
             to_pass: own,
             is_replaced: false,
+            has_timed_out: false,
         }
     }
 
@@ -76,6 +78,16 @@ impl TimelineSearch {
             }
         }
         self.is_placeholder = history.is_empty();
+    }
+
+    /// Records that the archive has not answered the request for the wanted file.
+    pub fn on_timeout(&mut self) {
+        self.has_timed_out = true;
+    }
+
+    /// Whether the search has ended early, so that the archive may have further timelines.
+    pub fn has_timed_out(&self) -> bool {
+        self.has_timed_out
     }
 
     /// The last timeline that has a history file, or else the own one.
