@@ -247,7 +247,7 @@ pub(crate) fn save_from(pgdata: &Path, options: &Options, to: &Path) -> Result<(
         for name in named.iter().filter(|name| pgdata.join(name).symlink_metadata().is_ok()) {
             let copy = fresh.join(NAMED).join(name);
             files::create_private_folder(copy.parent().unwrap_or(fresh))?;
-            copy_newest(&pgdata.join(name), &copy)?;
+            copy_newest(&pgdata.join(name), &copy, files::copy_tree)?;
         }
         files::store(&fresh.join(LIST), &named)
     })
@@ -255,14 +255,14 @@ pub(crate) fn save_from(pgdata: &Path, options: &Options, to: &Path) -> Result<(
 
 /// Copies a file or a folder. A folder gets at most half of the free space, newest files first, so
 /// that years of logs do not fill the disk. Unreadable files are skipped, and stop no rewind.
-fn copy_newest(from: &Path, to: &Path) -> Result<()> {
+fn copy_newest(from: &Path, to: &Path, copy: fn(&Path, &Path) -> Result<()>) -> Result<()> {
     let mut budget_bytes = files::space(to)?.free_bytes / 2;
     if !from.is_symlink() && access(from, Access::READ_OK).is_err() {
         tracing::warn!("{} is unreadable, and is not saved", from.display());
         return Ok(());
     } else if !files::is_folder(from) {
-        return files::copy_tree(from, to);
-    } else if files::size(from) <= budget_bytes && files::copy_tree(from, to).is_ok() {
+        return copy(from, to);
+    } else if files::size(from) <= budget_bytes && copy(from, to).is_ok() {
         return Ok(());
     }
     // The folder cannot be copied as a whole. Begin again, entry by entry.
@@ -273,11 +273,18 @@ fn copy_newest(from: &Path, to: &Path) -> Result<()> {
     });
     for name in names {
         let (path, bytes) = (from.join(&name), files::size(&from.join(&name)));
-        match bytes <= budget_bytes && files::copy_tree(&path, &to.join(name)).is_ok() {
-            true => budget_bytes -= bytes,
-            false => {
-                tracing::warn!("{} is too large or unreadable, and is not kept", path.display())
-            }
+        let (target, fits) = (to.join(name), bytes <= budget_bytes);
+        // In an inner folder, too, a bad file must not keep the others from being saved.
+        let save = || match files::is_folder(&path) {
+            true => copy(&path, &target).or_else(|_| copy_newest(&path, &target, copy)),
+            false => copy(&path, &target),
+        };
+        if fits && save().is_ok() {
+            budget_bytes -= bytes;
+        } else {
+            // A truncated copy would later be put back as if it were whole.
+            files::remove(&target)?;
+            tracing::warn!("{} is too large or unreadable, and is not kept", path.display());
         }
     }
     Ok(())
@@ -348,5 +355,23 @@ mod tests {
             "absent.conf,bin/push,deep,etc/my file,log,pg_log,staff,tls,v2/key".split(',');
         let found = named(pgdata, &["-c".into(), "ssl_key_file=tls/key".into()]).unwrap();
         assert_eq!(found, Vec::from_iter(expected.map(PathBuf::from)));
+    }
+
+    #[test]
+    fn a_failed_copy_leaves_no_part_of_a_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| folder.path().join(name));
+        fs::create_dir_all(from.join("inner")).unwrap();
+        for name in ["bad", "good", "inner/bad", "inner/good"] {
+            fs::write(from.join(name), "whole").unwrap();
+        }
+        let copy = |from: &Path, to: &Path| {
+            files::copy_tree(from, to)?;
+            if from.ends_with("good") { Ok(()) } else { retryable("the disk is full") }
+        };
+        copy_newest(&from, &to, copy).unwrap();
+        for saved in [to.join("inner"), to] {
+            assert!(saved.join("good").exists() && !saved.join("bad").exists(), "{saved:?}");
+        }
     }
 }
