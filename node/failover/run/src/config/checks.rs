@@ -146,18 +146,19 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
         return Some(why);
     }
     // The files are usable. Now ask the running server about the rules, and whether its slots and
-    // prepared transactions fit the next settings. Without the control data, all remaining checks
-    // are skipped, including the trial start.
-    let control = ok_or_report(hub, programs.control_data(&options.pgdata).await)?;
+    // prepared transactions fit the next settings.
+    let control = ok_or_report(hub, programs.control_data(&options.pgdata).await);
     let views = RULE_VIEWS.into_iter().filter(|view| programs.major() >= view.first_major);
     let is_shared = false;
     let mut queries = Vec::from_iter(views.map(|view| bad_lines_query(view, is_shared)));
     queries.push(NO_RULES.to_owned());
     // A standby's limits are raised to the primary's, which its control file records.
     let is_primary = hub.keeper().gate_leads();
-    let control_of_standby = if is_primary { None } else { Some(&control) };
+    let control_of_standby = if is_primary { None } else { control.as_ref() };
+    let are_limits_known = is_primary || control.is_some();
     for (name, limit) in next.limits(control_of_standby) {
         let (view, remedy) = match name {
+            _ if !are_limits_known => break,
             "max_prepared_transactions" => ("pg_prepared_xacts", "commit or roll back"),
             "max_replication_slots" => ("pg_replication_slots", "drop"),
             _ => continue,
@@ -177,6 +178,8 @@ pub(super) async fn before_restart(hub: &Hub) -> Option<String> {
     let row = ok_or_report(hub, sql::row(hub, &queries.join(" UNION ALL ")).await);
     match row.unwrap_or_default().pop() {
         Some(why) => Some(why),
+        // The trial start would fail at a damaged control file, which the shutdown writes anew.
+        None if control.is_none() => None,
         None => {
             let with_tls = true;
             ok_or_report(hub, trial_start::failure_reason(programs, options, with_tls).await)?
