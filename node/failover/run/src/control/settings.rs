@@ -382,16 +382,32 @@ async fn await_rollout(parts: &'static Parts, number: u64, is_tried: bool) -> Re
     let began = Instant::now();
     let limit = ROLLOUT_LIMIT * if is_tried { 1 } else { 3 };
     let servers = loop {
-        // Until a server has heard of this version, it reports the failure of the one before.
         sleep(POLL).await;
         let servers = status::all(parts, status::COMMAND_LIMIT).await.servers;
-        let are_done =
-            servers.iter().all(|it| has_version(it, number) || it.settings.failed || is_absent(it));
+        let late =
+            Vec::from_iter(servers.iter().filter(|it| !has_version(it, number) && !is_absent(it)));
+        let are_done = late.is_empty()
+            || (late.iter().all(|it| it.settings.failed)
+                && has_failed_on_all(
+                    number,
+                    &late,
+                    &ask_all(parts.hub, parts.links, parts.config).await,
+                ));
         if are_done || began.elapsed() > limit {
             break servers;
         }
     };
     describe_rollout(parts, &servers, number, is_tried).await
+}
+
+/// Whether the version `number` has failed on each of these servers. The status cannot tell: until
+/// a server has heard of this version, it shows the failure of the one before.
+fn has_failed_on_all(
+    number: u64,
+    servers: &[&ServerStatus],
+    reports: &BTreeMap<String, ServerReport>,
+) -> bool {
+    servers.iter().all(|it| reports.get(&it.name).and_then(|it| it.version_error(number)).is_some())
 }
 
 async fn describe_rollout(
@@ -571,4 +587,19 @@ fn differences(servers: BTreeMap<String, ServerReport>, shared: &Settings) -> Ve
             || rows.iter().any(|it| needs_attention(it) || it.value != rows[0].value)
     };
     by_name.into_values().filter(matters).flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_failure_of_the_previous_version_does_not_end_a_rollout() {
+        let mut server = ServerStatus::default();
+        server.settings.failed = true;
+        let row = inspection::row("version", "3".into(), "version 4 has failed: why".into());
+        let reports = [(server.name.clone(), ServerReport { rows: vec![row] })].into();
+        assert!(has_failed_on_all(4, &[&server], &reports));
+        assert!(!has_failed_on_all(5, &[&server], &reports));
+    }
 }
