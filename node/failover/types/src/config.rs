@@ -190,7 +190,7 @@ fn parse_line(line: &str) -> Option<(String, String)> {
         Some(quoted) => unquoted(quoted.as_bytes())?,
         None => Some(rest.split('#').next()?.trim_end()).filter(|it| !it.is_empty())?.to_owned(),
     };
-    Some((name.to_lowercase(), value))
+    (!name.is_empty()).then(|| (name.to_lowercase(), value))
 }
 
 /// Decodes a quoted value. `rest` begins after the opening quote, and only a comment may follow the
@@ -239,7 +239,7 @@ mod tests {
             text(&parse(typed).unwrap()),
             "jit = 'off'\nwork_mem = '4MB'\nx.y = '''\\011'\n"
         );
-        for wrong in ["jit", "jit =", "jit = 'on", "jit = 'o' n", "jit = 'on\\"] {
+        for wrong in ["= 5", "jit", "jit =", "jit = 'on", "jit = 'o' n", "jit = 'on\\"] {
             assert!(parse(&format!("\n{wrong}")).unwrap_err().starts_with("line 2 "), "{wrong}");
         }
     }
