@@ -58,6 +58,8 @@ pub struct LockTracker {
     locked: BTreeMap<u32, BTreeSet<u32>>,
     /// By transaction id: the relfilenodes that it has created. That of a new table equals its OID.
     created: BTreeMap<u32, BTreeSet<u32>>,
+    /// The ids of the transactions that are prepared for a two-phase commit.
+    prepared: BTreeSet<u32>,
     last_unlocked: Lsn,
     possible_drop: Option<PossibleDrop>,
 }
@@ -107,6 +109,7 @@ impl LockTracker {
                 }
                 self.lock(xid, pg::DatabaseRelationId);
             }
+            RecordKind::Prepare => _ = self.prepared.insert(xid),
             RecordKind::Commit | RecordKind::Abort => {
                 self.end_transactions(&[xid]);
                 self.end_transactions(&record.subtransactions().unwrap_or_default());
@@ -118,8 +121,11 @@ impl LockTracker {
                 self.end_transactions(&read_u32_array(record.main_data()));
             }
             // A shutdown or a promotion ends the running transactions without an abort record.
+            // Prepared ones keep their locks. Those of their subtransactions are lost here.
             RecordKind::CheckpointShutdown | RecordKind::EndOfRecovery => {
-                *self = LockTracker::default();
+                self.locked.retain(|xid, _| self.prepared.contains(xid));
+                self.created.clear();
+                self.possible_drop = None;
             }
             _ => {}
         }
@@ -136,6 +142,30 @@ impl LockTracker {
         for xid in xids {
             self.locked.remove(xid);
             self.created.remove(xid);
+            self.prepared.remove(xid);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_prepared_transaction_keeps_its_lock_across_a_restart() {
+        let record = |kind, xid, data: &[u8]| {
+            let body_prefix = [&[pg::XLR_BLOCK_ID_DATA_SHORT, data.len() as u8], data].concat();
+            Record { kind, xid, next: Lsn::MAX, body_prefix }
+        };
+        for restart in [RecordKind::CheckpointShutdown, RecordKind::EndOfRecovery] {
+            let mut locks = LockTracker { last_unlocked: Lsn(10), ..LockTracker::default() };
+            locks.lock(7, 20_000);
+            locks.lock(8, 20_001);
+            locks.apply(&record(RecordKind::Prepare, 7, &[]), Lsn(20));
+            locks.apply(&record(restart, 0, &[]), Lsn(30));
+            assert_eq!(locks.locked_since(), Some(Lsn(10)));
+            locks.apply(&record(RecordKind::CommitPrepared, 0, &7_u32.to_ne_bytes()), Lsn(40));
+            assert_eq!(locks.locked_since(), None);
         }
     }
 }

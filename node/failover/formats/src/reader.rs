@@ -62,8 +62,15 @@ impl<S: PageSource> RecordReader<S> {
 
     /// The record at `lsn`, if it is complete and has the right checksum. An error of the source is
     /// passed on, because the record may exist then.
+    ///
+    /// If a crash has cut the record off, and PostgreSQL has then written on in the same timeline,
+    /// this returns the first record of that new WAL, as a replay would.
     pub fn record_at(&mut self, lsn: Lsn) -> Result<Option<Record>, S::Error> {
-        match self.decode(lsn) {
+        let decoded = match self.decode(lsn) {
+            Err(Invalid) => self.decode_overwrite(lsn),
+            decoded => decoded,
+        };
+        match decoded {
             Ok(record) => Ok(Some(record)),
             Err(Invalid) => Ok(None),
             Err(ReadError::Source(error)) => Err(error),
@@ -121,6 +128,31 @@ impl<S: PageSource> RecordReader<S> {
         };
         self.last_read = Some(LastRead { start, next });
         Ok(Record { kind, xid, next, body_prefix })
+    }
+
+    /// Reads the `XLOG_OVERWRITE_CONTRECORD` that stands in place of the rest of the record at
+    /// `lsn`. It begins a page, and its data begins with the LSN of the abandoned record.
+    fn decode_overwrite(&mut self, lsn: Lsn) -> Result<Record, ReadError<S::Error>> {
+        let Extent { start, length } = self.extent(lsn)?;
+        let mut page_start = (start + 1).align_up(self.sizes.page_bytes);
+        let mut read_bytes = page_start - start;
+        while read_bytes < length {
+            let header_bytes = self.sizes.header_bytes(page_start);
+            let page = self.source.page(page_start + header_bytes, page_start);
+            let page = page.map_err(ReadError::Source)?.ok_or(Invalid)?;
+            let flags = XLogPageHeaderData::xlp_info.read(page).ok_or(Invalid)?;
+            let remaining = XLogPageHeaderData::xlp_rem_len.read(page).ok_or(Invalid)?;
+            if flags & pg::XLP_FIRST_IS_OVERWRITE_CONTRECORD != 0 {
+                let record = self.decode(page_start)?;
+                let names_it = record.main_data().starts_with(&start.0.to_ne_bytes());
+                return if names_it { Ok(record) } else { Err(Invalid) };
+            } else if read_bytes + u64::from(remaining) != length {
+                break;
+            }
+            read_bytes += self.sizes.page_bytes - header_bytes;
+            page_start += self.sizes.page_bytes;
+        }
+        Err(Invalid)
     }
 
     /// Reads only `xl_tot_len`, the first field. The rest of the header can be on the next page.
@@ -279,5 +311,29 @@ mod tests {
                 assert_eq!(is_cut, length > room, "{length} bytes at {lsn}");
             }
         }
+    }
+
+    #[test]
+    fn a_record_that_a_crash_has_cut_off_is_skipped() {
+        // The record at 1016 has 8 bytes on the first page, and fills the second. The third page
+        // begins with a record that names it.
+        let next = |flags, overwritten_lsn: u64| {
+            let mut reader = reader_with_length(1016, 5008);
+            let second = &mut reader.source[PAGE_BYTES..];
+            XLogPageHeaderData::xlp_rem_len.write(second, 5000);
+            let mut third = vec![0; PAGE_BYTES];
+            XLogPageHeaderData::xlp_info.write(&mut third, flags);
+            let record = &mut third[24..66];
+            XLogRecord::xl_tot_len.write(record, 42);
+            record[24..26].copy_from_slice(&[pg::XLR_BLOCK_ID_DATA_SHORT, 16]);
+            record[26..34].copy_from_slice(&overwritten_lsn.to_ne_bytes());
+            let covered = [&record[24..], &record[..XLogRecord::xl_crc.offset]].concat();
+            XLogRecord::xl_crc.write(record, crc32c::crc32c(&covered));
+            reader.source.extend(third);
+            reader.record_at(Lsn(1016)).unwrap().map(|it| it.next)
+        };
+        assert_eq!(next(pg::XLP_FIRST_IS_OVERWRITE_CONTRECORD, 1016), Some(Lsn(2120)));
+        assert_eq!(next(pg::XLP_FIRST_IS_OVERWRITE_CONTRECORD, 1008), None);
+        assert_eq!(next(0, 1016), None);
     }
 }
