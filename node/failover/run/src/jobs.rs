@@ -129,7 +129,12 @@ pub(crate) async fn prepare_shutdown(
 
 /// Lets the clients finish just before the stop. The slots are checked again, because there can be
 /// a new slot or another successor since the preparation.
-pub(crate) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway, jobs: &Jobs) -> Result<()> {
+pub(crate) async fn drain(
+    hub: &'static Hub,
+    links: &'static Links,
+    gateway: &Gateway,
+    jobs: &Jobs,
+) -> Result<()> {
     let patience_ms = 0;
     match slots::await_successor(hub, links, jobs, patience_ms).await {
         Ok(slots::WaitOutcome::Withdrawn) => Ok(()),

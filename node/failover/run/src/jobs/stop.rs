@@ -11,6 +11,7 @@ use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::keeper::{PostgresEvent, StopMode};
 use pgraft_supervisor::pool::PrimaryTime;
 use rustix::process::Signal;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Jobs;
@@ -25,7 +26,7 @@ use crate::layout::Layout;
 use crate::link::Links;
 use crate::link::protocol::{Purpose, dial};
 use crate::postgres::process_tree;
-use crate::scope::{run_blocking, with_timeout};
+use crate::scope::{inherit, run_blocking, with_timeout};
 use crate::{sql, transactions};
 
 const CHECKPOINT_LIMIT: Duration = Duration::from_secs(300);
@@ -49,7 +50,11 @@ pub(super) async fn prepare(hub: &Hub, archive: &Archive) -> Result<()> {
 
 /// Pauses the pools, holds new transactions back, and waits for the running ones that are younger
 /// than `switchover_wait`.
-pub(super) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway) -> Result<()> {
+pub(super) async fn drain(
+    hub: &'static Hub,
+    links: &'static Links,
+    gateway: &Gateway,
+) -> Result<()> {
     let limit = hub.options.switchover_wait;
     let began = transactions::now();
     if limit.is_zero() {
@@ -72,8 +77,8 @@ pub(super) async fn drain(hub: &Hub, links: &Links, gateway: &Gateway) -> Result
 }
 
 /// Runs the operator's command that pauses the pool, here and on the standbys that are nearly
-/// caught up, and waits for all of them.
-async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
+/// caught up, and waits for all that answer.
+async fn pause_pools(hub: &'static Hub, links: &'static Links, gateway: &Gateway) {
     // A request is identified by this primary's epoch (its term) and its clock.
     let pause_request = PrimaryTime { epoch: hub.keeper().epoch(), ns: now_ns() };
     let followers = gateway.standbys().clone();
@@ -83,16 +88,28 @@ async fn pause_pools(hub: &Hub, links: &Links, gateway: &Gateway) {
         hub.keeper().is_nearly_caught_up(id) && (is_moving || !hub.keeper().is_remote_standby(id))
     };
     let must_pause = |id: &u64| followers[id].has_pool && is_near(*id);
-    let mut connections = Vec::new();
     pool::request_pause(hub, pause_request);
-    for id in followers.keys().copied().filter(must_pause) {
-        connections.extend(dial(hub, links, id, Purpose::Pause(pause_request)).await);
-    }
+    let ask = |id| dial(hub, links, id, Purpose::Pause(pause_request));
+    let dials = followers.keys().copied().filter(must_pause).map(ask);
+    // A standby that does not answer must leave time for the transactions.
+    let connections = answers_within(hub.options.switchover_wait / 2, dials).await;
     // Each server closes its connection when its command has ended.
     for (mut link, _) in connections {
         link.readable().await;
     }
     pool::await_pause(hub).await;
+}
+
+/// Makes all calls at once, and returns the results of those that succeed within `limit`.
+async fn answers_within<T: 'static>(
+    limit: Duration,
+    calls: impl Iterator<Item = impl Future<Output = Result<T>> + 'static>,
+) -> Vec<T> {
+    let mut running = JoinSet::new();
+    for call in calls {
+        running.spawn_local(inherit(with_timeout(limit, call)));
+    }
+    running.join_all().await.into_iter().flatten().collect()
 }
 
 /// Stops PostgreSQL, and records where its WAL and tablespaces are.
@@ -172,5 +189,18 @@ async fn end_readers(gateway: &Gateway, jobs: &Jobs, postmaster: u32, limit: Dur
                 process_tree::signal(pid, Signal::TERM);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_hanging_standby_does_not_hold_up_the_others() {
+        let call = |id| async move { if id == 1 { std::future::pending().await } else { Ok(id) } };
+        let answers =
+            timeout(Duration::from_secs(20), answers_within(Duration::ZERO, (1..=2).map(call)));
+        assert_eq!(tokio::task::LocalSet::new().run_until(answers).await, Ok(vec![2]));
     }
 }
