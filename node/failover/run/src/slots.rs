@@ -14,11 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pgraft_failover::{Epoch, Lsn};
+use pgraft_failover::Epoch;
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::slots::{
-    self, Duplicates, SlotChange, SlotFiles, SlotKind, SlotListing, SlotPositions, SlotView,
+    self, Duplicates, LOWEST_LSN, SlotChange, SlotFiles, SlotKind, SlotListing, SlotPositions,
+    SlotView,
 };
 use rustix::process::Signal;
 
@@ -31,8 +32,6 @@ use crate::postgres::{process_tree, slot_files, wire};
 use crate::scope::{run_blocking, with_timeout};
 use crate::{files, sql};
 
-/// The lowest valid LSN. "Advancing" a missing slot to it creates the slot, and does not move it.
-const LOWEST_LSN: Lsn = Lsn(1);
 /// The limit for statements that hold up nothing but the work on the slots.
 const LIMIT: Duration = Duration::from_secs(60);
 /// The limit for a statement that holds up a promotion, or a listing that can be made without it.

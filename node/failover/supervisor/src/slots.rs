@@ -30,7 +30,7 @@ pub const ARCHIVE: &str = "pgraft_archive";
 /// The temporary slot of the connection on which pgraft tells the primary what the quorum has.
 pub const CONFIRMED: &str = "pgraft_confirmed";
 /// The lowest valid LSN. A slot that is moved to it keeps WAL, but does not advance.
-const LOWEST_LSN: Lsn = Lsn(1);
+pub const LOWEST_LSN: Lsn = Lsn(1);
 
 /// The name of each slot, and the position from which it keeps the WAL, or 0.
 pub type SlotPositions = BTreeMap<String, Lsn>;

@@ -11,7 +11,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pgraft_failover::{EraInfo, Lsn};
+use pgraft_failover::EraInfo;
+use pgraft_supervisor::slots::LOWEST_LSN;
 use tokio::process::Command;
 use tokio::time::sleep;
 
@@ -33,8 +34,6 @@ const MODERN_MAJOR: u32 = 18;
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
 /// How long the recreated slots may take to appear in the status.
 const LISTING_LIMIT: Duration = Duration::from_secs(10);
-/// The lowest valid LSN. A slot that is "advanced" to it is created and reserves WAL.
-const LOWEST_LSN: Lsn = Lsn(1);
 const AUTO_CONF: &str = "postgresql.auto.conf";
 /// The file in the era's metadata folder that names the superuser which `initdb` has created.
 const OWNER_FILE: &str = "owner";
