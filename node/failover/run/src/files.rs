@@ -383,26 +383,32 @@ pub(crate) fn size(path: &Path) -> u64 {
 }
 
 pub(crate) struct DiskSpace {
+    /// It is `u64::MAX` on a file system that reports no sizes, which must not count as full.
     pub(crate) free_bytes: u64,
     /// It is 0 on a file system that reports no sizes.
     pub(crate) total_bytes: u64,
+}
+
+impl DiskSpace {
+    fn of(found: &rustix::fs::StatVfs) -> DiskSpace {
+        let total_bytes = found.f_blocks * found.f_frsize;
+        let free_bytes = if total_bytes == 0 { u64::MAX } else { found.f_bavail * found.f_frsize };
+        DiskSpace { free_bytes, total_bytes }
+    }
 }
 
 /// The space of the file system in which a path lies, or would lie.
 pub(crate) fn space(path: &Path) -> Result<DiskSpace> {
     let existing = path.ancestors().find(|above| above.exists()).unwrap_or(path);
     let found = rustix::fs::statvfs(existing).map_err(io::Error::from).at(existing)?;
-    Ok(DiskSpace {
-        free_bytes: found.f_bavail * found.f_frsize,
-        total_bytes: found.f_blocks * found.f_frsize,
-    })
+    Ok(DiskSpace::of(&found))
 }
 
 /// Whether a file system lacks this number of bytes, or has hardly a free inode.
 pub(crate) fn is_full(path: &Path, bytes: u64) -> Result<bool> {
     let found = rustix::fs::statvfs(path).map_err(io::Error::from).at(path)?;
     // A file system without a fixed number of inodes reports `f_files` as 0.
-    Ok(found.f_bavail * found.f_frsize < bytes || (found.f_files > 0 && found.f_favail < 100))
+    Ok(DiskSpace::of(&found).free_bytes < bytes || (found.f_files > 0 && found.f_favail < 100))
 }
 
 /// A file or a folder that is removed when this is dropped, also if its work is canceled.
@@ -468,5 +474,14 @@ mod tests {
         assert_eq!(names(&to).unwrap(), ["inner"]);
         assert_eq!(fs::read_link(to.join("inner/link")).unwrap(), Path::new("absent"));
         assert_eq!(names(folder.path()).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn a_file_system_that_reports_no_sizes_is_not_full() {
+        let mut found = rustix::fs::statvfs(tempfile::tempdir().unwrap().path()).unwrap();
+        for (blocks, free_bytes) in [(0, u64::MAX), (100, 0)] {
+            (found.f_blocks, found.f_bavail) = (blocks, 0);
+            assert_eq!(DiskSpace::of(&found).free_bytes, free_bytes);
+        }
     }
 }

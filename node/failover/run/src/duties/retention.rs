@@ -75,8 +75,7 @@ pub(super) async fn limit(
         Result::Ok((disk, wal_files, duplicate_names, process_tree::is_ready(pgdata)))
     };
     let (disk, wal_files, duplicate_names, is_ready) = run_blocking(read_files).await?;
-    // Some file systems report no sizes.
-    let free_bytes = if disk.total_bytes == 0 { u64::MAX } else { disk.free_bytes };
+    let free_bytes = disk.free_bytes;
     let phase = hub.keeper().phase();
     // A slot is reported when it retains more than half of the free space. That is only possible if
     // `pg_wal` as a whole is so large.

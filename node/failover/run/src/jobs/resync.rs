@@ -208,7 +208,8 @@ pub(crate) async fn check_space(hub: &Hub, links: &Links, primary: ServerId) -> 
         // data directory has files that take their place.
         let has_present_files = !contents(pgdata)?.is_empty();
         let old_bytes = if has_present_files { files::size(&old_folder(pgdata)) } else { 0 };
-        let room = old_bytes + files::size(&pgdata.join(NEW)) + files::space(pgdata)?.free_bytes;
+        let deleted_bytes = old_bytes + files::size(&pgdata.join(NEW));
+        let room = files::space(pgdata)?.free_bytes.saturating_add(deleted_bytes);
         if room >= size.bytes + SPARE_BYTES {
             return prepare_target(Layout::with_stored_links(options, major)?, &size).map(drop);
         }

@@ -154,7 +154,8 @@ async fn save_wal(hub: &Hub) -> Result<()> {
         if files::exists(&folder)? {
             return Ok(());
         } else if files::space(&options.data_dir)?.free_bytes / 2 < bytes {
-            return retryable(format!("data_dir has no room for {}", files::megabytes(bytes)));
+            let needed = files::megabytes(2 * bytes);
+            return retryable(format!("data_dir needs {needed} of free space"));
         }
         files::replace(&folder, |new| {
             files::create_private_folder(new)?;

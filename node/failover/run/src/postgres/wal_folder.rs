@@ -134,9 +134,7 @@ impl PgWalFolder for WalFolder {
     }
 
     fn free_bytes(&self) -> Result<u64> {
-        // Some file systems report no sizes.
-        files::space(&self.folder)
-            .map(|disk| if disk.total_bytes == 0 { u64::MAX } else { disk.free_bytes })
+        files::space(&self.folder).map(|disk| disk.free_bytes)
     }
 
     fn has(&self, wal_file: WalFile) -> Result<bool> {

@@ -132,8 +132,7 @@ async fn truncate_to_primary(
 fn check_room(store: &DelayStore) -> Result<()> {
     let files::DiskSpace { free_bytes: free, total_bytes: total } = files::space(&store.folder)?;
     let reserve = (total / 20).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
-    // Some file systems report no sizes.
-    if free >= reserve || total == 0 {
+    if free >= reserve {
         return Ok(());
     }
     let (folder, reserve) = (store.folder.display(), megabytes(reserve));

@@ -167,9 +167,9 @@ impl DelayStore {
         // The copy may take at most half of the free space.
         if free_bytes / 2 < end - fork {
             return retryable(format!(
-                "{} needs {}",
+                "{} needs {} of free space",
                 folder.display(),
-                files::megabytes(end - fork)
+                files::megabytes(2 * (end - fork))
             ));
         }
         files::replace(folder, |new| {
