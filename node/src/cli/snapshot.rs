@@ -168,7 +168,10 @@ impl Contents {
         let Contents { parser, names, kv_revision } = self;
         parser.write(bytes, &mut |keyspace, key, value| {
             match key {
-                _ if keyspace == 0 => names.extend(pgraft_host::machine_in_row(key, value)),
+                _ if keyspace == 0 => {
+                    let machine = pgraft_host::machine_in_row(key, value);
+                    names.extend(machine.map(|(name, row)| (row.id, name)));
+                }
                 [kind, revision @ ..] if (keyspace, *kind) == KV_CHANGES => {
                     // The rows are ordered, so the last one has the newest revision.
                     let revision = revision.first_chunk().copied();

@@ -30,10 +30,14 @@ pub fn upgrade() -> Vec<Op> {
 /// only a majority, because the node that is to be demoted may be cut off. That node may also run
 /// an earlier release, so later versions are left to the administrator.
 pub fn membership_upgrade() -> Vec<Op> {
-    let versions =
-        Vec::from_iter(pgraft_bundle::earlier().iter().filter(|it| it.name == MEMBERSHIP));
-    let [v1_0, v1_1, v1_2, ..] = versions[..] else { unreachable!("they are built in") };
+    let [v1_0, v1_1, v1_2] = memberships_up_to_1_2();
     after_upload(v1_2, &[v1_0, v1_1].map(|it| upgrade_of(MEMBERSHIP, it, v1_2)), true)
+}
+
+/// The versions 1.0.0, 1.1.0 and 1.2.0 of the module `membership`.
+pub(crate) fn memberships_up_to_1_2() -> [&'static pgraft_bundle::Module; 3] {
+    let mut versions = pgraft_bundle::earlier().iter().filter(|it| it.name == MEMBERSHIP);
+    std::array::from_fn(|_| versions.next().expect("it is built in"))
 }
 
 fn upgrade_of(machine: &str, from: &pgraft_bundle::Module, to: &pgraft_bundle::Module) -> Change {

@@ -11,11 +11,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use pgraft_bundle::Module;
 use pgraft_replica::{HardState, Index, Persist, Term};
-use pgraft_store::{Disk, LogStore, Meta, SNAPSHOT_MAGIC, SinkError, SnapshotSink};
+use pgraft_store::{Disk, LogStore, Meta, SNAPSHOT_MAGIC, SinkError, SnapshotParser, SnapshotSink};
 
 use crate::chain;
 use crate::environment::clock;
+use crate::machines::{MEMBERSHIP, failover};
 use crate::node::etcd_data;
 use crate::node::genesis::Genesis;
 use crate::node::new_log::{create, new_incarnation};
@@ -152,7 +154,11 @@ pub(super) fn fill(
     }
     meta.index.0 = meta.index.0.saturating_add(INDEXES_SKIPPED);
 
-    let modules = pgraft_bundle::modules().iter().map(|module| (module.name, &module.sha256));
+    let modules = match take_over {
+        Some(_) => modules_of_take_over(snapshot)?,
+        None => pgraft_bundle::modules().to_vec(),
+    };
+    let modules = modules.iter().map(|module| (module.name, &module.sha256));
     let token = &settings.initial_cluster_token;
     // With the plain id, versions of pgraft that leave out no indexes would accept this member.
     let genesis =
@@ -164,6 +170,28 @@ pub(super) fn fill(
         Some(HardState { term: first_term(&content.meta), vote: None, commit: meta.index });
     let task = Persist { number: 0, hard_state, entries: Vec::new(), snapshot: Some(meta) };
     log.install(&task, GENERATION).map_err(|fault| chain(&fault))
+}
+
+/// A take-over creates the machine `membership` again. The other members may still run release
+/// 1.2.0, so it gets this program's module only if the old cluster had it.
+fn modules_of_take_over(snapshot: &Path) -> Result<Vec<Module>, String> {
+    let (mut parser, mut installed) = (SnapshotParser::default(), None);
+    read_snapshot(snapshot, |part| {
+        parser.write(part, &mut |keyspace, key, value| {
+            if keyspace == 0
+                && let Some((name, row)) = pgraft_host::machine_in_row(key, value)
+                && name == MEMBERSHIP
+            {
+                installed = Some(row.sha256);
+            }
+            Ok(())
+        })
+    })?;
+    let [.., v1_2] = failover::memberships_up_to_1_2();
+    let choose = |own: &Module| {
+        if own.name == MEMBERSHIP && installed != Some(own.sha256) { *v1_2 } else { *own }
+    };
+    Ok(pgraft_bundle::modules().iter().map(choose).collect())
 }
 
 /// The time in seconds, which is higher than every term of an earlier cluster. The first entry

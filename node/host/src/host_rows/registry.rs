@@ -350,11 +350,10 @@ impl Registry {
     }
 }
 
-/// Id and name of the machine that a row of keyspace 0 describes. `None` if it is another row.
-pub fn machine_in_row(key: &[u8], value: &[u8]) -> Option<(u32, String)> {
+/// Name and registration of the machine in a row of keyspace 0. `None` if it is another row.
+pub fn machine_in_row(key: &[u8], value: &[u8]) -> Option<(String, Registration)> {
     let name = key.strip_prefix(&[rows::MACHINE])?;
-    let (name, row) = decode(name.to_vec(), value).ok()?;
-    Some((row.id, name))
+    decode(name.to_vec(), value).ok()
 }
 
 /// Decodes the name and the registration of a machine.
