@@ -41,6 +41,7 @@ mod promotion;
 mod proxies;
 mod recovery;
 mod refusals;
+mod releases;
 mod resources;
 mod restarts;
 mod restore;
@@ -253,7 +254,9 @@ static ALL: &[Scenario] = &[
     scenario(0, "replaced-programs", THREE, damage::replaced_programs),
     scenario(0, DAMAGED_FILES, THREE, damage::sweep::run),
     scenario(0, SITES_FIGURES, SIX, sites::figures::measure),
-    scenario(0, "upgrade", THREE, planned::upgrade),
+    scenario(0, "upgrade", THREE, releases::upgrade),
+    scenario(0, "way-back", TWO, releases::way_back),
+    scenario(0, "way-back-alone", ONE, releases::way_back_alone),
     scenario(0, "accidents", THREE, operators::accidents),
     scenario(0, "founded-again", THREE, second_cluster::founded_again),
     scenario(0, "commands", THREE, operators::commands),

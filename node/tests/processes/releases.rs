@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cluster::{Cluster, Node, free_ports, wait_until};
+use crate::commands::{assert_fails, output};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pgraft");
 
@@ -169,21 +170,32 @@ fn every_released_command_has_its_flags_and_variables() {
     }
 }
 
-#[test]
-#[ignore = "needs the programs of the last release; scripts/test upgrade runs it"]
-fn rolling_upgrade_of_nodes() {
+/// Starts three nodes of the last release, and also returns its program.
+fn cluster_of_the_release() -> (Cluster, PathBuf) {
     let old = PathBuf::from(std::env::var_os("PGRAFT_RELEASE").unwrap()).join("pgraft");
     let mut cluster = Cluster::assemble(3, &["--client-address="]);
     for at in 0..3 {
         cluster.nodes[at].program.clone_from(&old);
         cluster.boot(at);
     }
+    cluster.leader();
+    (cluster, old)
+}
+
+fn restart_with(cluster: &mut Cluster, at: usize, program: impl Into<PathBuf>) {
+    assert!(cluster.nodes[at].stop());
+    cluster.nodes[at].program = program.into();
+    cluster.boot(at);
+    wait_until("the node answers", || cluster.nodes[at].get("absent").is_ok());
+}
+
+#[test]
+#[ignore = "needs the programs of the last release; scripts/test upgrade runs it"]
+fn rolling_upgrade_of_nodes() {
+    let (mut cluster, old) = cluster_of_the_release();
     let mut written = Vec::new();
     for upgraded in 0..3 {
-        cluster.leader();
-        assert!(cluster.nodes[upgraded].stop());
-        cluster.nodes[upgraded].program = PROGRAM.into();
-        cluster.boot(upgraded);
+        restart_with(&mut cluster, upgraded, PROGRAM);
         // Each version leads once, and each program talks to nodes of both versions.
         for leader in [0, 2] {
             cluster.hand_over_to(leader);
@@ -201,5 +213,59 @@ fn rolling_upgrade_of_nodes() {
     }
     for node in &cluster.nodes {
         assert!(written.iter().all(|key| node.get(key).unwrap().is_some()), "{}", node.name);
+    }
+}
+
+/// Makes the node the leader and writes a key there. Each node must then have all `written` keys.
+fn lead_and_write(cluster: &Cluster, at: usize, written: &mut Vec<String>) {
+    cluster.hand_over_to(at);
+    let key = format!("key{}", written.len());
+    wait_until("the key is written", || cluster.nodes[at].put(&key, &key).is_ok());
+    written.push(key);
+    for node in &cluster.nodes {
+        wait_until("the node answers", || node.get("absent").is_ok());
+        for key in &*written {
+            assert_eq!(node.get_stale(key).unwrap().as_ref(), Some(key), "{}", node.name);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs the programs of the last release; scripts/test upgrade runs it"]
+fn rolling_upgrade_of_nodes_has_a_way_back() {
+    const NO_RETURN: &str = "machine upgrade membership --force";
+    let (mut cluster, old) = cluster_of_the_release();
+    let (new, mut written) = (PathBuf::from(PROGRAM), Vec::new());
+    for (at, program) in [(0, &new), (1, &new), (0, &old), (0, &new), (2, &new), (2, &old)] {
+        restart_with(&mut cluster, at, program);
+        lead_and_write(&cluster, at, &mut written);
+    }
+    // A node that has returned counts as old, also while it is stopped.
+    lead_and_write(&cluster, 0, &mut written);
+    assert_fails(&cluster.nodes[0], NO_RETURN, 1, "node3 runs an earlier release");
+    cluster.nodes[2].kill();
+    assert_fails(&cluster.nodes[0], NO_RETURN, 1, "node3 does not answer");
+    cluster.nodes[2].program.clone_from(&new);
+    cluster.boot(2);
+    lead_and_write(&cluster, 0, &mut written);
+    assert!(!output(&cluster.nodes[0], "machine list").contains("1.3.0"));
+    output(&cluster.nodes[0], NO_RETURN);
+    assert!(output(&cluster.nodes[0], "machine list").contains("1.3.0"));
+
+    // Afterwards an id is reused. The old program replays that, and also runs under that id.
+    assert!(cluster.nodes[2].stop());
+    output(&cluster.nodes[0], &format!("member add unused 127.0.0.1:{}", free_ports(1)[0]));
+    output(&cluster.nodes[0], "member remove 4");
+    let added = cluster.start_joining_node();
+    let address = cluster.nodes[added].address.clone();
+    output(&cluster.nodes[0], &format!("member add node4 {address} --id 4"));
+    wait_until("it is a voter", || cluster.nodes[added].role_of(4).as_deref() == Some("voter"));
+    cluster.members += &format!(",node4={address}");
+    cluster.nodes[2].program.clone_from(&old);
+    cluster.boot(2);
+    lead_and_write(&cluster, 2, &mut written);
+    for (at, program) in [(added, &old), (added, &new), (2, &new)] {
+        restart_with(&mut cluster, at, program);
+        lead_and_write(&cluster, at, &mut written);
     }
 }

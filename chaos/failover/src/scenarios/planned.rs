@@ -1,4 +1,4 @@
-//! Scenarios for planned work: switchovers, rolling upgrades of PostgreSQL and of pgraft, and new
+//! Scenarios for planned work: switchovers, rolling upgrades of PostgreSQL, and new
 //! certificates. The *leader* is that of Raft, which need not be on the primary.
 //!
 //! Clients write meanwhile, and checkers look for lost commits after each scenario. The *epoch*
@@ -106,84 +106,6 @@ pub(super) fn minor_upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
         false => format!("from {from} to {to}"),
     });
     Ok(())
-}
-
-/// Upgrades a cluster from an earlier release of pgraft, one server at a time. A server is
-/// restarted first with the new extension, and then also with the new program. After each restart
-/// it is made the primary, and at the end it is killed. The mixed versions must work together, and
-/// the status must show them.
-pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some(release) = &cluster.testbed.options.release else {
-        cluster.is_skipped = true;
-        cluster.add_to_report("this needs --release; scripts/test upgrade runs it".to_owned());
-        return Ok(());
-    };
-    // The servers' account may not be able to read the given folder.
-    let old = cluster.folder.join("release");
-    cluster.testbed.installation.folder(&old);
-    // PostgreSQL would take a program named pgraft in the same folder for the library.
-    cluster.testbed.installation.folder(&old.join("lib"));
-    for name in ["pgraft", "pgraft-compile", "libpgraft.so"] {
-        let file = release.join(name);
-        // `libpgraft.so` becomes `lib/pgraft.so`. The two programs keep their names.
-        fs::copy(&file, old.join(name.replace("lib", "lib/"))).map_err(at(&file))?;
-    }
-    let library = format!("dynamic_library_path={}/lib:$libdir", old.display()).leak();
-    for member in cluster.members.values_mut() {
-        member.program = old.join("pgraft").display().to_string();
-        member.settings.push(library);
-    }
-    let [a, b, c] = bootstrap_three(cluster)?;
-    cluster.slow_clients_down();
-    // `shell` sets `$PGDATA` to its second argument, here the folder of the old release.
-    let old_can_restore =
-        cluster.testbed.shell("$PGDATA/pgraft failover restore --help", &old).is_ok();
-    // The memory map of a backend shows from which folder it has loaded the extension.
-    let is_old = format!("SELECT pg_read_file('/proc/self/maps') ~ '{}'", old.display());
-    cluster.forbid_starts(&[PG_BASEBACKUP], &[a, b, c], |cluster| {
-        for node in [b, c, a] {
-            require(cluster.sql(node, &is_old)? == "t", "the old extension is not loaded")?;
-            // Without `library`, the next start loads the new extension. The first restart keeps
-            // the old program, and the second one uses the new `pgraft`.
-            cluster.member(node).settings.pop();
-            for program in [cluster.members[&node].program.clone(), "pgraft".to_owned()] {
-                cluster.stop(node)?;
-                cluster.member(node).program = program;
-                cluster.heal_and_start_all()?;
-                cluster.make_primary(node)?;
-            }
-            require(cluster.sql(node, &is_old)? == "f", "the new extension is not loaded")?;
-            cluster.wait_for_status(node, "tells whether the versions differ", |status| {
-                // This line groups the servers by version, with `;` between the groups. It
-                // disappears when `a`, the last server, is upgraded.
-                let line = status.lines().find(|it| it.starts_with("versions")).unwrap_or_default();
-                let group = |id| line.split(';').position(|it| it.contains(&format!(" n{id}")));
-                match (group(node), group(a)) {
-                    (Some(new), Some(old)) => new != old,
-                    _ => node == a && line.is_empty() && status.contains("primary"),
-                }
-            })?;
-            // While `a` runs a release without restores and major upgrades, both commands must be
-            // refused for that reason. Otherwise they must pass that check, and fail at a later
-            // one: the archive "is empty", and the PostgreSQL in `bindir` is not "a later one".
-            let older = format!("n{a} runs an older pgraft");
-            let bindir = format!("upgrade --bindir {}", cluster.members[&a].bindir.display());
-            for (words, later_refusal) in
-                [("restore --to now", "is empty"), (&bindir, "a later one")]
-            {
-                let said =
-                    super::require_refusal(cluster.pgraft(node, &format!("failover {words}")))?;
-                let all_can_restore = node == a || old_can_restore;
-                require_any_of(&said, &[if all_can_restore { later_refusal } else { &older }])?;
-            }
-            let since_us = cluster.kill(&[node]);
-            cluster.wait_for_new_primary(since_us, node)?;
-            cluster.heal_and_start_all()?;
-        }
-        cluster.pgraft(a, "config set max_connections=90")?;
-        cluster.pgraft(a, "failover restart --pending")?;
-        super::config::wait_for_setting(cluster, "max_connections", "90")
-    })
 }
 
 /// Replaces the certificate authority in three steps, each followed by a reload: the servers trust

@@ -15,7 +15,11 @@ use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, Member, POSTGRES, format_seco
 
 /// Runs the take-over that the status suggests. The plan, which the command prints without
 /// `--lose-commits`, must have these words.
-fn take_over(cluster: &mut Cluster<'_>, node: u64, words: &[&str]) -> Result<(), String> {
+pub(super) fn take_over(
+    cluster: &mut Cluster<'_>,
+    node: u64,
+    words: &[&str],
+) -> Result<(), String> {
     cluster.wait_for_status_text(node, &format!("`pgraft failover take-over` on n{node}"))?;
     run_and_print(cluster, node, "failover status")?;
     let plan = require_refusal(run_and_print(cluster, node, "failover take-over"))?;

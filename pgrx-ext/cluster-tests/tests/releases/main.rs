@@ -296,3 +296,43 @@ fn rolling_upgrade_of_servers() {
     writer.stop_and_check(&cluster);
     cluster.assert_never_crashed();
 }
+
+#[test]
+#[ignore = "needs the programs of the last release; scripts/test upgrade runs it"]
+fn rolling_upgrade_of_servers_has_a_way_back() {
+    let installation = Installation::of(17);
+    install_release(&installation);
+    let mut cluster = Cluster::start_with(installation, 3, &[]);
+    let writer = Writer::start(&cluster, "return");
+    let restart = |cluster: &mut Cluster, at: usize| {
+        cluster.servers[at].stop();
+        cluster.start_server(at);
+        let mut sql = cluster.connect(at);
+        until("the node answers", || sql.get("absent").ok());
+        writer.wait_for(20);
+        sql
+    };
+    let version = |sql: &mut Sql| sql.one::<String>("SELECT pgraft_get_version()").unwrap();
+    let old = version(&mut cluster.connect(0));
+    // Installs this build again.
+    cluster.installation.other(17);
+    for at in 0..2 {
+        let mut sql = restart(&mut cluster, at);
+        assert_ne!(version(&mut sql), old);
+        sql.run("ALTER EXTENSION pgraft UPDATE; CREATE ROLE app").unwrap();
+        sql.run("SELECT pgraft_grant('app', 'app/', 'write'); SET ROLE app").unwrap();
+        until("the grant is valid", || sql.put("app/key", "value").ok());
+    }
+    install_release(&cluster.installation);
+    for at in 0..2 {
+        let mut sql = restart(&mut cluster, at);
+        assert_eq!(version(&mut sql), old);
+        sql.run("SET ROLE app").unwrap();
+        assert_eq!(sql.get("app/key").unwrap().as_deref(), Some("value"));
+        assert_eq!(sql.refused("SELECT pgraft_kv_put('other', 'value')").code, "42501");
+    }
+    cluster.installation.other(17);
+    assert_ne!(version(&mut restart(&mut cluster, 0)), old);
+    writer.stop_and_check(&cluster);
+    cluster.assert_never_crashed();
+}

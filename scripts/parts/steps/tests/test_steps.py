@@ -97,8 +97,8 @@ class Steps(unittest.TestCase):
 
     def test_the_promises_run_each_scenario_once(self):
         self.assertEqual(len(scenarios.NUMBERS), len(re.findall(r"scenario\(\s*\d+,\s*\"", scenarios.SOURCE)))
-        # The step `upgrade` runs the scenario of that name.
-        for name in set(scenarios.NUMBERS) - {"upgrade"}:
+        # The step `upgrade` runs the scenarios that need the last release.
+        for name in set(scenarios.NUMBERS) - {"upgrade", "way-back", "way-back-alone"}:
             [pattern] = patterns("faults", f"--failover {name}")
             self.assertEqual(sum(bool(re.search(pattern, it.command)) for it in PROMISES), 1, name)
 
